@@ -1,15 +1,14 @@
 """Reads what the programs of an earlier router still do in the kernel, for a router that has none itself."""
 
 import socket
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from bpf import tc
 from bpf.loader import maps_of
 from fastdp.maps import KEY, Config, host_text
 
 
-@dataclass(frozen=True, slots=True)
-class Former:
+class Former(NamedTuple):
     """The short id by which these programs send and receive, and the addresses of the hosts that they accept."""
 
     short_id: int

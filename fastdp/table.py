@@ -111,8 +111,10 @@ class KernelTable:
         """Take over the valid entries of the previous router, except those of next hops that are not in `keep`."""
         self._config = Config.unpack(self._maps["config"].get(KEY.pack(0)))
         self._routes: dict[int, Route] = {}
-        for short, value in enumerate(self._maps["peers"].values()):
-            if value.strip(b"\0"):
+        values = self._maps["peers"].values()
+        unused = bytes(len(values[0]))
+        for short, value in enumerate(values):
+            if value != unused:
                 route = self._routes[short] = Route.unpack(value)
                 if route.kind is Kind.FAST and not keep(route.hop):
                     del self._routes[short]

@@ -6,9 +6,7 @@ comment marks each of them. No other rule is touched, and no chain is created. A
 """
 
 import errno
-import os
 import shlex
-import shutil
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
@@ -16,6 +14,7 @@ from typing import NamedTuple
 
 from host import foreign_filters
 from host.errors import HostError
+from host.programs import find_program
 from nft import readback
 from nft.expressions import (
     Expression,
@@ -35,7 +34,6 @@ LEGACY_TABLES = Path("/proc/thread-self/net/ip_tables_names")
 _ATTEMPTS = 3
 _COMMAND_LIMIT_S = 20.0
 _LOCK_WAIT = "5"
-_SBIN = "/usr/sbin:/sbin"
 
 
 class Accept(NamedTuple):
@@ -173,16 +171,9 @@ def _legacy_program() -> str | None:
     return legacy_iptables() if legacy_in_use() else None
 
 
-def search_path() -> str:
-    """The directories to search for programs: a service's PATH may lack sbin."""
-    return os.pathsep.join((os.environ.get("PATH", ""), _SBIN))
-
-
 def legacy_iptables() -> str | None:
     """`iptables-legacy`, or an `iptables` of that kind."""
-    path = search_path()
-    found = shutil.which("iptables-legacy", path=path)
-    plain = shutil.which("iptables", path=path)
+    found, plain = find_program("iptables-legacy"), find_program("iptables")
     if found is None and plain is not None and "nf_tables" not in run_iptables(plain, "--version"):
         return plain
     return found

@@ -5,12 +5,12 @@
 
 import re
 import shlex
-import shutil
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 
 from host.errors import HostError
-from host.forward_chain import LEGACY_TABLES, MARK, legacy_iptables, quoted, run_iptables, search_path
+from host.forward_chain import LEGACY_TABLES, MARK, legacy_iptables, quoted, run_iptables
+from host.programs import find_program
 from nft import readback
 from nft.ruleset import Family, Transaction
 
@@ -65,7 +65,7 @@ def pass_joined(bridge: str) -> None:
     The rule is in Docker's own chain, since an accept in our table would not keep that chain from translating. Without
     the program that Docker uses there is no such chain. `remove_old` removes the rule. Raises HostError.
     """
-    program = shutil.which("iptables", path=search_path())
+    program = find_program("iptables")
     if program is None:
         return
     rule = ("POSTROUTING", "-o", bridge, "-j", "ACCEPT")
@@ -147,7 +147,7 @@ def _stale(lines: Sequence[Sequence[str]], old: Sequence[str], bridge: str) -> I
 
 
 def _remove_sets() -> list[str]:
-    program = shutil.which("ipset", path="/usr/sbin:/sbin:/usr/bin:/bin")
+    program = find_program("ipset")
     if program is None:
         return []
     names = [name for name in run_iptables(program, "list", "-n").split() if _OLD_SETS.fullmatch(name)]

@@ -10,7 +10,6 @@ import fcntl
 import json
 import os
 import re
-import shutil
 import subprocess
 import threading
 import time
@@ -121,6 +120,8 @@ def _recorded_pid(container: str, run: Path) -> int | None:
 
 def _inspected_pid(container: str) -> int | None:
     """The pid of a running container, from whichever runtime's program knows it; all are asked at the same time."""
+    import shutil
+
     here = [(command, keys) for command, keys in _INSPECT if shutil.which(command[0]) is not None]
     if container.startswith("-") or not here:
         return None

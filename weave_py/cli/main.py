@@ -3,9 +3,9 @@
 Names, texts and exit codes are those of Weave Net 2.8, which scripts know.
 """
 
+import gc
 import importlib
 import os
-import signal
 import sys
 from collections.abc import Callable
 
@@ -23,6 +23,8 @@ _REMOVED = (
     "launch-router",
     "stop-router",
 )
+# 128 + SIGINT, as shells report it.
+_EXIT_INTERRUPTED = 130
 _PROXY = ("env", "config")
 _INSTEAD = "use 'docker run --network weave', or '-e WEAVE_CIDR=net:default' beside Docker's own network"
 _ALIASES = {"--help": "help", "-h": "help", "--version": "version"}
@@ -81,13 +83,15 @@ def main() -> None:
     try:
         code = run(sys.argv[1:])
         sys.stdout.flush()
+        # The search for garbage at exit would take a tenth of a short command.
+        gc.freeze()
         sys.exit(code)
     except BrokenPipeError:
         # The reader has closed the pipe; keep the interpreter from flushing again at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         sys.exit(1)
     except KeyboardInterrupt:
-        sys.exit(128 + signal.SIGINT)
+        sys.exit(_EXIT_INTERRUPTED)
 
 
 if __name__ == "__main__":

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from weave_py.api.report import Document
 from weave_py.doctor.finding import Finding
@@ -30,8 +31,7 @@ class Host:
         return self.report or {}
 
 
-@dataclass(frozen=True, slots=True)
-class Check:
+class Check(NamedTuple):
     """One row of the table: a function, and what it needs.
 
     `subject`: the word by which findings are sorted, counted and shown. `router`: it reads the report. `root`: only

@@ -8,7 +8,6 @@ Source: SQLite, "Write-Ahead Logging", "How To Corrupt An SQLite Database File".
 
 import contextlib
 import fcntl
-import glob
 import os
 import sqlite3
 import threading
@@ -112,7 +111,7 @@ class StateFile:
 
     def _opened(self) -> sqlite3.Connection:
         try:
-            for leftover in glob.glob(f"{glob.escape(self.path)}.new*"):
+            for leftover in self._siblings(".new"):
                 os.unlink(leftover)
             if not os.path.exists(self.path):
                 self._make(self._lost_before())
@@ -175,12 +174,17 @@ class StateFile:
         os.rename(f"{self.path}.new", self.path)
         _sync(self.path)
 
+    def _siblings(self, suffix: str) -> list[str]:
+        """The sorted paths that begin with this file's path and the suffix."""
+        directory, start = os.path.split(self.path + suffix)
+        return sorted(os.path.join(directory, name) for name in os.listdir(directory or ".") if name.startswith(start))
+
     def _lost_before(self) -> str | None:
         """The loss that an earlier start recorded by renaming a damaged file, if it ended before making a new one."""
         if os.path.exists(f"{self.path}-wal"):
             # SQLite would apply this log to the next file.
             self._move_aside()
-        aside = sorted(glob.glob(f"{glob.escape(self.path)}{_ASIDE}*"))
+        aside = self._siblings(_ASIDE)
         return f"{self.path} is gone; what was there before is {aside[-1]}" if aside else None
 
     def _move_aside(self) -> str:

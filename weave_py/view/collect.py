@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import lru_cache
 from ipaddress import ip_interface
-from typing import Any
+from typing import Any, NamedTuple
 
 from fastdp.datapath import FastDataPath
 from fastdp.direct import DirectDataPath
@@ -48,8 +48,7 @@ _MAX_PODS = 2000
 _SPI = re.compile(r"association [0-9a-f]{8}\b")
 
 
-@dataclass(frozen=True, slots=True)
-class Source:
+class Source(NamedTuple):
     """The parts of the running router that are read."""
 
     service: MeshService

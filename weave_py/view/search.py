@@ -1,8 +1,8 @@
 """Finds nodes, pods, names and addresses, and the node where each of them is. Pure functions."""
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
 from ipaddress import IPv4Address, ip_address
+from typing import NamedTuple
 
 from mesh.names import PeerName, format_peer_name
 from weave_py.view.entries import under
@@ -11,8 +11,7 @@ from weave_py.view.mesh import Node
 MOST = 30
 
 
-@dataclass(frozen=True, slots=True)
-class Found:
+class Found(NamedTuple):
     """`kind`: node, pod, name or address. `text` describes it; `node` is where it is."""
 
     kind: str

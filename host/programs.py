@@ -1,0 +1,13 @@
+"""Finds the host's own programs, such as iptables."""
+
+import os
+
+_SBIN = "/usr/sbin:/sbin"
+
+
+def find_program(name: str) -> str | None:
+    """The path of a program in PATH or in sbin, which a service's PATH may lack."""
+    # Imported late: shutil loads three compression libraries, and most routers run no program.
+    import shutil
+
+    return shutil.which(name, path=os.pathsep.join((os.environ.get("PATH", ""), _SBIN)))
