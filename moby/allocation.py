@@ -18,8 +18,9 @@ from moby.interfaces import Addresses, Endpoints
 from moby.pools import Pool
 
 _HOLDER = "docker"
-# The host's own address; a gateway is its own holder.
+# Holders that are no containers: the host's own address, and gateways.
 _HOST = "weave:"
+_GATEWAY = f"{_HOST}gateway:"
 # The engine has no time limit, so `docker run` waits as long as this.
 _ADDRESS_LIMIT_S = 20.0
 # From the answer to the endpoint's port; an engine that was killed in between never makes it.
@@ -86,8 +87,9 @@ class Allocation:
 
         It is the same on every host of a network, so another host may have reserved it already.
         """
+        cidr = Cidr(address, pool.subnet.prefixlen)
         try:
-            await self._ipam.claim(str(address), Cidr(address, pool.subnet.prefixlen), timeout=_ADDRESS_LIMIT_S)
+            await self._ipam.claim(f"{_GATEWAY}{address}", cidr, timeout=_ADDRESS_LIMIT_S)
         except IpamError as error:
             self._log.info("Docker plugin: gateway %s is not reserved here: %s", address, error)
 
@@ -119,7 +121,7 @@ class Allocation:
                 break
             await asyncio.sleep(_PROMISE_POLL_S)
         for ident in self._holders(address):
-            if ident.startswith(_HOST) or ident == str(address):
+            if ident.startswith(_HOST):
                 raise PluginError(f"address {address} is in use on this host, as {ident}: choose another --ip")
         self._promised[address] = _now() + _PROMISE_S + _ADDRESS_LIMIT_S
         try:

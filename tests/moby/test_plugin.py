@@ -200,6 +200,14 @@ async def test_the_gateway_of_a_network_is_the_same_on_every_host():
             assert await call(made, "IpamDriver.RequestAddress", **arguments) == (200, {"Address": "10.32.0.1/12"})
         answer = await call(made, "IpamDriver.RequestAddress", PoolID=POOL, Address="")
         assert answer[1] == {"Address": "10.32.0.2/12"}
+        assert "gateway" in (await asked(made, "10.32.0.1"))[1]["Err"]
+
+
+async def test_a_fixed_address_from_the_time_of_weave_net():
+    """Its container ended with the host, and asks for it again."""
+    async with plugin() as (made, ipam):
+        await ipam.claim("10.32.0.9", Cidr.parse("10.32.0.9/12"))
+        assert await asked(made, "10.32.0.9") == (200, {"Address": "10.32.0.9/12"})
 
 
 @pytest.mark.parametrize(

@@ -205,6 +205,15 @@ def test_weave_net_ran_here_since(tmp_path: Path) -> None:
     store.close()
 
 
+def test_addresses_of_the_docker_plugin_are_their_own_holders_for_weave_net(tmp_path):
+    store = Store(str(tmp_path / "weave"))
+    owned = {"docker:web:1f": Held(True, ("10.38.0.7/12",)), "weave:gateway:10.38.0.1": Held(False, ("10.38.0.1/12",))}
+    store.commit_addresses(weave_net.read(str(SAMPLE)).ring, owned)
+    theirs = weave_net.read(store.hand_back())
+    store.close()
+    assert theirs.owned == {"10.38.0.7": Held(False, ("10.38.0.7/12",)), "10.38.0.1": Held(False, ("10.38.0.1/12",))}
+
+
 def test_handed_back_and_gone(tmp_path: Path) -> None:
     store = Store(str(tmp_path / "weave"))
     store.commit_addresses(weave_net.read(str(SAMPLE)).ring, {})

@@ -133,7 +133,7 @@ class Store:
         return weave_net.WeaveNetState(
             peer_name=self.peer_name(),
             ring=self.ring(),
-            owned=self.owned(),
+            owned=weave_net.holders(self.owned()),
             direct_peers=tuple(self.direct_peers()),
             flags={name.removeprefix(_FLAG): value for name, value in facts},
         )

@@ -22,6 +22,8 @@ _VERSION = b"\x01\x00"
 _NEW, _BEFORE = ".new", ".before"
 _LARGEST_FILE_BYTES = 1 << 30
 _NAME_LIMIT = 1 << 48
+# How the identifiers of `moby.allocation` begin.
+_DOCKER_HOLDERS = ("docker:", "weave:gateway:")
 
 
 class WeaveNetError(Exception):
@@ -68,6 +70,21 @@ _RING = gob.Struct(
         gob.StructField("Seeds", "Seeds", gob.ListOf(gob.UINT)),
     ],
 )
+
+
+def holders(owned: Mapping[str, Held]) -> dict[str, Held]:
+    """The addresses under identifiers that Weave Net keeps.
+
+    At its start it frees the addresses of containers whose identifier Docker does not know. Its own network plugin
+    uses each address as its identifier.
+    """
+    found = {}
+    for ident, held in owned.items():
+        if ident.startswith(_DOCKER_HOLDERS):
+            found |= {cidr.partition("/")[0]: Held(False, (cidr,)) for cidr in held.cidrs}
+        else:
+            found[ident] = held
+    return found
 
 
 def read(path: str) -> WeaveNetState:
