@@ -44,6 +44,11 @@ class Engine:
             raise EngineError(f"the program at {self._path} is no Docker engine: its answer has no API version")
         self._prefix = f"/v{version}"
 
+    async def info(self) -> Mapping[str, Any]:
+        """The engine's version and settings, as `docker info` shows them."""
+        found: Mapping[str, Any] = await self._get("/info")
+        return found
+
     async def containers(self) -> list[str]:
         """Identifiers of the running containers."""
         return [str(row["Id"]) for row in await self._get("/containers/json")]

@@ -15,7 +15,8 @@ from host.rtnetlink import Rtnetlink
 from moby.engine import Engine, EngineError, NotThereError
 from moby.names import Name, container_names
 
-_RETRY_S, _LONGEST_RETRY_S = 1.0, 30.0
+# Containers of an engine that has returned have no names until the next attempt.
+_RETRY_S, _LONGEST_RETRY_S = 1.0, 4.0
 _EVENTS = {
     "type": ["container", "network"],
     "event": ["start", "rename", "die", "destroy", "connect", "disconnect"],

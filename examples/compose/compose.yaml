@@ -1,20 +1,23 @@
-# Two services on a network of the mesh, for any host that has a router:
+# Two services on a network of the mesh, for hosts that have a router:
 #
-#     docker compose up -d
+#     docker compose up -d          # or 'up -d web' on one host, and 'up -d db' on another
 #     docker compose exec web wget -qO- http://db:8080/hostname
 #
-# From a container on another host:
+# From a container on any host:
 #
 #     docker run --rm --network weave $(weave dns-args) busybox wget -qO- http://db.weave.local:8080/hostname
 services:
-  web:
+  web: &service
     image: busybox
     command: httpd -f -p 8080 -h /etc
+    # As process 1, httpd ignores SIGTERM.
+    stop_signal: SIGKILL
+    restart: always
     networks: [mesh]
-  db:
-    image: busybox
-    command: httpd -f -p 8080 -h /etc
-    networks: [mesh]
+    # The router, on Docker's bridge: Docker's own resolver knows the services of one host only.
+    dns: 172.17.0.1
+    dns_search: weave.local
+  db: *service
 
 networks:
   # With the subnet of the routers' range. Networks of one subnet are one network, whatever their names and hosts.

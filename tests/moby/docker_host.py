@@ -8,6 +8,7 @@ import contextlib
 import functools
 import glob
 import io
+import json
 import os
 import shutil
 import subprocess
@@ -107,7 +108,9 @@ class DockerHost:
         directory.mkdir(parents=True)
         self._boot()
         self._engine: subprocess.Popen[bytes] | None = None
-        self._state = str(directory / "weave")
+        self.state = str(directory / "weave")
+        self._engine_settings = directory / "daemon.json"
+        self._engine_settings.write_text("{}")
         self._path = f"{engine_path()}:/usr/sbin:/usr/bin:/sbin:/bin"
 
     def _boot(self) -> None:
@@ -148,6 +151,7 @@ class DockerHost:
         """An engine with the images and containers of the last one."""
         flags = ["--data-root", f"{self.directory}/data", "--exec-root", "/run/docker/exec", "-H", f"unix://{_SOCKET}"]
         flags += ["-p", "/run/docker/pid", "--storage-driver", "vfs", "--default-ulimit", "nofile=8192:8192"]
+        flags += ["--config-file", str(self._engine_settings)]
         with (self.directory / "engine.log").open("ab") as log:
             command = [*self._inside, "env", f"PATH={self._path}", "dockerd", *flags]
             self._engine = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
@@ -162,8 +166,17 @@ class DockerHost:
         if not self.docker("images", "-q", _IMAGE):
             self._import_image()
 
+    def reload_engine(self, settings: dict) -> None:
+        """Write daemon.json, and do what `systemctl reload docker` does."""
+        self._engine_settings.write_text(json.dumps(settings))
+        self.run("sh", "-c", "kill -HUP $(cat /run/docker/pid)")
+
+    @property
+    def engine_release(self) -> int:
+        return int(self.docker("version", "-f", "{{.Server.Version}}").partition(".")[0])
+
     def stop_engine(self, *, kill: bool = False) -> None:
-        """End it; with `kill`, its containers die with it, as on a host that loses power."""
+        """End it; with `kill`, its containers go on until the next engine ends or restores them."""
         if self._engine is None:
             return
         pid = self.run("cat", "/run/docker/pid").strip()
@@ -213,23 +226,23 @@ class DockerHost:
         """A router, as an operator starts it."""
         # All hosts of a test share one machine id.
         name = peer_name(self.host.number)
-        self.weave("launch", "--no-fastdp", "--name", name, "--docker-api", _SOCKET, "--db-prefix", self._state, *words)
+        self.weave("launch", "--no-fastdp", "--name", name, "--docker-api", _SOCKET, "--db-prefix", self.state, *words)
 
     def start_by_socket_unit(self, delay: float) -> "subprocess.Popen[bytes]":
         """A router as systemd starts it with `weave-docker.socket`: its sockets listen `delay` seconds earlier."""
         flags = ["--no-fastdp", "--name", peer_name(self.host.number), "--docker-api", _SOCKET]
-        flags += ["--db-prefix", self._state]
+        flags += ["--db-prefix", self.state]
         flags += ["--ipalloc-range", RANGE, "--ipalloc-init", "consensus=1", "--http-addr", "127.0.0.1:6784"]
         command = [*self._inside, sys.executable, "-c", _SOCKET_UNIT, str(delay), *flags]
         with (self.directory / "weaver.log").open("ab") as log:
             return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
-    def start_weave_net(self, program: str) -> "subprocess.Popen[bytes]":
-        """Weave Net's router with its plugin."""
+    def start_weave_net(self, program: str, state: str = "") -> "subprocess.Popen[bytes]":
+        """Weave Net's router with its plugin. `state`: its --db-prefix, by default ours."""
         flags = ["--weave-bridge", "weave", "--port", "6783", "--no-fastdp", "--plugin"]
         flags += ["--docker-api", f"unix://{_SOCKET}"]
         flags += ["--http-addr", "127.0.0.1:6784", "--ipalloc-range", RANGE, "--ipalloc-init", "consensus=1"]
-        flags += ["--name", peer_name(self.host.number), "--db-prefix", self._state]
+        flags += ["--name", peer_name(self.host.number), "--db-prefix", state or self.state]
         with (self.directory / "weave-net.log").open("ab") as log:
             command = [*self._inside, "env", "CHECKPOINT_DISABLE=1", program, *flags]
             return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)

@@ -8,18 +8,11 @@ import pytest
 
 from lab.net import LabError
 from lab.router import wait_until
-from tests.moby.docker_host import DockerHost, docker_hosts, missing
+from tests.moby.docker_host import DockerHost, docker_hosts
 
-pytestmark = pytest.mark.timeout(500)
+pytestmark = [pytest.mark.timeout(500), pytest.mark.usefixtures("real_engine")]
 EXAMPLE = Path(__file__).parents[2] / "examples/compose"
 MESH = ("-d", "weavemesh", "--ipam-driver", "weavemesh")
-
-
-@pytest.fixture(autouse=True)
-def _engine():
-    """What is missing is downloaded, if that can be done."""
-    if missing():
-        pytest.skip(missing())
 
 
 def pings(host, container, address):

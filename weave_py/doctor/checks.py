@@ -77,6 +77,7 @@ CHECKS: tuple[Check, ...] = (
     Check("docker", docker.plugin, router=True),
     Check("docker", docker.unit_order, router=True),
     Check("docker", docker.networks, router=True),
+    Check("docker", docker.live_restore, router=True, root=True, watched=False),
     Check("state", state.files),
     Check("state", state.old_devices, router=True, kernel=True),
     Check("state", mesh.lost_state, router=True),

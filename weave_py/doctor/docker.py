@@ -1,11 +1,16 @@
-"""Checks of Docker on this host: its network plugin, the order of systemd units, networks that overlap the mesh's."""
+"""Checks of Docker: its network plugin, the order of systemd units, overlapping networks, live-restore."""
 
+import asyncio
 import json
 from collections.abc import Iterator, Mapping
 from ipaddress import IPv4Network, ip_network
 from pathlib import Path
 from typing import Any
 
+from host.docker_port import port_name
+from host.errors import HostError
+from host.links import ports
+from moby.engine import Engine, EngineError
 from weave_py.doctor.check import Host
 from weave_py.doctor.finding import Finding, warning
 
@@ -13,6 +18,8 @@ _ENGINE = ("usr/bin/dockerd", "usr/sbin/dockerd", "usr/local/bin/dockerd")
 _SETTINGS = "etc/docker/daemon.json"
 _UNIT_DIRECTORIES = ("etc/systemd/system", "usr/lib/systemd/system", "lib/systemd/system")
 _SERVICE, _SOCKET = "weave.service", "weave-docker.socket"
+# From this release on, the engine says for which container it requests an address.
+_NAMING_RELEASE = 29
 
 
 def plugin(host: Host) -> Iterator[Finding]:
@@ -58,6 +65,35 @@ def networks(host: Host) -> Iterator[Finding]:
                 f"give Docker other networks there, and restart it; the mesh's range is --ipalloc-range {range_}",
                 key=f"docker-pool {pool}",
             )
+
+
+def live_restore(host: Host) -> Iterator[Finding]:
+    """An engine at whose restart the mesh's containers may get other addresses."""
+    served = host.said.get("Plugin") or {}
+    path = served.get("EngineAnswers") and served.get("EngineSocket")
+    if not path or not any(port.name.startswith(port_name("")) for port in ports(host.bridge)):
+        return
+    info = asyncio.run(_engine_info(path))
+    version = str(info.get("ServerVersion"))
+    release = version.partition(".")[0]
+    # An engine refuses live-restore in a Swarm.
+    in_swarm = (info.get("Swarm") or {}).get("LocalNodeState") == "active"
+    if release.isdecimal() and int(release) < _NAMING_RELEASE and not (info.get("LiveRestoreEnabled") or in_swarm):
+        yield warning(
+            f"Docker {version} runs without live-restore: when it restarts, containers may get other addresses",
+            f'write "live-restore": true into /{_SETTINGS}, then: systemctl reload docker',
+            key="docker-live-restore",
+        )
+
+
+async def _engine_info(path: str) -> Mapping[str, Any]:
+    """Raises HostError."""
+    engine = Engine(path)
+    try:
+        await engine.connect()
+        return await engine.info()
+    except EngineError as error:
+        raise HostError(str(error)) from error
 
 
 def _pools(path: Path) -> Iterator[tuple[str, IPv4Network]]:

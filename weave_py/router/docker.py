@@ -208,6 +208,7 @@ class DockerHost:
         return {
             "DriverName": GLOBAL_DRIVER,
             "MeshDriverName": MESH_DRIVER,
+            "EngineSocket": self._follower.path,
             "EngineAnswers": self._follower.engine is not None,
             "Calls": calls,
         }
