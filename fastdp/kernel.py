@@ -50,13 +50,45 @@ def load_programs(only: Container[str], existing: Mapping[str, Map]) -> Loaded:
     return load(_content(_OBJECT), existing=existing, only=only, plain=lambda: _content(_PLAIN_OBJECT))
 
 
+class Programs:
+    """The data path's programs, verified by the kernel but not attached. Raises BpfError, ObjectError.
+
+    `existing`: maps of an earlier router, which are used if they fit.
+    """
+
+    def __init__(self, existing: Mapping[str, Map]) -> None:
+        self.forwarding, self.maps = load_programs((*tc.PARENTS, _REFUSE), existing)
+        try:
+            self.neighbours: Neighbours | None = Neighbours(existing)
+        except BpfError:
+            # The data path works without them.
+            self.neighbours = None
+        else:
+            self.maps = {**self.maps, "groups": self.neighbours.groups}
+
+    def close(self) -> None:
+        """Close our descriptors; attached programs keep running."""
+        for descriptor in (*self.forwarding.values(), *(one.descriptor for one in self.maps.values())):
+            os.close(descriptor)
+        if self.neighbours is not None:
+            self.neighbours.close()
+
+
 class Kernel:
     """Our programs and maps. `device(port)` makes the VXLAN device of a UDP port and gives its index; `ctl` is a TAP.
 
-    Raises KernelError.
+    `preloaded`: programs with new maps, used unless the device has an earlier router's. Raises KernelError.
     """
 
-    def __init__(self, device: Callable[[int], int], port: int, ctl: int, sleeve_name: str, ctl_name: str) -> None:
+    def __init__(
+        self,
+        device: Callable[[int], int],
+        port: int,
+        ctl: int,
+        sleeve_name: str,
+        ctl_name: str,
+        preloaded: Programs | None = None,
+    ) -> None:
         self._device = device
         self.ctl = ctl
         self._devices: dict[int, int] = {}
@@ -68,19 +100,13 @@ class Kernel:
             index = device(port)
             self.adopted = bool(tc.attached(index))
             former = maps_of(tc.attached(index))
-            loaded = load_programs((*tc.PARENTS, _REFUSE), former)
-            try:
-                self._neighbours: Neighbours | None = Neighbours(former)
-            except BpfError:
-                # The data path works without them.
-                self._neighbours = None
-            self._programs: Mapping[str, int] = {name: loaded.programs[name] for name in tc.PARENTS}
-            self._refuse = loaded.programs[_REFUSE]
+            self.loaded = Programs(former) if former or preloaded is None else preloaded
+            self._neighbours = self.loaded.neighbours
+            self._programs: Mapping[str, int] = {name: self.loaded.forwarding[name] for name in tc.PARENTS}
+            self._refuse = self.loaded.forwarding[_REFUSE]
             self._bypass: int | None = None
             self._passing: set[int] = set()
-            self.maps: Mapping[str, Map] = loaded.maps
-            if self._neighbours is not None:
-                self.maps = {**loaded.maps, "groups": self._neighbours.groups}
+            self.maps = self.loaded.maps
             self.port = index
             self.sleeve, self.ctl_index = (socket.if_nametoindex(name) for name in (sleeve_name, ctl_name))
             config = Config.unpack(self.maps["config"].get(KEY.pack(0)))
@@ -191,11 +217,9 @@ class Kernel:
 
     def close(self) -> None:
         """Close our descriptors; the programs keep running."""
-        ours = filter(None, (*self._programs.values(), self._refuse, self._bypass))
-        for descriptor in (*ours, *(one.descriptor for one in self.maps.values())):
-            os.close(descriptor)
-        if self._neighbours is not None:
-            self._neighbours.close()
+        self.loaded.close()
+        if self._bypass is not None:
+            os.close(self._bypass)
         os.close(self.ctl)
 
     @contextlib.contextmanager

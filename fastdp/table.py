@@ -111,10 +111,9 @@ class KernelTable:
         """Take over the valid entries of the previous router, except those of next hops that are not in `keep`."""
         self._config = Config.unpack(self._maps["config"].get(KEY.pack(0)))
         self._routes: dict[int, Route] = {}
-        values = self._maps["peers"].values()
-        unused = bytes(len(values[0]))
-        for short, value in enumerate(values):
-            if value != unused:
+        # A router writes the configuration first: without one, the maps are new.
+        for short, value in enumerate(self._maps["peers"].values() if self._config.port else ()):
+            if value != bytes(len(value)):
                 route = self._routes[short] = Route.unpack(value)
                 if route.kind is Kind.FAST and not keep(route.hop):
                     del self._routes[short]

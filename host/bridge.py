@@ -4,7 +4,9 @@ The MTU is 65521, the most that a TAP port accepts (Weave Net had 65535). It is 
 would take the MTU of its smallest port.
 """
 
+import contextlib
 import os
+from concurrent.futures import ThreadPoolExecutor
 from enum import Enum
 
 from host.errors import HostError
@@ -20,6 +22,7 @@ DATAPATH = "datapath"
 _OLD_PAIR, _OLD_SPACER = "vethwe-bridge", "vethwedu"
 _JOINT = ("vethwebl", "vethwebg")
 _NAME_SIZE = 15
+_DELETED_POLL_S = 0.001
 
 
 class BridgeType(Enum):
@@ -103,7 +106,25 @@ def _unplug_old(host: Rtnetlink) -> None:
     for link in found:
         vxlan = link.kind == "vxlan" and datapath is not None and link.master == datapath.index
         if vxlan or link.name in (_OLD_PAIR, _OLD_SPACER):
-            host.delete_link(link.index)
+            _delete_quickly(host, link.index)
+
+
+def _delete_quickly(host: Rtnetlink, index: int) -> None:
+    """Delete a link, and return as soon as its name and UDP port are free.
+
+    The request itself takes some 30 ms more, until no processor can refer to the link; containers would wait as long.
+    """
+
+    def delete() -> None:
+        with Rtnetlink() as own:
+            own.delete_link(index)
+
+    thread = ThreadPoolExecutor(1)
+    deletion = thread.submit(delete)
+    thread.shutdown(wait=False)
+    while host.link_at(index) is not None:
+        with contextlib.suppress(TimeoutError):
+            return deletion.result(_DELETED_POLL_S)
 
 
 def bridge_mtu(bridge: str) -> int:

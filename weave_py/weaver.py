@@ -69,12 +69,12 @@ def _main(arguments: list[str]) -> int:
         from weave_py.router.takeover import old_router_ended, replace_router
         from weave_py.store.store import default_prefix
 
-        process.load(settings)
+        preloaded = process.load(settings)
         prefix = settings.db_prefix or default_prefix()
         try:
             replace_router(prefix, log, end=True)
             with old_router_ended(f"{prefix}data.db", log):
-                return process.run(settings, log)
+                return process.run(settings, log, preloaded=preloaded)
         except HostError as error:
             log.critical("%s", error)
             return 1

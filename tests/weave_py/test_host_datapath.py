@@ -20,7 +20,7 @@ from mesh.names import PeerName
 from tests.namespaces import namespace, run, within
 from weave_py.router import host_datapath
 from weave_py.router.former_path import retire
-from weave_py.router.host_datapath import HostDatapath, prepare
+from weave_py.router.host_datapath import HostDatapath, preload, prepare
 from weave_py.settings import Settings, check, parse
 
 LOG = logging.getLogger("test.ports")
@@ -50,6 +50,18 @@ def test_the_kernel_carries() -> None:
     port = links[links.index("vxlan-6784") :]
     assert "isolated on" in port and "flood on" in port
     assert "flood off mcast_flood" not in port[: port.index("isolated on")]
+
+
+def test_preloaded_programs_do_not_replace_the_maps_of_an_earlier_router():
+    with namespace() as place:
+        for earlier in (None, 0x123):
+            programs = within(place, lambda: preload(settings()))
+            result = within(place, partial(prepare, settings(), NAME, LOG, programs))
+            assert programs is not None and result.former == earlier
+            assert (result.kernel.loaded is programs) == (earlier is None)
+            result.kernel.maps["config"].set(KEY.pack(0), Config(0x123, 0, 1, 2, 3).pack())
+            result.kernel.close()
+            os.close(result.tap)
 
 
 @pytest.mark.parametrize("encrypted_before", [False, True])

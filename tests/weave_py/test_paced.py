@@ -26,15 +26,15 @@ class Loop:
         call(*arguments)
 
 
-@pytest.mark.parametrize(("cost", "pause"), [(0.02, 0.58), (60.0, 1.0), (0.0, 0.0)])
-def test_the_pause_after_a_call(cost: float, pause: float) -> None:
-    """A thirtieth of a processor's time at most, but nobody waits longer than a second."""
+@pytest.mark.parametrize(("cost", "waits"), [(0.02, [0.08, 0.66]), (60.0, [1.0, 1.0]), (0.005, [0.0, 0.0])])
+def test_the_pause_after_a_call(cost: float, waits: list[float]) -> None:
+    """A thirtieth of a processor's time at most, half a quiet second included; nobody waits longer than a second."""
     loop, spent = Loop(), [0.0]
     paced = Paced(cast(asyncio.AbstractEventLoop, loop), lambda: spent[0])
 
     def write() -> None:
         spent[0] += cost
 
-    paced(write)
-    paced(write)
-    assert loop.waits == pytest.approx([0.0, pause])
+    for _ in range(3):
+        paced(write)
+    assert loop.waits == pytest.approx([0.0, *waits])

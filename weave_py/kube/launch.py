@@ -85,7 +85,7 @@ def _route(told: KubeEnvironment, more: Sequence[str], log: logging.Logger) -> i
 
     _check_range(told)
     alone = _settings(told, more, (), 1)
-    process.load(alone)
+    preloaded = process.load(alone)
     init.open_settings(log)
     with contextlib.ExitStack() as held:
         with standing_by(told.status):
@@ -97,7 +97,7 @@ def _route(told: KubeEnvironment, more: Sequence[str], log: logging.Logger) -> i
         node = Node(told, _api(told), name, log)
         peers, count = asyncio.run(node.join(store))
         more = [*more, "--name", format_peer_name(name)]
-        return process.run(_settings(told, more, peers, count), log, node.follow, store)
+        return process.run(_settings(told, more, peers, count), log, node.follow, store, preloaded)
 
 
 def _api(told: KubeEnvironment) -> "Config | None":

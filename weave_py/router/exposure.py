@@ -138,7 +138,8 @@ class Exposure:
         self.found = tuple(address for address in found if address not in stored)
         exposed = {**found, **stored}
         six = exposure6.kept(bridge, exposed)
-        self._rules = Rules(self._rules.plan._replace(exposed=exposed, exposed6=six, dns_only=names))
+        plan = self._rules.plan._replace(exposed=exposed, exposed6=six, dns_only=names, tracking=conntrack.active())
+        self._rules = Rules(plan)
         try:
             self._rules.apply()
             self._follow_host()

@@ -8,15 +8,17 @@ says why.
 import asyncio
 import logging
 import os
+from functools import partial
 from typing import NamedTuple
 
+from bpf.elf import ObjectError
 from fastdp import esp
 from fastdp.codec import DEFAULT_MTU, OVERHEAD_BYTES
 from fastdp.datapath import FastDataPath
 from fastdp.direct import DirectDataPath
 from fastdp.former import Former, find_former
 from fastdp.ipsec import Security
-from fastdp.kernel import Kernel, KernelError
+from fastdp.kernel import Kernel, KernelError, Programs
 from host import bypass, peer_vxlan
 from host.bridge import MAX_TAP_MTU, ensure_bridge
 from host.errors import HostError
@@ -90,8 +92,27 @@ class HostDatapath(NamedTuple):
         return None
 
 
-def prepare(settings: Settings, name: PeerName, log: logging.Logger) -> HostDatapath:
-    """Create everything, or correct what exists. Raises HostError."""
+def preload(settings: Settings) -> Programs | None:
+    """Have the kernel verify the programs while a router without them still carries the frames; changes nothing."""
+    if not settings.fastdp or find_former(f"{PREFIX}{settings.port + 1}") is not None:
+        return None
+    raise_memory_lock()
+    try:
+        return Programs({})
+    except (ObjectError, OSError):
+        # `prepare` meets the same error, and reports it.
+        return None
+
+
+def prepare(settings: Settings, name: PeerName, log: logging.Logger, preloaded: Programs | None = None) -> HostDatapath:
+    """Create everything, or correct what exists. `preloaded` programs are used or closed. Raises HostError."""
+    made = _best_path(settings, name, log, preloaded)
+    if preloaded is not None and (made.kernel is None or made.kernel.loaded is not preloaded):
+        preloaded.close()
+    return made
+
+
+def _best_path(settings: Settings, name: PeerName, log: logging.Logger, preloaded: Programs | None) -> HostDatapath:
     encrypted = bool(settings.passwords) or encrypts()
     if encrypted and not settings.fastdp:
         # An earlier router's frames would leave unencrypted as soon as the IPsec state is removed.
@@ -100,7 +121,7 @@ def prepare(settings: Settings, name: PeerName, log: logging.Logger) -> HostData
     refusal = _refusal(settings, secured)
     if not refusal:
         mtu = settings.mtu or (_largest(secured, log) if settings.mtu_auto else DEFAULT_MTU)
-        for way in (_by_programs, _by_peer):
+        for way in (partial(_by_programs, preloaded), _by_peer):
             try:
                 made = way(settings, name, mtu, secured, refusal, log)
             except (KernelError, HostError) as error:
@@ -125,13 +146,19 @@ def fit(settings: Settings, mtu: int, log: logging.Logger) -> None:
 
 
 def _by_programs(
-    settings: Settings, name: PeerName, mtu: int, secured: Security, problem: str, log: logging.Logger
+    preloaded: Programs | None,
+    settings: Settings,
+    name: PeerName,
+    mtu: int,
+    secured: Security,
+    problem: str,
+    log: logging.Logger,
 ) -> HostDatapath:
     """Use BPF programs. Raises HostError, KernelError."""
     raise_memory_lock()
     tap = _bridge_and_tap(settings, name, mtu, fast=True)
     try:
-        made = HostDatapath(tap, _kernel(settings, mtu), mtu, secured)
+        made = HostDatapath(tap, _kernel(settings, mtu, preloaded), mtu, secured)
     except BaseException:
         os.close(tap)
         raise
@@ -186,7 +213,7 @@ def _bridge_and_tap(settings: Settings, name: PeerName, mtu: int, *, fast: bool)
     return open_tap(settings.bridge, mtu, unknown=not fast)
 
 
-def _kernel(settings: Settings, mtu: int) -> Kernel:
+def _kernel(settings: Settings, mtu: int, preloaded: Programs | None) -> Kernel:
     control = open_control(MAX_TAP_MTU)
     try:
         main = settings.port + 1
@@ -198,7 +225,7 @@ def _kernel(settings: Settings, mtu: int) -> Kernel:
             except HostError as error:
                 raise KernelError(str(error)) from error
 
-        return Kernel(device, main, control, TAP_NAME, CONTROL_NAME)
+        return Kernel(device, main, control, TAP_NAME, CONTROL_NAME, preloaded)
     except BaseException:
         os.close(control)
         raise

@@ -7,6 +7,8 @@ from collections.abc import Callable
 # The pause after a call: a multiple of its processor time, and its maximum.
 _PAUSE_FACTOR = 29
 _PAUSE_MAX_S = 1.0
+# Up to this much of a quiet time counts as pause, so that the few short calls after one change do not wait.
+_CREDIT_S = 0.5
 
 
 class Paced:
@@ -32,4 +34,5 @@ class Paced:
     def _run(self, callback: Callable[[], None]) -> None:
         begun = self._spent()
         callback()
-        self._next = self._loop.time() + min(_PAUSE_FACTOR * (self._spent() - begun), _PAUSE_MAX_S)
+        now, pause = self._loop.time(), _PAUSE_FACTOR * (self._spent() - begun)
+        self._next = min(max(self._next, now - _CREDIT_S) + pause, now + _PAUSE_MAX_S)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import uvloop
 
+from fastdp.kernel import Programs
 from host.errors import HostError
 from mesh.names import PeerName, peer_label
 from mesh.tcp import split_peer
@@ -16,7 +17,7 @@ from weave_py import __version__
 from weave_py.log import options_line
 from weave_py.router import takeover
 from weave_py.router.daemon import Beside, Daemon, StartError
-from weave_py.router.host_datapath import HostDatapath, prepare
+from weave_py.router.host_datapath import HostDatapath, preload, prepare
 from weave_py.settings import Settings
 from weave_py.store.startup import choose_name, choose_peers, leave_former_range, open_store
 from weave_py.store.store import Store, StoreError
@@ -25,10 +26,17 @@ if TYPE_CHECKING:
     from weave_py.router.docker import Listeners
 
 
-def run(settings: Settings, log: logging.Logger, beside: Beside | None = None, store: Store | None = None) -> int:
+def run(
+    settings: Settings,
+    log: logging.Logger,
+    beside: Beside | None = None,
+    store: Store | None = None,
+    preloaded: Programs | None = None,
+) -> int:
     """Run a router until it stops; returns its exit code. Errors are logged, none is raised.
 
     `beside`: a task to run as long as the router. `store`: its state, if the caller has opened it already.
+    `preloaded`: the result of `load`.
     """
     log.info("%s", options_line(dict(settings.given)))
     log.info("weave  %s", __version__)
@@ -42,7 +50,7 @@ def run(settings: Settings, log: logging.Logger, beside: Beside | None = None, s
         store = store or open_store(settings, log)
         name = choose_name(settings, store, log)
         leave_former_range(settings, store, log)
-        ports = _prepare_host(settings, name, log)
+        ports = _prepare_host(settings, name, log, preloaded)
         log.info("Our name is %s", peer_label(name, settings.nickname))
         if settings.missing:
             log.warning("not available in this version, going on without: %s", ", ".join(settings.missing))
@@ -64,8 +72,8 @@ def run(settings: Settings, log: logging.Logger, beside: Beside | None = None, s
     return 0
 
 
-def load(settings: Settings) -> None:
-    """Import what a router with these settings imports when it needs it: before the former one ends, if it has one."""
+def load(settings: Settings) -> Programs | None:
+    """Load the modules and the kernel's programs that these settings need, before the former router ends."""
     from importlib import import_module
 
     wanted = ["sleeve.native"]
@@ -79,6 +87,7 @@ def load(settings: Settings) -> None:
         # Without a C compiler there is no `sleeve.native`.
         with contextlib.suppress(ImportError):
             import_module(name)
+    return preload(settings)
 
 
 def _listen_for_docker(settings: Settings) -> "Listeners | None":
@@ -105,8 +114,8 @@ async def _main(daemon: Daemon, name: PeerName, ports: HostDatapath) -> None:
     os._exit(0)
 
 
-def _prepare_host(settings: Settings, name: PeerName, log: logging.Logger) -> HostDatapath:
-    ports = prepare(settings, name, log)
+def _prepare_host(settings: Settings, name: PeerName, log: logging.Logger, preloaded: Programs | None) -> HostDatapath:
+    ports = prepare(settings, name, log, preloaded)
     log.info("Bridge type is bridge")
     if settings.passwords:
         log.info("Communication between peers via untrusted networks is encrypted.")
