@@ -92,7 +92,10 @@ def environment(version: str) -> Path:
         assert python is not None, "looked at for the version"
         shutil.rmtree(place, ignore_errors=True)
         run(str(python), "-m", "venv", "--without-pip", str(place), timeout=300)
-        pip = (sys.executable, "-m", "pip", "--python", str(place / "bin/python"))
+        # The pip of Debian 12 does not run on later Pythons.
+        packages = place / f"lib/python{version}/site-packages"
+        run(sys.executable, "-m", "pip", "install", "-q", "--target", str(packages), "pip", timeout=300)
+        pip = (str(place / "bin/python"), "-m", "pip")
         run(*pip, "install", "-q", "-e", str(ROOT), *_FOR_TESTS, timeout=1200)
         (place / "made").touch()
     return place / "bin/python"
@@ -157,7 +160,7 @@ def _docker(name: str, suite: str, *packages: str) -> Row:
     return Row(
         name,
         partial(_released, suite, "dockerd", "docker.io", *packages),
-        ("tests/moby/test_engine.py",),
+        ("--all", "-n", "4", "tests/moby/test_engine.py", "tests/moby/test_compose.py"),
         environment={"WEAVE_TEST_DOCKER": str(_RELEASES / suite)} if packages else {},
     )
 
