@@ -124,7 +124,8 @@ def _delete_quickly(host: Rtnetlink, index: int) -> None:
     thread.shutdown(wait=False)
     while host.link_at(index) is not None:
         with contextlib.suppress(TimeoutError):
-            return deletion.result(_DELETED_POLL_S)
+            deletion.result(_DELETED_POLL_S)
+            return
 
 
 def bridge_mtu(bridge: str) -> int:

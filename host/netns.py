@@ -39,6 +39,7 @@ _INSPECT = (
 _CONTAINER_ID = re.compile(r"[0-9a-f]{7,64}")
 _PROCESS_PATH = re.compile(r"/proc/(\d+)/ns/net")
 T = TypeVar("T")
+_CLONE_NEWNET = 0x40000000
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -167,12 +168,26 @@ def inside(place: str | int, work: Callable[[], T]) -> T:
 
     The namespace may be of type network or UTS (host name).
     """
+    return _in_thread(lambda: _enter(place), work)
+
+
+def apart(work: Callable[[], T]) -> T:
+    """Run `work` in a new, empty network namespace, which ends with it. Raises HostError."""
+
+    def leave() -> None:
+        if _libc.unshare(_CLONE_NEWNET) != 0:
+            raise HostError(f"unable to make a network namespace: {os.strerror(ctypes.get_errno())}")
+
+    return _in_thread(leave, work)
+
+
+def _in_thread(enter: Callable[[], None], work: Callable[[], T]) -> T:
     results: list[T] = []
     errors: list[BaseException] = []
 
     def run() -> None:
         try:
-            _enter(place)
+            enter()
             results.append(work())
         except BaseException as error:
             errors.append(error)

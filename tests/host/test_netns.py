@@ -136,3 +136,9 @@ def test_a_lock_is_for_one_at_a_time() -> None:
             order.append("first")
         thread.join(120)
         assert order == ["first", "second"]
+
+
+def test_work_apart_sees_none_of_the_hosts_links():
+    before = os.readlink("/proc/thread-self/ns/net")
+    assert netns.apart(lambda: os.readlink("/proc/thread-self/ns/net")) != before
+    assert os.readlink("/proc/thread-self/ns/net") == before

@@ -10,13 +10,16 @@ from typing import TYPE_CHECKING
 import uvloop
 
 from fastdp.kernel import Programs
+from host import netns
 from host.errors import HostError
+from host.rules import Rules
 from mesh.names import PeerName, peer_label
 from mesh.tcp import split_peer
 from weave_py import __version__
 from weave_py.log import options_line
-from weave_py.router import takeover
+from weave_py.router import encryption, takeover
 from weave_py.router.daemon import Beside, Daemon, StartError
+from weave_py.router.exposure import plan_of
 from weave_py.router.host_datapath import HostDatapath, preload, prepare
 from weave_py.settings import Settings
 from weave_py.store.startup import choose_name, choose_peers, leave_former_range, open_store
@@ -87,7 +90,16 @@ def load(settings: Settings) -> Programs | None:
         # Without a C compiler there is no `sleeve.native`.
         with contextlib.suppress(ImportError):
             import_module(name)
+    # Whatever fails here fails again at the start, and is reported there.
+    with contextlib.suppress(HostError, OSError):
+        netns.apart(lambda: _rehearse(settings))
     return preload(settings)
+
+
+def _rehearse(settings: Settings) -> None:
+    """Make the kernel load its modules for packet rules and IPsec by using them, in an empty namespace."""
+    encryption.remove()
+    Rules(plan_of(settings)._replace(tracking=True)).apply()
 
 
 def _listen_for_docker(settings: Settings) -> "Listeners | None":
