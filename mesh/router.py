@@ -124,6 +124,8 @@ class Router:
         )
         self._overlay: Overlay | None = None
         self.termination_count = 0
+        # Called with the peer and the reason when an established link ends.
+        self.link_ended: Callable[[PeerName, Exception], None] = lambda name, error: None
         self._topology_gossip = TopologyGossip(
             self,
             self.topology,
@@ -494,6 +496,8 @@ class Router:
             self.topology.delete_link(name)
             self.topology.release(name)
             connection.log("connection deleted")
+            if connection.established:
+                self.link_ended(name, error)
             if not self._stopped:
                 self.collect()
                 self._recalculation.request()

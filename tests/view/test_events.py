@@ -40,6 +40,12 @@ def test_links() -> None:
     assert texts({"link:b": UP}, call) == [("link", "b", "link down: connection refused")]
 
 
+def test_a_link_that_was_down_between_two_looks():
+    down, up = changes({"link:b": UP}, {"link:b": UP}, NOW, {"b": "timed out waiting for UDP heartbeat"})
+    assert (down.text, up.text) == ("link down: timed out waiting for UDP heartbeat", "link up, in the kernel")
+    assert down.before == up.after != down.after == up.before
+
+
 def test_what_is_no_link() -> None:
     finding = {"finding:1": ("error", "ports", "port 6784 is taken", "stop the other", "")}
     assert texts({}, finding) == [("finding", "", "ports: port 6784 is taken; remedy: stop the other")]

@@ -59,7 +59,7 @@ def test_events_of_all_nodes_and_pings() -> None:
         assert "no node is called" in first.ask("GET", "/status/mesh/host1/host9").text
         # One timeline of everybody, also of what was before a restart.
         made.routers[3].stop()
-        events = "host1 [host3]  link down"
+        events = "host1 [host3]  link down: "
         wait_until("host 1 tells that host 3 went", lambda: events in first.weave("events", "--node", "host1"), 60)
         # It owns addresses, so it does not vanish from the picture.
         wait_until("host 3 is shown as gone", lambda: "host3  gone" in first.weave("status", "mesh"), 60)

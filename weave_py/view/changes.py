@@ -13,9 +13,12 @@ _LINK = ("", "", "", 0, "", "")
 _PATHS = {"fastdp": "in the kernel", "sleeve": "in user space"}
 
 
-def changes(before: Parts, after: Parts, now: float) -> Iterator[Row]:
-    """The events of a node and its links. `peer` is the other node of an event, if there is one."""
-    yield from _links(before, after, now)
+def changes(before: Parts, after: Parts, now: float, ended: Mapping[str, str] | None = None) -> Iterator[Row]:
+    """The events of a node and its links. `peer` is the other node of an event, if there is one.
+
+    `ended`: why links ended between the two states, by peer. They may be up again.
+    """
+    yield from _links(before, after, now, ended or {})
     found, lost = dict(under("finding:", after)), dict(under("finding:", before))
     for key in found.keys() - lost.keys():
         severity, check, what, remedy = shaped(found[key], "", "", "", "")
@@ -31,20 +34,21 @@ def changes(before: Parts, after: Parts, now: float) -> Iterator[Row]:
         yield Row(now, "policy", "", f"foreign changes of the rules were undone: {new[2]} so far")
 
 
-def _links(before: Parts, after: Parts, now: float) -> Iterator[Row]:
+def _links(before: Parts, after: Parts, now: float, ended: Mapping[str, str]) -> Iterator[Row]:
     old, new = dict(under("link:", before)), dict(under("link:", after))
     reasons = {host_of(address): str(shaped(value, "", "")[1]) for address, value in under("call:", after)}
     for peer in sorted(old.keys() | new.keys()):
         was, now_is = old.get(peer), new.get(peer)
+        if was is not None and (now_is is None or peer in ended):
+            why = ended.get(peer) or reasons.get(host_of(str(shaped(was, *_LINK)[-1])), "")
+            yield Row(now, "link", peer, "link down" + (f": {without_addresses(why)}" if why else ""), _packed(was), "")
+            was = None
         if was == now_is:
             continue
         state, path, reason, mtu, *_ = shaped(now_is, *_LINK)
-        old_state, old_path, old_reason, old_mtu, _, old_address = shaped(was, *_LINK)
+        old_state, old_path, old_reason, old_mtu, *_ = shaped(was, *_LINK)
         steps = _packed(was), _packed(now_is)
-        if now_is is None:
-            why = reasons.get(host_of(str(old_address)), "")
-            yield Row(now, "link", peer, "link down" + (f": {without_addresses(why)}" if why else ""), *steps)
-        elif was is None or state != old_state:
+        if was is None or state != old_state:
             how = _PATHS.get(str(path), "no data path yet") if state == "established" else "no data path yet"
             yield Row(now, "link", peer, f"link up, {how}" + (f": {reason}" if reason else ""), *steps)
         elif path != old_path:

@@ -73,6 +73,8 @@ class View:
         self._topology: tuple[int, int] | None = None
         # The nicknames of all peers of this run, since events name those that left.
         self._called: dict[PeerName, str] = {}
+        # Why links ended since the last comparison, by the peer's name.
+        self._ended: dict[str, str] = {}
         self.unknown_messages = 0
         self._log = log
         self._channel: Gossip | None = None
@@ -114,6 +116,10 @@ class View:
         """Start to use the channel."""
         self._channel = self.source.service.channel(wire.CHANNEL, self)
         self.journal.note([Row(self._clock(), "start", "", f"router {__version__} started")])
+        self.source.service.router.link_ended = self._link_ended
+
+    def _link_ended(self, name: PeerName, error: Exception) -> None:
+        self._ended.setdefault(format_peer_name(name), wire.fitting(str(error)))
 
     @property
     def pause(self) -> float:
@@ -187,9 +193,10 @@ class View:
     def _note(self, parts: Parts, now: float) -> None:
         """Record the changes since the last comparison as events."""
         state = parts, self.collector.links
-        if state != self._before:
+        if state != self._before or self._ended:
             before, self._before = self._before, state
-            self.journal.note(changes({**before[0], **before[1]}, {**parts, **self.collector.links}, now))
+            ended, self._ended = self._ended, {}
+            self.journal.note(changes({**before[0], **before[1]}, {**parts, **self.collector.links}, now, ended))
         topology = self.source.service.topology
         state_of_mesh = topology.digest, len(topology)
         if state_of_mesh == self._topology:

@@ -58,7 +58,7 @@ export class Picture {
     pen.clearRect(0, 0, wide, high);
     pen.font = `13px ${style.fontFamily}`;
     this.#arrange(mesh, wide, high, pen);
-    const all = mesh.scan(ALL_LINKS), scan = all.all > ALL_LINKS ? mesh.scan(MOST_LINKS) : all;
+    const all = mesh.scan(ALL_LINKS), scan = all.all > ALL_LINKS ? { ...all, shown: all.shown.slice(0, MOST_LINKS) } : all;
     this.#note.textContent = scan.shown.length < scan.all
       ? `Drawn: the ${scan.shown.length} worst and busiest of ${count(scan.all, "link")}.` : "";
     this.#links(pen, colour, scan);
