@@ -109,8 +109,8 @@ class DockerHost:
         self._boot()
         self._engine: subprocess.Popen[bytes] | None = None
         self.state = str(directory / "weave")
-        self._engine_settings = directory / "daemon.json"
-        self._engine_settings.write_text("{}")
+        self.engine_settings = directory / "daemon.json"
+        self.engine_settings.write_text("{}")
         self._path = f"{engine_path()}:/usr/sbin:/usr/bin:/sbin:/bin"
 
     def _boot(self) -> None:
@@ -151,7 +151,7 @@ class DockerHost:
         """An engine with the images and containers of the last one."""
         flags = ["--data-root", f"{self.directory}/data", "--exec-root", "/run/docker/exec", "-H", f"unix://{_SOCKET}"]
         flags += ["-p", "/run/docker/pid", "--storage-driver", "vfs", "--default-ulimit", "nofile=8192:8192"]
-        flags += ["--config-file", str(self._engine_settings)]
+        flags += ["--config-file", str(self.engine_settings)]
         with (self.directory / "engine.log").open("ab") as log:
             command = [*self._inside, "env", f"PATH={self._path}", "dockerd", *flags]
             self._engine = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
@@ -168,7 +168,7 @@ class DockerHost:
 
     def reload_engine(self, settings: dict) -> None:
         """Write daemon.json, and do what `systemctl reload docker` does."""
-        self._engine_settings.write_text(json.dumps(settings))
+        self.engine_settings.write_text(json.dumps(settings))
         self.run("sh", "-c", "kill -HUP $(cat /run/docker/pid)")
 
     @property
