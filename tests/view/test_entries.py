@@ -175,3 +175,15 @@ def test_what_a_node_receives_does_not_grow_with_the_mesh() -> None:
         return sent * (nodes - 1)
 
     assert messages(1000) < 1.5 * messages(100) < 30_000
+
+
+@pytest.mark.parametrize("text", [b'"run"', b'["run"]', b'{"run":1,"base":0,"version":1,"clock":1,"changed":[]}'])
+def test_json_of_another_shape_is_no_message(text):
+    assert wire.decode(b"\x01" + zlib.compress(text)) is None
+
+
+def test_links_are_shared_and_pods_are_not_kept():
+    message = wire.encode(wire.News(1, 0, 1, 1.0, {"link:b": ("established",), "pod:a": ("10.32.0.1/12",)}))
+    one, other = wire.decode(message).changed, wire.decode(message).changed
+    assert one["link:b"] is other["link:b"]
+    assert one["pod:a"] is not other["pod:a"]

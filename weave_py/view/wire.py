@@ -17,6 +17,8 @@ _FORMAT = b"\x01"
 _MAX_BYTES = 1 << 20
 _MAX_PARTS, _MAX_KEY, _MAX_TEXT, _MAX_ITEMS = 8000, 100, 400, 16
 _MAX_NUMBER = 1 << 63
+# Parts that no two nodes have in common: to share them would only keep those of pods that are gone.
+_OF_ONE_NODE = ("pod:", "called:", "space")
 
 Scalar = str | int | float | bool | None
 Value = tuple[Scalar, ...]
@@ -121,7 +123,7 @@ def decode(message: bytes) -> Message | None:
             return None
         body = json.loads(text, parse_constant=_refuse)
         return _read(body)
-    except (zlib.error, ValueError, KeyError, TypeError, RecursionError):
+    except (zlib.error, ValueError, KeyError, TypeError, AttributeError, RecursionError):
         return None
 
 
@@ -132,7 +134,7 @@ def _refuse(word: str) -> NoReturn:
 def _read(body: Any) -> Message:
     if "run" in body:
         gone = tuple(map(_key, body.get("gone", ())))
-        changed = {_key(key): _value(value) for key, value in body.get("changed", {}).items()}
+        changed = dict(_part(key, value) for key, value in body.get("changed", {}).items())
         if len(changed) + len(gone) > _MAX_PARTS:
             raise ValueError("too many parts")
         run, base, version = (_number(body[name]) for name in ("run", "base", "version"))
@@ -159,11 +161,18 @@ def _shared(value: Any, *kinds: type) -> Any:
     return value
 
 
+def _part(key: Any, value: Any) -> tuple[str, Value]:
+    name, found = _key(key), _value(value)
+    if name.startswith(_OF_ONE_NODE):
+        return name, found
+    # The types belong to the key, because 1, 1.0 and true are equal.
+    return _shared(name), _shared(found, *map(type, found))
+
+
 def _key(key: Any) -> str:
     if not isinstance(key, str) or len(key) > _MAX_KEY:
         raise ValueError("not the name of a part")
-    same: str = _shared(key)
-    return same
+    return key
 
 
 def _number(number: Any) -> int:
@@ -181,18 +190,13 @@ def _seconds(number: Any) -> float:
 def _value(value: Any) -> Value:
     if not isinstance(value, list) or len(value) > _MAX_ITEMS:
         raise ValueError("not a part")
-    found = tuple(map(_scalar, value))
-    # The types belong to the key, because 1, 1.0 and true are equal.
-    same: Value = _shared(found, *map(type, found))
-    return same
+    return tuple(map(_scalar, value))
 
 
 def _scalar(item: Any) -> Scalar:
-    if item is None or isinstance(item, bool):
-        return item
-    if isinstance(item, int | float) and abs(item) < _MAX_NUMBER:
-        return item
     if isinstance(item, str) and len(item) <= _MAX_TEXT:
+        return item
+    if item is None or (isinstance(item, int | float) and abs(item) < _MAX_NUMBER):
         return item
     raise ValueError("not a value")
 
