@@ -34,16 +34,18 @@ class Alarm:
         self._link = link
         self._settle = settle or self.arm
         self._handle: Handle | None = None
+        self._at: float | None = None
         self._stopped = False
 
     def arm(self) -> None:
         """Set the timer to the link's next time."""
+        at = None if self._stopped else self._link.next_timer()
+        if at == self._at:
+            return
         if self._handle is not None:
             self._handle.cancel()
-            self._handle = None
-        at = self._link.next_timer()
-        if at is not None and not self._stopped:
-            self._handle = self._loop.call_at(at, self._ring)
+        self._at = at
+        self._handle = None if at is None else self._loop.call_at(at, self._ring)
 
     def stop(self) -> None:
         """Stop the timer for good."""
@@ -51,7 +53,7 @@ class Alarm:
         self.arm()
 
     def _ring(self) -> None:
-        self._handle = None
+        self._handle = self._at = None
         # Event loops may fire slightly early: the link must see its time as reached.
         self._link.tick(max(self._loop.time(), self._link.next_timer() or 0.0))
         self._settle()
