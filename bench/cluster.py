@@ -48,7 +48,7 @@ class Result:
 @contextmanager
 def routers(count: int, foreign: str | None, degree: int | None = None) -> Iterator[list[Router]]:
     """Routers that run and know nobody."""
-    underlay = Underlay(f"wb{os.getpid()}")
+    underlay = Underlay(f"wb{os.getpid()}", subnet="10.99.0.0/22")
     with tempfile.TemporaryDirectory(prefix="weave-bench-") as directory:
         made: list[Router] = []
         try:

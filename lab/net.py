@@ -8,6 +8,7 @@ import os
 import subprocess
 from collections.abc import Sequence
 from dataclasses import dataclass
+from ipaddress import IPv4Network
 from pathlib import Path
 
 _COMMAND_LIMIT_S = 60
@@ -54,12 +55,12 @@ class Host:
 
 
 class Underlay:
-    """A switch with hosts on it. `mtu` applies to every underlay link."""
+    """A switch with hosts on it. `mtu` applies to every underlay link; `subnet` must have room for the hosts."""
 
-    def __init__(self, prefix: str, *, subnet: str = "10.99.0", mtu: int = 1500) -> None:
+    def __init__(self, prefix: str, *, subnet: str = "10.99.0.0/24", mtu: int = 1500) -> None:
         self.prefix = prefix
         self.switch = f"{prefix}-sw"
-        self._subnet = subnet
+        self._subnet = IPv4Network(subnet)
         self._mtu = mtu
         self.hosts: dict[int, Host] = {}
 
@@ -68,7 +69,7 @@ class Underlay:
         if number in self.hosts:
             return self.hosts[number]
         name = f"{self.prefix}-h{number}"
-        made = Host(number, name, f"{self._subnet}.{number}", f"fd99::{number:x}")
+        made = Host(number, name, str(self._subnet[number]), f"fd99::{number:x}")
         if not (NETNS / self.switch).exists():
             run("ip", "netns", "add", self.switch)
             run("ip", "-n", self.switch, "link", "add", "br0", "type", "bridge", "forward_delay", "0")
@@ -85,10 +86,10 @@ class Underlay:
         peer = ("peer", "name", "eth0", "netns", name, "mtu", mtu)
         run("ip", "-n", self.switch, "link", "add", port, "mtu", mtu, "type", "veth", *peer)
         run("ip", "-n", self.switch, "link", "set", port, "master", "br0", "up")
-        run("ip", "-n", name, "addr", "add", f"{host.address}/24", "dev", "eth0")
+        run("ip", "-n", name, "addr", "add", f"{host.address}/{self._subnet.prefixlen}", "dev", "eth0")
         run("ip", "-n", name, "addr", "add", f"{host.address6}/64", "dev", "eth0", "nodad")
         run("ip", "-n", name, "link", "set", "eth0", "up")
-        run("ip", "-n", name, "route", "add", "default", "via", f"{self._subnet}.254")
+        run("ip", "-n", name, "route", "add", "default", "via", str(self._subnet[-2]))
 
     def container(self, number: int) -> str:
         """The namespace of host `number`'s container, created if needed; not connected to anything."""

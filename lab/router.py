@@ -31,7 +31,7 @@ _CPU_CLOCK = 2
 
 def peer_name(number: int) -> str:
     """The peer name of host `number`."""
-    return f"0a:00:00:00:00:{number:02x}"
+    return f"0a:00:00:00:{number >> 8:02x}:{number & 0xFF:02x}"
 
 
 @dataclass(frozen=True, slots=True)
