@@ -435,8 +435,8 @@ class NameService:
     def metrics(self) -> NameFigures:
         """The figures for metrics."""
         self._count_refused()
-        own = sum(entry.live for table in (self._v4, self._v6) for entry in table.own())
-        live = sum(entry.live for table in (self._v4, self._v6) for entry in table.entries())
+        own = len(self._v4.own()) + len(self._v6.own())
+        live = self._v4.live + self._v6.live
         forwarder = self._forwarder
         latency = list(zip((*BUCKETS_S, math.inf), forwarder.latency, strict=True))
         return NameFigures(own, live, dict(self.counts), forwarder.pending, latency, forwarder.latency_sum)

@@ -47,6 +47,7 @@ class NameTable:
         self._by_name: dict[str, dict[Identity, None]] = {}
         self._by_address: dict[int, dict[Identity, None]] = {}
         self._by_origin: dict[PeerName, dict[Identity, None]] = {}
+        self._own_live: dict[Identity, None] = {}
         self._live: Counter[str] = Counter()
         # Number of names from other peers that were refused: too many, or not representable.
         self.refused = 0
@@ -68,8 +69,8 @@ class NameTable:
         return list(self._sorted)
 
     def own(self) -> list[Entry]:
-        """Our own entries, removed ones included."""
-        return [self._entries[identity] for identity in self._by_origin.get(self._ourself, ())]
+        """Our own entries, without removed ones."""
+        return [self._entries[identity] for identity in self._own_live]
 
     def has(self, name: str) -> bool:
         """Whether a lower-cased name has an address."""
@@ -109,7 +110,7 @@ class NameTable:
         wanted = None if hostname is None else qualified(hostname).lower()
         buried = []
         for entry in self.own():
-            if not entry.live or (wanted is not None and entry.hostname.lower() != wanted):
+            if wanted is not None and entry.hostname.lower() != wanted:
                 continue
             if container in (None, entry.container) and address in (None, entry.address):
                 buried.append(entry.buried(now))
@@ -195,7 +196,10 @@ class NameTable:
         if live and not was:
             self._by_name.setdefault(name, {})[identity] = None
             self._by_address.setdefault(identity.address, {})[identity] = None
+            if identity.origin == self._ourself:
+                self._own_live[identity] = None
         elif was and not live:
+            self._own_live.pop(identity, None)
             _drop(self._by_name, name, identity)
             _drop(self._by_address, identity.address, identity)
 
