@@ -121,6 +121,7 @@ def test_flows_outlive_the_router() -> None:
         assert fastdp(made, 1)["Adopted"]
 
 
+@pytest.mark.slow
 def test_programs_after_devices() -> None:
     """The same host with the right to load programs, without it, and told to use sleeve alone: nothing is left over."""
     with cluster(fastdp=True) as made:

@@ -68,6 +68,7 @@ def test_changed_while_it_runs() -> None:
         made.await_links(mesh_links(3))
 
 
+@pytest.mark.slow
 def test_a_mesh_gets_a_password_router_by_router_and_loses_it_again() -> None:
     """As a rolling update does it: at every moment all reach all."""
     with cluster(fastdp=True) as made:

@@ -162,6 +162,7 @@ def test_w11_wrong_password() -> None:
         workflows.w11_wrong_password(made, wrong=3)
 
 
+@pytest.mark.slow
 def test_w12_partition() -> None:
     """Cut off, it is noticed by heartbeats and its names go; healed, names, ring and traffic are as before."""
     with cluster(ipam=RANGE, dns=True) as made:

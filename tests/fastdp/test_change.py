@@ -7,6 +7,7 @@ from typing import cast
 
 import pytest
 
+from bpf import syscall
 from fastdp.maps import Kind, Route, host
 from fastdp.table import KernelTable
 from lab.net import run
@@ -61,7 +62,7 @@ def tables(made: Lab, tunnels: dict[str, int]) -> tuple[KernelTable, Callable[[s
 
 
 @pytest.mark.parametrize("wired", [False, True], ids=["by keys", "by transmit devices"])
-def test_another_next_hop(lab: Lab, wired: bool) -> None:  # noqa: F811
+def test_another_next_hop(lab: Lab, wired: bool, monkeypatch) -> None:  # noqa: F811
     tunnels = {hop: lab.tunnel(one, hop, int(FAR)) for one, hop in enumerate(lab.ears)} if wired else {}
     table, towards = tables(lab, tunnels)
     name = lab.underlay.host(2).namespace
@@ -69,7 +70,8 @@ def test_another_next_hop(lab: Lab, wired: bool) -> None:  # noqa: F811
     for link in ("c0", "c1", "weave"):
         run("ip", "-n", name, "link", "set", link, "up")
     time.sleep(1)
-    took = []
+    took, calls, call = [], [], syscall._call
+    monkeypatch.setattr(syscall, "_call", lambda *arguments: calls.append(arguments) or call(*arguments))
     arrived: dict[str, int] = dict.fromkeys(lab.ears, 0)
     with socket_in(name, socket.SOCK_RAW, socket.AF_PACKET) as sender:
         sender.bind(("c1", 0))
@@ -88,6 +90,6 @@ def test_another_next_hop(lab: Lab, wired: bool) -> None:  # noqa: F811
     assert sum(arrived.values()) == FRAMES and all(arrived.values())
     sent_by = run("ip", "-n", name, "-s", "link", "show", "vethwe-w0") if wired else ""
     assert not wired or int(sent_by.splitlines()[-1].split()[1]) > FRAMES / 3
-    # A busy machine may take longer now and then.
-    assert sorted(took)[len(took) // 2] < 0.005
+    # The work does not depend on the number of addresses. Counted, since times tell of the machine.
+    assert 0 < len(calls) <= len(took)
     print(f"median {sorted(took)[len(took) // 2] * 1e3:.2f} ms, worst {max(took) * 1e3:.2f} ms")

@@ -276,6 +276,7 @@ def table() -> NameTable:
     return NameTable(PeerName(1), "weave.local.", lambda name: True, lambda name, address: None)
 
 
+@pytest.mark.slow
 def test_a_hundred_thousand_names_travel_in_parts() -> None:
     ours, theirs = table(), table()
     ours.receive(names(100_000), 5)

@@ -141,6 +141,7 @@ def test_many_containers_in_a_row():
         wait_until("nothing left", lambda: known(host) == before, 60)
 
 
+@pytest.mark.slow
 def test_swarm():
     """Services on two hosts, by the managed plugin; virtual addresses need IPVS in the kernel."""
     with docker_hosts(2, "ws") as (one, two):

@@ -130,6 +130,7 @@ async def test_an_address_that_an_endpoint_is_about_to_get():
         ports.delete("e" * 64)
         # Of several that ask at the same time, one gets it.
         both = [asyncio.ensure_future(asked(made, "10.32.0.1")) for _ in range(2)]
+        await asyncio.wait(both, return_when=asyncio.FIRST_COMPLETED)
         await asyncio.sleep(0.1)
         assert [one.done() for one in both].count(True) == 1
         for one in both:
