@@ -78,7 +78,7 @@ def holders(owned: Mapping[str, Held]) -> dict[str, Held]:
     At its start it frees the addresses of containers whose identifier Docker does not know. Its own network plugin
     uses each address as its identifier.
     """
-    found = {}
+    found: dict[str, Held] = {}
     for ident, held in owned.items():
         if ident.startswith(_DOCKER_HOLDERS):
             found |= {cidr.partition("/")[0]: Held(False, (cidr,)) for cidr in held.cidrs}
