@@ -275,7 +275,11 @@ def test_what_others_left_goes_and_so_does_ours() -> None:
         words = ("src", "10.99.0.1/32", "dst", "10.99.0.2/32", "proto", "udp", "dir", "out", *mark)
         ip(made, 1, "xfrm", "policy", "add", *words, *template)
         start(made, 2)
-        assert "0x20000" not in ip(made, 1, "xfrm", "policy") and states(made, 1) == 3
+        assert "0x20000" not in ip(made, 1, "xfrm", "policy")
+        left = ip(made, 1, "xfrm", "state")
+        assert [f"spi {0x1000 + number:#010x}" in left for number in range(3)] == [False, False, True]
+        # If both routers dialled at once, associations of the connection that lost stay for half a minute.
+        wait_until("only one link's associations beside the foreign one", lambda: states(made, 1) == 3, 60, 2.0)
         made.routers[1].stop()
         host = made.underlay.host(1)
         assert states(made, 1) >= 3 and TABLE in run(*inside(host.namespace, "nft", "list", "tables"))
