@@ -24,7 +24,7 @@ INTRODUCTION_TIMEOUT_S = 60.0
 # How long the dialling side waits for the first message, if it needs that before it sends its own.
 DIALER_WAIT_S = 0.5
 # With several passwords it waits no longer than a peer with one needs: this and three times the way there and back.
-PEER_ANSWERS_S = 0.1
+PEER_ANSWERS_S = 0.05
 _LENGTH = 4
 _KEY = bytes((ExtensionTag.KEY,))
 # Largest handshake that is buffered for a caller of unknown name; a feature map has a few hundred bytes.

@@ -256,7 +256,7 @@ def test_two_passwords_towards_one_that_waits_for_nobody() -> None:
     assert acceptor.result is not None
 
 
-@pytest.mark.parametrize(("there_and_back", "waits"), [(0.0, 0.1), (0.05, 0.25), (0.3, DIALER_WAIT_S)])
+@pytest.mark.parametrize(("there_and_back", "waits"), [(0.0, 0.05), (0.05, 0.2), (0.3, DIALER_WAIT_S)])
 def test_two_of_ours_with_two_passwords_do_not_wait_for_each_other(there_and_back: float, waits: float) -> None:
     """The dialling side speaks when a peer with one password would have spoken."""
     dialer = side(True, passwords=(b"a", b"b"))
