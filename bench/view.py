@@ -49,7 +49,7 @@ def add_view(network: Network, node: Node) -> View:
     service: Any = _Service(node)
     log = logging.getLogger("bench")
     source = Source(service, nothing, None, nothing, list, "", Policy(expected=False))
-    view = View(source, Journal(None, log), log, lambda: 1e9 + network.clock.now())
+    view = View(source, Journal(None, log), log, lambda: 1e9 + network.clock.now(), network.clock.call_later)
     view.begin()
 
     def turn() -> None:

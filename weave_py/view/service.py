@@ -53,14 +53,24 @@ if TYPE_CHECKING:
 Handler = Callable[[Mapping[str, Any]], Awaitable[Any]]
 
 
+def _call_later(delay: float, call: Callable[[], None]) -> None:
+    asyncio.get_running_loop().call_later(delay, call)
+
+
 class View:
     """A listener of the channel (`mesh.interfaces.Gossiper`)."""
 
     def __init__(
-        self, source: Source, journal: Journal, log: logging.Logger, clock: Callable[[], float] = time.time
+        self,
+        source: Source,
+        journal: Journal,
+        log: logging.Logger,
+        clock: Callable[[], float] = time.time,
+        later: Callable[[float, Callable[[], None]], object] = _call_later,
     ) -> None:
         self.source = source
         self._clock = clock
+        self._later = later
         self.entries = Entries(source.service.topology.ourself.uid)
         self.collector = Collector(source, clock())
         self.journal = journal
@@ -171,7 +181,7 @@ class View:
         self.source.service.router.guards[Guard.VIEWS_REFUSED] = self.entries.dropped
         if now >= self._next_echo:
             self._next_echo = now + _ECHO_S + len(self._neighbours()) * _ECHO_S_PER_PEER
-            asyncio.get_running_loop().call_later(_QUIET_AFTER_S, self._echo)
+            self._later(_QUIET_AFTER_S, self._echo)
         # Counters of all links take long to read: often only while a page shows them.
         measure = now >= self._next_measure or self.followers > 0
         if measure:

@@ -1,0 +1,8 @@
+"""Views of simulated routers, as their benchmark runs them."""
+
+from bench.view import run
+
+
+def test_all_know_all_and_idle_ones_send_little():
+    _, bytes_per_s, all_known = run(5, None, viewed=True)
+    assert all_known and 0 < bytes_per_s < 2000
