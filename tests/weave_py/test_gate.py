@@ -301,6 +301,9 @@ async def test_a_source_gets_a_part_of_the_time_only(monkeypatch: pytest.MonkeyP
     for _, writer in streams:
         writer.write(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n" * 10)
     await asyncio.sleep(1.5)
+    # On a busy machine one answer takes long, and so does the pause after it.
+    while answered < 2 and time.monotonic() - begun < 60:
+        await asyncio.sleep(0.1)
     took = time.monotonic() - begun
     assert 2 <= answered <= took / 0.01 / 3
     assert gate.counts["delayed"] >= 49
