@@ -2,12 +2,12 @@
 
 import os
 
-_SBIN = "/usr/sbin:/sbin"
+_SYSTEM_PATH = "/usr/sbin:/sbin:/usr/bin:/bin"
 
 
 def find_program(name: str) -> str | None:
-    """The path of a program in PATH or in sbin, which a service's PATH may lack."""
+    """The path of a program in PATH or in the system's directories, which a service's PATH may lack."""
     # Imported late: shutil loads three compression libraries, and most routers run no program.
     import shutil
 
-    return shutil.which(name, path=os.pathsep.join((os.environ.get("PATH", ""), _SBIN)))
+    return shutil.which(name, path=os.pathsep.join((os.environ.get("PATH", ""), _SYSTEM_PATH)))

@@ -8,7 +8,6 @@ from collections.abc import Iterator
 
 import pytest
 
-from lab.net import patience
 from lab.router import socket_in, wait_until
 from tests.clusters import Cluster, cluster, mesh_links
 from tests.frames import ETHERTYPE
@@ -83,7 +82,7 @@ def test_only_members_hosts_get_a_groups_frames(slow: tuple[int, ...]) -> None:
             with member(site.containers[3], group):
                 begun = time.monotonic()
                 wait_until("the member's host", lambda m=mac: site.reached(1, m) == {3}, 10, 0.0)  # type: ignore[misc]
-                assert time.monotonic() - begun < 2.0 * patience()
+                assert time.monotonic() - begun < 2.0
                 wait_until("from every host", lambda m=mac: site.reached(4, m) == {3}, 10)  # type: ignore[misc]
                 with member(site.containers[2], group):
                     wait_until("both", lambda m=mac: site.reached(1, m) == {2, 3}, 10)  # type: ignore[misc]

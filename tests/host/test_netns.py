@@ -138,7 +138,7 @@ def test_a_lock_is_for_one_at_a_time() -> None:
         assert order == ["first", "second"]
 
 
-def test_work_apart_sees_none_of_the_hosts_links():
+def test_work_apart_has_a_namespace_of_its_own():
     before = os.readlink("/proc/thread-self/ns/net")
     assert netns.apart(lambda: os.readlink("/proc/thread-self/ns/net")) != before
     assert os.readlink("/proc/thread-self/ns/net") == before
