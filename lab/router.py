@@ -8,6 +8,7 @@ import ctypes
 import http.client
 import json
 import os
+import select
 import signal
 import socket
 import subprocess
@@ -277,10 +278,15 @@ class Router:
 
 
 def _alive(pid: int) -> bool:
+    """Whether any thread of a process runs. Source: pidfd_open(2)."""
     try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except OSError:
+        descriptor = os.pidfd_open(pid)
+    except ProcessLookupError:
         return False
+    try:
+        return not select.select([descriptor], [], [], 0)[0]
+    finally:
+        os.close(descriptor)
 
 
 class _HostConnection(http.client.HTTPConnection):

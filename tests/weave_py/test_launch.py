@@ -1,5 +1,6 @@
 """`weave launch`, `stop` and `reset` with a real router in a namespace, and with systemd."""
 
+import fcntl
 import os
 import subprocess
 import sys
@@ -114,6 +115,30 @@ def test_a_failed_replacement_leaves_the_router_to_stop(place: Place) -> None:
     assert launch._alive(pid)
     assert place.weave("stop") == (0, "", "")
     assert not launch._alive(pid)
+
+
+_FIRST_THREAD_ENDS_FIRST = """
+import ctypes, fcntl, os, signal, sys, threading
+lock = open(sys.argv[1], "w")
+fcntl.flock(lock, fcntl.LOCK_EX)
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+print(flush=True)
+signal.sigwait([signal.SIGTERM])
+threading.Timer(0.5, os._exit, [0]).start()
+ctypes.CDLL(None).pthread_exit(None)
+"""
+
+
+def test_stop_waits_for_the_last_thread(tmp_path, monkeypatch):
+    """Else `weave stop --hand-back` and the next `weave launch` find the state locked."""
+    monkeypatch.setenv("WEAVE_RUN_DIR", str(tmp_path))
+    path = tmp_path / "lock"
+    with subprocess.Popen([sys.executable, "-c", _FIRST_THREAD_ENDS_FIRST, path], stdout=subprocess.PIPE) as process:
+        process.stdout.readline()
+        launch._end(process.pid)
+        assert process.poll() == 0
+        with path.open() as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
 def test_the_service_is_stopped_by_its_name(

@@ -337,10 +337,12 @@ def _systemctl(*words: str, check: bool = True) -> bool:
 
 
 def _alive(pid: int) -> bool:
+    """Whether a process may still hold its files and ports: it is shown as a zombie before its last thread ends."""
     try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
+        status = Path(f"/proc/{pid}/status").read_bytes()
     except OSError:
         return False
+    return not (b"\nState:\tZ" in status and b"\nThreads:\t1\n" in status)
 
 
 def _record_pid(pid: int | None) -> None:
