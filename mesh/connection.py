@@ -196,14 +196,19 @@ class Connection:
         if self.state is State.CLOSED:
             return
         self.bytes_in += len(data)
-        self._guarded(lambda: self._receive(data))
+        try:
+            self._receive(data)
+        except MeshError as error:
+            self.close(error)
 
     def send(self, tag: int, payload: bytes = b"") -> None:
         """Send one message now. An error ends the connection and is not raised to the caller."""
         if self._codec is None or self.state is State.CLOSED:
             return
-        codec = self._codec
-        self._guarded(lambda: self._put(codec.encode(bytes((tag,)) + payload)))
+        try:
+            self._put(self._codec.encode(bytes((tag,)) + payload))
+        except MeshError as error:
+            self.close(error)
 
     def close(self, error: Exception) -> None:
         """End the connection for this reason; a second call changes nothing."""

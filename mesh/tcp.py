@@ -7,17 +7,18 @@ unsent bytes are discarded. Source: docs/protocol/handshake.md.
 """
 
 import asyncio
+import contextlib
 import logging
 import os
 import resource
 import socket
 import struct
 import time
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from ipaddress import ip_address
 from random import Random
-from typing import cast
+from typing import Any, cast
 
 from mesh.address_watch import AddressWatch
 from mesh.config import LIMITS, TIMING, Limits, MeshConfig, Timing
@@ -35,12 +36,14 @@ _KEEPALIVE_S = 15
 _LOOK_AGAIN_S = 0.01
 # Connections accepted at once from all sources together; each source has a smaller limit of its own.
 _ACCEPT_BURST = 200
+_BACKLOG = 1024
 _ACCEPT_INTERVAL_S = 0.001
 _ACCEPT_RETRY_S = 0.05
 _LOG_AGAIN_S = 60.0
 # Callers in the handshake may use one part in this many of the process's file descriptors, and so may our own calls.
 _DESCRIPTOR_SHARE = 8
 _WRITE_BUFFER_BYTES = 256 << 10
+_GATHERED_BYTES = 32 << 10
 
 
 class LoopScheduler:
@@ -67,6 +70,7 @@ class _Stream(asyncio.Protocol):
         self._local = ("", 0)
         self._remote = ("", 0)
         self._given_up = False
+        self._gathered = bytearray()
 
     def give_up(self) -> bool:
         """The time to connect is over. Returns False if the connection was made already.
@@ -114,6 +118,7 @@ class _Stream(asyncio.Protocol):
     def eof_received(self) -> bool:
         if self._connection is not None:
             self._connection.lost("EOF")
+        self.flush()
         return False
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -137,15 +142,25 @@ class _Stream(asyncio.Protocol):
     # --- the core's `Wire` ---
 
     def send(self, data: bytes) -> None:
-        if self._transport is not None and not self._transport.is_closing():
+        """The messages of one turn of the event loop leave together, and wake the peer once."""
+        if not self._gathered:
+            self._service.flush_soon(self)
+        self._gathered += data
+        if len(self._gathered) >= _GATHERED_BYTES:
+            self.flush()
+
+    def flush(self) -> None:
+        data, self._gathered = self._gathered, bytearray()
+        if data and self._transport is not None and not self._transport.is_closing():
             self._transport.write(data)
 
     def abort(self) -> None:
+        self.flush()
         if self._transport is not None:
             self._transport.abort()
 
     def unsent(self) -> int:
-        return 0 if self._transport is None else self._transport.get_write_buffer_size()
+        return 0 if self._transport is None else self._transport.get_write_buffer_size() + len(self._gathered)
 
     def tcp_info(self) -> bytes:
         """The kernel's struct tcp_info; empty once the stream is closed."""
@@ -182,7 +197,10 @@ class MeshService:
         self._listen_sockets: list[socket.socket] = []
         self._tasks: set[asyncio.Task[None]] = set()
         self._watch: AddressWatch | None = None
+        self._unflushed: list[_Stream] = []
         limits = _within_descriptors(limits)
+        # Few enough that none of them is dropped for the next ones before it could speak.
+        self._calls_at_once = max(1, limits.unidentified // 8)
         self._dialling = asyncio.Semaphore(limits.dials)
         self.router = Router(
             config,
@@ -243,6 +261,17 @@ class MeshService:
         """Stop dialling these."""
         self.router.forget(peers)
 
+    def flush_soon(self, stream: _Stream) -> None:
+        """Have a stream send its gathered bytes at the end of this turn."""
+        if not self._unflushed:
+            self._loop.call_soon(self._flush)
+        self._unflushed.append(stream)
+
+    def _flush(self) -> None:
+        streams, self._unflushed = self._unflushed, []
+        for stream in streams:
+            stream.flush()
+
     def tcp_info(self, connection: Connection) -> bytes:
         """The kernel's struct tcp_info of a connection; empty once its stream is closed."""
         return connection.wire.tcp_info() if isinstance(connection.wire, _Stream) else b""
@@ -302,7 +331,8 @@ class MeshService:
                 try:
                     # A busy router sees the time-out before a connection that was made in time, so it looks again.
                     for wait in (self._timing.dial_timeout, _LOOK_AGAIN_S):
-                        await asyncio.wait({dial}, timeout=wait)
+                        if not dial.done():
+                            await asyncio.wait({dial}, timeout=wait)
                     if not dial.done() and stream.give_up():
                         raise TimeoutError
                     await dial
@@ -322,7 +352,7 @@ class MeshService:
         said = -_LOG_AGAIN_S
         while True:
             try:
-                accepted, caller = await self._loop.sock_accept(sock)
+                calls = [await self._loop.sock_accept(sock), *_waiting_calls(sock, self._calls_at_once - 1)]
             except OSError as error:
                 # No file descriptor is left, or the peer gave up: the listener must survive both.
                 if self._loop.time() - said >= _LOG_AGAIN_S:
@@ -330,18 +360,21 @@ class MeshService:
                     said = self._loop.time()
                 await asyncio.sleep(_ACCEPT_RETRY_S)
                 continue
-            if self.router.may_call(_address(caller)[0]):
-                try:
-                    await self._loop.connect_accepted_socket(lambda: _Stream(self, 0), accepted)
-                except OSError:
-                    accepted.close()
-            else:
-                accepted.close()
+            await asyncio.gather(*(self._admit(accepted, _address(caller)[0]) for accepted, caller in calls))
             now = self._loop.time()
-            tokens = min(_ACCEPT_BURST, tokens + (now - last) / _ACCEPT_INTERVAL_S) - 1
+            tokens = min(_ACCEPT_BURST, tokens + (now - last) / _ACCEPT_INTERVAL_S) - len(calls)
             last = now
             if tokens < 0:
                 await asyncio.sleep(-tokens * _ACCEPT_INTERVAL_S)
+
+    async def _admit(self, accepted: socket.socket, host: str) -> None:
+        if not self.router.may_call(host):
+            accepted.close()
+            return
+        try:
+            await self._loop.connect_accepted_socket(lambda: _Stream(self, 0), accepted)
+        except OSError:
+            accepted.close()
 
     def _spawn(self, work: Coroutine[None, None, None], what: str) -> None:
         task = self._loop.create_task(self._watched(work, what))
@@ -353,6 +386,13 @@ class MeshService:
             await work
         except Exception:
             self._log.exception("unexpected error while %s", what)
+
+
+def _waiting_calls(listener: socket.socket, most: int) -> Iterator[tuple[socket.socket, Any]]:
+    """Accept further callers at once: a busy router's turns are long, and with one call in each most would time out."""
+    with contextlib.suppress(OSError):
+        for _ in range(most):
+            yield listener.accept()
 
 
 def _within_descriptors(limits: Limits) -> Limits:
@@ -375,7 +415,7 @@ def listening_sockets(host: str, port: int) -> list[socket.socket]:
         if family == socket.AF_INET6:
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0 if not host else 1)
         sock.bind((host, port))
-        sock.listen(128)
+        sock.listen(_BACKLOG)
     except OSError:
         sock.close()
         raise
