@@ -16,10 +16,11 @@ import time
 from collections.abc import Callable
 from random import Random
 
+from mesh.links import Link
 from mesh.names import PeerName
 from mesh.routes import Routes
 from mesh.topology import Topology
-from mesh.topology_wire import Described, Link, decode_stream, encode_messages, encode_pair, encode_stream
+from mesh.topology_wire import Described, decode_stream, encode_messages, encode_pair, encode_stream
 
 OURSELF = PeerName(1)
 CHUNK = 4 << 20

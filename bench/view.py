@@ -38,6 +38,7 @@ class _Nothing:
     """No data path of its own, no addresses, no names."""
 
     ipam = names = None
+    changes = 0
 
     def links(self) -> tuple[()]:
         return ()

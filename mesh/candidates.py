@@ -5,6 +5,7 @@ from functools import lru_cache
 from ipaddress import ip_address
 
 from mesh.config import Limits, MeshConfig
+from mesh.links import Link, links_to
 from mesh.names import PeerName
 from mesh.topology import Topology
 
@@ -23,16 +24,30 @@ class Candidates:
         self._config = config
         self._limits = limits
 
-    def addresses(self, absent: Collection[PeerName]) -> Iterator[tuple[PeerName, str]]:
+    def addresses(self, absent: set[PeerName]) -> Iterator[tuple[PeerName, str]]:
         """(peer, address) for each listed link to one of the peers that are not connected."""
         for name in self._topology.names():
             entry = self._topology.get(name)
             if entry is None:
                 continue
-            for remote in entry.links.keys() & absent:
-                link = entry.links[remote]
+            for link in links_to(entry.links, absent):
                 if link.address:
-                    yield remote, link.address if link.outbound else with_port(link.address, self._config.port)
+                    yield link.remote, self._listening(link)
+
+    def one_address_each(self, names: Collection[PeerName]) -> dict[PeerName, str]:
+        """An address of each of these peers, if possible one at which another router has reached it."""
+        found: dict[PeerName, str] = {}
+        sought = set(names)
+        for entry in filter(None, map(self._topology.get, self._topology.names())):
+            for link in links_to(entry.links, sought):
+                if link.address:
+                    found[link.remote] = self._listening(link)
+                    if link.outbound:
+                        sought.remove(link.remote)
+        return found
+
+    def _listening(self, link: Link) -> str:
+        return link.address if link.outbound else with_port(link.address, self._config.port)
 
     def degree(self, name: PeerName) -> int:
         entry = self._topology.get(name)
@@ -50,7 +65,7 @@ class Candidates:
             return theirs < ours
         return name < self._topology.ourself.name
 
-    def hosts(self, names: Collection[PeerName]) -> dict[str, PeerName]:
+    def hosts(self, names: set[PeerName]) -> dict[str, PeerName]:
         """These peers by host."""
         return {host_of(address): name for name, address in self.addresses(names)}
 

@@ -112,6 +112,8 @@ class ConnectionMaker:
         # Addresses given with a port. A peer that called us from an address need not listen on that port.
         self._explicit: set[str] = set()
         self._discovered: set[str] = set()
+        # With `--mesh-degree`: the peer for which each discovered address was chosen.
+        self._owners: dict[str, PeerName] = {}
         # Discovered addresses of peers that will dial us, as both ends learn of each other at about the same time.
         self._awaited: set[str] = set()
         # Peers lost because this host lost an address: peer's address -> (uid of the ended connection, time to give
@@ -355,18 +357,20 @@ class ConnectionMaker:
         if lacking <= 0:
             return {target.address for target in self._targets.values() if target.state is TargetState.ATTEMPTING}
         willing = {name for name in missing if self._candidates.has_room(name)}
-        by_peer = dict(self._candidates.addresses(willing))
-        known = set(by_peer.values())
-        kept = {address for address in self._targets if address in known and not self.is_direct(address)}
+        by_peer = self._candidates.one_address_each(willing)
+        owners = {address: name for name, address in by_peer.items()}
+        kept = {address for address in self._targets if address in owners and not self.is_direct(address)}
         # While a failed address waits for its next attempt, another one takes its place.
         promising = [address for address in kept if self._targets[address].last_error is None]
         more = max(0, lacking - len(promising))
         # Random ones among the peers with the fewest neighbours: degrees even out, and the graph stays random.
-        fewest = sorted(by_peer, key=lambda name: (self._candidates.degree(name), name))[
-            : _CANDIDATES_PER_NEIGHBOUR * more
-        ]
+        # Equal ones in random order too, or all routers that start together would call the same few.
+        ranked = sorted(by_peer, key=lambda name: self._candidates.degree(name) + self._rng.random())
+        fewest = ranked[: _CANDIDATES_PER_NEIGHBOUR * more]
         candidates = sorted({by_peer[name] for name in fewest} - kept)
-        return kept | set(self._rng.sample(candidates, min(more, len(candidates))))
+        chosen = kept.union(self._rng.sample(candidates, min(more, len(candidates))))
+        self._owners = {address: owners[address] for address in chosen}
+        return chosen
 
     def _suspended(self, target: Target, callers: set[str]) -> bool:
         """Whether the peer at this address has a connection to us that it dialled itself."""
@@ -385,10 +389,11 @@ class ConnectionMaker:
             return
         self._rng.shuffle(due)
         room = degree - len(self._mesh.connections) - attempting
-        reached = self._candidates.hosts(set(self._mesh.routes.unicast_all)) if due else {}
+        unnamed = any(target.name is None and target.address not in self._owners for target in due)
+        reached = self._candidates.hosts(set(self._mesh.routes.unicast_all)) if unnamed else {}
         settled = now - self._quiet_since >= self._timing.request_timeout
         for target in due:
-            name = target.name or reached.get(host_of(target.address))
+            name = target.name or self._owners.get(target.address) or reached.get(host_of(target.address))
             reachable = name is not None and name in self._mesh.routes.unicast_all
             if reachable and name is not None and not self._candidates.has_room(name):
                 continue

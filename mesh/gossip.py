@@ -181,7 +181,9 @@ class Channels:
     def periodic(self) -> None:
         """Send every channel's whole state to random neighbours."""
         self._topology.periodic()
-        for name in self._users:
+        for name, user in self._users.items():
+            if user.gossip() is None:
+                continue
             for connection in self._random_neighbours(None):
                 connection.outbox.add_whole(name)
                 self._wait(connection)
@@ -228,7 +230,8 @@ class Channels:
         self._flush.request()
 
     def _send_unicast(self, destination: PeerName, payload: bytes) -> None:
-        hop = self._mesh.fresh_routes().unicast_all.get(destination)
+        is_neighbour = destination in self._mesh.connections
+        hop = destination if is_neighbour else self._mesh.fresh_routes().unicast_all.get(destination)
         if hop is None:
             raise GossipError(f"unknown relay destination: {format_peer_name(destination)}")
         connection = self._mesh.connections.get(hop)

@@ -26,21 +26,19 @@ class Pending:
 class Outbox:
     """The waiting gossip of one connection, by channel, and pending broadcasts by channel and source."""
 
-    __slots__ = ("_limits", "_size", "broadcasts", "gossip", "hearsay", "names", "notices")
+    __slots__ = ("_limits", "_size", "broadcasts", "gossip", "names", "notices")
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
         self.names: set[PeerName] = set()
         self.notices: set[PeerName] = set()
-        # Names whose notices are only needed as long as the neighbour has no link to them.
-        self.hearsay: set[PeerName] = set()
         self.gossip: dict[str, Pending] = {}
         self.broadcasts: dict[tuple[str, PeerName], Pending] = {}
         # What was added since the last `take`, in bytes.
         self._size = 0
 
     def __bool__(self) -> bool:
-        return bool(self.names or self.notices or self.hearsay or self.gossip or self.broadcasts)
+        return bool(self.names or self.notices or self.gossip or self.broadcasts)
 
     def add_gossip(self, channel: str, message: bytes) -> None:
         """Add a message to the neighbour, unless an equal message or the whole state already waits."""
@@ -82,10 +80,10 @@ class Outbox:
             self.broadcasts.clear()
             self._size = 0
 
-    def take_topology(self) -> tuple[set[PeerName], set[PeerName], set[PeerName]]:
-        """Take the names whose entries are to be sent, those whose notices are, and the hearsay."""
-        taken = self.names, self.notices, self.hearsay
-        self.names, self.notices, self.hearsay = set(), set(), set()
+    def take_topology(self) -> tuple[set[PeerName], set[PeerName]]:
+        """Take the names whose entries are to be sent, and those whose notices are."""
+        taken = self.names, self.notices
+        self.names, self.notices = set(), set()
         return taken
 
     def take(self) -> tuple[dict[str, Pending], dict[tuple[str, PeerName], Pending]]:

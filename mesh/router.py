@@ -536,7 +536,7 @@ class Router:
         self.guards[Guard.PEERS_REFUSED] = self.topology.refused
         if merge.our_version_bumped:
             self._topology_gossip.announce()
-        for name in merge.new - self.routes.unicast_all.keys():
+        for name in merge.new.difference(self.routes.unicast_all):
             self._newcomers.setdefault(name, self._scheduler.now() + self._patience)
         if merge.new or merge.our_version_bumped:
             self._recalculation.request()
@@ -581,6 +581,7 @@ class Router:
         self._wait_to_beat()
         for connection in list(self._connections.values()):
             connection.heartbeat()
+        self._topology_gossip.send_digests()
 
     def _wait_to_beat(self) -> None:
         wait = until_beat(self._timing.heartbeat, self._scheduler.now() - self._phase)

@@ -9,7 +9,7 @@ gossip. Source: docs/protocol/topology.md, "Routes".
 
 import math
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from random import Random
 
 from mesh.names import UNKNOWN, PeerName
@@ -55,7 +55,8 @@ class Routes:
         self._presume(presumed)
         ourself = self._topology.ourself.name
         self.unicast = self._next_hops(symmetric=True)
-        self.unicast_all = self._next_hops(symmetric=False)
+        settled = self._listed == self._established == self._established_to
+        self.unicast_all = self.unicast if settled else self._next_hops(symmetric=False)
         self._weights = Counter(self.unicast_all.values())
         del self._weights[UNKNOWN]
         self._broadcast = {}
@@ -159,23 +160,17 @@ class Routes:
                 self._below_us |= 1 << number
 
     def _set_row(self, number: int, entry: Entry) -> None:
-        listed = established = 0
-        index = self._index
-        for remote, link in entry.links.items():
-            to = index.get(remote)
-            if to is not None:
-                bit = 1 << to
-                listed |= bit
-                if link.established:
-                    established |= bit
-        if established == listed:
-            # Share one integer between equal rows: a simulation holds a million of them.
-            established = listed
+        listed = self._row_of(entry.links)
+        # Equal rows share one integer.
+        established = listed ^ self._row_of(entry.pending) if entry.pending else listed
         ours = 1 << number
         for to in _bits(established ^ self._established[number]):
             self._established_to[to] ^= ours
         self._listed[number] = listed
         self._established[number] = established
+
+    def _row_of(self, names: Iterable[PeerName]) -> int:
+        return sum([1 << number for number in map(self._index.get, names) if number is not None])
 
     def _presume(self, names: Collection[PeerName]) -> None:
         ours = self._index[self._topology.ourself.name]
@@ -206,6 +201,8 @@ class Routes:
         while level:
             level.sort(key=by_name)
             order += level
+            if len(order) == len(self._index):
+                break
             following = 0
             for number in level:
                 new = self._row(number, symmetric) & ~reached
@@ -223,6 +220,9 @@ class Routes:
         ourself = self._index.get(self._topology.ourself.name)
         start = self._index.get(source)
         if ourself is None or start is None:
+            return ()
+        if not self._row(ourself, symmetric) & ~(self._row(start, symmetric) | 1 << start) and start != ourself:
+            # The source reaches all our neighbours itself, as in a full mesh.
             return ()
         reached = level = 1 << start
         ours = 1 << ourself

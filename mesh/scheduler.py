@@ -34,6 +34,11 @@ def until_beat(interval: float, now: float) -> float:
     return wait if wait > interval / 10 else wait + interval
 
 
+def tick_interval(peers: int) -> float:
+    """Seconds between two rounds of work that looks at every peer. Rounds coincide with heartbeats."""
+    return 5.0 if peers < 30 else 10.0 if peers < 80 else 30.0
+
+
 _QUIET_S = 1.0
 _PROMPT_CALLS = 4
 

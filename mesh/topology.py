@@ -12,11 +12,11 @@ from random import Random
 from typing import NamedTuple
 
 from mesh.config import LIMITS, Limits
+from mesh.links import Link, pending_ends
 from mesh.names import PeerName
 from mesh.shortids import ShortIds
 from mesh.topology_wire import (
     Described,
-    Link,
     Pair,
     count_links,
     decode_pair,
@@ -39,10 +39,9 @@ class Entry:
     """One peer, as last heard. Immutable, and shared between the topologies of one process."""
 
     __slots__ = (
-        "_established",
         "_fingerprint",
-        "_messages",
         "_pair",
+        "_pending",
         "_summary",
         "has_short_id",
         "links",
@@ -72,9 +71,8 @@ class Entry:
         self.links: Mapping[PeerName, Link] = {} if links is None else links
         self._pair: Pair | None = None
         self._summary: bytes | None = None
-        self._messages: bytes | None = None
         self._fingerprint: int | None = None
-        self._established: int | None = None
+        self._pending: tuple[PeerName, ...] | None = None
 
     def but(
         self,
@@ -95,17 +93,17 @@ class Entry:
         )
 
     @property
-    def established(self) -> int:
-        """How many of its links the peer calls established."""
-        if self._established is None:
-            self._established = sum(link.established for link in self.links.values())
-        return self._established
+    def pending(self) -> tuple[PeerName, ...]:
+        """The remote ends of the links that the peer does not call established."""
+        if self._pending is None:
+            self._pending = pending_ends(self.links)
+        return self._pending
 
     @property
     def pair(self) -> Pair:
         """The entry's bytes in our own encoding."""
         if self._pair is None:
-            self._pair = encode_pair(self._described(dict(self.links)))
+            self._pair = encode_pair(self._described(self.links))
         return self._pair
 
     @property
@@ -115,15 +113,13 @@ class Entry:
             self._summary = encode_summary(self._described({})) if self._pair is None else self._pair.summary
         return self._summary
 
-    def _described(self, links: dict[PeerName, Link]) -> Described:
+    def _described(self, links: Mapping[PeerName, Link]) -> Described:
         return Described(self.name, self.nickname, self.uid, self.version, self.short_id, self.has_short_id, links)
 
     @property
     def messages(self) -> bytes:
         """The entry as gob messages, to follow our type definitions."""
-        if self._messages is None:
-            self._messages = encode_messages(self.pair)
-        return self._messages
+        return encode_messages(self.pair)
 
     @property
     def fingerprint(self) -> int:
@@ -211,8 +207,8 @@ class Topology:
 
     def count_links(self) -> tuple[int, int]:
         """How many links all peers list: established ones, and others."""
-        established = sum(entry.established for entry in self._peers.values())
-        return established, sum(len(entry.links) for entry in self._peers.values()) - established
+        pending = sum(len(entry.pending) for entry in self._peers.values())
+        return self._all_links - pending, pending
 
     def nickname(self, name: PeerName) -> str:
         entry = self._peers.get(name)
@@ -327,7 +323,7 @@ class Topology:
                 new.add(entry.name)
                 self._put(entry)
         for entry in entries:
-            for remote in entry.links.keys() - self._peers.keys():
+            for remote in set(entry.links).difference(self._peers):
                 placeholder = Entry(remote)
                 if self._has_room(placeholder):
                     self._put(placeholder)
@@ -372,7 +368,8 @@ class Topology:
         self._known[entry.summary] = entry.name
         self.digest = (self.digest + entry.fingerprint) & _MASK
         self.changed.add(entry.name)
-        self._settled = False
+        if self._settled and (old is None or not set(entry.links).issuperset(old.links)):
+            self._settled = False
 
     def _drop(self, entry: Entry) -> None:
         del self._peers[entry.name]
@@ -448,7 +445,7 @@ class Topology:
             for entry in level:
                 if len(reached) == len(peers):
                     break
-                for remote in entry.links.keys() - reached:
+                for remote in set(entry.links) - reached:
                     linked = peers.get(remote)
                     if linked is not None:
                         reached.add(remote)

@@ -17,6 +17,7 @@ Source: docs/protocol/topology.md, "Announcements"; docs/protocol/extensions.md,
 import logging
 import struct
 from collections.abc import Iterable, Mapping
+from operator import attrgetter
 from random import Random
 from typing import Protocol
 
@@ -38,6 +39,7 @@ _NAME_SIZE = 6
 # Largest update in bytes, before encryption: well below the 10 MiB at which 2.8 closes the connection.
 _CHUNK_BYTES = 4 << 20
 _BATCH_NAMES = 512
+_SPEAKS_SUMMARIES = attrgetter("speaks_summaries")
 
 
 class TopologyMesh(Protocol):
@@ -83,6 +85,8 @@ class TopologyGossip:
         # When our entry changed, and when it did so first after the last announcement.
         self._changed = self._changed_first = 0.0
         self._waiting: set[Connection] = set()
+        # New entries of others that wait to be passed on, and the peers that are known to have each.
+        self._hearsay: dict[PeerName, set[PeerName]] = {}
         self._flush = Coalesced(scheduler, timing.relay_delay, self._flush_waiting, prompt=timing.relay_prompt)
         self._changed_since_periodic: set[PeerName] = set()
         self._rotation: list[PeerName] = []
@@ -128,15 +132,16 @@ class TopologyGossip:
         self._announcing.clear()
         self._spread(names, exclude=None)
 
-    def periodic(self) -> None:
-        """Every 30 s: a digest to our own kind; changes and a part of all entries to 2.8."""
-        names = self._slice()
+    def send_digests(self) -> None:
+        """With the heartbeats, so that they wake nobody: a digest to some neighbours of our own kind."""
         for connection in self._random_neighbours(None):
             if connection.speaks_summaries:
                 self._send_digest(connection)
-            else:
-                connection.outbox.names |= names
-                self._wait(connection)
+
+    def periodic(self) -> None:
+        """Every 30 s: changes and a part of all entries to 2.8."""
+        if self._has_neighbours_without_summaries():
+            self._queue_entries(self._slice(), exclude=None)
         self._changed_since_periodic.clear()
         self._forget_old()
 
@@ -269,6 +274,8 @@ class TopologyGossip:
                     self._note_newer(name, version, uid, connection)
             elif (version, uid) < (entry.version, entry.uid):
                 theirs_older.add(name)
+            elif name in self._hearsay:
+                self._hearsay[name].add(connection.name)
         self._send_want(connection, wanted)
         if whole:
             theirs_older.update(name for name in self._described() if name not in listed)
@@ -337,27 +344,44 @@ class TopologyGossip:
         A router tells all neighbours of its own entry, so nobody else tells those. What gets lost on such a link is
         found by the next digest.
         """
+        if self._has_neighbours_without_summaries():
+            self._queue_entries(names, exclude)
+        ours = self._topology.ourself
+        if ours.name in names:
+            # Everybody needs it, so a short entry is sent without waiting for requests.
+            short = len(ours.links) <= self._limits.short_entry
+            for connection in self._kin().values():
+                (connection.outbox.names if short else connection.outbox.notices).add(ours.name)
+                self._wait(connection)
+        for name in names - {ours.name}:
+            self._hearsay[name] = {name} if exclude is None else {name, exclude}
+        self._flush_soon()
+
+    def _has_neighbours_without_summaries(self) -> bool:
+        return not all(map(_SPEAKS_SUMMARIES, self._mesh.connections.values()))
+
+    def _queue_entries(self, names: set[PeerName], exclude: PeerName | None) -> None:
         for connection in self._random_neighbours(exclude):
             if not connection.speaks_summaries:
                 connection.outbox.names |= names
                 self._wait(connection)
-        connections = self._mesh.connections.items()
-        kin = {name: connection for name, connection in connections if connection.speaks_summaries and name != exclude}
-        for name in names:
+
+    def _kin(self) -> dict[PeerName, Connection]:
+        return {name: connection for name, connection in self._mesh.connections.items() if connection.speaks_summaries}
+
+    def _pass_on_hearsay(self) -> None:
+        """Queue notices of others' new entries for neighbours that may lack them."""
+        hearsay, self._hearsay = self._hearsay, {}
+        kin, fanout = self._kin(), self._mesh.routes.fanout()
+        for name, informed in hearsay.items():
             entry = self._topology.get(name)
-            if entry is self._topology.ourself:
-                # Everybody needs it, so a short entry is sent without waiting for requests.
-                short = len(entry.links) <= self._limits.short_entry
-                for connection in kin.values():
-                    (connection.outbox.names if short else connection.outbox.notices).add(name)
-                    self._wait(connection)
+            if entry is None:
                 continue
-            told = entry.links.keys() if entry is not None else ()
-            others = [each for each in kin if each not in told and each != name]
+            others = set(kin).difference(informed, entry.links)
             # Drawn with equal chances: by weight, a neighbour on few paths would often get none.
-            for each in self._rng.sample(others, min(self._mesh.routes.fanout(), len(others))):
-                kin[each].outbox.hearsay.add(name)
-                self._wait(kin[each])
+            for each in others if len(others) <= fanout else self._rng.sample(sorted(others), fanout):
+                kin[each].outbox.notices.add(name)
+                self._waiting.add(kin[each])
 
     def _random_neighbours(self, exclude: PeerName | None) -> list[Connection]:
         connections = self._mesh.connections
@@ -366,11 +390,15 @@ class TopologyGossip:
 
     def _wait(self, connection: Connection) -> None:
         self._waiting.add(connection)
+        self._flush_soon()
+
+    def _flush_soon(self) -> None:
         if self._full_mesh:
             self._flush.delay = self._timing.relay_delay + len(self._topology) * self._timing.relay_delay_per_peer
         self._flush.request()
 
     def _flush_waiting(self) -> None:
+        self._pass_on_hearsay()
         waiting, self._waiting = self._waiting, set()
         for connection in sorted(waiting, key=lambda connection: connection.address):
             self.flush(connection)
@@ -379,16 +407,11 @@ class TopologyGossip:
         """Send the connection's waiting messages, unless its buffer is full."""
         if connection.paused or not connection.active:
             return
-        names, notices, hearsay = connection.outbox.take_topology()
-        notices |= {name for name in hearsay if not self._is_linked(name, connection.name)}
+        names, notices = connection.outbox.take_topology()
         for chunk in self._topology.encode_chunks(names, _CHUNK_BYTES):
             self._send_entries(connection, chunk)
         if notices:
             self._send_summary(connection, notices, whole=False)
-
-    def _is_linked(self, name: PeerName, to: PeerName) -> bool:
-        entry = self._topology.get(name)
-        return entry is not None and to in entry.links
 
     def _send_entries(self, connection: Connection, data: bytes) -> None:
         connection.send(Tag.GOSSIP, encode_gossip(TOPOLOGY_CHANNEL, self._topology.ourself.name, data))

@@ -5,24 +5,15 @@ identifies its entry by its bytes. This needs type definitions in the usual form
 streams go to the general decoder. Source: docs/protocol/topology.md, "Encoding".
 """
 
-import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from mesh import gob
 from mesh.gob import GobError
+from mesh.links import FLAGS, Link, packed
 from mesh.names import NAME_SIZE, PeerName, peer_name_from_bytes, peer_name_to_bytes
 from mesh.text import MAX_TEXT_CHARACTERS, legible
-
-
-class Link(NamedTuple):
-    """One connection, as a peer lists it. `address` is `ip:port` of the remote end."""
-
-    remote: PeerName
-    address: str
-    outbound: bool
-    established: bool
 
 
 class _Summary(NamedTuple):
@@ -70,7 +61,7 @@ class Described:
     version: int
     short_id: int
     has_short_id: bool
-    links: dict[PeerName, Link] = field(default_factory=dict)
+    links: Mapping[PeerName, Link] = field(default_factory=dict)
     pair: Pair | None = field(default=None, compare=False, repr=False)
 
 
@@ -95,12 +86,12 @@ def _id(stream: bytes, span: tuple[int, int]) -> int:
     return gob.Cursor(stream[span[0] : span[1]]).signed()
 
 
-def _cut(stream: bytes) -> _Stream:
+def _cut(stream: bytes, position: int = 0) -> _Stream:
     """Find the messages by their lengths; values are returned as positions. Raises GobError."""
     definitions: list[bytes] = []
     values: list[tuple[int, int]] = []
     first, in_order = 0, True
-    position, end = 0, len(stream)
+    end = len(stream)
     while position < end:
         start = position
         size = stream[position]
@@ -182,8 +173,13 @@ def split_pairs(stream: bytes, known: Mapping[bytes, PeerName] = _NOBODY) -> Cut
 
     `known` holds summaries, in our encoding, that need not be decoded again; their links are skipped.
     """
-    cut = _cut(stream)
-    shape = _shape(stream, cut)
+    # Routers of this project send our own definitions, mostly with a single entry.
+    cut = _cut(stream, len(DESCRIPTORS)) if stream.startswith(DESCRIPTORS) else None
+    if cut is None or cut.definitions:
+        cut = _cut(stream)
+        shape = _shape(stream, cut)
+    else:
+        shape = _SUMMARY_PREFIX, _LINKS_PREFIX
     if shape is None:
         return None
     summary_prefix, links_prefix = shape
@@ -229,17 +225,10 @@ def decode_stream(stream: bytes) -> list[Described]:
             summary.short_id,
             summary.has_short_id,
         )
-        for link in links:
-            remote = _name(link.name)
-            described.links[remote] = Link(remote, legible(link.address), link.outbound, link.established)
+        listed = (Link(_name(link.name), legible(link.address), link.outbound, link.established) for link in links)
+        described.links = {link.remote: link for link in listed}
         peers.append(described)
     return peers
-
-
-# After the address, outbound and established follow as field delta and 1, and are absent when false.
-_LINK = re.compile(rb"\x01\x06(.{6})\x01(.)([0-9A-Za-z.:\[\]%_-]+)(\x01\x01\x01\x01|\x01\x01|\x02\x01|)\x00", re.DOTALL)
-_FLAGS = {b"\1\1\1\1": (True, True), b"\1\1": (True, False), b"\2\1": (False, True), b"": (False, False)}
-_LINK_FRAME = 11
 
 
 def decode_pair(pair: Pair) -> Described:
@@ -278,23 +267,12 @@ def count_links(pair: Pair) -> int:
     return gob.Cursor(pair.links).count()
 
 
-def _decode_links(raw: bytes) -> tuple[dict[PeerName, Link], bool]:
+def _decode_links(raw: bytes) -> tuple[Mapping[PeerName, Link], bool]:
     """The links, and whether our encoding of them is the same bytes."""
     cursor = gob.Cursor(raw)
     count = cursor.count()
-    found = _LINK.findall(raw, cursor.position)
-    links: dict[PeerName, Link] = {}
-    size = cursor.position
-    for name_bytes, length, address, flags in found:
-        if len(address) != length[0]:
-            break
-        size += _LINK_FRAME + len(address) + len(flags)
-        name = PeerName(int.from_bytes(name_bytes, "big"))
-        outbound, established = _FLAGS[flags]
-        links[name] = Link(name, address.decode(), outbound, established)
-    if len(found) == count and size == len(raw):
-        return links, len(links) == count and raw.startswith(gob.encode_uint(count))
-    return _decode_links_slowly(cursor, count), False
+    links = packed(raw, count)
+    return (_decode_links_slowly(cursor, count), False) if links is None else (links, True)
 
 
 def _decode_links_slowly(cursor: gob.Cursor, count: int) -> dict[PeerName, Link]:
@@ -320,7 +298,7 @@ def _decode_links_slowly(cursor: gob.Cursor, count: int) -> dict[PeerName, Link]
     return links
 
 
-_FLAG_BYTES = {flags: raw for raw, flags in _FLAGS.items()}
+_FLAG_BYTES = {flags: raw for raw, flags in FLAGS.items()}
 
 
 def encode_summary(peer: Described) -> bytes:

@@ -130,12 +130,17 @@ def branches(
     `peers`: all other hosts; `wanted`: their groups, None or missing if unknown. If a host that wants a group is not
     our neighbour, all neighbours get it, since any of them may pass it on.
     """
-    everything = {peer for peer in peers if wanted.get(peer) is None}
-    groups = {group for groups in wanted.values() for group in groups or ()}
-    if len(groups) > _MAX_TREES:
-        return {}
+    members: dict[bytes, set[PeerName]] = {OTHER_GROUPS: set()}
+    everything = set(peers)
+    for peer, groups in wanted.items():
+        if groups is not None and peer in everything:
+            everything.remove(peer)
+            for group in groups:
+                members.setdefault(group, set()).add(peer)
+            if len(members) - 1 > _MAX_TREES:
+                return {}
     found, near = {}, set(neighbours)
-    for group in (OTHER_GROUPS, *groups):
-        hosts = everything | {peer for peer in peers if group in (wanted.get(peer) or ())}
-        found[group] = tuple(peer for peer in neighbours if peer in hosts) if hosts <= near else tuple(neighbours)
+    for group, joined in members.items():
+        hosts = everything | joined
+        found[group] = tuple(filter(hosts.__contains__, neighbours)) if hosts <= near else tuple(neighbours)
     return found

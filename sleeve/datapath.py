@@ -188,6 +188,7 @@ class SleeveForwarder:
         self._events.send_control(tag, payload)
 
     def established(self) -> None:
+        self._path.changes += 1
         self._events.established()
 
     def failed(self, error: Exception) -> None:
@@ -202,11 +203,12 @@ class SleeveForwarder:
     def silence(self) -> float:
         return self._channel.silence()
 
-    def beat(self) -> None:
+    def beat(self, next_beat: float) -> None:
         """Send a heartbeat, and put off the time limit for the peer's, which else would need a wake-up of its own."""
-        self.send_special(self.link.heartbeat, df=True)
-        self.link.heard(self._path.now() - self.silence())
-        self._alarm.arm()
+        self._channel.send_alone(self._path.ourself, self.peer, self.link.heartbeat, True)
+        if self.link.times_out_before(next_beat):
+            self.link.heard(self._path.now() - self.silence())
+            self._alarm.arm()
 
     # --- events of the channel ---
 
@@ -241,6 +243,7 @@ class SleeveForwarder:
         limits = self.mtu.max_payload, self.mtu.mtu, self.link.fragments_pass
         if limits != self._limits:
             self._limits = limits
+            self._path.changes += 1
             self._channel.limit(*limits)
         self._alarm.arm()
 
@@ -259,6 +262,8 @@ class SleeveDataPath:
         self.packets = packets
         self._sink: FrameSink | None = None
         self._links: dict[PeerName, SleeveForwarder] = {}
+        # Counts the changes of what `attrs` and `reason` of any link say.
+        self.changes = 0
         self._beats: asyncio.TimerHandle | None = None
 
     def attach(self, sink: FrameSink) -> None:
@@ -305,9 +310,11 @@ class SleeveDataPath:
     def _beat(self) -> None:
         """Send the heartbeats of all links that work: one wake-up for all."""
         self._wait_to_beat()
+        # With a margin for a late timer.
+        next_beat = self.now() + 1.5 * SLOW_HEARTBEAT_S
         for each in self.links():
-            if each.link.established:
-                each.beat()
+            if each.link.established and each.link.remote is not None:
+                each.beat(next_beat)
 
     def _wait_to_beat(self) -> None:
         self._beats = self.loop.call_later(until_beat(SLOW_HEARTBEAT_S, time.time()), self._beat)
@@ -324,6 +331,7 @@ class SleeveDataPath:
     def unregister(self, forwarder: SleeveForwarder) -> None:
         if self._links.get(forwarder.peer) is forwarder:
             del self._links[forwarder.peer]
+            self.changes += 1
 
 
 def _address_text(address: Address) -> str:

@@ -147,6 +147,10 @@ class SleeveLink:
         if self._timeout_at is not None:
             self._timeout_at = max(self._timeout_at, at + HEARTBEAT_TIMEOUT_S)
 
+    def times_out_before(self, at: float) -> bool:
+        """Whether the link needs to hear of a heartbeat before this time."""
+        return self._timeout_at is not None and self._timeout_at < at
+
     def next_timer(self) -> float | None:
         """The time for the next `tick`, None for never."""
         times = (self._heartbeat_at, self._timeout_at, self._fragment_test_at, self._probe_at)

@@ -13,7 +13,7 @@ import signal
 import sys
 import time
 from collections.abc import Mapping
-from datetime import datetime
+from functools import lru_cache
 from pathlib import Path
 
 from mesh.strangers import Allowance
@@ -32,6 +32,8 @@ _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]")
 
 def printable(text: str) -> str:
     """The text with control characters escaped."""
+    if text.isprintable():
+        return text
     return _CONTROL.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
 
 
@@ -39,11 +41,17 @@ def _argument(value: object) -> object:
     return value if isinstance(value, int | float) else printable(str(value))
 
 
+@lru_cache(maxsize=1)
+def _date(seconds: int) -> str:
+    return time.strftime("%Y/%m/%d %H:%M:%S", time.localtime(seconds))
+
+
 class Formatter(logging.Formatter):
     """One line for each record, with four letters of the level; a traceback follows on lines of its own."""
 
     def format(self, record: logging.LogRecord) -> str:
-        at = datetime.fromtimestamp(record.created).strftime("%Y/%m/%d %H:%M:%S.%f")
+        seconds, microseconds = divmod(round(record.created * 1e6), 10**6)
+        at = f"{_date(seconds)}.{microseconds:06d}"
         level = "FATA" if record.levelno >= logging.CRITICAL else record.levelname[:4]
         message = str(record.msg)
         if record.args and not isinstance(record.args, Mapping):
@@ -148,6 +156,7 @@ def set_up(level: str) -> logging.Logger:
     logger.setLevel(_LEVELS[level])
     # These fields are not printed, and collecting them takes time.
     logging.logThreads = logging.logProcesses = logging.logMultiprocessing = False
+    logging._srcfile = None
     return logger
 
 

@@ -3,9 +3,10 @@
 from random import Random
 from typing import Any
 
+from mesh.links import Link
 from mesh.names import PeerName, format_peer_name, parse_peer_name
 from mesh.topology import Entry, Topology
-from mesh.topology_wire import Described, Link
+from mesh.topology_wire import Described
 
 
 def described(peer: dict[str, Any]) -> Described:

@@ -23,12 +23,13 @@ from mesh import messages
 from mesh.config import LIMITS, TIMING, MeshConfig
 from mesh.errors import ProtocolError
 from mesh.guards import Guard
+from mesh.links import Link
 from mesh.messages import ExtensionTag, Tag, encode_gossip, encode_gossip_unicast
 from mesh.names import PeerName, peer_name_to_bytes
 from mesh.password_rotation import PasswordRotation
 from mesh.tcp import MeshService
 from mesh.text import MAX_TEXT_CHARACTERS, legible
-from mesh.topology_wire import Described, Link, encode_messages, encode_pair, encode_stream
+from mesh.topology_wire import Described, encode_messages, encode_pair, encode_stream
 from tests.mesh.sim import Clock, Network, Node, SimOverlay, SimWire
 
 

@@ -8,9 +8,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mesh.gob import GobError
+from mesh.links import Link
 from mesh.names import PeerName, peer_name_to_bytes
 from mesh.topology import Entry, Topology
-from mesh.topology_wire import DESCRIPTORS, Described, Link, encode_messages, encode_pair, encode_stream
+from mesh.topology_wire import DESCRIPTORS, Described, encode_messages, encode_pair, encode_stream
 from tests.mesh.peers import named, shown, snapshot, sorted_links, topology
 from tests.vectors import load, vectors
 

@@ -9,12 +9,12 @@ from hypothesis import strategies as st
 
 from mesh import gob, gob_decoder, topology_wire
 from mesh.gob import GobError
+from mesh.links import Link
 from mesh.names import PeerName
 from mesh.text import legible
 from mesh.topology_wire import (
     DESCRIPTORS,
     Described,
-    Link,
     decode_pair,
     decode_stream,
     encode_messages,

@@ -11,9 +11,9 @@ import time
 from ipaddress import IPv4Address
 from random import Random
 
+from mesh.links import Link
 from mesh.names import PeerName, format_peer_name
 from mesh.topology import Entry
-from mesh.topology_wire import Link
 from weave_py.api import server
 from weave_py.api.http import Routes
 from weave_py.store.events import Row

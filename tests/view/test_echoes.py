@@ -6,7 +6,7 @@ from typing import Any
 
 from mesh.names import PeerName
 from weave_py.view import wire
-from weave_py.view.entries import Entry
+from weave_py.view.entry import Entry
 from weave_py.view.journal import Journal
 from weave_py.view.policy import Policy
 from weave_py.view.service import View

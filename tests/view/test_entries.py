@@ -7,7 +7,8 @@ import pytest
 
 from mesh.names import PeerName
 from weave_py.view import wire
-from weave_py.view.entries import Entries, Entry
+from weave_py.view.entries import Entries
+from weave_py.view.entry import Entry
 
 HOUR = 3600.0
 

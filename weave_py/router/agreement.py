@@ -11,7 +11,7 @@ Source: docs/protocol/extensions.md, "Channels".
 
 import hashlib
 import struct
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, NamedTuple
@@ -31,10 +31,10 @@ _HEAD = struct.Struct(">BQQB")
 _DIGEST = struct.Struct(">QI")
 _MASK = (1 << 64) - 1
 # Seconds between two records of a busy router and of an idle one. Both grow with the number of peers, so that a router
-# receives at most about ten, or five, a second.
+# receives at most about ten a second, or one in four seconds.
 # An idle router's record tells nothing new but its clock.
 _BUSY_INTERVAL_S, _BUSY_S_PER_PEER = 5.0, 1 / 10
-_IDLE_INTERVAL_S, _IDLE_S_PER_PEER = 120.0, 1 / 5
+_IDLE_INTERVAL_S, _IDLE_S_PER_PEER = 120.0, 4.0
 # The state is not changing any more.
 _STILL_S, _STILL_S_PER_PEER = 4.0, 1 / 20
 # A younger difference may be a change on its way.
@@ -142,6 +142,7 @@ class Agreement:
     def __init__(self) -> None:
         self._ours: Holding = {}
         self._peers: dict[PeerName, _Peer] = {}
+        self._mesh_size = 0
         self._told: Holding | None = None
         self._told_at = self._changed_at = 0.0
 
@@ -169,7 +170,7 @@ class Agreement:
 
     def due(self, now: float) -> bool:
         """Whether to broadcast a record: after a change, or after some time. If True, the caller does so."""
-        peers = len(self._peers)
+        peers = max(len(self._peers), self._mesh_size)
         waited = abs(now - self._told_at)
         busy, changing = _distances(peers)
         still = now - self._changed_at >= _STILL_S + peers * _STILL_S_PER_PEER
@@ -194,8 +195,9 @@ class Agreement:
         peer.glances.clear()
         self._compare(peer, now)
 
-    def keep(self, names: Iterable[PeerName]) -> None:
+    def keep(self, names: Collection[PeerName]) -> None:
         """Forget all peers except these."""
+        self._mesh_size = len(names)
         self._peers = {name: self._peers[name] for name in names if name in self._peers}
 
     def _compare(self, peer: _Peer, now: float) -> None:

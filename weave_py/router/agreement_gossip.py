@@ -18,10 +18,9 @@ from typing import Any
 
 from mesh.interfaces import Gossip
 from mesh.names import PeerName
-from mesh.scheduler import until_beat
+from mesh.scheduler import tick_interval, until_beat
 from weave_py.router.agreement import CHANNEL, Agreement, Digest, decode, encode
 
-_TICK_S = 5.0
 Reader = Callable[[bytes], Digest | None]
 
 
@@ -43,7 +42,7 @@ class AgreementGossip:
         peers: Callable[[], Iterable[tuple[PeerName, str]]],
         uid: int,
         readers: Mapping[str, tuple[str, Reader]] | None = None,
-        tick: float = _TICK_S,
+        tick: float | None = None,
     ) -> None:
         self._hold = hold
         self._peers = peers
@@ -69,8 +68,10 @@ class AgreementGossip:
 
     def _turn(self) -> None:
         now = time.time()
-        self._timer = asyncio.get_running_loop().call_later(until_beat(self._tick, now), self._turn)
-        self._agreement.keep([name for name, _ in self._peers()])
+        names = [name for name, _ in self._peers()]
+        wait = until_beat(self._tick or tick_interval(len(names)), now)
+        self._timer = asyncio.get_running_loop().call_later(wait, self._turn)
+        self._agreement.keep(names)
         self._agreement.hold(self._hold(), now)
         if self._channel is not None and self._agreement.due(now):
             self._channel.broadcast(encode(self._agreement.record(self._uid, now)))

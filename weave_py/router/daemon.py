@@ -18,6 +18,7 @@ import random
 import secrets
 import signal
 import sys
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -34,6 +35,7 @@ from ipam.service import CHANNEL as IPAM_CHANNEL
 from mesh.config import MeshConfig
 from mesh.names import PeerName, format_peer_name
 from mesh.password_rotation import PasswordRotation
+from mesh.scheduler import until_beat
 from mesh.shortids import usual
 from mesh.status import MeshStatus
 from mesh.tcp import MeshService
@@ -52,6 +54,7 @@ from weave_py.api.http_server import Connection, HttpServer
 from weave_py.api.listeners import is_local
 from weave_py.api.readiness import Readiness
 from weave_py.doctor.check import Host
+from weave_py.doctor.peers import abridged_peers
 from weave_py.doctor.watch import Watch
 from weave_py.kept_passwords import KeptPasswords
 from weave_py.log import left_out
@@ -403,7 +406,7 @@ class Daemon:
 
     async def _expire_addresses(self) -> None:
         while True:
-            await asyncio.sleep(_EXPIRY_INTERVAL_S)
+            await asyncio.sleep(until_beat(_EXPIRY_INTERVAL_S, time.time()))
             self.parts.frames.macs.expire(asyncio.get_running_loop().time())
 
     async def _close(self) -> None:
@@ -476,12 +479,9 @@ class Daemon:
         settings, parts = self._settings, self.parts
         digest = parts.service.topology.digest
         if self._peers is None or self._peers[0] != digest:
-            document = self._document(parts.peers.status())
-            self._peers = digest, document["Router"]["Peers"]
-        else:
-            # With many peers, their list is most of the report.
-            document = self._document(parts.peers.overview())
-            document["Router"]["Peers"] = self._peers[1]
+            self._peers = digest, abridged_peers(parts.service.topology)
+        document = self._document(parts.peers.overview())
+        document["Router"]["Peers"] = self._peers[1]
         return Host(
             document,
             bridge=settings.bridge,

@@ -20,7 +20,7 @@ from host.errors import HostError
 from host.memberships import joined
 from mesh.interfaces import Gossip, GossipError
 from mesh.names import PeerName, format_peer_name
-from mesh.scheduler import until_beat
+from mesh.scheduler import tick_interval, until_beat
 from overlay.forwarding import FrameRouter
 from overlay.groups import MAX_GROUPS, Groups, Members, branches, is_for_members
 
@@ -33,14 +33,16 @@ CHANNEL = "groups"
 _FORMAT = 1
 # Flags of a message: the sender wants everything; it asks for the receiver's list.
 _ALL, _ASK = 1, 2
-_TICK_S = 5.0
 # Interval at which the groups of all containers are read, and the wait after a report that a container left a group.
 _LOOK_S, _LOOK_SOON_S = 120.0, 0.5
 # Wait before a broadcast of joined groups: after a quiet time, and soon after another broadcast.
-_SOON_S, _NEXT_S = 0.005, 0.25
+# A join must take effect on other hosts within 0.2 s.
+_SOON_S, _NEXT_S = 0.005, 0.05
 # Number of requests to a host for its groups, the wait before the first one, and between two.
 _ASKED_TIMES = 3
-_ASK_S_PER_PEER, _ASK_AGAIN_S, _ASK_AGAIN_S_PER_PEER = 1 / 20, 4.0, 1 / 5
+_ASK_S_PER_PEER, _ASK_AGAIN_S, _ASK_AGAIN_S_PER_PEER = 1 / 5, 4.0, 1 / 5
+# A small mesh is asked at once; a large one when it has formed.
+_ASK_AT_ONCE_S = 5.0
 _IPV4, _IPV6 = 0x0800, 0x86DD
 # Classic BPF: load octet, jump if equal, return. IPv4 with protocol IGMP; IPv6 with a hop-by-hop header before ICMPv6.
 _LOAD, _EQUAL, _RETURN = 0x30, 0x15, 0x06
@@ -158,9 +160,10 @@ class GroupGossip:
                 self._left.clear()
                 next_look = loop.time() + _LOOK_S
                 await self._look_now()
-            self._ask_others()
+            peers = set(self._peers())
+            self._ask_others(peers)
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(until_beat(_TICK_S, time.time())):
+                async with asyncio.timeout(until_beat(tick_interval(len(peers)), time.time())):
                     await self._left.wait()
                 await asyncio.sleep(_LOOK_SOON_S)
 
@@ -199,15 +202,14 @@ class GroupGossip:
             self._next_word = asyncio.get_running_loop().time() + _NEXT_S
             self._channel.broadcast(encode(groups, asks=False))
 
-    def _ask_others(self) -> None:
-        peers = set(self._peers())
+    def _ask_others(self, peers: set[PeerName]) -> None:
         for held in (self.wanted, self._asked, self._sent):
             for name in held.keys() - peers:
                 del held[name]
         now = asyncio.get_running_loop().time()
         for name in peers - self.wanted.keys():
             # Both ends ask. A host that does not use the channel never answers.
-            times, due = self._asked.setdefault(name, (0, now + len(peers) * _ASK_S_PER_PEER - _TICK_S))
+            times, due = self._asked.setdefault(name, (0, now + len(peers) * _ASK_S_PER_PEER - _ASK_AT_ONCE_S))
             if times < _ASKED_TIMES and now >= due:
                 self._asked[name] = times + 1, now + _ASK_AGAIN_S + len(peers) * _ASK_AGAIN_S_PER_PEER
                 self._send(name, asks=True)
@@ -251,9 +253,10 @@ class GroupGossip:
 
     def _change(self) -> None:
         self._changing = None
-        begun = time.monotonic()
+        # Processor time: a moment of waiting on a busy host must not delay the next join tenfold.
+        begun = time.thread_time()
         self._changed()
-        self._cost = time.monotonic() - begun
+        self._cost = time.thread_time() - begun
 
 
 def assemble(
@@ -272,8 +275,8 @@ def assemble(
             fast.read_learned()
         return frames.macs.owner(mac) in (None, router.ourself)
 
-    def others() -> list[PeerName]:
-        return [name for name in service.topology.names() if name != router.ourself]
+    def others() -> set[PeerName]:
+        return service.topology.names() - {router.ourself}
 
     gossip = GroupGossip(
         bridge,

@@ -90,7 +90,7 @@ class Collector:
         # All links, by the names of their parts; those that are reported, with their figures; what both follow from.
         self.links: Parts = {}
         self._told: dict[str, Value] = {}
-        self._before: tuple[Mapping[PeerName, Value], int] = {}, 0
+        self._causes: object = None
         # Round-trip times in seconds, as measured by echoes.
         self.round_trips: dict[PeerName, float] = {}
 
@@ -108,14 +108,16 @@ class Collector:
 
     def _links(self, now: float, *, measure: bool) -> dict[str, Value]:
         router = self._source.service.router
-        ciphers = {link.peer: link.channel.cipher for link in self._source.sleeve.links()}
+        sleeve, fast = self._source.sleeve, self._source.fast
         if measure:
             self._measure(now)
-        links = {peer: _link(connection, ciphers.get(peer)) for peer, connection in router.connections.items()}
         limit = max(_LEAST_LINKS, _LINKS_OF_ALL // max(1, len(router.topology)))
-        if measure or (links, limit) != self._before:
-            self._before = links, limit
-            self._select(links, limit)
+        troubles = [] if fast is None else [link.reason for link in fast.links()]
+        causes = router.topology.ourself.version, sleeve.changes, troubles, limit
+        if measure or causes != self._causes:
+            self._causes = causes
+            ciphers = {link.peer: link.channel.cipher for link in sleeve.links()}
+            self._select({peer: _link(one, ciphers.get(peer)) for peer, one in router.connections.items()}, limit)
         found = dict(self._told)
         for target in router.maker.rows(lambda when: ""):
             if target.state in ("failed", "retrying"):
@@ -142,17 +144,17 @@ class Collector:
         """Update the figures of all links."""
         connections, carried = self._source.service.router.connections, self._carried()
         self._figures = {
-            peer: steady(self._figures.get(peer), self._rate(peer, connection, carried.get(peer, Counter()), now))
+            peer: steady(self._figures.get(peer), self._rate(peer, connection, carried.get(peer, {}), now))
             for peer, connection in connections.items()
         }
         for held in (self._counts, self._segments, self.round_trips):
             for peer in held.keys() - connections.keys():
                 del held[peer]
 
-    def _carried(self) -> dict[PeerName, Counter[str]]:
-        counts = {link.peer: Counter(link.counts) for link in self._source.sleeve.links()}
+    def _carried(self) -> dict[PeerName, Mapping[str, int]]:
+        counts = {link.peer: link.counts for link in self._source.sleeve.links()}
         for link in () if self._source.fast is None else self._source.fast.links():
-            counts[link.peer] = counts.get(link.peer, Counter()) + link.traffic()
+            counts[link.peer] = Counter(counts.get(link.peer, {})) + link.traffic()
         return counts
 
     def _rate(self, peer: PeerName, connection: Connection, carried: Mapping[str, int], now: float) -> Value:

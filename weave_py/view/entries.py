@@ -6,10 +6,10 @@ node receives does not. Times are seconds since the epoch.
 """
 
 from collections.abc import Collection, Iterator
-from dataclasses import dataclass, field
 
 from mesh.names import PeerName
-from weave_py.view.wire import News, Parts, Value, Want
+from weave_py.view.entry import Entry
+from weave_py.view.wire import News, PackedNews, Parts, Value, Want
 
 # Parts whose names begin like this are figures, which are sent less often.
 FIGURES = "rate:"
@@ -30,19 +30,10 @@ _LONGEST_S, _LONGEST_S_PER_PEER = 10.0, 1.0
 MAX_PARTS = 8000
 # The greatest number of all nodes together; a thousand nodes with thirty pods each have 360,000.
 MAX_ALL_PARTS = 500_000
+# Beyond so many, news is unpacked as it comes: the first reader must not hold up the router for long.
+_MAX_PACKED_PARTS = 50_000
 # Seconds between two requests for the whole state of one node.
 _ASK_AGAIN_S = 10.0
-
-
-@dataclass(slots=True)
-class Entry:
-    """The state of another node during one run. `ahead`: how many seconds its clock is ahead of this node's."""
-
-    run: int
-    version: int
-    heard: float
-    ahead: float
-    parts: Parts = field(default_factory=dict)
 
 
 class Entries:
@@ -62,6 +53,8 @@ class Entries:
         # How often a node's state did not fit.
         self.dropped = 0
         self.others: dict[PeerName, Entry] = {}
+        # The weight of them all.
+        self._weight = 0
         self._asked: dict[PeerName, float] = {}
         # Nodes that joined and may not have this node's state yet, and since when.
         self._newcomers: dict[PeerName, float] = {}
@@ -142,6 +135,8 @@ class Entries:
 
     def welcome(self, now: float) -> list[PeerName]:
         """Nodes that joined after the last complete broadcast, and get the whole state now."""
+        if not self._version:
+            return []
         # In a large mesh, nodes send their states to a new one at different times.
         wait = len(self.others) * _PROMPT_S_PER_PEER
         due = [name for name, came in self._newcomers.items() if now - came >= wait]
@@ -149,7 +144,7 @@ class Entries:
 
     # --- other nodes' states ---
 
-    def heard(self, source: PeerName, news: News, now: float, *, by_all: bool) -> Want | None:
+    def heard(self, source: PeerName, news: News | PackedNews, now: float, *, by_all: bool) -> Want | None:
         """Process a node's news. Returns the request to send it, if earlier changes are missing."""
         entry = self.others.get(source)
         ahead = news.clock - now
@@ -161,8 +156,9 @@ class Entries:
             if by_all:
                 self._newcomers[source] = now
             if entry is None or news.version >= entry.version:
+                self._forget(source)
                 self.others[source] = Entry(news.run, news.version, now, ahead)
-                self._store(source, dict(news.changed))
+                self._store(source, news)
             return None
         if entry is None or news.base > entry.version:
             if now - self._asked.get(source, -_ASK_AGAIN_S) < _ASK_AGAIN_S:
@@ -174,27 +170,33 @@ class Entries:
         entry.ahead = max(entry.ahead, ahead)
         if news.version > entry.version:
             entry.version = news.version
-            # Create a new map, since a thread may be reading the old one.
-            gone = set(news.gone)
-            kept = {key: value for key, value in entry.parts.items() if key not in gone}
-            self._store(source, {**kept, **news.changed})
-            if len(entry.parts) > MAX_PARTS:
-                del self.others[source]
+            self._store(source, news)
         return None
 
-    def _store(self, source: PeerName, parts: dict[str, Value]) -> None:
-        """Replace a node's parts. Beyond the limit of all nodes together, nothing of this one is kept."""
+    def _store(self, source: PeerName, news: News | PackedNews) -> None:
+        """Add a node's news. Beyond the limit of all nodes together, nothing of this one is kept."""
         entry = self.others[source]
-        held = sum(len(other.parts) for other in self.others.values()) - len(entry.parts)
-        fits = held + len(parts) <= MAX_ALL_PARTS
-        self.dropped += not fits
-        entry.parts = parts if fits else {}
+        self._weight -= entry.weight
+        room = min(MAX_PARTS, _MAX_PACKED_PARTS - self._weight) - entry.weight
+        entry.add(news, unpack=isinstance(news, News) or news.weight > room)
+        if self._weight + entry.weight > MAX_ALL_PARTS:
+            self.dropped += 1
+            entry.clear()
+        self._weight += entry.weight
+        if entry.weight > MAX_PARTS:
+            self._forget(source)
+
+    def _forget(self, name: PeerName) -> None:
+        if name in self.others:
+            self._weight -= self.others.pop(name).weight
 
     def keep(self, names: Collection[PeerName]) -> None:
         """Forget nodes that are no longer in the mesh."""
         self._names = names
-        for held in (self.others, self._asked, self._newcomers):
-            for name in [name for name in held if name not in names]:
+        for name in self.others.keys() - names:
+            self._forget(name)
+        for held in (self._asked, self._newcomers):
+            for name in held.keys() - names:
                 del held[name]
 
 

@@ -4,6 +4,7 @@ Routes follow from the topology alone (`mesh/routes.py`), so each node can compu
 """
 
 from collections.abc import Iterable, Mapping, Sequence
+from functools import cache
 from itertools import pairwise
 
 from mesh.names import PeerName, format_peer_name
@@ -37,11 +38,13 @@ def next_hop(nodes: Mapping[PeerName, Node], start: PeerName, target: PeerName) 
     The same search as in `mesh.routes`, by names in each level.
     """
 
+    @cache
+    def established(name: PeerName) -> set[PeerName]:
+        entry = nodes[name].topology
+        return set(entry.links).difference(entry.pending)
+
     def neighbours(name: PeerName) -> Iterable[PeerName]:
-        for other, link in nodes[name].topology.links.items():
-            back = nodes[other].topology.links.get(name) if other in nodes else None
-            if link.established and back is not None and back.established:
-                yield other
+        return [other for other in established(name) if other in nodes and name in established(other)]
 
     hops = {other: other for other in neighbours(start)}
     level, reached = sorted(hops), {start, *hops}

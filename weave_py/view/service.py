@@ -134,7 +134,7 @@ class View:
     @property
     def pause(self) -> float:
         """Seconds between two comparisons: in a large mesh a multiple of five, to coincide with other timers."""
-        pause = _TICK_S + len(self.entries.others) * _TICK_S_PER_PEER
+        pause = _TICK_S + (len(self.source.service.topology) - 1) * _TICK_S_PER_PEER
         return round(pause) if pause < _LONG_TICK_S else 5 * round(pause / 5)
 
     async def changed(self, since: int, timeout: float) -> bool:
@@ -195,9 +195,8 @@ class View:
         news = self.entries.news(now)
         if news is not None:
             self._channel.broadcast(wire.encode(news))
-        whole = self.entries.whole(now)
-        for name in self.entries.welcome(now) if whole is not None else ():
-            self._tell(name, whole)
+        for name in self.entries.welcome(now):
+            self._tell(name, self.entries.whole(now))
         self._notify()
 
     def _note(self, parts: Parts, now: float) -> None:
@@ -333,8 +332,8 @@ class View:
 
     def on_unicast(self, sender: PeerName, message: bytes) -> None:
         """Process a node's message or query."""
-        match wire.decode(message):
-            case wire.News() as news if self._knows(sender):
+        match wire.skim(message) or wire.decode(message):
+            case wire.News() | wire.PackedNews() as news if self._knows(sender):
                 self.entries.heard(sender, news, self._clock(), by_all=False)
                 self._notify()
             case wire.Want():
@@ -362,8 +361,8 @@ class View:
 
     def on_broadcast(self, source: PeerName, message: bytes) -> bytes:
         """Process a node's news. A message in a later format is relayed as well."""
-        news = wire.decode(message)
-        if isinstance(news, wire.News) and self._knows(source):
+        news = wire.skim(message) or wire.decode(message)
+        if isinstance(news, wire.News | wire.PackedNews) and self._knows(source):
             want = self.entries.heard(source, news, self._clock(), by_all=True)
             self._tell(source, want)
             self._notify()

@@ -5,6 +5,7 @@ messages small. A receiver notices missing news by the version. Source: docs/pro
 """
 
 import json
+import re
 import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -19,6 +20,8 @@ _MAX_PARTS, _MAX_KEY, _MAX_TEXT, _MAX_ITEMS = 8000, 100, 400, 16
 _MAX_NUMBER = 1 << 63
 # Parts that no two nodes have in common: to share them would only keep those of pods that are gone.
 _OF_ONE_NODE = ("pod:", "called:", "space")
+_HEAD = re.compile(rb'{"run":(\d{1,20}),"base":(\d{1,18}),"version":(\d{1,18}),"clock":(\d{1,11}\.\d{1,9}),')
+_USUAL_PART_BYTES = 100
 
 Scalar = str | int | float | bool | None
 Value = tuple[Scalar, ...]
@@ -38,6 +41,18 @@ class News:
     clock: float
     changed: Parts = field(default_factory=dict)
     gone: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class PackedNews:
+    """`News` whose parts are still in `message`, unchecked. `weight`: at least their number."""
+
+    run: int
+    base: int
+    version: int
+    clock: float
+    message: bytes
+    weight: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,17 +129,32 @@ def encode(message: Message) -> bytes:
 
 def decode(message: bytes) -> Message | None:
     """A peer's message; None if its form is unknown."""
-    if message[:1] != _FORMAT:
-        return None
     try:
-        unpacked = zlib.decompressobj()
-        text = unpacked.decompress(message[1:], _MAX_BYTES)
-        if not unpacked.eof:
-            return None
-        body = json.loads(text, parse_constant=_refuse)
-        return _read(body)
-    except (zlib.error, ValueError, KeyError, TypeError, AttributeError, RecursionError):
+        return _read(json.loads(_unpacked(message), parse_constant=_refuse))
+    except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         return None
+
+
+def skim(message: bytes) -> PackedNews | None:
+    """Read only the head of news with changes, as `encode` writes them; None for all other messages."""
+    text = _unpacked(message)
+    head = _HEAD.match(text)
+    if head is None:
+        return None
+    weight = max(text.count(b"["), max(len(text), len(message)) // _USUAL_PART_BYTES)
+    return PackedNews(int(head[1]), int(head[2]), int(head[3]), float(head[4]), message, weight)
+
+
+def _unpacked(message: bytes) -> bytes:
+    """A message's JSON; empty if it has another format or is too long."""
+    if message[:1] != _FORMAT:
+        return b""
+    stream = zlib.decompressobj()
+    try:
+        text = stream.decompress(message[1:], _MAX_BYTES)
+    except zlib.error:
+        return b""
+    return text if stream.eof else b""
 
 
 def _refuse(word: str) -> NoReturn:

@@ -1,0 +1,62 @@
+"""The state of another node. Most routers are never asked for the view, so news stays packed until somebody reads."""
+
+from dataclasses import dataclass, field
+
+from weave_py.view import wire
+from weave_py.view.wire import News, PackedNews, Parts
+
+# So many packed messages are merged into one.
+_MAX_UNREAD = 8
+
+
+@dataclass(slots=True)
+class Entry:
+    """A node during one run. `ahead`: how many seconds its clock is ahead of this node's.
+
+    `weight`: at least the number of its parts.
+    """
+
+    run: int
+    version: int
+    heard: float
+    ahead: float
+    weight: int = 0
+    _parts: Parts = field(default_factory=dict)
+    _unread: list[bytes] = field(default_factory=list)
+
+    @property
+    def parts(self) -> Parts:
+        """The node's parts. Messages that turn out to be malformed change nothing."""
+        unread, self._unread = self._unread, []
+        for news in map(wire.decode, unread):
+            if isinstance(news, News):
+                self._parts = _applied(self._parts, news)
+        return self._parts
+
+    def add(self, news: News | PackedNews, *, unpack: bool) -> None:
+        """Take changes. With `unpack`, `weight` becomes exact."""
+        if isinstance(news, News):
+            self._parts = _applied(self.parts, news)
+        else:
+            self._unread.append(news.message)
+            self.weight += news.weight
+        if unpack or self._parts:
+            self.weight = len(self.parts)
+        elif len(self._unread) >= _MAX_UNREAD:
+            self._repack()
+
+    def _repack(self) -> None:
+        self.weight = len(self.parts)
+        whole = wire.skim(wire.encode(News(self.run, 0, self.version, 0.0, self.parts)))
+        if whole is not None:
+            self._parts, self._unread, self.weight = {}, [whole.message], whole.weight
+
+    def clear(self) -> None:
+        """Forget all parts."""
+        self._parts, self._unread, self.weight = {}, [], 0
+
+
+def _applied(parts: Parts, news: News) -> Parts:
+    """A new map, since a thread may be reading the old one."""
+    gone = set(news.gone)
+    return {**{key: value for key, value in parts.items() if key not in gone}, **news.changed}
