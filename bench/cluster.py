@@ -22,7 +22,8 @@ from lab.net import Underlay, require_root, run
 from lab.router import Router, wait_until
 
 # From agreement to idling. Routers check their host for the first time half a minute after their start, some twice.
-_SETTLE_S = 60.0
+# They exchange views, digests and groups when the mesh has formed, the later the larger it is.
+_SETTLE_S, _SETTLE_S_PER_ROUTER = 90.0, 0.5
 # So many start at the same time.
 _AT_ONCE = 8
 
@@ -115,7 +116,9 @@ def measure(
             router.post("/connect", f"peer={first}")
         wait_until(f"{count} routers agree", lambda: agree(made, full=degree is None), 300, interval=2.0)
         phase("start to agreement", before)
-        time.sleep(_SETTLE_S)
+        before = sample(made)
+        time.sleep(max(_SETTLE_S, count * _SETTLE_S_PER_ROUTER))
+        phase("settling", before)
         before = sample(made)
         time.sleep(idle)
         phase(f"idle, {idle:.0f} s", before)

@@ -89,7 +89,8 @@ class Channels:
         self._timing = timing
         self._limits = limits
         self._log = log
-        # Called with each neighbour's own state: the neighbour's name, the channel, the message.
+        # Called with each neighbour's own state: the neighbour's name, the channel, the message. Neighbours that speak
+        # summaries never send their whole topology.
         self.listener: Callable[[PeerName, str, bytes], None] | None = None
         self._users: dict[str, Gossiper] = {}
         self._surrogates: dict[str, Surrogate] = {}
@@ -128,7 +129,7 @@ class Channels:
             news = self._user(name).on_gossip(data)
             if news is not None:
                 self.spread(name, news, exclude=sender)
-        if self.listener is not None:
+        if self.listener is not None and not (name == TOPOLOGY_CHANNEL and connection.speaks_summaries):
             self.listener(connection.name, name, data)
 
     def _on_broadcast(self, connection: Connection, payload: bytes) -> None:

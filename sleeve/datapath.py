@@ -27,6 +27,7 @@ from sleeve.pmtu import PathMtu
 CIPHER_FEATURE = "SleeveCipher"
 # The previous key is accepted for this time. A peer that has not confirmed the new key by then is gone.
 _OLD_KEY_S = 60.0
+_PROBE_WAIT_S_PER_LINK, _PROBE_WAIT_MAX_S = 0.02, 0.3
 _UDP_HEADER = 8
 _IPV4_HEADER = 20
 _IPV6_HEADER = 40
@@ -53,7 +54,7 @@ class SleeveForwarder:
         headers = (_IPV6_HEADER if ":" in params.remote_address[0] else _IPV4_HEADER) + _UDP_HEADER
         self.mtu = PathMtu(headers + self._channel.overhead + FRAME_OVERHEAD + ETHERNET_HEADER, headers)
         remote = params.remote_address if params.outbound else None
-        self.link = SleeveLink(self, params.remote, params.connection_uid, self.mtu, remote)
+        self.link = SleeveLink(self, params.remote, params.connection_uid, self.mtu, remote, path.probe_wait)
         if remote is not None:
             self._channel.aim(remote)
         self._alarm = Alarm(path.loop, self.link, self._settle)
@@ -284,6 +285,11 @@ class SleeveDataPath:
 
     def now(self) -> float:
         return self.loop.time()
+
+    @property
+    def probe_wait(self) -> float:
+        """Routers of a large mesh make many links at once, and answer late. Repeated probes would add to their work."""
+        return min(len(self._links) * _PROBE_WAIT_S_PER_LINK, _PROBE_WAIT_MAX_S)
 
     def prepare(self, params: ConnectionParams, events: ForwarderEvents) -> SleeveForwarder:
         address = params.remote_address[0]

@@ -74,7 +74,8 @@ class SleeveTimeoutError(Exception):
 class SleeveLink:
     """The state of one link. `remote` is the peer's UDP address, None until it is known.
 
-    Once it works, the data path sends its `heartbeat`, with those of all others.
+    Once it works, the data path sends its `heartbeat`, with those of all others. `probe_wait`: the least number of
+    seconds that the peer gets to acknowledge a probe of the path MTU.
     """
 
     def __init__(
@@ -84,7 +85,9 @@ class SleeveLink:
         connection_uid: int,
         path: PathMtu,
         remote: Address | None,
+        probe_wait: float = 0.0,
     ) -> None:
+        self._probe_wait = probe_wait
         self._effects = effects
         self.peer = peer
         self.heartbeat = heartbeat(connection_uid)
@@ -154,7 +157,7 @@ class SleeveLink:
     def next_timer(self) -> float | None:
         """The time for the next `tick`, None for never."""
         times = (self._heartbeat_at, self._timeout_at, self._fragment_test_at, self._probe_at)
-        return min((at for at in times if at is not None), default=None)
+        return min([at for at in times if at is not None], default=None)
 
     def tick(self, now: float) -> None:
         """Time has passed."""
@@ -212,7 +215,7 @@ class SleeveLink:
     def _follow(self, probe: Probe | None, now: float) -> None:
         if probe is not None:
             # Set the timer before sending: the send may report a smaller path MTU at once, which starts the next probe.
-            self._probe_at = now + probe.timeout
+            self._probe_at = now + max(probe.timeout, self._probe_wait)
             self._effects.send_special(bytes(ETHERNET_HEADER + probe.candidate), df=True)
         elif not self.path.searching and self._probe_at is not None:
             self._probe_at = None

@@ -269,7 +269,7 @@ class Daemon:
             table = fast.table if table is None else TwoTables(fast.table, table, service.router.ourself)
         writer = None
         if table is not None:
-            writer = TableWriter(service.router, switch.link, table, Paced(loop))
+            writer = TableWriter(service.router, switch.link, table, Paced(loop, peers=lambda: len(service.topology)))
             switch.changed = writer.request
         frames = FrameRouter(
             service.router,

@@ -7,6 +7,7 @@ from collections.abc import Callable
 # The pause after a call: a multiple of its processor time, and its maximum.
 _PAUSE_FACTOR = 29
 _PAUSE_MAX_S = 1.0
+_PAUSE_S_PER_PEER = 0.005
 # Up to this much of a quiet time counts as pause, so that the few short calls after one change do not wait.
 _CREDIT_S = 0.5
 
@@ -16,9 +17,16 @@ class Paced:
 
     A pause is never longer than a second, since routes or addresses may depend on the call. Only processor time counts,
     not time spent waiting for the kernel. `spent`: the processor time that this thread has used, in seconds.
+    `peers`: the size of the mesh; in a large one changes come in long bursts, so even short calls earn a pause.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, spent: Callable[[], float] = time.thread_time) -> None:
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        spent: Callable[[], float] = time.thread_time,
+        peers: Callable[[], int] = int,
+    ) -> None:
+        self._peers = peers
         self._loop = loop
         self._spent = spent
         self._next = 0.0
@@ -34,5 +42,6 @@ class Paced:
     def _run(self, callback: Callable[[], None]) -> None:
         begun = self._spent()
         callback()
-        now, pause = self._loop.time(), _PAUSE_FACTOR * (self._spent() - begun)
+        pause = max(_PAUSE_FACTOR * (self._spent() - begun), self._peers() * _PAUSE_S_PER_PEER)
+        now = self._loop.time()
         self._next = min(max(self._next, now - _CREDIT_S) + pause, now + _PAUSE_MAX_S)

@@ -2,6 +2,7 @@
 """
 
 import contextlib
+import gc
 import logging
 import os
 import sys
@@ -28,6 +29,9 @@ from weave_py.store.store import Store, StoreError
 if TYPE_CHECKING:
     from weave_py.router.docker import Listeners
 
+# Python's default is 700. Few of a router's objects are in cycles, and a large mesh makes many.
+_OBJECTS_PER_COLLECTION = 5000
+
 
 def run(
     settings: Settings,
@@ -41,6 +45,7 @@ def run(
     `beside`: a task to run as long as the router. `store`: its state, if the caller has opened it already.
     `preloaded`: the result of `load`.
     """
+    gc.set_threshold(_OBJECTS_PER_COLLECTION)
     log.info("%s", options_line(dict(settings.given)))
     log.info("weave  %s", __version__)
     for peer in settings.peers:
