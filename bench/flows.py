@@ -68,6 +68,23 @@ while time.monotonic()<end:
     times.append(time.perf_counter()-t)
 print(statistics.median(times)*1e6)
 """
+_SINK = """
+import socket,sys
+s=socket.create_server(('',int(sys.argv[1])),family=10,dualstack_ipv6=True);room=bytearray(1<<17)
+print('ready',flush=True)
+while True:
+    with s.accept()[0] as c:
+        while c.recv_into(room): pass
+"""
+_STREAMS = """
+import socket,sys,time
+block=bytes(1<<17)
+for address in sys.argv[3:]:
+    with socket.create_connection((address,int(sys.argv[1]))) as c:
+        begun=time.monotonic();end=begun+float(sys.argv[2]);sent=0
+        while time.monotonic()<end: sent+=c.send(block)
+        c.shutdown(1);c.recv(1);print(sent/(time.monotonic()-begun))
+"""
 
 
 def _server(namespace: str, *command: str) -> "subprocess.Popen[str]":
@@ -96,6 +113,16 @@ def tcp(ends: tuple[str, str], address: str, seconds: float, streams: int = 1, p
         server.wait()
     carried = [float(stream["receiver"]["bytes"]) for stream in end["streams"]]
     return [*carried, float(end["sum_received"]["seconds"])]
+
+
+def short_streams(ends: tuple[str, str], addresses: list[str], seconds: float) -> list[float]:
+    """Bytes a second of one TCP stream to each address in turn, without the pauses and whole seconds of iperf3."""
+    server = _server(ends[1], *_PYTHON, _SINK, str(_PORT))
+    try:
+        client = inside(ends[0], *_PYTHON, _STREAMS, str(_PORT), str(seconds), *addresses)
+        return [float(line) for line in run(*client, timeout=2 * seconds * len(addresses) + 60).split()]
+    finally:
+        _end(server)
 
 
 def flood(ends: tuple[str, str], address: str, seconds: float) -> tuple[int, float]:

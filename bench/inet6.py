@@ -16,7 +16,7 @@ from lab.router import RANGE, wait_until
 from tests.clusters import cluster, mesh_links
 
 
-def measure(path: str, password: str | None, rounds: int, seconds: int) -> None:
+def measure(path: str, password: str | None, rounds: int, seconds: float) -> None:
     """Print the row of one data path."""
     with cluster(ipam=RANGE, fastdp=path == "fastdp") as made:
         made.start_all(2, "--ipalloc-range6", "auto", password=password)
@@ -25,14 +25,10 @@ def measure(path: str, password: str | None, rounds: int, seconds: int) -> None:
         shown = made.routers[1]
         wait_until(path, lambda: path in shown.get("/status/connections"), 30)
         one, two = made.attach(1), made.attach(2)
-        found: list[list[float]] = [[], []]
-        families = list(zip(two.addresses, found, strict=True))
-        for _ in range(rounds):
-            # The first stream after a pause may be faster: each family is the first in half of the rounds.
-            families.reverse()
-            for address, into in families:
-                *carried, took = flows.tcp((one.namespace, two.namespace), address, seconds)
-                into.append(sum(carried) * 8 / took / 1e6)
+        # Each family is the first in half of the rounds.
+        order = [address for number in range(rounds) for address in two.addresses[:: -1 if number % 2 else 1]]
+        rates = flows.short_streams((one.namespace, two.namespace), order, seconds)
+    found = [[rate * 8e-6 for to, rate in zip(order, rates, strict=True) if to == each] for each in two.addresses]
     four, six = map(statistics.fmean, found)
     differences = [one6 / six - one4 / four for one4, one6 in zip(*found, strict=True)]
     error = six / four * statistics.stdev(differences) / len(differences) ** 0.5
@@ -42,8 +38,8 @@ def measure(path: str, password: str | None, rounds: int, seconds: int) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=40, help="at least 2")
-    parser.add_argument("--seconds", type=int, default=3, help="of each stream, whole ones")
+    parser.add_argument("--rounds", type=int, default=300, help="at least 2")
+    parser.add_argument("--seconds", type=float, default=0.1, help="of each stream")
     parser.add_argument("--only", choices=("fastdp", "sleeve"))
     options = parser.parse_args()
     require_root()
