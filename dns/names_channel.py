@@ -12,14 +12,14 @@ from typing import Any
 
 from dns.entries import MAX_SKEW_S, Entry, merged
 from dns.gossip_wire import Family, Message, decode, encode, encode_entries, seal, unseal
-from dns.table import NameTable, Received
+from dns.table import MAX_NAMES, NameTable, Received
 from mesh.gob import GobError
 from mesh.interfaces import Gossip, GossipError
 from mesh.names import PeerName, format_peer_name
 
-_MOST_HEARD = 32
-# Entries of one message: it can be merged quickly, and stays below the 10 MiB at which peers close the connection.
-_MAX_ENTRIES = 8192
+# Entries of one message. Decoded they take a megabyte, which the process keeps.
+_MAX_ENTRIES = 1024
+_MOST_HEARD = 2 * MAX_NAMES // _MAX_ENTRIES
 
 
 class NameChannel:

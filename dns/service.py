@@ -31,6 +31,7 @@ from dns.udp import UdpServer, server_sockets
 from dns.upstream import ResolvConf, UpstreamSockets
 from mesh.interfaces import Gossip, Gossiper
 from mesh.names import PeerName, format_peer_name
+from mesh.scheduler import until_beat
 from mesh.tcp import LoopScheduler
 
 # Prefix of names that belong to no container; they stay until they are removed.
@@ -353,7 +354,8 @@ class NameService:
             self.purge()
             self._purge_later()
 
-        self._purging = self._loop.call_later(_PURGE_S, purge)
+        # All routers at the same time: their tables stay equal, and gossip of an equal table is not decoded.
+        self._purging = self._loop.call_later(until_beat(_PURGE_S, self._now()), purge)
 
     # --- queries ---
 

@@ -102,7 +102,8 @@ class Conversation:
 
 def _spawn(namespace: str, program: str, *arguments: object) -> "subprocess.Popen[str]":
     command = [*inside(namespace, *_PYTHON, program), *map(str, arguments)]
-    return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+    # A session of its own gets as much time as a router's, however busy the caller's is. Source: sched(7), "autogroup".
+    return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, start_new_session=True)
 
 
 def _server(namespace: str, program: str, *arguments: object) -> "subprocess.Popen[str]":

@@ -272,10 +272,12 @@ def while_a_flow_lives(made: Cluster, change: Callable[[], None]) -> float:
     """A flow between the first two containers during a change; its longest wait for an echo, in seconds."""
     one, two = made.underlay.container(1), made.underlay.container(2)
     python = (sys.executable, "-I", "-S", "-c")
-    server = subprocess.Popen(inside(two, *python, _ECHO_SERVER), stdout=subprocess.PIPE, text=True)
+    # The scheduler shares time between sessions first. In the tests' own, the ends would measure their wait for it.
+    options = {"stdout": subprocess.PIPE, "text": True, "start_new_session": True}
+    server = subprocess.Popen(inside(two, *python, _ECHO_SERVER), **options)
     assert server.stdout is not None and server.stdout.readline() == "ready\n"
     command = inside(one, *python, _ECHO_CLIENT, "10.32.0.2")
-    client = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    client = subprocess.Popen(command, stdin=subprocess.PIPE, **options)
     try:
         assert client.stdout is not None and client.stdout.readline() == "ready\n"
         change()

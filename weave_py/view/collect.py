@@ -13,7 +13,7 @@ import os
 import re
 import struct
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import lru_cache
 from ipaddress import ip_interface
@@ -45,6 +45,7 @@ _QUICK_S = 0.0005
 # its most important links.
 _LINKS_OF_ALL, _LEAST_LINKS = 150_000, 32
 _MAX_PODS = 2000
+_MAX_FINDINGS_PER_CHECK = 5
 _SPI = re.compile(r"association [0-9a-f]{8}\b")
 
 
@@ -101,7 +102,7 @@ class Collector:
             found["policy"] = self._source.policy.state
         found |= self._links(now, measure=measure)
         found |= self._addresses()
-        for finding in self._source.findings():
+        for finding in _first_of_each_check(self._source.findings()):
             text = (finding["Severity"], finding["Check"], fitting(finding["What"]), fitting(finding["Remedy"]))
             found[f"finding:{short_hash(finding['Check'] + finding['What'])}"] = (*text, finding["Since"])
         return found
@@ -215,6 +216,18 @@ class Collector:
                     if name := called.get(address):
                         found[f"called:{address}"] = (fitting(name),)
         return found
+
+
+def _first_of_each_check(findings: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
+    """The findings to report. A fault of the mesh can give every node one about every other: N³ for all to read."""
+    counts: Counter[str] = Counter()
+    for finding in findings:
+        check = finding["Check"]
+        counts[check] += 1
+        if counts[check] <= _MAX_FINDINGS_PER_CHECK:
+            yield finding
+        elif counts[check] == _MAX_FINDINGS_PER_CHECK + 1:
+            yield {**finding, "What": "there are more findings", "Remedy": "run 'weave doctor' on this node"}
 
 
 @lru_cache(maxsize=2 * _MAX_PODS)
