@@ -1,14 +1,17 @@
 """Multicast groups: what reports say, and which hosts get a group's frames."""
 
+import asyncio
+import logging
 import random
 import socket
 import struct
+from types import SimpleNamespace
 
 import pytest
 
 from mesh.names import PeerName
 from overlay.groups import OTHER_GROUPS, Members, branches, is_for_members, mac4, mac6, reported
-from weave_py.router.groups import decode, encode
+from weave_py.router.groups import GroupGossip, decode, encode
 
 ONE, TWO = socket.inet_aton("239.1.2.3"), socket.inet_aton("239.129.2.4")
 SIX = socket.inet_pton(socket.AF_INET6, "ff05::1:3")
@@ -94,3 +97,17 @@ def test_messages() -> None:
     assert decode(encode(many, asks=False)) == (None, False)
     assert decode(b"\2\0") is None and decode(b"\1\0abc") is None and decode(b"") is None
     assert is_for_members(mac4(ONE)) and not is_for_members(b"\xff" * 6)
+
+
+async def test_a_join_right_after_a_broadcast_waits_less_than_a_tenth_of_a_second():
+    told = []
+    gossip = GroupGossip("", set, is_ours=bool, changed=list, look=frozenset, log=logging.getLogger("test"))
+    gossip._channel = SimpleNamespace(broadcast=told.append)
+    gossip._tell()
+    container, ear = socket.socketpair(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+    with container, ear:
+        container.send(igmp(b"\x16\0\0\0" + ONE))
+        gossip._readable(ear)
+    # Timers of one event loop keep their order, however late they are.
+    await asyncio.sleep(0.1)
+    assert decode(told[-1]) == ({mac4(ONE)}, False)

@@ -35,8 +35,8 @@ _FORMAT = 1
 _ALL, _ASK = 1, 2
 # Interval at which the groups of all containers are read, and the wait after a report that a container left a group.
 _LOOK_S, _LOOK_SOON_S = 120.0, 0.5
-# Wait before a broadcast of joined groups: after a quiet time, and soon after another broadcast.
-# A join must take effect on other hosts within 0.2 s.
+# Wait before a broadcast of joined groups: after a quiet time, and soon after another broadcast. A join must take
+# effect on other hosts within 0.2 s.
 _SOON_S, _NEXT_S = 0.005, 0.05
 # Number of requests to a host for its groups, the wait before the first one, and between two.
 _ASKED_TIMES = 3
