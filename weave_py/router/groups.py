@@ -23,6 +23,7 @@ from mesh.names import PeerName, format_peer_name
 from mesh.scheduler import tick_interval, until_beat
 from overlay.forwarding import FrameRouter
 from overlay.groups import MAX_GROUPS, Groups, Members, branches, is_for_members
+from weave_py.router.takeover import CONNECTIONS_FIRST_S
 
 if TYPE_CHECKING:
     from fastdp.datapath import FastDataPath
@@ -153,6 +154,7 @@ class GroupGossip:
 
     async def follow(self) -> None:
         """Look at the containers, and ask hosts whose groups are unknown, until cancelled."""
+        await asyncio.sleep(CONNECTIONS_FIRST_S)
         next_look = 0.0
         loop = asyncio.get_running_loop()
         while True:

@@ -26,7 +26,7 @@ from weave_py.log import prefixed
 from weave_py.router.agreement import Digest, digest, neighbour_ring, ring_digest
 from weave_py.router.dns_clients import mesh_hosts, neighbourhood
 from weave_py.router.exposure import ExposeError, Exposure
-from weave_py.router.takeover import differences
+from weave_py.router.takeover import CONNECTIONS_FIRST_S, differences
 from weave_py.settings import Settings
 from weave_py.store.ipam import IpamJournal
 from weave_py.store.store import Store, StoreError
@@ -183,6 +183,8 @@ class Services:
 
     async def _repeat(self, step: Callable[[], Any], pause: Callable[[], float]) -> None:
         said = ""
+        if step == self._look:
+            await asyncio.sleep(CONNECTIONS_FIRST_S)
         while True:
             try:
                 await step()

@@ -84,7 +84,7 @@ def load(settings: Settings) -> Programs | None:
     """Load the modules and the kernel's programs that these settings need, before the former router ends."""
     from importlib import import_module
 
-    wanted = ["sleeve.native"]
+    wanted = ["sleeve.native", "shutil"]
     if settings.names is not None:
         wanted += ["dns.service", "weave_py.api.names"]
     if settings.socket_path:

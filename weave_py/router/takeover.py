@@ -29,6 +29,8 @@ from nft import readback
 from nft.wire import NftError
 from weave_py.settings import Settings
 
+# Work that can wait does so this long after the start: until there are connections, containers are cut off.
+CONNECTIONS_FIRST_S = 0.3
 _RETRY_S = 1.0
 _WAIT_LIMIT_S = 60.0
 _JOINED = "vethwebl"
