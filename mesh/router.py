@@ -520,7 +520,10 @@ class Router:
         # Other releases need our entry now, since for them the link counts only when both ends list it.
         assert connection.features is not None
         presumes = announces(connection.features, PRESUMES_EXTENSION)
-        if not presumes or len(self.topology.ourself.links) <= self._limits.tiny_entry:
+        if not connection.speaks_summaries:
+            # After a new entry Weave Net reads nothing for 0.1 s: our answer to its first heartbeat must come before.
+            self._scheduler.call_later(self._timing.prompt_delay, lambda: self._topology_gossip.tell(connection))
+        elif not presumes or len(self.topology.ourself.links) <= self._limits.tiny_entry:
             self._topology_gossip.tell(connection)
         self._topology_gossip.announce()
 
