@@ -27,6 +27,8 @@ _HOSTS = (1, 2, 3)
 _ANSWERS = 11
 # Seconds of talk after a change before the next one: TCP's last retransmission may be as late.
 _AFTER = 3.0
+# A silence counts only once a pair has talked.
+_BEFORE_S = 0.5
 
 
 def change(made: Cluster, number: int, *flags: str, real: bool, fastdp: bool) -> None:
@@ -171,8 +173,11 @@ def measure(made: Cluster, chosen: Sequence[Row], *flags: str, every: bool) -> N
     talkers = [made.attach(number) for number in _HOSTS]
     quiet = made.attach(1, container=_ANSWERS)
     places = dict(zip((one.address for one in (*talkers, quiet)), (*_HOSTS, 1), strict=True))
-    with Silences(_ends(talkers), _ends([quiet])) as silences:
-        for row in chosen:
+    silences = Silences(_ends(talkers), _ends([quiet]))
+    for row in chosen:
+        # New connections: those that an earlier row interrupted have a small congestion window, and recover later.
+        with silences:
+            time.sleep(_BEFORE_S)
             row.do(made)
     report(chosen, silences, places, every=every)
 
