@@ -352,6 +352,9 @@ def test_an_unsealed_link_hears_only_its_peers_address(packets: tuple[str, str])
             sock.sendto(bytes(5) + b"\1" + body, ("127.0.0.2", PORT))
 
         heartbeat = bytes(14) + UID.to_bytes(8, "big")
+        # A repeated test of the path may still be on its way. It is answered before this one.
+        one.forwarder.send_special(bytes(14 + 600), df=True)
+        await until(lambda: two.controls[-1][1] == (600).to_bytes(2, "big"))
         said = len(two.controls)
         # A frame; a test of the path; another connection's heartbeat; a frame behind the right one.
         for sock in (stranger, neighbour):
