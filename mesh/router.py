@@ -534,12 +534,12 @@ class Router:
 
     # --- topology ---
 
-    def merged(self, merge: Merge) -> None:
+    def merged(self, merge: Merge, echoes: set[PeerName]) -> None:
         """An update was merged. Routes and dialling follow on a timer, so that many updates cost one recalculation."""
         self.guards[Guard.PEERS_REFUSED] = self.topology.refused
         if merge.our_version_bumped:
             self._topology_gossip.announce()
-        for name in merge.new.difference(self.routes.unicast_all):
+        for name in merge.new.difference(self.routes.unicast_all, echoes):
             self._newcomers.setdefault(name, self._scheduler.now() + self._patience)
         if merge.new or merge.our_version_bumped:
             self._recalculation.request()

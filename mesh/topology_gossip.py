@@ -51,8 +51,11 @@ class TopologyMesh(Protocol):
     @property
     def routes(self) -> Routes: ...
 
-    def merged(self, merge: Merge) -> None:
-        """An update was merged: update routes, removals, dialling and short ids."""
+    def merged(self, merge: Merge, echoes: set[PeerName]) -> None:
+        """An update was merged: update routes, removals, dialling and short ids.
+
+        `echoes`: peers that it brought back with the entry that we removed a moment ago.
+        """
 
 
 class TopologyGossip:
@@ -221,11 +224,13 @@ class TopologyGossip:
 
     def _merge(self, data: bytes) -> Merge:
         merge = self._topology.merge(data)
+        returned = filter(None, map(self._topology.get, self._collected.keys() & merge.new))
+        echoes = {entry.name for entry in returned if self._is_echo(entry.name, entry.version, entry.uid)}
         for name in merge.new:
             self._wanted.pop(name, None)
             self._collected.pop(name, None)
         self._changed_since_periodic |= merge.new
-        self._mesh.merged(merge)
+        self._mesh.merged(merge, echoes)
         return merge
 
     def on_extension(self, connection: Connection, tag: int, payload: bytes) -> None:
