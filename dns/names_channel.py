@@ -98,14 +98,12 @@ class NameChannel:
     def gossip(self) -> bytes | list[bytes] | None:
         """The whole table. An empty one is sent, too, as Weave Net does."""
         if self._family is Family.V6:
-            parts = _parts(sorted(self._table.entries()))
+            parts = _parts(sorted(self._table))
             encoded = [encode(self._family, Message(self._now(), part)) for part in parts]
             return encoded[0] if len(encoded) == 1 else encoded or None
         self._follow()
         if self._whole is None:
-            self._whole = [encode_entries(part) for part in _parts(sorted(self._table.entries()))] or [
-                encode_entries([])
-            ]
+            self._whole = [encode_entries(part) for part in _parts(sorted(self._table)) or [[]]]
         sealed = [seal(self._now(), part) for part in self._whole]
         return sealed[0] if len(sealed) == 1 else sealed
 

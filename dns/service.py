@@ -399,20 +399,10 @@ class NameService:
         value = self._v4.digest + 3 * self._v6.digest
         return value & 0xFFFFFFFFFFFFFFFF, self._v4.live + self._v6.live
 
-    def report(self) -> dict[str, Any]:
-        """The report's `DNS` object."""
+    def report(self, *, entries: bool = True) -> dict[str, Any]:
+        """The report's `DNS` object. Without `entries` it has their number, `EntryCount`, in place of their list."""
         host, port = self.address or ("", 0)
-        entries = [
-            {
-                "Hostname": entry.hostname,
-                "Origin": format_peer_name(entry.origin),
-                "ContainerID": entry.container,
-                "Address": entry.address,
-                "Version": entry.version,
-                "Tombstone": entry.tombstone,
-            }
-            for entry in self.entries()
-        ]
+        listed = {"Entries": list(map(_row, self.entries())) or None} if entries else {"EntryCount": self.digest()[1]}
         self._count_refused()
         skews = self._channel.skews | self._channel6.skews
         return {
@@ -420,7 +410,7 @@ class NameService:
             "Upstream": self.upstream(),
             "Address": f"[{host}]:{port}" if ":" in host else f"{host}:{port}",
             "TTL": self._settings.ttl,
-            "Entries": entries or None,
+            **listed,
             "ClockSkews": {format_peer_name(name): skew for name, skew in sorted(skews.items())},
             "UpstreamLoops": [str(server) for server in self._forwarder.loops] or None,
             "Counts": dict(sorted(self.counts.items())),
@@ -471,6 +461,17 @@ def no_names(address: tuple[str, int], error: OSError) -> str:
         f"Unable to start dns server: listen {host}:{port}: {error.strerror or error}; is there another DNS server? "
         "Choose --dns-listen-address, or --no-dns"
     )
+
+
+def _row(entry: Listed) -> dict[str, Any]:
+    return {
+        "Hostname": entry.hostname,
+        "Origin": format_peer_name(entry.origin),
+        "ContainerID": entry.container,
+        "Address": entry.address,
+        "Version": entry.version,
+        "Tombstone": entry.tombstone,
+    }
 
 
 def _text(entry: Entry, v6: bool) -> str:

@@ -6,7 +6,7 @@ so that kept answers can be dropped. Source: docs/protocol/dns.md, "Merge".
 """
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar
 
@@ -67,6 +67,10 @@ class NameTable:
         if self._sorted is None:
             self._sorted = sorted(self._entries.values(), key=table_order)
         return list(self._sorted)
+
+    def __iter__(self) -> Iterator[Entry]:
+        """All entries in any order."""
+        return iter(self._entries.values())
 
     def own(self) -> list[Entry]:
         """Our own entries, without removed ones."""
@@ -171,6 +175,10 @@ class NameTable:
         old = [e.identity for e in self._entries.values() if e.tombstone and now - e.tombstone > TOMBSTONE_LIFE_S]
         for identity in old:
             self._remove(identity)
+        if old:
+            # A dictionary does not reuse the places of removed keys: it grows to three times its need. A copy is tight.
+            self._entries = dict(self._entries)
+            self._by_origin = {origin: dict(held) for origin, held in self._by_origin.items()}
 
     def _put(self, entry: Entry) -> None:
         identity = entry.identity

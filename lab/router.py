@@ -8,6 +8,7 @@ import ctypes
 import http.client
 import json
 import os
+import re
 import select
 import signal
 import socket
@@ -265,8 +266,7 @@ class Router:
 
     def established(self) -> set[str]:
         """Names of peers with an established connection."""
-        rows = self.report()["Router"]["Connections"] or []
-        return {row["Info"].split()[-1].partition("(")[0] for row in rows if row["State"] == "established"}
+        return set(re.findall(r" established .*?((?:[0-9a-f]{2}:){5}[0-9a-f]{2})\(", self.get("/status/connections")))
 
     def answers(self) -> bool:
         """Whether the HTTP API answers."""

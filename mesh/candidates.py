@@ -26,10 +26,7 @@ class Candidates:
 
     def addresses(self, absent: set[PeerName]) -> Iterator[tuple[PeerName, str]]:
         """(peer, address) for each listed link to one of the peers that are not connected."""
-        for name in self._topology.names():
-            entry = self._topology.get(name)
-            if entry is None:
-                continue
+        for entry in self._topology.entries():
             for link in links_to(entry.links, absent):
                 if link.address:
                     yield link.remote, self._listening(link)
@@ -38,7 +35,7 @@ class Candidates:
         """An address of each of these peers, if possible one at which another router has reached it."""
         found: dict[PeerName, str] = {}
         sought = set(names)
-        for entry in filter(None, map(self._topology.get, self._topology.names())):
+        for entry in self._topology.entries():
             for link in links_to(entry.links, sought):
                 if link.address:
                     found[link.remote] = self._listening(link)

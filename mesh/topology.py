@@ -7,7 +7,7 @@ over listed links are removed. Source: docs/protocol/topology.md.
 import hashlib
 import struct
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, KeysView, Mapping, MutableMapping
+from collections.abc import Collection, Iterable, Iterator, KeysView, Mapping, MutableMapping, ValuesView
 from random import Random
 from typing import NamedTuple
 
@@ -193,6 +193,9 @@ class Topology:
 
     def names(self) -> KeysView[PeerName]:
         return self._peers.keys()
+
+    def entries(self) -> ValuesView[Entry]:
+        return self._peers.values()
 
     def __len__(self) -> int:
         return len(self._peers)

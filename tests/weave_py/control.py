@@ -26,7 +26,7 @@ class Captured:
     def overview(self) -> dict[str, Any]:
         return self.report()
 
-    def report(self) -> dict[str, Any]:
+    def report(self, *, lists: bool = True) -> dict[str, Any]:
         return {**self.document, "Router": {**self.document["Router"], "Targets": self.targets or None}}
 
     async def connect(self, peers: list[str], replace: bool) -> list[str]:

@@ -24,7 +24,8 @@ _JSON_TEXT = f"{JSON}; charset=utf-8"
 class Control(Protocol):
     """The router, as the API uses it."""
 
-    def report(self) -> Document: ...
+    def report(self, *, lists: bool = True) -> Document:
+        """The state of the router. Without `lists` those of all peers, routes and names may be missing."""
 
     def overview(self) -> Document:
         """The part of the report that `status_text.overview` shows."""
@@ -75,10 +76,11 @@ class Api:
     def _status(self, path: str, view: Callable[[Document], str]) -> Handler:
         part = {"/connections": "Connections", "/peers": "Peers", "/targets": "Targets", "/fastdp": "Fastdp"}.get(path)
         service = {"/ipam": "IPAM", "/dns": "DNS", "/agree": "Agreement"}.get(path)
+        lists = path in ("", "/peers", "/dns", "/fastdp")
 
         async def handle(request: Request) -> Response:
             text = request.headers.get("accept") != JSON
-            report = self._control.report() if path or not text else self._control.overview()
+            report = self._control.report(lists=lists) if path or not text else self._control.overview()
             if text:
                 return Response(view(report), 200 if path or report["Ready"] else 503)
             document: Any = (report["Router"][part] or []) if part else report.get(service) if service else report

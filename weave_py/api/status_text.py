@@ -86,12 +86,13 @@ def ipam_status(ipam: Document) -> str:
 
 
 def _dns(dns: Document) -> str:
+    count = dns["EntryCount"] if "EntryCount" in dns else sum(not entry["Tombstone"] for entry in dns["Entries"] or ())
     return section(
         ("Service", "dns"),
         ("Domain", dns["Domain"]),
         ("Upstream", ", ".join(dns["Upstream"] or ()) or "none"),
         ("TTL", dns["TTL"]),
-        ("Entries", sum(not entry["Tombstone"] for entry in dns["Entries"] or ())),
+        ("Entries", count),
     )
 
 

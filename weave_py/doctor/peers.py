@@ -8,7 +8,7 @@ from mesh.topology import Topology
 
 def abridged_peers(topology: Topology) -> list[dict[str, Any]]:
     """What the checks read of the report's `Peers`, without the links that both ends list."""
-    entries = list(filter(None, map(topology.get, topology.names())))
+    entries = topology.entries()
     listed = {entry.name: set(entry.links) for entry in entries}
     return [
         {

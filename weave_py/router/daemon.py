@@ -433,10 +433,10 @@ class Daemon:
     def overview(self) -> report.Document:
         """The part of the report that `/status` shows."""
         parts = self.parts
-        return {**report.build(parts.peers.overview(), {}, __version__), **parts.services.report()}
+        return {**report.build(parts.peers.overview(), {}, __version__), **parts.services.report(names=False)}
 
-    def _document(self, status: MeshStatus) -> report.Document:
-        """The report for a status of the mesh, without the connections' counters."""
+    def _document(self, status: MeshStatus, *, names: bool) -> report.Document:
+        """The report for a status of the mesh, without the connections' counters; the list of `names` if wanted."""
         parts = self.parts
         fields = router_report.fields(parts.service, parts.frames, parts.sleeve, parts.fast, parts.fast_problem)
         document = report.build(status, fields, __version__)
@@ -453,13 +453,13 @@ class Daemon:
         pods = {} if self._pods is None else {"CNI": self._pods.report()}
         docker = {} if self._docker is None else {"Plugin": self._docker.report()}
         cluster = {} if self.cluster_trouble is None else {"Cluster": {"Problem": self.cluster_trouble()}}
-        return {**document, **parts.services.report(), **more, **found, **pods, **docker, **cluster}
+        return {**document, **parts.services.report(names=names), **more, **found, **pods, **docker, **cluster}
 
-    def report(self) -> report.Document:
-        """The whole state of the router."""
+    def report(self, *, lists: bool = True) -> report.Document:
+        """The whole state of the router. `lists`: with all links and names of the mesh, which may take megabytes."""
         parts = self.parts
-        status = parts.peers.status()
-        document = self._document(status)
+        status = parts.peers.status() if lists else parts.peers.overview()
+        document = self._document(status, names=lists)
         router_report.add_counters(document["Router"]["Connections"], status, parts.sleeve, parts.fast)
         return document
 
@@ -467,7 +467,7 @@ class Daemon:
         # Imported late: few routers are asked for it.
         from weave_py.api import metrics
 
-        return metrics.text(self.report, *self.parts.services.figures())
+        return metrics.text(partial(self.report, lists=False), *self.parts.services.figures())
 
     def _topology(self) -> tuple[int, int]:
         """A digest of the topology, and the number of peers."""
@@ -480,7 +480,7 @@ class Daemon:
         digest = parts.service.topology.digest
         if self._peers is None or self._peers[0] != digest:
             self._peers = digest, abridged_peers(parts.service.topology)
-        document = self._document(parts.peers.overview())
+        document = self._document(parts.peers.overview(), names=False)
         document["Router"]["Peers"] = self._peers[1]
         return Host(
             document,

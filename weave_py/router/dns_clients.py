@@ -12,6 +12,7 @@ from ipaddress import ip_address, ip_interface, ip_network
 from dns.clients import Neighbourhood, Network
 from host.rtnetlink import Link, Rtnetlink
 from ipam.ranges import Subnet
+from mesh.candidates import host_of
 from mesh.topology import Topology
 
 # The kinds of bridge ports that lead to containers and virtual machines.
@@ -20,11 +21,10 @@ _INNER_PORTS = ("veth", "tun", "dummy")
 
 def mesh_hosts(topology: Topology) -> frozenset[Network]:
     """The addresses at which the mesh's hosts are connected. They come from peers, so they may be any text."""
-    entries = filter(None, map(topology.get, topology.names()))
     found = set()
-    for text in {link.address for entry in entries for link in entry.links.values()}:
+    for host in {host_of(link.address) for entry in topology.entries() for link in entry.links.values()}:
         with contextlib.suppress(ValueError):
-            found.add(ip_network(ip_address(text.rpartition(":")[0].strip("[]").partition("%")[0])))
+            found.add(ip_network(ip_address(host.partition("%")[0])))
     return frozenset(found)
 
 

@@ -340,15 +340,15 @@ class Services:
 
     # --- for status ---
 
-    def report(self) -> dict[str, Any]:
-        """The report's objects IPAM and DNS, if the services run."""
+    def report(self, *, names: bool) -> dict[str, Any]:
+        """The report's objects IPAM and DNS, if the services run; the list of `names` only if wanted."""
         document: dict[str, Any] = {}
         if self.ipam is not None:
             families = self.families()
             six = {"Range6": str(families.prefix or ""), "Families": list(families.order)}
             document["IPAM"] = {**self.ipam.report(), **six}
         if self.names is not None:
-            document["DNS"] = self.names.report()
+            document["DNS"] = self.names.report(entries=names)
         return document
 
     def figures(self) -> "tuple[dict[str, float] | None, NameFigures | None]":
