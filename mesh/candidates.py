@@ -3,6 +3,7 @@
 from collections.abc import Collection, Iterator, Mapping
 from functools import lru_cache
 from ipaddress import ip_address
+from random import Random
 
 from mesh.config import Limits, MeshConfig
 from mesh.links import Link, links_to
@@ -11,6 +12,8 @@ from mesh.topology import Topology
 
 # Room that a peer must have for further neighbours, since others may dial it at the same time.
 _SPARE = 2
+# New neighbours are drawn at random from those with the fewest neighbours: this many candidates for each one needed.
+_CANDIDATES_PER_NEIGHBOUR = 4
 
 
 class Candidates:
@@ -36,12 +39,24 @@ class Candidates:
         found: dict[PeerName, str] = {}
         sought = set(names)
         for entry in self._topology.entries():
+            if not sought:
+                break
             for link in links_to(entry.links, sought):
                 if link.address:
                     found[link.remote] = self._listening(link)
                     if link.outbound:
                         sought.remove(link.remote)
         return found
+
+    def choose(self, names: Collection[PeerName], count: int, rng: Random) -> list[PeerName]:
+        """Random ones of the peers with the fewest neighbours: degrees even out, and the graph stays random."""
+        if count <= 0:
+            return []
+        # Equal ones in random order, or all routers that start together would call the same few. Every peer has a
+        # neighbour, also if its entry has not come yet.
+        ranked = sorted(names, key=lambda name: max(1, self.degree(name)) + rng.random())
+        fewest = ranked[: _CANDIDATES_PER_NEIGHBOUR * count]
+        return rng.sample(fewest, min(count, len(fewest)))
 
     def _listening(self, link: Link) -> str:
         return link.address if link.outbound else with_port(link.address, self._config.port)

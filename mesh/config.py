@@ -44,6 +44,9 @@ class Timing(NamedTuple):
 
     heartbeat: float = 30.0
     read_timeout: float = 60.0
+    # The longest silence that a peer may announce, and the time after which the kernel ends a stream without answers.
+    hold_time_max: float = 600.0
+    keepalive_timeout: float = 90.0
     # How often a router gossips all its state. Counted from its own start, so that routers do not all send at once.
     periodic_gossip: float = 30.0
     # Wait before announcing a changed link: a node that joins changes many, which become one announcement.
@@ -61,6 +64,9 @@ class Timing(NamedTuple):
     # An announcement also waits for this time without further changes, but not beyond the longest delay.
     announce_still_per_peer: float = 0.02
     announce_still_max: float = 1.0
+    # While a mesh forms: the time without new peers before neighbours are chosen, and how long a formation may last.
+    formation_still: float = 2.5
+    formation_per_peer: float = 0.25
     # Wait before passing on topology, after a quiet second and otherwise: a mesh that forms sends one message with many
     # entries, the more the larger it is.
     relay_prompt: float = 0.025
@@ -149,6 +155,8 @@ class Limits(NamedTuple):
     handshakes: int = 16
     # Topologies up to this size are sent whole in periodic gossip; of larger ones changes and a rotating part.
     whole_topology: int = 32
+    # Neighbours that get a digest in each round, at least: one answer brings a router up to date.
+    digest_fanout: int = 2
     # Links of an entry that is sent to all neighbours at once, at 35 bytes each.
     short_entry: int = 100
     # Links of an entry that each new neighbour gets at once, though it does not need it yet.

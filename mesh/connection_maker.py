@@ -19,6 +19,7 @@ from mesh.candidates import Candidates, host_of, with_port
 from mesh.config import Limits, MeshConfig, Timing
 from mesh.connection import Connection
 from mesh.errors import AddressGoneError, SilenceError
+from mesh.formation import Formation
 from mesh.names import PeerName
 from mesh.routes import Routes
 from mesh.scheduler import Coalesced, Scheduler, Timer
@@ -71,13 +72,14 @@ class MakerMesh(Protocol):
     @property
     def routes(self) -> Routes: ...
 
+    @property
+    def formation(self) -> Formation: ...
+
     def all_connections(self) -> Iterable[Connection]:
         """Connections in every state, the handshake included."""
 
 
 Dial = Callable[[str, int], None]
-# New neighbours are drawn at random from those with the fewest neighbours: this many candidates for each one needed.
-_CANDIDATES_PER_NEIGHBOUR = 4
 
 
 class ConnectionMaker:
@@ -333,12 +335,11 @@ class ConnectionMaker:
         self._awaited = set()
         connections = self._mesh.connections
         ourself = self._topology.ourself.name
-        missing = [name for name in self._topology.names() if name not in connections and name != ourself]
-        if not missing:
+        absent = self._topology.names() - connections.keys() - {ourself}
+        if not absent:
             return set()
         if self._config.mesh_degree is not None:
-            return self._few_discovered(set(missing))
-        absent = set(missing)
+            return self._few_discovered(absent)
         found: set[str] = set()
         callers = {name for name in absent if self._candidates.waits_for(name)}
         for name, address in self._candidates.addresses(absent):
@@ -352,25 +353,26 @@ class ConnectionMaker:
 
     def _few_discovered(self, missing: set[PeerName]) -> set[str]:
         """With `--mesh-degree`: as many random addresses as neighbours are lacking, kept until they were tried."""
-        degree = self._config.mesh_degree or 0
-        lacking = degree - len(self._mesh.connections)
-        if lacking <= 0:
+        lacking = self._lacking()
+        # Routers that chose among the first peers they hear of would all call the same ones.
+        early = self._mesh.formation.gains_peers(self._scheduler.now())
+        if early:
+            self._evaluation.request(self._timing.announce_delay)
+        if lacking <= 0 or early:
             return {target.address for target in self._targets.values() if target.state is TargetState.ATTEMPTING}
-        willing = {name for name in missing if self._candidates.has_room(name)}
-        by_peer = self._candidates.one_address_each(willing)
-        owners = {address: name for name, address in by_peer.items()}
-        kept = {address for address in self._targets if address in owners and not self.is_direct(address)}
+        willing = set(filter(self._candidates.has_room, missing))
+        former = self._candidates.one_address_each(willing.intersection(self._owners.values()))
+        self._owners = {address: name for name, address in former.items() if address in self._targets}
         # While a failed address waits for its next attempt, another one takes its place.
-        promising = [address for address in kept if self._targets[address].last_error is None]
-        more = max(0, lacking - len(promising))
-        # Random ones among the peers with the fewest neighbours: degrees even out, and the graph stays random.
-        # Equal ones in random order too, or all routers that start together would call the same few.
-        ranked = sorted(by_peer, key=lambda name: self._candidates.degree(name) + self._rng.random())
-        fewest = ranked[: _CANDIDATES_PER_NEIGHBOUR * more]
-        candidates = sorted({by_peer[name] for name in fewest} - kept)
-        chosen = kept.union(self._rng.sample(candidates, min(more, len(candidates))))
-        self._owners = {address: owners[address] for address in chosen}
-        return chosen
+        promising = [address for address in self._owners if self._targets[address].last_error is None]
+        chosen = self._candidates.choose(willing.difference(self._owners.values()), lacking - len(promising), self._rng)
+        self._owners |= {address: name for name, address in self._candidates.one_address_each(chosen).items()}
+        return set(self._owners)
+
+    def _lacking(self) -> int:
+        """With `--mesh-degree`: how many peers to dial now. While a mesh forms, as many will dial us."""
+        lacking = (self._config.mesh_degree or 0) - len(self._mesh.connections)
+        return (lacking + 1) // 2 if self._mesh.formation.goes_on(self._scheduler.now()) else lacking
 
     def _suspended(self, target: Target, callers: set[str]) -> bool:
         """Whether the peer at this address has a connection to us that it dialled itself."""
@@ -379,8 +381,7 @@ class ConnectionMaker:
         return target.address not in self._explicit and host_of(target.address) in callers
 
     def _dial_due(self, due: list[Target], now: float, attempting: int) -> None:
-        degree = self._config.mesh_degree
-        if degree is None:
+        if self._config.mesh_degree is None:
             # Addresses that do not answer have no connection here, and delay nobody.
             greeting = sum(1 for one in self._mesh.all_connections() if one.outbound and not one.active)
             room = max(0, self._limits.handshakes - greeting)
@@ -388,7 +389,7 @@ class ConnectionMaker:
                 self._attempt(target)
             return
         self._rng.shuffle(due)
-        room = degree - len(self._mesh.connections) - attempting
+        room = self._lacking() - attempting
         unnamed = any(target.name is None and target.address not in self._owners for target in due)
         reached = self._candidates.hosts(set(self._mesh.routes.unicast_all)) if unnamed else {}
         settled = now - self._quiet_since >= self._timing.request_timeout

@@ -34,6 +34,7 @@ class ExtensionTag(IntEnum):
     WANT = 202
     NAMESAKE = 203
     KEY = 204
+    HOLD = 205
 
 
 # Type id and marker of a []byte value.

@@ -12,7 +12,7 @@ from typing import cast
 
 from mesh import report
 from mesh.config import LIMITS, MAX_PROTOCOL_VERSION, TIMING, Limits, MeshConfig, Timing
-from mesh.connection import Connection, Wire, address_text
+from mesh.connection import HOLD_EXTENSION, Connection, Wire, address_text
 from mesh.connection_maker import ConnectionMaker, DirectPeer
 from mesh.errors import (
     AddressGoneError,
@@ -24,6 +24,7 @@ from mesh.errors import (
     own_words,
 )
 from mesh.features import EXTENSIONS_FEATURE, announces
+from mesh.formation import Formation
 from mesh.gossip import Channel, Channels
 from mesh.guards import Guard, counters
 from mesh.handshake import VERSIONS_FEATURE, Handshake
@@ -33,7 +34,7 @@ from mesh.messages import ExtensionTag, Tag
 from mesh.names import PeerName, peer_label
 from mesh.namesakes import NAMESAKE_EXTENSION, Namesakes
 from mesh.routes import Routes
-from mesh.scheduler import Coalesced, Scheduler, Timer, until_beat
+from mesh.scheduler import Coalesced, Scheduler, Timer, stretch, until_beat
 from mesh.status import MeshStatus
 from mesh.strangers import Strangers
 from mesh.topology import Merge, Topology
@@ -43,6 +44,7 @@ from mesh.topology_gossip import SUMMARY_EXTENSION, TopologyGossip
 REPLACES_FEATURE = "Replaces"
 # The extension of routers that count a link as working both ways as soon as it works here.
 PRESUMES_EXTENSION = "presumes"
+_EXTENSIONS = (SUMMARY_EXTENSION, NAMESAKE_EXTENSION, KEY_EXTENSION, PRESUMES_EXTENSION, HOLD_EXTENSION)
 
 
 class NeverAgainError(MeshError):
@@ -110,6 +112,7 @@ class Router:
         self._limits = limits
         self.topology = topology or Topology(config.name, config.nickname, uid, rng=rng)
         self.routes = Routes(self.topology)
+        self.formation = Formation(self.topology, config, timing)
         self._connections: dict[PeerName, Connection] = {}
         self._introducing: set[Connection] = set()
         self._strangers = Strangers(limits)
@@ -324,7 +327,7 @@ class Router:
             trusted=self._trusts(remote[0]),
             extra={
                 **self.overlay.features(),
-                EXTENSIONS_FEATURE: f"{SUMMARY_EXTENSION} {NAMESAKE_EXTENSION} {KEY_EXTENSION} {PRESUMES_EXTENSION}",
+                EXTENSIONS_FEATURE: " ".join(_EXTENSIONS),
                 VERSIONS_FEATURE: f"{config.min_protocol_version} {MAX_PROTOCOL_VERSION}",
                 **({REPLACES_FEATURE: str(replaced)} if replaced else {}),
             },
@@ -536,6 +539,7 @@ class Router:
 
     def merged(self, merge: Merge, echoes: set[PeerName]) -> None:
         """An update was merged. Routes and dialling follow on a timer, so that many updates cost one recalculation."""
+        self.formation.changed(self._scheduler.now())
         self.guards[Guard.PEERS_REFUSED] = self.topology.refused
         if merge.our_version_bumped:
             self._topology_gossip.announce()
@@ -566,6 +570,7 @@ class Router:
         if self._newcomers:
             self._collection.request()
         if gone:
+            self.formation.changed(now)
             self._recalculation.request()
             self.maker.changed()
             if self.topology.lacks_short_id:
@@ -582,8 +587,9 @@ class Router:
     def _beat(self) -> None:
         """Send the heartbeats of all connections together, with a single timer."""
         self._wait_to_beat()
+        rounds = stretch(len(self.topology))
         for connection in list(self._connections.values()):
-            connection.heartbeat()
+            connection.heartbeat(rounds)
         self._topology_gossip.send_digests()
 
     def _wait_to_beat(self) -> None:

@@ -40,6 +40,8 @@ class Routes:
         self._established_to: list[int] = []
         # Established links that the peer's entry does not list yet, as rows of bits for both ends.
         self._presumed: dict[int, int] = {}
+        # Whether both ends of every link call it established.
+        self._settled = False
         self.unicast: Mapping[PeerName, PeerName] = {}
         self.unicast_all: Mapping[PeerName, PeerName] = {}
         self._broadcast: dict[PeerName, tuple[PeerName, ...]] = {}
@@ -55,8 +57,8 @@ class Routes:
         self._presume(presumed)
         ourself = self._topology.ourself.name
         self.unicast = self._next_hops(symmetric=True)
-        settled = self._listed == self._established == self._established_to
-        self.unicast_all = self.unicast if settled else self._next_hops(symmetric=False)
+        self._settled = self._listed == self._established == self._established_to
+        self.unicast_all = self.unicast if self._settled else self._next_hops(symmetric=False)
         self._weights = Counter(self.unicast_all.values())
         del self._weights[UNKNOWN]
         self._broadcast = {}
@@ -100,8 +102,11 @@ class Routes:
     def random_neighbours(self, rng: Random, exclude: PeerName | None) -> list[PeerName]:
         """Distinct neighbours, drawn by weight (docs/protocol/gossip.md, "Random neighbours")."""
         candidates = [name for name in self._weights if name != exclude]
-        count = min(self.fanout(), len(candidates))
-        if count == len(candidates):
+        return self.draw(rng, candidates, self.fanout())
+
+    def draw(self, rng: Random, candidates: list[PeerName], count: int) -> list[PeerName]:
+        """At most `count` of these neighbours, which all have a weight."""
+        if count >= len(candidates):
             return candidates
         # Weighted draw without replacement: the largest of u^(1/w) (Efraimidis and Spirakis, 2006).
         keyed = sorted(candidates, key=lambda name: rng.random() ** (1 / self._weights[name]), reverse=True)
@@ -230,6 +235,10 @@ class Routes:
             # Within a level, peers with lower names are searched before us, the others after us.
             arrived = level & ours
             before = reached
+            if arrived and (symmetric or self._settled):
+                # Links lead both ways: our few neighbours' rows tell the same as those of the whole level.
+                earlier, left = level & self._below_us, _bits(self._row(ourself, symmetric) & ~reached)
+                return tuple(sorted(self._names[each] for each in left if not self._row(each, symmetric) & earlier))
             for number in _bits(level & self._below_us if arrived else level):
                 reached |= self._row(number, symmetric)
             if arrived:

@@ -39,6 +39,11 @@ def tick_interval(peers: int) -> float:
     return 5.0 if peers < 30 else 10.0 if peers < 80 else 30.0
 
 
+def stretch(peers: int) -> int:
+    """The factor for intervals of messages and checks that only confirm that nothing changed."""
+    return min(max(peers // 25, 1), 10)
+
+
 _QUIET_S = 1.0
 _PROMPT_CALLS = 4
 

@@ -102,14 +102,15 @@ class _Stream(asyncio.Protocol):
             self, local=self._local, remote=self._remote, attempt=self._attempt
         )
 
-    @staticmethod
-    def _set_options(transport: asyncio.Transport) -> None:
+    def _set_options(self, transport: asyncio.Transport) -> None:
         sock = transport.get_extra_info("socket")
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_RESET)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_S)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _KEEPALIVE_S)
+        timeout_ms = round(1000 * self._service.timing.keepalive_timeout)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, timeout_ms)
 
     def data_received(self, data: bytes) -> None:
         if self._connection is not None:
@@ -123,6 +124,9 @@ class _Stream(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self._connection is None:
+            return
+        if isinstance(exc, TimeoutError):
+            self._connection.timed_out()
             return
         path = f"{address_text(self._local)}->{address_text(self._remote)}"
         if isinstance(exc, ConnectionResetError | BrokenPipeError) or exc is None:
@@ -190,7 +194,7 @@ class MeshService:
     ) -> None:
         self._config = config
         self._log = log
-        self._timing = timing
+        self.timing = timing
         self._loop = asyncio.get_running_loop()
         self._started = self._loop.time()
         self._listener: asyncio.Server | None = None
@@ -302,7 +306,7 @@ class MeshService:
             return DirectPeer(peer, (address_text((str(ip_address(host)), chosen)),), port is not None)
         try:
             found = await asyncio.wait_for(
-                self._loop.getaddrinfo(host, None, type=socket.SOCK_STREAM), self._timing.resolve_timeout
+                self._loop.getaddrinfo(host, None, type=socket.SOCK_STREAM), self.timing.resolve_timeout
             )
         except TimeoutError:
             return f"lookup {host}: i/o timeout"
@@ -330,7 +334,7 @@ class MeshService:
                 )
                 try:
                     # A busy router sees the time-out before a connection that was made in time, so it looks again.
-                    for wait in (self._timing.dial_timeout, _LOOK_AGAIN_S):
+                    for wait in (self.timing.dial_timeout, _LOOK_AGAIN_S):
                         if not dial.done():
                             await asyncio.wait({dial}, timeout=wait)
                     if not dial.done() and stream.give_up():

@@ -170,7 +170,7 @@ class Topology:
         self._known: dict[bytes, PeerName] = {}
         self._held: Counter[PeerName] = Counter()
         # Links of all peers together.
-        self._all_links = 0
+        self.all_links = 0
         self.digest = 0
         # True if no change since the last collection can have made a peer unreachable.
         self._settled = False
@@ -211,7 +211,7 @@ class Topology:
     def count_links(self) -> tuple[int, int]:
         """How many links all peers list: established ones, and others."""
         pending = sum(len(entry.pending) for entry in self._peers.values())
-        return self._all_links - pending, pending
+        return self.all_links - pending, pending
 
     def nickname(self, name: PeerName) -> str:
         entry = self._peers.get(name)
@@ -337,7 +337,7 @@ class Topology:
         known = self._peers.get(entry.name)
         more = len(entry.links) - (0 if known is None else len(known.links))
         room = known is not None or len(self._peers) < self._limits.peers
-        room = room and (more <= 0 or self._all_links + more <= self._limits.all_links)
+        room = room and (more <= 0 or self.all_links + more <= self._limits.all_links)
         self.refused += not room
         return room
 
@@ -364,8 +364,8 @@ class Topology:
         if old is not None:
             self._known.pop(old.summary, None)
             self.digest -= old.fingerprint
-            self._all_links -= len(old.links)
-        self._all_links += len(entry.links)
+            self.all_links -= len(old.links)
+        self.all_links += len(entry.links)
         self._claim(entry.name, old, entry)
         self._peers[entry.name] = entry
         self._known[entry.summary] = entry.name
@@ -377,7 +377,7 @@ class Topology:
     def _drop(self, entry: Entry) -> None:
         del self._peers[entry.name]
         self._known.pop(entry.summary, None)
-        self._all_links -= len(entry.links)
+        self.all_links -= len(entry.links)
         self.digest = (self.digest - entry.fingerprint) & _MASK
         self._claim(entry.name, entry, None)
         self.changed.add(entry.name)

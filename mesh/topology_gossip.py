@@ -24,10 +24,11 @@ from typing import Protocol
 from mesh.config import Limits, Timing
 from mesh.connection import Connection
 from mesh.errors import ProtocolError
+from mesh.formation import Formation
 from mesh.messages import ExtensionTag, Tag, encode_gossip
 from mesh.names import PeerName
 from mesh.routes import Routes
-from mesh.scheduler import Coalesced, Scheduler
+from mesh.scheduler import Coalesced, Scheduler, stretch
 from mesh.topology import Merge, Topology
 
 TOPOLOGY_CHANNEL = "topology"
@@ -50,6 +51,9 @@ class TopologyMesh(Protocol):
 
     @property
     def routes(self) -> Routes: ...
+
+    @property
+    def formation(self) -> Formation: ...
 
     def merged(self, merge: Merge, echoes: set[PeerName]) -> None:
         """An update was merged: update routes, removals, dialling and short ids.
@@ -123,12 +127,20 @@ class TopologyGossip:
         extra = max(0, len(self._announced) - free) * step
         return min(self._timing.announce_delay + extra, self._longest_delay)
 
+    def _stillness(self, now: float) -> float:
+        """For how long our links must not have changed before they are announced."""
+        peers, timing = len(self._topology), self._timing
+        still = peers * timing.announce_still_per_peer
+        # Nothing more is to come for a router that is linked to all, and the others may need its list to find peers.
+        if len(self._mesh.connections) < peers - 1 and self._mesh.formation.goes_on(now):
+            return timing.formation_still + still
+        return min(still, timing.announce_still_max)
+
     def _send_announcement(self) -> None:
         now = self._scheduler.now()
-        still = min(len(self._topology) * self._timing.announce_still_per_peer, self._timing.announce_still_max)
-        wait = min(self._changed + still, self._changed_first + self._longest_delay) - now
+        wait = min(self._changed + self._stillness(now), self._changed_first + self._longest_delay) - now
         if wait > 0:
-            self._announce.request(wait)
+            self._announce.request(min(wait, self._timing.announce_delay))
             return
         self._announced.append(now)
         names = {self._topology.ourself.name, *self._announcing}
@@ -137,9 +149,10 @@ class TopologyGossip:
 
     def send_digests(self) -> None:
         """With the heartbeats, so that they wake nobody: a digest to some neighbours of our own kind."""
-        for connection in self._random_neighbours(None):
-            if connection.speaks_summaries:
-                self._send_digest(connection)
+        routes, kin = self._mesh.routes, self._kin()
+        count = max(self._limits.digest_fanout, routes.fanout() // stretch(len(self._topology)))
+        for name in routes.draw(self._rng, [name for name in routes.weights if name in kin], count):
+            self._send_digest(kin[name])
 
     def periodic(self) -> None:
         """Every 30 s: changes and a part of all entries to 2.8."""
@@ -400,7 +413,9 @@ class TopologyGossip:
     def _flush_soon(self) -> None:
         if self._full_mesh:
             self._flush.delay = self._timing.relay_delay + len(self._topology) * self._timing.relay_delay_per_peer
-        self._flush.request()
+        if not self._flush.pending:
+            forming = self._mesh.formation.goes_on(self._scheduler.now())
+            self._flush.request(self._flush.delay if forming and not self._waiting else None)
 
     def _flush_waiting(self) -> None:
         self._pass_on_hearsay()

@@ -248,6 +248,7 @@ class Network:
         self.groups: dict[int, int] = {}
         self.bytes = 0
         self.log = logging.getLogger("sim")
+        self._keepalive: Timer | None = None
         self._uids = itertools.count(1)
 
     def add(self, number: int, **changes: object) -> Node:
@@ -262,6 +263,15 @@ class Network:
     def partition(self, *groups: Iterable[int]) -> None:
         """Let only nodes within a group reach each other; without groups all do."""
         self.groups = {number: index for index, group in enumerate(groups) for number in group}
+        if self._keepalive is not None:
+            self._keepalive.cancel()
+        self._keepalive = self.clock.call_later(self.timing.keepalive_timeout, self._end_cut_streams)
+
+    def _end_cut_streams(self) -> None:
+        """What the kernel does when its keep-alive probes get no answer."""
+        for wire in [wire for node in self.nodes.values() for wire in node.wires]:
+            if wire.connection and wire.other and self.is_cut(wire.owner, wire.other.owner):
+                wire.connection.timed_out()
 
     def is_cut(self, one: Node, other: Node) -> bool:
         return self.groups.get(one.number) != self.groups.get(other.number)

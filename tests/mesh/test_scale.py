@@ -37,3 +37,15 @@ def test_a_newcomer_and_the_death_of_a_tenth_are_known_everywhere(count: int) ->
     for number in network.rng.sample(sorted(network.nodes), count // 10):
         network.nodes[number].die()
     assert network.clock.run(KNOWN_WITHIN, network.agree)
+
+
+def test_routers_that_meet_at_once_make_few_links_more_than_they_need() -> None:
+    network = Network(5)
+    first, *others = (network.add(number, mesh_degree=8) for number in range(1, 81))
+    for node in others:
+        node.connect([first])
+    network.clock.run(30)
+    assert network.agree()
+    degrees = [len(node.router.connections) for node in others]
+    assert min(degrees) >= 8
+    assert sum(degrees) < 1.4 * 8 * len(others)
