@@ -161,7 +161,8 @@ def _write_native(accepts: Sequence[Accept], family: Family) -> None:
 def legacy_in_use() -> bool:
     """Whether the legacy table exists; running iptables to find out would create it."""
     try:
-        return TABLE in LEGACY_TABLES.read_text().split()
+        with open(LEGACY_TABLES, "rb", buffering=0) as names:
+            return TABLE.encode() in names.read().split()
     except OSError:
         return False
 

@@ -313,7 +313,7 @@ def test_repairs_say_what_they_did() -> None:
 
 def test_what_lasts_is_an_event(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
-    watch = Watch(Host, lambda: (0, 1), logging.getLogger("test"))
+    watch = Watch(Host, lambda: (0, 1), tuple, logging.getLogger("test"))
 
     def full(free: int) -> tuple[Finding, ...]:
         return (replace(next(iter(state.space("/s", free))), check="state"),)
@@ -337,7 +337,7 @@ def test_what_lasts_is_an_event(caplog: pytest.LogCaptureFixture) -> None:
 
 
 def test_what_fails_at_every_other_look_is_found() -> None:
-    watch = Watch(Host, lambda: (0, 1), logging.getLogger("test"))
+    watch = Watch(Host, lambda: (0, 1), tuple, logging.getLogger("test"))
     failing = (replace(next(iter(state.space("/s", 1 << 20))), check="connections"),)
     for at, findings in enumerate((failing, (), failing, ())):
         watch.note(findings, float(at))

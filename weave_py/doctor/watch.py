@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from host.changes import HostChanges
+from mesh.scheduler import stretch, until_beat
 from weave_py.api.report import time_text
 from weave_py.doctor.check import Host
 from weave_py.doctor.finding import Finding
@@ -47,9 +48,19 @@ class _Seen:
 
 
 class Watch:
-    """Findings over time. `host` gives the inputs of the checks, `mesh` a digest of the topology and its size."""
+    """Findings over time. `host` gives the inputs of the checks, `mesh` a digest of the topology and its size.
 
-    def __init__(self, host: Callable[[], Host], mesh: Callable[[], tuple[int, int]], log: logging.Logger) -> None:
+    `symptoms` gives counters that are cheap to read, and change with most faults of the mesh.
+    """
+
+    def __init__(
+        self,
+        host: Callable[[], Host],
+        mesh: Callable[[], tuple[int, int]],
+        symptoms: Callable[[], object],
+        log: logging.Logger,
+    ) -> None:
+        self._symptoms = symptoms
         self._host = host
         self._mesh = mesh
         self._log = log
@@ -62,9 +73,10 @@ class Watch:
         pause = _QUIET_S
         with contextlib.closing(HostChanges(routes=True)) as changes:
             while True:
+                same = well and await self._rest(changes)
                 await self._sleep(pause)
                 try:
-                    same = not changes.any() and well
+                    same = not changes.any() and same
                     well = False
                     result = await asyncio.to_thread(_look, self._host(), same_kernel=same)
                     self.note(result.findings, time.time())
@@ -73,6 +85,17 @@ class Watch:
                     # An unexpected error of a check must not stop the others.
                     self._log.exception("unexpected error in the checks for problems")
                 pause = self.pause
+
+    async def _rest(self, changes: HostChanges) -> bool:
+        """In a large mesh, leave out rounds while nothing changes. Returns whether this host is unchanged."""
+        before = self._mesh(), self._symptoms()
+        for _ in range(stretch(before[0][1]) - 1):
+            if self._seen or (self._mesh(), self._symptoms()) != before:
+                break
+            await asyncio.sleep(until_beat(_INTERVAL_S, time.time()))
+            if changes.any():
+                return False
+        return True
 
     async def _sleep(self, pause: float) -> None:
         """Wait this long, and until the mesh has stopped to form."""

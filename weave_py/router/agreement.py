@@ -20,6 +20,7 @@ from ipam.ranges import Subnet
 from ipam.wire import decode_state
 from mesh.config import LIMITS
 from mesh.names import PeerName, format_peer_name
+from mesh.scheduler import stretch
 from weave_py.api.report import time_text
 from weave_py.log import printable
 
@@ -31,8 +32,8 @@ _HEAD = struct.Struct(">BQQB")
 _DIGEST = struct.Struct(">QI")
 _MASK = (1 << 64) - 1
 # Seconds between two records of a busy router and of an idle one. Both grow with the number of peers, so that a router
-# receives at most about ten a second, or one in four seconds.
-# An idle router's record tells nothing new but its clock.
+# receives at most about ten a second, or one in four seconds. An idle router's record tells nothing new but its clock:
+# a record gets lost only when the topology changes, and then all routers send new ones.
 _BUSY_INTERVAL_S, _BUSY_S_PER_PEER = 5.0, 1 / 10
 _IDLE_INTERVAL_S, _IDLE_S_PER_PEER = 120.0, 4.0
 # The state is not changing any more.
@@ -146,6 +147,10 @@ class Agreement:
         self._told: Holding | None = None
         self._told_at = self._changed_at = 0.0
 
+    def __len__(self) -> int:
+        """The number of peers that were heard."""
+        return len(self._peers)
+
     # --- sending ---
 
     def hold(self, holding: Holding, now: float) -> None:
@@ -175,7 +180,7 @@ class Agreement:
         busy, changing = _distances(peers)
         still = now - self._changed_at >= _STILL_S + peers * _STILL_S_PER_PEER
         changed = self._told != self._ours and waited >= (busy if still else changing)
-        if not changed and waited < max(_IDLE_INTERVAL_S, peers * _IDLE_S_PER_PEER):
+        if not changed and waited < max(_IDLE_INTERVAL_S, peers * _IDLE_S_PER_PEER * stretch(peers)):
             return False
         self._told, self._told_at = self._ours, now
         return True
@@ -214,6 +219,11 @@ class Agreement:
             peer.since.setdefault(subject, now)
 
     # --- output ---
+
+    def differing(self, now: float) -> int:
+        """The number of peers that have differed for longer than a change takes."""
+        before = now - _LASTING_AFTER_S - _distances(self._mesh_size)[1]
+        return sum([min(peer.since.values()) <= before for peer in self._peers.values() if peer.since])
 
     def document(self, peers: Iterable[tuple[PeerName, str]], now: float) -> dict[str, Any]:
         """The report's object `Agreement`, with these peers (name, nickname)."""

@@ -50,6 +50,9 @@ class AgreementGossip:
         self._readers = readers or {}
         self._tick = tick
         self._agreement = Agreement()
+        # The other peers, and our digests when they were listed: that of the topology changes with them.
+        self._names: list[PeerName] = []
+        self._held: Mapping[str, Digest] | None = None
         self._channel: Gossip | None = None
         self._timer: asyncio.TimerHandle | None = None
         self.unknown_records = 0
@@ -68,11 +71,13 @@ class AgreementGossip:
 
     def _turn(self) -> None:
         now = time.time()
-        names = [name for name, _ in self._peers()]
-        wait = until_beat(self._tick or tick_interval(len(names)), now)
+        wait = until_beat(self._tick or tick_interval(len(self._names)), now)
         self._timer = asyncio.get_running_loop().call_later(wait, self._turn)
-        self._agreement.keep(names)
-        self._agreement.hold(self._hold(), now)
+        holding = self._hold()
+        if holding != self._held or len(self._agreement) > len(self._names):
+            self._held, self._names = dict(holding), [name for name, _ in self._peers()]
+            self._agreement.keep(self._names)
+        self._agreement.hold(holding, now)
         if self._channel is not None and self._agreement.due(now):
             self._channel.broadcast(encode(self._agreement.record(self._uid, now)))
 
@@ -109,6 +114,10 @@ class AgreementGossip:
                 self._agreement.glanced(name, subject, found, now)
 
     # --- output ---
+
+    def differing(self) -> int:
+        """The number of peers that have differed for longer than a change takes."""
+        return self._agreement.differing(time.time())
 
     def document(self) -> dict[str, Any]:
         """The report's object `Agreement`."""

@@ -11,7 +11,6 @@ from collections import deque
 from collections.abc import Iterator
 from typing import Any
 
-from host.addresses import Address
 from host.bridge_repair import BridgeEvents, BridgeGuard, Shape
 from host.errors import HostError
 from mesh.scheduler import until_beat
@@ -32,22 +31,21 @@ class BridgeWatch:
         self._guard = BridgeGuard(shape)
         self._exposure = exposure
         self._log = log
-        # The addresses at the last check.
-        self._checked: tuple[Address, ...] = ()
         self._repairs: deque[tuple[float, str]] = deque(maxlen=_REMEMBERED)
 
     async def follow(self, interval: float = _INTERVAL_S) -> None:
         """Check after changes, until cancelled."""
         said = ""
-        with self._woken() as (events, woken):
+        with self._woken() as (events, notified, woken):
             while True:
+                if not (events.changed or said):
+                    notified.clear()
+                    await notified.wait()
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(until_beat(interval, time.time())):
                         await woken.wait()
                     await asyncio.sleep(_SETTLE_S)
                 woken.clear()
-                if not (events.changed or said or self._exposure.addresses() != self._checked):
-                    continue
                 events.changed = False
                 try:
                     await self._look()
@@ -60,8 +58,7 @@ class BridgeWatch:
     async def _look(self) -> None:
         # Wait while an address is being removed on purpose.
         async with self._exposure.turn:
-            self._checked = self._exposure.addresses()
-            repaired = await asyncio.to_thread(self._guard.check, self._checked)
+            repaired = await asyncio.to_thread(self._guard.check, self._exposure.addresses())
         for what in repaired:
             # Log repeated repairs only twice; the doctor reports them.
             if sum(what == former for _, former in self._repairs) < 2:
@@ -73,18 +70,19 @@ class BridgeWatch:
         return {"Repairs": [{"Time": time_text(when), "What": what} for when, what in self._repairs]}
 
     @contextlib.contextmanager
-    def _woken(self) -> Iterator[tuple[BridgeEvents, asyncio.Event]]:
-        """The kernel's notifications, and an event that is set when one reports damage to the bridge."""
-        woken = asyncio.Event()
+    def _woken(self) -> Iterator[tuple[BridgeEvents, asyncio.Event, asyncio.Event]]:
+        """The kernel's notifications, an event for any of them, and one for those that report damage to the bridge."""
+        notified, woken = asyncio.Event(), asyncio.Event()
         loop, events = asyncio.get_running_loop(), BridgeEvents(self._guard.shape)
 
         def heard() -> None:
+            notified.set()
             if events.read():
                 woken.set()
 
         loop.add_reader(events.fileno(), heard)
         try:
-            yield events, woken
+            yield events, notified, woken
         finally:
             loop.remove_reader(events.fileno())
             events.close()

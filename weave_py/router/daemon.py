@@ -19,7 +19,7 @@ import secrets
 import signal
 import sys
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -130,7 +130,7 @@ class Daemon:
         self._pods: Pods | None = None
         self._docker: DockerHost | None = None
         self.exposure = Exposure(plan_of(settings), store, log, lambda: find_docker(settings))
-        self._doctor = Watch(self._host, self._topology, log)
+        self._doctor = Watch(self._host, self._topology, self._symptoms, log)
         # The list of peers in the last report for the doctor, and the topology's digest at that time.
         self._peers: tuple[int, list[Any]] | None = None
         self._stop = asyncio.Event()
@@ -474,6 +474,10 @@ class Daemon:
         topology = self.parts.service.topology
         return topology.digest, len(topology)
 
+    def _symptoms(self) -> object:
+        router = self.parts.service.router
+        return router.termination_count, router.maker.targets, dict(router.guards), self.parts.agreement.differing()
+
     def _host(self) -> Host:
         """The inputs of the doctor's checks."""
         settings, parts = self._settings, self.parts
@@ -513,9 +517,10 @@ class Daemon:
         value = topology.digest if matches else ~topology.digest & 0xFFFFFFFFFFFFFFFF
         return None if matches is None else Digest(value, len(topology))
 
-    def _others(self) -> list[tuple[PeerName, str]]:
+    def _others(self) -> Iterator[tuple[PeerName, str]]:
         topology = self.parts.service.topology
-        return [(name, topology.nickname(name)) for name in topology.names() if name != topology.ourself.name]
+        ourself = topology.ourself
+        return ((entry.name, entry.nickname) for entry in topology.entries() if entry is not ourself)
 
     async def connect(self, peers: list[str], replace: bool) -> list[str]:
         try:

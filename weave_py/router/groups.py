@@ -205,6 +205,10 @@ class GroupGossip:
             self._channel.broadcast(encode(groups, asks=False))
 
     def _ask_others(self, peers: set[PeerName]) -> None:
+        if peers == self.wanted.keys() and not self._asked:
+            return
+        for name in self._asked.keys() & self.wanted.keys():
+            del self._asked[name]
         for held in (self.wanted, self._asked, self._sent):
             for name in held.keys() - peers:
                 del held[name]

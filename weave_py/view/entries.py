@@ -8,6 +8,7 @@ node receives does not. Times are seconds since the epoch.
 from collections.abc import Collection, Iterator
 
 from mesh.names import PeerName
+from mesh.scheduler import stretch
 from weave_py.view.entry import Entry
 from weave_py.view.wire import News, PackedNews, Parts, Value, Want
 
@@ -44,6 +45,8 @@ class Entries:
         self._version = 0
         self._said = 0.0
         self._doublings = 0
+        # Whether a broadcast has followed the last important change, so that nodes that missed it have asked.
+        self._repeated = False
         self._told: dict[str, Value] = {}
         self.own: dict[str, Value] = {}
         self.changes = 0
@@ -84,15 +87,19 @@ class Entries:
         since = now - self._said
         if since < _PROMPT_S + peers * _PROMPT_S_PER_PEER * 2**self._doublings:
             return None
-        if (self._doublings or not self._version) and self._gets_links(now):
+        # Most nodes lack the earlier changes, and would ask for them.
+        unknown = 2 * len(self._reached) < len(self._names)
+        if (self._doublings or unknown or not self._version) and self._gets_links(now):
             return None
         gone, changed = self._unsaid()
         matters = any(not key.startswith(FIGURES) for key in (*changed, *gone))
         trips_alone = not gone and not any(map(self._differs, changed))
-        pause = _FIGURES_S + peers * _TRIPS_S_PER_PEER if trips_alone else self.figures_pause
+        calm = stretch(peers) if self._repeated else 1
+        pause = _FIGURES_S + peers * _TRIPS_S_PER_PEER * calm if trips_alone else self.figures_pause
         news = matters or (bool(changed or gone) and since >= pause)
-        if not news and since < _ALIVE_S + peers * _ALIVE_S_PER_PEER:
+        if not news and since < _ALIVE_S + peers * _ALIVE_S_PER_PEER * calm:
             return None
+        self._repeated = not matters
         news = news or bool(changed)
         self._said = now
         self._doublings = min(self._doublings + 1, _MOST_DOUBLINGS) if matters and since < _BURST_S else 0
@@ -100,8 +107,7 @@ class Entries:
             return News(self._run, self._version, self._version, now)
         base, self._version = self._version, self._version + 1
         self._told = dict(self.own)
-        if 2 * len(self._reached.intersection(self._names)) < len(self._names):
-            # Most nodes lack the earlier changes, and would ask for them.
+        if unknown:
             base, changed, gone = 0, self._told, ()
         if not base:
             self._whole_at, self._reached = now, set(self._names)
@@ -193,6 +199,7 @@ class Entries:
     def keep(self, names: Collection[PeerName]) -> None:
         """Forget nodes that are no longer in the mesh."""
         self._names = names
+        self._reached.intersection_update(names)
         for name in self.others.keys() - names:
             self._forget(name)
         for held in (self._asked, self._newcomers):

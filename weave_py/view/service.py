@@ -18,7 +18,7 @@ from mesh.config import LIMITS
 from mesh.guards import Guard
 from mesh.interfaces import Gossip, GossipError
 from mesh.names import InvalidPeerNameError, PeerName, format_peer_name, parse_peer_name
-from mesh.scheduler import until_beat
+from mesh.scheduler import stretch, until_beat
 from mesh.tcp import MeshService
 from mesh.topology import Entry
 from sleeve.datapath import SleeveDataPath
@@ -180,7 +180,7 @@ class View:
             self.entries.keep(topology.names())
         self.source.service.router.guards[Guard.VIEWS_REFUSED] = self.entries.dropped
         if now >= self._next_echo:
-            self._next_echo = now + _ECHO_S + len(self._neighbours()) * _ECHO_S_PER_PEER
+            self._next_echo = now + _ECHO_S + len(self._neighbours()) * _ECHO_S_PER_PEER * stretch(len(topology))
             self._later(_QUIET_AFTER_S, self._echo)
         # Counters of all links take long to read: often only while a page shows them.
         measure = now >= self._next_measure or self.followers > 0
