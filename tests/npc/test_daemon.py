@@ -4,6 +4,7 @@ what others change, says what is wrong, and lets no pod start before its rules a
 import os
 import signal
 import subprocess
+import sys
 import time
 from functools import partial
 from pathlib import Path
@@ -240,7 +241,7 @@ def test_cleared_by_hand_it_stays_so_and_says_so(place: Site, both: list[Daemon]
 def test_the_command_line(place: Site, both: list[Daemon]) -> None:
     def weave(*words: str) -> tuple[int, str]:
         environment = {**os.environ, "WEAVE_NPC_SOCKET": both[0].socket}
-        command = ["python", "-m", "weave_py.cli", "npc", *words]
+        command = [sys.executable, "-m", "weave_py.cli", "npc", *words]
         done = subprocess.run(command, capture_output=True, text=True, env=environment, timeout=300, check=False)
         return done.returncode, done.stdout + done.stderr
 
