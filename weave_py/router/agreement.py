@@ -222,13 +222,13 @@ class Agreement:
 
     def differing(self, now: float) -> int:
         """The number of peers that have differed for longer than a change takes."""
-        before = now - _LASTING_AFTER_S - _distances(self._mesh_size)[1]
+        before = now - _settling(self._mesh_size)
         return sum([min(peer.since.values()) <= before for peer in self._peers.values() if peer.since])
 
     def document(self, peers: Iterable[tuple[PeerName, str]], now: float) -> dict[str, Any]:
         """The report's object `Agreement`, with these peers (name, nickname)."""
         others = sorted(peers)
-        settling = _LASTING_AFTER_S + _distances(len(others))[1]
+        settling = _settling(len(others))
         rows = [self._row(name, nickname, now, settling) for name, nickname in others]
         differences = [difference for row in rows for difference in row["Differs"]]
         return {
@@ -281,6 +281,11 @@ def _distances(peers: int) -> tuple[float, float]:
     """Seconds between two records of a router: after a change, and while its state goes on changing."""
     busy = max(_BUSY_INTERVAL_S, peers * _BUSY_S_PER_PEER)
     return busy, busy * min(2 + peers // 10, 6)
+
+
+def _settling(peers: int) -> float:
+    """Seconds for which a difference may be a change on its way."""
+    return _LASTING_AFTER_S + _distances(peers)[1]
 
 
 def _shown(value: Digest | None) -> dict[str, Any] | None:
