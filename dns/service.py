@@ -310,6 +310,17 @@ class NameService:
                 buried += self.delete(hostname=hostname, container=container, address=text)
         return buried
 
+    def supersede(self, container: str, names: Collection[tuple[str, str]]) -> int:
+        """A container has these (hostname, address) now. If an earlier run knew it at other addresses only, it was
+        restarted meanwhile: remove its names at those addresses. Returns their number.
+        """
+        hostnames = {hostname for hostname, _ in names}
+        former = {text for hostname, ident, text in self._brought if ident == container and hostname in hostnames}
+        if not former.isdisjoint(address for _, address in names):
+            return 0
+        self._brought -= {row for row in self._brought if row[1] == container and row[2] in former}
+        return sum(self.delete(container=container, address=text) for text in former)
+
     async def settled(self) -> str | None:
         """Wait until all changes are stored. Returns the error line if some were not, else None."""
         return await self._keeper.settled()

@@ -7,7 +7,7 @@ containers are compared, because the engine sends the events of its own start be
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
 from host.docker_port import port_name
@@ -32,6 +32,7 @@ class Names(Protocol):
     def delete(
         self, *, hostname: str | None = None, container: str | None = None, address: str | None = None
     ) -> int: ...
+    def supersede(self, container: str, names: Collection[tuple[str, str]]) -> int: ...
 
 
 class Leases(Protocol):
@@ -151,6 +152,8 @@ class Follower:
         had = self._registered.get(ident, frozenset())
         if self._names is None or wanted == had:
             return
+        if not had:
+            self._names.supersede(ident, wanted)
         for name in _sorted(had - wanted):
             self._names.delete(hostname=name.hostname, container=ident, address=name.address)
         for name in _sorted(wanted - had):

@@ -6,7 +6,10 @@ import pytest
 
 from moby import follower
 from moby.engine import EngineError
+from tests.dns.names import Rows, serving
 from tests.moby.test_names import IDENT, container, endpoint
+
+WEB = "web.weave.local."
 
 
 class Engine:
@@ -23,28 +26,39 @@ class Engine:
             yield event
 
 
-class Names:
-    domain = "weave.local."
-
-    def __init__(self):
-        self.held = set()
-
-    def add(self, hostname, container, address):
-        self.held.add((hostname, address))
-        return True
-
-    def delete(self, *, hostname=None, container=None, address=None):
-        self.held.discard((hostname, address))
-        return 1
-
-
-async def test_names_that_were_removed_while_the_engine_was_away_return(monkeypatch):
+@pytest.fixture(autouse=True)
+def on_the_bridge(monkeypatch):
     monkeypatch.setattr(follower, "port_name", lambda ident: "there")
     monkeypatch.setattr(follower, "_links", lambda: frozenset({"there"}))
-    names = Names()
-    made = follower.Follower("", names, None, logging.getLogger("test"))
-    for _ in range(2):
-        with pytest.raises(EngineError, match="ended"):
-            await made._follow(Engine())
-        assert names.held == {("web.weave.local.", "10.32.0.1")}
-        names.held.clear()
+
+
+async def compare(made):
+    with pytest.raises(EngineError, match="ended"):
+        await made._follow(Engine())
+
+
+async def test_names_that_were_removed_while_the_engine_was_away_return():
+    async with serving() as node:
+        made = follower.Follower("", node.service, None, logging.getLogger("test"))
+        for _ in range(2):
+            await compare(made)
+            assert node.names() == [(WEB, "10.32.0.1")]
+            node.service.container_died(IDENT)
+
+
+@pytest.mark.parametrize(
+    ("stored", "kept"),
+    [
+        # The host lost power, and the container was back before the router had looked for it.
+        ([(WEB, "10.32.0.3"), ("www.weave.local.", "10.32.0.3")], []),
+        # Only the router restarted: what was added by hand stays.
+        ([(WEB, "10.32.0.1"), (WEB, "192.0.2.1")], [(WEB, "192.0.2.1")]),
+        ([("www.weave.local.", "192.0.2.1")], [("www.weave.local.", "192.0.2.1")]),
+    ],
+)
+async def test_a_container_that_returns_with_another_address_loses_the_stored_one(stored, kept):
+    rows = Rows()
+    rows.rows = [(hostname, IDENT, address) for hostname, address in stored]
+    async with serving(journal=rows) as node:
+        await compare(follower.Follower("", node.service, None, logging.getLogger("test")))
+        assert node.names() == [(WEB, "10.32.0.1"), *kept]
