@@ -1,6 +1,7 @@
 """Comparison of state between peers: records, results, output, and the channel in a simulated mesh."""
 
 import asyncio
+import time
 from typing import Any
 
 from hypothesis import given
@@ -259,3 +260,24 @@ def test_a_large_mesh_that_changes_has_no_lasting_difference() -> None:
     made.hold({"topology": Digest(2, 1)}, 1001.0)
     assert made.document(names, 1036.0)["Agreed"]
     assert not made.document(names, 1100.0)["Agreed"]
+
+
+def test_a_clock_that_is_set_is_told_soon_in_a_large_mesh() -> None:
+    names = [(PeerName(number), "") for number in range(2, 302)]
+    made = Agreement()
+    for name, _ in names:
+        made.heard(name, Record(1, 1_000_000, {}), 1000.0)
+    assert made.due(1000.0)
+    assert not made.due(2000.0)
+    made.clock_stepped(1000.0)
+    assert made.due(2000.0)
+    assert {row["ClockSkew"] for row in made.document(names, 2000.0)["Peers"]} == {-1000}
+
+
+async def test_the_channel_notices_that_the_clock_was_set(monkeypatch) -> None:
+    user = AgreementGossip(hold=dict, peers=lambda: OTHERS[:1], uid=1)
+    user.on_broadcast(TWO, encode(Record(2, int(time.time() * 1000), {})))
+    monkeypatch.setattr(time, "time", lambda real=time.time: real() - 3600)
+    user.start(Wire(THREE, []))
+    user.stop()
+    assert abs(user.document()["Peers"][0]["ClockSkew"] - 3600) < 5

@@ -73,11 +73,11 @@ class Watch:
         pause = _QUIET_S
         with contextlib.closing(HostChanges(routes=True)) as changes:
             while True:
-                same = well and await self._rest(changes)
-                await self._sleep(pause)
+                was_well, well = well, False
                 try:
+                    same = was_well and await self._rest(changes)
+                    await self._sleep(pause)
                     same = not changes.any() and same
-                    well = False
                     result = await asyncio.to_thread(_look, self._host(), same_kernel=same)
                     self.note(result.findings, time.time())
                     well = not (result.findings or result.not_checked)

@@ -161,6 +161,13 @@ class Agreement:
         for peer in self._peers.values():
             self._compare(peer, now)
 
+    def clock_stepped(self, seconds: float) -> None:
+        """Our clock was set forward, or back: the peers' skews are others now, and they must hear of it."""
+        self._told = None
+        for peer in self._peers.values():
+            if peer.skew is not None:
+                peer.skew -= seconds
+
     def glance_due(self, name: PeerName, subject: str, now: float) -> bool:
         """Whether to compare a neighbour's gossip on a subject: only if the neighbour has sent no record."""
         peer = self._peers.get(name)

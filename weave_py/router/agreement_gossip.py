@@ -22,6 +22,7 @@ from mesh.scheduler import tick_interval, until_beat
 from weave_py.router.agreement import CHANNEL, Agreement, Digest, decode, encode
 
 Reader = Callable[[bytes], Digest | None]
+_LEAST_STEP_S = 2.0
 
 
 class AgreementGossip:
@@ -50,8 +51,10 @@ class AgreementGossip:
         self._readers = readers or {}
         self._tick = tick
         self._agreement = Agreement()
-        # The other peers, and our digests when they were listed: that of the topology changes with them.
-        self._names: list[PeerName] = []
+        # The time of day minus the monotonic time, which changes only when the clock is set.
+        self._offset_s = time.time() - time.monotonic()
+        # The number of other peers, and our digests when they were counted: that of the topology changes with them.
+        self._others = 0
         self._held: Mapping[str, Digest] | None = None
         self._channel: Gossip | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -69,14 +72,24 @@ class AgreementGossip:
         if self._timer is not None:
             self._timer.cancel()
 
-    def _turn(self) -> None:
+    def _now(self) -> float:
+        """The time of day; notices that the clock was set."""
         now = time.time()
-        wait = until_beat(self._tick or tick_interval(len(self._names)), now)
+        step_s = now - time.monotonic() - self._offset_s
+        if abs(step_s) >= _LEAST_STEP_S:
+            self._offset_s += step_s
+            self._agreement.clock_stepped(step_s)
+        return now
+
+    def _turn(self) -> None:
+        now = self._now()
+        wait = until_beat(self._tick or tick_interval(self._others), now)
         self._timer = asyncio.get_running_loop().call_later(wait, self._turn)
         holding = self._hold()
-        if holding != self._held or len(self._agreement) > len(self._names):
-            self._held, self._names = dict(holding), [name for name, _ in self._peers()]
-            self._agreement.keep(self._names)
+        if holding != self._held or len(self._agreement) > self._others:
+            names = [name for name, _ in self._peers()]
+            self._held, self._others = dict(holding), len(names)
+            self._agreement.keep(names)
         self._agreement.hold(holding, now)
         if self._channel is not None and self._agreement.due(now):
             self._channel.broadcast(encode(self._agreement.record(self._uid, now)))
@@ -92,7 +105,7 @@ class AgreementGossip:
         if record is None:
             self.unknown_records += 1
         else:
-            self._agreement.heard(source, record, time.time())
+            self._agreement.heard(source, record, self._now())
         return message
 
     def on_gossip(self, message: bytes) -> None:

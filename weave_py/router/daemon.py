@@ -66,6 +66,7 @@ from weave_py.router.bridge_watch import BridgeWatch
 from weave_py.router.direct_peers import DirectPeers
 from weave_py.router.exposure import Exposure, find_docker, plan_of
 from weave_py.router.former_path import remove_devices, retire
+from weave_py.router.heap import Heap
 from weave_py.router.host_datapath import HostDatapath, fit
 from weave_py.router.ipam_dns import ServiceError, Services
 from weave_py.router.limits import host_names, raise_descriptor_limit
@@ -161,7 +162,7 @@ class Daemon:
             await self._start()
             await asyncio.to_thread(self._mark, running=True)
             # Resolve names only now, so that a slow resolver does not delay the start.
-            work = (self._expire_addresses(), self.parts.peers.follow(), self.exposure.watch(), systemd.show_life(),
+            work = (self._expire(), self.parts.peers.follow(), self.exposure.watch(), systemd.show_life(),
                     self._clean_up(ports.mtu), self._doctor.follow(), self.parts.bridge.follow(),
                     self.parts.groups.follow(), *self.parts.view.work())  # fmt: skip
             tasks = [loop.create_task(one) for one in (*work, self.parts.services.follow())]
@@ -404,10 +405,13 @@ class Daemon:
             raise StartError(f"unable to listen for HTTP control messages on {path}: {error}") from error
         self._log.info("Listening for HTTP control messages and CNI on %s", path)
 
-    async def _expire_addresses(self) -> None:
+    async def _expire(self) -> None:
+        """Forget old MAC addresses, and return free memory."""
+        heap = Heap()
         while True:
             await asyncio.sleep(until_beat(_EXPIRY_INTERVAL_S, time.time()))
             self.parts.frames.macs.expire(asyncio.get_running_loop().time())
+            heap.trim()
 
     async def _close(self) -> None:
         if self._docker is not None:
