@@ -1,6 +1,7 @@
 """The timer of a link: the link says when it wants to be called, the event loop calls it."""
 
 from collections.abc import Callable
+from math import inf
 from typing import Protocol
 
 
@@ -27,9 +28,15 @@ class Loop(Protocol):
 
 
 class Alarm:
-    """The timer of one link. After it fired, `settle` is called as after every event, and sets it again."""
+    """The timer of one link. After it fired, `settle` is called as after every event, and sets it again.
 
-    def __init__(self, loop: Loop, link: Timed, settle: Callable[[], None] | None = None) -> None:
+    An owner that calls `arm` at least every `horizon_s` saves the timers beyond it, which seldom get to fire.
+    """
+
+    def __init__(
+        self, loop: Loop, link: Timed, settle: Callable[[], None] | None = None, horizon_s: float = inf
+    ) -> None:
+        self._horizon_s = horizon_s
         self._loop = loop
         self._link = link
         self._settle = settle or self.arm
@@ -40,6 +47,8 @@ class Alarm:
     def arm(self) -> None:
         """Set the timer to the link's next time."""
         at = None if self._stopped else self._link.next_timer()
+        if at is not None and at > self._loop.time() + self._horizon_s:
+            at = None
         if at == self._at:
             return
         if self._handle is not None:

@@ -8,26 +8,30 @@ import asyncio
 import logging
 import time
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from mesh.interfaces import AttrValue, ConnectionParams, OverlayError
 from mesh.names import PeerName, peer_label
-from mesh.scheduler import until_beat
+from mesh.scheduler import stretch, until_beat
 from overlay.frames import ETHERNET_HEADER, frames_of, ipv4_header, is_ipv6, is_special
 from overlay.icmp import frag_needed, packet_too_big
 from overlay.interfaces import ForwarderEvents, FrameSink, Topology
 from overlay.timer import Alarm
 from sleeve.datagram import FRAME_OVERHEAD, DatagramError
 from sleeve.fragment import fragment
-from sleeve.link import SLOW_HEARTBEAT_S, Address, SleeveLink
+from sleeve.link import RARE_HEARTBEAT_S, SLOW_HEARTBEAT_S, Address, Control, SleeveLink
 from sleeve.path import Channel, PacketPath
 from sleeve.pmtu import PathMtu
 
 # The feature that names another cipher than secretbox. It is used if both ends announce it.
 CIPHER_FEATURE = "SleeveCipher"
+# The feature of routers that request missing heartbeats, and send some on request.
+HEARTBEATS_FEATURE, ON_REQUEST = "SleeveHeartbeats", "on-request"
 # The previous key is accepted for this time. A peer that has not confirmed the new key by then is gone.
 _OLD_KEY_S = 60.0
 _PROBE_WAIT_S_PER_LINK, _PROBE_WAIT_MAX_S = 0.02, 0.3
+# The next round of heartbeats has come within this time, also if its timer is late.
+_NEXT_BEAT_S = 1.5 * RARE_HEARTBEAT_S
 _UDP_HEADER = 8
 _IPV4_HEADER = 20
 _IPV6_HEADER = 40
@@ -41,6 +45,7 @@ class SleeveForwarder:
         self._events = events
         self.peer = params.remote
         self._label = peer_label(params.remote, params.remote_nickname)
+        self.requests_heartbeats = params.features.get(HEARTBEATS_FEATURE) == ON_REQUEST
         cipher = path.packets.cipher
         self._channel = path.packets.channel(
             params.remote,
@@ -57,7 +62,7 @@ class SleeveForwarder:
         self.link = SleeveLink(self, params.remote, params.connection_uid, self.mtu, remote, path.probe_wait)
         if remote is not None:
             self._channel.aim(remote)
-        self._alarm = Alarm(path.loop, self.link, self._settle)
+        self._alarm = Alarm(path.loop, self.link, self._settle, _NEXT_BEAT_S)
         # The path's limits, as the channel knows them.
         self._limits: tuple[int, int, bool] | None = None
         self._stopped = False
@@ -204,12 +209,15 @@ class SleeveForwarder:
     def silence(self) -> float:
         return self._channel.silence()
 
-    def beat(self, next_beat: float) -> None:
-        """Send a heartbeat, and put off the time limit for the peer's, which else would need a wake-up of its own."""
-        self._channel.send_alone(self._path.ourself, self.peer, self.link.heartbeat, True)
-        if self.link.times_out_before(next_beat):
-            self.link.heard(self._path.now() - self.silence())
-            self._alarm.arm()
+    def beat(self, now: float) -> None:
+        """A round of heartbeats: send ours if the link works, and look for the peer's."""
+        link = self.link
+        if link.established and link.remote is not None:
+            self._channel.send_alone(self._path.ourself, self.peer, link.heartbeat, True)
+        link.heard(now - self._channel.silence())
+        if self.requests_heartbeats and link.misses_heartbeats(now):
+            self.send_control(Control.HEARTBEAT_REQUEST, b"")
+        self._alarm.arm()
 
     # --- events of the channel ---
 
@@ -250,13 +258,20 @@ class SleeveForwarder:
 
 
 class SleeveDataPath:
-    """All sleeve links (`overlay.interfaces.DataPath`)."""
+    """All sleeve links (`overlay.interfaces.DataPath`). `peers` gives the size of the mesh."""
 
     name = "sleeve"
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, topology: Topology, packets: PacketPath, *, log: logging.Logger
+        self,
+        loop: asyncio.AbstractEventLoop,
+        topology: Topology,
+        packets: PacketPath,
+        *,
+        log: logging.Logger,
+        peers: Callable[[], int] = lambda: 0,
     ) -> None:
+        self._peers = peers
         self.loop = loop
         self.ourself = topology.ourself
         self.log = log
@@ -299,7 +314,8 @@ class SleeveDataPath:
 
     def features(self) -> Mapping[str, str]:
         """The features to announce."""
-        return {CIPHER_FEATURE: self.packets.cipher} if self.packets.cipher else {}
+        cipher = {CIPHER_FEATURE: self.packets.cipher} if self.packets.cipher else {}
+        return {HEARTBEATS_FEATURE: ON_REQUEST, **cipher}
 
     def diagnostics(self) -> object:
         """None: Weave Net's report had nothing about sleeve."""
@@ -316,14 +332,14 @@ class SleeveDataPath:
     def _beat(self) -> None:
         """Send the heartbeats of all links that work: one wake-up for all."""
         self._wait_to_beat()
-        # With a margin for a late timer.
-        next_beat = self.now() + 1.5 * SLOW_HEARTBEAT_S
+        now = self.now()
         for each in self.links():
-            if each.link.established and each.link.remote is not None:
-                each.beat(next_beat)
+            each.beat(now)
 
     def _wait_to_beat(self) -> None:
-        self._beats = self.loop.call_later(until_beat(SLOW_HEARTBEAT_S, time.time()), self._beat)
+        rare = stretch(self._peers()) > 1 and all(each.requests_heartbeats for each in self._links.values())
+        wait = until_beat(RARE_HEARTBEAT_S if rare else SLOW_HEARTBEAT_S, time.time())
+        self._beats = self.loop.call_later(wait, self._beat)
 
     def close(self) -> None:
         """Close the sockets; links are stopped by their connections."""

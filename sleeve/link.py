@@ -16,7 +16,12 @@ from sleeve.pmtu import PathMtu, Probe
 FIRST_HEARTBEAT_S = 0.02
 FAST_HEARTBEAT_S = 0.5
 SLOW_HEARTBEAT_S = 10.0
+# In a large mesh whose routers request missing heartbeats. It is short enough to keep the entries of NAT gateways.
+RARE_HEARTBEAT_S = 20.0
 HEARTBEAT_TIMEOUT_S = 60.0
+# After this silence heartbeats are requested. The peer sends so many that a link bears as much loss as with slow ones.
+_MISSED_S = RARE_HEARTBEAT_S + 5.0
+_REQUESTED_HEARTBEATS, _REQUESTED_HEARTBEAT_S = 4, 3.0
 FRAGMENT_TEST_INTERVAL_S = 300.0
 HEARTBEAT_SIZE = ETHERNET_HEADER + 8
 FRAGMENT_TEST_SIZE = 60001
@@ -32,6 +37,8 @@ class Control(IntEnum):
     ESTABLISHED = 1
     FRAGMENTED = 2
     MTU_VERIFIED = 3
+    # Only to peers that announce it.
+    HEARTBEAT_REQUEST = 4
 
 
 class LinkEffects(Protocol):
@@ -97,6 +104,7 @@ class SleeveLink:
         self.established = False
         self.fragments_pass = False
         self._acknowledged = False
+        self._requested = 0
         self._interval = FIRST_HEARTBEAT_S
         self._heartbeat_at: float | None = None
         self._timeout_at: float | None = None
@@ -130,6 +138,9 @@ class SleeveLink:
             self.fragments_pass = True
         elif tag == Control.MTU_VERIFIED and len(payload) >= 2:
             self._follow(self.path.acknowledged(int.from_bytes(payload[:2], "big")), now)
+        elif tag == Control.HEARTBEAT_REQUEST and self.established and not self._requested:
+            self._requested = _REQUESTED_HEARTBEATS
+            self._beat(now)
 
     def too_big(self, path_mtu: int, now: float) -> None:
         """The kernel refused a datagram; `path_mtu` bytes of IP packet would have fit."""
@@ -150,9 +161,9 @@ class SleeveLink:
         if self._timeout_at is not None:
             self._timeout_at = max(self._timeout_at, at + HEARTBEAT_TIMEOUT_S)
 
-    def times_out_before(self, at: float) -> bool:
-        """Whether the link needs to hear of a heartbeat before this time."""
-        return self._timeout_at is not None and self._timeout_at < at
+    def misses_heartbeats(self, now: float) -> bool:
+        """Whether one of the peer's is overdue, even if they are rare."""
+        return self._timeout_at is not None and self._timeout_at - now < HEARTBEAT_TIMEOUT_S - _MISSED_S
 
     def next_timer(self) -> float | None:
         """The time for the next `tick`, None for never."""
@@ -205,6 +216,9 @@ class SleeveLink:
         if not self.established:
             self._heartbeat_at = now + self._interval
             self._interval = min(2 * self._interval, FAST_HEARTBEAT_S)
+        else:
+            self._requested = max(0, self._requested - 1)
+            self._heartbeat_at = now + _REQUESTED_HEARTBEAT_S if self._requested else None
         self._effects.send_special(self.heartbeat, df=True)
 
     def _test_fragments(self, now: float) -> None:

@@ -132,8 +132,6 @@ class Daemon:
         self._docker: DockerHost | None = None
         self.exposure = Exposure(plan_of(settings), store, log, lambda: find_docker(settings))
         self._doctor = Watch(self._host, self._topology, self._symptoms, log)
-        # The list of peers in the last report for the doctor, and the topology's digest at that time.
-        self._peers: tuple[int, list[Any]] | None = None
         self._stop = asyncio.Event()
         self._given = peers
         # Why this node cannot follow its Kubernetes cluster, or empty; None outside of one.
@@ -230,7 +228,7 @@ class Daemon:
             raise _address_error("udp", settings, error) from error
         except ValueError as error:
             raise StartError(str(error)) from error
-        sleeve = SleeveDataPath(loop, service.router, packets, log=log)
+        sleeve = SleeveDataPath(loop, service.router, packets, log=log, peers=lambda: len(service.topology))
         fast = ports.fast_path(loop, service.router, settings.port, log)
         frames, port = self._frames(loop, service, sleeve, fast, ports, packets.port(ports.tap))
         self._rotation = PasswordRotation(service.router, kept.keep, os.urandom)
@@ -485,11 +483,8 @@ class Daemon:
     def _host(self) -> Host:
         """The inputs of the doctor's checks."""
         settings, parts = self._settings, self.parts
-        digest = parts.service.topology.digest
-        if self._peers is None or self._peers[0] != digest:
-            self._peers = digest, abridged_peers(parts.service.topology)
         document = self._document(parts.peers.overview(), names=False)
-        document["Router"]["Peers"] = self._peers[1]
+        document["Router"]["Peers"] = abridged_peers(parts.service.topology)
         return Host(
             document,
             bridge=settings.bridge,
