@@ -70,10 +70,13 @@ class Candidates:
         bound = (self._config.mesh_degree or 0) * self._limits.degree_slack
         return self.degree(name) < bound - _SPARE
 
-    def waits_for(self, name: PeerName) -> bool:
-        """Whether this peer should dial us: it is newer in the mesh or, if both are new, its name is lower."""
+    def waits_for(self, name: PeerName, *, young: bool) -> bool:
+        """Whether this peer should dial us: it is newer in the mesh or, if both are new, its name is lower.
+
+        In a `young` mesh entries lag behind the links: each of two peers would take the other for newer, and wait.
+        """
         ours, theirs = len(self._connections), self.degree(name)
-        if max(ours, theirs) > 2 * min(ours, theirs) + 2:
+        if max(ours, theirs) > 2 * min(ours, theirs) + 2 and not (young and theirs < ours):
             return theirs < ours
         return name < self._topology.ourself.name
 

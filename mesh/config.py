@@ -64,8 +64,11 @@ class Timing(NamedTuple):
     # An announcement also waits for this time without further changes, but not beyond the longest delay.
     announce_still_per_peer: float = 0.02
     announce_still_max: float = 1.0
-    # While a mesh forms: the time without new peers before neighbours are chosen, and how long a formation may last.
+    # While a mesh forms: the time without new peers before neighbours are chosen, longer while a neighbour's links are
+    # pending, and how long a formation may last.
     formation_still: float = 2.5
+    formation_still_per_peer: float = 0.01
+    formation_admitting_per_peer: float = 0.08
     formation_per_peer: float = 0.25
     # Wait before passing on topology, after a quiet second and otherwise: a mesh that forms sends one message with many
     # entries, the more the larger it is.

@@ -22,7 +22,7 @@ from mesh.errors import AddressGoneError, SilenceError
 from mesh.formation import Formation
 from mesh.names import PeerName
 from mesh.routes import Routes
-from mesh.scheduler import Coalesced, Scheduler, Timer
+from mesh.scheduler import Coalesced, Scheduler, Timer, counted
 from mesh.status import ConnectionRow
 from mesh.topology import Topology
 
@@ -195,7 +195,8 @@ class ConnectionMaker:
 
     def _evaluate_soon(self) -> None:
         self._quiet_since = self._scheduler.now()
-        self._evaluation.delay = self._timing.maker_delay + len(self._topology) * self._timing.maker_delay_per_peer
+        peers = counted(len(self._topology))
+        self._evaluation.delay = self._timing.maker_delay + peers * self._timing.maker_delay_per_peer
         self._evaluation.request()
 
     def identified(self, connection: Connection) -> None:
@@ -341,7 +342,8 @@ class ConnectionMaker:
         if self._config.mesh_degree is not None:
             return self._few_discovered(absent)
         found: set[str] = set()
-        callers = {name for name in absent if self._candidates.waits_for(name)}
+        young = self._mesh.formation.is_young(self._scheduler.now())
+        callers = {name for name in absent if self._candidates.waits_for(name, young=young)}
         for name, address in self._candidates.addresses(absent):
             found.add(address)
             if name in callers:

@@ -9,6 +9,7 @@ Source: docs/protocol/extensions.md, "Topology digests".
 from math import inf
 
 from mesh.config import MeshConfig, Timing
+from mesh.scheduler import counted
 from mesh.topology import Topology
 
 # A smaller mesh is complete before waiting would pay.
@@ -38,14 +39,24 @@ class Formation:
             self._base, self._ends_at = peers, now + peers * self._timing.formation_per_peer
         self._peers, self._base = peers, min(self._base, peers)
 
+    def is_young(self, now: float) -> bool:
+        """Whether this router has only just met many of its peers."""
+        return now < self._ends_at and len(self._topology) >= _LEAST_PEERS
+
     def goes_on(self, now: float) -> bool:
         """Whether the mesh is forming."""
         peers, config = len(self._topology), self._config
-        if now >= self._ends_at or peers < _LEAST_PEERS or not config.discovery or config.mesh_degree is None:
+        if not self.is_young(now) or not config.discovery or config.mesh_degree is None:
             return False
         degree = min(peers - 1, config.mesh_degree, config.conn_limit or peers)
         return self._topology.all_links < _COMPLETE * peers * degree
 
     def gains_peers(self, now: float) -> bool:
         """Whether the mesh is forming, and further peers are still being heard of."""
-        return now - self._grew_at < self._timing.formation_still and self.goes_on(now)
+        if not self.goes_on(now):
+            return False
+        topology, timing = self._topology, self._timing
+        # A neighbour that hundreds are calling may have no time to tell of them.
+        admitting = any(entry.pending for entry in filter(None, map(topology.get, topology.ourself.links)))
+        per_peer = timing.formation_admitting_per_peer if admitting else timing.formation_still_per_peer
+        return now - self._grew_at < timing.formation_still + counted(len(topology)) * per_peer

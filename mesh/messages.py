@@ -1,6 +1,6 @@
 """Messages of a mesh connection: their tags, and the headers of the three kinds of gossip.
 
-A gossip header is two or three gob values, mostly of the same few channels and peers. Headers are therefore cached by
+A gossip header is two or three gob values, mostly of the same few channels and peers. These are therefore cached by
 their bytes; a payload of any other form goes to the general decoder. Source: docs/protocol/gossip.md, "Messages".
 """
 
@@ -68,37 +68,35 @@ def encode_gossip_unicast(channel: str, origin: PeerName, destination: PeerName,
 
 def decode_gossip(payload: bytes) -> tuple[str, PeerName, bytes]:
     """Channel, sender or source, data of tags 4 and 6. Raises GobError."""
-    data_start = _header_size(payload, 2)
-    if data_start:
-        data = _data_at(payload, data_start)
-        header = _gossip_header(payload[:data_start])
-        if data is not None and header is not None:
-            return *header, data
-    decoder = gob.Decoder(payload)
-    return decoder.next(gob.STRING), PeerName(decoder.next(gob.UINT)), decoder.next(gob.BYTES)
+    channel, (name,), data = _decode_usual(payload, 1) or _decode(payload, 1)
+    return channel, name, data
 
 
 def decode_gossip_unicast(payload: bytes) -> tuple[str, PeerName, PeerName, bytes]:
     """Channel, origin, destination, data of tag 5. Raises GobError."""
-    data_start = _header_size(payload, 3)
-    if data_start:
-        data = _data_at(payload, data_start)
-        header = _unicast_header(payload[:data_start])
-        if data is not None and header is not None:
-            return *header, data
+    channel, (origin, destination), data = _decode_usual(payload, 2) or _decode(payload, 2)
+    return channel, origin, destination, data
+
+
+def _decode(payload: bytes, peers: int) -> tuple[str, list[PeerName], bytes]:
     decoder = gob.Decoder(payload)
     channel = decoder.next(gob.STRING)
-    return channel, PeerName(decoder.next(gob.UINT)), PeerName(decoder.next(gob.UINT)), decoder.next(gob.BYTES)
+    return channel, [PeerName(decoder.next(gob.UINT)) for _ in range(peers)], decoder.next(gob.BYTES)
 
 
-def _header_size(payload: bytes, messages: int) -> int:
-    """The length of the messages before the data; 0 if they are missing, or not short."""
-    position, end = 0, len(payload)
-    for _ in range(messages):
+def _decode_usual(payload: bytes, peers: int) -> tuple[str, list[PeerName], bytes] | None:
+    """The same if each value of the header is one short message; else None."""
+    values, position, end = [], 0, len(payload)
+    for _ in range(1 + peers):
         if position >= end or payload[position] >= 128:
-            return 0
-        position += 1 + payload[position]
-    return position if position < end else 0
+            return None
+        start, position = position, position + 1 + payload[position]
+        values.append(payload[start:position])
+    data = _data_at(payload, position) if position < end else None
+    try:
+        return None if data is None else (_channel_in(values[0]), list(map(_name_in, values[1:])), data)
+    except gob.GobError:
+        return None
 
 
 def _data_at(payload: bytes, position: int) -> bytes | None:
@@ -121,20 +119,14 @@ def _length_at(payload: bytes, position: int) -> tuple[int, int]:
     return int.from_bytes(payload[position + 1 : stop], "big"), stop
 
 
-@lru_cache(maxsize=4096)
-def _gossip_header(raw: bytes) -> tuple[str, PeerName] | None:
-    """The values of a header; None if the general decoder must read the payload."""
-    decoder = gob.Decoder(raw)
-    try:
-        return decoder.next(gob.STRING), PeerName(decoder.next(gob.UINT))
-    except gob.GobError:
-        return None
+# Values are cached one by one: a relay sees every pair of peers.
+
+
+@lru_cache(maxsize=256)
+def _channel_in(raw: bytes) -> str:
+    return str(gob.decode(raw, gob.STRING))
 
 
 @lru_cache(maxsize=4096)
-def _unicast_header(raw: bytes) -> tuple[str, PeerName, PeerName] | None:
-    decoder = gob.Decoder(raw)
-    try:
-        return decoder.next(gob.STRING), PeerName(decoder.next(gob.UINT)), PeerName(decoder.next(gob.UINT))
-    except gob.GobError:
-        return None
+def _name_in(raw: bytes) -> PeerName:
+    return PeerName(gob.decode(raw, gob.UINT))

@@ -34,7 +34,7 @@ from mesh.messages import ExtensionTag, Tag
 from mesh.names import PeerName, peer_label
 from mesh.namesakes import NAMESAKE_EXTENSION, Namesakes
 from mesh.routes import Routes
-from mesh.scheduler import Coalesced, Scheduler, Timer, stretch, until_beat
+from mesh.scheduler import Coalesced, Scheduler, Timer, counted, stretch, until_beat
 from mesh.status import MeshStatus
 from mesh.strangers import Strangers
 from mesh.topology import Merge, Topology
@@ -368,7 +368,8 @@ class Router:
         if known is None and connection.outbound and not self.maker.is_direct(connection.address):
             raise MeshError(f"Found unknown remote name: {connection.label} at {connection.address}")
         restarted = known is not None and known.uid not in (0, features.uid)
-        reachable = name in self.routes.unicast
+        # In a forming mesh routes lag behind, and a greeting would spread our unfinished entry.
+        reachable = name in self.routes.unicast or (known is not None and self.formation.goes_on(self._scheduler.now()))
         self.topology.introduce(name, features.nickname, features.uid, features.short_id)
         if self.topology.lacks_short_id:
             self._choose_short_id()
@@ -526,14 +527,14 @@ class Router:
         if not connection.speaks_summaries:
             # After a new entry Weave Net reads nothing for 0.1 s: our answer to its first heartbeat must come before.
             self._scheduler.call_later(self._timing.prompt_delay, lambda: self._topology_gossip.tell(connection))
-        elif not presumes or len(self.topology.ourself.links) <= self._limits.tiny_entry:
+        elif not presumes or self._topology_gossip.is_cheap_to_tell():
             self._topology_gossip.tell(connection)
         self._topology_gossip.announce()
 
     @property
     def _patience(self) -> float:
         """How long an entry may be on its way, in seconds."""
-        return self._timing.newcomer_patience + len(self.topology) * self._timing.announce_delay_max_per_peer
+        return self._timing.newcomer_patience + counted(len(self.topology)) * self._timing.announce_delay_max_per_peer
 
     # --- topology ---
 
@@ -580,7 +581,8 @@ class Router:
         now = self._scheduler.now()
         self._presumed = {name: until for name, until in self._presumed.items() if until > now}
         self.routes.recalculate(self._presumed)
-        self._recalculation.delay = self._timing.route_delay + len(self.topology) * self._timing.route_delay_per_peer
+        peers = counted(len(self.topology))
+        self._recalculation.delay = self._timing.route_delay + peers * self._timing.route_delay_per_peer
         if self._overlay is not None:
             self._overlay.routes_changed()
 

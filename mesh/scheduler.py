@@ -44,6 +44,11 @@ def stretch(peers: int) -> int:
     return min(max(peers // 25, 1), 10)
 
 
+def counted(peers: int) -> int:
+    """The number of peers for waits that grow with the mesh and that routes depend on: these must stay short."""
+    return min(peers, 400)
+
+
 _QUIET_S = 1.0
 _PROMPT_CALLS = 4
 

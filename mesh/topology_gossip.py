@@ -28,7 +28,7 @@ from mesh.formation import Formation
 from mesh.messages import ExtensionTag, Tag, encode_gossip
 from mesh.names import PeerName
 from mesh.routes import Routes
-from mesh.scheduler import Coalesced, Scheduler, stretch
+from mesh.scheduler import Coalesced, Scheduler, counted, stretch
 from mesh.topology import Merge, Topology
 
 TOPOLOGY_CHANNEL = "topology"
@@ -116,7 +116,7 @@ class TopologyGossip:
 
     @property
     def _longest_delay(self) -> float:
-        return self._timing.announce_delay_max + len(self._topology) * self._timing.announce_delay_max_per_peer
+        return self._timing.announce_delay_max + counted(len(self._topology)) * self._timing.announce_delay_max_per_peer
 
     def _announce_delay(self) -> float:
         """One second; longer while our links flap, so that the mesh gets only the outcome."""
@@ -149,6 +149,9 @@ class TopologyGossip:
 
     def send_digests(self) -> None:
         """With the heartbeats, so that they wake nobody: a digest to some neighbours of our own kind."""
+        if self._mesh.formation.goes_on(self._scheduler.now()):
+            # All would differ.
+            return
         routes, kin = self._mesh.routes, self._kin()
         count = max(self._limits.digest_fanout, routes.fanout() // stretch(len(self._topology)))
         for name in routes.draw(self._rng, [name for name in routes.weights if name in kin], count):
@@ -180,6 +183,11 @@ class TopologyGossip:
         connection.outbox.take_topology()
         for chunk in self._topology.encode_full(_CHUNK_BYTES):
             self._send_entries(connection, chunk)
+
+    def is_cheap_to_tell(self) -> bool:
+        """Whether to send our entry to a new neighbour before it is announced. The neighbour passes it on to all."""
+        links = len(self._topology.ourself.links)
+        return links <= (1 if self._mesh.formation.goes_on(self._scheduler.now()) else self._limits.tiny_entry)
 
     def tell(self, connection: Connection) -> None:
         """Send our own entry to one neighbour now."""

@@ -118,7 +118,7 @@ def test_what_a_member_invents_is_not_kept(kind: str) -> None:
     say(100)
     tracemalloc.start()
     say(3000)
-    for cache in (messages._gossip_header, messages._unicast_header, messages._name):
+    for cache in (messages._channel_in, messages._name_in, messages._name):
         cache.cache_clear()
     gc.collect()
     grown, _ = tracemalloc.get_traced_memory()

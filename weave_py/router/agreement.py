@@ -76,14 +76,15 @@ def decode(message: bytes) -> Record | None:
     if len(message) < _HEAD.size or message[0] != _FORMAT:
         return None
     _, uid, clock, bits = _HEAD.unpack_from(message)
-    present = [name for number, name in enumerate(SUBJECTS) if bits >> number & 1]
-    if len(message) < _HEAD.size + len(present) * _DIGEST.size:
-        return None
-    holding = {
-        name: Digest(*_DIGEST.unpack_from(message, _HEAD.size + place * _DIGEST.size))
-        for place, name in enumerate(present)
-    }
-    return Record(uid, clock, holding)
+    present = tuple(name for number, name in enumerate(SUBJECTS) if bits >> number & 1)
+    end = _HEAD.size + len(present) * _DIGEST.size
+    return None if len(message) < end else Record(uid, clock, _holding(present, message[_HEAD.size : end]))
+
+
+# Peers that agree share one object.
+@lru_cache(maxsize=16)
+def _holding(subjects: tuple[str, ...], digests: bytes) -> Holding:
+    return dict(zip(subjects, map(Digest._make, _DIGEST.iter_unpack(digests)), strict=True))
 
 
 def digest(parts: Iterable[str]) -> Digest:
@@ -145,7 +146,8 @@ class Agreement:
         self._peers: dict[PeerName, _Peer] = {}
         self._mesh_size = 0
         self._told: Holding | None = None
-        self._told_at = self._changed_at = 0.0
+        # When the last record was sent, and the first and the last change since.
+        self._told_at = self._first_change_at = self._changed_at = 0.0
 
     def __len__(self) -> int:
         """The number of peers that were heard."""
@@ -157,6 +159,8 @@ class Agreement:
         """Set our own digests."""
         if holding == self._ours:
             return
+        if self._ours == self._told:
+            self._first_change_at = now
         self._ours, self._changed_at = dict(holding), now
         for peer in self._peers.values():
             self._compare(peer, now)
@@ -186,7 +190,9 @@ class Agreement:
         waited = abs(now - self._told_at)
         busy, changing = _distances(peers)
         still = now - self._changed_at >= _STILL_S + peers * _STILL_S_PER_PEER
-        changed = self._told != self._ours and waited >= (busy if still else changing)
+        # A large mesh tells only the outcome of a change, since a round of records costs N².
+        untold = min(waited, abs(now - self._first_change_at)) if stretch(peers) > 1 else waited
+        changed = self._told != self._ours and (waited >= busy if still else untold >= changing)
         if not changed and waited < max(_IDLE_INTERVAL_S, peers * _IDLE_S_PER_PEER * stretch(peers)):
             return False
         self._told, self._told_at = self._ours, now

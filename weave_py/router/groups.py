@@ -12,7 +12,7 @@ import logging
 import socket
 import time
 from collections.abc import Callable, Collection
-from functools import partial
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING
 
 from bpf import socket_filter
@@ -44,6 +44,9 @@ _ASKED_TIMES = 3
 _ASK_S_PER_PEER, _ASK_AGAIN_S, _ASK_AGAIN_S_PER_PEER = 1 / 5, 4.0, 1 / 5
 # A small mesh is asked at once; a large one when it has formed.
 _ASK_AT_ONCE_S = 5.0
+# With so many unknown hosts a broadcast of our groups replaces the first request: where all start together, all do
+# so, and nobody has to relay a request for each pair.
+_MANY_UNKNOWN = 50
 _IPV4, _IPV6 = 0x0800, 0x86DD
 # Classic BPF: load octet, jump if equal, return. IPv4 with protocol IGMP; IPv6 with a hop-by-hop header before ICMPv6.
 _LOAD, _EQUAL, _RETURN = 0x30, 0x15, 0x06
@@ -75,12 +78,17 @@ def encode(groups: Groups | None, *, asks: bool) -> bytes:
     return bytes((_FORMAT, _ASK * asks)) + b"".join(sorted(groups))
 
 
+# Most hosts have the same groups, and share one set of them.
+@lru_cache(maxsize=16)
+def _groups(macs: bytes) -> Groups:
+    return frozenset(macs[at : at + 6] for at in range(0, len(macs), 6))
+
+
 def decode(message: bytes) -> tuple[Groups | None, bool] | None:
     """A host's groups, None for everything, and whether it asks for ours; None if the format is unknown."""
     if len(message) < 2 or message[0] != _FORMAT or (len(message) - 2) % 6 or len(message) > 2 + 6 * MAX_GROUPS:
         return None
-    groups = frozenset(message[at : at + 6] for at in range(2, len(message), 6))
-    return None if message[1] & _ALL else groups, bool(message[1] & _ASK)
+    return None if message[1] & _ALL else _groups(message[2:]), bool(message[1] & _ASK)
 
 
 class GroupGossip:
@@ -213,12 +221,19 @@ class GroupGossip:
             for name in held.keys() - peers:
                 del held[name]
         now = asyncio.get_running_loop().time()
-        for name in peers - self.wanted.keys():
+        unknown = peers - self.wanted.keys()
+        broadcast = False
+        for name in unknown:
             # Both ends ask. A host that does not use the channel never answers.
             times, due = self._asked.setdefault(name, (0, now + len(peers) * _ASK_S_PER_PEER - _ASK_AT_ONCE_S))
             if times < _ASKED_TIMES and now >= due:
                 self._asked[name] = times + 1, now + _ASK_AGAIN_S + len(peers) * _ASK_AGAIN_S_PER_PEER
-                self._send(name, asks=True)
+                if times or len(unknown) < _MANY_UNKNOWN:
+                    self._send(name, asks=True)
+                else:
+                    broadcast = True
+        if broadcast and self._channel is not None:
+            self._channel.broadcast(encode(self._told, asks=False))
 
     def _send(self, name: PeerName, *, asks: bool) -> None:
         assert self._channel is not None, "start comes before all messages"
