@@ -11,6 +11,8 @@ all protocols. CPU is user and system time of all routers.
 
 import argparse
 import os
+import re
+import statistics
 import tempfile
 import time
 from collections.abc import Iterator
@@ -18,7 +20,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from lab.net import Underlay, require_root, run
+from lab.net import Underlay, inside, require_root, run
 from lab.router import Router, wait_until
 
 # From agreement to idling. Routers check their host for the first time half a minute after their start, some twice.
@@ -26,6 +28,7 @@ from lab.router import Router, wait_until
 _SETTLE_S, _SETTLE_S_PER_ROUTER = 90.0, 0.5
 # So many start at the same time.
 _AT_ONCE = 8
+_ANSWER_S = 60.0
 
 
 @dataclass(slots=True)
@@ -56,6 +59,8 @@ def routers(count: int, foreign: str | None, degree: int | None = None) -> Itera
             for number in range(1, count + 1):
                 underlay.host(number)
             underlay.know_each_other()
+            # The switch works in its senders' processor time: spare it the packet filter, if that is loaded.
+            run(*inside(underlay.switch, "sysctl", "-qw", "net.bridge.bridge-nf-call-iptables=0"), check=False)
             for number in range(1, count + 1):
                 router = Router(underlay.host(number), Path(directory) / f"h{number}", foreign=foreign)
                 made.append(router)
@@ -86,17 +91,19 @@ def sample(made: list[Router]) -> Sample:
     return Sample(time.monotonic(), sum(router.cpu_seconds() for router in made), wire)
 
 
-def agree(made: list[Router], *, full: bool = True) -> bool:
-    """Every router knows all others, and the same links, all of them established; in a `full` mesh, all links."""
+def agree(made: list[Router], degree: int | None = None) -> bool:
+    """Every router knows all others and counts the same links: all are established, and enough for the degree."""
     count = len(made)
-    first = _peers(made[0])
-    expected = f"Peers: {count} (with {count * (count - 1) if full else ''}"
-    return first.startswith(expected) and "pending" not in first and all(_peers(router) == first for router in made)
+    first = _peers(made[-1])
+    found = re.fullmatch(rf"Peers: {count} \(with (\d+) established connections\)", first)
+    complete = found is not None and int(found[1]) >= count * min(degree or count, count - 1)
+    return complete and all(_peers(router) == first for router in made)
 
 
 def _peers(router: Router) -> str:
-    """The line of the status about the mesh."""
-    return next(line.strip() for line in router.get("/status").splitlines() if "Peers:" in line)
+    """The line of the status about the mesh. The router that all call gets no more of a processor than the others."""
+    status = router.ask("GET", "/status", timeout=_ANSWER_S).text
+    return next(line.strip() for line in status.splitlines() if "Peers:" in line)
 
 
 def measure(
@@ -114,7 +121,7 @@ def measure(
         before = sample(made)
         for router in made[1:]:
             router.post("/connect", f"peer={first}")
-        wait_until(f"{count} routers agree", lambda: agree(made, full=degree is None), 300, interval=2.0)
+        wait_until(f"{count} routers agree", lambda: agree(made, degree), 300, interval=2.0)
         phase("start to agreement", before)
         before = sample(made)
         time.sleep(max(_SETTLE_S, count * _SETTLE_S_PER_ROUTER))
@@ -122,7 +129,7 @@ def measure(
         before = sample(made)
         time.sleep(idle)
         phase(f"idle, {idle:.0f} s", before)
-        resident = sum(router.resident_bytes() for router in made) / count / 1e6
+        resident = statistics.median(router.resident_bytes() for router in made) / 1e6
         victims = made[count // 2 :][:restarts]
         for victim in victims:
             victim.stop(kill=True)
@@ -131,7 +138,7 @@ def measure(
         for victim in victims:
             wait_until("the restarted router answers", victim.answers, 60)
         before = sample(made)
-        wait_until(f"{count} routers agree again", lambda: agree(made, full=degree is None), 120, interval=1.0)
+        wait_until(f"{count} routers agree again", lambda: agree(made, degree), 120, interval=1.0)
         phase("one restart" if restarts == 1 else f"{restarts} restarts at once", before)
     return Result(kind, phases, resident)
 
@@ -150,7 +157,7 @@ def show(results: list[Result], count: int) -> None:
             (_, cpu, wire), (_, cpu2, wire2) = results[0].phases[name], results[1].phases[name]
             line += f"   CPU {cpu / max(cpu2, 1e-9):5.2f}  wire {wire / max(wire2, 1):5.2f}"
         print(line)
-    print("  resident               " + "".join(f"{result.resident:29.1f} MB" for result in results))
+    print("  resident, median       " + "".join(f"{result.resident:29.2f} MB" for result in results))
 
 
 def main() -> None:

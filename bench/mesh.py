@@ -1,8 +1,7 @@
-"""Measures the control plane with many routers in one process, and with large topologies in one router.
+"""Measures the control plane of a full mesh with many routers in one process; `bench.scale` has larger ones.
 
     python -m bench.mesh                     all of it, N = 20, 50, 100, 200
     python -m bench.mesh --nodes 200         one size
-    python -m bench.mesh --degree 16 --nodes 1000
 
 Routers run on virtual time over streams in memory, so CPU seconds are those of the routers and of the simulated
 streams, and nothing waits. Nodes are each given the first one and find the others. Reference figures beside them are
@@ -33,14 +32,13 @@ def megabytes() -> float:
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
 
 
-def run(count: int, degree: int | None, password: bool) -> None:
+def run(count: int, password: bool) -> None:
     """One mesh through its life; prints a block of figures."""
     before = megabytes()
     network = Network(11)
-    if degree is None:
-        # Every router decodes for itself, as it would alone.
-        network.cache = None
-    options: dict[str, object] = {"mesh_degree": degree, "conn_limit": 0}
+    # Every router decodes for itself, as it would alone.
+    network.cache = None
+    options: dict[str, object] = {"conn_limit": 0}
     if password:
         options["passwords"] = (b"bench",)
     agreed = True
@@ -72,9 +70,9 @@ def run(count: int, degree: int | None, password: bool) -> None:
     flapped = cpu(flap)
     healed = network.clock.now() - start
     gc.collect()
-    name = f"N = {count}" + (f", degree {degree}" if degree else "") + (", sealed" if password else "")
+    name = f"N = {count}" + (", sealed" if password else "")
     print(f"{name}: {links} links, {'agreed' if agreed else 'NOT AGREED'} after {at:.1f} virtual s")
-    reference = REFERENCE.get(count, "-") if degree is None else "-"
+    reference = REFERENCE.get(count, "-")
     print(f"  start to agreement    {formed:8.2f} CPU s   (2.8: {reference})")
     print(f"  settling, 20 s        {settled:8.2f} CPU s")
     print(f"  idle minute           {idle:8.2f} CPU s   {idle_bytes / count / 1e3:8.1f} kB a router")
@@ -82,63 +80,14 @@ def run(count: int, degree: int | None, password: bool) -> None:
     print(f"  memory                {(megabytes() - before) / count:8.2f} MB a router (peak, simulation included)")
 
 
-def disturb(count: int, degree: int) -> None:
-    """With a bounded degree, how long, how much CPU time and how many bytes each event costs until all agree again."""
-    network = Network(5)
-    print(f"{count} peers, degree {degree}")
-    print(f"  {'event':24}{'virtual s':>10}{'CPU ms':>10}{'kB':>10}   (CPU and bytes for each router)")
-
-    def phase(name: str, limit: float = 120.0, check: float = 0.25) -> None:
-        """Run until all agree, and print a row."""
-        start, sent = network.clock.now(), network.bytes
-        agreed = True
-
-        def work() -> None:
-            nonlocal agreed
-            agreed = network.clock.run(limit, network.agree, check=check)
-
-        spent = cpu(work)
-        routers = len(network.nodes)
-        taken = f"{network.clock.now() - start:.1f}" if agreed else "never"
-        kilobytes = (network.bytes - sent) / routers / 1e3
-        print(f"  {name:24}{taken:>10}{spent / routers * 1e3:10.1f}{kilobytes:10.1f}", flush=True)
-
-    nodes = [network.add(number, mesh_degree=degree, conn_limit=0) for number in range(1, count + 1)]
-    for before, node in enumerate(nodes[1:], 1):
-        node.connect([network.rng.choice(nodes[: min(before, 64)])])
-    phase("start of all", 300, 2.0)
-    network.clock.run(40)
-    sent = network.bytes
-    spent = cpu(lambda: network.clock.run(60))
-    print(f"  {'idle, a minute':24}{60:10.1f}{spent / count * 1e3:10.1f}{(network.bytes - sent) / count / 1e3:10.1f}")
-    newcomer = network.add(count + 1, mesh_degree=degree, conn_limit=0)
-    newcomer.connect(nodes[:1])
-    phase("one joins")
-    network.clock.run(40)
-    for number in network.rng.sample(sorted(network.nodes), count // 10):
-        network.nodes[number].die()
-    phase("a tenth dies at once")
-    network.clock.run(40)
-    alive = sorted(network.nodes)
-    halves = alive[::2], alive[1::2]
-    network.partition(*halves)
-    network.clock.run(100)
-    network.partition()
-    phase("two halves meet again", 300, 1.0)
-
-
 def main() -> None:
     """The command line."""
     parser = argparse.ArgumentParser(prog="bench mesh", description=__doc__.splitlines()[0] if __doc__ else None)
     parser.add_argument("--nodes", type=int, action="append", help="a number of routers (repeatable)")
-    parser.add_argument("--degree", type=int, help="bound the number of neighbours, disturb the mesh")
     parser.add_argument("--password", action="store_true", help="seal the control connections")
     options = parser.parse_args()
     for count in options.nodes or [20, 50, 100, 200]:
-        if options.degree:
-            disturb(count, options.degree)
-        else:
-            run(count, None, options.password)
+        run(count, options.password)
 
 
 if __name__ == "__main__":

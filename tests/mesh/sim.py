@@ -8,7 +8,9 @@ import heapq
 import itertools
 import logging
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from random import Random
+from typing import TypeVar
 
 from mesh.config import LIMITS, TIMING, Limits, MeshConfig, Timing
 from mesh.connection import Connection
@@ -17,6 +19,7 @@ from mesh.errors import MeshError
 from mesh.interfaces import AttrValue, ConnectionEvents, ConnectionParams
 from mesh.names import PeerName
 from mesh.router import Router
+from mesh.scheduler import Scheduler
 from mesh.topology import Entry, Topology
 from mesh.topology_wire import Pair
 
@@ -140,7 +143,7 @@ class SimWire:
     def send(self, data: bytes) -> None:
         if self.open:
             self.network.bytes += len(data)
-            self._deliver(lambda other: other.connection.receive(data) if other.connection else None)
+            self._deliver(lambda other: other.owner.receive(other.connection, data) if other.connection else None)
 
     def abort(self) -> None:
         if self.open:
@@ -154,7 +157,7 @@ class SimWire:
         """The other end reset the stream."""
         self.open = False
         if self.connection is not None:
-            self.connection.lost("read tcp: connection reset by peer")
+            self.owner.work(partial(self.connection.lost, "read tcp: connection reset by peer"))
 
     def _deliver(self, call: Callable[["SimWire"], object]) -> None:
         network, other = self.network, self.other
@@ -171,10 +174,14 @@ class SimWire:
 class Node:
     """One router and its address."""
 
+    # Whether it takes entries that another router of the network has decoded already.
+    shares_entries = True
+
     def __init__(self, network: "Network", number: int, uid: int, **changes: object) -> None:
         self.network = network
         self.number = number
-        self.address = f"10.{number >> 16}.{number >> 8 & 255}.{number & 255}:6783"
+        self.address = address_of(number)
+        cache = network.cache if self.shares_entries else None
         self.alive = True
         self.wires: list[SimWire] = []
         rng = Random(network.rng.getrandbits(64))
@@ -182,17 +189,27 @@ class Node:
         self.router = Router(
             config,
             uid=uid,
-            scheduler=network.clock,
+            scheduler=self.scheduler(),
             rng=rng,
             entropy=rng.randbytes,
             dial=self._dial,
             log=network.log,
             timing=network.timing,
             limits=network.limits,
-            topology=Topology(config.name, config.nickname, uid, rng=rng, cache=network.cache),
+            topology=Topology(config.name, config.nickname, uid, rng=rng, cache=cache, limits=network.limits),
         )
         self.router.attach_overlay(SimOverlay(network.clock, network.base_latency))
         self.router.start()
+
+    def scheduler(self) -> Scheduler:
+        return self.network.clock
+
+    def receive(self, connection: Connection, data: bytes) -> None:
+        connection.receive(data)
+
+    def work(self, call: Callable[[], None]) -> None:
+        """Have the router handle another event than received bytes."""
+        call()
 
     def connect(self, others: Iterable["Node"]) -> None:
         self.router.connect([DirectPeer(o.address, (o.address,), True) for o in others])
@@ -227,6 +244,14 @@ class Node:
         del self.network.by_address[self.address]
 
 
+_Node = TypeVar("_Node", bound=Node)
+
+
+def address_of(number: int) -> str:
+    """Where a node listens."""
+    return f"10.{number >> 16}.{number >> 8 & 255}.{number & 255}:6783"
+
+
 def _host(address: str) -> str:
     return address.rpartition(":")[0]
 
@@ -252,7 +277,10 @@ class Network:
         self._uids = itertools.count(1)
 
     def add(self, number: int, **changes: object) -> Node:
-        node = Node(self, number, next(self._uids), **changes)
+        return self.add_as(Node, number, **changes)
+
+    def add_as(self, kind: type[_Node], number: int, **changes: object) -> _Node:
+        node = kind(self, number, next(self._uids), **changes)
         self.nodes[number] = node
         self.by_address[node.address] = node
         return node
@@ -271,7 +299,7 @@ class Network:
         """What the kernel does when its keep-alive probes get no answer."""
         for wire in [wire for node in self.nodes.values() for wire in node.wires]:
             if wire.connection and wire.other and self.is_cut(wire.owner, wire.other.owner):
-                wire.connection.timed_out()
+                wire.owner.work(wire.connection.timed_out)
 
     def is_cut(self, one: Node, other: Node) -> bool:
         return self.groups.get(one.number) != self.groups.get(other.number)

@@ -1,7 +1,14 @@
 """Many routers with a limited number of neighbours: how fast changes spread, on virtual time."""
 
+from random import Random
+
 import pytest
 
+from bench.modelled_mesh import ModelledMesh
+from bench.scale import agreement
+from mesh.candidates import Candidates
+from mesh.config import LIMITS, MeshConfig
+from mesh.topology import Topology
 from tests.mesh.sim import Network
 
 DEGREE = 16
@@ -49,3 +56,25 @@ def test_routers_that_meet_at_once_make_few_links_more_than_they_need() -> None:
     degrees = [len(node.router.connections) for node in others]
     assert min(degrees) >= 8
     assert sum(degrees) < 1.4 * 8 * len(others)
+
+
+def test_of_two_routers_of_a_young_mesh_one_dials() -> None:
+    """Each has twenty links, and still knows the other's entry with none."""
+
+    def waits(ourself, other, young):
+        topology = Topology(ourself, "", 1, rng=Random(1))
+        candidates = Candidates(dict.fromkeys(range(10, 30)), topology, MeshConfig(ourself, ""), LIMITS)
+        return candidates.waits_for(other, young=young)
+
+    assert (waits(1, 2, young=True), waits(2, 1, young=True)) == (False, True)
+    assert waits(1, 2, young=False), "a newcomer to an old mesh dials all"
+
+
+@pytest.mark.slow
+def test_routes_follow_within_seconds_among_thousands() -> None:
+    network, count = Network(5), 3000
+    mesh = ModelledMesh(network, count, 6)
+    assert network.clock.run(5, agreement(network, range(1, count + 1)))
+    network.clock.run(50)
+    mesh.kill(range(101, 401))
+    assert network.clock.run(15, agreement(network, [*range(1, 101), *range(401, count + 1)]))

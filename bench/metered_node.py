@@ -1,0 +1,37 @@
+"""A simulated router whose processor time and received bytes are counted apart from those of the others."""
+
+import time
+from collections.abc import Callable
+
+from mesh.connection import Connection
+from mesh.scheduler import Scheduler, Timer
+from tests.mesh.sim import Network, Node
+
+
+class MeteredNode(Node):
+    """Decodes every entry itself, as it would alone, and is its router's scheduler."""
+
+    shares_entries = False
+
+    def __init__(self, network: Network, number: int, uid: int, **changes: object) -> None:
+        self.cpu_s = 0.0
+        self.received_bytes = 0
+        super().__init__(network, number, uid, **changes)
+
+    def scheduler(self) -> Scheduler:
+        return self
+
+    def now(self) -> float:
+        return self.network.clock.now()
+
+    def call_later(self, delay: float, call: Callable[[], None]) -> Timer:
+        return self.network.clock.call_later(delay, lambda: self.work(call))
+
+    def receive(self, connection: Connection, data: bytes) -> None:
+        self.received_bytes += len(data)
+        self.work(lambda: connection.receive(data))
+
+    def work(self, call: Callable[[], None]) -> None:
+        began = time.process_time()
+        call()
+        self.cpu_s += time.process_time() - began

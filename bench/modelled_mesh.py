@@ -1,0 +1,154 @@
+"""A mesh too large to simulate whole: one router and its neighbours run, and a model tells them of all other peers.
+
+Every router knows every peer, so 10,000 routers would need hundreds of gigabytes. In the model, peers replace lost
+links at once and announce the outcome once. An entry reaches a neighbour by a shortest path, with the waits of
+`mesh.config.Timing` at each hop. Real routers announce more often; compare both kinds at a size where both can run.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from functools import partial
+from types import SimpleNamespace
+from typing import cast
+
+from bench.metered_node import MeteredNode
+from mesh.connection import Connection
+from mesh.links import Link
+from mesh.messages import Tag, encode_gossip
+from mesh.names import UNKNOWN, PeerName
+from mesh.shortids import SHORT_IDS
+from mesh.topology import Merge
+from mesh.topology_gossip import TOPOLOGY_CHANNEL
+from mesh.topology_wire import Described, encode_messages, encode_pair, encode_stream
+from tests.mesh.sim import Network, Node, address_of
+
+# Stands for a neighbour's connections to modelled peers.
+_MODEL = cast(Connection, SimpleNamespace(name=UNKNOWN, speaks_summaries=False))
+_OWN_CHANGE = Merge(frozenset(), frozenset(), our_version_bumped=True, short_id_lost=False)
+# Entries that arrive within this time share a message.
+_STEP_S = 0.1
+
+
+class ModelledMesh:
+    """Peers 1 to `degree` are the neighbours of the last one, which joins a mesh that exists (`bench.scale.Mesh`)."""
+
+    def __init__(self, network: Network, count: int, degree: int) -> None:
+        self._network = network
+        self._degree = degree
+        options = {"mesh_degree": degree, "conn_limit": 0, "discovery": False}
+        self._neighbours = {number: network.add(number, **options) for number in range(1, degree + 1)}
+        self._links: dict[int, set[int]] = {number: set() for number in range(1, count)}
+        self._versions: Counter[int] = Counter()
+        self._encoded: dict[int, bytes] = {}
+        self._last_arrival = 0.0
+        self._refill(list(self._links))
+        self._announce()
+        network.clock.run(network.timing.flap_window)
+        self.metered = network.add_as(MeteredNode, count, **options)
+        self.metered.connect(self._neighbours.values())
+
+    def join(self, number: int) -> None:
+        self._links[number] = set()
+        self._refill(list(self._links))
+        self._announce()
+
+    def kill(self, numbers: Sequence[int]) -> None:
+        for number in numbers:
+            for other in list(self._links[number]):
+                self._toggle(number, other)
+            del self._links[number]
+            if number in self._neighbours:
+                self._neighbours.pop(number).die()
+        self._refill(list(self._links))
+        self._announce()
+
+    def partition(self, *groups: Sequence[int]) -> None:
+        """Without groups it heals, when the metered router dials its neighbours again."""
+        self._network.partition(*groups)
+        if groups:
+            self._network.clock.call_later(self._network.timing.keepalive_timeout, partial(self._split, groups))
+
+    def settled(self) -> bool:
+        return self._network.clock.now() > self._last_arrival
+
+    # --- the graph ---
+
+    def _split(self, groups: Sequence[Sequence[int]]) -> None:
+        for group in groups:
+            members = self._links.keys() & group
+            for number in members:
+                for other in self._links[number] - members:
+                    self._toggle(number, other)
+            self._refill(sorted(members))
+        self._announce()
+
+    def _refill(self, group: list[int]) -> None:
+        """Link those that lack neighbours to modelled peers of the group, which lack some too if possible."""
+        rng = self._network.rng
+        modelled = [number for number in group if number not in self._neighbours]
+        free = [number for number in modelled for _ in range(self._degree - len(self._links[number]))]
+        rng.shuffle(free)
+        for number in group:
+            while len(self._links[number]) < min(self._degree, len(modelled) - 1):
+                other = free.pop() if free else rng.choice(modelled)
+                full = bool(free) and len(self._links[other]) >= self._degree
+                if not full and other != number and other not in self._links[number]:
+                    self._toggle(number, other)
+
+    def _toggle(self, one: int, other: int) -> None:
+        """Add a link, or remove it."""
+        for number, remote in ((one, PeerName(other)), (other, PeerName(one))):
+            self._links[number] ^= {remote}
+            self._versions[number] += 1
+            self._encoded.pop(number, None)
+            if number in self._neighbours:
+                router = self._neighbours[number].router
+                if remote in self._links[number]:
+                    router.topology.add_link(remote, address_of(remote), number < remote)
+                    router.topology.establish_link(remote)
+                else:
+                    router.topology.delete_link(remote)
+                router.merged(_OWN_CHANGE, set())
+
+    def _distances(self, start: int) -> Iterator[tuple[int, int]]:
+        """Each peer that can be reached, with the number of hops."""
+        reached, level, hops = {start}, {start}, 0
+        while level:
+            hops += 1
+            level = {other for number in level for other in self._links[number]} - reached
+            reached |= level
+            yield from ((number, hops) for number in level)
+
+    # --- gossip ---
+
+    def _announce(self) -> None:
+        """Send each neighbour the entries that it lacks."""
+        network, timing = self._network, self._network.timing
+        # Notice, request and answer.
+        hop_s = timing.request_delay + 3 * network.base_latency
+        for node in self._neighbours.values():
+            batches: dict[int, list[bytes]] = defaultdict(list)
+            for number, hops in self._distances(node.number):
+                known = node.router.topology.get(PeerName(number))
+                if known is None or number in self._neighbours or known.version < self._versions[number]:
+                    relays = (network.rng.uniform(timing.relay_prompt, timing.relay_delay) for _ in range(hops - 1))
+                    delay = timing.announce_delay + (hops - 1) * hop_s + sum(relays)
+                    batches[round(delay / _STEP_S)].append(self._entry(number))
+            for steps, entries in batches.items():
+                network.clock.call_later(steps * _STEP_S, partial(_deliver, node, entries))
+                self._last_arrival = max(self._last_arrival, network.clock.now() + steps * _STEP_S)
+
+    def _entry(self, number: int) -> bytes:
+        if number in self._neighbours:
+            return self._neighbours[number].router.topology.ourself.messages
+        if number not in self._encoded:
+            remotes = map(PeerName, self._links[number])
+            links = {remote: Link(remote, address_of(remote), number < remote, True) for remote in remotes}
+            version = self._versions[number]
+            peer = Described(PeerName(number), f"n{number}", number, version, number % SHORT_IDS, True, links)
+            self._encoded[number] = encode_messages(encode_pair(peer))
+        return self._encoded[number]
+
+
+def _deliver(node: Node, entries: list[bytes]) -> None:
+    node.router.message(_MODEL, Tag.GOSSIP, encode_gossip(TOPOLOGY_CHANNEL, UNKNOWN, encode_stream(entries)))

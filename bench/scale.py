@@ -1,0 +1,121 @@
+"""Measures what a join, the death of a tenth and a partition cost one router of a large simulated mesh.
+
+    script/bench scale --nodes 1000                every peer is a router
+    script/bench scale --nodes 10000 --modelled    only its neighbours are (`bench.modelled_mesh`)
+
+Only the topology is gossiped. Time is virtual, with 10 ms from one peer to the next, and ends when all routers that
+reach each other have the same entries, and routes to all. CPU time and received bytes are those of one router.
+"""
+
+import argparse
+import gc
+import os
+from collections.abc import Callable, Sequence
+from typing import Protocol
+
+from bench.metered_node import MeteredNode
+from bench.modelled_mesh import ModelledMesh
+from mesh.config import LIMITS
+from tests.mesh.sim import Network
+
+# The peers that others are told of at the start.
+_SEEDS = 64
+_PATIENCE_S, _CALM_S, _IDLE_S = 600.0, 70.0, 60.0
+
+
+class Mesh(Protocol):
+    """Peers numbered from 1; the last one of the start is `metered`."""
+
+    metered: MeteredNode
+
+    def join(self, number: int) -> None: ...
+    def kill(self, numbers: Sequence[int]) -> None: ...
+    def partition(self, *groups: Sequence[int]) -> None: ...
+
+    def settled(self) -> bool:
+        """Whether no news is to come but from routers."""
+
+
+class WholeMesh:
+    """Every peer is a router; all start at once."""
+
+    def __init__(self, network: Network, count: int, degree: int) -> None:
+        self._network = network
+        self._options = {"mesh_degree": degree, "conn_limit": 0}
+        nodes = [network.add(number, **self._options) for number in range(1, count)]
+        self.metered = network.add_as(MeteredNode, count, **self._options)
+        for before, node in enumerate([*nodes[1:], self.metered], 1):
+            node.connect([network.rng.choice(nodes[: min(before, _SEEDS)])])
+
+    def join(self, number: int) -> None:
+        self._network.add(number, **self._options).connect([self._network.nodes[1]])
+
+    def kill(self, numbers: Sequence[int]) -> None:
+        for number in numbers:
+            self._network.nodes[number].die()
+
+    def partition(self, *groups: Sequence[int]) -> None:
+        self._network.partition(*groups)
+
+    def settled(self) -> bool:
+        return True
+
+
+def agreement(network: Network, group: Sequence[int]) -> Callable[[], bool]:
+    """A test of whether the routers among these peers know just them, alike, and have routes to them."""
+    routers = [network.nodes[number].router for number in group if number in network.nodes]
+    return lambda: all(
+        len(router.topology) == len(router.routes.unicast) == len(group)
+        and router.topology.digest == routers[0].topology.digest
+        for router in routers
+    )
+
+
+def measure(count: int, degree: int, *, modelled: bool) -> None:
+    """Print the table of one mesh."""
+    network = Network(5, limits=LIMITS._replace(peers=max(LIMITS.peers, 2 * count)))
+    mesh: Mesh = (ModelledMesh if modelled else WholeMesh)(network, count, degree)
+    metered, clock = mesh.metered, network.clock
+    print(f"{count} peers of degree {degree}, {len(network.nodes)} routers, 1 of {os.cpu_count()} processors")
+    print(f"  {'event':24}{'virtual s':>10}{'CPU ms':>10}{'kB':>10}")
+
+    def row(event: str, *groups: Sequence[int]) -> None:
+        """Run until each group agrees; without groups, idle."""
+        began, cpu_s, received = clock.now(), metered.cpu_s, metered.received_bytes
+        tests = [mesh.settled, *(agreement(network, group) for group in groups)]
+        done = clock.run(_PATIENCE_S, lambda: all(test() for test in tests), 0.1) if groups else clock.run(_IDLE_S)
+        taken = f"{clock.now() - began:.1f}" if done else "never"
+        cost = f"{(metered.cpu_s - cpu_s) * 1e3:10.1f}{(metered.received_bytes - received) / 1e3:10.1f}"
+        print(f"  {event:24}{taken:>10}{cost}", flush=True)
+        clock.run(_CALM_S)
+
+    alive = list(range(1, count + 1))
+    row("this router joins" if modelled else "all start", alive)
+    row("idle")
+    alive.append(count + 1)
+    mesh.join(count + 1)
+    row("another joins", alive)
+    dead = network.rng.sample(range(1, count), count // 10)
+    alive = sorted(set(alive).difference(dead))
+    mesh.kill(dead)
+    row("a tenth dies", alive)
+    mesh.partition(alive[::2], alive[1::2])
+    row("partition in halves", alive[::2], alive[1::2])
+    mesh.partition()
+    row("healing", alive)
+
+
+def main() -> None:
+    """The command line."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--nodes", type=int, default=1000)
+    parser.add_argument("--degree", type=int, default=16, help="the number of neighbours (--mesh-degree)")
+    parser.add_argument("--modelled", action="store_true", help="run only one router and its neighbours")
+    options = parser.parse_args()
+    # A collection visits the objects of all routers, and would be counted for one.
+    gc.disable()
+    measure(options.nodes, options.degree, modelled=options.modelled)
+
+
+if __name__ == "__main__":
+    main()
