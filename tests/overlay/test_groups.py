@@ -111,3 +111,17 @@ async def test_a_join_right_after_a_broadcast_waits_less_than_a_tenth_of_a_secon
     # Timers of one event loop keep their order, however late they are.
     await asyncio.sleep(0.1)
     assert decode(told[-1]) == ({mac4(ONE)}, False)
+
+
+async def test_among_many_unknown_hosts_a_broadcast_comes_before_requests(monkeypatch):
+    told, asked, peers = [], [], set(range(2, 102))
+    gossip = GroupGossip("", set, is_ours=bool, changed=list, look=frozenset, log=logging.getLogger("test"))
+    gossip._channel = SimpleNamespace(broadcast=told.append, unicast=lambda name, message: asked.append(name))
+    for name in ("_ASK_S_PER_PEER", "_ASK_AGAIN_S", "_ASK_AGAIN_S_PER_PEER"):
+        monkeypatch.setattr(f"weave_py.router.groups.{name}", 0)
+    gossip._ask_others(peers)
+    assert (len(told), asked) == (1, [])
+    for name in peers - {7}:
+        gossip.on_broadcast(name, told[0])
+    gossip._ask_others(peers)
+    assert (len(told), asked) == (1, [7])

@@ -259,6 +259,22 @@ def test_silence_ends_the_link() -> None:
     assert made.next_timer() is None
 
 
+def test_a_lost_rare_heartbeat_is_missed_in_time_for_four_more() -> None:
+    made, _ = link(PEER)
+    made.confirm(0.0)
+    assert [made.misses_heartbeats(now) for now in (22.0, 25.1)] == [False, True]
+    peer, effects = link(US)
+    peer.confirm(0.0)
+    peer.control(1, b"", 0.0)
+    effects.sent.clear()
+    # The latest round that can miss it. A repeated request adds nothing.
+    for _ in range(2):
+        peer.control(4, b"", 45.1)
+    while (timer := peer.next_timer()) < HEARTBEAT_TIMEOUT_S:
+        peer.tick(timer)
+    assert effects.sent == [(heartbeat(), True)] * 4
+
+
 def test_tests_are_answered_every_time() -> None:
     made, effects = link(PEER)
     for _ in range(2):

@@ -90,6 +90,34 @@ def test_a_working_link_goes_on_with_heartbeats(packets: tuple[str, str], monkey
     play(scenario, packets)
 
 
+@pytest.mark.parametrize(("peers", "announced", "interval"), [(49, True, 10), (50, False, 10), (50, True, 20)])
+def test_heartbeats_are_rare_and_requested_only_by_agreement(peers, announced, interval, monkeypatch) -> None:
+    async def scenario(one: Node, two: Node) -> None:
+        waits = []
+        monkeypatch.setattr(datapath, "until_beat", lambda interval, now: waits.append(interval) or interval)
+        one.path._peers = lambda: peers
+        one.forwarder.requests_heartbeats = announced
+        one.path._beat()
+        assert waits == [interval] and (4, b"") not in one.controls
+        one.forwarder.beat(one.path.now() + 30)
+        assert ((4, b"") in one.controls) == announced
+
+    play(scenario, ("python", "python"))
+
+
+def test_a_silent_link_fails_though_its_timer_is_set_late(packets, monkeypatch) -> None:
+    monkeypatch.setattr(datapath, "SLOW_HEARTBEAT_S", 0.1)
+    monkeypatch.setattr(datapath, "_NEXT_BEAT_S", 0.3)
+    monkeypatch.setattr("sleeve.link.HEARTBEAT_TIMEOUT_S", 2.0)
+
+    async def scenario(one: Node, two: Node) -> None:
+        two.forwarder.stop()
+        await until(lambda: len(one.heard) > 1)
+        assert one.heard == ["established", "timed out waiting for UDP heartbeat"]
+
+    play(scenario, packets)
+
+
 def test_keys_change_without_a_gap(packets: tuple[str, str]) -> None:
     """The acceptor knows the new key first and uses it last; datagrams under way are sealed by either."""
 

@@ -281,3 +281,13 @@ async def test_the_channel_notices_that_the_clock_was_set(monkeypatch) -> None:
     user.start(Wire(THREE, []))
     user.stop()
     assert abs(user.document()["Peers"][0]["ClockSkew"] - 3600) < 5
+
+
+def test_a_large_mesh_tells_the_outcome_of_a_change_and_not_its_beginning() -> None:
+    made = Agreement()
+    made.keep(range(300))
+    assert made.due(1000.0)
+    for now in (2000, 2030):
+        made.hold({"topology": Digest(now, 300)}, now)
+        assert not made.due(now)
+    assert made.due(2060.0)
