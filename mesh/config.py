@@ -5,7 +5,7 @@ seconds, sizes in bytes.
 """
 
 from dataclasses import dataclass, field
-from ipaddress import IPv4Network, IPv6Network
+from ipaddress import IPv4Network, IPv6Network, ip_address
 from typing import NamedTuple
 
 from mesh.names import PeerName
@@ -37,6 +37,13 @@ class MeshConfig:
     def encrypted(self) -> bool:
         """Whether control connections are sealed."""
         return bool(self.passwords)
+
+    def trusts(self, host: str) -> bool:
+        """Whether a host is in one of the trusted subnets."""
+        try:
+            return any(ip_address(host) in subnet for subnet in self.trusted_subnets)
+        except ValueError:
+            return False
 
 
 class Timing(NamedTuple):

@@ -198,7 +198,7 @@ class Connection:
     def start(self) -> None:
         """Begin the handshake."""
         assert self._handshake is not None
-        self._arm(HEADER_TIMEOUT_S, self._introduction_late)
+        self._arm(HEADER_TIMEOUT_S, self.timed_out)
         self._put(self._handshake.start(self._scheduler.now()))
 
     def receive(self, data: bytes) -> None:
@@ -365,7 +365,7 @@ class Connection:
         header_seen = handshake.header_received
         self._put(handshake.receive(data, self._scheduler.now()))
         if handshake.header_received and not header_seen:
-            self._arm(INTRODUCTION_TIMEOUT_S, self._introduction_late)
+            self._arm(INTRODUCTION_TIMEOUT_S, self.timed_out)
         self._watch_dialer(handshake)
         result = handshake.result
         if result is None:
@@ -414,14 +414,10 @@ class Connection:
             # Timers may fire slightly early.
             self._watch_dialer(self._handshake)
 
-    def _introduction_late(self) -> None:
-        waiting_for_header = self._handshake is not None and not self._handshake.header_received
-        what = "failed to receive remote protocol header: " if waiting_for_header else ""
-        self.close(SilenceError(f"{what}read tcp {address_text(self.local)}->{self.address}: i/o timeout"))
-
     def timed_out(self) -> None:
         """Nothing came from the peer for too long."""
-        self.close(SilenceError(f"read tcp {address_text(self.local)}->{self.address}: i/o timeout"))
+        what = "failed to receive remote protocol header: " if self.silent else ""
+        self.close(SilenceError(f"{what}read tcp {address_text(self.local)}->{self.address}: i/o timeout"))
 
     def heartbeat(self, rounds: int = 1) -> None:
         """A round of heartbeats: send one, or close the connection if the peer was silent for too long.

@@ -1,4 +1,4 @@
-"""The mesh node: accepts a peer's connection or refuses it (duplicate, connection limit), and joins the mesh's parts.
+"""The mesh node: adds peers to the mesh and removes them, and joins the mesh's parts.
 
 No I/O and no clock: `mesh/tcp.py` passes in open streams and dialled addresses; the simulator of the tests runs
 hundreds of routers on a virtual clock. Source: docs/protocol/handshake.md, "Adding a connection".
@@ -6,11 +6,11 @@ hundreds of routers on a virtual clock. Source: docs/protocol/handshake.md, "Add
 
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
-from ipaddress import ip_address
 from random import Random
 from typing import cast
 
-from mesh import report
+from mesh import admission, report
+from mesh.admission import REPLACES_FEATURE, NeverAgainError, SelfConnectionError
 from mesh.config import LIMITS, MAX_PROTOCOL_VERSION, TIMING, Limits, MeshConfig, Timing
 from mesh.connection import HOLD_EXTENSION, Connection, Wire, address_text
 from mesh.connection_maker import ConnectionMaker, DirectPeer
@@ -40,28 +40,9 @@ from mesh.strangers import Strangers
 from mesh.topology import Merge, Topology
 from mesh.topology_gossip import SUMMARY_EXTENSION, TopologyGossip
 
-# The feature that names the connection which a new one replaces: dead for the sender, perhaps not yet for the receiver.
-REPLACES_FEATURE = "Replaces"
 # The extension of routers that count a link as working both ways as soon as it works here.
 PRESUMES_EXTENSION = "presumes"
 _EXTENSIONS = (SUMMARY_EXTENSION, NAMESAKE_EXTENSION, KEY_EXTENSION, PRESUMES_EXTENSION, HOLD_EXTENSION)
-
-
-class NeverAgainError(MeshError):
-    """The address leads to ourselves, or to a peer with our name: it is not dialled again."""
-
-
-class SelfConnectionError(NeverAgainError):
-    """The address leads to ourselves."""
-
-
-def duplicates_kept(existing: int, new: int) -> tuple[bool, bool]:
-    """Decide between two connections to one peer by their uids: (existing one stays, new one stays).
-
-    The lower uid wins, so both ends decide alike; with equal uids both connections end. Source:
-    docs/protocol/handshake.md, "Adding a connection".
-    """
-    return existing < new, new < existing
 
 
 class _OverlayEvents:
@@ -324,7 +305,7 @@ class Router:
             uid=self.topology.ourself.uid,
             conn_id=self._rng.getrandbits(64),
             short_id=self.topology.ourself.short_id,
-            trusted=self._trusts(remote[0]),
+            trusted=config.trusts(remote[0]),
             extra={
                 **self.overlay.features(),
                 EXTENSIONS_FEATURE: " ".join(_EXTENSIONS),
@@ -338,13 +319,6 @@ class Router:
             beats=replaced,
             optional=config.password_optional,
         )
-
-    def _trusts(self, host: str) -> bool:
-        try:
-            address = ip_address(host)
-        except ValueError:
-            return False
-        return any(address in subnet for subnet in self.config.trusted_subnets)
 
     # --- calls from connections (ConnectionOwner) ---
 
@@ -362,7 +336,7 @@ class Router:
                 connection.session_key, outbound=connection.outbound, entropy=self._entropy, now=self._scheduler.now()
             )
         self.maker.identified(connection)
-        self._check_identity(connection)
+        admission.check_identity(connection, self.topology.ourself)
         name = connection.name
         known = self.topology.get(name)
         if known is None and connection.outbound and not self.maker.is_direct(connection.address):
@@ -395,21 +369,10 @@ class Router:
         if connection.overlay is not None and connection.active:
             connection.overlay.confirm()
 
-    def _check_identity(self, connection: Connection) -> None:
-        features = connection.features
-        assert features is not None
-        ours = self.topology.ourself
-        if features.name != ours.name:
-            return
-        if features.uid == ours.uid:
-            raise SelfConnectionError("cannot connect to ourself")
-        ourselves = peer_label(ours.name, ours.nickname)
-        raise NeverAgainError(f'local "{ourselves}" and remote "{connection.label}" peer names collision')
-
     def _prepare_overlay(self, connection: Connection) -> None:
         features = connection.features
         assert features is not None
-        trusted = features.trusted and self._trusts(connection.remote[0])
+        trusted = features.trusted and self.config.trusts(connection.remote[0])
         params = ConnectionParams(
             remote=features.name,
             remote_nickname=features.nickname,
@@ -427,30 +390,11 @@ class Router:
             raise MeshError(str(error)) from error
 
     def _check_room(self, connection: Connection) -> None:
-        """Check for a duplicate connection, then the connection limit, then `--mesh-degree`."""
-        ours = self.topology.ourself
         existing = self._connections.get(connection.name)
-        if existing is not None and self.namesakes.is_new_run(existing, connection):
-            existing = None
-        if existing is not None:
-            us = peer_label(ours.name, ours.nickname)
-            error = MeshError(f"Multiple connections to {connection.label} added to {us}")
-            keep_existing, keep_new = duplicates_kept(existing.uid, connection.uid)
-            if connection.features is not None and connection.features.raw.get(REPLACES_FEATURE) == str(existing.uid):
-                keep_existing, keep_new = False, True
-            if not keep_existing:
-                existing.close(error)
-            if not keep_new:
-                raise error
-        limit = self.config.conn_limit
-        if limit and len(self._connections) >= limit:
-            raise MeshError(f"Connection limit reached ({limit})")
-        degree = self.config.mesh_degree
-        if degree is None or connection.outbound or not connection.speaks_summaries:
-            return
-        enough = degree * self._limits.degree_slack
-        if len(self._connections) >= enough and connection.name in self.routes.unicast_all:
-            raise MeshError(f"Connection limit reached ({enough} of --mesh-degree {degree})")
+        if existing is not None and not self.namesakes.is_new_run(existing, connection):
+            admission.check_duplicate(connection, existing, self.topology.ourself)
+        relayed = connection.name in self.routes.unicast_all
+        admission.check_room(connection, len(self._connections), self.config, self._limits, relayed=relayed)
 
     def message(self, connection: Connection, tag: int, payload: bytes) -> None:
         """Handle a message from a peer of the mesh."""

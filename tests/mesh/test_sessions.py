@@ -6,11 +6,12 @@ from typing import Any
 
 import pytest
 
+from mesh.admission import duplicates_kept
 from mesh.config import MeshConfig
 from mesh.connection_maker import DirectPeer
 from mesh.messages import Tag, decode_gossip, encode_gossip
 from mesh.names import parse_peer_name
-from mesh.router import Router, duplicates_kept
+from mesh.router import Router
 from tests.mesh.sim import Clock, SimOverlay
 from tests.vectors import vectors
 
