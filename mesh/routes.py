@@ -2,9 +2,8 @@
 
 Each peer has a number while it is known, and its links are a row of bits in an integer: a breadth-first search then
 takes a few integer operations per peer. Rows are updated entry by entry. `_place` holds the order of peer names, which
-decides between equal paths. Both ends of a listed link are known, at least as placeholders. Two kinds of routes:
-`symmetric` uses links that both ends call established, and carries frames; `all` uses every listed link, and carries
-gossip. Source: docs/protocol/topology.md, "Routes".
+decides between equal paths. Two kinds of routes: `symmetric` uses links that both ends call established, and carries
+frames; `all` uses every listed link, and carries gossip. Source: docs/protocol/topology.md, "Routes".
 """
 
 import math
@@ -38,6 +37,8 @@ class Routes:
         self._listed: list[int] = []
         self._established: list[int] = []
         self._established_to: list[int] = []
+        # Peers that list unknown ones: their rows lack those links, and are made again when peers come.
+        self._incomplete: set[PeerName] = set()
         # Established links that the peer's entry does not list yet, as rows of bits for both ends.
         self._presumed: dict[int, int] = {}
         # Whether both ends of every link call it established.
@@ -125,23 +126,27 @@ class Routes:
             self._add(name)
         if come:
             self._sort()
+            changed |= self._incomplete
+        self._incomplete -= changed
         for name in changed:
             entry = topology.get(name)
             if entry is not None:
                 self._set_row(self._index[name], entry)
 
     def _remove(self, names: list[PeerName]) -> None:
-        """Free these peers' numbers.
-
-        Rows of peers that listed them have changed too, and must not be restored from old values.
-        """
+        """Free these peers' numbers, and take them out of all rows."""
         kept = -1
         for name in names:
             number = self._index.pop(name)
             self._free.append(number)
             self._listed[number] = self._established[number] = self._established_to[number] = 0
             kept ^= 1 << number
-        self._established = [row & kept for row in self._established]
+        removed = ~kept
+        for number, row in enumerate(self._listed):
+            if row & removed:
+                self._incomplete.add(self._names[number])
+                self._listed[number] &= kept
+                self._established[number] &= kept
         self._established_to = [row & kept for row in self._established_to]
 
     def _add(self, name: PeerName) -> None:
@@ -166,6 +171,8 @@ class Routes:
 
     def _set_row(self, number: int, entry: Entry) -> None:
         listed = self._row_of(entry.links)
+        if listed.bit_count() < len(entry.links):
+            self._incomplete.add(entry.name)
         # Equal rows share one integer.
         established = listed ^ self._row_of(entry.pending) if entry.pending else listed
         ours = 1 << number
