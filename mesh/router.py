@@ -9,10 +9,17 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from random import Random
 from typing import cast
 
-from mesh import admission, report
-from mesh.admission import REPLACES_FEATURE, NeverAgainError, SelfConnectionError
+from mesh import report
 from mesh.config import LIMITS, MAX_PROTOCOL_VERSION, TIMING, Limits, MeshConfig, Timing
 from mesh.connection import HOLD_EXTENSION, Connection, Wire, address_text
+from mesh.connection_admission import (
+    REPLACES_FEATURE,
+    NeverAgainError,
+    SelfConnectionError,
+    check_duplicate,
+    check_identity,
+    check_room,
+)
 from mesh.connection_maker import ConnectionMaker, DirectPeer
 from mesh.errors import (
     AddressGoneError,
@@ -336,7 +343,7 @@ class Router:
                 connection.session_key, outbound=connection.outbound, entropy=self._entropy, now=self._scheduler.now()
             )
         self.maker.identified(connection)
-        admission.check_identity(connection, self.topology.ourself)
+        check_identity(connection, self.topology.ourself)
         name = connection.name
         known = self.topology.get(name)
         if known is None and connection.outbound and not self.maker.is_direct(connection.address):
@@ -392,9 +399,9 @@ class Router:
     def _check_room(self, connection: Connection) -> None:
         existing = self._connections.get(connection.name)
         if existing is not None and not self.namesakes.is_new_run(existing, connection):
-            admission.check_duplicate(connection, existing, self.topology.ourself)
+            check_duplicate(connection, existing, self.topology.ourself)
         relayed = connection.name in self.routes.unicast_all
-        admission.check_room(connection, len(self._connections), self.config, self._limits, relayed=relayed)
+        check_room(connection, len(self._connections), self.config, self._limits, relayed=relayed)
 
     def message(self, connection: Connection, tag: int, payload: bytes) -> None:
         """Handle a message from a peer of the mesh."""

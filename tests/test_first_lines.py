@@ -28,7 +28,7 @@ PACKAGES = (
 )
 
 QUESTIONS = {
-    "duplicate connection to a peer": "mesh/admission.py",
+    "duplicate connection to a peer": "mesh/connection_admission.py",
     "TTL of a DNS answer": "dns/authoritative.py",
     "MTU of a container": "host/mtu.py",
     "frame for an unknown MAC address": "overlay/forwarding.py",
@@ -44,7 +44,7 @@ QUESTIONS = {
     "readiness probe of a node": "weave_py/api/readiness.py",
     "two hosts with one peer name": "mesh/namesakes.py",
     "choice of the data path": "overlay/datapath_selection.py",
-    "connection limit of a router": "mesh/admission.py",
+    "connection limit of a router": "mesh/connection_admission.py",
     "when a failed connection is tried again": "mesh/connection_maker.py",
     "NAT rule for exposed host": "host/rules.py",
     "replayed datagrams are dropped": "sleeve/replay.py",

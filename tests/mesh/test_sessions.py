@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from mesh.admission import duplicates_kept
 from mesh.config import MeshConfig
+from mesh.connection_admission import duplicates_kept
 from mesh.connection_maker import DirectPeer
 from mesh.messages import Tag, decode_gossip, encode_gossip
 from mesh.names import parse_peer_name

@@ -1,4 +1,4 @@
-"""Refuses a peer's connection: our own name, a duplicate connection, the router's connection limit.
+"""Why a router refuses a peer: it has our name, its connection is a duplicate, or the connection limit is reached.
 
 Source: docs/protocol/handshake.md, "Adding a connection".
 """
