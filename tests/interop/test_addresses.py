@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from lab.router import RANGE, Router, peer_name
+from lab.router import RANGE, Router, peer_name, wait_until
 from lab.traffic import ping
 from tests import workflows
 from tests.clusters import Cluster, cluster, mesh_links
@@ -100,7 +100,8 @@ def test_one_leaves_and_comes_back_with_nothing(foreign: list[int], how: str) ->
         made.start(1, [2, 3])
         made.await_links(mesh_links(3))
         # Ours finds the container that is still running, with its address.
-        assert made.routers[1].owned() == ({} if 1 in foreign else {first.namespace: [f"{first.address}/12"]})
+        held = {} if 1 in foreign else {first.namespace: [f"{first.address}/12"]}
+        wait_until("the range's new owner has granted its claim", lambda: made.routers[1].owned() == held, 30)
         again = made.attach(1, container=11)
         no_address_twice(made)
         await_one_ring(made)

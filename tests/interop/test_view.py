@@ -25,6 +25,8 @@ def test_over_a_real_router() -> None:
 
         wanted = {peer_name(1): True, peer_name(2): False, peer_name(3): True}
         wait_until("host 1 knows what host 3 tells", lambda: told() == wanted, 90)
-        assert first.weave("status", "mesh", "host1", "host3").startswith("host1 to host3: 2 hops\n")
+        # The middle announces its links a second after they work.
+        path = "host1 to host3: 2 hops\n"
+        wait_until("a path", lambda: first.weave("status", "mesh", "host1", "host3").startswith(path), 30)
         wait_until("host 3 answers for its events", lambda: "host3  router" in first.weave("events"), 60)
         assert "by way of host2" in first.weave("ping", "host3")
