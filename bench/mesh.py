@@ -15,6 +15,7 @@ import resource
 import time
 from collections.abc import Callable
 
+from bench import scale
 from tests.mesh.sim import Network
 
 REFERENCE = {20: "1.3-1.7", 50: "18", 100: "> 180"}
@@ -84,10 +85,14 @@ def main() -> None:
     """The command line."""
     parser = argparse.ArgumentParser(prog="bench mesh", description=__doc__.splitlines()[0] if __doc__ else None)
     parser.add_argument("--nodes", type=int, action="append", help="a number of routers (repeatable)")
+    parser.add_argument("--degree", type=int, help="bound the number of neighbours: the same as bench scale")
     parser.add_argument("--password", action="store_true", help="seal the control connections")
     options = parser.parse_args()
     for count in options.nodes or [20, 50, 100, 200]:
-        run(count, options.password)
+        if options.degree:
+            scale.measure(count, options.degree, modelled=False)
+        else:
+            run(count, options.password)
 
 
 if __name__ == "__main__":

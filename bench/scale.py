@@ -73,6 +73,8 @@ def agreement(network: Network, group: Sequence[int]) -> Callable[[], bool]:
 
 def measure(count: int, degree: int, *, modelled: bool) -> None:
     """Print the table of one mesh."""
+    # A collection visits the objects of all routers, and would be counted for one.
+    gc.disable()
     network = Network(5, limits=LIMITS._replace(peers=max(LIMITS.peers, 2 * count)))
     mesh: Mesh = (ModelledMesh if modelled else WholeMesh)(network, count, degree)
     metered, clock = mesh.metered, network.clock
@@ -112,8 +114,6 @@ def main() -> None:
     parser.add_argument("--degree", type=int, default=16, help="the number of neighbours (--mesh-degree)")
     parser.add_argument("--modelled", action="store_true", help="run only one router and its neighbours")
     options = parser.parse_args()
-    # A collection visits the objects of all routers, and would be counted for one.
-    gc.disable()
     measure(options.nodes, options.degree, modelled=options.modelled)
 
 
