@@ -41,9 +41,10 @@ class MeshConfig:
     def trusts(self, host: str) -> bool:
         """Whether a host is in one of the trusted subnets."""
         try:
-            return any(ip_address(host) in subnet for subnet in self.trusted_subnets)
+            address = ip_address(host)
         except ValueError:
             return False
+        return any(address in subnet for subnet in self.trusted_subnets)
 
 
 class Timing(NamedTuple):

@@ -214,7 +214,7 @@ class SleeveForwarder:
         link = self.link
         if link.established and link.remote is not None:
             self._channel.send_alone(self._path.ourself, self.peer, link.heartbeat, True)
-        link.heard(now - self._channel.silence())
+        link.heard(now - self.silence())
         if self.requests_heartbeats and link.misses_heartbeats(now):
             self.send_control(Control.HEARTBEAT_REQUEST, b"")
         self._alarm.arm()
