@@ -65,6 +65,12 @@ def await_ready(router: Router, timeout: float = 60.0) -> None:
     wait_until("the node is ready", lambda: router.ask("GET", "/ready").status == 200, timeout)
 
 
+def quorum(router: Router) -> int:
+    """How many nodes must agree on the first ring. A node answers a moment before it asks for its own address."""
+    wait_until("the node waits for a ring", lambda: router.report()["IPAM"]["Paxos"] is not None, 30)
+    return int(router.report()["IPAM"]["Paxos"]["Quorum"])
+
+
 def allowed() -> list[dict[str, Any]]:
     """The rules of the service account in the manifest."""
     rules: list[dict[str, Any]] = []

@@ -10,7 +10,7 @@ from lab.net import run
 from lab.router import RANGE, peer_name, wait_until
 from lab.traffic import lookup, ping
 from tests.clusters import cluster, mesh_links
-from tests.kube_nodes import Kube, allowed, await_ready, kubernetes, node
+from tests.kube_nodes import Kube, allowed, await_ready, kubernetes, node, quorum
 from tests.rings import await_one_ring, owners
 
 pytestmark = pytest.mark.timeout(300)
@@ -94,7 +94,7 @@ def test_halves_of_a_cluster_begin_no_rings_of_their_own(kube: Kube) -> None:
     for number in (1, 2):
         kube.start(number)
     for router in kube.made.routers.values():
-        assert router.report()["IPAM"]["Paxos"]["Quorum"] == 2
+        assert quorum(router) == 2
         assert router.ask("GET", "/ready").status == 503
         assert not owners(router)
     for number in (1, 2):

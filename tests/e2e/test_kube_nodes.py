@@ -6,7 +6,7 @@ from lab.net import inside, run
 from lab.router import RANGE, wait_until
 from lab.traffic import ping
 from tests.clusters import cluster, mesh_links
-from tests.kube_nodes import await_ready, start_node
+from tests.kube_nodes import await_ready, quorum, start_node
 from weave_py.store.store import Store
 
 
@@ -26,7 +26,7 @@ def test_two_nodes() -> None:
             503,
             "no addresses are available yet: 'weave status ipam' shows the reason\n",
         )
-        assert first.report()["IPAM"]["Paxos"]["Quorum"] == 2
+        assert quorum(first) == 2
         second = start_node(made, 2, KUBE_PEERS=peers, WEAVE_EXPOSE_IP="net:10.33.0.0/16")
         made.await_links(mesh_links(2))
         for router in (first, second):
