@@ -6,8 +6,9 @@ Source: docs/protocol/dns.md.
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from hashlib import blake2b
+from itertools import islice
 from typing import Any
 
 from dns.entries import MAX_SKEW_S, Entry, merged
@@ -98,12 +99,11 @@ class NameChannel:
     def gossip(self) -> bytes | list[bytes] | None:
         """The whole table. An empty one is sent, too, as Weave Net does."""
         if self._family is Family.V6:
-            parts = _parts(sorted(self._table))
-            encoded = [encode(self._family, Message(self._now(), part)) for part in parts]
+            encoded = [encode(self._family, Message(self._now(), part)) for part in _parts(self._table)]
             return encoded[0] if len(encoded) == 1 else encoded or None
         self._follow()
         if self._whole is None:
-            self._whole = [encode_entries(part) for part in _parts(sorted(self._table)) or [[]]]
+            self._whole = list(map(encode_entries, _parts(self._table))) or [encode_entries([])]
         sealed = [seal(self._now(), part) for part in self._whole]
         return sealed[0] if len(sealed) == 1 else sealed
 
@@ -149,5 +149,8 @@ class NameChannel:
         return received
 
 
-def _parts(entries: list[Entry]) -> list[list[Entry]]:
-    return [entries[start : start + _MAX_ENTRIES] for start in range(0, len(entries), _MAX_ENTRIES)]
+def _parts(entries: Iterable[Entry]) -> Iterator[list[Entry]]:
+    """The entries of one message after another, each list in the order that Weave Net demands."""
+    left = iter(entries)
+    while part := sorted(islice(left, _MAX_ENTRIES)):
+        yield part

@@ -394,9 +394,10 @@ class NameService:
 
     # --- for status ---
 
-    def entries(self) -> list[Listed]:
-        """All entries of the mesh in table order, removed ones included."""
-        listed = [(e, _text(e, False)) for e in self._v4.entries()] + [(e, _text(e, True)) for e in self._v6.entries()]
+    def entries(self, *, removed: bool = True) -> list[Listed]:
+        """The entries of the mesh in table order, with or without `removed` ones."""
+        tables = self._v4, self._v6
+        listed = [(e, _text(e, table is self._v6)) for table in tables for e in table.entries(removed=removed)]
         if len(self._v6):
             listed.sort(key=lambda pair: (pair[0].hostname.lower(), pair[0].origin, pair[0].container))
         return [Listed(e.hostname, e.origin, e.container, text, e.version, e.tombstone) for e, text in listed]

@@ -1,16 +1,16 @@
 """All known names of the mesh: those registered on this host, and those of other peers.
 
 Only this router changes the entries that it registered; of others it keeps the newest version. Entries of ours that an
-earlier run registered, and that still travel, are removed. Every change is reported by lower-cased name and by address,
-so that kept answers can be dropped. Source: docs/protocol/dns.md, "Merge".
+earlier run registered, and that still travel, are removed. Every change of an existing name is reported by lower-cased
+name and by address, so that kept answers can be dropped. Source: docs/protocol/dns.md, "Merge".
 """
 
-from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar
 
 from dns.entries import TOMBSTONE_LIFE_S, Entry, Identity, is_below, merged, qualified, table_order
+from dns.tombstones import Tombstones
 from mesh.names import PeerName
 
 _MASK = (1 << 64) - 1
@@ -43,52 +43,54 @@ class NameTable:
         self.domain = qualified(domain)
         self.knows = known
         self._changed = changed
+        # The names that exist, and their indexes.
         self._entries: dict[Identity, Entry] = {}
         self._by_name: dict[str, dict[Identity, None]] = {}
         self._by_address: dict[int, dict[Identity, None]] = {}
         self._by_origin: dict[PeerName, dict[Identity, None]] = {}
-        self._own_live: dict[Identity, None] = {}
-        self._live: Counter[str] = Counter()
+        self._tombstones = Tombstones()
         # Number of names from other peers that were refused: too many, or not representable.
         self.refused = 0
-        self._sorted: list[Entry] | None = None
         self.generation = 0
-        # The number of existing names, and the sum of their fingerprints, which does not depend on order.
-        self.live = 0
+        # The sum of the existing names' fingerprints, which does not depend on order.
         self.digest = 0
 
     def __len__(self) -> int:
+        return len(self._entries) + len(self._tombstones)
+
+    @property
+    def live(self) -> int:
+        """The number of existing names."""
         return len(self._entries)
 
     # --- look-ups ---
 
-    def entries(self) -> list[Entry]:
-        """All entries in table order, removed ones included."""
-        if self._sorted is None:
-            self._sorted = sorted(self._entries.values(), key=table_order)
-        return list(self._sorted)
+    def entries(self, *, removed: bool = True) -> list[Entry]:
+        """The entries in table order, with or without `removed` ones."""
+        return sorted(self if removed else self._entries.values(), key=table_order)
 
     def __iter__(self) -> Iterator[Entry]:
-        """All entries in any order."""
-        return iter(self._entries.values())
+        """All entries, in an order that is the same for equal tables."""
+        yield from sorted(self._entries.values())
+        yield from self._tombstones
 
     def own(self) -> list[Entry]:
         """Our own entries, without removed ones."""
-        return [self._entries[identity] for identity in self._own_live]
+        return [self._entries[identity] for identity in self._by_origin.get(self._ourself, ())]
 
     def has(self, name: str) -> bool:
         """Whether a lower-cased name has an address."""
-        return name in self._live
+        return name in self._by_name
 
     def addresses(self, name: str) -> list[int]:
         """The addresses of a lower-cased name, one for each live entry, in table order."""
         entries = [self._entries[identity] for identity in self._by_name.get(name, ())]
-        return [entry.address for entry in sorted(entries, key=table_order) if entry.live]
+        return [entry.address for entry in sorted(entries, key=table_order)]
 
     def hostname(self, address: int) -> str | None:
         """The first name of an address."""
         entries = [self._entries[identity] for identity in self._by_address.get(address, ())]
-        return next((entry.hostname for entry in sorted(entries, key=table_order) if entry.live), None)
+        return min(entries, key=table_order).hostname if entries else None
 
     # --- own entries: each method returns the entries to broadcast ---
 
@@ -98,7 +100,7 @@ class NameTable:
         if not is_below(hostname, self.domain):
             return []
         entry = Entry(hostname, self._ourself, container, address)
-        known = self._entries.get(entry.identity)
+        known = self._get(entry.identity)
         if known is None:
             self._put(entry)
             return [entry]
@@ -136,7 +138,7 @@ class NameTable:
             elif not self.knows(entry.origin):
                 received.strangers += 1
                 continue
-            known = self._entries.get(entry.identity)
+            known = self._get(entry.identity)
             if known is None and not self._takes(entry):
                 self.refused += 1
                 continue
@@ -152,11 +154,11 @@ class NameTable:
     def _takes(self, entry: Entry) -> bool:
         """Whether a new name is accepted: below the limit, and representable."""
         texts = entry.hostname, entry.container
-        return len(self._entries) < MAX_NAMES and all(len(t) <= _MAX_TEXT and t.isprintable() for t in texts)
+        return len(self) < MAX_NAMES and all(len(t) <= _MAX_TEXT and t.isprintable() for t in texts)
 
     def _answered(self, theirs: Entry, now: int) -> Entry:
         """The reply to an entry of our own that came back; the entry itself if none is needed."""
-        known = self._entries.get(theirs.identity)
+        known = self._get(theirs.identity)
         if known is None:
             return theirs.buried(now) if theirs.live else theirs
         if theirs.version > known.version or (theirs.version == known.version and theirs.tombstone != known.tombstone):
@@ -167,64 +169,48 @@ class NameTable:
 
     def peer_gone(self, name: PeerName) -> None:
         """A peer left the mesh: forget its names. It sends them again if it returns."""
+        before = len(self)
         for identity in list(self._by_origin.get(name, ())):
-            self._remove(identity)
+            self._remove_live(identity)
+        self._tombstones.drop_origin(name)
+        self.generation += len(self) != before
 
     def purge(self, now: int) -> None:
         """Forget removed entries that every peer has seen by now."""
-        old = [e.identity for e in self._entries.values() if e.tombstone and now - e.tombstone > TOMBSTONE_LIFE_S]
-        for identity in old:
-            self._remove(identity)
-        if old:
-            # A dictionary does not reuse the places of removed keys: it grows to three times its need. A copy is tight.
-            self._entries = dict(self._entries)
-            self._by_origin = {origin: dict(held) for origin, held in self._by_origin.items()}
+        before = len(self)
+        self._tombstones.drop_before(now - TOMBSTONE_LIFE_S)
+        self.generation += len(self) != before
+
+    def _get(self, identity: Identity) -> Entry | None:
+        return self._entries.get(identity) or self._tombstones.get(identity)
 
     def _put(self, entry: Entry) -> None:
         identity = entry.identity
-        known = self._entries.get(identity)
-        if known is None:
-            self._by_origin.setdefault(identity.origin, {})[identity] = None
-        self._index(identity, was=known is not None and known.live, live=entry.live)
-        self._count(known, -1)
-        self._entries[identity] = entry
-        self._count(entry, 1)
-        self._note(identity, entry.live - (known is not None and known.live))
-
-    def _remove(self, identity: Identity) -> None:
-        entry = self._entries.pop(identity)
-        self._count(entry, -1)
-        self._index(identity, was=entry.live, live=False)
-        _drop(self._by_origin, identity.origin, identity)
-        self._note(identity, -entry.live)
-
-    def _index(self, identity: Identity, *, was: bool, live: bool) -> None:
-        """Let only names that exist be found: removed ones are many times as many where containers come and go."""
-        name = identity.hostname.lower()
-        if live and not was:
-            self._by_name.setdefault(name, {})[identity] = None
-            self._by_address.setdefault(identity.address, {})[identity] = None
-            if identity.origin == self._ourself:
-                self._own_live[identity] = None
-        elif was and not live:
-            self._own_live.pop(identity, None)
-            _drop(self._by_name, name, identity)
-            _drop(self._by_address, identity.address, identity)
-
-    def _count(self, entry: Entry | None, sign: int) -> None:
-        if entry is not None and entry.live:
-            self.live += sign
-            self.digest = (self.digest + sign * entry.fingerprint) & _MASK
-
-    def _note(self, identity: Identity, lives: int) -> None:
-        """Report a change. `lives`: the change in the number of existing entries."""
-        name = identity.hostname.lower()
-        if lives:
-            self._live[name] += lives
-            if not self._live[name]:
-                del self._live[name]
+        if identity in self._entries:
+            self._remove_live(identity)
+        if entry.live:
+            self._tombstones.discard(identity)
+            self._add_live(identity, entry)
+        else:
+            self._tombstones.put(entry)
         self.generation += 1
-        self._sorted = None
+
+    def _add_live(self, identity: Identity, entry: Entry) -> None:
+        name = identity.hostname.lower()
+        self._entries[identity] = entry
+        self._by_name.setdefault(name, {})[identity] = None
+        self._by_address.setdefault(identity.address, {})[identity] = None
+        self._by_origin.setdefault(identity.origin, {})[identity] = None
+        self.digest = (self.digest + entry.fingerprint) & _MASK
+        self._changed(name, identity.address)
+
+    def _remove_live(self, identity: Identity) -> None:
+        name = identity.hostname.lower()
+        entry = self._entries.pop(identity)
+        _drop(self._by_name, name, identity)
+        _drop(self._by_address, identity.address, identity)
+        _drop(self._by_origin, identity.origin, identity)
+        self.digest = (self.digest - entry.fingerprint) & _MASK
         self._changed(name, identity.address)
 
 

@@ -1,6 +1,7 @@
 """Merging of entries: Weave Net's scenarios, and properties of arbitrary ones."""
 
 import contextlib
+import gc
 import json
 import tracemalloc
 from ipaddress import IPv4Address, IPv6Address
@@ -11,10 +12,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dns.entries import MAX_SKEW_S, Entry, merged
+from dns.entries import MAX_SKEW_S, TOMBSTONE_LIFE_S, Entry, merged
 from dns.gossip_wire import Family, Message, decode, encode
 from dns.names_channel import NameChannel
 from dns.table import NameTable
+from dns.tombstones import Tombstones
 from mesh.gob import GobError
 from mesh.interfaces import GossipError
 from mesh.names import PeerName, parse_peer_name
@@ -272,6 +274,50 @@ def test_a_removed_name_takes_less_than_one_that_exists() -> None:
     assert table.addresses("name7.weave.local.") == [] and table.hostname(7) is None
     table.add("name7.weave.local", f"{7:064x}", 7)
     assert table.addresses("name7.weave.local.") == [7] and table.hostname(7) == "name7.weave.local."
+
+
+def test_names_that_come_and_go_take_bounded_memory() -> None:
+    """A bystander hears of 300 names in every cycle, and sends its whole table."""
+    scenario = Scenario(cases("entry_operations.json")[0])
+    sizes = []
+    tracemalloc.start()
+    try:
+        for cycle in range(20):
+            scenario.now += TOMBSTONE_LIFE_S // 9
+            numbers = range(300 * cycle, 300 * (cycle + 1))
+            names = [Entry(f"{number:012x}.weave.local.", OTHER, f"{number:064x}", number) for number in numbers]
+            for entries_ in (names, [name.buried(scenario.now) for name in names]):
+                scenario.table.receive(entries_, scenario.now)
+            scenario.table.purge(scenario.now)
+            scenario.changed.clear()
+            scenario.channel.gossip()
+            gc.collect()
+            sizes.append(tracemalloc.get_traced_memory()[0])
+    finally:
+        tracemalloc.stop()
+    assert len(scenario.table) == 3000
+    assert (sizes[9] - sizes[1]) / 2400 < 350, "bytes for each removed name, its encoding for gossip included"
+    assert sizes[19] < 1.02 * sizes[9]
+
+
+@given(st.lists(st.builds(Entry, st.text(), st.just(OTHER), st.text(), st.integers(0, 2**128 - 1), st.integers(0, 3))))
+def test_tombstones_come_back_as_they_were_put(names: list[Entry]) -> None:
+    removed = {name.identity: name.buried(NOW) for name in names}
+    tombstones = Tombstones()
+    for name in names:
+        tombstones.put(name.buried(NOW))
+    assert (len(tombstones), sorted(tombstones)) == (len(removed), sorted(removed.values()))
+    assert {identity: tombstones.get(identity) for identity in removed} == removed
+
+
+def test_each_part_of_a_large_table_is_sorted() -> None:
+    """Weave Net refuses a message that is not. Existing and removed names are kept apart, but travel together."""
+    scenario = Scenario(cases("entry_operations.json")[0])
+    names = [Entry(f"n{number}.weave.local.", OTHER, "c", number, 1, number % 2 * NOW) for number in range(2500)]
+    scenario.table.receive(names, NOW)
+    parts = [decode(Family.V4, message).entries for message in scenario.channel.gossip()]
+    assert len(parts) == 3 and all(part == sorted(part) for part in parts)
+    assert sorted(name for part in parts for name in part) == sorted(names)
 
 
 @given(views)

@@ -240,8 +240,8 @@ class View:
     def names(self) -> list[Name]:
         """The mesh's names, as this node knows them."""
         service = self.source.services.names
-        entries = () if service is None else service.entries()
-        return [(entry.hostname, entry.origin, entry.address) for entry in entries if not entry.tombstone]
+        entries = () if service is None else service.entries(removed=False)
+        return [(entry.hostname, entry.origin, entry.address) for entry in entries]
 
     def named(self, word: str) -> tuple[PeerName, str] | None:
         """The nodes that registered a name, with or without the domain, and the addresses."""
