@@ -155,7 +155,7 @@ spec:
             readOnlyRootFilesystem: true
             capabilities:
               drop: [ALL]
-              add: [NET_ADMIN, NET_RAW, SYS_ADMIN]
+              add: [NET_ADMIN, NET_RAW, NET_BROADCAST, SYS_ADMIN]
           volumeMounts:
             - {name: weavedb, mountPath: /weavedb}
             - {name: weave-run, mountPath: /run/weave}

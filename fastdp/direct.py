@@ -24,7 +24,7 @@ from fastdp.maps import Kind, Route, Traffic, host, host_text
 from fastdp.table import GRACE_S
 from mesh.interfaces import ConnectionParams, OverlayError
 from mesh.names import PeerName
-from overlay.interfaces import Forwarder, ForwarderEvents, KernelSink, Topology
+from overlay.interfaces import Forwarder, ForwarderEvents, GroupTrees, KernelSink, Topology
 
 _ALL_PROTOCOLS = 3
 _SOL_PACKET, _IGNORE_OUTGOING = 263, 23
@@ -290,7 +290,7 @@ class DirectDataPath:
     def seen(self, mac: bytes) -> float:
         return 0.0
 
-    def groups(self, trees: Mapping[bytes, Sequence[Forwarder]]) -> None:
+    def groups(self, trees: GroupTrees) -> None:
         """The bridge floods to the devices of all peers, whatever they want."""
 
     def flood(self, source: PeerName, hops: Sequence[Forwarder] | None) -> None:

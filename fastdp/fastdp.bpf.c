@@ -497,7 +497,9 @@ INLINE int arrive(struct __sk_buff *skb, int bypass)
         }
     }
     cpu->counts[IN_FLOOD]++;
-    struct tree *tree = map_lookup(&trees, &from);
+    __u32 root = (target & GROUP) && (skb->tc_index & BRANCH) ? skb->tc_index & 0xffff : from;
+    skb->tc_index = 0;
+    struct tree *tree = map_lookup(&trees, &root);
     int sleeve = tree ? flood(skb, cpu, tree, from, FLOODED_ON) : 1;
     if (!sleeve)
         return TC_ACT_OK;

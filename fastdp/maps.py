@@ -174,6 +174,11 @@ def mac_key(mac: bytes) -> bytes:
     return mac + b"\0\0"
 
 
+def group_key(group: bytes, source: int | None) -> bytes:
+    """`struct group`, for frames that the peer with this short id captured; None: this host."""
+    return group + struct.pack("=H", 0 if source is None else source + 1)
+
+
 def pack_address(seen: float, short: int) -> bytes:
     """`seen` in seconds of the monotonic clock."""
     return _ADDRESS.pack(int(seen * 1e9), short, 0)

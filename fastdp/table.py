@@ -22,13 +22,14 @@ from fastdp.maps import (
     Kind,
     Route,
     Tree,
+    group_key,
     mac_key,
     pack_address,
     unpack_address,
 )
 from mesh.names import PeerName
 from overlay.groups import OTHER_GROUPS
-from overlay.interfaces import Forwarder, Topology
+from overlay.interfaces import Forwarder, GroupTrees, Topology
 
 GRACE_S = 30.0
 # Another router that has lost the same peer announces it within a second or two.
@@ -36,6 +37,8 @@ _HEARSAY_S = 2.0
 _SWEEP_S = 1.0
 # The kernel sends the frames of all groups to all hosts when nobody has confirmed the trees for so long.
 _CONFIRMED_S, _CONFIRM_S = 60.0, 20.0
+# The entry that says until when.
+_LEASE = group_key(OTHER_GROUPS, None)
 # More different trees of groups than this become the tree of all floods.
 _MAX_BRANCHES = 1000
 # The entry of a source whose floods have no next hop.
@@ -97,7 +100,7 @@ class KernelTable:
         self._forgotten: dict[bytes, None] = {}
         self._sweeping = False
         self._hops: Sequence[tuple[PeerName, Forwarder | None]] = ()
-        # The number of each flood tree for groups, and the entry of each group.
+        # The number of each flood tree for groups, and the entry of each group and source.
         self._branches: dict[Tree, int] = {}
         self._groups: dict[bytes, Branch] = {}
         self._confirming = False
@@ -321,26 +324,28 @@ class KernelTable:
         self._inherited.discard(short)
         if hops is None:
             self._uproot(short)
-            return
+        else:
+            self._plant(short, self._tree(source, hops))
+
+    def _tree(self, source: PeerName, hops: Sequence[Forwarder]) -> Tree:
+        """The entry for frames of a source that go to these next hops."""
         ours = source == self._topology.ourself
         neighbours = (neighbour for neighbour in map(self._fast, hops) if neighbour is not None)
         fast = [peer for peer, route in neighbours if ours or not route.direct]
         known = [self._short[peer] for peer in fast if peer in self._short]
-        if ours and short in self._trees:
-            known += [hop for hop in self._served(self._trees[short].hops) if hop not in known]
-        self._plant(short, Tree(tuple(known[:MAX_HOPS]), len(known) < len(hops) or len(known) > MAX_HOPS))
+        sleeve = len(known) < len(hops)
+        if ours:
+            known += [hop for hop in self._served(self._trees.get(self._short[source], _LEAF).hops) if hop not in known]
+        return Tree(tuple(known[:MAX_HOPS]), sleeve or len(known) > MAX_HOPS)
 
-    def groups(self, trees: Mapping[bytes, Sequence[Forwarder]]) -> None:
+    def groups(self, trees: GroupTrees) -> None:
         if "groups" not in self._maps:
             return
-        ourself = self._trees.get(self._config.ourself, _LEAF)
-        served = self._served(ourself.hops)
         wanted: dict[bytes, Tree] = {}
-        for group, hops in trees.items():
-            neighbours = (neighbour for neighbour in map(self._fast, hops) if neighbour is not None)
-            fast = [self._short[peer] for peer, _ in neighbours if peer in self._short]
-            short = (*fast, *(hop for hop in served if hop not in fast))
-            wanted[group] = Tree(short[:MAX_HOPS], len(fast) < len(hops) or len(short) > MAX_HOPS)
+        for source, branches in trees.items():
+            if source in self._short:
+                short = None if source == self._topology.ourself else self._short[source]
+                wanted |= {group_key(group, short): self._tree(source, hops) for group, hops in branches.items()}
         kept, taken = set(wanted.values()), set(self._branches.values())
         free = (number for number in range(FIRST_BRANCH, 2 * FIRST_BRANCH) if number not in taken)
         numbers = {tree: number for tree, number in self._branches.items() if tree in kept}
@@ -349,32 +354,33 @@ class KernelTable:
                 numbers[tree] = next(free)
                 self._maps["trees"].set(KEY.pack(numbers[tree]), tree.pack())
         entries = {
-            group: Branch(numbers[tree], tree.sleeve) if tree in numbers else Branch(FIRST_BRANCH - 1, True)
-            for group, tree in wanted.items()
+            key: Branch(numbers[tree], tree.sleeve) if tree in numbers else Branch(FIRST_BRANCH - 1, True)
+            for key, tree in wanted.items()
         }
         if not self._confirming and entries:
             self._confirming = True
             self._later(_CONFIRM_S, self._confirm)
         before, self._groups = self._groups, entries
-        for group, branch in entries.items():
-            if branch != before.get(group) or group == OTHER_GROUPS:
-                self._write_group(group, branch)
-        for group in before.keys() - entries.keys():
-            self._maps["groups"].delete(mac_key(group))
+        # The entry for a source's other groups goes first and comes last, so that no member is left out meanwhile.
+        for key in sorted(before.keys() - entries.keys()):
+            self._maps["groups"].delete(key)
+        for key, branch in entries.items():
+            if branch != before.get(key) or key == _LEASE:
+                self._write_group(key, branch)
         for tree, number in self._branches.items():
             if tree not in numbers:
                 self._maps["trees"].delete(KEY.pack(number))
         self._branches = numbers
 
-    def _write_group(self, group: bytes, branch: Branch) -> None:
+    def _write_group(self, key: bytes, branch: Branch) -> None:
         until = self._clock() + _CONFIRMED_S
-        self._maps["groups"].set(mac_key(group), branch._replace(until=until).pack())
+        self._maps["groups"].set(key, branch._replace(until=until).pack())
 
     def _confirm(self) -> None:
         """The trees of groups still apply, if there are any."""
-        self._confirming = OTHER_GROUPS in self._groups
+        self._confirming = _LEASE in self._groups
         if self._confirming:
-            self._write_group(OTHER_GROUPS, self._groups[OTHER_GROUPS])
+            self._write_group(_LEASE, self._groups[_LEASE])
             self._later(_CONFIRM_S, self._confirm)
 
     def _served(self, hops: Sequence[int]) -> tuple[int, ...]:

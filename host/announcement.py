@@ -21,11 +21,19 @@ def announce(interface: str, mac: str, addresses: Iterable[Address]) -> None:
     Raises OSError.
     """
     hardware = bytes.fromhex(mac.replace(":", ""))
+    _send(interface, (_frame(hardware, address) for address in addresses))
+
+
+def announce_for(bridge: str, bindings: Iterable[tuple[bytes, Address]]) -> None:
+    """Announce (MAC address, IP address) of containers from their bridge. Raises OSError."""
+    _send(bridge, (_frame(hardware, address) for hardware, address in bindings))
+
+
+def _send(interface: str, frames: Iterable[tuple[int, bytes]]) -> None:
     # Protocol 0: the socket only sends.
     sock = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)
     try:
-        for address in addresses:
-            protocol, frame = _frame(hardware, address)
+        for protocol, frame in frames:
             sock.sendto(frame, (interface, protocol))
     finally:
         # Closing a packet socket takes an RCU grace period, so a thread does it. `Thread.start` waits until it runs.

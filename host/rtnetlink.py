@@ -24,7 +24,19 @@ from ipaddress import (
 from types import TracebackType
 from typing import NamedTuple
 
-from nft.netlink import ACK, DONE, DUMP, DUMP_INTERRUPTED, ERRNO, ERROR, LISTING_LIMIT_S, each_message, opened, request
+from nft.netlink import (
+    ACK,
+    DONE,
+    DUMP,
+    DUMP_INTERRUPTED,
+    ERRNO,
+    ERROR,
+    LISTING_LIMIT_S,
+    SOL_NETLINK,
+    each_message,
+    opened,
+    request,
+)
 
 _IFINFO = struct.Struct("=BxHiII")
 _IFADDR = struct.Struct("=BBBBi")
@@ -33,10 +45,11 @@ _ATTRIBUTE = struct.Struct("=HH")
 _U32 = struct.Struct("=I")
 _S32 = struct.Struct("=i")
 _U64 = struct.Struct("=Q")
-_EXCL, _CREATE = 0x200, 0x400
+_REPLACE, _EXCL, _CREATE = 0x100, 0x200, 0x400
+_STRICT_CHECKS = 12
 _NEWLINK, _DELLINK, _GETLINK, _SETLINK = 16, 17, 18, 19
 _NEWADDR, _GETADDR, _NEWROUTE, _GETROUTE, _SETNEIGHTBL, _GETNSID = 20, 22, 24, 26, 67, 90
-_UP = 0x1
+_UP, _NOARP = 0x1, 0x80
 _NESTED, _TYPE_MASK = 0x8000, 0x3FFF
 _IFLA_ADDRESS, _IFLA_IFNAME, _IFLA_MTU, _IFLA_LINK, _IFLA_MASTER = 1, 3, 4, 5, 10
 _IFLA_PROTINFO, _IFLA_TXQLEN, _IFLA_LINKINFO, _IFLA_IFALIAS, _IFLA_NET_NS_FD = 12, 13, 18, 20, 28
@@ -53,14 +66,14 @@ _BR_FORWARD_DELAY, _BR_STP_STATE, _BR_MCAST_SNOOPING = 1, 5, 23
 _BRPORT_STATE = 1
 # Flags of a bridge port, one octet each.
 _PORT_FLAGS = {"hairpin": 4, "learning": 8, "unicast_flood": 9, "mcast_flood": 27, "bcast_flood": 30, "isolated": 33}
-_IFA_ADDRESS, _IFA_LOCAL, _IFA_LABEL, _IFA_BROADCAST, _IFA_FLAGS = 1, 2, 3, 4, 8
-_NODAD = 0x02
+_IFA_ADDRESS, _IFA_LOCAL, _IFA_LABEL, _IFA_BROADCAST, _IFA_FLAGS, _IFA_TARGET_NETNSID = 1, 2, 3, 4, 8, 10
+_NODAD, _TENTATIVE = 0x02, 0x40
 _RTA_DST, _RTA_OIF, _RTA_GATEWAY = 1, 4, 5
 # Types of routes that lead nowhere, from RTN_BLACKHOLE to RTN_THROW.
 _DEAD_ENDS = range(6, 10)
 _NDMSG = struct.Struct("=BxxxiHBB")
 _NEWNEIGH, _DELNEIGH, _APPEND = 28, 29, 0x800
-_NUD_PERMANENT, _NTF_SELF, _NTF_MASTER = 0x80, 0x02, 0x04
+_NUD_NOARP, _NUD_PERMANENT, _NTF_SELF, _NTF_MASTER = 0x40, 0x80, 0x02, 0x04
 _NDA_DST, _NDA_LLADDR, _NDA_PORT, _NDA_VNI = 1, 2, 6, 7
 _NETNSA_NSID, _NETNSA_FD = 1, 3
 _NDTA_NAME, _NDTA_PARMS = 1, 6
@@ -88,6 +101,7 @@ class Link(NamedTuple):
     alias: str = ""
     up: bool = True
     promiscuous: bool = False
+    answers_arp: bool = True
 
 
 class Route(NamedTuple):
@@ -260,6 +274,11 @@ class Rtnetlink:
         body = _IFINFO.pack(socket.AF_BRIDGE, 0, index, 0, 0) + _attribute(_IFLA_PROTINFO | _NESTED, settings)
         self._do(_SETLINK, 0, body)
 
+    def place_address(self, port: int, mac: bytes) -> None:
+        """Tell a bridge that a MAC address is behind a port, until the port ends or frames show another place."""
+        body = _NDMSG.pack(socket.AF_BRIDGE, port, _NUD_NOARP, _NTF_MASTER, 0) + _attribute(_NDA_LLADDR, mac)
+        self._do(_NEWNEIGH, _CREATE | _REPLACE, body)
+
     def forget_address(self, port: int, mac: bytes) -> bool:
         """Make a bridge forget a MAC address behind one of its ports; returns whether it had learned it there."""
         body = _NDMSG.pack(socket.AF_BRIDGE, port, 0, _NTF_MASTER, 0) + _attribute(_NDA_LLADDR, mac)
@@ -285,10 +304,20 @@ class Rtnetlink:
         for payload in self._ask(_GETADDR, DUMP, _IFADDR.pack(0, 0, 0, 0, index or 0)):
             _, prefix, _, scope, at = _IFADDR.unpack_from(payload)
             if index is None or (at == index and scope != _SCOPE_LINK):
-                have = _attributes(payload[_IFADDR.size :])
-                packed = have.get(_IFA_LOCAL) or have[_IFA_ADDRESS]
-                found.append(str(ip_interface((packed, prefix))))
+                found.append(str(ip_interface((_address(payload), prefix))))
         return found
+
+    def usable_addresses(self, index: int, namespace: int | None) -> tuple[bytes, ...]:
+        """The packed addresses for which an interface answers, without link-local ones. `namespace`: its number."""
+        body = _IFADDR.pack(0, 0, 0, 0, index) + (b"" if namespace is None else _u32(_IFA_TARGET_NETNSID, namespace))
+        # Only then does the kernel heed index and namespace of a listing.
+        self._socket.setsockopt(SOL_NETLINK, _STRICT_CHECKS, 1)
+        try:
+            listed = [(payload, _IFADDR.unpack_from(payload)) for payload in self._ask(_GETADDR, DUMP, body)]
+        finally:
+            self._socket.setsockopt(SOL_NETLINK, _STRICT_CHECKS, 0)
+        usable = (payload for payload, (_, _, flags, scope, _) in listed if scope < _SCOPE_LINK and ~flags & _TENTATIVE)
+        return tuple(map(_address, usable))
 
     def add_address(self, index: int, address: IPv4Interface | IPv6Interface) -> bool:
         """Give an interface an address; returns whether it is new."""
@@ -423,6 +452,11 @@ def interface_lost(datagram: bytes, name: str, mtu: int) -> bool:
     return False
 
 
+def _address(payload: bytes) -> bytes:
+    have = _attributes(payload[_IFADDR.size :])
+    return have.get(_IFA_LOCAL) or have[_IFA_ADDRESS]
+
+
 def _link(payload: bytes) -> Link:
     have = _attributes(payload[_IFINFO.size :])
     info = _attributes(have.get(_IFLA_LINKINFO, b""))
@@ -439,6 +473,7 @@ def _link(payload: bytes) -> Link:
         peer_namespace=_number(have[_IFLA_LINK_NETNSID]) if _IFLA_LINK_NETNSID in have else None,
         alias=have.get(_IFLA_IFALIAS, b"").rstrip(b"\0").decode(errors="replace"),
         up=bool(flags & _UP),
+        answers_arp=not flags & _NOARP,
         promiscuous=any(name in have and _number(have[name]) > 0 for name in (_IFLA_PROMISCUITY, _IFLA_ALLMULTI)),
     )
 

@@ -211,6 +211,9 @@ class Router:
     def broadcast(self, source: PeerName) -> tuple[PeerName, ...]:
         return self.routes.broadcast(source)
 
+    def behind(self, source: PeerName) -> Mapping[PeerName, PeerName]:
+        return self.routes.behind(source)
+
     def nickname(self, name: PeerName) -> str:
         return self.topology.nickname(name)
 

@@ -47,6 +47,7 @@ class Routes:
         self.unicast_all: Mapping[PeerName, PeerName] = {}
         self._broadcast: dict[PeerName, tuple[PeerName, ...]] = {}
         self._broadcast_all: dict[PeerName, tuple[PeerName, ...]] = {}
+        self._behind: dict[PeerName, dict[PeerName, PeerName]] = {}
         self._weights: Counter[PeerName] = Counter()
 
     def recalculate(self, presumed: Collection[PeerName] = ()) -> None:
@@ -57,13 +58,14 @@ class Routes:
         self._update_rows()
         self._presume(presumed)
         ourself = self._topology.ourself.name
-        self.unicast = self._next_hops(symmetric=True)
+        self.unicast = self._next_hops(ourself, symmetric=True)
         self._settled = self._listed == self._established == self._established_to
-        self.unicast_all = self.unicast if self._settled else self._next_hops(symmetric=False)
+        self.unicast_all = self.unicast if self._settled else self._next_hops(ourself, symmetric=False)
         self._weights = Counter(self.unicast_all.values())
         del self._weights[UNKNOWN]
         self._broadcast = {}
         self._broadcast_all = {}
+        self._behind = {}
         self.broadcast(ourself)
 
     def broadcast(self, source: PeerName) -> tuple[PeerName, ...]:
@@ -81,6 +83,13 @@ class Routes:
             hops = self._flood(source, symmetric=False)
             self._keep(self._broadcast_all, source, hops)
         return hops
+
+    def behind(self, source: PeerName) -> Mapping[PeerName, PeerName]:
+        """The peers that get the frames that `source` floods through us, each with our next hop towards it."""
+        if source not in self._behind and self.broadcast(source):
+            hops = self.unicast if source == self._topology.ourself.name else self._next_hops(source, symmetric=True)
+            self._behind[source] = {name: hop for name, hop in hops.items() if hop != UNKNOWN}
+        return self._behind.get(source, {})
 
     def _keep(self, tables: dict[PeerName, tuple[PeerName, ...]], source: PeerName, hops: tuple[PeerName, ...]) -> None:
         """Keep a computed table, but none of an unknown source: names can be invented without end."""
@@ -198,18 +207,15 @@ class Routes:
 
     # --- searches ---
 
-    def _next_hops(self, *, symmetric: bool) -> dict[PeerName, PeerName]:
+    def _next_hops(self, source: PeerName, *, symmetric: bool) -> dict[PeerName, PeerName]:
+        """For each peer that `source` reaches, the peer after us on the way there; UNKNOWN if the way has none."""
         names = self._names
-        start = self._index[self._topology.ourself.name]
+        ourself, start = self._index[self._topology.ourself.name], self._index[source]
         reached = 1 << start
-        first = self._row(start, symmetric) & ~reached
-        reached |= first
-        hops: list[int] = [-1] * len(names)
-        level = list(_bits(first))
-        for number in level:
-            hops[number] = number
+        hops = [UNKNOWN] * len(names)
+        level = [start]
         by_name = self._place.__getitem__
-        order = [start]
+        order: list[int] = []
         while level:
             level.sort(key=by_name)
             order += level
@@ -223,9 +229,9 @@ class Routes:
                     following |= new
                     hop = hops[number]
                     for to in _bits(new):
-                        hops[to] = hop
+                        hops[to] = names[to] if number == ourself else hop
             level = list(_bits(following))
-        return {names[number]: names[hops[number]] if number != start else UNKNOWN for number in order}
+        return {names[number]: hops[number] for number in order}
 
     def _flood(self, source: PeerName, *, symmetric: bool) -> tuple[PeerName, ...]:
         """The peers not yet reached when the breadth-first search from `source` arrives at us."""

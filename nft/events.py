@@ -12,10 +12,10 @@ import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from nft.netlink import each_message
+from nft.netlink import SOL_NETLINK, each_message
 from nft.wire import NETLINK_NETFILTER, attributes, text
 
-_SOL_NETLINK, _ADD_MEMBERSHIP = 270, 1
+_ADD_MEMBERSHIP = 1
 _GROUP = 7
 _SO_ATTACH_FILTER, _SO_RCVBUFFORCE = 26, 33
 _BUFFER_BYTES = 1 << 20
@@ -45,7 +45,7 @@ class Events:
         self._sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER_BYTES)
         _ignore(self._sock, ours)
         self._sock.bind((0, 0))
-        self._sock.setsockopt(_SOL_NETLINK, _ADD_MEMBERSHIP, _GROUP)
+        self._sock.setsockopt(SOL_NETLINK, _ADD_MEMBERSHIP, _GROUP)
 
     def fileno(self) -> int:
         """The socket's descriptor: readable when there are notifications."""

@@ -25,6 +25,7 @@ from nft.netlink import (
     ERROR,
     HEADER,
     LISTING_LIMIT_S,
+    SOL_NETLINK,
     each_message,
     opened,
     request,
@@ -34,7 +35,7 @@ NETLINK_NETFILTER = 12
 _NLM_F_CAPPED, _NLM_F_ACK_TLVS = 0x100, 0x200
 NLM_F_CREATE = 0x400
 NLM_F_APPEND = 0x800
-_SOL_NETLINK, _NETLINK_CAP_ACK, _NETLINK_EXT_ACK = 270, 10, 11
+_NETLINK_CAP_ACK, _NETLINK_EXT_ACK = 10, 11
 _SO_SNDBUFFORCE, _SO_RCVBUFFORCE = 32, 33
 _SUBSYSTEM = 10
 _BATCH_BEGIN, _BATCH_END = 0x10, 0x11
@@ -301,7 +302,7 @@ def _socket() -> socket.socket:
     for option in (_NETLINK_CAP_ACK, _NETLINK_EXT_ACK):
         # Only error texts get worse without this option.
         with contextlib.suppress(OSError):
-            sock.setsockopt(_SOL_NETLINK, option, 1)
+            sock.setsockopt(SOL_NETLINK, option, 1)
     return sock
 
 

@@ -13,7 +13,7 @@ captured the frame; all routers compute the same tree, so each gets one copy. So
 
 import logging
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from typing import Protocol
 
 from mesh.names import PeerName, format_peer_name, peer_label
@@ -116,8 +116,7 @@ class FrameRouter:
             if destination == _STP:
                 self.counts["stp"] += 1
                 return
-            members = None if self.writer is None else self.writer.members(destination)
-            self._flood(self._ourself, frame, served=True, only=members)
+            self._flood(self._ourself, frame, served=True)
             return
         owner = self.macs.owner(destination)
         if owner is None:
@@ -226,11 +225,11 @@ class FrameRouter:
         self._debug("relay", source, destination, frame)
         link.send(source, destination, frame, broadcast=False)
 
-    def _flood(
-        self, source: PeerName, frame: bytes, *, served: bool = False, only: Collection[PeerName] | None = None
-    ) -> None:
+    def _flood(self, source: PeerName, frame: bytes, *, served: bool = False) -> None:
+        only = None
         if self.writer is not None:
             self.writer.flooded(source)
+            only = self.writer.members(source, frame[:6])
         for hop in self._topology.broadcast(source):
             if (served and self._in_kernel(source, hop)) or (only is not None and hop not in only):
                 continue

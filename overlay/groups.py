@@ -7,7 +7,7 @@ Source: RFC 3376, RFC 2236 (IGMP); RFC 3810, RFC 2710 (MLD); RFC 1112 and RFC 24
 """
 
 import struct
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 
 from mesh.names import PeerName
 from overlay.frames import ETHERTYPE_IPV4, ETHERTYPE_IPV6
@@ -15,8 +15,8 @@ from overlay.frames import ETHERTYPE_IPV4, ETHERTYPE_IPV6
 # A host whose containers have joined more groups gets everything.
 MAX_GROUPS = 1000
 
-# With more groups in the mesh, the frames of all groups go to all hosts.
-_MAX_TREES = 10_000
+# Of all sources together. For a source whose groups do not fit, the frames of all groups go to all next hops.
+MAX_TREES = 10_000
 OTHER_GROUPS = bytes(6)
 
 Groups = frozenset[bytes]
@@ -123,24 +123,22 @@ class Members:
 
 
 def branches(
-    neighbours: Collection[PeerName], peers: Collection[PeerName], wanted: Mapping[PeerName, Groups | None]
+    behind: Mapping[PeerName, PeerName], wanted: Mapping[PeerName, Groups | None]
 ) -> dict[bytes, tuple[PeerName, ...]]:
-    """The neighbours that get each group's frames from this host; under `OTHER_GROUPS` those of all other groups.
+    """The next hops for each group's frames of one source; last, under `OTHER_GROUPS`, those of all other groups.
 
-    `peers`: all other hosts; `wanted`: their groups, None or missing if unknown. If a host that wants a group is not
-    our neighbour, all neighbours get it, since any of them may pass it on.
+    `behind`: the hosts that get the source's floods through us, with the next hop towards each. `wanted`: hosts'
+    groups, None or missing if unknown.
     """
-    members: dict[bytes, set[PeerName]] = {OTHER_GROUPS: set()}
-    everything = set(peers)
-    for peer, groups in wanted.items():
-        if groups is not None and peer in everything:
-            everything.remove(peer)
-            for group in groups:
-                members.setdefault(group, set()).add(peer)
-            if len(members) - 1 > _MAX_TREES:
-                return {}
-    found, near = {}, set(neighbours)
-    for group, joined in members.items():
-        hosts = everything | joined
-        found[group] = tuple(filter(hosts.__contains__, neighbours)) if hosts <= near else tuple(neighbours)
-    return found
+    hops: dict[bytes, set[PeerName]] = {}
+    everything = set()
+    for peer, hop in behind.items():
+        groups = wanted.get(peer)
+        if groups is None:
+            everything.add(hop)
+        for group in groups or ():
+            hops.setdefault(group, set()).add(hop)
+        if len(hops) >= MAX_TREES:
+            return {}
+    hops.pop(OTHER_GROUPS, None)
+    return {group: tuple(sorted(everything | found)) for group, found in (*hops.items(), (OTHER_GROUPS, set()))}

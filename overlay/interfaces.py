@@ -89,6 +89,9 @@ class Forwarder(Protocol):
         """Why the forwarder carries no frames, for people; empty if it may carry them."""
 
 
+GroupTrees = Mapping[PeerName, Mapping[bytes, Sequence[Forwarder]]]
+
+
 class DataPath(Protocol):
     """A way to carry frames: `sleeve` or `fastdp`."""
 
@@ -154,9 +157,9 @@ class ForwardingTable(Protocol):
     def flood(self, source: PeerName, hops: Sequence[Forwarder] | None) -> None:
         """The next hops for floods of `source`; None: Python decides. The next `routes` removes them."""
 
-    def groups(self, trees: Mapping[bytes, Sequence[Forwarder]]) -> None:
-        """The next hops for local containers' frames to multicast groups, named by MAC address.
+    def groups(self, trees: GroupTrees) -> None:
+        """The next hops for frames to multicast groups, by source and the group's MAC address. Replaces earlier ones.
 
-        The key of six zero octets is for all other groups. Groups like 224.0.0.x go to everybody in any case. The next
-        `routes` removes the trees; without any, groups are flooded like other frames.
+        A source's last key, six zero octets, is for all other groups. Groups like 224.0.0.x go to everybody in any
+        case. The next `routes` may remove the trees; without any, groups are flooded like other frames.
         """

@@ -8,8 +8,10 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
 from mesh.names import PeerName
-from overlay.groups import OTHER_GROUPS, is_for_members
-from overlay.interfaces import Forwarder, ForwardingTable, Topology
+from overlay.groups import MAX_TREES, OTHER_GROUPS, is_for_members
+from overlay.interfaces import Forwarder, ForwardingTable, GroupTrees, Topology
+
+Branches = Mapping[bytes, tuple[PeerName, ...]]
 
 
 class Link(Protocol):
@@ -36,9 +38,10 @@ class TableWriter:
         self._later = later
         self._pending = False
         self._flooding: dict[PeerName, None] = {}
-        # For the neighbours that floods go to: those that get each multicast group's frames (`overlay.groups`).
-        self.branches: Callable[[Sequence[PeerName]], Mapping[bytes, tuple[PeerName, ...]]] = lambda neighbours: {}
-        self._groups: Mapping[bytes, tuple[PeerName, ...]] = {}
+        # For a source of floods: the next hops that get each multicast group's frames (`overlay.groups`).
+        self.branches: Callable[[PeerName], Branches] = lambda source: {}
+        self._groups: dict[PeerName, Branches] = {}
+        self._regrouping = False
 
     def request(self) -> None:
         """Routes or links changed."""
@@ -51,6 +54,9 @@ class TableWriter:
         if source not in self._flooding and not self._pending and self._topology.knows(source):
             self._flooding[source] = None
             self._write_flood(source)
+            if not self._regrouping and self._topology.broadcast(source) and self._groups:
+                self._regrouping = True
+                self._later(self.regroup)
 
     def _write(self) -> None:
         self._pending = False
@@ -62,19 +68,27 @@ class TableWriter:
         self.regroup()
 
     def regroup(self) -> None:
-        """Write the next hops of multicast groups. There are none while Python decides about a next hop."""
-        neighbours = {hop: self._forwarder(hop) for hop in self._topology.broadcast(self._topology.ourself)}
-        forwarders = {hop: forwarder for hop, forwarder in neighbours.items() if forwarder is not None}
-        before = self._groups
-        self._groups = self.branches(tuple(neighbours)) if len(forwarders) == len(neighbours) else {}
-        if before or self._groups:
-            self.table.groups({group: [forwarders[hop] for hop in hops] for group, hops in self._groups.items()})
+        """Write the next hops of multicast groups. A source has none while Python decides about one of its hops."""
+        self._regrouping = False
+        before, self._groups = self._groups, {}
+        trees, room = {}, MAX_TREES
+        for source in dict.fromkeys((self._topology.ourself, *self._flooding)):
+            hops = self._topology.broadcast(source)
+            forwarders = {hop: forwarder for hop in hops if (forwarder := self._forwarder(hop)) is not None}
+            branches = self.branches(source) if hops and len(forwarders) == len(hops) else {}
+            if 0 < len(branches) <= room:
+                room -= len(branches)
+                self._groups[source] = branches
+                trees[source] = {group: [forwarders[hop] for hop in each] for group, each in branches.items()}
+        if before or trees:
+            self.table.groups(trees)
 
-    def members(self, group: bytes) -> tuple[PeerName, ...] | None:
-        """The neighbours that get a frame to this MAC address from a local container; None for all."""
-        if not self._groups or not is_for_members(group):
+    def members(self, source: PeerName, group: bytes) -> tuple[PeerName, ...] | None:
+        """The next hops that get a frame of `source` to this MAC address; None for all."""
+        branches = self._groups.get(source)
+        if branches is None or not is_for_members(group):
             return None
-        return self._groups.get(group, self._groups[OTHER_GROUPS])
+        return branches.get(group, branches[OTHER_GROUPS])
 
     def _write_flood(self, source: PeerName) -> None:
         hops = [self._forwarder(hop) for hop in self._topology.broadcast(source)]
@@ -114,6 +128,8 @@ class TwoTables:
             hops = [hop for hop in hops if not hop.in_kernel]
         self._sleeve.flood(source, hops)
 
-    def groups(self, trees: Mapping[bytes, Sequence[Forwarder]]) -> None:
+    def groups(self, trees: GroupTrees) -> None:
         self._kernel.groups(trees)
-        self._sleeve.groups({group: [hop for hop in hops if not hop.in_kernel] for group, hops in trees.items()})
+        own = trees.get(self._ourself, {})
+        slow = {group: [hop for hop in hops if not hop.in_kernel] for group, hops in own.items()}
+        self._sleeve.groups({**trees, self._ourself: slow})

@@ -12,12 +12,12 @@ import os
 import socket
 import threading
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from math import inf
 from typing import Any
 
 from mesh.names import PeerName
-from overlay.interfaces import Forwarder, FrameSink
+from overlay.interfaces import Forwarder, FrameSink, GroupTrees
 from sleeve._sleeve import ffi, lib
 from sleeve.datagram import PLAIN_OVERHEAD, SEALED_OVERHEAD, DatagramError, ForeignAddressError
 from sleeve.datapath import SleeveForwarder
@@ -230,9 +230,9 @@ class NativeTap(TapPort):
         os.close(self._descriptor)
 
 
-def _group_row(mac: bytes) -> PeerName:
-    """The name of a multicast group's row in the core's table of peers."""
-    return PeerName(1 << 48 | int.from_bytes(mac, "big"))
+def _group_row(branches: int, mac: bytes) -> PeerName:
+    """The name of a multicast group's row in the core's table of peers, for the source with this number."""
+    return PeerName(branches << 49 | 1 << 48 | int.from_bytes(mac, "big"))
 
 
 class NativeTable:
@@ -240,7 +240,7 @@ class NativeTable:
 
     def __init__(self, path: "NativePath") -> None:
         self._path = path
-        self._groups: set[bytes] = set()
+        self._groups: GroupTrees = {}
 
     def address(self, mac: bytes, owner: PeerName | None) -> None:
         if self._path.closed:
@@ -261,7 +261,7 @@ class NativeTable:
         for name, forwarder in hops:
             lib.table_peer(core, name, self._session(forwarder))
         lib.table_end(core)
-        self._groups.clear()
+        self._groups = {}
 
     def flood(self, source: PeerName, hops: Sequence[Forwarder] | None) -> None:
         if self._path.closed:
@@ -272,13 +272,17 @@ class NativeTable:
         else:
             lib.table_flood(self._path.core, source, sessions, len(sessions))
 
-    def groups(self, trees: Mapping[bytes, Sequence[Forwarder]]) -> None:
-        # A group without members gets the flood tree of all other groups again.
-        for group in self._groups - trees.keys():
-            self.flood(_group_row(group), trees.get(bytes(6)))
-        for group, hops in trees.items():
-            self.flood(_group_row(group), hops)
-        self._groups = set(trees)
+    def groups(self, trees: GroupTrees) -> None:
+        if self._path.closed:
+            return
+        before, self._groups = self._groups, trees
+        # Rows cannot be removed one by one. Until a source has its new ones, its frames go to all next hops.
+        if list(before) != list(trees) or any(before[source].keys() - trees[source].keys() for source in before):
+            lib.table_no_groups(self._path.core)
+        for number, (source, branches) in enumerate(trees.items(), 1):
+            for group, hops in branches.items():
+                self.flood(_group_row(number, group), hops)
+            lib.table_branches(self._path.core, source, number)
 
     def _session(self, forwarder: Forwarder | None) -> Any:
         """The core's session of a sleeve link; NULL for other links, whose frames Python forwards."""

@@ -14,6 +14,8 @@ from mesh.messages import ExtensionTag
 from mesh.names import PeerName, peer_name_to_bytes
 from mesh.password_rotation import Change, encode_change, proof
 from mesh.topology import Entry
+from overlay import bindings_wire
+from overlay.bindings import BindingTable
 from tests.vectors import load
 from weave_py.router import agreement, groups
 
@@ -58,6 +60,14 @@ def state() -> bytes:
     return agreement.encode(record)
 
 
+def bindings() -> bytes:
+    """A host's first change, its digest after that, and its request."""
+    table = BindingTable(HOST1, lambda name: ENTRY.uid, lambda address, binding: None)
+    update = table.set_own({bytes((10, 32, 0, 1)): bytes.fromhex("02aa00000001")})
+    messages = bindings_wire.Updates([update]), bindings_wire.Digest(HOST1, table.digest)
+    return b"".join(map(bindings_wire.encode, (*messages, bindings_wire.Request(table.versions()))))
+
+
 @pytest.mark.parametrize(
     ("name", "made"),
     [
@@ -68,6 +78,7 @@ def state() -> bytes:
         ("digests", state),
         ("digest-of-text", lambda: agreement.digest(["10.32.0.0 786432 02:00:00:00:00:01"]).value.to_bytes(8, "big")),
         ("groups", lambda: groups.encode(frozenset((bytes.fromhex("01005e010203"),)), asks=True)),
+        ("bindings", bindings),
         ("password-answer", lambda: b"\1" + bytes(range(16)) + proof(b"s3cr3t", bytes(range(16)), HOST1)),
         ("password-change", lambda: encode_change(Change((b"new", b"s3cr3t"), frozenset((HOST2,))))),
     ],

@@ -94,6 +94,8 @@ void table_peer(core *, uint64_t peer, session *hop);
 void table_end(core *);
 void table_flood(core *, uint64_t source, session **hops, uint32_t count);
 void table_no_flood(core *, uint64_t source);
+void table_branches(core *, uint64_t source, uint16_t number);
+void table_no_groups(core *);
 void table_mac(core *, const uint8_t *mac, uint64_t owner);
 void table_no_mac(core *, const uint8_t *mac);
 double table_seen(core *, const uint8_t *mac);

@@ -180,10 +180,11 @@ static bool forward(rx *r, const session *by, uint64_t source, uint64_t destinat
     if (c->tap < 0 || sender == NULL || sender->owner != source || (frame[NAME_SIZE] & 1))
         return false;
     if (frame[0] & 1) {
-        if (!flood_takes(from, frame, size))
+        const peer_row *row = flood_row(c, from, frame);
+        if (!flood_takes(row, frame, size))
             return false;
-        for (uint32_t place = 0; place < from->flood_count; place++) {
-            session *hop = from->flood[place];
+        for (uint32_t place = 0; place < row->flood_count; place++) {
+            session *hop = row->flood[place];
             uint8_t *room = out_frame(&r->out, hop, source, hop->peer, size, out_path(hop, frame, size, size));
             if (room)
                 memcpy(room, frame, size);

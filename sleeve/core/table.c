@@ -54,6 +54,20 @@ peer_row *peer_find(core *c, uint64_t name)
     return row->used ? row : NULL;
 }
 
+/* The row with the next hops for a flood: that of its multicast group if only members need it, else the source's. */
+peer_row *flood_row(core *c, peer_row *source, const uint8_t *mac)
+{
+    bool v4 = mac[0] == 0x01 && mac[1] == 0 && mac[2] == 0x5e, v6 = mac[0] == 0x33 && mac[1] == 0x33;
+    bool for_members = (v4 && (mac[3] | mac[4])) || (v6 && mac[2] != 0xff && (mac[2] | mac[3] | mac[4]));
+    if (source == NULL || source->branches == 0 || !for_members)
+        return source;
+    uint64_t others = GROUP_ROW | (uint64_t)source->branches << BRANCHES_SHIFT;
+    peer_row *row = peer_find(c, others | get48(mac));
+    if (row == NULL)
+        row = peer_find(c, others);
+    return row ? row : source;
+}
+
 static void rows_free(peer_row *rows, uint32_t mask)
 {
     for (uint32_t at = 0; rows && at <= mask; at++)
@@ -69,22 +83,35 @@ static uint32_t mask_for(uint32_t number)
     return size - 1;
 }
 
+/* Move the rows to a new hash, those of multicast groups only if wanted. Returns false if there is no memory. */
+static bool rows_move(core *c, uint32_t mask, bool groups)
+{
+    tables *t = &c->table;
+    peer_row *rows = calloc(mask + 1, sizeof *rows);
+    if (rows == NULL)
+        return false;
+    for (uint32_t at = 0; t->peers && at <= t->peer_mask; at++) {
+        peer_row *row = &t->peers[at];
+        if (row->used && !groups && row->name & GROUP_ROW) {
+            free(row->flood);
+            t->peer_count--;
+        } else if (row->used) {
+            *row_in(c, rows, mask, row->name) = *row;
+        }
+    }
+    free(t->peers);
+    t->peers = rows;
+    t->peer_mask = mask;
+    return true;
+}
+
 /* Add a row for a name without one: sessions may begin before Python has written the first list of peers. */
 static peer_row *row_make(core *c, uint64_t name)
 {
     tables *t = &c->table;
-    if (t->peers == NULL || 2 * (t->peer_count + 1) > t->peer_mask + 1) {
-        uint32_t mask = mask_for(2 * t->peer_count + 8);
-        peer_row *rows = calloc(mask + 1, sizeof *rows);
-        if (rows == NULL)
-            return NULL;
-        for (uint32_t at = 0; t->peers && at <= t->peer_mask; at++)
-            if (t->peers[at].used)
-                *row_in(c, rows, mask, t->peers[at].name) = t->peers[at];
-        free(t->peers);
-        t->peers = rows;
-        t->peer_mask = mask;
-    }
+    bool full = t->peers == NULL || 2 * (t->peer_count + 1) > t->peer_mask + 1;
+    if (full && !rows_move(c, mask_for(2 * t->peer_count + 8), true))
+        return NULL;
     peer_row *row = row_in(c, t->peers, t->peer_mask, name);
     if (!row->used) {
         row->used = true;
@@ -141,8 +168,7 @@ void table_end(core *c)
     rows_free(old, old_mask);
 }
 
-/* `source`: a peer, or with `GROUP_ROW` a multicast group, for frames of local containers. The next list of peers removes
- * the groups. */
+/* `source`: a peer, or with `GROUP_ROW` a multicast group. The next list of peers removes the groups. */
 void table_flood(core *c, uint64_t source, session **hops, uint32_t number)
 {
     session **copy = malloc((number ? number : 1) * sizeof *copy);
@@ -170,6 +196,26 @@ void table_no_flood(core *c, uint64_t source)
     peer_row *row = source & GROUP_ROW ? row_make(c, source) : peer_find(c, source);
     if (row)
         row->flooding = false;
+    pthread_rwlock_unlock(&c->lock);
+}
+
+/* Use the rows of multicast groups with this number for a source's frames. */
+void table_branches(core *c, uint64_t source, uint16_t number)
+{
+    pthread_rwlock_wrlock(&c->lock);
+    peer_row *row = peer_find(c, source);
+    if (row)
+        row->branches = number;
+    pthread_rwlock_unlock(&c->lock);
+}
+
+void table_no_groups(core *c)
+{
+    tables *t = &c->table;
+    pthread_rwlock_wrlock(&c->lock);
+    for (uint32_t at = 0; t->peers && at <= t->peer_mask; at++)
+        t->peers[at].branches = 0;
+    rows_move(c, mask_for(t->peer_count), false);
     pthread_rwlock_unlock(&c->lock);
 }
 

@@ -66,23 +66,10 @@ static void carry(tx *t, const super *s, session *hop, uint64_t destination, int
     }
 }
 
-/* The next hops for a flood: those of its multicast group if only hosts with members need it, else those of all floods. */
-static peer_row *flood_row(core *c, const uint8_t *mac)
-{
-    peer_row *row = NULL;
-    bool v4 = mac[0] == 0x01 && mac[1] == 0 && mac[2] == 0x5e, v6 = mac[0] == 0x33 && mac[1] == 0x33;
-    if ((v4 && (mac[3] | mac[4])) || (v6 && mac[2] != 0xff && (mac[2] | mac[3] | mac[4]))) {
-        row = peer_find(c, GROUP_ROW | get48(mac));
-        if (row == NULL)
-            row = peer_find(c, GROUP_ROW);
-    }
-    return row ? row : peer_find(c, c->ourself);
-}
-
 static bool flood(tx *t, const super *s)
 {
     static const uint8_t spanning_tree[NAME_SIZE] = {0x01, 0x80, 0xc2, 0, 0, 0};
-    peer_row *row = flood_row(t->core, s->frame);
+    peer_row *row = flood_row(t->core, peer_find(t->core, t->core->ourself), s->frame);
     uint32_t size = super_size(s, 0);
     if (row == NULL || !row->flooding || memcmp(s->frame, spanning_tree, NAME_SIZE) == 0)
         return false;

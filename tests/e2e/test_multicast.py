@@ -90,6 +90,26 @@ def test_only_members_hosts_get_a_groups_frames(slow: tuple[int, ...]) -> None:
         everything_passes(site.containers, 100_000)
 
 
+@pytest.mark.parametrize("slow", [(), (2,), (1, 2, 3, 4, 5)], ids=["kernel", "the relay by sleeve", "sleeve"])
+def test_relays_pass_a_groups_frames_on_towards_members_only(slow: tuple[int, ...]) -> None:
+    """Host 2 is between 1, 3 and 4; host 5 is behind 1."""
+    with cluster(fastdp=True) as made, contextlib.ExitStack() as stack:
+        for number, peers in {1: [], 2: [1], 3: [2], 4: [2], 5: [1]}.items():
+            made.start(number, peers, "--no-discovery", *(["--no-fastdp", "--mtu", "1376"] if number in slow else []))
+        made.await_links({1: {2, 5}, 2: {1, 3, 4}, 3: {2}, 4: {2}, 5: {1}})
+        site = Site(made, stack)
+        made.await_routes()
+        wait_until("nobody gets it", lambda: site.reached(1, MAC) == set(), 30)
+        for group, mac in ((GROUP, MAC), (GROUP6, MAC6)):
+            with member(site.containers[4], group):
+                for source, reached in {1: {2, 4}, 5: {1, 2, 4}, 3: {2, 4}}.items():
+                    wait_until("on the way to it", lambda s=source, m=mac, r=reached: site.reached(s, m) == r, 10)
+                with member(site.containers[3], group):
+                    wait_until("both", lambda m=mac: site.reached(1, m) == {2, 3, 4}, 10)
+                wait_until("one has left", lambda m=mac: site.reached(1, m) == {2, 4}, 10)
+                assert site.reached(1, "ffffffffffff") == site.reached(1, "01005e0000fb") == {2, 3, 4, 5}
+
+
 def test_joined_before_the_router_started() -> None:
     with cluster(fastdp=True) as made, contextlib.ExitStack() as stack:
         made.start_all(3)

@@ -423,7 +423,8 @@ def test_trees_of_groups_are_confirmed_by_one_timer() -> None:
     world.maps["groups"] = Fake()
     world.table = world.start()
     before = len(world.timers)
-    trees = cast(dict[bytes, list[Forwarder]], {OTHER_GROUPS: [], b"\x01\0\x5e\7\7\7": [world.links[ONE]]})
+    trees = {US: {b"\x01\0\x5e\7\7\7": [cast(Forwarder, world.links[ONE])], OTHER_GROUPS: []}}
+    world.table.routes([(US, None), (ONE, world.links[ONE])])
     for _ in range(5):
         world.table.groups(trees)
         world.table.groups({})

@@ -37,6 +37,8 @@ with atheris.instrument_imports(
     from mesh.names import PeerName
     from mesh.password_rotation import PasswordRotation, decode_change
     from mesh.topology import Topology
+    from overlay import bindings_wire
+    from overlay.bindings import BindingTable
     from overlay.frames import ipv4_header
     from overlay.icmp import frag_needed, packet_too_big
     from sleeve.datagram import DatagramError, PlainSession, SealedSession, decode_frames
@@ -188,6 +190,17 @@ def _view(data: bytes) -> None:
     view_wire.decode(data)
 
 
+def _bindings(data: bytes) -> None:
+    table = BindingTable(PeerName(1), lambda name: 0, lambda address, binding: None)
+    message = bindings_wire.decode(data)
+    for update in message.updates if isinstance(message, bindings_wire.Updates) else ():
+        table.merge(update)
+    bindings_wire.decode(bindings_wire.encode(bindings_wire.Updates(table.newer_than(()))))
+    for version in table.versions():
+        table.forget(version.host)
+    assert (len(table), table.digest) == (0, 0)
+
+
 def _template(data: bytes) -> None:
     assert len(render(data.decode(errors="replace"), _REPORT)) < 2 << 20
 
@@ -218,6 +231,7 @@ READERS: list[Callable[[bytes], object]] = [
     decode_digests,
     _view,
     _member,
+    _bindings,
 ]
 
 

@@ -96,6 +96,28 @@ def test_tables_follow_changes(graphs: list[dict[int, dict[int, bool]]]) -> None
                 assert sorted(broadcast(source)) == sorted(expected)
 
 
+@pytest.mark.parametrize("seed", range(10))
+def test_who_is_behind_a_router_is_whom_its_floods_reach(seed: int) -> None:
+    rng, names = Random(seed), [PeerName(number) for number in range(1, 21)]
+    pairs = {pair for name in names for other in rng.sample(names, 2) for pair in ((name, other), (other, name))}
+    routers = {}
+    for name in names:
+        made = Topology(name, "", 7, rng=rng)
+        for peer in names:
+            links = {other: Link(other, "", True, True) for one, other in pairs if one == peer != other}
+            made._put(Entry(peer, "", 7, 1, links=links))
+        routers[name] = Routes(made)
+        routers[name].recalculate()
+
+    def reached(source: PeerName, by: PeerName) -> list[PeerName]:
+        return [by, *(name for hop in routers[by].broadcast(source) for name in reached(source, hop))]
+
+    for routes in routers.values():
+        for source in names:
+            expected = {name: hop for hop in routes.broadcast(source) for name in reached(source, hop)}
+            assert routes.behind(source) == expected
+
+
 def said(rng: Random, name: int, version: int, everybody: int) -> Described:
     remotes = [remote for remote in rng.sample(range(1, everybody + 1), rng.randrange(5)) if remote != name]
     links = {PeerName(r): Link(PeerName(r), f"10.0.0.{r}:6783", True, rng.random() < 0.8) for r in remotes}

@@ -4,15 +4,21 @@ Policy is each node's own: what crosses the overlay must arrive with the address
 rules of both hosts. With --long the whole table, else the cases with most to cross.
 """
 
+import contextlib
+import select
+import socket
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
-from lab.router import wait_until
+from lab.router import socket_in, wait_until
 from npc.base import Options
+from npc.model import Model
 from tests.clusters import Cluster, cluster, mesh_links
+from tests.npc import cases
 from tests.npc.cases import CASES, FIXTURES
+from tests.npc.nodes_kernel import Node
 from tests.npc.populated import foreign, populate
 from tests.npc.site import Site
 from tests.npc.test_cases_kernel import run_case
@@ -20,6 +26,8 @@ from tests.npc.test_cases_kernel import run_case
 Document = dict[str, Any]
 _QUICK = ("default-deny-ingress", "default-deny-egress", "update-policy", "named-port", "sctp", "icmp")
 _MTU = 1376
+# A pod of the namespace `shop`.
+_SENDER = "10.32.1.1"
 
 
 @pytest.fixture(scope="module", params=["fastdp", pytest.param("sleeve", marks=pytest.mark.slow)])
@@ -53,3 +61,41 @@ def _cases() -> list[Any]:
 @pytest.mark.parametrize("case", _cases())
 def test_a_case(place: Site, case: Document) -> None:
     run_case(place, case, Options())
+
+
+def test_a_group_that_policy_denies_arrives_nowhere(place: Site) -> None:
+    """Both groups have members on both nodes. The sender may send to one of them."""
+    allowed, denied = "239.7.7.7", "239.7.7.8"
+    spec = {"podSelector": {}, "policyTypes": ["Egress"], "egress": [{"to": [{"ipBlock": {"cidr": f"{allowed}/32"}}]}]}
+    model = Model()
+    policy = {"metadata": {"namespace": "shop", "name": "p"}, "spec": spec}
+    cases.Cluster({"fixture": "base", "policies": [policy]}, model)
+    touched = model.take()
+    pods = [pod for pod in FIXTURES["base"]["pods"] if not pod["hostNetwork"] and pod["ips"][0] != _SENDER]
+    members = {pod["node"]: pod["ips"][0] for pod in pods}
+    assert len(members) == 2
+    with contextlib.ExitStack() as stack:
+        for name in place.hosts:
+            node = Node(place, name, model, Options(multicast=False))
+            stack.callback(node.close)
+            node.start(touched)
+        ears = {
+            group: [stack.enter_context(_member(place, address, group)) for address in members.values()]
+            for group in (denied, allowed)
+        }
+        sender = stack.enter_context(socket_in(place.pods[_SENDER], socket.SOCK_DGRAM))
+
+        def heard(group: str) -> int:
+            for each in ears:
+                sender.sendto(b"to all", (each, 5012))
+            return len(select.select(ears[group], [], [], 0.1)[0])
+
+        wait_until("the allowed group arrives on both nodes", lambda: heard(allowed) == 2, 30)
+        assert [heard(denied) for _ in range(5)] == [0] * 5
+
+
+def _member(place: Site, address: str, group: str) -> socket.socket:
+    sock = socket_in(place.pods[address], socket.SOCK_DGRAM)
+    sock.bind((group, 5012))
+    sock.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, socket.inet_aton(group) + socket.inet_aton(address))
+    return sock

@@ -83,10 +83,13 @@ def test_who_gets_a_groups_frames() -> None:
     one, two, three, four = map(PeerName, (1, 2, 3, 4))
     group, other = mac4(ONE), mac4(TWO)
     wanted = {two: frozenset({group}), three: frozenset({other}), four: None}
-    found = branches((two, three, four), (two, three, four), wanted)
+    found = branches({two: two, three: three, four: four}, wanted)
     assert found == {OTHER_GROUPS: (four,), group: (two, four), other: (three, four)}
-    assert branches((two, three), (two, three, four), wanted)[group] == (two, three), "the fourth is behind one of them"
-    assert branches((one,), (one,), {}) == {OTHER_GROUPS: (one,)}
+    assert list(found)[-1] == OTHER_GROUPS
+    found = branches({two: two, three: three, four: two}, wanted)
+    assert found == {OTHER_GROUPS: (two,), group: (two,), other: (two, three)}, "the fourth is behind the second"
+    assert branches({two: three, three: three}, wanted) == {OTHER_GROUPS: (), group: (three,), other: (three,)}
+    assert branches({one: one}, {}) == {OTHER_GROUPS: (one,)}
 
 
 def test_messages() -> None:
@@ -110,6 +113,23 @@ async def test_a_join_right_after_a_broadcast_waits_less_than_a_tenth_of_a_secon
         gossip._readable(ear)
     # Timers of one event loop keep their order, however late they are.
     await asyncio.sleep(0.1)
+    assert decode(told[-1]) == ({mac4(ONE)}, False)
+
+
+async def test_a_join_is_told_again_after_links_changed():
+    told, links, log = [], [1], logging.getLogger("test")
+    gossip = GroupGossip("", set, is_ours=bool, changed=list, look=frozenset, log=log, topology=lambda: links[0])
+    gossip._channel = SimpleNamespace(broadcast=told.append)
+    gossip._tell()
+    now = asyncio.get_running_loop().time()
+    links[0] = 2
+    gossip._repeat(now)
+    assert len(told) == 1, "hosts that have heard nothing ask"
+    gossip._members.heard(igmp(b"\x16\0\0\0" + ONE), now)
+    gossip._tell()
+    for links[0], later_s, count in ((2, 5, 2), (3, 10, 3), (3, 15, 3), (4, 200, 3)):
+        gossip._repeat(now + later_s)
+        assert len(told) == count
     assert decode(told[-1]) == ({mac4(ONE)}, False)
 
 

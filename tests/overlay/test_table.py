@@ -105,15 +105,29 @@ def test_groups_go_where_members_are() -> None:
     table, writer, links, later = made({1: {2, 3}, 2: {1}, 3: {1}})
     writer.request()
     later.pop()()
-    assert table.trees is None and writer.members(GROUP) is None, "nobody told anything"
-    writer.branches = lambda neighbours: {OTHER_GROUPS: (), GROUP: neighbours[:1]}
+    assert table.trees is None and writer.members(1, GROUP) is None, "nobody told anything"
+    writer.branches = lambda source: {GROUP: (2,), OTHER_GROUPS: ()}
     writer.regroup()
-    assert table.trees == {OTHER_GROUPS: [], GROUP: [links[2].forwarder]}
-    assert writer.members(GROUP) == (2,) and writer.members(b"\x01\0\x5e\5\5\5") == ()
-    assert writer.members(BROADCAST) is None, "everybody needs it"
-    links[3].forwarder = None
+    tree = {OTHER_GROUPS: [], GROUP: [links[2].forwarder]}
+    assert table.trees == {1: tree}
+    assert writer.members(1, GROUP) == (2,) and writer.members(1, b"\x01\0\x5e\5\5\5") == ()
+    assert writer.members(1, BROADCAST) is None, "everybody needs it"
+    writer.flooded(3)
+    assert writer.members(3, GROUP) is None
+    later.pop()()
+    assert table.trees == {1: tree, 3: tree} and writer.members(3, GROUP) == (2,), "relayed floods have trees, too"
+    links[2].forwarder = None
     writer.regroup()
-    assert table.trees == {} and writer.members(GROUP) is None
+    assert table.trees == {} and writer.members(1, GROUP) is None
+
+
+def test_told_addresses_do_not_age() -> None:
+    macs = MacTable(PeerName(1))
+    macs.learn_local(mac(1), 0.0)
+    for number in (1, 2):
+        macs.place(mac(number), PeerName(2), 0.0)
+    macs.expire(2 * MAX_AGE_S, kept={mac(1)})
+    assert (macs.owner(mac(1)), macs.owner(mac(2))) == (2, None)
 
 
 def test_addresses_follow_the_mac_table() -> None:

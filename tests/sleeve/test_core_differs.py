@@ -8,9 +8,10 @@ from pathlib import Path
 import pytest
 
 from mesh.names import PeerName
+from overlay.groups import OTHER_GROUPS
 from sleeve.datagram import SealedSession, frame_header
 from tests.sleeve.nodes import KEY, NO_CORE
-from tests.sleeve.stacks import FAR, REMOTE, Stack
+from tests.sleeve.stacks import FAR, LOCAL, REMOTE, Stack
 
 pytest.importorskip("sleeve._sleeve", reason=NO_CORE)
 ROOT = Path(__file__).parents[2]
@@ -49,6 +50,37 @@ def test_copies_of_floods(packets: str, source: int, senders: tuple[tuple[int, i
             assert len(stack.injected()) == expected
             assert source == 4 or len(stack.heard()) == expected
         assert stack.path.counts["duplicate-flood"] + stack.router.counts["duplicate-flood"] == 1
+    finally:
+        stack.close()
+
+
+def test_the_core_keeps_the_groups_of_each_source_apart() -> None:
+    stack = Stack("native")
+    one, two = b"\x01\0\x5e\7\7\7", b"\x33\x33\0\1\0\7"
+
+    def reached(source: int, group: bytes) -> list[int]:
+        frame = group + {1: LOCAL, 2: REMOTE}[source] + bytes(50)
+        if source == 1:
+            stack.tap.send(bytes(10) + frame)
+        else:
+            stack.ears[2].send(frame_header(PeerName(2), PeerName(1), len(frame)) + frame)
+        stack.settle()
+        return sorted(sent[0] for sent in stack.heard())
+
+    try:
+        writer = stack.router.writer
+        for source in (1, 2):
+            writer.flooded(PeerName(source))
+        stack.router._flood = None  # The core must do without Python.
+        for trees, expected in [
+            ({1: {one: (6,), OTHER_GROUPS: (2,)}, 2: {two: (3,), OTHER_GROUPS: ()}}, [[6], [2], [], [3]]),
+            ({1: {OTHER_GROUPS: (2,)}, 2: {one: (3,), OTHER_GROUPS: ()}}, [[2], [2], [3], []]),
+            ({1: {OTHER_GROUPS: (3, 6)}}, [[3, 6], [3, 6], [3], [3]]),
+            ({}, [[2, 3, 6], [2, 3, 6], [3], [3]]),
+        ]:
+            writer.branches = lambda source, trees=trees: trees.get(source, {})
+            writer.regroup()
+            assert [reached(source, group) for source in (1, 2) for group in (one, two)] == expected
     finally:
         stack.close()
 

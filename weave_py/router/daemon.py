@@ -62,6 +62,7 @@ from weave_py.passwords import PasswordError
 from weave_py.router import groups, takeover
 from weave_py.router.agreement import Digest
 from weave_py.router.agreement_gossip import AgreementGossip
+from weave_py.router.bindings import Bindings
 from weave_py.router.bridge_watch import BridgeWatch
 from weave_py.router.direct_peers import DirectPeers
 from weave_py.router.exposure import Exposure, find_docker, plan_of
@@ -102,6 +103,7 @@ class _Parts(NamedTuple):
     peers: DirectPeers
     view: View
     groups: groups.GroupGossip
+    bindings: Bindings
     # Why the kernel carries no frames although it should, or empty.
     fast_problem: str
 
@@ -162,7 +164,7 @@ class Daemon:
             # Resolve names only now, so that a slow resolver does not delay the start.
             work = (self._expire(), self.parts.peers.follow(), self.exposure.watch(), systemd.show_life(),
                     self._clean_up(ports.mtu), self._doctor.follow(), self.parts.bridge.follow(),
-                    self.parts.groups.follow(), *self.parts.view.work())  # fmt: skip
+                    self.parts.groups.follow(), self.parts.bindings.follow(), *self.parts.view.work())  # fmt: skip
             tasks = [loop.create_task(one) for one in (*work, self.parts.services.follow())]
             if ports.left is not None:
                 remove = partial(remove_devices, self._settings.bridge)
@@ -242,9 +244,11 @@ class Daemon:
         bridge = BridgeWatch(shape, self.exposure, log)
         view = view_of(settings, self._store, service, sleeve, fast, services, self._doctor.report, log)
         gossip = groups.assemble(settings.bridge, settings.proc_path, service, frames, fast, log)
+        bindings = Bindings(settings.bridge, service, frames.macs, ports.neighbours, log)
         self._parts = _Parts(
-            service, sleeve, fast, frames, port, agreement, services, bridge, peers, view, gossip, ports.problem
-        )
+            service, sleeve, fast, frames, port, agreement, services, bridge, peers, view, gossip, bindings,
+            ports.problem,
+        )  # fmt: skip
 
     def _frames(
         self,
@@ -307,6 +311,7 @@ class Daemon:
 
     def _peer_gone(self, name: PeerName) -> None:
         self.parts.frames.macs.forget_peer(name)
+        self.parts.bindings.table.forget(name)
         self.parts.services.peer_gone(name)
 
     def _has_ring(self) -> bool:
@@ -330,6 +335,7 @@ class Daemon:
         parts.agreement.start(parts.service.channel(AgreementGossip.CHANNEL, parts.agreement))
         self._rotation.start(parts.service.channel(PasswordRotation.CHANNEL, self._rotation))
         parts.groups.start(parts.service.channel(groups.CHANNEL, parts.groups))
+        parts.bindings.start()
         self._log.info("Sniffing traffic on %s (via tap)", TAP_NAME)
         api = server.Api(self)
         address = settings.http_address
@@ -404,11 +410,13 @@ class Daemon:
         self._log.info("Listening for HTTP control messages and CNI on %s", path)
 
     async def _expire(self) -> None:
-        """Forget old MAC addresses, and return free memory."""
+        """Forget old bindings and MAC addresses, and return free memory."""
         heap = Heap()
         while True:
             await asyncio.sleep(until_beat(_EXPIRY_INTERVAL_S, time.time()))
-            self.parts.frames.macs.expire(asyncio.get_running_loop().time())
+            bindings = self.parts.bindings.table
+            bindings.expire()
+            self.parts.frames.macs.expire(asyncio.get_running_loop().time(), kept=bindings.macs())
             heap.trim()
 
     async def _close(self) -> None:
@@ -446,6 +454,7 @@ class Daemon:
             "Exposure": self.exposure.report(),
             "Agreement": parts.agreement.document(),
             "Multicast": parts.groups.document(),
+            "Bindings": parts.bindings.document(),
             "State": self._state(),
             "HTTP": {**self._gate.report(), "Address": self._settings.http_address},
             "Log": {"LeftOut": left_out(self._log)},

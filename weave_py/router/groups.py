@@ -47,6 +47,8 @@ _ASK_AT_ONCE_S = 5.0
 # With so many unknown hosts a broadcast of our groups replaces the first request: where all start together, all do
 # so, and nobody has to relay a request for each pair.
 _MANY_UNKNOWN = 50
+# A broadcast is lost with a link on its way, whose end may be noticed this much later.
+_UNSURE_S = 120.0
 _IPV4, _IPV6 = 0x0800, 0x86DD
 # Classic BPF: load octet, jump if equal, return. IPv4 with protocol IGMP; IPv6 with a hop-by-hop header before ICMPv6.
 _LOAD, _EQUAL, _RETURN = 0x30, 0x15, 0x06
@@ -94,7 +96,8 @@ def decode(message: bytes) -> tuple[Groups | None, bool] | None:
 class GroupGossip:
     """The user of the channel. `is_ours(mac)`: whether a container of this host has the address.
 
-    `changed` is called some time after the groups of a host changed. `look` gives the groups of all containers.
+    `changed` is called some time after the groups of a host changed. `look` gives the groups of all containers,
+    `topology` a digest of it.
     """
 
     def __init__(
@@ -106,8 +109,12 @@ class GroupGossip:
         changed: Callable[[], None],
         look: Callable[[], Groups | None],
         log: logging.Logger,
+        topology: Callable[[], int] = int,
     ) -> None:
         self._bridge = bridge
+        self._topology = topology
+        # After a change of our groups: the topology along which it was broadcast, and until when that matters.
+        self._unsure = 0, 0.0
         self._peers = peers
         self._is_ours = is_ours
         self._changed = changed
@@ -172,6 +179,7 @@ class GroupGossip:
                 await self._look_now()
             peers = set(self._peers())
             self._ask_others(peers)
+            self._repeat(loop.time())
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(until_beat(tick_interval(len(peers)), time.time())):
                     await self._left.wait()
@@ -208,9 +216,19 @@ class GroupGossip:
         self._telling = None
         groups = self._members.groups
         if self._channel is not None and not (self._known and groups == self._told):
+            now = asyncio.get_running_loop().time()
+            if self._known:
+                self._unsure = self._topology(), now + _UNSURE_S
             self._told, self._known = groups, True
-            self._next_word = asyncio.get_running_loop().time() + _NEXT_S
+            self._next_word = now + _NEXT_S
             self._channel.broadcast(encode(groups, asks=False))
+
+    def _repeat(self, now: float) -> None:
+        """Broadcast a recent change again if links have changed since: who missed a join would never send to us."""
+        topology, until = self._unsure
+        if self._channel is not None and now < until and topology != self._topology():
+            self._unsure = self._topology(), until
+            self._channel.broadcast(encode(self._told, asks=False))
 
     def _ask_others(self, peers: set[PeerName]) -> None:
         if peers == self.wanted.keys() and not self._asked:
@@ -306,7 +324,8 @@ def assemble(
         changed=(lambda: None) if writer is None else writer.regroup,
         look=partial(joined, bridge, proc),
         log=log,
+        topology=lambda: service.topology.digest,
     )
     if writer is not None:
-        writer.branches = lambda neighbours: branches(neighbours, others(), gossip.wanted)
+        writer.branches = lambda source: branches(router.behind(source), gossip.wanted)
     return gossip
