@@ -31,7 +31,7 @@ def cycle(made: Cluster, target: str) -> None:
     for number, cidr in zip(numbers, cidrs.values(), strict=False):
         container = made.underlay.container(number)
         plug(router.host.namespace, container, number, [cidr], offload=True)
-        ping(container, target, count=1)
+        assert ping(container, target, count=1), f"no answer to {cidr}"
     made.routers[3].stop()
     made.start(3, [1, 2])
     made.await_links(mesh_links(3))

@@ -5,8 +5,9 @@
 // on sleeve's TAP see what the bridge sends out, a copy each: `ask` acts on a question, `hush` drops its copy. Without a
 // VXLAN device `ask` is on the TAP. A question to all hosts takes the first way that applies:
 //
-// 1. The router has written an answer: it is given here, as if it had come from the owner.
-// 2. The owner was heard before: the question goes to its MAC address alone.
+// 1. The router has written an answer: it is given here, as if it had come from the owner. But a question also tells the
+//    owner where the asker is, so the asker's own address must have been announced.
+// 2. The owner is known: the question goes to its MAC address alone.
 // 3. It goes to all hosts, as do announcements, duplicate address detection, and a question that stayed unanswered.
 //
 // Containers check their caches by asking the owner directly. Such a probe without a reply, or a frame that contradicts
@@ -94,17 +95,20 @@ INLINE void learn(const struct host *host, const __u8 *mac)
     map_update(&neighbours, host, &owner, BPF_ANY);
 }
 
-// A frame says that an address is at a MAC address, which is on this host if the frame `leaves`.
-INLINE void witness(const struct host *host, const __u8 *mac, int leaves)
+// A frame says that an address is at a MAC address, which is on this host if the frame `leaves`. Returns whether the
+// router has written the same.
+INLINE int witness(const struct host *host, const __u8 *mac, int leaves)
 {
     learn(host, mac);
     struct answer *answer = map_lookup(&answers, host);
     if (answer)
         answer->doubted = !same(answer->mac, mac) || answer->here != leaves;
+    return answer && !answer->doubted;
 }
 
-// Learn from a frame who has which address. Returns 1 if it asks for the owner of `wanted`.
-INLINE int read(struct __sk_buff *skb, struct host *wanted, int leaves)
+// Learn from a frame who has which address. Returns 1 if it asks for the owner of `wanted`; `announced` then tells whether
+// the router knows the asker.
+INLINE int read(struct __sk_buff *skb, struct host *wanted, int leaves, int *announced)
 {
     struct host sender = { 0 };
     if (skb->vlan_present)
@@ -117,7 +121,7 @@ INLINE int read(struct __sk_buff *skb, struct host *wanted, int leaves)
         wanted->word[0] = arp.ip2[0] | (__u32)arp.ip2[1] << 16;
         if (!sender.word[0])
             return 0;
-        witness(&sender, arp.mac, leaves);
+        *announced = witness(&sender, arp.mac, leaves);
         return arp.operation == REQUEST && sender.word[0] != wanted->word[0];
     }
     if (skb->protocol == IPV6) {
@@ -134,7 +138,7 @@ INLINE int read(struct __sk_buff *skb, struct host *wanted, int leaves)
             witness(&message.target, message.mac, leaves);
         if (message.type != SOLICITATION || message.option != SOURCE_LINK || is_any(&message.source))
             return 0;
-        witness(&message.source, message.mac, leaves);
+        *announced = witness(&message.source, message.mac, leaves);
         *wanted = message.target;
         return 1;
     }
@@ -146,7 +150,8 @@ INLINE enum way asked(struct __sk_buff *skb, __u8 *mac)
 {
     struct host wanted = { 0 };
     __u8 target;
-    if (skb->tc_index == ADDRESSED || !read(skb, &wanted, 1) || load_bytes(skb, 0, &target, 1))
+    int announced;
+    if (skb->tc_index == ADDRESSED || !read(skb, &wanted, 1, &announced) || load_bytes(skb, 0, &target, 1))
         return ONWARD;
     struct answer *answer = map_lookup(&answers, &wanted);
     if (!(target & 1)) {
@@ -154,11 +159,16 @@ INLINE enum way asked(struct __sk_buff *skb, __u8 *mac)
             answer->doubted = 1;
         return ONWARD;
     }
+    struct owner *owner = map_lookup(&neighbours, &wanted);
     if (answer && !answer->doubted) {
         __builtin_memcpy(mac, answer->mac, 6);
-        return answer->here ? NOWHERE : ANSWERED;
+        if (answer->here || announced)
+            return answer->here ? NOWHERE : ANSWERED;
+        if (!owner || !same(owner->mac, mac)) {
+            learn(&wanted, mac);
+            owner = map_lookup(&neighbours, &wanted);
+        }
     }
-    struct owner *owner = map_lookup(&neighbours, &wanted);
     if (!owner)
         return ONWARD;
     __u64 now = now_ns(), since = now - owner->asked;
@@ -277,7 +287,8 @@ SECTION("hear") int frame_heard(struct __sk_buff *skb)
     struct host wanted = { 0 };
     struct group group = { 0 };
     struct bpf_tunnel_key key;
-    read(skb, &wanted, 0);
+    int announced;
+    read(skb, &wanted, 0, &announced);
     if (!for_members(skb, group.mac) || (get_key(skb, &key, OLD_KEY, 0) && get_key(skb, &key, OLD_KEY, BPF_F_TUNINFO_IPV6)))
         return TC_ACT_UNSPEC;
     group.source = (key.tunnel_id & SHORT_MASK) + 1;

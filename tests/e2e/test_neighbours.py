@@ -18,6 +18,7 @@ from lab.net import inside, run
 from lab.router import Router, peer_name, socket_in, wait_until
 from lab.traffic import ping
 from tests.clusters import Cluster, cluster, mesh_links
+from tests.e2e.test_fastdp import all_fast
 
 _ALL, _IPV4, _OUTGOING = 3, 0x0800, 4
 _ASK4, _ASK6 = b"\x08\x06", b"\x86\xdd"
@@ -62,6 +63,7 @@ def three(made: Cluster, slow: Collection[int] = (), deaf: Collection[int] = ())
     made.await_routes()
     for number, container in enumerate(containers, 1):
         run("ip", "-n", container, "addr", "add", f"fd32::{number}/64", "dev", "ethwe", "nodad")
+    wait_until("the kernel carries the frames", lambda: bool(slow) or all_fast(made), 60)
     await_bindings(made, 2 * (3 - len(deaf)))
     return containers
 
@@ -93,6 +95,10 @@ def mac_of(container: str) -> str:
 def cached(container: str, address: str) -> str:
     """The container's entry for a neighbour."""
     return run("ip", "-n", container, "neigh", "show", address, "dev", "ethwe")
+
+
+def put_in_cache(container: str, address: str, mac: str) -> None:
+    run("ip", "-n", container, "neigh", "replace", address, "lladdr", mac, "dev", "ethwe", "nud", "reachable")
 
 
 def remember_long(container: str) -> None:
@@ -168,6 +174,22 @@ def test_containers_hear_of_an_address_that_moves_in_silence(slow: tuple[int, ..
             wait_until("the new place is answered", lambda at=address: answered_at_home(one, at, other, two), 30)
 
 
+def test_a_new_address_is_answered_before_its_router_has_seen_it() -> None:
+    """The target has the address in its cache with a MAC address that is gone. Only the question can correct that."""
+    with cluster(fastdp=True) as made:
+        one, two, other = three(made)
+        remember_long(two)
+        put_in_cache(two, "10.32.0.77", mac_of(other))
+        assert ping(one, "10.32.0.2")
+        forget(one)
+        made.routers[1].process.send_signal(signal.SIGSTOP)
+        change(one, "del", "10.32.0.1")
+        change(one, "add", "10.32.0.77")
+        with questions(two, "10.32.0.2") as asked, questions(other, "10.32.0.2") as bothered:
+            assert ping(one, "10.32.0.2", count=1)
+        assert (asked, bothered) == ([1], [0])
+
+
 def test_an_address_on_two_hosts_is_not_answered() -> None:
     with cluster(fastdp=True) as made:
         one, two, other = three(made)
@@ -176,7 +198,7 @@ def test_an_address_on_two_hosts_is_not_answered() -> None:
         both = {"10.32.0.2": [peer_name(2), peer_name(3)]}
         wait_until("it is contested", lambda: made.routers[1].report()["Bindings"]["Contested"] == both, 30)
         assert not answered_at_home(one, "10.32.0.2", two, other)
-        run("ip", "-n", one, "neigh", "replace", "10.32.0.2", "lladdr", mac_of(two), "dev", "ethwe", "nud", "reachable")
+        put_in_cache(one, "10.32.0.2", mac_of(two))
         run("ip", "-n", two, "link", "del", "ethwe")
         wait_until("the one that is left is announced", lambda: mac_of(other) in cached(one, "10.32.0.2"), 30)
 

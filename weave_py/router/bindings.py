@@ -144,26 +144,29 @@ class Bindings:
         while True:
             await self._due.wait()
             self._due.clear()
-            await self._write()
-            addresses, self._unannounced, own = self._unannounced, set(), self.table.own()
-            moved = [(own[address], ip_interface(address)) for address in addresses if address in own]
-            if moved:
-                try:
-                    await asyncio.to_thread(announce_for, self._bridge, moved)
-                except OSError as error:
-                    self._log.warning("unable to announce new addresses on %s: %s", self._bridge, error)
+            changed, self._unwritten = self._unwritten, set()
+            # In this order: until an address is written, its own questions go to their targets and correct them.
+            await self._announce()
+            await self._write(changed)
 
-    async def _write(self) -> None:
+    async def _announce(self) -> None:
+        addresses, self._unannounced, own = self._unannounced, set(), self.table.own()
+        if moved := [(own[address], ip_interface(address)) for address in addresses if address in own]:
+            try:
+                await asyncio.to_thread(announce_for, self._bridge, moved)
+            except OSError as error:
+                self._log.warning("unable to announce new addresses on %s: %s", self._bridge, error)
+
+    async def _write(self, addresses: set[bytes]) -> None:
         effect = "ARP and neighbour discovery of this host's containers go to other hosts"
         try:
             # Only now: a mesh without containers needs no programs.
-            if self._programs is None and self._unwritten and effect not in self._problems:
+            if self._programs is None and addresses and effect not in self._problems:
                 self._programs = await asyncio.to_thread(self._attach)
-            for address in self._unwritten if self._programs is not None else ():
+            for address in addresses if self._programs is not None else ():
                 self._write_one(address)
         except (HostError, ObjectError, OSError) as error:
             self._complain(effect, error)
-        self._unwritten = set()
 
     def _write_one(self, address: bytes) -> None:
         assert self._programs is not None
