@@ -6,7 +6,8 @@
 
 Every router is a process in a network namespace of its own, over sleeve, without names and addresses. Process start is
 left out: routers start without peers and are then told of the first one. Wire is what the underlay's switch received,
-all protocols. CPU is user and system time of all routers.
+all protocols. CPU is user and system time of all routers. With `--addresses` each bridge has so many, which the routers
+tell each other as they do those of containers.
 """
 
 import argparse
@@ -18,6 +19,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from ipaddress import IPv4Address
 from pathlib import Path
 
 from lab.net import Underlay, inside, require_root, run
@@ -64,7 +66,7 @@ def routers(count: int, foreign: str | None, degree: int | None = None) -> Itera
             for number in range(1, count + 1):
                 router = Router(underlay.host(number), Path(directory) / f"h{number}", foreign=foreign)
                 made.append(router)
-                router.start([], *_flags(degree))
+                router.start([], *flags(degree))
                 if number % _AT_ONCE == 0:
                     wait_until(f"router {number} answers", router.answers, 60)
             for router in made:
@@ -76,8 +78,19 @@ def routers(count: int, foreign: str | None, degree: int | None = None) -> Itera
             underlay.remove()
 
 
-def _flags(degree: int | None) -> list[str]:
+def flags(degree: int | None) -> list[str]:
     return ["--conn-limit", "0", *([] if degree is None else ["--mesh-degree", str(degree)])]
+
+
+def give_addresses(made: list[Router], count: int) -> None:
+    for router in made if count else ():
+        first = IPv4Address("10.32.0.1") + router.host.number * count
+        batch = "".join(f"address add {first + number}/12 dev weave\n" for number in range(count))
+        run("ip", "-n", router.host.namespace, "-batch", "-", stdin=batch)
+
+
+def settling_s(count: int) -> float:
+    return max(_SETTLE_S, count * _SETTLE_S_PER_ROUTER)
 
 
 def sample(made: list[Router]) -> Sample:
@@ -107,7 +120,13 @@ def _peers(router: Router) -> str:
 
 
 def measure(
-    kind: str, count: int, foreign: str | None, idle: float, restarts: int = 1, degree: int | None = None
+    kind: str,
+    count: int,
+    foreign: str | None,
+    idle: float,
+    restarts: int = 1,
+    degree: int | None = None,
+    addresses: int = 0,
 ) -> Result:
     """The phases of one kind of router."""
     phases: dict[str, tuple[float, float, int]] = {}
@@ -118,23 +137,26 @@ def measure(
             phases[name] = (after.at - before.at, after.cpu - before.cpu, after.wire - before.wire)
 
         first = made[0].host.address
+        give_addresses(made, addresses)
         before = sample(made)
         for router in made[1:]:
             router.post("/connect", f"peer={first}")
         wait_until(f"{count} routers agree", lambda: agree(made, degree), 300, interval=2.0)
         phase("start to agreement", before)
         before = sample(made)
-        time.sleep(max(_SETTLE_S, count * _SETTLE_S_PER_ROUTER))
+        time.sleep(settling_s(count))
         phase("settling", before)
         before = sample(made)
         time.sleep(idle)
         phase(f"idle, {idle:.0f} s", before)
         resident = statistics.median(router.resident_bytes() for router in made) / 1e6
+        for router in made[:: max(1, count // 10)] if foreign is None else ():
+            assert router.report()["Bindings"]["Known"] == count * addresses, "all addresses are known by now"
         victims = made[count // 2 :][:restarts]
         for victim in victims:
             victim.stop(kill=True)
         for victim in victims:
-            victim.start([first], *_flags(degree))
+            victim.start([first], *flags(degree))
         for victim in victims:
             wait_until("the restarted router answers", victim.answers, 60)
         before = sample(made)
@@ -167,12 +189,13 @@ def main() -> None:
     parser.add_argument("--idle", type=float, default=60.0, help="seconds of idling to measure")
     parser.add_argument("--restarts", type=int, default=1, help="how many routers restart at once")
     parser.add_argument("--degree", type=int, help="the number of neighbours (--mesh-degree); only ours has it")
+    parser.add_argument("--addresses", type=int, default=0, help="of each host")
     options = parser.parse_args()
     require_root()
-    results = [measure("ours", options.nodes, None, options.idle, options.restarts, options.degree)]
+    results = [measure("ours", options.nodes, None, options.idle, options.restarts, options.degree, options.addresses)]
     real = os.environ.get("WEAVE_NET_ROUTER")
     if real and options.degree is None:
-        results.append(measure("2.8", options.nodes, real, options.idle, options.restarts))
+        results.append(measure("2.8", options.nodes, real, options.idle, options.restarts, None, options.addresses))
     elif not real:
         print("WEAVE_NET_ROUTER names no 2.8 router: no ratios")
     show(results, options.nodes)

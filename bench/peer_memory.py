@@ -1,0 +1,74 @@
+"""Measures the memory that a router needs for each peer that it knows, in a mesh of router processes that grows.
+
+    script/bench peer_memory [--nodes N] [--degree D]
+
+The mesh has a few routers more than the degree at first, then all. One router traces its objects (`tracemalloc`); the
+size of the process, with what the allocators hold in reserve, is the median of the other early routers.
+"""
+
+import argparse
+import os
+import signal
+import statistics
+import time
+from functools import partial
+
+from bench.cluster import agree, flags, routers, settling_s
+from lab.net import require_root
+from lab.router import Router, wait_until
+
+_TRACER = """
+import gc, pathlib, signal, tracemalloc
+
+def write(number, frame):
+    gc.collect()
+    pathlib.Path("traced.new").write_text(str(tracemalloc.get_traced_memory()[0]))
+    pathlib.Path("traced.new").rename("traced")
+
+tracemalloc.start()
+signal.signal(signal.SIGUSR2, write)
+"""
+
+
+def trace(router: Router, degree: int) -> None:
+    """Start a router again, with the tracer."""
+    router.stop()
+    router.build = router.directory / "tracer"
+    router.build.mkdir()
+    (router.build / "sitecustomize.py").write_text(_TRACER)
+    router.start([], *flags(degree))
+    wait_until("the traced router answers", router.answers, 60)
+
+
+def traced_bytes(router: Router) -> int:
+    result = router.directory / "traced"
+    result.unlink(missing_ok=True)
+    os.kill(router.pid, signal.SIGUSR2)
+    wait_until("the traced router tells its size", lambda: router.answers() and result.exists(), 60)
+    return int(result.read_text())
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--nodes", type=int, default=300)
+    parser.add_argument("--degree", type=int, default=16)
+    options = parser.parse_args()
+    require_root()
+    few, sizes = options.degree + 4, []
+    with routers(options.nodes, None, options.degree) as made:
+        hub, traced = made[:2]
+        trace(traced, options.degree)
+        for joined, count in ((1, few), (few, options.nodes)):
+            for router in made[joined:count]:
+                router.post("/connect", f"peer={hub.host.address}")
+            wait_until(f"{count} routers agree", partial(agree, made[:count], options.degree), 300, interval=2.0)
+            time.sleep(settling_s(count))
+            sizes.append((traced_bytes(traced), statistics.median(router.resident_bytes() for router in made[2:few])))
+    print(f"from {few} to {options.nodes} routers of degree {options.degree}")
+    for what, before, after in zip(("objects", "process"), *sizes, strict=True):
+        each = (after - before) / (options.nodes - few)
+        print(f"  {what}: {before / 1e6:.1f} to {after / 1e6:.1f} MB, {each / 1e3:.1f} KB for each further peer")
+
+
+if __name__ == "__main__":
+    main()
