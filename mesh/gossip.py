@@ -93,15 +93,21 @@ class Channels:
         # summaries never send their whole topology.
         self.listener: Callable[[PeerName, str, bytes], None] | None = None
         self._users: dict[str, Gossiper] = {}
+        self._digests: list[str] = []
         self._surrogates: dict[str, Surrogate] = {}
         self._waiting: set[Connection] = set()
         self._flush = Coalesced(scheduler, 0.0, self._flush_waiting)
 
-    def open(self, name: str, user: Gossiper) -> Channel:
-        """Register the user of a channel; a channel has one user."""
+    def open(self, name: str, user: Gossiper, *, digest: bool = False) -> Channel:
+        """Register the user of a channel; a channel has one user.
+
+        `digest`: its state is only a digest. Routers of our own kind get it with the topology's, which few of them do.
+        """
         if name in self._users or name == TOPOLOGY_CHANNEL:
             raise ValueError(f"gossip channel {name!r} has a user already")
         self._users[name] = user
+        if digest:
+            self._digests.append(name)
         self._surrogates.pop(name, None)
         return Channel(self, name)
 
@@ -186,8 +192,16 @@ class Channels:
             if user.gossip() is None:
                 continue
             for connection in self._random_neighbours(None):
+                if not (name in self._digests and connection.speaks_summaries):
+                    connection.outbox.add_whole(name)
+                    self._wait(connection)
+
+    def send_digests(self) -> None:
+        """With the heartbeats: the digests of the topology and of channels, to the same neighbours."""
+        for connection in self._topology.send_digests():
+            for name in self._digests:
                 connection.outbox.add_whole(name)
-                self._wait(connection)
+            self.flush(connection)
 
     def greet(self, connection: Connection) -> None:
         """Send every channel's whole state to a new neighbour."""

@@ -178,9 +178,9 @@ class Router:
             if timer is not None:
                 timer.cancel()
 
-    def open_channel(self, name: str, user: Gossiper) -> Channel:
-        """Register the user of a gossip channel."""
-        return self._channels.open(name, user)
+    def open_channel(self, name: str, user: Gossiper, *, digest: bool = False) -> Channel:
+        """Register the user of a gossip channel (`Channels.open`)."""
+        return self._channels.open(name, user, digest=digest)
 
     def listen(self, listener: Callable[[PeerName, str, bytes], None]) -> None:
         """`listener(neighbour, channel, message)` is called after a neighbour's own state was merged."""
@@ -546,7 +546,7 @@ class Router:
         rounds = stretch(len(self.topology))
         for connection in list(self._connections.values()):
             connection.heartbeat(rounds)
-        self._topology_gossip.send_digests()
+        self._channels.send_digests()
 
     def _wait_to_beat(self) -> None:
         wait = until_beat(self._timing.heartbeat, self._scheduler.now() - self._phase)

@@ -147,15 +147,17 @@ class TopologyGossip:
         self._announcing.clear()
         self._spread(names, exclude=None)
 
-    def send_digests(self) -> None:
-        """With the heartbeats, so that they wake nobody: a digest to some neighbours of our own kind."""
+    def send_digests(self) -> list[Connection]:
+        """With the heartbeats, so that they wake nobody: a digest to some neighbours of our kind. Returns those."""
         if self._mesh.formation.goes_on(self._scheduler.now()):
             # All would differ.
-            return
+            return []
         routes, kin = self._mesh.routes, self._kin()
         count = max(self._limits.digest_fanout, routes.fanout() // stretch(len(self._topology)))
-        for name in routes.draw(self._rng, [name for name in routes.weights if name in kin], count):
-            self._send_digest(kin[name])
+        chosen = [kin[name] for name in routes.draw(self._rng, [name for name in routes.weights if name in kin], count)]
+        for connection in chosen:
+            self._send_digest(connection)
+        return chosen
 
     def periodic(self) -> None:
         """Every 30 s: changes and a part of all entries to 2.8."""

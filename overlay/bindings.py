@@ -82,6 +82,15 @@ class BindingTable:
         newer = (host for host in self._hosts.values() if host.version.number > theirs.get(host.version[:2], 0))
         return [Update(host.version, 0, host.macs) for host in newer]
 
+    def lacks(self, version: Version) -> bool:
+        """Whether this version of another host's present run is newer than ours."""
+        name, uid, number = version
+        return name != self.ourself and uid == self._uid_of(name) and number > self._number(name, uid)
+
+    def _number(self, name: PeerName, uid: int) -> int:
+        known = self._hosts.get(name)
+        return known.version.number if known is not None and known.version.uid == uid else 0
+
     # --- changes ---
 
     def set_own(self, macs: Mapping[bytes, bytes]) -> Update | None:
@@ -89,23 +98,21 @@ class BindingTable:
         changes = _difference(self.own(), dict(islice(macs.items(), MAX_PER_HOST)))
         if not changes:
             return None
-        base = self._hosts[self.ourself].version.number if self.ourself in self._hosts else 0
-        update = Update(Version(self.ourself, self._uid_of(self.ourself) or 0, base + 1), base, changes)
+        uid = self._uid_of(self.ourself) or 0
+        base = self._number(self.ourself, uid)
+        update = Update(Version(self.ourself, uid, base + 1), base, changes)
         self._apply(update.version, changes)
         return update
 
     def merge(self, update: Update) -> bool:
         """Take another host's update if it is news. Returns False if one before it is missing."""
-        name, uid, number = update.version
-        if name == self.ourself or uid != self._uid_of(name):
+        if not self.lacks(update.version):
             return True
-        known = self._hosts.get(name)
-        have = known.version.number if known is not None and known.version.uid == uid else 0
-        if number <= have:
-            return True
+        name, uid, _ = update.version
         if not update.base:
+            known = self._hosts.get(name)
             self._apply(update.version, _difference({} if known is None else known.macs, update.macs))
-        elif update.base == have:
+        elif update.base == self._number(name, uid):
             self._apply(update.version, update.macs)
         else:
             # No answer is better than a wrong one.

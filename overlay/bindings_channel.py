@@ -14,14 +14,20 @@ from overlay.bindings import BindingTable
 from overlay.bindings_wire import Digest, Message, Request, Updates, decode, encode
 
 CHANNEL = "bindings"
-# A request waits this long: most differences are broadcasts on their way, and one answer ends many.
-_REQUEST_DELAY_S = 0.5
+# A request waits this long: most differences are broadcasts on their way, and one answer ends many. It lists all peers.
+_REQUEST_DELAY_S, _REQUEST_DELAY_S_PER_PEER = 0.5, 0.03
 
 
 class BindingChannel:
-    """The user of the channel (`mesh.interfaces.Gossiper`). `later` calls a function after some seconds."""
+    """The user of the channel (`mesh.interfaces.Gossiper`).
 
-    def __init__(self, table: BindingTable, later: Callable[[float, Callable[[], None]], object]) -> None:
+    `later` calls a function after some seconds; `peers` gives the size of the mesh.
+    """
+
+    def __init__(
+        self, table: BindingTable, later: Callable[[float, Callable[[], None]], object], peers: Callable[[], int] = int
+    ) -> None:
+        self._peers = peers
         self._table = table
         self._later = later
         self._gossip: Gossip | None = None
@@ -59,6 +65,8 @@ class BindingChannel:
             case Request(versions):
                 if updates := self._table.newer_than(versions):
                     self._send(sender, Updates(updates))
+                if any(map(self._table.lacks, versions)):
+                    self._request_soon(sender, None)
             case Updates(updates):
                 before = self._table.digest
                 for update in updates:
@@ -69,7 +77,7 @@ class BindingChannel:
 
     def _request_soon(self, peer: PeerName, digest: int | None) -> None:
         if self._differing is None:
-            self._later(_REQUEST_DELAY_S, self._request)
+            self._later(_REQUEST_DELAY_S + self._peers() * _REQUEST_DELAY_S_PER_PEER, self._request)
         self._differing = peer, digest
 
     def _request(self) -> None:

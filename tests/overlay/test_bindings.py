@@ -125,7 +125,7 @@ def join(network, number):
     router = node.router
     host = Host(PeerName(number), lambda name: getattr(router.topology.get(name), "uid", None))
     host.channel = BindingChannel(host.table, network.clock.call_later)
-    host.channel.speak(router.open_channel(CHANNEL, host.channel))
+    host.channel.speak(router.open_channel(CHANNEL, host.channel, digest=True))
     return node, host
 
 
@@ -143,6 +143,27 @@ def test_a_newcomer_at_the_end_of_a_chain_knows_and_is_known_within_seconds():
     nodes[4].connect([nodes[3]])
     network.clock.run(5)
     assert all(host.answers == {A: (mac(1), 1), B: (mac(5), 5)} for host in hosts)
+
+
+def test_a_digest_goes_to_the_few_neighbours_that_get_the_topologys():
+    network, heard = Network(1), []
+    nodes, hosts = zip(*(join(network, number) for number in range(1, 52)), strict=True)
+    for node, host in zip(nodes[1:], hosts[1:], strict=True):
+        node.connect([nodes[0]])
+        host.channel.on_gossip = heard.append
+    network.clock.run(20)
+    hosts[0].channel.tell({A: mac(1)})
+    network.clock.run(300)
+    assert len(heard) == 10 * 5, "five a round; other gossip goes to eleven"
+
+
+def test_who_is_asked_by_somebody_who_knows_more_asks_back():
+    host, timers = Host(), []
+    channel = BindingChannel(host.table, lambda seconds, call: timers.append(call))
+    channel.on_unicast(TWO, encode(Request([Version(THREE, 32, 1), Version(US, 11, 1)])))
+    assert timers == [], "an earlier run's, and our own"
+    channel.on_unicast(TWO, encode(Request([Version(THREE, 33, 1)])))
+    assert len(timers) == 1
 
 
 @pytest.mark.parametrize("seed", range(3))

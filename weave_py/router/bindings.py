@@ -45,7 +45,7 @@ class Bindings:
         self._log = log
         self._loop = asyncio.get_running_loop()
         self.table = BindingTable(mesh.router.ourself, self._uid_of, self._changed)
-        self._channel = BindingChannel(self.table, self._loop.call_later)
+        self._channel = BindingChannel(self.table, self._loop.call_later, lambda: len(mesh.topology))
         self._programs: Neighbours | None = None
         # Addresses whose binding the kernel does not have yet, and those to be announced.
         self._unwritten: set[bytes] = set()
@@ -57,7 +57,7 @@ class Bindings:
 
     def start(self) -> None:
         """Join the gossip."""
-        self._channel.speak(self._mesh.channel(CHANNEL, self._channel))
+        self._channel.speak(self._mesh.router.open_channel(CHANNEL, self._channel, digest=True))
 
     async def follow(self) -> None:
         """Follow this host's addresses and write the mesh's, until cancelled."""
