@@ -163,7 +163,7 @@ class Daemon:
             await asyncio.to_thread(self._mark, running=True)
             # Resolve names only now, so that a slow resolver does not delay the start.
             work = (self._expire(), self.parts.peers.follow(), self.exposure.watch(), systemd.show_life(),
-                    self._clean_up(ports.mtu), self._doctor.follow(), self.parts.bridge.follow(),
+                    self._clean_up(ports.mtu), self._doctor.follow(), self.parts.bridge.follow(), Heap().follow(),
                     self.parts.groups.follow(), self.parts.bindings.follow(), *self.parts.view.work())  # fmt: skip
             tasks = [loop.create_task(one) for one in (*work, self.parts.services.follow())]
             if ports.left is not None:
@@ -410,14 +410,12 @@ class Daemon:
         self._log.info("Listening for HTTP control messages and CNI on %s", path)
 
     async def _expire(self) -> None:
-        """Forget old bindings and MAC addresses, and return free memory."""
-        heap = Heap()
+        """Forget old bindings and MAC addresses."""
         while True:
             await asyncio.sleep(until_beat(_EXPIRY_INTERVAL_S, time.time()))
             bindings = self.parts.bindings.table
             bindings.expire()
             self.parts.frames.macs.expire(asyncio.get_running_loop().time(), kept=bindings.macs())
-            heap.trim()
 
     async def _close(self) -> None:
         if self._docker is not None:

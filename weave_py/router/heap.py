@@ -4,11 +4,16 @@ The C library keeps the holes that large messages and replaced tables leave in i
 as it was at its busiest moment. Source: malloc_trim(3).
 """
 
+import asyncio
 import ctypes
 import time
 
+from mesh.scheduler import until_beat
+
 # A router that has used less processor time than this since the last trim has freed nothing worth returning.
 _BUSY_S = 0.05
+# Seconds between two trims, and after a minute with so much processor time: each gossip of a large table leaves holes.
+_INTERVAL_S, _BUSY_INTERVAL_S, _BUSY_MINUTE_S = 60, 5, 0.2
 
 
 class Heap:
@@ -18,6 +23,16 @@ class Heap:
         # Only glibc has it; musl returns free pages by itself.
         self._trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
         self._used_s = 0.0
+
+    async def follow(self) -> None:
+        """Trim at intervals, until cancelled."""
+        interval = _INTERVAL_S
+        while True:
+            before = time.process_time()
+            for _ in range(_INTERVAL_S // interval):
+                await asyncio.sleep(until_beat(interval, time.time()))
+                self.trim()
+            interval = _BUSY_INTERVAL_S if time.process_time() - before >= _BUSY_MINUTE_S else _INTERVAL_S
 
     def trim(self) -> None:
         """Return its free pages, unless the process was idle."""
