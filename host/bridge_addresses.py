@@ -43,6 +43,7 @@ class BridgeAddresses:
         self.index: int | None = None
         # By index, each port's other end: the number of its namespace, and its index there.
         self._ends: dict[int, tuple[int, int]] = {}
+        # The indices that were last reported with addresses.
         self._known: set[int] = set()
 
     def fileno(self) -> int:

@@ -102,6 +102,7 @@ class Bindings:
                 except OSError as error:
                     self._complain(effect, error)
                     self._channel.tell({})
+                    interfaces, first, addresses.index = {}, True, None
                     await asyncio.sleep(_RETRY_S)
                     continue
                 self._problems.pop(effect, None)
@@ -163,19 +164,20 @@ class Bindings:
             # Only now: a mesh without containers needs no programs.
             if self._programs is None and addresses and effect not in self._problems:
                 self._programs = await asyncio.to_thread(self._attach)
-            for address in addresses if self._programs is not None else ():
-                self._write_one(address)
+            if self._programs is not None:
+                # Removals first: the map may be full.
+                for address in sorted(addresses, key=lambda address: self.table.get(address) is not None):
+                    self._write_one(self._programs, address)
         except (HostError, ObjectError, OSError) as error:
             self._complain(effect, error)
 
-    def _write_one(self, address: bytes) -> None:
-        assert self._programs is not None
+    def _write_one(self, programs: Neighbours, address: bytes) -> None:
         binding = self.table.get(address)
         if binding is None:
-            self._programs.forget(address)
+            programs.forget(address)
         else:
             self._macs.place(binding.mac, binding.host, self._loop.time())
-            self._programs.answer(address, binding.mac, here=binding.host == self.table.ourself)
+            programs.answer(address, binding.mac, here=binding.host == self.table.ourself)
 
 
 def _look(addresses: BridgeAddresses) -> dict[int, Interface | None]:
