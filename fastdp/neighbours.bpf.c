@@ -223,8 +223,7 @@ INLINE long advertise(struct __sk_buff *skb, const __u8 *mac)
 // and 224.0.0.x.
 INLINE int for_members(struct __sk_buff *skb, __u8 *mac)
 {
-    const __u8 *first = (void *)(long)skb->data;
-    if ((void *)(first + 1) > (void *)(long)skb->data_end || !(*first & 1) || load_bytes(skb, 0, mac, 6))
+    if (load_bytes(skb, 0, mac, 6))
         return 0;
     if (mac[0] == 0x01 && mac[1] == 0 && mac[2] == 0x5e)
         return mac[3] | mac[4];
@@ -250,8 +249,19 @@ INLINE struct branch *local_branch(struct __sk_buff *skb)
     return skb->tc_index != ADDRESSED && for_members(skb, group.mac) ? branch(&group) : 0;
 }
 
+// Whether a frame is plainly none of our business, as nearly all are: for one address, and neither ARP nor ICMPv6.
+INLINE int is_ordinary(const struct __sk_buff *skb)
+{
+    const __u8 *frame = (void *)(long)skb->data, *next = frame + ETHERNET + __builtin_offsetof(struct discovery, next);
+    if ((void *)(next + 1) > (void *)(long)skb->data_end || frame[0] & 1)
+        return 0;
+    return skb->protocol == IPV4 || (skb->protocol == IPV6 && *next != ICMPV6);
+}
+
 SECTION("ask") int frame_asks(struct __sk_buff *skb)
 {
+    if (is_ordinary(skb))
+        return TC_ACT_UNSPEC;
     __u8 mac[6];
     switch (asked(skb, mac)) {
     case NOWHERE:
@@ -275,6 +285,8 @@ SECTION("ask") int frame_asks(struct __sk_buff *skb)
 
 SECTION("hush") int frame_hushed(struct __sk_buff *skb)
 {
+    if (is_ordinary(skb))
+        return TC_ACT_UNSPEC;
     __u8 mac[6];
     if (asked(skb, mac) != ONWARD)
         return TC_ACT_SHOT;
@@ -284,6 +296,8 @@ SECTION("hush") int frame_hushed(struct __sk_buff *skb)
 
 SECTION("hear") int frame_heard(struct __sk_buff *skb)
 {
+    if (is_ordinary(skb))
+        return TC_ACT_UNSPEC;
     struct host wanted = { 0 };
     struct group group = { 0 };
     struct bpf_tunnel_key key;
