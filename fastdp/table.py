@@ -104,6 +104,8 @@ class KernelTable:
         self._branches: dict[Tree, int] = {}
         self._groups: dict[bytes, Branch] = {}
         self._confirming = False
+        # Next hops of our floods that have no link now, but are still served. They get the frames of all groups.
+        self._lingering: list[int] = []
         if "groups" in maps:
             # The previous router's are out of date.
             for key in maps["groups"].all_keys():
@@ -324,8 +326,11 @@ class KernelTable:
         self._inherited.discard(short)
         if hops is None:
             self._uproot(short)
-        else:
-            self._plant(short, self._tree(source, hops))
+            return
+        if source == self._topology.ourself:
+            live = {self._short.get(neighbour[0]) for neighbour in map(self._fast, hops) if neighbour is not None}
+            self._lingering = [hop for hop in self._served(self._trees.get(short, _LEAF).hops) if hop not in live]
+        self._plant(short, self._tree(source, hops))
 
     def _tree(self, source: PeerName, hops: Sequence[Forwarder]) -> Tree:
         """The entry for frames of a source that go to these next hops."""
@@ -335,7 +340,7 @@ class KernelTable:
         known = [self._short[peer] for peer in fast if peer in self._short]
         sleeve = len(known) < len(hops)
         if ours:
-            known += [hop for hop in self._served(self._trees.get(self._short[source], _LEAF).hops) if hop not in known]
+            known += [hop for hop in self._served(self._lingering) if hop not in known]
         return Tree(tuple(known[:MAX_HOPS]), sleeve or len(known) > MAX_HOPS)
 
     def groups(self, trees: GroupTrees) -> None:

@@ -6,7 +6,19 @@ from typing import cast
 import pytest
 
 from fastdp.codec import vni
-from fastdp.maps import KEY, NO_SHORT, Config, Kind, Route, Tree, host, mac_key, pack_address, unpack_address
+from fastdp.maps import (
+    FIRST_BRANCH,
+    KEY,
+    NO_SHORT,
+    Config,
+    Kind,
+    Route,
+    Tree,
+    host,
+    mac_key,
+    pack_address,
+    unpack_address,
+)
 from fastdp.table import GRACE_S, KernelTable
 from mesh.names import PeerName
 from overlay.groups import OTHER_GROUPS
@@ -434,3 +446,24 @@ def test_trees_of_groups_are_confirmed_by_one_timer() -> None:
     assert len(rows) == 2
     world.wait(21.0)
     assert world.maps["groups"].writes == writes + 1 and world.maps["groups"].rows != rows
+
+
+def test_a_neighbour_gets_all_groups_only_while_its_link_is_missing() -> None:
+    world = World()
+    world.maps["groups"] = Fake()
+    world.table = world.start()
+    world.table.admit(route(ONE).hop)
+    link = cast(Forwarder, world.links[ONE])
+
+    def without_members(hops: list[Forwarder]) -> tuple[int, ...]:
+        world.table.routes([(US, None), (ONE, hops[0] if hops else None)])
+        world.table.flood(US, hops)
+        world.table.groups({US: {OTHER_GROUPS: []}})
+        (tree,) = (value for key, value in world.maps["trees"].rows.items() if KEY.unpack(key)[0] >= FIRST_BRANCH)
+        return Tree.unpack(tree).hops
+
+    assert without_members([link]) == ()
+    world.table.leave(route(ONE).hop, ONE)
+    assert without_members([]) == (SHORTS[ONE],)
+    world.table.admit(route(ONE).hop)
+    assert without_members([link]) == ()
