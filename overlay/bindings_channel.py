@@ -45,7 +45,10 @@ class BindingChannel:
             self._gossip.broadcast(encode(Updates([update])))
 
     def gossip(self) -> bytes | None:
-        return encode(Digest(self._table.ourself, self._table.digest)) if self._table.digest else None
+        return self._digest() if self._table.digest else None
+
+    def _digest(self) -> bytes:
+        return encode(Digest(self._table.ourself, self._table.digest))
 
     def on_gossip(self, message: bytes) -> None:
         digest = _read(message)
@@ -73,7 +76,7 @@ class BindingChannel:
                     self._table.merge(update)
                 if self._table.digest != before and self._gossip is not None:
                     # Who missed a broadcast is seldom alone in that.
-                    self._gossip.neighbours(encode(Digest(self._table.ourself, self._table.digest)))
+                    self._gossip.neighbours(self._digest())
 
     def _request_soon(self, peer: PeerName, digest: int | None) -> None:
         if self._differing is None:
