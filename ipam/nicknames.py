@@ -6,7 +6,7 @@ from ipam.interfaces import IpamError, Mesh
 from mesh.names import UNKNOWN, InvalidPeerNameError, PeerName, format_peer_name, parse_peer_name
 from mesh.text import legible
 
-_MAX_NICKNAMES = 4096
+_MAX_NICKNAMES, _MAX_DEPARTED = 4096, 256
 # Bytes of all nicknames in a message, each with its name. Peers refuse a message that is too large.
 _MAX_TOLD_BYTES, _NAME_BYTES = 1 << 20, 16
 
@@ -19,6 +19,8 @@ class Nicknames:
         self._mesh = mesh
         self._ours = nickname
         self._known = {ourself: nickname}
+        # Peers that left the mesh and own nothing, the oldest first: `weave rmpeer` still finds them by nickname.
+        self._departed: dict[str, PeerName] = {}
 
     def learn(self, others: Mapping[PeerName, str]) -> None:
         """Add nicknames from a peer's message; ignored above the limit."""
@@ -32,8 +34,10 @@ class Nicknames:
         self._known = {n: nick for n, nick in self._known.items() if n in keep or self._mesh.knows(n)}
 
     def forget(self, name: PeerName) -> None:
-        if name != self._ourself:
-            self._known.pop(name, None)
+        if name != self._ourself and (nickname := self._known.pop(name, "")):
+            self._departed[nickname] = name
+            if len(self._departed) > _MAX_DEPARTED:
+                del self._departed[next(iter(self._departed))]
 
     def others(self) -> list[PeerName]:
         return [name for name in self.all() if name != self._ourself]
@@ -89,4 +93,4 @@ class Nicknames:
         try:
             return parse_peer_name(text)
         except InvalidPeerNameError:
-            return None
+            return self._departed.get(text)

@@ -9,7 +9,7 @@ error, and the service continues. Source: docs/protocol/ipam.md, "Messages".
 import asyncio
 import logging
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from random import Random
 from typing import Any
@@ -39,6 +39,7 @@ class Ipam:
 
     `lost`: this host's state was lost, so it waits for the ring of others and claims the addresses of its containers.
     `reclaim`: seconds after which the ranges of unreachable owners are taken over (`ipam/reclaim.py`); None: never.
+    `peer_removed` is called for another peer that has lost its last range, or that `take_over` was called for.
     """
 
     def __init__(
@@ -56,11 +57,16 @@ class Ipam:
         log: logging.Logger,
         lost: bool = False,
         reclaim: float | None = None,
+        peer_removed: Callable[[PeerName], None] = lambda name: None,
     ) -> None:
         if universe.end >= 1 << universe.first.max_prefixlen:
             raise IpamError(f"invalid range {universe}: its last address is the last one there is")
         self.universe = universe
         self.default_subnet = default_subnet or universe
+        # The owners in the committed ring; empty without a ring.
+        self.owners: frozenset[PeerName] = frozenset()
+        self._ourself = name
+        self._peer_removed = peer_removed
         self._journal = journal
         self._log = log
         self._worker = ThreadPoolExecutor(1, "ipam-journal")
@@ -98,6 +104,7 @@ class Ipam:
         saved = await self._loop.run_in_executor(self._worker, self._journal.load)
         self._gossip = gossip
         self._allocator = self._begin(saved)
+        self._update_owners()
         self._ticks = self._loop.call_later(_TICK_S, self._tick)
         self._soon()
 
@@ -206,7 +213,11 @@ class Ipam:
         Raises IpamError, also for a reachable peer unless `force` is set.
         """
         counts: list[int] = []
+        name = self._core.nicknames.find(peer, self._core.ledger.ring.owners())
         await self._wait(Order(), lambda order: counts.append(self._core.take_over(order, peer, force=force)))
+        # An owner was reported by the commit.
+        if name is not None and name != self._ourself and not counts[0]:
+            self._peer_removed(name)
         return counts[0]
 
     async def rejoin(self, spare: str | None = None) -> None:
@@ -334,9 +345,18 @@ class Ipam:
         else:
             self._core.ledger.commit(record)
             self._trouble = ""
+            if record.change.ring is not None:
+                self._update_owners()
             # After a failure the next operation or tick tries again.
             self._soon()
         self._release(effects)
+
+    def _update_owners(self) -> None:
+        """Report the peers that the committed ring no longer has. Discarding our own ring removes no peer."""
+        before, self.owners = self.owners, frozenset(self._core.ledger.committed.owners())
+        if self.owners:
+            for name in sorted(before - self.owners - {self._ourself}):
+                self._loop.call_soon(self._peer_removed, name)
 
     def _failed(self, effects: list[Effect], reason: str) -> list[Effect]:
         if reason != self._trouble:

@@ -25,6 +25,8 @@ class Hub:
         self.cut: set[int] = set()
         self.errors: list[str] = []
         self.sent: list[tuple[int, int, bytes]] = []
+        # For each peer, the peers whose removal it reported.
+        self.removed: dict[int, list[PeerName]] = {}
         self._uids = 0
 
     async def start(self, number: int, init: str = "", universe: Subnet = UNIVERSE, *, lost: bool = False) -> Ipam:
@@ -41,6 +43,7 @@ class Hub:
             rng=Random(number),
             log=logging.getLogger("hub"),
             lost=lost,
+            peer_removed=self.removed.setdefault(number, []).append,
         )
         await ipam.start(Wire(self, number))
         self.peers[number] = ipam

@@ -4,6 +4,7 @@ A request that waits for an address is cancelled if its client closes the connec
 addition to Weave Net's API) it ends by itself, and the answer says why it waited. Source: docs/api.md.
 """
 
+import contextlib
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from ipaddress import ip_address
@@ -12,6 +13,7 @@ from typing import Protocol, TypeVar
 from ipam.api import Addresses
 from ipam.interfaces import Cidr, IpamError, Unavailable
 from ipam.ranges import Subnet
+from mesh.names import InvalidPeerNameError, PeerName, parse_peer_name
 from weave_py.api.http import JSON, HttpError, Request, Response, Routes, boolean
 from weave_py.api.report import to_json
 
@@ -52,13 +54,18 @@ def add_routes(routes: Routes, ipam: Allocation, tracker: str, rejoin: Rejoin) -
     routes.add("DELETE", "/peer/{peer}", handlers.take_over)
 
 
-def add_routes_without_allocation(routes: Routes) -> None:
-    """Without address allocation there are no ranges to take over: an empty answer, as from Weave Net."""
+def add_routes_without_allocation(routes: Routes, peer_removed: Callable[[PeerName], None] = lambda name: None) -> None:
+    """Without address allocation there are no ranges to take over: an empty answer, as from Weave Net.
 
-    async def nothing(request: Request) -> Response:
+    `peer_removed` is called if the peer is given by its name.
+    """
+
+    async def remove_peer(request: Request) -> Response:
+        with contextlib.suppress(InvalidPeerNameError):
+            peer_removed(parse_peer_name(request.parts["peer"]))
         return Response()
 
-    routes.add("DELETE", "/peer/{peer}", nothing)
+    routes.add("DELETE", "/peer/{peer}", remove_peer)
 
 
 class _Handlers:

@@ -67,7 +67,11 @@ class _Mesh(NamedTuple):
 
 
 class Services:
-    """Address allocation (`ipam`) and the name service (`names`); None if switched off."""
+    """Address allocation (`ipam`) and the name service (`names`); None if switched off.
+
+    `peer_removed` may be replaced. It is called for a peer that has lost its last range of the ring, whichever router
+    caused that, and for a peer that `weave rmpeer` names on this router. The peer may still be in the topology.
+    """
 
     def __init__(
         self,
@@ -87,6 +91,7 @@ class Services:
         self._mesh = mesh
         self._name = name
         self._log = log
+        self.peer_removed: Callable[[PeerName], None] = lambda name: None
         self._seen: set[str] = set()
         self._local: tuple[IPv4Network, ...] = ()
         rng = random.Random(secrets.randbits(256))
@@ -105,6 +110,7 @@ class Services:
                 log=prefixed(log, f"[allocator {format_peer_name(name)}]"),
                 lost=store.lost is not None,
                 reclaim=settings.ipalloc_reclaim,
+                peer_removed=self.report_removal,
             )
             exposure.families = self.families
         self.names: NameService | None = None
@@ -203,6 +209,14 @@ class Services:
             self.ipam.peer_gone(name)
         if self.names is not None:
             self.names.peer_gone(name)
+
+    def report_removal(self, name: PeerName) -> None:
+        """Call the current `peer_removed`."""
+        self.peer_removed(name)
+
+    def ring_owners(self) -> frozenset[PeerName] | None:
+        """The peers that own a part of the ring, reachable or not; None without a ring."""
+        return None if self.ipam is None else self.ipam.owners or None
 
     def families(self) -> Families:
         """The address families of containers, with the IPv6 prefix."""
