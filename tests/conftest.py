@@ -1,4 +1,4 @@
-"""Selects the tests to run, and lists those that did not run with the reasons."""
+"""Isolates the run from the machine, selects the tests to run, and lists those that did not run with the reasons."""
 
 import os
 from collections import Counter
@@ -7,8 +7,9 @@ from typing import Any
 import hypothesis
 import pytest
 
+from lab.environment import reset_environment
 from tests.effort import THOROUGH
-from tests.namespaces import sweep
+from tests.sandbox import enter_sandbox
 
 # Routers and commands that tests start keep their compiled modules: else each start compiles 200 of them, which takes
 # longer than the start itself.
@@ -38,6 +39,15 @@ def pytest_configure(config: pytest.Config) -> None:
     hypothesis.settings.load_profile("weave")
     if config.option.run_slow or config.option.run_long:
         os.environ[THOROUGH] = "1"
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_sessionstart(session: pytest.Session) -> None:
+    """Isolate the run before its workers start, so that they inherit the sandbox and the environment."""
+    if not hasattr(session.config, "workerinput"):
+        reset_environment()
+        os.umask(0o022)
+        session.config.add_cleanup(enter_sandbox())
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -73,11 +83,6 @@ def _spread(items: list[pytest.Item], workers: int) -> list[pytest.Item]:
     size = -(-len(others) // workers)
     parts = (waiting[at::workers] + others[at * size : (at + 1) * size] for at in range(workers))
     return [item for part in parts for item in part]
-
-
-def pytest_unconfigure() -> None:
-    """Whoever interrupts a run leaves nothing behind: workers that take long to clean up are killed."""
-    sweep()
 
 
 _LEFT = pytest.StashKey[Counter[str]]()

@@ -3,15 +3,11 @@
 import contextlib
 import itertools
 import os
-import re
-import signal
 import subprocess
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import TypeVar
 
 from host.netns import inside
-from lab.net import NETNS
 
 _numbers = itertools.count(1)
 T = TypeVar("T")
@@ -35,17 +31,6 @@ def namespace() -> Iterator[str]:
         yield name
     finally:
         run("ip", "netns", "del", name, check=False)
-
-
-def sweep() -> None:
-    """Remove namespaces of test processes that have ended, and stop the processes in them."""
-    for entry in sorted(NETNS.glob("*")):
-        maker = re.match(r"[a-z]+(\d+)-", entry.name)
-        if maker and not Path("/proc", maker[1]).exists():
-            for left in run("ip", "netns", "pids", entry.name, check=False).split():
-                with contextlib.suppress(ProcessLookupError):
-                    os.kill(int(left), signal.SIGKILL)
-            run("ip", "netns", "del", entry.name, check=False)
 
 
 def within(name: str, work: Callable[[], T]) -> T:

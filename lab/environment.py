@@ -1,0 +1,24 @@
+"""Removes the caller's environment variables that would configure the programs in the lab."""
+
+import os
+import re
+
+# Read by the router, by the clients of container runtimes and Kubernetes, or by code that formats output.
+_REMOVED = re.compile(
+    r"(WEAVE|DOCKER|COMPOSE|CONTAINERD|CONTAINERS|CNI|KUBE|KUBERNETES|IPALLOC|LISTEN|WATCHDOG|LC)_.*"
+    r"|CONTAINER_HOST|KUBECONFIG|HOST_ROOT|NODE_ROOT|HAIRPIN_MODE|CONN_LIMIT|DB_PREFIX|EXPECT_NPC|EXTRA_ARGS"
+    r"|INIT_CONTAINER|IPTABLES_BACKEND|NO_MASQ_LOCAL|NOTIFY_SOCKET|LOCALDOMAIN|RES_OPTIONS"
+    r"|LANGUAGE|NO_COLOR|FORCE_COLOR|COLUMNS|LINES"
+)
+# These select what is tested.
+_KEPT = re.compile(r"WEAVE_((TEST|NET|INTEROP)_.*|(MATRIX|GUEST).*|SANITIZE|SLEEVE)")
+# The lab's addresses are unreachable for a proxy. apt does not interpret "*", so it still downloads through one.
+_FIXED = {"LANG": "C.UTF-8", "no_proxy": "*", "NO_PROXY": "*"}
+
+
+def reset_environment() -> None:
+    """Change the environment of this process, and so of all programs that it starts."""
+    for name in list(os.environ):
+        if _REMOVED.fullmatch(name) and not _KEPT.fullmatch(name):
+            del os.environ[name]
+    os.environ.update(_FIXED)
