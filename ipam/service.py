@@ -268,6 +268,10 @@ class Ipam:
         """
         return self._core.reconcile(live, self._loop.time())
 
+    def nickname(self, name: PeerName) -> str:
+        """The nickname of a peer, also of an unreachable owner; empty if unknown."""
+        return self._core.nicknames.of(name)
+
     def peer_gone(self, name: PeerName) -> None:
         """The mesh removed a peer."""
         self._core.peer_gone(name)

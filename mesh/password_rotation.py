@@ -14,13 +14,13 @@ new passwords are valid.
 
 import hashlib
 import struct
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from mesh.errors import ProtocolError
 from mesh.guards import Guard
 from mesh.interfaces import Gossip, GossipError
-from mesh.names import PeerName, peer_name_from_bytes, peer_name_to_bytes
+from mesh.names import PeerName, format_peer_name, peer_name_from_bytes, peer_name_to_bytes
 from mesh.router import Router
 
 CHANNEL = "passwords"
@@ -73,13 +73,21 @@ def proof(password: bytes, nonce: bytes, name: PeerName) -> bytes:
 
 
 class PasswordRotation:
-    """The passwords of one router (`mesh.interfaces.Gossiper`). `keep` stores them and may raise OSError."""
+    """The passwords of one router (`mesh.interfaces.Gossiper`). `keep` stores them and may raise OSError.
+
+    `members` returns the peers that belong to the mesh even while they are unreachable, with their nicknames.
+    """
 
     CHANNEL = CHANNEL
 
     def __init__(
-        self, router: Router, keep: Callable[[Sequence[bytes]], None], entropy: Callable[[int], bytes]
+        self,
+        router: Router,
+        keep: Callable[[Sequence[bytes]], None],
+        entropy: Callable[[int], bytes],
+        members: Callable[[], Mapping[PeerName, str]] = dict,
     ) -> None:
+        self._members = members
         self._router = router
         self._keep = keep
         self._entropy = entropy
@@ -87,6 +95,8 @@ class PasswordRotation:
         self._nonce = b""
         # Peers' answers to our last question: the indices of our passwords that they have, their preferred one first.
         self._told: dict[PeerName, tuple[int, ...]] = {}
+        # Peers whose answer had more than one password.
+        self._with_several: set[PeerName] = set()
 
     def start(self, gossip: Gossip) -> None:
         """Use this channel."""
@@ -98,6 +108,7 @@ class PasswordRotation:
         """Ask all peers which passwords they have; `holders` grows with their answers."""
         self._nonce = self._entropy(_NONCE_BYTES)
         self._told.clear()
+        self._with_several.clear()
         self._send(self._others(), bytes((_ASK,)) + self._nonce)
 
     def rotate(self, password: bytes) -> list[PeerName]:
@@ -119,13 +130,20 @@ class PasswordRotation:
         return self._send(peers, encode_change(Change(self._router.passwords, frozenset(self.holders()))))
 
     def finish(self, *, force: bool = False) -> list[PeerName]:
-        """End all passwords but the newest.
+        """End all passwords but the newest. Raises RotationError, OSError.
 
-        Peers without it lose their connections, so with `force` False there may be none.
+        Peers without it are locked out, so without `force` every member must be reachable and have it.
         """
         lacking = self.lacking()
-        if lacking and not force:
-            raise RotationError(f"{len(lacking)} peers lack the new password")
+        if not force:
+            if away := self.away():
+                shown = ", ".join(f"{format_peer_name(name)}({nickname})" for name, nickname in away.items())
+                raise RotationError(
+                    f"unreachable hosts would be locked out: {shown}; start them and run 'weave password give', "
+                    "remove them with 'weave rmpeer', or use --force"
+                )
+            if lacking:
+                raise RotationError(f"{len(lacking)} peers lack the new password")
         newest, holders = self._router.passwords[:1], frozenset((*self.holders(), self._router.ourself))
         # Peers that have the newest password come first: the route to them may lead over one that is cut off.
         self._send(holders - {self._router.ourself}, encode_change(Change(newest, holders, alone=True)))
@@ -142,6 +160,15 @@ class PasswordRotation:
         """Peers that have not proved the newest password."""
         holders = self.holders()
         return sorted(name for name in self._others() if name not in holders)
+
+    def away(self) -> dict[PeerName, str]:
+        """Members that are not in the topology, with their nicknames."""
+        knows = self._router.topology.knows
+        return {name: nickname for name, nickname in sorted(self._members().items()) if not knows(name)}
+
+    def unfinished(self) -> list[PeerName]:
+        """Peers that still accept a password that we have ended: they missed the change or could not store it."""
+        return sorted(self._with_several & self.holders()) if len(self._router.passwords) == 1 else []
 
     def answered(self) -> bool:
         """Whether every peer has answered."""
@@ -189,6 +216,8 @@ class PasswordRotation:
         theirs = (proofs[at : at + _PROOF_BYTES] for at in range(0, end, _PROOF_BYTES))
         if self._router.topology.knows(name):
             self._told[name] = tuple(ours[one] for one in theirs if one in ours)
+            if len(proofs) > _PROOF_BYTES:
+                self._with_several.add(name)
 
     def _adopt(self, passwords: tuple[bytes, ...], holders: frozenset[PeerName]) -> None:
         self._keep(passwords)

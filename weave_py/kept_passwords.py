@@ -38,6 +38,11 @@ class KeptPasswords:
             file.flush()
             os.fsync(file.fileno())
         fresh.replace(self.path)
+        directory = os.open(self.path.parent, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            os.fsync(directory)
+        finally:
+            os.close(directory)
 
 
 def newest(state: str) -> bytes | None:

@@ -1,6 +1,8 @@
 """Changing the password of a running mesh disconnects no peer that gets the new one."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
 import pytest
 
@@ -16,16 +18,23 @@ class Mesh:
     network: Network
     rotations: dict[int, PasswordRotation] = field(default_factory=dict)
     kept: dict[int, tuple[bytes, ...]] = field(default_factory=dict)
+    owners: dict[PeerName, str] = field(default_factory=dict)
+    full_disks: set[int] = field(default_factory=set)
 
     def add(self, number: int, *, foreign: bool = False, password: bytes = b"old") -> Node:
         """`foreign`: one that does not know of rotation, as Weave Net's."""
         node = self.network.add(number, passwords=(password,))
         if not foreign:
-            keep = lambda passwords: self.kept.__setitem__(number, tuple(passwords))  # noqa: E731
-            made = PasswordRotation(node.router, keep, self.network.rng.randbytes)
+            keep = partial(self._keep, number)
+            made = PasswordRotation(node.router, keep, self.network.rng.randbytes, lambda: self.owners)
             made.start(node.router.open_channel(made.CHANNEL, made))
             self.rotations[number] = made
         return node
+
+    def _keep(self, number: int, passwords: Sequence[bytes]) -> None:
+        if number in self.full_disks:
+            raise OSError("no space left on device")
+        self.kept[number] = tuple(passwords)
 
     def passwords(self) -> set[tuple[bytes, ...]]:
         return {self.network.nodes[number].router.passwords for number in self.rotations}
@@ -104,6 +113,40 @@ def test_who_has_only_the_old_one_is_cut_off_everywhere_in_the_end() -> None:
         router = made.network.nodes[number].router
         assert set(router.connections) == {PeerName(n) for n in range(1, 5) if n != number}
         assert router.termination_count > ended[number]
+
+
+def test_finish_refuses_and_names_an_owner_that_is_away() -> None:
+    made = mesh(3)
+    made.owners = {PeerName(number): f"host{number}" for number in (1, 2, 3)}
+    author = made.rotations[1]
+    made.network.nodes[3].die()
+    assert made.network.clock.run(120, lambda: not made.network.nodes[1].router.topology.knows(PeerName(3)))
+    author.rotate(b"new")
+    author.ask()
+    made.network.clock.run(1)
+    with pytest.raises(RotationError, match=r"locked out: 00:00:00:00:00:03\(host3\); "):
+        author.finish()
+    made.network.clock.run(1)
+    assert made.kept[1] == made.kept[2] == (b"new", b"old")
+    author.finish(force=True)
+    made.network.clock.run(1)
+    assert made.kept[1] == made.kept[2] == (b"new",)
+
+
+def test_peer_that_cannot_store_the_finish_is_reported_until_it_has() -> None:
+    made = mesh(3)
+    author = made.rotations[1]
+    author.rotate(b"new")
+    author.ask()
+    made.network.clock.run(1)
+    assert author.unfinished() == []
+    for full_disks in ({3}, set()):
+        made.full_disks = full_disks
+        author.finish()
+        author.ask()
+        made.network.clock.run(1)
+        assert author.unfinished() == sorted(full_disks)
+    assert made.passwords() == {(b"new",)}
 
 
 def test_two_changes_at_once_leave_both_valid() -> None:

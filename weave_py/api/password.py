@@ -28,14 +28,15 @@ def add_routes(routes: Routes, router: Router, rotation: PasswordRotation) -> No
         until = asyncio.get_running_loop().time() + _PATIENCE_S
         while not rotation.answered() and asyncio.get_running_loop().time() < until:
             await asyncio.sleep(_LOOK_S)
-        lacking = rotation.lacking()
+        lacking, changing = rotation.lacking(), len(router.passwords) > 1
+        away = rotation.away() if changing else {}
         document = {
             "Valid": len(router.passwords),
             "Peers": len(router.topology) - 1,
-            "Lacking": [
-                {"Name": format_peer_name(name), "NickName": router.topology.nickname(name)} for name in lacking
-            ],
-            "CanFinish": not lacking and len(router.passwords) > 1,
+            "Lacking": [_row(name, router.topology.nickname(name)) for name in lacking],
+            "Away": [_row(name, nickname) for name, nickname in away.items()],
+            "Unfinished": [_row(name, router.topology.nickname(name)) for name in rotation.unfinished()],
+            "CanFinish": changing and not lacking and not away,
         }
         if given is not None:
             document["Given"] = [format_peer_name(name) for name in given]
@@ -67,9 +68,16 @@ def add_routes(routes: Routes, router: Router, rotation: PasswordRotation) -> No
             rotation.finish(force=boolean("force", request.form().get("force", [""])[0]))
         except RotationError as error:
             raise HttpError(409, str(error)) from error
+        except OSError as error:
+            text = f"this router still accepts the old passwords: {error.strerror}; run 'weave password finish' again"
+            raise HttpError(500, text) from error
         return await answer()
 
     routes.add("GET", "/password", show)
     routes.add("POST", "/password", rotate)
     routes.add("POST", "/password/give", give)
     routes.add("POST", "/password/finish", finish)
+
+
+def _row(name: PeerName, nickname: str) -> dict[str, str]:
+    return {"Name": format_peer_name(name), "NickName": nickname}

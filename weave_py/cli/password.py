@@ -2,6 +2,7 @@
 
 import json
 import sys
+from typing import Any
 
 from weave_py.cli.arguments import refuse_options, take_flag, take_value
 from weave_py.cli.client import CliError, UsageError, api_path, call
@@ -10,7 +11,7 @@ from weave_py.passwords import PasswordError, read_file
 
 
 def password(arguments: list[str]) -> int:
-    """Run a sub-command. Exits with 1 while a peer lacks the newest password."""
+    """Run a sub-command. Exits with 1 while a change has not reached every peer."""
     words = list(arguments)
     as_json = take_flag(words, "--json")
     verb = words.pop(0) if words else "status"
@@ -29,11 +30,14 @@ def password(arguments: list[str]) -> int:
         answer = call("POST", "/password/finish", [("force", "true")] if force else [])
     else:
         raise UsageError("")
-    if as_json:
-        print(answer)
-    else:
-        print(_text(json.loads(answer)))
-    return 1 if json.loads(answer)["Lacking"] else 0
+    status = _parse_status(answer)
+    print(answer if as_json else _text(status))
+    return 1 if status["Lacking"] or status["Away"] or status["Unfinished"] else 0
+
+
+def _parse_status(answer: str) -> dict[str, Any]:
+    """The router's answer, with the lists that earlier releases omit."""
+    return {"Away": [], "Unfinished": [], **json.loads(answer)}
 
 
 def _rotate(words: list[str]) -> str:
@@ -66,27 +70,33 @@ def _show() -> int:
 
 def _lacking(wanted: list[str]) -> list[str]:
     """The names of peers, given by name or nickname. Raises CliError."""
-    rows = json.loads(call("GET", "/password"))["Lacking"]
+    status = _parse_status(call("GET", "/password"))
     found = []
     for word in wanted:
-        names = [row["Name"] for row in rows if word in (row["Name"], row["NickName"])]
+        names = [row["Name"] for row in status["Lacking"] if word in (row["Name"], row["NickName"])]
+        if not names and any(word in (row["Name"], row["NickName"]) for row in status["Away"]):
+            raise CliError(f"{word} is unreachable: start its router, then run this command again")
         if not names:
             raise CliError(f"no peer that lacks the new password is called {word}: 'weave password' lists them")
         found += names
     return found
 
 
-def _text(status: dict[str, object]) -> str:
+def _text(status: dict[str, Any]) -> str:
     valid, peers, lacking = status["Valid"], status["Peers"], status["Lacking"]
-    assert isinstance(lacking, list)
-    assert isinstance(peers, int)
     if not valid:
         return "This mesh has no password."
     lines = [f"{peers - len(lacking)} of {peers} peers have the newest password. Accepted passwords: {valid}."]
     lines += [f"  {row['Name']}({row['NickName']}) lacks it" for row in lacking]
+    lines += [f"  {row['Name']}({row['NickName']}) is unreachable and may lack it" for row in status["Away"]]
+    lines += [f"  {row['Name']}({row['NickName']}) still accepts an old password" for row in status["Unfinished"]]
     if lacking:
         lines.append("Send it to a router of this project: weave password give PEER.")
         lines.append("Restart a Weave Net router with it: weave password show.")
+    elif status["Away"]:
+        lines.append("Start the unreachable routers, or remove their hosts: weave rmpeer PEER.")
+    elif status["Unfinished"]:
+        lines.append("Check that their disks have space, then repeat: weave password finish.")
     elif status["CanFinish"]:
         lines.append("The old ones can end now: weave password finish.")
     return "\n".join(lines)

@@ -218,6 +218,10 @@ class Services:
         """The peers that own a part of the ring, reachable or not; None without a ring."""
         return None if self.ipam is None else self.ipam.owners or None
 
+    def owner_nicknames(self) -> dict[PeerName, str]:
+        """The owners in the ring with their nicknames."""
+        return {} if self.ipam is None else {name: self.ipam.nickname(name) for name in self.ipam.owners}
+
     def families(self) -> Families:
         """The address families of containers, with the IPv6 prefix."""
         ipam, wish = self.ipam, self._settings.ip_families
