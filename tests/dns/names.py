@@ -71,10 +71,13 @@ class Rows:
     def add_name(self, hostname: str, container: str, address: str) -> None:
         if self.broken:
             raise OSError("no space left on device")
-        self.rows.append((hostname, container, address))
+        if (hostname, container, address) not in self.rows:
+            self.rows.append((hostname, container, address))
 
     def remove_name(self, hostname: str, container: str, address: str) -> None:
-        self.rows.remove((hostname, container, address))
+        if self.broken:
+            raise OSError("no space left on device")
+        self.rows = [row for row in self.rows if row != (hostname, container, address)]
 
 
 class Node:

@@ -7,9 +7,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from dns import journal
 from dns.service import NameSettings, listen_address
 from mesh.names import PeerName
 from tests.dns.names import NOW, Node, Rows, serving
+from tests.ipam.test_service import until
 from tests.vectors import ROOT
 
 
@@ -107,6 +109,29 @@ async def test_a_journal_that_fails_is_said_and_costs_no_more() -> None:
         node.service.add("web.weave.local", "c1", "10.32.0.1")
         assert await node.service.settled() is None
     assert rows.rows == [("web.weave.local.", "c1", "10.32.0.1")]
+
+
+async def test_failed_removal_fails_again_until_it_is_stored() -> None:
+    rows = Rows()
+    rows.rows = [("web.weave.local.", "weave:extern", "192.0.2.1")]
+    async with serving(journal=rows) as node:
+        for broken, answer in ((True, "no space left on device"), (True, "no space left on device"), (False, None)):
+            rows.broken = broken
+            node.service.delete(hostname="web.weave.local")
+            assert await node.service.settled() == answer
+        assert rows.rows == []
+
+
+async def test_failed_writes_are_repeated_without_a_client(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(journal, "_RETRY_S", 0.01)
+    rows = Rows()
+    rows.rows, rows.broken = [("old.weave.local.", "c1", "10.32.0.1")], True
+    async with serving(journal=rows) as node:
+        node.service.container_died("c1")
+        node.service.add("new.weave.local", "c2", "10.32.0.1")
+        assert await node.service.settled() is not None
+        rows.broken = False
+        await until(lambda: rows.rows == [("new.weave.local.", "c2", "10.32.0.1")])
 
 
 async def test_what_ended_while_nobody_looked_loses_its_names() -> None:
