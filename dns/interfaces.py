@@ -5,6 +5,9 @@ from typing import Protocol
 
 from mesh.names import PeerName
 
+# The container of static names, which stay until a user removes them.
+EXTERNAL = "weave:extern"
+
 
 class NameJournal(Protocol):
     """Stores the names registered on this host. Called on a worker thread, one call at a time.
@@ -20,7 +23,7 @@ class NameJournal(Protocol):
         """Store a row durably; storing it again changes nothing."""
 
     def remove_name(self, hostname: str, container: str, address: str) -> None:
-        """Remove a row durably."""
+        """Remove a row durably; no error if it is missing."""
 
 
 class Client(Protocol):

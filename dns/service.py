@@ -9,7 +9,7 @@ import logging
 import math
 import os
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from random import Random
@@ -20,7 +20,7 @@ from dns.clients import Clients, Neighbourhood, parse_networks
 from dns.entries import Entry, qualified
 from dns.forwarder import BUCKETS_S, Forwarder
 from dns.gossip_wire import Family
-from dns.interfaces import Client, Known, NameJournal
+from dns.interfaces import EXTERNAL, Client, Known, NameJournal
 from dns.journal import Keeper
 from dns.message import FORMERR, MessageError, error_reply, parse_query, wire_name
 from dns.names_channel import NameChannel
@@ -159,6 +159,8 @@ class NameService:
         self._keeper = Keeper(journal, log)
         # Rows of the journal that were not registered again since the start.
         self._brought: set[tuple[str, str, str]] = set()
+        # Containers whose names must end with them; the scan of containers takes them from here.
+        self.watched: set[str] = set()
         self._sockets = UpstreamSockets(self._loop, settings.timeout)
         self._forwarder = Forwarder(
             self._sockets,
@@ -244,7 +246,7 @@ class NameService:
             self._second.close()
         self._forwarder.stop()
         self._sockets.close()
-        await self._keeper.settled()
+        await self._keeper.stop()
 
     def follow(self, servers: Sequence[Server]) -> None:
         """Use these upstream servers from now on."""
@@ -264,8 +266,11 @@ class NameService:
 
     # --- names of this host ---
 
-    def add(self, hostname: str, container: str, address: str) -> bool:
-        """Register a name. Returns False, and ignores it, if it is not below the domain. Raises ValueError."""
+    def add(self, hostname: str, container: str, address: str, *, check_alive: bool = False) -> bool:
+        """Register a name. Returns False, and ignores it, if it is not below the domain. Raises ValueError.
+
+        `check_alive`: the name ends with the container, even if no scan finds that on the bridge.
+        """
         table, value = self._table(address)
         touched = table.add(hostname, container, value)
         if not touched:
@@ -273,6 +278,8 @@ class NameService:
                 "Ignoring registration %s %s %s (not a subdomain of %s)", hostname, address, container, self.domain
             )
             return False
+        if check_alive and not container.startswith(_RESERVED):
+            self.watched.add(container)
         self._channel_of(table).say(touched)
         for entry in touched:
             row = entry.hostname, entry.container, _text(entry, table is self._v6)
@@ -297,6 +304,18 @@ class NameService:
         """A container ended: remove its names."""
         return self.delete(container=container)
 
+    def release_addresses(self, addresses: Iterable[str]) -> None:
+        """The leases of these addresses ended: remove their names, except static ones."""
+        for text in addresses:
+            table, value = self._table(text)
+            for container in {entry.container for entry in table.own_at(value)} - {EXTERNAL}:
+                self.delete(container=container, address=text)
+
+    def own_names(self) -> list[tuple[str, str, str]]:
+        """The names registered on this host: hostname, container, address."""
+        tables = self._v4, self._v6
+        return [(e.hostname, e.container, _text(e, table is self._v6)) for table in tables for e in table.own()]
+
     def reconcile(self, containers: Collection[str], addresses: Collection[str]) -> int:
         """Remove names of earlier runs whose containers ended meanwhile; returns their number.
 
@@ -306,7 +325,6 @@ class NameService:
         buried = 0
         for hostname, container, text in list(self._brought):
             if not container.startswith(_RESERVED) and container not in containers and text not in addresses:
-                self._brought.discard((hostname, container, text))
                 buried += self.delete(hostname=hostname, container=container, address=text)
         return buried
 
@@ -318,7 +336,6 @@ class NameService:
         former = {text for hostname, ident, text in self._brought if ident == container and hostname in hostnames}
         if not former.isdisjoint(address for _, address in names):
             return 0
-        self._brought -= {row for row in self._brought if row[1] == container and row[2] in former}
         return sum(self.delete(container=container, address=text) for text in former)
 
     async def settled(self) -> str | None:
@@ -328,7 +345,9 @@ class NameService:
     def _bury(self, table: NameTable, entries: list[Entry]) -> int:
         self._channel_of(table).say(entries)
         for entry in entries:
-            self._keeper.remove(entry.hostname, entry.container, _text(entry, table is self._v6))
+            row = entry.hostname, entry.container, _text(entry, table is self._v6)
+            self._brought.discard(row)
+            self._keeper.remove(*row)
         return len(entries)
 
     # --- gossip ---

@@ -78,6 +78,10 @@ class NameTable:
         """Our own entries, without removed ones."""
         return [self._entries[identity] for identity in self._by_origin.get(self._ourself, ())]
 
+    def own_at(self, address: int) -> list[Entry]:
+        """Our own entries of an address, without removed ones."""
+        return [self._entries[each] for each in self._by_address.get(address, ()) if each.origin == self._ourself]
+
     def has(self, name: str) -> bool:
         """Whether a lower-cased name has an address."""
         return name in self._by_name
@@ -115,10 +119,10 @@ class NameTable:
         """Remove our entries that match all given selectors. Hostnames match in any case."""
         wanted = None if hostname is None else qualified(hostname).lower()
         buried = []
-        for entry in self.own():
+        for entry in self.own() if address is None else self.own_at(address):
             if wanted is not None and entry.hostname.lower() != wanted:
                 continue
-            if container in (None, entry.container) and address in (None, entry.address):
+            if container in (None, entry.container):
                 buried.append(entry.buried(now))
         for entry in buried:
             self._put(entry)

@@ -121,6 +121,18 @@ def ident_of(target: str, proc: str = "/proc") -> str:
     return _ident(_place_of(target, proc), proc)
 
 
+def identifiers(proc: str = "/proc") -> dict[str, set[str]]:
+    """All that `ident_of` may have returned for each existing network namespace, by its path; ours included.
+
+    Reads the control group of every process in other namespaces, so it is slower than `scan`.
+    """
+    found = {f"{proc}/self/ns/net": {f"netns:{_number('/proc/thread-self/ns/net')}"}}
+    for place in _places(proc):
+        names = {place.name, f"netns:{place.number}", *(_runtime_id(pid, proc) for pid in place.pids)}
+        found[place.path] = names - {""}
+    return found
+
+
 def pids_of(target: str, proc: str = "/proc") -> list[int]:
     """The visible processes in a container's network namespace. Raises HostError."""
     return _place_of(target, proc).pids
@@ -156,14 +168,19 @@ def _ends(port: Link) -> Iterator[tuple[Link, Link, list[str]]]:
         yield port, link, addresses(link.index)
 
 
+def _runtime_id(pid: int, proc: str) -> str:
+    """The container id in a process's control group; empty if there is none."""
+    try:
+        found = _CONTAINER.search(Path(proc, str(pid), "cgroup").read_text())
+    except OSError:
+        return ""
+    return found[1] if found else ""
+
+
 def _ident(place: _Place, proc: str) -> str:
     for pid in sorted(place.pids):
-        try:
-            found = _CONTAINER.search(Path(proc, str(pid), "cgroup").read_text())
-        except OSError:
-            continue
-        if found:
-            return found[1]
+        if found := _runtime_id(pid, proc):
+            return found
     # Names made up by a runtime say no more than the number and are not stable.
     named = place.name and not _MADE_BY_RUNTIME.fullmatch(place.name)
     return place.name if named else f"netns:{place.number}"

@@ -67,6 +67,9 @@ class Allocator:
         self.nicknames = Nicknames(me.name, nickname, mesh)
         self.containers = Containers(self.ledger.leases)
         self._attempts = Attempts(me.name, universe, self.ledger, self.containers)
+        # Claims of addresses in use here that are not durable yet: those of this turn, and of the commit in progress.
+        self._found_unsaved: list[Claim] = []
+        self._found_committing: list[Claim] = []
         self._mesh = mesh
         self._log = log
         self._begin(init.seeds)
@@ -138,11 +141,15 @@ class Allocator:
 
     def _attempt(self, operation: Prime | Claim | Allocate) -> bool:
         """Try an operation; True if it was answered. Otherwise ask peers for what is missing."""
+        if isinstance(operation, Claim) and operation.evicts is not None:
+            self.ledger.release(operation.evicts, operation.cidr.addr)
         outcome = self._attempts.at(operation)
         if outcome is Lack.RING:
             self._establish()
             outcome = self._attempts.at(operation)
         if isinstance(outcome, Over):
+            if isinstance(operation, Claim) and operation.found and outcome.error is None:
+                self._found_unsaved.append(operation)
             self._answer(operation, outcome.value, outcome.error)
             return True
         if isinstance(operation, Allocate) and outcome is Lack.SPACE:
@@ -475,6 +482,7 @@ class Allocator:
     def take_turn(self) -> tuple[Record, list[Effect]]:
         """All changes since the last call, and the effects to carry out once they are durable."""
         effects, self.effects = self.effects, []
+        self._found_committing, self._found_unsaved = self._found_unsaved, []
         return self.ledger.record_turn(), effects
 
     def roll_back(self, effects: list[Effect], reason: str) -> list[Effect]:
@@ -482,6 +490,10 @@ class Allocator:
         undone, self.effects = [*effects, *self.effects], []
         self.ledger.roll_back()
         self.bootstrap.waiting = self.bootstrap.waiting and not self.ledger.ring
+        # Containers keep using these addresses, so the next commit must contain them again.
+        found, self._found_committing, self._found_unsaved = [*self._found_committing, *self._found_unsaved], [], []
+        for claim in found:
+            self.claim(claim)
         failure = Unavailable(reason)
         return [
             each if each.error is not None else Answer(each.operation, None, failure)

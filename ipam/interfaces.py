@@ -67,11 +67,13 @@ class Change(NamedTuple):
     """One transaction. `ring` None: unchanged. In `owned`, None: the identifier holds nothing any more.
 
     `rejoins`: our ring was dropped; until we get another, each start waits for the ring of other peers.
+    `released`: the addresses that `owned` takes from their holders.
     """
 
     ring: bytes | None = None
     owned: Mapping[str, Owned | None] = MappingProxyType({})
     rejoins: bool = False
+    released: frozenset[Address] = frozenset()
 
     def __bool__(self) -> bool:
         return self.ring is not None or bool(self.owned)

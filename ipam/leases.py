@@ -60,6 +60,11 @@ class Leases:
 
     # --- synchronisation with the journal ---
 
+    def released(self) -> frozenset[Address]:
+        """The addresses that have left the holder that the journal has for them."""
+        stored = ((ident, cidr.addr) for ident, each in self._saved.items() if each is not None for cidr in each.cidrs)
+        return frozenset(address for ident, address in stored if self.holder(address) != ident)
+
     def unsaved(self) -> dict[str, Owned | None]:
         """The changes since the last call."""
         changed = {ident: self._owned.get(ident) for ident in self._unsaved}

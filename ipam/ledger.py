@@ -279,7 +279,7 @@ class Ledger:
         changed = ring is not self.committed or rewrite is not None
         stored = wire.encode_ring(ring, self._ourself) if changed else None
         again = {ident: self.leases.owned.get(ident) for ident in rewrite or ()}
-        return Record(ring, Change(stored, {**again, **self.leases.unsaved()}, rejoins))
+        return Record(ring, Change(stored, {**again, **self.leases.unsaved()}, rejoins, self.leases.released()))
 
     def commit(self, record: Record) -> None:
         """The journal has stored the record."""

@@ -24,8 +24,8 @@ class Prime:
 class Claim:
     """Hold this very address. `lenient`: if its owner cannot be asked, answer with success and go on trying.
 
-    `found`: the address is already in use on this host. `attempts`: how often the owner could not be asked. `asked`:
-    the peer that was asked since the last tick.
+    `found`: the address is already in use on this host. `evicts`: a stale holder that loses it. `attempts`: how often
+    the owner could not be asked. `asked`: the peer that was asked since the last tick.
     """
 
     ident: str
@@ -33,6 +33,7 @@ class Claim:
     is_container: bool = False
     lenient: bool = False
     found: bool = False
+    evicts: str | None = None
     answered: bool = False
     attempts: int = 0
     asked: PeerName | None = None

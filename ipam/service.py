@@ -9,7 +9,7 @@ error, and the service continues. Source: docs/protocol/ipam.md, "Messages".
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from random import Random
 from typing import Any
@@ -40,6 +40,7 @@ class Ipam:
     `lost`: this host's state was lost, so it waits for the ring of others and claims the addresses of its containers.
     `reclaim`: seconds after which the ranges of unreachable owners are taken over (`ipam/reclaim.py`); None: never.
     `peer_removed` is called for another peer that has lost its last range, or that `take_over` was called for.
+    `released` is called with the addresses that a commit took from their holders, before any client or peer gets them.
     """
 
     def __init__(
@@ -58,6 +59,7 @@ class Ipam:
         lost: bool = False,
         reclaim: float | None = None,
         peer_removed: Callable[[PeerName], None] = lambda name: None,
+        released: Callable[[Collection[Address]], None] = lambda addresses: None,
     ) -> None:
         if universe.end >= 1 << universe.first.max_prefixlen:
             raise IpamError(f"invalid range {universe}: its last address is the last one there is")
@@ -67,6 +69,7 @@ class Ipam:
         self.owners: frozenset[PeerName] = frozenset()
         self._ourself = name
         self._peer_removed = peer_removed
+        self._released = released
         self._journal = journal
         self._log = log
         self._worker = ThreadPoolExecutor(1, "ipam-journal")
@@ -244,10 +247,18 @@ class Ipam:
 
     # --- events on this host ---
 
-    def pre_claim(self, found: Iterable[tuple[str, Cidr, bool]]) -> None:
-        """Claim what is on this host already: identifier, address, whether it is a container's."""
+    def pre_claim(self, found: Iterable[tuple[str, Cidr, bool]], stale: Iterable[tuple[str, Address]] = ()) -> None:
+        """Claim what is on this host already: identifier, address, whether it is a container's.
+
+        `stale`: stored holders with an address that they lose.
+        """
+        evicted = {address: ident for ident, address in stale}
         for ident, cidr, is_container in found:
-            self._core.claim(Claim(ident, cidr, is_container, lenient=True, found=True))
+            self._core.claim(
+                Claim(ident, cidr, is_container, lenient=True, found=True, evicts=evicted.pop(cidr.addr, None))
+            )
+        for address, ident in evicted.items():
+            self._core.ledger.release(ident, address)
         self._soon()
 
     def container_died(self, ident: str) -> None:
@@ -351,6 +362,8 @@ class Ipam:
             self._trouble = ""
             if record.change.ring is not None:
                 self._update_owners()
+            if record.change.released:
+                self._released(record.change.released)
             # After a failure the next operation or tick tries again.
             self._soon()
         self._release(effects)

@@ -104,11 +104,6 @@ class Follower:
         running = await engine.containers()
         for ident in set(self._registered) - set(running):
             self._forget(ident)
-        # While the engine was away, the router removed the names of containers that had ended with it.
-        if self._names is not None:
-            for ident, names in self._registered.items():
-                for name in _sorted(names):
-                    self._names.add(name.hostname, ident, name.address)
         for ident in running:
             await self._look(engine, ident)
 
@@ -150,13 +145,14 @@ class Follower:
 
     def _replace(self, ident: str, wanted: frozenset[Name]) -> None:
         had = self._registered.get(ident, frozenset())
-        if self._names is None or wanted == had:
+        if self._names is None or not (wanted or had):
             return
         if not had:
             self._names.supersede(ident, wanted)
         for name in _sorted(had - wanted):
             self._names.delete(hostname=name.hostname, container=ident, address=name.address)
-        for name in _sorted(wanted - had):
+        # The router removes names with their lease or container, which may have returned since.
+        for name in _sorted(wanted):
             self._names.add(name.hostname, ident, name.address)
         if wanted:
             self._registered[ident] = wanted

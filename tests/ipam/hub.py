@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 from random import Random
 
 from ipam.bootstrap import Init
+from ipam.interfaces import Address
 from ipam.ranges import Subnet
 from ipam.service import Ipam
 from mesh.interfaces import GossipError
@@ -27,6 +28,7 @@ class Hub:
         self.sent: list[tuple[int, int, bytes]] = []
         # For each peer, the peers whose removal it reported.
         self.removed: dict[int, list[PeerName]] = {}
+        self.released: list[Address] = []
         self._uids = 0
 
     async def start(self, number: int, init: str = "", universe: Subnet = UNIVERSE, *, lost: bool = False) -> Ipam:
@@ -43,6 +45,7 @@ class Hub:
             rng=Random(number),
             log=logging.getLogger("hub"),
             lost=lost,
+            released=self.released.extend,
             peer_removed=self.removed.setdefault(number, []).append,
         )
         await ipam.start(Wire(self, number))

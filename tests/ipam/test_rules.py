@@ -389,7 +389,8 @@ def test_addresses_whose_range_is_gone_are_not_held_any_more() -> None:
     assert ledger.leases.of("a") == (cidr("10.0.0.1/26"),)
     assert ledger.leases.of("b") == (cidr("192.168.0.1/24"),)
     record = ledger.record_turn()
-    assert record.change == Change(None, {"b": Owned(False, (cidr("192.168.0.1/24"),))})
+    released = frozenset({cidr("10.0.0.60/26").addr})
+    assert record.change == Change(None, {"b": Owned(False, (cidr("192.168.0.1/24"),))}, released=released)
 
 
 @pytest.mark.parametrize("universe", ["10.0.0.0/27", "10.0.0.0/26"])

@@ -64,3 +64,17 @@ def test_only_what_matters_is_kept() -> None:
         "metadata": {"name": "web", "namespace": "shop", "uid": "uid-web"},
         "status": {"addresses": ["10.32.0.5"]},
     }
+
+
+def test_new_sandbox_with_the_same_address_is_registered_again() -> None:
+    made, restarted = names(), pod()
+    restarted["status"]["containerStatuses"] = [{"restartCount": 1}]
+    assert list(made.applied(kept(pod()))) == [(True, WEB)]
+    assert list(made.applied(kept(restarted))) == [(True, WEB)]
+
+
+def test_stored_name_of_a_deleted_pod_is_stale_although_its_address_is_in_use() -> None:
+    made = names()
+    list(made.applied(kept(pod())))
+    former = Named("job.shop.weave.local.", "pod:uid-job", WEB.address)
+    assert made.find_stale([WEB, former, ("www.weave.local.", "weave:extern", WEB.address)]) == [former]

@@ -16,7 +16,7 @@ class Names(Protocol):
     def domain(self) -> str: ...
     @property
     def address(self) -> tuple[str, int] | None: ...
-    def add(self, hostname: str, container: str, address: str) -> bool: ...
+    def add(self, hostname: str, container: str, address: str, *, check_alive: bool = False) -> bool: ...
     def delete(
         self, *, hostname: str | None = None, container: str | None = None, address: str | None = None
     ) -> int: ...
@@ -75,8 +75,9 @@ class _Handlers:
 
     async def add(self, request: Request) -> Response:
         _check(request.parts["ip"])
-        name = request.form().get("fqdn", [""])[0]
-        self._names.add(_qualified(name), request.parts["container"], request.parts["ip"])
+        form = request.form()
+        name, check_alive = form.get("fqdn", [""])[0], form.get("check-alive", [""])[0] == "true"
+        self._names.add(_qualified(name), request.parts["container"], request.parts["ip"], check_alive=check_alive)
         return await self._kept()
 
     async def delete(self, request: Request) -> Response:

@@ -1,11 +1,11 @@
 """Registers names for the pods of this node: POD.NAMESPACE below the domain, while a pod runs and has an address.
 
-Only names that this module registered are changed.
+Only names that this module registered, in this run or an earlier one, are changed.
 """
 
 import contextlib
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from ipaddress import IPv4Network, IPv6Address, ip_address
 from typing import Any, NamedTuple
@@ -15,7 +15,7 @@ from ipam.inet6 import ring_number
 from kube.client import Client
 from kube.config import Config
 from kube.resource import PODS
-from kube.watch import Applied, Deleted, watch
+from kube.watch import Applied, Deleted, Synced, watch
 
 _OVER = ("Succeeded", "Failed")
 # Unlike `weave:`, this prefix lets the name service remove names whose address has gone, for pods that ended unseen.
@@ -37,7 +37,10 @@ def trim(pod: Mapping[str, Any]) -> dict[str, Any] | None:
         return None
     kept = {key: meta[key] for key in ("name", "namespace", "uid") if key in meta}
     addresses = [each["ip"] for each in status.get("podIPs") or () if each.get("ip")]
-    return {"metadata": kept, "status": {"addresses": addresses or [status["podIP"]]}}
+    trimmed: dict[str, Any] = {"addresses": addresses or [status["podIP"]]}
+    if restarts := sum(each.get("restartCount", 0) for each in status.get("containerStatuses") or ()):
+        trimmed["restarts"] = restarts
+    return {"metadata": kept, "status": trimmed}
 
 
 @dataclass(slots=True)
@@ -47,22 +50,31 @@ class PodNames:
     universe: IPv4Network
     domain: str
     _registered: dict[tuple[str, str], tuple[Named, ...]] = field(default_factory=dict)
+    _restarts: dict[tuple[str, str], int] = field(default_factory=dict)
 
     def applied(self, pod: Mapping[str, Any]) -> Iterator[tuple[bool, Named]]:
         """A trimmed pod is new or changed: the names to remove (False) and to register (True)."""
-        wanted = tuple(self._named(pod))
-        if wanted == self._registered.get(_key(pod), ()):
+        wanted, restarts = tuple(self._named(pod)), pod["status"].get("restarts", 0)
+        if wanted != self._registered.get(_key(pod), ()):
+            yield from self.deleted(pod)
+        elif restarts == self._restarts.get(_key(pod)):
             return
-        yield from self.deleted(pod)
+        # A new sandbox may get the address of the old one, whose lease took the names with it.
         if wanted:
-            self._registered[_key(pod)] = wanted
+            self._registered[_key(pod)], self._restarts[_key(pod)] = wanted, restarts
         for named in wanted:
             yield True, named
 
     def deleted(self, pod: Mapping[str, Any]) -> Iterator[tuple[bool, Named]]:
         """A pod was deleted, or is ignored now."""
+        self._restarts.pop(_key(pod), None)
         for named in self._registered.pop(_key(pod), ()):
             yield False, named
+
+    def find_stale(self, names: Iterable[tuple[str, str, str]]) -> list[Named]:
+        """After a complete list: those of this host's names that an earlier run registered for pods that are gone."""
+        current = {named for each in self._registered.values() for named in each}
+        return [named for named in map(Named._make, names) if named.holder.startswith(_HOLDER) and named not in current]
 
     def _named(self, pod: Mapping[str, Any]) -> Iterator[Named]:
         """The names of a pod, one for each address out of the ring."""
@@ -90,6 +102,8 @@ async def follow_pods(config: Config, node: str, service: NameService, universe:
                     changes = list(names.applied(pod))
                 case Deleted(pod):
                     changes = list(names.deleted(pod))
+                case Synced():
+                    changes = [(False, named) for named in names.find_stale(service.own_names())]
             for registers, named in changes:
                 _follow(service, registers, named, log)
 

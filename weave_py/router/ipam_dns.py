@@ -3,18 +3,23 @@
 Stored state is read before the mesh starts, so that peers never receive less than before. Names are served on the
 bridge's own address unless another is given. That address comes from the ring, once there is one: a lone router must
 not create a ring before the operator wants it.
+
+A name never outlives its address. Every lease ends in a commit of address allocation, whatever caused it. That commit
+deletes the stored names of the address, and `_remove_names` removes them from the mesh before the address can get a new
+holder. The scan of containers removes names earlier than that, and those of addresses without a lease.
 """
 
 import asyncio
+import functools
 import logging
 import random
 import secrets
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, ip_interface, summarize_address_range
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from host.containers import EXPOSED, Attached, scan, unseen
+from host.containers import EXPOSED, Attached, identifiers, scan, unseen
 from host.errors import HostError
 from ipam.inet6 import Families, ring_cidrs, ring_number
 from ipam.interfaces import Address, Cidr, IpamError, JournalError
@@ -26,6 +31,7 @@ from weave_py.log import prefixed
 from weave_py.router.agreement import Digest, digest, neighbour_ring, ring_digest
 from weave_py.router.dns_clients import mesh_hosts, neighbourhood
 from weave_py.router.exposure import ExposeError, Exposure
+from weave_py.router.stale_state import find_stale_leases, find_stale_names
 from weave_py.router.takeover import CONNECTIONS_FIRST_S, differences
 from weave_py.settings import Settings
 from weave_py.store.ipam import IpamJournal
@@ -92,7 +98,9 @@ class Services:
         self._name = name
         self._log = log
         self.peer_removed: Callable[[PeerName], None] = lambda name: None
+        # The containers on the bridge at the last scan, and others whose names must end with them.
         self._seen: set[str] = set()
+        self._watched: set[str] = set()
         self._local: tuple[IPv4Network, ...] = ()
         rng = random.Random(secrets.randbits(256))
         self.ipam: Ipam | None = None
@@ -105,12 +113,13 @@ class Services:
                 settings.ipalloc_init,
                 uid=uid,
                 mesh=_Mesh(mesh, unresolved),
-                journal=IpamJournal(store),
+                journal=IpamJournal(store, self._with_derived),
                 rng=rng,
                 log=prefixed(log, f"[allocator {format_peer_name(name)}]"),
                 lost=store.lost is not None,
                 reclaim=settings.ipalloc_reclaim,
                 peer_removed=self.report_removal,
+                released=self._remove_names,
             )
             exposure.families = self.families
         self.names: NameService | None = None
@@ -132,25 +141,25 @@ class Services:
     # --- start and stop ---
 
     async def load(self) -> None:
-        """Load the stored addresses, find those of containers, and join the gossip. Raises ServiceError."""
+        """Load the stored state, correct it by the containers on the bridge, join the gossip. Raises ServiceError."""
         try:
+            # Names come first, since the first commit of addresses may remove some.
+            if self.names is not None:
+                self.names.attach(self._mesh.channel)
+                await self.names.start(None)
             if self.ipam is not None:
                 await self.ipam.start(self._mesh.channel(CHANNEL, self.ipam))
-                await self._claim_found(self.ipam)
+            if self.ipam is not None or self.names is not None:
+                await self._adopt_containers()
         except (JournalError, IpamError) as error:
             raise ServiceError(str(error)) from error
 
     async def start(self) -> None:
         """Serve names, after `load` and the start of the exposure, before that of the mesh. Raises ServiceError."""
         try:
-            if self.names is not None:
-                self.names.attach(self._mesh.channel)
-                address = self._listen_address()
-                await self.names.start(address)
-                if address is not None:
-                    self._log.info("Listening for DNS queries on %s:%d", *address)
-        except (JournalError, IpamError) as error:
-            raise ServiceError(str(error)) from error
+            if self.names is not None and (address := self._listen_address()) is not None:
+                await self.names.listen(address)
+                self._log.info("Listening for DNS queries on %s:%d", *address)
         except OSError as error:
             raise ServiceError((self.names and self.names.problem) or str(error)) from error
 
@@ -229,14 +238,53 @@ class Services:
 
     # --- containers of this host ---
 
-    async def _claim_found(self, ipam: Ipam) -> None:
-        """Claim the addresses that containers of this host have already, whatever is stored."""
+    def _with_derived(self, addresses: Iterable[Address]) -> list[str]:
+        """Addresses of the ring as text, with their IPv6 addresses."""
+        families, texts = self.families(), list(map(str, addresses))
+        derived = (families.derived(ip_interface(text)) for text in texts)
+        return texts + [str(each.ip) for each in derived if each is not None]
+
+    def _remove_names(self, addresses: Iterable[Address]) -> None:
+        if self.names is not None:
+            self.names.release_addresses(self._with_derived(addresses))
+
+    async def _adopt_containers(self) -> None:
+        """Make leases and names match the containers on the bridge, before any peer or client sees them."""
+        bridge, proc, ipam, names = self._settings.bridge, self._settings.proc_path, self.ipam, self.names
+        owned = {} if ipam is None else dict(ipam.owned())
+        rows = [] if names is None else names.own_names()
+        # Most starts find no mismatch and need not read every process.
+        namespaces = functools.cache(lambda: identifiers(proc))
+
+        def identifiers_at(path: str) -> set[str]:
+            return namespaces().get(path, set())
+
+        def compare() -> tuple[list[Attached], bool, list[tuple[str, Address]], list[tuple[str, str, str]]]:
+            found = scan(bridge, proc)
+            leases = [] if ipam is None else find_stale_leases(owned, found, ipam.universe, identifiers_at)
+            complete = bool(rows) and not unseen(bridge, found)
+            return found, complete, leases, find_stale_names(rows, owned, found, identifiers_at)
+
         try:
-            found = await asyncio.to_thread(scan, self._settings.bridge, self._settings.proc_path)
+            found, complete, stale_leases, stale_names = await asyncio.to_thread(compare)
         except HostError as error:
             self._log.error("%s; the addresses of containers on this host are not claimed", error)
             return
         self._seen = {one.ident for one in found if one.ident != EXPOSED}
+        for ident, address in stale_leases:
+            self._log.warning("%s no longer holds %s: the stored state is older than the bridge", ident, address)
+        if ipam is not None:
+            self._claim_found(ipam, found, stale_leases)
+        if names is not None:
+            # These names must not wait for a commit, which fails on a full disk.
+            self._remove_names(address for _, address in stale_leases)
+            for hostname, container, text in stale_names:
+                names.delete(hostname=hostname, container=container, address=text)
+            if complete:
+                names.reconcile(self._seen, _texts(_addresses(found)))
+
+    def _claim_found(self, ipam: Ipam, found: Sequence[Attached], stale: Sequence[tuple[str, Address]]) -> None:
+        """Claim the addresses that containers of this host have already, whatever is stored."""
         if self._store.imported is not None:
             for line in differences(self._store.owned(), found):
                 self._log.warning("Taken over: %s", line)
@@ -247,11 +295,14 @@ class Services:
         ]
         if claims:
             self._log.info("Claiming %d addresses that are in use on this host", len(claims))
-            ipam.pre_claim(claims)
+        ipam.pre_claim(claims, stale)
 
     async def _look(self) -> None:
         """Free the addresses and remove the names of containers that are gone."""
-        bridge, proc = self._settings.bridge, self._settings.proc_path
+        bridge, proc, names = self._settings.bridge, self._settings.proc_path, self.names
+        if names is not None:
+            self._watched |= names.watched
+            names.watched.clear()
         found = await asyncio.to_thread(scan, bridge, proc)
         # If a port's namespace is not visible, its container may be any, so none counts as gone.
         if await asyncio.to_thread(unseen, bridge, found):
@@ -260,11 +311,26 @@ class Services:
         if self.ipam is not None:
             self.ipam.reconcile(live)
         containers = {ident for ident in live if ident != EXPOSED}
-        if self.names is not None:
-            for ident in self._seen - containers:
-                self.names.container_died(ident)
-            self.names.reconcile(containers, {str(address) for held in live.values() for address in held})
+        if names is not None:
+            gone = (self._seen - containers) | await self._find_ended(names, live)
+            # A container that registered a name during this scan may be newer than the scan.
+            for ident in gone - names.watched:
+                names.container_died(ident)
+            names.reconcile(containers, _texts(live))
         self._seen = containers
+
+    async def _find_ended(self, names: "NameService", live: Mapping[str, list[Address]]) -> set[str]:
+        """The watched containers that no longer exist. One that is not on the bridge may still run."""
+        self._watched -= live.keys()
+        if self._watched:
+            self._watched &= {container for _, container, _ in names.own_names()}
+        if not self._watched:
+            return set()
+        existing = set().union(*(await asyncio.to_thread(identifiers, self._settings.proc_path)).values())
+        # A holder whose address is in use exists, even under an identifier that no scan returns.
+        in_use, owned = _texts(live), {} if self.ipam is None else self.ipam.owned()
+        existing.update(ident for ident, held in owned.items() if any(str(c.addr) in in_use for c in held.cidrs))
+        return self._watched - existing
 
     # --- effects of the ring ---
 
@@ -402,3 +468,7 @@ def _addresses(found: Iterable[Attached]) -> dict[str, list[Address]]:
         held += [ring_number(address) for address in held if isinstance(address, IPv6Address)]
         live.setdefault(one.ident, []).extend(held)
     return live
+
+
+def _texts(live: Mapping[str, list[Address]]) -> set[str]:
+    return {str(address) for held in live.values() for address in held}

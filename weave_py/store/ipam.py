@@ -1,17 +1,25 @@
 """Stores the ring and the holders of addresses (`ipam.interfaces.Journal`).
 
-Each change is one transaction, so ring and holders always match.
+Each change is one transaction, so ring, holders and the names of their addresses always match.
 """
 
-from ipam.interfaces import Change, Cidr, IpamError, JournalError, Owned, Saved
+from collections.abc import Callable, Iterable
+
+from ipam.interfaces import Address, Change, Cidr, IpamError, JournalError, Owned, Saved
 from weave_py.store.store import Store, StoreError
 from weave_py.store.weave_net import Held
 
 
 class IpamJournal:
-    """The journal of address allocation. Both methods raise JournalError."""
+    """The journal of address allocation. Both methods raise JournalError.
 
-    def __init__(self, store: Store) -> None:
+    `with_derived` returns addresses as text, together with the IPv6 addresses that are derived from them.
+    """
+
+    def __init__(
+        self, store: Store, with_derived: Callable[[Iterable[Address]], Iterable[str]] = lambda each: map(str, each)
+    ) -> None:
+        self._with_derived = with_derived
         self._store = store
 
     def load(self) -> Saved | None:
@@ -37,7 +45,8 @@ class IpamJournal:
             ident: None if owned is None else Held(owned.is_container, tuple(map(str, owned.cidrs)))
             for ident, owned in change.owned.items()
         }
+        released = self._with_derived(change.released)
         try:
-            self._store.commit_addresses(change.ring, held, rejoins=change.rejoins)
+            self._store.commit_addresses(change.ring, held, rejoins=change.rejoins, released=released)
         except StoreError as error:
             raise JournalError(str(error)) from error

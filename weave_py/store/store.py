@@ -7,10 +7,11 @@ with its content. If our own file was damaged, a new one begins with a record of
 
 import os
 import sqlite3
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from dns.interfaces import EXTERNAL
 from mesh.names import PeerName, format_peer_name
 from weave_py.store import weave_net
 from weave_py.store.file import StateFile, StoreError
@@ -312,11 +313,17 @@ class Store:
         return {ident: weave_net.Held(bool(is_container), tuple(cidrs.split())) for ident, is_container, cidrs in rows}
 
     def commit_addresses(
-        self, ring: bytes | None, owned: Mapping[str, weave_net.Held | None], *, rejoins: bool = False
+        self,
+        ring: bytes | None,
+        owned: Mapping[str, weave_net.Held | None],
+        *,
+        rejoins: bool = False,
+        released: Iterable[str] = (),
     ) -> None:
         """Store a changed ring (None: unchanged) and changed holders (None: removed) in one durable transaction.
 
-        `rejoins`: the ring counts as lost until that of other peers arrives.
+        `rejoins`: the ring counts as lost until that of other peers arrives. `released`: addresses whose names are
+        deleted, so that no crash leaves a name without its lease.
         """
         with self.file.transaction() as connection:
             if ring is not None:
@@ -326,6 +333,8 @@ class Store:
                     connection.execute("DELETE FROM owned WHERE ident = ?", (ident,))
                 else:
                     _put(connection, "owned", ident, held.is_container, " ".join(held.cidrs))
+            rows = ((address, EXTERNAL) for address in released)
+            connection.executemany("DELETE FROM names WHERE address = ? AND container != ?", rows)
             if rejoins:
                 _put(connection, "facts", _LOST, _REJOINS)
         if rejoins:

@@ -1,0 +1,86 @@
+"""A name never outlives its address, in both families; names of external addresses stay."""
+
+import shutil
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from lab.net import run
+from lab.router import RANGE, Router, wait_until
+from tests.clusters import cluster, mesh_links
+
+FLAGS = ("--ipalloc-range6", "fd12:3456:789a::/64", "--dns-listen-address", "127.0.0.1:5353")
+
+
+def hostnames(router: Router) -> list[str]:
+    """The first label of each existing name, once for each of its addresses."""
+    entries = router.report()["DNS"]["Entries"] or ()
+    return [entry["Hostname"].partition(".")[0] for entry in entries if not entry["Tombstone"]]
+
+
+def test_freed_address_loses_its_names_on_all_hosts() -> None:
+    with cluster(ipam=RANGE, dns=True) as made:
+        made.start_all(2, *FLAGS)
+        made.await_links(mesh_links(2))
+        one, two = made.routers[1], made.routers[2]
+        job = made.attach(1)
+        one.weave("dns-add", job.namespace, "-h", "job.weave.local")
+        one.add_name("label.weave.local", "label", job.address)
+        one.weave("dns-add", "192.0.2.7", job.address, "-h", "static.weave.local")
+        wait_until("the names arrive", lambda: hostnames(two) == ["job", "job", "label", "static", "static"], 60)
+        one.demand("DELETE", f"/ip/{job.namespace}")
+        assert hostnames(one) == ["static", "static"]
+        wait_until("the names are removed", lambda: hostnames(two) == ["static", "static"], 60)
+
+
+def test_stored_names_end_in_the_transaction_that_frees_the_address() -> None:
+    """A router without the name service makes no second write, like one that crashes after the first."""
+    with cluster(ipam=RANGE, dns=True) as made:
+        router = made.start(1, [], *FLAGS)
+        job = made.attach(1)
+        router.weave("dns-add", job.namespace, "-h", "job.weave.local")
+        router.weave("dns-add", job.address, "-h", "static.weave.local")
+        router.stop()
+        made.dns = False
+        router = made.start(1, [], *FLAGS[:2])
+        router.demand("DELETE", f"/ip/{job.namespace}")
+        router.stop(kill=True)
+        with closing(sqlite3.connect(router.directory / "weavedata.sqlite")) as state:
+            assert state.execute("SELECT hostname FROM names").fetchall() == [("static.weave.local.",)]
+
+
+def test_bridge_wins_over_an_old_state_file() -> None:
+    with cluster(ipam=RANGE, dns=True) as made:
+        router = made.start(1, [], *FLAGS)
+        kept, job, ended = (made.attach(1, container=number) for number in (1, 2, 3))
+        for name, container in (("kept", kept), ("job", job), ("ended", ended)):
+            router.weave("dns-add", container.namespace, "-h", f"{name}.weave.local")
+        router.stop()
+        state, copy = router.directory / "weavedata.sqlite", made.directory / "copy"
+        shutil.copy(state, copy)
+        router = made.start(1, [], *FLAGS)
+        for container in (job, ended):
+            router.weave("detach", container.namespace)
+        successor = made.attach(1, container=4)
+        assert successor.addresses == job.addresses
+        router.stop()
+        shutil.copy(copy, state)
+        router = made.start(1, [], *FLAGS)
+        assert hostnames(router) == ["kept", "kept"]
+        owned = router.owned()
+        assert job.namespace not in owned
+        assert owned[successor.namespace] == [f"{job.address}/12"]
+
+
+@pytest.mark.slow
+def test_container_that_ends_between_two_scans_loses_its_names() -> None:
+    """Without address allocation no lease ends. A running container keeps its name even if it is not attached."""
+    with cluster(dns=True) as made:
+        router = made.start(1, [], *FLAGS[2:])
+        running, job = made.underlay.container(1), made.underlay.container(2)
+        router.weave("dns-add", "192.0.2.1", running, "-h", "running.weave.local")
+        router.weave("dns-add", "192.0.2.2", job, "-h", "job.weave.local")
+        run("ip", "netns", "del", job)
+        wait_until("the name is removed", lambda: "job" not in hostnames(router), 40)
+        assert hostnames(router) == ["running"]
