@@ -1,5 +1,7 @@
 """The state machine of one fast link: heartbeats, their acknowledgement, and whether the link may carry frames.
 
+A link is established when the peer has acknowledged one of our heartbeats and we have received one of its own.
+
 Between routers of this project a heartbeat is sent every two seconds. After twelve seconds without any a link is
 silent; two in a row end that. Each side tells the other whether it receives heartbeats, so both stop using a path that
 works in one direction only. They tell it over the control connection, which still passes then, and in heartbeats, since
@@ -13,6 +15,7 @@ fragmented, so it detects a path MTU that is too small. No sockets and no clock.
 from typing import Protocol
 
 from fastdp.codec import IPV6_MORE_BYTES, OVERHEAD_BYTES, Cause, Control, is_heartbeat, said_heard
+from overlay.timer import HoldTimer
 
 FAST_HEARTBEAT_S = 0.5
 SLOW_HEARTBEAT_S = 10.0
@@ -24,6 +27,7 @@ OUR_TIMEOUT_S = 12.0
 _CLOSE_S = 2.5 * OUR_HEARTBEAT_S
 _HEARTBEATS_TO_RECOVER = 2
 _ASK_S = 1.0
+_OVERDUE_S = 1.5 * OUR_HEARTBEAT_S
 
 
 class LinkEffects(Protocol):
@@ -78,10 +82,11 @@ class FastLink:
         self._encrypted = esp is not None
         self._renewed = 0.0
         self._beat_at: float | None = None
-        self._timeout_at: float | None = None
+        hold_s = OUR_TIMEOUT_S if ours else TIMEOUT_S
+        self._hold = HoldTimer(hold_s, hold_s / 4)
         self._ask_at: float | None = None
         self._beaten = 0.0
-        self._acknowledged = False
+        self._acknowledged_by_peer = False
         self._receiving = True
         self._heard = True
         self._barred = self._barred_there = Cause.NOTHING
@@ -119,7 +124,7 @@ class FastLink:
     def confirm(self, now: float) -> None:
         """The mesh added the connection."""
         self.confirmed = True
-        self._timeout_at = now + self._patience
+        self._hold.restart(now)
         self._renewed = now
         if self._keyed:
             self._beat(now)
@@ -133,18 +138,39 @@ class FastLink:
         """Handle a special frame from the peer; returns whether it was a heartbeat of this connection."""
         if not self.confirmed or not is_heartbeat(frame, self._uid):
             return False
-        if not self._acknowledged:
-            self._acknowledged = True
+        first = self._last_beat is None
+        if first:
             self._effects.send_control(Control.HEARTBEAT_ACK, b"")
         close = self._last_beat is not None and now - self._last_beat <= _CLOSE_S
         self._last_beat = now
-        self._timeout_at = now + self._patience
+        self._hold.restart(now)
         self._ask_at = now + OUR_TIMEOUT_S / 2 if self._ours else None
         if self._ours:
             self._hear(said_heard(frame), now)
         if not self._receiving and (close or not self._ours):
             self._receive(True, now)
+        if first and self._keyed and not self._acknowledged_by_peer:
+            # The peer may have dropped our earlier heartbeats, since it did not know the connection yet.
+            self._beat_at = now
+        self._establish(now)
         return True
+
+    def is_overdue(self, now: float) -> bool:
+        """Whether an established link to a router of this project has missed a heartbeat."""
+        return self._ours and self.established and now - (self._last_beat or 0.0) > _OVERDUE_S
+
+    def probe_answered(self, now: float) -> None:
+        """The peer's kernel returned a probe: frames of the full MTU pass both ways, even if its router is stopped."""
+        self._hold.restart(now)
+        self._hear(True, now)
+        if not self._receiving:
+            self._receive(True, now)
+
+    def _establish(self, now: float) -> None:
+        if self._acknowledged_by_peer and self._last_beat is not None and not self.established:
+            self.established = True
+            self._beat_at = now + self._interval
+            self._effects.established()
 
     def _hear(self, said: bool | None, now: float) -> None:
         if said is not None:
@@ -155,10 +181,8 @@ class FastLink:
     def control(self, tag: int, payload: bytes, now: float) -> None:
         """Handle a private control message; unknown ones are ignored."""
         if tag == Control.HEARTBEAT_ACK:
-            if self._keyed and not self.established:
-                self.established = True
-                self._beat_at = now + self._interval
-                self._effects.established()
+            self._acknowledged_by_peer = self._keyed
+            self._establish(now)
         elif tag == Control.HEALTH and payload and self._ours:
             self._barred_there = Cause.RELAYS if payload[1:2] == bytes((Cause.RELAYS,)) else Cause.NOTHING
             # A heartbeat's statement is newer than a message that may have been delayed.
@@ -178,13 +202,13 @@ class FastLink:
 
     def next_timer(self) -> float | None:
         """The time for the next `tick`, None for never."""
-        return min((at for at in (self._beat_at, self._timeout_at, self._ask_at) if at is not None), default=None)
+        return min((at for at in (self._beat_at, self._hold.at, self._ask_at) if at is not None), default=None)
 
     def tick(self, now: float) -> None:
         """Time has passed."""
-        if self._timeout_at is not None and now >= self._timeout_at:
-            # The next heartbeat sets these times again.
-            self._timeout_at = self._ask_at = None
+        if self._hold.expire(now):
+            # The next heartbeat sets this time again.
+            self._ask_at = None
             self._receive(False, now)
         if self._ask_at is not None and now >= self._ask_at:
             self._ask_at = now + _ASK_S
@@ -194,13 +218,10 @@ class FastLink:
 
     def stop(self) -> None:
         """Stop all timers."""
-        self._beat_at = self._timeout_at = self._ask_at = None
+        self._beat_at = self._ask_at = None
+        self._hold.stop()
 
     # --- reactions ---
-
-    @property
-    def _patience(self) -> float:
-        return OUR_TIMEOUT_S if self._ours else TIMEOUT_S
 
     @property
     def _interval(self) -> float:

@@ -1,4 +1,4 @@
-"""The timer of a link: the link says when it wants to be called, the event loop calls it."""
+"""The timers of a link: its hold timer, and the alarm by which the event loop calls the link when it is due."""
 
 from collections.abc import Callable
 from math import inf
@@ -25,6 +25,37 @@ class Loop(Protocol):
     def time(self) -> float: ...
 
     def call_at(self, when: float, callback: Callable[[], None]) -> Handle: ...
+
+
+class HoldTimer:
+    """Expires `hold_s` after the peer's last heartbeat. `at` is the time for the next `expire`, None while stopped.
+
+    A router that was suspended has its peers' heartbeats in its sockets, but its timers may fire first. The last
+    `grace_s` therefore begin only when the router runs again.
+    """
+
+    def __init__(self, hold_s: float, grace_s: float) -> None:
+        self._hold_s = hold_s
+        self._grace_s = grace_s
+        self._in_grace = False
+        self.at: float | None = None
+
+    def restart(self, received_at: float) -> None:
+        """Count from the time at which a heartbeat arrived."""
+        self._in_grace = False
+        self.at = received_at + self._hold_s - self._grace_s
+
+    def expire(self, now: float) -> bool:
+        """Whether the timer expires now; it is stopped then."""
+        if self.at is None or now < self.at:
+            return False
+        expired, self._in_grace = self._in_grace, True
+        self.at = None if expired else now + self._grace_s
+        return expired
+
+    def stop(self) -> None:
+        """Stop the timer until the next `restart`."""
+        self.at = None
 
 
 class Alarm:

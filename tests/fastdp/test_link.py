@@ -78,6 +78,51 @@ def test_establishing(side: Side) -> None:
     assert side.heard[1:] == ["established"] and side.link.trouble == ""
 
 
+def test_acknowledgement_without_a_received_heartbeat_establishes_nothing(side: Side) -> None:
+    side.link.confirm(0.0)
+    side.link.control(Control.HEARTBEAT_ACK, b"", 0.1)
+    side.until(5.0)
+    assert not side.link.established and side.heard == []
+    side.receive()
+    assert side.heard == [(Control.HEARTBEAT_ACK, b""), "established"]
+
+
+@pytest.mark.parametrize("seconds", [11.0, 12.0, 30.0, 60.0, 120.0])
+def test_suspended_router_does_not_declare_its_peer_silent(side: Side, seconds: float) -> None:
+    side.establish()
+    side.now = seconds
+    side.link.tick(side.now)
+    side.until(seconds + 1.0)
+    side.receive()
+    side.until(seconds + 6.0)
+    assert side.link.changes == 0
+
+
+def test_suspended_router_detects_a_peer_that_stays_silent(side: Side) -> None:
+    side.establish()
+    side.link.tick(120.0)
+    side.until(135.0)
+    assert "nothing is received" in side.link.trouble
+
+
+def test_answered_kernel_probes_keep_a_link_to_a_suspended_peer() -> None:
+    side = Side(ours=True)
+    side.establish()
+    assert not side.link.is_overdue(2.5)
+    for second in range(4, 60):
+        side.until(second)
+        assert side.link.is_overdue(second)
+        side.link.probe_answered(second)
+    assert side.link.changes == 0
+    side.until(80.0)
+    side.link.control(Control.HEALTH, b"\0", 80.0)
+    assert side.link.trouble
+    side.link.probe_answered(80.0)
+    assert not side.link.trouble
+    side.receive()
+    assert not side.link.is_overdue(81.0)
+
+
 def test_nothing_counts_before_confirm(side: Side) -> None:
     assert not side.link.heartbeat(heartbeat(UID, MTU), 0.0)
     assert side.heard == []
