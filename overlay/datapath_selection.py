@@ -9,6 +9,7 @@ Source: docs/protocol/gossip.md, "Overlay control".
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Protocol, runtime_checkable
 
 from mesh.interfaces import AttrValue, ConnectionEvents, ConnectionParams, OverlayError
 from mesh.names import PeerName, peer_label
@@ -18,6 +19,14 @@ OVERLAYS_FEATURE = "Overlays"
 CONTROL_TAG = 7
 LEGACY_TAGS = (1, 2, 3)
 _MAX_FORWARDERS = 256
+
+
+@runtime_checkable
+class Standby(Protocol):
+    """A forwarder that has work to do when it takes over from another."""
+
+    def selected(self) -> None:
+        """The forwarder carries the connection's frames from now on."""
 
 
 @dataclass(slots=True)
@@ -198,7 +207,11 @@ class DataPathConnection:
 
     def slot_healthy(self, index: int, health: bool) -> None:
         if not self._stopped and self.slots[index].on_hold == health:
-            self.slots[index].on_hold = not health
+            slot = self.slots[index]
+            slot.on_hold = not health
+            if not health and slot.forwarder is not None and not slot.forwarder.in_kernel:
+                # The kernel's data path writes its own line.
+                self._switch.log.info("overlay_switch ->[%s] %s %s", self.label, slot.name, slot.forwarder.reason)
             self._choose()
 
     def send_control(self, index: int, tag: int, payload: bytes) -> None:
@@ -217,10 +230,12 @@ class DataPathConnection:
             self._switch.changed()
             self._events.failed(OverlayError(f"no working forwarders to {self.label}"))
             return
+        slot = self.slots[best]
         if best != self._best:
             self._best = best
             self._switch.changed()
-        slot = self.slots[best]
+            if isinstance(slot.forwarder, Standby):
+                slot.forwarder.selected()
         if slot.established and slot.name != self._said:
             self._said = slot.name
             self._switch.log.info("overlay_switch ->[%s] using %s", self.label, slot.name)

@@ -16,7 +16,7 @@ _TTL = 64
 _ICMP_PROTOCOL = 1
 _ICMPV6_PROTOCOL = 58
 _QUOTED = 8
-_IPV6_MIN_MTU = 1280
+IPV6_MIN_MTU = 1280
 _ICMPV6_ERRORS = range(128)
 
 
@@ -41,7 +41,7 @@ def packet_too_big(frame: bytes, mtu: int) -> bytes | None:
 
     None for other frames, for ICMP errors, and if `mtu` is below the minimum of IPv6.
     """
-    if not is_ipv6(frame) or mtu < _IPV6_MIN_MTU:
+    if not is_ipv6(frame) or mtu < IPV6_MIN_MTU:
         return None
     packet = frame[ETHERNET_HEADER:]
     source, destination = packet[8:24], packet[24:40]
@@ -53,7 +53,7 @@ def packet_too_big(frame: bytes, mtu: int) -> bytes | None:
     # The error's source must be a single host's address, not a group's.
     if destination[0] == 0xFF:
         return None
-    body = packet[: _IPV6_MIN_MTU - IPV6_HEADER - _ICMP6.size]
+    body = packet[: IPV6_MIN_MTU - IPV6_HEADER - _ICMP6.size]
     icmp = _ICMP6.pack(2, 0, 0, mtu) + body
     pseudo = destination + source + struct.pack(">II", len(icmp), _ICMPV6_PROTOCOL)
     icmp = icmp[:2] + checksum(pseudo + icmp).to_bytes(2, "big") + icmp[4:]

@@ -9,43 +9,49 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from math import inf
 
 from mesh.interfaces import AttrValue, ConnectionParams, OverlayError
 from mesh.names import PeerName, peer_label
-from mesh.scheduler import stretch, until_beat
+from mesh.scheduler import until_beat
 from overlay.frames import ETHERNET_HEADER, frames_of, ipv4_header, is_ipv6, is_special
-from overlay.icmp import frag_needed, packet_too_big
+from overlay.icmp import IPV6_MIN_MTU, frag_needed, packet_too_big
 from overlay.interfaces import ForwarderEvents, FrameSink, Topology
 from overlay.timer import Alarm
 from sleeve.datagram import FRAME_OVERHEAD, DatagramError
-from sleeve.fragment import fragment
-from sleeve.link import RARE_HEARTBEAT_S, SLOW_HEARTBEAT_S, Address, Control, SleeveLink
+from sleeve.fragment import fragment, fragment6
+from sleeve.link import SLOW_HEARTBEAT_S, Address, SleeveLink
 from sleeve.path import Channel, PacketPath
-from sleeve.pmtu import PathMtu
+from sleeve.pmtu import MIN_MTU, PathMtu
+from sleeve.udp import interface_mtu, path_mtu
 
 # The feature that names another cipher than secretbox. It is used if both ends announce it.
 CIPHER_FEATURE = "SleeveCipher"
-# The feature of routers that request missing heartbeats, and send some on request.
-HEARTBEATS_FEATURE, ON_REQUEST = "SleeveHeartbeats", "on-request"
 # The previous key is accepted for this time. A peer that has not confirmed the new key by then is gone.
 _OLD_KEY_S = 60.0
 _PROBE_WAIT_S_PER_LINK, _PROBE_WAIT_MAX_S = 0.02, 0.3
 # The next round of heartbeats has come within this time, also if its timer is late.
-_NEXT_BEAT_S = 1.5 * RARE_HEARTBEAT_S
+_NEXT_BEAT_S = 1.5 * SLOW_HEARTBEAT_S
+# Each round checks the path MTU of all links in use, and of this many idle ones, which take turns.
+_IDLE_CHECKS = 4
+# Oversize frames wait this long for a check of a reduced path MTU, and at most so many of them.
+_OVERSIZE_WAIT_S, _OVERSIZE_FRAMES = 1.0, 64
+# After such a check, further oversize frames are refused without another one for this time.
+_OVERSIZE_CHECK_S = 0.25
 _UDP_HEADER = 8
 _IPV4_HEADER = 20
 _IPV6_HEADER = 40
 
 
 class SleeveForwarder:
-    """Sleeve on one connection (`overlay.interfaces.Forwarder`, `LinkEffects`, `ChannelEvents`)."""
+    """Sleeve on one connection (`overlay.interfaces.Forwarder`, `Standby`, `LinkEffects`, `ChannelEvents`)."""
 
     def __init__(self, path: "SleeveDataPath", params: ConnectionParams, events: ForwarderEvents) -> None:
         self._path = path
         self._events = events
         self.peer = params.remote
         self._label = peer_label(params.remote, params.remote_nickname)
-        self.requests_heartbeats = params.features.get(HEARTBEATS_FEATURE) == ON_REQUEST
+        self._local = params.local_address[0]
         cipher = path.packets.cipher
         self._channel = path.packets.channel(
             params.remote,
@@ -68,6 +74,11 @@ class SleeveForwarder:
         self._stopped = False
         self._old_key: asyncio.TimerHandle | None = None
         self._sealed_before = 0
+        # The channel's `bytes-out` at the last round, plus the special frames since then.
+        self._bytes_accounted = 0
+        self._oversize: list[tuple[PeerName, PeerName, bytes, bool]] = []
+        self._oversize_timer: asyncio.TimerHandle | None = None
+        self._refused_at = -inf
 
     @property
     def channel(self) -> Channel:
@@ -95,6 +106,11 @@ class SleeveForwarder:
         self.link.control(tag, payload, self._path.now())
         self._settle()
 
+    def selected(self) -> None:
+        # The cause that ended another data path may be a smaller path MTU.
+        if self.link.established and not self._stopped:
+            self.check_mtu(self._path.now())
+
     def new_key(self, key: bytes) -> None:
         if self._old_key is not None:
             self._old_key.cancel()
@@ -117,6 +133,9 @@ class SleeveForwarder:
         self._stopped = True
         if self._old_key is not None:
             self._old_key.cancel()
+        if self._oversize_timer is not None:
+            self._oversize_timer.cancel()
+        self._oversize.clear()
         self.link.stop()
         self._alarm.stop()
         self._path.unregister(self)
@@ -131,7 +150,7 @@ class SleeveForwarder:
 
     @property
     def reason(self) -> str:
-        return "" if self.link.established else "no answer to heartbeats yet"
+        return self.link.trouble
 
     def attrs(self) -> Mapping[str, AttrValue]:
         attrs: dict[str, AttrValue] = {"name": "sleeve", "mtu": self.mtu.mtu}
@@ -150,33 +169,75 @@ class SleeveForwarder:
             # The peer would take such a frame for a control frame of ours.
             channel.note("foreign-special")
             return
+        if len(frame) <= self.mtu.mtu + ETHERNET_HEADER:
+            self._send_fitting(source, destination, frame)
+            return
+        for each in frames_of(frame):
+            self._send_any_size(source, destination, each, broadcast, may_wait=True)
+        self._settle()
+
+    # --- frames that may exceed the path MTU ---
+
+    def _send_fitting(self, source: PeerName, destination: PeerName, frame: bytes) -> None:
         header = ipv4_header(frame)
-        mtu = self.mtu.mtu
-        fitting = mtu + ETHERNET_HEADER
-        fits = len(frame) <= fitting
-        if header is None:
-            if not fits and not broadcast and is_ipv6(frame):
-                for each in frames_of(frame):
-                    self._answer(source, destination, packet_too_big(each, mtu) if len(each) > fitting else None)
-            channel.send(source, destination, frame, df=False)
-        elif header.df:
-            for each in (frame,) if fits else frames_of(frame):
-                if len(each) <= fitting:
-                    channel.send(source, destination, each, df=True)
-                elif broadcast:
-                    channel.note("too-big-broadcast")
-                else:
-                    self._answer(source, destination, frag_needed(each, mtu))
+        df = header is not None and (header.df or not self.link.fragments_pass)
+        self._channel.send(source, destination, frame, df=df)
+
+    def _send_any_size(
+        self, source: PeerName, destination: PeerName, frame: bytes, broadcast: bool, *, may_wait: bool
+    ) -> None:
+        channel, mtu, size = self._channel, self.mtu.mtu, len(frame) - ETHERNET_HEADER
+        if size <= mtu:
+            self._send_fitting(source, destination, frame)
+            return
+        header, v6 = ipv4_header(frame), is_ipv6(frame)
+        # IPv6 senders go no lower than its minimum: a smaller link has to fragment (RFC 8200, section 5).
+        refused = header.df if header is not None else v6 and size > IPV6_MIN_MTU and not broadcast
+        if refused and may_wait and self._await_check():
+            if len(self._oversize) < _OVERSIZE_FRAMES:
+                self._oversize.append((source, destination, frame, broadcast))
+            else:
+                channel.note("too-big")
+        elif header is None:
+            if refused:
+                self._answer(source, destination, packet_too_big(frame, max(mtu, IPV6_MIN_MTU)))
+            # The kernel fragments datagrams to the size that it knows, which a reduced path may not carry.
+            pieces = fragment6(frame, mtu) if v6 and (self.mtu.reduced or mtu < IPV6_MIN_MTU) else []
+            for piece in pieces or (frame,):
+                channel.send(source, destination, piece, df=False)
+        elif refused and broadcast:
+            channel.note("too-big-broadcast")
+        elif refused:
+            self._answer(source, destination, frag_needed(frame, mtu))
         elif self.link.fragments_pass:
             channel.send(source, destination, frame, df=False)
-        elif fits:
-            channel.send(source, destination, frame, df=True)
         else:
-            for each in frames_of(frame):
-                for piece in fragment(each, mtu) if len(each) > fitting else (each,):
-                    channel.send(source, destination, piece, df=True)
+            for piece in fragment(frame, mtu):
+                channel.send(source, destination, piece, df=True)
             self.link.fragmented(self._path.now())
-            self._settle()
+
+    def _await_check(self) -> bool:
+        """Check a reduced path MTU before a frame is refused; returns whether the frame has to wait for the result.
+
+        A sender caches an ICMP error for ten minutes, so none may report the size of a path that has healed.
+        """
+        now = self._path.now()
+        if self._oversize_timer is None and now - self._refused_at >= _OVERSIZE_CHECK_S:
+            self.link.read_kernel_mtus(now)
+            if self.mtu.reduced:
+                self.link.check_mtu(now)
+                self._oversize_timer = self._path.loop.call_later(_OVERSIZE_WAIT_S, self._release_oversize)
+            else:
+                self._refused_at = now
+        return self._oversize_timer is not None
+
+    def _release_oversize(self) -> None:
+        if self._oversize_timer is not None:
+            self._oversize_timer.cancel()
+        waiting, self._oversize, self._oversize_timer = self._oversize, [], None
+        self._refused_at = self._path.now()
+        for source, destination, frame, broadcast in waiting:
+            self._send_any_size(source, destination, frame, broadcast, may_wait=False)
 
     def _answer(self, source: PeerName, destination: PeerName, answer: bytes | None) -> None:
         """Deliver an ICMP error as if the frame's destination had sent it."""
@@ -188,6 +249,7 @@ class SleeveForwarder:
 
     def send_special(self, frame: bytes, df: bool) -> None:
         if self.link.remote is not None:
+            self._bytes_accounted += self._channel.overhead + FRAME_OVERHEAD + len(frame)
             self._channel.send_alone(self._path.ourself, self.peer, frame, df)
 
     def send_control(self, tag: int, payload: bytes) -> None:
@@ -197,8 +259,22 @@ class SleeveForwarder:
         self._path.changes += 1
         self._events.established()
 
-    def failed(self, error: Exception) -> None:
-        self._events.failed(error)
+    def healthy(self, health: bool) -> None:
+        self._path.changes += 1
+        if health:
+            self._log("works again")
+        self._events.healthy(health)
+
+    def kernel_mtus(self) -> tuple[int, int] | None:
+        remote = self.link.remote
+        if remote is None:
+            return None
+        # The connection's address may no longer be ours; the channel then lets the kernel choose one, too.
+        for local in (self._local, None):
+            cached = path_mtu(remote, local)
+            if cached is not None:
+                return interface_mtu(remote, local) or cached, cached
+        return None
 
     def mtu_verified(self, mtu: int) -> None:
         self._log("Effective MTU verified at %d", mtu)
@@ -209,15 +285,20 @@ class SleeveForwarder:
     def silence(self) -> float:
         return self._channel.silence()
 
-    def beat(self, now: float) -> None:
-        """A round of heartbeats: send ours if the link works, and look for the peer's."""
-        link = self.link
-        if link.established and link.remote is not None:
-            self._channel.send_alone(self._path.ourself, self.peer, link.heartbeat, True)
-        link.heard(now - self.silence())
-        if self.requests_heartbeats and link.misses_heartbeats(now):
-            self.send_control(Control.HEARTBEAT_REQUEST, b"")
+    # --- calls from the data path's round ---
+
+    def beat(self, now: float) -> bool:
+        """Send a heartbeat. Returns whether the frames since the last round may have filled a large datagram."""
+        self.link.heartbeat_round(now)
         self._alarm.arm()
+        sent = self._channel.counts.get("bytes-out", 0)
+        in_use, self._bytes_accounted = sent - self._bytes_accounted > MIN_MTU, sent
+        return in_use
+
+    def check_mtu(self, now: float) -> None:
+        """Confirm the path MTU, and probe for a larger one."""
+        self.link.check_mtu(now)
+        self._settle()
 
     # --- events of the channel ---
 
@@ -230,7 +311,7 @@ class SleeveForwarder:
 
     def too_big(self, path_mtu: int) -> None:
         if not self._stopped:
-            self.link.too_big(path_mtu, self._path.now())
+            self.link.read_kernel_mtus(self._path.now())
             self._settle()
 
     def malformed(self, error: DatagramError, sender: Address, number: int) -> None:
@@ -254,11 +335,13 @@ class SleeveForwarder:
             self._limits = limits
             self._path.changes += 1
             self._channel.limit(*limits)
+        if self._oversize and not self.mtu.probing:
+            self._release_oversize()
         self._alarm.arm()
 
 
 class SleeveDataPath:
-    """All sleeve links (`overlay.interfaces.DataPath`). `peers` gives the size of the mesh."""
+    """All sleeve links (`overlay.interfaces.DataPath`)."""
 
     name = "sleeve"
 
@@ -269,9 +352,8 @@ class SleeveDataPath:
         packets: PacketPath,
         *,
         log: logging.Logger,
-        peers: Callable[[], int] = lambda: 0,
+        peers: Callable[[], int] | None = None,
     ) -> None:
-        self._peers = peers
         self.loop = loop
         self.ourself = topology.ourself
         self.log = log
@@ -314,8 +396,7 @@ class SleeveDataPath:
 
     def features(self) -> Mapping[str, str]:
         """The features to announce."""
-        cipher = {CIPHER_FEATURE: self.packets.cipher} if self.packets.cipher else {}
-        return {HEARTBEATS_FEATURE: ON_REQUEST, **cipher}
+        return {CIPHER_FEATURE: self.packets.cipher} if self.packets.cipher else {}
 
     def diagnostics(self) -> object:
         """None: Weave Net's report had nothing about sleeve."""
@@ -330,16 +411,20 @@ class SleeveDataPath:
         self.packets.flush()
 
     def _beat(self) -> None:
-        """Send the heartbeats of all links that work: one wake-up for all."""
+        """Send the heartbeats of all links, and check path MTUs: one wake-up for all."""
         self._wait_to_beat()
         now = self.now()
+        idle = []
         for each in self.links():
-            each.beat(now)
+            if each.beat(now):
+                each.check_mtu(now)
+            elif not each.reason:
+                idle.append(each)
+        for each in sorted(idle, key=lambda each: each.link.checked_at)[:_IDLE_CHECKS]:
+            each.check_mtu(now)
 
     def _wait_to_beat(self) -> None:
-        rare = stretch(self._peers()) > 1 and all(each.requests_heartbeats for each in self._links.values())
-        wait = until_beat(RARE_HEARTBEAT_S if rare else SLOW_HEARTBEAT_S, time.time())
-        self._beats = self.loop.call_later(wait, self._beat)
+        self._beats = self.loop.call_later(until_beat(SLOW_HEARTBEAT_S, time.time()), self._beat)
 
     def close(self) -> None:
         """Close the sockets; links are stopped by their connections."""

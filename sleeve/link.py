@@ -2,30 +2,29 @@
 
 It has no sockets and no clock: every event carries the time, effects go to a `LinkEffects`. Only the dialling side
 knows the peer's UDP address; the accepting side learns it from the first valid heartbeat. Both follow a peer whose
-address changes. Source: docs/protocol/sleeve.md, "Heartbeats" and "Path MTU".
+address changes. A link is established when heartbeats have passed in both directions. A silent link is put on hold
+and keeps sending heartbeats, so it returns if fastdp has kept the connection alive.
+Source: docs/protocol/sleeve.md, "Heartbeats" and "Path MTU".
 """
 
 from enum import IntEnum
+from math import inf
 from typing import Protocol
 
 from mesh.names import PeerName
 from overlay.frames import ETHERNET_HEADER
-from sleeve.pmtu import PathMtu, Probe
+from overlay.timer import HoldTimer
+from sleeve.pmtu import PathMtu
 
 # Interval of heartbeats until the peer answers, doubled each time. The peer may not know the connection at first.
 FIRST_HEARTBEAT_S = 0.02
 FAST_HEARTBEAT_S = 0.5
 SLOW_HEARTBEAT_S = 10.0
-# In a large mesh whose routers request missing heartbeats. It is short enough to keep the entries of NAT gateways.
-RARE_HEARTBEAT_S = 20.0
 HEARTBEAT_TIMEOUT_S = 60.0
-# After this silence heartbeats are requested. The peer sends so many that a link bears as much loss as with slow ones.
-_MISSED_S = RARE_HEARTBEAT_S + 5.0
-_REQUESTED_HEARTBEATS, _REQUESTED_HEARTBEAT_S = 4, 3.0
+_GRACE_S = 5.0
 FRAGMENT_TEST_INTERVAL_S = 300.0
 HEARTBEAT_SIZE = ETHERNET_HEADER + 8
 FRAGMENT_TEST_SIZE = 60001
-PMTU_TRIGGER_SIZE = 60000
 _HEADER = bytes(ETHERNET_HEADER)
 
 Address = tuple[str, int]
@@ -37,8 +36,6 @@ class Control(IntEnum):
     ESTABLISHED = 1
     FRAGMENTED = 2
     MTU_VERIFIED = 3
-    # Only to peers that announce it.
-    HEARTBEAT_REQUEST = 4
 
 
 class LinkEffects(Protocol):
@@ -51,13 +48,16 @@ class LinkEffects(Protocol):
         """Send a private control message over the mesh connection."""
 
     def established(self) -> None:
-        """The peer receives our datagrams."""
+        """Datagrams pass in both directions."""
 
-    def failed(self, error: Exception) -> None:
-        """The link has failed for good."""
+    def healthy(self, health: bool) -> None:
+        """The peer's heartbeats have timed out (False), or arrive again (True)."""
+
+    def kernel_mtus(self) -> tuple[int, int] | None:
+        """The MTU of the interface to the peer and the kernel's path MTU, in bytes; None without a route."""
 
     def mtu_verified(self, mtu: int) -> None:
-        """The search for the path MTU has ended."""
+        """Path MTU discovery has ended with a new result."""
 
     def moved(self, remote: Address) -> None:
         """The peer's address, from now on."""
@@ -71,18 +71,11 @@ def heartbeat(connection_uid: int) -> bytes:
     return _HEADER + connection_uid.to_bytes(8, "big")
 
 
-class SleeveTimeoutError(Exception):
-    """The peer was silent for too long."""
-
-    def __init__(self) -> None:
-        super().__init__("timed out waiting for UDP heartbeat")
-
-
 class SleeveLink:
     """The state of one link. `remote` is the peer's UDP address, None until it is known.
 
-    Once it works, the data path sends its `heartbeat`, with those of all others. `probe_wait`: the least number of
-    seconds that the peer gets to acknowledge a probe of the path MTU.
+    Once it works, its heartbeats are sent in the data path's rounds. `probe_wait`: the least number of seconds before
+    a probe of the path MTU is repeated.
     """
 
     def __init__(
@@ -103,20 +96,30 @@ class SleeveLink:
         self.confirmed = False
         self.established = False
         self.fragments_pass = False
-        self._acknowledged = False
-        self._requested = 0
+        self.silent = False
+        # When the last check of the path MTU began.
+        self.checked_at = -inf
+        self._acknowledged_by_peer = False
+        self._received_at = -inf
+        self._verified_mtu: int | None = None
         self._interval = FIRST_HEARTBEAT_S
+        self._hold = HoldTimer(HEARTBEAT_TIMEOUT_S, _GRACE_S)
         self._heartbeat_at: float | None = None
-        self._timeout_at: float | None = None
         self._fragment_test_at: float | None = None
-        self._probe_at: float | None = None
+
+    @property
+    def trouble(self) -> str:
+        """Why the link carries no frames; empty if it may."""
+        if self.silent:
+            return "timed out waiting for UDP heartbeat"
+        return "" if self.established else "no answer to heartbeats yet"
 
     # --- events ---
 
     def confirm(self, now: float) -> None:
         """The mesh added the connection."""
         self.confirmed = True
-        self._timeout_at = now + HEARTBEAT_TIMEOUT_S
+        self._hold.restart(now)
         if self.remote is not None:
             self._beat(now)
 
@@ -133,20 +136,26 @@ class SleeveLink:
     def control(self, tag: int, payload: bytes, now: float) -> None:
         """Handle a private control message; unknown ones are ignored."""
         if tag == Control.ESTABLISHED:
-            self._on_established()
+            self._acknowledged_by_peer = True
+            self._establish(now)
         elif tag == Control.FRAGMENTED:
             self.fragments_pass = True
         elif tag == Control.MTU_VERIFIED and len(payload) >= 2:
-            self._follow(self.path.acknowledged(int.from_bytes(payload[:2], "big")), now)
-        elif tag == Control.HEARTBEAT_REQUEST and self.established and not self._requested:
-            self._requested = _REQUESTED_HEARTBEATS
-            self._beat(now)
+            self.path.acknowledged(int.from_bytes(payload[:2], "big"), now)
+            self._report_mtu()
 
-    def too_big(self, path_mtu: int, now: float) -> None:
-        """The kernel refused a datagram; `path_mtu` bytes of IP packet would have fit."""
-        probe = self.path.reported(path_mtu)
-        if probe is not None:
-            self._follow(probe, now)
+    def read_kernel_mtus(self, now: float) -> None:
+        """Follow the MTU of the interface to the peer, for example after the kernel has refused a datagram."""
+        mtus = self._effects.kernel_mtus()
+        if mtus is not None:
+            self.path.set_kernel_mtus(*mtus, now)
+
+    def check_mtu(self, now: float) -> None:
+        """Confirm the path MTU, and probe for a larger one."""
+        if self.established and not self.silent:
+            self.checked_at = now
+            self.read_kernel_mtus(now)
+            self.path.check(now)
 
     def fragmented(self, now: float) -> None:
         """A frame had to be cut to pieces here: the underlay may do that for us, if its fragments arrive.
@@ -156,69 +165,82 @@ class SleeveLink:
         if self.established and self._fragment_test_at is None:
             self._test_fragments(now)
 
-    def heard(self, at: float) -> None:
-        """The last heartbeat that the link was not told of came at this time."""
-        if self._timeout_at is not None:
-            self._timeout_at = max(self._timeout_at, at + HEARTBEAT_TIMEOUT_S)
-
-    def misses_heartbeats(self, now: float) -> bool:
-        """Whether one of the peer's is overdue, even if they are rare."""
-        return self._timeout_at is not None and self._timeout_at - now < HEARTBEAT_TIMEOUT_S - _MISSED_S
+    def heartbeat_round(self, now: float) -> None:
+        """The data path's round: send a heartbeat unless the link's own timer does, and account for the peer's."""
+        if self._heartbeat_at is None and self.remote is not None:
+            self._effects.send_special(self.heartbeat, df=True)
+        self._read_silence(now)
 
     def next_timer(self) -> float | None:
         """The time for the next `tick`, None for never."""
-        times = (self._heartbeat_at, self._timeout_at, self._fragment_test_at, self._probe_at)
+        times = (self._heartbeat_at, self._hold.at, self._fragment_test_at, self.path.probe_at)
         return min([at for at in times if at is not None], default=None)
 
     def tick(self, now: float) -> None:
         """Time has passed."""
-        if self._timeout_at is not None and now >= self._timeout_at:
-            self.heard(now - self._effects.silence())
-        if self._timeout_at is not None and now >= self._timeout_at:
+        if self._hold.at is not None and now >= self._hold.at:
+            self._read_silence(now)
+        if self._hold.expire(now):
             self.stop()
-            self._effects.failed(SleeveTimeoutError())
-            return
+            self.silent = True
+            self._effects.healthy(False)
         if self._heartbeat_at is not None and now >= self._heartbeat_at:
             self._beat(now)
         if self._fragment_test_at is not None and now >= self._fragment_test_at:
             self._test_fragments(now)
-        if self._probe_at is not None and now >= self._probe_at:
-            self._follow(self.path.expired(), now)
+        if self.path.probe_at is not None and now >= self.path.probe_at:
+            for size in self.path.take_probes(now, self._probe_wait):
+                self._effects.send_special(bytes(ETHERNET_HEADER + size), df=True)
 
     def stop(self) -> None:
         """Stop all timers."""
-        self._heartbeat_at = self._timeout_at = self._fragment_test_at = self._probe_at = None
+        self._heartbeat_at = None
+        self._hold.stop()
+        self.path.stop()
+        self._forget_fragment_test()
 
     # --- reactions ---
 
     def _on_heartbeat(self, frame: bytes, source: Address, now: float) -> None:
         if frame != self.heartbeat:
             return
-        known = self.remote is not None
-        if source != self.remote:
+        known, moved = self.remote is not None, source != self.remote
+        if moved:
             self.remote = source
             self._effects.moved(source)
         if not known and self.confirmed:
             self._beat(now)
-        if not self._acknowledged:
-            self._acknowledged = True
+        if self._received_at == -inf:
             self._effects.send_control(Control.ESTABLISHED, b"")
-        self._timeout_at = now + HEARTBEAT_TIMEOUT_S
+        self._received(now, now)
+        if moved:
+            self.check_mtu(now)
+        self._establish(now)
 
-    def _on_established(self) -> None:
-        if not self.established:
+    def _read_silence(self, now: float) -> None:
+        received_at = now - self._effects.silence()
+        # An older heartbeat must not begin the grace period again.
+        if now - received_at < HEARTBEAT_TIMEOUT_S - _GRACE_S:
+            self._received(max(received_at, self._received_at), now)
+
+    def _received(self, at: float, now: float) -> None:
+        self._received_at = at
+        self._hold.restart(at)
+        if self.silent:
+            self.silent = False
+            self._effects.healthy(True)
+            self.check_mtu(now)
+
+    def _establish(self, now: float) -> None:
+        if self._acknowledged_by_peer and self._received_at > -inf and not self.established:
             self.established = True
             self._heartbeat_at = None
+            self.check_mtu(now)
             self._effects.established()
-        self._effects.send_special(bytes(PMTU_TRIGGER_SIZE), df=True)
 
     def _beat(self, now: float) -> None:
-        if not self.established:
-            self._heartbeat_at = now + self._interval
-            self._interval = min(2 * self._interval, FAST_HEARTBEAT_S)
-        else:
-            self._requested = max(0, self._requested - 1)
-            self._heartbeat_at = now + _REQUESTED_HEARTBEAT_S if self._requested else None
+        self._heartbeat_at = now + self._interval
+        self._interval = min(2 * self._interval, FAST_HEARTBEAT_S)
         self._effects.send_special(self.heartbeat, df=True)
 
     def _test_fragments(self, now: float) -> None:
@@ -226,11 +248,13 @@ class SleeveLink:
         self._fragment_test_at = now + FRAGMENT_TEST_INTERVAL_S
         self._effects.send_special(bytes(FRAGMENT_TEST_SIZE), df=False)
 
-    def _follow(self, probe: Probe | None, now: float) -> None:
-        if probe is not None:
-            # Set the timer before sending: the send may report a smaller path MTU at once, which starts the next probe.
-            self._probe_at = now + max(probe.timeout, self._probe_wait)
-            self._effects.send_special(bytes(ETHERNET_HEADER + probe.candidate), df=True)
-        elif not self.path.searching and self._probe_at is not None:
-            self._probe_at = None
+    def _forget_fragment_test(self) -> None:
+        self.fragments_pass = False
+        self._fragment_test_at = None
+
+    def _report_mtu(self) -> None:
+        if self.path.verified and not self.path.probing and self.path.mtu != self._verified_mtu:
+            self._verified_mtu = self.path.mtu
+            # The kernel's fragments may be too large for the new path.
+            self._forget_fragment_test()
             self._effects.mtu_verified(self.path.mtu)

@@ -1,29 +1,49 @@
-"""Path MTU discovery: uses the kernel's value at once, then verifies it with probes.
+"""Path MTU discovery of one sleeve link, by probes that the peer acknowledges (DPLPMTUD, RFC 8899).
 
-A candidate is probed up to eight times with doubling time-outs. Then the search halves the interval between the largest
-size that was acknowledged and the smallest that was not. Units: `mtu` and candidates are bytes of inner IP packet, the
-kernel reports bytes of underlay IP packet, `max_payload` is bytes of UDP payload.
-Source: docs/protocol/sleeve.md, "Path MTU".
+A check confirms the size in use and then probes the next larger one. A lost confirmation means a black hole, an
+acknowledged larger probe means that the path has grown; both start a binary search. The size in use stays until the
+search has found a better one, since containers cache what ICMP errors report.
+
+Acknowledgements come over the TCP connection, so they are in order but may be late by minutes. Time therefore never
+declares a probe lost. A round of probes is followed by a small *marker* probe, whose size identifies the round, and the
+round is lost only if the marker alone is acknowledged. A stopped peer, a stalled connection and an outage acknowledge
+neither, and change nothing.
+
+Units: `mtu` and probe sizes are bytes of inner IP packet, the kernel reports bytes of underlay IP packet, `max_payload`
+is bytes of UDP payload. Source: docs/protocol/sleeve.md, "Path MTU".
 """
 
-from typing import NamedTuple
+from enum import Enum, auto
 
 UNKNOWN_MTU = 65535
 UNKNOWN_PAYLOAD = 65507
 MIN_MTU = 552
-_ATTEMPTS = 8
-_FIRST_TIMEOUT_S = 0.010
+# A probe of the next size would be taken for the fragmentation test.
+_MAX_MTU = 59986
+# A size fails after 24 lost probes. Random loss of 60 % causes that once in 200,000 confirmations.
+_MAX_ROUNDS, _PROBES_PER_ROUND = 6, 4
+_MARKER_SIZES = range(64, 320)
+_MARKERS_PER_ROUND = 2
+# The pause after a lost round, so that a short burst of congestion does not take all rounds.
+_PAUSE_S = 0.02
+# The wait for any acknowledgement before the next round. It doubles while none comes.
+_FIRST_WAIT_S, _MAX_WAIT_S = 0.1, 1.0
 
 
-class Probe(NamedTuple):
-    """Send a probe of this many bytes of inner IP packet; call `expired` after `timeout` seconds."""
+class Phase(Enum):
+    """What the current probe is for."""
 
-    candidate: int
-    timeout: float
+    CONFIRMING = auto()
+    RAISING = auto()
+    SEARCHING = auto()
+    COMPLETE = auto()
 
 
 class PathMtu:
-    """One link's path MTU. `overhead`: underlay IP packet minus inner IP packet; `headers`: IP and UDP."""
+    """One link's path MTU. `overhead`: underlay IP packet minus inner IP packet; `headers`: IP and UDP.
+
+    The owner calls `take_probes` at the time `probe_at`. `verified`: the peer has acknowledged a probe of `mtu`.
+    """
 
     def __init__(self, overhead: int, headers: int) -> None:
         self._overhead = overhead
@@ -31,57 +51,123 @@ class PathMtu:
         self.mtu = UNKNOWN_MTU
         self.max_payload = UNKNOWN_PAYLOAD
         self.verified = False
-        self._good = 0
-        self._bad = 0
-        self._candidate: int | None = None
-        self._sent = 0
+        self.probe_at: float | None = None
+        self._phase = Phase.COMPLETE
+        # The limit of our interface (MAX_PLPMTU), and the kernel's path MTU, which may be outdated.
+        self._max_mtu = self._kernel_mtu = UNKNOWN_MTU
+        # The bounds of a search: the largest size that was acknowledged, and the smallest that failed.
+        self._good = self._bad = 0
+        self._size = 0
+        self._lost_rounds = 0
+        self._wait_s = _FIRST_WAIT_S
+        self._first_probe = False
+        self._rounds = 0
+        # The markers of the rounds for `_size` that have no result yet.
+        self._markers: set[int] = set()
 
     @property
-    def searching(self) -> bool:
-        return self._candidate is not None
+    def probing(self) -> bool:
+        return self._phase is not Phase.COMPLETE
 
-    def reported(self, path_mtu: int) -> Probe | None:
-        """The kernel refused a packet and reported the path MTU."""
-        mtu = path_mtu - self._overhead
-        if mtu <= 0 or (self._candidate is not None and mtu >= self._candidate):
-            return None
-        self._good, self._bad = MIN_MTU, mtu + 1
-        self.mtu = mtu
-        self.max_payload = path_mtu - self._headers
-        self.verified = False
-        return self._probe(mtu)
+    @property
+    def reduced(self) -> bool:
+        """Whether the path carries less than our interface does."""
+        return self.mtu < self._max_mtu < UNKNOWN_MTU
 
-    def acknowledged(self, mtu: int) -> Probe | None:
-        """A probe was acknowledged. Only the current one counts."""
-        if mtu != self._candidate:
-            return None
-        self._good = mtu
-        return self._narrow()
+    def set_kernel_mtus(self, interface_mtu: int, path_mtu: int, now: float) -> None:
+        """Take the kernel's current values. A size that the interface does not carry is given up at once."""
+        self._max_mtu = min(max(interface_mtu - self._overhead, _MARKER_SIZES.stop), _MAX_MTU)
+        self._kernel_mtu = path_mtu - self._overhead
+        if self._max_mtu < self.mtu or (self.probing and self._max_mtu < self._size):
+            self._use(min(self.mtu, self._max_mtu), verified=False)
+            self._probe(Phase.CONFIRMING, self.mtu, now)
 
-    def expired(self) -> Probe | None:
-        """The current probe was not acknowledged in time."""
-        if self._candidate is None:
-            return None
-        if self._sent < _ATTEMPTS:
-            return self._again(self._candidate)
-        self._bad = self._candidate
-        return self._narrow()
+    def check(self, now: float) -> None:
+        """Confirm the size in use and try a larger one, unless probes are under way."""
+        if not self.probing and self.mtu != UNKNOWN_MTU:
+            self._probe(Phase.CONFIRMING, self.mtu, now)
 
-    def _narrow(self) -> Probe | None:
-        if self._good + 1 >= self._bad:
-            self.mtu = self._good
-            self.max_payload = self._good + self._overhead - self._headers
-            self.verified = True
-            self._candidate = None
-            return None
-        return self._probe((self._good + self._bad) // 2)
+    def take_probes(self, now: float, least_wait_s: float = 0.0) -> list[int]:
+        """The sizes of the probes to send now, in order; `least_wait_s` is the least time until they are repeated."""
+        self.probe_at = now + max(self._wait_s, least_wait_s)
+        self._wait_s = min(2 * self._wait_s, _MAX_WAIT_S)
+        if self._first_probe:
+            # Nearly all confirmations succeed, and cost one probe.
+            self._first_probe = False
+            return [self._size]
+        self._rounds += 1
+        marker = _MARKER_SIZES[self._rounds % len(_MARKER_SIZES)]
+        self._markers.add(marker)
+        return [self._size] * _PROBES_PER_ROUND + [marker] * _MARKERS_PER_ROUND
 
-    def _probe(self, candidate: int) -> Probe:
-        self._candidate = candidate
-        self._sent = 0
-        return self._again(candidate)
+    def acknowledged(self, size: int, now: float) -> None:
+        """The peer received a probe of this size."""
+        if not self.probing:
+            return
+        if size == self._size:
+            self._passed(now)
+        elif size in self._markers:
+            self._markers.remove(size)
+            self._lost_round(now)
 
-    def _again(self, candidate: int) -> Probe:
-        timeout = _FIRST_TIMEOUT_S * (1 << self._sent)
-        self._sent += 1
-        return Probe(candidate, timeout)
+    def stop(self) -> None:
+        """Send no more probes until the next check."""
+        self._phase, self.probe_at = Phase.COMPLETE, None
+
+    def _passed(self, now: float) -> None:
+        if self._size >= self.mtu:
+            self._use(self._size, verified=True)
+        if self._phase is Phase.CONFIRMING:
+            self._raise(now)
+        elif self._phase is Phase.RAISING and self.reduced:
+            # A path that has healed usually carries all that the interface does.
+            self._good, self._bad = self._size, self._max_mtu + 1
+            self._probe(Phase.SEARCHING, self._max_mtu, now)
+        elif self._phase is Phase.RAISING:
+            self.stop()
+        else:
+            self._good = self._size
+            self._search(now)
+
+    def _lost_round(self, now: float) -> None:
+        self._lost_rounds += 1
+        if self._phase is Phase.RAISING:
+            # Random loss only postpones the raise to the next check.
+            self.stop()
+        elif self._lost_rounds < _MAX_ROUNDS:
+            self._wait_s = _FIRST_WAIT_S
+            self.probe_at = now + _PAUSE_S
+        else:
+            if self._phase is Phase.CONFIRMING:
+                self._good, self.verified = MIN_MTU - 1, False
+            self._bad = self._size
+            self._search(now)
+
+    def _search(self, now: float) -> None:
+        if self._good + 1 < self._bad:
+            # If a router on the path has sent an ICMP error, the kernel's value and the next size end the search.
+            hints = (size for size in (self._kernel_mtu, self._kernel_mtu + 1) if self._good < size < self._bad)
+            self._probe(Phase.SEARCHING, next(hints, (self._good + self._bad) // 2), now)
+        elif self._good >= MIN_MTU:
+            self._use(self._good, verified=True)
+            # The path may have changed again during the search.
+            self._raise(now)
+        else:
+            self._use(self._bad, verified=False)
+            self.stop()
+
+    def _raise(self, now: float) -> None:
+        if self.reduced:
+            self._probe(Phase.RAISING, self.mtu + 1, now)
+        else:
+            self.stop()
+
+    def _probe(self, phase: Phase, size: int, now: float) -> None:
+        self._phase, self._size, self.probe_at = phase, size, now
+        self._first_probe = phase is Phase.CONFIRMING
+        self._lost_rounds, self._wait_s = 0, _FIRST_WAIT_S
+        self._markers.clear()
+
+    def _use(self, mtu: int, *, verified: bool) -> None:
+        self.mtu, self.verified = mtu, verified
+        self.max_payload = mtu + self._overhead - self._headers

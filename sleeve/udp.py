@@ -7,6 +7,7 @@ Source: docs/protocol/sleeve.md; ip(7), ipv6(7), udp(7).
 """
 
 import asyncio
+import contextlib
 import errno
 import socket
 import struct
@@ -21,7 +22,12 @@ from sleeve.link import Address
 _IP_MTU_DISCOVER, _IP_MTU, _IP_PKTINFO = 10, 14, 8
 _IPV6_MTU_DISCOVER, _IPV6_MTU, _IPV6_PKTINFO = 23, 24, 50
 _SOL_UDP, _UDP_SEGMENT, _UDP_GRO = 17, 103, 104
-_PMTUDISC_DONT, _PMTUDISC_DO = 0, 2
+_IP_RECVERR, _IPV6_RECVERR = 11, 25
+# PROBE sets DF and ignores the kernel's cached path MTU, which would block larger probes for ten minutes.
+_PMTUDISC_DONT, _PMTUDISC_PROBE = 0, 3
+# The field ee_info of struct sock_extended_err.
+_ERROR_MTU = struct.Struct("=8xI")
+_ERROR_SPACE = 128
 _SO_SNDBUFFORCE, _SO_RCVBUFFORCE = 32, 33
 _PKTINFO4 = struct.Struct("=i4s4s")
 _PKTINFO6 = struct.Struct("=16sI")
@@ -33,6 +39,7 @@ _BATCH_DATAGRAMS = 64
 _MAX_DATAGRAM = 65535
 MAX_RUN = 65507
 MAX_SEGMENTS = 64
+_LARGEST_PAYLOAD = bytes(MAX_RUN)
 # Errors of a send that may pass; the link's own time-out decides whether the link has failed.
 _REASONS = {
     errno.EAGAIN: "send-queue-full",
@@ -124,7 +131,7 @@ class UdpSocket:
         Only datagrams of up to `fits` bytes may be sent together, since the kernel has to fragment larger ones singly.
         """
         if df is not self._df:
-            self._sock.setsockopt(self._level, self._discover, _PMTUDISC_DO if df else _PMTUDISC_DONT)
+            self._sock.setsockopt(self._level, self._discover, _PMTUDISC_PROBE if df else _PMTUDISC_DONT)
             self._df = df
         refused = None
         position = 0
@@ -224,6 +231,27 @@ def path_mtu(to: Address, local: str | None) -> int | None:
             return probe.getsockopt(level, option)
         except OSError:
             return None
+
+
+def interface_mtu(to: Address, local: str | None) -> int | None:
+    """The MTU of the interface that leads to an address, in bytes; None if it takes every datagram, or without a route.
+
+    The kernel reports it when it refuses a datagram. Nothing is sent: MSG_MORE holds the datagram until the close.
+    """
+    v6 = ":" in to[0]
+    level = socket.IPPROTO_IPV6 if v6 else socket.IPPROTO_IP
+    with socket.socket(socket.AF_INET6 if v6 else socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as probe:
+        try:
+            probe.setsockopt(level, _IPV6_MTU_DISCOVER if v6 else _IP_MTU_DISCOVER, _PMTUDISC_PROBE)
+            probe.setsockopt(level, _IPV6_RECVERR if v6 else _IP_RECVERR, 1)
+            if local is not None:
+                probe.bind((local, 0))
+            with contextlib.suppress(OSError):
+                probe.sendto(_LARGEST_PAYLOAD, socket.MSG_MORE, to)
+            _, ancillary, _, _ = probe.recvmsg(0, _ERROR_SPACE, socket.MSG_ERRQUEUE)
+        except OSError:
+            return None
+    return int(_ERROR_MTU.unpack_from(ancillary[0][2])[0]) if ancillary else None
 
 
 def sending_twin(sock: socket.socket) -> socket.socket:

@@ -104,7 +104,7 @@ class Node:
         self.heard.append(str(error))
 
     def healthy(self, health: bool) -> None:
-        raise AssertionError("sleeve says nothing of health")
+        self.heard.append(self.forwarder.reason or "healthy")
 
     def send_control(self, tag: int, payload: bytes) -> None:
         self.controls.append((tag, payload))

@@ -90,25 +90,11 @@ def test_a_working_link_goes_on_with_heartbeats(packets: tuple[str, str], monkey
     play(scenario, packets)
 
 
-@pytest.mark.parametrize(("peers", "announced", "interval"), [(49, True, 10), (50, False, 10), (50, True, 20)])
-def test_heartbeats_are_rare_and_requested_only_by_agreement(peers, announced, interval, monkeypatch) -> None:
-    async def scenario(one: Node, two: Node) -> None:
-        waits = []
-        monkeypatch.setattr(datapath, "until_beat", lambda interval, now: waits.append(interval) or interval)
-        one.path._peers = lambda: peers
-        one.forwarder.requests_heartbeats = announced
-        one.path._beat()
-        assert waits == [interval] and (4, b"") not in one.controls
-        one.forwarder.beat(one.path.now() + 30)
-        assert ((4, b"") in one.controls) == announced
-
-    play(scenario, ("python", "python"))
-
-
 def test_a_silent_link_fails_though_its_timer_is_set_late(packets, monkeypatch) -> None:
     monkeypatch.setattr(datapath, "SLOW_HEARTBEAT_S", 0.1)
     monkeypatch.setattr(datapath, "_NEXT_BEAT_S", 0.3)
     monkeypatch.setattr("sleeve.link.HEARTBEAT_TIMEOUT_S", 2.0)
+    monkeypatch.setattr("sleeve.link._GRACE_S", 0.5)
 
     async def scenario(one: Node, two: Node) -> None:
         two.forwarder.stop()
@@ -210,7 +196,7 @@ def test_frames_are_cut_where_fragments_do_not_pass(packets: tuple[str, str]) ->
         send(one, frame(3000, df=False))
         await until(lambda: len(two.frames) == 3)
         assert max(len(got) for _, _, got in two.frames) <= 1414 + 14
-        assert one.forwarder.counts["over-path-mtu"] == 1, "only the trigger of the search was refused"
+        assert "over-path-mtu" not in one.forwarder.counts
 
     play(scenario, packets)
 
@@ -229,6 +215,59 @@ def test_a_path_that_shrinks_is_noticed_and_measured_anew(packets: tuple[str, st
         assert [line for line in one.log.lines if line.endswith("Effective MTU verified at 1314")]
 
     play(scenario, packets)
+
+
+def drop_above(size: int) -> None:
+    """Drop larger packets on arrival, before reassembly and without an ICMP error."""
+    # The rule would see a run of datagrams as one large packet.
+    run("ip", "link", "set", "lo", "gso_max_segs", "1")
+    chain = "add table inet t; add chain inet t c { type filter hook prerouting priority -500; }; "
+    run("nft", f"{chain} add rule inet t c meta length > {size} drop")
+
+
+@pytest.mark.parametrize("family", [4, 6])
+def test_healed_path_carries_the_first_large_frame_without_an_icmp_error(packets: tuple[str, str], family: int) -> None:
+    async def scenario(one: Node, two: Node) -> None:
+        full = one.forwarder.mtu.mtu
+        drop_above(1400)
+        one.forwarder.selected()
+        await until(lambda: one.forwarder.mtu.mtu == full - 100 and not one.forwarder.mtu.probing)
+        run("nft", "flush ruleset")
+        send(one, frame(1376))
+        send(one, frame6(1376))
+        await until(lambda: len(two.frames) == 2)
+        assert not one.frames and one.forwarder.mtu.mtu == full
+
+    play(scenario, packets, family=family)
+
+
+def test_link_below_the_minimum_of_ipv6_fragments_and_reports_that_minimum(packets: tuple[str, str]) -> None:
+    async def scenario(one: Node, two: Node) -> None:
+        drop_above(1200)
+        one.forwarder.selected()
+        await until(lambda: one.forwarder.mtu.mtu == 1114 and not one.forwarder.mtu.probing)
+        send(one, frame6(1280))
+        await until(lambda: len(two.frames) == 2)
+        assert b"".join(piece[62:] for _, _, piece in two.frames) == frame6(1280)[54:] and not one.frames
+        send(one, frame6(1281))
+        await until(lambda: one.frames)
+        assert int.from_bytes(one.frames[0][2][58:62], "big") == 1280
+
+    play(scenario, packets)
+
+
+@pytest.mark.parametrize("in_use", [False, True])
+def test_round_checks_links_in_use_and_only_its_share_of_idle_ones(in_use: bool, monkeypatch) -> None:
+    monkeypatch.setattr(datapath, "_IDLE_CHECKS", 0)
+
+    async def scenario(one: Node, two: Node) -> None:
+        before = one.forwarder.link.checked_at
+        send(one, frame(1000 if in_use else 60))
+        await until(lambda: two.frames)
+        one.path._beat()
+        assert (one.forwarder.link.checked_at > before) == in_use
+
+    play(scenario, ("python", "python"))
 
 
 def test_half_of_all_packets_may_be_lost(packets: tuple[str, str]) -> None:
@@ -301,8 +340,9 @@ def test_a_peer_whose_address_changes_is_followed(packets: tuple[str, str]) -> N
         made = frame(100, source=2, destination=1)
         send(two, made)
         two.path.flush()
-        await until(lambda: select_readable(moved))
-        assert moved.recv(2000) == bytes(5) + b"\2" + frame_header(PeerName(2), PeerName(1), len(made)) + made
+        expected = bytes(5) + b"\2" + frame_header(PeerName(2), PeerName(1), len(made)) + made
+        # Probes of the new path's MTU arrive, too.
+        await until(lambda: select_readable(moved) and moved.recv(2000) == expected)
         moved.close()
 
     play(scenario, packets, key=None)
