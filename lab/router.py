@@ -29,6 +29,8 @@ RANGE = "10.32.0.0/12"
 _ANSWER_LIMIT_S = 10.0
 _START_LIMIT_S = 60.0
 _CPU_CLOCK = 2
+# A documentation address (RFC 5737): the lab has no upstream name server.
+_UPSTREAM = "192.0.2.53"
 
 
 def peer_name(number: int) -> str:
@@ -81,7 +83,7 @@ class Router:
     def start(self, peers: Sequence[str], *flags: str) -> None:
         """Start it with these peers and further flags."""
         self.directory.mkdir(parents=True, exist_ok=True)
-        command = [*inside(self.host.namespace), *self._program(), *self.flags(), *flags, *peers]
+        command = [*inside(self.host.namespace), *self._program(), *self.flags(), *self._isolate(), *flags, *peers]
         environment = {**os.environ, "CHECKPOINT_DISABLE": "1", "WEAVE_PASSWORD": self.password or ""}
         if self.build is not None:
             environment["PYTHONPATH"] = os.pathsep.join(filter(None, (str(self.build), environment.get("PYTHONPATH"))))
@@ -98,11 +100,27 @@ class Router:
 
     def launch(self, peers: Sequence[str], *flags: str) -> None:
         """Start our router like an operator: `weave launch`, which waits for its first answer."""
-        self.launched = int(self.weave("launch", *self.flags(), *flags, *peers))
+        self.launched = int(self.weave("launch", *self.flags(), *self._isolate(), *flags, *peers))
+
+    def _isolate(self) -> list[str]:
+        """Create this host's own root directory; returns the flags that keep the router away from the machine's files.
+
+        Otherwise it would report the machine's Docker, CNI and systemd files, and take over Docker's plugin sockets.
+        """
+        if self.foreign is not None:
+            return []
+        resolv_conf = self._root / "etc/resolv.conf"
+        resolv_conf.parent.mkdir(parents=True, exist_ok=True)
+        resolv_conf.write_text(f"nameserver {_UPSTREAM}\n")
+        return ["--host-root", str(self._root), "--resolv-conf", str(resolv_conf), "--plugin=false"]
+
+    @property
+    def _root(self) -> Path:
+        return self.directory / "root"
 
     def weave(self, *arguments: str, check: bool = True) -> str:
         """Run our command line in this host, for this router."""
-        own = [f"WEAVE_RUN_DIR={self.directory}", f"WEAVE_LOG_DIR={self.directory}"]
+        own = [f"WEAVE_RUN_DIR={self.directory}", f"WEAVE_LOG_DIR={self.directory}", f"HOST_ROOT={self._root}"]
         own.append(f"WEAVE_PASSWORD={self.password or ''}")
         command = inside(self.host.namespace, "env", *own, sys.executable, "-m", "weave_py.cli", *arguments)
         return run(*command, check=check)

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.namespaces import namespace, run, within
 from weave_py.doctor import docker
 from weave_py.doctor.check import Host
 
@@ -17,12 +18,19 @@ def written(root, path, text):
     place.write_text(text)
 
 
-def test_an_engine_without_the_plugin(tmp_path):
-    assert not [*docker.plugin(Host({}, files=tmp_path))]
-    written(tmp_path, "usr/sbin/dockerd", "")
-    (finding,) = docker.plugin(Host({}, files=tmp_path))
-    assert "--plugin" in finding.remedy
-    assert not [*docker.plugin(Host(SERVING, files=tmp_path))]
+def test_missing_plugin_is_reported_only_where_an_engine_has_run(tmp_path):
+    with namespace() as name:
+
+        def findings(report):
+            return within(name, lambda: [*docker.plugin(Host(report, files=tmp_path))])
+
+        assert not findings({})
+        written(tmp_path, "usr/sbin/dockerd", "")
+        assert not findings({}), "Docker is only installed"
+        run("ip", "-n", name, "link", "add", "docker0", "type", "bridge")
+        (finding,) = findings({})
+        assert "--plugin" in finding.remedy
+        assert not findings(SERVING)
 
 
 def test_the_order_of_units(tmp_path):

@@ -9,12 +9,13 @@ from typing import Any
 
 from host.docker_port import port_name
 from host.errors import HostError
-from host.links import ports
+from host.links import exists, ports
 from moby.engine import Engine, EngineError
 from weave_py.doctor.check import Host
 from weave_py.doctor.finding import Finding, warning
 
 _ENGINE = ("usr/bin/dockerd", "usr/sbin/dockerd", "usr/local/bin/dockerd")
+_BRIDGE = "docker0"
 _SETTINGS = "etc/docker/daemon.json"
 _UNIT_DIRECTORIES = ("etc/systemd/system", "usr/lib/systemd/system", "lib/systemd/system")
 _SERVICE, _SOCKET = "weave.service", "weave-docker.socket"
@@ -23,8 +24,11 @@ _NAMING_RELEASE = 29
 
 
 def plugin(host: Host) -> Iterator[Finding]:
-    """An engine whose containers cannot use `--network weave`."""
-    if "Plugin" not in host.said and any((host.files / path).exists() for path in _ENGINE):
+    """An engine whose containers cannot use `--network weave`.
+
+    An installed package alone is no problem. Docker's bridge shows that an engine has run in this network namespace.
+    """
+    if "Plugin" not in host.said and any((host.files / path).exists() for path in _ENGINE) and exists(_BRIDGE):
         yield warning(
             "Docker is installed, and this router does not serve its network plugin",
             "start the router with --plugin if containers use 'docker run --network weave'",
