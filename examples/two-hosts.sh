@@ -3,6 +3,10 @@
 # Run it as root with `weave` on the PATH. It removes what it made.
 set -euo pipefail
 
+for name in example-{host,web}{1,2}; do
+    [ ! -e "/run/netns/$name" ] || { echo "namespace $name exists: delete it, or wait for its owner" >&2; exit 1; }
+done
+
 directory=$(mktemp -d)
 on() { ip netns exec "$1" env WEAVE_RUN_DIR="$directory/$1" WEAVE_LOG_DIR="$directory/$1" "${@:2}"; }
 clean() {

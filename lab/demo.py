@@ -1,10 +1,4 @@
-"""The demonstration: a mesh of hosts on this machine whose containers get addresses and names, to look at and enter.
-
-script/demo              make it and leave it running
-script/demo --watch      the same, and show what the hosts say of themselves, every second
-script/demo --down       remove it
-script/demo --check      make it, verify it, remove it; the exit code says how it went
-"""
+"""The demonstration: a mesh of hosts on this machine whose containers get addresses and names. Usage: script/demo."""
 
 import argparse
 import json
@@ -20,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from lab import forward
+from lab.environment import reset_environment
 from lab.hosts_table import watch
 from lab.net import LabError, Underlay, inside, require_root, run
 from lab.router import RANGE, Router, wait_until
@@ -82,7 +77,12 @@ def _keep_busy(containers: list[Container]) -> None:
     for source, target in zip(containers, [*containers[1:], containers[0]], strict=True):
         command = [*inside(source.namespace), "ping", "-q", "-i", "0.1", "-s", str(800 + 100 * source.number)]
         process = subprocess.Popen(
-            [*command, target.address], stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, start_new_session=True
+            [*command, target.address],
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            # An inherited pipe would stay open, and `script/demo 2>&1 | tee log` would never end.
+            stderr=subprocess.DEVNULL,
+            start_new_session=True,
         )
         (_STATE / f"ping-{source.number}.pid").write_text(str(process.pid))
 
@@ -292,6 +292,7 @@ def main() -> int:
         if options.watch:
             watch(_running())
             return 0
+        reset_environment()
         try:
             routers, containers = up(options.nodes)
             good = _show(routers, containers)
