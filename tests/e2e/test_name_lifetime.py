@@ -57,15 +57,15 @@ def test_bridge_wins_over_an_old_state_file() -> None:
         for name, container in (("kept", kept), ("job", job), ("ended", ended)):
             router.weave("dns-add", container.namespace, "-h", f"{name}.weave.local")
         router.stop()
-        state, copy = router.directory / "weavedata.sqlite", made.directory / "copy"
-        shutil.copy(state, copy)
+        copy = shutil.copytree(router.directory, made.directory / "copy")
         router = made.start(1, [], *FLAGS)
         for container in (job, ended):
             router.weave("detach", container.namespace)
         successor = made.attach(1, container=4)
         assert successor.addresses == job.addresses
         router.stop()
-        shutil.copy(copy, state)
+        shutil.rmtree(router.directory)
+        copy.rename(router.directory)
         router = made.start(1, [], *FLAGS)
         assert hostnames(router) == ["kept", "kept"]
         owned = router.owned()
