@@ -39,3 +39,15 @@ async def test_a_certificate_that_is_refused_is_the_reason(
         assert await node.join(store) == (["h2"], 1)
     (line,) = [line for line in caplog.messages if "continuing with the stored peers: h2" in line]
     assert "certificate verify failed" in line
+
+
+async def test_node_with_a_ring_does_not_retry_before_it_starts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "_API_LIMIT_WITH_RING_S", 10.0)
+    store: Any = SimpleNamespace(
+        set_running=lambda running: None, ring=lambda: b"ring", flag=lambda name: None, direct_peers=lambda: ["h2"]
+    )
+    told: Any = SimpleNamespace(node="n1", peers=None)
+    async with ApiServer() as server:
+        server.fail(503, times=1)
+        node = module.Node(told, Config(server.url), PeerName(1), logging.getLogger("node"))
+        assert await node.join(store) == (["h2"], 1)

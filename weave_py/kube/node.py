@@ -1,13 +1,17 @@
 """Connects this node's router with its cluster: finds peers at the start, and follows the nodes while it runs.
 
-At the start it determines whether the stored state is valid, who the other nodes are, and their number. If the API
-server does not answer, a node with a ring starts with its stored peers. A node without a ring waits, since it would
-create a second ring.
+At the start it determines whether the stored state is valid, who the other nodes are, and their number. A node with a
+ring makes one short attempt, since its ranges may have been taken over; if that fails, it starts with its stored peers
+and `Membership` queries the API server in the background. A node without a ring waits, since it would create a second
+ring.
 """
 
 import asyncio
+import contextlib
+import itertools
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from random import Random
 from typing import TYPE_CHECKING
 
@@ -33,8 +37,8 @@ if TYPE_CHECKING:
     from weave_py.router.daemon import Daemon
 
 _RETRY_S = 5.0
-# Seconds to try the API server at the start, with a ring and without.
-_API_LIMIT_WITH_RING_S, _API_LIMIT_S = 20.0, 120.0
+# Seconds for the API server at the start: for one attempt with a ring, and for all attempts without.
+_API_LIMIT_WITH_RING_S, _API_LIMIT_S = 2.0, 120.0
 # Set once the cluster listed our peer. If it is missing from the list after that, another node removed it.
 _FLAG, _LISTED = "peer-reclaim", "ok"
 
@@ -61,40 +65,48 @@ class Node:
         if self._config is None:
             given = list(self._told.peers or ())
             return given, len(set(given) - here) + 1
-        has_ring = store.ring() is not None
         self._refusal = "it does not answer"
-        try:
-            limit = _API_LIMIT_WITH_RING_S if has_ring else _API_LIMIT_S
-            async with asyncio.timeout(limit), Client(self._config) as api:
-                return await self._ask(Registry(api, self._own, log=self._log), api, store, here)
-        except TimeoutError:
-            if not has_ring:
-                raise KubeError(f"Failed to get peers: {self._refusal}") from None
+        async with Client(self._config) as api:
+            query = partial(self._query_cluster, Registry(api, self._own, log=self._log), api, store, here)
+            if store.ring() is not None:
+                try:
+                    return await asyncio.wait_for(query(), _API_LIMIT_WITH_RING_S)
+                except (TimeoutError, KubeError) as error:
+                    self._refusal = str(error) or self._refusal
+            # The attempt may have discarded the ring.
+            if store.ring() is None:
+                return await self._retry_query(query)
         known = self._told.peers if self._told.peers is not None else store.direct_peers()
         text = "The API server cannot be used (%s): continuing with the stored peers: %s"
         self._log.error(text, self._refusal, " ".join(known))
         return list(known), 1
 
-    async def _ask(self, registry: Registry, api: Client, store: Store, here: frozenset[str]) -> tuple[list[str], int]:
-        failures = 0
-        while True:
-            try:
-                if store.flag(_FLAG) == _LISTED and await registry.lacks_us():
-                    self._forget(store)
-                nodes = [trim_node(node) for node in await api.list_all(NODES)]
-                peers = self._told.peers
-                if peers is None:
-                    peers = tuple(peer_addresses(nodes, self._told.node, here))
-                count = await registry.consensus(nodes) if store.ring() is None else len(peers) + 1
-                if any(name_of(node) == self._told.node for node in nodes):
-                    store.set_flag(_FLAG, _LISTED)
-                return list(peers), count
-            except KubeError as error:
-                failures += 1
-                self._refusal = str(error)
-                if failures == 1:
-                    self._log.error("Failed to get peers: %s; trying again", error)
-                await asyncio.sleep(delay(failures, self._rng))
+    async def _retry_query(self, query: Callable[[], Awaitable[tuple[list[str], int]]]) -> tuple[list[str], int]:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_API_LIMIT_S):
+                for failures in itertools.count(1):
+                    try:
+                        return await query()
+                    except KubeError as error:
+                        self._refusal = str(error)
+                        if failures == 1:
+                            self._log.error("Failed to get peers: %s; trying again", error)
+                    await asyncio.sleep(delay(failures, self._rng))
+        raise KubeError(f"Failed to get peers: {self._refusal}")
+
+    async def _query_cluster(
+        self, registry: Registry, api: Client, store: Store, here: frozenset[str]
+    ) -> tuple[list[str], int]:
+        if store.ring() is not None and store.flag(_FLAG) == _LISTED and await registry.lacks_us():
+            self._forget(store)
+        nodes = [trim_node(node) for node in await api.list_all(NODES)]
+        peers = self._told.peers
+        if peers is None:
+            peers = tuple(peer_addresses(nodes, self._told.node, here))
+        count = await registry.consensus(nodes) if store.ring() is None else len(peers) + 1
+        if any(name_of(node) == self._told.node for node in nodes):
+            store.set_flag(_FLAG, _LISTED)
+        return list(peers), count
 
     def _forget(self, store: Store) -> None:
         """Another node took over our ranges while we were away, so forget ring and addresses."""
