@@ -25,6 +25,8 @@ class DirectPeers:
         # Why each is not dialled; empty before the first attempt.
         self._unresolved = dict.fromkeys(peers, "")
         self._next = asyncio.get_running_loop().time()
+        # The next attempt to store the list, while the last one has failed.
+        self._retry: asyncio.TimerHandle | None = None
 
     def unresolved(self) -> int:
         """The number of peers without an address."""
@@ -92,9 +94,14 @@ class DirectPeers:
         return status._replace(connections=(*status.connections, *rows), targets=tuple(targets))
 
     def _remember(self) -> None:
-        """Store the list for `--resume`. An error is logged and has no other effect."""
+        """Store the list for `--resume`. A failed write is logged once and repeated until it succeeds."""
         peers = dict.fromkeys([*self._service.router.maker.targets, *self._unresolved])
+        earlier, self._retry = self._retry, None
+        if earlier is not None:
+            earlier.cancel()
         try:
             self._store.set_direct_peers(list(peers))
         except StoreError as error:
-            self._log.error("%s; the list of peers is not stored", error)
+            if earlier is None:
+                self._log.error("%s; the list of peers is not stored, trying again", error)
+            self._retry = asyncio.get_running_loop().call_later(_AGAIN_S, self._remember)
