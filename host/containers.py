@@ -17,7 +17,7 @@ from host import netns
 from host.errors import HostError
 from host.links import addresses, by_index, by_name, links, namespace_number
 from host.pod_port import pod_port
-from host.rtnetlink import Link
+from host.rtnetlink import Link, Rtnetlink
 
 EXPOSED = "weave:expose"
 # The prefix of port names, ours and Weave Net's.
@@ -31,7 +31,7 @@ class Attached(NamedTuple):
     """A container on the bridge, or this host itself (then `port` is the bridge).
 
     `namespace`: a path to it, `pid`: a process in it if one is visible; cidrs are `ip/prefix`. Path and MAC address are
-    empty for a pod whose namespace is not visible.
+    empty for a pod whose namespace is not visible. `bridged`: the interface is a port of a bridge in the container.
     """
 
     ident: str
@@ -41,6 +41,7 @@ class Attached(NamedTuple):
     interface: str
     mac: str
     cidrs: tuple[str, ...]
+    bridged: bool = False
 
 
 @dataclass(slots=True)
@@ -116,6 +117,20 @@ def unseen(bridge: str, found: Iterable[Attached]) -> list[str]:
     return [port.name for port in _ports(bridge) if port.peer_namespace is not None and port.name not in known]
 
 
+def disable_hairpin(found: Iterable[Attached]) -> None:
+    """Turn hairpin mode off for containers that have bridged their interface. Raises OSError.
+
+    Their own floods would return, and their bridge would learn the senders' MAC addresses on the wrong port. Pods keep
+    the mode of their CNI configuration: they need it for services.
+    """
+    ports = [one.port for one in found if one.bridged]
+    if ports:
+        with Rtnetlink() as host:
+            for port in map(host.link, ports):
+                if port is not None and port.master is not None and pod_port(port.alias) is None:
+                    host.set_hairpin(port.index, False)
+
+
 def ident_of(target: str, proc: str = "/proc") -> str:
     """The router's identifier of a container, given as for `attach`. Raises HostError."""
     return _ident(_place_of(target, proc), proc)
@@ -154,18 +169,19 @@ def _look(place: _Place, wanted: dict[int, list[Link]], proc: str) -> list[Attac
         ends = netns.inside(namespace.fileno(), lambda: [end for port in mine for end in _ends(port)])
     ident, pid = _ident(place, proc), min(place.pids, default=None)
     found = []
-    for port, link, cidrs in ends:
+    for port, link, cidrs, bridged in ends:
         who = pod_port(port.alias)
         name = ident if who is None else who.ident
-        found.append(Attached(name, port.name, place.path, pid, link.name, link.mac, tuple(cidrs)))
+        found.append(Attached(name, port.name, place.path, pid, link.name, link.mac, tuple(cidrs), bridged))
     return found
 
 
-def _ends(port: Link) -> Iterator[tuple[Link, Link, list[str]]]:
+def _ends(port: Link) -> Iterator[tuple[Link, Link, list[str], bool]]:
     """In the container: find the other end of a port."""
     link = by_index(port.peer) if port.peer is not None else None
     if link is not None:
-        yield port, link, addresses(link.index)
+        master = None if link.master is None else by_index(link.master)
+        yield port, link, addresses(link.index), master is not None and master.kind in ("bridge", "openvswitch")
 
 
 def _runtime_id(pid: int, proc: str) -> str:

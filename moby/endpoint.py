@@ -27,7 +27,7 @@ class KernelEndpoints:
         self._bridge = bridge
         self._proc = proc
 
-    def create(self, network: str, endpoint: str, cidr: str, mac: str) -> str:
+    def create(self, network: str, endpoint: str, cidr: str, mac: str, hairpin: bool = True) -> str:
         """Create the pair; first removes interfaces of an aborted start with the same name. Raises HostError."""
         port, guest = port_name(endpoint), guest_name(endpoint)
         try:
@@ -44,7 +44,7 @@ class KernelEndpoints:
                 try:
                     host.set_alias(made.index, DockerPort(network, endpoint, cidr).alias())
                     host.set_master(made.index, bridge.index)
-                    host.set_hairpin(made.index, True)
+                    host.set_hairpin(made.index, hairpin)
                     host.set_up(made.index)
                 except OSError:
                     _remove(host, port)

@@ -13,7 +13,7 @@ class Addresses(api.Addresses, Protocol):
 class Endpoints(Protocol):
     """Containers' interfaces in the kernel (`moby.endpoint`). All calls block and can raise HostError."""
 
-    def create(self, network: str, endpoint: str, cidr: str, mac: str) -> str:
+    def create(self, network: str, endpoint: str, cidr: str, mac: str, hairpin: bool = True) -> str:
         """Create a pair of interfaces, one of them a port of the bridge. Returns the MAC address of the other one."""
         ...
 
@@ -31,10 +31,11 @@ class Endpoints(Protocol):
 
 
 class Networks(Protocol):
-    """Stores which networks have a multicast route; the engine tells this only when a network is created."""
+    """Stores the options of networks, which the engine passes only when a network is created."""
 
     async def has_multicast(self, network: str) -> bool: ...
-    async def remember(self, network: str, *, multicast: bool) -> None: ...
+    async def has_hairpin(self, network: str) -> bool: ...
+    async def remember(self, network: str, *, multicast: bool, hairpin: bool) -> None: ...
     async def forget(self, network: str) -> None: ...
 
 

@@ -202,7 +202,7 @@ class Plugin:
                 "addresses of this network would be Docker's own, the same on every host: add --ipam-driver weavemesh "
                 "(in compose: ipam: {driver: weavemesh}), or -o " + FOREIGN_ADDRESSES + "=true if that is meant"
             )
-        await self._networks.remember(_text(call, "NetworkID"), multicast=options.multicast)
+        await self._networks.remember(_text(call, "NetworkID"), multicast=options.multicast, hairpin=options.hairpin)
         return {}
 
     async def _delete_network(self, call: Document) -> dict[str, Any]:
@@ -218,7 +218,8 @@ class Plugin:
         asked = _text(interface, "MacAddress")
         network, endpoint = _text(call, "NetworkID"), _text(call, "EndpointID")
         address = _text(interface, "Address")
-        mac = await asyncio.to_thread(self._endpoints.create, network, endpoint, address, asked)
+        hairpin = await self._networks.has_hairpin(network)
+        mac = await asyncio.to_thread(self._endpoints.create, network, endpoint, address, asked, hairpin)
         if self._allocation is not None:
             self._allocation.connected(address)
         # The answer must not repeat a MAC address that the engine chose, since the engine takes that for a change.

@@ -42,7 +42,7 @@ class Ports:
     unmoved: set[str] = field(default_factory=set)
     looked: Counter[str] = field(default_factory=Counter)
 
-    def create(self, network: str, endpoint: str, cidr: str, mac: str) -> str:
+    def create(self, network: str, endpoint: str, cidr: str, mac: str, hairpin: bool = True) -> str:
         self.made[endpoint] = cidr
         self.macs[endpoint] = mac or "2a:00:00:00:00:01"
         return self.macs[endpoint]
@@ -64,10 +64,13 @@ class Remembered:
 
     multicast: dict[str, bool] = field(default_factory=dict)
 
+    async def has_hairpin(self, network: str) -> bool:
+        return True
+
     async def has_multicast(self, network: str) -> bool:
         return self.multicast.get(network, NetworkOptions().multicast)
 
-    async def remember(self, network: str, *, multicast: bool) -> None:
+    async def remember(self, network: str, *, multicast: bool, hairpin: bool) -> None:
         self.multicast[network] = multicast
 
     async def forget(self, network: str) -> None:

@@ -54,7 +54,7 @@ def listen(paths: Iterable[str]) -> Listeners:
 
 
 class Networks:
-    """Which networks have a multicast route (`moby.interfaces.Networks`): from the state file, or from the engine."""
+    """The options of networks (`moby.interfaces.Networks`): from the state file, or from the engine."""
 
     def __init__(self, store: Store, host: "DockerHost") -> None:
         self._store = store
@@ -65,12 +65,15 @@ class Networks:
         if known is not None:
             return known
         # A network made under Weave Net 2.8: only the engine knows its options.
-        found = parse_options(await self._host.options_of(network)).multicast
-        await self.remember(network, multicast=found)
-        return found
+        found = parse_options(await self._host.options_of(network))
+        await self.remember(network, multicast=found.multicast, hairpin=found.hairpin)
+        return found.multicast
 
-    async def remember(self, network: str, *, multicast: bool) -> None:
-        await asyncio.to_thread(self._store.set_docker_network, network, multicast)
+    async def has_hairpin(self, network: str) -> bool:
+        return await asyncio.to_thread(self._store.docker_hairpin, network)
+
+    async def remember(self, network: str, *, multicast: bool, hairpin: bool) -> None:
+        await asyncio.to_thread(self._store.set_docker_network, network, multicast, hairpin)
 
     async def forget(self, network: str) -> None:
         await asyncio.to_thread(self._store.remove_docker_network, network)

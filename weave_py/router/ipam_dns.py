@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, ip_interface, summarize_address_range
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from host.containers import EXPOSED, Attached, identifiers, scan, unseen
+from host.containers import EXPOSED, Attached, disable_hairpin, identifiers, scan, unseen
 from host.errors import HostError
 from ipam.inet6 import Families, ring_cidrs, ring_number
 from ipam.interfaces import Address, Cidr, IpamError, JournalError
@@ -176,9 +176,7 @@ class Services:
 
     def _steps(self) -> list[tuple[Callable[[], Any], Callable[[], float]]]:
         """Each with the interval in seconds until the next time."""
-        steps: list[tuple[Callable[[], Any], Callable[[], float]]] = []
-        if self.ipam is not None or self.names is not None:
-            steps.append((self._look, lambda: _SCAN_INTERVAL_S))
+        steps: list[tuple[Callable[[], Any], Callable[[], float]]] = [(self._look, lambda: _SCAN_INTERVAL_S)]
         if self.ipam is not None:
             steps.append((self._watch_ring, self._ring_pause))
         if self.names is not None and self._settings.docker_bridge and self._settings.dns_address is None:
@@ -298,12 +296,13 @@ class Services:
         ipam.pre_claim(claims, stale)
 
     async def _look(self) -> None:
-        """Free the addresses and remove the names of containers that are gone."""
+        """Free the addresses and remove the names of containers that are gone; adapt ports to nested bridges."""
         bridge, proc, names = self._settings.bridge, self._settings.proc_path, self.names
         if names is not None:
             self._watched |= names.watched
             names.watched.clear()
         found = await asyncio.to_thread(scan, bridge, proc)
+        await asyncio.to_thread(disable_hairpin, found)
         # If a port's namespace is not visible, its container may be any, so none counts as gone.
         if await asyncio.to_thread(unseen, bridge, found):
             return

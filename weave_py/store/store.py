@@ -22,7 +22,7 @@ __all__ = ["Exposed", "Name", "Store", "StoreError", "default_prefix"]
 _IMAGE_PREFIX = Path("/weavedb/weave")
 _HOST_PREFIX = Path("/var/lib/weave/weave")
 _FLAG = "flag:"
-_DOCKER_NETWORK = "docker network "
+_DOCKER_NETWORK, _NO_HAIRPIN = "docker network ", "no hairpin in docker network "
 _PEER_NAME, _RUNNING, _LOST, _RING = "peer name", "running", "lost", "ring"
 _REJOINS = "the ring of this host was discarded to join that of others"
 _HANDED_BACK, _WEAVE_NET = "handed back", "weave net file"
@@ -228,13 +228,21 @@ class Store:
         value = self._fact(_DOCKER_NETWORK + ident)
         return None if value is None else bool(value)
 
-    def set_docker_network(self, ident: str, multicast: bool) -> None:
-        """Store this option, which the engine passes only when the network is created."""
-        self._set_fact(_DOCKER_NETWORK + ident, int(multicast))
+    def docker_hairpin(self, ident: str) -> bool:
+        """Whether the ports of a network are in hairpin mode, as they are by default."""
+        return self._fact(_NO_HAIRPIN + ident) is None
+
+    def set_docker_network(self, ident: str, multicast: bool, hairpin: bool) -> None:
+        """Store these options, which the engine passes only when the network is created."""
+        with self.file.transaction() as connection:
+            _put(connection, "facts", _DOCKER_NETWORK + ident, int(multicast))
+            if not hairpin:
+                _put(connection, "facts", _NO_HAIRPIN + ident, 1)
 
     def remove_docker_network(self, ident: str) -> None:
         """Forget a network."""
-        self._remove_fact(_DOCKER_NETWORK + ident)
+        with self.file.transaction() as connection:
+            connection.execute("DELETE FROM facts WHERE name IN (?, ?)", (_DOCKER_NETWORK + ident, _NO_HAIRPIN + ident))
 
     def _fact(self, name: str) -> Value | None:
         rows = self.file.rows("SELECT value FROM facts WHERE name = ?", name)

@@ -1,0 +1,64 @@
+"""Hairpin mode does not cut off what is behind a container's own bridge."""
+
+import json
+import logging
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from host.bridge import ensure_bridge
+from host.docker_port import port_name
+from lab.net import run
+from lab.router import wait_until
+from lab.traffic import ping
+from moby.endpoint import KernelEndpoints
+from moby.plugin import Plugin
+from tests.clusters import cluster
+from tests.namespaces import namespace, within
+from weave_py.router.docker import Networks
+from weave_py.store.store import Store
+
+
+def hairpin_modes(host: str) -> dict[str, bool]:
+    """The hairpin mode of each container's port."""
+    ports = json.loads(run("ip", "-n", host, "-d", "-j", "link", "show", "master", "weave"))
+    ours = (port for port in ports if port["ifname"].startswith(("vethwepl", "vethwl")))
+    return {port["ifname"]: port["linkinfo"]["info_slave_data"]["hairpin"] for port in ours}
+
+
+@pytest.mark.slow
+def test_nested_container_reaches_the_mesh_and_other_ports_keep_hairpin_mode() -> None:
+    with cluster() as made:
+        router = made.start(1, [])
+        made.attach(1, "ip:10.32.0.1/12", container=1)
+        outer, nested = made.attach(1, "ip:10.32.0.2/12", container=2).namespace, made.underlay.container(3)
+        for command in (
+            "link add br0 up type bridge",
+            f"link add inner up master br0 type veth peer name eth0 netns {nested}",
+            "link set ethwe master br0",
+        ):
+            run("ip", "-n", outer, *command.split())
+        run("ip", "-n", nested, "addr", "add", "10.32.0.3/12", "dev", "eth0")
+        run("ip", "-n", nested, "link", "set", "eth0", "up")
+        modes = lambda: sorted(hairpin_modes(router.host.namespace).values())  # noqa: E731
+        wait_until("one port leaves hairpin mode", lambda: modes() == [False, True], 40)
+        wait_until("the nested container is answered", lambda: ping(nested, "10.32.0.1"), 20)
+
+
+async def test_docker_network_without_hairpin_mode(tmp_path: Path) -> None:
+    class Endpoints(KernelEndpoints):
+        def create(self, *arguments: Any) -> str:  # type: ignore[override]
+            return within(host, lambda: KernelEndpoints.create(self, *arguments))
+
+    store = Store(str(tmp_path / "weave"))
+    no_engine: Any = None
+    plugin = Plugin(None, Endpoints("weave"), Networks(store, no_engine), logging.getLogger("plugin"))
+    with namespace() as host:
+        within(host, lambda: ensure_bridge("weave", "0a:00:00:00:00:01", 1400))
+        for name, options in (("plain", {}), ("nested", {"works.weave.hairpin": "false"})):
+            call = json.dumps({"NetworkID": name, "EndpointID": name, "Options": options, "Interface": {}}).encode()
+            for verb in ("CreateNetwork", "CreateEndpoint"):
+                assert (await plugin.answer(f"NetworkDriver.{verb}", call))[0] == 200
+        assert hairpin_modes(host) == {port_name("plain"): True, port_name("nested"): False}
+    store.close()
