@@ -28,7 +28,6 @@ class _Service:
     def __init__(self, node: Node) -> None:
         self.router = node.router
         self.topology = node.router.topology
-        self.channel = node.router.open_channel
 
     def tcp_info(self, connection: object) -> bytes:
         return b""

@@ -8,6 +8,7 @@ Source: docs/protocol/gossip.md, "Channels".
 
 import logging
 from collections.abc import Callable, Mapping
+from functools import partial
 from random import Random
 from typing import Protocol
 
@@ -15,6 +16,8 @@ from mesh.config import Limits, Timing
 from mesh.connection import Connection
 from mesh.errors import MeshError, ProtocolError
 from mesh.interfaces import Gossiper, GossipError
+from mesh.membership import CHANNEL as MIXED_CHANNEL
+from mesh.membership import Membership
 from mesh.messages import (
     Tag,
     decode_gossip,
@@ -27,6 +30,7 @@ from mesh.outbox import Pending
 from mesh.routes import Routes
 from mesh.scheduler import Coalesced, Scheduler
 from mesh.surrogate import Surrogate
+from mesh.topology import Topology
 from mesh.topology_gossip import TopologyGossip
 
 TOPOLOGY_CHANNEL = "topology"
@@ -37,6 +41,9 @@ class Neighbours(Protocol):
 
     @property
     def ourself(self) -> PeerName: ...
+
+    @property
+    def topology(self) -> Topology: ...
 
     @property
     def connections(self) -> Mapping[PeerName, Connection]: ...
@@ -57,6 +64,14 @@ class Channel:
     def __init__(self, channels: "Channels", name: str) -> None:
         self._channels = channels
         self.name = name
+
+    @property
+    def membership(self) -> Membership:
+        return self._channels.membership
+
+    def send_state(self, channel: str, peer: PeerName) -> None:
+        """Send another channel's whole state to a peer, or to the next hop towards it."""
+        self._channels.send_state(channel, peer)
 
     def unicast(self, destination: PeerName, message: bytes) -> None:
         self._channels.unicast(self.name, destination, message)
@@ -97,11 +112,14 @@ class Channels:
         self._surrogates: dict[str, Surrogate] = {}
         self._waiting: set[Connection] = set()
         self._flush = Coalesced(scheduler, 0.0, self._flush_waiting)
+        broadcast = partial(self.broadcast, MIXED_CHANNEL)
+        self.membership = Membership(mesh.topology, lambda: mesh.connections, broadcast, scheduler)
+        self.open(MIXED_CHANNEL, self.membership)
 
     def open(self, name: str, user: Gossiper, *, digest: bool = False) -> Channel:
         """Register the user of a channel; a channel has one user.
 
-        `digest`: its state is only a digest. Routers of our own kind get it with the topology's, which few of them do.
+        `digest`: its state is only a digest, which goes to the few neighbours that get the topology's.
         """
         if name in self._users or name == TOPOLOGY_CHANNEL:
             raise ValueError(f"gossip channel {name!r} has a user already")
@@ -189,15 +207,26 @@ class Channels:
         """Send every channel's whole state to random neighbours."""
         self._topology.periodic()
         for name, user in self._users.items():
-            if user.gossip() is None:
+            if name in self._digests or user.gossip() is None:
                 continue
             for connection in self._random_neighbours(None):
-                if not (name in self._digests and connection.speaks_summaries):
-                    connection.outbox.add_whole(name)
-                    self._wait(connection)
+                connection.outbox.add_whole(name)
+                self._wait(connection)
+
+    def send_state(self, name: str, peer: PeerName) -> None:
+        """Send a channel's whole state to a peer, or to the next hop towards it. Does nothing without a route."""
+        hop = peer if peer in self._mesh.connections else self._mesh.routes.unicast_all.get(peer)
+        if hop is not None and (connection := self._mesh.connections.get(hop)) is not None:
+            connection.outbox.add_whole(name)
+            self._wait(connection)
+
+    def topology_changed(self) -> None:
+        """Peers may have appeared, restarted or left."""
+        self.membership.refresh()
 
     def send_digests(self) -> None:
         """With the heartbeats: the digests of the topology and of channels, to the same neighbours."""
+        self.membership.heartbeat()
         for connection in self._topology.send_digests():
             for name in self._digests:
                 connection.outbox.add_whole(name)

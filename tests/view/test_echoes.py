@@ -31,9 +31,10 @@ def test_of_two_neighbours_one_measures() -> None:
     source: Any = SimpleNamespace(service=service, policy=Policy(expected=False))
     view = View(source, Journal(None, logging.getLogger("test")), logging.getLogger("test"), lambda: 1000.0)
     mouth: Any = Mouth()
-    view._channel = mouth
+    replica: Any = SimpleNamespace(channel=mouth)
+    view.replica = replica
     for name in router.connections:
-        view.entries.others[name] = Entry(1, 1, 0.0, 0.0)
+        view.entries.others[name] = Entry(1, 1, 0.0)
     view.on_unicast(names[0], wire.encode(wire.Echo(5, 0.003)))
     assert view.collector.round_trips == {names[0]: 0.003}
     view._echo()

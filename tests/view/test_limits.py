@@ -6,29 +6,33 @@ from typing import Any
 import pytest
 
 from mesh.names import PeerName
+from mesh.replication import Update, Version
 from weave_py.api.http import HttpError, Request, Routes
 from weave_py.view import routes
 from weave_py.view.entries import MAX_ALL_PARTS, MAX_PARTS, Entries
-from weave_py.view.wire import News, Want
+from weave_py.view.wire import News
 
 
-def test_a_node_that_says_ever_more_is_forgotten() -> None:
-    """Each message is small; what they add up to is bounded, and the node may begin anew."""
-    ours, other = Entries(1), PeerName(2)
-    ours.heard(other, News(7, 0, 1, 5.0, {"a": (1,)}), 5.0, by_all=True)
-    for version in range(1, 30):
-        ours.heard(
-            other, News(7, version, version + 1, 5.0, {f"{version}:{n}": (n,) for n in range(999)}), 5.0, by_all=True
-        )
+def store(entries: Entries, origin: int, base: int, parts: Any) -> None:
+    entries.apply(Update(Version(PeerName(origin), 7, base + 1), base, News(7, base, base + 1, 5.0, parts)))
+
+
+def test_a_node_that_grows_without_end_is_dropped() -> None:
+    """Each message is small; their sum is bounded, and the node may begin anew."""
+    ours, other = Entries(PeerName(1), 1, float), PeerName(2)
+    for version in range(30):
+        store(ours, other, version, {f"{version}:{n}": (n,) for n in range(999)})
         assert len(ours.others[other].parts if other in ours.others else ()) <= MAX_PARTS
-    assert isinstance(ours.heard(other, News(7, 90, 91, 50.0), 50.0, by_all=True), Want)
+    assert ours.whole(other) is None, "an incomplete state is not passed on"
+    store(ours, other, 0, {"a": (1,)})
+    assert ours.others[other].parts == {"a": (1,)}
 
 
 def test_all_nodes_together_have_a_limit() -> None:
-    ours = Entries(1)
+    ours = Entries(PeerName(1), 1, float)
     parts = {f"pod:{number}": ("10.32.0.1/12",) for number in range(MAX_PARTS)}
     for number in range(MAX_ALL_PARTS // MAX_PARTS + 5):
-        ours.heard(PeerName(number), News(7, 0, 1, 5.0, parts), 5.0, by_all=True)
+        store(ours, number + 2, 0, parts)
     assert sum(len(entry.parts) for entry in ours.others.values()) <= MAX_ALL_PARTS
     assert ours.dropped == 5, "the others stay"
 

@@ -5,6 +5,7 @@ from random import Random
 
 import pytest
 
+from mesh.replication import Update, Version
 from weave_py.view import wire
 from weave_py.view.collect import _first_of_each_check
 from weave_py.view.entries import MAX_PARTS, Entries
@@ -12,12 +13,12 @@ from weave_py.view.entries import MAX_PARTS, Entries
 
 def hear(entries, base, changed, gone=()):
     news = wire.skim(wire.encode(wire.News(7, base, base + 1, 5.0, changed, gone)))
-    entries.heard(2, news, 5.0, by_all=True)
+    entries.apply(Update(Version(2, 7, base + 1), base, news))
 
 
 @pytest.mark.parametrize("read_from", [0, 5, 39])
 def test_the_state_whenever_it_is_first_read(read_from):
-    rng, entries, state = Random(1), Entries(1), {}
+    rng, entries, state = Random(1), Entries(1, 1, float), {}
     for base in range(40):
         gone = tuple(rng.sample(sorted(state), len(state) // 4))
         changed = {f"pod:{rng.randrange(30)}": (base, "[") for _ in range(3)}
@@ -29,15 +30,15 @@ def test_the_state_whenever_it_is_first_read(read_from):
 
 
 def test_a_malformed_message_changes_nothing():
-    entries = Entries(1)
+    entries = Entries(1, 1, float)
     hear(entries, 0, {"a": (1,)})
     text = b'{"run":7,"base":1,"version":2,"clock":5.0,"changed":{"a":[{}]}}'
-    entries.heard(2, wire.skim(b"\1" + zlib.compress(text)), 5.0, by_all=True)
+    entries.apply(Update(Version(2, 7, 2), 1, wire.skim(b"\1" + zlib.compress(text))))
     assert entries.others[2].parts == {"a": (1,)}
 
 
 def test_unread_parts_count_against_the_limit():
-    entries = Entries(1)
+    entries = Entries(1, 1, float)
     for base in range(3):
         hear(entries, base, {f"{base}:{number}": (1,) for number in range(MAX_PARTS // 2)})
         assert (2 in entries.others) == (base < 2)

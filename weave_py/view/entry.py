@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 
 from weave_py.view import wire
-from weave_py.view.wire import News, PackedNews, Parts
+from weave_py.view.wire import AnyNews, News, Parts
 
 # So many packed messages are merged into one.
 _MAX_UNREAD = 8
@@ -18,7 +18,6 @@ class Entry:
 
     run: int
     version: int
-    heard: float
     ahead: float
     weight: int = 0
     _parts: Parts = field(default_factory=dict)
@@ -27,13 +26,17 @@ class Entry:
     @property
     def parts(self) -> Parts:
         """The node's parts. Messages that turn out to be malformed change nothing."""
-        unread, self._unread = self._unread, []
-        for news in map(wire.decode, unread):
-            if isinstance(news, News):
-                self._parts = _applied(self._parts, news)
+        self._parts, self._unread = self._unpack(), []
         return self._parts
 
-    def add(self, news: News | PackedNews, *, unpack: bool) -> None:
+    def _unpack(self) -> Parts:
+        parts = self._parts
+        for news in map(wire.decode, self._unread):
+            if isinstance(news, News):
+                parts = _applied(parts, news)
+        return parts
+
+    def add(self, news: AnyNews, *, unpack: bool) -> None:
         """Take changes. With `unpack`, `weight` becomes exact."""
         if isinstance(news, News):
             self._parts = _applied(self.parts, news)
@@ -51,9 +54,9 @@ class Entry:
         if whole is not None:
             self._parts, self._unread, self.weight = {}, [whole.message], whole.weight
 
-    def clear(self) -> None:
-        """Forget all parts."""
-        self._parts, self._unread, self.weight = {}, [], 0
+    def whole(self, now: float) -> News:
+        """The whole state, with the node's clock at our time `now`. The stored messages stay packed."""
+        return News(self.run, 0, self.version, max(0.0, now + self.ahead), self._unpack())
 
 
 def _applied(parts: Parts, news: News) -> Parts:

@@ -1,7 +1,7 @@
 """Runs the view in the router: sends this node's changes to the mesh, and stores those of other nodes.
 
-Connects `entries` to the event loop's clock and the channel `view`. It starts after the router, whose start it does not
-delay.
+Connects `entries` to the event loop's clock and, by `mesh.replication`, to the channel `view`. It starts after the
+router, whose start it does not delay.
 """
 
 import asyncio
@@ -16,8 +16,9 @@ from fastdp.datapath import FastDataPath
 from fastdp.direct import DirectDataPath
 from mesh.config import LIMITS
 from mesh.guards import Guard
-from mesh.interfaces import Gossip, GossipError
+from mesh.interfaces import GossipError
 from mesh.names import InvalidPeerNameError, PeerName, format_peer_name, parse_peer_name
+from mesh.replication import Replica
 from mesh.scheduler import stretch, until_beat
 from mesh.tcp import MeshService
 from mesh.topology import Entry
@@ -29,13 +30,14 @@ from weave_py.store.events import Events, Row
 from weave_py.store.store import Store
 from weave_py.view import wire
 from weave_py.view.changes import changes, membership
+from weave_py.view.codec import ViewCodec
 from weave_py.view.collect import Collector, Source
 from weave_py.view.entries import Entries
 from weave_py.view.journal import Journal
 from weave_py.view.mesh import Node, gone_node, node_of
 from weave_py.view.policy import Policy
 from weave_py.view.search import Name
-from weave_py.view.wire import Parts
+from weave_py.view.wire import AnyNews, Parts
 
 # Seconds between two comparisons of this node's state; more in a large mesh.
 _TICK_S, _TICK_S_PER_PEER, _LONG_TICK_S = 1.0, 1 / 10, 4.0
@@ -58,7 +60,7 @@ def _call_later(delay: float, call: Callable[[], None]) -> None:
 
 
 class View:
-    """A listener of the channel (`mesh.interfaces.Gossiper`)."""
+    """This node's view of the mesh."""
 
     def __init__(
         self,
@@ -71,7 +73,7 @@ class View:
         self.source = source
         self._clock = clock
         self._later = later
-        self.entries = Entries(source.service.topology.ourself.uid)
+        self.entries = Entries(self.ourself, source.service.topology.ourself.uid, clock, self._notify)
         self.collector = Collector(source, clock())
         self.journal = journal
         self.handlers: dict[str, Handler] = {"events": journal.answer, "probe": self._probe,
@@ -87,7 +89,7 @@ class View:
         self._ended: dict[str, str] = {}
         self.unknown_messages = 0
         self._log = log
-        self._channel: Gossip | None = None
+        self.replica: Replica[AnyNews] | None = None
         self._echoes: dict[int, tuple[PeerName, float]] = {}
         self._trips: dict[PeerName, list[float]] = {}
         # Neighbours with an older release, which do not tell what they measure.
@@ -124,7 +126,8 @@ class View:
 
     def begin(self) -> None:
         """Start to use the channel."""
-        self._channel = self.source.service.channel(wire.CHANNEL, self)
+        open_channel = self.source.service.router.open_channel
+        self.replica = Replica(wire.CHANNEL, open_channel, ViewCodec(self.ourself), self.entries, self.on_unicast)
         self.journal.note([Row(self._clock(), "start", "", f"router {__version__} started")])
         self.source.service.router.link_ended = self._link_ended
 
@@ -172,12 +175,10 @@ class View:
 
     def turn(self) -> None:
         """Read this node's state, and send changes to the others."""
-        assert self._channel is not None, "begin opens it"
+        assert self.replica is not None, "begin opens it"
         now = self._clock()
         self._allowance = min(_ASKED_PER_S, self._allowance + _ASKED_PER_S * self.pause)
         topology = self.source.service.topology
-        if (topology.digest, len(topology)) != self._topology:
-            self.entries.keep(topology.names())
         self.source.service.router.guards[Guard.VIEWS_REFUSED] = self.entries.dropped
         if now >= self._next_echo:
             self._next_echo = now + _ECHO_S + len(self._neighbours()) * _ECHO_S_PER_PEER * stretch(len(topology))
@@ -192,11 +193,9 @@ class View:
         }
         self.entries.renew(parts)
         self._note(parts, now)
-        news = self.entries.news(now)
+        news = self.entries.news(now, len(topology) - 1)
         if news is not None:
-            self._channel.broadcast(wire.encode(news))
-        for name in self.entries.welcome(now):
-            self._tell(name, self.entries.whole(now))
+            self.replica.publish(news)
         self._notify()
 
     def _note(self, parts: Parts, now: float) -> None:
@@ -261,12 +260,12 @@ class View:
         self._changed.set()
         self._changed.clear()
 
-    def _tell(self, name: PeerName, message: wire.Message | None) -> bool:
-        """Send to one node. Returns whether there is a path; a node without one gets the state later."""
-        if message is None or self._channel is None:
+    def _tell(self, name: PeerName, message: wire.Message) -> bool:
+        """Send to one node. Returns whether there is a path."""
+        if self.replica is None:
             return False
         try:
-            self._channel.unicast(name, wire.encode(message))
+            self.replica.channel.unicast(name, wire.encode(message))
         except GossipError:
             return False
         return True
@@ -331,13 +330,8 @@ class View:
     # --- the channel ---
 
     def on_unicast(self, sender: PeerName, message: bytes) -> None:
-        """Process a node's message or query."""
-        match wire.skim(message) or wire.decode(message):
-            case wire.News() | wire.PackedNews() as news if self._knows(sender):
-                self.entries.heard(sender, news, self._clock(), by_all=False)
-                self._notify()
-            case wire.Want():
-                self._tell(sender, self.entries.whole(self._clock()))
+        """Process a message that is no part of replication: an echo, a query, or the reply to one."""
+        match wire.decode(message):
             case wire.Echo(number, trip):
                 self._tell(sender, wire.EchoReply(number, self._clock()))
                 if trip is None:
@@ -358,27 +352,6 @@ class View:
                     waiting.set_result((reply, self._clock()))
             case _:
                 self.unknown_messages += 1
-
-    def on_broadcast(self, source: PeerName, message: bytes) -> bytes:
-        """Process a node's news. A message in a later format is relayed as well."""
-        news = wire.skim(message) or wire.decode(message)
-        if isinstance(news, wire.News | wire.PackedNews) and self._knows(source):
-            want = self.entries.heard(source, news, self._clock(), by_all=True)
-            self._tell(source, want)
-            self._notify()
-        else:
-            self.unknown_messages += 1
-        return message
-
-    def _knows(self, source: PeerName) -> bool:
-        """Whether the sender is a node of the mesh. Others are ignored."""
-        return self.source.service.topology.knows(source)
-
-    def on_gossip(self, message: bytes) -> None:
-        """Not used by this channel."""
-
-    def gossip(self) -> None:
-        """Not used: each node broadcasts its own changes."""
 
 
 def view_of(

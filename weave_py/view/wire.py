@@ -1,4 +1,4 @@
-"""Messages of the channel `view`: an octet with the format, then a compressed JSON object. Pure functions.
+"""Messages of the channel `view`: a byte with the format, then a compressed JSON object. Pure functions.
 
 A node's state is a map of small parts. `News` contains the parts that changed since an earlier version, which keeps
 messages small. A receiver notices missing news by the version. Source: docs/protocol/extensions.md, "View".
@@ -57,7 +57,9 @@ class PackedNews:
 
 @dataclass(frozen=True, slots=True)
 class Want:
-    """Requests the whole state."""
+    """Requests the receiver's whole state; with `versions` (origin, run, number) all states that are newer."""
+
+    versions: tuple[tuple[int, int, int], ...] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,6 +100,7 @@ class Reply:
     answer: Any
 
 
+AnyNews = News | PackedNews
 Message = News | Want | Echo | EchoReply | Ask | Reply
 
 
@@ -113,6 +116,8 @@ def encode(message: Message) -> bytes:
                 body["gone"] = message.gone
         case Want():
             body = {"want": 1}
+            if message.versions is not None:
+                body["versions"] = message.versions
         case Echo():
             body = {"echo": message.number}
             if message.trip is not None:
@@ -170,7 +175,9 @@ def _read(body: Any) -> Message:
         run, base, version = (_number(body[name]) for name in ("run", "base", "version"))
         return News(run, base, version, _seconds(body["clock"]), changed, gone)
     if "want" in body:
-        return Want()
+        if "versions" not in body:
+            return Want()
+        return Want(tuple((_number(origin), _number(run), _number(number)) for origin, run, number in body["versions"]))
     if "echo" in body:
         return Echo(_number(body["echo"]), _seconds(body["trip"]) if "trip" in body else None)
     if "back" in body:

@@ -1,0 +1,341 @@
+"""Replicates state of which each router, the *origin*, writes its own part and all others hold a copy.
+
+A version is origin, run (the router's UID) and the number of changes in that run. A copy ends with its run.
+
+1. The origin broadcasts each update.
+2. Routers gossip a digest of their versions: every 30 s, after peers appear, and after a repair.
+3. A router that sees another digest, or learns of a newer version, sends its versions in a request. The answer has the
+   whole state of each origin that is newer there.
+4. In a mixed mesh (`mesh.membership`) digests may not pass. There each origin also advertises its own state
+   (`Advertiser`), and sends a request to one peer after another, for origins that do not advertise.
+
+So a copy is current at most 30 s after the last lost message, plus `Membership.settling` twice for each hop that the
+repair takes. Each channel has its own wire format (`Codec`) and content (`Store`).
+Source: docs/protocol/extensions.md, "Replication".
+"""
+
+import contextlib
+import struct
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import dataclass
+from hashlib import blake2b
+from typing import Generic, NamedTuple, Protocol, TypeVar
+
+from mesh.errors import ProtocolError
+from mesh.gossip import Channel
+from mesh.interfaces import GossipError
+from mesh.names import PeerName
+from mesh.scheduler import Coalesced
+
+Content = TypeVar("Content")
+
+VERSION = struct.Struct(">QQI")
+_MASK = (1 << 64) - 1
+# So many whole states fit into one message of the mesh.
+_UPDATES_PER_MESSAGE = 32
+# The messages of one answer lead to one digest.
+_GOSSIP_DELAY_S = 0.1
+
+
+class Version(NamedTuple):
+    """A state of an origin: the UID of its run, and the number of changes in that run."""
+
+    origin: PeerName
+    run: int
+    number: int
+
+    def pack(self) -> bytes:
+        return VERSION.pack(*self)
+
+
+@dataclass(frozen=True, slots=True)
+class Update(Generic[Content]):
+    """The changes from the version with the number `base` to `version`; with base 0 the whole state."""
+
+    version: Version
+    base: int
+    content: Content
+
+
+@dataclass(frozen=True, slots=True)
+class Updates(Generic[Content]):
+    """An origin's change, or the answer to a request."""
+
+    updates: list[Update[Content]]
+
+
+class Digest(NamedTuple):
+    """The sum of the hashes of all versions that the sender holds."""
+
+    sender: PeerName
+    value: int
+
+
+class Request(NamedTuple):
+    """Requests all states that are newer than these versions; with None only the receiver's own state."""
+
+    versions: list[Version] | None
+
+
+class Codec(Protocol[Content]):
+    """The wire format of a channel."""
+
+    def encode(self, message: Digest | Request | Updates[Content]) -> bytes: ...
+
+    def decode(self, sender: PeerName, message: bytes) -> Digest | Request | Updates[Content] | None:
+        """None for a message of another kind. Raises ProtocolError."""
+
+
+class Store(Protocol[Content]):
+    """The states of all origins."""
+
+    def apply(self, update: Update[Content]) -> None:
+        """Store another origin's update, which is a whole state or follows the stored one."""
+
+    def whole(self, origin: PeerName) -> Content | None:
+        """The state of an origin, this router included; None if it was too large to keep."""
+
+    def unchanged(self) -> Content:
+        """The content of an update of this router that changes nothing."""
+
+    def drop(self, origin: PeerName) -> None:
+        """Forget the state of an origin."""
+
+
+class Advertiser:
+    """Sends this router's own state in a mixed mesh: `whole` to each peer that appears, `beacon` to all every 30 s.
+
+    Both give None while there is nothing to send.
+    """
+
+    def __init__(self, channel: Channel, whole: Callable[[], bytes | None], beacon: Callable[[], bytes | None]) -> None:
+        self._channel = channel
+        self._membership = channel.membership
+        self._whole = whole
+        self._beacon = beacon
+        # The notice that the mesh is mixed may come after the peers, so they are kept until a heartbeat.
+        self._appeared: dict[PeerName, float] = {}
+        self._push = Coalesced(self._membership.scheduler, 0.0, self._push_state)
+        self._membership.subscribe(self)
+
+    def on_peers(self, appeared: Collection[PeerName], ended: Collection[PeerName]) -> None:
+        self._appeared |= dict.fromkeys(appeared, self._membership.scheduler.now())
+        if self._appeared and self._membership.mixed:
+            self._push.request(self._membership.settling)
+
+    def on_heartbeat(self) -> None:
+        before = self._membership.scheduler.now() - 4 * self._membership.settling
+        self._appeared = {name: since for name, since in self._appeared.items() if since > before}
+        if self._membership.mixed and (beacon := self._beacon()) is not None:
+            self._channel.broadcast(beacon)
+
+    def _push_state(self) -> None:
+        appeared, self._appeared = self._appeared, {}
+        if (whole := self._whole()) is not None:
+            for name in appeared:
+                # A peer without a route gets the next beacon.
+                with contextlib.suppress(GossipError):
+                    self._channel.unicast(name, whole)
+
+
+class Replica(Generic[Content]):
+    """One router's copy of a channel's state, and the channel's user (`mesh.interfaces.Gossiper`).
+
+    `open_channel` is `Router.open_channel`. `other_unicast(sender, message)` gets the unicasts that `codec` declines.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        open_channel: Callable[..., Channel],
+        codec: Codec[Content],
+        store: Store[Content],
+        other_unicast: Callable[[PeerName, bytes], None] = lambda sender, message: None,
+    ) -> None:
+        self._codec = codec
+        self._store = store
+        self._other_unicast = other_unicast
+        self.channel = open_channel(name, self, digest=True)
+        self._membership = membership = self.channel.membership
+        self._ourself = membership.ourself
+        self._versions: dict[PeerName, Version] = {}
+        self._digest = 0
+        # Newer versions that are known to exist.
+        self._missing: dict[PeerName, Version] = {}
+        # The reasons for requests: peers that hold a missing version, with its origin; the last digest that differed.
+        self._holders: dict[PeerName, PeerName] = {}
+        self._differing: Digest | None = None
+        self._polled = self._ourself
+        self._request = Coalesced(membership.scheduler, 0.0, self._send_next_request)
+        self._gossip = Coalesced(membership.scheduler, _GOSSIP_DELAY_S, lambda: self.channel.neighbours(self.gossip()))
+        membership.subscribe(self)
+        Advertiser(self.channel, self._own_state, self._beacon)
+
+    @property
+    def version(self) -> Version:
+        """This router's own version; its number is 0 before the first update."""
+        first = Version(self._ourself, self._membership.run_of(self._ourself) or 0, 0)
+        return self._versions.get(self._ourself, first)
+
+    def summary(self) -> tuple[int, int]:
+        """A digest of the runs whose state is current here, and their number. Updates do not change it."""
+        current = [version for origin, version in self._versions.items() if origin not in self._missing]
+        return sum(version.run ^ version.origin for version in current) & _MASK, len(current)
+
+    def publish(self, changes: Content) -> None:
+        """Broadcast changes of this router's state, which the store has already."""
+        base = self.version
+        self._set_version(base._replace(number=base.number + 1))
+        self.channel.broadcast(self._codec.encode(Updates([Update(self.version, base.number, changes)])))
+
+    # --- receiving ---
+
+    def on_broadcast(self, source: PeerName, message: bytes) -> bytes:
+        """Merge an origin's update. Messages of later formats are relayed, too."""
+        match self._decode(source, message):
+            case Updates([update]) if update.version.origin == source:
+                self._merge(source, update)
+        return message
+
+    def on_gossip(self, message: bytes) -> None:
+        digest = self._decode(self._ourself, message)
+        # A relay that does not use the channel passes a digest on, also back to its sender.
+        if isinstance(digest, Digest) and digest.sender != self._ourself and digest.value != self._digest:
+            self._differing = digest
+            self._request.request(self._membership.settling)
+
+    def on_unicast(self, sender: PeerName, message: bytes) -> None:
+        match self._decode(sender, message):
+            case Request(versions):
+                self._answer(sender, versions)
+            case Updates(updates):
+                before = self._digest
+                for update in updates:
+                    self._merge(sender, update)
+                if self._digest != before:
+                    # Neighbours often missed the same broadcast.
+                    self._gossip.request()
+            case None:
+                self._other_unicast(sender, message)
+
+    def _decode(self, sender: PeerName, message: bytes) -> Digest | Request | Updates[Content] | None:
+        try:
+            return self._codec.decode(sender, message)
+        except ProtocolError as error:
+            raise GossipError(f"{self.channel.name}: {error}") from error
+
+    def _merge(self, sender: PeerName, update: Update[Content]) -> None:
+        version = update.version
+        if not self._lacks(version):
+            return
+        if update.base in (0, self._number(version)):
+            self._store.apply(update)
+            self._set_version(version)
+        else:
+            self._miss(version, sender)
+
+    def _answer(self, peer: PeerName, versions: list[Version] | None) -> None:
+        theirs = {(origin, run): number for origin, run, number in versions or ()}
+        held = [self.version] if versions is None else self._versions.values()
+        updates = self._whole_states(version for version in held if version.number > theirs.get(version[:2], 0))
+        for at in range(0, len(updates), _UPDATES_PER_MESSAGE):
+            self._send(peer, Updates(updates[at : at + _UPDATES_PER_MESSAGE]))
+        for version in filter(self._lacks, versions or ()):
+            self._miss(version, peer)
+
+    # --- versions ---
+
+    def _lacks(self, version: Version) -> bool:
+        """Whether this is a version of another origin's present run, and newer than ours."""
+        origin, run, number = version
+        return origin != self._ourself and run == self._membership.run_of(origin) and number > self._number(version)
+
+    def _number(self, version: Version) -> int:
+        """The number that we hold of this version's run."""
+        held = self._versions.get(version.origin)
+        return held.number if held is not None and held.run == version.run else 0
+
+    def _set_version(self, version: Version) -> None:
+        self._remove_version(version.origin)
+        self._versions[version.origin] = version
+        self._digest = (self._digest + _hash(version)) & _MASK
+        if version.origin in self._missing and not self._lacks(self._missing[version.origin]):
+            del self._missing[version.origin]
+
+    def _remove_version(self, origin: PeerName) -> None:
+        if origin in self._versions:
+            self._digest = (self._digest - _hash(self._versions.pop(origin))) & _MASK
+
+    def on_peers(self, appeared: Collection[PeerName], ended: Collection[PeerName]) -> None:
+        if ended:
+            # All copies are checked: a run may have come and gone between two calls.
+            self._drop_ended_runs()
+        if appeared:
+            self._gossip.request(self._membership.settling)
+
+    def _drop_ended_runs(self) -> None:
+        for origin, run, _ in list(self._versions.values()):
+            if run != self._membership.run_of(origin):
+                self._remove_version(origin)
+                self._store.drop(origin)
+        self._missing = {origin: version for origin, version in self._missing.items() if self._lacks(version)}
+
+    # --- repair ---
+
+    def gossip(self) -> bytes:
+        """The digest."""
+        return self._codec.encode(Digest(self._ourself, self._digest))
+
+    def on_heartbeat(self) -> None:
+        self._drop_ended_runs()
+        # A request or its answer was lost.
+        for origin, version in self._missing.items():
+            self._miss(version, origin)
+        if self._membership.mixed and (peers := self._membership.peers):
+            self._polled = min(peers, key=lambda name: (name <= self._polled, name))
+            self._send_request(self._polled)
+
+    def _miss(self, version: Version, holder: PeerName) -> None:
+        """Plan a request for a version. It waits, since the version may be on its way, and one answer has many."""
+        self._missing[version.origin] = version
+        self._holders[holder] = version.origin
+        self._request.request(self._membership.settling)
+
+    def _send_next_request(self) -> None:
+        """Send one request; its answer may make the others needless."""
+        self._holders = {holder: origin for holder, origin in self._holders.items() if origin in self._missing}
+        if self._holders:
+            peer = next(iter(self._holders))
+            del self._holders[peer]
+            self._send_request(peer)
+        if self._differing is not None and self._differing.value != self._digest:
+            self._send_request(self._differing.sender)
+        self._differing = None
+        if self._holders:
+            self._request.request(self._membership.settling)
+
+    def _send_request(self, peer: PeerName) -> None:
+        self._send(peer, Request(list(self._versions.values())))
+
+    def _send(self, peer: PeerName, message: Request | Updates[Content]) -> None:
+        # Without a route, the next digest leads to another attempt.
+        with contextlib.suppress(GossipError):
+            self.channel.unicast(peer, self._codec.encode(message))
+
+    def _whole_states(self, versions: Iterable[Version]) -> list[Update[Content]]:
+        states = ((version, self._store.whole(version.origin)) for version in versions if version.number)
+        return [Update(version, 0, state) for version, state in states if state is not None]
+
+    def _own_state(self) -> bytes | None:
+        updates = self._whole_states([self.version])
+        return self._codec.encode(Updates(updates)) if updates else None
+
+    def _beacon(self) -> bytes | None:
+        """An update without changes, by which a receiver notices that it missed one."""
+        version = self.version
+        update = Update(version, version.number, self._store.unchanged())
+        return self._codec.encode(Updates([update])) if version.number else None
+
+
+def _hash(version: Version) -> int:
+    return int.from_bytes(blake2b(version.pack(), digest_size=8).digest(), "big")
