@@ -7,6 +7,7 @@ OSError.
 Source: rtnetlink(7), linux/if_link.h, linux/net_namespace.h, linux/if_bridge.h.
 """
 
+import contextlib
 import errno
 import os
 import socket
@@ -386,15 +387,18 @@ class Rtnetlink:
         return True
 
     def tune_neighbours(self, index: int) -> None:
-        """Make IPv4 neighbours that moved to another host be found within seconds.
+        """Make neighbours that moved to another host be found within seconds.
 
         The same as settings below /proc/sys, but possible where a container can only read those.
         """
         times = ((_NDTPA_BASE_REACHABLE_TIME, 5000), (_NDTPA_DELAY_PROBE_TIME, 2000))
         parameters = _u32(_NDTPA_IFINDEX, index) + _u32(_NDTPA_UCAST_PROBES, 1)
         parameters += b"".join(_attribute(kind, _U64.pack(milliseconds)) for kind, milliseconds in times)
-        body = bytes((socket.AF_INET, 0, 0, 0)) + _text(_NDTA_NAME, "arp_cache")
-        self._do(_SETNEIGHTBL, 0, body + _attribute(_NDTA_PARMS | _NESTED, parameters))
+        nested = _attribute(_NDTA_PARMS | _NESTED, parameters)
+        self._do(_SETNEIGHTBL, 0, bytes((socket.AF_INET, 0, 0, 0)) + _text(_NDTA_NAME, "arp_cache") + nested)
+        # The kernel may lack IPv6, and so does an interface with an MTU below 1280.
+        with contextlib.suppress(FileNotFoundError):
+            self._do(_SETNEIGHTBL, 0, bytes((socket.AF_INET6, 0, 0, 0)) + _text(_NDTA_NAME, "ndisc_cache") + nested)
 
     # --- messages ---
 

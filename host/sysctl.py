@@ -17,7 +17,8 @@ log = logging.getLogger("weave.host")
 def tune_neighbours(interface: str) -> None:
     """Find neighbours that moved to another host quickly, and ignore router advertisements."""
     for setting, value in _NEIGHBOUR.items():
-        write(f"ipv4/neigh/{interface}/{setting}", value)
+        for family in ("ipv4", "ipv6"):
+            write(f"{family}/neigh/{interface}/{setting}", value)
     refuse_advertisements(interface)
 
 
