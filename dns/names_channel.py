@@ -21,6 +21,8 @@ from mesh.names import PeerName, format_peer_name
 # Entries of one message. Decoded they take a megabyte, which the process keeps.
 _MAX_ENTRIES = 1024
 _MOST_HEARD = 2 * MAX_NAMES // _MAX_ENTRIES
+# A peer with a wrong clock gossips every 30 s, so its skew has ended after two rounds without a message that shows it.
+_SKEW_MEMORY_S = 65
 
 
 class NameChannel:
@@ -45,8 +47,15 @@ class NameChannel:
         self._generation = -1
         self._whole: list[bytes] | None = None
         self._heard: set[bytes] = set()
-        # Peers whose messages were refused because of their clocks, with the difference in seconds.
-        self.skews: dict[PeerName, int] = {}
+        # For each peer whose messages were refused: its clock skew in seconds, and when a message last showed it.
+        self._skews: dict[PeerName, tuple[int, int]] = {}
+
+    @property
+    def skews(self) -> dict[PeerName, int]:
+        """Peers whose messages are refused because of their clocks, with the difference in seconds."""
+        # Setting our own clock ends them, too.
+        now = self._now()
+        return {name: skew for name, (skew, seen) in self._skews.items() if abs(now - seen) <= _SKEW_MEMORY_S}
 
     def speak(self, gossip: Gossip) -> None:
         """Set the channel to send on."""
@@ -116,7 +125,7 @@ class NameChannel:
 
     def peer_gone(self, name: PeerName) -> None:
         """A peer left the mesh."""
-        self.skews.pop(name, None)
+        self._skews.pop(name, None)
         self._table.peer_gone(name)
 
     def _read(self, data: bytes, source: PeerName | None) -> Message | None:
@@ -128,7 +137,7 @@ class NameChannel:
         skew = message.timestamp - self._now()
         if abs(skew) <= MAX_SKEW_S:
             if source is not None:
-                self.skews.pop(source, None)
+                self._skews.pop(source, None)
             return message
         # Weave Net closes connections that bring such a message, so it must not be passed on.
         if source is not None and not self._table.knows(source):
@@ -138,8 +147,13 @@ class NameChannel:
                 "names of %s ignored: host clock skew of %ds exceeds %ds limit; set the clocks right",
                 format_peer_name(source), skew, MAX_SKEW_S,
             )  # fmt: skip
-            self.skews[source] = skew
-        elif source is None:
+        if source is not None:
+            self._skews[source] = skew, self._now()
+        else:
+            # Gossip does not name its sender, but the skew identifies it.
+            for name, (known, _) in self._skews.items():
+                if abs(known - skew) <= _SKEW_MEMORY_S:
+                    self._skews[name] = skew, self._now()
             self._log.debug("names ignored: host clock skew of %ds exceeds %ds limit", skew, MAX_SKEW_S)
         return None
 
