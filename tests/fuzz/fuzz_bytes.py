@@ -36,6 +36,7 @@ with atheris.instrument_imports(
     from mesh.messages import decode_gossip, decode_gossip_unicast
     from mesh.names import PeerName
     from mesh.password_rotation import PasswordRotation, decode_change
+    from mesh.replication import Updates
     from mesh.topology import Topology
     from overlay import bindings_wire
     from overlay.bindings import BindingTable
@@ -49,7 +50,8 @@ with atheris.instrument_imports(
     from weave_py.api.template import TemplateError
     from weave_py.api.template_fill import ExecutionError, render
     from weave_py.router.agreement import decode as decode_digests
-    from weave_py.view import wire as view_wire
+    from weave_py.router.agreement import decode_unicast as decode_digests_query
+    from weave_py.view.codec import ViewCodec
     from weave_py.view.entries import Entries
 
 _REPORT = {"Version": "1", "Router": {"Peers": [{"Name": "a", "UID": 5, "Connections": None}] * 3, "Name": "a"}}
@@ -183,11 +185,14 @@ def _member(data: bytes) -> None:
 
 
 def _view(data: bytes) -> None:
-    message = view_wire.decode(b"\1" + zlib.compress(data))
-    if isinstance(message, view_wire.News):
-        Entries(1).heard(PeerName(2), message, 5.0, by_all=True)
-        assert view_wire.decode(view_wire.encode(message)) is not None
-    view_wire.decode(data)
+    codec, entries = ViewCodec(PeerName(1)), Entries(PeerName(1), 1, float)
+    for message in (b"\1" + zlib.compress(data), data):
+        decoded = codec.decode(PeerName(2), message)
+        for update in decoded.updates if isinstance(decoded, Updates) else ():
+            entries.apply(update)
+            entries.whole(update.version.origin)
+        if decoded is not None:
+            assert codec.decode(PeerName(2), codec.encode(decoded)) is not None
 
 
 def _bindings(data: bytes) -> None:
@@ -229,6 +234,7 @@ READERS: list[Callable[[bytes], object]] = [
     _template,
     unpack_body,
     decode_digests,
+    decode_digests_query,
     _view,
     _member,
     _bindings,

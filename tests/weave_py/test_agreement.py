@@ -2,6 +2,8 @@
 
 import asyncio
 import time
+from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 from hypothesis import given
@@ -14,6 +16,7 @@ from mesh.config import LIMITS
 from mesh.names import PeerName
 from tests.weave_py import captures
 from weave_py.api import metrics
+from weave_py.router import agreement_gossip
 from weave_py.router.agreement import (
     SUBJECTS,
     Agreement,
@@ -111,10 +114,12 @@ def test_who_differs_since_when() -> None:
         "topology 2 agree with us, 1 do not say (3 entries)\n"
         "ring     1 agree with us, 1 differ, 1 do not say (5 entries)\n"
         "names    0 agree with us, 3 do not say (0 entries)\n"
+        "bindings not used here\n"
+        "view     not used here\n"
         "00:00:00:00:00:03(host3) ring is changing since 1970-01-01T00:16:41Z: 4 entries, ours 5\n"
         "00:00:00:00:00:04(old) does not report: it runs Weave Net 2.8, or is new\n"
     )
-    assert [row["ClockSkew"] for row in document["Peers"]] == [0.5, -60.0, None]
+    assert [row["ClockSkew"] for row in document["Peers"]] == [0.5, None, None]
 
     agreement.heard(THREE, Record(1, 941_000, other), 1100.0)
     document = agreement.document(OTHERS, 1101.0)
@@ -131,7 +136,7 @@ def test_who_differs_since_when() -> None:
     # Either side may be the one that comes round.
     agreement.hold(other, 1102.0)
     document = agreement.document(OTHERS, 1103.0)
-    assert [row["Differ"] for row in document["Subjects"]] == [0, 1, 0]
+    assert [row["Differ"] for row in document["Subjects"]] == [0, 1, 0, 0, 0]
     assert document["Peers"][0]["Differs"][0]["Since"] == "1970-01-01T00:18:22Z"
     assert text(document).splitlines()[2] == "names    not used here"
     agreement.keep([THREE])
@@ -148,7 +153,7 @@ def test_what_a_neighbour_gossips() -> None:
     assert agreement.glance_due(TWO, "ring", 1010.0)
     agreement.hold({"topology": Digest(3, 3), "ring": Digest(2, 5)}, 1011.0)
     document = agreement.document([(TWO, "old")], 1100.0)
-    assert [row["Differ"] for row in document["Subjects"]] == [0, 0, 0], "it may have our change by now"
+    assert [row["Differ"] for row in document["Subjects"]] == [0] * 5, "it may have our change by now"
     assert (
         text(document).splitlines()[-1]
         == "00:00:00:00:00:02(old) runs Weave Net 2.8: compared by its gossip (topology)"
@@ -206,17 +211,22 @@ class Wire:
     def __init__(self, ourself: PeerName, others: list[tuple[PeerName, AgreementGossip]]) -> None:
         self.ourself = ourself
         self.others = others
+        self.membership = SimpleNamespace(subscribe=lambda subscriber: None)
+        self.loses_broadcasts = False
+        self.states: list[tuple[str, PeerName]] = []
 
     def broadcast(self, message: bytes) -> None:
         for name, other in self.others:
-            if name != self.ourself:
+            if name != self.ourself and not self.loses_broadcasts:
                 assert other.on_broadcast(self.ourself, message) == message
 
     def unicast(self, destination: PeerName, message: bytes) -> None:
-        raise AssertionError
+        for name, other in self.others:
+            if name == destination:
+                other.on_unicast(self.ourself, message)
 
-    def neighbours(self, message: bytes) -> None:
-        raise AssertionError
+    def send_state(self, channel: str, peer: PeerName) -> None:
+        self.states.append((channel, peer))
 
 
 async def test_the_channel() -> None:
@@ -271,7 +281,8 @@ def test_a_clock_that_is_set_is_told_soon_in_a_large_mesh() -> None:
     assert not made.due(2000.0)
     made.clock_stepped(1000.0)
     assert made.due(2000.0)
-    assert {row["ClockSkew"] for row in made.document(names, 2000.0)["Peers"]} == {-1000}
+    made.keep([name for name, _ in names])
+    assert len(made.choose_queries(2000.0)) == 4, "a few round trips confirm the skew"
 
 
 async def test_the_channel_notices_that_the_clock_was_set(monkeypatch) -> None:
@@ -281,6 +292,82 @@ async def test_the_channel_notices_that_the_clock_was_set(monkeypatch) -> None:
     user.start(Wire(THREE, []))
     user.stop()
     assert abs(user.document()["Peers"][0]["ClockSkew"] - 3600) < 5
+
+
+def skew_of_two(agreement: Agreement, now: float) -> float | None:
+    return agreement.document(OTHERS, now)["Peers"][0]["ClockSkew"]
+
+
+def test_a_record_that_waited_on_its_way_is_no_clock_skew() -> None:
+    made = Agreement()
+    made.keep([TWO])
+    made.heard(TWO, Record(1, 1_000_000, {}), 1054.0)
+    assert skew_of_two(made, 1054.0) is None
+    assert made.choose_queries(1055.0) == [TWO]
+    made.heard(TWO, Record(1, 1_055_010, {}), 1090.0, echo=1_055_000)
+    assert skew_of_two(made, 1090.0) is None, "the reply waited, too"
+    assert made.choose_queries(1091.0) == [TWO]
+    made.heard(TWO, Record(1, 1_091_010, {}), 1091.02, echo=1_091_000)
+    assert abs(skew_of_two(made, 1092.0)) < 0.1
+    assert made.choose_queries(2000.0) == []
+
+
+def test_a_clock_that_is_behind_is_reported_after_a_round_trip_until_it_is_set() -> None:
+    made = Agreement()
+    made.keep([TWO])
+    made.heard(TWO, Record(1, 940_000, {}), 1000.0)
+    assert made.choose_queries(1001.0) == [TWO]
+    made.heard(TWO, Record(1, 941_000, {}), 1001.02, echo=1_001_000)
+    assert skew_of_two(made, 1002.0) == -60
+    made.heard(TWO, Record(1, 1_040_000, {}), 1100.0)
+    assert skew_of_two(made, 1100.0) == -60
+    made.clock_stepped(-60.0)
+    assert skew_of_two(made, 1040.0) == 0
+
+
+def test_queries_to_a_peer_that_never_answers_back_off() -> None:
+    made = Agreement()
+    made.keep([TWO])
+    times = [now - 1000 for now in range(1000, 1400) if made.choose_queries(now)]
+    assert times == [0, 2, 6, 14, 30, 62, 126, 246, 366]
+
+
+def test_older_parsers_find_their_subjects_before_the_new_ones() -> None:
+    old = {subject: Digest(number, 1) for number, subject in enumerate(SUBJECTS[:4])}
+    before, after = encode(Record(1, 2, old)), encode(Record(1, 2, {**old, "view": Digest(8, 8)}))
+    assert after[17] & 15 == before[17] and after[18:].startswith(before[18:])
+
+
+async def test_lost_records_are_queried_and_differing_names_are_gossiped(monkeypatch) -> None:
+    clock = [1000.0]
+    monkeypatch.setattr(agreement_gossip, "time", SimpleNamespace(time=lambda: clock[0], monotonic=lambda: clock[0]))
+    holdings = {name: {"names": Digest(1, 1), "view": Digest(1, 2)} for name, _ in OTHERS}
+    users = [
+        (name, AgreementGossip(hold=partial(holdings.get, name), peers=lambda other=other: [other], uid=name))
+        for (name, _), other in zip(OTHERS, OTHERS[::-1], strict=True)
+    ]
+    wires = [Wire(name, users) for name, _ in users]
+    for wire, (_, user) in zip(wires, users, strict=True):
+        wire.loses_broadcasts = True
+        user.start(wire)
+
+    def run(seconds: int) -> list[list[str]]:
+        for _ in range(seconds):
+            clock[0] += 1
+            for _, user in users:
+                user._timer.cancel()
+                user._turn()
+        return [[each["Subject"] for each in user.document()["Peers"][0]["Differs"]] for _, user in users]
+
+    assert run(3) == [[], []] and users[0][1].document()["Peers"][0]["Says"] == ["names", "view"]
+    assert wires[0].states == []
+    holdings[TWO] = {"names": Digest(2, 2), "view": Digest(1, 2)}
+    assert run(4) == [["names"], ["names"]]
+    assert ("nameserver", THREE) in wires[0].states
+    holdings[THREE] = holdings[TWO]
+    assert run(3) == [[], []]
+    for _, user in users:
+        user.stop()
 
 
 def test_a_large_mesh_tells_the_outcome_of_a_change_and_not_its_beginning() -> None:

@@ -131,7 +131,7 @@ def _health(report: Document) -> Iterator[Metric]:
             if difference["Lasting"]
         )
         family = GaugeMetricFamily(
-            "weave_differing_peers", "Number of peers that hold another topology, ring or names.", labels=["subject"]
+            "weave_differing_peers", "Number of peers whose replicated state differs from ours.", labels=["subject"]
         )
         for row in report["Agreement"]["Subjects"]:
             family.add_metric([row["Subject"]], differing[row["Subject"]])

@@ -71,6 +71,7 @@ CHECKS: tuple[Check, ...] = (
     Check("agreement", mesh.one_sided_links, router=True),
     Check("agreement", mesh.differences, router=True),
     Check("ring", mesh.ring, router=True),
+    Check("ring", mesh.duplicate_addresses, router=True),
     Check("pods", cni.configurations),
     Check("cluster", cluster.not_followed, router=True),
     Check("policy", policy.not_enforced),

@@ -200,8 +200,8 @@ def clocks(host: Host) -> Iterator[Finding]:
     """Clocks that are wrong."""
     agreement, dns = host.said.get("Agreement") or {"Peers": ()}, host.said.get("DNS") or {}
     skews = {peer["Name"]: peer["ClockSkew"] for peer in agreement["Peers"] if peer["ClockSkew"] is not None}
-    # Of Weave Net's routers only large differences are known.
-    skews |= dns.get("ClockSkews") or {}
+    # Of routers that answer no query, only large differences are known.
+    skews = (dns.get("ClockSkews") or {}) | skews
     labels = {peer["Name"]: f"{peer['Name']}({peer['NickName']})" for peer in agreement["Peers"]}
     off = {name: skew for name, skew in skews.items() if abs(skew) > _SKEW_S}
     # If most clocks differ in the same way, this host's is wrong.
@@ -226,18 +226,21 @@ def _skewed(whose: str, seconds: float) -> Finding:
 
 
 def differences(host: Host) -> Iterator[Finding]:
-    """Peers whose topology, ring or names have differed for longer than a change takes."""
+    """Peers whose replicated state has differed for longer than a change takes."""
     remedies = {
         "topology": "look at 'weave status connections' on both: changes of one do not reach the other",
         "ring": "look at 'weave status ipam' and the log on both; they name a conflict and its remedy",
         "names": "look at 'weave status dns' and at the clocks of both",
         "prefix": "start all hosts with the same --ipalloc-range6 and --ip-families",
+        "bindings": "check 'weave status connections' on both: updates of some host do not reach one of them",
+        "view": "compare 'weave status mesh' on both: updates of some host do not reach one of them",
     }
     for peer in (host.said.get("Agreement") or {"Peers": ()})["Peers"]:
         for difference in peer["Differs"]:
             if difference["Lasting"]:
                 subject, theirs, ours = difference["Subject"], difference["Theirs"], difference["Ours"]
-                what = f"holds another {subject} since {difference['Since']}"
+                state = "other bindings" if subject == "bindings" else f"another {subject}"
+                what = f"holds {state} since {difference['Since']}"
                 counts = f" ({theirs['Count']} entries, ours {ours['Count']})"
                 if subject == "prefix":
                     # For prefixes `Count` is 0 or 1.
@@ -247,6 +250,17 @@ def differences(host: Host) -> Iterator[Finding]:
                     remedies[subject],
                     key=f"{subject} of {peer['Name']}",
                 )
+
+
+def duplicate_addresses(host: Host) -> Iterator[Finding]:
+    """Addresses that several containers have had for longer than a move takes."""
+    for address, hosts in sorted(((host.said.get("Bindings") or {}).get("Duplicates") or {}).items()):
+        where = f"on {' and '.join(hosts)}" if len(hosts) > 1 else f"on {hosts[0]}"
+        yield error(
+            f"several containers have the address {address}, {where}",
+            "give all but one of them another address; 'weave ps' lists the containers of a host",
+            key=f"duplicate {address}",
+        )
 
 
 def ring(host: Host) -> Iterator[Finding]:

@@ -1,15 +1,18 @@
-"""Compares topology, ring and names with those of all peers, and names the peers that differ.
+"""Compares all replicated state with that of all peers, and names the peers that differ.
 
-Each router of this project broadcasts a digest of each, after changes and at intervals, on a gossip channel of its own.
-Weave Net 2.8 only relays that channel. The state of a 2.8 router can be compared if it is a neighbour, since it gossips
-its whole state every half minute. A digest shows that two routers differ, not which one is right.
+Each router of this project broadcasts a record with a digest of each subject, after changes and at intervals, on a
+gossip channel of its own. A router queries a peer whose record is missing, differs, or shows a wrong clock; the reply
+is a current record, and its round trip bounds the clock skew. Weave Net 2.8 only relays that channel. The state of a
+2.8 router can be compared if it is a neighbour, since it gossips its whole state every half minute. A digest shows that
+two routers differ, not which one is right.
 
-The record: u8 format, u64 UID, u64 milliseconds since 1970, u8 flags of the digests that follow (bit 0 topology, 1
-ring, 2 names, 3 prefix), then u64 digest and u32 count for each; more bytes may follow.
-Source: docs/protocol/extensions.md, "Channels".
+The record: u8 format, u64 UID, u64 milliseconds since 1970, u8 flags of the digests that follow (a bit for each of
+`SUBJECTS`), then u64 digest and u32 count for each; more bytes may follow.
+Source: docs/protocol/extensions.md, "Digests".
 """
 
 import hashlib
+import math
 import struct
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
@@ -25,15 +28,18 @@ from weave_py.api.report import time_text
 from weave_py.log import printable
 
 CHANNEL = "digests"
-# The last one is the prefix of containers' IPv6 addresses; it is shown where a router has one.
-SUBJECTS = ("topology", "ring", "names", "prefix")
+# The prefix is that of containers' IPv6 addresses; it is shown where a router has one.
+SUBJECTS = ("topology", "ring", "names", "prefix", "bindings", "view")
+# Subjects without a repair of their own except periodic gossip.
+_GOSSIPED = frozenset(("ring", "names"))
 _FORMAT = 1
 _HEAD = struct.Struct(">BQQB")
 _DIGEST = struct.Struct(">QI")
+# Before the record in a unicast: the clock of the query that it answers; 0 in a query.
+_ECHO = struct.Struct(">Q")
 _MASK = (1 << 64) - 1
 # Seconds between two records of a busy router and of an idle one. Both grow with the number of peers, so that a router
-# receives at most about ten a second, or one in four seconds. An idle router's record tells nothing new but its clock:
-# a record gets lost only when the topology changes, and then all routers send new ones.
+# receives at most about ten a second, or one in four seconds. An idle router's record has nothing new but its clock.
 _BUSY_INTERVAL_S, _BUSY_S_PER_PEER = 5.0, 1 / 10
 _IDLE_INTERVAL_S, _IDLE_S_PER_PEER = 120.0, 4.0
 # The state is not changing any more.
@@ -43,6 +49,13 @@ _LASTING_AFTER_S = 20.0
 # Neighbours gossip their whole state every 30 s. After a shorter gap the message contains changes only and is not
 # compared.
 _GOSSIP_GAP_S = 25.0
+# Queries wait until our own state has been unchanged for the first time, and then back off to the second.
+_FIRST_QUERY_S, _LAST_QUERY_S = 2.0, 120.0
+_QUERIES_PER_TURN = 4
+# After a change or a new difference, state is compared at short intervals for this long.
+_ALERT_S = 30.0
+# A record that appears older than this has waited on its way, or comes from a clock that is behind.
+_USUAL_DELAY_S = 1.0
 
 
 class Digest(NamedTuple):
@@ -79,6 +92,17 @@ def decode(message: bytes) -> Record | None:
     present = tuple(name for number, name in enumerate(SUBJECTS) if bits >> number & 1)
     end = _HEAD.size + len(present) * _DIGEST.size
     return None if len(message) < end else Record(uid, clock, _holding(present, message[_HEAD.size : end]))
+
+
+def encode_unicast(record: Record, echo: int = 0) -> bytes:
+    """A query; with `echo` the reply to the query whose record had this clock."""
+    return _ECHO.pack(echo) + encode(record)
+
+
+def decode_unicast(message: bytes) -> tuple[Record, int] | None:
+    """The record and the echo of a query or reply; None if its format is unknown."""
+    record = decode(message[_ECHO.size :])
+    return None if record is None else (record, _ECHO.unpack_from(message)[0])
 
 
 # Peers that agree share one object.
@@ -130,12 +154,31 @@ def neighbour_ring(message: bytes, universe: Subnet) -> Digest | None:
 class _Peer:
     holding: Holding = field(default_factory=dict)
     heard: float = 0.0
-    # Seconds that the peer's clock is ahead of ours; None for a peer that sent no record.
-    skew: float | None = None
+    # The least and the most seconds that the peer's clock can be ahead of ours. A record gives the first, which is
+    # None without one; only a round trip gives the second.
+    least_skew: float | None = None
+    most_skew: float = math.inf
+    # Whether the last record has led to a repair.
+    repaired: bool = False
     # When the peer's gossip last showed a subject, in Unix seconds.
     glances: dict[str, float] = field(default_factory=dict)
     # Since when a subject differs, in Unix seconds.
     since: dict[str, float] = field(default_factory=dict)
+
+    @property
+    def skew(self) -> float | None:
+        """The seconds that the peer's clock is certainly ahead, or behind if negative; None if that is unknown."""
+        least = self.least_skew
+        if least is None or least >= -_USUAL_DELAY_S:
+            return least
+        return self.most_skew if self.most_skew - least <= _USUAL_DELAY_S or self.most_skew < 0 else None
+
+
+class _Query(NamedTuple):
+    """The last query to a peer: its record's clock, and the seconds until the next one."""
+
+    clock: int
+    pause: float
 
 
 class Agreement:
@@ -144,7 +187,9 @@ class Agreement:
     def __init__(self) -> None:
         self._ours: Holding = {}
         self._peers: dict[PeerName, _Peer] = {}
-        self._mesh_size = 0
+        self._names: Collection[PeerName] = ()
+        self._queries: dict[PeerName, _Query] = {}
+        self._alerted_at = -math.inf
         self._told: Holding | None = None
         # When the last record was sent, and the first and the last change since.
         self._told_at = self._first_change_at = self._changed_at = 0.0
@@ -161,21 +206,30 @@ class Agreement:
             return
         if self._ours == self._told:
             self._first_change_at = now
-        self._ours, self._changed_at = dict(holding), now
+        self._ours, self._changed_at, self._alerted_at = dict(holding), now, now
+        self._queries = {name: query._replace(pause=_FIRST_QUERY_S) for name, query in self._queries.items()}
         for peer in self._peers.values():
             self._compare(peer, now)
 
     def clock_stepped(self, seconds: float) -> None:
-        """Our clock was set forward, or back: the peers' skews are others now, and they must hear of it."""
+        """Our clock was set forward, or back: correct the stored times and skews, and send a new record."""
         self._told = None
+        self._queries.clear()
+        self._changed_at += seconds
         for peer in self._peers.values():
-            if peer.skew is not None:
-                peer.skew -= seconds
+            peer.heard += seconds
+            peer.since = {subject: since + seconds for subject, since in peer.since.items()}
+            peer.glances = {subject: at + seconds for subject, at in peer.glances.items()}
+            if peer.least_skew is not None:
+                peer.least_skew -= seconds
+                peer.most_skew -= seconds
 
     def glance_due(self, name: PeerName, subject: str, now: float) -> bool:
         """Whether to compare a neighbour's gossip on a subject: only if the neighbour has sent no record."""
         peer = self._peers.get(name)
-        return peer is None or (peer.skew is None and abs(now - peer.glances.get(subject, 0.0)) >= _GOSSIP_GAP_S)
+        if peer is None:
+            return True
+        return peer.least_skew is None and abs(now - peer.glances.get(subject, 0.0)) >= _GOSSIP_GAP_S
 
     def glanced(self, name: PeerName, subject: str, digest: Digest, now: float) -> None:
         """Take the digest of a neighbour's gossip on a subject."""
@@ -186,7 +240,7 @@ class Agreement:
 
     def due(self, now: float) -> bool:
         """Whether to broadcast a record: after a change, or after some time. If True, the caller does so."""
-        peers = max(len(self._peers), self._mesh_size)
+        peers = max(len(self._peers), len(self._names))
         waited = abs(now - self._told_at)
         busy, changing = _distances(peers)
         still = now - self._changed_at >= _STILL_S + peers * _STILL_S_PER_PEER
@@ -199,23 +253,64 @@ class Agreement:
         return True
 
     def record(self, uid: int, now: float) -> Record:
-        """The record to broadcast."""
+        """The record to send."""
         return Record(uid, int(now * 1000), self._ours)
+
+    def is_alert(self, now: float) -> bool:
+        """Whether state has changed or begun to differ a short time ago."""
+        return abs(now - self._alerted_at) < _ALERT_S
+
+    def choose_queries(self, now: float) -> list[PeerName]:
+        """The peers to query now. The caller sends them the record of this time."""
+        still = abs(now - self._changed_at) >= _FIRST_QUERY_S
+        due = []
+        for name in self._names:
+            peer, last = self._peers.get(name), self._queries.get(name, _Query(0, _FIRST_QUERY_S / 2))
+            if peer is None or peer.least_skew is None:
+                in_doubt = still
+            else:
+                in_doubt = (still and bool(peer.since)) or abs(peer.least_skew) > _USUAL_DELAY_S
+            if in_doubt and abs(now - last.clock / 1000) >= last.pause:
+                due.append((last, name))
+        chosen = sorted(due)[:_QUERIES_PER_TURN]
+        for last, name in chosen:
+            self._queries[name] = _Query(int(now * 1000), min(2 * last.pause, _LAST_QUERY_S))
+        return [name for _, name in chosen]
+
+    def choose_repair(self) -> tuple[PeerName, set[str]] | None:
+        """A peer that needs our whole state of some subjects: its record differs, and is newer than our last change."""
+        for name, peer in self._peers.items():
+            if peer.since and not (peer.repaired or peer.glances) and peer.heard >= self._changed_at:
+                peer.repaired = True
+                if subjects := peer.since.keys() & _GOSSIPED:
+                    return name, subjects
+        return None
 
     # --- receiving ---
 
-    def heard(self, name: PeerName, record: Record, now: float) -> None:
-        """A peer's record arrived. Beyond the number of peers that a mesh can have, the names are invented."""
+    def heard(self, name: PeerName, record: Record, now: float, echo: int = 0) -> None:
+        """A peer's record arrived, with `echo` as a reply. Beyond the limit of peers, the names are invented."""
         if name not in self._peers and len(self._peers) >= LIMITS.peers:
             return
         peer = self._peers.setdefault(name, _Peer())
-        peer.holding, peer.heard, peer.skew = record.holding, now, record.clock / 1000 - now
+        least = record.clock / 1000 - now
+        if echo and name in self._queries and echo == self._queries[name].clock:
+            peer.most_skew = (record.clock - echo) / 1000
+        elif peer.least_skew is None or abs(least - peer.least_skew) > _USUAL_DELAY_S:
+            # The peer's clock was set, or one of the two records was delayed.
+            peer.most_skew = math.inf
+            self._queries.pop(name, None)
+        news = record.holding != peer.holding
+        peer.holding, peer.heard, peer.least_skew, peer.repaired = record.holding, now, least, False
         peer.glances.clear()
         self._compare(peer, now)
+        if news and peer.since:
+            self._alerted_at = now
 
     def keep(self, names: Collection[PeerName]) -> None:
         """Forget all peers except these."""
-        self._mesh_size = len(names)
+        self._names = names
+        self._queries = {name: self._queries[name] for name in names if name in self._queries}
         self._peers = {name: self._peers[name] for name in names if name in self._peers}
 
     def _compare(self, peer: _Peer, now: float) -> None:
@@ -235,7 +330,7 @@ class Agreement:
 
     def differing(self, now: float) -> int:
         """The number of peers that have differed for longer than a change takes."""
-        before = now - _settling(self._mesh_size)
+        before = now - _settling(len(self._names))
         return sum([min(peer.since.values()) <= before for peer in self._peers.values() if peer.since])
 
     def document(self, peers: Iterable[tuple[PeerName, str]], now: float) -> dict[str, Any]:
@@ -253,7 +348,7 @@ class Agreement:
     def _is_used(self, subject: str) -> bool:
         """Whether to show a subject: the prefix only if any router has one."""
         told = [self._ours, *(peer.holding for peer in self._peers.values())]
-        return subject != SUBJECTS[-1] or any(subject in each and each[subject].count for each in told)
+        return subject != "prefix" or any(subject in each and each[subject].count for each in told)
 
     def _subject(self, subject: str, others: list[tuple[PeerName, str]]) -> dict[str, Any]:
         said = [self._peers[name] for name, _ in others if name in self._peers]
@@ -275,6 +370,7 @@ class Agreement:
             "Says": [] if peer is None else [subject for subject in SUBJECTS if subject in peer.holding],
             "Heard": None if peer is None else time_text(peer.heard),
             "ClockSkew": None if peer is None or peer.skew is None else round(peer.skew, 3),
+            "ByGossip": peer is not None and peer.least_skew is None,
             "Differs": []
             if peer is None
             else [
@@ -335,6 +431,6 @@ def text(document: Mapping[str, Any]) -> str:
             lines.append(f"{label} {difference['Subject']} {what} since {difference['Since']}: {counts}")
         if not peer["Says"]:
             lines.append(f"{label} does not report: it runs Weave Net 2.8, or is new")
-        elif peer["ClockSkew"] is None:
+        elif peer.get("ByGossip", peer["ClockSkew"] is None):
             lines.append(f"{label} runs Weave Net 2.8: compared by its gossip ({', '.join(peer['Says'])})")
     return "".join(f"{line}\n" for line in lines)

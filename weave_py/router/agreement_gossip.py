@@ -7,22 +7,39 @@
     agreement.document()        # for the report, `/status/agree` and `weave doctor`
     agreement.stop()
 
-All messages are broadcasts of about fifty bytes. Weave Net 2.8 relays them and stores none.
-Source: docs/protocol/extensions.md, "Channels".
+Messages have about a hundred bytes. Weave Net 2.8 relays them and stores none.
+Source: docs/protocol/extensions.md, "Digests".
 """
 
 import asyncio
+import contextlib
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
-from mesh.interfaces import Gossip
+from dns.gossip_wire import CHANNEL_V4, CHANNEL_V6
+from ipam.service import CHANNEL as IPAM_CHANNEL
+from mesh.gossip import Channel
+from mesh.interfaces import GossipError
 from mesh.names import PeerName
 from mesh.scheduler import tick_interval, until_beat
-from weave_py.router.agreement import CHANNEL, Agreement, Digest, decode, encode
+from weave_py.router.agreement import (
+    CHANNEL,
+    Agreement,
+    Digest,
+    Record,
+    decode,
+    decode_unicast,
+    encode,
+    encode_unicast,
+)
 
 Reader = Callable[[bytes], Digest | None]
 _LEAST_STEP_S = 2.0
+# Seconds between two comparisons after a change.
+_ALERT_TICK_S, _PEERS_PER_ALERT_TICK_S = 1.0, 25
+# The channels whose whole state repairs a subject.
+_CHANNELS = {"ring": (IPAM_CHANNEL,), "names": (CHANNEL_V4, CHANNEL_V6)}
 
 
 class AgreementGossip:
@@ -56,19 +73,21 @@ class AgreementGossip:
         # The number of other peers, and our digests when they were counted: that of the topology changes with them.
         self._others = 0
         self._held: Mapping[str, Digest] | None = None
-        self._channel: Gossip | None = None
+        self._channel: Channel | None = None
         self._timer: asyncio.TimerHandle | None = None
         self.unknown_records = 0
 
     # --- start and stop ---
 
-    def start(self, channel: Gossip) -> None:
+    def start(self, channel: Channel) -> None:
         """Use this channel."""
         self._channel = channel
         self._turn()
+        channel.membership.subscribe(self)
 
     def stop(self) -> None:
         """Stop sending."""
+        self._channel = None
         if self._timer is not None:
             self._timer.cancel()
 
@@ -81,23 +100,69 @@ class AgreementGossip:
             self._agreement.clock_stepped(step_s)
         return now
 
+    def _plan_turn(self, *, soon: bool) -> None:
+        """Set the timer, unless it is set to an earlier time."""
+        if self._channel is None:
+            return
+        interval = tick_interval(self._others)
+        if soon:
+            interval = min(interval, _ALERT_TICK_S + self._others // _PEERS_PER_ALERT_TICK_S)
+        loop = asyncio.get_running_loop()
+        when = loop.time() + until_beat(self._tick or interval, time.time())
+        if self._timer is not None:
+            if self._timer.when() <= when:
+                return
+            self._timer.cancel()
+        self._timer = loop.call_at(when, self._turn)
+
     def _turn(self) -> None:
-        now = self._now()
-        wait = until_beat(self._tick or tick_interval(self._others), now)
-        self._timer = asyncio.get_running_loop().call_later(wait, self._turn)
+        assert self._channel is not None, "stop cancels the timer"
+        now, agreement = self._now(), self._agreement
+        self._timer = None
+        self._plan_turn(soon=False)
         holding = self._hold()
-        if holding != self._held or len(self._agreement) > self._others:
+        if holding != self._held or len(agreement) > self._others:
             names = [name for name, _ in self._peers()]
             self._held, self._others = dict(holding), len(names)
-            self._agreement.keep(names)
-        self._agreement.hold(holding, now)
-        if self._channel is not None and self._agreement.due(now):
-            self._channel.broadcast(encode(self._agreement.record(self._uid, now)))
+            agreement.keep(names)
+        agreement.hold(holding, now)
+        record = agreement.record(self._uid, now)
+        if agreement.due(now):
+            self._channel.broadcast(encode(record))
+        for name in agreement.choose_queries(now):
+            self._send(name, encode_unicast(record))
+        if (repair := agreement.choose_repair()) is not None:
+            name, subjects = repair
+            for channel in (channel for subject in sorted(subjects) for channel in _CHANNELS[subject]):
+                self._channel.send_state(channel, name)
+        self._plan_turn(soon=agreement.is_alert(now))
+
+    def _send(self, name: PeerName, message: bytes) -> None:
+        # Without a route, a later query tries again.
+        with contextlib.suppress(GossipError):
+            if self._channel is not None:
+                self._channel.unicast(name, message)
+
+    def on_peers(self, appeared: Collection[PeerName], ended: Collection[PeerName]) -> None:
+        """Compare soon after peers have come or gone (`mesh.membership.Subscriber`)."""
+        self._plan_turn(soon=True)
+
+    def on_heartbeat(self) -> None:
+        """This user has its own timer."""
 
     # --- gossip ---
 
     def on_unicast(self, sender: PeerName, message: bytes) -> None:
-        """This channel has no unicasts."""
+        """Take the record in a peer's query or reply, and answer a query."""
+        found = decode_unicast(message)
+        if found is None:
+            self.unknown_records += 1
+            return
+        (record, echo), now = found, self._now()
+        self._agreement.hold(self._hold(), now)
+        self._receive(sender, record, echo)
+        if not echo:
+            self._send(sender, encode_unicast(self._agreement.record(self._uid, now), record.clock or 1))
 
     def on_broadcast(self, source: PeerName, message: bytes) -> bytes:
         """Take a peer's record. Records of a later format are relayed, too."""
@@ -105,8 +170,14 @@ class AgreementGossip:
         if record is None:
             self.unknown_records += 1
         else:
-            self._agreement.heard(source, record, self._now())
+            self._receive(source, record, 0)
         return message
+
+    def _receive(self, name: PeerName, record: Record, echo: int) -> None:
+        now = self._now()
+        self._agreement.heard(name, record, now, echo)
+        if self._agreement.is_alert(now):
+            self._plan_turn(soon=True)
 
     def on_gossip(self, message: bytes) -> None:
         """This channel has no gossip between neighbours."""
@@ -119,7 +190,7 @@ class AgreementGossip:
         if channel not in self._readers:
             return
         subject, reader = self._readers[channel]
-        now = time.time()
+        now = self._now()
         if self._agreement.glance_due(name, subject, now):
             found = reader(message)
             if found is not None:
@@ -130,10 +201,10 @@ class AgreementGossip:
 
     def differing(self) -> int:
         """The number of peers that have differed for longer than a change takes."""
-        return self._agreement.differing(time.time())
+        return self._agreement.differing(self._now())
 
     def document(self) -> dict[str, Any]:
         """The report's object `Agreement`."""
-        now = time.time()
+        now = self._now()
         self._agreement.hold(self._hold(), now)
         return self._agreement.document(self._peers(), now)
