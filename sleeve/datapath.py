@@ -37,7 +37,7 @@ _IDLE_CHECKS = 4
 # Oversize frames wait this long for a check of a reduced path MTU, and at most so many of them.
 _OVERSIZE_WAIT_S, _OVERSIZE_FRAMES = 1.0, 64
 # After such a check, further oversize frames are refused without another one for this time.
-_OVERSIZE_CHECK_S = 0.25
+_OVERSIZE_CHECK_S = 0.02
 _UDP_HEADER = 8
 _IPV4_HEADER = 20
 _IPV6_HEADER = 40

@@ -20,6 +20,8 @@ from sleeve.pmtu import PathMtu
 FIRST_HEARTBEAT_S = 0.02
 FAST_HEARTBEAT_S = 0.5
 SLOW_HEARTBEAT_S = 10.0
+# A silent link has to return before fastdp's hold time ends the connection.
+SILENT_HEARTBEAT_S = 3.0
 HEARTBEAT_TIMEOUT_S = 60.0
 _GRACE_S = 5.0
 FRAGMENT_TEST_INTERVAL_S = 300.0
@@ -60,7 +62,7 @@ class LinkEffects(Protocol):
         """Path MTU discovery has ended with a new result."""
 
     def moved(self, remote: Address) -> None:
-        """The peer's address, from now on."""
+        """Send to this address from now on, and pass the next heartbeat from it to the link."""
 
     def silence(self) -> float:
         """Seconds since the last heartbeat that the link was not told of; infinite where there was none."""
@@ -183,6 +185,9 @@ class SleeveLink:
         if self._hold.expire(now):
             self.stop()
             self.silent = True
+            if self.remote is not None:
+                self._heartbeat_at = now
+                self._effects.moved(self.remote)
             self._effects.healthy(False)
         if self._heartbeat_at is not None and now >= self._heartbeat_at:
             self._beat(now)
@@ -228,6 +233,11 @@ class SleeveLink:
         self._hold.restart(at)
         if self.silent:
             self.silent = False
+            if self.remote is not None:
+                # The peer may be waiting for a heartbeat, too.
+                self._effects.send_special(self.heartbeat, df=True)
+            if self.established:
+                self._heartbeat_at = None
             self._effects.healthy(True)
             self.check_mtu(now)
 
@@ -239,7 +249,7 @@ class SleeveLink:
             self._effects.established()
 
     def _beat(self, now: float) -> None:
-        self._heartbeat_at = now + self._interval
+        self._heartbeat_at = now + (SILENT_HEARTBEAT_S if self.silent else self._interval)
         self._interval = min(2 * self._interval, FAST_HEARTBEAT_S)
         self._effects.send_special(self.heartbeat, df=True)
 

@@ -213,10 +213,9 @@ def test_silent_link_is_put_on_hold_and_returns() -> None:
     path.run(1.1)
     assert path.events[2:] == [False] and path.link.trouble == "timed out waiting for UDP heartbeat"
     path.sent.clear()
-    path.run(100.0)
+    path.run(30.0)
     assert path.sent == [(heartbeat(), True)] * 10
-    path.quiet_for = 0.0
-    path.run(SLOW_HEARTBEAT_S)
+    path.link.special(heartbeat(), PEER, path.now)
     assert path.events[2:] == [False, True] and not path.link.trouble
 
 
