@@ -1,0 +1,51 @@
+"""The doctor's findings and remedies for connections with a small MTU."""
+
+from typing import Any
+
+import pytest
+
+from weave_py.doctor import mtu
+from weave_py.doctor.check import Host
+
+PEER = "00:00:00:00:00:02"
+
+
+def host(size: int, *, fast: bool = True, encrypted: bool = False, v6: bool = False, verified: bool = True) -> Host:
+    row = {
+        "State": "established",
+        "Info": f"sleeve {PEER}(host2)",
+        "Address": "[fd99::2]:6783" if v6 else "10.0.0.2:6783",
+        "Attrs": {"name": "sleeve", "mtu": size, "encrypted": encrypted},
+    }
+    router: dict[str, Any] = {
+        "Connections": [row],
+        "Sleeve": {"Links": [{"Peer": PEER, "MTUVerified": verified}]},
+        "Fastdp": {"Links": [{"Peer": PEER}]} if fast else None,
+    }
+    return Host({"Router": router})
+
+
+@pytest.mark.parametrize(
+    ("checked", "fitting", "needed"),
+    [
+        (host(1358), 1370, 1426),
+        (host(1338, v6=True), 1350, 1446),
+        (host(1334, encrypted=True), 1333, 1463),
+        (host(1358, fast=False), 1358, 1438),
+    ],
+)
+def test_remedy_names_the_mtu_that_the_preferred_data_path_carries(checked: Host, fitting: int, needed: int) -> None:
+    (finding,) = mtu.below_bridge(checked, 1376)
+    assert f"--mtu {fitting}," in finding.remedy and finding.remedy.endswith(f"from 1420 to {needed}")
+    assert not [*mtu.below_bridge(checked, 65521), *mtu.below_bridge(checked, 1300), *mtu.narrow_links(checked)]
+
+
+def test_remedy_never_names_an_mtu_that_ends_ipv6() -> None:
+    for finding in (*mtu.below_bridge(host(1218), 1280), *mtu.narrow_links(host(1218))):
+        assert "launch" not in finding.remedy and "from 1280 to 1330" in finding.remedy
+    assert [finding.severity for finding in mtu.narrow_links(host(1218))] == ["warning"]
+
+
+def test_link_without_large_packets_is_an_error() -> None:
+    (finding,) = mtu.narrow_links(host(552, verified=False))
+    assert finding.severity == "error" and "small packets only" in finding.what
