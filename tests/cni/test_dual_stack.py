@@ -1,7 +1,6 @@
 """Pods with both families: a real router, the plugin as a runtime calls it, pods as namespaces."""
 
 import socket
-import time
 from collections.abc import Iterator
 
 import pytest
@@ -55,8 +54,7 @@ def test_a_pod_gets_both_and_uses_them_at_once(node: Cluster, plugin: Plugin) ->
 
 
 def test_the_first_packet_goes_out_at_once(node: Cluster, plugin: Plugin) -> None:
-    """No address is tentative, which would take a second. The fastest of five pods counts, on a busy machine."""
-    took = []
+    """No address is tentative, which would delay the first packet by a second."""
     with namespace() as far:
         target = plugin.add("f0", far)["ips"][1]["address"].partition("/")[0]
         with within(far, lambda: socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)) as server:
@@ -65,15 +63,12 @@ def test_the_first_packet_goes_out_at_once(node: Cluster, plugin: Plugin) -> Non
             for number in range(1, 6):
                 with namespace() as pod:
                     own = plugin.add(f"f{number}", pod)["ips"][1]["address"].partition("/")[0]
-                    answered = time.monotonic()
+                    assert "tentative" not in run("ip", "-n", pod, "-6", "address", "show", "scope", "global")
                     with within(pod, lambda: socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)) as client:
                         client.sendto(b"first", server.getsockname())
                     assert server.recvfrom(9)[1][0] == own
-                    took.append(time.monotonic() - answered)
                     plugin.delete(f"f{number}", pod)
         plugin.delete("f0", far)
-    print("first packets after", [f"{1000 * one:.1f} ms" for one in took])
-    assert min(took) < 0.05
 
 
 def test_a_pod_sends_from_its_own_addresses_only(node: Cluster, plugin: Plugin) -> None:

@@ -293,7 +293,7 @@ def test_a_caller_that_gives_up(plugin: Plugin) -> None:
         done = waiting.call("STATUS")
         assert (done.status, done.document["code"]) == (1, 50)
         process = begin(waiting, "w1", f"/run/netns/{pod}")
-        time.sleep(0.5)
+        wait_until("the request waits", lambda: bool(made.routers[1].report()["IPAM"]["PendingAllocates"]), 60)
         process.kill()
         process.wait()
         wait_until("the wait has ended", lambda: "request for w1 cancelled" in made.routers[1].log.lower(), 10)

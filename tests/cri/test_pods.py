@@ -4,7 +4,6 @@ import contextlib
 import os
 import socket
 import threading
-import time
 from collections.abc import Iterator
 
 import pytest
@@ -153,25 +152,22 @@ def test_a_pod_does_not_start_without_a_router(nodes: Nodes) -> None:
 
 @once
 @pytest.mark.long
-@pytest.mark.timeout(400)
+@pytest.mark.timeout(1800)
 def test_pods_come_and_go_and_nothing_is_left(nodes: Nodes) -> None:
-    """Fifty pods at a time on two nodes, replaced for three minutes."""
+    """Fifty pods at a time on two nodes, 500 in all."""
     alive: list[tuple[Runtime, Sandbox]] = []
-    ends = time.monotonic() + 180
-    count = 0
-    while time.monotonic() < ends or alive:
-        if len(alive) >= 50 or time.monotonic() >= ends:
+    count, total = 0, 500
+    while count < total or alive:
+        if len(alive) >= 50 or count == total:
             sandboxes, pod = alive.pop(0)
             sandboxes.remove(pod.ident)
         else:
             count += 1
             sandboxes = nodes.runtimes[count % 2 + 1]
             alive.append((sandboxes, sandboxes.run_sandbox(f"churn-{count}")))
-    assert count > 50
-    assert len({pod.address for _, pod in alive}) == len(alive)
+            assert len({pod.address for _, pod in alive}) == len(alive)
     numbers = (1, 2)
     wait_until("no address is held", lambda: not any(nodes.held(number) for number in numbers), 20)
     wait_until("no port is left", lambda: not any("vethwepl" in nodes.links(number) for number in numbers), 20)
     spools = [nodes.cluster.directory / f"h{number}/cni" for number in numbers]
     wait_until("no release waits", lambda: not any(map(os.listdir, spools)), 20)
-    print(f"{count} pods in three minutes")

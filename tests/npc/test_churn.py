@@ -106,17 +106,15 @@ def test_nobody_falls_between_two_tables(place: Site, anew: bool) -> None:
             catcher.bind((SERVER, PORT))
             for job in jobs:
                 job.start()
-            started, number = time.monotonic(), 0
-            while time.monotonic() < started + 3:
+            for number in range(30 if anew else 300):
                 if anew:
                     nodes[0].rewrite()
                 else:
                     one_change(cluster, number)
                     nodes[0].follow(model.take())
-                number += 1
             catcher.setblocking(False)
             with pytest.raises(BlockingIOError):
-                print(catcher.recvfrom(100), "after", number, "changes")
+                print(catcher.recvfrom(100))
     finally:
         over.set()
         for job in jobs:

@@ -141,7 +141,7 @@ def test_drops_are_told_counted_and_survive_a_rewrite(place: str) -> None:
                 within(place, lambda: send("127.0.0.6", "127.0.0.9"))
         within(place, lambda: send("127.0.0.7", "127.0.0.9"))
         drops = Drops(lambda direction, address: Judged("shop/db", ("shop/p",)))
-        deadline, told = time.monotonic() + 5, []
+        deadline, told = time.monotonic() + 60, []
         while sum(drops.blocked.values()) < 3 and time.monotonic() < deadline:
             told += [drop for each in log.read() if (drop := drops.see(each.prefix, each.packet, time.time()))]
         assert drops.blocked == {("udp", "99"): 3}

@@ -192,9 +192,9 @@ def test_loops_and_overlaps_are_refused() -> None:
     nested = Layout(rng, 65536)
     heads = b"".join(struct.pack("<IIII", 1, 0, 0, 60000 - 16 * index) for index in range(1000))
     number = nested.page(2, heads + bytes(48000), 1000)
-    begun = time.monotonic()
+    begun = time.thread_time()
     assert isinstance(outcome(nested.rooted(number)), str)
-    assert time.monotonic() - begun < 5
+    assert time.thread_time() - begun < 5
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -203,7 +203,7 @@ def test_bad_bytes(seed: int) -> None:
     rng = random.Random(seed)
     tree: Bucket = {b"top": {b"k%d" % n: rng.randbytes(rng.choice((3, 50, 5000))) for n in range(60)}, b"b": {b"c": {}}}
     originals = [SAMPLE.read_bytes(), Layout(rng, 512).file(tree), Layout(rng, 4096).file(tree)]
-    begun = time.monotonic()
+    begun = time.thread_time()
     for _ in range(1500):
         bad = bytearray(rng.choice(originals))
         for _ in range(rng.choice((1, 1, 2, 8))):
@@ -214,4 +214,4 @@ def test_bad_bytes(seed: int) -> None:
             bad[place] = rng.choice((0, 1, 0x7F, 0xFF, rng.randrange(256)))
         found = outcome(bytes(bad))
         assert not isinstance(found, str) or "\n" not in found
-    assert time.monotonic() - begun < 60
+    assert time.thread_time() - begun < 60

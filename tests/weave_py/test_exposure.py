@@ -7,7 +7,6 @@ import os
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from ipaddress import IPv4Interface
@@ -112,9 +111,7 @@ def test_flushed_rules_are_restored(place: Place) -> None:
     before = ruleset(place.host)
     assert "masquerade" in before
     run("ip", "netns", "exec", place.host, "nft", "flush", "ruleset")
-    flushed = time.monotonic()
     wait_until("the rules are back", lambda: ruleset(place.host) == before, RESTORED)
-    assert time.monotonic() - flushed < RESTORED
     said = "Reloading after iptables flush"
     assert said in (ROOT / "api/log.iptables-flush-recovery.txt").read_text()
     wait_until("it is said", lambda: said in place.log, START)
