@@ -1,0 +1,127 @@
+"""The command line of `script/chaos`.
+
+The run takes place in mount, network and PID namespaces of its own. It sees nothing of the machine or of other runs,
+and however it ends, the kernel removes its routers, mounts and network namespaces.
+"""
+
+import argparse
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from lab.chaos.cluster import Programs
+from lab.chaos.plan import LONGEST_S, Kind, Options, Plan, Release, Topology, make_plan
+from lab.chaos.runner import Runner
+from lab.chaos.summary import format_summary
+from lab.environment import reset_environment
+from lab.net import LabError, require_root, run
+
+_ISOLATE = ("setpriv", "--pdeathsig", "KILL", "unshare", "--mount", "--net", "--pid", "--mount-proc", "--kill-child")
+
+
+def _build_parser() -> argparse.ArgumentParser:
+    """The options are described at the top of script/chaos."""
+    parser = argparse.ArgumentParser(prog="script/chaos", usage="%(prog)s --seed N [OPTION ...]; see --help")
+    add = parser.add_argument
+    add("--seed", type=int, required=True)
+    add("--steps", type=_parse_count, default=20)
+    add("--longest", type=_parse_count, default=LONGEST_S)
+    add("--faults", type=_parse_kinds, default=tuple(Kind))
+    add("--hosts", type=int, choices=range(5, 8))
+    add("--topology", type=Topology, choices=list(Topology))
+    add("--data-paths", choices=("mixed", "fastdp", "sleeve"))
+    add("--password", action=argparse.BooleanOptionalAction)
+    add("--build", type=_parse_checkout)
+    add("--beside-build", type=_parse_checkout)
+    add("--beside-weave-net", action="store_true")
+    add("--strict", action="store_true")
+    add("--plan", action="store_true")
+    add("--isolated-in", type=Path, help=argparse.SUPPRESS)
+    return parser
+
+
+def _parse_count(text: str) -> int:
+    if not text.isdecimal():
+        raise argparse.ArgumentTypeError(f"{text!r} is no whole number of 0 or more")
+    return int(text)
+
+
+def _parse_kinds(text: str) -> tuple[Kind, ...]:
+    try:
+        return tuple(dict.fromkeys(Kind(name) for name in text.split(",")))
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(f"{error}; choose from {', '.join(Kind)}") from None
+
+
+def _parse_checkout(text: str) -> Path:
+    if not Path(text, "weave_py/weaver.py").is_file():
+        raise argparse.ArgumentTypeError(f"{text} is no checkout of this project: it lacks weave_py/weaver.py")
+    return Path(text).resolve()
+
+
+def main(words: list[str]) -> int:
+    """Exits with 1 after a violation, and with 2 if the run is impossible."""
+    parser = _build_parser()
+    arguments = parser.parse_args(words)
+    reset_environment()
+    weave_net = shutil.which(os.environ.get("WEAVE_NET_ROUTER", ""))
+    if arguments.beside_weave_net and weave_net is None:
+        parser.error("--beside-weave-net needs the path of the program weaver of Weave Net 2.8 in WEAVE_NET_ROUTER")
+    beside = (Release.EARLIER,) * bool(arguments.beside_build) + (Release.WEAVE_NET,) * arguments.beside_weave_net
+    variant = arguments.hosts, arguments.topology, arguments.password, arguments.data_paths
+    options = Options(arguments.steps, arguments.longest, *variant, beside, arguments.faults)
+    try:
+        plan = make_plan(arguments.seed, options)
+    except ValueError as error:
+        parser.error(str(error))
+    if arguments.plan:
+        print(f"seed {plan.seed}: {plan.variant}", *plan.steps, sep="\n")
+        return 0
+    try:
+        require_root()
+        if arguments.isolated_in is None:
+            return _run_isolated(words)
+        programs = Programs(arguments.build, arguments.beside_build, weave_net and os.path.abspath(weave_net))
+        return _run_plan(plan, programs, arguments.isolated_in, words[:-2], strict=arguments.strict)
+    except LabError as error:
+        print(f"script/chaos: {error}", file=sys.stderr)
+        return 2
+
+
+def _run_isolated(words: list[str]) -> int:
+    directory = tempfile.mkdtemp(prefix="weave-chaos-")
+    # Without compiled modules every start of a router or a command takes several times as long.
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    code = subprocess.call([*_ISOLATE, sys.executable, "-P", "-m", "lab.chaos", *words, "--isolated-in", directory])
+    if code:
+        print(f"Logs and reports are kept in {directory}")
+    else:
+        shutil.rmtree(directory)
+    return code
+
+
+def _run_plan(plan: Plan, programs: Programs, directory: Path, words: list[str], *, strict: bool) -> int:
+    for path in ("/run", "/dev/shm"):
+        run("mount", "-t", "tmpfs", "chaos", path)
+    print(f"seed {plan.seed}: {plan.variant}", flush=True)
+    outcomes = []
+    for outcome in Runner(plan, programs, directory, strict=strict).run():
+        print(outcome, flush=True)
+        outcomes.append(outcome)
+    print(f"\n{format_summary(outcomes)}")
+    failed = [outcome.step for outcome in outcomes if outcome.violations]
+    if failed:
+        print(f"FAILED with seed {plan.seed}:", *(f"    {step}" for step in failed), sep="\n")
+        print(f"To repeat it up to the first failure: script/chaos {shlex.join(words)} --steps {failed[0].number}")
+    return 1 if failed else 0
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(main(sys.argv[1:]))
+    except KeyboardInterrupt:
+        sys.exit(130)

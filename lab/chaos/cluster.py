@@ -1,0 +1,164 @@
+"""The hosts and routers of a variant: starts and stops them, and keeps the state of each on a small tmpfs.
+
+It expects a mount namespace of its own, whose end removes the mounts and the network namespaces.
+"""
+
+import json
+import shutil
+import sys
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from lab.chaos.plan import Release, Topology, Variant
+from lab.chaos.switch import Switch
+from lab.net import LabError, Underlay, inside, run
+from lab.router import RANGE, Router, wait_until
+
+PREFIX6 = "fd00:32::"
+# Nothing has this address, and no query leaves the mesh's domain. Without an upstream server the doctor would warn.
+_UPSTREAM = "10.99.0.253"
+_DISK_SIZE = "48m"
+_START_LIMIT_S = 60.0
+_START_POLL_S = 0.05
+_STATE_FILES = "weavedata.sqlite*"
+
+
+@dataclass(frozen=True, slots=True)
+class Programs:
+    """Where the releases are: checkouts of this project (None: this one), and the program of Weave Net 2.8."""
+
+    current: Path | None = None
+    earlier: Path | None = None
+    weave_net: str | None = None
+
+
+@dataclass(slots=True)
+class Node(Router):
+    """A router of the cluster. `variables`: additions to the environment of its present run."""
+
+    release: Release = Release.CURRENT
+    variables: Mapping[str, str] = field(default_factory=dict)
+
+    @property
+    def disk(self) -> Path:
+        """The file system of its state."""
+        return self.directory / "disk"
+
+    def _program(self) -> list[str]:
+        return ["env", *(f"{name}={value}" for name, value in self.variables.items()), *Router._program(self)]
+
+    def run_cli(self, *arguments: str, check: bool = True) -> str:
+        """Run the command line of this router's release in its host."""
+        # With its own root directory the doctor sees nothing that the machine has installed.
+        variables = [f"WEAVE_RUN_DIR={self.directory}", f"HOST_ROOT={self.directory}"]
+        variables += [f"PYTHONPATH={self.build}"] if self.build else []
+        # -P keeps the working directory, which may be another checkout, out of the module path.
+        command = ("env", *variables, sys.executable, "-P", "-m", "weave_py.cli", *arguments)
+        return run(*inside(self.host.namespace, *command), check=check)
+
+    def run_ip(self, *arguments: str) -> str:
+        """Run `ip` in its host."""
+        return run("ip", "-n", self.host.namespace, *arguments)
+
+    def list_interfaces(self) -> dict[str, Any]:
+        """The details of its host's interfaces, by name."""
+        return {link["ifname"]: link for link in json.loads(self.run_ip("-json", "-details", "link"))}
+
+    def await_answer(self) -> None:
+        """Wait for the first answer of the HTTP API. Raises LabError."""
+        what = f"router {self.host.number} answers"
+        wait_until(what, lambda: self.ended() or self.answers(), _START_LIMIT_S, _START_POLL_S)
+        if self.ended():
+            raise LabError(f"router {self.host.number} ended at its start: {self.log[-300:]}")
+
+    def back_up_state(self) -> None:
+        """Copy the state of the running router, as docs/state.md describes."""
+        shutil.rmtree(self.directory / "backup", ignore_errors=True)
+        (self.directory / "backup").mkdir()
+        for path in self.disk.glob(_STATE_FILES):
+            if not path.name.endswith("-shm"):
+                shutil.copy(path, self.directory / "backup")
+
+    def remove_state(self) -> None:
+        """Delete the state of the stopped router."""
+        for path in self.disk.glob(_STATE_FILES):
+            path.unlink()
+
+    def restore_state(self) -> None:
+        """Replace the state of the stopped router by the last backup."""
+        self.remove_state()
+        for path in (self.directory / "backup").iterdir():
+            shutil.copy(path, self.disk)
+
+
+class Cluster:
+    """The hosts of a variant, with logs below `directory`. No router runs until it is started."""
+
+    def __init__(self, variant: Variant, programs: Programs, directory: Path) -> None:
+        self.variant = variant
+        self.underlay = Underlay("chaos")
+        self.nodes: dict[int, Node] = {}
+        for number in variant.hosts:
+            release = variant.release(number)
+            self.nodes[number] = node = Node(
+                self.underlay.host(number),
+                directory / f"host{number}",
+                foreign=programs.weave_net if release is Release.WEAVE_NET else None,
+                password="the first password of this mesh" if variant.password else None,
+                ipam=RANGE,
+                dns=True,
+                build={Release.CURRENT: programs.current, Release.EARLIER: programs.earlier}.get(release),
+                fastdp=number in variant.fast,
+                release=release,
+            )
+            node.disk.mkdir(parents=True)
+            run("mount", "-t", "tmpfs", "-o", f"size={_DISK_SIZE},mode=700", "chaos", str(node.disk))
+            self._prepare_interface(number)
+        self.switch = Switch(self.underlay.switch)
+
+    def start(self, number: int, variables: Mapping[str, str] | None = None, *, wait: bool = True) -> None:
+        """Start a router with these environment variables, and wait for its first answer."""
+        node, variant = self.nodes[number], self.variant
+        node.variables = variables or {}
+        flags = ["--db-prefix", str(node.disk / "weave"), "--ipalloc-init", f"consensus={len(self.nodes)}"]
+        if variant.topology is Topology.CHAIN:
+            flags.append("--no-discovery")
+        if node.release is not Release.WEAVE_NET:
+            flags += ["--ipalloc-range6", f"{PREFIX6}/64", "--dns-upstream", _UPSTREAM, "--docker-api="]
+            flags += ["--mesh-degree", str(variant.degree)] if variant.topology is Topology.DEGREE else []
+        node.start([self.nodes[other].host.address for other in variant.targets(number)], *flags)
+        if wait:
+            node.await_answer()
+
+    def start_all(self) -> None:
+        """Start all routers at once, and wait for their answers."""
+        for number in self.nodes:
+            self.start(number, wait=False)
+        for node in self.nodes.values():
+            node.await_answer()
+
+    def stop_all(self) -> None:
+        """Kill all routers."""
+        for node in self.nodes.values():
+            node.stop(kill=True)
+
+    def power_off(self, number: int) -> None:
+        """Kill a router, and discard the kernel state of its host."""
+        self.nodes[number].stop(kill=True)
+        run("ip", "-n", self.underlay.switch, "link", "del", f"p{number}")
+        run("ip", "netns", "del", self.underlay.hosts.pop(number).namespace)
+
+    def power_on(self, number: int) -> None:
+        """Create a host again, and start its router."""
+        self.underlay.host(number)
+        self._prepare_interface(number)
+        self.start(number)
+
+    def _prepare_interface(self, number: int) -> None:
+        node = self.nodes[number]
+        # A network card keeps its address over a reboot.
+        node.run_ip("link", "set", "eth0", "address", f"02:99:00:00:00:{number:02x}")
+        # The switch must see single datagrams, as on a wire.
+        run(*inside(node.host.namespace, "ethtool", "-K", "eth0", "tx-udp-segmentation", "off"))

@@ -1,0 +1,99 @@
+"""Judges the record of the probes: which frames were lost or multiplied, and since when all arrive. No I/O.
+
+Times are monotonic seconds.
+"""
+
+import math
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from enum import StrEnum
+
+
+class Traffic(StrEnum):
+    """The classes of frames whose healing is measured separately."""
+
+    IPV4 = "IPv4"
+    IPV6 = "IPv6"
+    FLOODS = "floods"
+
+
+@dataclass(eq=False, slots=True)
+class Endpoint:
+    """A container as the probes see it. `since`, `until`: its lifetime; `groups`: the numbers that it has joined."""
+
+    name: str
+    host: int
+    address: str
+    address6: str
+    since: float = 0.0
+    until: float = math.inf
+    groups: frozenset[int] = frozenset()
+
+    def __str__(self) -> str:
+        return f"{self.name} on host {self.host}"
+
+
+@dataclass(slots=True)
+class Probe:
+    """One numbered frame. `arrivals`: the time of each copy, by receiver."""
+
+    traffic: Traffic
+    sender: Endpoint
+    destination: str
+    size: int
+    receivers: tuple[Endpoint, ...]
+    sent: float
+    arrivals: dict[Endpoint, list[float]] = field(default_factory=dict)
+
+    def list_missing(self) -> list[Endpoint]:
+        """The receivers that have no copy yet."""
+        return [receiver for receiver in self.receivers if receiver not in self.arrivals]
+
+
+@dataclass(frozen=True, slots=True)
+class Delivery:
+    """A frame that one receiver did not get exactly once."""
+
+    probe: Probe
+    receiver: Endpoint
+    copies: int
+
+    def describe(self, origin: float) -> str:
+        """One line, with the time relative to `origin`."""
+        probe = self.probe
+        frame = f"{probe.size} bytes from {probe.sender} to {probe.destination} at {probe.sent - origin:+.1f} s"
+        return f"{frame}: {self.copies} copies at {self.receiver}"
+
+
+def find_duplicates(probes: Iterable[Probe]) -> Iterator[Delivery]:
+    """The frames that arrived more than once. A sender gets its own floods from its kernel and its hairpin port."""
+    for probe in probes:
+        for receiver, times in probe.arrivals.items():
+            if len(times) > 1 and receiver is not probe.sender:
+                yield Delivery(probe, receiver, len(times))
+
+
+def find_losses(probes: Iterable[Probe]) -> Iterator[Delivery]:
+    """The frames that did not arrive, between containers that still exist."""
+    for probe in probes:
+        for receiver in probe.list_missing():
+            if probe.sender.until == receiver.until == math.inf:
+                yield Delivery(probe, receiver, 0)
+
+
+def measure_delay(loss: Delivery, healed: float) -> float:
+    """How long after the healing a frame was lost; for a container that was attached later, how long after that."""
+    return loss.probe.sent - max(healed, loss.probe.sender.since, loss.receiver.since)
+
+
+def find_completion(round_: Iterable[Probe], traffic: Traffic) -> float:
+    """When the last frame of one class in a round arrived; infinite while one is missing."""
+    return max(
+        (
+            probe.arrivals.get(receiver, [math.inf])[0]
+            for probe in round_
+            if probe.traffic is traffic
+            for receiver in probe.receivers
+        ),
+        default=0.0,
+    )

@@ -1,0 +1,314 @@
+"""Injects and heals each kind of fault.
+
+A fault is a generator: it injects, yields, and heals. It may then yield again, and do what an operator would do once
+the hosts reach each other. A fault that is over in a moment happens at the end of its step, so that the time to heal
+counts from that moment.
+"""
+
+import contextlib
+import errno
+import json
+import os
+import signal
+import urllib.parse
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from lab.chaos.cluster import Cluster, Node
+from lab.chaos.plan import Fault, Kind, Release
+from lab.chaos.switch import sent_by, sent_to
+from lab.chaos.workload import Workload
+from lab.net import LabError, inside, run
+from lab.router import peer_name, wait_until
+
+Phases = Iterator[None]
+_LIMIT_S = 45.0
+_SMALL_MTU, _MTU = 1400, 1500
+_UDP = "meta l4proto udp"
+_GATEWAY = "10.99.0.254"
+
+
+class UnavailableError(Exception):
+    """This machine cannot produce the fault; the text is the reason."""
+
+
+@dataclass(frozen=True, slots=True)
+class Site:
+    """A fault, and what it acts on."""
+
+    fault: Fault
+    cluster: Cluster
+    workload: Workload
+
+    @property
+    def host(self) -> int:
+        return self.fault.host
+
+    @property
+    def node(self) -> Node:
+        return self.cluster.nodes[self.fault.host]
+
+    @property
+    def other_node(self) -> Node:
+        return self.cluster.nodes[self.fault.other]
+
+
+# --- the router's process and state ---
+
+
+def _restart(site: Site) -> Phases:
+    site.node.stop(kill=site.fault.kind is Kind.KILL)
+    yield
+    site.cluster.start(site.host)
+    yield
+    if site.node.release is Release.WEAVE_NET:
+        # Weave Net stores no names; its script registers them again.
+        site.workload.register_names_again(site.host)
+
+
+def _replace(site: Site) -> Phases:
+    yield
+    old = site.node.process
+    assert old is not None
+    site.cluster.start(site.host, {"WEAVE_REPLACE": "1"}, wait=False)
+    try:
+        wait_until("the replaced router has ended", lambda: old.poll() is not None, _LIMIT_S, 0.05)
+    finally:
+        old.kill()
+    site.node.await_answer()
+
+
+def _change_data_path(site: Site) -> Phases:
+    site.node.stop()
+    site.node.fastdp = not site.node.fastdp
+    yield
+    site.cluster.start(site.host)
+
+
+def _suspend(site: Site) -> Phases:
+    # The whole group, since Weave Net is a child of the started process.
+    os.killpg(site.node.pid, signal.SIGSTOP)
+    yield
+    os.killpg(site.node.pid, signal.SIGCONT)
+
+
+def _reboot(site: Site) -> Phases:
+    for container in site.workload.list_containers(site.host):
+        site.workload.end(container)
+    site.cluster.power_off(site.host)
+    yield
+    site.cluster.power_on(site.host)
+
+
+def _damage_state(site: Site) -> Phases:
+    site.node.stop()
+    if site.fault.kind is Kind.STATE_LOST:
+        site.node.remove_state()
+    else:
+        site.node.restore_state()
+    yield
+    site.cluster.start(site.host)
+    yield
+    site.workload.register_names_again(site.host)
+
+
+def _fill_disk(site: Site) -> Phases:
+    filler = site.node.disk / "filler"
+    try:
+        with filler.open("wb", buffering=0) as file:
+            while True:
+                file.write(bytes(1 << 20))
+    except OSError as error:
+        if error.errno != errno.ENOSPC:
+            raise
+    yield
+    filler.unlink()
+
+
+def _skew_clock(site: Site) -> Phases:
+    """Restart the router with a wrong clock, which is then set right while it runs."""
+    library = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)
+    if library is None:
+        raise UnavailableError("libfaketime is not installed (script/bootstrap --all)")
+    offset = site.node.directory / "clock-offset"
+    offset.write_text(f"{site.fault.amount:+d}\n")
+    site.node.stop()
+    variables = {
+        "LD_PRELOAD": str(library),
+        "FAKETIME_TIMESTAMP_FILE": str(offset),
+        "FAKETIME_CACHE_DURATION": "1",
+        "FAKETIME_DONT_FAKE_MONOTONIC": "1",
+        "FAKETIME_FORCE_MONOTONIC_FIX": "0",
+    }
+    site.cluster.start(site.host, variables)
+    yield
+    offset.with_suffix(".new").write_text("+0\n")
+    offset.with_suffix(".new").replace(offset)
+
+
+# --- kernel objects that the router made ---
+
+
+def _remove(device: str, *command: str) -> Callable[[Site], Phases]:
+    """A fault that runs a command for each interface whose name begins with `device`; {} stands for the name."""
+
+    def inject(site: Site) -> Phases:
+        yield
+        names = [name for name in site.node.list_interfaces() if name.startswith(device)]
+        if not names:
+            raise UnavailableError(f"the host has no interface {device}")
+        for name in names:
+            run(*inside(site.node.host.namespace, *(word.format(name) for word in command)))
+
+    return inject
+
+
+def _reset_port_flags(site: Site) -> Phases:
+    yield
+    for name in sorted({"vethwe-sleeve", "vxlan-6784"} & site.node.list_interfaces().keys()):
+        site.node.run_ip("link", "set", name, "type", "bridge_slave", "isolated", "off", "flood", "on")
+
+
+# --- commands of an operator ---
+
+
+def _forget(site: Site) -> Phases:
+    ends = [(site.node, site.other_node), (site.other_node, site.node)]
+    targets = site.cluster.variant.targets
+    dialling = [(node, peer) for node, peer in ends if peer.host.number in targets(node.host.number)]
+    for node, peer in dialling:
+        node.demand("POST", f"/forget?peer={peer.host.address}")
+    rules = site.cluster.switch.drop(*_match_between([site.host], [site.fault.other]))
+    yield
+    site.cluster.switch.restore(rules)
+    for node, peer in dialling:
+        node.demand("POST", f"/connect?peer={peer.host.address}")
+
+
+def _remove_peer(site: Site) -> Phases:
+    site.node.stop()
+    # The other fault of the step may keep the peer from noticing the stop, or from storing the result.
+    with contextlib.suppress(LabError):
+        path = f"/peer/{peer_name(site.host)}"
+        wait_until("rmpeer succeeds", lambda: site.other_node.ask("DELETE", path).status < 300, 5.0)
+    yield
+    site.cluster.start(site.host)
+
+
+def _rotate_password(site: Site) -> Phases:
+    """Some hosts miss the new password, since the step's other fault was injected before."""
+    node, password = site.node, f"{site.node.password}!"
+    node.demand("POST", f"/password?{urllib.parse.urlencode({'password': password})}")
+    yield
+    yield
+
+    def finish() -> bool:
+        status = json.loads(node.demand("GET", "/password"))
+        if status["Lacking"]:
+            node.demand("POST", "/password/give?" + "&".join(f"peer={row['Name']}" for row in status["Lacking"]))
+        return status["Peers"] == len(site.cluster.nodes) - 1 and node.ask("POST", "/password/finish").status == 200
+
+    wait_until("'weave password finish' succeeds", finish, _LIMIT_S, 0.5)
+    for each in site.cluster.nodes.values():
+        each.password = password
+
+
+# --- the underlay ---
+
+
+def _match_between(here: list[int], there: list[int]) -> list[str]:
+    return [f"{sent_by(*here)} {sent_to(*there)}", f"{sent_by(*there)} {sent_to(*here)}"]
+
+
+def _match_packets(fault: Fault, hosts: list[int]) -> list[str]:
+    """The nft expressions for the packets that a fault of the underlay drops."""
+    host, pair = fault.host, [fault.host, fault.other]
+    both_ways = {
+        Kind.ISOLATE_HOST: "",
+        Kind.CUT_TCP: "meta l4proto tcp",
+        Kind.CUT_UDP: _UDP,
+        Kind.CUT_VXLAN: "udp dport 6784",
+        Kind.LOSS: f"numgen random mod 100 < {fault.amount}",
+        Kind.DROP_LARGE: f"{_UDP} ip length > {_SMALL_MTU}",
+    }
+    if fault.kind in both_ways:
+        return [f"{direction(host)} {both_ways[fault.kind]}" for direction in (sent_by, sent_to)]
+    return {
+        Kind.ISOLATE_PAIR: _match_between(pair, [other for other in hosts if other not in pair]),
+        Kind.CUT_LINK: _match_between([host], [fault.other]),
+        Kind.CUT_INBOUND: [sent_to(host)],
+        Kind.CUT_OUTBOUND: [sent_by(host)],
+        Kind.CUT_UDP_ONE_WAY: [f"{sent_by(host)} {sent_to(fault.other)} {_UDP}"],
+    }[fault.kind]
+
+
+def _drop_packets(site: Site) -> Phases:
+    rules = site.cluster.switch.drop(*_match_packets(site.fault, list(site.cluster.nodes)))
+    yield
+    site.cluster.switch.restore(rules)
+
+
+def _lower_mtu(site: Site) -> Phases:
+    site.cluster.underlay.set_mtu(site.host, _SMALL_MTU)
+    yield
+    site.cluster.underlay.set_mtu(site.host, _MTU)
+
+
+def _take_interface_down(site: Site) -> Phases:
+    site.node.run_ip("link", "set", "eth0", "down")
+    yield
+    site.node.run_ip("link", "set", "eth0", "up")
+    site.node.run_ip("route", "replace", "default", "via", _GATEWAY)
+
+
+def _change_address(site: Site) -> Phases:
+    """The host has another address for a while, as with a wrong DHCP lease."""
+
+    def renumber(old: str, new: str) -> None:
+        commands = f"addr del {old}/24 dev eth0\naddr add {new}/24 dev eth0\nroute replace default via {_GATEWAY}\n"
+        run("ip", "-n", site.node.host.namespace, "-batch", "-", stdin=commands)
+
+    usual, temporary = site.node.host.address, f"10.99.0.{100 + site.host}"
+    renumber(usual, temporary)
+    yield
+    renumber(temporary, usual)
+
+
+_DELETE = ("ip", "link", "del", "{}")
+INJECTORS: dict[Kind, Callable[[Site], Phases]] = {
+    Kind.KILL: _restart,
+    Kind.STOP: _restart,
+    Kind.REPLACE: _replace,
+    Kind.OTHER_DATA_PATH: _change_data_path,
+    Kind.SUSPEND: _suspend,
+    Kind.REBOOT: _reboot,
+    Kind.STATE_LOST: _damage_state,
+    Kind.STATE_OLD: _damage_state,
+    Kind.DISK_FULL: _fill_disk,
+    Kind.CLOCK: _skew_clock,
+    Kind.FLUSH_RULES: _remove("weave", "nft", "flush", "ruleset"),
+    Kind.REMOVE_VXLAN: _remove("vxlan-6784", *_DELETE),
+    Kind.REMOVE_QDISC: _remove("vxlan-6784", "tc", "qdisc", "del", "dev", "{}", "clsact"),
+    Kind.REMOVE_CONTROL_TAP: _remove("vethwe-ctl", *_DELETE),
+    Kind.REMOVE_SLEEVE_TAP: _remove("vethwe-sleeve", *_DELETE),
+    Kind.REMOVE_TRANSMIT: _remove("vethwe-w", *_DELETE),
+    Kind.RESET_PORT_FLAGS: _reset_port_flags,
+    Kind.FORGET: _forget,
+    Kind.RMPEER: _remove_peer,
+    Kind.ROTATE_PASSWORD: _rotate_password,
+    Kind.ISOLATE_HOST: _drop_packets,
+    Kind.ISOLATE_PAIR: _drop_packets,
+    Kind.CUT_LINK: _drop_packets,
+    Kind.CUT_INBOUND: _drop_packets,
+    Kind.CUT_OUTBOUND: _drop_packets,
+    Kind.CUT_TCP: _drop_packets,
+    Kind.CUT_UDP: _drop_packets,
+    Kind.CUT_UDP_ONE_WAY: _drop_packets,
+    Kind.CUT_VXLAN: _drop_packets,
+    Kind.LOSS: _drop_packets,
+    Kind.DROP_LARGE: _drop_packets,
+    Kind.LOWER_MTU: _lower_mtu,
+    Kind.INTERFACE_DOWN: _take_interface_down,
+    Kind.NEW_ADDRESS: _change_address,
+}

@@ -1,0 +1,306 @@
+"""Turns a seed into a variant of the mesh and a list of steps. Pure data, no I/O.
+
+A plan with fewer steps is a prefix of one with more, so a failure is repeated by its seed and the number of its step.
+"""
+
+import random
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+
+
+class Topology(StrEnum):
+    """How the routers are linked."""
+
+    FULL = "full"
+    CHAIN = "chain"
+    DEGREE = "degree"
+
+
+class Release(StrEnum):
+    """The program on a host: the one under test, an earlier build of this project, or Weave Net 2.8."""
+
+    CURRENT = "current"
+    EARLIER = "earlier"
+    WEAVE_NET = "weave-net"
+
+
+class Kind(StrEnum):
+    """A kind of fault; `faults.py` describes each."""
+
+    KILL = "kill"
+    STOP = "stop"
+    REPLACE = "replace"
+    OTHER_DATA_PATH = "other-data-path"
+    SUSPEND = "suspend"
+    REBOOT = "reboot"
+    STATE_LOST = "state-lost"
+    STATE_OLD = "state-old"
+    DISK_FULL = "disk-full"
+    CLOCK = "clock"
+    FLUSH_RULES = "flush-rules"
+    REMOVE_VXLAN = "remove-vxlan"
+    REMOVE_QDISC = "remove-qdisc"
+    REMOVE_CONTROL_TAP = "remove-control-tap"
+    REMOVE_SLEEVE_TAP = "remove-sleeve-tap"
+    REMOVE_TRANSMIT = "remove-transmit"
+    RESET_PORT_FLAGS = "reset-port-flags"
+    FORGET = "forget"
+    RMPEER = "rmpeer"
+    ROTATE_PASSWORD = "rotate-password"
+    ISOLATE_HOST = "isolate-host"
+    ISOLATE_PAIR = "isolate-pair"
+    CUT_LINK = "cut-link"
+    CUT_INBOUND = "cut-inbound"
+    CUT_OUTBOUND = "cut-outbound"
+    CUT_TCP = "cut-tcp"
+    CUT_UDP = "cut-udp"
+    CUT_UDP_ONE_WAY = "cut-udp-one-way"
+    CUT_VXLAN = "cut-vxlan"
+    LOSS = "loss"
+    DROP_LARGE = "drop-large"
+    LOWER_MTU = "lower-mtu"
+    INTERFACE_DOWN = "interface-down"
+    NEW_ADDRESS = "new-address"
+
+
+class Verb(StrEnum):
+    """A change of the containers; `workload.py` describes each."""
+
+    ATTACH = "attach"
+    DETACH = "detach"
+    END = "end"
+    SHORT_LIVED = "short-lived"
+    MOVE = "move"
+    REPLACE = "replace"
+    NAME = "name"
+    UNNAME = "unname"
+    GROUP = "group"
+
+
+# The router does not answer while these last.
+ROUTER_AWAY = frozenset((
+    Kind.KILL, Kind.STOP, Kind.OTHER_DATA_PATH, Kind.SUSPEND, Kind.REBOOT, Kind.STATE_LOST, Kind.STATE_OLD, Kind.RMPEER,
+))  # fmt: skip
+# These leave the kernel's data path and the underlay intact.
+ONLY_THE_PROCESS = frozenset((Kind.KILL, Kind.STOP, Kind.SUSPEND, Kind.REPLACE))
+PATH_MTU = frozenset((Kind.DROP_LARGE, Kind.LOWER_MTU))
+_NEED_FASTDP = frozenset(
+    (Kind.REMOVE_VXLAN, Kind.REMOVE_QDISC, Kind.REMOVE_CONTROL_TAP, Kind.REMOVE_TRANSMIT, Kind.CUT_VXLAN)
+)
+# The router has to repair these by itself.
+REMOVALS = _NEED_FASTDP - {Kind.CUT_VXLAN} | {Kind.FLUSH_RULES, Kind.REMOVE_SLEEVE_TAP, Kind.RESET_PORT_FLAGS}
+_ON_A_LINK = frozenset((Kind.FORGET, Kind.ISOLATE_PAIR, Kind.CUT_LINK, Kind.CUT_UDP_ONE_WAY))
+# The other kinds test only the router that they hit, so they spare older routers.
+_ON_ANY_RELEASE = _ON_A_LINK | {
+    *(Kind.KILL, Kind.STOP, Kind.SUSPEND, Kind.ISOLATE_HOST, Kind.CUT_INBOUND, Kind.CUT_OUTBOUND),
+    *(Kind.CUT_TCP, Kind.CUT_UDP, Kind.LOSS, Kind.INTERFACE_DOWN),
+}
+_AMOUNTS: dict[Kind, Sequence[int]] = {
+    Kind.LOSS: range(10, 61, 10),
+    Kind.CLOCK: (-86400, -3600, -120, 120, 3600, 86400),
+}
+_ALLOCATING = frozenset((Verb.ATTACH, Verb.SHORT_LIVED, Verb.MOVE, Verb.REPLACE))
+# Ranges of seconds and their weights. The longest exceeds the protocols' timeouts of 60 s.
+_DURATIONS_S = {(1, 8): 84, (15, 35): 12, (70, 70): 4}
+LONGEST_S = 70
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    """What the user fixes; the seed decides whatever is None. `beside`: older releases, each of which gets a host."""
+
+    steps: int = 20
+    longest_s: int = LONGEST_S
+    hosts: int | None = None
+    topology: Topology | None = None
+    password: bool | None = None
+    data_paths: str | None = None
+    beside: tuple[Release, ...] = ()
+    kinds: tuple[Kind, ...] = tuple(Kind)
+
+
+@dataclass(frozen=True, slots=True)
+class Variant:
+    """A mesh. Hosts are numbered from 1; `fast`: those that start with the kernel's data path."""
+
+    topology: Topology
+    degree: int
+    password: bool
+    releases: tuple[Release, ...]
+    fast: frozenset[int]
+
+    @property
+    def hosts(self) -> range:
+        return range(1, len(self.releases) + 1)
+
+    def release(self, host: int) -> Release:
+        return self.releases[host - 1]
+
+    def targets(self, host: int) -> list[int]:
+        """The peers on a router's command line."""
+        if self.topology is Topology.FULL:
+            return [other for other in self.hosts if other != host]
+        return [host - 1] if host > 1 else []
+
+    def __str__(self) -> str:
+        hosts = [
+            f"{host}:{'fastdp' if host in self.fast else 'sleeve'}"
+            + ("" if self.release(host) is Release.CURRENT else f"({self.release(host)})")
+            for host in self.hosts
+        ]
+        shape = f"degree {self.degree}" if self.topology is Topology.DEGREE else self.topology
+        return f"{shape}, {'with' if self.password else 'no'} password, hosts {' '.join(hosts)}"
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """A fault at a host. `other`: the second host, if the kind has one; `amount`: percent lost, or seconds of skew."""
+
+    kind: Kind
+    host: int
+    other: int = 0
+    amount: int = 0
+
+    def __str__(self) -> str:
+        hosts = f"{self.host},{self.other}" if self.other else self.host
+        return f"{self.kind} {hosts}" + (f" ({self.amount})" if self.amount else "")
+
+
+@dataclass(frozen=True, slots=True)
+class Action:
+    """A change at a host. `other`: where a container moves to; `choice` selects among containers and groups."""
+
+    verb: Verb
+    host: int
+    other: int
+    choice: int
+
+    def __str__(self) -> str:
+        return f"{self.verb} {self.host}" + (f">{self.other}" if self.verb is Verb.MOVE else "")
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """Faults that last for `seconds` and are healed in their order, and the actions meanwhile."""
+
+    number: int
+    faults: tuple[Fault, ...]
+    seconds: int
+    actions: tuple[Action, ...]
+
+    @property
+    def kinds(self) -> frozenset[Kind]:
+        return frozenset(fault.kind for fault in self.faults)
+
+    def __str__(self) -> str:
+        if not self.faults:
+            return f"step {self.number}: the mesh forms"
+        faults, actions = " + ".join(map(str, self.faults)), ", ".join(map(str, self.actions))
+        return f"step {self.number}: {faults} for {self.seconds} s; {actions}"
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """Everything that a seed decides."""
+
+    seed: int
+    variant: Variant
+    steps: tuple[Step, ...]
+
+
+def make_plan(seed: int, options: Options) -> Plan:
+    """The plan of a seed. Raises ValueError if none of the chosen kinds applies to the variant."""
+    variant = _choose_variant(random.Random(f"variant {seed}"), options)
+    steps = _generate_steps(random.Random(f"steps {seed}"), variant, options)
+    return Plan(seed, variant, tuple(next(steps) for _ in range(options.steps)))
+
+
+def _choose_variant(rng: random.Random, options: Options) -> Variant:
+    # Everything is drawn even if an option overrides it, so that one option changes one property.
+    count, topology = rng.randint(5, 7), rng.choice(list(Topology))
+    degree, password = rng.randint(2, 3), rng.random() < 0.25
+    data_paths = rng.choice(("mixed", "mixed", "mixed", "fastdp"))
+    hosts = list(range(1, (options.hosts or count) + 1))
+    in_mixed = rng.sample(hosts, rng.randint(len(hosts) // 2 + 1, len(hosts) - 1))
+    fast = {"mixed": in_mixed, "fastdp": hosts, "sleeve": []}[options.data_paths or data_paths]
+    older = dict(zip(rng.sample(hosts, len(options.beside)), options.beside, strict=True))
+    return Variant(
+        options.topology or topology,
+        degree,
+        password if options.password is None else options.password,
+        tuple(older.get(host, Release.CURRENT) for host in hosts),
+        # Weave Net's fast data path needs Open vSwitch, which many kernels lack.
+        frozenset(host for host in fast if older.get(host) is not Release.WEAVE_NET),
+    )
+
+
+def _generate_steps(rng: random.Random, variant: Variant, options: Options) -> Iterator[Step]:
+    fast, number = set(variant.fast), 0
+    while True:
+        # Every kind begins one step before any begins a second one.
+        before = number
+        for kind in rng.sample(options.kinds, len(options.kinds)):
+            faults = _choose_faults(rng, variant, fast, kind, options.kinds)
+            if not faults:
+                continue
+            number += 1
+            fast ^= {fault.host for fault in faults if fault.kind is Kind.OTHER_DATA_PATH}
+            seconds = rng.randint(*rng.choices(list(_DURATIONS_S), list(_DURATIONS_S.values()))[0])
+            yield Step(number, faults, min(seconds, options.longest_s), _choose_actions(rng, variant, faults))
+        if number == before:
+            raise ValueError(f"none of the faults {', '.join(options.kinds)} applies to this mesh: {variant}")
+
+
+def _choose_faults(
+    rng: random.Random, variant: Variant, fast: set[int], kind: Kind, kinds: Sequence[Kind]
+) -> tuple[Fault, ...]:
+    """A fault of this kind, and often a second one at other hosts; none if the kind does not apply."""
+    first = _place_fault(rng, variant, fast, kind, set())
+    if first is None:
+        return ()
+    if rng.random() < 0.4 or kind is Kind.ROTATE_PASSWORD:
+        for other in rng.sample(kinds, len(kinds)):
+            second = None if other is kind else _place_fault(rng, variant, fast, other, {first.host, first.other})
+            if second is not None:
+                return (second, first) if kind is Kind.ROTATE_PASSWORD else (first, second)
+    return (first,)
+
+
+def _place_fault(rng: random.Random, variant: Variant, fast: set[int], kind: Kind, taken: set[int]) -> Fault | None:
+    # A password means sleeve on kernels without ESP, and Weave Net cannot take part in a rotation.
+    if kind in _NEED_FASTDP and variant.password:
+        return None
+    if kind is Kind.ROTATE_PASSWORD and (not variant.password or Release.WEAVE_NET in variant.releases):
+        return None
+    free = [host for host in variant.hosts if host not in taken]
+    hosts = [host for host in free if kind in _ON_ANY_RELEASE or variant.release(host) is Release.CURRENT]
+    hosts = [host for host in hosts if kind not in _NEED_FASTDP or host in fast]
+    if kind in _ON_A_LINK:
+        links = [(host, other) for host in hosts for other in variant.targets(host) if other in free]
+        places = links + [(other, host) for host, other in links]
+    elif kind is Kind.RMPEER:
+        places = [(host, other) for host in hosts for other in hosts if other != host]
+    else:
+        places = [(host, 0) for host in hosts]
+    return Fault(kind, *rng.choice(places), rng.choice(_AMOUNTS.get(kind, (0,)))) if places else None
+
+
+def _choose_actions(rng: random.Random, variant: Variant, faults: Sequence[Fault]) -> tuple[Action, ...]:
+    away = {fault.host for fault in faults if fault.kind in ROUTER_AWAY}
+    # Our command line cannot attach containers to Weave Net, so its hosts keep those that they have.
+    hosts = [host for host in variant.hosts if variant.release(host) is not Release.WEAVE_NET]
+    usable = [host for host in hosts if host not in away]
+    verbs = list(Verb)
+    if any(fault.kind is Kind.RMPEER for fault in faults):
+        # The addresses of a removed host are free for others, although this one will return with its containers.
+        verbs = [verb for verb in verbs if verb not in _ALLOCATING]
+    actions = []
+    for _ in range(rng.randint(1, 3)):
+        verb = rng.choice(verbs)
+        possible = hosts if verb in (Verb.END, Verb.GROUP) else usable
+        # Changes at a host with a fault are the ones that get lost.
+        host = rng.choice(possible + 3 * [fault.host for fault in faults if fault.host in possible])
+        other = rng.choice([other for other in usable if other != host] or [host])
+        actions.append(Action(verb, host, other, rng.randrange(1000)))
+    return tuple(actions)

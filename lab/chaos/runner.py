@@ -1,0 +1,267 @@
+"""Executes the steps of a plan: injects the faults, runs the actions, heals, and checks the invariants.
+
+A check of the state is repeated until it holds or its time is up. Frames are judged from the record of the whole step:
+they have healed when a round was complete and no later frame was lost.
+"""
+
+import contextlib
+import http.client
+import itertools
+import json
+import math
+import time
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+
+from lab.chaos import checks, delivery, doctor, exemptions
+from lab.chaos.checks import Snapshot
+from lab.chaos.cluster import Cluster, Programs
+from lab.chaos.delivery import Endpoint, Traffic
+from lab.chaos.faults import INJECTORS, Phases, Site, UnavailableError
+from lab.chaos.inspection import Inspector
+from lab.chaos.plan import ONLY_THE_PROCESS, PATH_MTU, Fault, Plan, Release, Step, Topology
+from lab.chaos.probes import Prober
+from lab.chaos.summary import Outcome
+from lab.chaos.workload import Workload
+from lab.net import LabError, patience
+
+Check = Callable[[Snapshot], Iterable[str]]
+_FRAMES_LIMIT_S = 5.0
+# Gossip repairs a lost message within 30 s, and a larger path MTU is found within 60 s. Agreement follows both.
+_STATE_LIMIT_S, _PATHS_LIMIT_S, _AGREE_LIMIT_S = 45.0, 60.0, 75.0
+_DOCTOR_LIMIT_S = 20.0
+_TRANSIT_S = 2.0
+_POLL_S = 0.5
+_STEPS_PER_BACKUP = 5
+_NO_ANSWER = (LabError, OSError, http.client.HTTPException)
+
+
+class Runner:
+    """A mesh under test. `strict`: the time limit for frames does not grow with the machine's load."""
+
+    def __init__(self, plan: Plan, programs: Programs, directory: Path, *, strict: bool) -> None:
+        self._plan = plan
+        self._directory = directory
+        self._strict = strict
+        self._cluster = Cluster(plan.variant, programs, directory)
+        self._prober = Prober(plan.seed)
+        self._workload = Workload(self._cluster, self._prober)
+        self._inspector = Inspector(self._cluster, self._workload)
+        self._snapshot: Snapshot | None = None
+        self._past: list[Fault] = []
+        self._storm_drops = 0
+
+    def run(self) -> Iterator[Outcome]:
+        """Form the mesh, as step 0, and execute the steps. Ends early if a mesh does not recover from a violation."""
+        try:
+            for step in (Step(0, (), 0, ()), *self._plan.steps):
+                print(step, flush=True)
+                outcome = Outcome(step)
+                try:
+                    self._execute(step, outcome)
+                except _NO_ANSWER as error:
+                    outcome.record("commands", [f"{type(error).__name__}: {error}"])
+                outcome.record("logs", list(self._inspector.check_logs()))
+                if outcome.violations:
+                    self._save_evidence(outcome)
+                yield outcome
+                if "commands" in outcome.violations or (math.inf in outcome.times.values() and not self._recover()):
+                    print("The mesh is left in an unknown state, so the run ends here.")
+                    return
+        finally:
+            self._prober.close()
+            self._cluster.stop_all()
+
+    def _execute(self, step: Step, outcome: Outcome) -> None:
+        if step.number % _STEPS_PER_BACKUP == 1:
+            for node in self._cluster.nodes.values():
+                node.back_up_state()
+        protected = self._choose_protected_pairs(step)
+        self._prober.watch(protected)
+        self._mark_logs(f"{step}")
+        faults = [(fault, INJECTORS[fault.kind](Site(fault, self._cluster, self._workload))) for fault in step.faults]
+        self._advance(faults, outcome)
+        begun = time.monotonic()
+        for index, action in enumerate(step.actions, 1):
+            _sleep_until(begun + step.seconds * index / (len(step.actions) + 1))
+            self._workload.perform(action)
+        _sleep_until(begun + step.seconds)
+        if not step.number:
+            self._cluster.start_all()
+        elif not outcome.unavailable:
+            outcome.record("doctor", list(doctor.check_symptom(self._cluster, step)))
+        self._advance(faults, outcome)
+        if not step.number:
+            self._replenish_containers(2)
+        healed = time.monotonic()
+        self._prober.begin_rounds(may_fragment=bool(step.kinds & PATH_MTU))
+        self._mark_logs("healed")
+        self._past += step.faults
+        for fault in step.faults:
+            self._workload.extend_grace(fault.host)
+        self._advance(faults, outcome)
+        self._workload.repeat_failed_requests()
+        self._replenish_containers(1)
+        self._check_state(outcome, healed)
+        self._check_doctor(outcome)
+        self._check_frames(outcome, healed, protected)
+        outcome.record("leases", self._workload.conflicts)
+        self._workload.conflicts = []
+
+    def _advance(self, faults: list[tuple[Fault, Phases]], outcome: Outcome) -> None:
+        """Run the next phase of each fault."""
+        for fault, phases in faults:
+            try:
+                next(phases, None)
+            except UnavailableError as error:
+                outcome.unavailable[fault.kind] = str(error)
+
+    def _replenish_containers(self, least: int) -> None:
+        for host in self._cluster.nodes:
+            while len(self._workload.list_containers(host)) < least:
+                if self._workload.attach(host, timeout=_STATE_LIMIT_S) is None:
+                    raise LabError(f"host {host} allocates no address")
+
+    def _choose_protected_pairs(self, step: Step) -> list[tuple[Endpoint, Endpoint]]:
+        """Containers between which no unicast frame may be lost: the kernel alone carries it, to or from a fault."""
+        snapshot, variant = self._snapshot, self._plan.variant
+        if snapshot is None or not step.kinds <= ONLY_THE_PROCESS:
+            return []
+        current = [host for host in variant.hosts if variant.release(host) is Release.CURRENT]
+        fast = set(filter(snapshot.has_fastdp, current))
+        pairs: list[tuple[Endpoint, Endpoint]] = []
+        for one, other in itertools.permutations(sorted(fast), 2):
+            in_chain = variant.topology is Topology.CHAIN
+            path = set(range(min(one, other), max(one, other) + 1)) if in_chain else {one, other}
+            known = in_chain or other in snapshot.list_links(one)
+            if known and path <= fast and any(fault.host in path for fault in step.faults):
+                pairs.append((self._workload.list_containers(one)[0], self._workload.list_containers(other)[0]))
+        return pairs
+
+    # --- checks ---
+
+    def _check_state(self, outcome: Outcome, healed: float) -> None:
+        inspector = self._inspector
+
+        def check_names(snapshot: Snapshot) -> list[str]:
+            return list(checks.check_names(snapshot)) or list(inspector.check_answers(snapshot))
+
+        pending: dict[str, tuple[Check, float]] = {
+            "links": (checks.check_links, _STATE_LIMIT_S),
+            "paths": (checks.check_data_paths, _PATHS_LIMIT_S),
+            "ring": (checks.check_ring, _STATE_LIMIT_S),
+            "leases": (checks.check_leases, _STATE_LIMIT_S),
+            "names": (check_names, _STATE_LIMIT_S),
+            "agree": (checks.check_agreement, _AGREE_LIMIT_S),
+            "ready": (checks.check_readiness, _STATE_LIMIT_S),
+            "kernel objects": (inspector.check_kernel_objects, _STATE_LIMIT_S),
+            "resources": (inspector.check_resources, _STATE_LIMIT_S),
+        }
+        for polls in itertools.count():
+            self._snapshot = snapshot = inspector.take_snapshot()
+            elapsed = time.monotonic() - healed
+            if "names" not in outcome.violations:
+                outcome.record("names", list(checks.find_outliving_names(snapshot)))
+            for name, (check, limit) in list(pending.items()):
+                # These cost more, or hold vacuously, while links are missing.
+                if name in ("paths", "agree", "kernel objects", "resources") and "links" in pending:
+                    continue
+                lines = list(check(snapshot))
+                if not lines or elapsed > limit * patience():
+                    outcome.times[name] = math.inf if lines else elapsed
+                    outcome.record(name, lines)
+                    del pending[name]
+            if not pending:
+                return
+            time.sleep(_POLL_S * min(1 + polls // 4, 3))
+
+    def _check_doctor(self, outcome: Outcome) -> None:
+        """Examine the hosts of the faults and one more in turn, since the command takes half a second; finally all."""
+        step, nodes = outcome.step, self._cluster.nodes
+        hosts = {fault.host for fault in step.faults} | {step.number % len(nodes) + 1}
+        deadline = time.monotonic() + _DOCTOR_LIMIT_S * patience()
+        for host in nodes if step.number == len(self._plan.steps) else sorted(hosts):
+            while nodes[host].release is Release.CURRENT:
+                orphans = nodes[host].owned().keys() & {container.name for container in self._workload.ended}
+                past = [fault for fault in self._past if fault.host == host]
+                found = doctor.select_false_findings(doctor.list_findings(nodes[host]), past, has_orphans=bool(orphans))
+                if not found or time.monotonic() > deadline:
+                    outcome.record("doctor", [f"host {host} reports: {finding}" for finding in found])
+                    break
+                time.sleep(4 * _POLL_S)
+
+    def _check_frames(self, outcome: Outcome, healed: float, protected: list[tuple[Endpoint, Endpoint]]) -> None:
+        completions = self._await_round(healed + _STATE_LIMIT_S)
+        # Now that the state has settled, frames must pass at the full MTU without exception.
+        settled = time.monotonic()
+        self._prober.begin_rounds()
+        last = self._await_round(settled + _FRAMES_LIMIT_S)
+        until = time.monotonic()
+        while not self._prober.has_arrived(settled, until) and time.monotonic() < until + _TRANSIT_S * patience():
+            time.sleep(0.1)
+        record, variant = self._prober.take_record(until), self._plan.variant
+        limit = _FRAMES_LIMIT_S * (1.0 if self._strict else patience())
+        losses = list(delivery.find_losses(record))
+        for traffic in Traffic:
+            late = [loss for loss in losses if loss.probe.traffic is traffic and loss.probe.sent > healed]
+            late.sort(key=lambda loss: -delivery.measure_delay(loss, healed))
+            delays = [completions[traffic] - healed, *(delivery.measure_delay(loss, healed) for loss in late[:1])]
+            outcome.times[traffic] = math.inf if last[traffic] == math.inf else max(delays)
+            if outcome.times[traffic] > limit:
+                lines = [loss.describe(healed) for loss in late if delivery.measure_delay(loss, healed) > limit]
+                outcome.record(traffic, lines or [f"the first complete round took {outcome.times[traffic]:.1f} s"])
+        lost = [loss for loss in losses if loss.probe.traffic is not Traffic.FLOODS]
+        lost = [loss for loss in lost if (loss.probe.sender, loss.receiver) in protected]
+        outcome.record("unicast without a router", [loss.describe(healed) for loss in lost])
+        for duplicate in sorted(delivery.find_duplicates(record), key=lambda duplicate: -duplicate.copies):
+            if reason := exemptions.excuse_duplicate(variant, duplicate, settled):
+                outcome.exempt[reason] += 1
+            else:
+                outcome.record("duplicates", [duplicate.describe(healed)])
+        before, self._storm_drops = self._storm_drops, self._cluster.switch.count_storm_drops()
+        if self._storm_drops > before:
+            outcome.record("storms", [f"{self._storm_drops - before} packets exceeded the underlay's rate limit"])
+
+    def _await_round(self, deadline: float) -> dict[Traffic, float]:
+        while math.inf in (completions := self._prober.find_completions()).values() and time.monotonic() < deadline:
+            time.sleep(0.1)
+        self._prober.end_rounds()
+        return completions
+
+    # --- after a violation ---
+
+    def _mark_logs(self, text: str) -> None:
+        """Write the course of the test into the routers' logs."""
+        for node in self._cluster.nodes.values():
+            with (node.directory / "weaver.log").open("a") as log:
+                log.write(f"CHAOS: {time.strftime('%Y/%m/%d %H:%M:%S')}.{int(time.time() % 1 * 1000):03d} {text}\n")
+
+    def _save_evidence(self, outcome: Outcome) -> None:
+        name = f"step{outcome.step.number}"
+        lines = [f"{check}: {line}\n" for check, found in outcome.violations.items() for line in found]
+        (self._directory / f"{name}-violations.txt").write_text("".join(lines))
+        for node in self._cluster.nodes.values():
+            with contextlib.suppress(*_NO_ANSWER):
+                (node.directory / f"{name}-report.json").write_text(json.dumps(node.report(), indent=1))
+
+    def _recover(self) -> bool:
+        """Restart all routers, so that one lasting defect does not fail all later steps. Returns whether it helped."""
+        print("    restarting all routers", flush=True)
+        outcome = Outcome(Step(0, (), 0, ()))
+        try:
+            self._cluster.stop_all()
+            self._cluster.start_all()
+            for host in self._cluster.nodes:
+                self._workload.extend_grace(host)
+                self._workload.register_names_again(host)
+            healed = time.monotonic()
+            self._prober.begin_rounds()
+            self._check_state(outcome, healed)
+            self._check_frames(outcome, healed, [])
+        except _NO_ANSWER:
+            return False
+        return math.inf not in outcome.times.values()
+
+
+def _sleep_until(moment: float) -> None:
+    time.sleep(max(0.0, moment - time.monotonic()))
