@@ -7,7 +7,7 @@ A version is origin, run (the router's UID) and the number of changes in that ru
 3. A router that sees another digest, or learns of a newer version, sends its versions in a request. The answer has the
    whole state of each origin that is newer there.
 4. In a mixed mesh (`mesh.membership`) digests may not pass. There each origin also advertises its own state
-   (`Advertiser`), and sends a request to one peer after another, for origins that do not advertise.
+   (`Advertiser`), and for origins that do not, it sends requests to new peers, and to one peer after another.
 
 So a copy is current at most 30 s after the last lost message, plus `Membership.settling` twice for each hop that the
 repair takes. Each channel has its own wire format (`Codec`) and content (`Store`).
@@ -165,6 +165,8 @@ class Replica(Generic[Content]):
         # The reasons for requests: peers that hold a missing version, with its origin; the last digest that differed.
         self._holders: dict[PeerName, PeerName] = {}
         self._differing: Digest | None = None
+        # For a mixed mesh: new peers whose state has not arrived, and the peer of the last periodic request.
+        self._unknown: set[PeerName] = set()
         self._polled = self._ourself
         self._request = Coalesced(membership.scheduler, 0.0, self._send_next_request)
         self._gossip = Coalesced(membership.scheduler, _GOSSIP_DELAY_S, lambda: self.channel.neighbours(self.gossip()))
@@ -272,6 +274,9 @@ class Replica(Generic[Content]):
             self._drop_ended_runs()
         if appeared:
             self._gossip.request(self._membership.settling)
+        self._unknown = self._unknown.difference(ended).union(appeared)
+        if self._unknown and self._membership.mixed:
+            self._request.request(2 * self._membership.settling)
 
     def _drop_ended_runs(self) -> None:
         for origin, run, _ in list(self._versions.values()):
@@ -311,7 +316,10 @@ class Replica(Generic[Content]):
         if self._differing is not None and self._differing.value != self._digest:
             self._send_request(self._differing.sender)
         self._differing = None
-        if self._holders:
+        self._unknown -= self._versions.keys()
+        if polls := bool(self._unknown) and self._membership.mixed:
+            self._send_request(self._unknown.pop())
+        if self._holders or polls:
             self._request.request(self._membership.settling)
 
     def _send_request(self, peer: PeerName) -> None:

@@ -37,6 +37,7 @@ from mesh.guards import Guard, counters
 from mesh.handshake import VERSIONS_FEATURE, Handshake
 from mesh.interfaces import ConnectionParams, Gossiper, Overlay, OverlayError
 from mesh.key_renewal import KEY_EXTENSION, KeyRenewal
+from mesh.membership import REPLICATION_EXTENSION
 from mesh.messages import ExtensionTag, Tag
 from mesh.names import PeerName, peer_label
 from mesh.namesakes import NAMESAKE_EXTENSION, Namesakes
@@ -49,7 +50,8 @@ from mesh.topology_gossip import SUMMARY_EXTENSION, TopologyGossip
 
 # The extension of routers that count a link as working both ways as soon as it works here.
 PRESUMES_EXTENSION = "presumes"
-_EXTENSIONS = (SUMMARY_EXTENSION, NAMESAKE_EXTENSION, KEY_EXTENSION, PRESUMES_EXTENSION, HOLD_EXTENSION)
+_EXTENSIONS = (SUMMARY_EXTENSION, NAMESAKE_EXTENSION, KEY_EXTENSION, PRESUMES_EXTENSION, HOLD_EXTENSION,
+               REPLICATION_EXTENSION)  # fmt: skip
 
 
 class _OverlayEvents:
@@ -539,6 +541,7 @@ class Router:
         self._recalculation.delay = self._timing.route_delay + peers * self._timing.route_delay_per_peer
         if self._overlay is not None:
             self._overlay.routes_changed()
+        self._channels.topology_changed()
 
     def _beat(self) -> None:
         """Send the heartbeats of all connections together, with a single timer."""
