@@ -70,6 +70,7 @@ def test_what_a_container_gets(pair: Pair) -> None:
     assert "224.0.0.0/4 dev ethwe scope link" in run("ip", "-n", pair.container, "route")
     for path, value in (
         ("ipv4/neigh/ethwe/base_reachable_time", "5"),
+        ("ipv6/neigh/ethwe/base_reachable_time", "5"),
         ("ipv4/neigh/ethwe/delay_first_probe_time", "2"),
         ("ipv4/neigh/ethwe/ucast_solicit", "1"),
         ("ipv6/conf/ethwe/accept_ra", "0"),
