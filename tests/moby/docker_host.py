@@ -33,6 +33,8 @@ _COMPOSE_NEEDS = (
 # All of /run is the host's own.
 _SOCKET = "/run/docker/docker.sock"
 _START_S = 60.0
+# Without a router, a starting engine retries each call of the plugin for 15 s, and its API blocks meanwhile.
+_ENGINE_S = 300.0
 # Process 1 reaps what the engine's containers leave behind.
 _INIT = """
 mount --make-rprivate /; mount -t proc proc /proc
@@ -160,9 +162,8 @@ class DockerHost:
 
     def await_engine(self) -> None:
         """Until its API answers, which is after its restarts of containers."""
-        wait_until(
-            "Docker's engine", lambda: bool(self.docker("version", "-f", "{{.Server.Version}}", check=False)), _START_S
-        )
+        version = self._here("docker", "version", "-f", "{{.Server.Version}}")
+        wait_until("Docker's engine", lambda: bool(run(*version, check=False, timeout=_ENGINE_S).strip()), _ENGINE_S)
         if not self.docker("images", "-q", _IMAGE):
             self._import_image()
 
