@@ -131,10 +131,6 @@ class FastDataPath:
         """The short id of a peer; None if it owns none."""
         return self.table.short(name)
 
-    def in_kernel(self, source: PeerName, hop: PeerName) -> bool:
-        """Whether the kernel sends the floods of a source to this neighbour."""
-        return self.table.serves(source, hop)
-
     def port_of(self, params: ConnectionParams) -> int:
         return port_of(params, self._port)
 
@@ -181,7 +177,7 @@ class FastDataPath:
     def register(self, forwarder: FastForwarder) -> int:
         """A link begins. Returns the index of its counters in the kernel."""
         self._links[forwarder.peer] = forwarder
-        return self.table.admit(forwarder.route.hop)
+        return self.table.admit(forwarder.route.hop, forwarder.peer)
 
     def unregister(self, forwarder: FastForwarder) -> None:
         if self._links.get(forwarder.peer) is forwarder:
@@ -229,7 +225,7 @@ class FastDataPath:
         for port in self.kernel.lost():
             self._renew(port)
         self._follow_tunnels()
-        if not self.read_learned():
+        if not self._read_learned():
             return  # The queue overflows only when others fill it.
         lost = self.kernel.counts()["event-lost"]
         if lost != self._lost:
@@ -240,7 +236,7 @@ class FastDataPath:
                     if value is not None:
                         self._learned(key[:6], unpack_address(value)[1])
 
-    def read_learned(self) -> bool:
+    def _read_learned(self) -> bool:
         """Read the addresses that the kernel learned since the last call. Returns whether there were any."""
         learned = list(self.kernel.learned())
         for mac, short in learned:

@@ -11,7 +11,7 @@ import contextlib
 import logging
 import socket
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple, Protocol
@@ -24,7 +24,7 @@ from fastdp.maps import Kind, Route, Traffic, host, host_text
 from fastdp.table import GRACE_S
 from mesh.interfaces import ConnectionParams, OverlayError
 from mesh.names import PeerName
-from overlay.interfaces import Forwarder, ForwarderEvents, GroupTrees, KernelSink, Topology
+from overlay.interfaces import Forwarder, ForwarderEvents, KernelSink, PeerRoute, Topology
 
 _ALL_PROTOCOLS = 3
 _SOL_PACKET, _IGNORE_OUTGOING = 263, 23
@@ -149,7 +149,7 @@ class DirectDataPath:
     def carries(self, link: FastForwarder, source: PeerName, destination: PeerName) -> bool:
         return source == self.ourself and destination == link.peer
 
-    def in_kernel(self, source: PeerName, hop: PeerName) -> bool:
+    def serves(self, source: PeerName, hop: PeerName) -> bool:
         """Whether the bridge sends the floods of a source to this neighbour."""
         short = self.short(hop)
         device = None if short is None else self._devices.get(short)
@@ -179,10 +179,6 @@ class DirectDataPath:
 
     def port_of(self, params: ConnectionParams) -> int:
         return port_of(params, self._port)
-
-    def read_learned(self) -> bool:
-        """Nothing: the bridge learns the addresses behind each device."""
-        return False
 
     def diagnostics(self) -> object:
         return None
@@ -290,18 +286,16 @@ class DirectDataPath:
     def seen(self, mac: bytes) -> float:
         return 0.0
 
-    def groups(self, trees: GroupTrees) -> None:
-        """The bridge floods to the devices of all peers, whatever they want."""
-
-    def flood(self, source: PeerName, hops: Sequence[Forwarder] | None) -> None:
+    def flood(self, source: PeerName, hops: Mapping[PeerName, Forwarder]) -> None:
         """Nothing to do: the bridge floods to its devices."""
 
-    def routes(self, hops: Sequence[tuple[PeerName, Forwarder | None]]) -> None:
+    def routes(self, peers: Sequence[PeerRoute]) -> Collection[PeerName]:
         for peer, link in list(self._links.items()):
             link.bar(Cause.RELAYS if self._topology.broadcast(peer) else Cause.NOTHING)
-        carried = {name: forwarder for name, forwarder in hops if forwarder is not None}
+        carried = {name: forwarder for name, forwarder, _ in peers if forwarder is not None}
         for device in list(self._devices.values()):
             self._place(device, carried)
+        return {peer.name for peer in peers if self.serves(self.ourself, peer.name)}
 
     def _place(self, device: _Device, carried: Mapping[PeerName, Forwarder]) -> None:
         """Put a device on the bridge if its link carries the peer's frames. Without a link it stays as it is."""

@@ -6,6 +6,9 @@
 // 2. `ingress` handles what arrives: it checks the sender, relays frames for other peers, learns the source address,
 //    floods along the tree of the peer that captured the frame, and leaves the rest to the bridge.
 //
+// Loops are prevented without the daemon. A frame is flooded or relayed only if it comes from our parent in the tree of
+// the peer that captured it (reverse path forwarding), and each relay decrements the outer header's TTL.
+//
 // Frames that the programs cannot place go to the daemon: to the TAP `ctl` behind a header, or to sleeve's TAP if they
 // are for sleeve links. Learned addresses go into a queue. The programs work by maps that the daemon writes, and go on
 // without it. Source: docs/protocol/vxlan.md.
@@ -42,6 +45,8 @@ static long (*change_type)(void *, __u32) = (void *)BPF_FUNC_skb_change_type;
 #define MAX_LINKS 512
 #define SECOND 1000000000ULL
 #define REFLECTION_GUARD (SECOND / 2)
+#define ORIGIN_TTL 64             // as Weave Net's
+#define RELAY_TTL 255             // set by the first relay: all further relays and the underlay's routers share it
 #define SHORT_MASK 0xfff
 #define GROUP 1                   // the group bit of an address, as a number
 #define HOST 0                    // PACKET_HOST
@@ -49,7 +54,6 @@ static long (*change_type)(void *, __u32) = (void *)BPF_FUNC_skb_change_type;
 #define STP 0x0000c28001ULL       // 01:80:c2:00:00:00, as `mac` returns it
 #define OLD_KEY __builtin_offsetof(struct bpf_tunnel_key, local_ipv4)
 #define ADDRESSED 0x7ea7          // in `tc_index`: the frame has an outer header from one of our programs
-#define BRANCH 0x8000             // in `tc_index`: the flood tree of a multicast group, chosen by neighbours.bpf.c
 #define OTHER_FAMILY -71          // EPROTO: the outer header is IPv6
 #define OTHER_SIZE -22            // EINVAL: this kernel's bpf_tunnel_key has fewer fields
 
@@ -59,7 +63,7 @@ enum reason { HEARTBEAT = 1, RELAY = 2, FLOOD_SLEEVE = 3, FLOOD_ALL = 4 };
 enum count {
     OUT_UNICAST, OUT_FLOOD, OUT_TO_SLEEVE, IN_UNICAST, IN_FLOOD, RELAYED, FLOODED_ON, TO_DAEMON, HEARTBEATS, MOVED,
     NEW_REMOTE, NEW_LOCAL, LOCAL, STP_DROPPED, MALFORMED, REFLECTED, NO_ROUTE, BAD_SOURCE, UNKNOWN_PEER, FROM_OURSELF,
-    HAIRPIN, LOCAL_FULL, EVENT_LOST, NO_KEY, REFUSED, BYPASSED, DUPLICATE, COUNTS
+    HAIRPIN, LOCAL_FULL, EVENT_LOST, NO_KEY, REFUSED, BYPASSED, DUPLICATE, REVERSE_PATH, TTL_EXPIRED, COUNTS
 };
 
 struct map { __u32 type, key_size, value_size, max_entries, flags; };
@@ -71,7 +75,8 @@ struct host { __u32 word[4]; };
 // bpf_skb_set_tunnel_key. `link`: index of the traffic counters. `direct`: the next hop accepts only frames that we
 // captured for it. `wired`: the transmit device for frames that we capture for this peer, or 0; it adds the same outer
 // header as `aim`. `leaf`: we pass the peer's floods on to no next hop. `near`: the peer is its own next hop.
-struct peer { struct host hop, local; __u32 device, flags, wired; __u8 kind, direct, leaf, near; __u16 link, more; };
+// `upstream`: the link to our parent in the peer's tree; earlier releases left 0 there, which stands for `link`.
+struct peer { struct host hop, local; __u32 device, flags, wired; __u8 kind, direct, leaf, near; __u16 link, upstream; };
 // Next hops for the floods of one source. `sleeve`: there are others, which use sleeve.
 struct tree { __u16 count, sleeve; __u16 hops[MAX_HOPS]; };
 // `port`: the host's interface of the container with this address if it bypasses the bridge, else 0.
@@ -199,9 +204,10 @@ INLINE int same(const struct host *one, const struct host *other)
 }
 
 // Set the outer header that leads a frame to a next hop.
-INLINE long aim(struct __sk_buff *skb, const struct peer *next, __u32 vni)
+INLINE long aim(struct __sk_buff *skb, const struct peer *next, __u32 vni, __u32 ttl)
 {
-    struct bpf_tunnel_key key = { .tunnel_ttl = 64 };
+    struct bpf_tunnel_key key = { 0 };
+    key.tunnel_ttl = ttl;
     key.tunnel_id = vni;
     __builtin_memcpy(key.remote_ipv6, &next->hop, sizeof(next->hop));
     __builtin_memcpy(key.local_ipv6, &next->local, sizeof(next->local));
@@ -256,25 +262,25 @@ INLINE int carry(struct __sk_buff *skb, struct cpu *cpu, const struct peer *next
         return transmit(skb, cpu);
     }
     leaves(skb, cpu, next->link, OUT_UNICAST);
-    if (aim(skb, next, vni))
+    if (aim(skb, next, vni, ORIGIN_TTL))
         return drop(NO_KEY);
     return next->device == skb->ifindex ? TC_ACT_OK : redirect(next->device, 0);
 }
 
 // Send a copy to a next hop on this data path. Returns the index of its counters, or -1.
-ALONE int copy(struct __sk_buff *skb, __u32 hop, __u32 source)
+ALONE int copy(struct __sk_buff *skb, __u32 hop, __u32 source, __u32 ttl)
 {
     struct peer *next = map_lookup(&peers, &hop);
     if (!next || next->kind != FAST)
         return -1;
     __u32 link = next->link;
-    if (!aim(skb, next, source | hop << 12))
+    if (!aim(skb, next, source | hop << 12, ttl))
         clone_redirect(skb, next->device, 0);
     return link;
 }
 
 // Send copies to all next hops on this data path. Returns whether there are others. Counts as one flood.
-INLINE int flood(struct __sk_buff *skb, struct cpu *cpu, const struct tree *tree, __u32 source, __u32 what)
+INLINE int flood(struct __sk_buff *skb, struct cpu *cpu, const struct tree *tree, __u32 source, __u32 ttl, __u32 what)
 {
     __u32 number = frames(skb), bytes = skb->len;
     cpu->counts[what]++;
@@ -283,7 +289,7 @@ INLINE int flood(struct __sk_buff *skb, struct cpu *cpu, const struct tree *tree
     for (int i = 0; i < MAX_HOPS; i++) {
         if (i >= tree->count)
             break;
-        int link = copy(skb, tree->hops[i], source);
+        int link = copy(skb, tree->hops[i], source, ttl);
 #ifdef WITH_BTF
         __u32 carried = ~(link >> 31);
 #else
@@ -379,12 +385,10 @@ SECTION("egress") int frame_out(struct __sk_buff *skb)
         if (problem)
             return drop(problem);
     }
-    __u32 ourself = ours->ourself, root = ourself;
+    __u32 ourself = ours->ourself;
     if (target & GROUP) {
         if (target == STP)
             return drop(STP_DROPPED);
-        if (skb->tc_index & BRANCH)
-            root = skb->tc_index & 0xffff;
     } else {
         struct address *known = map_lookup(&remotes, &target);
         if (known) {
@@ -401,10 +405,8 @@ SECTION("egress") int frame_out(struct __sk_buff *skb)
         if (map_lookup(&locals, &target))
             return drop(LOCAL);
     }
-    struct tree *tree = map_lookup(&trees, &root);
-    if (!tree)
-        tree = map_lookup(&trees, &ourself);
-    int sleeve = tree ? flood(skb, cpu, tree, ourself, OUT_FLOOD) : 1;
+    struct tree *tree = map_lookup(&trees, &ourself);
+    int sleeve = tree ? flood(skb, cpu, tree, ourself, ORIGIN_TTL, OUT_FLOOD) : 1;
     // The bridge itself sends group frames to sleeve's port, but no unicast frames that only we cannot place.
     if (sleeve && !(target & GROUP)) {
         note(OUT_TO_SLEEVE);
@@ -469,38 +471,44 @@ INLINE int arrive(struct __sk_buff *skb, int bypass)
         return drop(FROM_OURSELF);
     if (!sender || sender->kind == NONE)
         return drop(UNKNOWN_PEER);
+    int on_tree = link == (__u32)(sender->upstream ?: sender->link);
+    __u32 ttl = sender->near && link == sender->link ? RELAY_TTL : key.tunnel_ttl - (key.tunnel_ttl > 0);
     if (to != ours->ourself && to != ours->former) {
         struct peer *next = map_lookup(&peers, &to);
         if (!next || next->kind == NONE)
             return drop(NO_ROUTE);
+        if (!on_tree)
+            return drop(REVERSE_PATH);
+        if (!ttl)
+            return drop(TTL_EXPIRED);
         if (next->kind == SLEEVE || next->direct)
             return ask(skb, ours, RELAY, vni, &remote);
         if (same(&next->hop, &remote))
             return drop(HAIRPIN);
         leaves(skb, cpu, next->link, RELAYED);
-        if (aim(skb, next, vni))
+        if (aim(skb, next, vni, ttl))
             return drop(NO_KEY);
         return redirect(next->device, 0);
     }
-    // A neighbour floods to us directly. While views of the mesh differ, others send copies, which would multiply.
-    if ((target & GROUP) && sender->near && link != sender->link)
+    if ((target & GROUP) && !on_tree)
         return drop(DUPLICATE);
     if (!(source & GROUP))
         learn_remote(source, from);
     if (!(target & GROUP)) {
-        // If the flood has no next hop, it does not matter whether the target is known here.
-        struct address *here = bypass || !sender->leaf ? map_lookup(&locals, &target) : 0;
-        if (here || sender->leaf) {
+        // If a flood would end here, it does not matter whether the target is known.
+        int last = sender->leaf || !on_tree;
+        struct address *here = bypass || !last ? map_lookup(&locals, &target) : 0;
+        if (here || last) {
             __u32 port = bypass && here ? here->port : 0;
             becomes(&cpu->in, port, link);
             return deliver(skb, cpu, port);
         }
     }
     cpu->counts[IN_FLOOD]++;
-    __u32 root = (target & GROUP) && (skb->tc_index & BRANCH) ? skb->tc_index & 0xffff : from;
-    skb->tc_index = 0;
-    struct tree *tree = map_lookup(&trees, &root);
-    int sleeve = tree ? flood(skb, cpu, tree, from, FLOODED_ON) : 1;
+    if (!ttl)
+        return TC_ACT_OK;
+    struct tree *tree = map_lookup(&trees, &from);
+    int sleeve = tree ? flood(skb, cpu, tree, from, ttl, FLOODED_ON) : 1;
     if (!sleeve)
         return TC_ACT_OK;
     clone_redirect(skb, ours->port, BPF_F_INGRESS);

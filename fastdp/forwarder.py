@@ -59,8 +59,6 @@ class LinkPath(Protocol):
 class FastForwarder:
     """The fast data path on one connection (`overlay.interfaces.Forwarder`, `LinkEffects`); `esp` if encrypted."""
 
-    in_kernel = True
-
     def __init__(
         self,
         path: LinkPath,

@@ -18,7 +18,6 @@ from bpf.loader import Loaded, check, load, maps_of
 from bpf.syscall import BpfError, Map
 from fastdp.guard import program_name
 from fastdp.maps import KEY, Config, Traffic, unpack_counts, unpack_learned
-from fastdp.neighbours import Neighbours
 
 _OBJECT, _PLAIN_OBJECT = "fastdp.bpf.o", "fastdp-plain.bpf.o"
 _REFUSE, _BYPASS, _INGRESS_BYPASS = "refuse", "bypass", "ingress_bypass"
@@ -58,20 +57,14 @@ class Programs:
 
     def __init__(self, existing: Mapping[str, Map]) -> None:
         self.forwarding, self.maps = load_programs((*tc.PARENTS, _REFUSE), existing)
-        try:
-            self.neighbours: Neighbours | None = Neighbours(existing)
-        except BpfError:
-            # The data path works without them.
-            self.neighbours = None
-        else:
-            self.maps = {**self.maps, "groups": self.neighbours.groups}
+        for name, unused in existing.items():
+            if self.maps.get(name) is not unused:
+                unused.close()
 
     def close(self) -> None:
         """Close our descriptors; attached programs keep running."""
         for descriptor in (*self.forwarding.values(), *(one.descriptor for one in self.maps.values())):
             os.close(descriptor)
-        if self.neighbours is not None:
-            self.neighbours.close()
 
 
 class Kernel:
@@ -101,7 +94,6 @@ class Kernel:
             self.adopted = bool(tc.attached(index))
             former = maps_of(tc.attached(index))
             self.loaded = Programs(former) if former or preloaded is None else preloaded
-            self._neighbours = self.loaded.neighbours
             self._programs: Mapping[str, int] = {name: self.loaded.forwarding[name] for name in tc.PARENTS}
             self._refuse = self.loaded.forwarding[_REFUSE]
             self._bypass: int | None = None
@@ -113,20 +105,17 @@ class Kernel:
             # The short id of the previous router; None if there was none.
             self.former = config.ourself if self.adopted and config.port else None
             self._attach(index)
-            if self._neighbours is not None:
-                self._neighbours.watch_sleeve(self.sleeve)
             self._devices[port] = index
 
     def _attach(self, device: int) -> None:
-        """Attach the data path behind the programs for neighbours.
+        """Attach the data path in the second place, and empty the first one.
 
-        Earlier releases had it in the first place, where it goes on until it is replaced.
+        Earlier releases have their data path or ARP suppression in the first place, and replace ours on a rollback.
         """
-        if self._neighbours is None:
-            tc.attach(device, self._programs)
-        else:
-            tc.attach(device, self._programs, tc.SECOND)
-            self._neighbours.watch(device)
+        tc.attach(device, self._programs, tc.SECOND)
+        for direction in tc.PARENTS:
+            if tc.program_at(device, direction, tc.FIRST) is not None:
+                tc.detach(device, direction, tc.FIRST)
 
     def device(self, port: int) -> int:
         """The index of a UDP port's VXLAN device, which has our programs. Raises KernelError."""

@@ -14,9 +14,10 @@ NO_SHORT = 0xFFFF
 MAX_HOPS = 256
 # Links with counters of their own; all others share those of link 0.
 MAX_LINKS = 512
+NO_LINK = 0xFFFF
 KEY = struct.Struct("=I")
 _CONFIG = struct.Struct("=5I12x")
-_PEER = struct.Struct("=16s16sIIIBBBBH2x")
+_PEER = struct.Struct("=16s16sIIIBBBBHH")
 _HOST_V4 = struct.Struct("=I12x")
 # <linux/bpf.h>: BPF_F_TUNINFO_IPV6, BPF_F_ZERO_CSUM_TX, BPF_F_DONT_FRAGMENT.
 _IPV6, _NO_CHECKSUM, _NO_FRAGMENTS = 1, 2, 4
@@ -24,9 +25,6 @@ _TREE = struct.Struct("=HH")
 _ADDRESS = struct.Struct("=QH2xI")
 _LEARNED = struct.Struct("=6sH")
 _TRAFFIC = struct.Struct("=4Q")
-_BRANCH = struct.Struct("=QII")
-# Numbers of flood trees from here on are those of multicast groups; lower ones are short ids.
-FIRST_BRANCH = 0x8000
 # The value of each CPU: counters, two runs of frames, then the traffic of every link.
 _COUNTS = struct.Struct("=32Q")
 _LINKS = _COUNTS.size + 2 * 56
@@ -40,11 +38,12 @@ COUNTS = (
     "out-unicast", "out-flood", "out-to-sleeve", "in-unicast", "in-flood", "relayed", "flooded-on", "to-daemon",
     "heartbeats", "moved", "new-remote", "new-local", "local", "stp", "malformed", "reflected", "no-route",
     "bad-source", "unknown-peer", "from-ourself", "hairpin", "local-full", "event-lost", "no-key",
-    "refused", "bypassed", "duplicate",
+    "refused", "bypassed", "duplicate", "reverse-path", "ttl-expired",
 )  # fmt: skip
 # The counters of frames that were dropped for a reason that operators should know.
 DROPS = (
     "malformed", "reflected", "no-route", "bad-source", "unknown-peer", "from-ourself", "hairpin", "no-key", "refused",
+    "reverse-path", "ttl-expired",
 )  # fmt: skip
 
 
@@ -87,7 +86,8 @@ class Route(NamedTuple):
     """How to reach a peer: next hop's address and ours, indices of the VXLAN device and of the link's counters.
 
     `direct`: the next hop accepts only frames that we captured for it. `wired`: the index of the transmit device for
-    frames that we capture for this peer, or 0. `near`: the peer is its own next hop.
+    frames that we capture for this peer, or 0. `near`: the peer is its own next hop. `upstream`: the link to our
+    parent in the peer's broadcast tree; NO_LINK if no fast link leads there, 0 for the same as `link`.
     """
 
     kind: Kind
@@ -98,17 +98,18 @@ class Route(NamedTuple):
     direct: bool = False
     wired: int = 0
     near: bool = False
+    upstream: int = 0
 
     def pack(self, *, leaf: bool = False) -> bytes:
         """The entry's bytes. `leaf`: no next hop gets the floods of this peer from us."""
         flags = _NO_FRAGMENTS | (_NO_CHECKSUM if _is_v4(self.hop) else _IPV6)
         kinds = self.kind, self.direct, leaf, self.near
-        return _PEER.pack(self.hop, self.local, self.device, flags, self.wired, *kinds, self.link)
+        return _PEER.pack(self.hop, self.local, self.device, flags, self.wired, *kinds, self.link, self.upstream)
 
     @classmethod
     def unpack(cls, value: bytes) -> "Route":
-        hop, local, device, _, wired, kind, direct, _, near, link = _PEER.unpack(value)
-        return cls(Kind(kind), hop, local, device, link, bool(direct), wired, bool(near))
+        hop, local, device, _, wired, kind, direct, _, near, link, upstream = _PEER.unpack(value)
+        return cls(Kind(kind), hop, local, device, link, bool(direct), wired, bool(near), upstream)
 
 
 NO_ROUTE = Route(Kind.NONE)
@@ -128,17 +129,6 @@ class Tree(NamedTuple):
     def unpack(cls, value: bytes) -> "Tree":
         count, sleeve = _TREE.unpack_from(value)
         return cls(struct.unpack_from(f"={count}H", value, _TREE.size), bool(sleeve))
-
-
-class Branch(NamedTuple):
-    """The flood tree of a multicast group, by its number. `sleeve`: it has sleeve links. `until`: monotonic seconds."""
-
-    tree: int
-    sleeve: bool
-    until: float = 0.0
-
-    def pack(self) -> bytes:
-        return _BRANCH.pack(round(self.until * 1e9), self.tree, self.sleeve)
 
 
 class Traffic(NamedTuple):
@@ -172,11 +162,6 @@ def unpack_counts(values: bytes) -> Counter[str]:
 
 def mac_key(mac: bytes) -> bytes:
     return mac + b"\0\0"
-
-
-def group_key(group: bytes, source: int | None) -> bytes:
-    """`struct group`, for frames that the peer with this short id captured; None: this host."""
-    return group + struct.pack("=H", 0 if source is None else source + 1)
 
 
 def pack_address(seen: float, short: int) -> bytes:

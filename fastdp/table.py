@@ -9,38 +9,29 @@ router finds in the maps. Source: docs/protocol/vxlan.md; docs/protocol/topology
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Protocol
 
-from fastdp.codec import vni
+from fastdp.codec import SHORT_MASK, vni
 from fastdp.maps import (
-    FIRST_BRANCH,
     KEY,
     MAX_HOPS,
     MAX_LINKS,
+    NO_LINK,
     NO_ROUTE,
     NO_SHORT,
-    Branch,
     Config,
     Kind,
     Route,
     Tree,
-    group_key,
     mac_key,
     pack_address,
     unpack_address,
 )
 from mesh.names import PeerName
-from overlay.groups import OTHER_GROUPS
-from overlay.interfaces import Forwarder, GroupTrees, Topology
+from overlay.interfaces import Forwarder, PeerRoute, Topology
 
 GRACE_S = 30.0
 # Another router that has lost the same peer announces it within a second or two.
 _HEARSAY_S = 2.0
 _SWEEP_S = 1.0
-# The kernel sends the frames of all groups to all hosts when nobody has confirmed the trees for so long.
-_CONFIRMED_S, _CONFIRM_S = 60.0, 20.0
-# The entry that says until when.
-_LEASE = group_key(OTHER_GROUPS, None)
-# More different trees of groups than this become the tree of all floods.
-_MAX_BRANCHES = 1000
 # The entry of a source whose floods have no next hop.
 _LEAF = Tree((), sleeve=False)
 
@@ -99,17 +90,10 @@ class KernelTable:
         self._missing: dict[int, float] = {}
         self._forgotten: dict[bytes, None] = {}
         self._sweeping = False
-        self._hops: Sequence[tuple[PeerName, Forwarder | None]] = ()
-        # The number of each flood tree for groups, and the entry of each group and source.
-        self._branches: dict[Tree, int] = {}
-        self._groups: dict[bytes, Branch] = {}
-        self._confirming = False
-        # Next hops of our floods that have no link now, but are still served. They get the frames of all groups.
+        self._hops: Sequence[PeerRoute] = ()
+        self._addresses: dict[PeerName, bytes] = {}
+        # Next hops of our floods that have no link now, but are still served.
         self._lingering: list[int] = []
-        if "groups" in maps:
-            # The previous router's are out of date.
-            for key in maps["groups"].all_keys():
-                maps["groups"].delete(key)
         self._adopt(keep)
 
     def _adopt(self, keep: Callable[[bytes], bool]) -> None:
@@ -126,7 +110,8 @@ class KernelTable:
         self._trees = {}
         for key in self._maps["trees"].all_keys():
             tree = self._maps["trees"].get(key)
-            if KEY.unpack(key)[0] >= FIRST_BRANCH:
+            # Earlier releases stored the trees of multicast groups under numbers that are no short ids.
+            if KEY.unpack(key)[0] > SHORT_MASK:
                 self._maps["trees"].delete(key)
             elif tree is not None:
                 self._trees[KEY.unpack(key)[0]] = Tree.unpack(tree)
@@ -166,8 +151,9 @@ class KernelTable:
 
     # --- permitted senders ---
 
-    def admit(self, address: bytes) -> int:
+    def admit(self, address: bytes, peer: PeerName) -> int:
         """Accept packets from this host. Returns the index of its traffic counters."""
+        self._addresses[peer] = address
         number = self._sources.get(address)
         self._sources[address] = (number or 0) + 1
         self._ended.pop(address, None)
@@ -246,16 +232,16 @@ class KernelTable:
             self._config = config
             self._maps["config"].set(KEY.pack(0), config.pack())
 
-    def routes(self, hops: Sequence[tuple[PeerName, Forwarder | None]]) -> None:
+    def routes(self, hops: Sequence[PeerRoute]) -> Collection[PeerName]:
         self._hops = hops
-        self._follow_short_ids([name for name, _ in hops])
+        self._follow_short_ids([name for name, _, _ in hops])
         wanted: dict[int, Route] = {}
-        for name, forwarder in hops:
+        for name, forwarder, upstream in hops:
             short = self._short.get(name)
             if short is None or name == self._topology.ourself:
                 continue
             if forwarder is not None:
-                wanted[short] = self._route(name, short, forwarder)
+                wanted[short] = self._route(name, short, forwarder)._replace(upstream=self._link_to(upstream))
                 self._missing.pop(short, None)
         # A neighbour may still have another link, for example of sleeve.
         gone = {address for address, (peer, _) in self._ended.items() if self._topology.unicast(peer) != peer}
@@ -270,6 +256,11 @@ class KernelTable:
         self._routes = {short: route for short, route in wanted.items() if route is not NO_ROUTE}
         for short in [short for short in self._trees if short not in self.owners and short not in self._routes]:
             self._uproot(short)
+        return ()
+
+    def _link_to(self, neighbour: PeerName | None) -> int:
+        address = None if neighbour is None else self._addresses.get(neighbour)
+        return NO_LINK if address is None else self._counters.get(address) or NO_LINK
 
     def _is_awaited(self, short: int) -> bool:
         """Whether an unreachable peer may come back soon."""
@@ -319,14 +310,12 @@ class KernelTable:
                 if name in changed and name != self._topology.ourself:
                     self._write_remote(mac, name)
 
-    def flood(self, source: PeerName, hops: Sequence[Forwarder] | None) -> None:
+    def flood(self, source: PeerName, links: Mapping[PeerName, Forwarder]) -> None:
+        hops = list(links.values())
         short = self._short.get(source)
         if short is None:
             return
         self._inherited.discard(short)
-        if hops is None:
-            self._uproot(short)
-            return
         if source == self._topology.ourself:
             live = {self._short.get(neighbour[0]) for neighbour in map(self._fast, hops) if neighbour is not None}
             self._lingering = [hop for hop in self._served(self._trees.get(short, _LEAF).hops) if hop not in live]
@@ -342,51 +331,6 @@ class KernelTable:
         if ours:
             known += [hop for hop in self._served(self._lingering) if hop not in known]
         return Tree(tuple(known[:MAX_HOPS]), sleeve or len(known) > MAX_HOPS)
-
-    def groups(self, trees: GroupTrees) -> None:
-        if "groups" not in self._maps:
-            return
-        wanted: dict[bytes, Tree] = {}
-        for source, branches in trees.items():
-            if source in self._short:
-                short = None if source == self._topology.ourself else self._short[source]
-                wanted |= {group_key(group, short): self._tree(source, hops) for group, hops in branches.items()}
-        kept, taken = set(wanted.values()), set(self._branches.values())
-        free = (number for number in range(FIRST_BRANCH, 2 * FIRST_BRANCH) if number not in taken)
-        numbers = {tree: number for tree, number in self._branches.items() if tree in kept}
-        for tree in kept - numbers.keys():
-            if len(numbers) < _MAX_BRANCHES:
-                numbers[tree] = next(free)
-                self._maps["trees"].set(KEY.pack(numbers[tree]), tree.pack())
-        entries = {
-            key: Branch(numbers[tree], tree.sleeve) if tree in numbers else Branch(FIRST_BRANCH - 1, True)
-            for key, tree in wanted.items()
-        }
-        if not self._confirming and entries:
-            self._confirming = True
-            self._later(_CONFIRM_S, self._confirm)
-        before, self._groups = self._groups, entries
-        # The entry for a source's other groups goes first and comes last, so that no member is left out meanwhile.
-        for key in sorted(before.keys() - entries.keys()):
-            self._maps["groups"].delete(key)
-        for key, branch in entries.items():
-            if branch != before.get(key) or key == _LEASE:
-                self._write_group(key, branch)
-        for tree, number in self._branches.items():
-            if tree not in numbers:
-                self._maps["trees"].delete(KEY.pack(number))
-        self._branches = numbers
-
-    def _write_group(self, key: bytes, branch: Branch) -> None:
-        until = self._clock() + _CONFIRMED_S
-        self._maps["groups"].set(key, branch._replace(until=until).pack())
-
-    def _confirm(self) -> None:
-        """The trees of groups still apply, if there are any."""
-        self._confirming = _LEASE in self._groups
-        if self._confirming:
-            self._write_group(_LEASE, self._groups[_LEASE])
-            self._later(_CONFIRM_S, self._confirm)
 
     def _served(self, hops: Sequence[int]) -> tuple[int, ...]:
         """The next hops among these whose links ended a moment ago."""

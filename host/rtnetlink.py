@@ -54,7 +54,7 @@ _UP, _NOARP = 0x1, 0x80
 _NESTED, _TYPE_MASK = 0x8000, 0x3FFF
 _IFLA_ADDRESS, _IFLA_IFNAME, _IFLA_MTU, _IFLA_LINK, _IFLA_MASTER = 1, 3, 4, 5, 10
 _IFLA_PROTINFO, _IFLA_TXQLEN, _IFLA_LINKINFO, _IFLA_IFALIAS, _IFLA_NET_NS_FD = 12, 13, 18, 20, 28
-_IFLA_EXT_MASK, _IFLA_PROMISCUITY, _IFLA_LINK_NETNSID, _IFLA_TARGET_NETNSID, _IFLA_ALLMULTI = 29, 30, 37, 46, 61
+_IFLA_EXT_MASK, _IFLA_LINK_NETNSID, _IFLA_TARGET_NETNSID = 29, 37, 46
 _DELADDR = 21
 _SKIP_STATISTICS = 1 << 3
 _INFO_KIND, _INFO_DATA, _INFO_SLAVE_DATA = 1, 2, 5
@@ -74,7 +74,7 @@ _RTA_DST, _RTA_OIF, _RTA_GATEWAY = 1, 4, 5
 _DEAD_ENDS = range(6, 10)
 _NDMSG = struct.Struct("=BxxxiHBB")
 _NEWNEIGH, _DELNEIGH, _APPEND = 28, 29, 0x800
-_NUD_NOARP, _NUD_PERMANENT, _NTF_SELF, _NTF_MASTER = 0x40, 0x80, 0x02, 0x04
+_NUD_PERMANENT, _NTF_SELF, _NTF_MASTER = 0x80, 0x02, 0x04
 _NDA_DST, _NDA_LLADDR, _NDA_PORT, _NDA_VNI = 1, 2, 6, 7
 _NETNSA_NSID, _NETNSA_FD = 1, 3
 _NDTA_NAME, _NDTA_PARMS = 1, 6
@@ -88,7 +88,7 @@ class Link(NamedTuple):
     """One interface. `peer`: the index of a veth's other end, `peer_namespace`: the number of its namespace.
 
     Numbers of namespaces differ in each namespace; None is the same one. `alias`: a text stored with the link, or None.
-    `up`: whether it is set up. `promiscuous`: whether it accepts the frames of all groups.
+    `up`: whether it is set up.
     """
 
     index: int  # type: ignore[assignment]  # a tuple's method, unused
@@ -101,7 +101,6 @@ class Link(NamedTuple):
     peer_namespace: int | None
     alias: str = ""
     up: bool = True
-    promiscuous: bool = False
     answers_arp: bool = True
 
 
@@ -274,11 +273,6 @@ class Rtnetlink:
         settings = b"".join(_attribute(_PORT_FLAGS[name], bytes((on,))) for name, on in flags.items())
         body = _IFINFO.pack(socket.AF_BRIDGE, 0, index, 0, 0) + _attribute(_IFLA_PROTINFO | _NESTED, settings)
         self._do(_SETLINK, 0, body)
-
-    def place_address(self, port: int, mac: bytes) -> None:
-        """Tell a bridge that a MAC address is behind a port, until the port ends or frames show another place."""
-        body = _NDMSG.pack(socket.AF_BRIDGE, port, _NUD_NOARP, _NTF_MASTER, 0) + _attribute(_NDA_LLADDR, mac)
-        self._do(_NEWNEIGH, _CREATE | _REPLACE, body)
 
     def forget_address(self, port: int, mac: bytes) -> bool:
         """Make a bridge forget a MAC address behind one of its ports; returns whether it had learned it there."""
@@ -478,7 +472,6 @@ def _link(payload: bytes) -> Link:
         alias=have.get(_IFLA_IFALIAS, b"").rstrip(b"\0").decode(errors="replace"),
         up=bool(flags & _UP),
         answers_arp=not flags & _NOARP,
-        promiscuous=any(name in have and _number(have[name]) > 0 for name in (_IFLA_PROMISCUITY, _IFLA_ALLMULTI)),
     )
 
 

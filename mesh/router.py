@@ -213,8 +213,8 @@ class Router:
     def broadcast(self, source: PeerName) -> tuple[PeerName, ...]:
         return self.routes.broadcast(source)
 
-    def behind(self, source: PeerName) -> Mapping[PeerName, PeerName]:
-        return self.routes.behind(source)
+    def upstream(self, source: PeerName) -> PeerName | None:
+        return self.routes.upstream(source)
 
     def nickname(self, name: PeerName) -> str:
         return self.topology.nickname(name)
@@ -536,7 +536,7 @@ class Router:
     def _recalculate(self) -> None:
         now = self._scheduler.now()
         self._presumed = {name: until for name, until in self._presumed.items() if until > now}
-        self.routes.recalculate(self._presumed)
+        self.routes.recalculate()
         peers = counted(len(self.topology))
         self._recalculation.delay = self._timing.route_delay + peers * self._timing.route_delay_per_peer
         if self._overlay is not None:

@@ -3,12 +3,16 @@
 Each peer has a number while it is known, and its links are a row of bits in an integer: a breadth-first search then
 takes a few integer operations per peer. Rows are updated entry by entry. `_place` holds the order of peer names, which
 decides between equal paths. Two kinds of routes: `symmetric` uses links that both ends call established, and carries
-frames; `all` uses every listed link, and carries gossip. Source: docs/protocol/topology.md, "Routes".
+frames; `all` uses every listed link, and carries gossip.
+
+Equal paths are decided from the destination backwards, so the hop-by-hop path of a unicast frame is a branch of its
+source's broadcast tree. One reverse path forwarding check (`upstream`) therefore serves floods and relayed frames.
+Source: docs/protocol/topology.md, "Routes".
 """
 
 import math
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from random import Random
 
 from mesh.names import UNKNOWN, PeerName
@@ -39,24 +43,18 @@ class Routes:
         self._established_to: list[int] = []
         # Peers that list unknown ones: their rows lack those links, and are made again when peers come.
         self._incomplete: set[PeerName] = set()
-        # Established links that the peer's entry does not list yet, as rows of bits for both ends.
-        self._presumed: dict[int, int] = {}
         # Whether both ends of every link call it established.
         self._settled = False
         self.unicast: Mapping[PeerName, PeerName] = {}
         self.unicast_all: Mapping[PeerName, PeerName] = {}
         self._broadcast: dict[PeerName, tuple[PeerName, ...]] = {}
         self._broadcast_all: dict[PeerName, tuple[PeerName, ...]] = {}
-        self._behind: dict[PeerName, dict[PeerName, PeerName]] = {}
+        self._upstream: dict[PeerName, PeerName] | None = None
         self._weights: Counter[PeerName] = Counter()
 
-    def recalculate(self, presumed: Collection[PeerName] = ()) -> None:
-        """Update the tables; the broadcast tables of other sources are computed on demand.
-
-        Our links to the `presumed` neighbours work both ways, though their entries may not say so yet.
-        """
+    def recalculate(self) -> None:
+        """Update the tables; the broadcast tables of other sources are computed on demand."""
         self._update_rows()
-        self._presume(presumed)
         ourself = self._topology.ourself.name
         self.unicast = self._next_hops(ourself, symmetric=True)
         self._settled = self._listed == self._established == self._established_to
@@ -65,7 +63,7 @@ class Routes:
         del self._weights[UNKNOWN]
         self._broadcast = {}
         self._broadcast_all = {}
-        self._behind = {}
+        self._upstream = None
         self.broadcast(ourself)
 
     def broadcast(self, source: PeerName) -> tuple[PeerName, ...]:
@@ -84,12 +82,11 @@ class Routes:
             self._keep(self._broadcast_all, source, hops)
         return hops
 
-    def behind(self, source: PeerName) -> Mapping[PeerName, PeerName]:
-        """The peers that get the frames that `source` floods through us, each with our next hop towards it."""
-        if source not in self._behind and self.broadcast(source):
-            hops = self.unicast if source == self._topology.ourself.name else self._next_hops(source, symmetric=True)
-            self._behind[source] = {name: hop for name, hop in hops.items() if hop != UNKNOWN}
-        return self._behind.get(source, {})
+    def upstream(self, source: PeerName) -> PeerName | None:
+        """Our parent in the broadcast tree of `source`; None for ourself and for unreachable peers."""
+        if self._upstream is None:
+            self._upstream = self._find_parents()
+        return self._upstream.get(source)
 
     def _keep(self, tables: dict[PeerName, tuple[PeerName, ...]], source: PeerName, hops: tuple[PeerName, ...]) -> None:
         """Keep a computed table, but none of an unknown source: names can be invented without end."""
@@ -193,16 +190,9 @@ class Routes:
     def _row_of(self, names: Iterable[PeerName]) -> int:
         return sum([1 << number for number in map(self._index.get, names) if number is not None])
 
-    def _presume(self, names: Collection[PeerName]) -> None:
-        ours = self._index[self._topology.ourself.name]
-        numbers = [self._index[name] for name in names if name in self._index]
-        works = [number for number in numbers if self._established[ours] >> number & 1]
-        self._presumed = dict.fromkeys(works, 1 << ours)
-        self._presumed[ours] = sum(1 << number for number in works)
-
     def _row(self, number: int, symmetric: bool) -> int:
         if symmetric:
-            return self._established[number] & self._established_to[number] | self._presumed.get(number, 0)
+            return self._established[number] & self._established_to[number]
         return self._listed[number]
 
     # --- searches ---
@@ -232,6 +222,22 @@ class Routes:
                         hops[to] = names[to] if number == ourself else hop
             level = list(_bits(following))
         return {names[number]: hops[number] for number in order}
+
+    def _find_parents(self) -> dict[PeerName, PeerName]:
+        """For each reachable peer, the neighbour with the lowest name among those on a shortest path to it."""
+        names, ourself = self._names, self._index.get(self._topology.ourself.name)
+        if ourself is None:
+            return {}
+        neighbours = self._row(ourself, symmetric=True) & ~(1 << ourself)
+        reached = neighbours | 1 << ourself
+        # Each level of the queue stays ordered by that neighbour, so the lowest one reaches a peer first.
+        queue = [(number, names[number]) for number in sorted(_bits(neighbours), key=self._place.__getitem__)]
+        for number, parent in queue:
+            new = self._row(number, symmetric=True) & ~reached
+            if new:
+                reached |= new
+                queue += [(each, parent) for each in _bits(new)]
+        return {names[number]: parent for number, parent in queue}
 
     def _flood(self, source: PeerName, *, symmetric: bool) -> tuple[PeerName, ...]:
         """The peers not yet reached when the breadth-first search from `source` arrives at us."""

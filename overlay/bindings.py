@@ -65,10 +65,6 @@ class BindingTable:
         """The MAC addresses of this host, by IP address."""
         return self._hosts[self.ourself].macs if self.ourself in self._hosts else {}
 
-    def macs(self) -> set[bytes]:
-        """The MAC addresses of all hosts."""
-        return {mac for host in self._hosts.values() for mac in host.macs.values()}
-
     def contested(self) -> dict[bytes, tuple[PeerName, ...]]:
         """The addresses that several hosts claim."""
         return {address: hosts for address, hosts in self._claims.items() if len(hosts) > 1}

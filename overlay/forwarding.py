@@ -6,9 +6,10 @@ follow the same rules. Frames that their tables do not cover come here:
 1. `captured`: a frame from the local bridge goes to the peer behind its MAC address, or is flooded if that is unknown.
 2. `received`: a frame from a link is put on the bridge, relayed, or both.
 
-One MAC table serves all links, so no frame is delivered twice. Floods follow the broadcast tree of the peer that
-captured the frame; all routers compute the same tree, so each gets one copy. Source: docs/protocol/sleeve.md,
-"Forwarding".
+Floods and relayed frames follow the broadcast tree of the peer that captured them. A host accepts them only from its
+parent in that tree (reverse path forwarding). However the routers' views differ, each host has a single parent, so a
+frame can neither enter a cycle nor arrive twice. A unicast frame for this host is delivered whoever brings it.
+Source: docs/protocol/sleeve.md, "Forwarding".
 """
 
 import logging
@@ -24,9 +25,6 @@ from overlay.table import TableWriter
 
 _STP = b"\x01\x80\xc2\x00\x00\x00"
 _GROUP = 0x01
-# Less than the second between two ARP requests.
-_REMEMBERED_S = 0.9
-_RELAYED_KEPT = 1024
 
 
 class LinkSender(Protocol):
@@ -82,6 +80,7 @@ class FrameRouter:
         self._log = log
         self._packet_debug = packet_debug
         self.writer = writer
+        self._upstream = topology.upstream if writer is None else writer.upstream
         self._in_kernel = in_kernel
         self._misled = misled
         if writer is None:
@@ -89,8 +88,6 @@ class FrameRouter:
         else:
             self.macs = MacTable(self._ourself, changed=writer.table.address, seen=writer.table.seen)
         self.counts: Counter[str] = Counter()
-        # Relayed frames of floods, by their hash: who sent the first one, and when.
-        self._relayed: dict[int, tuple[PeerName | None, float]] = {}
         self._discoveries = _Budget()
         self._refusals = _Budget(burst=10.0, per_second=0.1)
         self._corrections = _Budget(burst=100.0, per_second=20.0)
@@ -140,35 +137,19 @@ class FrameRouter:
             self.counts["from-ourself"] += 1
             if self.counts["from-ourself"] == 1:
                 self._log.warning("frames that we captured come back to us; a peer relays them wrongly")
+        on_tree = by is None or by == self._upstream(source)
+        if not on_tree and (destination != self._ourself or frame[0] & _GROUP):
+            self.counts["duplicate-flood" if destination == self._ourself else "reverse-path"] += len(frames_of(frame))
+            return
         if destination != self._ourself:
             self._relay(source, destination, frame)
-            return
-        if frame[0] & _GROUP and by not in (None, source) and self._is_copy(source, by, frame):
-            self.counts["duplicate-flood"] += len(frames_of(frame))
             return
         self._learn_remote(frame[6:12], source)
         self._bridge.inject(frame)
         self.counts["injected"] += len(frames_of(frame))
         target = frame[:6]
-        if target[0] & _GROUP or self.macs.owner(target) != self._ourself:
+        if on_tree and (target[0] & _GROUP or self.macs.owner(target) != self._ourself):
             self._flood(source, frame)
-
-    def _is_copy(self, source: PeerName, by: PeerName | None, frame: bytes) -> bool:
-        """Whether a relayed flood came already, or will come, by another neighbour.
-
-        While views of the mesh differ, several neighbours send copies, which would multiply. A neighbour's own floods
-        come directly.
-        """
-        if self._topology.unicast(source) == source:
-            return True
-        now, mark = self._clock(), hash((source, bytes(frame)))
-        first, at = self._relayed.get(mark, (by, -_REMEMBERED_S))
-        if now - at < _REMEMBERED_S:
-            return first != by
-        if len(self._relayed) >= _RELAYED_KEPT:
-            self._relayed.clear()
-        self._relayed[mark] = by, now
-        return False
 
     def learned(self, mac: bytes, peer: PeerName) -> None:
         """The kernel saw a MAC address at a peer, or at ourselves."""
@@ -226,12 +207,10 @@ class FrameRouter:
         link.send(source, destination, frame, broadcast=False)
 
     def _flood(self, source: PeerName, frame: bytes, *, served: bool = False) -> None:
-        only = None
         if self.writer is not None:
             self.writer.flooded(source)
-            only = self.writer.members(source, frame[:6])
         for hop in self._topology.broadcast(source):
-            if (served and self._in_kernel(source, hop)) or (only is not None and hop not in only):
+            if served and self._in_kernel(source, hop):
                 continue
             link = self._link(hop)
             if link is None:

@@ -5,8 +5,8 @@ router. The frame router asks the topology for the next hop, and a forwarder to 
 Source: docs/protocol/sleeve.md, "Forwarding"; docs/protocol/gossip.md, "Overlay control".
 """
 
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Protocol
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import NamedTuple, Protocol
 
 from mesh.interfaces import AttrValue, ConnectionParams
 from mesh.names import PeerName
@@ -29,6 +29,9 @@ class Topology(Protocol):
 
     def broadcast(self, source: PeerName) -> Sequence[PeerName]:
         """Our next hops in the broadcast tree of `source`."""
+
+    def upstream(self, source: PeerName) -> PeerName | None:
+        """Our parent in the broadcast tree of `source`; None if there is none."""
 
     def nickname(self, name: PeerName) -> str:
         """For log lines and status; empty if unknown."""
@@ -81,15 +84,20 @@ class Forwarder(Protocol):
         """`name`, `mtu`, `encrypted` only when True; further keys may follow."""
 
     @property
-    def in_kernel(self) -> bool:
-        """Whether the kernel sends floods of the local bridge and of its own links over this link."""
-
-    @property
     def reason(self) -> str:
         """Why the forwarder carries no frames, for people; empty if it may carry them."""
 
 
-GroupTrees = Mapping[PeerName, Mapping[bytes, Sequence[Forwarder]]]
+class PeerRoute(NamedTuple):
+    """A peer's entry in a forwarding table.
+
+    `forwarder` leads to the next hop; with None, Python decides. `upstream` is the only neighbour from which frames
+    that the peer captured are accepted for flooding and relaying (reverse path forwarding).
+    """
+
+    name: PeerName
+    forwarder: Forwarder | None
+    upstream: PeerName | None
 
 
 class DataPath(Protocol):
@@ -115,7 +123,8 @@ class FrameSink(Protocol):
     def received(self, source: PeerName, destination: PeerName, frame: bytes, by: PeerName | None = None) -> None:
         """A frame, or a `Run`, came from a link. It was captured at `source` and is addressed to `destination`.
 
-        `by`: the neighbour that sent it, if the data path tells.
+        `by`: the neighbour that sent it; None if the frame needs no reverse path check, since the kernel has made that
+        check or this router has made the frame.
         """
 
 
@@ -151,15 +160,18 @@ class ForwardingTable(Protocol):
     def seen(self, mac: bytes) -> float:
         """When a frame from this address was last forwarded, in the clock's seconds; 0 for never."""
 
-    def routes(self, hops: Sequence[tuple[PeerName, Forwarder | None]]) -> None:
-        """The next hop of every known peer; None: Python decides. Replaces all earlier routes."""
+    def routes(self, peers: Sequence[PeerRoute]) -> Collection[PeerName]:
+        """Replace the entries of all known peers.
 
-    def flood(self, source: PeerName, hops: Sequence[Forwarder] | None) -> None:
-        """The next hops for floods of `source`; None: Python decides. The next `routes` removes them."""
-
-    def groups(self, trees: GroupTrees) -> None:
-        """The next hops for frames to multicast groups, by source and the group's MAC address. Replaces earlier ones.
-
-        A source's last key, six zero octets, is for all other groups. Groups like 224.0.0.x go to everybody in any
-        case. The next `routes` may remove the trees; without any, groups are flooded like other frames.
+        Returns the neighbours whose frames the table goes on accepting directly, whatever their `upstream`.
         """
+
+    def flood(self, source: PeerName, hops: Mapping[PeerName, Forwarder]) -> None:
+        """Set the next hops for floods of `source`. The next `routes` may remove them."""
+
+
+class KernelForwardingTable(ForwardingTable, Protocol):
+    """The table of the kernel's data path."""
+
+    def serves(self, source: PeerName, hop: PeerName) -> bool:
+        """Whether the kernel sends the floods of a source to this neighbour."""

@@ -11,7 +11,7 @@ after it was learned. The kernel and sleeve's core get the table through `change
 last saw an address. Source: docs/protocol/sleeve.md, "Forwarding".
 """
 
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from enum import Enum, auto
 
@@ -90,11 +90,6 @@ class MacTable:
             return Learned.KNOWN
         return self._set(mac, peer, now)
 
-    def place(self, mac: bytes, peer: PeerName, now: float) -> None:
-        """A peer, or this host, has told that it has this address."""
-        if self.owner(mac) != peer:
-            self._set(mac, peer, now)
-
     def _set(self, mac: bytes, peer: PeerName, now: float) -> Learned:
         old = self._addresses.pop(mac, None)
         if old is not None:
@@ -143,10 +138,9 @@ class MacTable:
             del self._addresses[mac]
             self._changed(mac, None)
 
-    def expire(self, now: float, kept: Container[bytes] = ()) -> None:
-        """Forget addresses that were not seen for `MAX_AGE_S` seconds, except the `kept` ones."""
-        others = ((mac, known) for mac, known in self._addresses.items() if mac not in kept)
-        old = [mac for mac, known in others if now - self._last_seen(mac, known) > MAX_AGE_S]
+    def expire(self, now: float) -> None:
+        """Forget addresses that were not seen for `MAX_AGE_S` seconds."""
+        old = [mac for mac, known in self._addresses.items() if now - self._last_seen(mac, known) > MAX_AGE_S]
         for mac in old:
             known = self._addresses.pop(mac)
             del self._of_peer[known.owner][mac]

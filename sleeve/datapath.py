@@ -145,10 +145,6 @@ class SleeveForwarder:
         return True
 
     @property
-    def in_kernel(self) -> bool:
-        return False
-
-    @property
     def reason(self) -> str:
         return self.link.trouble
 

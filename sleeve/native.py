@@ -12,12 +12,12 @@ import os
 import socket
 import threading
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from math import inf
 from typing import Any
 
-from mesh.names import PeerName
-from overlay.interfaces import Forwarder, FrameSink, GroupTrees
+from mesh.names import UNKNOWN, PeerName
+from overlay.interfaces import Forwarder, FrameSink, PeerRoute
 from sleeve._sleeve import ffi, lib
 from sleeve.datagram import PLAIN_OVERHEAD, SEALED_OVERHEAD, DatagramError, ForeignAddressError
 from sleeve.datapath import SleeveForwarder
@@ -35,7 +35,7 @@ _SESSION_COUNTS = (
 _CORE_COUNTS = (
     "unknown-sender", "receive-error", "no-receive-offload", "no-send-offload", "tap-read-error", "tap-write-error",
     "tap-malformed", "tap-queue-full", "core-local", "core-sent", "core-flooded", "core-relayed", "core-injected",
-    "core-merged", "core-to-python", "core-not-to-python", "duplicate-flood",
+    "core-merged", "core-to-python", "core-not-to-python", "duplicate-flood", "reverse-path",
 )  # fmt: skip
 # The cipher's name in the feature map.
 AEGIS = "aegis-256"
@@ -230,17 +230,11 @@ class NativeTap(TapPort):
         os.close(self._descriptor)
 
 
-def _group_row(branches: int, mac: bytes) -> PeerName:
-    """The name of a multicast group's row in the core's table of peers, for the source with this number."""
-    return PeerName(branches << 49 | 1 << 48 | int.from_bytes(mac, "big"))
-
-
 class NativeTable:
     """The core's table (`overlay.interfaces.ForwardingTable`)."""
 
     def __init__(self, path: "NativePath") -> None:
         self._path = path
-        self._groups: GroupTrees = {}
 
     def address(self, mac: bytes, owner: PeerName | None) -> None:
         if self._path.closed:
@@ -253,36 +247,23 @@ class NativeTable:
     def seen(self, mac: bytes) -> float:
         return 0.0 if self._path.closed else float(lib.table_seen(self._path.core, mac))
 
-    def routes(self, hops: Sequence[tuple[PeerName, Forwarder | None]]) -> None:
-        if self._path.closed:
-            return
-        core = self._path.core
-        lib.table_begin(core, len(hops))
-        for name, forwarder in hops:
-            lib.table_peer(core, name, self._session(forwarder))
-        lib.table_end(core)
-        self._groups = {}
+    def routes(self, peers: Sequence[PeerRoute]) -> Collection[PeerName]:
+        if not self._path.closed:
+            core = self._path.core
+            lib.table_begin(core, len(peers))
+            for name, forwarder, upstream in peers:
+                lib.table_peer(core, name, self._session(forwarder), upstream or UNKNOWN)
+            lib.table_end(core)
+        return ()
 
-    def flood(self, source: PeerName, hops: Sequence[Forwarder] | None) -> None:
+    def flood(self, source: PeerName, hops: Mapping[PeerName, Forwarder]) -> None:
         if self._path.closed:
             return
-        sessions = [self._session(forwarder) for forwarder in hops or ()]
-        if hops is None or ffi.NULL in sessions:
+        sessions = [self._session(forwarder) for forwarder in hops.values()]
+        if ffi.NULL in sessions:
             lib.table_no_flood(self._path.core, source)
         else:
             lib.table_flood(self._path.core, source, sessions, len(sessions))
-
-    def groups(self, trees: GroupTrees) -> None:
-        if self._path.closed:
-            return
-        before, self._groups = self._groups, trees
-        # Rows cannot be removed one by one. Until a source has its new ones, its frames go to all next hops.
-        if list(before) != list(trees) or any(before[source].keys() - trees[source].keys() for source in before):
-            lib.table_no_groups(self._path.core)
-        for number, (source, branches) in enumerate(trees.items(), 1):
-            for group, hops in branches.items():
-                self.flood(_group_row(number, group), hops)
-            lib.table_branches(self._path.core, source, number)
 
     def _session(self, forwarder: Forwarder | None) -> Any:
         """The core's session of a sleeve link; NULL for other links, whose frames Python forwards."""
@@ -471,15 +452,11 @@ class NativePath:
         frame = bytes(ffi.buffer(lib.ring_frame(record), record.length))
         copy = ffi.new("record *", record[0])
         lib.ring_done(self.core, ring)
+        channel = self._channels.get(copy.serial)
         if copy.kind == lib.CAPTURED:
             self._captured(frame)
-        elif copy.kind == lib.RECEIVED:
-            if self._sink is not None:
-                channel = self._channels.get(copy.serial)
-                by = None if channel is None else channel.peer
-                self._sink.received(PeerName(copy.source), PeerName(copy.destination), frame, by)
-        else:
-            channel = self._channels.get(copy.serial)
-            if channel is not None:
-                channel.told(copy, frame)
+        elif channel is not None and copy.kind != lib.RECEIVED:
+            channel.told(copy, frame)
+        elif channel is not None and self._sink is not None:
+            self._sink.received(PeerName(copy.source), PeerName(copy.destination), frame, channel.peer)
         return True

@@ -18,7 +18,7 @@ enum {
 enum {
     UNKNOWN_SENDER, RECEIVE_ERROR, NO_RECEIVE_OFFLOAD, NO_SEND_OFFLOAD, TAP_READ_ERROR, TAP_WRITE_ERROR, TAP_MALFORMED, TAP_QUEUE_FULL,
     CORE_LOCAL, CORE_SENT, CORE_FLOODED, CORE_RELAYED, CORE_INJECTED, CORE_MERGED, CORE_TO_PYTHON, CORE_NOT_TO_PYTHON,
-    DUPLICATE_FLOOD,
+    DUPLICATE_FLOOD, REVERSE_PATH,
     CORE_COUNTS
 };
 
@@ -90,12 +90,11 @@ uint8_t *ring_frame(record *);
 void ring_done(core *, int ring);
 
 void table_begin(core *, uint32_t peers);
-void table_peer(core *, uint64_t peer, session *hop);
+/* `upstream`: the neighbour from which frames of this peer are accepted for flooding and relaying; 0 for none. */
+void table_peer(core *, uint64_t peer, session *hop, uint64_t upstream);
 void table_end(core *);
 void table_flood(core *, uint64_t source, session **hops, uint32_t count);
 void table_no_flood(core *, uint64_t source);
-void table_branches(core *, uint64_t source, uint16_t number);
-void table_no_groups(core *);
 void table_mac(core *, const uint8_t *mac, uint64_t owner);
 void table_no_mac(core *, const uint8_t *mac);
 double table_seen(core *, const uint8_t *mac);

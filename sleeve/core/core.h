@@ -20,10 +20,6 @@
 #include "api.h"
 
 #define NAME_SIZE 6
-/* In the name of a row: the lower bits are the MAC address of a multicast group, 0 for all other groups. */
-#define GROUP_ROW (UINT64_C(1) << 48)
-/* Above that bit: the `branches` of the source whose frames the row is for. */
-#define BRANCHES_SHIFT 49
 #define FRAME_HEAD 14
 #define ETHERNET 14
 #define PLAIN_HEAD 6
@@ -92,13 +88,12 @@ struct session {
 };
 
 /* A known peer: the next hop of frames to it (`hop`, NULL: ask Python), and the next hops of its floods (`flooding`:
- * the list is complete). `branches`: the number of its rows for multicast groups, 0 if it has none.
+ * the list is complete). `upstream`: our parent in its broadcast tree.
  */
 typedef struct {
-    uint64_t name;
+    uint64_t name, upstream;
     session *link, *hop, **flood;
     uint32_t flood_count;
-    uint16_t branches;
     bool used, known, flooding;
 } peer_row;
 
@@ -115,7 +110,6 @@ typedef struct {
 } tables;
 
 peer_row *peer_find(core *, uint64_t name);
-peer_row *flood_row(core *, peer_row *source, const uint8_t *mac);
 mac_row *mac_find(core *, const uint8_t *mac);
 void table_free(core *);
 

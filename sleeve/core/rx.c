@@ -7,7 +7,6 @@
 #include <arpa/inet.h>
 #include <errno.h>
 #include <poll.h>
-#include <sodium.h>
 #include <stdlib.h>
 
 #include "core.h"
@@ -22,15 +21,6 @@
 #define CONTROL CMSG_SPACE(sizeof(int))
 /* Nanoseconds between two reports about one session's bad datagrams. */
 #define SAY_AGAIN UINT64_C(60000000000)
-/* Frames of relayed floods are remembered this long, in nanoseconds: less than the second between two ARP requests. */
-#define REMEMBERED UINT64_C(900000000)
-#define FLOODS 1024
-
-/* A relayed frame of a flood: its hash, when it came, and by which session. */
-typedef struct {
-    uint64_t mark, at;
-    uint32_t by;
-} relayed;
 
 struct rx {
     core *core;
@@ -43,7 +33,6 @@ struct rx {
     struct iovec pieces[BATCH];
     struct sockaddr_storage senders[BATCH];
     char controls[BATCH][CONTROL] __attribute__((aligned(8)));
-    relayed floods[FLOODS];
 };
 
 rx *rx_make(core *c)
@@ -138,19 +127,6 @@ static bool flood_takes(const peer_row *row, const uint8_t *frame, uint32_t size
     return true;
 }
 
-/* Whether another neighbour relayed the same frame a moment ago. */
-static bool is_copy(rx *r, const session *by, uint64_t source, const uint8_t *frame, uint32_t size)
-{
-    uint64_t mark;
-    crypto_shorthash((unsigned char *)&mark, frame, size, (const unsigned char *)r->core->hash_key);
-    mark ^= source;
-    relayed *seen = &r->floods[mark % FLOODS];
-    if (seen->mark == mark && r->now - seen->at < REMEMBERED)
-        return seen->by != by->serial;
-    *seen = (relayed){mark, r->now, by->serial};
-    return false;
-}
-
 /* Forward one frame that came by a session. Returns false if Python must decide. */
 static bool forward(rx *r, const session *by, uint64_t source, uint64_t destination, uint8_t *frame, uint32_t size)
 {
@@ -158,6 +134,11 @@ static bool forward(rx *r, const session *by, uint64_t source, uint64_t destinat
     peer_row *from = peer_find(c, source), *to = peer_find(c, destination);
     if (size < ETHERNET || source == c->ourself || from == NULL || to == NULL || !from->known || !to->known)
         return false;
+    /* Reverse path forwarding: with a single way in for each source, no frame can loop or multiply. */
+    if (by->peer != from->upstream && (destination != c->ourself || frame[0] & 1)) {
+        count(c->counts, destination == c->ourself ? DUPLICATE_FLOOD : REVERSE_PATH, 1);
+        return true;
+    }
     if (destination != c->ourself) {
         session *hop = to->hop;
         int df = hop && hop->has_remote ? out_path(hop, frame, size, size) : -1;
@@ -169,22 +150,14 @@ static bool forward(rx *r, const session *by, uint64_t source, uint64_t destinat
         count(c->counts, CORE_RELAYED, 1);
         return true;
     }
-    /* While views of the mesh differ, several neighbours send copies of a flood, which would multiply. A neighbour's own
-     * floods come directly. */
-    bool near = from->hop && from->hop == from->link;
-    if ((frame[0] & 1) && (near ? from->hop != by : is_copy(r, by, source, frame, size))) {
-        count(c->counts, DUPLICATE_FLOOD, 1);
-        return true;
-    }
     mac_row *sender = mac_find(c, frame + NAME_SIZE);
     if (c->tap < 0 || sender == NULL || sender->owner != source || (frame[NAME_SIZE] & 1))
         return false;
     if (frame[0] & 1) {
-        const peer_row *row = flood_row(c, from, frame);
-        if (!flood_takes(row, frame, size))
+        if (!flood_takes(from, frame, size))
             return false;
-        for (uint32_t place = 0; place < row->flood_count; place++) {
-            session *hop = row->flood[place];
+        for (uint32_t place = 0; place < from->flood_count; place++) {
+            session *hop = from->flood[place];
             uint8_t *room = out_frame(&r->out, hop, source, hop->peer, size, out_path(hop, frame, size, size));
             if (room)
                 memcpy(room, frame, size);

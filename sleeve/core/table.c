@@ -54,20 +54,6 @@ peer_row *peer_find(core *c, uint64_t name)
     return row->used ? row : NULL;
 }
 
-/* The row with the next hops for a flood: that of its multicast group if only members need it, else the source's. */
-peer_row *flood_row(core *c, peer_row *source, const uint8_t *mac)
-{
-    bool v4 = mac[0] == 0x01 && mac[1] == 0 && mac[2] == 0x5e, v6 = mac[0] == 0x33 && mac[1] == 0x33;
-    bool for_members = (v4 && (mac[3] | mac[4])) || (v6 && mac[2] != 0xff && (mac[2] | mac[3] | mac[4]));
-    if (source == NULL || source->branches == 0 || !for_members)
-        return source;
-    uint64_t others = GROUP_ROW | (uint64_t)source->branches << BRANCHES_SHIFT;
-    peer_row *row = peer_find(c, others | get48(mac));
-    if (row == NULL)
-        row = peer_find(c, others);
-    return row ? row : source;
-}
-
 static void rows_free(peer_row *rows, uint32_t mask)
 {
     for (uint32_t at = 0; rows && at <= mask; at++)
@@ -83,22 +69,16 @@ static uint32_t mask_for(uint32_t number)
     return size - 1;
 }
 
-/* Move the rows to a new hash, those of multicast groups only if wanted. Returns false if there is no memory. */
-static bool rows_move(core *c, uint32_t mask, bool groups)
+/* Move the rows to a new hash. Returns false if there is no memory. */
+static bool rows_move(core *c, uint32_t mask)
 {
     tables *t = &c->table;
     peer_row *rows = calloc(mask + 1, sizeof *rows);
     if (rows == NULL)
         return false;
-    for (uint32_t at = 0; t->peers && at <= t->peer_mask; at++) {
-        peer_row *row = &t->peers[at];
-        if (row->used && !groups && row->name & GROUP_ROW) {
-            free(row->flood);
-            t->peer_count--;
-        } else if (row->used) {
-            *row_in(c, rows, mask, row->name) = *row;
-        }
-    }
+    for (uint32_t at = 0; t->peers && at <= t->peer_mask; at++)
+        if (t->peers[at].used)
+            *row_in(c, rows, mask, t->peers[at].name) = t->peers[at];
     free(t->peers);
     t->peers = rows;
     t->peer_mask = mask;
@@ -110,7 +90,7 @@ static peer_row *row_make(core *c, uint64_t name)
 {
     tables *t = &c->table;
     bool full = t->peers == NULL || 2 * (t->peer_count + 1) > t->peer_mask + 1;
-    if (full && !rows_move(c, mask_for(2 * t->peer_count + 8), true))
+    if (full && !rows_move(c, mask_for(2 * t->peer_count + 8)))
         return NULL;
     peer_row *row = row_in(c, t->peers, t->peer_mask, name);
     if (!row->used) {
@@ -131,7 +111,7 @@ void table_begin(core *c, uint32_t peers)
     t->fresh = calloc(t->fresh_mask + 1, sizeof *t->fresh);
 }
 
-void table_peer(core *c, uint64_t name, session *hop)
+void table_peer(core *c, uint64_t name, session *hop, uint64_t upstream)
 {
     tables *t = &c->table;
     if (t->fresh == NULL)
@@ -140,6 +120,7 @@ void table_peer(core *c, uint64_t name, session *hop)
     row->used = row->known = true;
     row->name = name;
     row->hop = hop;
+    row->upstream = upstream;
 }
 
 void table_end(core *c)
@@ -168,7 +149,6 @@ void table_end(core *c)
     rows_free(old, old_mask);
 }
 
-/* `source`: a peer, or with `GROUP_ROW` a multicast group. The next list of peers removes the groups. */
 void table_flood(core *c, uint64_t source, session **hops, uint32_t number)
 {
     session **copy = malloc((number ? number : 1) * sizeof *copy);
@@ -177,10 +157,9 @@ void table_flood(core *c, uint64_t source, session **hops, uint32_t number)
     if (number)
         memcpy(copy, hops, number * sizeof *copy);
     pthread_rwlock_wrlock(&c->lock);
-    bool group = source & GROUP_ROW;
-    peer_row *row = group ? row_make(c, source) : peer_find(c, source);
+    peer_row *row = peer_find(c, source);
     session **old = copy;
-    if (row && (row->known || group)) {
+    if (row && row->known) {
         old = row->flood;
         row->flood = copy;
         row->flood_count = number;
@@ -193,29 +172,9 @@ void table_flood(core *c, uint64_t source, session **hops, uint32_t number)
 void table_no_flood(core *c, uint64_t source)
 {
     pthread_rwlock_wrlock(&c->lock);
-    peer_row *row = source & GROUP_ROW ? row_make(c, source) : peer_find(c, source);
-    if (row)
-        row->flooding = false;
-    pthread_rwlock_unlock(&c->lock);
-}
-
-/* Use the rows of multicast groups with this number for a source's frames. */
-void table_branches(core *c, uint64_t source, uint16_t number)
-{
-    pthread_rwlock_wrlock(&c->lock);
     peer_row *row = peer_find(c, source);
     if (row)
-        row->branches = number;
-    pthread_rwlock_unlock(&c->lock);
-}
-
-void table_no_groups(core *c)
-{
-    tables *t = &c->table;
-    pthread_rwlock_wrlock(&c->lock);
-    for (uint32_t at = 0; t->peers && at <= t->peer_mask; at++)
-        t->peers[at].branches = 0;
-    rows_move(c, mask_for(t->peer_count), false);
+        row->flooding = false;
     pthread_rwlock_unlock(&c->lock);
 }
 

@@ -69,7 +69,7 @@ static void carry(tx *t, const super *s, session *hop, uint64_t destination, int
 static bool flood(tx *t, const super *s)
 {
     static const uint8_t spanning_tree[NAME_SIZE] = {0x01, 0x80, 0xc2, 0, 0, 0};
-    peer_row *row = flood_row(t->core, peer_find(t->core, t->core->ourself), s->frame);
+    peer_row *row = peer_find(t->core, t->core->ourself);
     uint32_t size = super_size(s, 0);
     if (row == NULL || !row->flooding || memcmp(s->frame, spanning_tree, NAME_SIZE) == 0)
         return false;

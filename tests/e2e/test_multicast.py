@@ -1,6 +1,9 @@
-"""Frames of a multicast group go only to hosts with members, over both data paths."""
+"""Multicast reaches every kind of listener that a plain Linux bridge reaches, over both data paths."""
 
 import contextlib
+import itertools
+import os
+import select
 import socket
 import struct
 import time
@@ -8,10 +11,13 @@ from collections.abc import Iterator
 
 import pytest
 
+from host.tap import open_control
+from lab.net import patience, run
 from lab.router import socket_in, wait_until
-from tests.clusters import Cluster, cluster, mesh_links
+from lab.traffic import ping
+from tests.clusters import Cluster, cluster
 from tests.frames import ETHERTYPE
-from tests.traffic import everything_passes
+from tests.namespaces import within
 
 GROUP, GROUP6 = "239.7.7.7", "ff05::1:77"
 MAC, MAC6 = "01005e070707", "333300010077"
@@ -64,65 +70,74 @@ class Site:
         return found
 
 
-@pytest.mark.parametrize(
-    "slow", [pytest.param((), marks=pytest.mark.slow), (3,), (1, 2, 3, 4)], ids=["kernel", "one by sleeve", "sleeve"]
-)
-def test_only_members_hosts_get_a_groups_frames(slow: tuple[int, ...]) -> None:
-    with cluster(fastdp=True) as made, contextlib.ExitStack() as stack:
-        for number in (1, 2, 3, 4):
-            flags = ["--no-fastdp", "--mtu", "1376"] if number in slow else []
-            made.start(number, range(1, number), *flags)
-        made.await_links(mesh_links(4))
-        site = Site(made, stack)
-        made.await_routes()
-        for mac in (MAC, MAC6):
-            wait_until("nobody gets it", lambda m=mac: site.reached(1, m) == set(), 30)  # type: ignore[misc]
-        assert site.reached(1, "ffffffffffff") == site.reached(1, "01005e0000fb") == {2, 3, 4}
-        for group, mac in ((GROUP, MAC), (GROUP6, MAC6)):
-            with member(site.containers[3], group):
-                begun = time.monotonic()
-                wait_until("the member's host", lambda m=mac: site.reached(1, m) == {3}, 10, 0.0)  # type: ignore[misc]
-                assert time.monotonic() - begun < 2.0
-                wait_until("from every host", lambda m=mac: site.reached(4, m) == {3}, 10)  # type: ignore[misc]
-                with member(site.containers[2], group):
-                    wait_until("both", lambda m=mac: site.reached(1, m) == {2, 3}, 10)  # type: ignore[misc]
-            wait_until("all have left", lambda m=mac: site.reached(1, m) == set(), 10)  # type: ignore[misc]
-        everything_passes(site.containers, 100_000)
+def start(made: Cluster, peers: dict[int, list[int]], slow: tuple[int, ...]) -> None:
+    for number, others in peers.items():
+        made.start(number, others, "--no-discovery", *(["--no-fastdp", "--mtu", "1376"] if number in slow else []))
+    made.await_links({n: {m for m in peers if m in peers[n] or n in peers[m]} for n in peers})
+    made.await_routes()
 
 
 @pytest.mark.parametrize("slow", [(), (2,), (1, 2, 3, 4, 5)], ids=["kernel", "the relay by sleeve", "sleeve"])
-def test_relays_pass_a_groups_frames_on_towards_members_only(slow: tuple[int, ...]) -> None:
+def test_every_host_receives_a_group_once_without_a_join(slow: tuple[int, ...]) -> None:
     """Host 2 is between 1, 3 and 4; host 5 is behind 1."""
     with cluster(fastdp=True) as made, contextlib.ExitStack() as stack:
-        for number, peers in {1: [], 2: [1], 3: [2], 4: [2], 5: [1]}.items():
-            made.start(number, peers, "--no-discovery", *(["--no-fastdp", "--mtu", "1376"] if number in slow else []))
-        made.await_links({1: {2, 5}, 2: {1, 3, 4}, 3: {2}, 4: {2}, 5: {1}})
+        start(made, {1: [], 2: [1], 3: [2], 4: [2], 5: [1]}, slow)
         site = Site(made, stack)
-        made.await_routes()
-        wait_until("nobody gets it", lambda: site.reached(1, MAC) == set(), 30)
-        for group, mac in ((GROUP, MAC), (GROUP6, MAC6)):
-            with member(site.containers[4], group):
-                for source, reached in {1: {2, 4}, 5: {1, 2, 4}, 3: {2, 4}}.items():
-                    wait_until("on the way to it", lambda s=source, m=mac, r=reached: site.reached(s, m) == r, 10)
-                with member(site.containers[3], group):
-                    wait_until("both", lambda m=mac: site.reached(1, m) == {2, 3, 4}, 10)
-                wait_until("one has left", lambda m=mac: site.reached(1, m) == {2, 4}, 10)
-                assert site.reached(1, "ffffffffffff") == site.reached(1, "01005e0000fb") == {2, 3, 4, 5}
+        for source, mac in itertools.product((1, 3, 5), (MAC, MAC6, "ffffffffffff")):
+            others = made.routers.keys() - {source}
+            wait_until("all others receive it", lambda s=source, m=mac, o=others: site.reached(s, m) == o, 30)
 
 
-def test_joined_before_the_router_started() -> None:
-    with cluster(fastdp=True) as made, contextlib.ExitStack() as stack:
-        made.start_all(3)
-        made.await_links(mesh_links(3))
-        site = Site(made, stack)
-        made.await_routes()
-        stack.enter_context(member(site.containers[2]))
-        wait_until("the member's host", lambda: site.reached(1, MAC) == {2}, 30)
-        for kill in (True, False):
-            made.routers[2].stop(kill=kill)
-            made.start(2, [1, 3])
-            made.await_links(mesh_links(3))
-            made.await_routes()
-            for _ in range(30):
-                assert 2 in site.reached(1, MAC)
-        wait_until("only there", lambda: site.reached(1, MAC) == {2}, 30)
+@pytest.fixture(scope="module", params=[(), (1, 2)], ids=["kernel", "sleeve"])
+def pair(request):
+    """The namespaces of a container on host 1, one on host 2, and of host 2, after the routers have settled."""
+    with cluster(fastdp=True) as made:
+        start(made, {1: [], 2: [1]}, request.param)
+        one, two = made.container(1), made.container(2)
+        assert ping(one, "10.32.0.2")
+        wait_until("both routers have scanned", lambda: made.routers[1].report()["Bindings"]["Known"] == 2, 60)
+        yield one, two, made.routers[2].host.namespace
+
+
+def receive(sock: socket.socket) -> bytes:
+    sock.settimeout(10 * patience())
+    return sock.recv(2000)
+
+
+def test_a_program_that_joins_and_sends_a_request_at_once_gets_the_answer(pair):
+    one, two, _ = pair
+    for group in (f"239.7.0.{number}" for number in range(1, 11)):
+        with member(one, group) as server, member(two, group) as client:
+            client.sendto(b"request", ("10.32.0.1", 5010))
+            assert receive(server) == b"request"
+            server.sendto(b"answer", (group, 5010))
+            assert receive(client) == b"answer"
+
+
+def test_the_host_receives_a_group_that_it_joins_on_the_bridge(pair):
+    one, _, host = pair
+    run("ip", "-n", host, "address", "add", "10.32.0.99/12", "dev", "weave")
+    with socket_in(host, socket.SOCK_DGRAM) as listener, socket_in(one, socket.SOCK_DGRAM) as sender:
+        listener.bind(("", 5010))
+        request = socket.inet_aton(GROUP) + socket.inet_aton("10.32.0.99")
+        listener.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, request)
+        sender.sendto(b"for the host", (GROUP, 5010))
+        assert receive(listener) == b"for the host"
+    run("ip", "-n", host, "address", "del", "10.32.0.99/12", "dev", "weave")
+
+
+def test_a_virtual_machine_behind_a_tap_receives_a_group(pair):
+    one, _, host = pair
+    tap = within(host, lambda: open_control(1376, "vm0"))
+    try:
+        run("ip", "-n", host, "link", "set", "vm0", "master", "weave")
+        with socket_in(one, socket.SOCK_DGRAM) as sender:
+            sender.sendto(b"for the machine", ("239.7.1.1", 5010))
+        wait_until(
+            "the tap receives it",
+            lambda: bool(select.select([tap], [], [], 0.2)[0]) and os.read(tap, 2000).endswith(b"for the machine"),
+            10,
+            interval=0.0,
+        )
+    finally:
+        os.close(tap)

@@ -13,7 +13,7 @@ from fastdp.table import KernelTable
 from lab.net import run
 from lab.router import socket_in
 from mesh.names import PeerName
-from overlay.interfaces import Forwarder, Topology
+from overlay.interfaces import Forwarder, PeerRoute, Topology
 from tests.fastdp.test_programs import ONE, OURSELF, THREE, Lab, lab  # noqa: F401
 
 US, FAR = PeerName(4026), PeerName(2639)
@@ -35,7 +35,7 @@ def address(number: int) -> bytes:
     return b"\x02\xbb" + number.to_bytes(4, "big")
 
 
-Hops = list[tuple[PeerName, Forwarder | None]]
+Hops = list[PeerRoute]
 
 
 def tables(made: Lab, tunnels: dict[str, int]) -> tuple[KernelTable, Callable[[str], Hops]]:
@@ -52,8 +52,8 @@ def tables(made: Lab, tunnels: dict[str, int]) -> tuple[KernelTable, Callable[[s
     table.start(made.kernel.sleeve, made.kernel.ctl_index, made.kernel.port)
 
     def towards(hop: str) -> Hops:
-        rest = [(name, cast(Forwarder, "10.99.0.1")) for name in OTHERS]
-        return [(US, None), (FAR, cast(Forwarder, hop)), *rest]
+        rest = [PeerRoute(name, "10.99.0.1", FAR) for name in OTHERS]
+        return [PeerRoute(US, None, None), PeerRoute(FAR, hop, FAR), *rest]
 
     table.routes(towards("10.99.0.1"))
     for number in range(ADDRESSES):

@@ -56,6 +56,8 @@ class Lab:
     tap: int
     senders: dict[str, socket.socket]
     ears: dict[str, socket.socket]
+    # Of the last packet that `heard` found.
+    ttl: int = 0
 
     def send(self, source: str, payload: bytes) -> None:
         self.senders[source].sendto(payload, (self.underlay.host(2).address, PORT))
@@ -74,7 +76,8 @@ class Lab:
                     continue
                 if struct.unpack_from(">H", data, 36)[0] != PORT:
                     continue
-                assert data[15] == 0 and data[20:22] == b"\x40\0" and data[22] == 64, "TOS 0, DF, TTL 64"
+                assert data[15] == 0 and data[20:22] == b"\x40\0", "TOS 0, DF"
+                self.ttl = data[22]
                 assert data[40:42] == b"\0\0", "no UDP checksum"
                 found.append((address, data[42 : 14 + struct.unpack_from(">H", data, 16)[0]]))
         return found
@@ -206,7 +209,9 @@ def test_traffic_is_counted_by_link(lab: Lab) -> None:
         ("10.99.0.3", (OURSELF, ONE), "from-ourself"),
         ("10.99.0.3", (7, OURSELF), "unknown-peer"),
         ("10.99.0.3", (ONE, 7), "no-route"),
-        ("10.99.0.3", (ONE, THREE), "hairpin"),
+        ("10.99.0.3", (FOUR, THREE), "hairpin"),
+        ("10.99.0.1", (FOUR, THREE), "reverse-path"),
+        ("10.99.0.1", (FOUR, OURSELF), "duplicate"),
     ],
     ids=lambda value: str(value),
 )
@@ -216,16 +221,29 @@ def test_what_is_dropped(lab: Lab, source: str, ends: tuple[int, int], reason: s
     assert lab.kernel.counts()[reason] == 1
 
 
-def test_a_neighbours_floods_are_taken_from_itself_only(lab: Lab) -> None:
-    """While views of the mesh differ, others send copies: each host that passed those on would multiply them."""
-    route = Route(Kind.FAST, host("10.99.0.1"), host("10.99.0.2"), lab.kernel.port, 1, near=True)
-    lab.write("peers", ONE, route.pack())
-    lab.send("10.99.0.3", packet(ONE, OURSELF, BROADCAST))
+@pytest.mark.parametrize("kind", [Kind.FAST, Kind.SLEEVE])
+def test_floods_are_accepted_from_the_parent_only(lab, kind):
+    """The parent need not be the next hop towards the source, and our own frames may use another data path."""
+    lab.write("peers", FOUR, Route(kind, host("10.99.0.3"), link=3, upstream=1).pack())
+    lab.write("trees", FOUR, Tree((THREE,), False).pack())
+    lab.send("10.99.0.3", packet(FOUR, OURSELF, BROADCAST))
     assert lab.heard() == [] and lab.kernel.counts()["duplicate"] == 1
-    lab.send("10.99.0.1", packet(ONE, OURSELF, BROADCAST))
-    assert lab.heard() == [("10.99.0.3", packet(ONE, THREE, BROADCAST))]
-    lab.send("10.99.0.3", packet(ONE, OURSELF, unicast("02aa00000999", "02aa00000100")))
-    assert lab.kernel.counts()["duplicate"] == 1, "the bridge may know this address"
+    lab.send("10.99.0.3", packet(FOUR, OURSELF, unicast("02aa00000999", "02aa00000100")))
+    assert lab.heard() == [] and lab.kernel.counts()["in-unicast"] == 1, "the bridge may know this address"
+    lab.send("10.99.0.1", packet(FOUR, OURSELF, BROADCAST))
+    assert lab.heard() == [("10.99.0.3", packet(FOUR, THREE, BROADCAST))]
+
+
+@pytest.mark.parametrize("destination", [OURSELF, THREE], ids=["flood", "relay"])
+def test_relays_decrement_the_ttl(lab, destination):
+    def relayed(ttl):
+        lab.senders["10.99.0.1"].setsockopt(socket.IPPROTO_IP, socket.IP_TTL, ttl)
+        lab.send("10.99.0.1", packet(ONE, destination, BROADCAST))
+        return lab.ttl if lab.heard() else None
+
+    assert [relayed(ttl) for ttl in (200, 2, 1)] == [199, 1, None]
+    lab.write("peers", ONE, Route(Kind.FAST, host("10.99.0.1"), link=1, near=True).pack())
+    assert relayed(1) == 255, "the first relay sets it"
 
 
 def test_where_floods_end_every_target_is_the_bridges(lab: Lab) -> None:

@@ -7,7 +7,6 @@ import pytest
 
 from fastdp.codec import vni
 from fastdp.maps import (
-    FIRST_BRANCH,
     KEY,
     NO_SHORT,
     Config,
@@ -21,8 +20,7 @@ from fastdp.maps import (
 )
 from fastdp.table import GRACE_S, KernelTable
 from mesh.names import PeerName
-from overlay.groups import OTHER_GROUPS
-from overlay.interfaces import Forwarder, Topology
+from overlay.interfaces import Forwarder, PeerRoute, Topology
 
 US, ONE, TWO, THREE = (PeerName(number) for number in (10, 1, 2, 3))
 SHORTS = {US: 0x111, ONE: 0x222, TWO: 0x333, THREE: 0x444}
@@ -107,13 +105,13 @@ class World:
             call()
 
     def write(self, hops: dict[PeerName, object | None]) -> None:
-        self.table.routes(cast(list[tuple[PeerName, Forwarder | None]], [(US, None), *hops.items()]))
+        self.table.routes([PeerRoute(name, link, None) for name, link in {US: None, **hops}.items()])
 
     def flood(self, source: PeerName, *hops: object) -> None:
-        self.table.flood(source, cast(list[Forwarder], list(hops)))
+        self.table.flood(source, dict(enumerate(hops)))
 
     def peer(self, name: PeerName) -> Route:
-        return Route.unpack(self.maps["peers"].get(KEY.pack(SHORTS[name])) or b"")
+        return Route.unpack(self.maps["peers"].get(KEY.pack(SHORTS[name])) or b"")._replace(upstream=0)
 
     def tree(self, name: PeerName) -> Tree | None:
         value = self.maps["trees"].get(KEY.pack(SHORTS[name]))
@@ -156,15 +154,13 @@ def test_floods(world: World) -> None:
     world.flood(ONE, world.links[THREE])
     assert world.tree(ONE) == Tree((SHORTS[THREE],), False)
     assert world.table.serves(US, ONE) and not world.table.serves(US, TWO) and not world.table.serves(ONE, ONE)
-    world.table.flood(ONE, None)
-    assert world.tree(ONE) is None
 
 
 def test_floods_that_go_on_to_nobody(world: World) -> None:
     """Are told with the peer's route, whichever of the two is written last."""
 
     def leaf() -> bool:
-        return world.maps["peers"].rows[KEY.pack(SHORTS[ONE])] == route(ONE).pack(leaf=True)
+        return world.maps["peers"].rows[KEY.pack(SHORTS[ONE])] == route(ONE)._replace(upstream=0xFFFF).pack(leaf=True)
 
     world.write({ONE: world.links[ONE], TWO: world.links[TWO]})
     assert not leaf()
@@ -173,8 +169,8 @@ def test_floods_that_go_on_to_nobody(world: World) -> None:
     world.write({ONE: world.links[TWO], TWO: world.links[TWO]})
     world.write({ONE: world.links[ONE], TWO: world.links[TWO]})
     assert leaf()
-    for hops in ([world.links[TWO]], [world.slow], None):
-        world.table.flood(ONE, cast(list[Forwarder] | None, hops))
+    for hops in ([world.links[TWO]], [world.slow]):
+        world.flood(ONE, *hops)
         assert not leaf()
         world.flood(ONE)
         assert leaf()
@@ -204,7 +200,7 @@ def test_addresses(world: World) -> None:
 
 def test_a_link_that_ended_is_served_for_a_while(world: World) -> None:
     hop = route(ONE).hop
-    world.table.admit(hop)
+    world.table.admit(hop, ONE)
     world.write({ONE: world.links[ONE]})
     world.flood(US, world.links[ONE])
     world.table.address(MAC, ONE)
@@ -223,7 +219,7 @@ def test_a_link_that_ended_is_served_for_a_while(world: World) -> None:
 
 
 def test_behind_others_a_peer_is_served_for_a_while_too(world: World) -> None:
-    world.table.admit(route(ONE).hop)
+    world.table.admit(route(ONE).hop, ONE)
     world.write({ONE: world.links[ONE], TWO: world.links[ONE]})
     world.table.address(MAC, TWO)
     world.table.address(MAC, None)
@@ -237,7 +233,7 @@ def test_behind_others_a_peer_is_served_for_a_while_too(world: World) -> None:
 def test_a_link_that_ended_is_not_left_on_hearsay(world: World) -> None:
     """Others still say that they reach the peer: they may only not have noticed yet that it is gone."""
     for peer in (ONE, TWO):
-        world.table.admit(route(peer).hop)
+        world.table.admit(route(peer).hop, peer)
     world.write({ONE: world.links[ONE], TWO: world.links[TWO]})
     world.table.leave(route(ONE).hop, ONE)
     world.write({ONE: world.links[TWO], TWO: world.links[TWO]})
@@ -248,7 +244,7 @@ def test_a_link_that_ended_is_not_left_on_hearsay(world: World) -> None:
 
 def test_a_neighbour_with_another_link_is_reached_by_that_at_once(world: World) -> None:
     """As where the fast path failed: sleeve goes on."""
-    world.table.admit(route(ONE).hop)
+    world.table.admit(route(ONE).hop, ONE)
     world.write({ONE: world.links[ONE]})
     world.neighbours.add(ONE)
     world.table.leave(route(ONE).hop, ONE)
@@ -259,19 +255,19 @@ def test_a_neighbour_with_another_link_is_reached_by_that_at_once(world: World) 
 def test_our_floods_go_on_to_those_who_live_when_a_grace_time_ends(world: World) -> None:
     """Of two connections to a peer one ended; the other, and another peer, live on."""
     for peer in (ONE, ONE, THREE):
-        world.table.admit(route(peer).hop)
+        world.table.admit(route(peer).hop, peer)
     world.write({ONE: world.links[ONE], THREE: world.links[THREE]})
     world.flood(US, world.links[ONE], world.links[THREE])
     for _ in range(2):
         world.table.leave(route(ONE).hop, ONE)
-    world.table.admit(route(ONE).hop)
+    world.table.admit(route(ONE).hop, ONE)
     world.wait(GRACE_S + 1)
     assert world.tree(US) == Tree((SHORTS[ONE], SHORTS[THREE]), False)
     assert world.peer(ONE) == route(ONE)
 
 
 def test_an_address_that_is_forgotten_alone(world: World) -> None:
-    world.table.admit(route(ONE).hop)
+    world.table.admit(route(ONE).hop, ONE)
     world.write({ONE: world.links[ONE]})
     world.table.address(MAC, ONE)
     world.table.address(MAC, None)
@@ -281,12 +277,12 @@ def test_an_address_that_is_forgotten_alone(world: World) -> None:
 
 def test_a_link_that_comes_back_in_time(world: World) -> None:
     hop = route(ONE).hop
-    world.table.admit(hop)
+    world.table.admit(hop, ONE)
     world.write({ONE: world.links[ONE]})
     world.table.leave(hop, ONE)
     world.write({})
     world.wait(5)
-    world.table.admit(hop)
+    world.table.admit(hop, ONE)
     world.write({ONE: None})
     assert world.peer(ONE) == route(ONE), "while the new connection has no route yet"
     world.write({ONE: world.links[ONE]})
@@ -296,7 +292,7 @@ def test_a_link_that_comes_back_in_time(world: World) -> None:
 
 def test_a_new_daemon_takes_over(world: World) -> None:
     hop = route(ONE).hop
-    world.table.admit(hop)
+    world.table.admit(hop, ONE)
     world.write({ONE: world.links[ONE]})
     world.flood(ONE, world.links[TWO])
     world.maps["remotes"].set(mac_key(MAC), pack_address(1.0, SHORTS[ONE]))
@@ -336,13 +332,13 @@ def test_another_short_id_of_ours(world: World) -> None:
 def test_every_address_has_counters_of_its_own(world: World) -> None:
     """Two links to one address share them, a link that comes back has the same; the next daemon goes on with them."""
     one, two = route(ONE).hop, route(TWO).hop
-    first = world.table.admit(one)
-    assert first and world.table.admit(two) not in (0, first) and world.table.admit(one) == first
+    first = world.table.admit(one, ONE)
+    assert first and world.table.admit(two, TWO) not in (0, first) and world.table.admit(one, ONE) == first
     for _ in range(2):
         world.table.leave(one, ONE)
-    assert world.table.admit(one) == first
+    assert world.table.admit(one, ONE) == first
     world.table = world.start()
-    assert world.table.admit(two) != first == world.table.admit(one)
+    assert world.table.admit(two, TWO) != first == world.table.admit(one, ONE)
 
 
 def test_a_next_hop_that_takes_nothing_of_others(world: World) -> None:
@@ -384,7 +380,7 @@ def test_neighbours_are_reached_by_transmit_devices(world: World) -> None:
 def test_a_link_that_ended_keeps_its_transmit_device(world: World) -> None:
     hop = route(ONE).hop
     wired = tunnel(world, ONE, 40)
-    world.table.admit(hop)
+    world.table.admit(hop, ONE)
     world.write({ONE: world.links[ONE]})
     world.table.leave(hop, ONE)
     world.write({})
@@ -400,7 +396,7 @@ def test_another_short_id_needs_other_devices(world: World) -> None:
     """Ours or the peer's; until they are there the program addresses the frames."""
     tunnel(world, ONE, 40)
     tunnel(world, TWO, 41)
-    world.table.admit(route(TWO).hop)
+    world.table.admit(route(TWO).hop, TWO)
     world.write({ONE: world.links[ONE], TWO: world.links[TWO]})
     world.table.leave(route(TWO).hop, TWO)
     world.write({ONE: world.links[ONE]})
@@ -420,50 +416,10 @@ def test_another_short_id_needs_other_devices(world: World) -> None:
 
 def test_a_new_daemon_takes_transmit_devices_over(world: World) -> None:
     for peer, index in ((ONE, 40), (TWO, 41)):
-        world.table.admit(route(peer).hop)
+        world.table.admit(route(peer).hop, peer)
         tunnel(world, peer, index)
     world.write({ONE: world.links[ONE], TWO: world.links[TWO]})
     del world.tunnels[TWO]
     world.table = world.start()
     world.write({})
     assert world.peer(ONE) == route(ONE)._replace(wired=40) and world.peer(TWO) == route(TWO)
-
-
-def test_trees_of_groups_are_confirmed_by_one_timer() -> None:
-    """However often all groups lose their trees and get them again, as while a link changes its data path."""
-    world = World()
-    world.maps["groups"] = Fake()
-    world.table = world.start()
-    before = len(world.timers)
-    trees = {US: {b"\x01\0\x5e\7\7\7": [cast(Forwarder, world.links[ONE])], OTHER_GROUPS: []}}
-    world.table.routes([(US, None), (ONE, world.links[ONE])])
-    for _ in range(5):
-        world.table.groups(trees)
-        world.table.groups({})
-    world.table.groups(trees)
-    assert len(world.timers) == before + 1
-    rows, writes = dict(world.maps["groups"].rows), world.maps["groups"].writes
-    assert len(rows) == 2
-    world.wait(21.0)
-    assert world.maps["groups"].writes == writes + 1 and world.maps["groups"].rows != rows
-
-
-def test_a_neighbour_gets_all_groups_only_while_its_link_is_missing() -> None:
-    world = World()
-    world.maps["groups"] = Fake()
-    world.table = world.start()
-    world.table.admit(route(ONE).hop)
-    link = cast(Forwarder, world.links[ONE])
-
-    def without_members(hops: list[Forwarder]) -> tuple[int, ...]:
-        world.table.routes([(US, None), (ONE, hops[0] if hops else None)])
-        world.table.flood(US, hops)
-        world.table.groups({US: {OTHER_GROUPS: []}})
-        (tree,) = (value for key, value in world.maps["trees"].rows.items() if KEY.unpack(key)[0] >= FIRST_BRANCH)
-        return Tree.unpack(tree).hops
-
-    assert without_members([link]) == ()
-    world.table.leave(route(ONE).hop, ONE)
-    assert without_members([]) == (SHORTS[ONE],)
-    world.table.admit(route(ONE).hop)
-    assert without_members([link]) == ()

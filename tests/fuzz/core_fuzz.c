@@ -433,9 +433,9 @@ static void begin(void)
     session_listen(subject, plain);
     session_aim(subject, plain, 0, (const uint8_t *)&theirs.sin_addr, 9, 0);
     table_begin(subject, 3);
-    table_peer(subject, 3, NULL);
-    table_peer(subject, 1, NULL);
-    table_peer(subject, 2, link_);
+    table_peer(subject, 3, NULL, 3);
+    table_peer(subject, 1, NULL, 0);
+    table_peer(subject, 2, link_, 2);
     table_end(subject);
     table_mac(subject, LOCAL, 1);
     table_mac(subject, REMOTE, 2);

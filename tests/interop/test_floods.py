@@ -7,8 +7,8 @@ import pytest
 from lab.router import wait_until
 from lab.traffic import ping
 from tests.clusters import chain_links, cluster, mesh_links
-from tests.e2e.test_multicast import MAC, Site, member
-from tests.e2e.test_neighbours import answered_at_home, await_bindings, cached, change, mac_of, remember_long
+from tests.e2e.test_multicast import MAC, Site
+from tests.e2e.test_neighbours import await_bindings, cached, change, mac_of, remember_long
 from tests.interop.test_real_router import REAL, pytestmark
 
 __all__ = ["pytestmark"]
@@ -24,8 +24,6 @@ def test_bindings_pass_through_weave_net() -> None:
         made.await_routes()
         three = made.container(3)
         await_bindings(made, 2)
-        assert answered_at_home(three, "10.32.0.1", one, theirs)
-        assert answered_at_home(one, "10.32.0.3", three, theirs)
         assert ping(one, "10.32.0.2")
         remember_long(theirs)
         change(one, "add", "10.32.0.77")
@@ -46,7 +44,6 @@ def test_weave_net_gets_every_groups_frames(chain: bool) -> None:
         made.await_links((chain_links if chain else mesh_links)(4))
         site = Site(made, stack)
         made.await_routes()
-        wait_until("no other host gets it", lambda: site.reached(2, MAC) == ({3, 4} if chain else {4}), 30)
-        with member(site.containers[1]):
-            wait_until("its frames reach a member", lambda: 1 in site.reached(4, MAC), 30)
-            wait_until("and the member's", lambda: site.reached(2, MAC) == ({1, 3, 4} if chain else {1, 4}), 30)
+        for source in made.routers:
+            others = made.routers.keys() - {source}
+            wait_until("all others receive it", lambda s=source, o=others: site.reached(s, MAC) == o, 30)

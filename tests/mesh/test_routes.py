@@ -97,7 +97,7 @@ def test_tables_follow_changes(graphs: list[dict[int, dict[int, bool]]]) -> None
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_who_is_behind_a_router_is_whom_its_floods_reach(seed: int) -> None:
+def test_floods_and_unicast_paths_pass_the_reverse_path_check(seed: int) -> None:
     rng, names = Random(seed), [PeerName(number) for number in range(1, 21)]
     pairs = {pair for name in names for other in rng.sample(names, 2) for pair in ((name, other), (other, name))}
     routers = {}
@@ -109,13 +109,14 @@ def test_who_is_behind_a_router_is_whom_its_floods_reach(seed: int) -> None:
         routers[name] = Routes(made)
         routers[name].recalculate()
 
-    def reached(source: PeerName, by: PeerName) -> list[PeerName]:
-        return [by, *(name for hop in routers[by].broadcast(source) for name in reached(source, hop))]
-
-    for routes in routers.values():
-        for source in names:
-            expected = {name: hop for hop in routes.broadcast(source) for name in reached(source, hop)}
-            assert routes.behind(source) == expected
+    for source in names:
+        children = {(name, hop) for name, routes in routers.items() for hop in routes.broadcast(source)}
+        assert children == {(routes.upstream(source), name) for name, routes in routers.items() if name != source}
+        for destination in names:
+            at = source
+            while at != destination:
+                at, previous = routers[at].unicast[destination], at
+                assert routers[at].upstream(source) == previous
 
 
 def said(rng: Random, name: int, version: int, everybody: int) -> Described:
@@ -194,22 +195,6 @@ def test_a_broadcast_reaches_everybody_once(seed: int) -> None:
             received += nodes[node].broadcast(source)
             assert len(received) <= len(names)
         assert sorted(received) == sorted(names)
-
-
-def test_a_link_that_works_here_works_both_ways() -> None:
-    """Before the neighbour's entry says so: routes lead over it, and broadcasts of both ends use it."""
-    links = {PeerName(1): Link(PeerName(1), "", False, False), PeerName(3): Link(PeerName(3), "", True, False)}
-    made = Topology(PeerName(1), "us", 9, rng=Random(1))
-    made.merge(encode_stream([encode_messages(encode_pair(Described(PeerName(2), "two", 5, 7, 0, False, links)))]))
-    made.add_link(PeerName(2), "10.0.0.2:6783", True)
-    routes = Routes(made)
-    routes.recalculate({PeerName(2)})
-    assert routes.unicast == {1: UNKNOWN}, "it does not work here yet"
-    made.establish_link(PeerName(2))
-    routes.recalculate()
-    assert routes.unicast == {1: UNKNOWN}
-    routes.recalculate({PeerName(2), PeerName(7)})
-    assert routes.unicast == {1: UNKNOWN, 2: PeerName(2)} and routes.broadcast(PeerName(1)) == (2,)
 
 
 def test_unknown_sources_have_no_hops() -> None:

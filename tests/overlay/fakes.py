@@ -77,10 +77,6 @@ class FakePath:
         return {"name": self.name}
 
     @property
-    def in_kernel(self) -> bool:
-        return self.name == "fastdp"
-
-    @property
     def reason(self) -> str:
         return "silence"
 
@@ -121,7 +117,7 @@ class World:
             name: FrameRouter(
                 View(self, name),
                 Tap(self, name),
-                lambda hop, name=name: Wire(self, hop) if hop in self.links[name] else None,  # type: ignore[misc]
+                lambda hop, name=name: Wire(self, name, hop) if hop in self.links[name] else None,  # type: ignore[misc]
                 clock=lambda: self.now,
                 log=LOG,
             )
@@ -177,6 +173,9 @@ class View:
         _, children = self._world.tree(source)
         return [PeerName(name) for name in sorted(children[self.ourself])]
 
+    def upstream(self, source: PeerName) -> PeerName | None:
+        return self._world.tree(source)[0].get(self.ourself) or None if self.knows(source) else None
+
     def nickname(self, name: PeerName) -> str:
         return ""
 
@@ -198,11 +197,12 @@ class Tap:
 class Wire:
     """A link: what goes in comes out at once. A loop would never end, so it is counted."""
 
-    def __init__(self, world: World, to: int) -> None:
+    def __init__(self, world: World, by: int, to: int) -> None:
         self._world = world
+        self._by = by
         self._to = to
 
     def send(self, source: PeerName, destination: PeerName, frame: bytes, broadcast: bool) -> None:
         self._world.carried += 1
         assert self._world.carried <= 2 * len(self._world.links) ** 2, "a frame goes in circles"
-        self._world.routers[self._to].received(source, destination, frame)
+        self._world.routers[self._to].received(source, destination, frame, self._by)

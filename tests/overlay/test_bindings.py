@@ -52,7 +52,7 @@ def test_a_late_withdrawal_leaves_the_new_owners_binding():
     host.hear(THREE, 0, 1, {A: mac(3)})
     assert host.answers == {} and host.table.contested() == {A: (TWO, THREE)}
     host.hear(TWO, 1, 2, {A: WITHDRAWN})
-    assert host.answers == {A: Binding(mac(3), THREE)} and host.table.macs() == {mac(3)}
+    assert host.answers == {A: Binding(mac(3), THREE)}
     host.hear(TWO, 0, 1, {A: mac(2)})
     assert host.answers == {A: Binding(mac(3), THREE)}, "an old message changes nothing"
 

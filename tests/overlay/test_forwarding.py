@@ -1,5 +1,9 @@
 """The decision for each kind of frame, and meshes of frame routers in memory."""
 
+from functools import partial
+from itertools import combinations
+from random import Random
+
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -7,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
 from mesh.names import PeerName
 from overlay.forwarding import FrameRouter
-from tests.overlay.fakes import BROADCAST, LOG, View, World, arp, ip, mac
+from tests.overlay.fakes import BROADCAST, LOG, Tap, View, Wire, World, arp, ip, mac
 
 US, NEAR, FAR, AWAY, STRANGER = (PeerName(number) for number in (1, 2, 3, 4, 9))
 # Ourself - near - far, and a peer that nobody reaches.
@@ -90,24 +94,41 @@ def test_received_frames(
     assert bench.router.macs.owner(NEW_MAC) == learned
 
 
-def test_a_neighbours_floods_are_taken_from_itself_only() -> None:
-    """While views of the mesh differ, others send copies: each router that passed those on would multiply them."""
-    bench = Bench()
-    bench.router.received(NEAR, US, arp(NEAR_MAC), FAR)
-    assert (bench.out, bench.router.counts["duplicate-flood"]) == ([], 1)
-    bench.router.received(NEAR, US, arp(NEAR_MAC), NEAR)
-    bench.router.received(FAR, US, arp(FAR_MAC), NEAR)
-    bench.router.received(NEAR, US, ip(OUR_MAC, NEAR_MAC), FAR)
-    assert bench.out == ["bridge"] * 3
+@pytest.mark.parametrize(
+    ("by", "destination", "frame", "delivered", "dropped"),
+    [
+        pytest.param(1, 2, arp(OUR_MAC), [2, 3], {}, id="flood from the parent"),
+        pytest.param(3, 2, arp(OUR_MAC), [], {"duplicate-flood": 1}, id="flood from another neighbour"),
+        pytest.param(1, 3, ip(FAR_MAC, OUR_MAC), [3], {}, id="relayed frame from the parent"),
+        pytest.param(3, 3, ip(FAR_MAC, OUR_MAC), [], {"reverse-path": 1}, id="relayed frame from another neighbour"),
+        pytest.param(3, 2, ip(NEW_MAC, OUR_MAC), [2], {}, id="unknown unicast from another neighbour ends here"),
+    ],
+)
+def test_reverse_path_check(by, destination, frame, delivered, dropped):
+    world = World(CHAIN)
+    router = world.routers[2]
+    router.received(US, destination, frame, by)
+    assert sorted(name for name, _ in world.delivered) == delivered
+    assert {name: router.counts[name] for name in ("duplicate-flood", "reverse-path") if router.counts[name]} == dropped
 
 
-def test_a_relayed_flood_is_taken_once() -> None:
-    bench = Bench()
-    for by, now, taken in ((NEAR, 0.0, True), (AWAY, 0.1, False), (NEAR, 0.2, True), (AWAY, 1.0, True)):
-        bench.now = 1010.0 + now
-        before = len(bench.out)
-        bench.router.received(FAR, US, arp(FAR_MAC), by)
-        assert (len(bench.out) > before) == taken
+@pytest.mark.parametrize("seed", range(40))
+def test_no_frame_loops_or_multiplies_when_every_router_has_another_view(seed):
+    rng, names = Random(seed), range(1, 8)
+    world = World({name: set(names) - {name} for name in names})
+    for name in names:
+        pairs = [pair for pair in combinations(names, 2) if rng.random() < 0.45]
+        view = {one: {sum(pair) - one for pair in pairs if one in pair} for one in names}
+        world.routers[name] = FrameRouter(
+            View(World(view), name), Tap(world, name), partial(Wire, world, name), clock=float, log=LOG
+        )
+    for source in names:
+        arrived = world.captured(source, arp(mac(source)))
+        assert len(arrived) == len(set(arrived)) and source not in arrived
+        for destination in set(names) - {source}:
+            for router in world.routers.values():
+                router.learned(mac(destination), destination)
+            assert world.captured(source, ip(mac(destination), mac(source))) in ([], [destination])
 
 
 def test_a_relay_floods_on_what_it_does_not_know_as_its_own() -> None:

@@ -1,13 +1,10 @@
 """With a data path in the kernel every neighbour gets one copy of a flood."""
 
-from collections.abc import Sequence
-from typing import cast
-
 import pytest
 
 from mesh.names import PeerName
 from overlay.forwarding import FrameRouter
-from overlay.interfaces import Forwarder
+from overlay.interfaces import PeerRoute
 from overlay.table import TwoTables
 from tests.overlay.fakes import BROADCAST, LOG, FakePath, View, World, arp, ip, mac
 
@@ -103,34 +100,44 @@ def test_addresses_that_the_kernel_met(bench: Bench) -> None:
 
 
 class Table:
-    """A table that remembers floods."""
+    """A table that records what is written. As the kernel's, it serves FAST and accepts its frames directly."""
 
-    def __init__(self, seen: float) -> None:
-        self.floods: list[Sequence[Forwarder] | None] = []
+    def __init__(self, seen):
+        self.floods = []
         self.moment = seen
-        self.owner: PeerName | None = None
+        self.owner = self.peers = None
 
-    def address(self, mac: bytes, owner: PeerName | None) -> None:
+    def address(self, mac, owner):
         self.owner = owner
 
-    def seen(self, mac: bytes) -> float:
+    def seen(self, mac):
         return self.moment
 
-    def routes(self, hops: Sequence[tuple[PeerName, Forwarder | None]]) -> None:
-        pass
+    def routes(self, peers):
+        self.peers = peers
+        return {FAST}
 
-    def flood(self, source: PeerName, hops: Sequence[Forwarder] | None) -> None:
+    def flood(self, source, hops):
         self.floods.append(hops)
+
+    def serves(self, source, hop):
+        return hop == FAST
 
 
 def test_two_tables() -> None:
     kernel, sleeve = Table(3.0), Table(5.0)
     both = TwoTables(kernel, sleeve, US)
-    hops = [cast(Forwarder, FakePath(name)) for name in ("fastdp", "sleeve")]
+    hops = {FAST: FakePath("fastdp"), SLOW: FakePath("sleeve")}
     both.flood(US, hops)
     both.flood(FAST, hops)
-    both.flood(SLOW, None)
-    assert kernel.floods == [hops, hops, None]
-    assert sleeve.floods == [[hops[1]], hops, None], "our own floods it shares with the kernel"
+    assert kernel.floods == [hops, hops]
+    assert sleeve.floods == [{SLOW: hops[SLOW]}, hops], "our own floods it shares with the kernel"
     both.address(HERE, US)
     assert (kernel.owner, sleeve.owner, both.seen(HERE)) == (US, US, 5.0)
+
+
+def test_both_tables_accept_a_source_from_the_same_neighbour():
+    sleeve = Table(0.0)
+    both = TwoTables(Table(0.0), sleeve, US)
+    assert both.routes([PeerRoute(FAST, None, SLOW), PeerRoute(SLOW, None, SLOW)]) == {FAST}
+    assert [peer.upstream for peer in sleeve.peers] == [FAST, SLOW]

@@ -4,13 +4,10 @@ from collections.abc import Callable
 
 from mesh.names import PeerName
 from overlay.forwarding import FrameRouter
-from overlay.groups import OTHER_GROUPS
 from overlay.interfaces import Forwarder
 from overlay.mac import MAX_AGE_S, REFLECTION_GUARD_S, Learned, MacTable
 from overlay.table import TableWriter
 from tests.overlay.fakes import BROADCAST, LOG, FakePath, Tap, View, World, arp, ip, mac
-
-GROUP = b"\x01\0\x5e\7\7\7"
 
 
 class Table:
@@ -21,7 +18,6 @@ class Table:
         self.floods: dict[int, object] = {}
         self.addresses: dict[bytes, int] = {}
         self.last: dict[bytes, float] = {}
-        self.trees: object = None
 
     def address(self, mac: bytes, owner: PeerName | None) -> None:
         if owner is None:
@@ -32,15 +28,13 @@ class Table:
     def seen(self, mac: bytes) -> float:
         return self.last.get(mac, 0.0)
 
-    def routes(self, hops: list[tuple[PeerName, Forwarder | None]]) -> None:
-        self.hops = dict(hops)
+    def routes(self, peers):
+        self.hops = {peer.name: peer.forwarder for peer in peers}
         self.floods.clear()
+        return ()
 
     def flood(self, source: PeerName, hops: object) -> None:
         self.floods[source] = hops
-
-    def groups(self, trees: object) -> None:
-        self.trees = trees
 
 
 class Link:
@@ -82,14 +76,14 @@ def test_a_flood_is_written_once_it_is_used_and_then_kept() -> None:
     writer.flooded(PeerName(1))
     writer.flooded(PeerName(3))
     writer.flooded(PeerName(9))
-    assert table.floods == {1: [links[2].forwarder], 3: []}, "a stranger's is not written"
+    assert table.floods == {1: {2: links[2].forwarder}, 3: {}}, "a stranger's is not written"
     writer.request()
     later.pop()()
     assert set(table.floods) == {1, 3}, "nothing is asked anew"
     links[2].forwarder = None
     writer.request()
     later.pop()()
-    assert table.floods[1] is None, "not all of its hops are known"
+    assert table.floods[1] == {}, "a next hop without a data path is left out"
 
 
 def test_while_a_change_is_pending_floods_are_not_written() -> None:
@@ -101,33 +95,23 @@ def test_while_a_change_is_pending_floods_are_not_written() -> None:
     assert not table.floods
 
 
-def test_groups_go_where_members_are() -> None:
-    table, writer, links, later = made({1: {2, 3}, 2: {1}, 3: {1}})
+def test_the_kernel_gets_every_tree_before_its_source_floods():
+    table, link = Table(), Link(FakePath("fastdp"))
+    TableWriter(View(World(CHAIN), 2), lambda hop: link, table, lambda write: write(), all_trees=True).request()
+    assert {source: list(hops) for source, hops in table.floods.items()} == {1: [3], 2: [1, 3], 3: [1]}
+
+
+def test_python_accepts_frames_from_the_parent_that_the_table_has():
+    links = {1: {2}, 2: {1, 3}, 3: {2}}
+    _, writer, _, later = made(links)
     writer.request()
     later.pop()()
-    assert table.trees is None and writer.members(1, GROUP) is None, "nobody told anything"
-    writer.branches = lambda source: {GROUP: (2,), OTHER_GROUPS: ()}
-    writer.regroup()
-    tree = {OTHER_GROUPS: [], GROUP: [links[2].forwarder]}
-    assert table.trees == {1: tree}
-    assert writer.members(1, GROUP) == (2,) and writer.members(1, b"\x01\0\x5e\5\5\5") == ()
-    assert writer.members(1, BROADCAST) is None, "everybody needs it"
-    writer.flooded(3)
-    assert writer.members(3, GROUP) is None
+    links[1].add(3)
+    links[3].add(1)
+    writer.request()
+    assert writer.upstream(3) == 2
     later.pop()()
-    assert table.trees == {1: tree, 3: tree} and writer.members(3, GROUP) == (2,), "relayed floods have trees, too"
-    links[2].forwarder = None
-    writer.regroup()
-    assert table.trees == {} and writer.members(1, GROUP) is None
-
-
-def test_told_addresses_do_not_age() -> None:
-    macs = MacTable(PeerName(1))
-    macs.learn_local(mac(1), 0.0)
-    for number in (1, 2):
-        macs.place(mac(number), PeerName(2), 0.0)
-    macs.expire(2 * MAX_AGE_S, kept={mac(1)})
-    assert (macs.owner(mac(1)), macs.owner(mac(2))) == (2, None)
+    assert writer.upstream(3) == 3
 
 
 def test_addresses_follow_the_mac_table() -> None:
@@ -169,5 +153,5 @@ def test_a_frame_router_teaches_its_table() -> None:
     router.captured(arp(mac(1)))
     router.received(PeerName(3), PeerName(1), ip(mac(1), mac(3)))
     assert table.addresses == {mac(1): 1, mac(3): 3}
-    assert table.floods == {1: [links[2].forwarder]}
+    assert table.floods == {1: {2: links[2].forwarder}}
     assert BROADCAST not in table.addresses

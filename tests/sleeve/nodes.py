@@ -52,6 +52,9 @@ class Peers:
     def broadcast(self, source: PeerName) -> list[PeerName]:
         return []
 
+    def upstream(self, source: PeerName) -> PeerName | None:
+        return source
+
     def nickname(self, name: PeerName) -> str:
         return ""
 

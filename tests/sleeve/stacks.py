@@ -92,6 +92,9 @@ class Topology:
     def broadcast(self, source: PeerName) -> list[PeerName]:
         return [PeerName(hop) for hop in FLOODS.get(source, [])]
 
+    def upstream(self, source: PeerName) -> PeerName | None:
+        return self.unicast(source)
+
     def nickname(self, name: PeerName) -> str:
         return ""
 

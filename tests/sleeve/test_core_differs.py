@@ -8,10 +8,9 @@ from pathlib import Path
 import pytest
 
 from mesh.names import PeerName
-from overlay.groups import OTHER_GROUPS
 from sleeve.datagram import SealedSession, frame_header
 from tests.sleeve.nodes import KEY, NO_CORE
-from tests.sleeve.stacks import FAR, LOCAL, REMOTE, Stack
+from tests.sleeve.stacks import FAR, REMOTE, STRANGER, Stack
 
 pytest.importorskip("sleeve._sleeve", reason=NO_CORE)
 ROOT = Path(__file__).parents[2]
@@ -33,54 +32,23 @@ def test_the_core_does_what_plain_python_does() -> None:
 
 @pytest.mark.parametrize("packets", ["native", "python"])
 @pytest.mark.parametrize(
-    ("source", "senders"),
+    ("source", "parent", "other", "target", "destination", "passed", "counter"),
     [
-        pytest.param(2, ((3, 0), (2, 1)), id="a neighbour's own floods come from itself"),
-        pytest.param(4, ((3, 1), (2, 0), (3, 1)), id="others' come from whoever is first"),
+        pytest.param(2, 2, 3, b"\xff" * 6, 1, 2, "duplicate-flood", id="flood of a neighbour"),
+        pytest.param(4, 3, 2, b"\xff" * 6, 1, 1, "duplicate-flood", id="flood of a distant peer"),
+        pytest.param(4, 3, 2, STRANGER, 6, 1, "reverse-path", id="relayed frame"),
     ],
 )
-def test_copies_of_floods(packets: str, source: int, senders: tuple[tuple[int, int], ...]) -> None:
+def test_only_the_parent_is_accepted(packets, source, parent, other, target, destination, passed, counter):
     stack = Stack(packets)
     try:
-        frame = b"\xff" * 6 + {2: REMOTE, 4: FAR}[source] + bytes(50)
-        body = frame_header(PeerName(source), PeerName(1), len(frame)) + frame
-        for sender, expected in senders:
+        frame = target + {2: REMOTE, 4: FAR}[source] + bytes(50)
+        body = frame_header(PeerName(source), PeerName(destination), len(frame)) + frame
+        for sender, expected in ((other, 0), (parent, passed)):
             stack.ears[sender].send(body)
             stack.settle()
-            assert len(stack.injected()) == expected
-            assert source == 4 or len(stack.heard()) == expected
-        assert stack.path.counts["duplicate-flood"] + stack.router.counts["duplicate-flood"] == 1
-    finally:
-        stack.close()
-
-
-def test_the_core_keeps_the_groups_of_each_source_apart() -> None:
-    stack = Stack("native")
-    one, two = b"\x01\0\x5e\7\7\7", b"\x33\x33\0\1\0\7"
-
-    def reached(source: int, group: bytes) -> list[int]:
-        frame = group + {1: LOCAL, 2: REMOTE}[source] + bytes(50)
-        if source == 1:
-            stack.tap.send(bytes(10) + frame)
-        else:
-            stack.ears[2].send(frame_header(PeerName(2), PeerName(1), len(frame)) + frame)
-        stack.settle()
-        return sorted(sent[0] for sent in stack.heard())
-
-    try:
-        writer = stack.router.writer
-        for source in (1, 2):
-            writer.flooded(PeerName(source))
-        stack.router._flood = None  # The core must do without Python.
-        for trees, expected in [
-            ({1: {one: (6,), OTHER_GROUPS: (2,)}, 2: {two: (3,), OTHER_GROUPS: ()}}, [[6], [2], [], [3]]),
-            ({1: {OTHER_GROUPS: (2,)}, 2: {one: (3,), OTHER_GROUPS: ()}}, [[2], [2], [3], []]),
-            ({1: {OTHER_GROUPS: (3, 6)}}, [[3, 6], [3, 6], [3], [3]]),
-            ({}, [[2, 3, 6], [2, 3, 6], [3], [3]]),
-        ]:
-            writer.branches = lambda source, trees=trees: trees.get(source, {})
-            writer.regroup()
-            assert [reached(source, group) for source in (1, 2) for group in (one, two)] == expected
+            assert len(stack.injected()) + len(stack.heard()) == expected
+        assert (stack.path.counts if packets == "native" else stack.router.counts)[counter] == 1
     finally:
         stack.close()
 

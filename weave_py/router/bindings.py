@@ -1,21 +1,17 @@
-"""Lets the kernel answer ARP and neighbour discovery on this host, and tells the mesh our containers' addresses.
+"""Advertises the IP and MAC addresses of this host's containers to the mesh, and announces addresses that move.
 
-1. `host.bridge_addresses` reports what changed on the bridge. Of a pod only counts what its guard permits.
+1. `host.bridge_addresses` reports what changed on the bridge. For a pod, only addresses that its anti-spoofing filter
+   allows are advertised.
 2. A container's new address is announced for it, since containers that knew its former place would go on using that.
 3. `overlay.bindings_channel` exchanges the bindings with other hosts.
-4. Each binding goes into the kernel's map, and its MAC address into the forwarding tables: no answer of the owner
-   teaches them any more, and frames for an unknown MAC address would go to all.
 """
 
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable
 from ipaddress import ip_address, ip_interface
 
-from bpf.elf import ObjectError
 from fastdp import guard
-from fastdp.neighbours import Neighbours
 from host.announcement import announce_for
 from host.bridge_addresses import BridgeAddresses, Interface
 from host.errors import HostError
@@ -24,7 +20,6 @@ from mesh.names import PeerName, format_peer_name
 from mesh.tcp import MeshService
 from overlay.bindings import Binding, BindingTable
 from overlay.bindings_channel import CHANNEL, BindingChannel
-from overlay.mac import MacTable
 from weave_py.router.takeover import CONNECTIONS_FIRST_S
 
 # A container's start brings dozens of notifications, and its runtime waits meanwhile.
@@ -33,22 +28,15 @@ _RETRY_S = 5.0
 
 
 class Bindings:
-    """The bindings of a router. `programs` gives the kernel's, attached; it blocks, and raises OSError or HostError."""
+    """The bindings of a router."""
 
-    def __init__(
-        self, bridge: str, mesh: MeshService, macs: MacTable, programs: Callable[[], Neighbours], log: logging.Logger
-    ) -> None:
+    def __init__(self, bridge: str, mesh: MeshService, log: logging.Logger) -> None:
         self._bridge = bridge
         self._mesh = mesh
-        self._macs = macs
-        self._attach = programs
         self._log = log
         self._loop = asyncio.get_running_loop()
         self.table = BindingTable(mesh.router.ourself, self._uid_of, self._changed)
         self._channel = BindingChannel(self.table, self._loop.call_later, lambda: len(mesh.topology))
-        self._programs: Neighbours | None = None
-        # Addresses whose binding the kernel does not have yet, and those to be announced.
-        self._unwritten: set[bytes] = set()
         self._unannounced: set[bytes] = set()
         # Our addresses that another host claims, too.
         self._shared: set[bytes] = set()
@@ -132,7 +120,6 @@ class Bindings:
     # --- the mesh's addresses ---
 
     def _changed(self, address: bytes, binding: Binding | None) -> None:
-        self._unwritten.add(address)
         self._due.set()
         if binding is None and address in self.table.own():
             self._shared.add(address)
@@ -145,10 +132,7 @@ class Bindings:
         while True:
             await self._due.wait()
             self._due.clear()
-            changed, self._unwritten = self._unwritten, set()
-            # In this order: until an address is written, its own questions go to their targets and correct them.
             await self._announce()
-            await self._write(changed)
 
     async def _announce(self) -> None:
         addresses, self._unannounced, own = self._unannounced, set(), self.table.own()
@@ -158,30 +142,9 @@ class Bindings:
             except OSError as error:
                 self._log.warning("unable to announce new addresses on %s: %s", self._bridge, error)
 
-    async def _write(self, addresses: set[bytes]) -> None:
-        effect = "ARP and neighbour discovery of this host's containers go to other hosts"
-        try:
-            # Only now: a mesh without containers needs no programs.
-            if self._programs is None and addresses and effect not in self._problems:
-                self._programs = await asyncio.to_thread(self._attach)
-            if self._programs is not None:
-                # Removals first: the map may be full.
-                for address in sorted(addresses, key=lambda address: self.table.get(address) is not None):
-                    self._write_one(self._programs, address)
-        except (HostError, ObjectError, OSError) as error:
-            self._complain(effect, error)
-
-    def _write_one(self, programs: Neighbours, address: bytes) -> None:
-        binding = self.table.get(address)
-        if binding is None:
-            programs.forget(address)
-        else:
-            self._macs.place(binding.mac, binding.host, self._loop.time())
-            programs.answer(address, binding.mac, here=binding.host == self.table.ourself)
-
 
 def _look(addresses: BridgeAddresses) -> dict[int, Interface | None]:
-    """The changes on the bridge, which is taught where the containers' MAC addresses are. Raises OSError."""
+    """The changes on the bridge. Raises OSError."""
     changes = addresses.changes()
     with Rtnetlink() as host:
         bridge = host.link_at(addresses.index) if addresses.index else None
@@ -192,7 +155,6 @@ def _look(addresses: BridgeAddresses) -> dict[int, Interface | None]:
             # The port may be gone already; a notification then follows.
             with contextlib.suppress(OSError):
                 if found.mac.hex(":") != bridge.mac and (permitted := _permitted(port, found)) is not None:
-                    host.place_address(port, found.mac)
                     changes[port] = permitted
     return changes
 

@@ -243,8 +243,8 @@ class Daemon:
         shape = Shape(settings.bridge, format_peer_name(name), ports.mtu, floods)
         bridge = BridgeWatch(shape, self.exposure, log)
         view = view_of(settings, self._store, service, sleeve, fast, services, self._doctor.report, log)
-        gossip = groups.assemble(settings.bridge, settings.proc_path, service, frames, fast, log)
-        bindings = Bindings(settings.bridge, service, frames.macs, ports.neighbours, log)
+        gossip = groups.GroupGossip(service)
+        bindings = Bindings(settings.bridge, service, log)
         self._parts = _Parts(
             service, sleeve, fast, frames, port, agreement, services, bridge, peers, view, gossip, bindings,
             ports.problem,
@@ -272,7 +272,8 @@ class Daemon:
             table = fast.table if table is None else TwoTables(fast.table, table, service.router.ourself)
         writer = None
         if table is not None:
-            writer = TableWriter(service.router, switch.link, table, Paced(loop, peers=lambda: len(service.topology)))
+            paced = Paced(loop, peers=lambda: len(service.topology))
+            writer = TableWriter(service.router, switch.link, table, paced, all_trees=fast is not None)
             switch.changed = writer.request
         frames = FrameRouter(
             service.router,
@@ -282,14 +283,13 @@ class Daemon:
             log=log,
             packet_debug=settings.packet_debug,
             writer=writer,
-            in_kernel=(lambda source, hop: False) if fast is None else fast.in_kernel,
+            in_kernel=(lambda source, hop: False) if fast is None else fast.table.serves,
             misled=(lambda mac: False) if fast is None else LearnedAddresses(log).forget,
         )
         sleeve.attach(frames)
         service.attach_overlay(switch)
         if fast is not None and writer is not None:
             fast.attach(frames)
-            writer.flooded(service.router.ourself)
             writer.request()
         port.start(frames.captured, sleeve.flush)
         return frames, port
@@ -413,9 +413,8 @@ class Daemon:
         """Forget old bindings and MAC addresses."""
         while True:
             await asyncio.sleep(until_beat(_EXPIRY_INTERVAL_S, time.time()))
-            bindings = self.parts.bindings.table
-            bindings.expire()
-            self.parts.frames.macs.expire(asyncio.get_running_loop().time(), kept=bindings.macs())
+            self.parts.bindings.table.expire()
+            self.parts.frames.macs.expire(asyncio.get_running_loop().time())
 
     async def _close(self) -> None:
         if self._docker is not None:
@@ -428,7 +427,6 @@ class Daemon:
                 await asyncio.wait_for(each.cleanup(), 2)
         if self._parts is not None:
             self._parts.agreement.stop()
-            self._parts.groups.stop()
             await self._parts.services.stop()
             await self._parts.service.stop()
             self._parts.sleeve.close()

@@ -8,7 +8,6 @@ says why.
 import asyncio
 import logging
 import os
-import socket
 from functools import partial
 from typing import NamedTuple
 
@@ -20,7 +19,6 @@ from fastdp.direct import DirectDataPath
 from fastdp.former import Former, find_former
 from fastdp.ipsec import Security
 from fastdp.kernel import Kernel, KernelError, Programs
-from fastdp.neighbours import Neighbours
 from host import bypass, peer_vxlan
 from host.bridge import MAX_TAP_MTU, ensure_bridge
 from host.errors import HostError
@@ -79,20 +77,6 @@ class HostDatapath(NamedTuple):
         except KernelError as error:
             return str(error)
         return ""
-
-    def neighbours(self) -> Neighbours:
-        """The programs that answer ARP and neighbour discovery; with sleeve alone they are attached now.
-
-        Raises HostError, ObjectError, OSError.
-        """
-        if self.kernel is not None and self.kernel.loaded.neighbours is not None:
-            return self.kernel.loaded.neighbours
-        if self.kernel is not None or self.devices is not None:
-            raise HostError(self.problem or "the kernel has refused the BPF programs for that")
-        raise_memory_lock()
-        programs = Neighbours({})
-        programs.watch(socket.if_nametoindex(TAP_NAME))
-        return programs
 
     def fast_path(
         self, loop: asyncio.AbstractEventLoop, topology: Topology, port: int, log: logging.Logger
