@@ -6,9 +6,11 @@ from contextlib import ExitStack
 
 import pytest
 
-from lab.router import wait_until
+from lab.net import LabError
+from lab.router import RANGE, wait_until
 from lab.traffic import ping, talking, tcp
 from tests.clusters import Cluster, cluster, mesh_links
+from tests.rings import await_one_ring
 
 
 def renewals(made: Cluster) -> list[int]:
@@ -85,3 +87,22 @@ def test_a_mesh_gets_a_password_router_by_router_and_loses_it_again() -> None:
             made.await_routes()
             assert ping(one, "10.32.0.2", count=2)
             assert ping(two, "10.32.0.1", count=2)
+
+
+def test_stopped_owner_is_not_locked_out() -> None:
+    with cluster(ipam=RANGE) as made:
+        made.start_all(2, password="first")
+        made.await_links(mesh_links(2))
+        made.attach(1), made.attach(2)
+        await_one_ring(made)
+        first = made.routers[1]
+        made.routers[2].stop()
+        made.await_links({1: set()})
+        assert "(host2) is unreachable" in first.weave("password", "rotate", "--finish", check=False)
+        with pytest.raises(LabError, match=r"locked out: \S+\(host2\)"):
+            first.weave("password", "finish")
+        made.start(2, [1], password="first")
+        made.await_links(mesh_links(2))
+        made.await_routes()
+        first.weave("password", "give", "host2")
+        assert "1 of 1 peers have the newest password. Accepted passwords: 1." in first.weave("password", "finish")

@@ -233,9 +233,9 @@ class Daemon:
         sleeve = SleeveDataPath(loop, service.router, packets, log=log, peers=lambda: len(service.topology))
         fast = ports.fast_path(loop, service.router, settings.port, log)
         frames, port = self._frames(loop, service, sleeve, fast, ports, packets.port(ports.tap))
-        self._rotation = PasswordRotation(service.router, kept.keep, os.urandom)
         peers = DirectPeers(self._given, service, self._store, log)
         services = self._services(service, peers, name, uid)
+        self._rotation = PasswordRotation(service.router, kept.keep, os.urandom, services.owner_nicknames)
         readers = {"topology": ("topology", self._theirs), IPAM_CHANNEL: ("ring", services.neighbour_ring)}
         agreement = AgreementGossip(hold=self._holding, peers=self._others, uid=uid, readers=readers)
         self.ready = ready.Ready(Readiness(settings.ready_patience), peers.status, self._has_ring)
