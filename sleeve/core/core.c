@@ -90,7 +90,9 @@ void core_wake(core *c, ring *one, ring *other)
 void core_socket(core *c, int v6, int fd, int df_fd)
 {
     int level = v6 ? IPPROTO_IPV6 : IPPROTO_IP, option = v6 ? IPV6_MTU_DISCOVER : IP_MTU_DISCOVER, on = 1;
-    int with = v6 ? IPV6_PMTUDISC_DO : IP_PMTUDISC_DO, without = v6 ? IPV6_PMTUDISC_DONT : IP_PMTUDISC_DONT;
+    /* PROBE ignores the kernel's cached path MTU, which would block larger probes for ten minutes. */
+    int with = v6 ? IPV6_PMTUDISC_PROBE : IP_PMTUDISC_PROBE;
+    int without = v6 ? IPV6_PMTUDISC_DONT : IP_PMTUDISC_DONT;
     setsockopt(fd, level, option, &without, sizeof without);
     setsockopt(df_fd, level, option, &with, sizeof with);
     if (setsockopt(fd, SOL_UDP_, UDP_GRO, &on, sizeof on) | setsockopt(df_fd, SOL_UDP_, UDP_GRO, &on, sizeof on))

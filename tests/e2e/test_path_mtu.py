@@ -106,7 +106,7 @@ def test_mtu_returns_with_that_of_the_interface() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("implementation", ["python"])
+@pytest.mark.parametrize("implementation", ["native", "python"])
 def test_mtu_returns_despite_the_kernels_cached_path_mtu(implementation: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WEAVE_SLEEVE", implementation)
     with cluster() as made:
