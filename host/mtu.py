@@ -6,13 +6,27 @@ as soon as it sends long packets. A container gets its MTU in `host/attach.py`, 
 """
 
 import contextlib
+import socket
+from collections.abc import Iterable
 from functools import partial
+from ipaddress import IPv4Address, IPv6Address, ip_address
+from typing import NamedTuple
 
 from host import netns
 from host.containers import containers
 from host.errors import HostError
 from host.links import ports
 from host.rtnetlink import Rtnetlink
+
+# An interface with this MTU is the loopback: the address is one of this host's.
+_LOOPBACK_MTU = 65536
+
+
+class Underlay(NamedTuple):
+    """An interface that leads to peers: its MTU in bytes, and whether they are reached by IPv6."""
+
+    mtu: int
+    v6: bool
 
 
 def fit_containers(bridge: str, mtu: int, proc: str = "/proc") -> list[str]:
@@ -41,11 +55,30 @@ def _lower(interface: str, mtu: int) -> bool:
         return True
 
 
-def underlay_mtu() -> int | None:
-    """The MTU of the interface with this host's default route; None if there is no such route."""
+def find_underlays(peers: Iterable[str] = ()) -> list[Underlay]:
+    """The interfaces that lead to the peers given by address; if there are none, that of the default route, if any."""
     with Rtnetlink() as host:
-        for route in host.routes():
-            if route.way.destination.prefixlen == 0 and route.index is not None:
-                link = host.link_at(route.index)
-                return None if link is None else link.mtu
+        addresses = [address for address in map(_parse_address, peers) if address is not None]
+        to_peers = [_read_underlay(host, host.interface_to(address), address.version == 6) for address in addresses]
+        if any(to_peers):
+            return [underlay for underlay in to_peers if underlay is not None]
+        for family in (socket.AF_INET, socket.AF_INET6):
+            for route in host.routes(family):
+                if route.way.destination.prefixlen == 0 and (
+                    underlay := _read_underlay(host, route.index, family == socket.AF_INET6)
+                ):
+                    return [underlay]
+    return []
+
+
+def _read_underlay(host: Rtnetlink, index: int | None, v6: bool) -> Underlay | None:
+    link = None if index is None else host.link_at(index)
+    return None if link is None or link.mtu >= _LOOPBACK_MTU else Underlay(link.mtu, v6)
+
+
+def _parse_address(peer: str) -> IPv4Address | IPv6Address | None:
+    """The address in `host` or `host:port`; None for a name, since the router's start does not wait for DNS."""
+    for text in (peer, peer.rpartition(":")[0]):
+        with contextlib.suppress(ValueError):
+            return ip_address(text.strip("[]"))
     return None

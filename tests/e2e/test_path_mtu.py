@@ -10,7 +10,7 @@ from lab.net import inside, run
 from lab.router import peer_name, wait_until
 from lab.traffic import ping, tcp
 from tests.clusters import Cluster, cluster, mesh_links
-from tests.e2e.test_fastdp import all_fast, containers, none_fast, paths, started
+from tests.e2e.test_fastdp import all_fast, containers, fastdp, none_fast, paths, started
 from tests.e2e.test_fastdp_paths import through
 from tests.e2e.test_faults import terminations
 
@@ -189,3 +189,15 @@ def test_sleeve_returns_on_a_connection_that_fastdp_kept_alive() -> None:
         wait_until("sleeve", lambda: none_fast(made), 30)
         await_full_size(attached)
         assert terminations(made) == ended and paths(made, 1) == {"host2": "sleeve"}
+
+
+@pytest.mark.parametrize(("underlay", "mtu", "path"), [(1420, 1370, "fastdp"), (1280, 1280, "sleeve")])
+def test_auto_mtu_on_a_small_underlay(underlay: int, mtu: int, path: str) -> None:
+    with cluster(fastdp=True) as made:
+        for number in (1, 2):
+            made.underlay.host(number)
+            made.underlay.set_mtu(number, underlay)
+        made.start_all(2, "--mtu", "auto")
+        wait_until(path, lambda: [*paths(made, 1).values(), *paths(made, 2).values()] == [path] * 2, 20)
+        assert fastdp(made, 1)["MTU"] == mtu
+        stream_in_both_families(attach_dual_stack(made))

@@ -2,7 +2,7 @@
 
 from host.bridge import ensure_bridge
 from host.links import ports
-from host.mtu import fit_containers, underlay_mtu
+from host.mtu import find_underlays, fit_containers
 from tests.namespaces import namespace, run, within
 
 
@@ -37,7 +37,7 @@ def test_a_container_of_a_larger_bridge_is_fitted() -> None:
 
 def test_the_underlay() -> None:
     with namespace() as host:
-        assert within(host, underlay_mtu) is None
+        assert within(host, find_underlays) == []
         run(
             "ip",
             "-n",
@@ -58,4 +58,13 @@ def test_the_underlay() -> None:
         run("ip", "-n", host, "addr", "add", "10.99.0.1/24", "dev", "eth0")
         run("ip", "-n", host, "link", "set", "eth0", "up")
         run("ip", "-n", host, "route", "add", "default", "via", "10.99.0.254")
-        assert within(host, underlay_mtu) == 9000
+        assert within(host, find_underlays) == [(9000, False)]
+        run("ip", "-n", host, "link", "set", "lo", "up")
+        run("ip", "-n", host, "link", "set", "other", "mtu", "1420", "up")
+        run("ip", "-n", host, "addr", "add", "10.98.0.1/24", "dev", "other")
+        run("ip", "-n", host, "addr", "add", "fd98::1/64", "dev", "other", "nodad")
+        peers = ["10.98.0.1", "10.98.0.2:6783", "[fd98::2]:6783", "fd98::3", "host2"]
+        assert within(host, lambda: find_underlays(peers)) == [(1420, False), (1420, True), (1420, True)]
+        run("ip", "-n", host, "route", "del", "default")
+        run("ip", "-n", host, "route", "add", "default", "via", "fd98::fe")
+        assert within(host, find_underlays) == [(1420, True)]

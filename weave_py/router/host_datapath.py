@@ -12,8 +12,7 @@ from functools import partial
 from typing import NamedTuple
 
 from bpf.elf import ObjectError
-from fastdp import esp
-from fastdp.codec import DEFAULT_MTU, OVERHEAD_BYTES
+from fastdp.codec import DEFAULT_MTU
 from fastdp.datapath import FastDataPath
 from fastdp.direct import DirectDataPath
 from fastdp.former import Former, find_former
@@ -22,20 +21,18 @@ from fastdp.kernel import Kernel, KernelError, Programs
 from host import bypass, peer_vxlan
 from host.bridge import MAX_TAP_MTU, ensure_bridge
 from host.errors import HostError
-from host.mtu import fit_containers, underlay_mtu
+from host.mtu import find_underlays, fit_containers
 from host.tap import CONTROL_NAME, TAP_NAME, open_control, open_tap
 from host.vxlan import PREFIX, ensure_vxlan, remove_vxlan, remove_vxlans
 from mesh.names import PeerName, format_peer_name
 from overlay.interfaces import Topology
+from weave_py.router.auto_mtu import choose_mtu, fastdp_mtu
 from weave_py.router.direct_devices import DirectDevices
 from weave_py.router.encryption import encrypts, security
 from weave_py.router.former_path import remove_devices
 from weave_py.router.limits import raise_memory_lock
 from weave_py.router.transmit_devices import TransmitDevices
 from weave_py.settings import Settings
-
-# If the underlay's MTU is at least this, it supports jumbo frames.
-_MIN_JUMBO_MTU = 2000
 
 
 class HostDatapath(NamedTuple):
@@ -120,7 +117,7 @@ def _best_path(settings: Settings, name: PeerName, log: logging.Logger, preloade
     secured = security(settings, log)
     refusal = _refusal(settings, secured)
     if not refusal:
-        mtu = settings.mtu or (_largest(secured, log) if settings.mtu_auto else DEFAULT_MTU)
+        mtu = settings.mtu or (_auto_mtu(settings, secured, log) if settings.mtu_auto else DEFAULT_MTU)
         for way in (partial(_by_programs, preloaded), _by_peer):
             try:
                 made = way(settings, name, mtu, secured, refusal, log)
@@ -198,12 +195,15 @@ def _refusal(settings: Settings, secured: Security) -> str:
     return ""
 
 
-def _largest(secured: Security, log: logging.Logger) -> int:
-    """The MTU for `--mtu auto`: the underlay's less VXLAN and ESP, or the default on ordinary Ethernet."""
-    underlay = underlay_mtu()
-    added = OVERHEAD_BYTES + (esp.MAX_OVERHEAD_BYTES if secured.wanted and not secured.problem else 0)
-    mtu = DEFAULT_MTU if underlay is None or underlay < _MIN_JUMBO_MTU else min(underlay, MAX_TAP_MTU) - added
-    log.info("MTU %d, chosen by the underlay's %s", mtu, underlay or "default route, of which there is none")
+def _auto_mtu(settings: Settings, secured: Security, log: logging.Logger) -> int:
+    """The MTU for `--mtu auto`."""
+    underlays, esp = find_underlays(settings.peers), bool(secured.wanted and not secured.problem)
+    mtu = choose_mtu(underlays, esp=esp)
+    smallest = min((underlay.mtu for underlay in underlays), default="default route, of which there is none")
+    log.info("MTU %d, chosen by the underlay's %s", mtu, smallest)
+    fitting = min((fastdp_mtu(underlay, esp=esp) for underlay in underlays), default=mtu)
+    if fitting < mtu:
+        log.warning("sleeve will carry the frames: fastdp needs --mtu %d here, which ends IPv6 in containers", fitting)
     return mtu
 
 
