@@ -124,8 +124,8 @@ def test_start_and_stop(place: str, tmp_path: Path) -> None:
         "[allocator 00:00:00:00:00:01] No valid persisted data",
         "[allocator 00:00:00:00:00:01] Initialising via deferred consensus",
         "Sniffing traffic on vethwe-sleeve (via tap)",
-        "Listening for HTTP control messages on 127.0.0.1:6784",
         "Listening for status+metrics requests on 127.0.0.1:6782",
+        "Listening for HTTP control messages on 127.0.0.1:6784",
     ]
     lines = [re.sub(r"^\w{4}: \S+ \S+ ", "", line) for line in router.log.splitlines()]
     # Only where the kernel has no ESP.

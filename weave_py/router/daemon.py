@@ -338,10 +338,6 @@ class Daemon:
         parts.bindings.start()
         self._log.info("Sniffing traffic on %s (via tap)", TAP_NAME)
         api = server.Api(self)
-        address = settings.http_address
-        await self._listen(address, self._control_routes(api), "HTTP control messages")
-        if address and not is_local(address):
-            self._log.warning("everybody who reaches %s can control this router: it has no password", address)
         if settings.socket_path:
             await self._listen_for_pods(settings.socket_path, self._control_routes(api))
         if settings.docker is not None:
@@ -351,6 +347,11 @@ class Daemon:
         ready.add_routes(status, self.ready)
         await self._listen(settings.status_address, status, "status+metrics requests")
         await self._listen(settings.metrics_address, api.metrics_only(), "metrics requests")
+        # Last, because `weave launch` and scripts take the first answer here to mean that every socket listens.
+        address = settings.http_address
+        await self._listen(address, self._control_routes(api), "HTTP control messages")
+        if address and not is_local(address):
+            self._log.warning("everybody who reaches %s can control this router: it has no password", address)
 
     def _control_routes(self, api: server.Api) -> Routes:
         routes = api.routes(read_only=False)
