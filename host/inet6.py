@@ -11,7 +11,8 @@ from ipaddress import IPv6Address
 from host.sysctl import read, write
 
 ICMPV6, ADVERTISEMENT = 58, 136
-_SOLICITATION, _OVERRIDE, _TARGET_LINK_ADDRESS = 135, 0x20000000, 2
+_SOLICITATION, _OVERRIDE, _SOURCE_LINK_ADDRESS, _TARGET_LINK_ADDRESS = 135, 0x20000000, 1, 2
+_LINK_LOCAL = IPv6Address("fe80::").packed[:8]
 _SOLICITED = IPv6Address("ff02::1:ff00:0").packed[:13]
 _ALL_NODES = IPv6Address("ff02::1")
 ALL_NODES_MAC = bytes.fromhex("333300000001")
@@ -49,6 +50,17 @@ def solicitation(address: IPv6Address) -> tuple[bytes, bytes]:
     group = IPv6Address(_SOLICITED + address.packed[-3:])
     body = struct.pack(">BBHI", _SOLICITATION, 0, 0, 0) + address.packed
     return b"\x33\x33" + group.packed[-4:], _packet(IPv6Address(0), group, body)
+
+
+def resolution(hardware: bytes, address: IPv6Address) -> tuple[bytes, bytes]:
+    """A neighbour solicitation from the link-local address of a MAC address (RFC 4291, appendix A).
+
+    Returns the MAC address of its group, and the packet. The answer goes to `hardware` alone.
+    """
+    group = IPv6Address(_SOLICITED + address.packed[-3:])
+    identifier = bytes((hardware[0] ^ 2,)) + hardware[1:3] + b"\xff\xfe" + hardware[3:]
+    body = struct.pack(">BBHI", _SOLICITATION, 0, 0, 0) + address.packed + bytes((_SOURCE_LINK_ADDRESS, 1)) + hardware
+    return b"\x33\x33" + group.packed[-4:], _packet(IPv6Address(_LINK_LOCAL + identifier), group, body)
 
 
 def _packet(source: IPv6Address, target: IPv6Address, body: bytes) -> bytes:

@@ -1,22 +1,20 @@
-"""Which IP address belongs to which MAC address on which host, so that ARP and neighbour discovery stay at home.
+"""Which IP address belongs to which MAC address on which host (`mesh.replication.Store`).
 
-Each host speaks for its own containers only, and numbers its changes. An address that several hosts claim has no
-binding, nor has one behind a host that tells nothing, such as one with Weave Net 2.8: questions for it cross the
-network. Addresses are packed, 4 or 16 octets. Source: docs/protocol/extensions.md, "Bindings"; RFC 9161.
+Routers use bindings to find addresses that several hosts claim, and those that have moved. Routers of a41a6b5 also
+answer ARP and neighbour discovery from them. A host with Weave Net 2.8 advertises none. Addresses are packed, 4 or 16
+bytes. Source: docs/protocol/extensions.md, "Bindings".
 """
 
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
-from hashlib import blake2b
+from collections.abc import Callable, Mapping
 from itertools import islice
 from typing import NamedTuple
 
 from mesh.names import PeerName
-from overlay.bindings_wire import WITHDRAWN, Update, Version
+from mesh.replication import Update
+from overlay.bindings_wire import WITHDRAWN, Macs
 
-# Further addresses get no binding. The second limit is that of the kernel's map, and applies to other hosts.
+# Further addresses get no binding. The second limit applies to other hosts.
 MAX_PER_HOST, MAX_IN_ALL = 4096, 65536 - 4096
-_MASK = (1 << 64) - 1
 
 
 class Binding(NamedTuple):
@@ -26,147 +24,77 @@ class Binding(NamedTuple):
     host: PeerName
 
 
-@dataclass(slots=True)
-class _Host:
-    version: Version
-    macs: dict[bytes, bytes] = field(default_factory=dict)
-
-
 class BindingTable:
-    """The bindings of all hosts. `changed(address, binding)` is called after each change, with None for no binding.
+    """The bindings of all hosts. `changed(address)` is called after a host has claimed, changed or withdrawn one."""
 
-    `uid_of(host)`: the UID of a router's present run; None if the host is not in the mesh.
-    """
-
-    def __init__(
-        self,
-        ourself: PeerName,
-        uid_of: Callable[[PeerName], int | None],
-        changed: Callable[[bytes, Binding | None], None],
-    ) -> None:
+    def __init__(self, ourself: PeerName, changed: Callable[[bytes], None] = lambda address: None) -> None:
         self.ourself = ourself
-        self._uid_of = uid_of
         self._changed = changed
-        self._hosts: dict[PeerName, _Host] = {}
+        self._hosts: dict[PeerName, dict[bytes, bytes]] = {}
         self._claims: dict[bytes, tuple[PeerName, ...]] = {}
         self._claimed = 0
-        # The sum of the hashes of all versions; 0 while there are none.
-        self.digest = 0
 
     def __len__(self) -> int:
         """The number of addresses that hosts claim."""
         return len(self._claims)
 
+    def claims(self, address: bytes) -> tuple[PeerName, ...]:
+        """The hosts that claim an address."""
+        return self._claims.get(address, ())
+
     def get(self, address: bytes) -> Binding | None:
-        hosts = self._claims.get(address, ())
-        return Binding(self._hosts[hosts[0]].macs[address], hosts[0]) if len(hosts) == 1 else None
+        """The binding of an address that exactly one host claims."""
+        hosts = self.claims(address)
+        return Binding(self._hosts[hosts[0]][address], hosts[0]) if len(hosts) == 1 else None
 
-    def own(self) -> Mapping[bytes, bytes]:
+    def own(self) -> Macs:
         """The MAC addresses of this host, by IP address."""
-        return self._hosts[self.ourself].macs if self.ourself in self._hosts else {}
+        return self.whole(self.ourself)
 
-    def contested(self) -> dict[bytes, tuple[PeerName, ...]]:
-        """The addresses that several hosts claim."""
-        return {address: hosts for address, hosts in self._claims.items() if len(hosts) > 1}
-
-    def versions(self) -> list[Version]:
-        return [host.version for host in self._hosts.values()]
-
-    def newer_than(self, versions: Iterable[Version]) -> list[Update]:
-        """All bindings of the hosts of which somebody with these versions has older ones, or none."""
-        theirs = {(host, uid): number for host, uid, number in versions}
-        newer = (host for host in self._hosts.values() if host.version.number > theirs.get(host.version[:2], 0))
-        return [Update(host.version, 0, host.macs) for host in newer]
-
-    def lacks(self, version: Version) -> bool:
-        """Whether this version of another host's present run is newer than ours."""
-        name, uid, number = version
-        return name != self.ourself and uid == self._uid_of(name) and number > self._number(name, uid)
-
-    def _number(self, name: PeerName, uid: int) -> int:
-        known = self._hosts.get(name)
-        return known.version.number if known is not None and known.version.uid == uid else 0
-
-    # --- changes ---
-
-    def set_own(self, macs: Mapping[bytes, bytes]) -> Update | None:
-        """This host has these bindings now. Returns the change, if there is one."""
+    def set_own(self, macs: Macs) -> Macs:
+        """Replace this host's bindings. Returns the changes, which the caller publishes if there are any."""
         changes = _difference(self.own(), dict(islice(macs.items(), MAX_PER_HOST)))
-        if not changes:
-            return None
-        uid = self._uid_of(self.ourself) or 0
-        base = self._number(self.ourself, uid)
-        update = Update(Version(self.ourself, uid, base + 1), base, changes)
-        self._apply(update.version, changes)
-        return update
+        self._change(self.ourself, changes)
+        return changes
 
-    def merge(self, update: Update) -> bool:
-        """Take another host's update if it is news. Returns False if one before it is missing."""
-        if not self.lacks(update.version):
-            return True
-        name, uid, _ = update.version
-        if not update.base:
-            known = self._hosts.get(name)
-            self._apply(update.version, _difference({} if known is None else known.macs, update.macs))
-        elif update.base == self._number(name, uid):
-            self._apply(update.version, update.macs)
-        else:
-            # No answer is better than a wrong one.
-            self.forget(name)
-            return False
-        return True
+    # --- the store ---
 
-    def forget(self, name: PeerName) -> None:
-        """Forget a host's bindings."""
-        if name in self._hosts:
-            host = self._hosts[name]
-            self._apply(host.version, dict.fromkeys(host.macs, WITHDRAWN))
-            self.digest = (self.digest - _hash(host.version)) & _MASK
-            del self._hosts[name]
+    def apply(self, update: Update[Macs]) -> None:
+        host = update.version.origin
+        self._change(host, update.content if update.base else _difference(self.whole(host), update.content))
 
-    def expire(self) -> None:
-        """Forget what earlier runs of routers told: a new run without containers says nothing that replaces it."""
-        for name, uid, _ in self.versions():
-            if uid != self._uid_of(name):
-                self.forget(name)
+    def whole(self, origin: PeerName) -> Macs:
+        return self._hosts.get(origin, {})
 
-    def _apply(self, version: Version, changes: Mapping[bytes, bytes]) -> None:
-        name = version.host
-        if name in self._hosts:
-            self.digest -= _hash(self._hosts[name].version)
-        host = self._hosts.setdefault(name, _Host(version))
-        host.version = version
-        self.digest = (self.digest + _hash(version)) & _MASK
+    def unchanged(self) -> Macs:
+        return {}
+
+    def drop(self, origin: PeerName) -> None:
+        self._change(origin, _difference(self.whole(origin), {}))
+        del self._hosts[origin]
+
+    def _change(self, host: PeerName, changes: Macs) -> None:
+        macs = self._hosts.setdefault(host, {})
         for address, mac in changes.items():
-            before = self.get(address)
+            if macs.get(address, WITHDRAWN) == mac:
+                continue
             if mac == WITHDRAWN:
-                self._withdraw(host, address)
+                del macs[address]
+                self._claimed -= 1
+                if others := tuple(name for name in self._claims.pop(address) if name != host):
+                    self._claims[address] = others
+            elif address in macs:
+                macs[address] = mac
+            elif host == self.ourself or (len(macs) < MAX_PER_HOST and self._claimed < MAX_IN_ALL):
+                macs[address] = mac
+                self._claims[address] = (*self.claims(address), host)
+                self._claimed += 1
             else:
-                self._claim(host, address, mac)
-            if (after := self.get(address)) != before:
-                self._changed(address, after)
-
-    def _claim(self, host: _Host, address: bytes, mac: bytes) -> None:
-        name = host.version.host
-        if address not in host.macs:
-            if name != self.ourself and (len(host.macs) >= MAX_PER_HOST or self._claimed >= MAX_IN_ALL):
-                return
-            self._claims[address] = (*self._claims.get(address, ()), name)
-            self._claimed += 1
-        host.macs[address] = mac
-
-    def _withdraw(self, host: _Host, address: bytes) -> None:
-        if host.macs.pop(address, None) is not None:
-            self._claimed -= 1
-            if others := tuple(name for name in self._claims.pop(address) if name != host.version.host):
-                self._claims[address] = others
+                continue
+            self._changed(address)
 
 
 def _difference(old: Mapping[bytes, bytes], new: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
     """The changes from `old` to `new`. Withdrawals come first: they make room."""
     gone = {address: WITHDRAWN for address in old if address not in new}
     return gone | {address: mac for address, mac in new.items() if old.get(address) != mac}
-
-
-def _hash(version: Version) -> int:
-    return int.from_bytes(blake2b(version.pack(), digest_size=8).digest(), "big")

@@ -13,9 +13,11 @@ from mesh.key_renewal import KeyRenewal
 from mesh.messages import ExtensionTag
 from mesh.names import PeerName, peer_name_to_bytes
 from mesh.password_rotation import Change, encode_change, proof
+from mesh.replication import Replica, Request, Update, Updates
 from mesh.topology import Entry
-from overlay import bindings_wire
 from overlay.bindings import BindingTable
+from overlay.bindings_wire import CHANNEL, BindingCodec
+from tests.mesh.sim import Network, Node
 from tests.vectors import load
 from weave_py.router import agreement, groups
 
@@ -62,10 +64,12 @@ def state() -> bytes:
 
 def bindings() -> bytes:
     """A host's first change, its digest after that, and its request."""
-    table = BindingTable(HOST1, lambda name: ENTRY.uid, lambda address, binding: None)
-    update = table.set_own({bytes((10, 32, 0, 1)): bytes.fromhex("02aa00000001")})
-    messages = bindings_wire.Updates([update]), bindings_wire.Digest(HOST1, table.digest)
-    return b"".join(map(bindings_wire.encode, (*messages, bindings_wire.Request(table.versions()))))
+    table, codec = BindingTable(HOST1), BindingCodec()
+    replica = Replica(CHANNEL, Node(Network(), HOST1, ENTRY.uid).router.open_channel, codec, table)
+    changes = table.set_own({bytes((10, 32, 0, 1)): bytes.fromhex("02aa00000001")})
+    replica.publish(changes)
+    update, request = Updates([Update(replica.version, 0, changes)]), Request([replica.version])
+    return codec.encode(update) + replica.gossip() + codec.encode(request)
 
 
 @pytest.mark.parametrize(
@@ -77,7 +81,6 @@ def bindings() -> bytes:
         ("new-key", new_key),
         ("digests", state),
         ("digest-of-text", lambda: agreement.digest(["10.32.0.0 786432 02:00:00:00:00:01"]).value.to_bytes(8, "big")),
-        ("groups", lambda: groups.encode(frozenset((bytes.fromhex("01005e010203"),)), asks=True)),
         ("bindings", bindings),
         ("password-answer", lambda: b"\1" + bytes(range(16)) + proof(b"s3cr3t", bytes(range(16)), HOST1)),
         ("password-change", lambda: encode_change(Change((b"new", b"s3cr3t"), frozenset((HOST2,))))),
@@ -85,6 +88,12 @@ def bindings() -> bytes:
 )
 def test_messages_keep_their_bytes(name: str, made: Any) -> None:
     assert made().hex() == VECTORS[name].hex()
+
+
+def test_groups_of_older_routers_are_relayed_and_we_want_all() -> None:
+    theirs, user = VECTORS["groups"], groups.GroupGossip(Node(Network(), HOST1, ENTRY.uid).router)
+    assert user.on_broadcast(HOST2, theirs) == theirs
+    assert theirs[:1] + b"\1" == groups.ALL_GROUPS, "the same format, and the flag for everything"
 
 
 async def test_aegis_datagrams_keep_their_bytes() -> None:

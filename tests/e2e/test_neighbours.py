@@ -13,10 +13,12 @@ from host import netns
 from host.containers import is_container_port
 from host.links import links
 from lab.net import inside, run
-from lab.router import peer_name, socket_in, wait_until
+from lab.router import peer_name, socket_in, wait_until, weave
 from lab.traffic import ping
 from tests.clusters import Cluster, cluster, mesh_links
 from tests.e2e.test_fastdp import all_fast
+from weave_py.doctor.check import Host
+from weave_py.doctor.mesh import duplicate_addresses
 
 _ALL, _IPV4, _OUTGOING = 3, 0x0800, 4
 _ASK4, _ASK6 = b"\x08\x06", b"\x86\xdd"
@@ -181,3 +183,84 @@ def test_a_router_without_the_capability_reports_it() -> None:
         one, _, _ = three(made, deaf=(3,))
         assert "CAP_NET_BROADCAST" in made.routers[3].report()["Bindings"]["Problems"][0]
         assert ping(one, "10.32.0.3", count=1)
+
+
+def doctor_findings(made: Cluster, number: int) -> list[str]:
+    return [finding.what for finding in duplicate_addresses(Host(made.routers[number].report()))]
+
+
+@pytest.mark.slow
+def test_lasting_duplicates_are_findings_and_are_not_announced() -> None:
+    with cluster(fastdp=True) as made:
+        one, two, other = three(made)
+        beside = made.underlay.container(4)
+        weave(made.underlay.host(3), "attach", "10.32.0.44/12", beside)
+        remember_long(one)
+        assert ping(one, "10.32.0.2", count=1)
+        change(other, "add", "10.32.0.2")
+        change(beside, "add", "fd32::3")
+        assert doctor_findings(made, 3) == [], "a move looks the same at first"
+        wait_until("both are findings", lambda: len(doctor_findings(made, 3)) == 2, 60)
+        on_two, on_one = doctor_findings(made, 3)
+        assert "10.32.0.2" in on_two and peer_name(2) in on_two and peer_name(3) in on_two
+        assert "fd32::3" in on_one and peer_name(3) in on_one
+        assert mac_of(two) in cached(one, "10.32.0.2")
+        change(other, "del", "10.32.0.2")
+        change(beside, "del", "fd32::3")
+        wait_until("the findings end", lambda: not doctor_findings(made, 3), 30)
+
+
+def test_an_address_that_its_container_does_not_answer_for_stays_with_its_owner() -> None:
+    """A real server behind a direct-routing balancer; the balancer's host advertises no bindings."""
+    with cluster(fastdp=True) as made:
+        one, balancer, server = three(made, deaf=(2,))
+        remember_long(one)
+        shared = ("10.32.0.80", "fd32::80")
+        rules = (
+            "table arp quiet { chain in { type filter hook input priority 0; arp daddr ip 10.32.0.80 drop; }; }\n"
+            "table ip6 quiet { chain in { type filter hook input priority 0; ip6 daddr ff02::1:ff00:80 drop; }; }"
+        )
+        run(*inside(server, "nft", rules.replace("\n", "; ")))
+        for address in shared:
+            change(balancer, "add", address)
+            assert ping(one, address, count=1)
+            change(server, "add", address)
+        await_announcement(one, server, "10.32.0.81")
+        assert made.routers[3].report()["Bindings"]["Own"] == 3
+        assert all(mac_of(balancer) in cached(one, address) for address in shared)
+
+        run(*inside(server, "nft", "flush ruleset"))
+        await_bindings(made, 7)
+        await_announcement(one, server, "10.32.0.82")
+        assert all(mac_of(balancer) in cached(one, address) for address in shared), "two owners answer"
+
+
+def await_announcement(observer: str, container: str, address: str) -> None:
+    """Add an address and wait for its announcement, which follows those of all earlier addresses."""
+    put_in_cache(observer, address, "02:00:00:00:00:99")
+    change(container, "add", address)
+    wait_until(f"{address} is announced", lambda: mac_of(container) in cached(observer, address), 30)
+
+
+def test_a_lost_announcement_of_a_move_is_repeated() -> None:
+    with cluster(fastdp=True) as made:
+        one, two, other = three(made)
+        remember_long(one)
+        moving = ("10.32.0.77", "fd32::77")
+        for address in moving:
+            change(two, "add", address)
+            assert ping(one, address, count=1)
+        await_bindings(made, 8)
+        # Each rule drops the first announcement of its family.
+        rules = (
+            "table arp loss { chain in { type filter hook input priority 0; "
+            "arp saddr ip 10.32.0.77 numgen inc mod 1000 0 counter drop; }; }; "
+            "table ip6 loss { chain in { type filter hook input priority 0; "
+            "ip6 saddr fd32::77 ip6 daddr ff02::1 numgen inc mod 1000 0 counter drop; }; }"
+        )
+        run(*inside(one, "nft", rules))
+        for address in moving:
+            change(two, "del", address)
+            change(other, "add", address)
+        wait_until("both have moved", lambda: all(mac_of(other) in cached(one, address) for address in moving), 30)
+        assert run(*inside(one, "nft", "list ruleset")).count("counter packets 1 ") == 2

@@ -38,8 +38,8 @@ with atheris.instrument_imports(
     from mesh.password_rotation import PasswordRotation, decode_change
     from mesh.replication import Updates
     from mesh.topology import Topology
-    from overlay import bindings_wire
     from overlay.bindings import BindingTable
+    from overlay.bindings_wire import BindingCodec
     from overlay.frames import ipv4_header
     from overlay.icmp import frag_needed, packet_too_big
     from sleeve.datagram import DatagramError, PlainSession, SealedSession, decode_frames
@@ -196,14 +196,15 @@ def _view(data: bytes) -> None:
 
 
 def _bindings(data: bytes) -> None:
-    table = BindingTable(PeerName(1), lambda name: 0, lambda address, binding: None)
-    message = bindings_wire.decode(data)
-    for update in message.updates if isinstance(message, bindings_wire.Updates) else ():
-        table.merge(update)
-    bindings_wire.decode(bindings_wire.encode(bindings_wire.Updates(table.newer_than(()))))
-    for version in table.versions():
-        table.forget(version.host)
-    assert (len(table), table.digest) == (0, 0)
+    table, codec = BindingTable(PeerName(1)), BindingCodec()
+    message = codec.decode(PeerName(2), data)
+    updates = message.updates if isinstance(message, Updates) else []
+    for update in updates:
+        table.apply(update)
+    assert codec.decode(PeerName(2), codec.encode(Updates(updates))) == Updates(updates)
+    for origin in {update.version.origin for update in updates}:
+        table.drop(origin)
+    assert len(table) == 0
 
 
 def _template(data: bytes) -> None:

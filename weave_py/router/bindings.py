@@ -1,30 +1,54 @@
 """Advertises the IP and MAC addresses of this host's containers to the mesh, and announces addresses that move.
 
 1. `host.bridge_addresses` reports what changed on the bridge. For a pod, only addresses that its anti-spoofing filter
-   allows are advertised.
-2. A container's new address is announced for it, since containers that knew its former place would go on using that.
-3. `overlay.bindings_channel` exchanges the bindings with other hosts.
+   allows count.
+2. An address is advertised (`mesh.replication`) only if its container answers a probe for it. A real server behind a
+   direct-routing balancer has the shared address, but does not answer.
+3. A new address is announced, since containers that knew its former place would go on using that; but only if nobody
+   else in the whole network answers for it. So an announcement never takes traffic from another owner.
 """
 
 import asyncio
 import contextlib
 import logging
+import socket
+from collections import Counter
+from collections.abc import Collection
 from ipaddress import ip_address, ip_interface
+from typing import NamedTuple
 
 from fastdp import guard
 from host.announcement import announce_for
 from host.bridge_addresses import BridgeAddresses, Interface
 from host.errors import HostError
+from host.owners import find_owners
 from host.rtnetlink import Rtnetlink
-from mesh.names import PeerName, format_peer_name
+from mesh.names import format_peer_name, peer_label
+from mesh.replication import Replica
 from mesh.tcp import MeshService
-from overlay.bindings import Binding, BindingTable
-from overlay.bindings_channel import CHANNEL, BindingChannel
+from overlay.bindings import BindingTable
+from overlay.bindings_wire import CHANNEL, BindingCodec
 from weave_py.router.takeover import CONNECTIONS_FIRST_S
 
 # A container's start brings dozens of notifications, and its runtime waits meanwhile.
 _SETTLE_S = 0.1
+# The interval of attempts after an error, and of probes for addresses that got no answer or are duplicates.
 _RETRY_S = 5.0
+# The wait for answers from this host's containers, and from the whole network.
+_LOCAL_WAIT_S, _NETWORK_WAIT_S = 0.05, 0.3
+# An address that had another place within the first time is announced three times at the second interval, in case
+# frames are lost. After that the containers' neighbour timers have run out (`host.sysctl`).
+_MOVED_S, _REPEAT_S, _ANNOUNCEMENTS = 60.0, 3.0, 3
+# A duplicate that is younger may be a move.
+_LASTING_S = 15.0
+
+
+class _Claim(NamedTuple):
+    """An address of a container, or of the bridge itself, with the index of its port or of the bridge."""
+
+    port: int
+    address: bytes
+    mac: bytes
 
 
 class Bindings:
@@ -35,115 +59,181 @@ class Bindings:
         self._mesh = mesh
         self._log = log
         self._loop = asyncio.get_running_loop()
-        self.table = BindingTable(mesh.router.ourself, self._uid_of, self._changed)
-        self._channel = BindingChannel(self.table, self._loop.call_later, lambda: len(mesh.topology))
-        self._unannounced: set[bytes] = set()
-        # Our addresses that another host claims, too.
-        self._shared: set[bytes] = set()
-        self._due = asyncio.Event()
-        self._problems: dict[str, str] = {}
-
-    def start(self) -> None:
-        """Join the gossip."""
-        self._channel.speak(self._mesh.router.open_channel(CHANNEL, self._channel, digest=True))
+        self.table = BindingTable(mesh.router.ourself, self._changed)
+        self.replica = Replica(CHANNEL, mesh.router.open_channel, BindingCodec(), self.table)
+        # The claims whose containers have answered, and the addresses that several of them have.
+        self._verified: set[_Claim] = set()
+        self._local_duplicates: set[bytes] = set()
+        # Since when an address has been a duplicate; when it was withdrawn, the oldest first.
+        self._duplicates: dict[bytes, float] = {}
+        self._withdrawn: dict[bytes, float] = {}
+        # For each address to be announced: when, and how many times.
+        self._announcements: dict[bytes, tuple[float, int]] = {}
+        self._scan_due, self._announcement_due = asyncio.Event(), asyncio.Event()
+        self._problem = ""
 
     async def follow(self) -> None:
-        """Follow this host's addresses and write the mesh's, until cancelled."""
+        """Advertise and announce this host's addresses, until cancelled."""
         await asyncio.sleep(CONNECTIONS_FIRST_S)
-        await asyncio.gather(self._tell(), self._answer())
+        await asyncio.gather(self._advertise_addresses(), self._announce_addresses())
 
     def document(self) -> dict[str, object]:
         """The report's object `Bindings`."""
-        contested = {str(ip_address(address)): hosts for address, hosts in self.table.contested().items()}
+        claims = {address: sorted(self.table.claims(address)) for address in self._duplicates}
+        nickname = self._mesh.topology.nickname
         return {
             "Own": len(self.table.own()),
             "Known": len(self.table),
-            "Contested": {address: sorted(map(format_peer_name, hosts)) for address, hosts in contested.items()},
-            "Problems": sorted(self._problems.values()),
+            "Contested": {
+                str(ip_address(address)): list(map(format_peer_name, hosts))
+                for address, hosts in claims.items()
+                if len(hosts) > 1
+            },
+            "Duplicates": {
+                str(ip_address(address)): [peer_label(host, nickname(host)) for host in claims[address]]
+                for address in self.lasting_duplicates()
+            },
+            "Problems": [self._problem] if self._problem else [],
         }
 
-    def _uid_of(self, name: PeerName) -> int | None:
-        entry = self._mesh.topology.get(name)
-        return None if entry is None else entry.uid
+    def lasting_duplicates(self) -> list[bytes]:
+        """The addresses that several containers, of this host or of several, have had for longer than a move takes."""
+        return [address for address, since in self._duplicates.items() if self._loop.time() - since >= _LASTING_S]
 
-    def _complain(self, effect: str, error: Exception) -> None:
-        if effect not in self._problems:
-            self._log.warning("%s: %s", effect, error)
-        self._problems[effect] = f"{effect}: {error}"
+    def _report_problem(self, error: Exception) -> None:
+        problem = f"addresses of this host's containers are neither announced nor checked for duplicates: {error}"
+        if not self._problem:
+            self._log.warning("%s", problem)
+        self._problem = problem
 
-    # --- this host's addresses ---
+    def _changed(self, address: bytes) -> None:
+        now, claims = self._loop.time(), self.table.claims(address)
+        if len(claims) > 1 or address in self._local_duplicates:
+            if address not in self._duplicates:
+                self._duplicates[address] = now
+                self._scan_due.set()
+        elif self._duplicates.pop(address, None) is not None:
+            # Containers may have learned the other owner meanwhile.
+            self._plan_announcement(address, _ANNOUNCEMENTS)
+        if not claims:
+            self._withdrawn.pop(address, None)
+            self._withdrawn[address] = now
+            while now - self._withdrawn[oldest := next(iter(self._withdrawn))] > _MOVED_S:
+                del self._withdrawn[oldest]
 
-    async def _tell(self) -> None:
-        effect = "other hosts must ask for this host's addresses by ARP and neighbour discovery"
+    # --- advertising ---
+
+    async def _advertise_addresses(self) -> None:
         try:
             addresses = BridgeAddresses(self._bridge)
         except HostError as error:
-            self._complain(effect, error)
+            self._report_problem(error)
             return
-        interfaces: dict[int, Interface] = {}
+        interfaces: dict[int, Interface | None] = {}
         # What is there at the start has not moved.
         first = True
         with contextlib.closing(addresses):
             while True:
+                self._scan_due.clear()
                 try:
-                    changes = await asyncio.to_thread(_look, addresses)
+                    interfaces |= await asyncio.to_thread(_scan, addresses)
+                    interfaces = {port: found for port, found in interfaces.items() if found is not None}
+                    claims = {
+                        _Claim(port, address, found.mac)
+                        for port, found in interfaces.items()
+                        if found is not None
+                        for address in found.addresses
+                    }
+                    await self._verify_claims(claims, addresses.index, announce=not first)
                 except OSError as error:
-                    self._complain(effect, error)
-                    self._channel.tell({})
+                    self._report_problem(error)
+                    self._publish(set())
                     interfaces, first, addresses.index = {}, True, None
                     await asyncio.sleep(_RETRY_S)
                     continue
-                self._problems.pop(effect, None)
-                for index, interface in changes.items():
-                    former = interfaces.pop(index, None)
-                    if interface is not None:
-                        interfaces[index] = interface
-                        if not first and index != addresses.index:
-                            self._announce_soon(_new_addresses(former, interface))
-                first = False
-                self._channel.tell({address: mac for mac, held in interfaces.values() for address in held})
-                await self._readable(addresses.fileno())
+                self._problem, first = "", False
+                in_doubt = claims != self._verified or not self._duplicates.keys().isdisjoint(self.table.own())
+                self._loop.add_reader(addresses.fileno(), self._scan_due.set)
+                try:
+                    await _wait(self._scan_due, _RETRY_S if in_doubt else None)
+                finally:
+                    self._loop.remove_reader(addresses.fileno())
                 await asyncio.sleep(_SETTLE_S)
 
-    async def _readable(self, descriptor: int) -> None:
-        readable = asyncio.Event()
-        self._loop.add_reader(descriptor, readable.set)
-        try:
-            await readable.wait()
-        finally:
-            self._loop.remove_reader(descriptor)
+    async def _verify_claims(self, claims: set[_Claim], bridge: int | None, *, announce: bool) -> None:
+        """Probe new, unanswered and duplicate addresses, and publish those that are answered. Raises OSError."""
+        probed = {
+            claim
+            for claim in claims
+            if claim.port != bridge and (claim not in self._verified or claim.address in self._duplicates)
+        }
+        answered = await asyncio.to_thread(_probe_ports, self._bridge, probed) if probed else set()
+        new, former = answered - self._verified, set(self.table.own())
+        self._publish((claims - probed) | answered)
+        for _, address, _ in new if announce else ():
+            moved = address in former or address in self._withdrawn
+            self._plan_announcement(address, _ANNOUNCEMENTS if moved else 1)
 
-    def _announce_soon(self, addresses: set[bytes]) -> None:
-        self._unannounced |= addresses
-        self._due.set()
+    def _publish(self, verified: set[_Claim]) -> None:
+        owners = Counter(address for address, _ in {(claim.address, claim.mac) for claim in verified})
+        former, self._local_duplicates = self._local_duplicates, {each for each, count in owners.items() if count > 1}
+        self._verified = verified
+        if changes := self.table.set_own({claim.address: claim.mac for claim in sorted(verified)}):
+            self.replica.publish(changes)
+        for address in former ^ self._local_duplicates:
+            self._changed(address)
 
-    # --- the mesh's addresses ---
+    # --- announcing ---
 
-    def _changed(self, address: bytes, binding: Binding | None) -> None:
-        self._due.set()
-        if binding is None and address in self.table.own():
-            self._shared.add(address)
-        elif address in self._shared:
-            # Containers may have learned the other host's meanwhile.
-            self._shared.remove(address)
-            self._unannounced.add(address)
+    def _plan_announcement(self, address: bytes, times: int) -> None:
+        if address in self.table.own():
+            self._announcements[address] = self._loop.time(), times
+            self._announcement_due.set()
 
-    async def _answer(self) -> None:
+    async def _announce_addresses(self) -> None:
         while True:
-            await self._due.wait()
-            self._due.clear()
-            await self._announce()
+            next_at = min((at for at, _ in self._announcements.values()), default=None)
+            await _wait(self._announcement_due, None if next_at is None else next_at - self._loop.time())
+            self._announcement_due.clear()
+            now, own = self._loop.time(), self.table.own()
+            due = {address: times for address, (at, times) in self._announcements.items() if at <= now}
+            for address, times in due.items():
+                del self._announcements[address]
+                if times > 1:
+                    self._announcements[address] = now + _REPEAT_S, times - 1
+            if macs := {each: own[each] for each in due if each in own and each not in self._duplicates}:
+                try:
+                    await asyncio.to_thread(_announce_sole_owners, self._bridge, macs)
+                except OSError as error:
+                    self._log.warning("unable to announce new addresses on %s: %s", self._bridge, error)
 
-    async def _announce(self) -> None:
-        addresses, self._unannounced, own = self._unannounced, set(), self.table.own()
-        if moved := [(own[address], ip_interface(address)) for address in addresses if address in own]:
-            try:
-                await asyncio.to_thread(announce_for, self._bridge, moved)
-            except OSError as error:
-                self._log.warning("unable to announce new addresses on %s: %s", self._bridge, error)
+
+async def _wait(event: asyncio.Event, timeout: float | None) -> None:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout):
+            await event.wait()
 
 
-def _look(addresses: BridgeAddresses) -> dict[int, Interface | None]:
+def _probe_ports(bridge: str, claims: Collection[_Claim]) -> set[_Claim]:
+    """The claims whose containers answer a probe that is sent to their ports alone. Raises OSError."""
+    probes = []
+    for claim in claims:
+        # The port may be gone already; a notification then follows.
+        with contextlib.suppress(OSError):
+            probes.append((socket.if_indextoname(claim.port), claim.address))
+    answers = find_owners(bridge, probes, _LOCAL_WAIT_S, {(claim.address, claim.mac) for claim in claims})
+    return {claim for claim in claims if (claim.address, claim.mac) in answers}
+
+
+def _announce_sole_owners(bridge: str, macs: dict[bytes, bytes]) -> None:
+    """Announce the addresses for which only these MAC addresses answer in the whole network. Raises OSError."""
+    answers = find_owners(bridge, [(bridge, address) for address in macs], _NETWORK_WAIT_S)
+    owners = Counter(address for address, _ in answers)
+    sole = [(address, mac) for address, mac in macs.items() if (address, mac) in answers and owners[address] == 1]
+    announce_for(bridge, [(mac, ip_interface(address)) for address, mac in sole])
+
+
+def _scan(addresses: BridgeAddresses) -> dict[int, Interface | None]:
     """The changes on the bridge. Raises OSError."""
     changes = addresses.changes()
     with Rtnetlink() as host:
@@ -171,7 +261,3 @@ def _permitted(port: int, interface: Interface) -> Interface | None:
     own = {address.packed for address in allowed.addresses}
     kept = tuple(address for address in interface.addresses if address in own)
     return Interface(interface.mac, kept) if interface.mac == allowed.mac else None
-
-
-def _new_addresses(former: Interface | None, now: Interface) -> set[bytes]:
-    return set(now.addresses).difference(former.addresses if former is not None and former.mac == now.mac else ())

@@ -164,7 +164,7 @@ class Daemon:
             # Resolve names only now, so that a slow resolver does not delay the start.
             work = (self._expire(), self.parts.peers.follow(), self.exposure.watch(), systemd.show_life(),
                     self._clean_up(ports.mtu), self._doctor.follow(), self.parts.bridge.follow(), Heap().follow(),
-                    self.parts.groups.follow(), self.parts.bindings.follow(), *self.parts.view.work())  # fmt: skip
+                    self.parts.bindings.follow(), *self.parts.view.work())  # fmt: skip
             tasks = [loop.create_task(one) for one in (*work, self.parts.services.follow())]
             if ports.left is not None:
                 remove = partial(remove_devices, self._settings.bridge)
@@ -243,7 +243,7 @@ class Daemon:
         shape = Shape(settings.bridge, format_peer_name(name), ports.mtu, floods)
         bridge = BridgeWatch(shape, self.exposure, log)
         view = view_of(settings, self._store, service, sleeve, fast, services, self._doctor.report, log)
-        gossip = groups.GroupGossip(service)
+        gossip = groups.GroupGossip(service.router)
         bindings = Bindings(settings.bridge, service, log)
         self._parts = _Parts(
             service, sleeve, fast, frames, port, agreement, services, bridge, peers, view, gossip, bindings,
@@ -311,7 +311,6 @@ class Daemon:
 
     def _peer_gone(self, name: PeerName) -> None:
         self.parts.frames.macs.forget_peer(name)
-        self.parts.bindings.table.forget(name)
         self.parts.services.peer_gone(name)
 
     def _has_ring(self) -> bool:
@@ -334,8 +333,6 @@ class Daemon:
         parts.service.router.listen(parts.agreement.neighbour_said)
         parts.agreement.start(parts.service.channel(AgreementGossip.CHANNEL, parts.agreement))
         self._rotation.start(parts.service.channel(PasswordRotation.CHANNEL, self._rotation))
-        parts.groups.start(parts.service.channel(groups.CHANNEL, parts.groups))
-        parts.bindings.start()
         self._log.info("Sniffing traffic on %s (via tap)", TAP_NAME)
         api = server.Api(self)
         if settings.socket_path:
@@ -411,10 +408,9 @@ class Daemon:
         self._log.info("Listening for HTTP control messages and CNI on %s", path)
 
     async def _expire(self) -> None:
-        """Forget old bindings and MAC addresses."""
+        """Forget old MAC addresses."""
         while True:
             await asyncio.sleep(until_beat(_EXPIRY_INTERVAL_S, time.time()))
-            self.parts.bindings.table.expire()
             self.parts.frames.macs.expire(asyncio.get_running_loop().time())
 
     async def _close(self) -> None:
@@ -484,7 +480,8 @@ class Daemon:
 
     def _symptoms(self) -> object:
         router = self.parts.service.router
-        return router.termination_count, router.maker.targets, dict(router.guards), self.parts.agreement.differing()
+        differences = self.parts.agreement.differing(), self.parts.bindings.lasting_duplicates()
+        return router.termination_count, router.maker.targets, dict(router.guards), differences
 
     def _host(self) -> Host:
         """The inputs of the doctor's checks."""
@@ -513,7 +510,9 @@ class Daemon:
     def _holding(self) -> dict[str, Digest]:
         """Our digests, to compare with those of peers."""
         topology = self.parts.service.topology
-        return {"topology": Digest(topology.digest, len(topology)), **self.parts.services.holding()}
+        replicas = {"bindings": self.parts.bindings.replica, "view": self.parts.view.replica}
+        summaries = {name: Digest(*replica.summary()) for name, replica in replicas.items() if replica is not None}
+        return {"topology": Digest(topology.digest, len(topology)), **self.parts.services.holding(), **summaries}
 
     def _theirs(self, message: bytes) -> Digest | None:
         """The digests in a neighbour's gossip."""

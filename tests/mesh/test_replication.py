@@ -1,0 +1,272 @@
+"""Bindings, the view and the advertisement of groups converge among simulated routers, whatever is lost."""
+
+from random import Random
+
+import pytest
+
+from mesh import router as mesh_router
+from mesh.membership import REPLICATION_EXTENSION
+from mesh.messages import Tag, decode_gossip, decode_gossip_unicast
+from mesh.names import PeerName
+from mesh.replication import Replica
+from overlay import bindings_wire
+from overlay.bindings import BindingTable
+from tests.mesh.sim import Network
+from tests.overlay.fakes import mac
+from weave_py.router import groups
+from weave_py.view import wire
+from weave_py.view.codec import ViewCodec
+from weave_py.view.entries import Entries
+
+# One heartbeat, and the delays of some hops.
+REPAIR_S = 40
+CHANNELS = (bindings_wire.CHANNEL, wire.CHANNEL, groups.CHANNEL, "mixed")
+
+
+class Host:
+    """A router of this release."""
+
+    def __init__(self, router, clock):
+        name = router.ourself
+        self.table, self.entries = BindingTable(name), Entries(name, router.topology.ourself.uid, clock.now)
+        self.bindings = Replica(bindings_wire.CHANNEL, router.open_channel, bindings_wire.BindingCodec(), self.table)
+        self.view = Replica(wire.CHANNEL, router.open_channel, ViewCodec(name), self.entries)
+        groups.GroupGossip(router)
+        self._time = 0
+
+    def change(self, rng):
+        macs = {bytes((10, self.table.ourself, 0, rng.randrange(5))): mac(rng.randrange(1, 99)) for _ in range(3)}
+        if changes := self.table.set_own(macs):
+            self.bindings.publish(changes)
+        self.entries.renew({f"pod:{rng.randrange(5)}": (rng.random(),) for _ in range(3)})
+        self._time += 1000
+        self.view.publish(self.entries.news(self._time, 0))
+
+
+class Listener:
+    """A user of a channel on an older router, which records what it receives."""
+
+    def __init__(self):
+        self.received = []
+
+    def on_unicast(self, sender, message):
+        self.received.append((sender, message))
+
+    def on_broadcast(self, source, message):
+        self.on_unicast(source, message)
+        return message
+
+    def on_gossip(self, message):
+        return None
+
+    def gossip(self):
+        return None
+
+
+class Mesh:
+    """Routers on fixed links. `loss` is the share of the replicated channels' messages that a receiver drops."""
+
+    def __init__(self, monkeypatch, links, older=(), seed=1):
+        self.network, self.rng, self.links, self.loss = Network(seed), Random(seed), links, 0.0
+        self.run, self.hosts, self.messages, self._monkeypatch = self.network.clock.run, {}, 0, monkeypatch
+        for number in sorted({number for link in links for number in link}):
+            self.start(number, older=number in older)
+        self.run(15)
+
+    def start(self, number, *, older=False):
+        """Start or restart a router. An older one relays the channels without using them."""
+        nodes = self.network.nodes
+        if number in nodes:
+            nodes[number].die()
+        router = self.network.add(number, discovery=False, conn_limit=0).router
+        self.hosts.pop(number, None)
+        if older:
+            router._handshake = self._without_extension(router._handshake)
+        else:
+            self.hosts[number] = Host(router, self.network.clock)
+        router.message = self._lossy(router.message)
+        others = (sum(link) - number for link in self.links if number in link)
+        nodes[number].connect(nodes[other] for other in others if other in nodes)
+
+    def _without_extension(self, handshake):
+        def make(*arguments):
+            with self._monkeypatch.context() as patch:
+                others = [name for name in mesh_router._EXTENSIONS if name != REPLICATION_EXTENSION]
+                patch.setattr(mesh_router, "_EXTENSIONS", others)
+                return handshake(*arguments)
+
+        return make
+
+    def _lossy(self, receive):
+        def message(connection, tag, payload):
+            decode = decode_gossip_unicast if tag == Tag.GOSSIP_UNICAST else decode_gossip
+            if Tag.GOSSIP <= tag <= Tag.GOSSIP_BROADCAST and decode(payload)[0] in CHANNELS:
+                self.messages += 1
+                if self.rng.random() < self.loss:
+                    return
+            receive(connection, tag, payload)
+
+        return message
+
+    def listen(self, number, channel):
+        listener = Listener()
+        listener.channel = self.network.nodes[number].router.open_channel(channel, listener)
+        return listener
+
+    def change_all(self):
+        for host in self.hosts.values():
+            host.change(self.rng)
+
+    def converged(self):
+        """Whether each router holds exactly the present states of all that have one."""
+        hosts = self.hosts
+        addresses = sum(len(host.table.own()) for host in hosts.values())
+        return len({(host.bindings.summary(), host.view.summary()) for host in hosts.values()}) == 1 and all(
+            len(host.table) == addresses
+            and all(host.table.whole(name) == other.table.own() for name, other in hosts.items())
+            and {name: entry.parts for name, entry in host.entries.others.items()}
+            == {name: other.entries.own for name, other in hosts.items() if other is not host and other.entries.own}
+            for host in hosts.values()
+        )
+
+
+def chain(count):
+    return [(number, number + 1) for number in range(1, count)]
+
+
+def star(count):
+    return [(1, number) for number in range(2, count + 1)]
+
+
+def full(count):
+    return [(one, other) for other in range(1, count + 1) for one in range(1, other)]
+
+
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("links", [chain(6), star(6), full(6)], ids=["chain", "star", "full"])
+@pytest.mark.parametrize("downgrades", [0.0, 0.4])
+def test_state_converges_after_loss_restarts_and_downgrades(monkeypatch, seed, links, downgrades):
+    mesh = Mesh(monkeypatch, links, seed=seed)
+    for _ in range(4):
+        mesh.loss = mesh.rng.choice((0.3, 1.0))
+        for _ in range(20):
+            number = mesh.rng.randrange(1, 7)
+            if mesh.rng.random() < 0.15:
+                mesh.start(number, older=number < 5 and mesh.rng.random() < downgrades)
+            elif number in mesh.hosts:
+                mesh.hosts[number].change(mesh.rng)
+            mesh.run(mesh.rng.uniform(0, 5))
+        assert mesh.run(120, mesh.network.agree)
+        mesh.loss = 0.0
+        assert mesh.run(REPAIR_S, mesh.converged)
+
+
+@pytest.mark.parametrize("count", [3, 24, 26, 60])
+def test_an_update_that_all_have_missed_is_repaired_at_every_size(monkeypatch, count):
+    mesh = Mesh(monkeypatch, [*chain(count), *star(count)[1:]])
+    mesh.change_all()
+    assert mesh.run(5, mesh.converged)
+    mesh.loss = 1.0
+    mesh.hosts[count].change(mesh.rng)
+    mesh.run(1)
+    mesh.loss = 0.0
+    assert not mesh.converged()
+    assert mesh.run(REPAIR_S + 5, mesh.converged, check=1.0)
+
+
+def test_repair_passes_a_relay_that_drops_repeated_gossip(monkeypatch):
+    """The relay has seen both digests, and the messages that followed them were lost."""
+    mesh = Mesh(monkeypatch, chain(3), older={2})
+    receiver = mesh.hosts[3]
+    with monkeypatch.context() as patch:
+        for replica in (receiver.bindings, receiver.view):
+            patch.setattr(replica, "_merge", lambda sender, update: None)
+        mesh.change_all()
+        mesh.run(200)
+    assert not mesh.converged()
+    assert mesh.run(REPAIR_S, mesh.converged)
+
+
+@pytest.mark.parametrize("older", [(), (3,)])
+def test_a_restarted_router_and_its_peers_converge_within_seconds(monkeypatch, older):
+    mesh = Mesh(monkeypatch, chain(5), older)
+    mesh.change_all()
+    mesh.run(16)
+    mesh.start(5)
+    mesh.hosts[5].change(mesh.rng)
+    assert mesh.run(8, mesh.converged)
+
+
+def test_state_ends_with_a_partition_and_returns_after_it(monkeypatch):
+    mesh = Mesh(monkeypatch, full(4))
+    mesh.change_all()
+    mesh.run(1)
+    mesh.network.partition((1, 2), (3, 4))
+    mesh.run(120)
+    assert mesh.hosts[1].entries.others.keys() == {2} and not mesh.hosts[1].table.whole(PeerName(3))
+    mesh.change_all()
+    mesh.network.partition()
+    assert mesh.run(60, mesh.network.agree)
+    assert mesh.run(5, mesh.converged)
+
+
+def test_the_summary_shows_a_missing_update_but_not_a_change(monkeypatch):
+    mesh = Mesh(monkeypatch, chain(2))
+    mesh.change_all()
+    mesh.run(1)
+    origin, copy = mesh.hosts.values()
+    before = copy.view.summary()
+    for loss in (0.0, 1.0, 0.0):
+        assert origin.view.summary() == copy.view.summary() == before
+        mesh.loss = loss
+        origin.change(mesh.rng)
+        mesh.run(0.1)
+    assert copy.view.summary()[1] == 1
+    assert mesh.run(1, mesh.converged)
+
+
+def test_an_idle_mesh_sends_only_digests(monkeypatch):
+    mesh = Mesh(monkeypatch, chain(2))
+    mesh.change_all()
+    mesh.run(20)
+    mesh.messages = 0
+    mesh.run(300)
+    assert mesh.messages == 10 * 2 * 2, "a digest for each heartbeat, router and channel"
+
+
+def test_a_pruning_router_learns_that_we_want_all_groups(monkeypatch):
+    """It is no neighbour of ours, and gets the advertisement after either restart and after any loss."""
+    mesh = Mesh(monkeypatch, chain(4), older={1})
+    advertisement = (4, b"\1\1")
+    mesh.run(16)
+    mesh.start(1, older=True)
+    older = mesh.listen(1, groups.CHANNEL)
+    assert mesh.run(6, lambda: advertisement in older.received)
+    older.received.clear()
+    mesh.start(4)
+    assert mesh.run(6, lambda: advertisement in older.received)
+    mesh.loss = 1.0
+    mesh.start(4)
+    mesh.run(200)
+    older.received.clear()
+    mesh.loss = 0.0
+    assert mesh.run(61, lambda: advertisement in older.received)
+
+
+def test_the_view_is_exchanged_with_a_router_that_has_no_digests(monkeypatch):
+    """Such a router requests a state after it sees a version that it lacks, and answers for itself only."""
+    mesh = Mesh(monkeypatch, chain(2), older={1})
+    mesh.change_all()
+    older, host = mesh.listen(1, wire.CHANNEL), mesh.hosts[2]
+    mesh.run(1)
+    older.received.clear()
+    mesh.run(30)
+    messages = [wire.decode(message) for _, message in older.received]
+    assert [(each.base, each.version) for each in messages if isinstance(each, wire.News)] == [(1, 1)]
+    assert any(isinstance(each, wire.Want) for each in messages)
+    older.channel.unicast(PeerName(2), wire.encode(wire.Want()))
+    run = mesh.network.nodes[1].router.topology.ourself.uid
+    older.channel.unicast(PeerName(2), wire.encode(wire.News(run, 0, 5, 1.0, {"a": (1,)})))
+    mesh.run(1)
+    assert wire.decode(older.received[-1][1]).changed == host.entries.own
+    assert host.entries.others[1].parts == {"a": (1,)}
