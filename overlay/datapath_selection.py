@@ -209,7 +209,7 @@ class DataPathConnection:
         if not self._stopped and self.slots[index].on_hold == health:
             slot = self.slots[index]
             slot.on_hold = not health
-            if not health and slot.forwarder is not None and not slot.forwarder.in_kernel:
+            if not health and slot.forwarder is not None and slot.name != "fastdp":
                 # The kernel's data path writes its own line.
                 self._switch.log.info("overlay_switch ->[%s] %s %s", self.label, slot.name, slot.forwarder.reason)
             self._choose()
