@@ -67,6 +67,7 @@ _CLOSED = "to_mesh_ports"
 _GROUPS = {4: "224.0.0.0/4", 6: "ff00::/8"}
 _LOOPBACK = "127.0.0.1"
 _DNS_PORT = 53
+_UNEXPOSED = "{} is not exposed"
 
 
 class Rule(NamedTuple):
@@ -188,7 +189,7 @@ def _input(plan: Plan) -> Iterator[Rule]:
         yield Rule(f"names, {protocol.name.lower()}", (inside, *names, accept()))
     for net in plan.networks():
         yield Rule(f"from {net}", (inside, ip_source(str(net)), accept()))
-    yield Rule(f"{quiet.network} is not exposed", (inside, ip_source(str(quiet.network)), drop()))
+    yield Rule(_UNEXPOSED.format(quiet.network), (inside, ip_source(str(quiet.network)), drop()))
 
 
 def _forward(plan: Plan) -> Iterator[Rule]:
@@ -338,6 +339,14 @@ class Rules:
             forward_chain.ensure(accepts(plan), ipv6=bool(plan.exposed6))
         except (NftError, OSError) as error:
             raise HostError(f"unable to write the packet rules: {error}") from error
+
+
+def is_unexposed(network: IPv4Network) -> bool:
+    """Whether the rules in the kernel allow this network only to query names. Raises HostError."""
+    try:
+        return any(rule.comment == _UNEXPOSED.format(network) for rule in readback.rules(TABLE, INPUT))
+    except (NftError, OSError) as error:
+        raise HostError(f"unable to read the packet rules: {error}") from error
 
 
 def remove() -> list[str]:

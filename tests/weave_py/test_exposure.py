@@ -155,9 +155,12 @@ def test_the_bridge_of_docker_may_come_later(place: Place) -> None:
 
 
 def test_an_address_for_names_is_no_exposure(tmp_path: Path) -> None:
-    """Names are served on it over a restart; exposed and hidden again, it stays for them."""
+    """Names are served on it over a restart and a loss of the state; exposed and hidden again, it stays for them."""
 
     async def life(steps: str) -> None:
+        if "lose" in steps:
+            for path in tmp_path.glob("weave*"):
+                path.unlink()
         store = Store(str(tmp_path / "weave"))
         exposure = Exposure(Plan("weave"), store, logging.getLogger("test"))
         await exposure.start()
@@ -186,7 +189,7 @@ def test_an_address_for_names_is_no_exposure(tmp_path: Path) -> None:
 
     with namespace() as host:
         within(host, lambda: ensure_bridge("weave", "00:00:00:00:00:01", 1400))
-        for steps in ("serve", "", "expose", "", "withdraw", ""):
+        for steps in ("serve", "", "expose", "", "withdraw", "", "lose", ""):
             within(host, lambda steps=steps: asyncio.run(life(steps)))  # type: ignore[misc]
 
 

@@ -19,7 +19,7 @@ from host import expose as host_expose
 from host.bridge import pin_mac
 from host.changes import HostChanges
 from host.errors import HostError
-from host.rules import DockerBridge, Plan, Rules
+from host.rules import DockerBridge, Plan, Rules, is_unexposed
 from ipam.inet6 import Families
 from mesh.scheduler import until_beat
 from weave_py.api import listeners
@@ -132,9 +132,10 @@ class Exposure:
 
     def _restore(self) -> None:
         bridge = self._rules.plan.bridge
-        names = self._names()
         stored = {IPv4Interface(row.cidr): row.masquerade for row in self._store.exposed()}
-        found = {address: True for address in host_expose.on_bridge(bridge) if address != names}
+        present = host_expose.on_bridge(bridge)
+        names = self._names() or self._recover_names_address([each for each in present if each not in stored])
+        found = {address: True for address in present if address != names}
         self.found = tuple(address for address in found if address not in stored)
         exposed = {**found, **stored}
         six = exposure6.kept(bridge, exposed)
@@ -146,6 +147,13 @@ class Exposure:
         finally:
             for address in [*stored, *([] if names is None else [names])]:
                 host_expose.add_address(bridge, address)
+
+    def _recover_names_address(self, unknown: Sequence[IPv4Interface]) -> IPv4Interface | None:
+        """After a loss of the state, the rules of the previous run show which address only served names."""
+        address = next((each for each in unknown if is_unexposed(each.network)), None)
+        if address is not None:
+            self._store.set_flag(_NAMES, str(address))
+        return address
 
     # --- requests ---
 
