@@ -18,7 +18,7 @@ from mesh.messages import Tag, encode_gossip
 from mesh.names import UNKNOWN, PeerName
 from mesh.shortids import SHORT_IDS
 from mesh.topology import Merge
-from mesh.topology_gossip import TOPOLOGY_CHANNEL
+from mesh.topology_gossip import RELAY_WAIT, TOPOLOGY_CHANNEL
 from mesh.topology_wire import Described, encode_messages, encode_pair, encode_stream
 from tests.mesh.sim import Network, Node, address_of
 
@@ -27,6 +27,7 @@ _MODEL = cast(Connection, SimpleNamespace(name=UNKNOWN, speaks_summaries=False))
 _OWN_CHANGE = Merge(frozenset(), frozenset(), our_version_bumped=True, short_id_lost=False)
 # Entries that arrive within this time share a message.
 _STEP_S = 0.1
+_SETTLING_S = 60.0
 
 
 class ModelledMesh:
@@ -43,7 +44,7 @@ class ModelledMesh:
         self._last_arrival = 0.0
         self._refill(list(self._links))
         self._announce()
-        network.clock.run(network.timing.flap_window)
+        network.clock.run(_SETTLING_S)
         self.metered = network.add_as(MeteredNode, count, **options)
         self.metered.connect(self._neighbours.values())
 
@@ -124,15 +125,16 @@ class ModelledMesh:
     def _announce(self) -> None:
         """Send each neighbour the entries that it lacks."""
         network, timing = self._network, self._network.timing
+        gather_s = min(timing.announce_delay + len(self._links) * timing.announce_delay_per_peer, timing.announce_max)
         # Notice, request and answer.
-        hop_s = timing.request_delay + 3 * network.base_latency
+        hop_s = 3 * network.base_latency
         for node in self._neighbours.values():
             batches: dict[int, list[bytes]] = defaultdict(list)
             for number, hops in self._distances(node.number):
                 known = node.router.topology.get(PeerName(number))
                 if known is None or number in self._neighbours or known.version < self._versions[number]:
-                    relays = (network.rng.uniform(timing.relay_prompt, timing.relay_delay) for _ in range(hops - 1))
-                    delay = timing.announce_delay + (hops - 1) * hop_s + sum(relays)
+                    relays = (network.rng.uniform(0, gather_s * RELAY_WAIT) for _ in range(hops - 1))
+                    delay = gather_s + (hops - 1) * hop_s + sum(relays)
                     batches[round(delay / _STEP_S)].append(self._entry(number))
             for steps, entries in batches.items():
                 network.clock.call_later(steps * _STEP_S, partial(_deliver, node, entries))

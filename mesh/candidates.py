@@ -70,19 +70,24 @@ class Candidates:
         bound = (self._config.mesh_degree or 0) * self._limits.degree_slack
         return self.degree(name) < bound - _SPARE
 
-    def waits_for(self, name: PeerName, *, young: bool) -> bool:
-        """Whether this peer should dial us: it is newer in the mesh or, if both are new, its name is lower.
+    def dials_first(self, name: PeerName) -> bool:
+        """Whether we dial this peer rather than wait for it: we are newer in the mesh, or our name is lower.
 
-        In a `young` mesh entries lag behind the links: each of two peers would take the other for newer, and wait.
+        The rule holds for at least one of two routers, however far their entries lag behind their links.
         """
-        ours, theirs = len(self._connections), self.degree(name)
-        if max(ours, theirs) > 2 * min(ours, theirs) + 2 and not (young and theirs < ours):
-            return theirs < ours
-        return name < self._topology.ourself.name
+        return self._topology.ourself.name < name or _is_newer(len(self._connections), self.degree(name))
+
+    def is_newcomer(self, name: PeerName) -> bool:
+        """Whether this peer is newer in the mesh than we are, so that it is about to dial us."""
+        return _is_newer(self.degree(name), len(self._connections))
 
     def hosts(self, names: set[PeerName]) -> dict[str, PeerName]:
         """These peers by host."""
         return {host_of(address): name for name, address in self.addresses(names)}
+
+
+def _is_newer(links: int, other_links: int) -> bool:
+    return 2 * links + 2 < other_links
 
 
 def host_of(address: str) -> str:

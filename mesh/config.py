@@ -52,37 +52,16 @@ class Timing(NamedTuple):
 
     heartbeat: float = 30.0
     read_timeout: float = 60.0
-    # The longest silence that a peer may announce, and the time after which the kernel ends a stream without answers.
-    hold_time_max: float = 600.0
+    # The kernel ends a stream after this time without an acknowledgement.
     keepalive_timeout: float = 90.0
     # How often a router gossips all its state. Counted from its own start, so that routers do not all send at once.
     periodic_gossip: float = 30.0
     # Wait before announcing a changed link: a node that joins changes many, which become one announcement.
-    announce_delay: float = 1.0
-    # Each announcement beyond the first few of this window lengthens the delay, so a flapping link costs the mesh one
-    # update per delay rather than one per change.
-    flap_window: float = 60.0
-    flap_free: int = 4
-    # As many in a small mesh as reach this number of peers in all, since they cost little there.
-    flap_free_sends: int = 160
-    flap_step: float = 1.0
-    flap_step_per_peer: float = 0.05
-    announce_delay_max: float = 4.0
-    announce_delay_max_per_peer: float = 0.1
-    # An announcement also waits for this time without further changes, but not beyond the longest delay.
-    announce_still_per_peer: float = 0.02
-    announce_still_max: float = 1.0
-    # While a mesh forms: the time without new peers before neighbours are chosen, longer while a neighbour's links are
-    # pending, and how long a formation may last.
-    formation_still: float = 2.5
-    formation_still_per_peer: float = 0.01
-    formation_admitting_per_peer: float = 0.08
-    formation_per_peer: float = 0.25
-    # Wait before passing on topology, after a quiet second and otherwise: a mesh that forms sends one message with many
-    # entries, the more the larger it is.
-    relay_prompt: float = 0.025
-    relay_delay: float = 1.0
-    relay_delay_per_peer: float = 0.05
+    announce_delay: float = 0.05
+    announce_delay_per_peer: float = 0.01
+    announce_max: float = 1.0
+    # Time without a change of the topology, beyond that wait, after which digests verify that the neighbours agree.
+    verify_delay: float = 1.5
     route_delay: float = 0.1
     route_delay_per_peer: float = 0.005
     # The same wait after a quiet second: containers have no connectivity until routes follow a replaced router.
@@ -99,29 +78,31 @@ class Timing(NamedTuple):
     await_call_per_peer: float = 0.1
     # Targets that are due within this time are dialled together.
     dial_window: float = 0.25
+    # With `--mesh-degree`: the time without new peers after which a given peer that no relay reaches is dialled.
+    discovery_wait: float = 2.0
     # How long to wait for an entry from one neighbour before asking another.
-    request_timeout: float = 2.0
+    request_timeout: float = 1.0
     # How long a removed peer's last entry is refused: slower neighbours still send it.
     collected_memory: float = 10.0
     surrogate_memory: float = 30.0
-    # How long to dial a peer whose connection ended because this host lost an address.
+    # How long to remember a connection that the peer may still hold, and to dial it if this host lost its address.
     moved_memory: float = 600.0
     retry_initial: float = 2.0
     retry_factor: float = 1.5
     retry_max: float = 360.0
-    # A connection that lived this long past its planned retry resets the back-off: it is retried at once when it ends.
-    retry_reset: float = 60.0
-    # Mean time between attempts at an address that does not answer. An attempt is one small packet, and a peer shall be
-    # back within 15 s after a fault. Silent addresses together are dialled at most once per `retry_spacing`. The
-    # back-off above only decides how often the log mentions them.
+    # A connection that lived this long resets the back-off: it is retried at once when it ends.
+    retry_reset: float = 5.0
+    # Mean time between attempts at an address that does not answer: this share of the silence so far, within these
+    # bounds. An attempt is a few small packets, and silent addresses together are dialled at most once per
+    # `retry_spacing`. The back-off above only decides how often the log mentions them.
+    retry_silent_share: float = 1 / 150
+    retry_silent_min: float = 1.0
     retry_silent: float = 5.0
     retry_spacing: float = 0.05
     # Wait between refusing a peer and resetting its connection, so that it can read the reason.
     refusal_delay: float = 0.1
-    # Wait before requesting a newer version of a known entry: of a burst only the last version is fetched.
-    request_delay: float = 0.15
     # Time for a TCP connect. The kernel repeats its SYN after 1 and 3 s, then only after 7 s: a new attempt is quicker.
-    dial_timeout: float = 5.0
+    dial_timeout: float = 3.5
     resolve_timeout: float = 10.0
 
 
@@ -164,15 +145,13 @@ class Limits(NamedTuple):
     dials: int = 1024
     # Handshakes that a router has started and not completed. With hundreds at once all would be late, and be repeated.
     handshakes: int = 16
-    # Topologies up to this size are sent whole in periodic gossip; of larger ones changes and a rotating part.
-    whole_topology: int = 32
+    # With `--mesh-degree`: concurrent attempts, beyond the degree, at given peers that no relay reaches.
+    probes: int = 4
+    # Periodic gossip to Weave Net 2.8 has this many entries, or more so that all are sent within `rotation` rounds.
+    periodic_entries: int = 32
+    rotation: int = 8
     # Neighbours that get a digest in each round, at least: one answer brings a router up to date.
     digest_fanout: int = 2
-    # Links of an entry that is sent to all neighbours at once, at 35 bytes each.
-    short_entry: int = 100
-    # Links of an entry that each new neighbour gets at once, though it does not need it yet.
-    tiny_entry: int = 8
-    rotation: int = 8
 
 
 TIMING = Timing()

@@ -6,14 +6,13 @@ Source: docs/protocol/handshake.md; docs/protocol/gossip.md, "Messages".
 """
 
 import logging
-import struct
 from collections.abc import Callable
 from enum import Enum, auto
 from typing import Protocol
 
 from mesh.config import MAX_PROTOCOL_VERSION, Limits, Timing
-from mesh.errors import LoweredError, MeshError, NamesakeError, ProtocolError, SilenceError, UnreadError
-from mesh.features import Features, announces
+from mesh.errors import LoweredError, MeshError, NamesakeError, SilenceError, UnreadError
+from mesh.features import Features
 from mesh.handshake import (
     HEADER_TIMEOUT_S,
     INTRODUCTION_TIMEOUT_S,
@@ -28,10 +27,6 @@ from mesh.messages import ExtensionTag, Tag
 from mesh.names import PeerName, peer_label
 from mesh.outbox import Outbox
 from mesh.scheduler import Scheduler, Timer
-
-# The extension of routers that accept fewer heartbeats (docs/protocol/extensions.md, "Hold time").
-HOLD_EXTENSION = "hold-time"
-_HOLD_TIME = struct.Struct(">H")
 
 
 class Wire(Protocol):
@@ -80,11 +75,9 @@ class Connection:
     __slots__ = (
         "_codec",
         "_handshake",
-        "_hold_time",
         "_limits",
         "_log",
         "_owner",
-        "_rounds_to_skip",
         "_scheduler",
         "_timer",
         "_timing",
@@ -94,6 +87,7 @@ class Connection:
         "bytes_in",
         "bytes_out",
         "encrypted_overlay",
+        "ended_by_peer",
         "error",
         "established",
         "features",
@@ -107,6 +101,7 @@ class Connection:
         "remote",
         "renewal",
         "session_key",
+        "speaks_early_entries",
         "speaks_summaries",
         "state",
         "uid",
@@ -153,15 +148,15 @@ class Connection:
         self.version = 0
         self.established = False
         self.encrypted_overlay = False
-        # Whether the peer supports topology digests and notices (docs/protocol/extensions.md).
+        # Whether the peer supports topology digests and notices, and early entries (docs/protocol/extensions.md).
         self.speaks_summaries = False
+        self.speaks_early_entries = False
         self.overlay: OverlayConnection | None = None
         self.outbox = Outbox(limits)
         self.paused = False
         self.last_heard = scheduler.now()
-        # Seconds that the peer may be silent, and the rounds of heartbeats that we said we would leave out.
-        self._hold_time = timing.read_timeout
-        self._rounds_to_skip = 0
+        # Unless the peer ended the stream, it may still hold the connection after we have closed it.
+        self.ended_by_peer = False
         self.error: Exception | None = None
         self.bytes_in = 0
         self.bytes_out = 0
@@ -241,8 +236,9 @@ class Connection:
             self._part()
         self._owner.closed(self, error)
 
-    def lost(self, reason: str) -> None:
+    def lost(self, reason: str, *, by_peer: bool = True) -> None:
         """The peer closed the stream, or the network failed."""
+        self.ended_by_peer = by_peer
         handshake = self._handshake
         self.close(MeshError(reason) if handshake is None else handshake.closed_early(reason))
 
@@ -310,21 +306,11 @@ class Connection:
             elif plaintext[0] == ExtensionTag.KEY:
                 self._on_key(plaintext[1:])
                 key_came = True
-            elif plaintext[0] == Tag.HEARTBEAT:
-                self._hold_time = self._timing.read_timeout
-            elif plaintext[0] == ExtensionTag.HOLD:
-                self._on_hold(plaintext[1:])
-            else:
+            elif plaintext[0] != Tag.HEARTBEAT:
                 self._owner.message(self, plaintext[0], plaintext[1:])
             if self.closed:
                 return False
         return key_came
-
-    def _on_hold(self, payload: bytes) -> None:
-        if len(payload) != _HOLD_TIME.size:
-            raise ProtocolError(f"hold time of {len(payload)} bytes instead of {_HOLD_TIME.size}")
-        (seconds,) = _HOLD_TIME.unpack(payload)
-        self._hold_time = min(max(seconds, self._timing.read_timeout), self._timing.hold_time_max)
 
     def renew_key(self) -> None:
         """Start to renew the session key, if this end dialled and the peer supports it."""
@@ -419,23 +405,12 @@ class Connection:
         what = "failed to receive remote protocol header: " if self.silent else ""
         self.close(SilenceError(f"{what}read tcp {address_text(self.local)}->{self.address}: i/o timeout"))
 
-    def heartbeat(self, rounds: int = 1) -> None:
-        """A round of heartbeats: send one, or close the connection if the peer was silent for too long.
-
-        If the peer permits it, one serves for this many `rounds`. A dead peer is then noticed by the heartbeats of the
-        data paths, and a dead stream by the kernel.
-        """
-        assert self.features is not None, "heartbeats begin after the introduction"
-        if self._scheduler.now() - self.last_heard >= self._hold_time:
+    def heartbeat(self) -> None:
+        """Send a heartbeat, or close the connection if the peer was silent for too long."""
+        if self._scheduler.now() - self.last_heard >= self._timing.read_timeout:
             self.timed_out()
             return
-        if self._rounds_to_skip:
-            self._rounds_to_skip -= 1
-        elif rounds > 1 and self.established and announces(self.features, HOLD_EXTENSION):
-            self._rounds_to_skip = rounds - 1
-            self.send(ExtensionTag.HOLD, _HOLD_TIME.pack(round(rounds * self._timing.read_timeout)))
-        else:
-            self.send(Tag.HEARTBEAT)
+        self.send(Tag.HEARTBEAT)
         sealed = 0 if self.overlay is None or self.renewal is None else self.overlay.sealed()
         if self.renewal is not None and self.renewal.due(sealed, self._scheduler.now()):
             self.renew_key()

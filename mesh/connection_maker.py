@@ -2,7 +2,7 @@
 
 A target is an address. The name of the peer that answered there is remembered, so a router that already has a
 connection to that peer, in either direction, does not dial it again. Back-off applies to peers that answer and refuse;
-an address that does not answer is dialled every few seconds, and at once when another router reaches it. With
+an address that does not answer is dialled every second at first, and at once when another router reaches it. With
 `--mesh-degree` a router dials until it has that many neighbours, then only peers that no relay reaches.
 Source: docs/protocol/handshake.md, "Connection maker".
 """
@@ -19,12 +19,14 @@ from mesh.candidates import Candidates, host_of, with_port
 from mesh.config import Limits, MeshConfig, Timing
 from mesh.connection import Connection
 from mesh.errors import AddressGoneError, SilenceError
-from mesh.formation import Formation
 from mesh.names import PeerName
 from mesh.routes import Routes
 from mesh.scheduler import Coalesced, Scheduler, Timer, counted
 from mesh.status import ConnectionRow
 from mesh.topology import Topology
+
+# A replacing connection gets a lower uid than the old one. Below this bound, its uid would be easy to guess.
+_LEAST_BEATEN_UID = 1 << 40
 
 
 class TargetState(Enum):
@@ -53,6 +55,9 @@ class Target:
     quiet: bool = False
     # The peer that answered here last.
     name: PeerName | None = None
+    # Since when the address has not answered, and since when its connection has existed.
+    silent_since: float | None = None
+    connected_at: float = inf
 
 
 class DirectPeer(NamedTuple):
@@ -63,6 +68,17 @@ class DirectPeer(NamedTuple):
     explicit_port: bool
 
 
+class Predecessor(NamedTuple):
+    """An ended connection that the peer may still hold, and for whose sake it would refuse a new one as a duplicate.
+
+    `beats`: the uid that a new connection must stay below for Weave Net 2.8 to prefer it, or 0.
+    """
+
+    uid: int = 0
+    beats: int = 0
+    remembered_until: float = 0.0
+
+
 class MakerMesh(Protocol):
     """The router, as the connection maker uses it."""
 
@@ -71,9 +87,6 @@ class MakerMesh(Protocol):
 
     @property
     def routes(self) -> Routes: ...
-
-    @property
-    def formation(self) -> Formation: ...
 
     def all_connections(self) -> Iterable[Connection]:
         """Connections in every state, the handshake included."""
@@ -116,18 +129,23 @@ class ConnectionMaker:
         self._discovered: set[str] = set()
         # With `--mesh-degree`: the peer for which each discovered address was chosen.
         self._owners: dict[str, PeerName] = {}
-        # Discovered addresses of peers that will dial us, as both ends learn of each other at about the same time.
-        self._awaited: set[str] = set()
-        # Peers lost because this host lost an address: peer's address -> (uid of the ended connection, time to give
-        # up).
-        self._moved: dict[str, tuple[int, float]] = {}
+        # Discovered addresses of peers that will dial us, and the seconds for which we wait for that.
+        self._awaited: dict[str, float] = {}
+        # Addresses of peers that were lost because this host lost an address, and until when they are dialled.
+        self._moved: dict[str, float] = {}
+        self._predecessors: dict[str, Predecessor] = {}
         self._news = True
         self._next_search = 0.0
         self._evaluation = Coalesced(scheduler, timing.maker_delay, self.evaluate, prompt=timing.prompt_delay)
+        # Whether due targets wait for a running handshake to complete.
+        self._held_back = False
+        self._continuation = Coalesced(scheduler, 2 * timing.prompt_delay, self.evaluate)
         self._alarm: Timer | None = None
         self._alarm_at = inf
         self._waiting = 0
-        self._quiet_since = scheduler.now()
+        # The number of peers at the last evaluation, and when it last grew.
+        self._peers = 1
+        self._grew_at = scheduler.now()
 
     # --- the operator's wishes ---
 
@@ -167,15 +185,24 @@ class ConnectionMaker:
         """Whether an address belongs to a direct peer: only there a peer of unknown name is accepted."""
         return address in self._moved or any(address in peer.addresses for peer in self._direct.values())
 
-    def replaced(self, address: str) -> int:
-        """The uid of a connection to this address that ended on our side only (the peer may still hold it), or 0."""
-        return self._moved.get(address, (0, 0.0))[0]
+    def predecessor(self, address: str) -> Predecessor:
+        """The last connection to the peer at this address; its uid is 0 if there was none."""
+        return self._predecessors.get(address, Predecessor())
+
+    def disconnected(self, connection: Connection) -> None:
+        """A connection left the mesh. The peer may not learn of that, since a reset can be lost."""
+        # Choosing a lower uid delays the handshake, which a restarted peer is spared.
+        beats = 0 if connection.ended_by_peer or connection.uid < _LEAST_BEATEN_UID else connection.uid
+        until = self._scheduler.now() + self._timing.moved_memory
+        self._predecessors[self._listening_address(connection)] = Predecessor(connection.uid, beats, until)
 
     def moved(self, connection: Connection) -> None:
         """This host lost the address of this connection. The peer does not know our new address, so we must dial."""
-        address = connection.address if connection.outbound else with_port(connection.address, self._config.port)
         if connection.outbound or self._config.discovery:
-            self._moved[address] = connection.uid, self._scheduler.now() + self._timing.moved_memory
+            self._moved[self._listening_address(connection)] = self._scheduler.now() + self._timing.moved_memory
+
+    def _listening_address(self, connection: Connection) -> str:
+        return connection.address if connection.outbound else with_port(connection.address, self._config.port)
 
     def call_moved(self) -> None:
         """The host's addresses changed: dial the peers that were lost with an old address."""
@@ -194,7 +221,6 @@ class ConnectionMaker:
         self._evaluate_soon()
 
     def _evaluate_soon(self) -> None:
-        self._quiet_since = self._scheduler.now()
         peers = counted(len(self._topology))
         self._evaluation.delay = self._timing.maker_delay + peers * self._timing.maker_delay_per_peer
         self._evaluation.request()
@@ -205,14 +231,22 @@ class ConnectionMaker:
             target = self._targets.get(connection.address)
             if target is not None:
                 target.name = connection.name
+                if target.silent_since is not None:
+                    # The back-off grew for the log's sake; the peer has not refused us.
+                    target.silent_since, target.quiet = None, False
+                    target.interval = self._timing.retry_initial
 
     def connected(self, connection: Connection) -> None:
         """A connection joined the mesh."""
         target = self._targets.get(connection.address) if connection.outbound else None
         self._moved.pop(connection.address, None)
+        self._predecessors.pop(self._listening_address(connection), None)
         if target is not None:
             target.state = TargetState.CONNECTED
+            target.connected_at = self._scheduler.now()
             target.last_error = None
+            if self._held_back:
+                self._continuation.request()
         self.changed()
 
     def unanswered(self, address: str, error: Exception) -> None:
@@ -244,8 +278,8 @@ class ConnectionMaker:
         self.changed()
 
     def _retry_after_end(self, target: Target, *, silent: bool) -> None:
-        now = self._scheduler.now()
-        if target.try_after is not None and now - target.try_after > self._timing.retry_reset:
+        lifetime, target.connected_at = self._scheduler.now() - target.connected_at, inf
+        if target.try_after is not None and lifetime > self._timing.retry_reset:
             target.state = TargetState.WAITING
             self._retry_now(target)
         else:
@@ -265,26 +299,33 @@ class ConnectionMaker:
             target.interval = min(target.interval * self._timing.retry_factor, self._timing.retry_max)
         target.try_after = target.told_after
         if silent:
-            target.try_after = min(target.try_after, now + self._patience() * self._rng.uniform(0.5, 1.5))
+            if target.silent_since is None:
+                target.silent_since = now
+            pause = self._silent_pause(now - target.silent_since)
+            target.try_after = min(target.try_after, now + pause * self._rng.uniform(0.5, 1.5))
 
-    def _patience(self) -> float:
-        """Mean time between two attempts at an address that does not answer, in seconds."""
-        return max(self._timing.retry_silent, self._timing.retry_spacing * self._waiting)
+    def _silent_pause(self, silence: float) -> float:
+        """Mean seconds between two attempts at an address that has not answered for `silence` seconds."""
+        timing = self._timing
+        pause = min(max(silence * timing.retry_silent_share, timing.retry_silent_min), timing.retry_silent)
+        return max(pause, timing.retry_spacing * self._waiting)
 
     # --- deciding ---
 
     def evaluate(self) -> None:
         """Update the list of targets, dial those that are due, and set the timer for the next one."""
         self._evaluation.cancel()
+        now = self._scheduler.now()
+        if len(self._topology) > self._peers:
+            self._grew_at = now
+        self._peers = len(self._topology)
         wanted = self._look_around()
         for address in [address for address in self._targets if address not in wanted]:
             if self._targets[address].state is not TargetState.ATTEMPTING:
                 del self._targets[address]
-        now = self._scheduler.now()
-        courtesy = self._timing.await_call + len(self._topology) * self._timing.await_call_per_peer
         for address in sorted(wanted):
             if address not in self._targets:
-                first = now + courtesy if address in self._awaited else now
+                first = now + self._awaited.get(address, 0.0)
                 self._targets[address] = Target(address, first, self._timing.retry_initial)
         connected = {connection.address for connection in self._mesh.all_connections()}
         callers = {one.remote[0] for one in self._mesh.connections.values() if not one.outbound}
@@ -317,7 +358,8 @@ class ConnectionMaker:
         self._next_search = now + len(self._topology) * self._timing.maker_search_per_peer
         self._wanted = {address for peer in self._direct.values() for address in peer.addresses}
         self._explicit = {address for peer in self._direct.values() if peer.explicit_port for address in peer.addresses}
-        self._moved = {address: lost for address, lost in self._moved.items() if lost[1] > now}
+        self._moved = {address: until for address, until in self._moved.items() if until > now}
+        self._predecessors = {at: last for at, last in self._predecessors.items() if last.remembered_until > now}
         self._wanted |= self._moved.keys()
         if self._config.discovery:
             discovered = self._discover()
@@ -333,7 +375,7 @@ class ConnectionMaker:
 
     def _discover(self) -> set[str]:
         """Addresses of peers that other routers are connected to and we are not."""
-        self._awaited = set()
+        self._awaited = {}
         connections = self._mesh.connections
         ourself = self._topology.ourself.name
         absent = self._topology.names() - connections.keys() - {ourself}
@@ -342,25 +384,25 @@ class ConnectionMaker:
         if self._config.mesh_degree is not None:
             return self._few_discovered(absent)
         found: set[str] = set()
-        young = self._mesh.formation.is_young(self._scheduler.now())
-        callers = {name for name in absent if self._candidates.waits_for(name, young=young)}
+        waits = {name: self._time_to_await(name) for name in absent}
         for name, address in self._candidates.addresses(absent):
             found.add(address)
-            if name in callers:
-                self._awaited.add(address)
+            if address not in self._wanted:
+                self._awaited[address] = waits[name]
             if len(found) >= self._limits.targets:
                 break
-        self._awaited -= self._wanted
         return found
+
+    def _time_to_await(self, name: PeerName) -> float:
+        """Seconds to wait for this peer to dial us, as both ends learn of each other at about the same time."""
+        if not self._candidates.dials_first(name):
+            return self._timing.await_call + len(self._topology) * self._timing.await_call_per_peer
+        return self._timing.await_call if self._candidates.is_newcomer(name) else 0.0
 
     def _few_discovered(self, missing: set[PeerName]) -> set[str]:
         """With `--mesh-degree`: as many random addresses as neighbours are lacking, kept until they were tried."""
         lacking = self._lacking()
-        # Routers that chose among the first peers they hear of would all call the same ones.
-        early = self._mesh.formation.gains_peers(self._scheduler.now())
-        if early:
-            self._evaluation.request(self._timing.announce_delay)
-        if lacking <= 0 or early:
+        if lacking <= 0:
             return {target.address for target in self._targets.values() if target.state is TargetState.ATTEMPTING}
         willing = set(filter(self._candidates.has_room, missing))
         former = self._candidates.one_address_each(willing.intersection(self._owners.values()))
@@ -372,9 +414,8 @@ class ConnectionMaker:
         return set(self._owners)
 
     def _lacking(self) -> int:
-        """With `--mesh-degree`: how many peers to dial now. While a mesh forms, as many will dial us."""
-        lacking = (self._config.mesh_degree or 0) - len(self._mesh.connections)
-        return (lacking + 1) // 2 if self._mesh.formation.goes_on(self._scheduler.now()) else lacking
+        """With `--mesh-degree`: how many peers to dial now. That is half of those lacking, since others dial us too."""
+        return ((self._config.mesh_degree or 0) - len(self._mesh.connections) + 1) // 2
 
     def _suspended(self, target: Target, callers: set[str]) -> bool:
         """Whether the peer at this address has a connection to us that it dialled itself."""
@@ -387,6 +428,7 @@ class ConnectionMaker:
             # Addresses that do not answer have no connection here, and delay nobody.
             greeting = sum(1 for one in self._mesh.all_connections() if one.outbound and not one.active)
             room = max(0, self._limits.handshakes - greeting)
+            self._held_back = len(due) > room
             for target in due[:room]:
                 self._attempt(target)
             return
@@ -394,16 +436,18 @@ class ConnectionMaker:
         room = self._lacking() - attempting
         unnamed = any(target.name is None and target.address not in self._owners for target in due)
         reached = self._candidates.hosts(set(self._mesh.routes.unicast_all)) if unnamed else {}
-        settled = now - self._quiet_since >= self._timing.request_timeout
+        # While new peers keep appearing, a given peer that no relay reaches may be among the next ones.
+        settled = now - self._grew_at >= self._timing.discovery_wait
+        probes = self._limits.probes - attempting
         for target in due:
             name = target.name or self._owners.get(target.address) or reached.get(host_of(target.address))
             reachable = name is not None and name in self._mesh.routes.unicast_all
             if reachable and name is not None and not self._candidates.has_room(name):
                 continue
-            if room > 0 or (not reachable and settled):
+            if room > 0 or (not reachable and probes > 0 and (settled or target.last_error is not None)):
                 self._attempt(target)
                 room -= 1
-                settled = False
+                probes -= 1
 
     def _attempt(self, target: Target) -> None:
         limit = self._config.conn_limit
@@ -428,11 +472,9 @@ class ConnectionMaker:
         ]
         self._waiting = len(waiting)
         if waiting:
-            # Targets held back by `--mesh-degree` are looked at again when the topology has settled.
-            first = min(waiting)
-            bounded = self._config.mesh_degree is not None
-            pause = self._timing.request_timeout if bounded else self._timing.dial_window
-            self._wake(first if first > now else now + pause)
+            # Targets that are due but held back are evaluated again after a pause.
+            pause = self._timing.dial_window if self._config.mesh_degree is None else self._timing.discovery_wait
+            self._wake(min(at if at > now else now + pause for at in waiting))
 
     def _wake(self, at: float) -> None:
         """Evaluate at this time at the latest. Many targets share one timer."""
@@ -451,6 +493,7 @@ class ConnectionMaker:
     def stop(self) -> None:
         """Stop dialling."""
         self._evaluation.cancel()
+        self._continuation.cancel()
         self._cancel_alarm()
 
     # --- status ---

@@ -34,7 +34,8 @@ class ExtensionTag(IntEnum):
     WANT = 202
     NAMESAKE = 203
     KEY = 204
-    HOLD = 205
+    # 205 is the hold time of earlier releases.
+    EARLY_ENTRY = 206
 
 
 # Type id and marker of a []byte value.

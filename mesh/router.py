@@ -11,7 +11,7 @@ from typing import cast
 
 from mesh import report
 from mesh.config import LIMITS, MAX_PROTOCOL_VERSION, TIMING, Limits, MeshConfig, Timing
-from mesh.connection import HOLD_EXTENSION, Connection, Wire, address_text
+from mesh.connection import Connection, Wire, address_text
 from mesh.connection_admission import (
     REPLACES_FEATURE,
     NeverAgainError,
@@ -20,7 +20,7 @@ from mesh.connection_admission import (
     check_identity,
     check_room,
 )
-from mesh.connection_maker import ConnectionMaker, DirectPeer
+from mesh.connection_maker import ConnectionMaker, DirectPeer, Predecessor
 from mesh.errors import (
     AddressGoneError,
     LoweredError,
@@ -31,7 +31,6 @@ from mesh.errors import (
     own_words,
 )
 from mesh.features import EXTENSIONS_FEATURE, announces
-from mesh.formation import Formation
 from mesh.gossip import Channel, Channels
 from mesh.guards import Guard, counters
 from mesh.handshake import VERSIONS_FEATURE, Handshake
@@ -42,16 +41,13 @@ from mesh.messages import ExtensionTag, Tag
 from mesh.names import PeerName, peer_label
 from mesh.namesakes import NAMESAKE_EXTENSION, Namesakes
 from mesh.routes import Routes
-from mesh.scheduler import Coalesced, Scheduler, Timer, counted, stretch, until_beat
+from mesh.scheduler import Coalesced, Scheduler, Timer, counted, until_beat
 from mesh.status import MeshStatus
 from mesh.strangers import Strangers
 from mesh.topology import Merge, Topology
-from mesh.topology_gossip import SUMMARY_EXTENSION, TopologyGossip
+from mesh.topology_gossip import EARLY_ENTRY_EXTENSION, SUMMARY_EXTENSION, TopologyGossip
 
-# The extension of routers that count a link as working both ways as soon as it works here.
-PRESUMES_EXTENSION = "presumes"
-_EXTENSIONS = (SUMMARY_EXTENSION, NAMESAKE_EXTENSION, KEY_EXTENSION, PRESUMES_EXTENSION, HOLD_EXTENSION,
-               REPLICATION_EXTENSION)  # fmt: skip
+_EXTENSIONS = (SUMMARY_EXTENSION, NAMESAKE_EXTENSION, KEY_EXTENSION, EARLY_ENTRY_EXTENSION, REPLICATION_EXTENSION)
 
 
 class _OverlayEvents:
@@ -102,7 +98,6 @@ class Router:
         self._limits = limits
         self.topology = topology or Topology(config.name, config.nickname, uid, rng=rng)
         self.routes = Routes(self.topology)
-        self.formation = Formation(self.topology, config, timing)
         self._connections: dict[PeerName, Connection] = {}
         self._introducing: set[Connection] = set()
         self._strangers = Strangers(limits)
@@ -120,14 +115,7 @@ class Router:
         # Called with the peer and the reason when an established link ends.
         self.link_ended: Callable[[PeerName, Exception], None] = lambda name, error: None
         self._topology_gossip = TopologyGossip(
-            self,
-            self.topology,
-            full_mesh=config.mesh_degree is None,
-            scheduler=scheduler,
-            rng=rng,
-            timing=timing,
-            limits=limits,
-            log=log,
+            self, self.topology, scheduler=scheduler, rng=rng, timing=timing, limits=limits, log=log
         )
         self._channels = Channels(
             self, self._topology_gossip, scheduler=scheduler, rng=rng, timing=timing, limits=limits, log=log
@@ -138,8 +126,6 @@ class Router:
         self._recalculation = Coalesced(scheduler, timing.route_delay, self._recalculate, prompt=timing.prompt_delay)
         # Peers whose entry came before those that lead to them, and until when they are kept.
         self._newcomers: dict[PeerName, float] = {}
-        # Neighbours whose links to us count as established until this time, though their entries do not say so yet.
-        self._presumed: dict[PeerName, float] = {}
         self._collection = Coalesced(scheduler, timing.collect_delay, self.collect)
         self._periodic: Timer | None = None
         self._heartbeats: Timer | None = None
@@ -305,7 +291,7 @@ class Router:
     def _handshake(self, remote: tuple[str, int], outbound: bool, attempt: int) -> Handshake:
         config = self.config
         passwords = self.passwords
-        replaced = self.maker.replaced(address_text(remote)) if outbound else 0
+        replaced = self.maker.predecessor(address_text(remote)) if outbound else Predecessor()
         if passwords and outbound:
             # Each attempt begins with another of the valid passwords, since the last one may have been refused.
             turn = (attempt - 1) % len(passwords)
@@ -322,13 +308,13 @@ class Router:
                 **self.overlay.features(),
                 EXTENSIONS_FEATURE: " ".join(_EXTENSIONS),
                 VERSIONS_FEATURE: f"{config.min_protocol_version} {MAX_PROTOCOL_VERSION}",
-                **({REPLACES_FEATURE: str(replaced)} if replaced else {}),
+                **({REPLACES_FEATURE: str(replaced.uid)} if replaced.uid else {}),
             },
             passwords=passwords,
             min_version=config.min_protocol_version,
             max_version=MAX_PROTOCOL_VERSION,
             key_seed=self._entropy(32) if passwords else b"",
-            beats=replaced,
+            beats=replaced.beats,
             optional=config.password_optional,
         )
 
@@ -343,6 +329,7 @@ class Router:
         assert features is not None
         self._strangers.remove(connection)
         connection.speaks_summaries = announces(features, SUMMARY_EXTENSION)
+        connection.speaks_early_entries = announces(features, EARLY_ENTRY_EXTENSION)
         if connection.session_key is not None and announces(features, KEY_EXTENSION):
             connection.renewal = KeyRenewal(
                 connection.session_key, outbound=connection.outbound, entropy=self._entropy, now=self._scheduler.now()
@@ -354,8 +341,7 @@ class Router:
         if known is None and connection.outbound and not self.maker.is_direct(connection.address):
             raise MeshError(f"Found unknown remote name: {connection.label} at {connection.address}")
         restarted = known is not None and known.uid not in (0, features.uid)
-        # In a forming mesh routes lag behind, and a greeting would spread our unfinished entry.
-        reachable = name in self.routes.unicast or (known is not None and self.formation.goes_on(self._scheduler.now()))
+        reachable = name in self.routes.unicast_all
         self.topology.introduce(name, features.nickname, features.uid, features.short_id)
         if self.topology.lacks_short_id:
             self._choose_short_id()
@@ -376,7 +362,7 @@ class Router:
         if restarted or not reachable:
             self._channels.greet(connection)
         self._recalculation.request()
-        self._topology_gossip.announce({name})
+        self._topology_gossip.announce(name)
         self.maker.connected(connection)
         if connection.overlay is not None and connection.active:
             connection.overlay.confirm()
@@ -415,7 +401,7 @@ class Router:
         elif tag == Tag.OVERLAY_CONTROL or Tag.SLEEVE_ESTABLISHED <= tag <= Tag.SLEEVE_MTU_VERIFIED:
             if connection.overlay is not None:
                 connection.overlay.control_message(tag, payload)
-        elif ExtensionTag.DIGEST <= tag <= ExtensionTag.WANT:
+        elif ExtensionTag.DIGEST <= tag <= ExtensionTag.WANT or tag == ExtensionTag.EARLY_ENTRY:
             self._topology_gossip.on_extension(connection, tag, payload)
         elif tag == ExtensionTag.NAMESAKE:
             self.namesakes.heard(payload)
@@ -451,7 +437,7 @@ class Router:
             self.guards[Guard.MESSAGES_REFUSED] += malformed
             self.guards[Guard.SLOW_PEERS] += isinstance(error, UnreadError)
             del self._connections[name]
-            self._presumed.pop(name, None)
+            self.maker.disconnected(connection)
             self._channels.forget(connection)
             self.topology.delete_link(name)
             self.topology.release(name)
@@ -461,7 +447,7 @@ class Router:
             if not self._stopped:
                 self.collect()
                 self._recalculation.request()
-                self._topology_gossip.announce()
+                self._topology_gossip.announce(urgent=connection.established)
         if connection.overlay is not None:
             connection.overlay.stop()
         if not isinstance(error, SelfConnectionError):
@@ -474,31 +460,24 @@ class Router:
             return
         connection.established = True
         self.topology.establish_link(connection.name)
-        self._presumed[connection.name] = self._scheduler.now() + self._patience
         connection.log("connection fully established")
         self._recalculation.request()
-        # Other releases need our entry now, since for them the link counts only when both ends list it.
-        assert connection.features is not None
-        presumes = announces(connection.features, PRESUMES_EXTENSION)
-        if not connection.speaks_summaries:
-            # After a new entry Weave Net reads nothing for 0.1 s: our answer to its first heartbeat must come before.
-            self._scheduler.call_later(self._timing.prompt_delay, lambda: self._topology_gossip.tell(connection))
-        elif not presumes or self._topology_gossip.is_cheap_to_tell():
-            self._topology_gossip.tell(connection)
+        self._topology_gossip.send_early_entry([connection.name])
         self._topology_gossip.announce()
 
     @property
     def _patience(self) -> float:
         """How long an entry may be on its way, in seconds."""
-        return self._timing.newcomer_patience + counted(len(self.topology)) * self._timing.announce_delay_max_per_peer
+        return self._timing.newcomer_patience + self._topology_gossip.longest_delay
 
     # --- topology ---
 
     def merged(self, merge: Merge, echoes: set[PeerName]) -> None:
         """An update was merged. Routes and dialling follow on a timer, so that many updates cost one recalculation."""
-        self.formation.changed(self._scheduler.now())
         self.guards[Guard.PEERS_REFUSED] = self.topology.refused
         if merge.our_version_bumped:
+            # Neighbours that still had the entry of our previous run have ignored ours so far.
+            self._topology_gossip.send_early_entry(name for name, one in self._connections.items() if one.established)
             self._topology_gossip.announce()
         for name in merge.new.difference(self.routes.unicast_all, echoes):
             self._newcomers.setdefault(name, self._scheduler.now() + self._patience)
@@ -511,7 +490,7 @@ class Router:
 
     def _choose_short_id(self) -> None:
         if self.topology.choose_short_id(self._rng):
-            self._topology_gossip.announce()
+            self._topology_gossip.announce(urgent=True)
             self._recalculation.request()
 
     def collect(self) -> None:
@@ -527,16 +506,16 @@ class Router:
         if self._newcomers:
             self._collection.request()
         if gone:
-            self.formation.changed(now)
             self._recalculation.request()
             self.maker.changed()
             if self.topology.lacks_short_id:
                 self._choose_short_id()
 
     def _recalculate(self) -> None:
-        now = self._scheduler.now()
-        self._presumed = {name: until for name, until in self._presumed.items() if until > now}
         self.routes.recalculate()
+        # A peer that was reached once is removed without delay when its links end.
+        for name in self._newcomers.keys() & self.routes.unicast_all.keys():
+            del self._newcomers[name]
         peers = counted(len(self.topology))
         self._recalculation.delay = self._timing.route_delay + peers * self._timing.route_delay_per_peer
         if self._overlay is not None:
@@ -546,9 +525,8 @@ class Router:
     def _beat(self) -> None:
         """Send the heartbeats of all connections together, with a single timer."""
         self._wait_to_beat()
-        rounds = stretch(len(self.topology))
         for connection in list(self._connections.values()):
-            connection.heartbeat(rounds)
+            connection.heartbeat()
         self._channels.send_digests()
 
     def _wait_to_beat(self) -> None:
@@ -557,8 +535,6 @@ class Router:
 
     def _gossip_periodically(self) -> None:
         self._periodic = self._scheduler.call_later(self._timing.periodic_gossip, self._gossip_periodically)
-        if self._presumed:
-            self._recalculation.request()
         self._channels.periodic()
 
     # --- status ---

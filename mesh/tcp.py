@@ -32,7 +32,11 @@ from mesh.status import MeshStatus
 from mesh.topology import Topology
 
 _LINGER_RESET = struct.pack("ii", 1, 0)
-_KEEPALIVE_S = 15
+# Idle seconds before a keep-alive probe. The dialling end must find out soon that a rebooted peer has lost the stream.
+_KEEPALIVE_DIALLED_S, _KEEPALIVE_ACCEPTED_S = 3, 15
+_KEEPALIVE_REPEAT_S = 1
+# Caps the retransmission back-off, so that a stream resumes within a second after a cut (Linux 6.15, linux/tcp.h).
+_TCP_RTO_MAX_MS, _RETRANSMISSION_MAX_MS = 44, 1000
 _LOOK_AGAIN_S = 0.01
 # Connections accepted at once from all sources together; each source has a smaller limit of its own.
 _ACCEPT_BURST = 200
@@ -107,10 +111,14 @@ class _Stream(asyncio.Protocol):
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_RESET)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_S)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _KEEPALIVE_S)
+        idle_s = _KEEPALIVE_DIALLED_S if self._attempt else _KEEPALIVE_ACCEPTED_S
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, idle_s)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _KEEPALIVE_REPEAT_S)
         timeout_ms = round(1000 * self._service.timing.keepalive_timeout)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, timeout_ms)
+        # Older kernels refuse the option, and keep doubling the interval.
+        with contextlib.suppress(OSError):
+            sock.setsockopt(socket.IPPROTO_TCP, _TCP_RTO_MAX_MS, _RETRANSMISSION_MAX_MS)
 
     def data_received(self, data: bytes) -> None:
         if self._connection is not None:
@@ -130,10 +138,9 @@ class _Stream(asyncio.Protocol):
             return
         path = f"{address_text(self._local)}->{address_text(self._remote)}"
         if isinstance(exc, ConnectionResetError | BrokenPipeError) or exc is None:
-            text = f"read tcp {path}: read: connection reset by peer"
+            self._connection.lost(f"read tcp {path}: read: connection reset by peer")
         else:
-            text = f"read tcp {path}: {exc}"
-        self._connection.lost(text)
+            self._connection.lost(f"read tcp {path}: {exc}", by_peer=False)
 
     def pause_writing(self) -> None:
         if self._connection is not None:

@@ -135,13 +135,15 @@ class Entry:
 class Merge(NamedTuple):
     """The result of an update.
 
-    `new`: entries created with a description, or replaced; `described`: all peers in the update.
+    `new`: entries created with a description, or replaced; `described`: all peers in the update; `placeholders`:
+    peers that were unknown until one of the new entries listed them.
     """
 
     new: frozenset[PeerName]
     described: frozenset[PeerName]
     our_version_bumped: bool
     short_id_lost: bool
+    placeholders: frozenset[PeerName] = frozenset()
 
 
 class Topology:
@@ -291,7 +293,9 @@ class Topology:
             entries = [self._decode(pair) for pair in pairs]
             described = {*cut.known, *(entry.name for entry in entries)}
         new, bumped = self._apply(entries)
-        return Merge(frozenset(new), frozenset(described), bumped, bool(new or bumped) and self.lacks_short_id)
+        placeholders = self._add_placeholders(entries, new)
+        short_id_lost = bool(new or bumped) and self.lacks_short_id
+        return Merge(frozenset(new), frozenset(described), bumped, short_id_lost, placeholders)
 
     def matches(self, data: bytes) -> bool | None:
         """Whether a message with all peers equals our state; None if it lacks a peer that we know.
@@ -325,12 +329,19 @@ class Topology:
             elif self._is_news(entry) and self._has_room(entry):
                 new.add(entry.name)
                 self._put(entry)
-        for entry in entries:
+        return new, bumped
+
+    def _add_placeholders(self, entries: list[Entry], new: set[PeerName]) -> frozenset[PeerName]:
+        """Add the unknown peers that these entries list. Returns those that are listed by a `new` one."""
+        added: list[PeerName] = []
+        for entry in sorted(entries, key=lambda entry: entry.name not in new):
             for remote in set(entry.links).difference(self._peers):
                 placeholder = Entry(remote)
                 if self._has_room(placeholder):
                     self._put(placeholder)
-        return new, bumped
+                    if entry.name in new:
+                        added.append(remote)
+        return frozenset(added)
 
     def _has_room(self, entry: Entry) -> bool:
         """Whether an entry from gossip may be added, or replace an older one."""

@@ -1,12 +1,14 @@
 """Simulates a mesh on virtual time: latency, partitions, crashes; deterministic for a seed.
 
-Bytes of one stream arrive in order, as TCP gives them; streams overtake each other at random. A cut path loses what is
-under way and both ends notice only by silence, or at once where `reset` says so.
+Bytes of one stream arrive in order, as TCP gives them; streams overtake each other at random. On a cut path they wait
+for the retransmission after its healing, while resets and connection attempts are lost. The data path is modelled by
+its outcome: a link is established when our datagrams reach the peer, and fails after a minute without the peer's.
 """
 
 import heapq
 import itertools
 import logging
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from random import Random
@@ -16,12 +18,20 @@ from mesh.config import LIMITS, TIMING, Limits, MeshConfig, Timing
 from mesh.connection import Connection
 from mesh.connection_maker import DirectPeer
 from mesh.errors import MeshError
-from mesh.interfaces import AttrValue, ConnectionEvents, ConnectionParams
+from mesh.interfaces import AttrValue, ConnectionEvents, ConnectionParams, OverlayError
 from mesh.names import PeerName
 from mesh.router import Router
 from mesh.scheduler import Scheduler
+from mesh.scheduler import Timer as SchedulerTimer
 from mesh.topology import Entry, Topology
 from mesh.topology_wire import Pair
+
+# What the kernel does with the options of mesh/tcp.py, in seconds: the pauses between SYNs, the longest pause between
+# retransmissions, and the idle time before the keep-alive probe of a dialled and an accepted stream.
+_SYN_PAUSES_S = (1.0, 2.0)
+_RETRANSMISSION_S = 1.0
+_KEEPALIVE_S = {True: 3.0, False: 15.0}
+_HEARTBEAT_S, _HEARTBEAT_TIMEOUT_S = 0.5, 60.0
 
 
 class Timer:
@@ -48,8 +58,11 @@ class Clock:
         return self._now
 
     def call_later(self, delay: float, call: Callable[[], None]) -> Timer:
+        return self.call_at(self._now + delay, call)
+
+    def call_at(self, when: float, call: Callable[[], None]) -> Timer:
         timer = Timer(call)
-        heapq.heappush(self._queue, (self._now + delay, next(self._order), timer))
+        heapq.heappush(self._queue, (when, next(self._order), timer))
         return timer
 
     def run(self, seconds: float, until: Callable[[], bool] | None = None, check: float = 0.25) -> bool:
@@ -71,17 +84,24 @@ class Clock:
 
 
 class SimOverlay:
-    """An overlay whose connections are established shortly after both ends have confirmed them."""
+    """A data path whose links are established shortly after they are confirmed (`mesh.interfaces.Overlay`)."""
 
-    def __init__(self, clock: Clock, latency: float) -> None:
-        self._clock = clock
-        self._latency = latency
+    def __init__(self, clock: Scheduler, latency: float) -> None:
+        self.clock = clock
+        self.latency = latency
+
+    def reaches(self, remote: PeerName) -> bool:
+        """Whether our heartbeats arrive at this neighbour."""
+        return True
+
+    def receives_from(self, remote: PeerName) -> bool:
+        return True
 
     def features(self) -> Mapping[str, str]:
         return {"Overlays": "sleeve"}
 
     def prepare_connection(self, params: ConnectionParams, events: ConnectionEvents) -> "SimOverlayConnection":
-        return SimOverlayConnection(self._clock, self._latency, events)
+        return SimOverlayConnection(self, params.remote, events)
 
     def routes_changed(self) -> None:
         """Nothing to forward here."""
@@ -93,10 +113,30 @@ class SimOverlay:
         return {"sleeve": None}
 
 
+class _NodeOverlay(SimOverlay):
+    """The data path of a node, subject to the faults of its network."""
+
+    def __init__(self, node: "Node") -> None:
+        super().__init__(node.timers, node.network.base_latency)
+        self._node = node
+
+    def reaches(self, remote: PeerName) -> bool:
+        return self._node.network.carries_heartbeats(self._node.number, remote)
+
+    def receives_from(self, remote: PeerName) -> bool:
+        return self._node.network.carries_heartbeats(remote, self._node.number)
+
+    def routes_changed(self) -> None:
+        self._node.tables_changed()
+
+
 class SimOverlayConnection:
-    def __init__(self, clock: Clock, latency: float, events: ConnectionEvents) -> None:
-        self._clock = clock
-        self._latency = latency
+    """The data path to one neighbour (`mesh.interfaces.OverlayConnection`)."""
+
+    def __init__(self, overlay: SimOverlay, remote: PeerName, events: ConnectionEvents) -> None:
+        self._overlay = overlay
+        self._remote = remote
+        self._timeout: SchedulerTimer | None = None
         self._events = events
         self._stopped = False
         self.keys: list[bytes] = []
@@ -104,11 +144,30 @@ class SimOverlayConnection:
         self.packets = 0
 
     def confirm(self) -> None:
-        self._clock.call_later(2 * self._latency, self._establish)
+        self._overlay.clock.call_later(2 * self._overlay.latency, self._establish)
+        self.review()
+        self._overlay.routes_changed()
 
     def _establish(self) -> None:
-        if not self._stopped:
+        if self._stopped:
+            return
+        if self._overlay.reaches(self._remote):
             self._events.established()
+        else:
+            self._overlay.clock.call_later(_HEARTBEAT_S, self._establish)
+
+    def review(self) -> None:
+        """Start or cancel the heartbeat time-out after a change of the network."""
+        if self._overlay.receives_from(self._remote):
+            if self._timeout is not None:
+                self._timeout.cancel()
+            self._timeout = None
+        elif self._timeout is None:
+            self._timeout = self._overlay.clock.call_later(_HEARTBEAT_TIMEOUT_S, self._fail)
+
+    def _fail(self) -> None:
+        if not self._stopped:
+            self._events.failed(OverlayError("timed out waiting for UDP heartbeat"))
 
     def control_message(self, tag: int, payload: bytes) -> None:
         """The simulated overlay has none."""
@@ -139,36 +198,77 @@ class SimWire:
         self.connection: Connection | None = None
         self.open = True
         self._arrival = 0.0
+        # Bytes that met a cut path, and those behind them.
+        self._stalled: deque[bytes] | None = None
 
     def send(self, data: bytes) -> None:
         if self.open:
             self.network.bytes += len(data)
-            self._deliver(lambda other: other.owner.receive(other.connection, data) if other.connection else None)
+            self.network.messages += 1
+            self._transmit(partial(self._arrive, data))
 
     def abort(self) -> None:
         if self.open:
             self.open = False
-            self._deliver(lambda other: other.ended())
+            self._transmit(self._reset_other)
 
     def unsent(self) -> int:
         return 0
 
     def ended(self) -> None:
         """The other end reset the stream."""
-        self.open = False
+        if self.open:
+            self.open = False
+            self.owner.run(self._report_reset)
+
+    def review(self) -> None:
+        """Retransmit or probe after a change of the network."""
+        assert self.other is not None
+        if self._stalled is not None:
+            self.network.clock.call_later(self.network.rng.uniform(0, _RETRANSMISSION_S), self._retransmit)
+        elif self.connection is not None and not self.other.open:
+            idle = self.network.rng.uniform(0, _KEEPALIVE_S[self.connection.outbound])
+            self.network.clock.call_later(idle, partial(self._arrive, b""))
+
+    def _transmit(self, call: Callable[[], None]) -> None:
+        clock = self.network.clock
+        self._arrival = max(self._arrival, clock.now() + self.network.latency())
+        clock.call_at(self._arrival, call)
+
+    def _passes(self) -> bool:
+        assert self.other is not None
+        return not self.network.is_cut(self.owner, self.other.owner)
+
+    def _arrive(self, data: bytes) -> None:
+        other = self.other
+        assert other is not None
+        if self._stalled is not None:
+            self._stalled.append(data)
+        elif not self._passes():
+            self._stalled = deque([data])
+        elif not other.open:
+            other._transmit(other._reset_other)
+        elif data:
+            other.owner.run(partial(other._receive, data))
+
+    def _retransmit(self) -> None:
+        if self.open and self._stalled is not None and self._passes():
+            stalled, self._stalled = self._stalled, None
+            for data in stalled:
+                self._arrive(data)
+
+    def _reset_other(self) -> None:
+        assert self.other is not None
+        if self._passes():
+            self.other.ended()
+
+    def _receive(self, data: bytes) -> None:
+        if self.connection is not None:
+            self.owner.receive(self.connection, data)
+
+    def _report_reset(self) -> None:
         if self.connection is not None:
             self.owner.work(partial(self.connection.lost, "read tcp: connection reset by peer"))
-
-    def _deliver(self, call: Callable[["SimWire"], object]) -> None:
-        network, other = self.network, self.other
-        assert other is not None
-        self._arrival = max(self._arrival, network.clock.now() + network.latency())
-
-        def arrive() -> None:
-            if other.owner.alive and not network.is_cut(self.owner, other.owner) and (other.open):
-                call(other)
-
-        network.clock.call_later(self._arrival - network.clock.now(), arrive)
 
 
 class Node:
@@ -183,13 +283,16 @@ class Node:
         self.address = address_of(number)
         cache = network.cache if self.shares_entries else None
         self.alive = True
+        # Events that wait while the router is suspended; None while it runs.
+        self.backlog: list[Callable[[], None]] | None = None
         self.wires: list[SimWire] = []
+        self.timers = self.scheduler()
         rng = Random(network.rng.getrandbits(64))
         config = MeshConfig(name=PeerName(number), nickname=f"n{number}", **changes)  # type: ignore[arg-type]
         self.router = Router(
             config,
             uid=uid,
-            scheduler=self.scheduler(),
+            scheduler=self.timers,
             rng=rng,
             entropy=rng.randbytes,
             dial=self._dial,
@@ -198,7 +301,7 @@ class Node:
             limits=network.limits,
             topology=Topology(config.name, config.nickname, uid, rng=rng, cache=cache, limits=network.limits),
         )
-        self.router.attach_overlay(SimOverlay(network.clock, network.base_latency))
+        self.router.attach_overlay(_NodeOverlay(self))
         self.router.start()
 
     def scheduler(self) -> Scheduler:
@@ -211,33 +314,60 @@ class Node:
         """Have the router handle another event than received bytes."""
         call()
 
+    def run(self, call: Callable[[], None]) -> None:
+        """Handle an event now, or when the suspended router resumes."""
+        if self.backlog is not None:
+            self.backlog.append(call)
+        elif self.alive:
+            call()
+
+    def tables_changed(self) -> None:
+        """The router's routes or links changed."""
+
     def connect(self, others: Iterable["Node"]) -> None:
         self.router.connect([DirectPeer(o.address, (o.address,), True) for o in others])
 
     def _dial(self, address: str, attempt: int) -> None:
-        self.network.clock.call_later(2 * self.network.latency(), lambda: self._arrive(address, attempt))
+        self.network.clock.call_later(2 * self.network.latency(), partial(self._send_syn, address, attempt, 0))
 
-    def _arrive(self, address: str, attempt: int) -> None:
+    def _send_syn(self, address: str, attempt: int, repeats: int) -> None:
         if not self.alive:
             return
-        other = self.network.by_address.get(address)
-        if other is None or not other.alive or self.network.is_cut(self, other):
-            self.router.dial_failed(address, MeshError(f"dial tcp :0->{address}: connect: connection refused"))
-            return
+        network = self.network
+        other = network.by_address.get(address)
+        failed = partial(self._fail_dial, address)
+        if other is None or not other.alive:
+            self.run(partial(failed, "connect: connection refused"))
+        elif not (network.is_cut(self, other) or network.is_cut(other, self)):
+            self._open_stream(other, address, attempt)
+        elif repeats < len(_SYN_PAUSES_S):
+            network.clock.call_later(_SYN_PAUSES_S[repeats], partial(self._send_syn, address, attempt, repeats + 1))
+        else:
+            self.timers.call_later(network.timing.dial_timeout - sum(_SYN_PAUSES_S), partial(failed, "i/o timeout"))
+
+    def _fail_dial(self, address: str, reason: str) -> None:
+        self.router.dial_failed(address, MeshError(f"dial tcp :0->{address}: {reason}"))
+
+    def _open_stream(self, other: "Node", address: str, attempt: int) -> None:
         ours, theirs = SimWire(self.network, self), SimWire(self.network, other)
         ours.other, theirs.other = theirs, ours
         port = 1024 + self.network.rng.randrange(60000)
         local, remote = (_host(self.address), port), (_host(address), 6783)
+        self.wires = [wire for wire in self.wires if wire.open]
         self.wires.append(ours)
         other.wires.append(theirs)
-        theirs.connection = other.router.opened(theirs, local=remote, remote=local)
-        ours.connection = self.router.opened(ours, local=local, remote=remote, attempt=attempt)
-        self.wires = [wire for wire in self.wires if wire.open]
+        other.run(partial(other._adopt, theirs, remote, local, 0))
+        self.run(partial(self._adopt, ours, local, remote, attempt))
 
-    def die(self) -> None:
-        """End at once; the kernel resets its streams."""
+    def _adopt(self, wire: SimWire, local: tuple[str, int], remote: tuple[str, int], attempt: int) -> None:
+        wire.connection = self.router.opened(wire, local=local, remote=remote, attempt=attempt)
+
+    def die(self, *, resets: bool = True) -> None:
+        """End at once. The kernel `resets` its streams, unless the host lost its power."""
         for wire in self.wires:
-            wire.abort()
+            if resets:
+                wire.abort()
+            wire.open = False
         self.alive = False
         self.router.stop()
         del self.network.nodes[self.number]
@@ -271,9 +401,13 @@ class Network:
         self.by_address: dict[str, Node] = {}
         self.cache: dict[Pair, Entry] | None = {}
         self.groups: dict[int, int] = {}
-        self.bytes = 0
+        # Directions, as (sender, receiver), in which TCP segments or UDP datagrams are dropped.
+        self.tcp_drops: set[tuple[int, int]] = set()
+        self.udp_drops: set[tuple[int, int]] = set()
+        # The probability that a segment is lost, and is delayed by a retransmission.
+        self.loss = 0.0
+        self.bytes = self.messages = 0
         self.log = logging.getLogger("sim")
-        self._keepalive: Timer | None = None
         self._uids = itertools.count(1)
 
     def add(self, number: int, **changes: object) -> Node:
@@ -286,23 +420,38 @@ class Network:
         return node
 
     def latency(self) -> float:
-        return self.base_latency * self.rng.uniform(0.5, 1.5)
+        delay = self.base_latency * (0.5 + self.rng.random())
+        if self.loss and self.rng.random() < self.loss:
+            delay += self.rng.uniform(0.2, _RETRANSMISSION_S)
+        return delay
 
     def partition(self, *groups: Iterable[int]) -> None:
         """Let only nodes within a group reach each other; without groups all do."""
         self.groups = {number: index for index, group in enumerate(groups) for number in group}
-        if self._keepalive is not None:
-            self._keepalive.cancel()
-        self._keepalive = self.clock.call_later(self.timing.keepalive_timeout, self._end_cut_streams)
+        self.review()
 
-    def _end_cut_streams(self) -> None:
-        """What the kernel does when its keep-alive probes get no answer."""
-        for wire in [wire for node in self.nodes.values() for wire in node.wires]:
-            if wire.connection and wire.other and self.is_cut(wire.owner, wire.other.owner):
-                wire.owner.work(wire.connection.timed_out)
+    def review(self) -> None:
+        """Apply a change of partitions, drops or suspended routers to all streams and links."""
+        for node in self.nodes.values():
+            for wire in node.wires:
+                if wire.open:
+                    wire.review()
+            for connection in node.router.connections.values():
+                if isinstance(connection.overlay, SimOverlayConnection):
+                    connection.overlay.review()
 
-    def is_cut(self, one: Node, other: Node) -> bool:
-        return self.groups.get(one.number) != self.groups.get(other.number)
+    def is_cut(self, sender: Node, receiver: Node) -> bool:
+        """Whether TCP segments are dropped in this direction."""
+        one, other = sender.number, receiver.number
+        return self.groups.get(one) != self.groups.get(other) or (one, other) in self.tcp_drops
+
+    def passes_datagrams(self, sender: int, receiver: int) -> bool:
+        return self.groups.get(sender) == self.groups.get(receiver) and (sender, receiver) not in self.udp_drops
+
+    def carries_heartbeats(self, sender: int, receiver: int) -> bool:
+        """Whether the sender's router sends heartbeats that reach the receiver."""
+        node = self.nodes.get(sender)
+        return node is not None and node.backlog is None and self.passes_datagrams(sender, receiver)
 
     def agree(self) -> bool:
         """Whether all nodes have equal topologies with every running node, and a route to each."""

@@ -8,7 +8,8 @@ from bench.modelled_mesh import ModelledMesh
 from bench.scale import agreement
 from mesh.candidates import Candidates
 from mesh.config import LIMITS, MeshConfig
-from mesh.topology import Topology
+from mesh.links import Link
+from mesh.topology import Entry, Topology
 from tests.mesh.sim import Network
 
 DEGREE = 16
@@ -58,16 +59,18 @@ def test_routers_that_meet_at_once_make_few_links_more_than_they_need() -> None:
     assert sum(degrees) < 1.4 * 8 * len(others)
 
 
-def test_of_two_routers_of_a_young_mesh_one_dials() -> None:
-    """Each has twenty links, and still knows the other's entry with none."""
+@pytest.mark.parametrize(("links", "listed"), [(0, 0), (20, 0), (1, 20), (20, 20)])
+def test_one_of_two_routers_dials_however_stale_their_entries_are(links, listed):
+    """Each has this many links, and knows an entry of the other that lists another number."""
 
-    def waits(ourself, other, young):
+    def dials(ourself, other):
         topology = Topology(ourself, "", 1, rng=Random(1))
-        candidates = Candidates(dict.fromkeys(range(10, 30)), topology, MeshConfig(ourself, ""), LIMITS)
-        return candidates.waits_for(other, young=young)
+        topology._put(Entry(other, uid=2, links={name: Link(name, "", True, True) for name in range(10, 10 + listed)}))
+        candidates = Candidates(dict.fromkeys(range(10, 10 + links)), topology, MeshConfig(ourself, ""), LIMITS)
+        return candidates.dials_first(other)
 
-    assert (waits(1, 2, young=True), waits(2, 1, young=True)) == (False, True)
-    assert waits(1, 2, young=False), "a newcomer to an old mesh dials all"
+    assert dials(1, 2)
+    assert dials(2, 1) == (links < listed), "only a newcomer dials peers with lower names"
 
 
 @pytest.mark.slow

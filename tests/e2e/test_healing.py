@@ -1,0 +1,71 @@
+"""Real routers under faults of single links: one-way loss of UDP, and control connections that are cut."""
+
+import platform
+import time
+
+import pytest
+
+from lab.net import inside, patience, run
+from lab.router import wait_until
+from lab.traffic import ping
+from tests.clusters import Cluster, chain_links, cluster
+from tests.frames import each_once
+
+HEALS_WITHIN_S = 5.0
+
+
+def drop(made: Cluster, sender: int, receiver: int, protocol: str) -> None:
+    """Drop one protocol in one direction, until `Underlay.clear(receiver)`."""
+    script = f"""
+        add table inet lab
+        add chain inet lab input {{ type filter hook input priority 0 ; }}
+        add rule inet lab input ip saddr {made.underlay.host(sender).address} meta l4proto {protocol} drop
+    """
+    run(*inside(made.underlay.host(receiver).namespace, "nft", "-f", "-"), stdin=script)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fastdp", [False, True], ids=["sleeve", "fastdp"])
+def test_floods_take_the_relay_while_udp_is_dropped_in_one_direction(fastdp: bool) -> None:
+    with cluster(fastdp=fastdp) as made:
+        drop(made, 2, 1, "udp")
+        made.start(2, [], "--no-discovery")
+        made.start(3, [2], "--no-discovery")
+        made.start(1, [2, 3], "--no-discovery")
+        containers = {number: made.container(number) for number in made.routers}
+        made.await_routes()
+        for _ in range(5):
+            each_once(containers)
+        assert ping(containers[1], "10.32.0.2")
+        assert ping(containers[2], "10.32.0.1")
+
+
+@pytest.mark.slow
+def test_peer_that_restarts_twice_without_targets_is_dialled_within_seconds() -> None:
+    """The back-off of the first absence must not delay the second return."""
+    with cluster() as made:
+        made.start_all(2, chain=True)
+        made.await_links(chain_links(2))
+        for absence_s in (15, 0):
+            made.routers[1].stop(kill=True)
+            time.sleep(absence_s)
+            made.start(1, [])
+            made.await_links(chain_links(2), HEALS_WITHIN_S * patience())
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(
+    tuple(map(int, platform.release().split("-")[0].split(".")[:2])) < (6, 15),
+    reason="TCP_RTO_MAX_MS needs Linux 6.15",
+)
+def test_update_that_waited_in_a_cut_stream_arrives_within_seconds() -> None:
+    """With the kernel's own back-off, the retransmission after the one at 13 s would come at 26 s."""
+    with cluster() as made:
+        made.start_all(2, chain=True)
+        made.await_links(chain_links(2))
+        drop(made, 2, 1, "tcp")
+        made.start(3, [2], "--no-discovery")
+        wait_until("host 3 is linked", lambda: made.neighbours(2) == {1, 3}, 20)
+        time.sleep(15)
+        made.underlay.clear(1)
+        made.await_routes(HEALS_WITHIN_S * patience())
