@@ -2,5 +2,5 @@
 
 `plan` turns a seed into steps, which `runner` executes on a `cluster` with its `switch`: `faults` break and heal it,
 `workload` changes containers meanwhile, and `probes` sends frames between them. `delivery`, `checks`, `inspection` and
-`doctor` judge the result, `exemptions` lists what older routers get wrong by themselves, and `summary` has the times.
+`doctor` judge the result, `exemptions` lists the deviations that are no violation, and `summary` has the times.
 """

@@ -1,14 +1,22 @@
-"""What older routers get wrong by themselves, and is therefore no violation of the router under test. No I/O.
+"""The deviations that are no violation: a stated limit of the router, and what older routers get wrong. No I/O.
 
-Each function returns the reason, which the output shows, or an empty text. None applies without older routers.
+Each function returns the reason, which the output shows, or an empty text.
 """
 
-from lab.chaos.delivery import Delivery
+from lab.chaos.delivery import Delivery, Traffic
 from lab.chaos.plan import Release, Variant
 
 
-def excuse_duplicate(variant: Variant, duplicate: Delivery, settled: float) -> str:
-    """`settled`: the time from which all routers had the right topology."""
-    if variant.release(duplicate.receiver.host) is not Release.CURRENT and duplicate.probe.sent < settled:
+def excuse_duplicate(variant: Variant, duplicate: Delivery, settled: float, *, protected: bool = False) -> str:
+    """`settled`: the time from which all routers had the right topology.
+
+    `protected`: the kernel alone carried the frame, to a MAC address that it knew.
+    """
+    if protected or duplicate.probe.sent >= settled:
+        return ""
+    if variant.release(duplicate.receiver.host) is not Release.CURRENT:
         return "an older router has no reverse path check, and delivers copies while the topology changes"
+    # Without a loop, each other host passes on at most one copy.
+    if duplicate.probe.traffic is not Traffic.FLOODS and duplicate.copies < len(variant.hosts):
+        return "a unicast frame for an unknown MAC address may arrive once per neighbour while the topology changes"
     return ""

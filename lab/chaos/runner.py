@@ -30,6 +30,12 @@ _FRAMES_LIMIT_S = 5.0
 # Gossip repairs a lost message within 30 s, and a larger path MTU is found within 60 s. Agreement follows both.
 _STATE_LIMIT_S, _PATHS_LIMIT_S, _AGREE_LIMIT_S = 45.0, 60.0, 75.0
 _DOCTOR_LIMIT_S = 20.0
+# Load delays the routers' work but not their timers, so these limits grow by a margin, not by a factor.
+_LOAD_MARGIN_S = 5.0
+# A check that takes longer is shown with what it waited for.
+_SLOW_S = 15.0
+# From a change of the topology until the data paths have the new routes.
+_ROUTES_S = 1.0
 _TRANSIT_S = 2.0
 _POLL_S = 0.5
 _STEPS_PER_BACKUP = 5
@@ -103,7 +109,8 @@ class Runner:
         self._workload.repeat_failed_requests()
         self._replenish_containers(1)
         self._check_state(outcome, healed)
-        self._check_doctor(outcome)
+        if math.inf not in outcome.times.values():
+            self._check_doctor(outcome)
         self._check_frames(outcome, healed, protected)
         outcome.record("leases", self._workload.conflicts)
         self._workload.conflicts = []
@@ -167,7 +174,9 @@ class Runner:
                 if name in ("paths", "agree", "kernel objects", "resources") and "links" in pending:
                     continue
                 lines = list(check(snapshot))
-                if not lines or elapsed > limit * patience():
+                if lines and elapsed > _SLOW_S:
+                    outcome.awaited[name] = lines[0]
+                if not lines or elapsed > _extend_limit(limit):
                     outcome.times[name] = math.inf if lines else elapsed
                     outcome.record(name, lines)
                     del pending[name]
@@ -179,7 +188,7 @@ class Runner:
         """Examine the hosts of the faults and one more in turn, since the command takes half a second; finally all."""
         step, nodes = outcome.step, self._cluster.nodes
         hosts = {fault.host for fault in step.faults} | {step.number % len(nodes) + 1}
-        deadline = time.monotonic() + _DOCTOR_LIMIT_S * patience()
+        deadline = time.monotonic() + _extend_limit(_DOCTOR_LIMIT_S)
         for host in nodes if step.number == len(self._plan.steps) else sorted(hosts):
             while nodes[host].release is Release.CURRENT:
                 orphans = nodes[host].owned().keys() & {container.name for container in self._workload.ended}
@@ -188,6 +197,7 @@ class Runner:
                 if not found or time.monotonic() > deadline:
                     outcome.record("doctor", [f"host {host} reports: {finding}" for finding in found])
                     break
+                outcome.awaited["doctor"] = f"host {host} reports: {found[0]}"
                 time.sleep(4 * _POLL_S)
 
     def _check_frames(self, outcome: Outcome, healed: float, protected: list[tuple[Endpoint, Endpoint]]) -> None:
@@ -213,8 +223,11 @@ class Runner:
         lost = [loss for loss in losses if loss.probe.traffic is not Traffic.FLOODS]
         lost = [loss for loss in lost if (loss.probe.sender, loss.receiver) in protected]
         outcome.record("unicast without a router", [loss.describe(healed) for loss in lost])
+        linked = min(settled, healed + outcome.times["links"] + _ROUTES_S * patience())
         for duplicate in sorted(delivery.find_duplicates(record), key=lambda duplicate: -duplicate.copies):
-            if reason := exemptions.excuse_duplicate(variant, duplicate, settled):
+            unicast = duplicate.probe.traffic is not Traffic.FLOODS
+            in_kernel = unicast and (duplicate.probe.sender, duplicate.receiver) in protected
+            if reason := exemptions.excuse_duplicate(variant, duplicate, linked, protected=in_kernel):
                 outcome.exempt[reason] += 1
             else:
                 outcome.record("duplicates", [duplicate.describe(healed)])
@@ -261,6 +274,10 @@ class Runner:
         except _NO_ANSWER:
             return False
         return math.inf not in outcome.times.values()
+
+
+def _extend_limit(seconds: float) -> float:
+    return seconds + _LOAD_MARGIN_S * (patience() - 1)
 
 
 def _sleep_until(moment: float) -> None:

@@ -16,7 +16,8 @@ _COLUMNS = (*Traffic, "names", "ring", "links", "paths", "agree")
 class Outcome:
     """`times`: seconds from the healing until a check held, infinite if it never did; `violations`: lines by check.
 
-    `unavailable`: the faults that could not be injected, with the reason; `exempt`: deviations of older routers.
+    `unavailable`: the faults that could not be injected, with the reason; `exempt`: counts by exemption;
+    `awaited`: the last deviation of each check that was slow to hold.
     """
 
     step: Step
@@ -24,6 +25,7 @@ class Outcome:
     violations: dict[str, list[str]] = field(default_factory=dict)
     unavailable: dict[Kind, str] = field(default_factory=dict)
     exempt: Counter[str] = field(default_factory=Counter)
+    awaited: dict[str, str] = field(default_factory=dict)
 
     def record(self, check: str, lines: Sequence[str]) -> None:
         """Add the violations of a check, if there are any."""
@@ -35,6 +37,7 @@ class Outcome:
         lines = [f"    {'FAILED' if self.violations else 'passed'}; seconds to heal: {times}"]
         lines += [f"    not run: {kind}: {reason}" for kind, reason in self.unavailable.items()]
         lines += [f"    exempt ({count} times): {reason}" for reason, count in self.exempt.items()]
+        lines += [f"    slow {check}: {line}" for check, line in self.awaited.items() if check not in self.violations]
         for check, found in self.violations.items():
             lines += [f"    violation of {check}: {line}" for line in found[:3]]
             lines += [f"    violation of {check}: {len(found) - 3} more"] if len(found) > 3 else []

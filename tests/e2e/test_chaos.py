@@ -97,6 +97,15 @@ def test_duplicate_is_excused_only_at_an_older_router_before_the_mesh_has_settle
     assert not exemptions.excuse_duplicate(PAIR, duplicate, settled=11.0)
 
 
+def test_unicast_copies_are_excused_only_without_a_loop_and_before_the_mesh_has_settled() -> None:
+    trio, probe = replace(PAIR, releases=(Release.CURRENT,) * 3), replace(make_flood(), traffic=Traffic.IPV4)
+    assert exemptions.excuse_duplicate(trio, Delivery(probe, JOB, 2), settled=11.0)
+    assert not exemptions.excuse_duplicate(trio, Delivery(probe, JOB, 3), settled=11.0)
+    assert not exemptions.excuse_duplicate(trio, Delivery(probe, JOB, 2), settled=9.0)
+    assert not exemptions.excuse_duplicate(trio, Delivery(probe, JOB, 2), settled=11.0, protected=True)
+    assert not exemptions.excuse_duplicate(trio, Delivery(make_flood(), JOB, 2), settled=11.0)
+
+
 def make_report(other: int) -> dict[str, Any]:
     peers = [{"Name": peer_name(n), "Connections": [{"Name": peer_name(3 - n), "Established": True}]} for n in (1, 2)]
     link = {"State": "established", "Info": f"{peer_name(other)}(host)", "Attrs": {"name": "sleeve", "mtu": 1438}}
