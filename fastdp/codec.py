@@ -1,8 +1,9 @@
-"""Encodes VXLAN headers, heartbeats and private control messages. Source: docs/protocol/vxlan.md."""
+"""Encodes VXLAN headers, heartbeats, kernel probes and private control messages. Source: docs/protocol/vxlan.md."""
 
 import struct
 from enum import IntEnum
 
+from mesh.names import PeerName
 from overlay.frames import ETHERNET_HEADER
 
 SHORT_MASK = 0xFFF
@@ -16,6 +17,9 @@ DEFAULT_MTU = 1376
 _HEADER = struct.Struct(">II")
 _VNI_FOLLOWS = 0x08000000
 _BEAT = struct.Struct(">14xQH")
+# Zeros in place of a heartbeat's UID and length, the kind, whether the router is away, and its name.
+_PROBE = struct.Struct(">24sBB6s")
+_PROBE_REQUEST, _PROBE_REPLY = 1, 2
 
 
 class Control(IntEnum):
@@ -78,3 +82,16 @@ def said_heard(frame: bytes) -> bool | None:
     """Whether the sender of a heartbeat receives ours; None if the heartbeat does not say."""
     said = frame[_BEAT.size : _BEAT.size + 1]
     return None if said in (b"", b"\0") else said == bytes((Heard.YES,))
+
+
+def probe_request(mtu: int) -> bytes:
+    """The frame that a peer's kernel returns by itself, as long as a heartbeat."""
+    return _PROBE.pack(b"", _PROBE_REQUEST, 0, b"").ljust(ETHERNET_HEADER + mtu, b"\0")
+
+
+def parse_probe_reply(frame: bytes) -> tuple[PeerName, bool] | None:
+    """The name of the peer whose kernel answered, and whether its router is away; None for any other frame."""
+    if len(frame) < _PROBE.size:
+        return None
+    zeros, kind, away, name = _PROBE.unpack_from(frame)
+    return None if any(zeros) or kind != _PROBE_REPLY else (PeerName(int.from_bytes(name, "big")), bool(away))

@@ -10,7 +10,7 @@ import os
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
-from fastdp.codec import DEFAULT_MTU, ends, vni
+from fastdp.codec import DEFAULT_MTU, ends, parse_probe_reply, vni
 from fastdp.forwarder import DIRECT_FEATURE, HEALTH, HEALTH_FEATURE, FastForwarder, is_ours, port_of
 from fastdp.ipsec import Ipsec, IpsecError, Pair, Security, Session
 from fastdp.kernel import Kernel, KernelError
@@ -27,6 +27,7 @@ from fastdp.maps import (
     unpack_address,
     unpack_upcall,
 )
+from fastdp.probes import KernelProbes
 from fastdp.table import KernelTable
 from fastdp.transmit_devices import Transmitters, Tunnels
 from mesh.interfaces import ConnectionParams, OverlayError
@@ -82,6 +83,7 @@ class FastDataPath:
             tunnels=self.tunnels.indices,
         )
         self.table.start(kernel.sleeve, kernel.ctl_index, kernel.port)
+        self.probes = KernelProbes(loop, self.ourself, kernel, self.table, self.links, mtu)
 
     def _begin_ipsec(self, security: Security) -> tuple[Ipsec | None, str]:
         """Set up encryption, or note why it is impossible."""
@@ -89,7 +91,7 @@ class FastDataPath:
             return None, security.problem
         try:
             served = [host_text(address) for address in self.kernel.maps["sources"].all_keys()]
-            return Ipsec(served, self.loop.call_later, self.log), ""
+            return Ipsec(served, self.loop.call_later, self.log, lambda remote: self.table.admits(host(remote))), ""
         except IpsecError as error:
             self.log.warning("encrypted links are carried over sleeve only: %s", error)
             return None, str(error)
@@ -118,7 +120,20 @@ class FastDataPath:
         self._sink = sink
         self.loop.add_reader(self.kernel.ctl, self._readable)
         self._lost = self.kernel.counts()["event-lost"]
+        self.table.outdated, self.table.relearn = sink.rewrite_tables, sink.learned
+        # The kernel reports an address only once, and may have done so to an earlier router.
+        self._read_addresses("locals")
         self._learn()
+        self.probes.start()
+
+    def set_passwords(self, passwords: Sequence[bytes]) -> None:
+        """The router accepts these passwords from now on."""
+        self.probes.set_passwords(passwords)
+
+    def drop_peer(self, name: PeerName) -> None:
+        """A peer was removed from the mesh: forward nothing to it once its router is away."""
+        self.table.retention.revoke(name)
+        self.table.outdated()
 
     def features(self) -> Mapping[str, str]:
         """The features to announce, apart from `Overlays`."""
@@ -182,13 +197,14 @@ class FastDataPath:
     def unregister(self, forwarder: FastForwarder) -> None:
         if self._links.get(forwarder.peer) is forwarder:
             del self._links[forwarder.peer]
-        self.table.leave(forwarder.route.hop, forwarder.peer)
+        self.table.leave(forwarder.route.hop)
 
     def close(self) -> None:
         """Close our sockets; the kernel continues to forward."""
         if self._timer is not None:
             self._timer.cancel()
         self.loop.remove_reader(self.kernel.ctl)
+        self.probes.stop()
         self.tunnels.close()
         self.kernel.close()
 
@@ -208,7 +224,9 @@ class FastDataPath:
         reason, vni, remote = unpack_upcall(data)
         frame = data[UPCALL:]
         source, destination = (self.table.owners.get(short) for short in ends(vni))
-        if source is None:
+        if reason == Reason.HEARTBEAT and (reply := parse_probe_reply(frame)) is not None:
+            self.probes.handle_reply(ends(vni)[0], remote, *reply)
+        elif source is None:
             self.counts["unknown-peer"] += 1
         elif reason == Reason.HEARTBEAT:
             link = self._links.get(source)
@@ -231,10 +249,14 @@ class FastDataPath:
         if lost != self._lost:
             self._lost = lost
             for name in ("locals", "remotes"):
-                for key in self.kernel.maps[name].all_keys():
-                    value = self.kernel.maps[name].get(key)
-                    if value is not None:
-                        self._learned(key[:6], unpack_address(value)[1])
+                self._read_addresses(name)
+
+    def _read_addresses(self, name: str) -> None:
+        """Learn all addresses in one of the kernel's maps."""
+        for key in self.kernel.maps[name].all_keys():
+            value = self.kernel.maps[name].get(key)
+            if value is not None:
+                self._learned(key[:6], unpack_address(value)[1])
 
     def _read_learned(self) -> bool:
         """Read the addresses that the kernel learned since the last call. Returns whether there were any."""

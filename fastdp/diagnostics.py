@@ -48,6 +48,7 @@ def document(path: FastDataPath | DirectDataPath) -> dict[str, Any]:
                 "Path": route.kind.name.lower(),
                 "Hop": host_text(route.hop) if any(route.hop) else "",
                 "Device": interface(route.wired) if route.wired else "",
+                "Retained": route.retained,
             }
             for short, owner, route in path.table.shown()
         ]

@@ -2,8 +2,8 @@
 
 The bridge learns, floods and forwards. A device accepts only frames that its peer captured and that are for this host,
 which we announce (feature `FastdpDirect`); all other frames use sleeve, and so does a peer whose floods we must relay.
-Devices stay when the router ends, and for a while when a connection does. These devices do not check the sender:
-anybody who knows the network identifier can send. Source: docs/protocol/vxlan.md, "VNI".
+Devices stay when the router ends, and while frames arrive after a connection has ended. These devices do not check
+the sender: anybody who knows the network identifier can send. Source: docs/protocol/vxlan.md, "VNI".
 """
 
 import asyncio
@@ -21,7 +21,7 @@ from fastdp.codec import DEFAULT_MTU, Cause, vni
 from fastdp.forwarder import DIRECT_FEATURE, HEALTH, HEALTH_FEATURE, FastForwarder, is_ours, port_of
 from fastdp.kernel import KernelError, present
 from fastdp.maps import Kind, Route, Traffic, host, host_text
-from fastdp.table import GRACE_S
+from fastdp.retention import GRACE_S
 from mesh.interfaces import ConnectionParams, OverlayError
 from mesh.names import PeerName
 from overlay.interfaces import Forwarder, ForwarderEvents, KernelSink, PeerRoute, Topology
@@ -84,13 +84,19 @@ class Devices(Protocol):
 
 @dataclass(slots=True)
 class _Device:
-    """A device. `until`: when to remove it if its link has ended, in the clock's seconds."""
+    """A device. `until`: when to remove it if its link has ended, in the clock's seconds.
+
+    `peer`: None for an inherited device. `frames`: the number that it had received at the last check without a link.
+    """
 
     ends: Ends
     index: int
     joined: bool
     until: float | None
     ear: socket.socket | None = None
+    peer: PeerName | None = None
+    frames: int = 0
+    removed: bool = False
 
 
 class DirectDataPath:
@@ -195,9 +201,10 @@ class DirectDataPath:
 
     def register(self, forwarder: FastForwarder) -> int:
         """A link begins; its device is made now. Returns the index of its counters. Raises KernelError."""
-        index = self._device(forwarder).index
+        device = self._device(forwarder)
+        device.removed = False
         self._links[forwarder.peer] = forwarder
-        return index
+        return device.index
 
     def _device(self, forwarder: FastForwarder) -> _Device:
         """The device of a link, made again if its ends have changed. Raises KernelError."""
@@ -211,7 +218,7 @@ class DirectDataPath:
                 self._forget(device)
             index = self._kernel.make(ends, (vni(peer, ourself), vni(ourself, peer)))
             device = self._devices[peer] = _Device(ends, index, joined=False, until=None)
-        device.until = None
+        device.until, device.peer = None, forwarder.peer
         if device.ear is None:
             device.ear = _ear(device.index)
             self.loop.add_reader(device.ear, self._readable, device.ear, forwarder.peer)
@@ -227,11 +234,30 @@ class DirectDataPath:
         if device is not None:
             device.until = self.now() + GRACE_S
 
+    def set_passwords(self, passwords: Sequence[bytes]) -> None:
+        """Nothing to do: these devices serve no encrypted connection."""
+
+    def drop_peer(self, name: PeerName) -> None:
+        """A peer was removed from the mesh: its device ends with its link."""
+        for device in self._devices.values():
+            device.removed |= device.peer == name
+
+    def _is_abandoned(self, device: _Device) -> bool:
+        """Whether a device has no link, and its peer is removed or has sent nothing for the grace time."""
+        if device.until is None:
+            return False
+        frames, before = self.traffic(device.index).frames_in, device.frames
+        # A peer that is reached by a relay needs no device.
+        if frames > before and device.peer is not None and self._topology.unicast(device.peer) is None:
+            device.until = self.now() + GRACE_S
+        device.frames = frames
+        return device.removed or device.until <= self.now()
+
     def _check(self) -> None:
         """Remove devices whose links ended long ago; replace those that were removed by other programs."""
         self._timer = self.loop.call_later(_CHECK_S, self._check)
         for device in list(self._devices.values()):
-            if device.until is not None and device.until <= self.now():
+            if self._is_abandoned(device):
                 self._forget(device)
             elif not present(device.index):
                 self._forget(device)

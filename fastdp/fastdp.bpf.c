@@ -37,6 +37,7 @@ static long (*set_key)(void *, struct bpf_tunnel_key *, __u32, __u64) = (void *)
 static long (*redirect)(__u32, __u64) = (void *)BPF_FUNC_redirect;
 static long (*clone_redirect)(void *, __u32, __u64) = (void *)BPF_FUNC_clone_redirect;
 static long (*change_head)(void *, __u32, __u64) = (void *)BPF_FUNC_skb_change_head;
+static long (*load_bytes)(const void *, __u32, void *, __u32) = (void *)BPF_FUNC_skb_load_bytes;
 static long (*store_bytes)(void *, __u32, const void *, __u32, __u64) = (void *)BPF_FUNC_skb_store_bytes;
 static long (*redirect_peer)(__u32, __u64) = (void *)BPF_FUNC_redirect_peer;
 static long (*change_type)(void *, __u32) = (void *)BPF_FUNC_skb_change_type;
@@ -47,6 +48,9 @@ static long (*change_type)(void *, __u32) = (void *)BPF_FUNC_skb_change_type;
 #define REFLECTION_GUARD (SECOND / 2)
 #define ORIGIN_TTL 64             // as Weave Net's
 #define RELAY_TTL 255             // set by the first relay: all further relays and the underlay's routers share it
+#define ROUTER_AWAY (3 * SECOND / 2)  // without a sign of the daemon, which gives one each second
+#define RETAINED 0x8000           // in `upstream`: the peer's router is away
+#define ETHERNET 14
 #define SHORT_MASK 0xfff
 #define GROUP 1                   // the group bit of an address, as a number
 #define HOST 0                    // PACKET_HOST
@@ -58,6 +62,7 @@ static long (*change_type)(void *, __u32) = (void *)BPF_FUNC_skb_change_type;
 #define OTHER_SIZE -22            // EINVAL: this kernel's bpf_tunnel_key has fewer fields
 
 enum kind { NONE, FAST, SLEEVE };
+enum probe_kind { NO_PROBE, REQUEST, REPLY };
 enum reason { HEARTBEAT = 1, RELAY = 2, FLOOD_SLEEVE = 3, FLOOD_ALL = 4 };
 // Names of the counters, in this order, are in fastdp/maps.py.
 enum count {
@@ -90,9 +95,14 @@ struct traffic { __u64 frames_out, bytes_out, frames_in, bytes_in; };
 struct run { __u64 tick, target, source; struct host remote; __u32 number, device, link, spare; };
 // The data of one CPU in a single value, so that a frame needs one look-up. The daemon reads counters and links.
 struct cpu { __u64 counts[32]; struct run out, in; struct traffic links[MAX_LINKS]; };
+// Our daemon: when it last ran. `passwords` is a note to its successor.
+struct router { __u64 alive, passwords; __u8 name[6]; __u16 spare; };
+// A kernel probe behind its Ethernet header. The zeros make it an invalid heartbeat, which other releases ignore.
+struct probe { __u16 zeros[5]; __u8 kind, away, name[6]; };
 struct header { __u8 reason, spare[3]; __u32 vni; struct host remote; };
 
 struct map DATA("maps") config = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct config), 1, 0 };
+struct map DATA("maps") router = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct router), 1, 0 };
 struct map DATA("maps") peers = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct peer), 4096, 0 };
 struct map DATA("maps") trees = { BPF_MAP_TYPE_HASH, 4, sizeof(struct tree), 4096, BPF_F_NO_PREALLOC };
 // Permitted senders, with the index of their traffic counters.
@@ -432,6 +442,29 @@ INLINE int deliver(struct __sk_buff *skb, struct cpu *cpu, __u32 port)
     return TC_ACT_OK;
 }
 
+INLINE enum probe_kind read_probe(struct __sk_buff *skb)
+{
+    struct probe probe;
+    if (load_bytes(skb, ETHERNET, &probe, sizeof(probe)))
+        return NO_PROBE;
+    return probe.zeros[0] | probe.zeros[1] | probe.zeros[2] | probe.zeros[3] | probe.zeros[4] ? NO_PROBE : probe.kind;
+}
+
+// Return a probe along our route to its sender, which shows that we forward in both directions without the daemon.
+INLINE int answer_probe(struct __sk_buff *skb, const struct peer *sender, __u32 vni)
+{
+    __u32 zero = 0;
+    struct router *daemon = map_lookup(&router, &zero);
+    if (!daemon || sender->kind != FAST)
+        return TC_ACT_SHOT;
+    struct probe reply = { .kind = REPLY };
+    reply.away = now_ns() > daemon->alive + ROUTER_AWAY;
+    __builtin_memcpy(reply.name, daemon->name, sizeof(reply.name));
+    if (store_bytes(skb, ETHERNET, &reply, sizeof(reply), 0) || aim(skb, sender, vni, ORIGIN_TTL))
+        return drop(NO_KEY);
+    return redirect(sender->device, 0);
+}
+
 INLINE int arrive(struct __sk_buff *skb, int bypass)
 {
     struct bpf_tunnel_key key;
@@ -464,25 +497,33 @@ INLINE int arrive(struct __sk_buff *skb, int bypass)
             return drop(BAD_SOURCE);
         link = *admitted;
     }
-    if (!target && !source)
-        return ask(skb, ours, HEARTBEAT, vni, &remote);
-    arrived(skb, cpu, link);
+    int special = !target && !source, for_us = to == ours->ourself || to == ours->former;
+    if (special) {
+        enum probe_kind probe = read_probe(skb);
+        if (probe == NO_PROBE || (for_us && probe != REQUEST))
+            return ask(skb, ours, HEARTBEAT, vni, &remote);
+        if (for_us)
+            return sender ? answer_probe(skb, sender, to | from << 12) : TC_ACT_SHOT;
+    } else {
+        arrived(skb, cpu, link);
+    }
     if (from == ours->ourself || from == ours->former)
         return drop(FROM_OURSELF);
     if (!sender || sender->kind == NONE)
         return drop(UNKNOWN_PEER);
-    int on_tree = link == (__u32)(sender->upstream ?: sender->link);
+    int on_tree = link == (__u32)((sender->upstream & ~RETAINED) ?: sender->link);
     __u32 ttl = sender->near && link == sender->link ? RELAY_TTL : key.tunnel_ttl - (key.tunnel_ttl > 0);
-    if (to != ours->ourself && to != ours->former) {
+    if (!for_us) {
         struct peer *next = map_lookup(&peers, &to);
         if (!next || next->kind == NONE)
             return drop(NO_ROUTE);
-        if (!on_tree)
+        // Retained routes belong to an earlier topology than the trees. Only the TTL limits their frames.
+        if (!on_tree && !((sender->upstream | next->upstream) & RETAINED))
             return drop(REVERSE_PATH);
         if (!ttl)
             return drop(TTL_EXPIRED);
         if (next->kind == SLEEVE || next->direct)
-            return ask(skb, ours, RELAY, vni, &remote);
+            return special ? TC_ACT_SHOT : ask(skb, ours, RELAY, vni, &remote);
         if (same(&next->hop, &remote))
             return drop(HAIRPIN);
         leaves(skb, cpu, next->link, RELAYED);

@@ -1,4 +1,4 @@
-"""Reads what the programs of an earlier router still do in the kernel, for a router that has none itself."""
+"""Finds the programs that an earlier router left in the kernel, for a router that has none itself."""
 
 import socket
 from typing import NamedTuple
@@ -30,3 +30,14 @@ def find_former(device: str) -> Former | None:
         for one in maps.values():
             one.close()
     return Former(config.ourself, hosts) if config.port and hosts else None
+
+
+def stop_flooding(device: str) -> None:
+    """Delete the flood trees of the programs on this VXLAN device; they go on forwarding unicast. Raises OSError."""
+    maps = maps_of(tc.attached(socket.if_nametoindex(device)))
+    try:
+        for key in maps["trees"].all_keys():
+            maps["trees"].delete(key)
+    finally:
+        for one in maps.values():
+            one.close()

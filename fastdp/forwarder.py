@@ -233,6 +233,12 @@ class FastForwarder:
         self._alarm.arm()
         return valid
 
+    def probe_answered(self) -> None:
+        """The peer's kernel has returned a probe."""
+        if not self._stopped:
+            self.link.probe_answered(self._path.now())
+            self._alarm.arm()
+
     # --- socket ---
 
     def _send(self, data: bytes) -> int | None:

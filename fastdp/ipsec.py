@@ -15,7 +15,7 @@ from ipaddress import ip_address
 from typing import NamedTuple
 
 from fastdp import esp
-from fastdp.table import GRACE_S
+from fastdp.retention import GRACE_S
 from fastdp.xfrm import Direction, Policy, State, Xfrm, XfrmError
 from mesh.names import PeerName
 from nft import readback
@@ -29,7 +29,7 @@ TABLE = "weave_esp"
 REQID = 0x77656176
 # The mark of Weave Net 2.8's policies: value and mask.
 OLD_MARK = (0x20000, 0x20000)
-# How long associations of an ended link are kept: longer than the forwarding table keeps the peer.
+# How long associations of an ended link are kept at least, and the interval at which that is checked again.
 _KEPT_S = GRACE_S + 1.0
 # Seconds between two checks that policies and associations exist.
 _LOOK_S = 10.0
@@ -147,11 +147,17 @@ class Ipsec:
     """All encrypted links of this host. `later` calls a function after some seconds. Raises IpsecError.
 
     `served`: hosts that the kernel still forwards to; what the previous router set up for them is kept for as long.
+    `is_served`: whether that is still so for a host.
     """
 
     def __init__(
-        self, served: Iterable[str], later: Callable[[float, Callable[[], None]], object], log: logging.Logger
+        self,
+        served: Iterable[str],
+        later: Callable[[float, Callable[[], None]], object],
+        log: logging.Logger,
+        is_served: Callable[[str], bool] = lambda remote: False,
     ) -> None:
+        self._is_served = is_served
         self._later = later
         self._log = log
         self._pairs: dict[Pair, _Held] = {}
@@ -323,6 +329,11 @@ class Ipsec:
         self._later(_KEPT_S, lambda: self._end(session))
 
     def _end(self, session: Session) -> None:
+        sessions = self._pairs[session.pair].sessions
+        # The peer's kernel uses the last session, or the one before if its router ended during a key exchange.
+        if session in sessions[-2:] and all(one.ended for one in sessions) and self._is_served(session.pair.remote):
+            self._retire(session)
+            return
         with self._logged():
             self._remove(session)
 

@@ -14,7 +14,9 @@ NO_SHORT = 0xFFFF
 MAX_HOPS = 256
 # Links with counters of their own; all others share those of link 0.
 MAX_LINKS = 512
-NO_LINK = 0xFFFF
+NO_LINK = 0x7FFF
+# A flag in the same field of `struct peer`.
+_RETAINED = 0x8000
 KEY = struct.Struct("=I")
 _CONFIG = struct.Struct("=5I12x")
 _PEER = struct.Struct("=16s16sIIIBBBBHH")
@@ -24,6 +26,8 @@ _IPV6, _NO_CHECKSUM, _NO_FRAGMENTS = 1, 2, 4
 _TREE = struct.Struct("=HH")
 _ADDRESS = struct.Struct("=QH2xI")
 _LEARNED = struct.Struct("=6sH")
+# `struct router`: when it last ran, in nanoseconds; a hash of its passwords; its name.
+ROUTER = struct.Struct("=Q8s6s2x")
 _TRAFFIC = struct.Struct("=4Q")
 # The value of each CPU: counters, two runs of frames, then the traffic of every link.
 _COUNTS = struct.Struct("=32Q")
@@ -88,6 +92,7 @@ class Route(NamedTuple):
     `direct`: the next hop accepts only frames that we captured for it. `wired`: the index of the transmit device for
     frames that we capture for this peer, or 0. `near`: the peer is its own next hop. `upstream`: the link to our
     parent in the peer's broadcast tree; NO_LINK if no fast link leads there, 0 for the same as `link`.
+    `retained`: the peer's router is away (`fastdp.retention`).
     """
 
     kind: Kind
@@ -99,17 +104,20 @@ class Route(NamedTuple):
     wired: int = 0
     near: bool = False
     upstream: int = 0
+    retained: bool = False
 
     def pack(self, *, leaf: bool = False) -> bytes:
         """The entry's bytes. `leaf`: no next hop gets the floods of this peer from us."""
         flags = _NO_FRAGMENTS | (_NO_CHECKSUM if _is_v4(self.hop) else _IPV6)
         kinds = self.kind, self.direct, leaf, self.near
-        return _PEER.pack(self.hop, self.local, self.device, flags, self.wired, *kinds, self.link, self.upstream)
+        upstream = self.upstream | _RETAINED * self.retained
+        return _PEER.pack(self.hop, self.local, self.device, flags, self.wired, *kinds, self.link, upstream)
 
     @classmethod
     def unpack(cls, value: bytes) -> "Route":
         hop, local, device, _, wired, kind, direct, _, near, link, upstream = _PEER.unpack(value)
-        return cls(Kind(kind), hop, local, device, link, bool(direct), wired, bool(near), upstream)
+        retained = bool(upstream & _RETAINED)
+        return cls(Kind(kind), hop, local, device, link, bool(direct), wired, bool(near), upstream & NO_LINK, retained)
 
 
 NO_ROUTE = Route(Kind.NONE)

@@ -1,9 +1,8 @@
 """Writes our forwarding decisions into the kernel's maps (`overlay.interfaces.ForwardingTable`).
 
-Only changes are written. A peer that becomes unreachable keeps its entries for a while: its router may be restarting
-while its kernel goes on forwarding. After a neighbour's control connection has ended, a route over another neighbour is
-used only if it still exists when that neighbour had time to notice the loss. The same holds for entries that a new
-router finds in the maps. Source: docs/protocol/vxlan.md; docs/protocol/topology.md, "Routes".
+Only changes are written. The entry of a peer whose router is away is retained, with its flood tree, its place in other
+trees and its MAC addresses, for as long as `fastdp.retention` allows. The same holds for the entries that a new router
+finds in the maps. Source: docs/protocol/vxlan.md; docs/protocol/topology.md, "Routes".
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -25,13 +24,12 @@ from fastdp.maps import (
     pack_address,
     unpack_address,
 )
+from fastdp.retention import GRACE_S, Retained, Retention
 from mesh.names import PeerName
 from overlay.interfaces import Forwarder, PeerRoute, Topology
 
-GRACE_S = 30.0
-# Another router that has lost the same peer announces it within a second or two.
-_HEARSAY_S = 2.0
-_SWEEP_S = 1.0
+# Changes of routes with shorter pauses between them belong to one change of the topology.
+_QUIET_S = 3.0
 # The entry of a source whose floods have no next hop.
 _LEAF = Tree((), sleeve=False)
 
@@ -55,6 +53,9 @@ class KernelTable:
 
     `wired(forwarder, VNI)` is the index of a link's transmit device for this identifier, or 0; `tunnels`: the indices
     of all transmit devices. `clock` is monotonic, in seconds; `later` calls a function after some seconds.
+
+    `outdated` is called when `routes` must be called again; `relearn` with each address in the kernel's table whose
+    peer has come back.
     """
 
     def __init__(
@@ -84,16 +85,17 @@ class KernelTable:
         self._counters: dict[bytes, int] = {}
         # Addresses of next hops whose links have ended but that are still served, and until when.
         self._held: dict[bytes, float] = {}
-        # Neighbours whose last link has ended, by address, and until when routes over others are not trusted.
-        self._ended: dict[bytes, tuple[PeerName, float]] = {}
-        # Unreachable peers that frames are still sent to, and until when.
-        self._missing: dict[int, float] = {}
-        self._forgotten: dict[bytes, None] = {}
-        self._sweeping = False
-        self._hops: Sequence[PeerRoute] = ()
         self._addresses: dict[PeerName, bytes] = {}
-        # Next hops of our floods that have no link now, but are still served.
-        self._lingering: list[int] = []
+        # Addresses of the links that have ended since routes were written.
+        self._ended: set[bytes] = set()
+        self.retention = Retention()
+        # Routes and trees from before the latest change of the topology, and when routes were last written.
+        self._settled: tuple[dict[int, Route], dict[int, Tree]] = {}, {}
+        self._written = self._settled_at = clock()
+        # Short ids of peers with addresses that only the kernel knows.
+        self._unlearned: set[int] = set()
+        self.outdated: Callable[[], None] = lambda: None
+        self.relearn: Callable[[bytes, PeerName], None] = lambda mac, owner: None
         self._adopt(keep)
 
     def _adopt(self, keep: Callable[[bytes], bool]) -> None:
@@ -115,10 +117,10 @@ class KernelTable:
                 self._maps["trees"].delete(key)
             elif tree is not None:
                 self._trees[KEY.unpack(key)[0]] = Tree.unpack(tree)
-        # Flood trees of the previous router; they are kept up to date once we have written them.
-        self._inherited = set(self._trees)
-        if self._inherited:
-            self._later(GRACE_S, self._disinherit)
+        self._unlearned = set(self._routes)
+        for short, route in self._routes.items():
+            if route.kind is Kind.FAST:
+                self.retention.entries[short] = Retained(None, _trees_with(short, self._trees))
         self._unwire(lambda route: route.wired not in self._tunnels())
         found = []
         for address in self._maps["sources"].all_keys():
@@ -131,12 +133,6 @@ class KernelTable:
             number = KEY.unpack(self._maps["sources"].get(address) or KEY.pack(0))[0]
             self._counters[address] = number
             self._hold(address)
-
-    def _disinherit(self) -> None:
-        """Remove the previous router's trees that are out of date: the next flood of such a source comes to Python."""
-        for short in self._inherited:
-            self._uproot(short)
-        self._inherited.clear()
 
     def short(self, name: PeerName) -> int | None:
         """The short id of a peer; None if it owns none."""
@@ -156,44 +152,36 @@ class KernelTable:
         self._addresses[peer] = address
         number = self._sources.get(address)
         self._sources[address] = (number or 0) + 1
-        self._ended.pop(address, None)
         if number is None:
             taken = set(self._counters.values())
             self._counters[address] = next((free for free in range(1, MAX_LINKS) if free not in taken), 0)
             self._maps["sources"].set(address, KEY.pack(self._counters[address]))
         return self._counters[address]
 
-    def leave(self, address: bytes, peer: PeerName) -> None:
-        """A link to this peer's address has ended; its packets are accepted for a while."""
+    def leave(self, address: bytes) -> None:
+        """A link to this address has ended; its packets are accepted for a while."""
         self._sources[address] -= 1
+        self._ended.add(address)
         if not self._sources[address]:
             self._hold(address)
-            self._ended[address] = peer, self._clock() + _HEARSAY_S
-            self._later(_HEARSAY_S + 0.01, self._believe)
 
-    def _believe(self) -> None:
-        self._ended = {address: ended for address, ended in self._ended.items() if ended[1] > self._clock()}
-        self.routes(self._hops)
+    def admits(self, address: bytes) -> bool:
+        """Whether the kernel exchanges packets with this host."""
+        return address in self._sources
 
     def _hold(self, address: bytes) -> None:
         self._held[address] = self._clock() + GRACE_S
         self._later(GRACE_S + 0.01, self._expire)
 
     def _expire(self) -> None:
-        now = self._clock()
-        over = [address for address, until in self._held.items() if until <= now]
-        for address in over:
+        """Refuse the packets of hosts that have had no link for the grace time, unless a retained entry needs them."""
+        now, needed = self._clock(), {route.hop for route in self.retained().values()}
+        for address in [address for address, until in self._held.items() if until <= now and address not in needed]:
             del self._held[address]
             if not self._sources[address]:
                 del self._sources[address], self._counters[address]
                 self._maps["sources"].delete(address)
-        if over:
-            self._sweep()
-            self.routes(self._hops)
-            ourself = self._trees.get(self._config.ourself)
-            if ourself is not None:
-                fast = (hop for hop in ourself.hops if self._routes.get(hop, NO_ROUTE).kind is Kind.FAST)
-                self._plant(self._config.ourself, Tree(tuple(fast), ourself.sleeve))
+                self._addresses = {peer: other for peer, other in self._addresses.items() if other != address}
 
     # --- forwarding table ---
 
@@ -205,6 +193,7 @@ class KernelTable:
 
     def moved(self, device: int, index: int) -> None:
         """A VXLAN device was replaced: update all entries, also of peers without a link."""
+        self._settled = {}, {}
         for short, route in self._routes.items():
             if route.device == device:
                 self._routes[short] = route._replace(device=index)
@@ -214,7 +203,7 @@ class KernelTable:
         """Transmit devices were added or removed."""
         present = self._tunnels()
         self._unwire(lambda route: route.wired not in present)
-        self.routes(self._hops)
+        self.outdated()
 
     def tunnels_used(self) -> Collection[int]:
         """The indices of the transmit devices that entries refer to."""
@@ -232,52 +221,34 @@ class KernelTable:
             self._config = config
             self._maps["config"].set(KEY.pack(0), config.pack())
 
-    def routes(self, hops: Sequence[PeerRoute]) -> Collection[PeerName]:
-        self._hops = hops
-        self._follow_short_ids([name for name, _, _ in hops])
+    def routes(self, peers: Sequence[PeerRoute]) -> Collection[PeerName]:
+        self._remember_settled()
+        previous_owners = self.owners
+        self._follow_short_ids([peer.name for peer in peers])
         wanted: dict[int, Route] = {}
-        for name, forwarder, upstream in hops:
+        for name, forwarder, upstream in peers:
             short = self._short.get(name)
-            if short is None or name == self._topology.ourself:
-                continue
-            if forwarder is not None:
+            if short is not None and forwarder is not None and name != self._topology.ourself:
                 wanted[short] = self._route(name, short, forwarder)._replace(upstream=self._link_to(upstream))
-                self._missing.pop(short, None)
-        # A neighbour may still have another link, for example of sleeve.
-        gone = {address for address, (peer, _) in self._ended.items() if self._topology.unicast(peer) != peer}
-        for short, route in self._routes.items():
-            if short not in wanted:
-                wanted[short] = route if route.kind is Kind.FAST and self._is_awaited(short) else NO_ROUTE
-            elif route.hop in gone:
-                wanted[short] = route
+                if short not in self._routes:
+                    self.retention.readmit(name)
+        wanted |= self._retain(wanted, previous_owners)
+        for short in self._routes.keys() - wanted.keys():
+            self._write_route(short, NO_ROUTE)
         for short, route in wanted.items():
-            if route != self._routes.get(short, NO_ROUTE):
+            if route != self._routes.get(short):
                 self._write_route(short, route)
-        self._routes = {short: route for short, route in wanted.items() if route is not NO_ROUTE}
+        self._routes = wanted
+        self._ended.clear()
         for short in [short for short in self._trees if short not in self.owners and short not in self._routes]:
             self._uproot(short)
-        return ()
+        self._expire()
+        self._reconcile_addresses()
+        return {self.owners[short] for short, route in self.retained().items() if route.near and short in self.owners}
 
     def _link_to(self, neighbour: PeerName | None) -> int:
         address = None if neighbour is None else self._addresses.get(neighbour)
-        return NO_LINK if address is None else self._counters.get(address) or NO_LINK
-
-    def _is_awaited(self, short: int) -> bool:
-        """Whether an unreachable peer may come back soon."""
-        now = self._clock()
-        if short not in self._missing:
-            self._missing[short] = now + GRACE_S
-            self._later(GRACE_S + 0.01, self._give_up)
-        return self._missing[short] > now
-
-    def _give_up(self) -> None:
-        self.routes(self._hops)
-        self._missing = {short: until for short, until in self._missing.items() if until > self._clock()}
-        self._sweep()
-
-    def _is_served(self, route: Route) -> bool:
-        """Whether a route uses a link that ended a moment ago."""
-        return route.kind is Kind.FAST and route.hop in self._held
+        return NO_LINK if address is None else self._counters[address] or NO_LINK
 
     def _route(self, name: PeerName, short: int, forwarder: Forwarder) -> Route:
         """The entry for a peer that is reached over a link."""
@@ -302,6 +273,7 @@ class KernelTable:
         if ourself is not None and ourself != self._config.ourself:
             config = self._config
             self._unwire(lambda route: True)  # These devices send with the old short id.
+            self._settled = {}, {}
             self._configure(Config(ourself, config.ourself, config.sleeve, config.ctl, config.port))
         # An unknown peer keeps its addresses, since it may be served for a while.
         changed = {name for name in names if self._short.get(name) != before.get(name)}
@@ -310,31 +282,19 @@ class KernelTable:
                 if name in changed and name != self._topology.ourself:
                     self._write_remote(mac, name)
 
-    def flood(self, source: PeerName, links: Mapping[PeerName, Forwarder]) -> None:
-        hops = list(links.values())
+    def flood(self, source: PeerName, hops: Mapping[PeerName, Forwarder]) -> None:
         short = self._short.get(source)
-        if short is None:
+        if short is None or short in self.retention.entries:
             return
-        self._inherited.discard(short)
-        if source == self._topology.ourself:
-            live = {self._short.get(neighbour[0]) for neighbour in map(self._fast, hops) if neighbour is not None}
-            self._lingering = [hop for hop in self._served(self._trees.get(short, _LEAF).hops) if hop not in live]
-        self._plant(short, self._tree(source, hops))
-
-    def _tree(self, source: PeerName, hops: Sequence[Forwarder]) -> Tree:
-        """The entry for frames of a source that go to these next hops."""
         ours = source == self._topology.ourself
-        neighbours = (neighbour for neighbour in map(self._fast, hops) if neighbour is not None)
-        fast = [peer for peer, route in neighbours if ours or not route.direct]
-        known = [self._short[peer] for peer in fast if peer in self._short]
-        sleeve = len(known) < len(hops)
-        if ours:
-            known += [hop for hop in self._served(self._lingering) if hop not in known]
-        return Tree(tuple(known[:MAX_HOPS]), sleeve or len(known) > MAX_HOPS)
-
-    def _served(self, hops: Sequence[int]) -> tuple[int, ...]:
-        """The next hops among these whose links ended a moment ago."""
-        return tuple(hop for hop in hops if self._is_served(self._routes.get(hop, NO_ROUTE)))
+        served = []
+        for hop, forwarder in hops.items():
+            neighbour = self._fast(forwarder)
+            if neighbour is not None and hop in self._short and (ours or not neighbour[1].direct):
+                served.append(self._short[hop])
+        served += [hop for hop, entry in self.retention.entries.items() if short in entry.trees and hop not in served]
+        del served[MAX_HOPS:]
+        self._plant(short, Tree(tuple(served), not {self._short.get(hop) for hop in hops} <= set(served)))
 
     def _plant(self, short: int, tree: Tree) -> None:
         former = self._trees.get(short)
@@ -357,20 +317,75 @@ class KernelTable:
     def _write_route(self, short: int, route: Route) -> None:
         self._maps["peers"].set(KEY.pack(short), route.pack(leaf=self._trees.get(short) == _LEAF))
 
+    # --- peers whose routers are away ---
+
+    def retained(self) -> dict[int, Route]:
+        """The retained entries by short id."""
+        return {short: self._routes[short] for short in self.retention.entries}
+
+    def _remember_settled(self) -> None:
+        """Copy the table before a change of the topology begins.
+
+        Routers learn of a peer's loss link by link, and in different orders. Their last routes to it do not fit
+        together, while those from before do.
+        """
+        now = self._clock()
+        if now - self._written > _QUIET_S or now - self._settled_at > GRACE_S:
+            self._settled, self._settled_at = (dict(self._routes), dict(self._trees)), now
+        self._written = now
+
+    def _retain(self, wanted: Mapping[int, Route], names: Mapping[int, PeerName]) -> dict[int, Route]:
+        """The entries to keep instead of the `wanted` ones. `names`: the owners of short ids until now."""
+        entries, kept = self.retention.entries, self.retained()
+        for short, route in self._routes.items():
+            if short not in entries and (last := self._last_route(short, route, wanted.get(short))) is not None:
+                entries[short] = Retained(names.get(short), _trees_with(short, self._trees))
+                kept[short] = last
+        for short, entry in list(entries.items()):
+            entry.has_detour = short in wanted
+            if self.retention.is_over(entry) or self._is_replaced(short, entry, kept[short], wanted.get(short)):
+                if self.retention.is_revoked(entry) and kept[short].near and kept[short].hop in self._held:
+                    self._held[kept[short].hop] = self._clock()
+                del entries[short], kept[short]
+                self._unlearned.add(short)
+        return {short: route._replace(retained=True) for short, route in kept.items()}
+
+    def _last_route(self, short: int, route: Route, wanted: Route | None) -> Route | None:
+        """The route to retain if a peer has lost its link or its route; None if the kernel had no working one."""
+        if route.near:
+            return route._replace(upstream=0) if wanted is None or route.hop in self._ended else None
+        if wanted is not None:
+            return None
+        routes, trees = self._settled
+        settled = routes.get(short, NO_ROUTE)
+        if settled.kind is Kind.FAST and self.admits(settled.hop) and not settled.near:
+            self._plant(short, trees.get(short, _LEAF))
+            return settled
+        return route if route.kind is Kind.FAST else None
+
+    def _is_replaced(self, short: int, entry: Retained, kept: Route, wanted: Route | None) -> bool:
+        """Whether a retained entry gives way to the topology's at once."""
+        owner = self.owners.get(short)
+        if owner is not None and entry.name not in (None, owner):
+            return True
+        if wanted is None or owner is None:
+            return False
+        # Sleeve is established first, so a neighbour with a fast link is worth a short wait.
+        has_fast_link = owner in self._addresses and self._sources[self._addresses[owner]] > 0
+        return not kept.near or wanted.near or (self._topology.unicast(owner) == owner and not has_fast_link)
+
     # --- MAC addresses ---
 
     def address(self, mac: bytes, owner: PeerName | None) -> None:
         if owner is None:
-            if self._routes.get(self._short_behind(mac), NO_ROUTE).kind is not Kind.FAST:
-                self._remove(mac)
-                return
-            # A peer's addresses are forgotten just before its link ends. Only then is it known whether it stays served.
-            self._forgotten[mac] = None
-            if not self._sweeping:
-                self._sweeping = True
-                self._later(_SWEEP_S, self._sweep)
+            previous = self._behind.pop(mac, None)
+            if previous in self._short and not self._topology.knows(previous):
+                # Whether its peer is retained is decided with the next routes.
+                self._unlearned.add(self._short[previous])
+            else:
+                for name in ("remotes", "locals"):
+                    self._maps[name].delete(mac_key(mac))
             return
-        self._forgotten.pop(mac, None)
         self._behind[mac] = owner
         if owner == self._topology.ourself:
             self._maps["locals"].set(mac_key(mac), pack_address(self._clock(), NO_SHORT))
@@ -383,24 +398,18 @@ class KernelTable:
         short = self._short.get(owner, NO_SHORT)
         self._maps["remotes"].set(mac_key(mac), pack_address(self._clock(), short))
 
-    def _remove(self, mac: bytes) -> None:
-        self._behind.pop(mac, None)
-        for name in ("remotes", "locals"):
-            self._maps[name].delete(mac_key(mac))
-
-    def _sweep(self) -> None:
-        """Remove forgotten addresses, except those of peers that frames are still sent to."""
-        self._sweeping = False
-        for mac in list(self._forgotten):
-            short = self._short_behind(mac)
-            if short not in self._missing and not self._is_served(self._routes.get(short, NO_ROUTE)):
-                del self._forgotten[mac]
-                self._remove(mac)
-
-    def _short_behind(self, mac: bytes) -> int:
-        """The short id of the peer to which the kernel sends frames for an address."""
-        value = self._maps["remotes"].get(mac_key(mac))
-        return NO_SHORT if value is None else unpack_address(value)[1]
+    def _reconcile_addresses(self) -> None:
+        """Hand over the addresses of peers that are back, and delete those of peers that are gone."""
+        decided = self._unlearned - self.retention.entries.keys()
+        self._unlearned -= decided
+        remotes = self._maps["remotes"]
+        for key in remotes.all_keys() if decided else ():
+            value = remotes.get(key)
+            short = NO_SHORT if value is None else unpack_address(value)[1]
+            if short in decided and short in self._routes:
+                self.relearn(key[:6], self.owners[short])
+            elif short in decided and key[:6] not in self._behind:
+                remotes.delete(key)
 
     def seen(self, mac: bytes) -> float:
         for name in ("remotes", "locals"):
@@ -413,4 +422,10 @@ class KernelTable:
 
     def shown(self) -> list[tuple[int, PeerName | None, Route]]:
         """(short id, its owner, route) of every peer in the table."""
-        return [(short, self.owners.get(short), route) for short, route in sorted(self._routes.items())]
+        names = {short: entry.name for short, entry in self.retention.entries.items()} | self.owners
+        return [(short, names.get(short), route) for short, route in sorted(self._routes.items())]
+
+
+def _trees_with(hop: int, trees: Mapping[int, Tree]) -> frozenset[int]:
+    """The sources whose floods go to this next hop."""
+    return frozenset(source for source, tree in trees.items() if hop in tree.hops)

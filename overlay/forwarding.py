@@ -135,8 +135,6 @@ class FrameRouter:
             return
         if source == self._ourself:
             self.counts["from-ourself"] += 1
-            if self.counts["from-ourself"] == 1:
-                self._log.warning("frames that we captured come back to us; a peer relays them wrongly")
         on_tree = by is None or by == self._upstream(source)
         if not on_tree and (destination != self._ourself or frame[0] & _GROUP):
             self.counts["duplicate-flood" if destination == self._ourself else "reverse-path"] += len(frames_of(frame))
@@ -159,6 +157,11 @@ class FrameRouter:
             learned = self.macs.learn_local(mac, self._clock())
             if learned in (Learned.NEW, Learned.MOVED):
                 self._discovered(learned)
+
+    def rewrite_tables(self) -> None:
+        """Write the routes again soon."""
+        if self.writer is not None:
+            self.writer.request()
 
     def forget(self, peer: PeerName) -> None:
         """Forget the addresses behind a peer: another table has them from now on."""

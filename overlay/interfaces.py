@@ -49,7 +49,7 @@ class ForwarderEvents(Protocol):
         """The forwarder has failed for good on this connection."""
 
     def healthy(self, health: bool) -> None:
-        """False suspends the forwarder, True resumes it (fastdp only)."""
+        """False suspends the forwarder, True resumes it."""
 
     def send_control(self, tag: int, payload: bytes) -> None:
         """Send the private control message `tag` to the peer's forwarder of the same data path."""
@@ -133,6 +133,9 @@ class KernelSink(FrameSink, Protocol):
 
     def learned(self, mac: bytes, peer: PeerName) -> None:
         """The kernel saw a new source address at a peer, or at ourselves."""
+
+    def rewrite_tables(self) -> None:
+        """Write the routes again soon, since the kernel's table would decide differently now."""
 
     def forget(self, peer: PeerName) -> None:
         """The kernel forwards a peer's frames alone from now on, and reports no addresses behind it."""

@@ -8,7 +8,7 @@ import asyncio
 import logging
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from math import inf
 
 from mesh.interfaces import AttrValue, ConnectionParams, OverlayError
@@ -348,7 +348,6 @@ class SleeveDataPath:
         packets: PacketPath,
         *,
         log: logging.Logger,
-        peers: Callable[[], int] | None = None,
     ) -> None:
         self.loop = loop
         self.ourself = topology.ourself

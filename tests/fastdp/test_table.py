@@ -8,6 +8,7 @@ import pytest
 from fastdp.codec import vni
 from fastdp.maps import (
     KEY,
+    NO_LINK,
     NO_SHORT,
     Config,
     Kind,
@@ -18,7 +19,8 @@ from fastdp.maps import (
     pack_address,
     unpack_address,
 )
-from fastdp.table import GRACE_S, KernelTable
+from fastdp.retention import GRACE_S
+from fastdp.table import KernelTable
 from mesh.names import PeerName
 from overlay.interfaces import Forwarder, PeerRoute, Topology
 
@@ -69,6 +71,9 @@ class World:
         self.direct: set[PeerName] = set()
         # Transmit devices by peer, for the identifiers they send under.
         self.tunnels: dict[PeerName, tuple[int, int]] = {}
+        self.hops, self.relearned = {}, {}
+        # Peers whose kernels answer probes, and whether their routers are away.
+        self.answering: dict[PeerName, bool] = {}
         self.table = self.start()
 
     def start(self) -> KernelTable:
@@ -77,6 +82,8 @@ class World:
             wired=self.wired, tunnels=lambda: {index for index, _ in self.tunnels.values()},
         )  # fmt: skip
         table.start(5, 6, 7)
+        table.outdated = lambda: self.write(self.hops)
+        table.relearn = self.relearned.__setitem__
         return table
 
     def wired(self, forwarder: Forwarder, number: int) -> int:
@@ -97,7 +104,18 @@ class World:
     def call_later(self, delay: float, call: Callable[[], None]) -> None:
         self.timers.append((self.now + delay, call))
 
+    def knows(self, name: PeerName) -> bool:
+        return name == US or name in self.hops
+
     def wait(self, seconds: float) -> None:
+        for _ in range(int(seconds)):
+            self.run_timers(1.0)
+            if self.table.retention.count_round():
+                self.table.outdated()
+            for name, away in self.answering.items():
+                self.table.retention.record_answer(SHORTS[name], name, router_away=away)
+
+    def run_timers(self, seconds: float) -> None:
         self.now += seconds
         due = [call for at, call in self.timers if at <= self.now]
         self.timers = [(at, call) for at, call in self.timers if at > self.now]
@@ -105,13 +123,15 @@ class World:
             call()
 
     def write(self, hops: dict[PeerName, object | None]) -> None:
-        self.table.routes([PeerRoute(name, link, None) for name, link in {US: None, **hops}.items()])
+        self.hops = hops
+        self.accepted = self.table.routes([PeerRoute(name, link, None) for name, link in {US: None, **hops}.items()])
 
     def flood(self, source: PeerName, *hops: object) -> None:
-        self.table.flood(source, dict(enumerate(hops)))
+        names = {link: peer for peer, link in self.links.items()}
+        self.table.flood(source, {names.get(hop, TWO): hop for hop in hops})
 
     def peer(self, name: PeerName) -> Route:
-        return Route.unpack(self.maps["peers"].get(KEY.pack(SHORTS[name])) or b"")._replace(upstream=0)
+        return Route.unpack(self.maps["peers"].get(KEY.pack(SHORTS[name])) or b"")._replace(upstream=0, retained=False)
 
     def tree(self, name: PeerName) -> Tree | None:
         value = self.maps["trees"].get(KEY.pack(SHORTS[name]))
@@ -160,7 +180,7 @@ def test_floods_that_go_on_to_nobody(world: World) -> None:
     """Are told with the peer's route, whichever of the two is written last."""
 
     def leaf() -> bool:
-        return world.maps["peers"].rows[KEY.pack(SHORTS[ONE])] == route(ONE)._replace(upstream=0xFFFF).pack(leaf=True)
+        return world.maps["peers"].rows[KEY.pack(SHORTS[ONE])] == route(ONE)._replace(upstream=NO_LINK).pack(leaf=True)
 
     world.write({ONE: world.links[ONE], TWO: world.links[TWO]})
     assert not leaf()
@@ -205,8 +225,9 @@ def test_a_link_that_ended_is_served_for_a_while(world: World) -> None:
     world.flood(US, world.links[ONE])
     world.table.address(MAC, ONE)
     # As it happens: the peer is forgotten first.
+    world.hops = {}
     world.table.address(MAC, None)
-    world.table.leave(hop, ONE)
+    world.table.leave(hop)
     world.write({})
     world.flood(US)
     world.wait(2)
@@ -214,6 +235,7 @@ def test_a_link_that_ended_is_served_for_a_while(world: World) -> None:
     assert unpack_address(world.maps["remotes"].rows[mac_key(MAC)])[1] == SHORTS[ONE]
     assert world.tree(US) == Tree((SHORTS[ONE],), False)
     world.wait(GRACE_S + 1)
+    world.flood(US)
     assert world.peer(ONE).kind is Kind.NONE and not world.maps["sources"].rows
     assert not world.maps["remotes"].rows and world.tree(US) == Tree((), False)
 
@@ -222,6 +244,7 @@ def test_behind_others_a_peer_is_served_for_a_while_too(world: World) -> None:
     world.table.admit(route(ONE).hop, ONE)
     world.write({ONE: world.links[ONE], TWO: world.links[ONE]})
     world.table.address(MAC, TWO)
+    world.hops = {ONE: world.links[ONE]}
     world.table.address(MAC, None)
     world.write({ONE: world.links[ONE]})
     world.wait(2)
@@ -235,10 +258,10 @@ def test_a_link_that_ended_is_not_left_on_hearsay(world: World) -> None:
     for peer in (ONE, TWO):
         world.table.admit(route(peer).hop, peer)
     world.write({ONE: world.links[ONE], TWO: world.links[TWO]})
-    world.table.leave(route(ONE).hop, ONE)
+    world.table.leave(route(ONE).hop)
     world.write({ONE: world.links[TWO], TWO: world.links[TWO]})
     assert world.peer(ONE) == route(ONE)
-    world.wait(2.1)
+    world.wait(3)
     assert world.peer(ONE) == through(TWO), "so they do reach it"
 
 
@@ -247,7 +270,7 @@ def test_a_neighbour_with_another_link_is_reached_by_that_at_once(world: World) 
     world.table.admit(route(ONE).hop, ONE)
     world.write({ONE: world.links[ONE]})
     world.neighbours.add(ONE)
-    world.table.leave(route(ONE).hop, ONE)
+    world.table.leave(route(ONE).hop)
     world.write({ONE: world.slow})
     assert world.peer(ONE).kind is Kind.SLEEVE
 
@@ -259,7 +282,7 @@ def test_our_floods_go_on_to_those_who_live_when_a_grace_time_ends(world: World)
     world.write({ONE: world.links[ONE], THREE: world.links[THREE]})
     world.flood(US, world.links[ONE], world.links[THREE])
     for _ in range(2):
-        world.table.leave(route(ONE).hop, ONE)
+        world.table.leave(route(ONE).hop)
     world.table.admit(route(ONE).hop, ONE)
     world.wait(GRACE_S + 1)
     assert world.tree(US) == Tree((SHORTS[ONE], SHORTS[THREE]), False)
@@ -279,7 +302,7 @@ def test_a_link_that_comes_back_in_time(world: World) -> None:
     hop = route(ONE).hop
     world.table.admit(hop, ONE)
     world.write({ONE: world.links[ONE]})
-    world.table.leave(hop, ONE)
+    world.table.leave(hop)
     world.write({})
     world.wait(5)
     world.table.admit(hop, ONE)
@@ -305,20 +328,111 @@ def test_a_new_daemon_takes_over(world: World) -> None:
     assert world.peer(ONE).kind is Kind.NONE and not world.maps["sources"].rows
 
 
-def test_trees_of_another_daemon_are_followed_or_forgotten(world: World) -> None:
+def test_inherited_trees_are_rewritten_as_soon_as_routes_are_known(world: World) -> None:
     world.write({ONE: world.links[ONE], TWO: world.links[TWO]})
-    world.flood(ONE, world.links[TWO])
-    world.flood(TWO, world.links[ONE])
-    world.timers.clear()
+    world.flood(ONE)
     world.table = world.start()
-    world.write({ONE: world.links[ONE], TWO: world.links[TWO]})
-    world.wait(1)
-    assert world.tree(ONE) is not None and world.tree(TWO) is not None
-    world.flood(ONE, world.links[THREE])
+    world.write({ONE: world.links[ONE], TWO: world.slow})
+    world.flood(ONE, world.slow)
+    assert world.tree(ONE) == Tree((), True)
+
+
+def connect(world, *peers):
+    for peer in peers:
+        world.table.admit(route(peer).hop, peer)
+    world.write({peer: world.links[peer] for peer in peers})
+    world.flood(US, *(world.links[peer] for peer in peers))
+
+
+def stop_router(world, peer):
+    """The peer's connection ends, and its kernel goes on."""
+    world.table.leave(route(peer).hop)
+    world.write({name: link for name, link in world.hops.items() if name != peer})
+    world.answering[peer] = True
+
+
+def is_forwarded_to(world, peer):
+    return world.peer(peer) == route(peer) and route(peer).hop in world.maps["sources"].rows
+
+
+@pytest.mark.parametrize("restart", [False, True], ids=["we run", "we restart"])
+def test_a_peer_is_retained_while_its_kernel_answers(world, restart):
+    connect(world, ONE, THREE)
+    world.flood(THREE, world.links[ONE])
+    world.maps["remotes"].set(mac_key(MAC), pack_address(1.0, SHORTS[ONE]))
+    stop_router(world, ONE)
+    if restart:
+        world.timers.clear()
+        world.table = world.start()
+        connect(world, THREE)
+    world.wait(600)
+    world.flood(US, world.links[THREE])
+    world.flood(THREE)
+    assert is_forwarded_to(world, ONE) and mac_key(MAC) in world.maps["remotes"].rows
+    assert SHORTS[ONE] in world.tree(US).hops and world.tree(THREE).hops == (SHORTS[ONE],)
+    world.answering.clear()
     world.wait(GRACE_S)
-    # Nobody writes the other one: it would stay as it was, whatever becomes of the mesh.
-    assert world.tree(TWO) is None
-    assert world.tree(ONE) is not None
+    assert world.peer(ONE).kind is Kind.NONE and route(ONE).hop not in world.maps["sources"].rows
+    assert not world.maps["remotes"].rows
+
+
+def test_a_route_by_others_to_a_suspended_router_is_not_used(world):
+    connect(world, ONE, TWO)
+    stop_router(world, ONE)
+    world.write({ONE: world.links[TWO], TWO: world.links[TWO]})
+    world.wait(100)
+    assert is_forwarded_to(world, ONE) and world.accepted == {ONE}
+    world.answering[ONE] = False
+    world.wait(3)
+    assert world.peer(ONE) == through(TWO) and not world.accepted
+
+
+def test_a_restart_does_not_move_frames_to_sleeve_and_back(world):
+    connect(world, ONE)
+    world.maps["remotes"].set(mac_key(MAC), pack_address(1.0, SHORTS[ONE]))
+    stop_router(world, ONE)
+    world.table.admit(route(ONE).hop, ONE)
+    world.neighbours.add(ONE)
+    world.write({ONE: world.slow})
+    world.table.flood(US, {ONE: world.slow})
+    assert is_forwarded_to(world, ONE) and world.tree(US) == Tree((SHORTS[ONE],), False)
+    world.write({ONE: world.links[ONE]})
+    assert not world.table.retained() and world.relearned == {MAC: ONE}
+
+
+def test_a_distant_peer_keeps_its_route_from_before_its_loss(world):
+    connect(world, ONE, TWO)
+    neighbours = dict(world.hops)
+    world.write({**neighbours, THREE: world.links[ONE]})
+    world.flood(THREE, world.links[TWO])
+    world.wait(10)
+    world.write({**neighbours, THREE: world.links[TWO]})
+    world.flood(THREE)
+    world.write(neighbours)
+    assert world.peer(THREE) == through(ONE) and world.tree(THREE).hops == (SHORTS[TWO],)
+
+
+@pytest.mark.parametrize("before_it_stops", [False, True])
+@pytest.mark.parametrize("revoke", [lambda retention: retention.revoke(ONE), lambda retention: retention.revoke_all()])
+def test_a_removed_or_revoked_peer_is_dropped_at_once(world, revoke, before_it_stops):
+    connect(world, ONE)
+    if before_it_stops:
+        revoke(world.table.retention)
+    stop_router(world, ONE)
+    if not before_it_stops:
+        world.wait(100)
+        revoke(world.table.retention)
+        world.table.outdated()
+    assert world.peer(ONE).kind is Kind.NONE and not world.maps["sources"].rows
+
+
+def test_after_a_start_with_another_password_answers_prolong_nothing(world):
+    connect(world, ONE)
+    world.table = world.start()
+    world.table.retention.limit_to_grace()
+    world.hops, world.answering = {}, {ONE: True}
+    world.wait(GRACE_S + 1)
+    assert world.peer(ONE).kind is Kind.NONE
 
 
 def test_another_short_id_of_ours(world: World) -> None:
@@ -335,7 +449,7 @@ def test_every_address_has_counters_of_its_own(world: World) -> None:
     first = world.table.admit(one, ONE)
     assert first and world.table.admit(two, TWO) not in (0, first) and world.table.admit(one, ONE) == first
     for _ in range(2):
-        world.table.leave(one, ONE)
+        world.table.leave(one)
     assert world.table.admit(one, ONE) == first
     world.table = world.start()
     assert world.table.admit(two, TWO) != first == world.table.admit(one, ONE)
@@ -382,7 +496,7 @@ def test_a_link_that_ended_keeps_its_transmit_device(world: World) -> None:
     wired = tunnel(world, ONE, 40)
     world.table.admit(hop, ONE)
     world.write({ONE: world.links[ONE]})
-    world.table.leave(hop, ONE)
+    world.table.leave(hop)
     world.write({})
     assert world.peer(ONE) == wired and 40 in world.table.tunnels_used()
     world.tunnels.clear()
@@ -398,7 +512,7 @@ def test_another_short_id_needs_other_devices(world: World) -> None:
     tunnel(world, TWO, 41)
     world.table.admit(route(TWO).hop, TWO)
     world.write({ONE: world.links[ONE], TWO: world.links[TWO]})
-    world.table.leave(route(TWO).hop, TWO)
+    world.table.leave(route(TWO).hop)
     world.write({ONE: world.links[ONE]})
     world.shorts[US] = 0x999
     world.write({ONE: world.links[ONE]})

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from fastdp.table import GRACE_S
+from fastdp.retention import GRACE_S
 from lab.capture import Wire, captured
 from lab.net import inside, run
 from lab.router import wait_until

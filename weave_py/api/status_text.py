@@ -208,6 +208,7 @@ def fastdp(report: Document) -> str:
     for peer in fastdp["Peers"] or ():
         via = f"via {peer['Hop']}" if peer["Hop"] else ""
         via += f" by {printable(peer['Device'])}" if peer["Device"] else ""
+        via += " (router away)" if peer.get("Retained") else ""
         lines.append(f"   {peer['ShortID']:>4} {names.get(peer['Name'], peer['Name']):<37} {peer['Path']:<6} {via}\n")
     if fastdp["Transmit"] and fastdp["Transmit"]["Problem"]:
         lines.append(f"   no transmit device: {printable(fastdp['Transmit']['Problem'])}\n")

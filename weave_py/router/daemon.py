@@ -26,10 +26,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fastdp.datapath import FastDataPath
 from fastdp.direct import DirectDataPath
+from fastdp.former import stop_flooding
 from host.bridge_repair import Shape
 from host.errors import HostError
 from host.learned_addresses import LearnedAddresses
 from host.tap import TAP_NAME
+from host.vxlan import PREFIX
 from ipam.interfaces import IpamError
 from ipam.service import CHANNEL as IPAM_CHANNEL
 from mesh.config import MeshConfig
@@ -157,6 +159,9 @@ class Daemon:
         faulthandler.register(signal.SIGQUIT, all_threads=True, chain=True)
         tasks: list[asyncio.Task[None]] = []
         try:
+            if ports.left is not None:
+                with contextlib.suppress(OSError):
+                    stop_flooding(f"{PREFIX}{self._settings.port + 1}")
             self._assemble(loop, name, ports)
             self._bypass = partial(asyncio.to_thread, ports.bypass, self._settings.bridge)
             await self._start()
@@ -230,12 +235,16 @@ class Daemon:
             raise _address_error("udp", settings, error) from error
         except ValueError as error:
             raise StartError(str(error)) from error
-        sleeve = SleeveDataPath(loop, service.router, packets, log=log, peers=lambda: len(service.topology))
+        sleeve = SleeveDataPath(loop, service.router, packets, log=log)
         fast = ports.fast_path(loop, service.router, settings.port, log)
         frames, port = self._frames(loop, service, sleeve, fast, ports, packets.port(ports.tap))
         peers = DirectPeers(self._given, service, self._store, log)
         services = self._services(service, peers, name, uid)
-        self._rotation = PasswordRotation(service.router, kept.keep, os.urandom, services.owner_nicknames)
+        if fast is not None:
+            services.peer_removed = fast.drop_peer
+            fast.set_passwords(passwords)
+        keep = partial(self._keep_passwords, kept)
+        self._rotation = PasswordRotation(service.router, keep, os.urandom, services.owner_nicknames)
         readers = {"topology": ("topology", self._theirs), IPAM_CHANNEL: ("ring", services.neighbour_ring)}
         agreement = AgreementGossip(hold=self._holding, peers=self._others, uid=uid, readers=readers)
         self.ready = ready.Ready(Readiness(settings.ready_patience), peers.status, self._has_ring)
@@ -309,6 +318,12 @@ class Daemon:
         except IpamError as error:
             raise StartError(str(error)) from error
 
+    def _keep_passwords(self, kept: KeptPasswords, passwords: Sequence[bytes]) -> None:
+        """Store the passwords that the mesh has changed to. Raises OSError."""
+        kept.keep(passwords)
+        if self.parts.fast is not None:
+            self.parts.fast.set_passwords(passwords)
+
     def _peer_gone(self, name: PeerName) -> None:
         self.parts.frames.macs.forget_peer(name)
         self.parts.services.peer_gone(name)
@@ -362,7 +377,7 @@ class Daemon:
             addresses.add_routes(routes, services.ipam, tracker, services.rejoin)
             families.add_routes(routes, services.families)
         else:
-            addresses.add_routes_without_allocation(routes)
+            addresses.add_routes_without_allocation(routes, services.report_removal)
         if services.names is not None:
             from weave_py.api import names
 

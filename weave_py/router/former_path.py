@@ -1,6 +1,7 @@
 """Removes the data path that an earlier router left in the kernel, when sleeve has taken its place.
 
-A router that uses sleeve alone leaves it running at first. Until its own connections work, containers talk by it.
+A router that uses sleeve alone leaves it running at first. Until its own connections work, it carries unicast
+frames. It floods nothing, since sleeve would send a second copy.
 """
 
 import asyncio
@@ -11,7 +12,7 @@ from host import peer_vxlan
 from host.errors import HostError
 from host.vxlan import remove_vxlans
 
-# A host that does not come back within this time is not waited for: meanwhile floods to the others arrive twice.
+# A host that does not come back within this time is not waited for.
 _LIMIT_S = 5.0
 _POLL_S = 0.05
 # Seconds until the neighbours' routes follow a link that works.
