@@ -74,6 +74,7 @@ class ProgramInfo(NamedTuple):
     name: str
     tag: bytes
     map_ids: tuple[int, ...]
+    id: int
 
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -220,7 +221,8 @@ def program_info(descriptor: int) -> ProgramInfo:
     ids = (ctypes.c_uint32 * _MAX_MAPS)()
     wish = _PROG_INFO.pack(0, 0, bytes(8), 0, 0, 0, 0, 0, 0, _MAX_MAPS, ctypes.addressof(ids), bytes(16))
     fields = _PROG_INFO.unpack_from(_info(descriptor, 128, wish))
-    return ProgramInfo(fields[11].rstrip(b"\0").decode(), fields[2], tuple(ids[: min(fields[9], _MAX_MAPS)]))
+    map_ids = tuple(ids[: min(fields[9], _MAX_MAPS)])
+    return ProgramInfo(fields[11].rstrip(b"\0").decode(), fields[2], map_ids, fields[1])
 
 
 def verified_instructions(descriptor: int) -> int:

@@ -18,6 +18,7 @@ _CLSACT, _CLSACT_HANDLE = 0xFFFFFFF1, 0xFFFF0000
 FIRST, SECOND = 1, 2
 _EVERY_PROTOCOL = 0x0003
 _SET_LINK, _NEW_DISCIPLINE, _NEW_FILTER, _DEL_FILTER, _GET_FILTER, _ERROR, _DONE = 19, 36, 44, 45, 46, 2, 3
+_GET_LINK, _DEL_DISCIPLINE = 18, 37
 _REQUEST, _ACK, _DUMP, _REPLACE, _EXCL, _CREATE = 0x1, 0x4, 0x300, 0x100, 0x200, 0x400
 _HEADER = struct.Struct("=IHHII")
 _MESSAGE = struct.Struct("=B3xiIII")
@@ -72,6 +73,17 @@ def program_at(index: int, direction: str, place: int) -> int | None:
 def detach(index: int, direction: str, place: int) -> None:
     """Remove the program at this place. Raises OSError."""
     _ask(_DEL_FILTER, _ACK, _MESSAGE.pack(0, index, 0, PARENTS[direction], place << 16))
+
+
+def remove_discipline(index: int) -> None:
+    """Remove the clsact or ingress discipline of an interface, with all its filters. Raises OSError."""
+    _ask(_DEL_DISCIPLINE, _ACK, _MESSAGE.pack(0, index, 0, _CLSACT, 0))
+
+
+def is_up(index: int) -> bool:
+    """Whether the interface is set up. Raises OSError."""
+    _, message = _ask(_GET_LINK, _ACK, _LINK.pack(0, 0, index, 0, 0))[0]
+    return bool(_LINK.unpack_from(message)[3] & _UP)
 
 
 def set_up(index: int) -> None:

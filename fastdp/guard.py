@@ -74,6 +74,20 @@ class Port:
         have = self.read()
         self._map.set(_KEY, Guard(have.mac, have.addresses, True, have.dropped).pack())
 
+    def restore(self, index: int) -> bool:
+        """Attach the guard to its port again if it was removed; returns whether it was. Raises OSError.
+
+        The permitted sources and the counters are kept.
+        """
+        if _find_program(index) is not None:
+            return False
+        program = load(_content(), existing={_MAP: self._map}).programs[PROGRAM]
+        try:
+            tc.attach(index, {"ingress": program}, tc.FIRST, PROGRAM)
+        finally:
+            os.close(program)
+        return True
+
     def close(self) -> None:
         """Close the descriptor; the guard stays active."""
         self._map.close()
@@ -81,10 +95,13 @@ class Port:
 
 def find(index: int) -> Port | None:
     """The guard of a port, given by the interface's index; None if it has none. Raises OSError."""
+    number = _find_program(index)
+    return None if number is None else Port(maps_of([number])[_MAP])
+
+
+def _find_program(index: int) -> int | None:
     number = tc.program_at(index, "ingress", tc.FIRST)
-    if number is None or program_name(number) != PROGRAM:
-        return None
-    return Port(maps_of([number])[_MAP])
+    return number if number is not None and program_name(number) == PROGRAM else None
 
 
 def prepare() -> Loaded:

@@ -15,7 +15,7 @@ from pathlib import Path
 from bpf import tc
 from bpf.elf import Object, ObjectError, parse
 from bpf.loader import Loaded, check, load, maps_of
-from bpf.syscall import BpfError, Map
+from bpf.syscall import BpfError, Map, program_info
 from fastdp.guard import program_name
 from fastdp.maps import KEY, Config, Traffic, unpack_counts, unpack_learned
 
@@ -38,6 +38,11 @@ def interface(index: int) -> str:
 def present(index: int) -> bool:
     """Whether the interface exists."""
     return bool(interface(index))
+
+
+def _find_missing(index: int, programs: Mapping[str, int], place: int) -> list[str]:
+    """The directions in which an interface does not run these programs, given by descriptors. Raises OSError."""
+    return [way for way, program in programs.items() if tc.program_at(index, way, place) != program_info(program).id]
 
 
 def _content(name: str) -> Object:
@@ -85,6 +90,8 @@ class Kernel:
         self._device = device
         self.ctl = ctl
         self._devices: dict[int, int] = {}
+        # Why the removed device of a UDP port could not be replaced.
+        self._failures: dict[int, str] = {}
         # Only one thread at a time changes the programs on devices.
         self._turn = threading.Lock()
         with self._errors():
@@ -98,6 +105,7 @@ class Kernel:
             self._refuse = self.loaded.forwarding[_REFUSE]
             self._bypass: int | None = None
             self._passing: set[int] = set()
+            self._sealed: set[int] = set()
             self.maps = self.loaded.maps
             self.port = index
             self.sleeve, self.ctl_index = (socket.if_nametoindex(name) for name in (sleeve_name, ctl_name))
@@ -134,9 +142,11 @@ class Kernel:
         former = self._devices.pop(port)
         try:
             index = self.device(port)
-        except KernelError:
+        except KernelError as error:
             self._devices[port] = former
+            self._failures[port] = str(error)
             raise
+        self._failures.pop(port, None)
         if former == self.port:
             self.port = index
         return former, index
@@ -155,6 +165,53 @@ class Kernel:
                 tc.set_up(index)
             except OSError as error:
                 raise KernelError(f"it cannot be set up: {error.strerror}") from error
+            self._sealed.add(index)
+
+    def check_devices(self) -> tuple[()]:
+        """Raises KernelError if `renew` has failed to replace a VXLAN device."""
+        for port, reason in tuple(self._failures.items()):
+            raise KernelError(f"the VXLAN device of UDP port {port} is gone: {reason}")
+        return ()
+
+    def restore_programs(self) -> Iterator[str]:
+        """Attach the programs that other programs removed or replaced; yields a phrase for each repair.
+
+        Raises KernelError, after all interfaces were tried. Not to be called on the event loop's thread.
+        """
+        repairs, failures = [], []
+        with self._turn:
+            wanted = [(index, self._programs, tc.SECOND) for index in tuple(self._devices.values())]
+            wanted += [(index, {"ingress": self._refuse}, tc.FIRST) for index in tuple(self._sealed)]
+            if self._bypass is not None:
+                wanted += [(index, {"ingress": self._bypass}, tc.SECOND) for index in tuple(self._passing)]
+            for index, programs, place in wanted:
+                name = interface(index)
+                if not name:
+                    self._sealed.discard(index)
+                    self._passing.discard(index)
+                    continue
+                try:
+                    repairs += [f"{name} {fault}" for fault in self._restore_interface(index, programs, place)]
+                except OSError as error:
+                    if present(index):
+                        failures.append(f"{name} lacks its BPF program: {error.strerror}")
+        yield from repairs
+        if failures:
+            raise KernelError("; ".join(failures))
+
+    def _restore_interface(self, index: int, programs: Mapping[str, int], place: int) -> Iterator[str]:
+        if missing := _find_missing(index, programs, place):
+            with contextlib.suppress(tc.AttachError):
+                tc.attach(index, programs, place)
+            if _find_missing(index, programs, place):
+                # A foreign discipline or filter has taken the place. A container's port is not ours to clear.
+                if index not in self._passing:
+                    tc.remove_discipline(index)
+                tc.attach(index, programs, place)
+            yield f"had lost its BPF program for {' and '.join(missing)}"
+        if index in self._sealed and not tc.is_up(index):
+            tc.set_up(index)
+            yield "was down"
 
     def bypass(self, index: int) -> None:
         """Let the container at a bridge port, given by its index, bypass the bridge. Raises KernelError.

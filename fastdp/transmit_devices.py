@@ -18,7 +18,7 @@ from fastdp.kernel import KernelError, present
 
 # Further neighbours get none, since each device is an interface that tools list and takes some kilobytes.
 MAX_DEVICES = 64
-_RETRY_S = 30.0
+_RETRY_S, _RETRY_LOST_S = 30.0, 1.0
 # How long the previous router's devices are kept, though unused: its neighbours may connect over sleeve first.
 _SPARE_S = 30.0
 
@@ -85,6 +85,8 @@ class Tunnels:
         self._job: asyncio.Future[_Made | None] | None = None
         self._retry = 0.0
         self.problem = ""
+        # Devices that other programs removed, and that are not replaced yet.
+        self.lost: set[Tunnel] = set()
         # pyroute2 uses an event loop, which cannot run inside ours.
         self._thread = ThreadPoolExecutor(1)
         self._thread.submit(self._adopt).result()
@@ -110,6 +112,7 @@ class Tunnels:
         lost = [tunnel for tunnel, made in self._made.items() if not present(made.index)]
         for tunnel in lost:
             del self._made[tunnel]
+        self.lost = {tunnel for tunnel in (*self.lost, *lost) if tunnel in wanted and tunnel not in self._made}
         if lost:
             self._changed()
         if self._job is not None:
@@ -165,7 +168,7 @@ class Tunnels:
         try:
             made = job.result()
         except KernelError as error:
-            self._retry = self._loop.time() + _RETRY_S
+            self._retry = self._loop.time() + (_RETRY_LOST_S if self.lost else _RETRY_S)
             if str(error) != self.problem:
                 self._log.warning("fastdp: a neighbour has no transmit device: %s", error)
             self.problem = str(error)

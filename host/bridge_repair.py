@@ -7,12 +7,14 @@ flags, without which frames would loop; and containers' ports. A container's por
 purpose and stays. Acts on the calling thread's namespace. Source: rtnetlink(7).
 """
 
-from collections.abc import Iterable, Iterator
+import errno
+from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from host import peer_vxlan, tap, vxlan
 from host.addresses import Address
 from host.bridge import ensure_bridge, error_text
+from host.bridge_ports import PortHistory, read_port_flags
 from host.changes import notifications
 from host.containers import is_container_port
 from host.errors import HostError
@@ -40,6 +42,7 @@ class BridgeGuard:
         self._shape = shape
         # Devices of peers come and go. Only if they vanish together with the bridge are they restored.
         self._peers: set[str] = set()
+        self.history = PortHistory()
 
     @property
     def shape(self) -> Shape:
@@ -55,6 +58,8 @@ class BridgeGuard:
     def _check(self, addresses: Iterable[Address]) -> Iterator[str]:
         shape = self._shape
         link = by_name(shape.bridge)
+        if link is not None and link.kind != "bridge":
+            raise HostError(f"bridge {shape.bridge} is gone and cannot be created: another interface has its name")
         wrong = _wrong(link, shape)
         if wrong:
             ensure_bridge(shape.bridge, shape.mac, shape.mtu)
@@ -69,23 +74,51 @@ class BridgeGuard:
     def _ports(self, *, made_again: bool) -> Iterator[str]:
         shape = self._shape
         found = {link.name: link for link in links()}
-        bridge = found[shape.bridge].index
-        for name, link in found.items():
-            off = link.master is None
-            if not off and (link.master != bridge or link.up):
+        bridge, flags = found.get(shape.bridge), read_port_flags()
+        if bridge is None:
+            raise HostError(f"bridge {shape.bridge} is gone")
+        for link in found.values():
+            if link.master not in (None, bridge.index):
                 continue
-            if name == tap.TAP_NAME:
-                tap.join(shape.bridge, shape.mtu, unknown=shape.floods is None)
-            elif shape.floods is not None and vxlan.is_device(link):
-                vxlan.join(shape.bridge, name, shape.mtu, floods=name == f"{vxlan.PREFIX}{shape.floods}")
-            elif is_container_port(link):
-                _plug(link, found[shape.bridge])
-            elif made_again and name in self._peers:
-                peer_vxlan.join(shape.bridge, name)
-            else:
-                continue
-            yield f"{name} was {'off the bridge' if off else 'down'}"
-        self._peers = {name for name, link in found.items() if peer_vxlan.is_ours(link) and link.master == bridge}
+            if fault := self._restore_port(link, bridge, flags.get(link.index, {}), made_again=made_again):
+                yield f"{link.name} {fault}"
+        self._peers = {name for name, link in found.items() if peer_vxlan.is_ours(link) and link.master == bridge.index}
+
+    def _restore_port(self, link: Link, bridge: Link, flags: Mapping[str, bool], *, made_again: bool) -> str:
+        """Restore an interface if it is one of our ports. Returns its fault, or an empty text."""
+        shape, name = self._shape, link.name
+        fault = "was off the bridge" if link.master is None else "" if link.up else "was down"
+        if link.index in self.history.unfinished and name != tap.TAP_NAME:
+            return ""
+        if name == tap.TAP_NAME and link.kind == "tun":
+            unknown = shape.floods is None
+            if fault := fault or _compare_port(link, shape.mtu, flags, tap.port_flags(unknown=unknown)):
+                tap.join(shape.bridge, shape.mtu, unknown=unknown)
+        elif shape.floods is not None and vxlan.is_device(link):
+            floods = name == f"{vxlan.PREFIX}{shape.floods}"
+            if fault := fault or _compare_port(link, shape.mtu, flags, tap.port_flags(unknown=floods, floods=floods)):
+                vxlan.join(shape.bridge, name, shape.mtu, floods=floods)
+        elif is_container_port(link):
+            if fault and not _plug(link, bridge, hairpin=link.index not in self.history.without_hairpin):
+                return ""
+        elif peer_vxlan.is_ours(link) and (link.master is not None or (made_again and name in self._peers)):
+            if fault := fault or _compare_port(link, link.mtu, flags, tap.port_flags()):
+                if link.master is None:
+                    peer_vxlan.join(shape.bridge, name)
+                with Rtnetlink() as host:
+                    host.set_port(link.index, **tap.port_flags())
+                    host.set_up(link.index)
+        else:
+            return ""
+        return fault
+
+
+def _compare_port(link: Link, mtu: int, flags: Mapping[str, bool], wanted: Mapping[str, bool]) -> str:
+    """How a port differs from this MTU and the wanted flags; empty if it does not."""
+    wrong = [f"{name} {'off' if on else 'on'}" for name, on in wanted.items() if flags.get(name, on) != on]
+    if link.mtu != mtu:
+        wrong.append(f"MTU {link.mtu}")
+    return f"had {', '.join(wrong)}" if wrong else ""
 
 
 def _wrong(link: Link | None, shape: Shape) -> str:
@@ -99,14 +132,21 @@ def _wrong(link: Link | None, shape: Shape) -> str:
     return f"its MAC was {link.mac}" if link.mac != shape.mac else ""
 
 
-def _plug(port: Link, bridge: Link) -> None:
-    with Rtnetlink() as host:
-        if port.master is None:
-            host.set_master(port.index, bridge.index)
-            # The bridge would otherwise take the MTU of its smallest port.
-            host.set_mtu(bridge.index, bridge.mtu)
-            host.set_hairpin(port.index, True)
-        host.set_up(port.index)
+def _plug(port: Link, bridge: Link, *, hairpin: bool) -> bool:
+    """Put a container's port on the bridge and set it up. Returns False if the container has ended meanwhile."""
+    try:
+        with Rtnetlink() as host:
+            if port.master is None:
+                host.set_master(port.index, bridge.index)
+                # The bridge would otherwise take the MTU of its smallest port.
+                host.set_mtu(bridge.index, bridge.mtu)
+                host.set_hairpin(port.index, hairpin)
+            host.set_up(port.index)
+    except OSError as error:
+        if error.errno == errno.ENODEV:
+            return False
+        raise HostError(f"unable to put {port.name} on {bridge.name}: {error_text(error)}") from error
+    return True
 
 
 class BridgeEvents:
@@ -115,9 +155,10 @@ class BridgeEvents:
     `changed`: whether anything was changed; the reader resets it.
     """
 
-    def __init__(self, shape: Shape) -> None:
+    def __init__(self, shape: Shape, history: PortHistory | None = None) -> None:
         self._shape = shape
-        self._socket = notifications()
+        self._history = history or PortHistory()
+        self._socket = notifications(tc=True)
         self.changed = True
 
     def fileno(self) -> int:
@@ -127,7 +168,7 @@ class BridgeEvents:
         self._socket.close()
 
     def read(self) -> bool:
-        """Read the notifications; returns whether the bridge lost an address, went down, changed or was removed."""
+        """Read the notifications; returns whether the bridge, a port or a tc filter may need a repair."""
         shape, hurt = self._shape, False
         while True:
             try:
@@ -136,7 +177,8 @@ class BridgeEvents:
                 return hurt
             except OSError:
                 # The socket overflowed, so anything may have changed.
+                self._history.unfinished.clear()
                 self.changed = True
                 return True
             self.changed = True
-            hurt = interface_lost(data, shape.bridge, shape.mtu) or hurt
+            hurt = self._history.record(data) or interface_lost(data, shape.bridge, shape.mtu) or hurt

@@ -11,13 +11,15 @@ from nft.wire import Channel, NftError
 
 # Multicast groups of rtnetlink: interfaces; addresses, routes and policy routing of both families.
 _LINKS, _ADDRESSES, _ROUTES = 0x1, 0x10 | 0x100, 0x40 | 0x400 | 0x80 | 0x40000
+# The group of queueing disciplines and filters.
+_TC = 0x8
 
 
-def notifications(*, routes: bool = False) -> socket.socket:
-    """A socket that receives all changes of interfaces and addresses, and of routes, and never blocks."""
+def notifications(*, routes: bool = False, tc: bool = False) -> socket.socket:
+    """A socket that receives all changes of interfaces and addresses, optionally of routes and tc; never blocks."""
     sock = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, socket.NETLINK_ROUTE)
     sock.setblocking(False)
-    sock.bind((0, _LINKS | _ADDRESSES | (_ROUTES if routes else 0)))
+    sock.bind((0, _LINKS | _ADDRESSES | (_ROUTES if routes else 0) | (_TC if tc else 0)))
     return sock
 
 

@@ -22,7 +22,8 @@ TAP_NAME = "vethwe-sleeve"
 CONTROL_NAME = "vethwe-ctl"
 _TUNSETIFF = 0x400454CA
 _TUNSETOFFLOAD = 0x400454D0
-_IFF_TAP, _IFF_NO_PI, _IFF_VNET_HDR = 0x0002, 0x1000, 0x4000
+_TUNSETIFINDEX = 0x400454DA
+_IFF_TAP, _IFF_NO_PI, _IFF_VNET_HDR, _IFF_TUN_EXCL = 0x0002, 0x1000, 0x4000, 0x8000
 _IFREQ = struct.Struct("16sH22x")
 _TX_QUEUE_FRAMES = 1000
 
@@ -43,7 +44,22 @@ def open_control(mtu: int, name: str = CONTROL_NAME) -> int:
 
     Raises HostError.
     """
-    return _open(name, 0, lambda: _stand_alone(mtu, name))
+    return _open(name, 0, lambda: configure_control(mtu, name))
+
+
+def recreate(descriptor: int, name: str, index: int) -> None:
+    """Create a deleted TAP device again, down and without offloads. Raises HostError.
+
+    Descriptor and interface index stay the same, so the threads and BPF maps that hold them need no update.
+    """
+    flags = _IFF_TAP | _IFF_NO_PI | _IFF_TUN_EXCL | (0 if name == CONTROL_NAME else _IFF_VNET_HDR)
+    try:
+        fcntl.ioctl(descriptor, _TUNSETIFINDEX, struct.pack("i", index))
+        fcntl.ioctl(descriptor, _TUNSETIFF, _IFREQ.pack(name.encode(), flags))
+    except OSError as error:
+        taken = error.errno == errno.EBUSY
+        reason = f"another interface has its name or its index {index}" if taken else error_text(error)
+        raise HostError(f"{name} is gone and cannot be created: {reason}") from error
 
 
 def _open(name: str, flags: int, settle: Callable[[], None]) -> int:
@@ -68,7 +84,8 @@ def _open(name: str, flags: int, settle: Callable[[], None]) -> int:
     return descriptor
 
 
-def _stand_alone(mtu: int, name: str) -> None:
+def configure_control(mtu: int, name: str = CONTROL_NAME) -> None:
+    """Configure the device of `open_control`, and set it up. Raises OSError."""
     with Rtnetlink() as host:
         silence(name)
         refuse_advertisements(name)
@@ -84,11 +101,18 @@ def join(bridge: str, mtu: int, name: str = TAP_NAME, *, unknown: bool) -> None:
         port, master = host.link(name), host.link(bridge)
         if master is None:
             raise HostError(f"bridge {bridge} does not exist")
-        assert port is not None, "the device was made above"
+        if port is None:
+            raise HostError(f"{name} is gone")
         silence(name)
         refuse_advertisements(name)
         host.set_mtu(port.index, mtu)
         host.set_queue(port.index, _TX_QUEUE_FRAMES)
         host.set_master(port.index, master.index)
-        host.set_port(port.index, isolated=True, hairpin=False, unicast_flood=unknown)
+        host.set_port(port.index, **port_flags(unknown=unknown))
         host.set_up(port.index)
+
+
+def port_flags(*, unknown: bool = True, floods: bool = True) -> dict[str, bool]:
+    """The flags of a data path's bridge port. It gets unknown unicast if `unknown`, and other floods if `floods`."""
+    flooding = {"unicast_flood": unknown, "mcast_flood": floods, "bcast_flood": floods}
+    return {"isolated": True, "hairpin": False, "learning": True, **flooding}

@@ -12,6 +12,7 @@ from host.bridge import error_text
 from host.errors import HostError
 from host.rtnetlink import Link, Rtnetlink
 from host.sysctl import refuse_advertisements, silence
+from host.tap import port_flags
 
 PREFIX = "vxlan-"
 KIND = "vxlan"
@@ -59,9 +60,7 @@ def _join(host: Rtnetlink, index: int, name: str, master: int, mtu: int, floods:
     refuse_advertisements(name)
     host.set_mtu(index, mtu)
     host.set_master(index, master)
-    host.set_port(
-        index, isolated=True, hairpin=False, learning=True, unicast_flood=floods, mcast_flood=floods, bcast_flood=floods
-    )
+    host.set_port(index, **port_flags(unknown=floods, floods=floods))
     host.set_up(index)
 
 

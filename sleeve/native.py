@@ -223,8 +223,14 @@ class NativeTap(TapPort):
         self._path = path
 
     def start(self, captured: Callable[[bytes], None], batch_done: Callable[[], None]) -> None:
-        offloads = self.ask_for(TCP_OFFLOADS | UDP_OFFLOADS, TCP_OFFLOADS, 0)
-        self._path.capture(self._descriptor, bool(offloads & UDP_OFFLOADS), captured)
+        self._path.capture(self._descriptor, bool(self._request_offloads() & UDP_OFFLOADS), captured)
+
+    def resume(self) -> None:
+        # The core pauses and resumes reading by itself.
+        self._request_offloads()
+
+    def _request_offloads(self) -> int:
+        return self.ask_for(TCP_OFFLOADS | UDP_OFFLOADS, TCP_OFFLOADS, 0)
 
     def close(self) -> None:
         os.close(self._descriptor)

@@ -135,6 +135,12 @@ class Port(Bridge, Protocol):
         `captured` gets each frame that the table does not cover; `batch_done` is called after each batch.
         """
 
+    def pause(self) -> None:
+        """Stop reading, because the device was deleted."""
+
+    def resume(self) -> None:
+        """Continue with a new device on the same descriptor."""
+
     def close(self) -> None:
         """Close the descriptor, which removes the device."""
 

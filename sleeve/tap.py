@@ -46,6 +46,14 @@ class TapPort:
         """Begin to read."""
         self._captured = captured
         self._batch_done = batch_done
+        self.resume()
+
+    def pause(self) -> None:
+        """Stop reading: without its device the descriptor is always readable."""
+        self._loop.remove_reader(self._descriptor)
+
+    def resume(self) -> None:
+        """Request the offloads of a new device, and read from it."""
         self.ask_for(0)
         self._loop.add_reader(self._descriptor, self._readable)
 

@@ -158,7 +158,7 @@ void core_run(core *c, int loops)
     int number = 1 + (loops & RUN_RX ? rx_sockets(c, wanted + 1) : 0), left = 0;
     for (;;) {
         int tap = loops & RUN_TX ? __atomic_load_n(&c->tap, __ATOMIC_ACQUIRE) : -1;
-        /* A device that is down is always readable: leave it out for a while. */
+        /* A device that is down or deleted is always readable: leave it out, and try it once in each turn. */
         wanted[number] = (struct pollfd){left < 0 ? -1 : tap, POLLIN, 0};
         uint64_t after = carried(c);
         soon = after - before > FEW ? 0 : soon;
@@ -177,7 +177,7 @@ void core_run(core *c, int loops)
         }
         int came = ready > 0 && number > 1 ? rx_step(c, wanted + 1, number - 1) : 0;
         /* A frame put on the bridge is usually answered at once. */
-        if (tap >= 0 && (left < 0 ? ready == 0 : left || came || wanted[number].revents))
+        if (tap >= 0 && (left || came || wanted[number].revents))
             left = core_step_tx(c);
     }
 }

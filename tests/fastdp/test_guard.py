@@ -106,6 +106,19 @@ def advertisement(target: IPv6Address, mac: bytes, *more: bytes) -> bytes:
     return struct.pack(">BBHI", 136, 0, 0, 0) + target.packed + b"\x02\x01" + mac + b"".join(more)
 
 
+@pytest.mark.parametrize("removal", ["qdisc del dev {} clsact", "filter del dev {} ingress"])
+def test_a_removed_guard_is_restored_with_its_counters(site: Site, removal: str) -> None:
+    cover(site)
+    forged, name = ipv4(site.mac, OTHER), site.guards.report()["Ports"][0]["Port"]
+    assert site.passes(forged) == [False]
+    run("tc", "-n", site.host, *removal.format(name).split())
+    assert site.passes(forged) == [True]
+    assert within(site.host, lambda: [*site.guards.restore()]) == [f"{name} had lost its anti-spoofing program"]
+    assert site.passes(forged) == [False]
+    assert site.dropped()["ipv4"] == 2
+    assert within(site.host, lambda: [*site.guards.restore()]) == []
+
+
 def test_what_a_pod_may_say(site: Site) -> None:
     own6, far6 = guard.link_local(site.mac), IPv6Address("fe80::1")
     honest = [

@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Iterator
+from contextlib import closing
 from ipaddress import IPv4Interface
 from typing import Any
 
@@ -65,6 +66,10 @@ def _port_flags(port: dict[str, Any]) -> list[object]:
         ("link set weave address 02:00:00:00:00:77", ["its MAC was 02:00:00:00:00:77"]),
         ("link set vethwe-sleeve nomaster", ["vethwe-sleeve was off the bridge"]),
         ("link set vxlan-6784 nomaster", ["vxlan-6784 was off the bridge"]),
+        ("link set vxlan-6784 type bridge_slave isolated off", ["vxlan-6784 had isolated off"]),
+        ("link set vxlan-6784 type bridge_slave bcast_flood off", ["vxlan-6784 had bcast_flood off"]),
+        ("link set vethwe-sleeve type bridge_slave hairpin on", ["vethwe-sleeve had hairpin on"]),
+        ("link set vethwe-sleeve type bridge_slave flood on", ["vethwe-sleeve had unicast_flood on"]),
         ("link set vxlan-6784 down", ["vxlan-6784 was down"]),
         (
             "link del weave",
@@ -104,6 +109,26 @@ def test_a_container_off_the_bridge_lives_and_comes_back(host: str) -> None:
         run("ip", "-n", host, "link", "set", made.host_interface, "nomaster")
         run("ip", "-n", host, "link", "del", "weave")
         assert [(one.ident, one.cidrs) for one in within(host, lambda: scan("weave"))] == held[1:]
+
+
+@pytest.mark.parametrize("hairpin", [True, False])
+def test_a_port_returns_with_its_hairpin_mode(host: str, hairpin: bool) -> None:
+    guard = BridgeGuard(SHAPE)
+    with namespace() as container, closing(within(host, lambda: BridgeEvents(SHAPE, guard.history))) as events:
+        port = within(host, lambda: attach(container, [IPv4Interface("10.32.0.9/12")], hairpin=hairpin)).host_interface
+        assert not events.read(), "a new container starts no check"
+        run("ip", "-n", host, "link", "set", port, "nomaster")
+        assert events.read()
+        assert looked(host, guard) == [f"{port} was off the bridge"]
+        assert links(host)[port]["linkinfo"]["info_slave_data"]["hairpin"] is hairpin
+
+
+def test_a_port_that_is_being_attached_is_left_alone(host: str) -> None:
+    guard = BridgeGuard(SHAPE)
+    with namespace() as container, closing(within(host, lambda: BridgeEvents(SHAPE, guard.history))) as events:
+        run("ip", "-n", host, "link", "add", "vethwepl7", "type", "veth", "peer", "ethwe", "netns", container)
+        events.read()
+        assert looked(host, guard) == []
 
 
 def test_the_kernel_tells_of_it(host: str) -> None:

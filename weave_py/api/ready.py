@@ -1,7 +1,7 @@
 """HTTP route GET /ready, for probes: 200 if containers can be connected, else 503 and one line with the reason."""
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from mesh.status import MeshStatus
 from weave_py.api.http import Request, Response, Routes
@@ -11,9 +11,19 @@ _OURSELF = "cannot connect to ourself"
 
 
 class Ready:
-    """The readiness of this router. `ring`: whether addresses can be allocated, or none are needed."""
+    """The readiness of this router. `ring`: whether addresses can be allocated, or none are needed.
 
-    def __init__(self, readiness: Readiness, status: Callable[[], MeshStatus], ring: Callable[[], bool]) -> None:
+    `failures`: the kernel objects that the router could not restore.
+    """
+
+    def __init__(
+        self,
+        readiness: Readiness,
+        status: Callable[[], MeshStatus],
+        ring: Callable[[], bool],
+        failures: Callable[[], Sequence[str]] = tuple,
+    ) -> None:
+        self._failures = failures
         self._readiness = readiness
         self._status = status
         self._ring = ring
@@ -22,7 +32,8 @@ class Ready:
         """Why the router is not ready; empty if it is."""
         others = [row for row in self._status().connections if _OURSELF not in row.info]
         established = sum(row.state == "established" for row in others)
-        return self._readiness.obstacle(len(others), established, addresses=self._ring(), now=time.monotonic())
+        mesh = self._readiness.obstacle(len(others), established, addresses=self._ring(), now=time.monotonic())
+        return "; ".join(self._failures()) or mesh
 
 
 def add_routes(routes: Routes, ready: Ready) -> None:

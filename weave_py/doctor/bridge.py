@@ -24,8 +24,11 @@ def mtu(host: Host) -> Iterator[Finding]:
 
 
 def missing(host: Host) -> Iterator[Finding]:
-    """Missing devices and settings of the router; it restores all of them except its own port."""
-    again = "the router restores it within 10 s; if not, its log says why"
+    """Missing devices and settings of the router, and the kernel objects that it fails to restore."""
+    failures = (host.said.get("Bridge") or {}).get("Failures") or ()
+    for failure in failures:
+        yield error(failure, "remove the cause; the router then restores it by itself")
+    again = "the router restores it within 2 s; if not, its log says why"
     link = by_name(host.bridge)
     if link is None:
         yield error(f"bridge {host.bridge} is gone", again)
@@ -36,8 +39,8 @@ def missing(host: Host) -> Iterator[Finding]:
     for address in dict.fromkeys(wanted):
         if address not in there:
             yield error(f"bridge {host.bridge} lacks its address {address}", again)
-    if by_name(TAP_NAME) is None:
-        yield error(f"the router's port {TAP_NAME} was removed", "restart the router: 'weave stop', 'weave launch'")
+    if by_name(TAP_NAME) is None and not any(TAP_NAME in failure for failure in failures):
+        yield error(f"the router's port {TAP_NAME} was removed", again)
 
 
 def left_over(host: Host) -> Iterator[Finding]:

@@ -74,6 +74,7 @@ from weave_py.router.host_datapath import HostDatapath, fit
 from weave_py.router.ipam_dns import ServiceError, Services
 from weave_py.router.limits import host_names, raise_descriptor_limit
 from weave_py.router.paced import Paced
+from weave_py.router.restorers import list_restorers
 from weave_py.settings import Settings, SettingsError, tidy_peers
 from weave_py.store.store import Store, StoreError
 from weave_py.view import routes as view_routes
@@ -247,10 +248,11 @@ class Daemon:
         self._rotation = PasswordRotation(service.router, keep, os.urandom, services.owner_nicknames)
         readers = {"topology": ("topology", self._theirs), IPAM_CHANNEL: ("ring", services.neighbour_ring)}
         agreement = AgreementGossip(hold=self._holding, peers=self._others, uid=uid, readers=readers)
-        self.ready = ready.Ready(Readiness(settings.ready_patience), peers.status, self._has_ring)
         floods = settings.port + 1 if ports.kernel is not None else None
         shape = Shape(settings.bridge, format_peer_name(name), ports.mtu, floods)
         bridge = BridgeWatch(shape, self.exposure, log)
+        bridge.restorers += list_restorers(shape, port, ports.tap, fast)
+        self.ready = ready.Ready(Readiness(settings.ready_patience), peers.status, self._has_ring, bridge.list_failures)
         view = view_of(settings, self._store, service, sleeve, fast, services, self._doctor.report, log)
         gossip = groups.GroupGossip(service.router)
         bindings = Bindings(settings.bridge, service, log)
@@ -416,6 +418,7 @@ class Daemon:
         ipam, bridge = self.parts.services.ipam, self._settings.bridge
         policy = PolicyController() if self._settings.expect_npc else None
         self._pods = Pods(path, self._store.path, bridge, ipam, self.exposure, self._log, policy)
+        self.parts.bridge.restorers.append(self._pods.restore_guards)
         try:
             await self._pods.start(server.serve(routes, self._gate, self._log))
         except OSError as error:

@@ -70,6 +70,8 @@ class Exposure:
         # Held while addresses of the bridge change.
         self.turn = asyncio.Lock()
         self._obstacles: list[str] = []
+        # Why the packet rules could not be restored; empty if they are in place.
+        self.failure = ""
         # Addresses that were on the bridge before the router started and were not exposed through it.
         self.found: tuple[IPv4Interface, ...] = ()
         # Replaced if this router allocates addresses, since the prefix may depend on the ring.
@@ -86,12 +88,11 @@ class Exposure:
 
     async def watch(self, interval: float = _CHECK_INTERVAL_S) -> None:
         """Check the rules every `interval` seconds if the host changed, until cancelled."""
-        said = ""
         with contextlib.closing(HostChanges()) as changes:
             while True:
                 await asyncio.sleep(until_beat(interval, time.time()))
-                if changes.any() or said or self._tracking_began():
-                    said = await self._look(said)
+                if changes.any() or self.failure or self._tracking_began():
+                    self.failure = await self._look(self.failure)
 
     async def _look(self, said: str) -> str:
         """Check the rules once. Returns the error, if there is one; `said`: the one before."""

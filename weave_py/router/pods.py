@@ -52,6 +52,7 @@ class Pods:
         spool = Spool(Path(os.path.abspath(store)).parent / DIRECTORY)
         self._guard = SourceGuard(bridge, log, policy, lambda: exposure.families())
         self._service = CniService(bridge, ipam, self._gateway, spool, log, self._guard, lambda: exposure.families())
+        self.restore_guards = self._guard.restore
         self._server: CniServer | None = None
         self._http: HttpServer | None = None
         self._following: asyncio.Task[None] | None = None

@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import logging
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from ipaddress import IPv4Interface
 from typing import Any
 
@@ -16,6 +16,7 @@ from bpf.loader import Loaded
 from cni.interfaces import Policy
 from cni.pod import pods
 from fastdp import guard
+from fastdp.kernel import KernelError, present
 from host.pod_port import pod_port
 from host.rtnetlink import Link, Rtnetlink
 from ipam.inet6 import Families
@@ -63,6 +64,21 @@ class SourceGuard:
     async def cover(self) -> None:
         """Attach guards to all ports of pods that have none, and forget those of removed ports."""
         await asyncio.to_thread(self._refresh)
+
+    def restore(self) -> Iterator[str]:
+        """Attach the guards that other programs removed (a `bridge_watch.Restorer`). Raises KernelError."""
+        repairs, failures = [], []
+        with self._turn:
+            for port, held in self._held.items():
+                try:
+                    if present(port.index) and held.restore(port.index):
+                        repairs.append(f"{port.name} had lost its anti-spoofing program")
+                except OSError as error:
+                    if present(port.index):
+                        failures.append(f"{port.name} lacks its anti-spoofing program: {error.strerror}")
+        yield from repairs
+        if failures:
+            raise KernelError("; ".join(failures))
 
     def _refresh(self) -> None:
         self._tell(self._cover())

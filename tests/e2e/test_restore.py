@@ -1,0 +1,147 @@
+"""Kernel objects that another program removes are restored; while that fails, /ready and the doctor name them."""
+
+import contextlib
+import os
+import signal
+import sys
+from collections.abc import Iterator
+
+import pytest
+
+from lab.net import inside, run
+from lab.router import Router, wait_until
+from lab.traffic import ping, tcp
+from tests.clusters import cluster, mesh_links
+from tests.e2e.test_fastdp import all_fast, containers, started
+from tests.e2e.test_fastdp_bypass import past
+
+# Less than the ten seconds after which a check runs without an urgent notification.
+RESTORED_S = 3.0
+RECOVERED_S = 30.0
+pytestmark = pytest.mark.slow
+
+
+def execute(router: Router, command: str) -> str:
+    return run(*inside(router.host.namespace, *command.split()))
+
+
+def damage(router: Router, command: str, repair: str) -> None:
+    """Run a command in the router's host, and wait until the report has this repair."""
+    before = router.report()["Bridge"]["Repairs"]
+    execute(router, command)
+
+    def repaired() -> bool:
+        return any(row["What"] == repair and row not in before for row in router.report()["Bridge"]["Repairs"])
+
+    wait_until(f"the repair '{repair}'", repaired, RESTORED_S)
+
+
+@contextlib.contextmanager
+def suspended(router: Router) -> Iterator[None]:
+    os.kill(router.pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(router.pid, signal.SIGCONT)
+
+
+def assert_named(router: Router, name: str) -> None:
+    wait_until(f"/ready names {name}", lambda: name in router.ask("GET", "/ready").text, RESTORED_S)
+    assert router.ask("GET", "/ready").status == 503
+    assert name in router.weave("doctor", check=False)
+
+
+def await_ready(router: Router) -> None:
+    wait_until("the router is ready", lambda: router.ask("GET", "/ready").status == 200, RESTORED_S)
+
+
+def read_offloads(router: Router) -> list[int]:
+    """Whether the TAP has checksum and TCP segmentation offload. Source: linux/ethtool.h."""
+    script = (
+        "import array, fcntl, socket, struct\n"
+        "for command in (0x16, 0x1E):\n"  # ETHTOOL_GTXCSUM, ETHTOOL_GTSO
+        "    value = array.array('I', (command, 0))\n"
+        "    fcntl.ioctl(socket.socket(), 0x8946, struct.pack('16sP16x', b'vethwe-sleeve', value.buffer_info()[0]))\n"
+        "    print(value[1])\n"
+    )
+    return [int(word) for word in run(*inside(router.host.namespace, sys.executable, "-c", script)).split()]
+
+
+def test_the_objects_of_the_fast_data_path_are_restored() -> None:
+    with cluster(fastdp=True) as made:
+        attached, router = started(made, 2), made.routers[1]
+        bypassing = past(made, 1, 5)
+        (port,) = router.report()["Router"]["Fastdp"]["Bypass"]
+        wait_until("a transmit device", lambda: "vethwe-w0" in execute(router, "ip link show up"), RECOVERED_S)
+        lost = "had lost its BPF program for"
+        for command, repair in (
+            ("tc qdisc del dev vxlan-6784 clsact", f"vxlan-6784 {lost} ingress and egress"),
+            ("tc filter del dev vxlan-6784 ingress", f"vxlan-6784 {lost} ingress"),
+            ("tc filter del dev vxlan-6784 egress", f"vxlan-6784 {lost} egress"),
+            ("ip link del vethwe-ctl", "vethwe-ctl was gone"),
+            ("ip link set vethwe-ctl down", "vethwe-ctl was down"),
+            ("ip link del vethwe-sleeve", "vethwe-sleeve was gone"),
+            ("ip link set vxlan-6784 type bridge_slave isolated off", "vxlan-6784 had isolated off"),
+            ("ip link set vxlan-6784 nomaster", "vxlan-6784 was off the bridge"),
+            ("ip link set vxlan-6784 down", "vxlan-6784 was down"),
+            ("tc qdisc del dev vethwe-w0 clsact", f"vethwe-w0 {lost} ingress"),
+            ("ip link set vethwe-w0 down", "vethwe-w0 was down"),
+            (f"tc qdisc del dev {port} clsact", f"{port} {lost} ingress"),
+            (f"ip link set {port} down", f"{port} was down"),
+        ):
+            damage(router, command, repair)
+            wait_until(f"frames pass after '{command}'", lambda: ping(attached[2], "10.32.0.1"), RECOVERED_S)
+        assert "bpf" in execute(router, "tc filter show dev vethwe-w0 ingress")
+        assert "bpf" in execute(router, f"tc filter show dev {port} ingress")
+        # A new link becomes fast only by heartbeats, which pass both programs and vethwe-ctl.
+        made.start(3, [1])
+        made.await_links(mesh_links(3))
+        wait_until("every link is fast", lambda: all_fast(made), RECOVERED_S)
+        tcp(bypassing, attached[2], "10.32.0.2", 1_000_000)
+        assert "Traceback" not in router.log
+
+
+def test_an_object_that_cannot_be_restored_is_named() -> None:
+    with cluster(fastdp=True) as made:
+        attached, router = started(made, 2), made.routers[1]
+        for name in ("vethwe-ctl", "vethwe-sleeve", "weave"):
+            with suspended(router):
+                execute(router, f"ip link del {name}")
+                execute(router, f"ip link add {name} type veth peer name obstacle")
+            assert_named(router, f"{name} is gone")
+            execute(router, "ip link del obstacle")
+            await_ready(router)
+        with suspended(router):
+            execute(router, "ip link del vxlan-6784")
+            execute(router, "ip link add obstacle up type vxlan external dstport 6784")
+        assert_named(router, "vxlan-6784")
+        execute(router, "ip link del obstacle")
+        await_ready(router)
+        wait_until("frames pass", lambda: all_fast(made) and ping(attached[1], "10.32.0.2"), RECOVERED_S)
+
+
+def test_a_foreign_ingress_qdisc_is_replaced() -> None:
+    with cluster(fastdp=True) as made:
+        attached, router = started(made, 2), made.routers[1]
+        with suspended(router):
+            execute(router, "tc qdisc del dev vxlan-6784 clsact")
+            execute(router, "tc qdisc add dev vxlan-6784 ingress")
+        wait_until("clsact is back", lambda: "clsact" in execute(router, "tc qdisc show dev vxlan-6784"), RESTORED_S)
+        wait_until("frames pass", lambda: all_fast(made) and ping(attached[1], "10.32.0.2"), RECOVERED_S)
+
+
+@pytest.mark.parametrize("core", ["native", "python"])
+def test_the_tap_of_sleeve_is_restored(core: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("WEAVE_SLEEVE", core)
+    with cluster() as made:
+        made.start_all(2)
+        made.await_links(mesh_links(2))
+        attached, router = containers(made), made.routers[1]
+        offloads = read_offloads(router)
+        for _ in range(2):
+            damage(router, "ip link del vethwe-sleeve", "vethwe-sleeve was gone")
+            wait_until("frames pass", lambda: ping(attached[1], "10.32.0.2"), RESTORED_S)
+        assert read_offloads(router) == offloads
+        tcp(attached[1], attached[2], "10.32.0.2", 1_000_000)
+        tcp(attached[2], attached[1], "10.32.0.1", 1_000_000)
+        assert router.ask("GET", "/ready").status == 200
