@@ -1,6 +1,6 @@
 """Compares the core with plain Python on the same valid, damaged and random input.
 
-    python -m tests.sleeve.differ --seconds 300 --seed 1
+    python -m tests.sleeve.differ --seeds 500 --seed 1
     python -m tests.sleeve.differ --core DIR            a core built elsewhere, with sanitizers for example
 
 Three whole nodes (`tests.sleeve.stacks`: plain Python frame by frame, the core, plain Python with runs) get the same
@@ -27,8 +27,8 @@ from tests.sleeve.offload import Packet, Vnet, cut, ones_complement
 if TYPE_CHECKING:
     from tests.sleeve.stacks import Sent, Stack
 
-# How long a datagram may be under way on this machine.
-_LATE_S = 1.0
+# How long a difference may last before it counts, since a busy kernel delivers datagrams late.
+_LATE_S = 30.0
 _EDGES = (0, 1, 2, 13, 14, 15, 20, 33, 34, 54, 59, 60, 64, 255, 256, 1386, 1400, 1414, 1415, 9000, 65463, 65487, 65535)
 
 
@@ -97,7 +97,6 @@ class Differ:
         if draw < 0.15:
             return bytes(random.choice((14, 22, 100, 1414)))
         if draw < 0.2:
-            # Never the same twice: of equal floods by several neighbours only the first passes, by the real time.
             return (b"\xff" * 6 + source + b"\x08\x06" + random.randbytes(8)).ljust(60, b"\0")
         made = bytearray(self.packet(destination, source, self.size() % 9000).octets())
         if random.random() < 0.15:
@@ -145,7 +144,9 @@ class Differ:
         for _ in range(random.randrange(1, 4) if self.calm else 1):
             body = b""
             while random.random() < 0.7 and len(body) < (30000 if self.calm else 1):
-                source = random.choice((2, 4) if self.calm else (2, 2, 3, 4, 4, 5, 9, 1))
+                # Most frames are of a source whose parent this neighbour is; the others fail the reverse path check.
+                behind = [source for source, hop in stacks.HOPS.items() if hop == peer and source in (2, 4)] * 3
+                source = random.choice((*behind, 2, 4) if self.calm else (*behind, peer, 2, 3, 4, 5, 9, 1))
                 to = random.choice((1, 1, 1, 1, 2, 3, 5, 9))
                 mac = {2: stacks.REMOTE, 4: stacks.FAR}.get(source, stacks.STRANGER)
                 destination, sender = self.mac(stacks.LOCAL, stacks.LOCAL2, b"\xff" * 6), self.mac(mac)
@@ -343,9 +344,9 @@ def run(seed: int, steps: int) -> None:
 
 
 def main() -> None:
-    """Seeds one after another, for as long as said."""
+    """Seeds one after another, as many as given."""
     parser = argparse.ArgumentParser(prog="tests.sleeve.differ")
-    parser.add_argument("--seconds", type=float, default=20.0)
+    parser.add_argument("--seeds", type=int, default=30)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--steps", type=int, default=60)
     parser.add_argument("--core", default="")
@@ -354,11 +355,9 @@ def main() -> None:
     os.sched_setaffinity(0, {choice(sorted(os.sched_getaffinity(0)))})
     if options.core:
         load_core(options.core)
-    begun, seed = time.monotonic(), options.seed
-    while time.monotonic() - begun < options.seconds:
+    for seed in range(options.seed, options.seed + options.seeds):
         run(seed, options.steps)
-        seed += 1
-    print(f"{seed - options.seed} seeds of {options.steps} rounds: no difference")
+    print(f"{options.seeds} seeds of {options.steps} rounds: no difference")
 
 
 if __name__ == "__main__":

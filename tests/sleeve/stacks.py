@@ -184,6 +184,9 @@ class Stack:
         port = self.path.port(theirs.detach())
         writer = None
         if self.path.table is not None:
+            # The core stamps addresses with the machine's uptime. Translate that to the fake clock, which stands still.
+            seen = self.path.table.seen
+            self.path.table.seen = lambda mac: self.loop.now if seen(mac) else 0.0
             writer = TableWriter(Topology(), switch.link, self.path.table, self.loop.call_soon)
             switch.changed = writer.request
         self.router = FrameRouter(Topology(), port, switch.link, clock=lambda: self.loop.now, log=log, writer=writer)

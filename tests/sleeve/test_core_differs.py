@@ -27,7 +27,26 @@ def differ(*arguments: str, **environment: str) -> str:
 
 
 def test_the_core_does_what_plain_python_does() -> None:
-    assert "no difference" in differ("--seconds", "8", "--seed", "1")
+    assert "no difference" in differ("--seeds", "12", "--seed", "1")
+
+
+@pytest.mark.parametrize("now", [1.0, 1e9], ids=["before the uptime", "after the uptime"])
+def test_the_comparison_does_not_depend_on_the_uptime(now):
+    """A frame from the bridge with an address that the core has just seen at a peer is a reflection."""
+    stack = Stack("native")
+    try:
+        stack.loop.now = now
+        frame = b"\xff" * 6 + REMOTE + bytes(50)
+        # The first flood goes to Python, which writes the tree for the second one.
+        for _ in range(2):
+            stack.ears[2].send(frame_header(PeerName(2), PeerName(1), len(frame)) + frame)
+            stack.settle()
+        assert stack.router.macs._seen(REMOTE) == now
+        stack.tap.send(bytes(10) + frame)
+        stack.settle()
+        assert stack.router.counts["reflected"] == 1
+    finally:
+        stack.close()
 
 
 @pytest.mark.parametrize("packets", ["native", "python"])
@@ -95,11 +114,11 @@ def runtime(name: str) -> str:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "seconds", ["12", pytest.param("300", marks=[pytest.mark.long, pytest.mark.timeout(600)])]
+    "seeds", ["10", pytest.param("200", marks=[pytest.mark.long, pytest.mark.timeout(600)])]
 )
-def test_no_sanitizer_finds_anything(sanitized: Path, seconds: str) -> None:
+def test_no_sanitizer_finds_anything(sanitized: Path, seeds: str) -> None:
     output = differ(
-        "--seconds", seconds, "--seed", "100000", "--core", str(sanitized),
+        "--seeds", seeds, "--seed", "100000", "--core", str(sanitized),
         LD_PRELOAD=f"{runtime('libasan.so')} {runtime('libubsan.so')}",
         ASAN_OPTIONS="detect_leaks=0",
     )  # fmt: skip
