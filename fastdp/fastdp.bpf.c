@@ -533,6 +533,10 @@ INLINE int arrive(struct __sk_buff *skb, int bypass)
     }
     if ((target & GROUP) && !on_tree)
         return drop(DUPLICATE);
+    // Unicast between two kernels is delivered whoever brings it, so that a retained route loses nothing. It goes no
+    // further. A sleeve router floods all unicast after its restart, and those copies are dropped.
+    if (!on_tree && sender->kind != FAST)
+        return drop(REVERSE_PATH);
     if (!(source & GROUP))
         learn_remote(source, from);
     if (!(target & GROUP)) {

@@ -6,10 +6,10 @@ follow the same rules. Frames that their tables do not cover come here:
 1. `captured`: a frame from the local bridge goes to the peer behind its MAC address, or is flooded if that is unknown.
 2. `received`: a frame from a link is put on the bridge, relayed, or both.
 
-Floods and relayed frames follow the broadcast tree of the peer that captured them. A host accepts them only from its
+Floods and unicast frames follow the broadcast tree of the peer that captured them. A host accepts them only from its
 parent in that tree (reverse path forwarding). However the routers' views differ, each host has a single parent, so a
-frame can neither enter a cycle nor arrive twice. A unicast frame for this host is delivered whoever brings it.
-Source: docs/protocol/sleeve.md, "Forwarding".
+frame can neither enter a cycle nor arrive twice. Unicast frames are checked too, since a flood for an unknown MAC
+address looks like any of them. Source: docs/protocol/sleeve.md, "Forwarding".
 """
 
 import logging
@@ -133,11 +133,10 @@ class FrameRouter:
         if not self._topology.knows(source) or not self._topology.knows(destination):
             self.counts["unknown-peer"] += 1
             return
-        if source == self._ourself:
+        if source == self._ourself and by is not None:
             self.counts["from-ourself"] += 1
-        on_tree = by is None or by == self._upstream(source)
-        if not on_tree and (destination != self._ourself or frame[0] & _GROUP):
-            self.counts["duplicate-flood" if destination == self._ourself else "reverse-path"] += len(frames_of(frame))
+        if by is not None and by != self._upstream(source):
+            self.counts["duplicate-flood" if frame[0] & _GROUP else "reverse-path"] += len(frames_of(frame))
             return
         if destination != self._ourself:
             self._relay(source, destination, frame)
@@ -146,7 +145,7 @@ class FrameRouter:
         self._bridge.inject(frame)
         self.counts["injected"] += len(frames_of(frame))
         target = frame[:6]
-        if on_tree and (target[0] & _GROUP or self.macs.owner(target) != self._ourself):
+        if target[0] & _GROUP or self.macs.owner(target) != self._ourself:
             self._flood(source, frame)
 
     def learned(self, mac: bytes, peer: PeerName) -> None:

@@ -92,7 +92,7 @@ class PeerRoute(NamedTuple):
     """A peer's entry in a forwarding table.
 
     `forwarder` leads to the next hop; with None, Python decides. `upstream` is the only neighbour from which frames
-    that the peer captured are accepted for flooding and relaying (reverse path forwarding).
+    that the peer captured are accepted (reverse path forwarding).
     """
 
     name: PeerName

@@ -236,10 +236,16 @@ class SleeveForwarder:
             self._send_any_size(source, destination, frame, broadcast, may_wait=False)
 
     def _answer(self, source: PeerName, destination: PeerName, answer: bytes | None) -> None:
-        """Deliver an ICMP error as if the frame's destination had sent it."""
-        if answer is not None:
-            self._channel.note("too-big")
+        """Return an ICMP error to the frame's source, as if its destination had sent it."""
+        if answer is None:
+            return
+        self._channel.note("too-big")
+        ourself = self._path.ourself
+        if source == ourself:
             self._path.sink.received(destination, source, answer)
+        else:
+            # Under the destination's name it could fail a reverse path check. Our name is our bridge's MAC address.
+            self._path.sink.received(ourself, source, answer[:6] + ourself.to_bytes(6, "big") + answer[12:])
 
     # --- effects of the link's state machine ---
 

@@ -90,7 +90,7 @@ uint8_t *ring_frame(record *);
 void ring_done(core *, int ring);
 
 void table_begin(core *, uint32_t peers);
-/* `upstream`: the neighbour from which frames of this peer are accepted for flooding and relaying; 0 for none. */
+/* `upstream`: the neighbour from which frames of this peer are accepted; 0 for none. */
 void table_peer(core *, uint64_t peer, session *hop, uint64_t upstream);
 void table_end(core *);
 void table_flood(core *, uint64_t source, session **hops, uint32_t count);

@@ -135,8 +135,8 @@ static bool forward(rx *r, const session *by, uint64_t source, uint64_t destinat
     if (size < ETHERNET || source == c->ourself || from == NULL || to == NULL || !from->known || !to->known)
         return false;
     /* Reverse path forwarding: with a single way in for each source, no frame can loop or multiply. */
-    if (by->peer != from->upstream && (destination != c->ourself || frame[0] & 1)) {
-        count(c->counts, destination == c->ourself ? DUPLICATE_FLOOD : REVERSE_PATH, 1);
+    if (by->peer != from->upstream) {
+        count(c->counts, frame[0] & 1 ? DUPLICATE_FLOOD : REVERSE_PATH, 1);
         return true;
     }
     if (destination != c->ourself) {

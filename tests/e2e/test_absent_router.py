@@ -109,8 +109,9 @@ def test_containers_keep_their_network_while_a_router_is_away(how, chain, second
         assert len(copies) > 12 and not {key: count for key, count in copies.items() if count != 1}
 
 
+@pytest.mark.parametrize("broadcast", [True, False], ids=["broadcast", "unicast"])
 @pytest.mark.parametrize("fast", [True, False], ids=["beside fastdp", "sleeve alone"])
-def test_the_restart_of_a_sleeve_router_multiplies_no_flood(fast):
+def test_the_restart_of_a_sleeve_router_multiplies_no_frame(fast, broadcast):
     with cluster(fastdp=fast) as made:
         flags = ("--no-fastdp", "--mtu", "1376")
         for number in (1, 2, 3, 4):
@@ -121,7 +122,7 @@ def test_the_restart_of_a_sleeve_router_multiplies_no_flood(fast):
         # The limit ends a storm before it takes the machine down.
         for router in made.routers.values():
             made.underlay._filter(router.host.number, "input", "meta l4proto udp limit rate over 3000/second drop")
-        with numbered_datagrams(containers, broadcast=True) as copies:
+        with numbered_datagrams(containers, broadcast=broadcast) as copies:
             for _ in range(3):
                 made.routers[4].stop()
                 made.await_links({1: {2, 3}, 2: {1, 3}, 3: {1, 2}})

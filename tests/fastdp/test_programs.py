@@ -11,11 +11,12 @@ from typing import Any
 
 import pytest
 
-from fastdp.codec import packet, vni
+from fastdp.codec import packet, parse_probe_reply, probe_request, vni
 from fastdp.kernel import Kernel
 from fastdp.maps import (
     KEY,
     NO_SHORT,
+    ROUTER,
     UPCALL,
     Config,
     Kind,
@@ -229,7 +230,7 @@ def test_floods_are_accepted_from_the_parent_only(lab, kind):
     lab.send("10.99.0.3", packet(FOUR, OURSELF, BROADCAST))
     assert lab.heard() == [] and lab.kernel.counts()["duplicate"] == 1
     lab.send("10.99.0.3", packet(FOUR, OURSELF, unicast("02aa00000999", "02aa00000100")))
-    assert lab.heard() == [] and lab.kernel.counts()["in-unicast"] == 1, "the bridge may know this address"
+    assert lab.heard() == [] and lab.kernel.counts()["in-unicast" if kind is Kind.FAST else "reverse-path"] == 1
     lab.send("10.99.0.1", packet(FOUR, OURSELF, BROADCAST))
     assert lab.heard() == [("10.99.0.3", packet(FOUR, THREE, BROADCAST))]
 
@@ -309,3 +310,18 @@ def test_forged_addresses_push_out_no_local_one(lab: Lab) -> None:
     time.sleep(0.3)
     assert lab.kernel.maps["locals"].all_keys() == [mac_key(LOCAL)]
     assert lab.kernel.counts()["in-unicast"] == lab.kernel.counts()["new-remote"] > 500
+
+
+def test_the_kernel_answers_and_relays_probes_without_the_daemon(lab):
+    def reply():
+        lab.send("10.99.0.1", packet(ONE, OURSELF, probe_request(1376)))
+        ((receiver, payload),) = lab.heard()
+        assert (receiver, payload[:8], len(payload)) == ("10.99.0.1", packet(OURSELF, ONE, b""), 8 + 14 + 1376)
+        return parse_probe_reply(payload[8:])
+
+    for alive, away in ((time.monotonic() + 600, False), (0, True)):
+        lab.write("router", 0, ROUTER.pack(int(alive * 1e9), bytes(8), bytes.fromhex("020000000002")))
+        assert reply() == (0x020000000002, away)
+    lab.send("10.99.0.1", packet(ONE, THREE, probe_request(1376)))
+    assert lab.heard() == [("10.99.0.3", packet(ONE, THREE, probe_request(1376)))]
+    assert lab.asked() == []

@@ -101,7 +101,7 @@ def test_received_frames(
         pytest.param(3, 2, arp(OUR_MAC), [], {"duplicate-flood": 1}, id="flood from another neighbour"),
         pytest.param(1, 3, ip(FAR_MAC, OUR_MAC), [3], {}, id="relayed frame from the parent"),
         pytest.param(3, 3, ip(FAR_MAC, OUR_MAC), [], {"reverse-path": 1}, id="relayed frame from another neighbour"),
-        pytest.param(3, 2, ip(NEW_MAC, OUR_MAC), [2], {}, id="unknown unicast from another neighbour ends here"),
+        pytest.param(3, 2, ip(NEW_MAC, OUR_MAC), [], {"reverse-path": 1}, id="unknown unicast from another neighbour"),
     ],
 )
 def test_reverse_path_check(by, destination, frame, delivered, dropped):
@@ -123,8 +123,9 @@ def test_no_frame_loops_or_multiplies_when_every_router_has_another_view(seed):
             View(World(view), name), Tap(world, name), partial(Wire, world, name), clock=float, log=LOG
         )
     for source in names:
-        arrived = world.captured(source, arp(mac(source)))
-        assert len(arrived) == len(set(arrived)) and source not in arrived
+        for frame in (arp(mac(source)), ip(mac(99), mac(source))):
+            arrived = world.captured(source, frame)
+            assert len(arrived) == len(set(arrived)) and source not in arrived
         for destination in set(names) - {source}:
             for router in world.routers.values():
                 router.learned(mac(destination), destination)
