@@ -36,9 +36,11 @@ def test_who_holds_the_same() -> None:
             found = json.loads(made.routers[number].get("/status/agree", "application/json"))
             return {peer["NickName"]: peer["Says"] for peer in found["Peers"] if not peer["Differs"]}
 
+        subjects = ["topology", "bindings", "view"]
+
         def all_agree() -> bool:
             return all(
-                said(number) == {f"host{other}": ["topology"] for other in (1, 2, 3) if other != number}
+                said(number) == {f"host{other}": subjects for other in (1, 2, 3) if other != number}
                 for number in (1, 2, 3)
             )
 
@@ -46,7 +48,7 @@ def test_who_holds_the_same() -> None:
         text = weave(made.underlay.host(1), "status", "agree")
         assert text.startswith("topology 2 agree with us (3 entries)\n")
         made.routers[3].stop(kill=True)
-        wait_until("the one that is gone is forgotten", lambda: said(1) == {"host2": ["topology"]}, 60)
+        wait_until("the one that is gone is forgotten", lambda: said(1) == {"host2": subjects}, 60)
 
 
 def test_a_second_router_on_the_same_state() -> None:

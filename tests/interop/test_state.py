@@ -177,7 +177,8 @@ def test_a_real_neighbour_holds_the_same() -> None:
             }
 
         both = ["topology", "ring"]
-        expected: dict[str, tuple[list[str], list[str]]] = {"host2": (both, []), "host3": ([*both, "prefix"], [])}
+        ours = [*both, "prefix", "bindings", "view"]
+        expected: dict[str, tuple[list[str], list[str]]] = {"host2": (both, []), "host3": (ours, [])}
         wait_until("host 1 finds all agreed", lambda: said(1) == expected, 100)
 
 
@@ -192,9 +193,9 @@ def test_digests_pass_a_real_router() -> None:
             return {peer["NickName"]: peer["Says"] for peer in found["Peers"] if not peer["Differs"]}
 
         # What the real one holds shows in what it gossips every 30 s.
-        expected = {"host2": ["topology"], "host3": ["topology"]}
+        expected = {"host2": ["topology"], "host3": ["topology", "bindings", "view"]}
         wait_until("host 1 hears host 3, and sees what host 2 holds", lambda: said(1) == expected, 90)
-        expected_too = {"host1": ["topology"], "host2": ["topology"]}
+        expected_too = {"host1": ["topology", "bindings", "view"], "host2": ["topology"]}
         wait_until("host 3 hears host 1", lambda: said(3) == expected_too, 90)
         text = made.routers[1].get("/status/agree")
         assert "(host2) runs Weave Net 2.8: compared by its gossip (topology)\n" in text
