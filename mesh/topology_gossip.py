@@ -5,7 +5,7 @@ The rules are the same at every size; only the time for which changes are gather
 1. A router announces its own entry to all neighbours. The other end of a newly established link gets it ahead of the
    announcement, because frames use a link only when both entries list it as established.
 2. A router that merges a new entry passes it on to every neighbour that the owner may not have served: as a notice
-   (name, UID, version), upon which the neighbour requests the entry, or whole to Weave Net 2.8.
+   (name, UID, version), upon which the neighbour requests the entry, or whole to other releases.
 3. Digests repair what was lost with a connection. They are sent when changes have ended, and every 30 s. Where two
    digests differ, the lists of notices are compared.
 
@@ -336,7 +336,7 @@ class TopologyGossip:
     def _is_echo(self, name: PeerName, stamp: Stamp) -> bool:
         """Whether this is an entry that we removed a moment ago, from a neighbour that still has it."""
         collected = self._collected.get(name)
-        return collected is not None and stamp <= collected[0]
+        return collected is not None and stamp[1] == collected[0][1] and stamp <= collected[0]
 
     def _on_want(self, connection: Connection, payload: bytes) -> None:
         if len(payload) % _NAME_SIZE:
@@ -360,7 +360,7 @@ class TopologyGossip:
         relaying, self._relaying = self._relaying, {}
         connections = self._mesh.connections
         neighbours = set(connections)
-        legacy = {name for name, connection in connections.items() if not connection.speaks_summaries}
+        older = {name for name, connection in connections.items() if not connection.speaks_early_entries}
         receivers: set[PeerName] = set()
         for name, informed in relaying.items():
             entry, owner = self._topology.get(name), connections.get(name)
@@ -373,17 +373,20 @@ class TopologyGossip:
             if owner is not None and owner.features is not None and owner.features.uid == entry.uid:
                 lacking.discard(name)
             receivers |= lacking
-            for each in lacking - legacy:
-                connections[each].outbox.notices.add(name)
-            for each in self._choose_legacy_receivers(name, lacking & legacy):
-                connections[each].outbox.names.add(name)
+            chosen = self._choose_older_receivers(name, lacking & older)
+            for each in lacking:
+                if each in chosen:
+                    connections[each].outbox.names.add(name)
+                elif connections[each].speaks_summaries:
+                    connections[each].outbox.notices.add(name)
         for connection in [connections[name] for name in sorted(receivers)]:
             self.flush(connection)
 
-    def _choose_legacy_receivers(self, owner: PeerName, lacking: set[PeerName]) -> set[PeerName]:
-        """The Weave Net 2.8 neighbours that get an entry: our next hops in its owner's tree, and random ones.
+    def _choose_older_receivers(self, owner: PeerName, lacking: set[PeerName]) -> set[PeerName]:
+        """The neighbours of other releases that get an entry whole: our next hops in its owner's tree, and random ones.
 
-        They cannot request entries, and a whole entry from each neighbour would cost N³ bytes.
+        Weave Net has no notices, and earlier releases ignore those about a restarted peer or a neighbour. A whole entry
+        from each neighbour would cost N³ bytes.
         """
         if not lacking:
             return lacking

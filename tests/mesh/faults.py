@@ -48,6 +48,12 @@ class Mesh(HostNetwork):
             host.router.connect([DirectPeer(address, (address,), True)])
         return host
 
+    def change_addresses(self) -> None:
+        """Change the bindings of a few hosts; a suspended router notices that when it resumes."""
+        for number in self.rng.sample(sorted(self.nodes), min(3, len(self.nodes))):
+            host = self.host(number)
+            host.run(host.change_addresses)
+
     def choose_host(self) -> int:
         return self.choices.randint(1, self.size)
 

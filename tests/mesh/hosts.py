@@ -8,7 +8,10 @@ from collections.abc import Callable, Iterable
 from functools import partial
 
 from mesh.names import PeerName
+from mesh.replication import Replica
 from mesh.scheduler import Scheduler
+from overlay import bindings_wire
+from overlay.bindings import BindingTable
 from overlay.forwarding import FrameRouter
 from tests.mesh.sim import Network, Node, Timer
 
@@ -68,6 +71,16 @@ class Host(Node):
         super().__init__(network, number, uid, **changes)
         self.frames = FrameRouter(self.router, self, self._find_link, clock=network.clock.now, log=network.log)
         self.frames.learned(mac_of(number), self.router.ourself)
+        self.bindings = BindingTable(self.router.ourself)
+        codec = bindings_wire.BindingCodec()
+        self._replica = Replica(bindings_wire.CHANNEL, self.router.open_channel, codec, self.bindings)
+
+    def change_addresses(self) -> None:
+        """Give the container other IP addresses, and advertise their bindings."""
+        prefix = bytes((10, *self.number.to_bytes(2, "big")))
+        addresses = [prefix + bytes((last,)) for last in self.network.rng.sample(range(8), 2)]
+        if changes := self.bindings.set_own(dict.fromkeys(addresses, mac_of(self.number))):
+            self._replica.publish(changes)
 
     def scheduler(self) -> Scheduler:
         return _SuspendableClock(self)
@@ -159,6 +172,15 @@ class HostNetwork(Network):
         for source, destination in sorted(pairs):
             if source != destination:
                 _expect_no_copies(source, self.unicast(source, destination, lossless=True))
+
+    def shares_bindings(self) -> bool:
+        """Whether every host has the bindings of all running hosts, and no others."""
+        tables = [self.host(number).bindings for number in self.nodes]
+        count = sum(len(table.own()) for table in tables)
+        return all(
+            len(table) == count and all(table.whole(origin.ourself) == origin.own() for origin in tables)
+            for table in tables
+        )
 
     def delivers_floods(self, targets: Iterable[bytes] = (BROADCAST,)) -> bool:
         """Whether each host's frames to these addresses reach every other host exactly once."""

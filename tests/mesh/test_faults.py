@@ -12,9 +12,11 @@ from tests.mesh import faults
 from tests.mesh.faults import NETWORK_FAULTS, ROUTER_FAULTS, Fault, Mesh, Shape
 from tests.mesh.hosts import ForwardingError
 
-# Seconds after a healing within which frames pass, and within which all routers have the same state.
+# Seconds after a healing within which frames pass, and within which all routers have the same topology.
 FRAMES_WITHIN_S = 5.0
 STATE_WITHIN_S = 8.0
+# A lost update of bindings is repaired by the next periodic digest.
+BINDINGS_WITHIN_S = 40.0
 # Both sides of the time-outs of 60 s.
 DURATIONS_S = (0.05, 1, 4, 12, 35, 55, 62, 75, 95, 120)
 
@@ -26,6 +28,7 @@ def expect_recovery(mesh: Mesh, what: str) -> None:
     assert clock.run(1, mesh.delivers_all), f"frames do not pass after {what}"
     left = healed_at + STATE_WITHIN_S - clock.now()
     assert clock.run(left, lambda: mesh.is_converged() and mesh.delivers_all()), f"no agreement after {what}"
+    assert clock.run(healed_at + BINDINGS_WITHIN_S - clock.now(), mesh.shares_bindings), f"bindings differ after {what}"
 
 
 def inject(mesh: Mesh, chosen: list[Fault], seconds: float) -> None:
@@ -33,7 +36,9 @@ def inject(mesh: Mesh, chosen: list[Fault], seconds: float) -> None:
     with ExitStack() as stack:
         for fault in chosen:
             stack.enter_context(fault(mesh))
+            mesh.change_addresses()
             mesh.clock.run(seconds / len(chosen))
+        mesh.change_addresses()
     expect_recovery(mesh, f"{seconds} s of {' and '.join(fault.__name__ for fault in chosen)}")
 
 

@@ -83,3 +83,13 @@ def test_notice_of_neighbours_own_entry_is_followed(monkeypatch: pytest.MonkeyPa
     connection.outbox.notices.add(older.ourself)
     older.flush(connection)
     measure(mesh, 1.0, mesh.agree)
+
+
+def test_earlier_release_gets_entries_of_others_without_a_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It ignores notices about a peer that restarted with a lower version."""
+    monkeypatch.setattr(router, "_EXTENSIONS", (SUMMARY_EXTENSION,))
+    mesh = Mesh(Shape.CHAIN, 3)
+    measure(mesh, REACTS_WITHIN_S, mesh.is_complete)
+    monkeypatch.setattr(mesh.host(1).router._topology_gossip, "on_extension", lambda *arguments: None)
+    mesh.start(4)
+    measure(mesh, 1.0, mesh.is_complete)
