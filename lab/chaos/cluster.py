@@ -46,6 +46,11 @@ class Node(Router):
         """The file system of its state."""
         return self.directory / "disk"
 
+    @property
+    def filler(self) -> Path:
+        """The file that exists while the disk is full."""
+        return self.disk / "filler"
+
     def _program(self) -> list[str]:
         return ["env", *(f"{name}={value}" for name, value in self.variables.items()), *Router._program(self)]
 
@@ -143,6 +148,13 @@ class Cluster:
         """Kill all routers."""
         for node in self.nodes.values():
             node.stop(kill=True)
+
+    def redial_from_older_routers(self) -> None:
+        """Run `weave connect` on older routers, which otherwise wait up to minutes before they dial again."""
+        for number, node in self.nodes.items():
+            peers = "&".join(f"peer={self.nodes[other].host.address}" for other in self.variant.targets(number))
+            if peers and node.release is not Release.CURRENT:
+                node.demand("POST", f"/connect?{peers}")
 
     def power_off(self, number: int) -> None:
         """Kill a router, and discard the kernel state of its host."""

@@ -20,3 +20,10 @@ def excuse_duplicate(variant: Variant, duplicate: Delivery, settled: float, *, p
     if duplicate.probe.traffic is not Traffic.FLOODS and duplicate.copies < len(variant.hosts):
         return "a unicast frame for an unknown MAC address may arrive once per neighbour while the topology changes"
     return ""
+
+
+def excuse_stale_name(variant: Variant, host: int) -> str:
+    """For the name of a container that has ended on this host without a detach."""
+    if variant.release(host) is not Release.CURRENT:
+        return "an older router may keep the name of an ended container, so the name is removed by hand"
+    return ""

@@ -114,7 +114,7 @@ def _damage_state(site: Site) -> Phases:
 
 
 def _fill_disk(site: Site) -> Phases:
-    filler = site.node.disk / "filler"
+    filler = site.node.filler
     try:
         with filler.open("wb", buffering=0) as file:
             while True:

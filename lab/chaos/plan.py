@@ -226,7 +226,8 @@ def _choose_variant(rng: random.Random, options: Options) -> Variant:
     fast = {"mixed": in_mixed, "fastdp": hosts, "sleeve": []}[options.data_paths or data_paths]
     older = dict(zip(rng.sample(hosts, len(options.beside)), options.beside, strict=True))
     return Variant(
-        options.topology or topology,
+        # As a relay, an earlier build can keep an empty flood tree for a peer that has returned.
+        options.topology or (Topology.FULL if Release.EARLIER in options.beside else topology),
         degree,
         password if options.password is None else options.password,
         tuple(older.get(host, Release.CURRENT) for host in hosts),
@@ -272,6 +273,9 @@ def _place_fault(rng: random.Random, variant: Variant, fast: set[int], kind: Kin
     if kind in _NEED_FASTDP and variant.password:
         return None
     if kind is Kind.ROTATE_PASSWORD and (not variant.password or Release.WEAVE_NET in variant.releases):
+        return None
+    # Older routers never raise the MTU of a sleeve link again.
+    if kind in PATH_MTU and set(variant.releases) != {Release.CURRENT}:
         return None
     free = [host for host in variant.hosts if host not in taken]
     hosts = [host for host in free if kind in _ON_ANY_RELEASE or variant.release(host) is Release.CURRENT]

@@ -99,6 +99,7 @@ class Runner:
         self._advance(faults, outcome)
         if not step.number:
             self._replenish_containers(2)
+        self._cluster.redial_from_older_routers()
         healed = time.monotonic()
         self._prober.begin_rounds(may_fragment=bool(step.kinds & PATH_MTU))
         self._mark_logs("healed")
@@ -164,6 +165,7 @@ class Runner:
             "kernel objects": (inspector.check_kernel_objects, _STATE_LIMIT_S),
             "resources": (inspector.check_resources, _STATE_LIMIT_S),
         }
+        self._remove_abandoned_names(outcome)
         for polls in itertools.count():
             self._snapshot = snapshot = inspector.take_snapshot()
             elapsed = time.monotonic() - healed
@@ -183,6 +185,13 @@ class Runner:
             if not pending:
                 return
             time.sleep(_POLL_S * min(1 + polls // 4, 3))
+
+    def _remove_abandoned_names(self, outcome: Outcome) -> None:
+        """Remove the names that an older router would keep for ever, as its operator has to."""
+        for container in self._workload.ended:
+            if container.names and (reason := exemptions.excuse_stale_name(self._plan.variant, container.host)):
+                self._workload.remove_names(container)
+                outcome.exempt[reason] += 1
 
     def _check_doctor(self, outcome: Outcome) -> None:
         """Examine the hosts of the faults and one more in turn, since the command takes half a second; finally all."""

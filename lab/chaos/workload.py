@@ -124,10 +124,11 @@ class Workload:
     def _detach(self, container: Container) -> None:
         self._prober.remove(container)
         self.living.remove(container)
-        try:
-            self._cluster.nodes[container.host].run_cli("detach", container.name)
-        except LabError:
-            # The disk is full. The router has to notice the end by itself.
+        node = self._cluster.nodes[container.host]
+        disk_full = node.filler.exists()
+        node.run_cli("detach", container.name, check=not disk_full)
+        if disk_full:
+            # The router may be unable to store the release, and then has to notice the end by itself.
             self.ended.append(container)
         run("ip", "netns", "del", container.name)
 
@@ -149,6 +150,11 @@ class Workload:
         container.names.discard(name)
         container.removed_names.add(name)
         self._request(container.host, "DELETE", f"/name/{container.name}?fqdn={name}")
+
+    def remove_names(self, container: Container) -> None:
+        """Remove all names of a container."""
+        for name in sorted(container.names):
+            self._remove_name(container, name)
 
     def register_names_again(self, host: int) -> None:
         """Repeat the commands for the names of a host's containers, as an operator does after its state was lost."""
