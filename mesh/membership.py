@@ -85,9 +85,9 @@ class Membership:
         runs = {entry.name: entry.uid for entry in self._topology.entries() if entry.uid and entry.name != self.ourself}
         if runs == self._runs:
             return
-        former, self._runs = self._runs, runs
-        appeared = [name for name, run in runs.items() if former.get(name) != run]
-        ended = [name for name, run in former.items() if runs.get(name) != run]
+        previous, self._runs = self._runs, runs
+        appeared = [name for name, run in runs.items() if previous.get(name) != run]
+        ended = [name for name, run in previous.items() if runs.get(name) != run]
         for subscriber in self._subscribers:
             subscriber.on_peers(appeared, ended)
         if appeared and self._subscribers:

@@ -300,11 +300,11 @@ class Agreement:
             # The peer's clock was set, or one of the two records was delayed.
             peer.most_skew = math.inf
             self._queries.pop(name, None)
-        news = record.holding != peer.holding
+        changed = record.holding != peer.holding
         peer.holding, peer.heard, peer.least_skew, peer.repaired = record.holding, now, least, False
         peer.glances.clear()
         self._compare(peer, now)
-        if news and peer.since:
+        if changed and peer.since:
             self._alerted_at = now
 
     def keep(self, names: Collection[PeerName]) -> None:

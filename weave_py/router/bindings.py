@@ -4,7 +4,7 @@
    allows count.
 2. An address is advertised (`mesh.replication`) only if its container answers a probe for it. A real server behind a
    direct-routing balancer has the shared address, but does not answer.
-3. A new address is announced, since containers that knew its former place would go on using that; but only if nobody
+3. A new address is announced, since containers that knew its previous place would go on using that; but only if nobody
    else in the whole network answers for it. So an announcement never takes traffic from another owner.
 """
 
@@ -168,19 +168,19 @@ class Bindings:
             if claim.port != bridge and (claim not in self._verified or claim.address in self._duplicates)
         }
         answered = await asyncio.to_thread(_probe_ports, self._bridge, probed) if probed else set()
-        new, former = answered - self._verified, set(self.table.own())
+        new, previous = answered - self._verified, set(self.table.own())
         self._publish((claims - probed) | answered)
         for _, address, _ in new if announce else ():
-            moved = address in former or address in self._withdrawn
+            moved = address in previous or address in self._withdrawn
             self._plan_announcement(address, _ANNOUNCEMENTS if moved else 1)
 
     def _publish(self, verified: set[_Claim]) -> None:
         owners = Counter(address for address, _ in {(claim.address, claim.mac) for claim in verified})
-        former, self._local_duplicates = self._local_duplicates, {each for each, count in owners.items() if count > 1}
+        previous, self._local_duplicates = self._local_duplicates, {each for each, count in owners.items() if count > 1}
         self._verified = verified
         if changes := self.table.set_own({claim.address: claim.mac for claim in sorted(verified)}):
             self.replica.publish(changes)
-        for address in former ^ self._local_duplicates:
+        for address in previous ^ self._local_duplicates:
             self._changed(address)
 
     # --- announcing ---
