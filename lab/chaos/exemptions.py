@@ -3,12 +3,16 @@
 Each function returns the reason, which the output shows, or an empty text.
 """
 
+from collections.abc import Collection
+
 from lab.chaos.delivery import Delivery, Traffic
 from lab.chaos.plan import Release, Variant
 
 
-def excuse_duplicate(variant: Variant, duplicate: Delivery, settled: float, *, protected: bool = False) -> str:
-    """`settled`: the time from which all routers had the right topology.
+def excuse_duplicate(
+    variant: Variant, duplicate: Delivery, settled: float, fast: Collection[int] = (), *, protected: bool = False
+) -> str:
+    """`settled`: the time from which all routers had the right topology; `fast`: the hosts that used fastdp.
 
     `protected`: the kernel alone carried the frame, to a MAC address that it knew.
     """
@@ -16,9 +20,11 @@ def excuse_duplicate(variant: Variant, duplicate: Delivery, settled: float, *, p
         return ""
     if variant.release(duplicate.receiver.host) is not Release.CURRENT:
         return "an older router has no reverse path check, and delivers copies while the topology changes"
+    if duplicate.probe.traffic is Traffic.FLOODS:
+        return ""
     # Without a loop, each other host passes on at most one copy.
-    if duplicate.probe.traffic is not Traffic.FLOODS and duplicate.copies < len(variant.hosts):
-        return "a unicast frame for an unknown MAC address may arrive once per neighbour while the topology changes"
+    if {duplicate.probe.sender.host, duplicate.receiver.host} <= set(fast) and duplicate.copies < len(variant.hosts):
+        return "between hosts with fastdp, unknown unicast may arrive once per neighbour while the topology changes"
     return ""
 
 

@@ -56,6 +56,8 @@ class Runner:
         self._snapshot: Snapshot | None = None
         self._past: list[Fault] = []
         self._storm_drops = 0
+        # The hosts that have used fastdp at some time during the present step.
+        self._fast: set[int] = set()
 
     def run(self) -> Iterator[Outcome]:
         """Form the mesh, as step 0, and execute the steps. Ends early if a mesh does not recover from a violation."""
@@ -82,6 +84,7 @@ class Runner:
         if step.number % _STEPS_PER_BACKUP == 1:
             for node in self._cluster.nodes.values():
                 node.back_up_state()
+        self._fast = set(filter(self._snapshot.has_fastdp, self._cluster.nodes)) if self._snapshot else set()
         protected = self._choose_protected_pairs(step)
         self._prober.watch(protected)
         self._mark_logs(f"{step}")
@@ -168,6 +171,7 @@ class Runner:
         self._remove_abandoned_names(outcome)
         for polls in itertools.count():
             self._snapshot = snapshot = inspector.take_snapshot()
+            self._fast.update(filter(snapshot.has_fastdp, snapshot.reports))
             elapsed = time.monotonic() - healed
             if "names" not in outcome.violations:
                 outcome.record("names", list(checks.find_outliving_names(snapshot)))
@@ -236,7 +240,7 @@ class Runner:
         for duplicate in sorted(delivery.find_duplicates(record), key=lambda duplicate: -duplicate.copies):
             unicast = duplicate.probe.traffic is not Traffic.FLOODS
             in_kernel = unicast and (duplicate.probe.sender, duplicate.receiver) in protected
-            if reason := exemptions.excuse_duplicate(variant, duplicate, linked, protected=in_kernel):
+            if reason := exemptions.excuse_duplicate(variant, duplicate, linked, self._fast, protected=in_kernel):
                 outcome.exempt[reason] += 1
             else:
                 outcome.record("duplicates", [duplicate.describe(healed)])

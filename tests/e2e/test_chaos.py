@@ -97,13 +97,15 @@ def test_duplicate_is_excused_only_at_an_older_router_before_the_mesh_has_settle
     assert not exemptions.excuse_duplicate(PAIR, duplicate, settled=11.0)
 
 
-def test_unicast_copies_are_excused_only_without_a_loop_and_before_the_mesh_has_settled() -> None:
+def test_unicast_copies_are_excused_only_on_fastdp_without_a_loop_before_the_mesh_has_settled() -> None:
     trio, probe = replace(PAIR, releases=(Release.CURRENT,) * 3), replace(make_flood(), traffic=Traffic.IPV4)
-    assert exemptions.excuse_duplicate(trio, Delivery(probe, JOB, 2), settled=11.0)
-    assert not exemptions.excuse_duplicate(trio, Delivery(probe, JOB, 3), settled=11.0)
-    assert not exemptions.excuse_duplicate(trio, Delivery(probe, JOB, 2), settled=9.0)
-    assert not exemptions.excuse_duplicate(trio, Delivery(probe, JOB, 2), settled=11.0, protected=True)
-    assert not exemptions.excuse_duplicate(trio, Delivery(make_flood(), JOB, 2), settled=11.0)
+    twice, fast = Delivery(probe, JOB, 2), (1, 2)
+    assert exemptions.excuse_duplicate(trio, twice, 11.0, fast)
+    assert not exemptions.excuse_duplicate(trio, twice, 9.0, fast)
+    assert not exemptions.excuse_duplicate(trio, twice, 11.0, fast[:1])
+    assert not exemptions.excuse_duplicate(trio, twice, 11.0, fast, protected=True)
+    assert not exemptions.excuse_duplicate(trio, Delivery(probe, JOB, 3), 11.0, fast)
+    assert not exemptions.excuse_duplicate(trio, Delivery(make_flood(), JOB, 2), 11.0, fast)
 
 
 def make_report(other: int) -> dict[str, Any]:
