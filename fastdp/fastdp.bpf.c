@@ -390,6 +390,9 @@ SECTION("egress") int frame_out(struct __sk_buff *skb)
         return TC_ACT_OK;
     if (!target && !source)
         return drop(MALFORMED);  // The peer would take it for a heartbeat.
+    // The bridge passes sleeve's frames on only if another program has cleared the ports' isolation.
+    if (skb->ingress_ifindex == ours->sleeve)
+        return drop(REFLECTED);
     if (!(source & GROUP)) {
         int problem = learn_local(source, skb->ingress_ifindex);
         if (problem)

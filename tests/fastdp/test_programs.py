@@ -325,3 +325,9 @@ def test_the_kernel_answers_and_relays_probes_without_the_daemon(lab):
     lab.send("10.99.0.1", packet(ONE, THREE, probe_request(1376)))
     assert lab.heard() == [("10.99.0.3", packet(ONE, THREE, probe_request(1376)))]
     assert lab.asked() == []
+
+
+def test_frames_from_sleeve_do_not_leave_again_when_its_port_is_not_isolated(lab):
+    run("ip", "-n", lab.underlay.host(2).namespace, "link", "set", TAP_NAME, "type", "bridge_slave", "isolated", "off")
+    os.write(lab.tap, bytes(10) + BROADCAST)
+    assert lab.heard() == [] and lab.kernel.counts()["reflected"] == 1
