@@ -140,21 +140,6 @@ def test_captured_troubles(name: str) -> None:
     assert {finding.check for finding in examined(report(name))} & {"connections", "names"}
 
 
-def test_of_mtu() -> None:
-    document = report(**router(connection("established", "sleeve 00:00:00:00:00:02(host2)", 1414)))
-    assert [*mesh.bridge_mtu(Host(document), 65521), *mesh.bridge_mtu(Host(document), 1414)] == []
-    (finding,) = mesh.bridge_mtu(Host(document), 8900)
-    assert "--mtu 1414" in finding.remedy
-    narrow = report(**router(connection("established", "sleeve 00:00:00:00:00:02(host2)", 1200)))
-    assert found(narrow) == [
-        (
-            "warning",
-            "mtu",
-            "the connection to 00:00:00:00:00:02(host2) at 10.0.0.2:6783 carries 1200 octets; IPv6 needs 1280",
-        )
-    ]
-
-
 def test_of_names() -> None:
     row = connection("failed", 'local "a" and remote "b" peer names collision, retry: never')
     (finding,) = examined(report(**router(row)))

@@ -8,19 +8,11 @@ from ipaddress import IPv4Interface, IPv4Network
 
 from host.links import addresses, by_name
 from host.tap import TAP_NAME
-from weave_py.doctor import mesh
 from weave_py.doctor.check import Host
 from weave_py.doctor.finding import Finding, error, warning
 
 # This many repairs of one thing within this many seconds mean that another program keeps changing it.
 _REPAIRS, _REPAIRS_WITHIN_S = 3, 3600.0
-
-
-def mtu(host: Host) -> Iterator[Finding]:
-    """Connections with a lower MTU than the bridge."""
-    link = by_name(host.bridge)
-    if link is not None:
-        yield from mesh.bridge_mtu(host, link.mtu)
 
 
 def missing(host: Host) -> Iterator[Finding]:

@@ -12,9 +12,6 @@ from weave_py.doctor.check import Host
 from weave_py.doctor.finding import Finding, Severity, error, warning
 from weave_py.router.agreement import prefix_text
 
-_LEAST_MTU = 1280
-# The bridge's MTU without `--mtu`, in octets.
-_OPEN_MTU = 65521
 # Clock differences in seconds: logs become hard to compare; Weave Net closes connections.
 _SKEW_S, _FATAL_SKEW_S = 5.0, 900.0
 
@@ -135,38 +132,6 @@ def _failed(address: str, info: str) -> Finding:
 
 def _rows(host: Host) -> list[Any]:
     return host.said["Router"]["Connections"] or []
-
-
-def bridge_mtu(host: Host, bridge: int) -> Iterator[Finding]:
-    """The connection with the lowest MTU below the bridge's, in octets."""
-    carried = _carried(host)
-    if not carried:
-        return
-    least, label, address = carried[0]
-    if least < bridge < _OPEN_MTU:
-        yield warning(
-            f"the bridge has MTU {bridge}, and the connection to {label} at {address} carries {least} octets",
-            f"launch with --mtu {least}, or without --mtu: containers then learn by ICMP what fits",
-        )
-
-
-def narrow_links(host: Host) -> Iterator[Finding]:
-    """Connections with an MTU below the minimum of IPv6."""
-    for mtu, label, address in _carried(host):
-        if mtu < _LEAST_MTU:
-            yield warning(
-                f"the connection to {label} at {address} carries {mtu} octets; IPv6 needs {_LEAST_MTU}",
-                "raise the MTU of the network between the hosts, or of the tunnel that they are connected by",
-            )
-
-
-def _carried(host: Host) -> list[tuple[int, str, str]]:
-    """(octets, peer, address) of each connection that carries frames, the smallest MTU first."""
-    return sorted(
-        (row["Attrs"]["mtu"], row["Info"].split()[-1], row["Address"])
-        for row in _rows(host)
-        if row["State"] == "established" and row["Attrs"] and row["Attrs"].get("mtu")
-    )
 
 
 def one_sided_links(host: Host) -> Iterator[Finding]:
