@@ -72,7 +72,7 @@ class Timing(NamedTuple):
     maker_delay: float = 0.1
     maker_delay_per_peer: float = 0.005
     # Time between two searches for addresses in all entries.
-    maker_search_per_peer: float = 0.02
+    maker_search_per_peer: float = 0.005
     # Of two routers that learn of each other by gossip, one dials, and the other waits this long for its call.
     await_call: float = 1.5
     await_call_per_peer: float = 0.1

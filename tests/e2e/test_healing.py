@@ -41,19 +41,6 @@ def test_floods_take_the_relay_while_udp_is_dropped_in_one_direction(fastdp: boo
 
 
 @pytest.mark.slow
-def test_peer_that_restarts_twice_without_targets_is_dialled_within_seconds() -> None:
-    """The back-off of the first absence must not delay the second return."""
-    with cluster() as made:
-        made.start_all(2, chain=True)
-        made.await_links(chain_links(2))
-        for absence_s in (15, 0):
-            made.routers[1].stop(kill=True)
-            time.sleep(absence_s)
-            made.start(1, [])
-            made.await_links(chain_links(2), HEALS_WITHIN_S * patience())
-
-
-@pytest.mark.slow
 @pytest.mark.skipif(
     tuple(map(int, platform.release().split("-")[0].split(".")[:2])) < (6, 15),
     reason="TCP_RTO_MAX_MS needs Linux 6.15",

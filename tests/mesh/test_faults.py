@@ -154,3 +154,21 @@ def test_notice_of_vanished_run_does_not_block_request_for_present_one() -> None
     mesh.start(4)
     mesh.clock.run(0.7)
     assert mesh.is_converged()
+
+
+@pytest.mark.parametrize("reset", [False, True], ids=["timed out", "reset by a firewall"])
+def test_peer_with_half_open_connection_accepts_its_successor(reset: bool) -> None:
+    """By their uids alone, every second successor would be refused as a duplicate."""
+    for seed in range(10):
+        mesh = Mesh(Shape.CHAIN, 2, seed)
+        mesh.clock.run(10)
+        (wire,) = mesh.host(2).wires
+        assert wire.connection is not None
+        if reset:
+            wire.ended()
+        else:
+            wire.open = False
+            wire.connection.timed_out()
+        mesh.clock.run(0.5)
+        assert mesh.is_complete(), seed
+        assert mesh.host(2).router.termination_count == 1
