@@ -184,3 +184,18 @@ def test_what_was_removed_comes_back_and_all_of_it_goes(host: Callable[[Callable
         assert spis() == set() and policies() == set() and TABLE not in readback.tables()
 
     host(work)
+
+
+def test_associations_stay_while_the_peer_is_retained(host: Callable[[Callable[[], None]], None]) -> None:
+    def work() -> None:
+        world, retained = World(), {THERE}
+        ipsec = Ipsec((), world.later, LOG, retained.__contains__)
+        session(ipsec, 0x1111).close()
+        for now in range(40, 640, 40):
+            world.until(now)
+        assert leaves_by() == 0x1111 and len(spis()) == 2
+        retained.clear()
+        world.until(700)
+        assert spis() == set() and policies() == set()
+
+    host(work)
