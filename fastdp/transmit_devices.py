@@ -86,7 +86,7 @@ class Tunnels:
         self._retry = 0.0
         self.problem = ""
         # Devices that other programs removed, and that are not replaced yet.
-        self.lost: set[Tunnel] = set()
+        self._lost: set[Tunnel] = set()
         # pyroute2 uses an event loop, which cannot run inside ours.
         self._thread = ThreadPoolExecutor(1)
         self._thread.submit(self._adopt).result()
@@ -112,7 +112,7 @@ class Tunnels:
         lost = [tunnel for tunnel, made in self._made.items() if not present(made.index)]
         for tunnel in lost:
             del self._made[tunnel]
-        self.lost = {tunnel for tunnel in (*self.lost, *lost) if tunnel in wanted and tunnel not in self._made}
+        self._lost = {tunnel for tunnel in (*self._lost, *lost) if tunnel in wanted and tunnel not in self._made}
         if lost:
             self._changed()
         if self._job is not None:
@@ -127,6 +127,13 @@ class Tunnels:
         elif missing is not None and len(self._made) < MAX_DEVICES and self._loop.time() >= self._retry:
             taken = {made.number for made in self._made.values()}
             self._begin(partial(self._make, missing, next(free for free in range(MAX_DEVICES) if free not in taken)))
+
+    def check_devices(self) -> tuple[()]:
+        """Raises KernelError while a device that another program removed is not replaced."""
+        for tunnel in self._lost:
+            if tunnel not in self._made:
+                raise KernelError(f"the transmit device for {tunnel.remote} is gone: {self.problem or 'being created'}")
+        return ()
 
     def close(self) -> None:
         """Stop the thread; the devices stay."""
@@ -168,7 +175,7 @@ class Tunnels:
         try:
             made = job.result()
         except KernelError as error:
-            self._retry = self._loop.time() + (_RETRY_LOST_S if self.lost else _RETRY_S)
+            self._retry = self._loop.time() + (_RETRY_LOST_S if self._lost else _RETRY_S)
             if str(error) != self.problem:
                 self._log.warning("fastdp: a neighbour has no transmit device: %s", error)
             self.problem = str(error)

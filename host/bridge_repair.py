@@ -40,8 +40,6 @@ class BridgeGuard:
 
     def __init__(self, shape: Shape) -> None:
         self._shape = shape
-        # Devices of peers come and go. Only if they vanish together with the bridge are they restored.
-        self._peers: set[str] = set()
         self.history = PortHistory()
 
     @property
@@ -64,14 +62,14 @@ class BridgeGuard:
         if wrong:
             ensure_bridge(shape.bridge, shape.mac, shape.mtu)
             yield wrong
-        yield from self._ports(made_again=link is None)
+        yield from self._ports()
         there = (*on_bridge(shape.bridge), *on_bridge6(shape.bridge))
         for address in addresses:
             if address not in there:
                 add_address(shape.bridge, address)
                 yield f"address {address} was gone"
 
-    def _ports(self, *, made_again: bool) -> Iterator[str]:
+    def _ports(self) -> Iterator[str]:
         shape = self._shape
         found = {link.name: link for link in links()}
         bridge, flags = found.get(shape.bridge), read_port_flags()
@@ -80,11 +78,10 @@ class BridgeGuard:
         for link in found.values():
             if link.master not in (None, bridge.index):
                 continue
-            if fault := self._restore_port(link, bridge, flags.get(link.index, {}), made_again=made_again):
+            if fault := self._restore_port(link, bridge, flags.get(link.index, {})):
                 yield f"{link.name} {fault}"
-        self._peers = {name for name, link in found.items() if peer_vxlan.is_ours(link) and link.master == bridge.index}
 
-    def _restore_port(self, link: Link, bridge: Link, flags: Mapping[str, bool], *, made_again: bool) -> str:
+    def _restore_port(self, link: Link, bridge: Link, flags: Mapping[str, bool]) -> str:
         """Restore an interface if it is one of our ports. Returns its fault, or an empty text."""
         shape, name = self._shape, link.name
         fault = "was off the bridge" if link.master is None else "" if link.up else "was down"
@@ -101,10 +98,9 @@ class BridgeGuard:
         elif is_container_port(link):
             if fault and not _plug(link, bridge, hairpin=link.index not in self.history.without_hairpin):
                 return ""
-        elif peer_vxlan.is_ours(link) and (link.master is not None or (made_again and name in self._peers)):
+        elif peer_vxlan.is_ours(link) and link.master is not None:
+            # Only `DirectDevices` knows which of these belong on the bridge.
             if fault := fault or _compare_port(link, link.mtu, flags, tap.port_flags()):
-                if link.master is None:
-                    peer_vxlan.join(shape.bridge, name)
                 with Rtnetlink() as host:
                     host.set_port(link.index, **tap.port_flags())
                     host.set_up(link.index)

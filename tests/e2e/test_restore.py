@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 import signal
 import sys
 from collections.abc import Iterator
@@ -9,11 +10,14 @@ from collections.abc import Iterator
 import pytest
 
 from lab.net import inside, run
-from lab.router import Router, wait_until
+from lab.router import RANGE, Router, wait_until
 from lab.traffic import ping, tcp
 from tests.clusters import cluster, mesh_links
+from tests.cni.plugin import Plugin
 from tests.e2e.test_fastdp import all_fast, containers, started
 from tests.e2e.test_fastdp_bypass import past
+from tests.e2e.test_fastdp_direct import NO_BPF
+from tests.namespaces import namespace
 
 # Less than the ten seconds after which a check runs without an urgent notification.
 RESTORED_S = 3.0
@@ -145,3 +149,30 @@ def test_the_tap_of_sleeve_is_restored(core: str, monkeypatch: pytest.MonkeyPatc
         tcp(attached[1], attached[2], "10.32.0.2", 1_000_000)
         tcp(attached[2], attached[1], "10.32.0.1", 1_000_000)
         assert router.ask("GET", "/ready").status == 200
+
+
+def test_the_device_of_a_direct_peer_returns_to_the_bridge() -> None:
+    with cluster(fastdp=True) as made:
+        router = made.start(1, [], without=NO_BPF)
+        made.start(2, [1], without=NO_BPF)
+        attached = containers(made)
+        wait_until("a port", lambda: "vxlan-p" in execute(router, "ip link show master weave"), RECOVERED_S)
+        (port,) = re.findall(r"vxlan-p\w+", execute(router, "ip -brief link show master weave"))
+        for command, fault in (
+            (f"ip link set {port} nomaster", "was off the bridge"),
+            (f"ip link set {port} type bridge_slave isolated off", "had isolated off"),
+            (f"ip link set {port} down", "was down"),
+            ("ip link del weave", "was off the bridge"),
+        ):
+            damage(router, command, f"{port} {fault}")
+            wait_until(f"frames pass after '{command}'", lambda: ping(attached[1], "10.32.0.2"), RECOVERED_S)
+
+
+def test_the_guard_of_a_pod_is_restored() -> None:
+    with cluster(ipam=RANGE) as made, namespace() as pod:
+        socket = made.directory / "h1/weaver.sock"
+        router = made.start(1, [], "--socket", str(socket))
+        Plugin(made.directory, socket, made.directory / "h1/cni").add("guarded", pod)
+        (row,) = router.report()["CNI"]["Guards"]["Ports"]
+        damage(router, f"tc qdisc del dev {row['Port']} clsact", f"{row['Port']} had lost its anti-spoofing program")
+        assert "source" in execute(router, f"tc filter show dev {row['Port']} ingress")

@@ -173,6 +173,25 @@ def test_somebody_removes_one() -> None:
     play(scenario)
 
 
+def test_a_removed_device_is_reported_until_it_is_replaced() -> None:
+    async def scenario() -> None:
+        made = world()
+        await made.follow(tunnel(1))
+        made.refuse = True
+        await asyncio.to_thread(transmit.remove_all)
+        await made.follow(tunnel(1))
+        with pytest.raises(KernelError, match=r"the transmit device for 127\.0\.1\.1 is gone"):
+            made.tunnels.check_devices()
+        made.refuse = False
+        async with asyncio.timeout(20):
+            while not made.tunnels.index(tunnel(1)):
+                await made.follow(tunnel(1))
+        assert made.tunnels.check_devices() == ()
+        made.tunnels.close()
+
+    play(scenario)
+
+
 def test_they_are_taken_over() -> None:
     """But those that are not complete, or cannot be sealed."""
 

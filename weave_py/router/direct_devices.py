@@ -21,6 +21,8 @@ class DirectDevices:
         # pyroute2 uses an event loop, which cannot run inside ours.
         self._thread = ThreadPoolExecutor(1)
         self.former: int | None = None
+        # The devices that belong on the bridge. After this constructor only the thread uses it.
+        self._joined = {name for name, found in self._do(lambda: peer_vxlan.devices(bridge)).items() if found.joined}
         for text, _, _ in self.found():
             try:
                 self.former = Ends.parse(text).ourself
@@ -43,12 +45,26 @@ class DirectDevices:
 
     def join(self, name: str) -> None:
         self._do(lambda: peer_vxlan.join(self._bridge, _interface(name)))
+        self._do(lambda: self._joined.add(_interface(name)))
 
     def leave(self, name: str) -> None:
+        self._do(lambda: self._joined.discard(_interface(name)))
         self._do(lambda: peer_vxlan.leave(_interface(name)))
 
     def remove(self, name: str) -> None:
+        self._do(lambda: self._joined.discard(_interface(name)))
         self._do(lambda: plain_vxlan.remove(_interface(name)))
+
+    def restore_ports(self) -> list[str]:
+        """Put back the devices that left the bridge (a `bridge_watch.Restorer`). Raises KernelError."""
+        return self._do(self._rejoin_ports)
+
+    def _rejoin_ports(self) -> list[str]:
+        found = peer_vxlan.devices(self._bridge)
+        left = [name for name, device in found.items() if name in self._joined and not device.joined]
+        for name in left:
+            peer_vxlan.join(self._bridge, name)
+        return [f"{name} was off the bridge" for name in left]
 
     def _do(self, work: Callable[[], _T]) -> _T:
         try:

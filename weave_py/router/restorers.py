@@ -6,13 +6,15 @@ from collections.abc import Iterator
 from functools import partial
 
 from fastdp.datapath import FastDataPath
-from fastdp.kernel import KernelError, present
+from fastdp.direct import DirectDataPath
+from fastdp.kernel import present
 from host import tap
 from host.bridge import MAX_TAP_MTU
 from host.bridge_repair import Shape
 from host.links import by_index
 from sleeve.path import Port
 from weave_py.router.bridge_watch import Restorer
+from weave_py.router.direct_devices import DirectDevices
 
 
 def list_restorers(shape: Shape, port: Port, descriptor: int, fast: object) -> list[Restorer]:
@@ -24,8 +26,10 @@ def list_restorers(shape: Shape, port: Port, descriptor: int, fast: object) -> l
             partial(_restore_control_tap, fast),
             fast.kernel.restore_programs,
             fast.kernel.check_devices,
-            partial(_check_transmit_devices, fast),
+            fast.tunnels.check_devices,
         ]
+    elif isinstance(fast, DirectDataPath) and isinstance(fast._kernel, DirectDevices):
+        restorers.append(fast._kernel.restore_ports)
     return restorers
 
 
@@ -51,10 +55,3 @@ def _restore_control_tap(fast: FastDataPath) -> Iterator[str]:
     if link is None or not link.up:
         tap.configure_control(MAX_TAP_MTU)
         yield f"{tap.CONTROL_NAME} was {'gone' if link is None else 'down'}"
-
-
-def _check_transmit_devices(fast: FastDataPath) -> tuple[()]:
-    """The data path replaces these devices itself; only its failure is reported."""
-    if fast.tunnels.lost and fast.tunnels.problem:
-        raise KernelError(f"a transmit device is gone: {fast.tunnels.problem}")
-    return ()
