@@ -442,12 +442,14 @@ class ConnectionMaker:
         for target in due:
             name = target.name or self._owners.get(target.address) or reached.get(host_of(target.address))
             reachable = name is not None and name in self._mesh.routes.unicast_all
-            if reachable and name is not None and not self._candidates.has_room(name):
-                continue
-            if room > 0 or (not reachable and probes > 0 and (settled or target.last_error is not None)):
+            full = reachable and name is not None and not self._candidates.has_room(name)
+            if not full and (room > 0 or (not reachable and probes > 0 and (settled or target.last_error is not None))):
                 self._attempt(target)
                 room -= 1
                 probes -= 1
+            elif reachable and target.address not in self._owners:
+                # A relay serves this peer, so no further attempt would replace the outdated error.
+                target.last_error = None
 
     def _attempt(self, target: Target) -> None:
         limit = self._config.conn_limit

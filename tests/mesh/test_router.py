@@ -397,3 +397,20 @@ def test_bounded_degree(count: int, degree: int) -> None:
     # While nothing is known yet nobody is refused, so a start in one instant overshoots.
     assert max(degrees) <= 3 * degree
     assert min(degrees) >= degree // 2
+
+
+def test_given_peer_that_is_not_needed_is_not_reported_as_failed() -> None:
+    """It was away for a while, and has returned behind another neighbour."""
+    network = Network(7)
+    first, hub, given = (network.add(number, mesh_degree=1) for number in (1, 2, 3))
+    hub.connect([first])
+    first.connect([given])
+    assert network.clock.run(30, network.agree)
+    given.die()
+    network.clock.run(20)
+    assert [row.state for row in first.router.maker.rows(str)] in (["failed"], ["retrying"])
+    network.tcp_drops |= {(1, 3), (3, 1)}
+    network.add(3, mesh_degree=1).connect([hub])
+    network.clock.run(60)
+    assert len(first.router.connections) == 1 and len(first.router.topology) == 3
+    assert [row.state for row in first.router.maker.rows(str)] == ["waiting"]
