@@ -30,7 +30,7 @@ _FRAMES_LIMIT_S = 5.0
 # Gossip repairs a lost message within 30 s, and a larger path MTU is found within 60 s. Agreement follows both.
 _STATE_LIMIT_S, _PATHS_LIMIT_S, _AGREE_LIMIT_S = 45.0, 60.0, 75.0
 _DOCTOR_LIMIT_S = 20.0
-# Load delays the routers' work but not their timers, so these limits grow by a margin, not by a factor.
+# Load delays the routers' work but not their timers, so strict limits grow by a margin, not by a factor.
 _LOAD_MARGIN_S = 5.0
 # A check that takes longer is shown with what it waited for.
 _SLOW_S = 15.0
@@ -151,6 +151,9 @@ class Runner:
 
     # --- checks ---
 
+    def _extend_limit(self, seconds: float) -> float:
+        return seconds + (_LOAD_MARGIN_S if self._strict else seconds) * (patience() - 1)
+
     def _check_state(self, outcome: Outcome, healed: float) -> None:
         inspector = self._inspector
 
@@ -182,7 +185,7 @@ class Runner:
                 lines = list(check(snapshot))
                 if lines and elapsed > _SLOW_S:
                     outcome.awaited[name] = lines[0]
-                if not lines or elapsed > _extend_limit(limit):
+                if not lines or elapsed > self._extend_limit(limit):
                     outcome.times[name] = math.inf if lines else elapsed
                     outcome.record(name, lines)
                     del pending[name]
@@ -201,7 +204,7 @@ class Runner:
         """Examine the hosts of the faults and one more in turn, since the command takes half a second; finally all."""
         step, nodes = outcome.step, self._cluster.nodes
         hosts = {fault.host for fault in step.faults} | {step.number % len(nodes) + 1}
-        deadline = time.monotonic() + _extend_limit(_DOCTOR_LIMIT_S)
+        deadline = time.monotonic() + self._extend_limit(_DOCTOR_LIMIT_S)
         for host in nodes if step.number == len(self._plan.steps) else sorted(hosts):
             while nodes[host].release is Release.CURRENT:
                 orphans = nodes[host].owned().keys() & {container.name for container in self._workload.ended}
@@ -214,11 +217,11 @@ class Runner:
                 time.sleep(4 * _POLL_S)
 
     def _check_frames(self, outcome: Outcome, healed: float, protected: list[tuple[Endpoint, Endpoint]]) -> None:
-        completions = self._await_round(healed + _STATE_LIMIT_S)
+        completions = self._await_round(healed + self._extend_limit(_STATE_LIMIT_S))
         # Now that the state has settled, frames must pass at the full MTU without exception.
         settled = time.monotonic()
         self._prober.begin_rounds()
-        last = self._await_round(settled + _FRAMES_LIMIT_S)
+        last = self._await_round(settled + _FRAMES_LIMIT_S * patience())
         until = time.monotonic()
         while not self._prober.has_arrived(settled, until) and time.monotonic() < until + _TRANSIT_S * patience():
             time.sleep(0.1)
@@ -287,10 +290,6 @@ class Runner:
         except _NO_ANSWER:
             return False
         return math.inf not in outcome.times.values()
-
-
-def _extend_limit(seconds: float) -> float:
-    return seconds + _LOAD_MARGIN_S * (patience() - 1)
 
 
 def _sleep_until(moment: float) -> None:
