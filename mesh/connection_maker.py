@@ -143,6 +143,7 @@ class ConnectionMaker:
         self._alarm: Timer | None = None
         self._alarm_at = inf
         self._waiting = 0
+        self._stopped = False
         # The number of peers at the last evaluation, and when it last grew.
         self._peers = 1
         self._grew_at = scheduler.now()
@@ -315,6 +316,8 @@ class ConnectionMaker:
     def evaluate(self) -> None:
         """Update the list of targets, dial those that are due, and set the timer for the next one."""
         self._evaluation.cancel()
+        if self._stopped:
+            return
         now = self._scheduler.now()
         if len(self._topology) > self._peers:
             self._grew_at = now
@@ -493,7 +496,8 @@ class ConnectionMaker:
             self._alarm = None
 
     def stop(self) -> None:
-        """Stop dialling."""
+        """Stop dialling for good, even though the connections that end next request an evaluation."""
+        self._stopped = True
         self._evaluation.cancel()
         self._continuation.cancel()
         self._cancel_alarm()

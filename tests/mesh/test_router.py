@@ -414,3 +414,12 @@ def test_given_peer_that_is_not_needed_is_not_reported_as_failed() -> None:
     network.clock.run(60)
     assert len(first.router.connections) == 1 and len(first.router.topology) == 3
     assert [row.state for row in first.router.maker.rows(str)] == ["waiting"]
+
+
+def test_a_stopped_router_does_not_dial_again() -> None:
+    network = mesh(2, 1)
+    network.clock.run(60)
+    assert network.nodes[2].router.connections
+    network.nodes[2].router.stop()
+    network.clock.run(60)
+    assert not network.nodes[2].router.connections
