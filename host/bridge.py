@@ -20,7 +20,8 @@ MIN_MTU = 576
 DATAPATH = "datapath"
 # Weave Net 2.8's capture port on the bridge, and the dummy device by which it raises the MTU.
 _OLD_PAIR, _OLD_SPACER = "vethwe-bridge", "vethwedu"
-_JOINT = ("vethwebl", "vethwebg")
+# Prefixes of the veth pair of `weave attach-bridge`: its port on our bridge, and that on the other one.
+JOINT = ("vethwebl", "vethwebg")
 _NAME_SIZE = 15
 _DELETED_POLL_S = 0.001
 
@@ -152,7 +153,7 @@ def join_bridges(bridge: str, other: str) -> None:
 
     Raises HostError.
     """
-    ours, theirs = (f"{prefix}{other}"[:_NAME_SIZE] for prefix in _JOINT)
+    ours, theirs = (f"{prefix}{other}"[:_NAME_SIZE] for prefix in JOINT)
     try:
         with IPRoute() as ip:
             mine, foreign = by_name(bridge), by_name(other)

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from host import peer_vxlan, tap, vxlan
 from host.addresses import Address
-from host.bridge import ensure_bridge, error_text
+from host.bridge import JOINT, ensure_bridge, error_text
 from host.bridge_ports import PortHistory, read_port_flags
 from host.changes import notifications
 from host.containers import is_container_port
@@ -97,6 +97,10 @@ class BridgeGuard:
                 vxlan.join(shape.bridge, name, shape.mtu, floods=floods)
         elif is_container_port(link):
             if fault and not _plug(link, bridge, hairpin=link.index not in self.history.without_hairpin):
+                return ""
+        elif name.startswith(JOINT[0]) and link.kind == "veth":
+            # With hairpin mode the other bridge would get its own floods back.
+            if fault and not _plug(link, bridge, hairpin=False):
                 return ""
         elif peer_vxlan.is_ours(link) and link.master is not None:
             # Only `DirectDevices` knows which of these belong on the bridge.

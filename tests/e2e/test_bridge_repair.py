@@ -34,6 +34,16 @@ def test_the_bridge_comes_back(fastdp: bool) -> None:
         assert one.namespace in weave(host, "ps")
 
 
+def test_the_port_of_an_attached_bridge_is_restored() -> None:
+    with cluster() as made:
+        router = made.start(1, [])
+        host = router.host.namespace
+        run("ip", "-n", host, "link", "add", "docker9", "type", "bridge")
+        weave(router.host, "attach-bridge", "docker9")
+        run("ip", "-n", host, "link", "set", "vethwebldocker9", "nomaster")
+        wait_until("it is back", lambda: "master weave" in run("ip", "-n", host, "link", "show", "vethwebldocker9"), 20)
+
+
 def test_an_address_of_an_earlier_cluster_leaves_the_bridge() -> None:
     """The state was wiped, the bridge was not; the address is another host's now."""
     with cluster(ipam="10.32.0.0/12") as made:
