@@ -118,7 +118,7 @@ class FastDataPath:
     def attach(self, sink: KernelSink) -> None:
         """Set the receiver of frames that come up from the kernel, and begin to listen."""
         self._sink = sink
-        self.loop.add_reader(self.kernel.ctl, self._readable)
+        self.loop.add_reader(self.kernel.ctl, self.read_upcalls)
         self._lost = self.kernel.counts()["event-lost"]
         self.table.outdated, self.table.relearn = sink.rewrite_tables, sink.learned
         # The kernel reports an address only once, and may have done so to an earlier router.
@@ -210,7 +210,8 @@ class FastDataPath:
 
     # --- frames and events from the kernel ---
 
-    def _readable(self) -> None:
+    def read_upcalls(self) -> None:
+        """Handle a batch of the frames that the kernel has passed up."""
         for _ in range(_BATCH_FRAMES):
             try:
                 data = os.read(self.kernel.ctl, _MAX_FRAME)

@@ -126,7 +126,7 @@ class DirectDataPath:
         self.table = self
         self.counts: Counter[str] = Counter()
         self._topology = topology
-        self._kernel = devices
+        self.interfaces = devices
         self._port = port
         self._links: dict[PeerName, FastForwarder] = {}
         self._chosen: set[PeerName] = set()
@@ -216,7 +216,7 @@ class DirectDataPath:
         if device is None or device.ends != ends:
             if device is not None:
                 self._forget(device)
-            index = self._kernel.make(ends, (vni(peer, ourself), vni(ourself, peer)))
+            index = self.interfaces.make(ends, (vni(peer, ourself), vni(ourself, peer)))
             device = self._devices[peer] = _Device(ends, index, joined=False, until=None)
         device.until, device.peer = None, forwarder.peer
         if device.ear is None:
@@ -266,7 +266,7 @@ class DirectDataPath:
                     if link is not None:
                         made = self._device(link)
                         if device.joined:
-                            self._kernel.join(made.ends.name)
+                            self.interfaces.join(made.ends.name)
                         made.joined = device.joined
 
     def _forget(self, device: _Device) -> None:
@@ -275,7 +275,7 @@ class DirectDataPath:
             self.loop.remove_reader(device.ear)
             device.ear.close()
         with self._counted():
-            self._kernel.remove(device.ends.name)
+            self.interfaces.remove(device.ends.name)
 
     def close(self) -> None:
         """Close our sockets; the kernel continues to forward."""
@@ -334,11 +334,11 @@ class DirectDataPath:
                 device = self._device(self._links[peer])
             if wanted and not device.joined:
                 assert self._sink is not None, "attach comes before routes"
-                self._kernel.join(device.ends.name)
+                self.interfaces.join(device.ends.name)
                 # The bridge learns the peer's addresses now. An entry in our table would cause a second copy.
                 self._sink.forget(peer)
             elif not wanted and device.joined:
-                self._kernel.leave(device.ends.name)
+                self.interfaces.leave(device.ends.name)
             device.joined = wanted
 
 

@@ -44,6 +44,8 @@ def test_neighbours_have_one_and_others_none() -> None:
         assert sent(made, 1, "vethwe-w0") <= before + 2
         made.routers[2].stop()
         made.routers[3].stop()
+        # A host whose kernel answers would be retained.
+        made.underlay.cut(2)
         wait_until("it is gone", lambda: not devices(made, 1), 60)
 
 

@@ -28,8 +28,8 @@ def list_restorers(shape: Shape, port: Port, descriptor: int, fast: object) -> l
             fast.kernel.check_devices,
             fast.tunnels.check_devices,
         ]
-    elif isinstance(fast, DirectDataPath) and isinstance(fast._kernel, DirectDevices):
-        restorers.append(fast._kernel.restore_ports)
+    elif isinstance(fast, DirectDataPath) and isinstance(fast.interfaces, DirectDevices):
+        restorers.append(fast.interfaces.restore_ports)
     return restorers
 
 
@@ -51,7 +51,7 @@ def _restore_control_tap(fast: FastDataPath) -> Iterator[str]:
         # A descriptor without a device is always readable.
         loop.call_soon_threadsafe(loop.remove_reader, kernel.ctl)
         tap.recreate(kernel.ctl, tap.CONTROL_NAME, kernel.ctl_index)
-        loop.call_soon_threadsafe(loop.add_reader, kernel.ctl, fast._readable)
+        loop.call_soon_threadsafe(loop.add_reader, kernel.ctl, fast.read_upcalls)
     if link is None or not link.up:
         tap.configure_control(MAX_TAP_MTU)
         yield f"{tap.CONTROL_NAME} was {'gone' if link is None else 'down'}"
