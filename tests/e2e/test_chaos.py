@@ -159,3 +159,22 @@ def test_summary_has_times_counts_and_faults_that_did_not_run() -> None:
     text = format_summary(outcomes)
     assert re.search(r"^clock +3 +2\.0 / 9\.0 ", text, re.MULTILINE)
     assert text.endswith("not run: clock: no libfaketime\n4 steps, 4 faults, 1 violations, 1 of IPv4")
+
+
+# --- real routers ---
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "options",
+    [
+        "--seed 1 --topology full --no-password --data-paths mixed --faults cut-udp,remove-vxlan,lower-mtu",
+        "--seed 2 --topology chain --no-password --data-paths fastdp --faults kill,suspend,cut-link",
+        "--seed 3 --topology full --password --faults state-lost,isolate-host,reboot",
+    ],
+    ids=["full", "chain", "password"],
+)
+def test_fixed_seed_ends_without_a_violation(options: str) -> None:
+    done = run_chaos(*options.split(), "--hosts", "5", "--steps", "3", "--longest", "2")
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert re.search(r"^3 steps, \d faults, 0 violations$", done.stdout, re.MULTILINE), done.stdout
