@@ -188,7 +188,8 @@ class SleeveForwarder:
             return
         header, v6 = ipv4_header(frame), is_ipv6(frame)
         # IPv6 senders go no lower than its minimum: a smaller link has to fragment (RFC 8200, section 5).
-        refused = header.df if header is not None else v6 and size > IPV6_MIN_MTU and not broadcast
+        # A flood is carried in any case, since no ICMP error may answer a packet to a group (RFC 1122, 3.2.2).
+        refused = not broadcast and (header.df if header is not None else v6 and size > IPV6_MIN_MTU)
         if refused and may_wait and self._await_check():
             if len(self._oversize) < _OVERSIZE_FRAMES:
                 self._oversize.append((source, destination, frame, broadcast))
@@ -201,8 +202,6 @@ class SleeveForwarder:
             pieces = fragment6(frame, mtu) if v6 and (self.mtu.reduced or mtu < IPV6_MIN_MTU) else []
             for piece in pieces or (frame,):
                 channel.send(source, destination, piece, df=False)
-        elif refused and broadcast:
-            channel.note("too-big-broadcast")
         elif refused:
             self._answer(source, destination, frag_needed(frame, mtu))
         elif self.link.fragments_pass:

@@ -141,3 +141,16 @@ def test_a_virtual_machine_behind_a_tap_receives_a_group(pair):
         )
     finally:
         os.close(tap)
+
+
+def test_sleeve_carries_multicast_above_its_path_mtu():
+    """The containers' MTU is 65521, so they set DF and never fragment."""
+    with cluster() as made:
+        start(made, {1: [], 2: [1], 3: [2]}, ())
+        one, three = made.container(1), made.container(3)
+        assert ping(one, "10.32.0.3")
+        with member(three) as listener, socket_in(one, socket.SOCK_DGRAM) as sender:
+            listener.settimeout(10 * patience())
+            for size in (1411, 4000, 4001, 20000):
+                sender.sendto(bytes(size), (GROUP, 5010))
+                assert len(listener.recv(65536)) == size

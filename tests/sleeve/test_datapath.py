@@ -172,8 +172,8 @@ def test_what_does_not_fit_with_df_is_answered(packets: tuple[str, str], broadca
     async def scenario(one: Node, two: Node) -> None:
         send(one, frame(1415), broadcast=broadcast)
         if broadcast:
-            assert not one.frames
-            assert one.forwarder.counts["too-big-broadcast"] == 1
+            await until(lambda: sum(len(got) - 34 for _, _, got in two.frames) == 1415 - 20)
+            assert not one.frames, "a flood is carried instead"
             return
         source, destination, answer = one.frames.pop()
         assert (source, destination) == (2, 1), "as if the peer had sent it"
