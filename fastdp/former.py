@@ -5,7 +5,9 @@ from typing import NamedTuple
 
 from bpf import tc
 from bpf.loader import maps_of
-from fastdp.maps import KEY, Config, host_text
+from fastdp.maps import KEY, NO_LINK, ROUTER, Config, Route, host_text
+
+_FOREVER_NS = 1 << 62
 
 
 class Former(NamedTuple):
@@ -33,11 +35,18 @@ def find_former(device: str) -> Former | None:
 
 
 def stop_flooding(device: str) -> None:
-    """Delete the flood trees of the programs on this VXLAN device; they go on forwarding unicast. Raises OSError."""
+    """Leave only unicast to the programs on this VXLAN device, since sleeve floods from now on. Raises OSError."""
     maps = maps_of(tc.attached(socket.if_nametoindex(device)))
     try:
         for key in maps["trees"].all_keys():
             maps["trees"].delete(key)
+        # Without a parent no flood is accepted, while retained routes still relay unicast.
+        for short, value in enumerate(maps["peers"].values()):
+            if any(value):
+                maps["peers"].set(KEY.pack(short), Route.unpack(value)._replace(upstream=NO_LINK, retained=True).pack())
+        # Peers must prefer their routes to the new router, so probes no longer report it as away.
+        if "router" in maps and (record := maps["router"].get(KEY.pack(0))) is not None:
+            maps["router"].set(KEY.pack(0), ROUTER.pack(_FOREVER_NS, *ROUTER.unpack(record)[1:]))
     finally:
         for one in maps.values():
             one.close()

@@ -132,6 +132,24 @@ def test_the_restart_of_a_sleeve_router_multiplies_no_frame(fast, broadcast):
         assert max(copies.values()) == 1
 
 
+def test_a_restart_without_fastdp_duplicates_no_flood():
+    """Host 3 does not link to the new router, and retains the previous one's data path."""
+    with cluster(fastdp=True) as made:
+        for number, peers in {1: [], 2: [1], 3: [2]}.items():
+            made.start(number, peers, "--no-discovery")
+        made.routers[1].post("/connect", f"peer={made.address(3)}")
+        made.await_links(mesh_links(3))
+        containers = {number: made.container(number) for number in made.routers}
+        await_return(made)
+        with numbered_datagrams(containers, broadcast=True) as copies:
+            made.routers[1].stop()
+            router = made.start(1, [], "--no-discovery", "--no-fastdp", "--mtu", "1376")
+            wait_until("the data path is removed", lambda: "Sleeve carries the frames" in router.log, 30)
+            wait_until("host 3 uses the relay", lambda: not retained(made, 3), 30)
+        assert max(copies.values()) == 1
+        introduce(containers)
+
+
 def test_a_removed_peer_is_dropped_although_its_kernel_answers():
     with cluster(fastdp=True, ipam=RANGE) as made:
         made.start_all(3)
