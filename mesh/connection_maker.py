@@ -341,6 +341,9 @@ class ConnectionMaker:
                 target.state = TargetState.CONNECTED
             elif self._suspended(target, callers):
                 target.state = TargetState.SUSPENDED
+                if target.try_after is not None:
+                    # The peer runs, so the last failure would mislead when this connection ends.
+                    target.last_error = None
             else:
                 target.state = TargetState.WAITING
                 if target.try_after is not None and target.try_after <= now:

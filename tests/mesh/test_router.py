@@ -423,3 +423,15 @@ def test_a_stopped_router_does_not_dial_again() -> None:
     network.nodes[2].router.stop()
     network.clock.run(60)
     assert not network.nodes[2].router.connections
+
+
+def test_a_failed_dial_is_forgotten_when_the_peer_connects() -> None:
+    network = mesh(2, 1)
+    network.clock.run(10)
+    network.nodes[1].die()
+    network.clock.run(120)
+    targets = network.nodes[2].router.maker._targets
+    assert any(target.last_error for target in targets.values())
+    network.add(1).connect([network.nodes[2]])
+    network.clock.run(10)
+    assert network.nodes[2].router.connections and not any(target.last_error for target in targets.values())
