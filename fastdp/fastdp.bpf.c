@@ -536,8 +536,8 @@ INLINE int arrive(struct __sk_buff *skb, int bypass)
     }
     if ((target & GROUP) && !on_tree)
         return drop(DUPLICATE);
-    // Unicast between two kernels is delivered whoever brings it, so that a retained route loses nothing. It goes no
-    // further. A sleeve router floods all unicast after its restart, and those copies are dropped.
+    // If our own route is in the kernel, unicast is delivered whoever brings it, so that a restart loses nothing. It
+    // goes no further. A sleeve router floods all unicast after its restart, and those copies are dropped.
     if (!on_tree && sender->kind != FAST)
         return drop(REVERSE_PATH);
     if (!(source & GROUP))

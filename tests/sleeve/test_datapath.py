@@ -12,6 +12,7 @@ from mesh.names import PeerName
 from overlay.frames import ipv4_header
 from sleeve import datapath
 from sleeve.datagram import SealedSession, frame_header
+from sleeve.fragment import fragment
 from tests.namespaces import run
 from tests.sleeve.nodes import (
     ADDRESSES,
@@ -172,7 +173,7 @@ def test_what_does_not_fit_with_df_is_answered(packets: tuple[str, str], broadca
     async def scenario(one: Node, two: Node) -> None:
         send(one, frame(1415), broadcast=broadcast)
         if broadcast:
-            await until(lambda: sum(len(got) - 34 for _, _, got in two.frames) == 1415 - 20)
+            await until(lambda: [got for _, _, got in two.frames] == fragment(frame(1415), 1414))
             assert not one.frames, "a flood is carried instead"
             return
         source, destination, answer = one.frames.pop()
