@@ -460,7 +460,9 @@ INLINE int answer_probe(struct __sk_buff *skb, const struct peer *sender, __u32 
     struct router *daemon = map_lookup(&router, &zero);
     if (!daemon || sender->kind != FAST)
         return TC_ACT_SHOT;
-    struct probe reply = { .kind = REPLY };
+    // A constant initialiser would add a data section, with which the kernel refuses the type information.
+    struct probe reply = { 0 };
+    reply.kind = REPLY;
     reply.away = now_ns() > daemon->alive + ROUTER_AWAY;
     __builtin_memcpy(reply.name, daemon->name, sizeof(reply.name));
     if (store_bytes(skb, ETHERNET, &reply, sizeof(reply), 0) || aim(skb, sender, vni, ORIGIN_TTL))

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from bpf.elf import ObjectError, parse
-from fastdp.maps import COUNTS, CPU_SIZE, TREE_SIZE, UPCALL, Config, Kind, Route, Tree, pack_address
+from fastdp.maps import COUNTS, CPU_SIZE, ROUTER, TREE_SIZE, UPCALL, Config, Kind, Route, Tree, pack_address
 
 ROOT = Path(__file__).parents[2]
 SOURCE = ROOT / "fastdp/fastdp.bpf.c"
@@ -43,6 +43,7 @@ def test_what_is_in_it(path: Path) -> None:
     sizes = {name: (spec.key_size, spec.value_size) for name, spec in found.maps.items()}
     assert sizes == {
         "config": (4, len(Config(0, 0, 0, 0, 0).pack())),
+        "router": (4, ROUTER.size),
         "peers": (4, len(Route(Kind.NONE).pack())),
         "trees": (4, TREE_SIZE),
         "sources": (16, 4),
