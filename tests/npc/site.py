@@ -23,7 +23,7 @@ from typing import Any
 
 from host.bridge import ensure_bridge
 from host.netns import inside
-from lab.net import Underlay, run
+from lab.net import Underlay, patience, run
 from lab.net import inside as command_inside
 
 Document = dict[str, Any]
@@ -181,7 +181,7 @@ class Site:
         try:
             while waiting := [sock for sock, number in open_probes.items() if not found[number]]:
                 patient = any(expected[open_probes[sock]] for sock in waiting)
-                left = started + (_REACHED if patient else _REFUSED) - time.monotonic()
+                left = started + (_REACHED * patience() if patient else _REFUSED) - time.monotonic()
                 if left <= 0:
                     break
                 if time.monotonic() > again + _AGAIN:
