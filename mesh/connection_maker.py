@@ -453,7 +453,7 @@ class ConnectionMaker:
                 self._attempt(target)
                 room -= 1
                 probes -= 1
-            elif reachable and target.address not in self._owners:
+            elif reachable and (target.address not in self._owners or self.is_direct(target.address)):
                 # A relay serves this peer, so no further attempt would replace the outdated error.
                 target.last_error = None
 

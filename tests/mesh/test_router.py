@@ -399,7 +399,8 @@ def test_bounded_degree(count: int, degree: int) -> None:
     assert min(degrees) >= degree // 2
 
 
-def test_given_peer_that_is_not_needed_is_not_reported_as_failed() -> None:
+@pytest.mark.parametrize("also_discovered", [False, True])
+def test_given_peer_that_is_not_needed_is_not_reported_as_failed(also_discovered: bool) -> None:
     """It was away for a while, and has returned behind another neighbour."""
     network = Network(7)
     first, hub, given = (network.add(number, mesh_degree=1) for number in (1, 2, 3))
@@ -409,6 +410,8 @@ def test_given_peer_that_is_not_needed_is_not_reported_as_failed() -> None:
     given.die()
     network.clock.run(20)
     assert [row.state for row in first.router.maker.rows(str)] in (["failed"], ["retrying"])
+    if also_discovered:
+        first.router.maker._owners = dict.fromkeys(first.router.maker._targets, given.router.ourself)
     network.tcp_drops |= {(1, 3), (3, 1)}
     network.add(3, mesh_degree=1).connect([hub])
     network.clock.run(60)
