@@ -156,7 +156,7 @@ class FastLink:
         return True
 
     def is_overdue(self, now: float) -> bool:
-        """Whether an established link to a router of this project has missed a heartbeat."""
+        """Whether an established link to a weave_py router has missed a heartbeat."""
         return self._ours and self.established and now - (self._last_beat or 0.0) > _OVERDUE_S
 
     def probe_answered(self, now: float) -> None:

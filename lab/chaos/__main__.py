@@ -59,7 +59,7 @@ def _parse_kinds(text: str) -> tuple[Kind, ...]:
 
 def _parse_checkout(text: str) -> Path:
     if not Path(text, "weave_py/weaver.py").is_file():
-        raise argparse.ArgumentTypeError(f"{text} is no checkout of this project: it lacks weave_py/weaver.py")
+        raise argparse.ArgumentTypeError(f"{text} is no checkout of weave_py: it lacks weave_py/weaver.py")
     return Path(text).resolve()
 
 

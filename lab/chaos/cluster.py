@@ -27,7 +27,7 @@ _STATE_FILES = "weavedata.sqlite*"
 
 @dataclass(frozen=True, slots=True)
 class Programs:
-    """Where the releases are: checkouts of this project (None: this one), and the program of Weave Net 2.8."""
+    """Where the releases are: checkouts of weave_py (None: this one), and the program of Weave Net 2.8."""
 
     current: Path | None = None
     earlier: Path | None = None

@@ -18,7 +18,7 @@ class Topology(StrEnum):
 
 
 class Release(StrEnum):
-    """The program on a host: the one under test, an earlier build of this project, or Weave Net 2.8."""
+    """The program on a host: the one under test, an earlier build of weave_py, or Weave Net 2.8."""
 
     CURRENT = "current"
     EARLIER = "earlier"

@@ -20,6 +20,7 @@ from ipaddress import ip_interface
 from pathlib import Path
 from typing import Protocol
 
+from host.bridge import JOINT
 from host.containers import Attached
 from host.errors import HostError
 from host.iptables import old_chains, pass_joined, remove_old
@@ -33,7 +34,6 @@ from weave_py.settings import Settings
 CONNECTIONS_FIRST_S = 0.3
 _RETRY_S = 1.0
 _WAIT_LIMIT_S = 60.0
-_JOINED = "vethwebl"
 _LOCK_POLL_S = 0.01
 _ENDED_POLL_S = 0.005
 _PORT_LIMIT_S = 1.0
@@ -71,7 +71,7 @@ def _step(settings: Settings, log: logging.Logger) -> bool:
     if not {TABLE, *((POLICY_TABLE,) if settings.expect_npc else ())} <= set(readback.tables()):
         return False
     removed = remove_old(settings.bridge)
-    if any(port.name.startswith(_JOINED) for port in ports(settings.bridge)):
+    if any(port.name.startswith(JOINT[0]) for port in ports(settings.bridge)):
         # Docker's containers on our bridge still need the rule that was removed with them.
         pass_joined(settings.bridge)
     log.info("Removed Weave Net's packet rules: %s", ", ".join(removed))
