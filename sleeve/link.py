@@ -101,7 +101,7 @@ class SleeveLink:
         self.silent = False
         # When the last check of the path MTU began.
         self.checked_at = -inf
-        self._acknowledged_by_peer = False
+        self._acknowledged = self._acknowledged_by_peer = False
         self._received_at = -inf
         self._verified_mtu: int | None = None
         self._interval = FIRST_HEARTBEAT_S
@@ -215,7 +215,9 @@ class SleeveLink:
             self._effects.moved(source)
         if not known and self.confirmed:
             self._beat(now)
-        if self._received_at == -inf:
+        # The core may have recorded this heartbeat's time before it arrives here, so that time cannot stand in.
+        if not self._acknowledged:
+            self._acknowledged = True
             self._effects.send_control(Control.ESTABLISHED, b"")
         self._received(now, now)
         if moved:
