@@ -341,9 +341,10 @@ class KernelTable:
             if short not in entries and (last := self._last_route(short, route, wanted.get(short))) is not None:
                 entries[short] = Retained(names.get(short), _trees_with(short, self._trees))
                 kept[short] = last
-        for short, entry in list(entries.items()):
+        # Neighbours come first, since the entries behind a retained one wait for it.
+        for short, entry in sorted(entries.items(), key=lambda item: not kept[item[0]].near):
             entry.has_detour = short in wanted
-            if self.retention.is_over(entry) or self._is_replaced(short, entry, kept[short], wanted.get(short)):
+            if self.retention.is_over(entry) or self._is_replaced(short, entry, kept, wanted.get(short)):
                 if self.retention.is_revoked(entry) and kept[short].near and kept[short].hop in self._held:
                     self._held[kept[short].hop] = self._clock()
                 del entries[short], kept[short]
@@ -363,16 +364,19 @@ class KernelTable:
             return settled
         return route if route.kind is Kind.FAST else None
 
-    def _is_replaced(self, short: int, entry: Retained, kept: Route, wanted: Route | None) -> bool:
+    def _is_replaced(self, short: int, entry: Retained, kept: Mapping[int, Route], wanted: Route | None) -> bool:
         """Whether a retained entry gives way to the topology's at once."""
         owner = self.owners.get(short)
         if owner is not None and entry.name not in (None, owner):
             return True
         if wanted is None or owner is None:
             return False
+        if not kept[short].near:
+            hop = kept[short].hop
+            return wanted.kind is Kind.FAST or not any(route.near and route.hop == hop for route in kept.values())
         # Sleeve is established first, so a neighbour with a fast link is worth a short wait.
         has_fast_link = owner in self._addresses and self._sources[self._addresses[owner]] > 0
-        return not kept.near or wanted.near or (self._topology.unicast(owner) == owner and not has_fast_link)
+        return wanted.near or (self._topology.unicast(owner) == owner and not has_fast_link)
 
     # --- MAC addresses ---
 

@@ -400,6 +400,19 @@ def test_a_restart_does_not_move_frames_to_sleeve_and_back(world):
     assert not world.table.retained() and world.relearned == {MAC: ONE}
 
 
+def test_peers_behind_a_restarted_relay_do_not_move_to_sleeve_either(world):
+    connect(world, ONE)
+    world.write({ONE: world.links[ONE], TWO: world.links[ONE]})
+    world.table.leave(route(ONE).hop)
+    world.write({})
+    world.table.admit(route(ONE).hop, ONE)
+    world.neighbours.add(ONE)
+    world.write({TWO: world.slow, ONE: world.slow})
+    assert world.peer(TWO) == through(ONE)
+    world.wait(3)
+    assert world.peer(TWO).kind is world.peer(ONE).kind is Kind.SLEEVE
+
+
 def test_a_distant_peer_keeps_its_route_from_before_its_loss(world):
     connect(world, ONE, TWO)
     neighbours = dict(world.hops)
