@@ -204,6 +204,15 @@ def test_link_that_receives_nothing_is_not_established() -> None:
     assert effects.events == ["established"]
 
 
+def test_first_heartbeat_is_acknowledged_after_a_round_has_read_its_time() -> None:
+    made, effects = link(PEER)
+    made.confirm(0.0)
+    effects.quiet_for = 0.1
+    made.heartbeat_round(1.0)
+    made.special(heartbeat(), PEER, 1.1)
+    assert effects.controls == [(Control.ESTABLISHED, b"")]
+
+
 def test_silent_link_is_put_on_hold_and_returns() -> None:
     path = Path()
     path.run(1.0)
