@@ -162,9 +162,11 @@ class Replica(Generic[Content]):
         self._digest = 0
         # Newer versions that are known to exist.
         self._missing: dict[PeerName, Version] = {}
-        # The reasons for requests: peers that hold a missing version, with its origin; the last digest that differed.
+        # The reasons for requests: peers that hold a missing version, with its origin; the digests that differed.
         self._holders: dict[PeerName, PeerName] = {}
-        self._differing: Digest | None = None
+        self._differing: dict[PeerName, int] = {}
+        # Our digest at the last request for a differing one, while others still wait.
+        self._requested_with: int | None = None
         # For a mixed mesh: new peers whose state has not arrived, and the peer of the last periodic request.
         self._unknown: set[PeerName] = set()
         self._polled = self._ourself
@@ -203,7 +205,7 @@ class Replica(Generic[Content]):
         digest = self._decode(self._ourself, message)
         # A relay that does not use the channel passes a digest on, also back to its sender.
         if isinstance(digest, Digest) and digest.sender != self._ourself and digest.value != self._digest:
-            self._differing = digest
+            self._differing[digest.sender] = digest.value
             self._request.request(self._membership.settling)
 
     def on_unicast(self, sender: PeerName, message: bytes) -> None:
@@ -313,14 +315,24 @@ class Replica(Generic[Content]):
             peer = next(iter(self._holders))
             del self._holders[peer]
             self._send_request(peer)
-        if self._differing is not None and self._differing.value != self._digest:
-            self._send_request(self._differing.sender)
-        self._differing = None
+        self._request_from_differing()
         self._unknown -= self._versions.keys()
         if polls := bool(self._unknown) and self._membership.mixed:
             self._send_request(self._unknown.pop())
-        if self._holders or polls:
+        if self._holders or self._differing or polls:
             self._request.request(self._membership.settling)
+
+    def _request_from_differing(self) -> None:
+        """Send a request to one peer with another digest, or to all if the last answer had nothing new.
+
+        Then it is they who lack something, and the versions in a request show them what.
+        """
+        differing = [peer for peer, value in self._differing.items() if value != self._digest]
+        chosen = differing if self._requested_with == self._digest else differing[-1:]
+        self._differing = {peer: self._differing[peer] for peer in differing if peer not in chosen}
+        self._requested_with = self._digest if self._differing else None
+        for peer in chosen:
+            self._send_request(peer)
 
     def _send_request(self, peer: PeerName) -> None:
         self._send(peer, Request(list(self._versions.values())))
