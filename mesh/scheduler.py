@@ -100,26 +100,3 @@ class Coalesced:
         self._called_at = self._scheduler.now()
         self._calls += 1
         self._call()
-
-
-class Backoff:
-    """A factor for the wait before an action. It doubles with each action of a burst beyond the `free` ones, up to
-    `most`. A burst ends with a pause of twice the longest wait.
-    """
-
-    def __init__(self, *, free: int, most: float) -> None:
-        self._free = free
-        self._most = most
-        self._actions = 0
-        self._burst_until = 0.0
-
-    def factor(self, now: float) -> float:
-        """The factor for the next action."""
-        if now >= self._burst_until:
-            return 1.0
-        return min(self._most, 2.0 ** min(max(0, self._actions + 1 - self._free), 30))
-
-    def record(self, now: float, wait: float) -> None:
-        """The action was taken; `wait` is its usual wait, in seconds."""
-        self._actions = self._actions + 1 if now < self._burst_until else 1
-        self._burst_until = now + 2 * self._most * wait

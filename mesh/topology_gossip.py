@@ -1,8 +1,6 @@
 """The gossip channel `topology`, by which every router learns of all peers and their links.
 
 The rules are the same at every size; only the time for which changes are gathered grows with the mesh, up to a second.
-While changes go on, as when a mesh forms, announcements of new links and notices back off. Otherwise routers that are
-short of CPU time make links more slowly, announce each one alone, and so get slower still.
 
 1. A router announces its own entry to all neighbours. The other end of a newly established link gets it ahead of the
    announcement, because frames use a link only when both entries list it as established.
@@ -34,7 +32,7 @@ from mesh.errors import ProtocolError
 from mesh.messages import ExtensionTag, Tag, encode_gossip
 from mesh.names import PeerName
 from mesh.routes import Routes
-from mesh.scheduler import Backoff, Coalesced, Scheduler
+from mesh.scheduler import Coalesced, Scheduler
 from mesh.topology import Merge, Topology
 from mesh.topology_requests import Stamp, TopologyRequests
 
@@ -101,8 +99,6 @@ class TopologyGossip:
         # The last change of our own entry and of any entry, and the latest time for the pending announcement.
         self._own_change_at = self._any_change_at = 0.0
         self._announce_by = inf
-        self._announcement_backoff = Backoff(free=1, most=_LONGEST_WAIT)
-        self._relay_backoff = Backoff(free=4, most=_LONGEST_WAIT / 2 / RELAY_WAIT)
         self._early = Coalesced(scheduler, timing.prompt_delay, self._send_early_entries)
         self._early_receivers: set[PeerName] = set()
         # Neighbours whose early entry is not passed on yet.
@@ -148,14 +144,10 @@ class TopologyGossip:
         self._note_change()
 
     def _send_announcement(self) -> None:
-        now = self._scheduler.now()
-        quiet = self._delay * self._announcement_backoff.factor(now)
-        wait = min(self._own_change_at + quiet, self._announce_by) - now
+        wait = min(self._own_change_at + self._delay, self._announce_by) - self._scheduler.now()
         if wait > _TIMER_SLACK_S:
-            # An urgent change may come meanwhile.
-            self._announcement.request(min(wait, self._delay))
+            self._announcement.request(wait)
             return
-        self._announcement_backoff.record(now, self._delay)
         self._announce_by = inf
         self._early_receivers.clear()
         new, self._new_neighbours = self._new_neighbours, set()
@@ -362,8 +354,7 @@ class TopologyGossip:
         for name in names:
             self._relaying[name] = {sender.name}
         if self._relaying:
-            wait = RELAY_WAIT * self._delay
-            self._relay.request(wait * self._relay_backoff.factor(self._scheduler.now()))
+            self._relay.request(RELAY_WAIT * self._delay)
 
     def _relay_entries(self) -> None:
         relaying, self._relaying = self._relaying, {}
@@ -388,8 +379,6 @@ class TopologyGossip:
                     connections[each].outbox.names.add(name)
                 elif connections[each].speaks_summaries:
                     connections[each].outbox.notices.add(name)
-        if receivers:
-            self._relay_backoff.record(self._scheduler.now(), RELAY_WAIT * self._delay)
         for connection in [connections[name] for name in sorted(receivers)]:
             self.flush(connection)
 

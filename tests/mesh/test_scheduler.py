@@ -2,7 +2,7 @@
 
 import pytest
 
-from mesh.scheduler import Backoff, Coalesced, until_beat
+from mesh.scheduler import Coalesced, until_beat
 from tests.mesh.sim import Clock
 
 
@@ -27,11 +27,3 @@ def test_one_change_is_followed_at_once_and_many_together() -> None:
 def test_timers_wait_for_the_common_beat(now: float, wait: float) -> None:
     """A timer that fires slightly early does not fire twice."""
     assert until_beat(10.0, now) == pytest.approx(wait)
-
-
-def test_backoff_doubles_during_a_burst_and_ends_with_a_pause():
-    backoff, factors = Backoff(free=2, most=10), []
-    for now in (0, 1, 2, 3, 4, 5, 6, 25, 46):
-        factors.append(backoff.factor(now))
-        backoff.record(now, 1.0)
-    assert factors == [1, 1, 2, 4, 8, 10, 10, 10, 1]
