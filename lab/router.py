@@ -107,12 +107,11 @@ class Router:
 
         Otherwise it would report the machine's Docker, CNI and systemd files, and take over Docker's plugin sockets.
         """
-        if self.foreign is not None:
-            return []
         resolv_conf = self._root / "etc/resolv.conf"
         resolv_conf.parent.mkdir(parents=True, exist_ok=True)
         resolv_conf.write_text(f"nameserver {_UPSTREAM}\n")
-        return ["--host-root", str(self._root), "--resolv-conf", str(resolv_conf), "--plugin=false"]
+        ours = ["--host-root", str(self._root), "--plugin=false"] if self.foreign is None else []
+        return ["--resolv-conf", str(resolv_conf), *ours]
 
     @property
     def _root(self) -> Path:
