@@ -1,0 +1,30 @@
+"""Fuzz targets for the datagrams of sleeve and the control messages of fastdp."""
+
+import json
+
+from fastdp.esp import BodyError, unpack_body
+from mesh.names import PeerName
+from overlay.frames import ipv4_header
+from overlay.icmp import frag_needed, packet_too_big
+from sleeve.datagram import DatagramError, PlainSession, SealedSession, decode_frames
+from sleeve.fragment import fragment
+from tests.fuzz.target import Target
+from tests.vectors import ROOT as VECTORS
+
+
+def _frames(data: bytes) -> None:
+    for session in (PlainSession(PeerName(1)), SealedSession(PeerName(1), bytes(32), outbound=True)):
+        body = session.open(data)
+        for _, _, frame in decode_frames(body or b""):
+            ipv4_header(frame)
+            frag_needed(frame, 1400)
+            packet_too_big(frame, 1400)
+            fragment(frame, 576)
+
+
+_DATAGRAMS = json.loads((VECTORS / "overlay" / "sleeve-plain.json").read_text())["encode"]
+
+TARGETS = {
+    "sleeve": Target(_frames, (DatagramError,), [bytes.fromhex(case["datagram"]) for case in _DATAGRAMS]),
+    "esp": Target(unpack_body, (BodyError,)),
+}
