@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.moby.docker_host import missing
+from tests.moby.docker_host import COMPOSE, missing
 
 
 @pytest.fixture
@@ -10,3 +10,10 @@ def real_engine():
     """Downloads missing programs, if that can be done."""
     if missing():
         pytest.skip(missing())
+
+
+@pytest.fixture
+def real_compose(real_engine):
+    """`DockerHost.compose` needs Compose 2."""
+    if not COMPOSE.exists():
+        pytest.skip("Compose 2 is missing: script/bootstrap --all, with micromamba or on Debian 13 or Ubuntu")

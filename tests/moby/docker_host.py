@@ -24,12 +24,8 @@ from lab.router import RANGE, peer_name, wait_until
 CACHE = Path(os.environ.get("WEAVE_TEST_PACKAGES", "/var/tmp/weave-packages"))
 _IMAGE = "busybox"
 _BUSYBOX = "busybox-static"
-_COMPOSE_NEEDS = (
-    *("python3-attr", "python3-cached-property", "python3-certifi", "python3-chardet", "python3-distro"),
-    *("python3-docker", "python3-dockerpty", "python3-docopt", "python3-dotenv", "python3-idna", "python3-jsonschema"),
-    *("python3-packaging", "python3-pyrsistent", "python3-requests", "python3-six", "python3-texttable"),
-    *("python3-urllib3", "python3-websocket", "python3-yaml"),
-)
+# Where `script/bootstrap --all` puts Compose 2.
+COMPOSE = CACHE / "compose-2/docker-compose"
 # All of /run is the host's own.
 _SOCKET = "/run/docker/docker.sock"
 _START_S = 60.0
@@ -62,12 +58,12 @@ os.execv(sys.executable, [sys.executable, "-m", "weave_py.weaver", *sys.argv[2:]
 """
 
 
-def unpacked(package: str, *more: str) -> Path:
-    """The files of a Debian package, and of more that it needs, downloaded if need be. Raises LabError."""
+def unpacked(package: str) -> Path:
+    """The files of a Debian package, downloaded if need be. Raises LabError."""
     place = CACHE / package
     if not place.exists():
         with tempfile.TemporaryDirectory() as directory:
-            run("sh", "-c", f"cd {directory} && apt-get download {' '.join((package, *more))}", timeout=300)
+            run("sh", "-c", f"cd {directory} && apt-get download {package}", timeout=300)
             part = place.with_suffix(f".{os.getpid()}")
             part.mkdir(parents=True)
             for file in glob.glob(f"{directory}/*.deb"):
@@ -189,12 +185,19 @@ class DockerHost:
         """A command of Docker's."""
         return self.run("docker", *words, check=check).strip()
 
-    def compose(self, directory: Path, *words: str) -> str:
-        """A command of Docker Compose's, version 1, which Debian has."""
-        files = unpacked("docker-compose", *_COMPOSE_NEEDS)
-        path = f"PYTHONPATH={files}/usr/lib/python3/dist-packages"
-        program = (sys.executable, "-c", "from compose.cli.main import main; main()")
-        return self.run("env", path, *program, "-f", str(directory / "compose.yaml"), *words)
+    def compose(self, project: Path, *words: str, check: bool = True) -> str:
+        """Run Compose 2 on `compose.yaml` of a directory, whose name is the project's. Needs the fixture `real_compose`.
+
+        Containers are named `PROJECT-SERVICE-1`, networks `PROJECT_NETWORK`.
+        """
+        return self.run(str(COMPOSE), "--progress", "quiet", "-f", str(project / "compose.yaml"), *words, check=check)
+
+    def project(self, name: str, text: str) -> Path:
+        """Write a compose file; returns the directory to pass to `compose`."""
+        directory = self.directory / "projects" / name
+        directory.mkdir(parents=True, exist_ok=True)
+        (directory / "compose.yaml").write_text(text)
+        return directory
 
     def container(self, name: str, *flags: str, network: str = "weave") -> str:
         """Start a container that does nothing; its address on the network."""
@@ -211,7 +214,7 @@ class DockerHost:
         path = self.directory / "image.tar"
         with tarfile.open(path, "w") as tar:
             tar.add(unpacked(_BUSYBOX) / "bin/busybox", "bin/busybox")
-            for name in ("sh", "sleep", "ping", "ip", "cat", "nslookup", "httpd", "wget", "true"):
+            for name in ("sh", "sleep", "ping", "ip", "cat", "nslookup", "httpd", "wget", "true", "nc", "env"):
                 link = tarfile.TarInfo(f"bin/{name}")
                 link.type, link.linkname = tarfile.SYMTYPE, "busybox"
                 tar.addfile(link, io.BytesIO())

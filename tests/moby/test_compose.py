@@ -10,9 +10,9 @@ from lab.router import wait_until
 from tests.moby.docker_host import docker_hosts
 from tests.moby.test_engine import EXAMPLE, known, named, start
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.usefixtures("real_engine")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.usefixtures("real_compose")]
 PAGE = (EXAMPLE.parents[1] / "docs/docker.md").read_text()
-WEB, OTHER_WEB, DB = "compose_web_1", "compose_web_2", "compose_db_1"
+WEB, OTHER_WEB, DB = "compose-web-1", "compose-web-2", "compose-db-1"
 
 
 class Application:

@@ -42,6 +42,7 @@ def left(host) -> list[str]:
     return links + held
 
 
+@pytest.mark.usefixtures("real_compose")
 def test_two_hosts():
     with docker_hosts(2, "wd") as (one, two):
         start(one, 2, two.host.address)
