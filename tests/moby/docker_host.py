@@ -186,7 +186,7 @@ class DockerHost:
         return self.run("docker", *words, check=check).strip()
 
     def compose(self, project: Path, *words: str, check: bool = True) -> str:
-        """Run Compose 2 on `compose.yaml` of a directory, whose name is the project's. Needs the fixture `real_compose`.
+        """Run Compose 2 on `compose.yaml` in a directory, which names the project. Needs the fixture `real_compose`.
 
         Containers are named `PROJECT-SERVICE-1`, networks `PROJECT_NETWORK`.
         """
