@@ -53,7 +53,10 @@ class Admitted:
         ]
         fresh = self._path.with_suffix(".new")
         try:
+            fresh.unlink(missing_ok=True)
+            fresh.touch(0o600)
             fresh.write_text(json.dumps(rows))
+            # No fsync: the content has no meaning after a reboot.
             os.replace(fresh, self._path)
         except OSError:
             fresh.unlink(missing_ok=True)

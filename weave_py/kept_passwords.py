@@ -6,11 +6,11 @@ is the operator's new choice and replaces them.
 
 import hashlib
 import json
-import os
 from base64 import b64decode, b64encode
 from collections.abc import Sequence
 from pathlib import Path
 
+from host.files import rename_durably, write_new
 from weave_py.passwords import PasswordError
 
 
@@ -31,18 +31,10 @@ class KeptPasswords:
     def keep(self, passwords: Sequence[bytes]) -> None:
         """Write the passwords durably. Raises OSError."""
         text = json.dumps({"begun": _mark(self._given), "passwords": [b64encode(one).decode() for one in passwords]})
-        fresh = self.path.with_name(f"{self.path.name}.new")
-        fresh.unlink(missing_ok=True)
-        with open(os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
-            file.write(text)
-            file.flush()
-            os.fsync(file.fileno())
-        fresh.replace(self.path)
-        directory = os.open(self.path.parent, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+        # A fixed name that begins with the state file's, so that a leftover is removed with the state.
+        fresh = f"{self.path}.new"
+        write_new(fresh, text.encode())
+        rename_durably(fresh, self.path)
 
 
 def newest(state: str) -> bytes | None:

@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from functools import lru_cache
 from pathlib import Path
 
+from host.files import make_private, open_private
 from mesh.strangers import Allowance
 
 _LEVELS = {"debug": 10, "info": 20, "warning": 30, "warn": 30, "error": 40, "fatal": 50, "panic": 50}
@@ -94,10 +95,14 @@ class LogFile:
     def __init__(self, path: Path, size: int = _MAX_FILE_BYTES) -> None:
         self._path = path
         self._size = size
+        # Earlier releases created these files readable for others. Logging must start even if that cannot be changed.
+        for suffix in ("", *(f".{number}" for number in range(1, _KEPT_FILES + 1))):
+            with contextlib.suppress(OSError):
+                make_private(f"{path}{suffix}")
 
     def reopen(self) -> None:
         """Open a new file with the same name, after the old one was renamed."""
-        opened = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o640)
+        opened = open_private(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
         for standard in (1, 2):
             os.dup2(opened, standard)
         os.close(opened)

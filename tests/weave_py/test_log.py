@@ -100,6 +100,7 @@ log.info("after the move")
 def test_the_file_is_rotated_and_opened_anew(tmp_path: Path) -> None:
     """By size, and when log rotation moved it and sent SIGHUP, which ends nothing."""
     path = tmp_path / "weaver.log"
+    path.with_name("weaver.log.1").touch(0o644)
     with path.open("ab") as log:
         done = subprocess.run(
             [sys.executable, "-c", PROGRAM, "250", str(path)],
@@ -112,3 +113,4 @@ def test_the_file_is_rotated_and_opened_anew(tmp_path: Path) -> None:
     assert path.with_name("weaver.log.1").stat().st_size >= 20000
     lines = "".join(file.read_text() for file in tmp_path.iterdir())
     assert lines.count("line number") == 250
+    assert {file.stat().st_mode & 0o777 for file in tmp_path.iterdir()} == {0o600}

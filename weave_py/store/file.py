@@ -3,11 +3,13 @@
 One process at a time uses it, by a lock that ends with the process. With WAL and synchronous=FULL, committed data is on
 the disk. A new file is complete before it gets its name, so an empty one was not made here. A damaged file is renamed,
 never overwritten, and its successor records the loss until the lost state has been learned again.
+All files have mode 0600: SQLite gives its log and index the mode of the database.
 Source: SQLite, "Write-Ahead Logging", "How To Corrupt An SQLite Database File".
 """
 
 import contextlib
 import fcntl
+import glob
 import os
 import sqlite3
 import threading
@@ -16,6 +18,7 @@ import urllib.parse
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from host.files import PRIVATE_DIRECTORY, make_private, open_private, rename_durably, sync, write_new
 from weave_py.store.schema import LATEST, climb, damage, version
 from weave_py.store.wal import passed_over
 
@@ -40,6 +43,7 @@ class StateFile:
 
     `fill(connection, lost)` writes the initial content of a new file in the transaction that creates it; `lost` tells
     what happened to an earlier file that could not be read. All methods raise StoreError.
+    `unprotected`: the files that other users can still open, each with the reason.
     """
 
     def __init__(self, prefix: str, fill: Fill) -> None:
@@ -48,10 +52,12 @@ class StateFile:
         self._turn = threading.RLock()
         # When the last transaction ended, on the monotonic clock.
         self.written = 0.0
+        self._directory = os.path.dirname(self.path) or "."
         try:
-            os.makedirs(os.path.dirname(self.path) or ".", exist_ok=True)
+            os.makedirs(self._directory, PRIVATE_DIRECTORY, exist_ok=True)
         except OSError as error:
             raise StoreError(f"unable to open {self.path}: {_reason(error)}") from error
+        self.unprotected = _protect_files(prefix)
         self._lock = _locked(f"{prefix}data.lock", self.path)
         try:
             self._connection = self._opened()
@@ -95,8 +101,10 @@ class StateFile:
             while os.path.lexists(name):
                 name, count = f"{self.path}.{word}.{count}", count + 1
             try:
+                write_new(name, b"")
                 self._connection.execute("VACUUM INTO ?", (name,))
-                _sync(name)
+                sync(name)
+                sync(self._directory)
             except (OSError, *_UNREADABLE) as error:
                 raise StoreError(f"unable to write {name}: {_reason(error)}") from error
             return name
@@ -163,6 +171,7 @@ class StateFile:
 
     def _make(self, lost: str | None) -> None:
         """Create a new file durably, and then give it its name."""
+        write_new(f"{self.path}.new", b"")
         connection = sqlite3.connect(f"{self.path}.new", isolation_level=None)
         try:
             connection.execute("PRAGMA synchronous=FULL")
@@ -171,8 +180,7 @@ class StateFile:
                 self._fill(connection, lost)
         finally:
             connection.close()
-        os.rename(f"{self.path}.new", self.path)
-        _sync(self.path)
+        rename_durably(f"{self.path}.new", self.path)
 
     def _siblings(self, suffix: str) -> list[str]:
         """The sorted paths that begin with this file's path and the suffix."""
@@ -196,11 +204,28 @@ class StateFile:
         # The file first: without its log it could look valid but be old.
         for suffix in ("", "-wal"):
             with contextlib.suppress(FileNotFoundError):
-                os.rename(self.path + suffix, name + suffix)
+                rename_durably(self.path + suffix, name + suffix)
         # An index of the log, which SQLite creates again.
         with contextlib.suppress(FileNotFoundError):
             os.unlink(f"{self.path}-shm")
         return name
+
+
+def _protect_files(prefix: str) -> list[str]:
+    """Give mode 0600 to the files that earlier releases and Weave Net wrote. Returns the failures."""
+    # If the database is a symbolic link, SQLite keeps its log beside the target.
+    database = f"{prefix}data.sqlite"
+    starts = {database, f"{prefix}data.db", f"{prefix}data.lock"}
+    paths = {path for start in starts for path in glob.glob(f"{glob.escape(start)}*")}
+    if os.path.islink(database) and os.lstat(database).st_uid == os.geteuid():
+        paths |= {os.path.realpath(database) + suffix for suffix in ("", "-wal", "-shm")}
+    failures = []
+    for path in sorted(paths):
+        try:
+            make_private(path)
+        except OSError as error:
+            failures.append(f"{path} ({_reason(error)})")
+    return failures
 
 
 def _connect(path: str, mode: str = "rw") -> sqlite3.Connection:
@@ -225,7 +250,7 @@ def _transaction(connection: sqlite3.Connection) -> Iterator[None]:
 def _locked(path: str, of: str) -> int:
     """Lock a file until the process ends or closes it. Raises StoreError."""
     try:
-        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        descriptor = open_private(path, os.O_RDWR | os.O_CREAT)
     except OSError as error:
         raise StoreError(f"unable to open {of}: {_reason(error)}") from error
     try:
@@ -240,16 +265,6 @@ def _locked(path: str, of: str) -> int:
         os.ftruncate(descriptor, 0)
         os.pwrite(descriptor, b"%d\n" % os.getpid(), 0)
     return descriptor
-
-
-def _sync(path: str) -> None:
-    """Write a file's data and its directory entry to the disk."""
-    for place, flags in ((path, os.O_RDONLY), (os.path.dirname(path) or ".", os.O_RDONLY | os.O_DIRECTORY)):
-        descriptor = os.open(place, flags)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
 
 
 def _code(error: sqlite3.Error) -> int:

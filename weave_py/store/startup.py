@@ -22,6 +22,8 @@ from weave_py.store.store import Store, StoreError, default_prefix
 def open_store(settings: Settings, log: logging.Logger) -> Store:
     """Open the store and log what it contains. Raises StoreError."""
     store = Store(settings.db_prefix or default_prefix())
+    for failure in store.file.unprotected:
+        log.warning("unable to set mode 0600 on %s: other users can read and lock it; run chmod as its owner", failure)
     if store.imported is not None:
         log.info("Took over the state of Weave Net from %s, which is kept", store.imported)
     if store.lost is not None:

@@ -12,6 +12,7 @@ from ipaddress import IPv4Address, IPv4Interface, ip_interface
 from types import MappingProxyType
 from typing import NamedTuple
 
+from host.files import open_private, rename_durably, sync
 from mesh import gob
 from mesh.names import PeerName
 from weave_py.store import bolt
@@ -197,12 +198,10 @@ def _held(descriptor: int, mode: int, path: str) -> Iterator[None]:
 
 
 def _prepare(path: str, content: bytes) -> None:
-    descriptor = os.open(path + _NEW, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o640)
-    with open(descriptor, "wb") as file:
+    with open(path + _NEW, "wb", opener=open_private) as file:
         file.write(content)
-        file.flush()
-        os.fsync(descriptor)
-    _sync_directory(path)
+    sync(path + _NEW)
+    sync(os.path.dirname(path) or ".")
 
 
 def _replace(path: str) -> None:
@@ -211,13 +210,4 @@ def _replace(path: str) -> None:
         with contextlib.suppress(FileNotFoundError):
             os.unlink(path + _BEFORE)
         os.link(path, path + _BEFORE)
-    os.rename(path + _NEW, path)
-    _sync_directory(path)
-
-
-def _sync_directory(path: str) -> None:
-    directory = os.open(os.path.dirname(path) or ".", os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
+    rename_durably(path + _NEW, path)
