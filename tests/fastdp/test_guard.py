@@ -6,14 +6,17 @@ import socket
 import struct
 from collections.abc import Iterator
 from dataclasses import dataclass
-from ipaddress import IPv4Address, IPv4Interface, IPv6Address
+from ipaddress import IPv4Address, IPv4Interface, IPv6Address, ip_network
+from pathlib import Path
 
 import pytest
 
 from bpf import tc
+from bpf.elf import parse
+from bpf.loader import load
 from bpf.syscall import program_by_id, program_info
 from fastdp import guard
-from fastdp.guard import Guard
+from fastdp.guard import Guard, Origin
 from fastdp.kernel import load_programs
 from host import bypass
 from host.attach import attach
@@ -151,6 +154,117 @@ def test_what_a_pod_may_say(site: Site) -> None:
     cover(site)
     assert site.passes(*honest, *every) == [True] * len(honest) + [False] * len(every)
     assert site.dropped() == {kind: len(frames) for kind, frames in forged.items()}
+
+
+def fragment(next_header: int, offset: int = 0, more: bool = False, ident: int = 1) -> bytes:
+    return struct.pack(">BBHI", next_header, 0, offset | more, ident)
+
+
+def options(next_header: int) -> bytes:
+    return bytes((next_header, 0, 1, 4)) + bytes(4)
+
+
+def tag(frame: bytes, *kinds: int) -> bytes:
+    return frame[:12] + b"".join(struct.pack(">HH", kind, 0) for kind in kinds) + frame[12:]
+
+
+def test_hidden_neighbour_discovery_is_dropped(site: Site) -> None:
+    own6 = guard.link_local(site.mac)
+    forged, echo = advertisement(IPv6Address("fe80::1"), site.mac), b"\x80" + bytes(7)
+
+    def packet(next_header: int, *parts: bytes) -> bytes:
+        return ipv6(site.mac, own6, next_header, b"".join(parts))
+
+    cases = {
+        "atomic fragment": packet(44, fragment(58), forged),
+        "own address in a fragment": packet(44, fragment(58), advertisement(own6, site.mac)),
+        "router advertisement in a fragment": packet(44, fragment(58), b"\x86" + bytes(15)),
+        "first fragment": packet(44, fragment(58, more=True), forged[:8]),
+        "empty first fragment": packet(44, fragment(58, more=True)),
+        "first fragment of options only": packet(44, fragment(60, more=True), options(58)),
+        "first fragment that ends inside the chain": packet(44, fragment(60, more=True), options(60)),
+        "padding that looks like an echo": packet(44, fragment(60, more=True), options(58)) + echo,
+        "type that an overlap could rewrite": packet(44, fragment(60, more=True), options(58), echo),
+        "chain that an overlap could rewrite": packet(44, fragment(60, more=True), options(60), options(17), bytes(8)),
+        "options before the fragment": packet(0, options(60), options(44), fragment(58), forged),
+        "options behind the fragment": packet(44, fragment(60), options(58), forged),
+        "two fragment headers": packet(44, fragment(44), fragment(58), forged),
+        "authentication header": packet(51, bytes((58, 4)) + bytes(22), forged),
+        **{f"header {kind}": packet(kind, options(58), forged) for kind in (0, 43, 60, 135, 139, 140)},
+        **{f"{n} headers": packet(60, options(60) * (n - 1), options(58), forged) for n in (5, 8, 9, 100)},
+        "no payload length": packet(58) + forged,
+        "fragment without payload length": packet(44) + fragment(58) + forged,
+        "VLAN tag": tag(packet(44, fragment(58), forged), 0x8100),
+        "service tag": tag(packet(58, forged), 0x88A8),
+        "two tags": tag(packet(58, forged), 0x88A8, 0x8100),
+        "old service tag": tag(packet(58, forged), 0x9100),
+        "SNAP": ALL + site.mac + b"\x00\x50\xaa\xaa\x03\0\0\0" + packet(58, forged)[12:],
+    }
+    cover(site)
+    # The bridge may hold back or rewrite fragments, so the counters show what the filter did.
+    passed = []
+    for name, frame in cases.items():
+        before = sum(site.dropped().values())
+        site.passes(frame)
+        if sum(site.dropped().values()) == before:
+            passed.append(name)
+    assert passed == []
+
+
+def test_ordinary_fragments_and_extension_headers_pass(site: Site) -> None:
+    own6, echo = guard.link_local(site.mac), b"\x80" + bytes(7)
+    # Bytes that would be an advertisement at the beginning of an ICMPv6 message.
+    payload = b"\x88" * 64
+    bodies = [
+        (44, fragment(17, more=True) + payload),
+        (44, fragment(17, 64) + payload),
+        (44, fragment(58, more=True, ident=2) + echo),
+        (44, fragment(58, 8, ident=2) + payload),
+        (44, fragment(60, more=True, ident=3) + options(17) + payload),
+        (44, fragment(50, more=True, ident=4) + payload),
+        (44, fragment(60, ident=5) + options(58) + echo),
+        (0, options(43) + options(44) + fragment(6, more=True, ident=6) + payload),
+        (51, bytes((58, 4)) + payload[:22] + echo),
+        (60, options(60) * 7 + options(58) + advertisement(own6, site.mac)),
+    ]
+    cover(site)
+    spanning_tree = ALL + site.mac + b"\x00\x26\x42\x42\x03" + bytes(35)
+    site.passes(spanning_tree, *(ipv6(site.mac, own6, *body) for body in bodies))
+    assert site.dropped() == {}
+
+
+def test_filter_of_an_earlier_release_is_replaced_with_its_counters(site: Site) -> None:
+    former = load(parse((Path(__file__).parents[1] / "vectors/fastdp/guard-a41a6b5.bpf.o").read_bytes()))
+    within(site.host, lambda: guard.put(site.port, site.mac, [OWN], former)).close()
+    hidden = ipv6(site.mac, guard.link_local(site.mac), 44, fragment(58) + advertisement(IPv6Address(1), site.mac))
+    site.passes(hidden, ipv4(site.mac, OTHER))
+    cover(site)
+    assert site.dropped() == {"ipv4": 1}
+    site.passes(hidden, ipv4(site.mac, OTHER))
+    assert site.dropped() == {"ipv4": 2, "neighbour-discovery": 1}
+
+
+def test_further_sources_pass_until_their_last_origin_withdraws_them(site: Site) -> None:
+    cover(site)
+    held = within(site.host, lambda: guard.find(site.port))
+    assert held is not None
+    inside6, stranger6 = IPv6Address("fd00::1:9"), guard.link_local(STRANGER)
+    held.permit(Origin.CONFIGURATION, [ip_network("10.32.0.10/31"), ip_network("fd00::1:0/112"), STRANGER])
+    held.permit(Origin.OTHER_INTERFACE, [ip_network("10.32.0.10/31")])
+    frames = [
+        arp(site.mac, site.mac, OTHER + 1),
+        ipv4(STRANGER, OTHER),
+        ipv6(STRANGER, stranger6, 58, advertisement(inside6, STRANGER)),
+        ipv4(site.mac, OTHER + 2),
+        ipv6(site.mac, IPv6Address("fd00::2:9"), 59, b""),
+        ipv6(site.mac, IPv6Address(OTHER.packed + bytes(12)), 59, b""),
+    ]
+    assert site.passes(*frames) == [True, True, True, False, False, False]
+    held.permit(Origin.CONFIGURATION, [])
+    assert site.passes(*frames[:3]) == [True, False, False]
+    held.permit(Origin.OTHER_INTERFACE, [])
+    assert site.passes(frames[0]) == [False]
+    held.close()
 
 
 def test_a_guard_outlives_its_router_and_is_opened_on_demand(site: Site) -> None:

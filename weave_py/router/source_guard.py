@@ -117,7 +117,13 @@ class SourceGuard:
 
     def _guard(self, host: Rtnetlink, port: Link) -> str:
         try:
-            held = guard.find(port.index) or self._put(host, port)
+            held = guard.find(port.index)
+            if held is None:
+                held = self._put(host, port)
+            else:
+                # Held first: if the program of an earlier release cannot be replaced now, `restore` tries again.
+                self._held[port] = held
+                held.restore(port.index)
         except OSError as error:
             # A pod that has ended meanwhile needs none.
             return "" if host.link_at(port.index) is None else error.strerror or str(error)
