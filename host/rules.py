@@ -7,7 +7,8 @@ with connections that are never answered. An accept in our table does not overru
 handles those. A comment identifies each rule. Acts on the calling thread's namespace.
 
 The mesh's ports are closed to containers, on this host and (as their packets leave it) on others: peers trust a frame
-by the host that it comes from, and with source NAT a container's packets come from its host. Drops are counted.
+by the host that it comes from, and with source NAT a container's packets come from its host. The rule matches the kind
+of the input interface, so it covers bridges that do not exist yet; `host.underlay_bridges` finds the exceptions.
 """
 
 import threading
@@ -18,6 +19,7 @@ from typing import NamedTuple
 from host import forward_chain
 from host.errors import HostError
 from host.forward_chain import Accept
+from host.underlay_bridges import Underlay
 from nft import readback
 from nft.elements import Key, Member, key_bytes
 from nft.expressions import (
@@ -31,13 +33,16 @@ from nft.expressions import (
     drop,
     from_this_host,
     in_interface,
+    in_interface_kind,
     ip_destination,
     ip_source,
+    jump,
     leave,
     masquerade,
     no_route,
     notrack,
     out_interface,
+    out_interface_kind,
     reset,
     within,
 )
@@ -50,6 +55,8 @@ POLICY_TABLE = "weave_npc"
 POLICY_TABLES = (POLICY_TABLE, "weave_npc_ended", "weave_npc_stand_in")
 INPUT, FORWARD, NAT = "input", "forward", "postrouting"
 ARRIVES, LEAVES, LOST = "prerouting", "output", "nowhere"
+# The chain for packets from a bridge to the mesh's ports; it has no hook.
+FROM_BRIDGES = "from_bridges"
 _RAW_PRIORITY = -300
 _HOOKS = {
     ARRIVES: (Hook.PREROUTING, _RAW_PRIORITY, ChainType.FILTER),
@@ -78,25 +85,25 @@ class Rule(NamedTuple):
 
 
 class DockerBridge(NamedTuple):
-    """Docker's bridge: its containers can reach neither the mesh's ports on its address nor the overlay directly."""
+    """Docker's bridge: its containers cannot reach the overlay directly."""
 
     name: str
     address: str
-    mesh_port: int
 
 
 class Plan(NamedTuple):
     """All that the rules depend on. `exposed`: addresses of the bridge, and whether their traffic is masqueraded.
 
     `dns_only`: an address of the bridge that serves names and is not exposed; containers reach nothing else there.
-    `mesh_port`: the mesh's port for TCP and sleeve, the next one is for VXLAN; both are closed to containers. `local`,
-    with `no_masq_local`: the networks whose addresses are on this host. `vxlan_port`: the UDP port on which the kernel
-    carries frames, or None. `tracking`: whether the kernel tracks connections, for whatever reason.
+    `mesh_port`: the mesh's port for TCP and sleeve, the next one is for VXLAN; both are closed to all bridges except
+    the `underlay`. `local`, with `no_masq_local`: the networks whose addresses are on this host. `vxlan_port`: the UDP
+    port on which the kernel carries frames, or None. `tracking`: whether the kernel tracks connections, for any reason.
     """
 
     bridge: str
     control_port: int | None = None
     mesh_port: int | None = None
+    underlay: Underlay = Underlay()
     exposed: Mapping[IPv4Interface, bool] | None = None
     dns_only: IPv4Interface | None = None
     docker: DockerBridge | None = None
@@ -134,6 +141,7 @@ class Plan(NamedTuple):
 def chains(plan: Plan) -> dict[str, tuple[Rule, ...]]:
     """The rules of each of our chains."""
     return {
+        FROM_BRIDGES: tuple(_filter_bridges(plan)),
         ARRIVES: tuple(_untracked(plan, in_interface(plan.bridge, negate=True))),
         LEAVES: tuple(_untracked(plan, out_interface(plan.bridge, negate=True))),
         LOST: tuple(_lost(plan)),
@@ -162,24 +170,39 @@ def _untracked(plan: Plan, between_hosts: Expression) -> Iterator[Rule]:
         yield Rule("VXLAN is no connection", (frames, between_hosts, notrack()))
 
 
-def _closed(plan: Plan, *elsewhere: Expression) -> Iterator[Rule]:
-    """Matches packets from containers to the mesh's ports; `elsewhere`: only those that leave this host."""
+def _match_mesh_ports(plan: Plan) -> Iterator[Rule]:
     if plan.mesh_port is not None:
         port = within((Field.PROTOCOL, Field.DESTINATION_PORT), _MESH_PORTS)
-        yield Rule("mesh ports, from containers", (in_interface(plan.bridge), *elsewhere, port, count(_CLOSED), drop()))
+        yield Rule("mesh ports, from bridges", (in_interface_kind("bridge"), port, jump(FROM_BRIDGES)))
+
+
+def _filter_bridges(plan: Plan) -> Iterator[Rule]:
+    """Drop packets from a bridge to the mesh's ports, unless they come from a peer or go to a container.
+
+    With br_netfilter, frames that stay on one bridge pass the forward hook, too. Input has no output interface.
+    """
+    if plan.mesh_port is None:
+        return
+    refuse = (count(_CLOSED), drop())
+    names = [bridge.name for bridge in plan.underlay.bridges]
+    for name in names:
+        yield Rule(f"from the underlay on {name!a}", (in_interface(name), leave()))
+    for name, address in plan.underlay.peers:
+        yield Rule(f"from peer {address} on {name!a}", (in_interface(name), ip_source(address), leave()))
+    for name in (plan.bridge, *names):
+        yield Rule(f"to hosts on {name!a}", (out_interface(name), in_interface(name, negate=True), *refuse))
+    for name, address in plan.underlay.peers:
+        routed = (out_interface(name), in_interface(name, negate=True))
+        yield Rule(f"to peer {address} on {name!a}", (*routed, ip_destination(address), *refuse))
+    yield Rule("between containers", (out_interface_kind("bridge"), leave()))
+    yield Rule("to this host and others", refuse)
 
 
 def _input(plan: Plan) -> Iterator[Rule]:
-    yield from _closed(plan)
+    yield from _match_mesh_ports(plan)
     if plan.control_port is not None:
         where = (ip_destination(_LOOPBACK), destination_port(Protocol.TCP, plan.control_port))
         yield Rule("control port, from elsewhere", (*where, from_this_host(negate=True), drop()))
-    if plan.docker is not None:
-        here = (in_interface(plan.docker.name), ip_destination(plan.docker.address))
-        port = plan.docker.mesh_port
-        for protocol, number in ((Protocol.TCP, port), (Protocol.UDP, port), (Protocol.UDP, port + 1)):
-            comment = f"Docker containers, {protocol.name.lower()} {number}"
-            yield Rule(comment, (*here, destination_port(protocol, number), drop()))
     quiet = plan.quiet()
     if quiet is None:
         return
@@ -194,14 +217,9 @@ def _input(plan: Plan) -> Iterator[Rule]:
 
 def _forward(plan: Plan) -> Iterator[Rule]:
     enters, leaves = out_interface(plan.bridge), in_interface(plan.bridge)
-    yield from _closed(plan, out_interface(plan.bridge, negate=True))
+    yield from _match_mesh_ports(plan)
     if plan.docker is not None and plan.docker.name != plan.bridge:
-        docker = in_interface(plan.docker.name)
-        yield Rule("Docker containers to the overlay", (docker, enters, drop()))
-        if plan.mesh_port is not None:
-            away = out_interface(plan.docker.name, negate=True)
-            port = within((Field.PROTOCOL, Field.DESTINATION_PORT), _MESH_PORTS)
-            yield Rule("mesh ports, from Docker containers", (docker, away, port, count(_CLOSED), drop()))
+        yield Rule("Docker containers to the overlay", (in_interface(plan.docker.name), enters, drop()))
     quiet = plan.quiet()
     if quiet is None:
         return
@@ -252,10 +270,13 @@ def _write(plan: Plan) -> None:
             change.add_set(_MESH_PORTS, _MESH_PORTS_KEY)
             change.flush_set(_MESH_PORTS)
             change.add_members(_MESH_PORTS, _MESH_PORTS_KEY, _mesh_ports(plan.mesh_port))
-        for name, rules in chains(plan).items():
-            hook, priority, kind = _HOOKS[name]
+        wanted = chains(plan)
+        # All chains are emptied first, since one that a rule jumps to cannot be deleted.
+        for name in wanted:
+            hook, priority, kind = _HOOKS.get(name, (None, 0, ChainType.FILTER))
             change.add_chain(name, hook, priority, kind=kind)
             change.flush_chain(name)
+        for name, rules in wanted.items():
             for rule in rules:
                 change.add_rule(name, *rule.expressions, comment=rule.comment)
             if not rules:

@@ -20,6 +20,7 @@ _IFNAMSIZ = 16
 _REGISTER = 1
 _META_MARK, _META_IIFNAME, _META_OIFNAME = 3, 6, 7
 _META_NFPROTO, _META_L4PROTO, _META_SECPATH = 15, 16, 25
+_META_IIFKIND, _META_OIFKIND = 26, 27
 _RT_XFRM = 4
 _NFPROTO = {4: 2, 6: 10}
 _ICMPV6 = 58
@@ -106,7 +107,7 @@ ANONYMOUS_NAME = "__set%d"
 
 def interface_key(name: str) -> bytes:
     """An interface's name in the kernel's encoding."""
-    return name.encode().ljust(_IFNAMSIZ, b"\0")
+    return name.encode(errors="surrogateescape").ljust(_IFNAMSIZ, b"\0")
 
 
 # --- matches ---
@@ -120,6 +121,16 @@ def in_interface(name: str, *, negate: bool = False) -> Expression:
 def out_interface(name: str, *, negate: bool = False) -> Expression:
     """Packets that leave by this interface."""
     return _load_meta(_META_OIFNAME) + _compare(interface_key(name), negate)
+
+
+def in_interface_kind(kind: str) -> Expression:
+    """Packets that arrived on an interface of this kind, such as `bridge` (Linux 5.2)."""
+    return _load_meta(_META_IIFKIND) + _compare(interface_key(kind), negate=False)
+
+
+def out_interface_kind(kind: str) -> Expression:
+    """Packets that leave by an interface of this kind."""
+    return _load_meta(_META_OIFKIND) + _compare(interface_key(kind), negate=False)
 
 
 def mark(value: int, mask: int = 0xFFFFFFFF, *, negate: bool = False) -> Expression:

@@ -72,8 +72,11 @@ _FRAMES = (
     Flag("mtu", str, "0", "MTU of the bridge and of containers; auto: the largest that the underlay permits",
          value="bytes", example="8950", default_text="1376; 65521 over sleeve only", variable="WEAVE_MTU"),
     Flag("weave-bridge", str, "weave", "name of the bridge", value="name", example="weave1"),
-    Flag("docker-bridge", str, "", "Docker's bridge, whose containers must not reach the mesh's ports",
-         value="name", example="docker0", launch_default="docker0, if it has an address", variable="DOCKER_BRIDGE"),
+    Flag("peer-bridges", str, "", "bridges whose containers are peers and may reach the mesh's ports, comma-separated",
+         value="names", example="lxcbr0", default_text="those of the underlay and of virtual machines"),
+    Flag("docker-bridge", str, "", "Docker's default bridge: names are served on it, and it cannot reach the overlay",
+         value="name", example="docker0", default_text="none; docker0 with --detect-docker",
+         variable="DOCKER_BRIDGE"),
     Flag("expect-npc", bool, False, "weave-npc decides which traffic of containers is accepted"),
     Flag("no-masq-local", bool, False, "keep the source address of traffic to containers of this host"),
 )  # fmt: skip
@@ -95,8 +98,7 @@ _NAMES = (
     Flag("no-dns", bool, False, "run no name server"),
     Flag("dns-domain", str, "weave.local.", "domain of the mesh's names", value="domain", example="corp.internal."),
     Flag("dns-listen-address", str, "0.0.0.0:53", "address of the name server",
-         value="address:port", example="172.17.0.1:53", default_text="port 53 of the bridge",
-         launch_default="port 53 of Docker's bridge, if there is one"),
+         value="address:port", example="172.17.0.1:53", default_text="port 53 of --docker-bridge, or of the bridge"),
     Flag("dns-ttl", int, 1, "how long clients may cache an answer", value="seconds", example="10"),
     Flag("dns-upstream", str, "", "name servers for other domains, comma-separated, instead of those in --resolv-conf",
          value="address[:port]", example="10.0.0.2,10.0.0.3:5353"),
@@ -127,6 +129,8 @@ _API = (
     Flag("pkt-debug", bool, False, "log every packet that passes through user space"),
 )  # fmt: skip
 _DOCKER = (
+    Flag("detect-docker", bool, False, "serve the plugin if Docker is installed, and follow Docker's default bridge",
+         launch_default="on"),
     Flag("plugin", bool, False, "serve Docker's network plugin: docker run --network weave",
          launch_default="where Docker is installed"),
     Flag("docker-api", str, "/var/run/docker.sock", "socket of Docker's engine; empty: ignore its containers",

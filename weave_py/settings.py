@@ -48,6 +48,9 @@ class SettingsError(Exception):
 
 _SHORT = {"h": "help"}
 _ATTACHED = ("marked", "all", "none")
+_DOCKER_BRIDGE = "docker0"
+# Paths that exist where Docker is installed, even while its engine does not run.
+_DOCKER_TRACES = ("/var/run/docker.sock", "/run/docker", "/var/lib/docker/network")
 
 
 class DockerSettings(NamedTuple):
@@ -74,6 +77,7 @@ class Settings(NamedTuple):
     min_protocol_version: int
     bridge: str
     docker_bridge: str
+    peer_bridges: tuple[str, ...]
     expect_npc: bool
     no_masq_local: bool
     log_level: str
@@ -206,7 +210,8 @@ def check(
         port=_port(int(values["port"])),
         min_protocol_version=version,
         bridge=_bridge("weave-bridge", str(values["weave-bridge"])),
-        docker_bridge=_bridge("docker-bridge", str(values["docker-bridge"])) if values["docker-bridge"] else "",
+        docker_bridge=_choose_docker_bridge(values, environment),
+        peer_bridges=_parse_peer_bridges(values),
         expect_npc=bool(values["expect-npc"]),
         no_masq_local=bool(values["no-masq-local"]),
         log_level=level,
@@ -234,7 +239,7 @@ def check(
         ipalloc_init=init,
         ipalloc_reclaim=_reclaim(str(values["ipalloc-reclaim"]), allocates=range_ is not None),
         ip_families=_families(values, allocates=range_ is not None),
-        docker=_docker(values) if values["plugin"] or sockets_are_passed() else None,
+        docker=_docker(values) if _serves_plugin(values, given) else None,
         names=names,
         dns_address=dns_address,
         resume=bool(values["resume"]),
@@ -261,6 +266,28 @@ def tidy_peers(words: Sequence[str]) -> list[str]:
             raise SettingsError(f"{word!r} begins with another character than '-': type --{peer.lstrip(_DASHES)}")
         peers.append(peer)
     return peers
+
+
+def _serves_plugin(values: Mapping[str, str | int | bool], given: Mapping[str, str]) -> bool:
+    if values["plugin"] or sockets_are_passed():
+        return True
+    return bool(values["detect-docker"]) and "plugin" not in given and any(map(os.path.exists, _DOCKER_TRACES))
+
+
+def _choose_docker_bridge(values: Mapping[str, str | int | bool], environment: Mapping[str, str]) -> str:
+    """The name of Docker's bridge, which need not exist yet; empty if it is ignored."""
+    name = str(values["docker-bridge"])
+    # The service units of earlier releases lack --detect-docker, but are used with the socket unit.
+    if not name and (values["detect-docker"] or sockets_are_passed()):
+        name = environment.get("DOCKER_BRIDGE") or _DOCKER_BRIDGE
+    return name and _bridge("docker-bridge", name)
+
+
+def _parse_peer_bridges(values: Mapping[str, str | int | bool]) -> tuple[str, ...]:
+    names = tuple(dict.fromkeys(filter(None, str(values["peer-bridges"]).split(","))))
+    if values["weave-bridge"] in names:
+        raise SettingsError(f"--peer-bridges names {values['weave-bridge']}, the overlay's own bridge: leave it out")
+    return tuple(_bridge("peer-bridges", name) for name in names)
 
 
 def _docker(values: Mapping[str, str | int | bool]) -> DockerSettings:
@@ -305,7 +332,7 @@ def _host(text: str) -> str:
 
 
 def _bridge(flag: str, name: str) -> str:
-    if not 0 < len(name) <= _INTERFACE_NAME or "/" in name or name.split() != [name]:
+    if not name.isprintable() or not 0 < len(name.encode()) <= _INTERFACE_NAME or "/" in name or " " in name:
         raise SettingsError(f"--{flag} {name!r} is no interface name: it has 1 to {_INTERFACE_NAME} characters")
     return name
 

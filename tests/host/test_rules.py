@@ -95,9 +95,7 @@ def test_the_control_port_is_for_this_host_only(host: str) -> None:
 
 
 def test_containers_of_docker_stay_outside(host: str) -> None:
-    applied(host, Plan("weave", docker=DockerBridge("docker0", "172.17.0.1", 6783)))
-    ports = ("tcp dport 6783", "udp dport 6783", "udp dport 6784")
-    assert listed(host, "input") == [f'iifname "docker0" ip daddr 172.17.0.1 {port} drop' for port in ports]
+    applied(host, Plan("weave", docker=DockerBridge("docker0", "172.17.0.1")))
     assert listed(host, "forward") == ['iifname "docker0" oifname "weave" drop']
 
 

@@ -147,7 +147,7 @@ def test_the_bridge_of_docker_may_come_later(place: Place) -> None:
     assert "docker0" not in ruleset(place.host)
     run("ip", "-n", place.host, "link", "add", "docker0", "type", "bridge")
     run("ip", "-n", place.host, "addr", "add", "172.17.0.1/16", "dev", "docker0")
-    wait_until("it is seen", lambda: 'iifname "docker0" ip daddr 172.17.0.1' in ruleset(place.host), RESTORED)
+    wait_until("it is seen", lambda: 'iifname "docker0" oifname "weave" drop' in ruleset(place.host), RESTORED)
     mac = run("ip", "-n", place.host, "-o", "link", "show", "docker0").split("link/ether ")[1].split()[0]
     run("ip", "-n", place.host, "link", "add", "p", "address", "00:00:00:00:00:02", "type", "veth", "peer", "name", "q")
     run("ip", "-n", place.host, "link", "set", "p", "master", "docker0")

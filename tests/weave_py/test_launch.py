@@ -91,12 +91,11 @@ def test_the_bridge_of_docker_is_used(place: Place) -> None:
     """The flags of Weave Net's proxy are accepted, and what to use in its place is said."""
     run("ip", "-n", place.host, "link", "add", "docker0", "type", "bridge")
     run("ip", "-n", place.host, "addr", "add", "172.17.0.1/16", "dev", "docker0")
-    code, output, errors = place.launch("--proxy")
+    code, _, errors = place.launch("--proxy", "--no-dns=false")
     assert code == 0
     assert errors.count("\n") == 1 and "use 'docker run --network weave'" in errors
-    words = Path(f"/proc/{output.strip()}/cmdline").read_text().split("\0")
-    assert words[words.index("--docker-bridge") + 1] == "docker0"
-    assert words[words.index("--dns-listen-address") + 1] == "172.17.0.1:53"
+    assert "172.17.0.1:53" in run("ip", "netns", "exec", place.host, "ss", "-Hlun")
+    assert 'iifname "docker0" oifname "weave" drop' in run("ip", "netns", "exec", place.host, "nft", "list", "ruleset")
 
 
 def test_a_router_that_ends_at_once(place: Place) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from tests.weave_py.captures import API
 from weave_py.log import options_line
-from weave_py.settings import FlagError, SettingsError, check, parse
+from weave_py.settings import FlagError, Settings, SettingsError, check, parse
 
 
 def bad_flags() -> Iterator[Any]:
@@ -159,3 +159,25 @@ def test_with_a_password_version_one_must_be_asked_for() -> None:
     assert settings("--password", "secret").min_protocol_version == 2
     assert settings(WEAVE_PASSWORD="secret").min_protocol_version == 2
     assert settings("--password", "secret", "--min-protocol-version", "1").min_protocol_version == 1
+
+
+def settings_of(*words: str, **environment: str) -> Settings:
+    return check(*parse(words), environment)
+
+
+def test_detect_docker_chooses_plugin_and_bridge(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr("weave_py.settings._DOCKER_TRACES", (str(tmp_path / "docker"),))
+    assert (settings_of("--detect-docker").docker, settings_of("--detect-docker").docker_bridge) == (None, "docker0")
+    (tmp_path / "docker").mkdir()
+    assert settings_of("--detect-docker").docker is not None
+    assert settings_of("--detect-docker", "--plugin=false").docker is None
+    assert (settings_of().docker, settings_of(DOCKER_BRIDGE="d1").docker_bridge) == (None, "")
+    assert settings_of("--detect-docker", DOCKER_BRIDGE="d1").docker_bridge == "d1"
+    assert settings_of("--detect-docker", "--docker-bridge", "d2", DOCKER_BRIDGE="d1").docker_bridge == "d2"
+
+
+def test_peer_bridges_are_names_of_other_bridges() -> None:
+    assert settings_of("--peer-bridges", "br0,lxcbr0,br0").peer_bridges == ("br0", "lxcbr0")
+    for names in ("weave", "br0, br1", "b" * 16, "é" * 8, "br\udcff"):
+        with pytest.raises(SettingsError, match="--peer-bridges"):
+            settings_of("--peer-bridges", names)

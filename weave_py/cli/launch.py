@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from ipaddress import AddressValueError, IPv4Interface, NetmaskValueError
 from pathlib import Path
 
+from host.files import open_private
 from weave_py.cli.arguments import take_flag, take_value
 from weave_py.cli.client import DEFAULT_ADDRESS, CliError, api_path, call, control_address, running
 from weave_py.hide_argv import hide_argument
@@ -24,9 +25,7 @@ _STOP_LIMIT_S = 15.0
 _POLL_S = 0.1
 # Until the next router has started, containers of other hosts are out of reach.
 _ENDED_POLL_S = 0.01
-_BRIDGE, _DOCKER_BRIDGE = "weave", "docker0"
-# Paths that exist where Docker is installed, even while its engine does not run.
-_DOCKER_TRACES = ("/var/run/docker.sock", "/run/docker", "/var/lib/docker/network")
+_BRIDGE = "weave"
 # The host's name servers; containers reach them through the router.
 _RESOLV_CONF = "/etc/resolv.conf"
 _DEFAULT_RANGE = "10.32.0.0/12"
@@ -72,7 +71,7 @@ def launch(arguments: Sequence[str]) -> int:
         directory.mkdir(parents=True, exist_ok=True)
         log_path.parent.mkdir(parents=True, exist_ok=True)
         environment[FILE_VARIABLE] = str(log_path.absolute())
-        with log_path.open("ab") as log:
+        with open(log_path, "ab", opener=open_private) as log:
             begun = log.tell()
             process = subprocess.Popen(
                 # -P: import no modules from the current directory, since the router runs as root.
@@ -134,22 +133,7 @@ def _defaults(passed: Sequence[str]) -> list[str]:
     given = list(passed)
     bridge = take_value(given, "--weave-bridge") or _BRIDGE
     _check_prefix(take_value(given, "--ipalloc-range6"), bridge)
-    return [*words, *_docker(given), *_range(given, bridge)]
-
-
-def _docker(given: list[str]) -> list[str]:
-    """The flags for Docker: its network plugin if it is installed, its bridge, and the name server's address there."""
-    from host.expose import on_bridge
-
-    name = os.environ.get("DOCKER_BRIDGE") or _DOCKER_BRIDGE
-    words = ["--plugin"] if any(Path(path).exists() for path in _DOCKER_TRACES) else []
-    if take_value(given, "--docker-bridge"):
-        return words
-    addresses = on_bridge(name)
-    if addresses:
-        return [*words, "--docker-bridge", name, "--dns-listen-address", f"{addresses[0].ip}:53"]
-    # The bridge does not exist before the engine has started.
-    return [*words, "--docker-bridge", name] if words else []
+    return [*words, "--detect-docker", *_range(given, bridge)]
 
 
 def _check_prefix(text: str, bridge: str) -> None:

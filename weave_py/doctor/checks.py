@@ -30,6 +30,7 @@ from weave_py.doctor import (
     ports,
     routing,
     state,
+    tasks,
 )
 from weave_py.doctor.check import Check
 
@@ -44,6 +45,7 @@ CHECKS: tuple[Check, ...] = (
     Check("firewall", firewall.input_dropped, root=True, kernel=True),
     Check("firewall", firewall.input_filtered, root=True, router=True),
     Check("firewall", firewall.mesh_ports, root=True, router=True),
+    Check("firewall", firewall.find_shared_bridges, router=True),
     Check("routes", routing.detours, kernel=True),
     Check("routes", routing.forwarding_off, router=True),
     Check("routes", leftovers.routes, kernel=True),
@@ -80,6 +82,7 @@ CHECKS: tuple[Check, ...] = (
     Check("docker", docker.unit_order, router=True),
     Check("docker", docker.networks, router=True),
     Check("docker", docker.live_restore, router=True, root=True, watched=False),
+    Check("state", tasks.find_failed_tasks, router=True),
     Check("state", state.files),
     Check("state", state.old_devices, router=True, kernel=True),
     Check("state", mesh.lost_state, router=True),

@@ -34,7 +34,7 @@ def mesh_ports(host: Host) -> Iterator[Finding]:
     if count >= _MIN_DROPS:
         yield warning(
             f"containers of this host sent {count} packets to the mesh's ports, which are closed to them",
-            "'tcpdump -ni weave port 6783 or udp port 6784' shows which containers; they do not need these ports",
+            "'tcpdump -ni any port 6783 or udp port 6784' shows which; if they are peers, give --peer-bridges",
             key="mesh-ports",
         )
 

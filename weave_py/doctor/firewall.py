@@ -11,6 +11,7 @@ from host import foreign_filters
 from host.errors import HostError
 from host.forward_chain import obstacles
 from host.rules import TABLE
+from host.underlay_bridges import Reason
 from nft import readback
 from nft.ruleset import Family, Hook, Policy
 from nft.wire import NftError
@@ -32,6 +33,16 @@ def foreign_chains(host: Host) -> Iterator[Finding]:
         what, _, remedy = line.partition(": ")
         fix = partial(_do, *remedy.split(" && ")) if remedy.startswith("nft ") else None
         yield warning(what, remedy, fix=fix)
+
+
+def find_shared_bridges(host: Host) -> Iterator[Finding]:
+    """Bridges that are open for their virtual machines, and so for their containers, too."""
+    for bridge in (host.said.get("Exposure") or {}).get("OpenBridges") or ():
+        if bridge["Reason"] == Reason.VIRTUAL_MACHINE and bridge["HasContainers"]:
+            yield warning(
+                f"containers on {bridge['Name']} reach the mesh's ports, since a virtual machine is on that bridge",
+                f"move the containers to another bridge; if you trust them, give --peer-bridges {bridge['Name']}",
+            )
 
 
 def firewalld(host: Host) -> Iterator[Finding]:

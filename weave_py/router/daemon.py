@@ -40,7 +40,7 @@ from mesh.password_rotation import PasswordRotation
 from mesh.scheduler import until_beat
 from mesh.shortids import usual
 from mesh.status import MeshStatus
-from mesh.tcp import MeshService
+from mesh.tcp import MeshService, is_address, split_peer
 from overlay.datapath_selection import DataPathSelection
 from overlay.forwarding import FrameRouter
 from overlay.interfaces import DataPath, ForwardingTable
@@ -67,7 +67,7 @@ from weave_py.router.agreement_gossip import AgreementGossip
 from weave_py.router.bindings import Bindings
 from weave_py.router.bridge_watch import BridgeWatch
 from weave_py.router.direct_peers import DirectPeers
-from weave_py.router.exposure import Exposure, find_docker, plan_of
+from weave_py.router.exposure import Exposure, plan_of
 from weave_py.router.former_path import remove_devices, retire
 from weave_py.router.heap import Heap
 from weave_py.router.host_datapath import HostDatapath, fit
@@ -75,6 +75,7 @@ from weave_py.router.ipam_dns import ServiceError, Services
 from weave_py.router.limits import host_names, raise_descriptor_limit
 from weave_py.router.paced import Paced
 from weave_py.router.restorers import list_restorers
+from weave_py.router.task_failures import TaskFailures
 from weave_py.settings import Settings, SettingsError, tidy_peers
 from weave_py.store.store import Store, StoreError
 from weave_py.view import routes as view_routes
@@ -135,8 +136,9 @@ class Daemon:
         )
         self._pods: Pods | None = None
         self._docker: DockerHost | None = None
-        self.exposure = Exposure(plan_of(settings), store, log, lambda: find_docker(settings))
+        self.exposure = Exposure(plan_of(settings), store, log, settings, self._list_peer_addresses)
         self._doctor = Watch(self._host, self._topology, self._symptoms, log)
+        self._failures = TaskFailures(log)
         self._stop = asyncio.Event()
         self._given = peers
         # Why this node cannot follow its Kubernetes cluster, or empty; None outside of one.
@@ -152,7 +154,7 @@ class Daemon:
     async def run(self, name: PeerName, ports: HostDatapath) -> None:
         """Start, log it, and run until stopped. Raises StartError."""
         loop = asyncio.get_running_loop()
-        loop.set_exception_handler(self._unexpected)
+        self._failures.install(loop)
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stop.set)
         loop.add_signal_handler(signal.SIGQUIT, _dump_tasks, loop)
@@ -187,6 +189,11 @@ class Daemon:
                 task.cancel()
             await self._close()
 
+    def _list_peer_addresses(self) -> set[str]:
+        """The IP addresses of the direct peers, including those that are not dialled yet."""
+        splits = map(split_peer, self.parts.peers.list_addresses())
+        return {split[0] for split in splits if not isinstance(split, str) and is_address(split[0])}
+
     def _reached(self) -> set[str]:
         """The addresses of the neighbours that frames are sent to directly."""
         router = self.parts.service.router
@@ -201,10 +208,6 @@ class Daemon:
         except (HostError, OSError) as error:
             self._log.error("unable to lower the MTU of containers: %s", error)
         await takeover.follow(self._settings, self._log)
-
-    def _unexpected(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        """Log an unexpected error of a callback, which must not stop the router."""
-        self._log.error("unexpected error: %s", context.get("message"), exc_info=context.get("exception"))
 
     def _assemble(self, loop: asyncio.AbstractEventLoop, name: PeerName, ports: HostDatapath) -> None:
         settings, log = self._settings, self._log
@@ -468,6 +471,7 @@ class Daemon:
             "Bindings": parts.bindings.document(),
             "State": self._state(),
             "HTTP": {**self._gate.report(), "Address": self._settings.http_address},
+            "Problems": self._failures.list_problems(),
             "Log": {"LeftOut": left_out(self._log)},
         }
         found = {"Findings": self._doctor.report(), "Bridge": parts.bridge.report()}

@@ -32,6 +32,10 @@ class DirectPeers:
         """The number of peers without an address."""
         return len(self._unresolved)
 
+    def list_addresses(self) -> list[str]:
+        """The peers as `host[:port]`; the host is an IP address if it has been resolved."""
+        return [*self._service.router.maker.targets, *self._unresolved]
+
     async def call(self) -> None:
         """Dial the peers that were given by address as soon as the mesh starts. Names take longer."""
         splits = {peer: split_peer(peer) for peer in self._unresolved}

@@ -9,8 +9,9 @@ only ask for names there until it is exposed. Removed packet rules are restored.
 import asyncio
 import contextlib
 import logging
+import socket
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from ipaddress import AddressValueError, IPv4Interface, IPv4Network, IPv6Interface, NetmaskValueError
 from typing import Any
 
@@ -20,15 +21,20 @@ from host.bridge import pin_mac
 from host.changes import HostChanges
 from host.errors import HostError
 from host.rules import DockerBridge, Plan, Rules, is_unexposed
+from host.underlay_bridges import Underlay, find_underlay
 from ipam.inet6 import Families
 from mesh.scheduler import until_beat
+from mesh.text import legible
 from weave_py.api import listeners
 from weave_py.router import exposure6
 from weave_py.settings import Settings
 from weave_py.store.store import Store, StoreError
 
 _CHECK_INTERVAL_S = 10.0
+# The shortest time between two checks, for programs that add many addresses.
+_CHECK_PAUSE_S = 0.5
 _NAMES = "address of names"
+_RTMGRP_IPV4_IFADDR = 0x10
 
 
 class ExposeError(Exception):
@@ -51,20 +57,27 @@ def plan_of(settings: Settings) -> Plan:
     )
 
 
-def find_docker(settings: Settings) -> DockerBridge | None:
-    """Docker's bridge, once it has an address. Docker may start after this router."""
-    addresses = host_expose.on_bridge(settings.docker_bridge) if settings.docker_bridge else ()
-    return DockerBridge(settings.docker_bridge, str(addresses[0].ip), settings.port) if addresses else None
-
-
 class Exposure:
-    """The exposed addresses. Requests are handled one after another. `docker` returns Docker's bridge, if any."""
+    """The exposed addresses. Requests are handled one after another.
+
+    With `settings`, the rules follow Docker's bridge and the underlay's. `list_peers` returns the IP addresses of the
+    direct peers.
+    """
 
     def __init__(
-        self, plan: Plan, store: Store, log: logging.Logger, docker: Callable[[], DockerBridge | None] = lambda: None
+        self,
+        plan: Plan,
+        store: Store,
+        log: logging.Logger,
+        settings: Settings | None = None,
+        list_peers: Callable[[], Collection[str]] = frozenset,
     ) -> None:
         self._rules = Rules(plan)
-        self._docker = docker
+        self._settings = settings
+        self._list_peers = list_peers
+        self._peers: Collection[str] = frozenset()
+        # Set when the result of `docker_address` changes; the task that waits for it clears it.
+        self.docker_changed = asyncio.Event()
         self._store = store
         self._log = log
         # Held while addresses of the bridge change.
@@ -81,18 +94,33 @@ class Exposure:
 
     async def start(self) -> None:
         """Restore the stored addresses and write the rules. Errors are logged; rules are tried again later."""
+        self._peers = self._list_peers()
         try:
             await asyncio.to_thread(self._restore)
-        except (HostError, StoreError) as error:
+        except (HostError, StoreError, OSError) as error:
             self._log.error("%s", error)
 
     async def watch(self, interval: float = _CHECK_INTERVAL_S) -> None:
-        """Check the rules every `interval` seconds if the host changed, until cancelled."""
-        with contextlib.closing(HostChanges()) as changes:
+        """Check the rules every `interval` seconds if the host or the peers changed, until cancelled.
+
+        A change of Docker's address is followed at once, since the engine then starts its containers.
+        """
+        with contextlib.closing(HostChanges()) as changes, _watch_addresses() as address_changed:
+            wake = address_changed if self._settings and self._settings.docker_bridge else asyncio.Event()
+            if self._find_docker() != self._rules.plan.docker:
+                wake.set()
             while True:
-                await asyncio.sleep(until_beat(interval, time.time()))
-                if changes.any() or self.failure or self._tracking_began():
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(until_beat(interval, time.time())):
+                        await wake.wait()
+                wake.clear()
+                former_peers, self._peers = self._peers, self._list_peers()
+                if changes.any() or self.failure or self._tracking_began() or self._peers != former_peers:
+                    former_address = self.docker_address()
                     self.failure = await self._look(self.failure)
+                    if self.docker_address() != former_address:
+                        self.docker_changed.set()
+                    await asyncio.sleep(min(interval, _CHECK_PAUSE_S))
 
     async def _look(self, said: str) -> str:
         """Check the rules once. Returns the error, if there is one; `said`: the one before."""
@@ -121,8 +149,11 @@ class Exposure:
         return plan.vxlan_port is not None and not plan.tracking and conntrack.active()
 
     def _follow_host(self) -> None:
-        """Change the rules if Docker's bridge did, or when connections begin to be tracked."""
-        docker = self._docker()
+        """Change the rules if the underlay or Docker's bridge did, or when connections begin to be tracked."""
+        underlay = self._find_underlay()
+        if underlay != self._rules.plan.underlay:
+            self._rules.change(underlay=underlay)
+        docker = self._find_docker()
         if docker != self._rules.plan.docker:
             if docker is not None:
                 # Containers remember this MAC address, which otherwise changes with the bridge's ports.
@@ -130,6 +161,26 @@ class Exposure:
             self._rules.change(docker=docker)
         if not self._rules.plan.tracking and conntrack.active():
             self._rules.change(tracking=True)
+
+    def _find_docker(self) -> DockerBridge | None:
+        """Docker's bridge, once it has an address. Docker may start after this router."""
+        name = "" if self._settings is None else self._settings.docker_bridge
+        addresses = host_expose.on_bridge(name) if name else ()
+        return DockerBridge(name, str(addresses[0].ip)) if addresses else None
+
+    def _find_underlay(self) -> Underlay:
+        settings = self._settings
+        if settings is None:
+            return Underlay()
+        found = find_underlay(settings.bridge, settings.peer_bridges, settings.host, self._peers)
+        before = self._rules.plan.underlay
+        for bridge in found.bridges:
+            if all(bridge.name != known.name for known in before.bridges):
+                self._log.info("The mesh's ports are open to bridge %s (%s)", bridge.name, bridge.reason)
+        for peer in found.peers:
+            if peer not in before.peers:
+                self._log.info("The mesh's ports are open to peer %s on bridge %s", peer.address, peer.bridge)
+        return found
 
     def _restore(self) -> None:
         bridge = self._rules.plan.bridge
@@ -141,7 +192,8 @@ class Exposure:
         exposed = {**found, **stored}
         six = exposure6.kept(bridge, exposed)
         plan = self._rules.plan._replace(exposed=exposed, exposed6=six, dns_only=names, tracking=conntrack.active())
-        self._rules = Rules(plan)
+        # The first rules have the exceptions already, so that a restart does not interrupt the underlay.
+        self._rules = Rules(plan._replace(underlay=self._find_underlay()))
         try:
             self._rules.apply()
             self._follow_host()
@@ -221,13 +273,18 @@ class Exposure:
     def report(self) -> dict[str, Any]:
         """The exposed addresses, obstacles on this host, and dropped packets from containers to the mesh's ports."""
         exposed = (self._rules.plan.exposed or {}).items()
-        names = self._rules.plan.dns_only
+        names, underlay = self._rules.plan.dns_only, self._rules.plan.underlay
         return {
             "Addresses": [{"Address": str(address), "Masquerade": nat} for address, nat in exposed],
             "Found": list(map(str, self.found)),
             "IPv6": list(map(str, self._rules.plan.exposed6 or {})),
             "NamesAddress": "" if names is None else str(names),
             "Obstacles": self._obstacles,
+            "OpenBridges": [
+                {"Name": legible(name), "Reason": reason.value, "HasContainers": containers}
+                for name, reason, containers in underlay.bridges
+            ],
+            "BridgedPeers": [{"Bridge": legible(name), "Address": address} for name, address in underlay.peers],
             "Drops": {"to-mesh-ports": self._rules.dropped()},
         }
 
@@ -272,6 +329,26 @@ class Exposure:
     def _names(self) -> IPv4Interface | None:
         stored = self._store.flag(_NAMES)
         return None if stored is None else IPv4Interface(stored)
+
+
+@contextlib.contextmanager
+def _watch_addresses() -> Iterator[asyncio.Event]:
+    """Yield an event that is set whenever an IPv4 address of this host is added or removed."""
+    loop, changed = asyncio.get_running_loop(), asyncio.Event()
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.NETLINK_ROUTE) as sock:
+
+        def receive_notification() -> None:
+            # An overflow of the socket also means that something changed.
+            with contextlib.suppress(OSError):
+                sock.recv(1)
+            changed.set()
+
+        sock.bind((0, _RTMGRP_IPV4_IFADDR))
+        loop.add_reader(sock.fileno(), receive_notification)
+        try:
+            yield changed
+        finally:
+            loop.remove_reader(sock.fileno())
 
 
 def _parse(cidr: str) -> IPv4Interface:
