@@ -113,12 +113,11 @@ def _ask(kind: int, flags: int, body: bytes) -> list[tuple[int, bytes]]:
             while data:
                 length, answer, *_ = _HEADER.unpack_from(data)
                 message, data = data[_HEADER.size : length], data[(length + 3) & ~3 :]
-                if answer == _ERROR:
+                # The last message of a listing carries its error as well.
+                if answer in (_ERROR, _DONE):
                     code = -int(struct.unpack_from("=i", message)[0])
-                    if code:
+                    if code > 0:
                         raise OSError(code, os.strerror(code))
-                    return found
-                if answer == _DONE:
                     return found
                 found.append((answer, message))
 

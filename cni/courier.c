@@ -254,7 +254,7 @@ static int spool(const char *directory)
     if (file < 0)
         return -1;
     if (write_all(file, (const char *)&request, request_size()) == 0 && fsync(file) == 0 && rename(temporary, final) == 0)
-        return 0;
+        return fsync(dirfd(listing));
     int reason = errno;
     unlink(temporary);
     errno = reason;

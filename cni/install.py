@@ -12,6 +12,7 @@ from pathlib import Path
 
 from cni import chained, others
 from cni.places import Place, same
+from host.files import rename_durably, write_atomically
 
 COURIER = Path(__file__).with_name("courier")
 CONFIGURATION = "10-weave.conflist"
@@ -153,7 +154,7 @@ def _install_plugin(directory: Path, version: str, courier: Path) -> list[str]:
     target = directory / f"weave-plugin-{version}"
     said = []
     if not (target.is_file() and not target.is_symlink() and target.read_bytes() == program):
-        _replace(target, program, 0o755)
+        write_atomically(target, program, 0o755)
         said.append(f"installed {target}")
     for name in _NAMES:
         link = directory / name
@@ -162,7 +163,7 @@ def _install_plugin(directory: Path, version: str, courier: Path) -> list[str]:
             temporary.unlink(missing_ok=True)
             temporary.symlink_to(target.name)
             # A plain file of an old version is replaced in the same way.
-            temporary.replace(link)
+            rename_durably(temporary, link)
             said.append(f"{link} leads to {target.name}")
     return said
 
@@ -174,7 +175,7 @@ def _install_configuration(directory: Path, hairpin: bool | None, newest: str) -
         old.unlink()
         said.append(f"removed {old}")
     if path.exists():
-        there = path.read_text(errors="replace")
+        there = path.read_text(encoding="utf-8", errors="replace")
         before = _defaults().get(there)
         if before is None:
             return [*said, f"left {path} as it is: it was changed by hand"]
@@ -182,7 +183,7 @@ def _install_configuration(directory: Path, hairpin: bool | None, newest: str) -
         if there == configuration(hairpin, newest):
             return said
     directory.mkdir(parents=True, exist_ok=True)
-    _replace(path, configuration(hairpin is not False, newest).encode(), 0o644)
+    write_atomically(path, configuration(hairpin is not False, newest).encode(), 0o644)
     return [*said, f"wrote {path}"]
 
 
@@ -190,15 +191,3 @@ def _defaults() -> dict[str, bool]:
     """Configurations that a program wrote, with hairpin mode on and off; any other text was changed by people."""
     texts = {_WROTE_BEFORE % "true": True, _WROTE_BEFORE % "false": False}
     return texts | {configuration(hairpin, newest): hairpin for hairpin in (True, False) for newest in _VERSIONS}
-
-
-def _replace(path: Path, content: bytes, mode: int) -> None:
-    temporary = path.with_name(f".{path.name}.{os.getpid()}")
-    try:
-        temporary.write_bytes(content)
-        temporary.chmod(mode)
-        with temporary.open("rb") as file:
-            os.fsync(file.fileno())
-        temporary.replace(path)
-    finally:
-        temporary.unlink(missing_ok=True)

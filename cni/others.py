@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from cni.config import fields
+from host.files import rename_durably
 
 _KINDS = (".conf", ".conflist", ".json")
 _ASIDE = ".weave-aside"
@@ -31,7 +32,9 @@ def network(path: Path) -> str:
 
 def move_aside(path: Path) -> Path:
     """Rename a file so that no runtime reads it."""
-    return path.rename(path.with_name(path.name + _ASIDE))
+    aside = path.with_name(path.name + _ASIDE)
+    rename_durably(path, aside)
+    return aside
 
 
 def move_back(directory: Path) -> Iterator[str]:
@@ -42,7 +45,8 @@ def move_back(directory: Path) -> Iterator[str]:
             # Its network runs and wrote it again, perhaps with other settings.
             yield f"left {path} aside: {old.name} was written again"
         else:
-            yield f"put back {path.rename(old)}"
+            rename_durably(path, old)
+            yield f"put back {old}"
 
 
 def _is_welcome(path: Path) -> bool:
@@ -51,8 +55,8 @@ def _is_welcome(path: Path) -> bool:
 
 def _read(path: Path) -> dict[str, object]:
     try:
-        document = json.loads(path.read_text(), object_pairs_hook=fields)
-    except (OSError, ValueError):
+        document = json.loads(path.read_text(encoding="utf-8", errors="replace"), object_pairs_hook=fields)
+    except (OSError, ValueError, RecursionError):
         return {}
     return document if isinstance(document, dict) else {}
 

@@ -96,7 +96,7 @@ def _table(document: object, name: str) -> Mapping[str, Any]:
 def _read(path: Path) -> Mapping[str, Any]:
     """Read a configuration file. A missing or broken one counts as empty: its runtime cannot start with it either."""
     try:
-        text = path.read_text()
+        text = path.read_text(encoding="utf-8-sig", errors="replace")
     except (OSError, ValueError):
         return {}
     # Imported late: most hosts of a router have no such file.

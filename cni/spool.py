@@ -9,6 +9,7 @@ import os
 from pathlib import Path
 
 from cni.wire import MAX_REQUEST, Request, WireError, decode_request, encode_request, spool_name
+from host.files import make_private, open_private
 
 # The directory, beside the router's state file.
 DIRECTORY = "cni"
@@ -28,7 +29,9 @@ class Spool:
         self._directory.mkdir(mode=0o700, exist_ok=True)
         temporary = self._directory / f".{os.getpid()}-{name}"
         try:
-            temporary.write_bytes(encode_request(request))
+            # No fsync, since the runtime waits. After a power failure the pod is gone, and GC frees its address.
+            with open(temporary, "wb", opener=open_private) as file:
+                file.write(encode_request(request))
             temporary.rename(self._directory / name)
         except OSError:
             temporary.unlink(missing_ok=True)
@@ -49,6 +52,7 @@ class Spool:
 
     def read(self, name: str) -> Request:
         """Read a stored release. Raises OSError, and WireError if the file is malformed."""
+        make_private(self._directory / name)
         with (self._directory / name).open("rb") as file:
             data = file.read(MAX_REQUEST + 1)
         request = decode_request(data)

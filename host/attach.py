@@ -49,7 +49,8 @@ class Attachment(NamedTuple):
 
 def host_names(identity: str) -> tuple[str, str]:
     """The names of the pair on the host: the port, and the temporary name of the other end."""
-    short = identity if len(identity) <= _ID_SIZE else hashlib.sha256(identity.encode()).hexdigest()[:_ID_SIZE]
+    packed = identity.encode(errors="surrogateescape")
+    short = identity if len(packed) <= _ID_SIZE else hashlib.sha256(packed).hexdigest()[:_ID_SIZE]
     return f"vethwepl{short}", f"vethwepg{short}"
 
 

@@ -6,31 +6,25 @@ Source: rtnetlink(7), linux/if_link.h.
 import socket
 import struct
 
-from nft.netlink import DONE, DUMP, ERROR, each_message, opened, request
+from host.rtnetlink import Rtnetlink
+from nft.netlink import each_message
 
 _IFINFO = struct.Struct("=BxHiII")
 _ATTRIBUTE = struct.Struct("=HH")
-_NEWLINK, _DELLINK, _GETLINK, _DELQDISC, _DELTFILTER = 16, 17, 18, 37, 45
+_NEWLINK, _DELLINK, _DELQDISC, _DELTFILTER = 16, 17, 37, 45
 _IFLA_IFNAME, _IFLA_PROTINFO, _TYPE_MASK = 3, 12, 0x3FFF
 # The mask of changed flags has all bits set when an interface is created.
 _UP, _CREATED = 0x1, 0xFFFFFFFF
 _FLAGS = {"hairpin": 4, "learning": 8, "unicast_flood": 9, "mcast_flood": 27, "bcast_flood": 30, "isolated": 33}
-_ANSWER_LIMIT_S = 5.0
 # Prefixes of the names of the TAP, transmit and VXLAN devices.
 _DATA_PATH = (b"vethwe-", b"vxlan-")
 
 
 def read_port_flags() -> dict[int, dict[str, bool]]:
     """The flags of the ports of all bridges, by interface index. Raises OSError."""
-    found: dict[int, dict[str, bool]] = {}
-    with opened(socket.NETLINK_ROUTE, _ANSWER_LIMIT_S) as sock:
-        sock.send(request(_GETLINK, DUMP, 1, _IFINFO.pack(socket.AF_BRIDGE, 0, 0, 0, 0)))
-        while True:
-            for kind, _, _, payload in each_message(sock.recv(1 << 16)):
-                if kind in (DONE, ERROR):
-                    return found
-                if flags := _parse_flags(payload):
-                    found[_IFINFO.unpack_from(payload)[2]] = flags
+    with Rtnetlink() as host:
+        listed = host.list_bridge_ports()
+    return {_IFINFO.unpack_from(payload)[2]: flags for payload in listed if (flags := _parse_flags(payload))}
 
 
 class PortHistory:

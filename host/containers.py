@@ -187,7 +187,7 @@ def _ends(port: Link) -> Iterator[tuple[Link, Link, list[str], bool]]:
 def _runtime_id(pid: int, proc: str) -> str:
     """The container id in a process's control group; empty if there is none."""
     try:
-        found = _CONTAINER.search(Path(proc, str(pid), "cgroup").read_text())
+        found = _CONTAINER.search(Path(proc, str(pid), "cgroup").read_text(encoding="utf-8", errors="replace"))
     except OSError:
         return ""
     return found[1] if found else ""
@@ -209,7 +209,8 @@ def _places(proc: str) -> list[_Place]:
     for named in sorted(_NETNS_DIRECTORY.iterdir()) if _NETNS_DIRECTORY.is_dir() else []:
         number = _number(str(named))
         if number is not None and number != own:
-            found.setdefault(number, _Place(str(named), number, named.name))
+            name = os.fsencode(named.name).decode(errors="backslashreplace")
+            found.setdefault(number, _Place(str(named), number, name))
     for pid in sorted(int(name) for name in os.listdir(proc) if name.isdecimal()):
         path = f"{proc}/{pid}/ns/net"
         number = _number(path)

@@ -29,21 +29,26 @@ _UNKNOWN = "(none)"
 
 
 def full_name(target: str) -> str:
-    """A container's host name with its domain; empty if it has the host's name or no domain. Raises HostError."""
+    """A container's host name with its domain; empty if it has the host's name, no domain or no text.
+
+    Raises HostError.
+    """
     ours = os.stat(f"/proc/self/task/{threading.get_native_id()}/ns/uts").st_ino
     for pid in pids_of(target):
         # The process may have ended.
         with contextlib.suppress(OSError, HostError):
             if os.stat(f"/proc/{pid}/ns/uts").st_ino != ours:
                 name, domain = netns.inside(f"/proc/{pid}/ns/uts", _names)
-                return name if "." in name else f"{name}.{domain}" if domain != _UNKNOWN else ""
+                full = name if "." in name else f"{name}.{domain}" if domain != _UNKNOWN else ""
+                # The container may have set any bytes, even line breaks.
+                return full if full.isprintable() else ""
     return ""
 
 
 def _names() -> tuple[str, str]:
     """Host name and domain of the calling thread's UTS namespace."""
-    names = [Path("/proc/sys/kernel", what).read_text().strip() for what in ("hostname", "domainname")]
-    return names[0], names[1]
+    name, domain = (Path("/proc/sys/kernel", what).read_bytes().strip() for what in ("hostname", "domainname"))
+    return name.decode(errors="surrogateescape"), domain.decode(errors="surrogateescape")
 
 
 def rewrite(target: str, fqdn: str, addresses: Sequence[str], further: Sequence[str]) -> None:
@@ -61,7 +66,7 @@ def rewrite(target: str, fqdn: str, addresses: Sequence[str], further: Sequence[
     if not pids:
         raise HostError(f"no process of {target} is seen: its /etc/hosts cannot be found")
     try:
-        _write(f"/proc/{pids[0]}/root", text.encode())
+        _write(f"/proc/{pids[0]}/root", text.encode(errors="surrogateescape"))
     except OSError as error:
         raise HostError(f"unable to write /etc/hosts of {target}: {error.strerror}") from error
 

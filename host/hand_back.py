@@ -82,7 +82,7 @@ def checksums_in_software(interface: str) -> None:
     """Make an interface of the calling thread's namespace send complete frames. Raises OSError."""
     value = struct.pack("II", _ETHTOOL_STXCSUM, 0)
     buffer = ctypes.create_string_buffer(value, len(value))
-    request = _IFREQ.pack(interface.encode(), ctypes.addressof(buffer))
+    request = _IFREQ.pack(interface.encode(errors="surrogateescape"), ctypes.addressof(buffer))
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         fcntl.ioctl(sock, _SIOCETHTOOL, request)
 

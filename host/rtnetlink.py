@@ -3,7 +3,7 @@
 pyroute2 takes 0.5 ms of CPU time for a request, and starts an event loop for every socket. Attaching needs twenty
 requests in two namespaces while a runtime waits. A session's socket belongs to the namespace in which it was opened,
 whichever thread uses it. Numbers are in host byte order, addresses in network byte order. Errors of the kernel are
-OSError.
+OSError. Names are any bytes; those that are not UTF-8 are kept as surrogates (`mesh.text.legible` shows them).
 Source: rtnetlink(7), linux/if_link.h, linux/net_namespace.h, linux/if_bridge.h.
 """
 
@@ -152,6 +152,10 @@ class Rtnetlink:
         """All interfaces."""
         body = _IFINFO.pack(0, 0, 0, 0, 0) + _u32(_IFLA_EXT_MASK, _SKIP_STATISTICS)
         return tuple(_link(payload) for payload in self._ask(_GETLINK, DUMP, body))
+
+    def list_bridge_ports(self) -> list[bytes]:
+        """The kernel's messages about the ports of all bridges (`host.bridge_ports` reads them)."""
+        return self._ask(_GETLINK, DUMP, _IFINFO.pack(socket.AF_BRIDGE, 0, 0, 0, 0))
 
     def _get_link(self, index: int, named: bytes) -> Link | None:
         found = self._read_link(index, named)
@@ -436,12 +440,12 @@ class Rtnetlink:
 def interface_lost(datagram: bytes, name: str, mtu: int) -> bool:
     """Whether notifications say that an interface lost an address, was removed, went down, or changed its MTU."""
     # Each start of a container changes other interfaces dozens of times.
-    if name.encode() + b"\0" not in datagram:
+    if _encode_text(name) not in datagram:
         return False
     for kind, _, _, payload in each_message(datagram):
         if kind == _DELADDR:
             label = _attributes(payload[_IFADDR.size :]).get(_IFA_LABEL, b"")
-            if label.rstrip(b"\0") == name.encode():
+            if _decode_text(label) == name:
                 return True
         elif kind in (_NEWLINK, _DELLINK) and payload[0] == 0:
             link = _link(payload)
@@ -458,11 +462,11 @@ def _address(payload: bytes) -> bytes:
 def _link(payload: bytes) -> Link:
     have = _attributes(payload[_IFINFO.size :])
     info = _attributes(have.get(_IFLA_LINKINFO, b""))
-    kind = info.get(_INFO_KIND, b"").rstrip(b"\0").decode()
+    kind = _decode_text(info.get(_INFO_KIND, b""))
     _, _, index, flags, _ = _IFINFO.unpack_from(payload)
     return Link(
         index=int(index),
-        name=have[_IFLA_IFNAME].rstrip(b"\0").decode(),
+        name=_decode_text(have[_IFLA_IFNAME]),
         kind=kind,
         mac=have.get(_IFLA_ADDRESS, b"").hex(":"),
         mtu=_number(have[_IFLA_MTU]),
@@ -489,7 +493,15 @@ def _u32(kind: int, value: int) -> bytes:
 
 
 def _text(kind: int, text: str) -> bytes:
-    return _attribute(kind, text.encode() + b"\0")
+    return _attribute(kind, _encode_text(text))
+
+
+def _encode_text(text: str) -> bytes:
+    return text.encode(errors="surrogateescape") + b"\0"
+
+
+def _decode_text(payload: bytes) -> str:
+    return payload.rstrip(b"\0").decode(errors="surrogateescape")
 
 
 def _packed(mac: str) -> bytes:

@@ -36,13 +36,19 @@ def request(kind: int, flags: int, sequence: int, payload: bytes) -> bytes:
 
 
 def each_message(datagram: bytes) -> Iterator[tuple[int, int, int, bytes]]:
-    """(kind, flags, sequence, payload) of each message of a datagram."""
+    """(kind, flags, sequence, payload) of each message of a datagram.
+
+    The last message of a listing carries the listing's error; if there is one, its kind is given as ERROR.
+    """
     position = 0
     while position + HEADER.size <= len(datagram):
         size, kind, flags, sequence, _port = HEADER.unpack_from(datagram, position)
         if size < HEADER.size:
             return
-        yield kind, flags, sequence, datagram[position + HEADER.size : position + size]
+        payload = datagram[position + HEADER.size : position + size]
+        if kind == DONE and len(payload) >= ERRNO.size and ERRNO.unpack_from(payload)[0] < 0:
+            kind = ERROR
+        yield kind, flags, sequence, payload
         position += size + (-size % 4)
 
 

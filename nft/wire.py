@@ -94,7 +94,7 @@ def nested(kind: int, *attributes: bytes) -> bytes:
 
 def string(kind: int, text: str) -> bytes:
     """An attribute with zero-terminated text."""
-    return attribute(kind, text.encode() + b"\0")
+    return attribute(kind, text.encode(errors="surrogateescape") + b"\0")
 
 
 def u32(kind: int, value: int) -> bytes:
@@ -115,7 +115,7 @@ def attributes(payload: bytes) -> Iterator[tuple[int, bytes]]:
 
 def text(payload: bytes) -> str:
     """The text of a zero-terminated attribute."""
-    return payload.partition(b"\0")[0].decode(errors="replace")
+    return payload.partition(b"\0")[0].decode(errors="surrogateescape")
 
 
 # --- the kernel ---

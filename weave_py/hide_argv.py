@@ -14,7 +14,7 @@ def hide_argument(secret: str) -> bool:
     """
     hidden = os.fsencode(secret)
     try:
-        start = int(Path("/proc/self/stat").read_text().rpartition(")")[2].split()[_ARG_START])
+        start = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[_ARG_START])
         words = Path("/proc/self/cmdline").read_bytes().split(b"\0")
         with open("/proc/self/mem", "r+b", buffering=0) as memory:
             for word in words:

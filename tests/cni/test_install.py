@@ -258,3 +258,13 @@ def test_what_the_doctor_says_of_it(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         assert next(configurations(host)).remedy.endswith("-c weave-init WEAVE_CNI_REPLACE=1"), "as in a pod"
     install_all(places(tmp_path), "1.2", None, replace=True)
     assert list(configurations(host)) == []
+
+
+@pytest.mark.parametrize("comment", ["# Zoë\n".encode(), b"# Zo\xeb\n", b"\xef\xbb\xbf"])
+def test_configuration_of_containerd_is_read_in_an_ascii_locale(tmp_path: Path, comment: bytes) -> None:
+    (tmp_path / "etc/containerd").mkdir(parents=True)
+    (tmp_path / "etc/containerd/config.toml").write_bytes(comment + b'[plugins.cri.cni]\nbin_dir = "/usr/lib/cni"\n')
+    script = "import sys, pathlib, cni.places; print(cni.places.places(pathlib.Path(sys.argv[1]))[-1].plugins)"
+    ascii_locale = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
+    printed = subprocess.check_output([sys.executable, "-c", script, tmp_path], env=ascii_locale, timeout=60)
+    assert printed.decode() == f"{tmp_path}/usr/lib/cni\n"

@@ -264,3 +264,13 @@ def test_a_lost_announcement_of_a_move_is_repeated() -> None:
             change(other, "add", address)
         wait_until("both have moved", lambda: all(mac_of(other) in cached(one, address) for address in moving), 30)
         assert run(*inside(one, "nft", "list ruleset")).count("counter packets 1 ") == 2
+
+
+def test_interface_name_that_is_not_utf8_does_not_freeze_bindings() -> None:
+    with cluster(fastdp=True) as made:
+        _, two, _ = three(made)
+        name = "e\udcff"
+        run("ip", "-n", two, "link", "set", "ethwe", "down", "name", name)
+        await_bindings(made, 4)
+        run("ip", "-n", two, "link", "set", name, "up")
+        await_bindings(made, 5)

@@ -1,6 +1,8 @@
 """The list of containers on the bridge, and their names, in real namespaces."""
 
+import json
 import subprocess
+import sys
 from collections.abc import Iterator
 from ipaddress import ip_interface
 from pathlib import Path
@@ -9,8 +11,9 @@ import pytest
 
 from host.attach import attach
 from host.bridge import ensure_bridge
-from host.containers import EXPOSED, ident_of, scan
+from host.containers import EXPOSED, _runtime_id, ident_of, scan
 from host.errors import HostError
+from host.etc_hosts import full_name
 from host.expose import add_address
 from tests.namespaces import namespace, run, within
 
@@ -101,3 +104,32 @@ def test_names_that_a_runtime_made_up_are_none(host: str) -> None:
 def test_a_container_that_is_none() -> None:
     with pytest.raises(HostError, match="no container, namespace or process"):
         ident_of("nobody")
+
+
+def test_interface_name_that_is_not_utf8_is_listed(host: str) -> None:
+    with namespace() as container:
+        within(host, lambda: attach(container, [ONE]))
+        run("ip", "-n", container, "link", "set", "ethwe", "down", "name", "e\udcff\x1b")
+        assert within(host, lambda: scan("weave"))[1].interface == "e\udcff\x1b"
+        done = weave_ps(host)
+        assert json.loads(done.stdout)[1]["Interface"] == "e\\xff\\x1b", done
+
+
+def weave_ps(host: str) -> "subprocess.CompletedProcess[bytes]":
+    command = ["nsenter", f"--net=/run/netns/{host}", sys.executable, "-m", "weave_py.cli.main", "ps", "--json"]
+    return subprocess.run(command, capture_output=True, timeout=60, check=True)
+
+
+def test_control_group_that_is_not_utf8_keeps_the_container_id(tmp_path: Path) -> None:
+    (tmp_path / "7").mkdir()
+    (tmp_path / "7/cgroup").write_bytes(b"0::/docker/" + b"a" * 64 + b"/\xff\n")
+    assert _runtime_id(7, str(tmp_path)) == "a" * 64
+
+
+@pytest.mark.parametrize(("name", "expected"), [(b"a.b", "a.b"), (b"a\xff.b", ""), (b"a\n1.2.3.4 b", "")])
+def test_host_name_that_is_no_text_counts_as_absent(name: bytes, expected: str) -> None:
+    script = f"import socket, sys; socket.sethostname({name!r}); print(flush=True); sys.stdin.read()"
+    command = ["unshare", "--net", "--uts", sys.executable, "-c", script]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None and process.stdout.readline()
+        assert full_name(str(process.pid)) == expected

@@ -264,6 +264,7 @@ def ps(arguments: list[str]) -> int:
     as_json = take_flag(words, "--json")
     refuse_options(words)
     from host.containers import scan
+    from mesh.text import legible
 
     found = on_host(lambda: scan(BRIDGE))
     chosen = found if not words else [one for word in words for one in _named(found, word)]
@@ -278,9 +279,9 @@ def ps(arguments: list[str]) -> int:
     document = [
         {
             "Container": one.ident,
-            "Namespace": one.namespace,
-            "Interface": one.interface,
-            "Port": one.port,
+            "Namespace": legible(one.namespace),
+            "Interface": legible(one.interface),
+            "Port": legible(one.port),
             "MAC": one.mac,
             "Addresses": list(one.cidrs),
         }

@@ -5,6 +5,7 @@ Names, texts and exit codes are those of Weave Net 2.8, which scripts know.
 
 import gc
 import importlib
+import io
 import os
 import sys
 from collections.abc import Callable
@@ -80,6 +81,9 @@ def _asks_for_help(command: Command, words: list[str]) -> bool:
 
 def main() -> None:
     """The command line."""
+    # Names from the kernel are any bytes, and the locale may lack characters of other names.
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(errors="backslashreplace")
     try:
         code = run(sys.argv[1:])
         sys.stdout.flush()

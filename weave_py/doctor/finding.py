@@ -4,6 +4,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+from mesh.text import legible
+
+# Findings quote names of interfaces, processes and files, which are any bytes. A remedy may list hundreds of routes.
+_MAX_CHARACTERS = 1 << 16
+
 
 class Severity(StrEnum):
     """Error: something does not work. Warning: it will fail when needed, or costs more than necessary."""
@@ -30,9 +35,9 @@ class Finding:
 
 def error(what: str, remedy: str, *, key: str = "", fix: Callable[[], str] | None = None) -> Finding:
     """A finding: something does not work."""
-    return Finding(Severity.ERROR, what, remedy, key, fix)
+    return Finding(Severity.ERROR, legible(what, _MAX_CHARACTERS), legible(remedy, _MAX_CHARACTERS), key, fix)
 
 
 def warning(what: str, remedy: str, *, key: str = "", fix: Callable[[], str] | None = None) -> Finding:
     """A finding: something will fail when needed, or costs more than necessary."""
-    return Finding(Severity.WARNING, what, remedy, key, fix)
+    return Finding(Severity.WARNING, legible(what, _MAX_CHARACTERS), legible(remedy, _MAX_CHARACTERS), key, fix)

@@ -69,7 +69,9 @@ def _probe() -> dict[str, str]:
     """The missing features with their reasons, tried by a program in a network namespace of its own."""
     command = ["unshare", "--net", sys.executable, "-P", "-m", "weave_py.doctor.probe"]
     try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=_PROBE_LIMIT_S, check=True)
+        done = subprocess.run(
+            command, capture_output=True, encoding="utf-8", errors="replace", timeout=_PROBE_LIMIT_S, check=True
+        )
         found: dict[str, str] = json.loads(done.stdout)
     except (OSError, subprocess.SubprocessError, ValueError):
         # Probably a container without the rights to try anything; the router's log names what it lacks.

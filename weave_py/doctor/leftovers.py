@@ -105,7 +105,7 @@ def _runs(program: str) -> bool:
     for path in Path("/proc").glob("[0-9]*/comm"):
         with contextlib.suppress(OSError):
             # The kernel keeps the first fifteen characters.
-            if path.read_text().strip() == program[:15]:
+            if path.read_bytes().strip() == program.encode()[:15]:
                 return True
     return False
 

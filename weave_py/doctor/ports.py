@@ -5,6 +5,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
+from mesh.text import legible
 from weave_py.doctor.check import Host
 from weave_py.doctor.finding import Finding, error
 
@@ -48,7 +49,8 @@ def _holder(inode: int) -> str:
             try:
                 if os.readlink(path) == f"socket:[{inode}]":
                     pid = path.split("/")[2]
-                    return f"{Path('/proc', pid, 'comm').read_text().strip()} (pid {pid})"
+                    name = Path("/proc", pid, "comm").read_bytes().strip().decode(errors="surrogateescape")
+                    return f"{legible(name)} (pid {pid})"
             except OSError:
                 continue
         return "a process of another namespace"

@@ -70,7 +70,9 @@ def load_modules(log: logging.Logger) -> None:
         return
     for module in _MODULES:
         try:
-            done = subprocess.run((program, module), capture_output=True, text=True, timeout=_LOAD_LIMIT_S, check=False)
+            done = subprocess.run(
+                (program, module), capture_output=True, encoding="utf-8", errors="replace", timeout=_LOAD_LIMIT_S
+            )
             problem = done.stderr.strip()
         except (OSError, subprocess.SubprocessError) as error:
             done, problem = None, str(error)
