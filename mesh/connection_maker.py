@@ -163,6 +163,11 @@ class ConnectionMaker:
         self._next_search = 0.0
         self.changed()
 
+    @property
+    def direct_addresses(self) -> set[str]:
+        """The resolved addresses of the direct peers, as `ip:port`."""
+        return {address for peer in self._direct.values() for address in peer.addresses}
+
     def forget(self, typed: Iterable[str]) -> None:
         """Stop dialling these peers; existing connections stay."""
         for name in typed:
@@ -362,7 +367,7 @@ class ConnectionMaker:
             return self._wanted
         self._news = False
         self._next_search = now + len(self._topology) * self._timing.maker_search_per_peer
-        self._wanted = {address for peer in self._direct.values() for address in peer.addresses}
+        self._wanted = self.direct_addresses
         self._explicit = {address for peer in self._direct.values() if peer.explicit_port for address in peer.addresses}
         self._moved = {address: until for address, until in self._moved.items() if until > now}
         self._predecessors = {at: last for at, last in self._predecessors.items() if last.remembered_until > now}

@@ -25,7 +25,7 @@ class Guard(StrEnum):
     MESSAGES_REFUSED = "messages-refused"
     # Connections that ended because the peer did not read what it was sent.
     SLOW_PEERS = "slow-peers"
-    # Malformed changes of the password, and changes that could not be stored.
+    # Password changes that were malformed, could not be stored, or came over an unencrypted connection.
     CHANGES_REFUSED = "changes-refused"
 
 

@@ -259,6 +259,9 @@ class Router:
         """
         self.passwords = passwords
         for connection in list(self._connections.values()):
+            if connection.session_key is None:
+                # Accepted by `--password-optional`.
+                continue
             if connection.password not in passwords:
                 if connection.name in holders:
                     connection.password = passwords[0]
