@@ -2,10 +2,12 @@
 
 An answer is kept in wire form with its question as key, so most queries cost one look-up. It is dropped when its name
 or address changes. Only answers about existing names are kept, so there are no more of them than names. Other questions
-raise `NotOurs`. Source: RFC 1035; RFC 8482 (ANY); docs/protocol/dns.md.
+raise `NotOurs`. Source: RFC 1035; RFC 8020 (empty non-terminals); RFC 8482 (ANY);
+docs/protocol/dns.md.
 """
 
 import struct
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import product
@@ -17,7 +19,6 @@ from dns.message import (
     AAAA,
     ANY,
     AUTHENTIC,
-    BADVERS,
     CHECKING_DISABLED,
     DS,
     HEADER,
@@ -29,6 +30,7 @@ from dns.message import (
     NXDOMAIN,
     PTR,
     RECURSION_DESIRED,
+    REFUSED,
     SERVFAIL,
     SOA,
     TXT,
@@ -49,12 +51,16 @@ _REVERSE4, _REVERSE6 = b"\x07in-addr\x04arpa\0", b"\x03ip6\x04arpa\0"
 _OPT_SIZE = 11
 _ONE_QUESTION = b"\0\1\0\0\0\0\0\0"
 _IN = IN.to_bytes(2, "big")
+_OUR_CLASSES = (_IN, ANY.to_bytes(2, "big"))
 
 
 class NotOurs(NamedTuple):
     """The name is not in our domain. `rcode`: the answer if there is no upstream server."""
 
     rcode: int
+
+
+_NOT_OURS = NotOurs(SERVFAIL)
 
 
 @dataclass(slots=True)
@@ -84,8 +90,10 @@ class Answers:
         self._ready: dict[bytes, _Ready] = {}
         self._heads: dict[tuple[int, int, int], dict[bytes, bytes]] = {}
         self._ns = b"\x02ns" + wire
-        # Lower-cased wire names that have an address, and the domain itself.
-        self._names = {self.wire}
+        # Lower-cased wire names below the domain that have an address.
+        self._names: set[bytes] = set()
+        # The domain, and the names between it and those, which exist even without an address; with their references.
+        self._ancestors = Counter((self.wire,))
         # Serial, refresh, retry, expire, and the time to remember a missing name, which is that of an answer.
         self._soa = self._ns + b"\x0ahostmaster" + wire + struct.pack(">IIIII", 1, 3600, 600, 86400, ttl)
         # Our OPT records by the client's, without its size field.
@@ -102,13 +110,11 @@ class Answers:
 
     def changed(self, name: str, address: int, size: int) -> None:
         """Drop the answers for a lower-cased name and for an address of `size` bytes."""
-        wire = wire_name(name)
-        if wire is not None:
+        # A peer may send a name without the final dot, which no query matches.
+        wire = wire_name(name) if name.endswith(".") else None
+        if wire is not None and wire != self.wire and self._is_in_domain(wire):
             assert self._v4 is not None and self._v6 is not None
-            if self._v4.has(name) or self._v6.has(name):
-                self._names.add(wire)
-            else:
-                self._names -= {wire} - {self.wire}
+            self._set_existence(wire, self._v4.has(name) or self._v6.has(name))
         if wire is not None and (self._single or self._ready):
             names = [wire]
             if wire.endswith(self.wire) and wire[0] + 1 + len(self.wire) == len(wire):
@@ -118,6 +124,15 @@ class Answers:
                     self._drop(each + rtype.to_bytes(2, "big") + _IN)
         if self._single:
             self._drop(reverse_name(address, size) + PTR.to_bytes(2, "big") + _IN)
+
+    def _set_existence(self, name: bytes, exists: bool) -> None:
+        if exists == (name in self._names):
+            return
+        (self._names.add if exists else self._names.remove)(name)
+        while (name := name[name[0] + 1 :]) != self.wire:
+            self._ancestors[name] += 1 if exists else -1
+            if not self._ancestors[name]:
+                del self._ancestors[name]
 
     def _drop(self, asked: bytes) -> None:
         self._single.pop(asked, None)
@@ -159,28 +174,31 @@ class Answers:
         if head is None or not asked.endswith(self._missing_ends) or len(asked) > self._missing_most:
             return None
         name = asked[:-4]
-        if name in self._names or not name.isascii() or not self._at_label(name):
+        if name in self._names or name in self._ancestors or not name.isascii() or not self._at_label(name):
             return None
         owner = (0xC000 + HEADER.size + len(name) - len(self.wire)).to_bytes(2, "big")
         return b"".join((datagram[:2], head, datagram[12:], owner, self._missing_tail))
 
     def answer(self, query: Query, tcp: bool) -> bytes | NotOurs:
-        """Answer a query. Raises NotOurs for names outside the domain."""
-        if query.edns is not None and query.edns.version:
-            return build_reply(query, tcp, rcode=BADVERS)
-        if not query.questions:
-            return build_reply(query, tcp, rcode=SERVFAIL)
-        name = query.name
-        if query.rtype != DS:
-            if name.endswith(self.wire) and self._at_label(name):
-                return self._local(query, name, tcp)
-            for zone, size, digits in ((_REVERSE4, 4, 4), (_REVERSE6, 16, 32)):
-                if name.endswith(zone):
-                    return self._reverse(query, _reverse_address(name[: -len(zone)], size, digits), size, tcp)
+        """Answer a query, or return NotOurs if it is valid and to be forwarded."""
+        if rcode := query.find_error():
+            return build_reply(query, tcp, rcode=rcode)
+        name, internet = query.name, query.question.endswith(_OUR_CLASSES)
+        # The domain's DS record belongs to its parent zone (RFC 4035 §3.1.4.1).
+        if self._is_in_domain(name) and (query.rtype != DS or name != self.wire):
+            return self._local(query, name, tcp) if internet else build_reply(query, tcp, rcode=REFUSED)
+        if not internet:
+            return _NOT_OURS
+        if name.endswith((_REVERSE4, _REVERSE6)) and query.rtype != DS:
+            zone, size, digits = (_REVERSE4, 4, 4) if name.endswith(_REVERSE4) else (_REVERSE6, 16, 32)
+            return self._reverse(query, _reverse_address(name[: -len(zone)], size, digits), size, tcp)
         if name[0] + 2 >= len(name):
             # A name of one label may be short for a name in our domain.
             return self._local(query, name[:-1] + self.wire if name[0] else b"", tcp, short=True)
-        return NotOurs(SERVFAIL)
+        return _NOT_OURS
+
+    def _is_in_domain(self, name: bytes) -> bool:
+        return name.endswith(self.wire) and self._at_label(name)
 
     def _at_label(self, name: bytes) -> bool:
         """Whether the domain begins at a label of the name, and no earlier label ends the name."""
@@ -193,8 +211,6 @@ class Answers:
         return position == domain
 
     def _local(self, query: Query, name: bytes, tcp: bool, *, short: bool = False) -> bytes | NotOurs:
-        if query.questions != 1:
-            return build_reply(query, tcp, rcode=NXDOMAIN)
         assert self._v4 is not None and self._v6 is not None
         text = text_name(name) if name else None
         lower = text.lower() if text is not None else ""
@@ -205,7 +221,8 @@ class Answers:
                 return NotOurs(NXDOMAIN)
             if query.rtype == TXT:
                 self._probed(name)
-            return build_reply(query, tcp, rcode=NXDOMAIN, authority=[self._soa_record(query.name)])
+            rcode = NOERROR if name in self._ancestors else NXDOMAIN
+            return build_reply(query, tcp, rcode=rcode, authoritative=True, authority=[self._soa_record(query.name)])
         answers: list[bytes] = []
         # ANY is answered with a single type of record (RFC 8482 §4.1).
         if query.rtype == A or (query.rtype == ANY and v4):
@@ -220,17 +237,17 @@ class Answers:
         return self._give(query, answers, tcp, keep, [] if answers else [self._soa_record(query.name)])
 
     def _reverse(self, query: Query, address: int | None, size: int, tcp: bool) -> bytes | NotOurs:
-        if query.questions != 1:
-            return build_reply(query, tcp, rcode=NXDOMAIN)
         if query.rtype not in (PTR, ANY) or address is None:
             return NotOurs(NXDOMAIN if size == 4 else SERVFAIL)
         table = self._v4 if size == 4 else self._v6
         assert table is not None
-        hostname = table.hostname(address)
-        target = wire_name(hostname) if hostname is not None else None
+        # Registration accepts names that have no wire form, such as those with a label of 64 bytes.
+        target = next(filter(None, (wire_name(name) for name in table.hostnames(address) if name != ".")), None)
         if target is None:
             return NotOurs(SERVFAIL)
-        return self._give(query, [record(_ASKED, PTR, self._ttl, target)], tcp, True, [])
+        # `changed` drops only this form of the question, not ANY or numbers with leading zeros.
+        keep = query.rtype == PTR and query.name == reverse_name(address, size)
+        return self._give(query, [record(_ASKED, PTR, self._ttl, target)], tcp, keep, [])
 
     def _give(self, query: Query, answers: list[bytes], tcp: bool, keep: bool, authority: list[bytes]) -> bytes:
         """An answer about an existing name; kept if it has the usual form."""
@@ -254,7 +271,7 @@ class Answers:
             counts = b"\0\1" + answers.to_bytes(2, "big") + authority.to_bytes(2, "big") + b"\0\0"
             for bits in product((0, RECURSION_DESIRED), (0, AUTHENTIC), (0, CHECKING_DISABLED)):
                 flags = sum(bits)
-                answer = reply_flags(flags, rcode, rcode == NOERROR).to_bytes(2, "big") + counts
+                answer = reply_flags(flags, rcode, True).to_bytes(2, "big") + counts
                 heads[flags.to_bytes(2, "big") + _ONE_QUESTION] = answer
         return heads
 

@@ -12,6 +12,7 @@ from typing import NamedTuple
 # Questions of one client in a second that kept answers serve; others cost ten times as much.
 QUESTIONS_PER_S = 10_000
 COST_KEPT, COST_OTHER = 1, 10
+_REPLY_BYTES_PER_COST = 128
 _UNLIMITED = 1 << 60
 # A container's network may be newer than our list, so strangers cause another look, but not more often than this.
 _LOOK_AGAIN_S, _LOOK_S = 1.0, 30.0
@@ -87,6 +88,11 @@ class Clients:
             return False
         self._left[client] = left - cost * number
         return True
+
+    def charge_reply(self, client: bytes, size: int) -> None:
+        """Deduct the cost of parsing a large upstream reply of `size` bytes from the client's rate."""
+        if client in self._left:
+            self._left[client] -= size // _REPLY_BYTES_PER_COST
 
     def _allowance(self, client: bytes, now: float) -> int:
         if self._looked_at is None or now - self._looked_at >= _LOOK_S:

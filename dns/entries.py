@@ -13,6 +13,8 @@ from mesh.names import PeerName
 
 TOMBSTONE_LIFE_S = 1800
 MAX_SKEW_S = 900
+_MAX_TEXT = 255
+VALID_TEXT = f"a name or container has at most {_MAX_TEXT} printable characters in UTF-8"
 
 
 class Identity(NamedTuple):
@@ -81,6 +83,11 @@ def merged(entries: Iterable[Entry]) -> list[Entry]:
 def qualified(name: str) -> str:
     """The name with a final dot."""
     return name if name.endswith(".") else name + "."
+
+
+def is_valid_text(text: str) -> bool:
+    """Whether peers accept a hostname or container. Bytes that are not UTF-8 are surrogates, so not printable."""
+    return len(text) <= _MAX_TEXT and text.isprintable()
 
 
 def is_below(name: str, domain: str) -> bool:

@@ -33,6 +33,10 @@ class Client(Protocol):
     def tcp(self) -> bool:
         """Whether the client uses TCP, so that answers may be long."""
 
+    @property
+    def address(self) -> bytes:
+        """The packed address by which its rate and its share of resources are counted."""
+
     def send(self, reply: bytes) -> None:
         """Send the answer; no error if the client is gone."""
 

@@ -1,20 +1,17 @@
-"""Reads and builds DNS messages: usual queries directly, all others with dnslib.
+"""Parses DNS queries and builds replies.
 
-Stub resolvers send one question and at most an OPT record. Other queries are reduced to their first question. Names are
-compared in lower-cased wire form, where lengths are below 64 and so are no letters. Source: RFC 1035 §4, RFC 6891.
+Compression pointers are skipped and never followed, so the cost of a message is linear in its size. Names are compared
+in lower-cased wire form, where lengths are below 64 and so are no letters. Source: RFC 1035 §4, RFC 6891, RFC 9619.
 """
 
 import struct
 from collections.abc import Sequence
 from typing import NamedTuple
 
-import dnslib
-from dnslib.label import DNSLabelError
-
 HEADER = struct.Struct(">HHHHHH")
 NOERROR, FORMERR, SERVFAIL, NXDOMAIN, NOTIMP, REFUSED = range(6)
 BADVERS = 16
-A, NS, SOA, PTR, TXT, AAAA, OPT, DS, ANY = 1, 2, 6, 12, 16, 28, 41, 43, 255
+A, NS, SOA, PTR, TXT, AAAA, OPT, DS, IXFR, AXFR, ANY = 1, 2, 6, 12, 16, 28, 41, 43, 251, 252, 255
 IN = 1
 # Flags in the second and third byte of the header.
 RESPONSE, AUTHORITATIVE, TRUNCATED, RECURSION_DESIRED, RECURSION_AVAILABLE = 0x8000, 0x0400, 0x0200, 0x0100, 0x0080
@@ -22,13 +19,12 @@ AUTHENTIC, CHECKING_DISABLED, OPCODE, RCODE = 0x0020, 0x0010, 0x7800, 0x000F
 MIN_SIZE = 512
 OUR_SIZE = 1232
 MAX_NAME_BYTES = 255
+# Over TCP, too. A query with the longest name, a cookie and padding has less than half of this.
+MAX_QUERY_BYTES = 1232
 _OPT_FIXED = struct.Struct(">BHHBBHH")
 _DNSSEC_OK = 0x8000
-_MARKER = struct.Struct(">HHIH")
-
-
-# The errors that dnslib raises for malformed messages.
-UNREADABLE = (dnslib.DNSError, dnslib.BufferError, DNSLabelError, ValueError, IndexError, struct.error)
+# Type, class, time to live and length of a resource record.
+RECORD = struct.Struct(">HHIH")
 
 
 class MessageError(Exception):
@@ -36,26 +32,37 @@ class MessageError(Exception):
 
 
 class Edns(NamedTuple):
-    """The OPT record of a query: largest UDP answer (bytes), version, DO bit."""
+    """The OPT record of a query: largest UDP answer (bytes), version, DO bit, and whether it is well-formed."""
 
     size: int
     version: int
     dnssec_ok: bool
+    valid: bool = True
 
 
 class Query(NamedTuple):
-    """A query, reduced to its first question.
+    """A query with one question. `question`: name, type and class as asked; `name`: lower-cased wire form.
 
-    `question`: name, type and class as asked, empty if there is none; `name`: lower-cased wire form.
+    With any other number of questions, both are empty.
     """
 
     ident: bytes
     flags: int
-    questions: int
     question: bytes
     name: bytes
     rtype: int
     edns: Edns | None
+
+    def find_error(self) -> int:
+        """The response code if the query cannot be served whatever its name, else NOERROR."""
+        edns = self.edns
+        if edns is not None and (edns.version or not edns.valid):
+            return BADVERS if edns.version else FORMERR
+        if self.flags & OPCODE:
+            return NOTIMP
+        if not self.question or self.rtype == OPT:
+            return FORMERR
+        return REFUSED if self.rtype in (IXFR, AXFR) else NOERROR
 
     def limit(self, tcp: bool) -> int:
         """Largest answer in bytes."""
@@ -67,21 +74,30 @@ class Query(NamedTuple):
 
 
 def parse_query(datagram: bytes) -> Query | None:
-    """Parse a query; None if it is an answer or too short to be answered. Raises MessageError if FORMERR is due."""
+    """Parse a query; None if it is an answer or too short to be answered. Raises MessageError if it is malformed."""
     if len(datagram) < HEADER.size or datagram[2] & 0x80:
         return None
+    if len(datagram) > MAX_QUERY_BYTES:
+        raise MessageError(f"query of more than {MAX_QUERY_BYTES} bytes")
     _, flags, questions, answers, authority, additional = HEADER.unpack_from(datagram)
-    if questions == 1 and not answers and not authority and additional <= 1:
-        end = name_end(datagram, HEADER.size)
-        if end + 4 <= len(datagram):
-            edns = None
-            if additional:
-                edns = _opt(datagram, end + 4)
-            if edns is not None or not additional:
-                name = datagram[HEADER.size : end].lower()
-                rtype = int.from_bytes(datagram[end : end + 2], "big")
-                return Query(datagram[:2], flags, 1, datagram[HEADER.size : end + 4], name, rtype, edns)
-    return _odd_query(datagram, flags)
+    question = name = b""
+    rtype, position = 0, HEADER.size
+    try:
+        if questions == 1:
+            position = name_end(datagram, position) + 4
+            question = datagram[HEADER.size : position]
+            name, rtype = question[:-4].lower(), question[-4] << 8 | question[-3]
+        else:
+            for _ in range(questions):
+                position = skip_name(datagram, position) + 4
+        edns = None
+        if answers or authority or additional:
+            position, edns = _find_opt(datagram, position, answers + authority, additional)
+    except (IndexError, struct.error):
+        raise MessageError("record goes beyond the query") from None
+    if position > len(datagram):
+        raise MessageError("record goes beyond the query")
+    return Query(datagram[:2], flags, question, name, rtype, edns)
 
 
 def name_end(message: bytes, start: int) -> int:
@@ -99,30 +115,38 @@ def name_end(message: bytes, start: int) -> int:
     return position + 1
 
 
-def _opt(message: bytes, start: int) -> Edns | None:
-    """Parse an OPT record that ends a message."""
-    if len(message) < start + _OPT_FIXED.size:
-        return None
-    root, rtype, size, _, version, flags, length = _OPT_FIXED.unpack_from(message, start)
-    if root or rtype != OPT or start + _OPT_FIXED.size + length != len(message):
-        return None
-    return Edns(size, version, bool(flags & _DNSSEC_OK))
+def skip_name(message: bytes, position: int) -> int:
+    """The position behind a name, which may end in a pointer. Raises IndexError and MessageError."""
+    while length := message[position]:
+        if length >= 0xC0:
+            return position + 2
+        if length > 63:
+            raise MessageError("extended label")
+        position += length + 1
+    return position + 1
 
 
-def _odd_query(datagram: bytes, flags: int) -> Query:
-    """Parse a query of unusual form with dnslib."""
-    try:
-        parsed = dnslib.DNSRecord.parse(datagram)
-        opt = next((rr for rr in parsed.ar if rr.rtype == OPT), None)
-        edns = Edns(opt.rclass, opt.ttl >> 16 & 255, bool(opt.ttl & _DNSSEC_OK)) if opt is not None else None
-        if not parsed.questions:
-            return Query(datagram[:2], flags, 0, b"", b"", 0, edns)
-        first = parsed.questions[0]
-        name = encode_labels(first.qname.label)
-    except UNREADABLE as error:
-        raise MessageError(str(error)) from error
-    question = name + first.qtype.to_bytes(2, "big") + first.qclass.to_bytes(2, "big")
-    return Query(datagram[:2], flags, len(parsed.questions), question, name.lower(), first.qtype, edns)
+def _find_opt(message: bytes, position: int, before: int, additional: int) -> tuple[int, Edns | None]:
+    """Skip the records of a query; returns their end and its OPT record. `before`: the records of other sections."""
+    edns = None
+    for number in range(before + additional):
+        owned_by_root = not message[position]
+        position = skip_name(message, position)
+        rtype, size, ttl, length = RECORD.unpack_from(message, position)
+        position += RECORD.size + length
+        if rtype == OPT:
+            valid = edns is None and owned_by_root and number >= before
+            valid = valid and _are_options(message[position - length : position])
+            edns = Edns(size, ttl >> 16 & 255, bool(ttl & _DNSSEC_OK), valid)
+    return position, edns
+
+
+def _are_options(options: bytes) -> bool:
+    """Whether EDNS options fill their record exactly. None is implemented, so all are ignored (RFC 6891 §6.1.2)."""
+    position = 0
+    while position + 4 <= len(options):
+        position += 4 + (options[position + 2] << 8 | options[position + 3])
+    return position == len(options)
 
 
 def encode_labels(labels: Sequence[bytes]) -> bytes:
@@ -160,12 +184,12 @@ def text_name(wire: bytes) -> str | None:
 
 def record(owner: bytes, rtype: int, ttl: int, value: bytes) -> bytes:
     """One resource record of class IN."""
-    return owner + _MARKER.pack(rtype, IN, ttl, len(value)) + value
+    return owner + RECORD.pack(rtype, IN, ttl, len(value)) + value
 
 
 def reply_flags(flags: int, rcode: int, authoritative: bool) -> int:
     """The flags of an answer to a query with `flags`."""
-    # Queries echo two flags. Other operations are answered like queries, as Weave Net does.
+    # RD and CD have a meaning only in queries, not in other operations.
     kept = flags & OPCODE or flags & (RECURSION_DESIRED | CHECKING_DISABLED)
     return RESPONSE | kept | RECURSION_AVAILABLE | (AUTHORITATIVE if authoritative else 0) | rcode & RCODE
 
@@ -203,7 +227,8 @@ def build_reply(
     return b"".join((header, query.question, *fitting, *authority, opt))
 
 
-def error_reply(datagram: bytes, rcode: int) -> bytes:
-    """The answer to a message of which only the header is usable."""
+def error_reply(datagram: bytes) -> bytes:
+    """The answer to a message of which only the header is usable. Other operations may have other formats."""
     flags = int.from_bytes(datagram[2:4], "big")
+    rcode = NOTIMP if flags & OPCODE else FORMERR
     return datagram[:2] + reply_flags(flags, rcode, False).to_bytes(2, "big") + bytes(8)

@@ -1,7 +1,7 @@
 """Receives and sends datagrams in batches, with one system call for many.
 
 An answer reuses the buffer into which the kernel wrote the sender's address, so addresses are not decoded unless
-needed. Buffers are allocated once. Source: recvmmsg(2), sendmmsg(2).
+needed. Buffers are allocated once. Source: recvmmsg(2), sendmmsg(2), connect(2).
 """
 
 import socket
@@ -13,6 +13,12 @@ from dns.mmsg_abi import ffi as _ffi
 _libc: Any = _ffi.dlopen(None)
 _ADDRESS_BYTES = 32
 _PORT = struct.Struct("!H")
+_AF_UNSPEC = bytes(16)
+
+
+def disconnect(descriptor: int) -> bool:
+    """Dissolve a UDP socket's association and free its port, which the socket module cannot; returns success."""
+    return not _libc.connect(descriptor, _AF_UNSPEC, len(_AF_UNSPEC))
 
 
 class Batch:

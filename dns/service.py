@@ -8,6 +8,7 @@ import asyncio
 import logging
 import math
 import os
+import resource
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
@@ -17,12 +18,12 @@ from typing import Any, NamedTuple
 
 from dns.authoritative import Answers, NotOurs
 from dns.clients import Clients, Neighbourhood, parse_networks
-from dns.entries import Entry, qualified
-from dns.forwarder import BUCKETS_S, Forwarder
+from dns.entries import VALID_TEXT, Entry, is_valid_text, qualified
+from dns.forwarder import BUCKETS_S, MOST_TRIES, MOST_WAITING, Forwarder
 from dns.gossip_wire import Family
 from dns.interfaces import EXTERNAL, Client, Known, NameJournal
 from dns.journal import Keeper
-from dns.message import FORMERR, MessageError, error_reply, parse_query, wire_name
+from dns.message import MessageError, error_reply, parse_query, wire_name
 from dns.names_channel import NameChannel
 from dns.resolv_conf import Server, parse_servers
 from dns.table import NameTable
@@ -170,6 +171,9 @@ class NameService:
             entropy=os.urandom,
             counts=self.counts,
             log=log,
+            charge=self.clients.charge_reply,
+            # Each try has a socket, and half of the descriptors must remain for the rest of the router.
+            most_waiting=min(MOST_WAITING, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // (2 * MOST_TRIES)),
         )
         self._sockets.serve(self._forwarder)
         self._resolv_conf: ResolvConf | None = None
@@ -267,11 +271,14 @@ class NameService:
     # --- names of this host ---
 
     def add(self, hostname: str, container: str, address: str, *, check_alive: bool = False) -> bool:
-        """Register a name. Returns False, and ignores it, if it is not below the domain. Raises ValueError.
+        """Register a name. Returns False, and ignores it, if it is invalid or outside the domain. Raises ValueError.
 
         `check_alive`: the name ends with the container, even if no scan finds that on the bridge.
         """
         table, value = self._table(address)
+        if not is_valid_text(qualified(hostname)) or not is_valid_text(container):
+            self._log.warning("Ignoring registration %.300r %s %.300r (%s)", hostname, address, container, VALID_TEXT)
+            return False
         touched = table.add(hostname, container, value)
         if not touched:
             self._log.info(
@@ -389,23 +396,24 @@ class NameService:
 
     # --- queries ---
 
-    def _ask(self, datagram: bytes, client: Client) -> None:
-        """Answer a query that no kept answer serves."""
+    def _ask(self, datagram: bytes, client: Client) -> bool:
+        """Answer a query that no kept answer serves. Returns False if the message is no query."""
         try:
             query = parse_query(datagram)
         except MessageError:
             self.counts["malformed"] += 1
-            client.send(error_reply(datagram, FORMERR))
-            return
+            client.send(error_reply(datagram))
+            return True
         if query is None:
             self.counts["no-query"] += 1
-            return
+            return False
         answer = self.answers.answer(query, client.tcp)
         if isinstance(answer, NotOurs):
             self._refresh()
             self._forwarder.ask(query, client, answer.rcode)
         else:
             client.send(answer)
+        return True
 
     def _probed(self, name: bytes) -> None:
         """Look whether this question is one that we sent to an upstream server."""

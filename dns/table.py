@@ -9,14 +9,15 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from dns.entries import TOMBSTONE_LIFE_S, Entry, Identity, is_below, merged, qualified, table_order
+from dns.entries import TOMBSTONE_LIFE_S, Entry, Identity, is_below, is_valid_text, merged, qualified, table_order
 from dns.tombstones import Tombstones
 from mesh.names import PeerName
 
 _MASK = (1 << 64) - 1
 # Limit of names from other peers; each takes about a kilobyte.
 MAX_NAMES = 250_000
-_MAX_TEXT = 255
+# A higher version could overflow its 64 bits when we increment it, and the table could no longer be encoded.
+_MAX_VERSION = 2**62
 Changed = Callable[[str, int], None]
 _Key = TypeVar("_Key")
 
@@ -87,14 +88,13 @@ class NameTable:
         return name in self._by_name
 
     def addresses(self, name: str) -> list[int]:
-        """The addresses of a lower-cased name, one for each live entry, in table order."""
-        entries = [self._entries[identity] for identity in self._by_name.get(name, ())]
-        return [entry.address for entry in sorted(entries, key=table_order)]
+        """The distinct addresses of a lower-cased name."""
+        return list(dict.fromkeys(identity.address for identity in self._by_name.get(name, ())))
 
-    def hostname(self, address: int) -> str | None:
-        """The first name of an address."""
+    def hostnames(self, address: int) -> list[str]:
+        """The names of an address, in table order."""
         entries = [self._entries[identity] for identity in self._by_address.get(address, ())]
-        return min(entries, key=table_order).hostname if entries else None
+        return [entry.hostname for entry in sorted(entries, key=table_order)]
 
     # --- own entries: each method returns the entries to broadcast ---
 
@@ -134,6 +134,9 @@ class NameTable:
         """Merge the entries of a message. If it has two versions of an entry, the higher one counts."""
         received = Received()
         for theirs in merged(entries):
+            if theirs.version > _MAX_VERSION:
+                self.refused += 1
+                continue
             entry = theirs
             if entry.origin == self._ourself:
                 entry = self._answered(theirs, now)
@@ -157,8 +160,7 @@ class NameTable:
 
     def _takes(self, entry: Entry) -> bool:
         """Whether a new name is accepted: below the limit, and representable."""
-        texts = entry.hostname, entry.container
-        return len(self) < MAX_NAMES and all(len(t) <= _MAX_TEXT and t.isprintable() for t in texts)
+        return len(self) < MAX_NAMES and is_valid_text(entry.hostname) and is_valid_text(entry.container)
 
     def _answered(self, theirs: Entry, now: int) -> Entry:
         """The reply to an entry of our own that came back; the entry itself if none is needed."""

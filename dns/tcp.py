@@ -1,7 +1,8 @@
 """The DNS server's TCP side: several queries on each connection, within limits.
 
-Each message has its length in front. The number of connections is limited, in total and for one address. A connection
-is closed after some time without a query, after many queries, and if its client does not read. Source: RFC 7766.
+Each message has its length in front. The number of connections is limited for one address and in total; at the total,
+the client with the most loses its oldest. A connection is closed after some time without a query, after many queries,
+if its client does not read, and at a message that is no query. Source: RFC 7766.
 """
 
 import asyncio
@@ -10,6 +11,7 @@ from collections.abc import Callable
 from typing import cast
 
 from dns.clients import COST_OTHER, Clients, packed
+from dns.shares import Shares
 
 _IDLE_S = 8.0
 _MAX_QUERIES = 128
@@ -22,12 +24,13 @@ _WRITE_BUFFER_BYTES = 128 << 10
 class TcpClient:
     """The client of one query on a connection (`dns.interfaces.Client`)."""
 
-    __slots__ = ("_connection", "_waits")
+    __slots__ = ("_connection", "_waits", "address")
     tcp = True
 
     def __init__(self, connection: "_Connection") -> None:
         self._connection = connection
         self._waits = True
+        self.address = connection.address
 
     def send(self, reply: bytes) -> None:
         if self._waits:
@@ -35,7 +38,8 @@ class TcpClient:
             self._connection.answered(reply)
 
 
-Ask = Callable[[bytes, TcpClient], None]
+# Returns False if the message is no query and gets no answer.
+Ask = Callable[[bytes, TcpClient], bool]
 
 
 class TcpServer:
@@ -45,8 +49,7 @@ class TcpServer:
         self.ask = ask
         self.clients = clients
         self.counts = counts
-        self._open: set[_Connection] = set()
-        self._from: Counter[str] = Counter()
+        self._open: Shares[_Connection] = Shares()
 
     def __call__(self) -> asyncio.Protocol:
         return _Connection(self)
@@ -56,23 +59,25 @@ class TcpServer:
         for connection in list(self._open):
             connection.abort()
 
-    def opened(self, connection: "_Connection", source: str) -> bool:
+    def opened(self, connection: "_Connection") -> bool:
         """Whether to accept another connection from this client."""
-        if not source or not self.clients.admit(packed(source), COST_OTHER):
+        client = connection.address
+        if not self.clients.admit(client, COST_OTHER):
             return False
-        if len(self._open) >= _MAX_CONNECTIONS or self._from[source] >= _MAX_PER_SOURCE:
+        if self._open.count(client) < _MAX_PER_SOURCE and self._open.total >= _MAX_CONNECTIONS:
+            victim = self._open.choose_victim(client)
+            if victim is not None:
+                self.counts["connections-evicted"] += 1
+                victim.abort()
+        if self._open.count(client) >= _MAX_PER_SOURCE or self._open.total >= _MAX_CONNECTIONS:
             self.counts["connections-refused"] += 1
             return False
-        self._open.add(connection)
-        self._from[source] += 1
+        self._open.add(client, connection)
         return True
 
-    def closed(self, connection: "_Connection", source: str) -> None:
-        if connection in self._open:
-            self._open.discard(connection)
-            self._from[source] -= 1
-            if not self._from[source]:
-                del self._from[source]
+    def closed(self, connection: "_Connection") -> None:
+        """Release the place of a connection that `opened` accepted."""
+        self._open.remove(connection.address, connection)
 
 
 class _Connection(asyncio.Protocol):
@@ -82,7 +87,7 @@ class _Connection(asyncio.Protocol):
         self._server = server
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
-        self._source = ""
+        self.address = b""
         self._received = bytearray()
         self._left = _MAX_QUERIES
         self._waiting = 0
@@ -94,17 +99,18 @@ class _Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's transports do not inherit from asyncio's.
         transport = cast(asyncio.Transport, transport)
-        self._transport = transport
         peer = transport.get_extra_info("peername")
-        self._source = str(peer[0]) if peer else ""
-        if not self._server.opened(self, self._source):
+        self.address = packed(str(peer[0])) if peer else b""
+        if not self.address or not self._server.opened(self):
             transport.abort()
             return
+        self._transport = transport
         transport.set_write_buffer_limits(high=_WRITE_BUFFER_BYTES)
         self._timer = self._loop.call_later(_IDLE_S, self._check)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._server.closed(self, self._source)
+        if self._transport is not None:
+            self._server.closed(self)
         self._transport = None
         if self._timer is not None:
             self._timer.cancel()
@@ -131,12 +137,16 @@ class _Connection(asyncio.Protocol):
     def abort(self) -> None:
         if self._transport is not None:
             self._transport.abort()
+            # The transport reports the loss only in the next turn, but the place is needed now.
+            self.connection_lost(None)
 
     def answered(self, reply: bytes) -> None:
         """One query fewer waits for an answer."""
         self._waiting -= 1
-        if self._transport is None:
+        # uvloop raises an error for a write to a closing transport, which would cost other clients their answers.
+        if self._transport is None or self._transport.is_closing():
             return
+        self._last = self._loop.time()
         self._transport.write(len(reply).to_bytes(2, "big") + reply)
         if not self._left and not self._waiting:
             if self._ended:
@@ -167,10 +177,9 @@ class _Connection(asyncio.Protocol):
             self._waiting += 1
             self._last = self._loop.time()
             self._server.counts["tcp-queries"] += 1
-            if not self._server.clients.admit(packed(self._source), COST_OTHER):
+            if not self._server.clients.admit(self.address, COST_OTHER) or not self._server.ask(query, TcpClient(self)):
                 self.abort()
                 return
-            self._server.ask(query, TcpClient(self))
         if not self._left:
             received.clear()
         self._regulate()
@@ -185,7 +194,8 @@ class _Connection(asyncio.Protocol):
             self._transport.resume_reading()
 
     def _check(self) -> None:
-        rest = self._last + _IDLE_S - self._loop.time()
+        # The forwarder's timeout ends every wait, and may be longer than the idle time.
+        rest = _IDLE_S if self._waiting else self._last + _IDLE_S - self._loop.time()
         if rest > 0:
             self._timer = self._loop.call_later(rest, self._check)
         else:

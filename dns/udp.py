@@ -14,13 +14,12 @@ from itertools import count, repeat
 from typing import Any
 
 from dns.clients import COST_KEPT, COST_OTHER, Clients, packed
-from dns.message import MIN_SIZE, TRUNCATED
+from dns.message import MAX_QUERY_BYTES, MIN_SIZE, TRUNCATED
 from dns.mmsg import Batch
 
 # Not in the socket module: <linux/in.h>.
 _IP_PKTINFO = 8
 _BATCH_DATAGRAMS = 64
-_LARGEST_QUERY_BYTES = 1232
 _BUFFER_BYTES = 1 << 20
 _ATTEMPTS = 16
 
@@ -31,10 +30,11 @@ Ancillary = list[tuple[int, int, bytes]]
 class UdpClient:
     """The client of one datagram (`dns.interfaces.Client`)."""
 
-    __slots__ = ("_ancillary", "_server", "_source")
+    __slots__ = ("_ancillary", "_server", "_source", "address")
     tcp = False
 
-    def __init__(self, server: "UdpServer", source: Any, ancillary: Ancillary) -> None:
+    def __init__(self, server: "UdpServer", address: bytes, source: Any, ancillary: Ancillary) -> None:
+        self.address = address
         self._server = server
         self._source = source
         self._ancillary = ancillary
@@ -51,7 +51,7 @@ class UdpServer:
         loop: asyncio.AbstractEventLoop,
         sock: socket.socket,
         quick: Quick,
-        slow: Callable[[bytes, UdpClient], None],
+        slow: Callable[[bytes, UdpClient], object],
         clients: Clients,
         counts: Counter[str],
     ) -> None:
@@ -68,7 +68,7 @@ class UdpServer:
         elif self._any:
             sock.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
         # Kept answers fit the smallest size that every client accepts.
-        self._batch = Batch(sock, _BATCH_DATAGRAMS, _LARGEST_QUERY_BYTES, MIN_SIZE)
+        self._batch = Batch(sock, _BATCH_DATAGRAMS, MAX_QUERY_BYTES, MIN_SIZE)
         loop.add_reader(sock.fileno(), self._read_with_destination if self._any else self._read)
 
     def close(self) -> None:
@@ -115,7 +115,7 @@ class UdpServer:
             if reply is not None:
                 batch.answer(number, reply)
             elif admit(client, COST_OTHER):
-                self._slow(datagram, UdpClient(self, batch.source(number), []))
+                self._slow(datagram, UdpClient(self, client, batch.source(number), []))
         for code in batch.send():
             self._counts[f"send-{errno.errorcode.get(code, 'error')}"] += 1
 
@@ -123,7 +123,7 @@ class UdpServer:
         space = socket.CMSG_SPACE(20)
         for _ in range(_BATCH_DATAGRAMS):
             try:
-                datagram, received, _flags, source = self._sock.recvmsg(_LARGEST_QUERY_BYTES, space)
+                datagram, received, _flags, source = self._sock.recvmsg(MAX_QUERY_BYTES, space)
             except BlockingIOError:
                 return
             except OSError:
@@ -138,7 +138,7 @@ class UdpServer:
             if reply is not None:
                 self.send(reply, source, ancillary)
             elif self._clients.admit(client, COST_OTHER):
-                self._slow(datagram, UdpClient(self, source, ancillary))
+                self._slow(datagram, UdpClient(self, client, source, ancillary))
 
 
 def _asked_address(level: int, kind: int, value: bytes) -> tuple[int, int, bytes]:

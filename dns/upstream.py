@@ -1,24 +1,26 @@
 """Sockets towards upstream servers, and the file that names the servers.
 
-Each server has a few connected sockets, so that only it can answer. They are replaced after some seconds, so that their
-ports are hard to guess. Source: RFC 5452 §9.
+Each query has a connected socket with a random port of its own, so that only its server can answer. Sockets are reused:
+Linux frees the port of a socket that is disconnected and picks a new one when it connects again, which costs a fraction
+of a new socket. Source: RFC 5452 §9.2, connect(2).
 """
 
 import asyncio
 import codecs
 import logging
 import os
+import select
 import socket
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
 from dns.forwarder import Forwarder
+from dns.mmsg import disconnect
 from dns.resolv_conf import Server, parse_resolv_conf
 
-_SOCKETS = 2
-_SOCKET_LIFE_S = 10.0
+_MOST_IDLE_SOCKETS = 128
 _BATCH_DATAGRAMS = 64
 _LARGEST_ANSWER_BYTES = 2048
 _TCP_CONNECT_S = 2.0
@@ -26,46 +28,56 @@ _CHECK_INTERVAL_S = 5.0
 _LARGEST_FILE_BYTES = 64 << 10
 
 
-@dataclass(slots=True)
-class _Pool:
-    """The sockets for one server, and when to replace them (seconds of the loop's clock)."""
-
-    sockets: list[socket.socket] = field(default_factory=list)
-    until: float = 0.0
-
-
 class UpstreamSockets:
-    """`dns.forwarder.Upstream` on the event loop. `timeout`: seconds for a TCP exchange, and for late answers."""
+    """`dns.forwarder.Upstream` on the event loop. `timeout`: seconds for a TCP exchange."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, timeout: float) -> None:
         self._loop = loop
         self._timeout = timeout
         self._forwarder: Forwarder | None = None
-        self._pools: dict[Server, _Pool] = {}
-        self._open: set[socket.socket] = set()
+        # All UDP sockets are behind one descriptor, so that many replies cost one callback of the event loop.
+        self._epoll: select.epoll | None = None
+        # The sockets in use by query id, each with its address family, and the query ids by descriptor.
+        self._busy: dict[int, tuple[socket.socket, int]] = {}
+        self._numbers: dict[int, int] = {}
+        self._idle: dict[int, list[socket.socket]] = {socket.AF_INET: [], socket.AF_INET6: []}
+        self._just_read = -1
         self._tasks: set[asyncio.Task[None]] = set()
-        self._turn = 0
 
     def serve(self, forwarder: Forwarder) -> None:
         """Set the forwarder that gets the answers."""
         self._forwarder = forwarder
 
-    def send(self, server: Server, message: bytes) -> None:
-        pool = self._pools.get(server)
-        now = self._loop.time()
-        if pool is None or now > pool.until:
-            pool = self._renew(server, pool, now)
-        if not pool.sockets:
-            self._loop.call_soon(self._failed, server)
-            return
-        self._turn += 1
+    def send(self, server: Server, number: int, message: bytes) -> None:
         try:
-            pool.sockets[self._turn % len(pool.sockets)].send(message)
+            if number in self._busy:
+                sock = self._busy[number][0]
+            else:
+                family, address = _resolve_scope(server) if "%" in server.host else _resolve_cached(server)
+                idle = self._idle[family]
+                sock = idle.pop() if idle else self._open_socket(family)
+                self._busy[number] = sock, family
+                self._numbers[sock.fileno()] = number
+                sock.connect(address)
+            sock.send(message)
         except BlockingIOError:
             # Treat it like a packet lost in the network.
             pass
         except OSError:
-            self._loop.call_soon(self._failed, server)
+            assert self._forwarder is not None
+            self._loop.call_soon(self._forwarder.failed, number)
+
+    def release(self, number: int) -> None:
+        if number not in self._busy:
+            return
+        sock, family = self._busy.pop(number)
+        descriptor, idle = sock.fileno(), self._idle[family]
+        del self._numbers[descriptor]
+        # Only a socket whose reply was just read is reused. Any other may hold a datagram or an error.
+        if descriptor == self._just_read and len(idle) < _MOST_IDLE_SOCKETS and disconnect(descriptor):
+            idle.append(sock)
+        else:
+            sock.close()
 
     def ask_tcp(self, server: Server, message: bytes, done: Callable[[bytes | None], None]) -> None:
         task = self._loop.create_task(self._exchange(server, message, done))
@@ -75,59 +87,54 @@ class UpstreamSockets:
     def close(self) -> None:
         for task in self._tasks:
             task.cancel()
-        for sock in list(self._open):
-            self._close(sock)
-        self._pools.clear()
+        for number in list(self._busy):
+            self.release(number)
+        for idle in self._idle.values():
+            while idle:
+                idle.pop().close()
+        if self._epoll is not None:
+            self._loop.remove_reader(self._epoll.fileno())
+            self._epoll.close()
+            self._epoll = None
 
-    def _renew(self, server: Server, old: _Pool | None, now: float) -> _Pool:
-        if old is not None:
-            for sock in old.sockets:
-                self._loop.call_later(self._timeout, self._close, sock)
-        pool = self._pools[server] = _Pool([], now + _SOCKET_LIFE_S)
-        for _ in range(_SOCKETS):
-            try:
-                pool.sockets.append(self._connected(server))
-            except OSError:
-                break
-        return pool
-
-    def _connected(self, server: Server) -> socket.socket:
-        sock, address = _socket_for(server, socket.SOCK_DGRAM)
-        try:
-            sock.connect(address)
-        except OSError:
-            sock.close()
-            raise
-        self._open.add(sock)
-        self._loop.add_reader(sock.fileno(), self._readable, sock, server)
+    def _open_socket(self, family: int) -> socket.socket:
+        if self._epoll is None:
+            self._epoll = select.epoll()
+            self._loop.add_reader(self._epoll.fileno(), self._read_replies)
+        sock = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        self._epoll.register(sock, select.EPOLLIN)
         return sock
 
-    def _close(self, sock: socket.socket) -> None:
-        if sock in self._open:
-            self._open.discard(sock)
-            self._loop.remove_reader(sock.fileno())
-            sock.close()
-
-    def _failed(self, server: Server) -> None:
-        assert self._forwarder is not None
-        self._forwarder.failed(server)
-
-    def _readable(self, sock: socket.socket, server: Server) -> None:
-        assert self._forwarder is not None
-        for _ in range(_BATCH_DATAGRAMS):
+    def _read_replies(self) -> None:
+        assert self._forwarder is not None and self._epoll is not None
+        for descriptor, _ in self._epoll.poll(0, _BATCH_DATAGRAMS):
+            number = self._numbers.get(descriptor)
+            if number is None:
+                self._discard_idle(descriptor)
+                continue
             try:
-                datagram = sock.recv(_LARGEST_ANSWER_BYTES)
+                datagram = self._busy[number][0].recv(_LARGEST_ANSWER_BYTES)
             except BlockingIOError:
-                return
+                continue
             except OSError:
-                # An ICMP error of an earlier question: no server listens there.
-                self._forwarder.failed(server)
-                return
-            self._forwarder.received(server, datagram)
+                # An ICMP error: no server listens there.
+                self._forwarder.failed(number)
+                continue
+            self._just_read = descriptor
+            self._forwarder.received(number, datagram)
+            self._just_read = -1
+
+    def _discard_idle(self, descriptor: int) -> None:
+        """Close an idle socket that holds a second reply to its last query."""
+        for idle in self._idle.values():
+            for sock in [sock for sock in idle if sock.fileno() == descriptor]:
+                idle.remove(sock)
+                sock.close()
 
     async def _connected_stream(self, server: Server) -> socket.socket:
         """A TCP connection to a server. Not by the event loop, since uvloop does not support addresses with a scope."""
-        sock, address = _socket_for(server, socket.SOCK_STREAM)
+        family, address = _resolve_scope(server)
+        sock = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         connected = asyncio.Event()
         try:
             sock.connect_ex(address)
@@ -162,11 +169,15 @@ class UpstreamSockets:
             done(reply)
 
 
-def _socket_for(server: Server, kind: int) -> tuple[socket.socket, Any]:
-    """A socket for a server, and its address with the scope of `fe80::1%eth0`, as routers announce it."""
+def _resolve_scope(server: Server) -> tuple[int, Any]:
+    """A server's address family and socket address, with the scope of `fe80::1%eth0`, as routers announce it."""
     flags = socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
-    family, _, _, _, address = socket.getaddrinfo(server.host, server.port, type=kind, flags=flags)[0]
-    return socket.socket(family, kind | socket.SOCK_NONBLOCK), address
+    family, _, _, _, address = socket.getaddrinfo(server.host, server.port, type=socket.SOCK_DGRAM, flags=flags)[0]
+    return int(family), address
+
+
+# Not for addresses with a scope, since an interface's index can change.
+_resolve_cached = lru_cache(maxsize=32)(_resolve_scope)
 
 
 class ResolvConf:

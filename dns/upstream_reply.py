@@ -7,32 +7,32 @@ only, so a reply can be cut between two records. Source: RFC 1035 §4.1, RFC 230
 import struct
 from dataclasses import dataclass
 
-import dnslib
-
 from dns.message import (
+    AUTHENTIC,
     CHECKING_DISABLED,
     HEADER,
-    NOERROR,
     NXDOMAIN,
     OPCODE,
     OPT,
     RCODE,
+    RECORD,
     RECURSION_AVAILABLE,
     RECURSION_DESIRED,
     RESPONSE,
     SOA,
     TRUNCATED,
-    UNREADABLE,
     MessageError,
     Query,
     opt_record,
+    skip_name,
 )
 
-_RECORD = struct.Struct(">HHIH")
 _TTL = struct.Struct(">I")
 _OF_CLIENT = RECURSION_DESIRED | CHECKING_DISABLED
 # Longest time that replies are kept, in seconds, whatever their time to live.
 _MAX_TTL_S, _MAX_NEGATIVE_TTL_S = 300, 30
+# RFC 9520 §3.2.
+_FAILURE_TTL_S = 1
 
 
 @dataclass(slots=True)
@@ -40,6 +40,7 @@ class Reply:
     """One reply. `body`: its records without OPT; `ttls`: positions of times to live; `ends`: ends of its answers.
 
     `needed`: where additional records begin. `ttl`: seconds to keep it, 0 for not at all. `rcode` has all 12 bits.
+    `edns`: whether it had an OPT record.
     """
 
     flags: int
@@ -50,11 +51,15 @@ class Reply:
     ends: list[int]
     needed: int
     ttl: int
+    edns: bool = False
 
     def for_client(self, query: Query, tcp: bool, age: int = 0) -> bytes:
         """The reply for one client: its id and spelling, at most the size that it accepts, `age` seconds old."""
         opt = b"" if query.edns is None else opt_record(query.edns.dnssec_ok, self.rcode)
         flags = self.flags & ~_OF_CLIENT | query.flags & _OF_CLIENT
+        if flags & AUTHENTIC and not (query.flags & AUTHENTIC or (query.edns is not None and query.edns.dnssec_ok)):
+            # RFC 6840 §5.8.
+            flags &= ~AUTHENTIC
         body = self._aged(age) if age else self.body
         answers, authority, additional = self.counts
         room = query.limit(tcp) - HEADER.size - len(query.question) - len(opt)
@@ -77,6 +82,11 @@ class Reply:
         return bytes(body)
 
 
+def failure_reply(rcode: int) -> Reply:
+    """The reply to a query that no server resolved."""
+    return Reply(RESPONSE | RECURSION_AVAILABLE | rcode, rcode, (0, 0, 0), b"", [], [], 0, _FAILURE_TTL_S)
+
+
 def parse_reply(message: bytes, start: int) -> Reply:
     """Parse a reply whose records begin at `start`, behind its single question. Raises MessageError."""
     _, flags, _, answers, authority, additional = HEADER.unpack_from(message)
@@ -86,64 +96,41 @@ def parse_reply(message: bytes, start: int) -> Reply:
     negative: int | None = None
     rcode = flags & RCODE
     stop = position = start
-    needed = 0
-    count = answers + authority + additional
+    needed, essential = 0, answers + authority
+    edns = False
     try:
-        for number in range(count):
-            begin = position
-            position = _skip_name(message, position)
-            rtype, _, ttl, length = _RECORD.unpack_from(message, position)
-            if rtype == OPT and number >= answers + authority:
+        for number in range(essential + additional):
+            position = skip_name(message, position)
+            rtype, _, ttl, length = RECORD.unpack_from(message, position)
+            if rtype == OPT:
+                if number < essential:
+                    raise MessageError("OPT record outside the additional section")
+                edns = True
                 rcode |= ttl >> 24 << 4
-                if number + 1 < count:
-                    return _without_opt(message)
+                position += RECORD.size + length
                 additional -= 1
-                stop = begin
-                position += _RECORD.size + length
+                if number < essential + additional:
+                    # Later records cannot move up, since names may point into them. The section is optional.
+                    stop, additional = start + needed, 0
+                    del ttls[essential:]
                 break
             ttls.append(position + 4 - start)
-            position += _RECORD.size + length
-            stop = position
-            if number < answers + authority:
+            stop = position = position + RECORD.size + length
+            if number < essential:
                 needed = position - start
-            if number < answers:
-                ends.append(position - start)
-            elif rtype == SOA and number < answers + authority:
-                negative = min(ttl, _TTL.unpack_from(message, position - 4)[0])
-            lowest = min(lowest, ttl)
+                if number < answers:
+                    ends.append(needed)
+                elif rtype == SOA:
+                    negative = _TTL.unpack_from(message, position - 4)[0]
+            if ttl < lowest:
+                lowest = ttl
     except (struct.error, IndexError):
         raise MessageError("record goes beyond the reply") from None
     if position > len(message):
         raise MessageError("record goes beyond the reply")
-    if not answers or rcode == NXDOMAIN:
-        lowest = 0 if negative is None else min(negative, _MAX_NEGATIVE_TTL_S)
-    if rcode not in (NOERROR, NXDOMAIN) or flags & TRUNCATED or lowest & 0x80000000:
+    if not answers or rcode == NXDOMAIN or negative is not None:
+        lowest = 0 if negative is None else min(lowest, negative, _MAX_NEGATIVE_TTL_S)
+    if flags & TRUNCATED:
         lowest = 0
-    kept = RESPONSE | flags & ~(OPCODE | RCODE) | RECURSION_AVAILABLE | rcode & RCODE
-    return Reply(kept, rcode, (answers, authority, additional), message[start:stop], ttls, ends, needed, lowest)
-
-
-def _skip_name(message: bytes, position: int) -> int:
-    """The position behind a name, which may end in a pointer. Raises IndexError."""
-    while length := message[position]:
-        if length >= 0xC0:
-            return position + 2
-        if length > 63:
-            raise MessageError("extended label in a reply")
-        position += length + 1
-    return position + 1
-
-
-def _without_opt(message: bytes) -> Reply:
-    """Write a reply anew whose OPT record is not the last one: pointers may lead behind it."""
-    try:
-        parsed = dnslib.DNSRecord.parse(message)
-        rcode = [rr.ttl >> 24 << 4 for rr in parsed.ar if rr.rtype == OPT]
-        parsed.ar = [rr for rr in parsed.ar if rr.rtype != OPT]
-        packed = bytes(parsed.pack())
-    except UNREADABLE as error:
-        raise MessageError(str(error)) from error
-    position = _skip_name(packed, HEADER.size) + 4
-    reply = parse_reply(packed, position)
-    reply.rcode |= rcode[0]
-    return reply
+    kept = RESPONSE | flags & ~OPCODE | RECURSION_AVAILABLE
+    return Reply(kept, rcode, (answers, authority, additional), message[start:stop], ttls, ends, needed, lowest, edns)

@@ -19,6 +19,8 @@ RECORDS += [("weave.local", "10.32.0.4"), *(("three.weave.local", f"10.32.1.{n}"
 RECORDS += [("many.weave.local", f"10.33.0.{n}") for n in range(1, 121)]
 # Answers to these are better than the reference's (the apex has an SOA and a server; RFC 8482).
 BETTER = {"soa_apex": 1, "ns_apex": 1, "any_existing": 1}
+# The reference ignores class and opcode, and has other errors for a wrong number of questions (RFC 9619).
+REJECTED = {"class_chaos": "REFUSED", "opcode_notify": "NOTIMP", "two_questions": "FORMERR", "no_question": "FORMERR"}
 
 
 def register(node: Node) -> None:
@@ -75,11 +77,15 @@ def check(case: dict[str, Any], query: bytes, raw: bytes) -> None:
     """One answer against the reference's."""
     reply = DNSRecord.parse(raw)
     header = reply.header
-    assert RCODE[header.rcode] == case["rcode"]
     assert (header.qr, header.opcode, header.id) == (1, query[2] >> 3 & 15, 0x1234)
-    for flag in ("aa", "ra", "rd"):
-        # The reference says of a query without a question that nobody recurses.
-        assert bool(getattr(header, flag)) == case[flag] or (flag, case["name"]) == ("ra", "no_question")
+    if case["name"] in REJECTED:
+        assert (RCODE[header.rcode], header.aa, reply.rr) == (REJECTED[case["name"]], 0, [])
+        return
+    ours = str(reply.q.qname).lower().endswith("weave.local.")
+    # The reference forwards DS queries for all its names; only the domain's own DS record belongs to the parent.
+    assert RCODE[header.rcode] == ("NOERROR" if case["name"] == "ds_query_goes_to_parent" else case["rcode"])
+    # The reference's NXDOMAIN lacks AA.
+    assert (header.aa, header.ra, header.rd) == (case["aa"] or ours, case["ra"], case["rd"])
     answers = sorted(" ".join(str(rr).split()) for rr in reply.rr)
     limit = 65535 if case["transport"] == "tcp" else min(max(512, edns_size(query)), 1232)
     assert len(raw) <= limit
@@ -98,8 +104,7 @@ def check(case: dict[str, Any], query: bytes, raw: bytes) -> None:
     # OPT is answered with OPT (RFC 6891), and only so.
     assert [rr.rtype for rr in reply.ar] == [QTYPE.OPT] * (query[11] > 0)
     # Whatever is not there says for how long (RFC 2308), where it is ours to say.
-    ours = str(reply.q.qname).lower().endswith("weave.local.") if reply.questions else False
-    negative = ours and not answers and case["rcode"] in ("NXDOMAIN", "NOERROR") and case["name"] != "two_questions"
+    negative = ours and not answers
     assert [rr.rtype for rr in reply.auth] == [QTYPE.SOA] * negative
 
 

@@ -13,7 +13,7 @@ from dnslib import RR, DNSRecord
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dns.forwarder import MOST_PENDING, MOST_WAITING, Forwarder
+from dns.forwarder import MOST_WAITING, Forwarder
 from dns.message import MessageError, Query, error_reply, parse_query
 from dns.resolv_conf import Server
 from dns.upstream_reply import parse_reply
@@ -28,6 +28,7 @@ class Asker:
     """A client (`dns.interfaces.Client`)."""
 
     tcp: bool = False
+    address: bytes = b"\x0a\0\0\1"
     replies: list[bytes] = field(default_factory=list)
 
     def send(self, reply: bytes) -> None:
@@ -48,6 +49,8 @@ class Net:
         self.probes: list[tuple[Server, bytes]] = []
         self.tcp: list[tuple[Server, bytes, Callable[[bytes | None], None]]] = []
         self.counts: Counter[str] = Counter()
+        self.charged: Counter[bytes] = Counter()
+        self.ports: set[int] = set()
         self.forwarder = Forwarder(
             self,
             self.clock,
@@ -56,19 +59,29 @@ class Net:
             entropy=os.urandom,
             counts=self.counts,
             log=logging.getLogger("dns"),
+            charge=lambda client, size: self.charged.update({client: size}),
         )
         self.forwarder.set_servers(servers)
 
-    def send(self, server: Server, message: bytes) -> None:
+    def release(self, number: int) -> None:
+        self.ports.remove(number)
+
+    def send(self, server: Server, number: int, message: bytes) -> None:
+        self.ports.add(number)
         (self.probes if b"weave-loop-" in message else self.sent).append((server, message))
 
     def ask_tcp(self, server: Server, message: bytes, done: Callable[[bytes | None], None]) -> None:
         self.tcp.append((server, message, done))
 
-    def ask(self, name: str = "a.example.com", rtype: str = "A", *, tcp: bool = False, **edns: Any) -> Asker:
-        query = parse_query(question(name, rtype, **edns))
+    def ask(
+        self, name: str = "a.example.com", rtype: str = "A", *, tcp: bool = False, client: int = 1, **edns: Any
+    ) -> Asker:
+        return self.ask_raw(question(name, rtype, **edns), tcp=tcp, client=client)
+
+    def ask_raw(self, message: bytes, *, tcp: bool = False, client: int = 1) -> Asker:
+        query = parse_query(message)
         assert query is not None
-        asker = Asker(tcp)
+        asker = Asker(tcp, client.to_bytes(4, "big"))
         self.forwarder.ask(query, asker, 2)
         return asker
 
@@ -81,10 +94,14 @@ class Net:
         server, message = self.sent.pop(0)
         return server, DNSRecord.parse(message)
 
+    def receive(self, reply: bytes) -> None:
+        """Deliver a reply at the port of its id."""
+        self.forwarder.received(int.from_bytes(reply[:2], "big"), reply)
+
     def answer(self, *records: str, rcode: int = 0, tc: int = 0, opt: bool = True) -> None:
         """Answer the oldest question."""
-        server, query = self.take()
-        self.forwarder.received(server, answer(query, *records, rcode=rcode, tc=tc, opt=opt))
+        _, query = self.take()
+        self.receive(answer(query, *records, rcode=rcode, tc=tc, opt=opt))
 
 
 def answer(query: DNSRecord, *records: str, rcode: int = 0, tc: int = 0, opt: bool = True) -> bytes:
@@ -113,7 +130,7 @@ def test_a_question_goes_out_with_our_edns_and_an_id_of_its_own() -> None:
         assert query.header.rd == 1
         (opt,) = query.ar
         assert (opt.rclass, opt.ttl & 0x8000) == (1232, dnssec_ok)
-        net.forwarder.received(server, answer(query, f"{query.q.qname} 60 A 10.1.2.3"))
+        net.receive(answer(query, f"{query.q.qname} 60 A 10.1.2.3"))
         assert texts(client.reply) == ["10.1.2.3"]
         # The OPT that the client gets is ours, and only if it sent one.
         assert [rr.rclass for rr in client.reply.ar] == [1232] * (client is wide)
@@ -166,8 +183,8 @@ def test_if_all_fail_the_failure_is_passed_on() -> None:
 def test_if_nobody_is_there_the_client_hears_so_at_once() -> None:
     net = Net(ONE, TWO)
     client = net.ask()
-    net.forwarder.failed(ONE)
-    net.forwarder.failed(TWO)
+    for _ in (ONE, TWO):
+        net.forwarder.failed(net.take()[1].header.id)
     assert client.reply.header.rcode == 2
 
 
@@ -198,7 +215,7 @@ def test_a_server_of_before_edns_is_asked_without() -> None:
     net.answer(rcode=1, opt=False)
     server, query = net.take()
     assert (server, query.ar) == (ONE, [])
-    net.forwarder.received(server, answer(query, "a.example.com 60 A 10.1.2.3", opt=False))
+    net.receive(answer(query, "a.example.com 60 A 10.1.2.3", opt=False))
     assert texts(client.reply) == ["10.1.2.3"]
     net.ask("b.example.com")
     assert net.take()[1].ar == []
@@ -241,9 +258,9 @@ def test_one_question_is_asked_once_however_many_wait() -> None:
 
 def test_so_many_questions_are_asked_at_a_time_and_no_more() -> None:
     net = Net(ONE)
-    clients = [net.ask(f"n{number}.example.com") for number in range(MOST_PENDING + 5)]
-    assert len(net.sent) == MOST_PENDING
-    assert [client.reply.header.rcode for client in clients[MOST_PENDING:]] == [2] * 5
+    clients = [net.ask(f"n{number}.example.com") for number in range(MOST_WAITING + 5)]
+    assert len(net.sent) == MOST_WAITING
+    assert [client.reply.header.rcode for client in clients[MOST_WAITING:]] == [2] * 5
     net.clock.run(6)
     assert net.forwarder.pending == 0
 
@@ -279,11 +296,11 @@ def test_whatever_a_truncated_reply_says_it_is_asked_for_by_tcp(rcode: int) -> N
 def test_additional_records_go_before_a_reply_is_cut() -> None:
     net = Net(ONE)
     client = net.ask()
-    server, query = net.take()
+    _, query = net.take()
     reply = DNSRecord.parse(answer(query, "a.example.com 60 A 10.1.2.3", opt=False))
     for number in range(40):
         reply.add_ar(*RR.fromZone(f"ns{number}.example.com 60 A 10.1.3.{number}"))
-    net.forwarder.received(server, bytes(reply.pack()))
+    net.receive(bytes(reply.pack()))
     assert (client.reply.header.tc, texts(client.reply), client.reply.ar) == (0, ["10.1.2.3"], [])
 
 
@@ -296,17 +313,19 @@ def test_without_tcp_the_truncated_reply_is_passed_on() -> None:
     assert net.ask().replies == [], "and not kept"
 
 
-def test_a_reply_counts_only_from_whom_and_to_what_was_asked() -> None:
+def test_reply_must_match_id_opcode_and_question() -> None:
     net = Net(ONE, TWO)
     client = net.ask()
-    server, query = net.take()
+    _, query = net.take()
     good = answer(query, "a.example.com 60 A 10.1.2.3")
-    net.forwarder.received(TWO, good)
-    net.forwarder.received(ONE, bytes((good[0] ^ 1,)) + good[1:])
-    net.forwarder.received(ONE, good.replace(b"example", b"exbmple"))
-    net.forwarder.received(ONE, good[:11])
+    number = query.header.id
+    net.forwarder.received(number, good[:5] + b"\2" + good[6:])
+    net.forwarder.received(number, good[:2] + b"\xa8" + good[3:])
+    net.forwarder.received(number, bytes((good[0] ^ 1,)) + good[1:])
+    net.forwarder.received(number, good.replace(b"example", b"exbmple"))
+    net.forwarder.received(number, good[:11])
     assert client.replies == []
-    net.forwarder.received(server, good)
+    net.receive(good)
     assert texts(client.reply) == ["10.1.2.3"]
 
 
@@ -354,11 +373,11 @@ def test_a_reply_with_records_behind_its_opt() -> None:
     reply.add_ar(*RR.fromZone("ns.example.com 60 A 10.1.2.9"))
     message = bytes(reply.pack())
     parsed = parse_reply(message, 12 + 19)
-    assert (parsed.rcode, parsed.counts) == (16, (1, 0, 1))
+    assert (parsed.rcode, parsed.counts) == (16, (1, 0, 0))
     client = parse_query(question("a.example.com"))
     assert client is not None
     passed = DNSRecord.parse(parsed.for_client(client, False))
-    assert [str(rr.rdata) for rr in (*passed.rr, *passed.ar)] == ["10.1.2.3", "10.1.2.9"]
+    assert [str(rr.rdata) for rr in (*passed.rr, *passed.ar)] == ["10.1.2.3"]
 
 
 @given(st.binary(max_size=200), st.booleans())
@@ -367,14 +386,14 @@ def test_any_query_is_read_or_refused(data: bytes, after_header: bool) -> None:
     try:
         query = parse_query(datagram)
     except MessageError:
-        assert len(error_reply(datagram, 1)) == 12
+        assert len(error_reply(datagram)) == 12
         return
-    if query is not None and query.questions:
+    if query is not None and query.question:
         assert query.question.lower().startswith(query.name)
         assert query.name.endswith(b"\0")
 
 
-QUERY = Query(b"\x12\x34", 0x0100, 1, b"\1a\0\0\1\0\1", b"\1a\0", 1, None)
+QUERY = Query(b"\x12\x34", 0x0100, b"\1a\0\0\1\0\1", b"\1a\0", 1, None)
 
 
 @given(st.binary(max_size=120), st.tuples(*[st.integers(0, 3)] * 3), st.integers(0, 400))

@@ -78,7 +78,7 @@ class Scenario:
         elif op == "lookup":
             return self.table.addresses(args[0].lower())
         elif op == "reverse":
-            return self.table.hostname(address(args[0]))
+            return next(iter(self.table.hostnames(address(args[0]))), None)
         else:
             raise AssertionError(f"unknown step {op}")
         return None
@@ -271,9 +271,9 @@ def test_a_removed_name_takes_less_than_one_that_exists() -> None:
     finally:
         tracemalloc.stop()
     assert removed - before < 0.8 * (alive - before)
-    assert table.addresses("name7.weave.local.") == [] and table.hostname(7) is None
+    assert table.addresses("name7.weave.local.") == [] and table.hostnames(7) == []
     table.add("name7.weave.local", f"{7:064x}", 7)
-    assert table.addresses("name7.weave.local.") == [7] and table.hostname(7) == "name7.weave.local."
+    assert table.addresses("name7.weave.local.") == [7] and table.hostnames(7) == ["name7.weave.local."]
 
 
 def test_names_that_come_and_go_take_bounded_memory() -> None:

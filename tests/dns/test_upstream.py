@@ -4,6 +4,7 @@ import asyncio
 import logging
 import os
 from collections.abc import Callable
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,6 @@ from dnslib import DNSRecord
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dns import upstream as upstream_module
 from dns.resolv_conf import Server, parse_resolv_conf, parse_servers
 from dns.service import NameSettings
 from dns.udp import server_sockets
@@ -106,7 +106,7 @@ class RealServer(asyncio.DatagramProtocol):
     def __init__(self) -> None:
         self.transport: Any = None
         self.asked = 0
-        self.ports: set[int] = set()
+        self.ports: list[int] = []
 
     async def start(self, host: str = "127.0.0.1") -> str:
         udp, tcp = server_sockets(host, 0)
@@ -128,7 +128,7 @@ class RealServer(asyncio.DatagramProtocol):
         return answer(record, *(f"{record.q.qname} 0 A 10.9.0.{number}" for number in range(count)))
 
     def datagram_received(self, data: bytes, addr: Any) -> None:
-        self.ports.add(addr[1])
+        self.ports.append(addr[1])
         self.transport.sendto(self.reply(data, whole=False), addr)
 
     async def connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -174,15 +174,30 @@ async def test_a_server_that_is_ourselves_is_found_out() -> None:
         assert node.service.report()["UpstreamLoops"] == [f"{host}:{port}"]
 
 
-async def test_ports_change_and_late_answers_still_come(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(upstream_module, "_SOCKET_LIFE_S", -1.0)
+@pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
+async def test_each_upstream_query_has_a_random_port_that_closes_with_its_reply(host: str) -> None:
     upstream = RealServer()
-    async with serving(NameSettings(upstream=(await upstream.start(),), timeout=0.5)) as node:
-        ports = upstream.ports
-        for number in range(5):
+    where = await upstream.start(host)
+    async with serving(NameSettings(upstream=(where if host == "127.0.0.1" else f"[::1]:{where}",))) as node:
+        descriptors = len(os.listdir("/proc/self/fd"))
+        for number in range(200):
             assert texts(DNSRecord.parse(await ask(node, question(f"n{number}.example.com")))) == ["10.9.0.0"]
-        assert len(ports) >= 5
-        files = len(os.listdir("/proc/self/fd"))
-        await asyncio.sleep(0.8)
-        assert len(os.listdir("/proc/self/fd")) <= files - 8, "old sockets are closed"
+        # The kernel draws from about 28,000 ports, so a few repeat.
+        assert len(set(upstream.ports)) > 180
+        assert sum(abs(one - other) < 10 for one, other in pairwise(upstream.ports)) < 20
+        assert len(os.listdir("/proc/self/fd")) < descriptors + 10
+    upstream.stop()
+
+
+async def test_duplicate_replies_do_not_reach_later_queries() -> None:
+    class Repeating(RealServer):
+        def datagram_received(self, data: bytes, addr: Any) -> None:
+            for _ in range(3):
+                super().datagram_received(data, addr)
+
+    upstream = Repeating()
+    async with serving(NameSettings(upstream=(await upstream.start(),))) as node:
+        for number in range(20):
+            reply = DNSRecord.parse(await ask(node, question(f"n{number}.example.com")))
+            assert str(reply.rr[0].rname) == f"n{number}.example.com."
     upstream.stop()

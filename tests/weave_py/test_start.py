@@ -29,8 +29,8 @@ def test_imports_of_a_router_that_looks_for_faults() -> None:
 
 
 def test_imports_of_a_router_with_names() -> None:
-    """It needs dnslib, but no parser of C."""
-    assert imported("import dns.service, weave_py.api.names", {*LATE, "cffi"}) == {"dnslib"}
+    """It needs no parser of C, and none of the larger libraries."""
+    assert imported("import dns.service, weave_py.api.names", {*LATE, "cffi"}) == set()
 
 
 def test_imports_of_a_command() -> None:

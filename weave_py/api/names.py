@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from ipaddress import ip_address
 from typing import Protocol
 
+from dns.entries import VALID_TEXT, is_valid_text
 from dns.service import Listed
 from weave_py.api.http import JSON, HttpError, Request, Response, Routes, boolean
 from weave_py.api.report import to_json
@@ -77,6 +78,10 @@ class _Handlers:
         _check(request.parts["ip"])
         form = request.form()
         name, check_alive = form.get("fqdn", [""])[0], form.get("check-alive", [""])[0] == "true"
+        for text in (_qualified(name), request.parts["container"]):
+            # The request's decoder has replaced bytes that are not UTF-8.
+            if not is_valid_text(text) or "\N{REPLACEMENT CHARACTER}" in text:
+                raise HttpError(400, f"invalid text {text[:80]!a}: {VALID_TEXT}")
         self._names.add(_qualified(name), request.parts["container"], request.parts["ip"], check_alive=check_alive)
         return await self._kept()
 

@@ -8,6 +8,7 @@ import secrets
 import socket
 import struct
 from dataclasses import dataclass
+from ipaddress import ip_address
 
 from weave_py.cli import families, terminal
 from weave_py.cli.addresses import BRIDGE, delete_names, identity, on_host, put_name
@@ -23,7 +24,6 @@ _RECURSION_DESIRED, _TRUNCATED = 0x0100, 0x0200
 _EDNS = b"\0" + struct.pack(">HHIH", 41, 1232, 0, 0)
 _A, _AAAA, _IN = 1, 28, 1
 _ANSWER_LIMIT_S, _ATTEMPTS = 5.0, 3
-_POINTER = 0xC0
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,28 +171,11 @@ def _ask_whole(target: tuple[str, int], query: bytes) -> bytes:
 
 def _answers(message: bytes) -> list[str]:
     """The addresses in an answer. Raises CliError if it is malformed."""
+    # Imported late: other commands start faster without it.
+    import dnslib
+
     try:
-        _, _, questions, answers, _, _ = _HEADER.unpack_from(message)
-        position = _HEADER.size
-        for _ in range(questions):
-            position = _skip_name(message, position) + 4
-        found = []
-        for _ in range(answers):
-            position = _skip_name(message, position)
-            kind, _, _, size = struct.unpack_from(">HHIH", message, position)
-            position += 10
-            family = {(_A, 4): socket.AF_INET, (_AAAA, 16): socket.AF_INET6}.get((kind, size))
-            if family is not None:
-                found.append(socket.inet_ntop(family, message[position : position + size]))
-            position += size
-    except (struct.error, IndexError, ValueError, OSError):
+        records = dnslib.DNSRecord.parse(message).rr
+    except dnslib.DNSError:
         raise CliError("the name service answered with bytes that are no answer", _EXIT_NO_ANSWER) from None
-    return found
-
-
-def _skip_name(message: bytes, position: int) -> int:
-    while size := message[position]:
-        if size >= _POINTER:
-            return position + 2
-        position += 1 + size
-    return position + 1
+    return [str(ip_address(bytes(one.rdata.data))) for one in records if one.rtype in (_A, _AAAA) and one.rdata]
