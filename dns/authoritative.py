@@ -1,4 +1,4 @@
-"""Answers questions about names of the mesh's domain and about its addresses.
+"""Builds the DNS answers, with their TTL, for names of the mesh's domain and for its addresses.
 
 An answer is kept in wire form with its question as key, so most queries cost one look-up. It is dropped when its name
 or address changes. Only answers about existing names are kept, so there are no more of them than names. Other questions

@@ -9,7 +9,7 @@ from pathlib import Path
 from cffi import FFI
 
 TARGET = Path(__file__).with_name("mmsg_abi.py")
-_FIRST_LINE = '"""Declarations of recvmmsg(2), sendmmsg(2) and connect(2), made by `build_mmsg.py`."""\n# ruff: noqa\n'
+_FIRST_LINE = '"""Declarations of the socket calls of `mmsg.py`, made by `build_mmsg.py`."""\n# ruff: noqa\n'
 _DECLARATIONS = """
 struct iovec { void *iov_base; size_t iov_len; };
 struct msghdr { void *msg_name; unsigned int msg_namelen; struct iovec *msg_iov; size_t msg_iovlen;
@@ -17,6 +17,7 @@ struct msghdr { void *msg_name; unsigned int msg_namelen; struct iovec *msg_iov;
 struct mmsghdr { struct msghdr msg_hdr; unsigned int msg_len; };
 int recvmmsg(int sockfd, struct mmsghdr *msgvec, unsigned int vlen, int flags, void *timeout);
 int connect(int sockfd, const void *addr, unsigned int addrlen);
+ssize_t sendto(int sockfd, const void *buf, size_t len, int flags, const void *addr, unsigned int addrlen);
 int sendmmsg(int sockfd, struct mmsghdr *msgvec, unsigned int vlen, int flags);
 """
 

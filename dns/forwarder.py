@@ -248,14 +248,14 @@ class Forwarder:
         """Whether to send an OPT record. DNSSEC needs one, so its queries always try it first (RFC 6891 §6.2.2)."""
         if server in pending.without_edns:
             return False
-        if not self._plain or self._plain.get(server, 0.0) <= pending.since:
+        if self._plain.get(server, 0.0) <= pending.since:
             return True
         return pending.query.edns is not None and pending.query.edns.dnssec_ok
 
     def _message(self, pending: _Pending, server: Server, number: int) -> bytes:
         query = pending.query
         head = _ID_AND_FLAGS.pack(number, query.flags & _FORWARDED)
-        if not self._uses_edns(pending, server):
+        if (self._plain or pending.without_edns) and not self._uses_edns(pending, server):
             return head + _WITHOUT + query.question
         opt = _OPT_DO if query.edns is not None and query.edns.dnssec_ok else _OPT
         return head + _WITH_OPT + query.question + opt

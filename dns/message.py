@@ -1,4 +1,4 @@
-"""Parses DNS queries and builds replies.
+"""Parses queries and builds replies in the wire format.
 
 Compression pointers are skipped and never followed, so the cost of a message is linear in its size. Names are compared
 in lower-cased wire form, where lengths are below 64 and so are no letters. Source: RFC 1035 §4, RFC 6891, RFC 9619.
@@ -6,6 +6,7 @@ in lower-cased wire form, where lengths are below 64 and so are no letters. Sour
 
 import struct
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import NamedTuple
 
 HEADER = struct.Struct(">HHHHHH")
@@ -40,7 +41,8 @@ class Edns(NamedTuple):
     valid: bool = True
 
 
-class Query(NamedTuple):
+@dataclass(slots=True)
+class Query:
     """A query with one question. `question`: name, type and class as asked; `name`: lower-cased wire form.
 
     With any other number of questions, both are empty.

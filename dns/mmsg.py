@@ -5,14 +5,12 @@ needed. Buffers are allocated once. Source: recvmmsg(2), sendmmsg(2), connect(2)
 """
 
 import socket
-import struct
 from typing import Any
 
 from dns.mmsg_abi import ffi as _ffi
 
 _libc: Any = _ffi.dlopen(None)
 _ADDRESS_BYTES = 32
-_PORT = struct.Struct("!H")
 _AF_UNSPEC = bytes(16)
 
 
@@ -100,11 +98,13 @@ class Batch:
         first, last = (8, 24) if self._v6 else (4, 8)
         return [raw[start + first : start + last] for start in range(0, len(raw), _ADDRESS_BYTES)]
 
-    def source(self, number: int) -> tuple[Any, ...]:
-        """The sender of datagram `number`, in the form of the socket module."""
-        raw = bytes(_ffi.buffer(self._addresses + number * _ADDRESS_BYTES, 28))
-        (port,) = _PORT.unpack_from(raw, 2)
-        if not self._v6:
-            return socket.inet_ntop(socket.AF_INET, raw[4:8]), port
-        scope = int.from_bytes(raw[24:28], "little" if struct.pack("=H", 1)[0] else "big")
-        return socket.inet_ntop(socket.AF_INET6, raw[8:24]), port, 0, scope
+    def source(self, number: int) -> bytes:
+        """The socket address of the sender of datagram `number`, for `send_to`."""
+        start = number * _ADDRESS_BYTES
+        address: bytes = self._senders[start : start + (28 if self._v6 else 16)]
+        return address
+
+    def send_to(self, reply: bytes, source: bytes) -> None:
+        """Send one answer, possibly long after its query. Raises OSError."""
+        if _libc.sendto(self._descriptor, reply, len(reply), 0, source, len(source)) < 0:
+            raise OSError(_ffi.errno, "sendto")

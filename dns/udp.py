@@ -84,10 +84,10 @@ class UdpServer:
         if reply[2] & TRUNCATED >> 8:
             self._counts["truncated"] += 1
         try:
-            if ancillary:
+            if self._any:
                 self._sock.sendmsg((reply,), ancillary, 0, source)
             else:
-                self._sock.sendto(reply, source)
+                self._batch.send_to(reply, source)
         except OSError as error:
             self._counts[f"send-{errno.errorcode.get(error.errno or 0, 'error')}"] += 1
 

@@ -27,6 +27,7 @@ from dns.message import (
     skip_name,
 )
 
+_FLAGS_AND_COUNTS = struct.Struct(">HHHHH")
 _TTL = struct.Struct(">I")
 _OF_CLIENT = RECURSION_DESIRED | CHECKING_DISABLED
 # Longest time that replies are kept, in seconds, whatever their time to live.
@@ -71,7 +72,7 @@ class Reply:
             body = body[: self.ends[answers - 1]] if answers else b""
             authority = additional = 0
             flags |= TRUNCATED
-        header = struct.pack(">HHHHH", flags, 1, answers, authority, additional + bool(opt))
+        header = _FLAGS_AND_COUNTS.pack(flags, 1, answers, authority, additional + bool(opt))
         return b"".join((query.ident, header, query.question, body, opt))
 
     def _aged(self, age: int) -> bytes:
