@@ -16,6 +16,8 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from math import inf
 from typing import Any
 
+from nacl import _sodium
+
 from mesh.names import UNKNOWN, PeerName
 from overlay.interfaces import Forwarder, FrameSink, PeerRoute
 from sleeve._sleeve import ffi, lib
@@ -45,6 +47,15 @@ _MAX_RECORDS_PER_TURN = 64
 # With this many cores or fewer both loops run in one thread: waking a second one costs more time than it saves
 # (bench/sleeve).
 _FEW_CORES = 2
+
+
+def _enable_aegis() -> bool:
+    """Pass the AEGIS-256 function of PyNaCl's libsodium to the core; returns whether the cipher can be used."""
+    encrypt = _sodium.ffi.addressof(_sodium.lib, "crypto_aead_aegis256_encrypt")
+    return bool(lib.core_enable_aegis(ffi.cast("aegis_function *", encrypt)))
+
+
+_AEGIS_WORKS = _enable_aegis()
 
 
 def _numbers(names: Sequence[str]) -> dict[str, int]:
@@ -338,7 +349,7 @@ class NativePath:
 
     @property
     def cipher(self) -> str:
-        return AEGIS if lib.core_has_aegis() else ""
+        return AEGIS if _AEGIS_WORKS else ""
 
     def channel(
         self,

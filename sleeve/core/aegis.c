@@ -1,8 +1,8 @@
-/* AEGIS-256 for datagrams between routers of this project: a cipher built from the AES instructions of processors.
+/* Decrypts AEGIS-256 datagrams with the processor's AES instructions; libsodium encrypts them (cipher.c).
  *
- * It takes a tenth of the time of Salsa20 and Poly1305. Tag and sequence number stand in the same places as with
- * secretbox. The sequence number is the nonce; each direction of a session has a key that is used for nothing else. As
- * in secretbox, only the body is authenticated. Source: draft-irtf-cfrg-aegis-aead, "AEGIS-256", 128-bit tags.
+ * Datagrams have a 128-bit tag. libsodium verifies only the 256-bit tag and releases no plaintext without it, so it
+ * cannot decrypt them. The sequence number is the nonce; each direction of a session has a key that is used for nothing
+ * else. Source: draft-irtf-cfrg-aegis-aead, "AEGIS-256".
  */
 #include <sodium.h>
 
@@ -84,26 +84,6 @@ static inline HERE block end(state *s, uint32_t size)
     return s->part[0] ^ s->part[1] ^ s->part[2] ^ s->part[3] ^ s->part[4] ^ s->part[5];
 }
 
-HERE void aegis_seal(const uint8_t key[32], uint64_t sequence, uint8_t *datagram, uint32_t size)
-{
-    uint8_t *at = datagram + SEALED_HEAD, rest[SIZE] = {0};
-    uint32_t length = size - SEALED_HEAD, left = length;
-    put32(datagram + NAME_SIZE, (uint32_t)(sequence >> 32));
-    put32(datagram + NAME_SIZE + 4, (uint32_t)sequence);
-    state s = begin(key, datagram + NAME_SIZE);
-    for (; left >= SIZE; left -= SIZE, at += SIZE) {
-        block plain = get(at);
-        put(at, plain ^ mask(&s));
-        absorb(&s, plain);
-    }
-    if (left) {
-        memcpy(rest, at, left);
-        put(at, get(rest) ^ mask(&s));
-        absorb(&s, get(rest));
-    }
-    put(datagram + SEALED_HEAD - TAG_SIZE, end(&s, length));
-}
-
 HERE bool aegis_open(const uint8_t key[32], const uint8_t *datagram, uint32_t size, uint8_t *plain)
 {
     const uint8_t *at = datagram + SEALED_HEAD;
@@ -116,22 +96,26 @@ HERE bool aegis_open(const uint8_t key[32], const uint8_t *datagram, uint32_t si
         absorb(&s, opened);
     }
     if (left) {
-        put(plain, get(at) ^ mask(&s));
-        memset(plain + left, 0, SIZE - left);
-        absorb(&s, get(plain));
+        uint8_t rest[SIZE] = {0};
+        memcpy(rest, at, left);
+        put(rest, get(rest) ^ mask(&s));
+        memset(rest + left, 0, SIZE - left);
+        memcpy(plain, rest, left);
+        absorb(&s, get(rest));
+        sodium_memzero(rest, sizeof rest);
     }
     put(right, end(&s, length));
-    return crypto_verify_16(datagram + SEALED_HEAD - TAG_SIZE, right) == 0;
+    if (crypto_verify_16(datagram + SEALED_HEAD - TAG_SIZE, right) == 0)
+        return true;
+    /* Unverified plaintext reveals the keystream of this sequence number, so it must not stay in memory. */
+    sodium_memzero(plain - (length - left), length);
+    sodium_memzero(right, sizeof right);
+    return false;
 }
 
 #else
 
 /* Never called: without AES instructions no session has an AEGIS key. */
-void aegis_seal(const uint8_t key[32], uint64_t sequence, uint8_t *datagram, uint32_t size)
-{
-    (void)key, (void)sequence, (void)datagram, (void)size;
-}
-
 bool aegis_open(const uint8_t key[32], const uint8_t *datagram, uint32_t size, uint8_t *plain)
 {
     (void)key, (void)datagram, (void)size, (void)plain;

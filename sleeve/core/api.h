@@ -64,8 +64,13 @@ void core_stop(core *);
 uint64_t core_count(core *, int which);
 void core_flush(core *);
 
-/* Whether this processor can use AEGIS-256. */
-int core_has_aegis(void);
+/* The type of libsodium's crypto_aead_aegis256_encrypt. */
+typedef int aegis_function(
+    uint8_t *ciphertext, unsigned long long *ciphertext_size, const uint8_t *plain, unsigned long long size,
+    const uint8_t *associated, unsigned long long associated_size, const uint8_t *unused, const uint8_t *nonce,
+    const uint8_t *key);
+/* Call once, before any session with `aegis`. Returns whether this processor can use AEGIS-256. */
+int core_enable_aegis(aegis_function *encrypt);
 /* `uid`: of the connection. Heartbeats with it are accepted from any address. */
 session *session_new(
     core *, uint32_t serial, uint64_t peer, uint64_t uid, const uint8_t *key, int outbound, int aegis);

@@ -25,16 +25,14 @@
 #define PLAIN_HEAD 6
 #define SEALED_HEAD 30
 #define HEARTBEAT_SIZE (ETHERNET + 8)
+#define SEQUENCE_SIZE 8
 #define TAG_SIZE 16
 #define MAX_PAYLOAD 65507
 #define MAX_FRAME 65600
 #define UNKNOWN_MTU 65535
 #define DF_BIT (UINT64_C(1) << 63)
-/* The cipher works on whole blocks of this many octets, so it reads and writes up to that far behind a message. */
-#define ROUND 384
-#define SLACK ROUND
-/* Room before the first datagram of a buffer, for the cipher's 32 octets of zeros. */
-#define LEAD 64
+/* Room behind a datagram that is being encrypted, where libsodium writes the 256-bit tag of AEGIS. */
+#define SLACK 32
 #define MAX_SEGMENTS 64
 #define MAX_FRAMES 100
 #define LANES 16
@@ -127,39 +125,19 @@ bool ring_make(ring *, uint32_t size);
 record *ring_record(ring *, uint32_t kind, uint32_t length);
 void ring_push(ring *);
 
-/* --- stream.c, mac.c, box.c --- */
+/* --- cipher.c --- */
 
-/* Poly1305 of one message; `sum` so far, lowest word first. `left` octets at `at` are still to be added. `tag`: where
- * the result goes, NULL if there is nothing to do. `fifth` is 5/4 of `key[1]`, for the part above 2^130.
- */
-typedef struct {
-    const uint8_t *at;
-    uint8_t *tag;
-    uint32_t left;
-    uint64_t key[4], fifth, sum[3];
-} mac;
-
-void mac_begin(mac *, const uint8_t once[32], const uint8_t *message, uint8_t *tag);
-/* Add all remaining octets and write the tag. */
-void mac_end(mac *);
-/* Write ROUND octets: `from` XOR the keystream from block `number` on. Meanwhile up to `blocks` blocks of a message are
- * authenticated; the caller checks how many were, and adds the rest later.
- */
-void stream_run(uint8_t *to, const uint8_t *from, uint32_t number, const uint8_t nonce[8], const uint8_t key[32], mac *,
-                uint32_t blocks);
-
-/* The tag is written by the next call, or by `mac_end`. */
-void box_seal(mac *, const uint8_t key[32], uint64_t sequence, uint8_t *datagram, uint32_t size);
-/* Write the plaintext to `plain`, with SLACK octets of room behind it. The datagram needs LEAD before and SLACK behind.
- */
-bool box_open(const uint8_t key[32], uint8_t *datagram, uint32_t size, uint8_t *plain);
+/* The keys of both directions for a session key. */
+session_keys cipher_keys(const session *, const uint8_t key[32]);
+/* Encrypt the body in place, and write sequence number and tag. Overwrites up to SLACK bytes behind the datagram. */
+void cipher_seal(const session *, uint64_t sequence, uint8_t *datagram, uint32_t size);
+/* Write the decrypted body to `plain`. If the tag is wrong, returns false and leaves no plaintext there. */
+bool cipher_open(const session *, const session_keys *, const uint8_t *datagram, uint32_t size, uint8_t *plain);
 
 /* --- aegis.c --- */
 
-/* Whether this processor can use AEGIS; if not, the other two functions must not be called. */
+/* Whether this processor can use AEGIS; if not, `aegis_open` must not be called. */
 bool aegis_works(void);
-/* Like those of box.c, but the tag is written at once. */
-void aegis_seal(const uint8_t key[32], uint64_t sequence, uint8_t *datagram, uint32_t size);
 bool aegis_open(const uint8_t key[32], const uint8_t *datagram, uint32_t size, uint8_t *plain);
 
 /* --- out.c --- */
@@ -176,7 +154,6 @@ typedef struct {
 typedef struct {
     core *core;
     ring *events;
-    mac mac;
     int index;
     uint32_t used, victim;
     lane lanes[LANES];

@@ -18,7 +18,7 @@
 #endif
 #define SOL_UDP_ 17
 #define WAIT_MS 2
-#define LANE_BYTES (LEAD + MAX_PAYLOAD + SLACK)
+#define LANE_BYTES (MAX_PAYLOAD + SLACK)
 
 bool out_make(outbox *out, core *c, int index, ring *events)
 {
@@ -53,8 +53,6 @@ int out_path(const session *s, const uint8_t *head, uint32_t head_size, uint32_t
         return 0;
     return fits ? 1 : -1;
 }
-
-static uint8_t *first(lane *l) { return l->buffer + LEAD; }
 
 static void event(outbox *out, session *s, uint32_t kind, uint32_t value)
 {
@@ -180,9 +178,8 @@ static uint32_t equal(const lane *l, uint32_t at, uint32_t *bytes)
 static bool lane_send(outbox *out, lane *l)
 {
     session *s = l->to;
-    uint8_t *from = first(l);
+    uint8_t *from = l->buffer;
     bool taken = true;
-    mac_end(&out->mac);
     count(s->counts, DATAGRAMS_OUT, l->count);
     count(s->counts, BYTES_OUT, l->start);
     for (uint32_t at = 0, number, bytes; at < l->count; at += number, from += bytes) {
@@ -218,16 +215,13 @@ static bool lane_send(outbox *out, lane *l)
 }
 
 /* Seal the datagram being filled. */
-static void finish(outbox *out, lane *l)
+static void finish(lane *l)
 {
     session *s = l->to;
     if (s->sealed) {
         uint64_t sequence = __atomic_fetch_add(&s->next[l->df], 1, __ATOMIC_RELAXED);
         sequence |= l->df ? DF_BIT : 0;
-        if (s->aegis)
-            aegis_seal(s->keys.out, sequence, first(l) + l->start, l->end - l->start);
-        else
-            box_seal(&out->mac, s->keys.out, sequence, first(l) + l->start, l->end - l->start);
+        cipher_seal(s, sequence, l->buffer + l->start, l->end - l->start);
     }
     count(s->counts, FRAMES_OUT, l->frames);
     l->sizes[l->count++] = l->end - l->start;
@@ -238,7 +232,7 @@ static void finish(outbox *out, lane *l)
 static void lane_flush(outbox *out, lane *l)
 {
     if (l->frames)
-        finish(out, l);
+        finish(l);
     if (l->count)
         lane_send(out, l);
 }
@@ -274,14 +268,14 @@ uint8_t *out_frame(outbox *out, session *s, uint64_t source, uint64_t destinatio
     }
     lane *l = lane_for(out, s, df);
     if (l->frames && (l->end - l->start + room > s->max_payload || l->frames >= MAX_FRAMES))
-        finish(out, l);
+        finish(l);
     if (l->frames == 0 && (l->count == MAX_SEGMENTS || l->end + s->head + room > MAX_PAYLOAD))
         lane_send(out, l);
     if (l->end + room > MAX_PAYLOAD) {
-        finish(out, l);
+        finish(l);
         lane_send(out, l);
     }
-    uint8_t *at = first(l) + l->end;
+    uint8_t *at = l->buffer + l->end;
     if (l->frames == 0) {
         put48(at, out->core->ourself);
         at += s->head;
@@ -306,8 +300,6 @@ void out_flush(outbox *out)
 
 void out_forget(outbox *out, session *s)
 {
-    /* Write the tag now: later its place may belong to another datagram. */
-    mac_end(&out->mac);
     for (uint32_t place = 0; place < LANES; place++) {
         lane *l = &out->lanes[place];
         if (l->to == s) {
@@ -339,7 +331,7 @@ void session_send_alone(
     if (to) {
         memcpy(to, frame, size);
         lane *l = lane_for(out, s, df);
-        finish(out, l);
+        finish(l);
         if (lane_send(out, l) && __atomic_exchange_n(&s->trouble, 0, __ATOMIC_RELAXED))
             event(out, s, TROUBLE, 0);
     }

@@ -16,7 +16,7 @@
 #endif
 #define SOL_UDP_ 17
 #define BATCH 16
-#define ROOM (LEAD + 65536 + SLACK)
+#define ROOM 65536
 #define ARENA (4u << 20)
 #define CONTROL CMSG_SPACE(sizeof(int))
 /* Nanoseconds between two reports about one session's bad datagrams. */
@@ -232,11 +232,6 @@ static void frames(rx *r, session *s, const struct sockaddr_storage *from, uint8
     count(s->counts, FRAMES_IN, number);
 }
 
-static bool opens(const session *s, const session_keys *keys, uint8_t *data, uint32_t size, uint8_t *plain)
-{
-    return s->aegis ? aegis_open(keys->in, data, size, plain) : box_open(keys->in, data, size, plain);
-}
-
 static void datagram(rx *r, const struct sockaddr_storage *from, uint8_t *data, uint32_t size)
 {
     core *c = r->core;
@@ -265,13 +260,13 @@ static void datagram(rx *r, const struct sockaddr_storage *from, uint8_t *data, 
         bad(r, s, from, NOT_OPENED, 0, 0);
         return;
     }
-    if (r->plain_used + LEAD + size + SLACK > ARENA) {
+    if (r->plain_used + size > ARENA) {
         merge_flush(&r->merger);
         r->plain_used = 0;
     }
-    uint8_t *body = r->plain + r->plain_used + LEAD;
+    uint8_t *body = r->plain + r->plain_used;
     uint64_t sequence = (uint64_t)get32(data + NAME_SIZE) << 32 | get32(data + NAME_SIZE + 4);
-    if (!opens(s, &s->keys, data, size, body) && !(s->changing && opens(s, &s->other, data, size, body))) {
+    if (!cipher_open(s, &s->keys, data, size, body) && !(s->changing && cipher_open(s, &s->other, data, size, body))) {
         bad(r, s, from, NOT_OPENED, 0, 0);
         return;
     }
@@ -279,7 +274,7 @@ static void datagram(rx *r, const struct sockaddr_storage *from, uint8_t *data, 
         count(s->counts, REPLAYED, 1);
         return;
     }
-    r->plain_used += LEAD + size - SEALED_HEAD;
+    r->plain_used += size - SEALED_HEAD;
     frames(r, s, from, body, size - SEALED_HEAD);
 }
 
@@ -305,7 +300,7 @@ static void received(rx *r, int place)
 static int receive(rx *r, int fd)
 {
     for (int place = 0; place < BATCH; place++) {
-        r->pieces[place] = (struct iovec){r->buffers + (size_t)place * ROOM + LEAD, 65536};
+        r->pieces[place] = (struct iovec){r->buffers + (size_t)place * ROOM, ROOM};
         r->messages[place].msg_hdr = (struct msghdr){
             .msg_name = &r->senders[place], .msg_namelen = sizeof r->senders[place], .msg_iov = &r->pieces[place],
             .msg_iovlen = 1, .msg_control = r->controls[place], .msg_controllen = CONTROL,

@@ -2,8 +2,7 @@
  *
  * Python writes, the loops read. Both tables are open hashes, with a power of two as size and at most half full. The
  * list of peers is always replaced as a whole, so no frame sees a partial change. Containers choose their MAC
- * addresses: the hash has a secret key, so that they cannot choose many with the same hash. Source: SipHash, Aumasson
- * and Bernstein.
+ * addresses: the hash (libsodium's SipHash) has a secret key, so that they cannot choose many with the same hash.
  */
 #include <sodium.h>
 #include <stdlib.h>
@@ -12,29 +11,12 @@
 
 enum { FREE, TAKEN, LEFT };
 
-static inline uint64_t turn(uint64_t value, int bits) { return value << bits | value >> (64 - bits); }
-
-static inline void sip_round(uint64_t v[4])
-{
-    v[0] += v[1], v[2] += v[3];
-    v[1] = turn(v[1], 13) ^ v[0], v[3] = turn(v[3], 16) ^ v[2];
-    v[0] = turn(v[0], 32);
-    v[2] += v[1], v[0] += v[3];
-    v[1] = turn(v[1], 17) ^ v[2], v[3] = turn(v[3], 21) ^ v[0];
-    v[2] = turn(v[2], 32);
-}
-
-/* SipHash-1-3 of a MAC address or peer name, six octets. */
+/* The keyed hash of a MAC address or peer name. */
 static uint32_t hash48(const core *c, uint64_t value)
 {
-    uint64_t last = value | (uint64_t)NAME_SIZE << 56;
-    uint64_t v[4] = {c->hash_key[0] ^ UINT64_C(0x736f6d6570736575), c->hash_key[1] ^ UINT64_C(0x646f72616e646f6d),
-                     c->hash_key[0] ^ UINT64_C(0x6c7967656e657261), c->hash_key[1] ^ UINT64_C(0x7465646279746573) ^ last};
-    sip_round(v);
-    v[0] ^= last;
-    v[2] ^= 0xff;
-    sip_round(v), sip_round(v), sip_round(v);
-    return (uint32_t)(v[0] ^ v[1] ^ v[2] ^ v[3]);
+    uint64_t hash;
+    crypto_shorthash((uint8_t *)&hash, (const uint8_t *)&value, sizeof value, (const uint8_t *)c->hash_key);
+    return (uint32_t)hash;
 }
 
 /* --- peers --- */
@@ -259,20 +241,6 @@ void table_free(core *c)
 
 /* --- sessions --- */
 
-int core_has_aegis(void) { return aegis_works(); }
-
-/* The keys of both directions. AEGIS gets keys that secretbox never computes, since its inputs end in zeros. */
-static session_keys derive(const session *s, const uint8_t *key)
-{
-    session_keys made;
-    uint8_t nonce[16] = {s->outbound ? 0x80 : 0};
-    memcpy(nonce + 1, "sleeve aegis256", s->aegis ? 15 : 0);
-    crypto_core_hsalsa20(made.out, nonce, key, NULL);
-    nonce[0] ^= 0x80;
-    crypto_core_hsalsa20(made.in, nonce, key, NULL);
-    return made;
-}
-
 session *session_new(
     core *c, uint32_t serial, uint64_t peer, uint64_t uid, const uint8_t *key, int outbound, int aegis)
 {
@@ -289,7 +257,7 @@ session *session_new(
     s->outbound = outbound;
     if (key) {
         s->aegis = aegis;
-        s->keys = derive(s, key);
+        s->keys = cipher_keys(s, key);
     }
     pthread_rwlock_wrlock(&c->lock);
     s->following = c->sessions;
@@ -302,7 +270,7 @@ void session_new_key(core *c, session *s, const uint8_t *key)
 {
     pthread_rwlock_wrlock(&c->lock);
     if (s->sealed) {
-        s->other = derive(s, key);
+        s->other = cipher_keys(s, key);
         s->changing = true;
     }
     pthread_rwlock_unlock(&c->lock);

@@ -1,44 +1,87 @@
-"""The core's AEGIS-256 produces the same bytes as libsodium's."""
+"""The core's AEGIS-256 datagrams are those of libsodium, and a forged one leaves no plaintext."""
 
-import secrets
+import asyncio
+import ctypes
+import ctypes.util
+import socket
 import subprocess
 from pathlib import Path
+from random import Random
+from typing import Any, cast
 
 import pytest
-from nacl._sodium import ffi, lib
+from nacl.bindings import crypto_aead_aegis256_encrypt
 
-from tests.sleeve.test_box import NO_BUILD, ROOT
+from mesh.names import PeerName, peer_name_to_bytes
+from sleeve.datagram import DF_BIT, frame_header
+from tests.sleeve.nodes import NO_CORE
 
-HEAD, TAG = 30, 16
-SIZES = (*range(0, 100), 1404, 9000, 65477)
-if not hasattr(lib, "crypto_aead_aegis256_encrypt"):
-    pytest.skip("PyNaCl has no AEGIS: pip install 'PyNaCl>=1.6'", allow_module_level=True)
+CORE = Path(__file__).parents[2] / "sleeve" / "core"
+KEY, TAG_BYTES = bytes(range(32)), 16
+SENDER, RECEIVER = PeerName(1), PeerName(2)
+SIZES = (*range(100), 1404, 9000, 65463)
 
-
-def sealed(key: bytes, nonce: bytes, plain: bytes) -> tuple[bytes, bytes]:
-    """Tag and ciphertext. libsodium's tag is of 32 octets, whose halves add up to that of 16."""
-    made = ffi.new("unsigned char[]", len(plain) + 2 * TAG)
-    arguments = (made, ffi.NULL, plain, len(plain), ffi.NULL, 0, ffi.NULL, nonce, key)
-    assert lib.crypto_aead_aegis256_encrypt(*arguments) == 0
-    octets = bytes(ffi.buffer(made))
-    text, one, other = octets[: len(plain)], octets[-2 * TAG : -TAG], octets[-TAG:]
-    return bytes(a ^ b for a, b in zip(one, other, strict=True)), text
+native = pytest.importorskip("sleeve.native", reason=NO_CORE)
+pytestmark = pytest.mark.skipif(not native._AEGIS_WORKS, reason="no AES instructions: another processor")
 
 
-@pytest.mark.skipif(NO_BUILD, reason="nothing to build with: apt-get install gcc libsodium-dev")
-def test_datagrams_are_sealed_as_libsodium_would(tmp_path: Path) -> None:
-    core = ROOT / "sleeve" / "core"
-    made = tmp_path / "aegis"
-    sources = [core / "aegis.c", Path(__file__).with_name("aegis.c")]
-    flags = ("-std=gnu11", "-O1", "-g", "-fsanitize=address,undefined", "-D_GNU_SOURCE", f"-I{core}")
-    subprocess.run(["cc", *flags, *map(str, sources), "-lsodium", "-o", str(made)], check=True, timeout=300)
-    key = secrets.token_bytes(32)
-    done = subprocess.run([made, key.hex(), *map(str, SIZES)], capture_output=True, text=True, timeout=300, check=False)
-    if done.returncode == 3:
-        pytest.skip("this processor has no AES instructions: another processor")
-    assert done.returncode == 0, done
-    for number, (size, line) in enumerate(zip(SIZES, done.stdout.split(), strict=True), 2):
-        datagram = bytes.fromhex(line)
-        sequence = ((1 << 63) | number).to_bytes(8, "big")
-        tag, text = sealed(key, sequence.ljust(32, b"\0"), bytes(at * 7 & 0xFF for at in range(size)))
-        assert (datagram[6:14], datagram[14:HEAD], datagram[HEAD:]) == (sequence, tag, text), size
+def encrypt_datagram(key: bytes, sequence: int, body: bytes) -> bytes:
+    """libsodium's tag has 32 bytes; the XOR of its halves is the tag of 16 bytes."""
+    number = sequence.to_bytes(8, "big")
+    encrypted = crypto_aead_aegis256_encrypt(body, None, number.ljust(32, b"\0"), key)
+    halves = zip(encrypted[-2 * TAG_BYTES : -TAG_BYTES], encrypted[-TAG_BYTES:], strict=True)
+    return peer_name_to_bytes(SENDER) + number + bytes(a ^ b for a, b in halves) + encrypted[: len(body)]
+
+
+@pytest.fixture(scope="module")
+def program(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    built = tmp_path_factory.mktemp("aegis") / "aegis"
+    flags = ("-std=gnu11", "-O1", "-g", "-fsanitize=address,undefined", "-D_GNU_SOURCE", f"-I{CORE}")
+    sources = (CORE / "aegis.c", Path(__file__).with_name("aegis.c"))
+    subprocess.run(["cc", *flags, *map(str, sources), "-lsodium", "-o", str(built)], check=True, timeout=300)
+    return built
+
+
+def decrypt_datagrams(program: Path, datagrams: list[bytes]) -> list[str]:
+    lines = "".join(f"{datagram.hex()}\n" for datagram in datagrams)
+    done = subprocess.run([program, KEY.hex()], input=lines, capture_output=True, text=True, timeout=300, check=False)
+    assert done.returncode == 0, done.stderr
+    return done.stdout.split()
+
+
+def test_datagrams_of_libsodium_are_decrypted(program: Path) -> None:
+    bodies = [Random(size).randbytes(size) for size in SIZES]
+    datagrams = [encrypt_datagram(KEY, DF_BIT | len(body), body) for body in bodies]
+    assert decrypt_datagrams(program, datagrams) == [f"1:{body.hex()}" for body in bodies]
+
+
+def test_changed_datagram_is_refused_and_its_plaintext_overwritten(program: Path) -> None:
+    rng = Random(1)
+    datagrams = [bytearray(encrypt_datagram(KEY, size, rng.randbytes(size))) for size in SIZES]
+    for datagram in datagrams:
+        datagram[rng.randrange(6, len(datagram))] ^= 1 << rng.randrange(8)
+    assert decrypt_datagrams(program, list(map(bytes, datagrams))) == [f"0:{'00' * size}" for size in SIZES]
+
+
+@pytest.mark.parametrize("outbound", [False, True])
+async def test_core_encrypts_every_length_as_libsodium_does(outbound: bool) -> None:
+    key = ctypes.create_string_buffer(32)
+    label = bytes((0x80 * outbound,)) + b"sleeve aegis256"
+    ctypes.CDLL(ctypes.util.find_library("sodium")).crypto_core_hsalsa20(key, label, KEY, None)
+    path = native.NativePath(asyncio.get_running_loop(), SENDER, "127.0.0.1", 0)
+    channel = path.channel(
+        RECEIVER, 7, KEY, outbound=outbound, local="127.0.0.1", events=cast(Any, None), cipher=path.cipher
+    )
+    try:
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as receiver:
+            receiver.bind(("127.0.0.1", 0))
+            receiver.settimeout(10)
+            channel.aim(receiver.getsockname())
+            for sequence, size in enumerate(SIZES):
+                frame = Random(size).randbytes(size)
+                channel.send_alone(SENDER, RECEIVER, frame, False)
+                body = frame_header(SENDER, RECEIVER, size) + frame
+                assert receiver.recv(65536) == encrypt_datagram(key.raw, sequence, body), size
+    finally:
+        channel.close()
+        path.close()
