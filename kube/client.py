@@ -20,7 +20,7 @@ from typing import Any, Self
 import aiohttp
 
 from kube.config import Config, Credentials
-from kube.errors import ApiError, KubeError
+from kube.errors import ApiError, KubeError, LimitError
 from kube.lines import Lines
 from kube.resource import Object, Resource
 
@@ -86,7 +86,7 @@ class Client:
     ) -> Object:
         """One page: `items` (without kind) and `metadata` with `resourceVersion` and, if more follow, `continue`.
 
-        `token`: the previous page's `continue`; `query`: labelSelector, fieldSelector.
+        `limit` 0: no limit. `token`: the previous page's `continue`; `query`: labelSelector, fieldSelector.
         """
         asked = {**(query or {}), "limit": str(limit)} | ({"continue": token} if token else {})
         page = await self._object("GET", resource.path(namespace), query=asked)
@@ -97,12 +97,21 @@ class Client:
     async def list_all(
         self, resource: Resource, namespace: str = "", *, query: Mapping[str, str] | None = None
     ) -> Sequence[Object]:
-        """All objects at one moment; for resources with few objects."""
+        """All objects at one moment; for resources with few objects.
+
+        If a continue token expires, all objects are requested in one response, as by client-go's pager.
+        """
         items: list[Object] = []
         token = ""
         while True:
-            page = await self.list(resource, namespace, query=query, token=token)
-            items += page["items"] or []
+            try:
+                page = await self.list(resource, namespace, query=query, token=token)
+            except ApiError as error:
+                if not (token and error.gone):
+                    raise
+                items.clear()
+                page = await self.list(resource, namespace, query=query, limit=0)
+            items += page.get("items") or []
             token = page["metadata"].get("continue") or ""
             if not token:
                 return items
@@ -210,7 +219,7 @@ def _as_ours(path: str) -> Iterator[None]:
     except KubeError:
         raise
     except TimeoutError as error:
-        raise KubeError(f"{path}: no answer in time") from error
+        raise LimitError(f"{path}: no answer in time") from error
     except (aiohttp.ClientError, OSError) as error:
         raise KubeError(f"{path}: {error or type(error).__name__}") from error
     except ValueError as error:
@@ -223,7 +232,7 @@ async def _read(answer: aiohttp.ClientResponse, limit: int) -> bytes:
         chunks.append(chunk)
         limit -= len(chunk)
         if limit < 0:
-            raise KubeError("an answer is too large")
+            raise LimitError("an answer is too large")
     return b"".join(chunks)
 
 

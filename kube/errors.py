@@ -9,6 +9,10 @@ class ConfigError(KubeError):
     """The address of the API server or our credentials are missing."""
 
 
+class LimitError(KubeError):
+    """A response exceeded the limit of size or time."""
+
+
 class ApiError(KubeError):
     """The API server refuses a request: HTTP status, Kubernetes' reason (may be empty) and message.
 

@@ -3,8 +3,8 @@
 No I/O: `next` tells what to do; `page`, `line`, `ended` and `failed` report the result and return events. First a list
 is requested in pages, then watches from its version on, one after another. If the version is too old, or errors
 persist, a new list follows; it yields only the differences, never a moment without objects. Objects are trimmed before
-they are stored, and changes outside the trimmed part are no events. Lists may show a slightly old state, which spares
-the server a quorum read: the first one any state, later ones none older than the known state.
+they are stored, and changes outside the trimmed part are no events. Lists name no resource version: with
+version 0 the server's cache ignores `limit` and sends all objects in one response.
 Source: Kubernetes API concepts ("Efficient detection of changes", "Semantics for get and list").
 """
 
@@ -15,7 +15,7 @@ from random import Random
 from typing import Any
 
 from kube.backoff import delay
-from kube.errors import ApiError, KubeError
+from kube.errors import ApiError, KubeError, LimitError
 from kube.resource import Object
 
 # Reduces an object to the needed part, of any type that can be compared; None: the object is ignored.
@@ -31,13 +31,11 @@ _MAX_SILENCE_S = 180.0
 _FAILED_WITHIN_S = 1.0
 # Refusals that may pass; a new list would not help.
 _RETRY_STATUSES = (401, 403, 429)
-# Gateway timeout: the server's cache has not reached the requested version.
-_STATUS_CACHE_BEHIND = 504
 # After this many failed watches in a row the resource is listed again.
 _FAILURES_BEFORE_LIST = 3
 _PAGE_OBJECTS = 500
-_ANY = "0"
-_MAX_PAGE_OBJECTS = 32000
+_MIN_PAGE_OBJECTS, _MAX_PAGE_OBJECTS = 30, 32000
+_PAGE_FACTOR = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,8 +110,6 @@ class Follower:
         self._rng = rng
         self._uids: dict[Key, str] = {}
         self._version = ""
-        # The oldest resource version that a list may show; empty: only the newest.
-        self._oldest = _ANY
         self._listing = _Listing()
         self._pause = 0.0
         self._began = 0.0
@@ -127,14 +123,6 @@ class Follower:
         Bookmarks are optional. If a server stops sending them, this costs one new watch, which has no such limit.
         """
         return _MAX_SILENCE_S if self._bookmarks else None
-
-    @property
-    def state(self) -> dict[str, str]:
-        """The query parameters that choose the state of a list."""
-        if self._listing.token or not self._oldest:
-            return {}
-        match = {} if self._oldest == _ANY else {"resourceVersionMatch": "NotOlderThan"}
-        return {"resourceVersion": self._oldest, **match}
 
     def next(self) -> Pause | AskPage | AskWatch:
         if self._pause:
@@ -214,18 +202,19 @@ class Follower:
         if refusal and refusal.status in _RETRY_STATUSES:
             return
         senseless = refusal is not None and refusal.status < 500
+        listing = self._listing
         if self._version:
             if senseless or self.failures >= _FAILURES_BEFORE_LIST:
-                self._oldest, self._version = self._version, ""
-            return
-        if senseless or (refusal is not None and refusal.status == _STATUS_CACHE_BEHIND):
-            self._oldest = ""
-        if senseless:
-            if self._listing.token:
-                # The list took so long that its continuation token expired: request larger pages.
-                self._listing.limit = min(self._listing.limit * 4, _MAX_PAGE_OBJECTS)
-            self._listing.token = ""
-            self._listing.seen.clear()
+                self._version = ""
+        elif isinstance(error, LimitError):
+            # The same page would exceed the limit again. A continue token is valid for any page size.
+            listing.limit = max(listing.limit // _PAGE_FACTOR, _MIN_PAGE_OBJECTS)
+        elif senseless:
+            if listing.token:
+                # The list took so long that its continue token expired: request larger pages.
+                listing.limit = min(listing.limit * _PAGE_FACTOR, _MAX_PAGE_OBJECTS)
+            listing.token = ""
+            listing.seen.clear()
 
     # --- objects ---
 

@@ -53,8 +53,7 @@ async def watch(
             continue
         try:
             if isinstance(step, AskPage):
-                asked = {**(query or {}), **follower.state}
-                page = await client.list(resource, namespace, query=asked, limit=step.limit, token=step.token)
+                page = await client.list(resource, namespace, query=query, limit=step.limit, token=step.token)
                 for event in follower.page(page):
                     yield event
             else:

@@ -304,8 +304,7 @@ class ApiServer:
         resource, namespace, name = target.resource, target.namespace, target.name
         match verb:
             case "list":
-                self._known_version(request)
-                limit, token = int(request.query.get("limit", 0)), request.query.get("continue", "")
+                limit, token = self._pagination(request)
                 return 200, self.objects.page(resource, namespace, _selector(request), limit, token)
             case "get":
                 return 200, self.objects.read(resource, namespace, name)
@@ -322,6 +321,18 @@ class ApiServer:
                 grace = request.query.get("gracePeriodSeconds", (body or {}).get("gracePeriodSeconds"))
                 return 200, self.objects.delete(resource, namespace, name, None if grace is None else int(grace))
         raise StatusError(405, "MethodNotAllowed", "the server does not allow this method on the requested resource")
+
+    def _pagination(self, request: web.Request) -> tuple[int, str]:
+        """The effective limit and the continue token of a list, as in Kubernetes 1.34. Raises StatusError."""
+        token, version = request.query.get("continue", ""), request.query.get("resourceVersion", "")
+        if request.query.get("resourceVersionMatch") and (token or not version):
+            why = "when continue is provided" if token else "unless resourceVersion is provided"
+            raise StatusError(422, "Invalid", f"resourceVersionMatch is forbidden {why}")
+        if token and version not in ("", "0"):
+            raise resources.bad_request("specifying resource version is not allowed when using continue")
+        self._known_version(request)
+        # The watch cache answers for version 0, and ignores the limit.
+        return 0 if version == "0" and not token else int(request.query.get("limit", 0)), token
 
     def _known_version(self, request: web.Request) -> int | None:
         """The version a request begins at, if it names one. Raises StatusError 500, 504."""

@@ -206,7 +206,10 @@ class Objects:
         with self.lock:
             version, start = self._version, 0
             if token:
-                version, start = json.loads(base64.urlsafe_b64decode(token))
+                try:
+                    version, start = json.loads(base64.urlsafe_b64decode(token))
+                except ValueError:
+                    raise resources.bad_request("invalid continue token") from None
             elif limit:
                 self._snapshots[resource, version] = self._matching(resource, "", lambda found: True)
                 while len(self._snapshots) > _SNAPSHOTS:

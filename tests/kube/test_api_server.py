@@ -209,6 +209,31 @@ async def test_pages_show_one_moment_until_it_is_forgotten() -> None:
             assert answer.status == 410 and (await answer.json())["reason"] == "Expired"
 
 
+@pytest.mark.parametrize(
+    ("query", "status", "count"),
+    [
+        ("", 200, 2),
+        ("resourceVersion=0", 200, 3),
+        ("resourceVersion=0&resourceVersionMatch=NotOlderThan", 200, 3),
+        ("resourceVersion=1&resourceVersionMatch=NotOlderThan", 200, 2),
+        ("resourceVersionMatch=NotOlderThan", 422, 0),
+        ("continue=TOKEN&resourceVersion=0", 200, 1),
+        ("continue=TOKEN&resourceVersion=1", 400, 0),
+        ("continue=TOKEN&resourceVersion=1&resourceVersionMatch=NotOlderThan", 422, 0),
+        ("continue=x", 400, 0),
+    ],
+)
+async def test_limit_and_resource_version_combine_as_in_kubernetes_1_34(query: str, status: int, count: int) -> None:
+    async with ApiServer() as server, aiohttp.ClientSession() as session:
+        for name in "abc":
+            server.objects.put("nodes", {"metadata": {"name": name}})
+        url = f"{server.url}/api/v1/nodes?limit=2"
+        async with session.get(url) as answer:
+            token = (await answer.json())["metadata"]["continue"]
+        async with session.get(f"{url}&{query.replace('TOKEN', token)}") as answer:
+            assert (answer.status, len((await answer.json()).get("items", []))) == (status, count)
+
+
 async def test_rules_hold() -> None:
     rules: list[Object] = [
         {"apiGroups": [""], "resources": ["nodes"], "verbs": ["get", "list"]},

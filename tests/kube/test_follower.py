@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kube.errors import ApiError, KubeError
+from kube.errors import ApiError, KubeError, LimitError
 from kube.follower import Applied, AskPage, AskWatch, Deleted, Event, Follower, Pause, Synced
 from kube.resource import Object
 from tests.vectors import ROOT
@@ -66,19 +66,13 @@ def test_pages_then_a_watch_from_their_version(follower: Follower) -> None:
     assert (step.query["resourceVersion"], step.query["allowWatchBookmarks"]) == ("7", "true")
 
 
-def test_lists_spare_the_server_a_quorum_read(follower: Follower) -> None:
-    """As client-go's: the first may be of any state, later ones of none before what is known; else the most recent."""
-    assert follower.state == {"resourceVersion": "0"}
-    follower.failed(KubeError("reset"))
-    follower.failed(ApiError(503, "ServiceUnavailable", "starting"))
-    assert follower.state == {"resourceVersion": "0"}
+def test_page_beyond_a_limit_is_requested_again_with_fewer_objects(follower: Follower) -> None:
     list(follower.page(page(7, item("a", 1, "x"), token="t")))
-    assert follower.state == {}, "a page's token says of which state the others are"
-    list(follower.page(page(7)))
-    gone_in_watch(follower)
-    assert follower.state == {"resourceVersion": "7", "resourceVersionMatch": "NotOlderThan"}
-    follower.failed(ApiError(504, "Timeout", "Too large resource version: 7, current: 5"))
-    assert follower.state == {}
+    for limit in (125, 31, 30, 30):
+        follower.failed(LimitError("an answer is too large"))
+        assert isinstance(follower.next(), Pause)
+        assert follower.next() == AskPage(limit, "t")
+    assert told(follower.page(page(7, item("b", 2, "y")))) == ["+b=y", "."]
 
 
 def test_watches_are_not_all_as_long(follower: Follower) -> None:

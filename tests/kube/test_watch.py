@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field
 from random import Random
 
@@ -194,16 +194,55 @@ async def test_random_trouble_ends_in_agreement() -> None:
         await model.until(lambda: model.known == names)
 
 
-async def test_the_first_list_is_of_whatever_state_the_server_has_at_hand() -> None:
-    """Hundreds of nodes that start together would have it read all pods by quorum, once each."""
+@contextlib.asynccontextmanager
+async def many_nodes() -> AsyncIterator[tuple[ApiServer, Client]]:
     async with ApiServer() as server, Client(Config(server.url)) as client:
-        for number in range(503):
+        for number in range(700):
             server.objects.put("nodes", {"metadata": {"name": f"n{number}"}})
-        async with contextlib.aclosing(watch(client, NODES, trim)) as events:
-            async for event in events:
-                if isinstance(event, Synced):
-                    break
-        assert [asked.query.get("resourceVersion") for asked in server.requests[:2]] == ["0", None]
+        yield server, client
+
+
+async def list_by_watch(client: Client) -> int:
+    """The number of nodes after the first complete list."""
+    follower = Follower(trim, Random(1))
+    async with contextlib.aclosing(watch(client, NODES, trim, follower=follower, sleep=no_pause)) as events:
+        async for event in events:
+            if isinstance(event, Synced):
+                break
+    return len(follower.objects)
+
+
+async def list_at_once(client: Client) -> int:
+    return len(await client.list_all(NODES))
+
+
+async def no_pause(seconds: float) -> None:
+    assert seconds < 15, "the list fails again and again"
+
+
+async def test_first_list_is_paginated() -> None:
+    async with many_nodes() as (server, client):
+        assert await list_by_watch(client) == 700
+        assert ["continue" in asked.query for asked in server.requests] == [False, True]
+
+
+async def test_list_completes_although_a_full_page_exceeds_the_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kube.client._MAX_ANSWER_BYTES", 40_000)
+    async with many_nodes() as (server, client):
+        assert await list_by_watch(client) == 700
+        assert [asked.query["limit"] for asked in server.requests] == ["500", *["125"] * 6]
+
+
+@pytest.mark.parametrize("count_nodes", [list_by_watch, list_at_once])
+async def test_list_restarts_when_its_continue_token_expires(count_nodes: Callable[[Client], Awaitable[int]]) -> None:
+    async with many_nodes() as (server, client):
+        server.hang(path="continue=")
+        counting = asyncio.ensure_future(count_nodes(client))
+        await Model().until(lambda: server.hanging == 1)
+        server.objects.remove("nodes", "n0")
+        server.objects.compact()
+        server.release()
+        assert await counting == 699
 
 
 async def test_pages_of_a_long_list() -> None:
