@@ -18,6 +18,7 @@ from pathlib import Path
 
 from host.files import make_private, open_private
 from mesh.strangers import Allowance
+from mesh.text import legible
 
 _LEVELS = {"debug": 10, "info": 20, "warning": 30, "warn": 30, "error": 40, "fatal": 50, "panic": 50}
 # Names the file behind standard output and error, if it is to be rotated.
@@ -28,14 +29,13 @@ _KEPT_FILES = 4
 # Limit for lines of one kind about one source: hundreds at once are normal in a large mesh, then two a second.
 _BURST, _RATE_PER_S, _SOURCES = 300.0, 2.0, 4096
 _ADDRESS = re.compile(r"\[?([0-9a-f.:]*[.:][0-9a-f.:]*)\]?:[0-9]+")
-_CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]")
+# The length of the longest escape sequence of one character.
+_ESCAPE_CHARACTERS = 6
 
 
 def printable(text: str) -> str:
-    """The text with control characters escaped."""
-    if text.isprintable():
-        return text
-    return _CONTROL.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
+    """The whole text, with control characters, direction marks and bytes that are not UTF-8 escaped."""
+    return legible(text, _ESCAPE_CHARACTERS * len(text))
 
 
 def _argument(value: object) -> object:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.weave_py import captures
-from weave_py.log import FILE_VARIABLE, MAX_LINE_CHARACTERS, Flood, Formatter, left_out, options_line, set_up
+from weave_py.log import FILE_VARIABLE, MAX_LINE_CHARACTERS, Flood, Formatter, left_out, options_line, printable, set_up
 from weave_py.settings import parse
 
 LEVELS = {"DEBU": logging.DEBUG, "INFO": logging.INFO, "WARN": logging.WARNING, "ERRO": logging.ERROR}
@@ -81,6 +81,11 @@ def test_a_flood_about_one_source_leaves_lines_about_others() -> None:
     assert left_out(logger) == 5000 - sum(passed)
     assert flood.filter(record(logging.INFO, "->[%s] %s", "10.0.0.2:1", "refused"))
     assert flood.filter(record(logging.INFO, "->[%s|%s] %s", "10.0.0.1:1", "peer", "added"))
+
+
+def test_direction_marks_and_invalid_bytes_are_escaped() -> None:
+    assert printable("a\u202eb\x9b\udcff") == r"a\u202eb\x9b\xff"
+    assert printable("\u202e" * 300) == r"\u202e" * 300
 
 
 PROGRAM = """
