@@ -9,7 +9,7 @@ import asyncio
 import logging
 from collections import OrderedDict
 from collections.abc import Callable
-from ipaddress import IPv4Address, IPv4Interface
+from ipaddress import IPv4Address
 from typing import NamedTuple
 
 from ipam.interfaces import Cidr, IpamError
@@ -18,9 +18,8 @@ from moby.interfaces import Addresses, Endpoints
 from moby.pools import Pool
 
 _HOLDER = "docker"
-# Holders that are no containers: the host's own address, and gateways.
+# Holders that are no containers: the host's own address, and those of `moby.reservations`.
 _HOST = "weave:"
-_GATEWAY = f"{_HOST}gateway:"
 # The engine has no time limit, so `docker run` waits as long as this.
 _ADDRESS_LIMIT_S = 20.0
 # From the answer to the endpoint's port; an engine that was killed in between never makes it.
@@ -51,17 +50,19 @@ class Allocation:
         # By pool and container; its name is empty if the engine does not say it.
         self._left: OrderedDict[tuple[str, str], _Left] = OrderedDict()
 
-    @property
-    def default_subnet(self) -> str:
-        """The subnet of networks that name none."""
-        return str(self._ipam.default_subnet)
-
-    def check(self, pool: Pool) -> None:
-        """Raises IpamError if the router cannot allocate from such a pool."""
-        self._ipam.subnet(str(pool.range))
+    def check(self, pool: Pool) -> str:
+        """Why only containers with `--ip` can use a pool; empty if all can. Raises IpamError for an invalid pool."""
+        if self._ipam.subnet(str(pool.range)).overlaps(self._ipam.universe):
+            return ""
+        return (
+            f"subnet {pool.range} is outside the routers' --ipalloc-range {self._ipam.universe}: "
+            "give the network a subnet in that range, or each container an --ip"
+        )
 
     async def allocate(self, pool: Pool, container: str) -> IPv4Address:
         """An address for a container: its former one if possible, else any free one."""
+        if problem := self.check(pool):
+            raise PluginError(problem)
         former = self._former(pool, container)
         if former is not None:
             try:
@@ -82,19 +83,15 @@ class Allocation:
             raise PluginError(f"no container can have {address}, the first or last address of {pool.subnet}")
         await self._take(pool, address, container)
 
-    async def reserve_gateway(self, pool: Pool, address: IPv4Address) -> None:
-        """Reserve the address of `--gateway`, which no interface gets.
-
-        It is the same on every host of a network, so another host may have reserved it already.
-        """
-        cidr = Cidr(address, pool.subnet.prefixlen)
-        try:
-            await self._ipam.claim(f"{_GATEWAY}{address}", cidr, timeout=_ADDRESS_LIMIT_S)
-        except IpamError as error:
-            self._log.info("Docker plugin: gateway %s is not reserved here: %s", address, error)
-
     async def release(self, pool: Pool, address: IPv4Address) -> None:
-        """Free an address, unless a port still has it."""
+        """Free an address, unless a port still has it.
+
+        The engine also releases a network's gateway, which may be the host's own address or another reservation.
+        """
+        owned = self._ipam.owned()
+        # Weave Net's plugin uses an address as the identifier of its holder.
+        if not all(owned[ident].is_container or ident == str(address) for ident in self._holders(address)):
+            return
         port = await asyncio.to_thread(self._endpoints.holder, str(address))
         if port is not None:
             self._log.warning("Docker plugin: address %s stays allocated, since %s still has it", address, port)
@@ -107,10 +104,9 @@ class Allocation:
         self._promised.pop(address, None)
         await self._free(address)
 
-    def connected(self, cidr: str) -> None:
-        """The endpoint with this address (`ip/prefix`, or empty) has its port."""
-        if cidr:
-            self._promised.pop(IPv4Interface(cidr).ip, None)
+    def connected(self, address: IPv4Address) -> None:
+        """The endpoint with this address has its port."""
+        self._promised.pop(address, None)
 
     async def _take(self, pool: Pool, address: IPv4Address, container: str) -> None:
         while True:

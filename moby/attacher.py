@@ -7,7 +7,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable, Mapping
-from functools import partial
+from functools import lru_cache, partial
 from ipaddress import ip_interface
 from typing import Any
 
@@ -15,12 +15,14 @@ from host.attach import Attachment, attach
 from host.errors import HostError
 from ipam.inet6 import Families
 from ipam.interfaces import Cidr, IpamError
+from moby.engine import Engine, NotThereError
 from moby.interfaces import Addresses
-from moby.wishes import wishes
+from moby.wishes import MarkError, is_marked, wishes
 
 # The time limit for allocating an address.
 _ADDRESS_LIMIT_S = 60.0
 _DEFAULT = "default"
+_REMEMBERED_WARNINGS = 256
 
 
 class Attacher:
@@ -42,15 +44,24 @@ class Attacher:
         self._all = attach_all
         self._connect = connect
         self._families = families
+        # One start causes several events, and needs only one line.
+        self._warn_once = lru_cache(_REMEMBERED_WARNINGS)(self._warn)
 
-    async def started(self, container: Mapping[str, Any]) -> tuple[str, ...]:
+    async def started(self, engine: Engine, container: Mapping[str, Any]) -> tuple[str, ...]:
         """Attach a started container if it wants that.
 
-        Returns its addresses in the mesh, without prefix; never raises.
+        Returns its addresses in the mesh, without prefix. Raises EngineError.
         """
-        forms = wishes(container, attach_all=self._all)
         ident, pid = str(container.get("Id") or ""), (container.get("State") or {}).get("Pid")
-        if not forms or not pid:
+        if not pid:
+            return ()
+        try:
+            image = await engine.image_of(container) if is_marked(container) else {}
+            forms = wishes(container, image, attach_all=self._all, warn=partial(self._warn_once, ident, pid))
+        except (MarkError, NotThereError) as error:
+            self._warn_once(ident, pid, f"it is not attached: {error}")
+            return ()
+        if not forms:
             return ()
         had = self._addresses.owned().get(ident)
         try:
@@ -67,6 +78,9 @@ class Attacher:
         if made.added:
             self._log.info("Attached container %s: %s", ident[:12], " ".join(made.added))
         return tuple(str(each.ip) for each in given)
+
+    def _warn(self, ident: str, pid: int, text: str) -> None:
+        self._log.warning("Docker's container %.12s: %s", ident, text)
 
     async def _address(self, ident: str, form: str) -> Cidr:
         """Allocate the address for one form, such as `net:default`. Raises IpamError."""

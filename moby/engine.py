@@ -7,18 +7,20 @@ client uses the version that the engine reports. Each request has its own connec
 import asyncio
 import contextlib
 import json
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Any
 from urllib.parse import quote, urlencode
 
 from httptools import HttpParserError, HttpResponseParser
 
+from moby.events import Event, EventDecoder, ListDecoder
+
 SOCKET = "/var/run/docker.sock"
 _REQUEST_LIMIT_S = 30.0
 _CHUNK_BYTES = 1 << 16
-# Octets; enough for a host with some thousand containers.
-_LARGEST_ANSWER_BYTES = 64 << 20
-_LARGEST_EVENT_BYTES = 1 << 20
+_REASON_CHARACTERS = 500
+# Parsing this much takes the event loop tens of milliseconds. A container's description has some kilobytes.
+_LARGEST_ANSWER_MIB = 8
 
 
 class EngineError(Exception):
@@ -27,6 +29,10 @@ class EngineError(Exception):
 
 class NotThereError(EngineError):
     """The engine does not know the requested object."""
+
+
+class TooLargeError(EngineError):
+    """The description of an object exceeds the limit; a retry does not help."""
 
 
 class Engine:
@@ -51,17 +57,36 @@ class Engine:
 
     async def containers(self) -> list[str]:
         """Identifiers of the running containers."""
-        return [str(row["Id"]) for row in await self._get("/containers/json")]
+        return await self._list_containers({})
 
-    async def stopped(self) -> list[Mapping[str, Any]]:
-        """Containers that exited or never started, in the form of `container`."""
-        query = urlencode({"all": "true", "filters": json.dumps({"status": ["exited", "created"]})})
-        return [await self.container(str(row["Id"])) for row in await self._get(f"/containers/json?{query}")]
+    async def stopped(self) -> list[str]:
+        """Identifiers of the containers that exited or never started."""
+        return await self._list_containers({"all": "true", "filters": json.dumps({"status": ["exited", "created"]})})
+
+    async def members(self, network: str) -> list[str]:
+        """Identifiers of the containers of a network, including those that do not run."""
+        return await self._list_containers({"all": "true", "filters": json.dumps({"network": [network]})})
 
     async def container(self, ident: str) -> Mapping[str, Any]:
         """The engine's description of a container. Raises NotThereError."""
         found: Mapping[str, Any] = await self._get(f"/containers/{quote(ident, safe='')}/json")
         return found
+
+    async def image_of(self, container: Mapping[str, Any]) -> Mapping[str, Any]:
+        """The engine's description of a container's image. Raises NotThereError."""
+        # With containerd's image store, one identifier stands for the images of all platforms.
+        platform = (container.get("ImageManifestDescriptor") or {}).get("platform")
+        query = f"?{urlencode({'platform': json.dumps(platform)})}" if platform else ""
+        found: Mapping[str, Any] = await self._get(f"/images/{quote(str(container.get('Image')))}/json{query}")
+        return found
+
+    async def networks(self) -> list[Mapping[str, Any]]:
+        """The engine's descriptions of all networks."""
+        return list(await self._get("/networks") or ())
+
+    async def remove_network(self, ident: str) -> None:
+        """Remove a network; refused while it has endpoints."""
+        await self._ask("DELETE", f"{self._prefix}/networks/{quote(ident, safe='')}")
 
     async def network(self, ident: str) -> Mapping[str, Any]:
         """The engine's description of a network. Raises NotThereError."""
@@ -76,32 +101,43 @@ class Engine:
         """Start a container; has no effect on a running one."""
         await self._ask("POST", f"{self._prefix}/containers/{quote(ident, safe='')}/start")
 
-    async def events(self, filters: Mapping[str, list[str]], since: float) -> AsyncIterator[Mapping[str, Any]]:
-        """Events after `since` (seconds since 1970), until the engine ends. `filters` are those of `docker events`."""
+    @contextlib.asynccontextmanager
+    async def events(self, filters: Mapping[str, list[str]], since: float) -> AsyncIterator[AsyncIterator[Event]]:
+        """Subscribe to the events after `since` (seconds since 1970). `filters` are those of `docker events`.
+
+        The context is entered once the engine has accepted the subscription. The events end with the engine.
+        """
         query = urlencode({"filters": json.dumps(filters), "since": f"{since:.9f}"})
         path = f"{self._prefix}/events?{query}"
         async with self._request("GET", path) as (reader, answer):
-            rest = b""
-            while not answer.complete:
-                await answer.more(reader)
-                _check(answer, path)
-                *lines, rest = (rest + answer.take()).split(b"\n")
-                if len(rest) > _LARGEST_EVENT_BYTES:
-                    raise EngineError("the Docker engine sends an event that does not end")
-                for line in lines:
-                    if line.strip():
-                        yield _decoded(line)
+            async with _time_limit(path):
+                while not answer.complete and not 0 < answer.status < 400:
+                    await answer.more(reader)
+            _check(answer, path)
+            yield _read_events(reader, answer)
+
+    async def _list_containers(self, query: Mapping[str, str]) -> list[str]:
+        decoder = ListDecoder()
+        await self._ask("GET", f"{self._prefix}/containers/json?{urlencode(query)}", consume=decoder.feed)
+        return decoder.identifiers
 
     async def _get(self, path: str) -> Any:
         return _decoded((await self._ask("GET", self._prefix + path)).take())
 
-    async def _ask(self, method: str, path: str, document: Mapping[str, Any] | None = None) -> "_Answer":
-        try:
-            async with asyncio.timeout(_REQUEST_LIMIT_S), self._request(method, path, document) as (reader, answer):
-                while not answer.complete:
-                    await answer.more(reader)
-        except TimeoutError as error:
-            raise EngineError(f"the Docker engine does not answer {path}") from error
+    async def _ask(
+        self,
+        method: str,
+        path: str,
+        document: Mapping[str, Any] | None = None,
+        *,
+        consume: Callable[[bytes], None] | None = None,
+    ) -> "_Answer":
+        """`consume` gets the body of a successful answer in parts, whatever its size."""
+        async with _time_limit(path), self._request(method, path, document) as (reader, answer):
+            while not answer.complete:
+                await answer.more(reader)
+                if consume is not None and answer.status < 400:
+                    consume(answer.take())
         _check(answer, path)
         return answer
 
@@ -135,7 +171,7 @@ class _Answer:
 
     @property
     def status(self) -> int:
-        """0 until the head is complete."""
+        """0 until the status line has arrived."""
         return int(self._parser.get_status_code())
 
     def on_header(self, name: bytes, value: bytes) -> None:
@@ -156,14 +192,33 @@ class _Answer:
             self._parser.feed_data(data)
         except HttpParserError as error:
             raise EngineError(f"the Docker engine's answer is no HTTP: {error}") from error
-        if len(self._body) > _LARGEST_ANSWER_BYTES:
-            raise EngineError("the Docker engine's answer is too large")
+        if len(self._body) > _LARGEST_ANSWER_MIB << 20:
+            raise TooLargeError(f"the Docker engine's description is larger than {_LARGEST_ANSWER_MIB} MiB")
 
     def take(self) -> bytes:
-        """The body's octets that arrived since the last call."""
+        """The body's bytes that arrived since the last call."""
         taken = bytes(self._body)
         self._body.clear()
         return taken
+
+
+@contextlib.asynccontextmanager
+async def _time_limit(path: str) -> AsyncIterator[None]:
+    try:
+        async with asyncio.timeout(_REQUEST_LIMIT_S):
+            yield
+    except TimeoutError as error:
+        raise EngineError(f"the Docker engine does not answer {path.partition('?')[0]}") from error
+
+
+async def _read_events(reader: asyncio.StreamReader, answer: _Answer) -> AsyncIterator[Event]:
+    decoder = EventDecoder()
+    while True:
+        for event in decoder.feed(answer.take()):
+            yield event
+        if answer.complete:
+            return
+        await answer.more(reader)
 
 
 def _check(answer: _Answer, path: str) -> None:
@@ -171,7 +226,7 @@ def _check(answer: _Answer, path: str) -> None:
     if answer.status < 400:
         return
     try:
-        reason = str(json.loads(answer.take())["message"])
+        reason = " ".join(str(json.loads(answer.take())["message"])[:_REASON_CHARACTERS].split())
     except (ValueError, KeyError, TypeError):
         reason = f"status {answer.status}"
     raise (NotThereError if answer.status == 404 else EngineError)(f"Docker: {path.partition('?')[0]}: {reason}")
@@ -180,5 +235,5 @@ def _check(answer: _Answer, path: str) -> None:
 def _decoded(body: bytes) -> Any:
     try:
         return json.loads(body)
-    except ValueError as error:
+    except (ValueError, RecursionError) as error:
         raise EngineError("the Docker engine's answer is no JSON") from error

@@ -1,26 +1,36 @@
 """Follows Docker's containers: registers and removes their names, and frees addresses of ended containers.
 
-Events only tell that a container changed; its current state is read from the engine. After each new connection all
-containers are compared, because the engine sends the events of its own start before its API answers.
+An event only shows that a container changed; its current state is read from the engine. The engine keeps its last 256
+events and drops those that a subscriber does not read in time. So the subscription comes first, its reader never waits,
+and each changed container has a task of its own. After each new connection all containers are compared, because the
+engine sends the events of its own start before its API answers.
 """
 
 import asyncio
 import logging
+import socket
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, Protocol
 
 from host.docker_port import port_name
-from host.rtnetlink import Rtnetlink
-from moby.engine import Engine, EngineError, NotThereError
+from moby.engine import Engine, EngineError, NotThereError, TooLargeError
+from moby.events import Event
 from moby.names import Name, container_names
 
 # Containers of an engine that has returned have no names until the next attempt.
 _RETRY_S, _LONGEST_RETRY_S = 1.0, 4.0
+# Each inspection takes a descriptor.
+_PARALLEL_INSPECTIONS = 32
 _EVENTS = {
     "type": ["container", "network"],
-    "event": ["start", "rename", "die", "destroy", "connect", "disconnect"],
+    "event": ["create", "start", "rename", "die", "destroy", "connect", "disconnect"],
 }
+# The key of the comparison among the jobs, whose other keys are identifiers of containers.
+_COMPARISON = "list"
+
+_Job = Callable[[], Awaitable[None]]
 
 
 class Names(Protocol):
@@ -46,8 +56,9 @@ class Leases(Protocol):
 class Follower:
     """Follows one engine. `names` and `leases` are None if the router has no such service.
 
-    `connected` is called with each engine that answers. `started` is called for each running container with the
-    engine's description, and returns addresses in the mesh that the engine does not know.
+    `connected`: jobs that run beside the follower for each engine that answers, and are cancelled when it ends.
+    `started` is called for each running container with the engine's description, and returns addresses in the mesh that
+    the engine does not know. `networks_changed` is called when a network may have been created or removed.
     """
 
     def __init__(
@@ -57,8 +68,9 @@ class Follower:
         leases: Leases | None,
         log: logging.Logger,
         *,
-        connected: Callable[[Engine], Awaitable[None]] | None = None,
-        started: Callable[[Mapping[str, Any]], Awaitable[Sequence[str]]] | None = None,
+        connected: Sequence[Callable[[Engine], Awaitable[None]]] = (),
+        started: Callable[[Engine, Mapping[str, Any]], Awaitable[Sequence[str]]] | None = None,
+        networks_changed: Callable[[], None] = lambda: None,
     ) -> None:
         self.path = path
         self._names = names
@@ -66,6 +78,9 @@ class Follower:
         self._log = log
         self._connected = connected
         self._started = started
+        self._networks_changed = networks_changed
+        self._jobs = _Jobs(log)
+        self._inspections = asyncio.Semaphore(_PARALLEL_INSPECTIONS)
         self._registered: dict[str, frozenset[Name]] = {}
         self.engine: Engine | None = None
 
@@ -85,60 +100,70 @@ class Follower:
                 if not said:
                     self._log.info("%s; containers' names are registered when it answers", error)
                 said = True
+            except Exception:
+                self._log.exception("unexpected error while following Docker's containers; trying again")
             finally:
                 self.engine = None
             await asyncio.sleep(pause)
             pause = min(2 * pause, _LONGEST_RETRY_S)
 
     async def _follow(self, engine: Engine) -> None:
-        if self._connected is not None:
-            await self._connected(engine)
-        # Events during the comparison are read afterwards: the engine keeps its latest events.
-        begun = time.time()
-        await self._compare(engine)
-        async for event in engine.events(_EVENTS, begun):
-            await self._happened(engine, event)
+        try:
+            # The engine answers just before it subscribes; the events in between are replayed.
+            async with engine.events(_EVENTS, time.time()) as events:
+                self._jobs.request(_COMPARISON, partial(self._compare, engine))
+                for number, job in enumerate(self._connected):
+                    self._jobs.request(f"job {number}", partial(job, engine))
+                async for event in events:
+                    self._handle_event(engine, event)
+        finally:
+            await self._jobs.cancel_all()
         raise EngineError("the Docker engine ended")
 
     async def _compare(self, engine: Engine) -> None:
-        running = await engine.containers()
-        for ident in set(self._registered) - set(running):
-            self._forget(ident)
-        for ident in running:
-            await self._look(engine, ident)
+        for ident in (*await engine.containers(), *self._registered):
+            self._request_update(engine, ident)
 
-    async def _happened(self, engine: Engine, event: Mapping[str, Any]) -> None:
-        actor = event.get("Actor") or {}
-        action = event.get("Action")
-        if event.get("Type") == "network":
-            await self._look(engine, str((actor.get("Attributes") or {}).get("container") or ""))
-            return
-        ident = str(actor.get("ID") or "")
-        if action in ("die", "destroy"):
+    def _handle_event(self, engine: Engine, event: Event) -> None:
+        ident = event.container
+        if not event.kind:
+            self._jobs.request(_COMPARISON, partial(self._compare, engine))
+        if not ident:
+            self._networks_changed()
+        elif event.action in ("die", "destroy"):
+            self._jobs.cancel(ident)
             self._forget(ident)
             if self._leases is not None:
-                (self._leases.container_died if action == "die" else self._leases.container_destroyed)(ident)
-            return
-        if action == "start" and self._leases is not None:
-            self._leases.container_started(ident)
-        await self._look(engine, ident)
+                (self._leases.container_died if event.action == "die" else self._leases.container_destroyed)(ident)
+        elif event.action != "create":
+            if event.action == "start" and self._leases is not None:
+                self._leases.container_started(ident)
+            self._request_update(engine, ident)
 
-    async def _look(self, engine: Engine, ident: str) -> None:
-        """Register the current names of a container."""
-        if not ident:
-            return
+    def _request_update(self, engine: Engine, ident: str) -> None:
+        self._jobs.request(ident, partial(self._update_container, engine, ident))
+
+    async def _update_container(self, engine: Engine, ident: str) -> None:
+        """Attach a container if it is marked, and register its current names."""
         try:
-            container = await engine.container(ident)
+            async with self._inspections:
+                container = await engine.container(ident)
         except NotThereError:
+            container = {}
+        if not (container.get("State") or {}).get("Running"):
             self._forget(ident)
             return
-        if not (container.get("State") or {}).get("Running"):
-            return
-        attached = () if self._started is None else await self._started(container)
+        if ident not in self._registered:
+            self._log_gateway_priority(ident, container)
+        attached = () if self._started is None else await self._started(engine, container)
         if self._names is not None:
-            links = await asyncio.to_thread(_links)
-            names = container_names(container, self._names.domain, lambda name: port_name(name) in links, attached)
-            self._replace(ident, names)
+            self._replace(ident, container_names(container, self._names.domain, is_on_bridge, attached))
+
+    def _log_gateway_priority(self, ident: str, container: Mapping[str, Any]) -> None:
+        """The engine does not pass this option to the plugin, which therefore cannot refuse it."""
+        for endpoint in ((container.get("NetworkSettings") or {}).get("Networks") or {}).values():
+            if (endpoint.get("GwPriority") or 0) > 0 and is_on_bridge(str(endpoint.get("EndpointID"))):
+                self._log.warning("Docker's container %.12s: --gw-priority has no effect without a gateway", ident)
 
     def _forget(self, ident: str) -> None:
         self._replace(ident, frozenset())
@@ -160,12 +185,58 @@ class Follower:
             del self._registered[ident]
 
 
+class _Jobs:
+    """Runs jobs side by side, one at a time for each key. A job that the engine fails is retried."""
+
+    def __init__(self, log: logging.Logger) -> None:
+        self._log = log
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._requested: set[str] = set()
+
+    def request(self, key: str, job: _Job) -> None:
+        """Start a job; one that is running already runs once more afterwards."""
+        self._requested.add(key)
+        if key not in self._tasks:
+            self._tasks[key] = asyncio.get_running_loop().create_task(self._run(key, job))
+
+    def cancel(self, key: str) -> None:
+        self._requested.discard(key)
+        if (task := self._tasks.pop(key, None)) is not None:
+            task.cancel()
+
+    async def cancel_all(self) -> None:
+        tasks = list(self._tasks.values())
+        for key in list(self._tasks):
+            self.cancel(key)
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _run(self, key: str, job: _Job) -> None:
+        logged = False
+        while key in self._requested:
+            self._requested.remove(key)
+            try:
+                await job()
+            except TooLargeError as error:
+                self._log.warning("Docker's container %.12s is ignored: %s; shorten its labels", key, error)
+            except EngineError as error:
+                if not logged:
+                    self._log.warning("%s; trying again", error)
+                await asyncio.sleep(_LONGEST_RETRY_S if logged else _RETRY_S)
+                logged = True
+                self._requested.add(key)
+            except Exception:
+                self._log.exception("unexpected error while following Docker (%.12s)", key)
+        del self._tasks[key]
+
+
 def _sorted(names: Iterable[Name]) -> list[Name]:
     """Sorted, so that the order is the same in every run."""
     return sorted(names)
 
 
-def _links() -> frozenset[str]:
-    """Names of this host's interfaces, including the ports of the plugin's endpoints."""
-    with Rtnetlink() as host:
-        return frozenset(link.name for link in host.links())
+def is_on_bridge(endpoint: str) -> bool:
+    """Whether the plugin made the endpoint with this identifier."""
+    try:
+        return bool(socket.if_nametoindex(port_name(endpoint)))
+    except (OSError, ValueError):
+        return False

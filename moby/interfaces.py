@@ -4,16 +4,21 @@ from collections.abc import Mapping
 from typing import Protocol
 
 from ipam import api
+from ipam.ranges import Subnet
+from moby.options import NetworkOptions
 
 
 class Addresses(api.Addresses, Protocol):
     """Address allocation (`ipam.service.Ipam`)."""
 
+    @property
+    def universe(self) -> Subnet: ...
+
 
 class Endpoints(Protocol):
     """Containers' interfaces in the kernel (`moby.endpoint`). All calls block and can raise HostError."""
 
-    def create(self, network: str, endpoint: str, cidr: str, mac: str, hairpin: bool = True) -> str:
+    def create(self, network: str, endpoint: str, cidr: str, mac: str, hairpin: bool = True, mtu: int = 0) -> str:
         """Create a pair of interfaces, one of them a port of the bridge. Returns the MAC address of the other one."""
         ...
 
@@ -29,13 +34,24 @@ class Endpoints(Protocol):
         """The port on the bridge whose alias has this address."""
         ...
 
+    def bridge_mtu(self) -> int:
+        """The largest MTU that an endpoint can have, in bytes."""
+        ...
+
+    def has_multicast_route(self, sandbox: str) -> bool:
+        """Whether a container's namespace exists and has the multicast route."""
+        ...
+
+    def add_multicast_route(self, endpoint: str, sandbox: str) -> None:
+        """Route multicast through an endpoint, if it is still in the container."""
+        ...
+
 
 class Networks(Protocol):
     """Stores the options of networks, which the engine passes only when a network is created."""
 
-    async def has_multicast(self, network: str) -> bool: ...
-    async def has_hairpin(self, network: str) -> bool: ...
-    async def remember(self, network: str, *, multicast: bool, hairpin: bool) -> None: ...
+    async def options(self, network: str) -> NetworkOptions: ...
+    async def remember(self, network: str, options: NetworkOptions) -> None: ...
     async def forget(self, network: str) -> None: ...
 
 

@@ -1,4 +1,4 @@
-"""Docker's network plugin: answers all calls of the engine's driver protocol.
+"""Docker's network plugin: answers the calls of the engine's driver protocols; `moby.ipam_driver` those for addresses.
 
 One object serves both driver names of Weave Net, `weavemesh` and `weave`. Address allocation frees an address after no
 port of the bridge has had it for half a minute. So an endpoint that disappears without a call does not keep its
@@ -6,40 +6,33 @@ address. Source: Docker's documentation of plugins ("Docker network driver plugi
 """
 
 import asyncio
-import json
 import logging
 import secrets
-from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from ipaddress import AddressValueError, IPv4Address, IPv4Interface, IPv6Address, IPv6Network
 from typing import Any
 
 from host.docker_port import guest_name
 from host.errors import HostError
+from host.multicast import GROUPS
 from ipam.inet6 import Families
 from ipam.interfaces import IpamError
-from moby.allocation import Allocation
+from moby.calls import decode_call, read_cidr, read_mac, read_object, read_rows, read_text
 from moby.errors import PluginError
 from moby.interfaces import Addresses, Document, Endpoints, Networks
-from moby.options import FOREIGN_ADDRESSES, parse_options
-from moby.pools import make_pool, make_pool6, parse_pool, parse_pool6, pool6_ident
+from moby.ipam_driver import GLOBAL_SPACE, LOCAL_SPACE, IpamDriver
+from moby.options import FOREIGN_ADDRESSES, check_endpoint_options, parse_options, shown
+from nft.wire import NftError
 
 MESH_DRIVER, GLOBAL_DRIVER = "weavemesh", "weave"
 DRIVERS = (MESH_DRIVER, GLOBAL_DRIVER)
-INTERFACE = "ethwe"
-MULTICAST_GROUPS = "224.0.0.0/4"
 # For the engine to move an interface into its container.
 _MOVE_LIMIT_S = 15.0
 _MOVE_POLL_S = 0.05
-_GATEWAY = "com.docker.network.gateway"
 _LOCAL_DEFAULT = "LocalDefault"
 _CONNECTED = 1
-_MAC = "com.docker.network.endpoint.macaddress"
-# The name of the container; engines before 29 do not send it.
-_CONTAINER = "com.docker.network.endpoint.name"
-# The engine asks for an endpoint's IPv4 address, then in a second call for its IPv6 address.
-_LATEST = 1000
+# A message names at most this many options.
+_SHOWN_PROBLEMS = 5
 
 _Handler = Callable[[Document], Awaitable[dict[str, Any]]]
 
@@ -59,10 +52,10 @@ class Plugin:
         self._endpoints = endpoints
         self._networks = networks
         self._log = log
-        self._allocation = None if addresses is None else Allocation(addresses, endpoints, log, token)
-        self._families = families
-        # The latest IPv4 addresses by the MAC address of their endpoint, for the call that asks for the IPv6 address.
-        self._latest: OrderedDict[str, IPv4Address] = OrderedDict()
+        self.ipam = None if addresses is None else IpamDriver(addresses, endpoints, log, token, families)
+        # The endpoints of networks with the option multicast, by sandbox. The first one of each has the route.
+        self._multicast: dict[str, list[str]] = {}
+        self._sandboxes: dict[str, str] = {}
         self._settling: set[asyncio.Task[None]] = set()
         # The number of calls by name and outcome, for the report.
         self.calls: dict[tuple[str, str], int] = {}
@@ -71,15 +64,15 @@ class Plugin:
             "NetworkDriver.GetCapabilities": _constant(Scope="local", ConnectivityScope="global"),
             "IpamDriver.GetCapabilities": _constant(RequiresMACAddress=True, RequiresRequestReplay=False),
             "IpamDriver.GetDefaultAddressSpaces": _constant(
-                LocalDefaultAddressSpace="weavelocal", GlobalDefaultAddressSpace="weaveglobal"
+                LocalDefaultAddressSpace=LOCAL_SPACE, GlobalDefaultAddressSpace=GLOBAL_SPACE
             ),
-            "IpamDriver.RequestPool": self._request_pool,
-            "IpamDriver.ReleasePool": _constant(),
-            "IpamDriver.RequestAddress": self._request_address,
-            "IpamDriver.ReleaseAddress": self._release_address,
+            "IpamDriver.RequestPool": lambda call: self._require_ipam().request_pool(call),
+            "IpamDriver.ReleasePool": _constant() if self.ipam is None else self.ipam.release_pool,
+            "IpamDriver.RequestAddress": lambda call: self._require_ipam().request_address(call),
+            "IpamDriver.ReleaseAddress": lambda call: self._require_ipam().release_address(call),
             "NetworkDriver.CreateNetwork": self._create_network,
             "NetworkDriver.DeleteNetwork": self._delete_network,
-            "NetworkDriver.AllocateNetwork": _constant(Options={}),
+            "NetworkDriver.AllocateNetwork": self._allocate_network,
             "NetworkDriver.FreeNetwork": _constant(),
             "NetworkDriver.CreateEndpoint": self._create_endpoint,
             "NetworkDriver.EndpointOperInfo": _constant(Value={}),
@@ -94,7 +87,7 @@ class Plugin:
         self._for_swarm: dict[str, _Handler] = {
             **self._handlers,
             "NetworkDriver.GetCapabilities": _constant(Scope="global", ConnectivityScope="global"),
-            "NetworkDriver.CreateNetwork": partial(self._create_network, foreign=True),
+            "NetworkDriver.CreateNetwork": partial(self._create_network, swarm=True),
         }
 
     async def answer(self, call: str, body: bytes, *, swarm: bool = False) -> tuple[int, dict[str, Any]]:
@@ -104,9 +97,9 @@ class Plugin:
         """
         handler = (self._for_swarm if swarm else self._handlers).get(call)
         if handler is None:
-            return 404, {"Err": f"the plugin does not know {call}"}
+            return 404, {"Err": f"the plugin does not know {shown(call)}"}
         try:
-            answer = await handler(_document(body))
+            answer = await handler(decode_call(body))
         except (PluginError, IpamError, HostError) as error:
             self._count(call, "failed")
             self._log.warning("Docker plugin: %s: %s", call, error)
@@ -123,117 +116,105 @@ class Plugin:
     def _count(self, call: str, outcome: str) -> None:
         self.calls[call, outcome] = self.calls.get((call, outcome), 0) + 1
 
-    # --- addresses ---
-
-    @property
-    def _given(self) -> Allocation:
-        if self._allocation is None:
+    def _require_ipam(self) -> IpamDriver:
+        if self.ipam is None:
             raise PluginError("the router allocates no addresses: start it with --ipalloc-range")
-        return self._allocation
+        return self.ipam
 
-    @property
-    def _default_subnet(self) -> str:
-        return self._given.default_subnet
-
-    async def _request_pool(self, call: Document) -> dict[str, Any]:
-        if call.get("V6"):
-            subnet = make_pool6(_text(call, "Pool"), _text(call, "SubPool"), self._default_subnet, self._families())
-            return {"PoolID": pool6_ident(subnet), "Pool": str(subnet), "Data": {_GATEWAY: str(subnet)}}
-        pool = make_pool(_text(call, "Pool"), _text(call, "SubPool"), self._default_subnet)
-        self._given.check(pool)
-        # Without a gateway in the answer, the engine allocates an address of the pool for it.
-        return {"PoolID": pool.ident, "Pool": str(pool.subnet), "Data": {_GATEWAY: str(pool.subnet)}}
-
-    async def _request_address(self, call: Document) -> dict[str, Any]:
-        ident, wanted, given = _text(call, "PoolID"), _text(call, "Address"), call.get("Options")
-        options = given if isinstance(given, Mapping) else {}
-        mac, container = _text(options, _MAC), _text(options, _CONTAINER)
-        subnet6 = parse_pool6(ident)
-        if subnet6 is not None:
-            return {"Address": self._address6(subnet6, mac, wanted)}
-        pool = parse_pool(ident, self._default_subnet)
-        if wanted:
-            address = _address(wanted)
-            if options.get("RequestAddressType") == _GATEWAY:
-                await self._given.reserve_gateway(pool, address)
-            else:
-                await self._given.claim(pool, address, container)
-        else:
-            address = await self._given.allocate(pool, container)
-        if mac:
-            self._latest[mac] = address
-            if len(self._latest) > _LATEST:
-                self._latest.popitem(last=False)
-        return {"Address": pool.cidr(address)}
-
-    def _address6(self, subnet: IPv6Network, mac: str, wanted: str) -> str:
-        """The IPv6 address that belongs to the IPv4 address that the endpoint got just before."""
-        address = self._latest.get(mac)
-        derived = None if address is None else self._families().derived(IPv4Interface(address))
-        if derived is None:
-            raise PluginError("IPv6 addresses are derived from IPv4 addresses: create the network with both")
-        if wanted and IPv6Address(wanted) != derived.ip:
-            raise PluginError(f"{wanted} does not belong to {address}: leave --ip6 out, or give {derived.ip}")
-        return f"{derived.ip}/{subnet.prefixlen}"
-
-    async def _release_address(self, call: Document) -> dict[str, Any]:
-        if parse_pool6(_text(call, "PoolID")) is not None:
-            # IPv6 addresses are freed with their IPv4 address.
-            return {}
-        pool = parse_pool(_text(call, "PoolID"), self._default_subnet)
-        address = _address(_text(call, "Address"))
-        # The subnet's own address replaces a missing gateway, and is never allocated.
-        if address != pool.subnet.network_address:
-            await self._given.release(pool, address)
-        return {}
+    def _handle_problems(self, problems: Sequence[str], *, strict: bool) -> None:
+        """Refuse options that cannot be applied, or log that they are ignored."""
+        text = "; ".join(problems[:_SHOWN_PROBLEMS])
+        if problems and strict:
+            raise PluginError(text)
+        if problems:
+            self._log.warning("Docker plugin: ignored: %s", text)
 
     # --- networks ---
 
-    async def _create_network(self, call: Document, *, foreign: bool = False) -> dict[str, Any]:
-        """`foreign`: addresses are not allocated by the mesh."""
-        given = call.get("Options")
-        options = parse_options(given if isinstance(given, Mapping) else {})
-        for name in options.unknown:
-            self._log.warning("Docker plugin: unrecognized option: %s", name)
-        pools = [*_rows(call, "IPv4Data"), *_rows(call, "IPv6Data")]
+    async def _allocate_network(self, call: Document) -> dict[str, Any]:
+        """On a manager of a Swarm. The hosts get only the options that are in the answer."""
+        return {"Options": dict(read_object(call, "Options"))}
+
+    async def _create_network(self, call: Document, *, swarm: bool = False) -> dict[str, Any]:
+        """Swarm allocates addresses itself. It also makes this call for old networks, so nothing is refused to it."""
+        if self.ipam is not None:
+            self.ipam.check_network(call)
+        options, problems = parse_options(
+            read_object(call, "Options"), await asyncio.to_thread(self._endpoints.bridge_mtu)
+        )
+        self._handle_problems(problems, strict=not swarm)
+        pools = [*read_rows(call, "IPv4Data"), *read_rows(call, "IPv6Data")]
         docker_allocates = any(row.get("AddressSpace") == _LOCAL_DEFAULT for row in pools)
-        if docker_allocates and not (foreign or options.foreign_addresses):
+        if docker_allocates and not (swarm or options.foreign_addresses):
             raise PluginError(
                 "addresses of this network would be Docker's own, the same on every host: add --ipam-driver weavemesh "
                 "(in compose: ipam: {driver: weavemesh}), or -o " + FOREIGN_ADDRESSES + "=true if that is meant"
             )
-        await self._networks.remember(_text(call, "NetworkID"), multicast=options.multicast, hairpin=options.hairpin)
+        await self._networks.remember(read_text(call, "NetworkID"), options._replace(strict=not swarm))
         return {}
 
     async def _delete_network(self, call: Document) -> dict[str, Any]:
-        await self._networks.forget(_text(call, "NetworkID"))
+        await self._networks.forget(read_text(call, "NetworkID"))
         return {}
 
     # --- endpoints ---
 
     async def _create_endpoint(self, call: Document) -> dict[str, Any]:
-        interface = call.get("Interface")
-        if not isinstance(interface, Mapping):
+        if not isinstance(call.get("Interface"), dict):
             raise PluginError("Not supported: creating an interface from within CreateEndpoint")
-        asked = _text(interface, "MacAddress")
-        network, endpoint = _text(call, "NetworkID"), _text(call, "EndpointID")
-        address = _text(interface, "Address")
-        hairpin = await self._networks.has_hairpin(network)
-        mac = await asyncio.to_thread(self._endpoints.create, network, endpoint, address, asked, hairpin)
-        if self._allocation is not None:
-            self._allocation.connected(address)
+        interface = read_object(call, "Interface")
+        asked, cidr = read_mac(interface, "MacAddress"), read_cidr(interface, "Address")
+        network, endpoint = read_text(call, "NetworkID"), read_text(call, "EndpointID")
+        options = await self._networks.options(network)
+        problems, uncertain = check_endpoint_options(read_object(call, "Options"))
+        self._handle_problems(problems, strict=options.strict)
+        self._handle_problems(uncertain, strict=False)
+        mac = await asyncio.to_thread(
+            self._endpoints.create, network, endpoint, str(cidr or ""), asked, options.hairpin, options.mtu
+        )
+        if self.ipam is not None and cidr is not None:
+            self.ipam.allocation.connected(cidr.ip)
         # The answer must not repeat a MAC address that the engine chose, since the engine takes that for a change.
         return {"Interface": {} if asked else {"MacAddress": mac}}
 
     async def _join(self, call: Document) -> dict[str, Any]:
-        endpoint, sandbox = _text(call, "EndpointID"), _text(call, "SandboxKey")
-        answer: dict[str, Any] = {"InterfaceName": {"SrcName": guest_name(endpoint), "DstPrefix": INTERFACE}}
-        if await self._networks.has_multicast(_text(call, "NetworkID")):
-            answer["StaticRoutes"] = [{"Destination": MULTICAST_GROUPS, "RouteType": _CONNECTED}]
+        endpoint, sandbox = read_text(call, "EndpointID"), read_text(call, "SandboxKey")
+        options = await self._networks.options(read_text(call, "NetworkID"))
+        names = {"SrcName": guest_name(endpoint), "DstPrefix": options.interface_prefix}
+        answer: dict[str, Any] = {"InterfaceName": names}
+        if options.multicast and await self._join_multicast(endpoint, sandbox):
+            answer["StaticRoutes"] = [{"Destination": GROUPS, "RouteType": _CONNECTED}]
         task = asyncio.get_running_loop().create_task(self._settle(endpoint, sandbox), name=endpoint)
         self._settling.add(task)
         task.add_done_callback(self._settling.discard)
         return answer
+
+    async def _join_multicast(self, endpoint: str, sandbox: str) -> bool:
+        """Whether this endpoint gets the multicast route. The engine fails the container if it exists already.
+
+        Engines before 28 join all endpoints before they create the namespace, so the kernel alone cannot show that.
+        """
+        members = self._multicast.setdefault(sandbox, [])
+        if endpoint not in members:
+            members.append(endpoint)
+        self._sandboxes[endpoint] = sandbox
+        return members[0] == endpoint and not await asyncio.to_thread(self._endpoints.has_multicast_route, sandbox)
+
+    async def _leave_multicast(self, endpoint: str) -> None:
+        """Move the multicast route of a deleted endpoint to the container's next one."""
+        sandbox = self._sandboxes.pop(endpoint, None)
+        if sandbox is None:
+            return
+        members = self._multicast[sandbox]
+        members.remove(endpoint)
+        if not members:
+            del self._multicast[sandbox]
+            return
+        try:
+            await asyncio.to_thread(self._endpoints.add_multicast_route, members[0], sandbox)
+        except (HostError, OSError) as error:
+            # Usually the container is ending.
+            self._log.debug("Docker plugin: endpoint %s gets no multicast route: %s", members[0], error)
 
     async def _settle(self, endpoint: str, sandbox: str) -> None:
         """Configure the interface once it is in its container.
@@ -246,15 +227,18 @@ class Plugin:
                     await asyncio.sleep(_MOVE_POLL_S)
         except TimeoutError:
             self._log.warning("Docker plugin: endpoint %s is not in its container after %g s", endpoint, _MOVE_LIMIT_S)
-        except (HostError, OSError) as error:
+        except (HostError, NftError, OSError) as error:
             self._log.warning("Docker plugin: settings of endpoint %s are missing: %s", endpoint, error)
+        except Exception:
+            self._log.exception("Docker plugin: unexpected error while configuring endpoint %s", endpoint)
 
     async def _delete_endpoint(self, call: Document) -> dict[str, Any]:
-        endpoint = _text(call, "EndpointID")
+        endpoint = read_text(call, "EndpointID")
         for task in self._settling:
             if task.get_name() == endpoint:
                 task.cancel()
         await asyncio.to_thread(self._endpoints.delete, endpoint)
+        await self._leave_multicast(endpoint)
         return {}
 
 
@@ -263,35 +247,3 @@ def _constant(**answer: Any) -> _Handler:
         return dict(answer)
 
     return handler
-
-
-def _document(body: bytes) -> Document:
-    """The arguments of a call; empty if the call has no body."""
-    if not body:
-        return {}
-    try:
-        document = json.loads(body)
-    except ValueError as error:
-        raise PluginError("the call's body is not JSON") from error
-    if not isinstance(document, dict):
-        raise PluginError("the call's body is not a JSON object")
-    return document
-
-
-def _text(document: Mapping[str, object], name: str) -> str:
-    value = document.get(name) or ""
-    if not isinstance(value, str):
-        raise PluginError(f"{name} is no text")
-    return value
-
-
-def _rows(document: Document, name: str) -> list[Mapping[str, object]]:
-    rows = document.get(name)
-    return [row for row in rows if isinstance(row, Mapping)] if isinstance(rows, list) else []
-
-
-def _address(text: str) -> IPv4Address:
-    try:
-        return IPv4Address(text)
-    except AddressValueError as error:
-        raise PluginError(f"{text} is no IPv4 address") from error

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from ipam.inet6 import Families
 from moby.errors import PluginError
+from moby.options import shown
 
 _FIRST = "weave"
 _OLDEST = "weavepool"
@@ -45,7 +46,7 @@ def parse_pool(ident: str, default: str) -> Pool:
         return make_pool("", "", default)
     words = ident.split("-")
     if len(words) != 3 or words[0] != _FIRST:
-        raise PluginError(f"Unrecognized pool ID: {ident}")
+        raise PluginError(f"Unrecognized pool ID: {shown(ident)}")
     return Pool(_network(words[1]), _network(words[2]))
 
 
@@ -54,10 +55,7 @@ def make_pool6(subnet: str, part: str, default: str, families: Families) -> IPv6
     own = families.derived(IPv4Interface(default))
     if families.prefix is None or own is None:
         raise PluginError("this router allocates no IPv6 addresses: start all routers with --ipalloc-range6")
-    try:
-        chosen = IPv6Network(subnet) if subnet else own.network
-    except ValueError as error:
-        raise PluginError(f"invalid subnet {subnet}: {error}") from error
+    chosen = parse_network6(subnet) if subnet else own.network
     if part or not chosen.subnet_of(families.prefix):
         raise PluginError(f"give --subnet {families.prefix}, or none, and no --ip-range: addresses follow from IPv4")
     return chosen
@@ -71,7 +69,15 @@ def pool6_ident(subnet: IPv6Network) -> str:
 def parse_pool6(ident: str) -> IPv6Network | None:
     """The subnet of an IPv6 pool's identifier; None for an IPv4 pool."""
     words = ident.split("-")
-    return IPv6Network(words[1]) if len(words) == 3 and ":" in words[1] else None
+    return parse_network6(words[1]) if len(words) == 3 and ":" in words[1] else None
+
+
+def parse_network6(text: str) -> IPv6Network:
+    """An IPv6 subnet. Raises PluginError."""
+    try:
+        return IPv6Network(text)
+    except ValueError as error:
+        raise PluginError(f"invalid subnet {shown(text)}: give it as in fd12::/64") from error
 
 
 def _network(text: str) -> IPv4Network:
@@ -79,4 +85,4 @@ def _network(text: str) -> IPv4Network:
         return IPv4Network(text, strict=False)
     except ValueError as error:
         reason = "IPv6 subnets are not available" if ":" in text else "give it as in 10.40.0.0/16"
-        raise PluginError(f"invalid subnet {text}: {reason}") from error
+        raise PluginError(f"invalid subnet {shown(text)}: {reason}") from error

@@ -48,7 +48,14 @@ def remove() -> None:
 
 def _docker(*words: str, check: bool = True) -> str:
     try:
-        done = subprocess.run(["docker", *words], capture_output=True, text=True, timeout=_LIMIT_S, check=False)
+        done = subprocess.run(
+            ["docker", *words],
+            capture_output=True,
+            encoding="utf-8",
+            errors="backslashreplace",
+            timeout=_LIMIT_S,
+            check=False,
+        )
     except FileNotFoundError:
         raise PluginError("docker is not installed here") from None
     except subprocess.TimeoutExpired:

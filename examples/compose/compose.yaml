@@ -23,6 +23,8 @@ networks:
   # With the subnet of the routers' range. Networks of one subnet are one network, whatever their names and hosts.
   mesh:
     driver: weavemesh
+    # Without it, multicast leaves by Docker's own bridge, and stays on its host.
+    driver_opts: {works.weave.multicast: "true"}
     ipam:
       driver: weavemesh
       config: [{subnet: 10.32.0.0/12}]

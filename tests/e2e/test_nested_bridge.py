@@ -51,14 +51,17 @@ async def test_docker_network_without_hairpin_mode(tmp_path: Path) -> None:
         def create(self, *arguments: Any) -> str:  # type: ignore[override]
             return within(host, lambda: KernelEndpoints.create(self, *arguments))
 
+        def bridge_mtu(self) -> int:
+            return 1400
+
     store = Store(str(tmp_path / "weave"))
     no_engine: Any = None
     plugin = Plugin(None, Endpoints("weave"), Networks(store, no_engine), logging.getLogger("plugin"))
     with namespace() as host:
         within(host, lambda: ensure_bridge("weave", "0a:00:00:00:00:01", 1400))
         for name, options in (("plain", {}), ("nested", {"works.weave.hairpin": "false"})):
-            call = json.dumps({"NetworkID": name, "EndpointID": name, "Options": options, "Interface": {}}).encode()
-            for verb in ("CreateNetwork", "CreateEndpoint"):
+            for verb, given in (("CreateNetwork", options), ("CreateEndpoint", {})):
+                call = json.dumps({"NetworkID": name, "EndpointID": name, "Options": given, "Interface": {}}).encode()
                 assert (await plugin.answer(f"NetworkDriver.{verb}", call))[0] == 200
         assert hairpin_modes(host) == {port_name("plain"): True, port_name("nested"): False}
     store.close()

@@ -161,7 +161,7 @@ class DockerHost:
         version = self._here("docker", "version", "-f", "{{.Server.Version}}")
         wait_until("Docker's engine", lambda: bool(run(*version, check=False, timeout=_ENGINE_S).strip()), _ENGINE_S)
         if not self.docker("images", "-q", _IMAGE):
-            self._import_image()
+            self.import_image(_IMAGE)
 
     def reload_engine(self, settings: dict) -> None:
         """Write daemon.json, and do what `systemctl reload docker` does."""
@@ -209,8 +209,8 @@ class DockerHost:
         template = f'{{{{(index .NetworkSettings.Networks "{network}").IPAddress}}}}'
         return self.docker("inspect", "-f", template, name)
 
-    def _import_image(self) -> None:
-        """Busybox with the names of its programs."""
+    def import_image(self, image: str, *instructions: str) -> None:
+        """Busybox with the names of its programs, and with further instructions of a Dockerfile."""
         path = self.directory / "image.tar"
         with tarfile.open(path, "w") as tar:
             tar.add(unpacked(_BUSYBOX) / "bin/busybox", "bin/busybox")
@@ -218,7 +218,8 @@ class DockerHost:
                 link = tarfile.TarInfo(f"bin/{name}")
                 link.type, link.linkname = tarfile.SYMTYPE, "busybox"
                 tar.addfile(link, io.BytesIO())
-        self.docker("import", "-c", 'CMD ["sleep","1000000"]', str(path), _IMAGE)
+        changes = [f"--change={each}" for each in ('CMD ["sleep","1000000"]', *instructions)]
+        self.docker("import", *changes, str(path), image)
 
     # --- the router ---
 

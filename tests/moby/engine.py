@@ -41,8 +41,10 @@ class Ports:
     # Endpoints that the engine has not moved yet, and how often each was looked for.
     unmoved: set[str] = field(default_factory=set)
     looked: Counter[str] = field(default_factory=Counter)
+    # The endpoints with the multicast route, by sandbox.
+    routes: dict[str, str] = field(default_factory=dict)
 
-    def create(self, network: str, endpoint: str, cidr: str, mac: str, hairpin: bool = True) -> str:
+    def create(self, network: str, endpoint: str, cidr: str, mac: str, hairpin: bool = True, mtu: int = 0) -> str:
         self.made[endpoint] = cidr
         self.macs[endpoint] = mac or "2a:00:00:00:00:01"
         return self.macs[endpoint]
@@ -54,6 +56,15 @@ class Ports:
         self.looked[endpoint] += 1
         return endpoint not in self.unmoved
 
+    def bridge_mtu(self) -> int:
+        return 1376
+
+    def has_multicast_route(self, sandbox: str) -> bool:
+        return sandbox in self.routes
+
+    def add_multicast_route(self, endpoint: str, sandbox: str) -> None:
+        self.routes[sandbox] = endpoint
+
     def holder(self, address: str) -> str | None:
         return next((f"vethwl{name[:9]}" for name, cidr in self.made.items() if cidr.startswith(f"{address}/")), None)
 
@@ -62,16 +73,13 @@ class Ports:
 class Remembered:
     """Networks in memory (`moby.interfaces.Networks`)."""
 
-    multicast: dict[str, bool] = field(default_factory=dict)
+    known: dict[str, NetworkOptions] = field(default_factory=dict)
 
-    async def has_hairpin(self, network: str) -> bool:
-        return True
+    async def options(self, network: str) -> NetworkOptions:
+        return self.known.get(network, NetworkOptions())
 
-    async def has_multicast(self, network: str) -> bool:
-        return self.multicast.get(network, NetworkOptions().multicast)
-
-    async def remember(self, network: str, *, multicast: bool, hairpin: bool) -> None:
-        self.multicast[network] = multicast
+    async def remember(self, network: str, options: NetworkOptions) -> None:
+        self.known[network] = options
 
     async def forget(self, network: str) -> None:
-        self.multicast.pop(network, None)
+        self.known.pop(network, None)

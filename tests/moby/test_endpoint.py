@@ -49,3 +49,18 @@ def test_settings_once_the_engine_moved_the_interface():
         assert setting(container, "ipv4/neigh/ethwe0/base_reachable_time_ms") == "5000"
         within(host, lambda: endpoints.delete(ENDPOINT))
         assert settled()
+
+
+def test_only_abandoned_pairs_are_removed():
+    with namespace() as host, namespace() as container:
+        within(host, lambda: ensure_bridge("weave", "0a:00:00:00:00:01", 1400))
+        before, now = KernelEndpoints("weave"), KernelEndpoints("weave")
+        for number, name in enumerate(("running", "ended", "asked"), 1):
+            within(host, lambda name=name, number=number: before.create("network", name, f"10.32.0.{number}/12", ""))
+        run("ip", "-n", host, "link", "set", guest_name("running"), "netns", container)
+        within(host, lambda: now.create("network", "starting", "10.32.0.4/12", ""))
+
+        assert within(host, lambda: now.holder("10.32.0.3")) is None
+        assert within(host, lambda: now.remove_abandoned(now.find_detached())) == [port_name("ended")]
+        holders = [within(host, lambda number=number: now.holder(f"10.32.0.{number}")) for number in (1, 2, 4)]
+        assert holders == [port_name("running"), None, port_name("starting")]

@@ -1,5 +1,7 @@
-"""Names follow Docker's containers, also over the end of an engine."""
+"""Names follow Docker's containers, whatever other containers, images and the engine do."""
 
+import asyncio
+import contextlib
 import logging
 
 import pytest
@@ -7,43 +9,45 @@ import pytest
 from moby import follower
 from moby.engine import EngineError
 from tests.dns.names import Rows, serving
-from tests.moby.test_names import IDENT, container, endpoint
+from tests.moby.stand_in import identifier, running, stand_in, until
 
 WEB = "web.weave.local."
-
-
-class Engine:
-    """An engine with one container, which ends after the comparison."""
-
-    async def containers(self):
-        return [IDENT]
-
-    async def container(self, ident):
-        return {**container(weave=endpoint()), "State": {"Running": True}}
-
-    async def events(self, filters, since):
-        for event in ():
-            yield event
+IDENT = identifier(1)
 
 
 @pytest.fixture(autouse=True)
 def on_the_bridge(monkeypatch):
-    monkeypatch.setattr(follower, "port_name", lambda ident: "there")
-    monkeypatch.setattr(follower, "_links", lambda: frozenset({"there"}))
+    monkeypatch.setattr(follower, "is_on_bridge", lambda endpoint: True)
+    monkeypatch.setattr(follower, "_RETRY_S", 0.01)
+    monkeypatch.setattr(follower, "_LONGEST_RETRY_S", 0.01)
 
 
-async def compare(made):
-    with pytest.raises(EngineError, match="ended"):
-        await made._follow(Engine())
+@pytest.fixture
+async def engine(tmp_path):
+    async with stand_in(tmp_path) as made:
+        yield made
 
 
-async def test_names_that_were_removed_while_the_engine_was_away_return():
-    async with serving() as node:
-        made = follower.Follower("", node.service, None, logging.getLogger("test"))
+@contextlib.asynccontextmanager
+async def following(engine, journal=None, **hooks):
+    async with serving(journal=journal or Rows()) as node:
+        made = follower.Follower(engine.path, node.service, None, logging.getLogger("test"), **hooks)
+        async with running(made.run()):
+            await until(lambda: engine.requests["/containers/json"])
+            yield node
+
+
+def addresses(node):
+    return {address for _, address in node.names()}
+
+
+async def test_names_that_were_removed_while_the_engine_was_away_return(engine):
+    engine.start(1, "10.32.0.1", name="web")
+    async with following(engine) as node:
         for _ in range(2):
-            await compare(made)
-            assert node.names() == [(WEB, "10.32.0.1")]
+            await until(lambda: node.names() == [(WEB, "10.32.0.1")])
             node.service.container_died(IDENT)
+            engine.disconnect()
 
 
 @pytest.mark.parametrize(
@@ -56,9 +60,103 @@ async def test_names_that_were_removed_while_the_engine_was_away_return():
         ([("www.weave.local.", "192.0.2.1")], [("www.weave.local.", "192.0.2.1")]),
     ],
 )
-async def test_a_container_that_returns_with_another_address_loses_the_stored_one(stored, kept):
-    rows = Rows()
+async def test_a_container_that_returns_with_another_address_loses_the_stored_one(engine, stored, kept):
+    rows, updated = Rows(), asyncio.Event()
     rows.rows = [(hostname, IDENT, address) for hostname, address in stored]
-    async with serving(journal=rows) as node:
-        await compare(follower.Follower("", node.service, None, logging.getLogger("test")))
+    engine.start(1, "10.32.0.1", name="web")
+
+    async def started(engine, container):
+        updated.set()
+        return ()
+
+    async with following(engine, rows, started=started) as node:
+        await updated.wait()
         assert node.names() == [(WEB, "10.32.0.1"), *kept]
+
+
+async def test_container_that_starts_during_the_comparison_gets_and_keeps_its_name(engine):
+    engine.start(1, "10.32.0.1")
+    engine.held["/containers/json"] = listed = asyncio.Event()
+    async with following(engine) as node:
+        engine.start(2, "10.32.0.2")
+        await until(lambda: addresses(node) == {"10.32.0.2"})
+        listed.set()
+        await until(lambda: addresses(node) == {"10.32.0.1", "10.32.0.2"})
+
+
+async def test_slow_attach_and_slow_inspection_delay_no_other_container(engine):
+    attaching = []
+
+    async def started(engine, container):
+        if container["Id"] == IDENT:
+            attaching.append(asyncio.current_task())
+            await asyncio.Event().wait()
+        return ()
+
+    engine.held[f"/containers/{identifier(2)}/json"] = asyncio.Event()
+    async with following(engine, started=started) as node:
+        for number in (1, 2, 3):
+            engine.start(number, f"10.32.0.{number}")
+        await until(lambda: attaching and addresses(node) == {"10.32.0.3"})
+        engine.emit("container", "die", IDENT)
+        await until(attaching[0].cancelled)
+
+
+async def test_failing_preparation_stops_no_names_and_is_logged_once(engine, caplog):
+    attempts = []
+
+    async def prepare(engine):
+        attempts.append(engine)
+        raise EngineError("refused")
+
+    engine.start(1, "10.32.0.1")
+    engine.vanished.append(identifier(9))
+    async with following(engine, connected=[prepare]) as node:
+        await until(lambda: len(attempts) > 3 and node.names())
+    assert caplog.text.count("refused") == 1
+    assert engine.requests["/events"] == 1
+
+
+async def test_failed_inspection_is_retried_without_a_new_connection(engine):
+    path = f"/containers/{IDENT}/json"
+    engine.refused[path] = "busy"
+    async with following(engine) as node:
+        engine.start(1, "10.32.0.1")
+        await until(lambda: engine.requests[path])
+        engine.refused.clear()
+        await until(node.names)
+    assert engine.requests["/events"] == 1
+
+
+async def test_huge_labels_cost_only_their_container(engine, caplog):
+    engine.start(1, "10.32.0.1", labels={"notes": "x" * (9 << 20)})
+    engine.start(2, "10.32.0.2")
+    async with following(engine) as node:
+        engine.start(3, "10.32.0.3", labels={"notes": "x" * (2 << 20)})
+        await until(lambda: addresses(node) == {"10.32.0.2", "10.32.0.3"} and "larger than 8 MiB" in caplog.text)
+    assert engine.requests["/events"] == 1
+
+
+async def test_unexpected_error_costs_only_its_container(engine, caplog):
+    engine.start(1, "10.32.0.1")
+    engine.containers[IDENT]["State"] = ["unexpected"]
+    engine.start(2, "10.32.0.2", labels={"\ud800": "\udcff"})
+    async with following(engine) as node:
+        await until(lambda: addresses(node) == {"10.32.0.2"} and "unexpected error" in caplog.text)
+
+
+async def test_unreadable_event_causes_a_comparison(engine):
+    engine.start(1, "10.32.0.1")
+    async with following(engine) as node:
+        await until(node.names)
+        engine.containers.clear()
+        engine.send(b'{"Type": "\xff\n')
+        await until(lambda: not node.names())
+
+
+async def test_gateway_priority_is_logged(engine, caplog):
+    engine.start(1, "10.32.0.1")
+    engine.containers[IDENT]["NetworkSettings"]["Networks"]["weave"]["GwPriority"] = 1
+    async with following(engine) as node:
+        await until(node.names)
+    assert "--gw-priority has no effect" in caplog.text

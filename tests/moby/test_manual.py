@@ -20,12 +20,13 @@ def test_options_of_networks():
     with docker_hosts(1, "wo") as (host,):
         start(host)
         create = example("network create -d weavemesh --ipam-driver weavemesh --subnet 10.40.0.0/24 shop")
-        host.docker(*create, *example("--ip-range 10.40.0.128/25"), *example("-o works.weave.multicast=false"))
+        host.docker(*create, *example("--ip-range 10.40.0.128/25"), *example("-o works.weave.multicast=true"))
         assert int(host.container("any", network="shop").removeprefix("10.40.0.")) >= 128
         assert host.container("fixed", *example("--ip 10.40.0.9"), network="shop") == "10.40.0.9"
-        assert "224.0.0.0/4" not in host.docker("exec", "any", "ip", "route")
+        assert "224.0.0.0/4" in host.docker("exec", "any", "ip", "route")
         host.docker("network", "create", *MESH[:2], *example("-o works.weave.foreign-ipam=true"), "foreign")
         assert host.container("local", network="foreign").startswith("172.")
+        assert "224.0.0.0/4" not in host.docker("exec", "local", "ip", "route")
 
         host.docker("network", "connect", "shop", "local")
         joined = host.address("local", "shop")

@@ -12,6 +12,7 @@ from ipam.inet6 import FamiliesWish
 from ipam.interfaces import Cidr
 from ipam.ranges import Subnet
 from moby import allocation
+from moby.options import NetworkOptions
 from moby.plugin import Plugin
 from tests.ipam.hub import Hub
 from tests.moby.engine import Ports, Remembered, captured
@@ -49,6 +50,8 @@ CURED = {
     ("net-noipam", "NetworkDriver.CreateNetwork"): "add --ipam-driver weavemesh",
     ("net-v6b", "NetworkDriver.CreateNetwork"): "add --ipam-driver weavemesh",
     ("net-v6", "IpamDriver.RequestPool"): "start all routers with --ipalloc-range6",
+    ("net-opt", "NetworkDriver.CreateNetwork"): 'unrecognized value "maybe" for option works.weave.multicast; option',
+    ("net-opt2", "NetworkDriver.CreateNetwork"): "option foo is not supported",
 }
 # Steps that follow from an answer of 2.8's which ours does not give.
 SKIPPED = ("run-noipam", "run-v6b")
@@ -67,7 +70,7 @@ def meaningful(document):
 
 
 # The network `weave` of the second capture was made before it begins.
-EARLIER = {"60f558d7121cb248a14860f868ccfdaed62bdeb4227511444e3c416e00e11cb5": True}
+EARLIER = {"60f558d7121cb248a14860f868ccfdaed62bdeb4227511444e3c416e00e11cb5": NetworkOptions(multicast=True)}
 
 
 @pytest.mark.parametrize(
@@ -221,6 +224,12 @@ async def test_a_fixed_address_from_the_time_of_weave_net():
         ("IpamDriver.RequestPool", b'{"Pool": "10.32.0.0/33"}', "invalid subnet 10.32.0.0/33"),
         ("IpamDriver.RequestPool", b'{"Pool": "10.40.0.0/16", "SubPool": "10.32.0.0/24"}', "is not inside --subnet"),
         ("NetworkDriver.CreateEndpoint", b"{}", "Not supported"),
+        ("NetworkDriver.CreateEndpoint", b'{"Interface": {"Address": "x"}}', "x is no IPv4 address"),
+        ("NetworkDriver.CreateEndpoint", b'{"Interface": {"MacAddress": "01:00:5e:00:00:01"}}', "unicast"),
+        ("NetworkDriver.DeleteEndpoint", b'{"EndpointID": "\\ud800"}', "EndpointID is no text"),
+        ("IpamDriver.RequestAddress", b'{"PoolID": "weave-:-:"}', "invalid subnet :"),
+        ("IpamDriver.ReleaseAddress", b'{"PoolID": "\xff"}', "is not JSON"),
+        pytest.param("IpamDriver.RequestPool", b"[" * 100_000, "is not JSON", id="nested"),
     ],
 )
 async def test_bad_calls(name, body, text):
@@ -279,3 +288,98 @@ async def test_waits_for_containers_without_holding_up_others():
             while ports.looked["e3"] < 8:
                 await asyncio.sleep(0.01)
         assert (ports.looked["e1"], ports.looked["e2"]) == (before["e1"], before["e2"])
+
+
+GATEWAY = {"RequestAddressType": "com.docker.network.gateway"}
+IPV6 = FamiliesWish.parse("fd12::/64", "").over(Subnet.parse("10.32.0.0/12"), None)
+
+
+def pools(*subnets):
+    return [{"AddressSpace": "weavelocal", "Pool": subnet} for subnet in subnets]
+
+
+async def test_auxiliary_address_is_held_for_the_life_of_its_network():
+    async with plugin() as (made, ipam):
+        await call(made, "IpamDriver.RequestPool", Pool="10.32.0.0/12")
+        assert await asked(made, "10.32.0.1") == (200, {"Address": "10.32.0.1/12"})
+        await call(made, "NetworkDriver.CreateNetwork", NetworkID="n", IPv4Data=pools("10.32.0.0/12"))
+        # Only the addresses of containers are freed when no port has them.
+        assert [held.is_container for held in ipam.owned().values()] == [False]
+        assert "weave:aux:10.32.0.1" in (await asked(made, "10.32.0.1"))[1]["Err"]
+        # An engine that knows the driver from Weave Net sends no options for a container either.
+        await asked(made, "10.32.0.9")
+        await call(made, "IpamDriver.ReleaseAddress", PoolID=POOL, Address="10.32.0.1")
+        assert [held.is_container for held in ipam.owned().values()] == [True]
+
+
+@pytest.mark.parametrize("options", [GATEWAY, None], ids=["gateway", "auxiliary"])
+async def test_ipv6_address_of_a_network_is_reserved_with_its_ipv4_address(options):
+    async with plugin(families=IPV6) as (made, ipam):
+        pool = (await call(made, "IpamDriver.RequestPool", V6=True, Pool="fd12::/64"))[1]["PoolID"]
+        for address in ("fd12::1", "fd12::a20:1"):
+            answer = await call(made, "IpamDriver.RequestAddress", PoolID=pool, Address=address, Options=options)
+            assert answer == (200, {"Address": f"{address}/64"})
+        assert [str(cidr.addr) for held in ipam.owned().values() for cidr in held.cidrs] == ["10.32.0.1"]
+        await call(made, "IpamDriver.ReleaseAddress", PoolID=pool, Address="fd12::a20:1")
+        assert not ipam.owned()
+
+
+async def test_removed_network_does_not_free_the_hosts_address_that_was_its_gateway():
+    async with plugin() as (made, ipam):
+        await ipam.claim("weave:expose", Cidr.parse("10.32.0.7/12"))
+        for name in ("RequestAddress", "ReleaseAddress"):
+            assert (await call(made, f"IpamDriver.{name}", PoolID=POOL, Address="10.32.0.7", Options=GATEWAY))[0] == 200
+        assert list(ipam.owned()) == ["weave:expose"]
+
+
+async def test_subnet_outside_the_range_serves_only_fixed_addresses(caplog):
+    async with plugin() as (made, _):
+        pool = (await call(made, "IpamDriver.RequestPool", Pool="10.2.0.0/24"))[1]["PoolID"]
+        await call(made, "NetworkDriver.CreateNetwork", NetworkID="n", IPv4Data=pools("10.2.0.0/24"))
+        assert "--ipalloc-range 10.32.0.0/12" in caplog.text
+        assert "--ipalloc-range" in (await call(made, "IpamDriver.RequestAddress", PoolID=pool))[1]["Err"]
+        assert (await call(made, "IpamDriver.RequestAddress", PoolID=pool, Address="10.2.0.5"))[0] == 200
+
+
+async def test_repeated_request_for_the_default_pool_gets_one_that_the_engine_accepts():
+    async with plugin() as (made, _):
+        answers = [(await call(made, "IpamDriver.RequestPool"))[1] for _ in range(2)]
+        assert [(each["PoolID"], each["Pool"]) for each in answers] == [(POOL, "10.32.0.0/12"), (POOL, "0.0.0.0/0")]
+
+
+@pytest.mark.parametrize(
+    ("four", "six", "text"),
+    [
+        (["10.40.0.0/24"], ["fd12::/64"], ""),
+        (["10.40.0.0/24"], ["fd12::a28:0/120"], ""),
+        (["10.40.0.0/24"], ["fd12::a20:0/108"], ""),
+        (["0.0.0.0/0"], ["fd12::/64"], ""),
+        (["10.40.0.0/24"], ["fd12::/112"], "give fd12::a28:0/120"),
+        (["10.40.0.0/24"], ["fd12::a28:0/120", "fd12::a29:0/120"], "a second IPv6 --subnet"),
+        ([], ["fd12::/64"], "--ipv4=false"),
+    ],
+)
+async def test_ipv6_subnet_must_contain_the_derived_addresses(four, six, text):
+    async with plugin(families=IPV6) as (made, _):
+        status, answer = await call(made, "NetworkDriver.CreateNetwork", IPv4Data=pools(*four), IPv6Data=pools(*six))
+        assert (status, text in answer.get("Err", "")) == (500 if text else 200, True)
+
+
+async def test_one_endpoint_of_a_container_has_the_multicast_route():
+    ports = Ports(routes={"/running": "of the previous router"})
+    async with plugin(ports, Remembered({"n": NetworkOptions(multicast=True)})) as (made, _):
+        joins = (("first", "/new"), ("second", "/new"), ("other", "/other"), ("late", "/running"))
+        answers = [await call(made, "NetworkDriver.Join", NetworkID="n", EndpointID=e, SandboxKey=s) for e, s in joins]
+        assert ["StaticRoutes" in answer for _, answer in answers] == [True, False, True, False]
+        await call(made, "NetworkDriver.DeleteEndpoint", EndpointID="first")
+        assert ports.routes["/new"] == "second"
+
+
+async def test_swarm_passes_options_on_and_is_refused_none(caplog):
+    async with plugin(networks=(networks := Remembered())) as (made, _):
+        given = {"NetworkID": "n", "Options": {"works.weave.multicast": "true", "foo": "bar"}}
+        _, answer = await made.answer("NetworkDriver.AllocateNetwork", json.dumps(given).encode(), swarm=True)
+        created = {"NetworkID": "n", "Options": {"com.docker.network.generic": answer["Options"]}}
+        assert await made.answer("NetworkDriver.CreateNetwork", json.dumps(created).encode(), swarm=True) == (200, {})
+        assert networks.known["n"] == NetworkOptions(multicast=True, strict=False)
+        assert "option foo is not supported" in caplog.text

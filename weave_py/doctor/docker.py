@@ -1,4 +1,4 @@
-"""Checks of Docker: its network plugin, the order of systemd units, overlapping networks, live-restore."""
+"""Checks of Docker: its network plugin and networks, the order of systemd units, overlapping pools, live-restore."""
 
 import asyncio
 import json
@@ -34,6 +34,29 @@ def plugin(host: Host) -> Iterator[Finding]:
             "start the router with --plugin if containers use 'docker run --network weave'",
             key="docker-plugin",
         )
+    yield from _check_plugin_networks(host.said.get("Plugin") or {})
+
+
+def _check_plugin_networks(served: Mapping[str, Any]) -> Iterator[Finding]:
+    if refusal := served.get("NetworkRefusal"):
+        yield warning(
+            f"the router cannot create Docker's network weave: {refusal}",
+            "correct what the engine reports; the router tries again twice a minute",
+            key="docker-network",
+        )
+    if served.get("NetworkLacksIPv6"):
+        yield warning(
+            "Docker's network weave has no IPv6: it was created before the router knew the prefix",
+            "remove its containers, then: docker network rm weave; the router creates it again with IPv6",
+            key="docker-network-ipv6",
+        )
+    for name in served.get("NetworksOfOtherDrivers") or ():
+        yield warning(
+            f"Docker's network {name} has the mesh's IPAM driver and another network driver: "
+            "the router frees its containers' addresses, and allocates them again",
+            "create it again with -d weavemesh, or without --ipam-driver",
+            key=f"docker-driver {name}",
+        )
 
 
 def unit_order(host: Host) -> Iterator[Finding]:
@@ -45,7 +68,7 @@ def unit_order(host: Host) -> Iterator[Finding]:
     service = next((each / _SERVICE for each in directories if (each / _SERVICE).is_file()), None)
     if "Plugin" not in host.said or service is None or any((each / _SOCKET).is_file() for each in directories):
         return
-    text = service.read_text(errors="replace")
+    text = service.read_text(encoding="utf-8", errors="backslashreplace")
     if any(
         "docker.service" in line.partition("=")[2].split() for line in text.splitlines() if line.startswith("After=")
     ):

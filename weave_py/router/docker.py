@@ -16,14 +16,16 @@ from functools import partial
 from typing import Any
 
 from dns.service import NameService
+from host.errors import HostError
 from ipam.inet6 import Families
 from ipam.service import Ipam
 from moby.attacher import Attacher
 from moby.endpoint import KernelEndpoints
-from moby.engine import Engine, EngineError, NotThereError
+from moby.engine import Engine, EngineError, NotThereError, TooLargeError
 from moby.errors import PluginError
 from moby.follower import Follower
-from moby.options import MULTICAST, parse_options
+from moby.networks import NetworkKeeper
+from moby.options import NetworkOptions, parse_options
 from moby.plugin import DRIVERS, GLOBAL_DRIVER, MESH_DRIVER, Plugin
 from moby.swarm import SOCKET as SWARM_SOCKET
 from weave_py.api.gate import Gate
@@ -34,7 +36,9 @@ from weave_py.settings import Settings
 from weave_py.store.store import Store
 from weave_py.systemd import passed_sockets
 
-_NETWORK = "weave"
+_OPTIONS = "docker options "
+# The previous router may have created a pair that the engine is about to move into its container.
+_ABANDONED_AFTER_S = 5.0
 _RESTARTING = ("always", "unless-stopped")
 
 
@@ -54,29 +58,42 @@ def listen(paths: Iterable[str]) -> Listeners:
 
 
 class Networks:
-    """The options of networks (`moby.interfaces.Networks`): from the state file, or from the engine."""
+    """The options of networks (`moby.interfaces.Networks`): from the state file, or from the engine.
+
+    The state file has all options as JSON. Earlier releases read and wrote only those for multicast and hairpin mode.
+    """
 
     def __init__(self, store: Store, host: "DockerHost") -> None:
         self._store = store
         self._host = host
 
-    async def has_multicast(self, network: str) -> bool:
-        known = await asyncio.to_thread(self._store.docker_network, network)
+    async def options(self, network: str) -> NetworkOptions:
+        known = await asyncio.to_thread(self._load, network)
         if known is not None:
             return known
         # A network made under Weave Net 2.8: only the engine knows its options.
-        found = parse_options(await self._host.options_of(network))
-        await self.remember(network, multicast=found.multicast, hairpin=found.hairpin)
-        return found.multicast
+        given = await self._host.options_of(network)
+        if given is None:
+            return NetworkOptions()
+        found, _ = parse_options(given)
+        options = NetworkOptions(found.multicast, found.hairpin)
+        await self.remember(network, options)
+        return options
 
-    async def has_hairpin(self, network: str) -> bool:
-        return await asyncio.to_thread(self._store.docker_hairpin, network)
-
-    async def remember(self, network: str, *, multicast: bool, hairpin: bool) -> None:
-        await asyncio.to_thread(self._store.set_docker_network, network, multicast, hairpin)
+    async def remember(self, network: str, options: NetworkOptions) -> None:
+        await asyncio.to_thread(self._store.set_docker_network, network, options.multicast, options.hairpin)
+        await asyncio.to_thread(self._store.set_flag, _OPTIONS + network, json.dumps(options._asdict()))
 
     async def forget(self, network: str) -> None:
+        await asyncio.to_thread(self._store.remove_flag, _OPTIONS + network)
         await asyncio.to_thread(self._store.remove_docker_network, network)
+
+    def _load(self, network: str) -> NetworkOptions | None:
+        if (text := self._store.flag(_OPTIONS + network)) is not None:
+            stored = json.loads(text)
+            return NetworkOptions(**{name: stored[name] for name in NetworkOptions._fields if name in stored})
+        multicast = self._store.docker_network(network)
+        return None if multicast is None else NetworkOptions(multicast, self._store.docker_hairpin(network))
 
 
 class DockerHost:
@@ -93,11 +110,20 @@ class DockerHost:
     ) -> None:
         docker = settings.docker
         assert docker is not None, "made only for Docker"
-        self._ipam = ipam
-        self._families = families
         self._log = log
-        endpoints = KernelEndpoints(settings.bridge, settings.proc_path)
-        self._plugin = Plugin(ipam, endpoints, Networks(store, self), log, families=families)
+        self._endpoints = KernelEndpoints(settings.bridge, settings.proc_path)
+        networks = Networks(store, self)
+        self._plugin = Plugin(ipam, self._endpoints, networks, log, families=families)
+        self._keeper = None
+        if ipam is not None and self._plugin.ipam is not None:
+            self._keeper = NetworkKeeper(
+                str(ipam.default_subnet),
+                self._plugin.ipam.reservations,
+                networks,
+                log,
+                prefix=lambda: families().prefix,
+                prefix_pending=settings.ip_families.automatic,
+            )
         attacher = None
         if ipam is not None and docker.attach != "none":
             attacher = Attacher(
@@ -112,8 +138,9 @@ class DockerHost:
             names,
             ipam,
             log,
-            connected=self._connected,
+            connected=[self._start_failed, self._remove_abandoned, *([self._keeper.run] if self._keeper else [])],
             started=None if attacher is None else attacher.started,
+            networks_changed=self._keeper.notify if self._keeper else lambda: None,
         )
         self._servers: tuple[HttpServer, ...] = ()
         self._following: asyncio.Task[None] | None = None
@@ -126,7 +153,8 @@ class DockerHost:
         self._servers = (HttpServer(self._answer, gate), HttpServer(partial(self._answer, swarm=True), gate))
         for path, listener in listeners.sockets.items():
             server = self._servers[path == SWARM_SOCKET]
-            server.add(await loop.create_unix_server(server, sock=listener))
+            # From Python 3.13 on, a server of `create_unix_server` removes its socket at the end, even systemd's.
+            server.add(await loop.create_server(server, sock=listener))
         if self._follower.path:
             self._following = loop.create_task(self._follower.run())
 
@@ -137,6 +165,7 @@ class DockerHost:
         """
         if self._following is not None:
             self._following.cancel()
+            await asyncio.wait([self._following])
         for server in self._servers:
             await server.cleanup()
         await self._plugin.stop()
@@ -153,11 +182,11 @@ class DockerHost:
             status, document = 500, {"Err": "internal error; see the router's log"}
         return Response(json.dumps(document), status, JSON)
 
-    async def options_of(self, network: str) -> Mapping[str, Any]:
-        """The options of a network, read from the engine. Raises PluginError."""
+    async def options_of(self, network: str) -> Mapping[str, Any] | None:
+        """The options of a network, read from the engine; None while its API does not answer. Raises PluginError."""
         engine = self._follower.engine
         if engine is None:
-            return {}
+            return None
         try:
             return dict((await engine.network(network)).get("Options") or {})
         except EngineError as error:
@@ -165,46 +194,37 @@ class DockerHost:
 
     # --- after the engine answered ---
 
-    async def _connected(self, engine: Engine) -> None:
-        await self._make_network(engine)
-        await self._start_failed(engine)
-
-    async def _make_network(self, engine: Engine) -> None:
-        """Create the network `weave`, with a subnet as Weave Net does, since `--ip` is refused without one."""
-        if self._ipam is None:
-            return
+    async def _remove_abandoned(self, engine: Engine) -> None:
+        """Remove the interfaces of containers that ended while no router ran, or whose engine was killed."""
         try:
-            await engine.network(_NETWORK)
-        except NotThereError:
-            subnet, prefix = str(self._ipam.default_subnet), self._families().prefix
-            subnets = [{"Subnet": subnet}, *([] if prefix is None else [{"Subnet": str(prefix)}])]
-            await engine.create_network(
-                {
-                    "Name": _NETWORK,
-                    "Driver": MESH_DRIVER,
-                    "EnableIPv6": prefix is not None,
-                    "IPAM": {"Driver": MESH_DRIVER, "Config": subnets},
-                    "Options": {MULTICAST: "true"},
-                    "CheckDuplicate": True,
-                }
-            )
-            self._log.info("Made Docker's network %s: %s", _NETWORK, subnet)
+            ports = set(await asyncio.to_thread(self._endpoints.find_detached))
+            while ports:
+                await asyncio.sleep(_ABANDONED_AFTER_S)
+                for port in await asyncio.to_thread(self._endpoints.remove_abandoned, ports):
+                    self._log.info("Removed %s, whose Docker container has ended", port)
+                ports &= set(await asyncio.to_thread(self._endpoints.find_detached))
+        except (HostError, OSError) as error:
+            self._log.warning("unable to remove the interfaces of Docker's former containers: %s", error)
 
     async def _start_failed(self, engine: Engine) -> None:
         """Start the containers that the engine could not restart while the plugin was missing."""
-        for container in await engine.stopped():
+        for ident in await engine.stopped():
+            try:
+                container = await engine.container(ident)
+            except (NotThereError, TooLargeError):
+                continue
             policy = ((container.get("HostConfig") or {}).get("RestartPolicy") or {}).get("Name")
             error = str((container.get("State") or {}).get("Error") or "")
             if policy in _RESTARTING and any(f'"{name}"' in error or f"{name}.sock" in error for name in DRIVERS):
                 name = str(container.get("Name") or "").removeprefix("/")
                 self._log.info("Starting Docker's container %s, which failed without the network plugin", name)
                 try:
-                    await engine.start(str(container["Id"]))
+                    await engine.start(ident)
                 except EngineError as problem:
                     self._log.warning("unable to start Docker's container %s: %s", name, problem)
 
     def report(self) -> dict[str, Any]:
-        """The report's object `Plugin`: the drivers' names, and the number of calls."""
+        """The report's object `Plugin`: the drivers' names, the number of calls, and problems of networks."""
         calls: dict[str, dict[str, int]] = {}
         for (call, outcome), count in sorted(self._plugin.calls.items()):
             calls.setdefault(call, {})[outcome] = count
@@ -214,4 +234,5 @@ class DockerHost:
             "EngineSocket": self._follower.path,
             "EngineAnswers": self._follower.engine is not None,
             "Calls": calls,
+            **(self._keeper.report() if self._keeper and self._follower.engine else {}),
         }

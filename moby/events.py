@@ -1,0 +1,81 @@
+"""Decodes the engine's stream of events and its list of containers, in linear time and constant memory.
+
+Both contain all labels of a container, and so whatever the author of its image wrote. Neither is therefore parsed as a
+whole. Source: the Docker Engine API, `GET /events` and `GET /containers/json`.
+"""
+
+import json
+import re
+from typing import NamedTuple
+
+# Of a longer event only this much is kept; its labels are not needed.
+_EVENT_HEAD_BYTES = 1 << 14
+# These patterns cannot occur inside a JSON string, where quotation marks are escaped.
+_ATTRIBUTES = re.compile(rb', ?"Attributes":')
+_IDENTIFIER = re.compile(rb'[{,] ?"Id": ?"([0-9a-f]{64})"')
+_IDENTIFIER_BYTES = 80
+
+
+class Event(NamedTuple):
+    """`kind` is `container` or `network`, or empty if the event was unreadable. `container` may be empty."""
+
+    kind: str = ""
+    action: str = ""
+    container: str = ""
+
+
+class EventDecoder:
+    """Splits the stream into events, one for each line."""
+
+    def __init__(self) -> None:
+        self._head = bytearray()
+
+    def feed(self, chunk: bytes) -> list[Event]:
+        """The events that end in this chunk; never raises."""
+        events = []
+        *ends, rest = chunk.split(b"\n")
+        for end in ends:
+            self._append(end)
+            if self._head.strip():
+                events.append(_decode_event(bytes(self._head)))
+            self._head.clear()
+        self._append(rest)
+        return events
+
+    def _append(self, part: bytes) -> None:
+        self._head += part[: _EVENT_HEAD_BYTES - len(self._head)]
+
+
+def _decode_event(line: bytes) -> Event:
+    if len(line) == _EVENT_HEAD_BYTES and (attributes := _ATTRIBUTES.search(line)):
+        line = line[: attributes.start()] + b"}}"
+    try:
+        document = json.loads(line)
+        kind, actor = document["Type"], document["Actor"]
+        container = actor["Attributes"].get("container", "") if kind == "network" else actor["ID"]
+        event = Event(kind, document["Action"], container)
+    except (ValueError, RecursionError, LookupError, TypeError, AttributeError):
+        return Event()
+    return event if all(isinstance(text, str) and text.isascii() for text in event) else Event()
+
+
+class ListDecoder:
+    """Collects the identifiers in a list of containers.
+
+    A label named `Id` can add one for each container; the caller inspects each identifier anyway.
+    """
+
+    def __init__(self) -> None:
+        self._identifiers: dict[str, None] = {}
+        self._tail = b""
+
+    @property
+    def identifiers(self) -> list[str]:
+        """In the order of the list."""
+        return list(self._identifiers)
+
+    def feed(self, chunk: bytes) -> None:
+        """Take the next part of the list; never raises."""
+        text = self._tail + chunk
+        self._identifiers.update((found.decode(), None) for found in _IDENTIFIER.findall(text))
+        self._tail = text[-_IDENTIFIER_BYTES:]
