@@ -177,8 +177,7 @@ class NameService:
         )
         self._sockets.serve(self._forwarder)
         self._resolv_conf: ResolvConf | None = None
-        self._server: _Server | None = None
-        self._second: _Server | None = None
+        self._servers: dict[tuple[str, int], _Server] = {}
         self._purging: asyncio.TimerHandle | None = None
         self.address: tuple[str, int] | None = None
         # Why the server does not listen although it should; else empty.
@@ -204,29 +203,26 @@ class NameService:
         if address is not None:
             await self.listen(address)
 
-    async def listen(self, address: tuple[str, int]) -> None:
-        """Listen at (ip, port), UDP and TCP. Raises OSError if the address cannot be used."""
-        try:
-            self._server = await self._serve(address)
-        except OSError as error:
-            self.problem = no_names(address, error)
-            raise
-        self.problem = ""
-        self.address = self._server.address
-        self._choose_upstream(address[0])
+    async def listen(self, *addresses: tuple[str, int]) -> None:
+        """Listen at exactly these (ip, port), UDP and TCP. The first one that works becomes `address`.
 
-    async def listen_also(self, address: tuple[str, int]) -> bool:
-        """Answer at a second address, too, in place of an earlier second one. Returns False if nothing changed.
-
-        Raises OSError if the address cannot be used.
+        Raises OSError, after all were tried, if one cannot be used.
         """
-        if address == self.address or (self._second is not None and self._second.address == address):
-            return False
-        if self._second is not None:
-            self._second.close()
-            self._second = None
-        self._second = await self._serve(address)
-        return True
+        for former in self._servers.keys() - addresses:
+            self._servers.pop(former).close()
+        errors = {}
+        for address in addresses:
+            try:
+                self._servers[address] = self._servers.get(address) or await self._serve(address)
+            except OSError as error:
+                errors[address] = error
+        first = next((self._servers[address].address for address in addresses if address not in errors), None)
+        if first is not None and first != self.address:
+            self._choose_upstream(first[0])
+        self.address, self.problem = first, ""
+        for address, failure in errors.items():
+            self.problem = no_names(address, failure)
+            raise failure
 
     async def _serve(self, address: tuple[str, int]) -> "_Server":
         udp, tcp = server_sockets(*address)
@@ -237,17 +233,15 @@ class NameService:
 
     def silence(self) -> None:
         """Close the server's sockets until `listen` is called again."""
-        if self._server is not None:
-            self._server.close()
-        self._server = self.address = None
+        while self._servers:
+            self._servers.popitem()[1].close()
+        self.address = None
 
     async def stop(self) -> None:
         """Stop the server, and wait until all changes are stored."""
         if self._purging is not None:
             self._purging.cancel()
         self.silence()
-        if self._second is not None:
-            self._second.close()
         self._forwarder.stop()
         self._sockets.close()
         await self._keeper.stop()

@@ -33,8 +33,8 @@ class DirectPeers:
         return len(self._unresolved)
 
     def list_addresses(self) -> list[str]:
-        """The peers as `host[:port]`; the host is an IP address if it has been resolved."""
-        return [*self._service.router.maker.targets, *self._unresolved]
+        """The peers as `ip:port`, or as they were given until they are resolved."""
+        return [*self._service.router.maker.direct_addresses, *self._unresolved]
 
     async def call(self) -> None:
         """Dial the peers that were given by address as soon as the mesh starts. Names take longer."""

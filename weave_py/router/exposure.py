@@ -265,6 +265,10 @@ class Exposure:
         """The exposed IPv4 addresses."""
         return tuple(self._rules.plan.exposed or {})
 
+    def has_names_address(self) -> bool:
+        """Whether the bridge has an address for the name server, from this run or an earlier one."""
+        return self._rules.plan.dns_only is not None
+
     def docker_address(self) -> str:
         """The address of Docker's bridge, if there is one."""
         docker = self._rules.plan.docker

@@ -1,8 +1,8 @@
 """Runs address allocation and the name service, and updates both when containers of this host end.
 
-Stored state is read before the mesh starts, so that peers never receive less than before. Names are served on the
-bridge's own address unless another is given. That address comes from the ring, once there is one: a lone router must
-not create a ring before the operator wants it.
+Stored state is read before the mesh starts, so that peers never receive less than before. Unless an address is given,
+names are served on Docker's bridge, or else on ours. Our bridge's address comes from the ring, once there is one: a
+lone router must not create a ring before the operator wants it.
 
 A name never outlives its address. Every lease ends in a commit of address allocation, whatever caused it. That commit
 deletes the stored names of the address, and `_remove_names` removes them from the mesh before the address can get a new
@@ -102,6 +102,11 @@ class Services:
         self._seen: set[str] = set()
         self._watched: set[str] = set()
         self._local: tuple[IPv4Network, ...] = ()
+        # Names are served at a fixed address, or else on Docker's bridge and on ours, as far as these have addresses.
+        self._fixed_dns_address = settings.dns_address
+        self._bridge_dns_address: tuple[str, int] | None = None
+        self._dns_addresses: list[tuple[str, int]] = []
+        self._dns_lock = asyncio.Lock()
         rng = random.Random(secrets.randbits(256))
         self.ipam: Ipam | None = None
         if settings.ipalloc_range is not None:
@@ -156,12 +161,16 @@ class Services:
 
     async def start(self) -> None:
         """Serve names, after `load` and the start of the exposure, before that of the mesh. Raises ServiceError."""
+        if self.names is None:
+            return
+        if self._fixed_dns_address is None and self.ipam is None and not self._exposure.docker_address():
+            self._fixed_dns_address = _ANYWHERE, _DNS_PORT
         try:
-            if self.names is not None and (address := self._listen_address()) is not None:
-                await self.names.listen(address)
-                self._log.info("Listening for DNS queries on %s:%d", *address)
-        except OSError as error:
-            raise ServiceError((self.names and self.names.problem) or str(error)) from error
+            await self._update_dns_sockets()
+        except ServiceError:
+            # Another server on Docker's bridge must not stop the router; `_follow_docker_bridge` logs it and retries.
+            if self._fixed_dns_address is not None:
+                raise
 
     async def stop(self) -> None:
         """Answer all waiting requests and store all changes."""
@@ -179,8 +188,8 @@ class Services:
         steps: list[tuple[Callable[[], Any], Callable[[], float]]] = [(self._look, lambda: _SCAN_INTERVAL_S)]
         if self.ipam is not None:
             steps.append((self._watch_ring, self._ring_pause))
-        if self.names is not None and self._settings.docker_bridge and self._settings.dns_address is None:
-            steps.append((self._serve_docker_bridge, lambda: _SCAN_INTERVAL_S))
+        if self.names is not None and self._settings.docker_bridge and self._fixed_dns_address is None:
+            steps.append((self._follow_docker_bridge, lambda: _SCAN_INTERVAL_S))
         return steps
 
     def _ring_pause(self) -> float:
@@ -190,7 +199,7 @@ class Services:
             or self._store.lost is not None
             or self._exposure.found
             or self._settings.no_masq_local
-            or (self.names is not None and self.names.address is None)
+            or self._needs_bridge_dns_address()
         )
         return _RING_POLL_S if waits else _RING_SETTLED_S
 
@@ -345,11 +354,12 @@ class Services:
         served = exposure["NamesAddress"]
         spared = {str(cidr) for cidr in ipam.lookup(EXPOSED, ipam.universe)} <= {served} - exposed
         await ipam.rejoin(EXPOSED if spared else None)
-        if served and self._listen_address() is None and self.names is not None:
-            self.names.silence()
+        if served and self._fixed_dns_address is None and self.names is not None:
+            self._bridge_dns_address = None
             try:
                 await self._exposure.withdraw_names()
-            except ExposeError as error:
+                await self._update_dns_sockets()
+            except (ExposeError, ServiceError) as error:
                 # The next address for names replaces it.
                 self._log.error("%s", error)
 
@@ -363,8 +373,8 @@ class Services:
         if self._exposure.found:
             await self._leave_foreign(ipam)
         await self._exposure.follow_families()
-        if self.names is not None and self.names.address is None:
-            await self._serve_names(ipam, self.names)
+        if self._needs_bridge_dns_address():
+            await self._serve_names(ipam)
         if self._settings.no_masq_local:
             await self._follow_ranges(ipam.report())
 
@@ -380,27 +390,44 @@ class Services:
                     *(address, self._settings.bridge),
                 )
 
-    async def _serve_names(self, ipam: Ipam, names: "NameService") -> None:
+    def _needs_bridge_dns_address(self) -> bool:
+        """Whether to begin serving names on our bridge: nothing else serves them, or containers know that address."""
+        if self.names is None or self._fixed_dns_address is not None:
+            return False
+        return self.names.address is None or (self._bridge_dns_address is None and self._exposure.has_names_address())
+
+    async def _serve_names(self, ipam: Ipam) -> None:
         cidrs = ipam.lookup(EXPOSED)
         cidr = cidrs[0] if cidrs else await ipam.allocate(EXPOSED)
         await self._exposure.serve_names(str(cidr))
         # Containers without IPv4 ask by IPv6.
         asked = min(self.families().interfaces(ip_interface(str(cidr))), key=lambda each: each.version)
-        address = (str(asked.ip), _DNS_PORT)
-        try:
-            await names.listen(address)
-        except OSError as error:
-            raise ServiceError(names.problem) from error
-        self._log.info("Listening for DNS queries on %s:%d", *address)
+        self._bridge_dns_address = str(asked.ip), _DNS_PORT
+        await self._update_dns_sockets()
 
-    async def _serve_docker_bridge(self) -> None:
-        """Serve names on Docker's bridge, too, if it appeared after the start: the engine may start later."""
-        address, names = self._exposure.docker_address(), self.names
-        # The name server has no address yet, or listens on all addresses of this host.
-        if not address or names is None or names.address in (None, (_ANYWHERE, _DNS_PORT)):
-            return
-        if await names.listen_also((address, _DNS_PORT)):
-            self._log.info("Listening for DNS queries on %s:%d, Docker's bridge", address, _DNS_PORT)
+    async def _follow_docker_bridge(self) -> None:
+        """Serve names on Docker's bridge whenever it has an address, until cancelled. Raises ServiceError."""
+        while True:
+            self._exposure.docker_changed.clear()
+            await self._update_dns_sockets()
+            await self._exposure.docker_changed.wait()
+
+    async def _update_dns_sockets(self) -> None:
+        """Listen at the current addresses. Docker's comes first, since all containers reach it. Raises ServiceError."""
+        names = self.names
+        assert names is not None, "called only if names are served"
+        async with self._dns_lock:
+            docker = self._exposure.docker_address()
+            found = [(docker, _DNS_PORT) if docker else None, self._bridge_dns_address]
+            wanted = [self._fixed_dns_address] if self._fixed_dns_address else [each for each in found if each]
+            try:
+                await names.listen(*wanted)
+            except OSError as error:
+                raise ServiceError(names.problem) from error
+            for address in wanted:
+                if address not in self._dns_addresses:
+                    self._log.info("Listening for DNS queries on %s:%d", *address)
+            self._dns_addresses = wanted
 
     async def _follow_ranges(self, document: Mapping[str, Any]) -> None:
         networks: list[IPv4Network] = []
@@ -411,15 +438,6 @@ class Services:
         if tuple(networks) != self._local:
             await self._exposure.local(networks)
             self._local = tuple(networks)
-
-    def _listen_address(self) -> tuple[str, int] | None:
-        """The address for serving names from the start; None: the bridge's own address, later."""
-        settings = self._settings
-        if settings.dns_address is not None:
-            return settings.dns_address
-        if settings.docker_bridge and (address := self._exposure.docker_address()):
-            return address, _DNS_PORT
-        return None if self.ipam is not None else (_ANYWHERE, _DNS_PORT)
 
     # --- for status ---
 
