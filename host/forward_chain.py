@@ -184,7 +184,14 @@ def run_iptables(program: str, *words: str, stdin: str = "") -> str:
     """The program's output. Raises HostError with its error text."""
     try:
         done = subprocess.run(
-            (program, *words), input=stdin, capture_output=True, text=True, timeout=_COMMAND_LIMIT_S, check=False
+            (program, *words),
+            input=stdin,
+            capture_output=True,
+            # Comments and interface names in other programs' rules are any bytes.
+            encoding="utf-8",
+            errors="surrogateescape",
+            timeout=_COMMAND_LIMIT_S,
+            check=False,
         )
     except (OSError, subprocess.SubprocessError) as error:
         raise HostError(f"unable to run {program}: {error}") from error

@@ -312,7 +312,8 @@ def _unit_runs() -> bool:
 def _systemctl(*words: str, check: bool = True) -> bool:
     """Run systemctl; returns whether it succeeded. With `check`, raises CliError with its error text."""
     try:
-        done = subprocess.run(("systemctl", *words), capture_output=True, text=True, timeout=60, check=False)
+        command = ("systemctl", *words)
+        done = subprocess.run(command, capture_output=True, text=True, errors="replace", timeout=60, check=False)
     except (OSError, subprocess.SubprocessError) as error:
         raise CliError(f"unable to run systemctl: {error}") from error
     if check and done.returncode:

@@ -147,7 +147,7 @@ def _do(*commands: str) -> str:
     """Run commands without a shell; returns them. Raises HostError with the first one's error text."""
     for command in commands:
         try:
-            subprocess.run(command.split(), capture_output=True, text=True, timeout=60, check=True)
+            subprocess.run(command.split(), capture_output=True, text=True, errors="replace", timeout=60, check=True)
         except subprocess.CalledProcessError as error:
             raise HostError(f"{command}: {error.stderr.strip() or error.stdout.strip()}") from error
         except (OSError, subprocess.SubprocessError) as error:
