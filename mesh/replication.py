@@ -5,7 +5,7 @@ A version is origin, run (the router's UID) and the number of changes in that ru
 1. The origin broadcasts each update.
 2. Routers gossip a digest of their versions: every 30 s, after peers appear, and after a repair.
 3. A router that sees another digest, or learns of a newer version, sends its versions in a request. The answer has the
-   whole state of each origin that is newer there.
+   whole state of each origin that is newer there. A peer gets one answer in each `Membership.settling`.
 4. In a mixed mesh (`mesh.membership`) digests may not pass. There each origin also advertises its own state
    (`Advertiser`), and for origins that do not, it sends requests to new peers, and to one peer after another.
 
@@ -15,6 +15,7 @@ Source: docs/protocol/extensions.md, "Replication".
 """
 
 import contextlib
+import math
 import struct
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
@@ -24,6 +25,7 @@ from typing import Generic, NamedTuple, Protocol, TypeVar
 from mesh.errors import ProtocolError
 from mesh.gossip import Channel
 from mesh.interfaces import GossipError
+from mesh.messages import MAX_MESSAGE_BYTES
 from mesh.names import PeerName
 from mesh.scheduler import Coalesced
 
@@ -31,8 +33,10 @@ Content = TypeVar("Content")
 
 VERSION = struct.Struct(">QQI")
 _MASK = (1 << 64) - 1
-# So many whole states fit into one message of the mesh.
-_UPDATES_PER_MESSAGE = 32
+# The greatest number of whole states in one message, and the size beyond which the message is split.
+UPDATES_PER_MESSAGE, _SPLIT_BYTES = 32, MAX_MESSAGE_BYTES // 2
+# The number of peers whose requests can wait. Further ones send another request after the next digest.
+_MAX_DEFERRED = 64
 # The messages of one answer lead to one digest.
 _GOSSIP_DELAY_S = 0.1
 
@@ -170,6 +174,10 @@ class Replica(Generic[Content]):
         # For a mixed mesh: new peers whose state has not arrived, and the peer of the last periodic request.
         self._unknown: set[PeerName] = set()
         self._polled = self._ourself
+        # The time of the last answer to each peer, and the newest request of those that must wait for the next.
+        self._answered: dict[PeerName, float] = {}
+        self._deferred: dict[PeerName, list[Version] | None] = {}
+        self._answer_later = Coalesced(membership.scheduler, 0.0, self._answer_deferred)
         self._request = Coalesced(membership.scheduler, 0.0, self._send_next_request)
         self._gossip = Coalesced(membership.scheduler, _GOSSIP_DELAY_S, lambda: self.channel.neighbours(self.gossip()))
         membership.subscribe(self)
@@ -239,13 +247,28 @@ class Replica(Generic[Content]):
             self._miss(version, sender)
 
     def _answer(self, peer: PeerName, versions: list[Version] | None) -> None:
+        now = self._membership.scheduler.now()
+        if (wait := self._answered.get(peer, -math.inf) + self._membership.settling - now) > 0:
+            if peer in self._deferred or len(self._deferred) < _MAX_DEFERRED:
+                self._deferred[peer] = versions
+                self._answer_later.request(max(wait, _GOSSIP_DELAY_S))
+            return
+        self._deferred.pop(peer, None)
         theirs = {(origin, run): number for origin, run, number in versions or ()}
         held = [self.version] if versions is None else self._versions.values()
-        updates = self._whole_states(version for version in held if version.number > theirs.get(version[:2], 0))
-        for at in range(0, len(updates), _UPDATES_PER_MESSAGE):
-            self._send(peer, Updates(updates[at : at + _UPDATES_PER_MESSAGE]))
+        # The sender's name is not authenticated, and invented ones would each have their own rate.
+        if self._membership.run_of(peer) is not None:
+            updates = self._whole_states(version for version in held if version.number > theirs.get(version[:2], 0))
+            for at in range(0, len(updates), UPDATES_PER_MESSAGE):
+                self._answered[peer] = now
+                self._send_updates(peer, updates[at : at + UPDATES_PER_MESSAGE])
         for version in filter(self._lacks, versions or ()):
             self._miss(version, peer)
+
+    def _answer_deferred(self) -> None:
+        deferred, self._deferred = self._deferred, {}
+        for peer, versions in deferred.items():
+            self._answer(peer, versions)
 
     # --- versions ---
 
@@ -295,6 +318,8 @@ class Replica(Generic[Content]):
 
     def on_heartbeat(self) -> None:
         self._drop_ended_runs()
+        recent = self._membership.scheduler.now() - self._membership.settling
+        self._answered = {peer: at for peer, at in self._answered.items() if at > recent}
         # A request or its answer was lost.
         for origin, version in self._missing.items():
             self._miss(version, origin)
@@ -335,12 +360,21 @@ class Replica(Generic[Content]):
             self._send_request(peer)
 
     def _send_request(self, peer: PeerName) -> None:
-        self._send(peer, Request(list(self._versions.values())))
+        self._send(peer, self._codec.encode(Request(list(self._versions.values()))))
 
-    def _send(self, peer: PeerName, message: Request | Updates[Content]) -> None:
+    def _send_updates(self, peer: PeerName, updates: list[Update[Content]]) -> None:
+        """Send states in messages that are small enough, since one beyond the mesh's limit ends the connection."""
+        message = self._codec.encode(Updates(updates))
+        if len(message) <= _SPLIT_BYTES:
+            self._send(peer, message)
+        elif half := len(updates) // 2:
+            self._send_updates(peer, updates[:half])
+            self._send_updates(peer, updates[half:])
+
+    def _send(self, peer: PeerName, message: bytes) -> None:
         # Without a route, the next digest leads to another attempt.
         with contextlib.suppress(GossipError):
-            self.channel.unicast(peer, self._codec.encode(message))
+            self.channel.unicast(peer, message)
 
     def _whole_states(self, versions: Iterable[Version]) -> list[Update[Content]]:
         states = ((version, self._store.whole(version.origin)) for version in versions if version.number)

@@ -11,10 +11,10 @@ from typing import NamedTuple
 
 from mesh.names import PeerName
 from mesh.replication import Update
-from overlay.bindings_wire import WITHDRAWN, Macs
+from overlay.bindings_wire import MAX_BINDINGS, MAX_PER_HOST, WITHDRAWN, Macs
 
-# Further addresses get no binding. The second limit applies to other hosts.
-MAX_PER_HOST, MAX_IN_ALL = 4096, 65536 - 4096
+# Further addresses of other hosts get no binding.
+MAX_IN_ALL = MAX_BINDINGS - MAX_PER_HOST
 
 
 class Binding(NamedTuple):
@@ -81,7 +81,9 @@ class BindingTable:
             if mac == WITHDRAWN:
                 del macs[address]
                 self._claimed -= 1
-                if others := tuple(name for name in self._claims.pop(address) if name != host):
+                claims = self._claims.pop(address)
+                place = claims.index(host)
+                if others := claims[:place] + claims[place + 1 :]:
                     self._claims[address] = others
             elif address in macs:
                 macs[address] = mac

@@ -4,6 +4,7 @@ import struct
 from collections.abc import Iterator, Mapping
 from enum import IntEnum
 
+from mesh.config import LIMITS
 from mesh.errors import ProtocolError
 from mesh.names import PeerName
 from mesh.replication import VERSION, Digest, Request, Update, Updates, Version
@@ -13,10 +14,14 @@ CHANNEL = "bindings"
 Macs = Mapping[bytes, bytes]
 # In place of a MAC address: the host no longer has the IP address.
 WITHDRAWN = bytes(6)
+# The bindings of one host, and of all.
+MAX_PER_HOST, MAX_BINDINGS = 4096, 65536
 _FORMAT = 1
 _DIGEST = struct.Struct(">QQ")
 _UPDATE = struct.Struct(">QQIIH")
 _ADDRESS_SIZES = (4, 16)
+# Routers of a41a6b5 send the states of all hosts in one message.
+_MAX_MESSAGE_BYTES = 2 + LIMITS.peers * _UPDATE.size + MAX_BINDINGS * (1 + 16 + len(WITHDRAWN))
 
 
 class _Kind(IntEnum):
@@ -41,10 +46,14 @@ class BindingCodec:
     def decode(self, sender: PeerName, message: bytes) -> Digest | Request | Updates[Macs] | None:
         try:
             form, kind = struct.unpack_from("BB", message)
+            if form == _FORMAT and len(message) > _MAX_MESSAGE_BYTES:
+                raise ProtocolError(f"a message of {len(message)} bytes is larger than all bindings")
             match kind if form == _FORMAT else None:
                 case _Kind.DIGEST:
                     return Digest(*_DIGEST.unpack(message[2:]))
                 case _Kind.REQUEST:
+                    if len(message) - 2 > LIMITS.peers * VERSION.size:
+                        raise ProtocolError(f"a request has more than {LIMITS.peers} versions")
                     return Request(list(map(Version._make, VERSION.iter_unpack(message[2:]))))
                 case _Kind.UPDATES:
                     return Updates(list(_updates(message, 2)))
@@ -59,9 +68,14 @@ def _packed(update: Update[Macs]) -> bytes:
 
 
 def _updates(data: bytes, at: int) -> Iterator[Update[Macs]]:
+    hosts = bindings = 0
     while at < len(data):
         host, uid, number, base, count = _UPDATE.unpack_from(data, at)
         at += _UPDATE.size
+        hosts, bindings = hosts + 1, bindings + count
+        # One update may withdraw all bindings of its host and add as many.
+        if count > 2 * MAX_PER_HOST or bindings > MAX_BINDINGS or hosts > LIMITS.peers:
+            raise ProtocolError(f"{bindings} bindings of {hosts} hosts in one message exceed the limits")
         macs = {}
         for _ in range(count):
             (size,) = struct.unpack_from("B", data, at)

@@ -4,6 +4,7 @@ from random import Random
 
 import pytest
 
+from mesh import replication
 from mesh import router as mesh_router
 from mesh.membership import REPLICATION_EXTENSION
 from mesh.messages import Tag, decode_gossip, decode_gossip_unicast
@@ -270,3 +271,30 @@ def test_the_view_is_exchanged_with_a_router_that_has_no_digests(monkeypatch):
     mesh.run(1)
     assert wire.decode(older.received[-1][1]).changed == host.entries.own
     assert host.entries.others[1].parts == {"a": (1,)}
+
+
+def test_many_requests_get_one_answer_at_once_and_one_later(monkeypatch):
+    mesh = Mesh(monkeypatch, chain(2), older=(2,))
+    listener = mesh.listen(2, bindings_wire.CHANNEL)
+    mesh.change_all()
+    mesh.run(5)
+    answer = mesh.hosts[1].bindings._own_state()
+    listener.received.clear()
+    for _ in range(500):
+        listener.channel.unicast(PeerName(1), b"\1\2")
+    mesh.run(0.3)
+    assert listener.received.count((1, answer)) == 1
+    mesh.run(5)
+    assert listener.received.count((1, answer)) == 2
+
+
+def test_large_answer_is_split(monkeypatch):
+    mesh = Mesh(monkeypatch, star(6))
+    mesh.change_all()
+    mesh.run(5)
+    monkeypatch.setattr(replication, "_SPLIT_BYTES", 200)
+    replica, sent = mesh.hosts[1].bindings, []
+    monkeypatch.setattr(replica, "_send", lambda peer, message: sent.append(message))
+    replica.on_unicast(PeerName(2), b"\1\2")
+    assert max(map(len, sent)) <= 200
+    assert sum(len(bindings_wire.BindingCodec().decode(1, message).updates) for message in sent) == 6

@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from mesh.errors import ProtocolError
 from mesh.interfaces import GossipError
 from mesh.names import PeerName
 from mesh.replication import Digest, Replica, Request, Update, Updates, Version
@@ -101,3 +102,18 @@ def test_damaged_messages_cost_at_most_the_connection(replicated):
         message[rng.randrange(len(message))] = rng.randrange(4)
         with contextlib.suppress(GossipError):
             replica.on_unicast(TWO, bytes(message[: rng.randrange(len(message) + 1)]))
+
+
+@pytest.mark.parametrize(("hosts", "each"), [(1, 8193), (17, 4096), (8193, 0), (200, 4096)])
+def test_updates_beyond_the_limits_are_refused(hosts, each):
+    macs = {number.to_bytes(4, "big"): mac(1) for number in range(each)}
+    one = CODEC.encode(Updates([update(TWO, 0, macs)]))
+    with pytest.raises(ProtocolError, match=r"exceed the limits|larger than all bindings"):
+        CODEC.decode(TWO, one[:2] + one[2:] * hosts)
+
+
+def test_whole_table_in_one_message_is_accepted():
+    """Routers of a41a6b5 answer so."""
+    macs = {number.to_bytes(16, "big"): mac(1) for number in range(4096)}
+    message = Updates([update(TWO, 0, macs)] * 16)
+    assert CODEC.decode(TWO, CODEC.encode(message)) == message
