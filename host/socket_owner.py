@@ -17,16 +17,15 @@ _ANY_STATE = 0xFFFFFFFF
 # The loopback device of every namespace; a client may be bound to it.
 _LOOPBACK_INDEX = 1
 _NO_COOKIE = 0xFFFFFFFF
-# The fields before the uid: family, state, timer and retransmissions; the socket's id (48 bytes); expiry and two
-# queues.
-_UID_AT = 4 + 48 + 12
-_UID = struct.Struct("=I")
+# Of `inet_diag_msg`: the state, the user and the inode.
+_SOCKET = struct.Struct("=xB62xII")
+_CLOSED, _LISTENING = 7, 10
 _CREDENTIALS = struct.Struct("=iII")
 Address = tuple[str, int]
 
 
 def of_tcp(client: Address, server: Address) -> int | None:
-    """The user whose socket is `client` of a loopback connection to `server`; None if the kernel does not tell."""
+    """The user whose socket is `client` of a loopback connection to `server`; None if no process has that socket."""
     addresses = [ip_address(end[0].partition("%")[0]).packed for end in (client, server)]
     family = socket.AF_INET if len(addresses[0]) == 4 else socket.AF_INET6
     body = _REQUEST.pack(family, socket.IPPROTO_TCP, 0, _ANY_STATE) + _PORTS.pack(client[1], server[1])
@@ -38,7 +37,23 @@ def of_tcp(client: Address, server: Address) -> int | None:
             kind, _, _, payload = next(iter(each_message(kernel.recv(4096))))
     except OSError:
         return None
-    return None if kind == ERROR else int(_UID.unpack_from(payload, _UID_AT)[0])
+    if kind == ERROR:
+        return None
+    state, user, inode = _SOCKET.unpack_from(payload)
+    # A closed socket has no inode, and its user is reported as 0. If there is no such connection, the kernel reports
+    # a listener on the client's port instead.
+    return None if inode == 0 or state == _LISTENING else int(user)
+
+
+def of_accepted(connection: socket.socket) -> int | None:
+    """The user at the other end of a TCP connection; None unless a process on this host has that end."""
+    try:
+        user = of_tcp(connection.getpeername(), connection.getsockname())
+        # After a reset, another user's connection may have the same ports.
+        state = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0]
+    except OSError:
+        return None
+    return None if state == _CLOSED else user
 
 
 def of_unix(connection: socket.socket) -> int:

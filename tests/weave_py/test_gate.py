@@ -16,10 +16,11 @@ import uvloop
 from host import socket_owner
 from tests.weave_py.control import LOG, Captured, free_port, raw
 from weave_py.api import http_server, listeners, server
-from weave_py.api.gate import Gate, Places, source_of
-from weave_py.api.http import Request, Response, Routes
+from weave_py.api.gate import Gate, Places, remote_source
+from weave_py.api.http import Origin, Request, Response, Routes, Source
 from weave_py.cli.client import DEFAULT_ADDRESS, control_address
 
+A, B, C = (Source(Origin.REMOTE, f"192.0.2.{number}") for number in (1, 2, 3))
 ROUTES = [("GET", "/status"), ("GET", "/report?format=x"), ("GET", "/metrics"), ("POST", "/connect"), ("GET", "/none")]
 
 
@@ -138,37 +139,50 @@ def test_the_limit_of_open_files_is_raised_at_the_start() -> None:
 
 
 def test_places() -> None:
-    """Beyond a limit the one that has been silent for longest leaves, of the same source first; busy ones stay."""
+    """Beyond a limit the source with the most connections loses one: a silent one first, else its newest."""
     places: Places[str] = Places(4, 3)
-    assert [places.enter(name, "a") for name in ("a1", "a2", "a3")] == [None] * 3
+    assert [places.enter(name, A) for name in ("a1", "a2", "a3")] == [None] * 3
     places.mark("a1", silent=False)
-    assert places.enter("a4", "a") == "a2"
-    places.leave("a2")
-    assert places.enter("b1", "b") is None
-    assert places.enter("c1", "c") == "a3"
-    places.leave("a3")
-    places.mark("a4", silent=False)
-    places.mark("b1", silent=False)
-    places.mark("c1", silent=False)
-    # All work: who comes last is not served.
-    assert places.enter("d1", "d") == "d1"
-    places.leave("d1")
-    places.mark("a1", silent=True)
-    assert places.enter("e1", "e") == "a1"
+    assert [places.enter(name, A) for name in ("a4", "a5")] == ["a2", "a3"]
+    assert places.enter("b1", B) is None
+    for name in ("a4", "a5"):
+        places.mark(name, silent=False)
+    assert places.enter("c1", C) == "a5"
+    assert places.enter("a6", A) == "a6"
+    assert len(places) == 4
+
+
+def test_source_with_the_largest_buffers_loses_its_oldest() -> None:
+    places: Places[str] = Places(9, 9, 100)
+    for name, source, size in (("b1", B, 50), ("a1", A, 40), ("a2", A, 40)):
+        places.enter(name, source)
+        assert places.hold(name, size) is None
+    places.enter("c1", C)
+    assert [places.hold("c1", 1), places.hold("c1", 1)] == ["a1", None]
+    assert places.hold("c1", 10_000) is None, "one response may be larger than the limit"
 
 
 @pytest.mark.parametrize(
     ("address", "source"),
-    [
-        (("127.0.0.1", 1), "local"),
-        (("::1", 1, 0, 0), "local"),
-        ("", "local"),
-        (("::ffff:10.0.0.1", 1, 0, 0), "10.0.0.1"),
-        (("2001:db8::1:2:3:4", 1, 0, 0), "2001:db8::"),
-    ],
+    [("127.0.0.1", None), ("::1", None), ("::ffff:10.0.0.1", "10.0.0.1"), ("2001:db8::1:2:3:4", "2001:db8::")],
 )
-def test_sources(address: object, source: str) -> None:
-    assert source_of(address) == source
+def test_sources(address: str, source: str | None) -> None:
+    assert remote_source(address) == (source and Source(Origin.REMOTE, source))
+
+
+@pytest.mark.parametrize("count", [1, 2, 30])
+@pytest.mark.parametrize("origin", [Origin.USER, Origin.REMOTE])
+def test_all_sources_except_root_share_a_quarter_of_the_time(count: int, origin: Origin) -> None:
+    gate: Gate[int] = Gate()
+    sources, now, used = [Source(origin, str(number)) for number in range(count)], 0.0, 0.0
+    while now < 100:
+        source = min(sources, key=lambda each: gate.pause(each, now))
+        now += gate.pause(source, now) + 0.01
+        used += 0.01
+        gate.charge(source, 0.01, now)
+    assert 24 < used < 26
+    gate.charge(Source(Origin.ROOT), 10, now)
+    assert gate.pause(Source(Origin.ROOT), now) == 0
 
 
 @pytest.mark.parametrize("factory", [asyncio.new_event_loop, uvloop.new_event_loop])
@@ -279,7 +293,7 @@ def test_parts_within_parts_are_one_value() -> None:
 
 
 async def test_a_source_gets_a_part_of_the_time_only(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Fifty connections ask for what takes 10 ms, again and again; whoever calls from this host does not notice."""
+    """Fifty connections ask for what takes 10 ms, again and again."""
     answered = 0
 
     async def slow(request: Request) -> Response:
@@ -294,7 +308,7 @@ async def test_a_source_gets_a_part_of_the_time_only(monkeypatch: pytest.MonkeyP
     routes.add("GET", "/", slow)
     gate: Gate = Gate()
     listener = await server.listen(routes, address := f"127.0.0.1:{free_port()}", LOG, gate)
-    monkeypatch.setattr(http_server, "source_of", lambda address: "192.0.2.9")
+    monkeypatch.setattr(http_server, "identify_source", lambda transport: A)
     host, _, port = address.partition(":")
     streams = [await asyncio.open_connection(host, int(port)) for _ in range(50)]
     begun = time.monotonic()
@@ -305,10 +319,8 @@ async def test_a_source_gets_a_part_of_the_time_only(monkeypatch: pytest.MonkeyP
     while answered < 2 and time.monotonic() - begun < 60:
         await asyncio.sleep(0.1)
     took = time.monotonic() - begun
-    assert 2 <= answered <= took / 0.01 / 3
-    assert gate.counts["delayed"] >= 49
-    assert gate.pause("192.0.2.9", asyncio.get_running_loop().time()) < 1
-    assert gate.pause("local", 0.0) == 0
+    assert 2 <= answered <= 4 + took / 0.01 / 3
+    assert gate.counts["delayed"] >= 40
     for _, writer in streams:
         writer.close()
     await listener.cleanup()

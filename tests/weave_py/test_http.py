@@ -28,6 +28,9 @@ def transcript() -> Iterator[Any]:
         command, _, answer = block.partition("\n")
         if not answer.startswith("HTTP") or not SERVED.search(command):
             continue
+        if command.startswith("-I") and " 405 " in answer:
+            # Unlike Weave Net, this router serves HEAD wherever it serves GET (RFC 9110 9.1).
+            continue
         url = command[command.index("http://") :]
         method = {"-I": "HEAD", "-G": "GET"}.get(command[:2]) or command.split()[1]
         encoded = re.search(r"--data-urlencode format=(.*) http", command)
@@ -37,11 +40,11 @@ def transcript() -> Iterator[Any]:
 
 
 def parts(answer: str, *, head: bool) -> tuple[str, dict[str, str], str]:
-    """Status line, headers but the date and what is about the connection, body."""
+    """Status line, headers except Date, Connection and Allow, body."""
     top, _, body = answer.replace("\r\n", "\n").partition("\n\n")
     line, *rest = top.splitlines()
     headers = dict(header.split(": ", 1) for header in rest)
-    for name in ("Date", "Connection"):
+    for name in ("Date", "Connection", "Allow"):
         headers.pop(name, None)
     if head:
         # A length of nothing is said or not.

@@ -41,13 +41,13 @@ def add_routes(routes: Routes, ipam: Allocation, tracker: str, rejoin: Rejoin) -
     routes.add("GET", "/ip", handlers.everybody)
     for path in ("/ip/{ident}", "/ip/{ident}/{ip}/{prefixlen}"):
         routes.add("GET", path, handlers.lookup)
-        routes.add("POST", path, handlers.allocate)
-    routes.add("PUT", "/ip/{ident}/{ip}/{prefixlen}", handlers.claim)
+        routes.add("POST", path, handlers.allocate, endless=True)
+    routes.add("PUT", "/ip/{ident}/{ip}/{prefixlen}", handlers.claim, endless=True)
     routes.add("DELETE", "/ip/{ident}", handlers.delete)
     routes.add("DELETE", "/ip/{ident}/{ip}", handlers.free)
     # A request that waits for the ring creates it if there is none.
-    routes.add("GET", "/ring", handlers.ring, changes=True)
-    routes.add("DELETE", "/ring", handlers.rejoin)
+    routes.add("GET", "/ring", handlers.ring, changes=True, endless=True)
+    routes.add("DELETE", "/ring", handlers.rejoin, endless=True)
     routes.add("GET", "/ipinfo/defaultsubnet", handlers.default_subnet)
     routes.add("GET", "/ipinfo/tracker", handlers.tracker)
     routes.add("DELETE", "/peer", handlers.leave)

@@ -5,11 +5,12 @@ Source: RFC 7578, RFC 9110, RFC 9112; "application/x-www-form-urlencoded" of the
 
 import re
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from http import HTTPStatus
 from types import MappingProxyType
-from typing import NamedTuple
+from typing import NamedTuple, Protocol, TypeVar
 from urllib.parse import parse_qsl, unquote
 
 JSON = "application/json"
@@ -24,18 +25,50 @@ _MAX_FIELDS = 10_000
 _MAX_PART_HEAD_BYTES = 1024
 _TOO_MANY = f"a form has {_MAX_FIELDS} fields at most"
 _BOUNDARY = re.compile(r';\s*boundary="?([^\s";]{1,70})', re.IGNORECASE)
-_FIELD = re.compile(
-    rb'^content-disposition:\s*form-data;\s*name="?([^";\r]*)"?[ \t]*(;.*)?$', re.IGNORECASE | re.MULTILINE
-)
+_FIELD = re.compile(rb'^content-disposition:[ \t]*form-data;[ \t]*name=("[^"\n]*"|[^\s";]*)[ \t]*(;.*)?$', re.I | re.M)
+_NO_HEADERS: Mapping[str, str] = MappingProxyType({})
+T = TypeVar("T")
 
 
 class HttpError(Exception):
     """An error response: its status and one line; `reason` names the counter of the refusal."""
 
-    def __init__(self, status: int, text: str, reason: str = "") -> None:
+    def __init__(self, status: int, text: str, reason: str = "", headers: Mapping[str, str] = _NO_HEADERS) -> None:
         super().__init__(text)
         self.status = status
         self.reason = reason
+        self.headers = headers
+
+
+class Origin(Enum):
+    """The classes of clients. Each has its own limits, so that it cannot displace another."""
+
+    # Root on a unix socket: the container runtime, and the command line.
+    ROOT_SOCKET = auto()
+    ROOT = auto()
+    USER = auto()
+    REMOTE = auto()
+
+
+class Source(NamedTuple):
+    """The unit to which limits apply. `name` is a user's number, an IPv4 address, or an IPv6 network of 64 bits."""
+
+    origin: Origin
+    name: str = ""
+
+    @property
+    def is_root(self) -> bool:
+        return self.origin in (Origin.ROOT_SOCKET, Origin.ROOT)
+
+
+class Client(Protocol):
+    """The sender of a request."""
+
+    @property
+    def source(self) -> Source: ...
+
+    async def run_in_thread(self, compute: Callable[[], T]) -> T:
+        """Run a long computation outside of the event loop, and charge the source for it."""
 
 
 @dataclass(slots=True)
@@ -47,27 +80,35 @@ class Request:
     headers: Mapping[str, str]
     body: bytes = b""
     parts: Mapping[str, str] = field(default_factory=dict)
+    # The server sets it before it calls a handler.
+    client: Client = field(init=False, repr=False, compare=False)
 
     @property
     def path(self) -> str:
         """The target's path, still percent-encoded."""
-        path = self.target.partition("?")[0]
-        # Clients of a proxy send a whole URL.
-        return path if path.startswith("/") else "/" + path.partition("://")[2].partition("/")[2]
+        return self.target.partition("?")[0]
 
-    def query(self) -> dict[str, list[str]]:
+    def query(self, errors: str = "replace") -> dict[str, list[str]]:
         """The query's values by name."""
-        return _values(parse_qsl(self.target.partition("?")[2], keep_blank_values=True))
+        return _values(_fields(self.target.partition("?")[2], errors))
 
-    def form(self) -> dict[str, list[str]]:
-        """The values of a form, in the body and then in the query. Raises HttpError."""
+    def form(self, errors: str = "replace") -> dict[str, list[str]]:
+        """The values of a form, in the body and then in the query. Raises HttpError.
+
+        `errors` is the codec's handler for bytes that are not UTF-8.
+        """
         kind = self.headers.get("content-type", "").partition(";")[0].strip().lower()
         pairs: list[tuple[str, str]] = []
         if self.method not in _READS and kind == _FORM:
-            pairs = _fields(self.body.decode(errors="replace"))
+            pairs = _fields(self.body.decode(errors=errors), errors)
         elif self.method not in _READS and kind == _MULTIPART:
-            pairs = _multipart(self.headers["content-type"], self.body)
-        return _values([*pairs, *parse_qsl(self.target.partition("?")[2], keep_blank_values=True)])
+            pairs = _multipart(self.headers["content-type"], self.body, errors)
+        return _values([*pairs, *_fields(self.target.partition("?")[2], errors)])
+
+    def accepts_gzip(self) -> bool:
+        """Whether the response may be compressed (RFC 9110 12.5.3)."""
+        codings = self.headers.get("accept-encoding", "").lower().replace(" ", "").split(",")
+        return any(re.fullmatch(r"gzip(;q=(1|0\.0*[1-9])[.0-9]{0,4})?", coding) for coding in codings)
 
 
 def _values(pairs: Sequence[tuple[str, str]]) -> dict[str, list[str]]:
@@ -77,7 +118,7 @@ def _values(pairs: Sequence[tuple[str, str]]) -> dict[str, list[str]]:
     return values
 
 
-def _multipart(kind: str, body: bytes) -> list[tuple[str, str]]:
+def _multipart(kind: str, body: bytes, errors: str) -> list[tuple[str, str]]:
     """The fields of `curl -F name=value`; files are ignored. Python's parser for mail takes seconds for some."""
     boundary = _BOUNDARY.search(kind)
     delimiter = b"" if boundary is None else b"\r\n--" + boundary[1].encode()
@@ -91,14 +132,14 @@ def _multipart(kind: str, body: bytes) -> list[tuple[str, str]]:
         head, _, value = part.partition(b"\r\n\r\n")
         named = _FIELD.search(head[:_MAX_PART_HEAD_BYTES].replace(b"\r\n", b"\n"))
         if named is not None and named[2] is None:
-            found.append((named[1].decode(errors="replace"), value.decode(errors="replace")))
+            found.append((named[1].strip(b'"').decode(errors=errors), value.decode(errors=errors)))
     return found
 
 
-def _fields(text: str) -> list[tuple[str, str]]:
+def _fields(text: str, errors: str) -> list[tuple[str, str]]:
     """Raises HttpError."""
     try:
-        return parse_qsl(text, keep_blank_values=True, max_num_fields=_MAX_FIELDS)
+        return parse_qsl(text, keep_blank_values=True, errors=errors, max_num_fields=_MAX_FIELDS)
     except ValueError:
         raise HttpError(413, _TOO_MANY, "bad-requests") from None
 
@@ -106,14 +147,16 @@ def _fields(text: str) -> list[tuple[str, str]]:
 class Response(NamedTuple):
     """A response. Text is sent as UTF-8; `kind` is the media type.
 
-    `stream` is sent after the body, part by part, until it ends or the client closes the connection.
+    `stream` is sent after the body, part by part, until it ends or the client closes the connection. `finished`
+    is called when the response has been sent or given up.
     """
 
     body: str | bytes = ""
     status: int = 200
     kind: str = _TEXT
-    headers: Mapping[str, str] = MappingProxyType({})
-    stream: AsyncIterator[bytes] | None = None
+    headers: Mapping[str, str] = _NO_HEADERS
+    stream: AsyncGenerator[bytes, None] | None = None
+    finished: Callable[[], None] = lambda: None
 
     def encode(self, *, version: str, keep: bool, bodiless: bool) -> bytes:
         """Encode the response. `bodiless`: the request was HEAD."""
@@ -149,10 +192,16 @@ Handler = Callable[[Request], Awaitable[Response]]
 
 
 class Route(NamedTuple):
-    """The handler of a path. `changes`: only clients with permission to change the router may call it."""
+    """The handler of a path.
+
+    `changes`: only clients with permission to change the router may call it. `root_only`: only root may, whatever the
+    permissions are. `endless`: the handler may wait for ever.
+    """
 
     handler: Handler
     changes: bool
+    root_only: bool
+    endless: bool
 
 
 class Routes:
@@ -161,32 +210,43 @@ class Routes:
     def __init__(self) -> None:
         self._paths: dict[tuple[str, ...], dict[str, Route]] = {}
 
-    def add(self, method: str, path: str, handler: Handler, *, changes: bool | None = None) -> None:
-        """Add a handler. Methods other than GET count as changes unless `changes` says otherwise."""
-        route = Route(handler, method not in _READS if changes is None else changes)
+    def add(
+        self,
+        method: str,
+        path: str,
+        handler: Handler,
+        *,
+        changes: bool | None = None,
+        root_only: bool = False,
+        endless: bool = False,
+    ) -> None:
+        """Add a handler; that of GET also serves HEAD. Other methods count as changes unless `changes` is given."""
+        route = Route(handler, method not in _READS if changes is None else changes, root_only, endless)
         self._paths.setdefault(tuple(path.split("/")[1:]), {})[method] = route
 
     def find(self, request: Request) -> Route:
         """The request's route, with the path's variables stored in the request. Raises HttpError."""
-        segments = request.path.split("/")[1:]
-        known = False
+        segments = [unquote(segment) for segment in request.path.split("/")[1:]]
+        method = "GET" if request.method == "HEAD" else request.method
+        allowed: set[str] = set()
         for path, methods in self._paths.items():
             parts = _match(path, segments)
             if parts is None:
                 continue
-            known = True
-            if request.method in methods:
+            allowed.update(methods, _READS if "GET" in methods else ())
+            if method in methods:
                 request.parts = parts
-                return methods[request.method]
-        raise HttpError(405, "") if known else HttpError(404, NOT_FOUND)
+                return methods[method]
+        if not allowed:
+            raise HttpError(404, NOT_FOUND)
+        raise HttpError(405, "", headers={"Allow": ", ".join(sorted(allowed))})
 
 
 def _match(path: Sequence[str], segments: Sequence[str]) -> dict[str, str] | None:
     if len(path) != len(segments):
         return None
     parts = {}
-    for wanted, quoted in zip(path, segments, strict=True):
-        segment = unquote(quoted)
+    for wanted, segment in zip(path, segments, strict=True):
         if wanted.startswith("{") and segment:
             parts[wanted[1:-1]] = segment
         elif wanted != segment:

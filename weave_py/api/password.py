@@ -4,12 +4,15 @@ GET /password                list the peers that have the newest password
 POST /password               set a new password (form: `password`, default random) and send it to all reachable peers
 POST /password/give          send the valid passwords to peers that lack the newest (form: `peer`, by name)
 POST /password/finish        accept only the newest password from now on (form: `force`)
+
+Only root may make changes, since whoever sets the password can join the mesh.
 """
 
 import asyncio
 import json
-import os
+import math
 import secrets
+from weakref import WeakKeyDictionary
 
 from mesh.names import InvalidPeerNameError, PeerName, format_peer_name, parse_peer_name
 from mesh.password_rotation import PasswordRotation, RotationError
@@ -17,14 +20,18 @@ from mesh.router import Router
 from weave_py.api.http import JSON, HttpError, Request, Response, Routes, boolean
 
 _PATIENCE_S, _LOOK_S = 3.0, 0.05
+# When the peers were last queried, by any listener.
+_queried_at: WeakKeyDictionary[PasswordRotation, float] = WeakKeyDictionary()
 
 
 def add_routes(routes: Routes, router: Router, rotation: PasswordRotation) -> None:
     """Add the routes to a listener that permits changes."""
 
-    async def answer(given: list[PeerName] | None = None) -> Response:
+    async def answer(given: list[PeerName] | None = None, *, query: bool = True) -> Response:
         """The peers with the newest password, after waiting a moment for answers."""
-        rotation.ask()
+        if query:
+            _queried_at[rotation] = asyncio.get_running_loop().time()
+            rotation.ask()
         until = asyncio.get_running_loop().time() + _PATIENCE_S
         while not rotation.answered() and asyncio.get_running_loop().time() < until:
             await asyncio.sleep(_LOOK_S)
@@ -43,12 +50,16 @@ def add_routes(routes: Routes, router: Router, rotation: PasswordRotation) -> No
         return Response(json.dumps(document), kind=JSON)
 
     async def show(request: Request) -> Response:
-        return await answer()
+        # A query discards the answers to the last one, for which root may be waiting.
+        age = asyncio.get_running_loop().time() - _queried_at.get(rotation, -math.inf)
+        return await answer(query=request.client.source.is_root or age > _PATIENCE_S + 1)
 
     async def rotate(request: Request) -> Response:
-        chosen = request.form().get("password", [""])[0]
+        chosen = _read_password(request)
+        # Passwords are sent only to peers whose answers prove that they have one.
+        await answer()
         try:
-            given = rotation.rotate(os.fsencode(chosen) if chosen else secrets.token_urlsafe(32).encode())
+            given = rotation.rotate(chosen or secrets.token_urlsafe(32).encode())
         except RotationError as error:
             raise HttpError(409, str(error)) from error
         except OSError as error:
@@ -60,7 +71,12 @@ def add_routes(routes: Routes, router: Router, rotation: PasswordRotation) -> No
             peers = [parse_peer_name(name) for name in request.form().get("peer", [])]
         except InvalidPeerNameError as error:
             raise HttpError(400, str(error)) from error
-        return await answer(rotation.give(peers))
+        await answer()
+        try:
+            given = rotation.give(peers)
+        except RotationError as error:
+            raise HttpError(409, str(error)) from error
+        return await answer(given)
 
     async def finish(request: Request) -> Response:
         await answer()
@@ -74,9 +90,17 @@ def add_routes(routes: Routes, router: Router, rotation: PasswordRotation) -> No
         return await answer()
 
     routes.add("GET", "/password", show)
-    routes.add("POST", "/password", rotate)
-    routes.add("POST", "/password/give", give)
-    routes.add("POST", "/password/finish", finish)
+    routes.add("POST", "/password", rotate, root_only=True)
+    routes.add("POST", "/password/give", give, root_only=True)
+    routes.add("POST", "/password/finish", finish, root_only=True)
+
+
+def _read_password(request: Request) -> bytes:
+    """The requested password, byte for byte; empty for a random one. Raises HttpError."""
+    form = request.form(errors="surrogateescape")
+    if "password" not in form and (request.body or form):
+        raise HttpError(400, "the request has no form field 'password': give it, or send nothing for a random password")
+    return form.get("password", [""])[0].encode(errors="surrogateescape")
 
 
 def _row(name: PeerName, nickname: str) -> dict[str, str]:

@@ -104,7 +104,7 @@ def add_counters(
 
 def capture_counts(interface: str) -> dict[str, int]:
     """Frames that the TAP port received, and those that the kernel dropped as the router was too slow."""
-    for line in Path("/proc/self/net/dev").read_text().splitlines():
+    for line in Path("/proc/self/net/dev").read_text(encoding="utf-8", errors="surrogateescape").split("\n"):
         name, _, numbers = line.partition(":")
         if name.strip() == interface:
             # Eight numbers of the device's receive side, then packets, errors and drops of its transmit side.

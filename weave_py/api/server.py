@@ -4,15 +4,14 @@ Paths, texts and status codes are those of Weave Net. With `Accept: application/
 read-only listener has no route that changes anything. Source: docs/api.md.
 """
 
-import asyncio
 import logging
+import socket
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from host import socket_owner
 from weave_py.api import listeners, status_text
-from weave_py.api.gate import LOCAL, Gate, source_of
-from weave_py.api.http import JSON, Handler, HttpError, Request, Response, Routes, boolean, refusal
+from weave_py.api.gate import Gate
+from weave_py.api.http import JSON, Handler, HttpError, Request, Response, Route, Routes, boolean, refusal
 from weave_py.api.http_server import Connection, HttpServer
 from weave_py.api.report import Document, to_json
 
@@ -136,17 +135,19 @@ def serve(routes: Routes, gate: Gate[Connection], log: logging.Logger) -> HttpSe
     async def answer(request: Request, connection: Connection) -> Response:
         log.debug("[http] %s %s", request.method, request.path)
         try:
-            local = connection.transport.get_extra_info("sockname")
-            if isinstance(local, tuple):
+            if connection.transport.get_extra_info("socket").family != socket.AF_UNIX:
                 gate.check_browser(request.headers)
             route = routes.find(request)
-            if route.changes and gate.root_only:
-                _check_root(connection.transport)
+            if not request.client.source.is_root:
+                _check_user(route, gate)
+            connection.endless = route.endless
             return await route.handler(request)
         except HttpError as error:
             if error.reason:
                 gate.counts[error.reason] += 1
-            return Response(status=405) if error.status == 405 else refusal(error.status, str(error))
+            if error.status == 405:
+                return Response(status=405, headers=error.headers)
+            return refusal(error.status, str(error))
         except Exception:
             # An unexpected error of one request must not stop the server.
             log.exception("unexpected error while answering %s %s", request.method, request.path)
@@ -155,15 +156,12 @@ def serve(routes: Routes, gate: Gate[Connection], log: logging.Logger) -> HttpSe
     return HttpServer(answer, gate)
 
 
-def _check_root(transport: asyncio.Transport) -> None:
-    """Refuse clients that are not root on this host. Raises HttpError."""
-    peer, ours = (transport.get_extra_info(name) for name in ("peername", "sockname"))
-    if isinstance(ours, tuple):
-        owner = socket_owner.of_tcp(peer, ours) if source_of(peer) == LOCAL else None
-    else:
-        owner = socket_owner.of_unix(transport.get_extra_info("socket"))
-    if owner != 0:
+def _check_user(route: Route, gate: Gate[Connection]) -> None:
+    """Check the permission of a client that is not root on this host. Raises HttpError."""
+    if route.changes and gate.root_only:
         raise HttpError(403, "only root may change this router (--http-users root)", "not-root")
+    if route.root_only:
+        raise HttpError(403, "only root on the router's host may do this: use sudo", "not-root")
 
 
 async def listen(routes: Routes, address: str, log: logging.Logger, gate: Gate[Connection] | None = None) -> HttpServer:

@@ -10,6 +10,8 @@ from collections.abc import Sequence
 
 NOT_SERVED = 4
 DEFAULT_ADDRESS = "127.0.0.1:6784"
+# Arguments and passwords that are not UTF-8 are sent as they are.
+_RAW_BYTES = "surrogateescape"
 # Process, user and group of a unix socket's peer.
 _CREDENTIALS = struct.Struct("=iII")
 
@@ -57,8 +59,8 @@ def api_path(*parts: str, **query: str) -> str:
     """A path of the API with quoted parts; the colon of identifiers and the slash of CIDRs stay."""
     from urllib.parse import quote, urlencode
 
-    joined = "/" + "/".join(quote(part, safe=":/") for part in parts)
-    return f"{joined}?{urlencode(query)}" if query else joined
+    joined = "/" + "/".join(quote(part, safe=":/", errors=_RAW_BYTES) for part in parts)
+    return f"{joined}?{urlencode(query, errors=_RAW_BYTES)}" if query else joined
 
 
 def _connect(address: str, timeout: float | None) -> socket.socket:
@@ -114,7 +116,7 @@ def call(
     if form:
         from urllib.parse import urlencode
 
-        body = urlencode(form)
+        body = urlencode(form, errors=_RAW_BYTES)
         lines += ["Content-Type: application/x-www-form-urlencoded", f"Content-Length: {len(body)}"]
     try:
         with _connect(address, timeout) as connection:

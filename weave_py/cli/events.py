@@ -51,7 +51,7 @@ def events(arguments: list[str]) -> int:
 def _ask(seconds: float, nodes: list[str]) -> Any:
     from urllib.parse import urlencode
 
-    query = urlencode([("seconds", f"{seconds:.1f}"), *(("node", node) for node in nodes)])
+    query = urlencode([("seconds", f"{seconds:.1f}"), *(("node", node) for node in nodes)], errors="replace")
     return json.loads(call("GET", f"/events?{query}", accept=_JSON))
 
 
