@@ -19,6 +19,7 @@ from weave_py.api.http import Routes
 from weave_py.store.events import Row
 from weave_py.view import routes
 from weave_py.view.mesh import Node, node_of
+from weave_py.view.readers import Readers
 
 NO_FASTDP = "no fastdp: nothing is received on UDP port 6784: is it blocked, or the path MTU < 1450?"
 
@@ -30,7 +31,8 @@ class MadeUp:
         self.rng = Random(seed)
         self.peers = [PeerName(0x0A0000000001 + number) for number in range(count)]
         self.ourself = self.peers[0]
-        self.serial = self.followers = 0
+        self.serial = 0
+        self.readers = Readers()
         self.nicknames = {name: f"node{place + 1}" for place, name in enumerate(self.peers)}
         self._known: tuple[int, dict[PeerName, Node]] = (-1, {})
         self.parts: dict[PeerName, dict[str, tuple]] = {}

@@ -18,7 +18,7 @@ from weave_py.store.events import Events, Row
 from weave_py.store.schema import damage, version
 from weave_py.store.store import Store, StoreError
 from weave_py.view.changes import changes, membership
-from weave_py.view.journal import timeline
+from weave_py.view.journal import everywhere, merge_events
 from weave_py.view.service import View
 
 NOW = 1_800_000_000.0
@@ -137,7 +137,8 @@ async def test_clock_differences_are_taken_out() -> None:
         name: [Row(at + late + made.ahead.get(name, 0.0), "link", "", text)]
         for name, late, text in ((one, 0, "first"), (two, 10, "second"), (three, 20, "third"))
     }
-    rows, silent = await timeline(cast(View, made), 3600, made.peers, 100)
+    view = cast(View, made)
+    rows, silent = merge_events(view, *await everywhere(view, "events", {}, made.peers))
     assert silent == []
     assert [row["Text"] for row in rows] == ["first", "second", "third"]
     assert [round(row["At"] - at) for row in rows] == [0, 10, 20]

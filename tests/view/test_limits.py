@@ -1,14 +1,17 @@
-"""What members and viewers can make a router hold."""
+"""What members can make a router hold."""
 
-from types import SimpleNamespace
+import tracemalloc
 from typing import Any
 
 import pytest
 
+from mesh.errors import ProtocolError
 from mesh.names import PeerName
-from mesh.replication import Update, Version
-from weave_py.api.http import HttpError, Request, Routes
-from weave_py.view import routes
+from mesh.replication import Update, Updates, Version
+from tests.view.made_up import MadeUp
+from weave_py.view import entries as entries_module
+from weave_py.view import live, wire
+from weave_py.view.codec import ViewCodec
 from weave_py.view.entries import MAX_ALL_PARTS, MAX_PARTS, Entries
 from weave_py.view.wire import News
 
@@ -37,19 +40,56 @@ def test_all_nodes_together_have_a_limit() -> None:
     assert ours.dropped == 5, "the others stay"
 
 
-async def test_so_many_pages_follow_the_mesh_and_no_more() -> None:
-    view: Any = SimpleNamespace(followers=0, ourself=PeerName(1), serial=0, nodes=dict, ring=list)
-    made = Routes()
-    routes.add_routes(made, view, read_only=True)
-    request = Request("GET", "/ui/live", {})
-    live = made.find(request).handler
-    streams = []
-    for _ in range(routes._MAX_FOLLOWERS):
-        stream: Any = (await live(request)).stream
-        assert (await anext(stream)).startswith(b"data: ")
-        streams.append(stream)
-    with pytest.raises(HttpError, match="32 pages") as refused:
-        await live(request)
-    assert refused.value.reason == "pages"
-    await streams.pop().aclose()
-    assert (await live(request)).stream is not None
+def receive(entries: Entries, origin: int, base: int, parts: Any) -> None:
+    """Store an update that has passed the wire."""
+    message = wire.encode(News(7, base, base + 1, 5.0, parts))
+    decoded: Any = ViewCodec(PeerName(1)).decode(PeerName(origin), message)
+    entries.apply(decoded.updates[0])
+
+
+def large_parts(version: int) -> dict[str, tuple[str, ...]]:
+    return {f"{version}:{n}": tuple(f"{version} {n} {item}".ljust(400) for item in range(16)) for n in range(150)}
+
+
+def test_few_large_parts_neither_stay_in_the_view_nor_in_its_cache() -> None:
+    ours = Entries(PeerName(1), 1, float)
+    tracemalloc.start()
+    try:
+        for version in range(10):
+            receive(ours, 2, version, large_parts(version))
+        held, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert not ours.others and ours.dropped == 1
+    assert held < 1 << 20
+
+
+def test_bytes_of_all_nodes_are_limited_and_a_withdrawal_frees_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(entries_module, "MAX_ALL_BYTES", 3 << 20)
+    ours = Entries(PeerName(1), 1, float)
+    for origin in (2, 3, 4):
+        receive(ours, origin, 0, large_parts(0))
+    assert set(ours.others) == {2, 3}
+    ours.apply(Update(Version(PeerName(2), 7, 2), 1, News(7, 1, 2, 5.0, {}, tuple(large_parts(0)))))
+    receive(ours, 4, 0, large_parts(0))
+    assert set(ours.others) == {2, 3, 4}
+
+
+def test_message_with_too_many_states_is_refused_before_decompression(monkeypatch: pytest.MonkeyPatch) -> None:
+    codec = ViewCodec(PeerName(1))
+    message = codec.encode(Updates([Update(Version(PeerName(2), 7, 1), 0, News(7, 0, 1, 5.0))] * 33))
+    monkeypatch.delattr(wire, "_unpacked")
+    with pytest.raises(ProtocolError, match="more than 32 nodes"):
+        codec.decode(PeerName(2), message)
+
+
+def test_page_starts_anew_before_it_has_remembered_too_many_ways(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(live, "_MAX_WAYS", 5)
+    made = MadeUp(2)
+    feed, full = live.Feed(made.ourself), []
+    for number in range(5):
+        made.link(*made.peers, reason=str(number))
+        made.notify()
+        feed.update(made.nodes(), [], 0.0)
+        full.append(feed.is_full)
+    assert full == [False] * 4 + [True]

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from mesh.errors import ProtocolError
 from mesh.names import PeerName
-from mesh.replication import Digest, Request, Update, Updates, Version
+from mesh.replication import UPDATES_PER_MESSAGE, Digest, Request, Update, Updates, Version
 from weave_py.view import wire
 from weave_py.view.wire import AnyNews, News, PackedNews, Want
 
@@ -61,10 +61,15 @@ def _encode_news(news: AnyNews) -> bytes:
 
 def _decode_states(message: bytes) -> Iterator[Update[AnyNews]]:
     at = len(_STATES_FORMAT)
+    bodies: list[tuple[PeerName, bytes]] = []
     while at < len(message):
+        if len(bodies) == UPDATES_PER_MESSAGE:
+            raise ProtocolError(f"a message has the states of more than {UPDATES_PER_MESSAGE} nodes")
         origin, length = _STATE.unpack_from(message, at)
         (body,) = struct.unpack_from(f"{length}s", message, at + _STATE.size)
         at += _STATE.size + length
+        bodies.append((origin, body))
+    for origin, body in bodies:
         news = wire.skim(body) or wire.decode(body)
         if isinstance(news, News | PackedNews):
             yield from _as_updates(origin, news)

@@ -30,6 +30,8 @@ _LONGEST_S, _LONGEST_S_PER_PEER = 10.0, 1.0
 MAX_PARTS = 8000
 # The greatest number of all nodes together; a thousand nodes with thirty pods each have 360,000.
 MAX_ALL_PARTS = 500_000
+# The memory of unpacked parts, of one node and of all. A usual part takes 300 to 500 bytes.
+MAX_BYTES, MAX_ALL_BYTES = 4 << 20, 160 << 20
 # Beyond so many, news is unpacked as it comes: the first reader must not hold up the router for long.
 _MAX_PACKED_PARTS = 50_000
 
@@ -58,6 +60,9 @@ class Entries:
         self.others: dict[PeerName, Entry] = {}
         # The weight of them all.
         self._weight = 0
+        # The sizes at each node's last update, and their sum.
+        self._sizes: dict[PeerName, int] = {}
+        self._size = 0
         # When a change was last seen, and the number of changes by then.
         self._changed = 0.0, -1
 
@@ -142,7 +147,10 @@ class Entries:
         room = min(MAX_PARTS, _MAX_PACKED_PARTS - self._weight) - entry.weight
         entry.add(news, unpack=isinstance(news, News) or news.weight > room)
         self._weight += entry.weight
-        if entry.weight > MAX_PARTS or self._weight > MAX_ALL_PARTS:
+        self._size += entry.size - self._sizes.get(origin, 0)
+        self._sizes[origin] = entry.size
+        too_many = entry.weight > MAX_PARTS or self._weight > MAX_ALL_PARTS
+        if too_many or entry.size > MAX_BYTES or self._size > MAX_ALL_BYTES:
             self.dropped += 1
             self.drop(origin)
         self._notify()
@@ -150,6 +158,7 @@ class Entries:
     def drop(self, origin: PeerName) -> None:
         if origin in self.others:
             self._weight -= self.others.pop(origin).weight
+            self._size -= self._sizes.pop(origin, 0)
 
 
 def under(prefix: str, parts: Parts) -> Iterator[tuple[str, Value]]:

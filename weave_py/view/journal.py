@@ -6,11 +6,13 @@ import logging
 import time
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from mesh.names import PeerName, format_peer_name
 from weave_py.store.events import Events, Row
 from weave_py.store.store import StoreError
+from weave_py.view import wire
 
 if TYPE_CHECKING:
     from weave_py.view.service import View
@@ -33,6 +35,8 @@ class Journal:
         self._waiting: deque[Row] = deque(maxlen=_MAX_WAITING)
         # Set while there are any.
         self._news = asyncio.Event()
+        # Queries use one thread at most, since others must be left for storing addresses.
+        self._reading = asyncio.Lock()
 
     def note(self, rows: Iterable[Row]) -> None:
         """Record events."""
@@ -69,7 +73,8 @@ class Journal:
         waiting = list(self._waiting)
         if self._table is not None:
             with contextlib.suppress(StoreError):
-                kept = await asyncio.to_thread(self._table.read, at, most)
+                async with self._reading:
+                    kept = await asyncio.to_thread(self._table.read, at, most)
         known = set(kept)
         return [*kept, *(row for row in waiting if row.at >= at and row not in known)][-most:]
 
@@ -105,31 +110,32 @@ async def everywhere(
     return found, sorted(silent)
 
 
-async def timeline(
-    view: "View", seconds: float, nodes: Sequence[PeerName], most: int = MOST_ROWS
+def merge_events(
+    view: "View", answers: Iterable[tuple[PeerName, Any, float]], silent: Iterable[str]
 ) -> tuple[list[dict[str, Any]], list[str]]:
-    """The events of these nodes in the order of this node's clock, and the nodes that did not answer."""
-    answers, silent = await everywhere(view, "events", {"seconds": seconds, "most": most}, nodes)
+    """The events in the result of `everywhere`, by this node's clock, and the nodes without a valid answer."""
     found: list[dict[str, Any]] = []
+    invalid = []
     for name, rows, ahead in answers:
         try:
-            found += [_event(view, name, row, ahead) for row in rows]
+            found += [_event(view, name, row, ahead) for row in islice(rows, MOST_ROWS)]
         except (ValueError, TypeError):
-            silent.append(format_peer_name(name))
+            invalid.append(format_peer_name(name))
     found.sort(key=lambda event: event["At"])
-    return found, silent
+    return found, [*silent, *invalid]
 
 
 def _event(view: "View", name: PeerName, row: Sequence[Any], ahead: float) -> dict[str, Any]:
-    at, kind, peer, text, before, after = row
+    at, *texts = row
+    kind, peer, text, before, after = map(wire.read_text, texts)
     return {
-        "At": float(at) - ahead,
+        "At": wire.read_seconds(at) - ahead,
         "Node": format_peer_name(name),
         "NickName": view.nickname(format_peer_name(name)),
-        "Kind": str(kind),
-        "Peer": str(peer),
-        "PeerNickName": view.nickname(str(peer)),
-        "Text": str(text),
-        "Before": str(before),
-        "After": str(after),
+        "Kind": kind,
+        "Peer": peer,
+        "PeerNickName": view.nickname(peer),
+        "Text": text,
+        "Before": before,
+        "After": after,
     }

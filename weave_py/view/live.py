@@ -17,6 +17,8 @@ from weave_py.view.mesh import Figures, Node, Way, addresses, failed_calls, link
 # Characters start at "#". They leave out the backslash, which JSON would escape, and continue far above it.
 _FIRST, _COMMON, _FURTHER = 35, 57, 256
 _NO_LINK = " "
+# Every way is remembered for the life of a feed, and a node can report ever new ones.
+_MAX_WAYS = 10_000
 # Unit and factor of a step: round-trip time in s, lost segments per thousand, octets a second.
 SCALES = ((1e-5, 1.3), (1.0, 1.14), (1000.0, 1.35), (1000.0, 1.35))
 
@@ -46,6 +48,11 @@ class Feed:
         self._sent: dict[PeerName, object] = {}
         self._ring: object = None
         self._begun = False
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the browser should continue with a new feed."""
+        return len(self._ways) > _MAX_WAYS
 
     def update(self, nodes: Mapping[PeerName, Node], ring: Any, now: float) -> dict[str, Any] | None:
         """The changes since the last call, or None. `ring`: the owners of addresses, always sent completely."""

@@ -147,7 +147,7 @@ def links_of(node: Node) -> Iterator[tuple[PeerName, Way, Figures]]:
             yield peer, UNTOLD if link.established else UNESTABLISHED, _QUIET
             continue
         rate = parts.get(f"rate:{name}")
-        figures = _QUIET if rate is None else _figures(rate)
+        figures = _QUIET if rate is None else _figures(rate[:4])
         # Without the address, which differs between links.
         way = _way(told[:5])
         if way.health is Health.WELL and figures.loss >= _LOSSY:
@@ -156,12 +156,12 @@ def links_of(node: Node) -> Iterator[tuple[PeerName, Way, Figures]]:
 
 
 # Figures have two digits, so that many links of a large mesh have the same ones.
-@lru_cache(maxsize=4096)
+@lru_cache(maxsize=1024)
 def _figures(told: Value) -> Figures:
     return Figures(*shaped(told, *_QUIET))  # type: ignore[arg-type]
 
 
-@lru_cache(maxsize=4096)
+@lru_cache(maxsize=1024)
 def _way(told: Value) -> Way:
     state, path, reason, mtu, encryption = shaped(told, "", "", "", 0, "")
     if state != "established":

@@ -8,6 +8,7 @@ from functools import cache
 from itertools import pairwise
 
 from mesh.names import PeerName, format_peer_name
+from weave_py.log import printable
 from weave_py.view.entries import under
 from weave_py.view.mesh import UNTOLD, Node, links_of
 from weave_py.view.text import STATES, figures_text, quantity
@@ -93,7 +94,7 @@ def describe(nodes: Mapping[PeerName, Node], passed: Sequence[PeerName], target:
             lines.append(f"  {nodes[here].label} -> {nodes[there].label}: {', '.join(facts)}")
             if seen.reason:
                 lines.append(f"      why not better: {seen.reason}")
-    return "".join(f"{line}\n" for line in lines)
+    return "".join(f"{printable(line)}\n" for line in lines)
 
 
 def holder(nodes: Mapping[PeerName, Node], word: str) -> tuple[PeerName, str] | None:

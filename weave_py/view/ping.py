@@ -1,14 +1,17 @@
 """The router's side of `weave ping`: finds the target, starts the listener on its node, and tests each data path."""
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache, partial
 from ipaddress import IPv4Address, IPv6Address, ip_address
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from host.links import links
 from mesh.names import PeerName, peer_name_to_bytes
 from overlay.datapath_selection import DataPathConnection
-from weave_py.view import probe
+from weave_py.log import printable
+from weave_py.view import probe, wire
 from weave_py.view.mesh import Node
 from weave_py.view.paths import AmbiguousTargetError, UnknownTargetError, called, holder, way
 
@@ -16,6 +19,18 @@ if TYPE_CHECKING:
     from weave_py.view.service import View
 
 _PATHS = {"fastdp": "in the kernel (fastdp)", "sleeve": "in user space (sleeve)"}
+_MAX_PROBES = 8
+T = TypeVar("T")
+
+
+@cache
+def _executor(*, for_root: bool) -> ThreadPoolExecutor:
+    """Probes block for seconds, so they do not use the default executor, whose threads store addresses."""
+    return ThreadPoolExecutor(_MAX_PROBES, "ping")
+
+
+async def _run_probe(call: Callable[[], T], for_root: bool) -> T:
+    return await asyncio.get_running_loop().run_in_executor(_executor(for_root=for_root), call)
 
 
 class Reflector:
@@ -52,7 +67,7 @@ class Reflector:
         return ""
 
 
-async def ping(view: "View", word: str) -> tuple[bool, str]:
+async def ping(view: "View", word: str, *, for_root: bool) -> tuple[bool, str]:
     """Test the path to a node or pod. Returns whether everything works, and the results. Raises UnknownTargetError."""
     found = _find(view, word)
     if found is None:
@@ -63,17 +78,27 @@ async def ping(view: "View", word: str) -> tuple[bool, str]:
         hint = "give a node, or a pod's address, name or container id"
         raise UnknownTargetError(f"neither a node nor a pod is called {word!r}: {hint}")
     target, address = found
-    nodes, bridge = view.nodes(), view.source.bridge
+    nodes = view.nodes()
+    if target not in nodes:
+        raise UnknownTargetError(f"the node of {word!r} has left the mesh")
     where = f"on {nodes[target].label}" if address else nodes[target].label
     lines = [f"{word} is {where if address in ('', word) else f'{address} {where}'}"]
+    try:
+        pod = ip_address(address) if address else None
+    except ValueError:
+        raise UnknownTargetError(f"{nodes[target].label} reports {address!r} for {word!r}: not an IP address") from None
     good = True
-    if target != view.ourself:
-        good = await _ping_node(view, bridge, nodes, target, lines)
-    if address:
-        good = await _ping_pod(view, bridge, ip_address(address), lines) and good
-    elif target == view.ourself:
-        lines.append("that is this node")
-    return good, "".join(f"{line}\n" for line in lines)
+    try:
+        if target != view.ourself:
+            good = await _ping_node(view, nodes, target, lines, for_root)
+        if pod is not None:
+            good = await _ping_pod(view, pod, lines, for_root) and good
+        elif target == view.ourself:
+            lines.append("that is this node")
+    except OSError as error:
+        good = False
+        lines.append(f"BROKEN: unable to send on the bridge {view.source.bridge}: {error}; run 'weave doctor'")
+    return good, "".join(f"{printable(line)}\n" for line in lines)
 
 
 def _find(view: "View", word: str) -> tuple[PeerName, str] | None:
@@ -88,9 +113,9 @@ def _find(view: "View", word: str) -> tuple[PeerName, str] | None:
 
 
 async def _ping_node(
-    view: "View", bridge: str, nodes: Mapping[PeerName, Node], target: PeerName, lines: list[str]
+    view: "View", nodes: Mapping[PeerName, Node], target: PeerName, lines: list[str], for_root: bool
 ) -> bool:
-    label = nodes[target].label
+    label, bridge = nodes[target].label, view.source.bridge
     passed = way(nodes, view.ourself, target)
     if len(passed) == 1:
         lines.append(f"BROKEN: there is no path for frames to {label}; 'weave status connections' says why")
@@ -104,15 +129,18 @@ async def _ping_node(
         lines.append(f"{label} does not answer on the control connection, or cannot take part (Weave Net 2.8 cannot)")
         return nodes[target].parts is None
     if refusal:
-        lines.append(f"{label} does not take part: {refusal}")
+        lines.append(f"{label} does not take part: {wire.read_text(refusal)}")
+        return False
+    if passed[1] not in view.source.service.router.connections:
+        lines.append(f"BROKEN: the connection to {nodes[passed[1]].label} has just ended")
         return False
     trials = _trials(view, passed[1], target, _mtu(bridge))
     ends = peer_name_to_bytes(view.ourself), peer_name_to_bytes(target)
-    await asyncio.to_thread(probe.bounce, bridge, nonce, *ends, trials)
+    await _run_probe(partial(probe.bounce, bridge, nonce, *ends, trials), for_root)
     try:
         rows, _ = await view.ask(target, "probe", {"nonce": nonce.hex()}, timeout=probe.LISTEN_S + 3)
         came = {int(path): int(count) for path, count in rows or ()}
-    except (TimeoutError, ValueError, TypeError):
+    except (TimeoutError, ValueError, TypeError, OverflowError):
         came = {}
     used = view.path_to(passed[1])
     good = True
@@ -154,10 +182,11 @@ def _trials(view: "View", hop: PeerName, target: PeerName, most: int) -> list[pr
     return trials
 
 
-async def _ping_pod(view: "View", bridge: str, address: IPv4Address | IPv6Address, lines: list[str]) -> bool:
+async def _ping_pod(view: "View", address: IPv4Address | IPv6Address, lines: list[str], for_root: bool) -> bool:
+    bridge = view.source.bridge
     mtu = _mtu(bridge)
     arguments = bridge, peer_name_to_bytes(view.ourself), address, mtu
-    small, large = await asyncio.to_thread(probe.ask_address, *arguments)
+    small, large = await _run_probe(partial(probe.ask_address, *arguments), for_root)
     how = "ARP" if address.version == 4 else "neighbour discovery"
     if not small:
         lines.append(f"  BROKEN: nobody answers for {address} ({how}): does the pod run, and is its interface up?")

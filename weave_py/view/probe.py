@@ -44,8 +44,11 @@ def _open(bridge: str, protocol: int) -> socket.socket:
 
 
 def _frames(sock: socket.socket, until: float) -> Iterable[bytes]:
+    # Not select(2), which cannot take a descriptor above 1023.
+    poller = select.poll()
+    poller.register(sock, select.POLLIN)
     while (left := until - time.monotonic()) > 0:
-        if select.select([sock], [], [], left)[0]:
+        if poller.poll(left * 1000):
             yield sock.recv(1 << 16)
 
 

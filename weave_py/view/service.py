@@ -20,6 +20,7 @@ from mesh.interfaces import GossipError
 from mesh.names import InvalidPeerNameError, PeerName, format_peer_name, parse_peer_name
 from mesh.replication import Replica
 from mesh.scheduler import stretch, until_beat
+from mesh.strangers import Allowance
 from mesh.tcp import MeshService
 from mesh.topology import Entry
 from sleeve.datapath import SleeveDataPath
@@ -36,6 +37,7 @@ from weave_py.view.entries import Entries
 from weave_py.view.journal import Journal
 from weave_py.view.mesh import Node, gone_node, node_of
 from weave_py.view.policy import Policy
+from weave_py.view.readers import Readers
 from weave_py.view.search import Name
 from weave_py.view.wire import AnyNews, Parts
 
@@ -46,8 +48,9 @@ _ECHO_S, _ECHO_S_PER_PEER, _QUIET_AFTER_S = 5.0, 4.0, 0.4
 _ECHOES_KEPT = 3
 _ANSWER_S = 5.0
 _SETTLED_S = 60.0
-# The number of peers' queries that are answered each second.
-_ASKED_PER_S = 20
+# The queries that are answered: at once and each second, for one peer and for all. Probes count apart from the others.
+_QUERY_BURST, QUERIES_PER_S, QUERIES_OF_ALL_PER_S = 20, 10, 50
+_MAX_ANSWERING = 256
 
 if TYPE_CHECKING:
     from weave_py.view.ping import Reflector
@@ -97,13 +100,13 @@ class View:
         self._next_echo = self._next_measure = 0.0
         self._replies: dict[int, asyncio.Future[tuple[wire.Reply, float]]] = {}
         self._answering: set[asyncio.Task[None]] = set()
-        self._allowance = float(_ASKED_PER_S)
+        self._allowance = Allowance(_QUERY_BURST, QUERIES_PER_S, LIMITS.peers)
+        self._allowance_of_all = Allowance(2 * QUERIES_OF_ALL_PER_S, QUERIES_OF_ALL_PER_S, 2)
         # Changes whenever there may be something new.
         self.serial = 0
         self._changed = asyncio.Event()
         self._gone: dict[PeerName, Entry] = {}
-        # The number of pages that follow the mesh.
-        self.followers = 0
+        self.readers = Readers()
 
     @property
     def ourself(self) -> PeerName:
@@ -177,14 +180,13 @@ class View:
         """Read this node's state, and send changes to the others."""
         assert self.replica is not None, "begin opens it"
         now = self._clock()
-        self._allowance = min(_ASKED_PER_S, self._allowance + _ASKED_PER_S * self.pause)
         topology = self.source.service.topology
         self.source.service.router.guards[Guard.VIEWS_REFUSED] = self.entries.dropped
         if now >= self._next_echo:
             self._next_echo = now + _ECHO_S + len(self._neighbours()) * _ECHO_S_PER_PEER * stretch(len(topology))
             self._later(_QUIET_AFTER_S, self._echo)
         # Counters of all links take long to read: often only while a page shows them.
-        measure = now >= self._next_measure or self.followers > 0
+        measure = now >= self._next_measure or bool(self.readers.pages)
         if measure:
             self._next_measure = now + self.entries.figures_pause
         parts = self.collector.parts(now, measure=measure)
@@ -317,11 +319,17 @@ class View:
             del self._replies[number]
         return found.answer, found.clock - (asked + came) / 2
 
+    def _may_query(self, sender: PeerName, ask: wire.Ask) -> bool:
+        """Take a token of the sender's allowance. A peer beyond its own does not use that of all."""
+        kind, now = "probe" if ask.what == "probe" else "other", time.monotonic()
+        allowed = self._allowance.take(f"{sender} {kind}", now) and self._allowance_of_all.take(kind, now)
+        return allowed and len(self._answering) < _MAX_ANSWERING
+
     async def _answer(self, sender: PeerName, ask: wire.Ask) -> None:
         try:
             answer = await self.handlers[ask.what](ask.arguments)
-            self._tell(sender, wire.Reply(ask.number, self._clock(), answer))
-        except (KeyError, ValueError, TypeError):
+            self._tell(sender, wire.Reply(ask.number, self._clock(), wire.fit_answer(answer)))
+        except (KeyError, ValueError, TypeError, OverflowError, RecursionError):
             # A query of a later version, or an invalid one.
             self.unknown_messages += 1
         except Exception:
@@ -341,8 +349,7 @@ class View:
             case wire.EchoReply() as reply:
                 self._echoed(sender, reply)
             case wire.Ask() as ask:
-                if self._allowance >= 1:
-                    self._allowance -= 1
+                if self._may_query(sender, ask):
                     task = asyncio.get_running_loop().create_task(self._answer(sender, ask))
                     self._answering.add(task)
                     task.add_done_callback(self._answering.discard)

@@ -7,10 +7,15 @@ messages small. A receiver notices missing news by the version. Source: docs/pro
 import json
 import re
 import zlib
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import Any, NoReturn
+from itertools import accumulate, chain
+from sys import getsizeof
+from typing import Any, NoReturn, cast
+
+from mesh.config import LIMITS
+from mesh.text import legible
 
 CHANNEL = "view"
 _FORMAT = b"\x01"
@@ -22,6 +27,12 @@ _MAX_NUMBER = 1 << 63
 _OF_ONE_NODE = ("pod:", "called:", "space")
 _HEAD = re.compile(rb'{"run":(\d{1,20}),"base":(\d{1,18}),"version":(\d{1,18}),"clock":(\d{1,11}\.\d{1,9}),')
 _USUAL_PART_BYTES = 100
+# The memory of a part's slot in its map, and the most that a cached part may take.
+_SLOT_BYTES, _MAX_SHARED_BYTES = 40, 640
+# The limit of a text in an answer. An event has two parts in JSON, and may quote one.
+_MAX_ANSWER_TEXT = 4096
+# Room for the other members of a reply.
+_REPLY_HEAD_BYTES = 100
 
 Scalar = str | int | float | bool | None
 Value = tuple[Scalar, ...]
@@ -128,8 +139,27 @@ def encode(message: Message) -> bytes:
             body = {"ask": message.number, "what": message.what, "with": message.arguments}
         case Reply():
             body = {"reply": message.number, "clock": round(message.clock, 6), "answer": message.answer}
-    text = json.dumps(body, separators=(",", ":"), ensure_ascii=False)
-    return _FORMAT + zlib.compress(text.encode("utf-8", "replace"))
+    return _FORMAT + zlib.compress(_encode_json(body))
+
+
+def _encode_json(value: Any) -> bytes:
+    return json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode("utf-8", "replace")
+
+
+def fit_answer(answer: Any) -> Any:
+    """An answer that fits into a message: a list loses its first rows, which are the oldest."""
+    room = _MAX_BYTES - _REPLY_HEAD_BYTES
+    if not isinstance(answer, list) or len(_encode_json(answer)) <= room:
+        return answer
+    sizes = accumulate(len(_encode_json(row)) + 1 for row in reversed(answer))
+    return answer[len(answer) - sum(size <= room for size in sizes) :]
+
+
+def measure_parts(parts: Parts, keys: Iterable[str]) -> int:
+    """The bytes of memory that these parts take, if they exist and share nothing with others."""
+    present = [key for key in keys if key in parts]
+    values = [parts[key] for key in present]
+    return _SLOT_BYTES * len(present) + sum(map(getsizeof, chain(present, values, *values)))
 
 
 def decode(message: bytes) -> Message | None:
@@ -168,48 +198,62 @@ def _refuse(word: str) -> NoReturn:
 
 def _read(body: Any) -> Message:
     if "run" in body:
+        if len(body.get("changed", ())) + len(body.get("gone", ())) > _MAX_PARTS:
+            raise ValueError("too many parts")
         gone = tuple(map(_key, body.get("gone", ())))
         changed = dict(_part(key, value) for key, value in body.get("changed", {}).items())
-        if len(changed) + len(gone) > _MAX_PARTS:
-            raise ValueError("too many parts")
         run, base, version = (_number(body[name]) for name in ("run", "base", "version"))
-        return News(run, base, version, _seconds(body["clock"]), changed, gone)
+        return News(run, base, version, read_seconds(body["clock"]), changed, gone)
     if "want" in body:
         if "versions" not in body:
             return Want()
+        if len(body["versions"]) > LIMITS.peers:
+            raise ValueError("too many versions")
         return Want(tuple((_number(origin), _number(run), _number(number)) for origin, run, number in body["versions"]))
     if "echo" in body:
-        return Echo(_number(body["echo"]), _seconds(body["trip"]) if "trip" in body else None)
+        return Echo(_number(body["echo"]), read_seconds(body["trip"]) if "trip" in body else None)
     if "back" in body:
-        return EchoReply(_number(body["back"]), _seconds(body["clock"]))
+        return EchoReply(_number(body["back"]), read_seconds(body["clock"]))
     if "ask" in body:
         if not isinstance(body["with"], dict):
             raise ValueError("arguments are an object")
         return Ask(_number(body["ask"]), _key(body["what"]), body["with"])
-    return Reply(_number(body["reply"]), _seconds(body["clock"]), body["answer"])
+    return Reply(_number(body["reply"]), read_seconds(body["clock"]), body["answer"])
+
+
+class _UncachedError(Exception):
+    """A part is large, or had to be escaped. The cache does not store the result of a call that raises."""
 
 
 @lru_cache(maxsize=32768)
-def _shared(value: Any, *kinds: type) -> Any:
-    """Return the same object for equal names and parts.
+def _shared(items: tuple[Any, ...], *kinds: type) -> Value:
+    """Check a part, and return the same object for equal ones. Raises ValueError, and _UncachedError.
 
-    This saves memory: in a large mesh, every node reports mostly the same.
+    This saves time and memory: in a large mesh, every node reports mostly the same. The types belong to the key,
+    because 1, 1.0 and true are equal.
     """
-    return value
+    value = tuple(map(_scalar, items))
+    if sum(map(getsizeof, value)) > _MAX_SHARED_BYTES or value != items:
+        raise _UncachedError
+    return items
 
 
 def _part(key: Any, value: Any) -> tuple[str, Value]:
-    name, found = _key(key), _value(value)
-    if name.startswith(_OF_ONE_NODE):
-        return name, found
-    # The types belong to the key, because 1, 1.0 and true are equal.
-    return _shared(name), _shared(found, *map(type, found))
+    name = _key(key)
+    if not isinstance(value, list) or len(value) > _MAX_ITEMS:
+        raise ValueError("not a part")
+    if not name.startswith(_OF_ONE_NODE):
+        try:
+            return cast(str, _shared((name,))[0]), _shared(tuple(value), *map(type, value))
+        except _UncachedError:
+            pass
+    return name, tuple(map(_scalar, value))
 
 
 def _key(key: Any) -> str:
     if not isinstance(key, str) or len(key) > _MAX_KEY:
         raise ValueError("not the name of a part")
-    return key
+    return legible(key, _MAX_KEY)
 
 
 def _number(number: Any) -> int:
@@ -218,21 +262,24 @@ def _number(number: Any) -> int:
     return number
 
 
-def _seconds(number: Any) -> float:
+def read_seconds(number: Any) -> float:
+    """A peer's time in seconds since the epoch. Raises ValueError."""
     if type(number) not in (int, float) or not 0 <= number < 1e11:
         raise ValueError("not a time")
     return float(number)
 
 
-def _value(value: Any) -> Value:
-    if not isinstance(value, list) or len(value) > _MAX_ITEMS:
-        raise ValueError("not a part")
-    return tuple(map(_scalar, value))
+def read_text(item: Any) -> str:
+    """A value in a peer's answer, as a text that is safe to show."""
+    try:
+        return legible(str(item), _MAX_ANSWER_TEXT)
+    except RecursionError:
+        return ""
 
 
 def _scalar(item: Any) -> Scalar:
     if isinstance(item, str) and len(item) <= _MAX_TEXT:
-        return item
+        return legible(item, _MAX_TEXT)
     if item is None or (isinstance(item, int | float) and abs(item) < _MAX_NUMBER):
         return item
     raise ValueError("not a value")
