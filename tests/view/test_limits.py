@@ -77,9 +77,9 @@ def test_bytes_of_all_nodes_are_limited_and_a_withdrawal_frees_them(monkeypatch:
 
 def test_message_with_too_many_states_is_refused_before_decompression(monkeypatch: pytest.MonkeyPatch) -> None:
     codec = ViewCodec(PeerName(1))
-    message = codec.encode(Updates([Update(Version(PeerName(2), 7, 1), 0, News(7, 0, 1, 5.0))] * 33))
+    message = codec.encode(Updates([Update(Version(PeerName(2), 7, 1), 0, News(7, 0, 1, 5.0))] * 257))
     monkeypatch.delattr(wire, "_unpacked")
-    with pytest.raises(ProtocolError, match="more than 32 nodes"):
+    with pytest.raises(ProtocolError, match="more than 256 records"):
         codec.decode(PeerName(2), message)
 
 

@@ -5,8 +5,9 @@ from random import Random
 
 import pytest
 
-from mesh.replication import Update, Version
+from mesh.replication import Update, Updates, Version
 from weave_py.view import wire
+from weave_py.view.codec import ViewCodec
 from weave_py.view.collect import _first_of_each_check
 from weave_py.view.entries import MAX_PARTS, Entries
 
@@ -48,3 +49,24 @@ def test_a_finding_about_every_peer_is_not_sent_for_every_peer():
     findings = [{"Check": "agreement", "What": f"peer {number}"} for number in range(300)]
     told = [each["What"] for each in _first_of_each_check([*findings, {"Check": "mtu", "What": "small"}])]
     assert told == [*(f"peer {number}" for number in range(5)), "there are more findings", "small"]
+
+
+@pytest.mark.parametrize("read", [False, True])
+@pytest.mark.parametrize("updates", [1, 7, 8, 20])
+def test_state_is_passed_on_without_decoding_or_encoding(monkeypatch, updates, read):
+    ours, theirs, codec = Entries(1, 1, lambda: 100.0), Entries(3, 1, lambda: 200.0), ViewCodec(1)
+    state = {f"pod:{base}": (base,) for base in range(updates)}
+    for base in range(updates):
+        hear(ours, base, {f"pod:{base}": (base,)})
+        assert not read or ours.others[2].parts
+    if read and updates >= 8:
+        # The first answer packs a state that is read and has changed often.
+        ours.whole(2)
+    with monkeypatch.context() as patch:
+        patch.delattr(wire, "encode")
+        patch.delattr(wire, "decode")
+        answer = codec.encode(Updates([Update(Version(2, 7, updates), 0, ours.whole(2))]))
+    for update in codec.decode(1, answer).updates:
+        assert update.base in (0, update.version.number - 1)
+        theirs.apply(update)
+    assert (theirs.others[2].parts, theirs.others[2].version, theirs.others[2].ahead) == (state, updates, -195.0)

@@ -6,17 +6,23 @@ other nodes have formats that it ignores. Source: docs/protocol/extensions.md, "
 
 import struct
 from collections.abc import Iterator
+from dataclasses import replace
 
 from mesh.errors import ProtocolError
 from mesh.names import PeerName
 from mesh.replication import UPDATES_PER_MESSAGE, Digest, Request, Update, Updates, Version
 from weave_py.view import wire
+from weave_py.view.entries import MAX_PARTS
+from weave_py.view.entry import MAX_MESSAGES
 from weave_py.view.wire import AnyNews, News, PackedNews, Want
 
 _DIGEST_FORMAT, _STATES_FORMAT = b"\2", b"\3"
 _DIGEST = struct.Struct(">QQ")
-# The origin, and the length of its news.
-_STATE = struct.Struct(">QI")
+# The origin, its clock in milliseconds, and the length of its message.
+_RECORD = struct.Struct(">QQI")
+_MAX_RECORDS = UPDATES_PER_MESSAGE * MAX_MESSAGES
+# Further records are ignored, since a few bytes can take long to decompress. The next answer has them again.
+_MAX_WEIGHT = UPDATES_PER_MESSAGE * MAX_PARTS
 _MAX_NUMBER = (1 << 32) - 1
 
 
@@ -33,9 +39,13 @@ class ViewCodec:
             case Request(versions):
                 return wire.encode(Want(None if versions is None else tuple(versions)))
             case Updates([update]) if update.version.origin == self._ourself:
-                return _encode_news(update.content)
-        states = ((update.version.origin, _encode_news(update.content)) for update in message.updates)
-        return _STATES_FORMAT + b"".join(_STATE.pack(origin, len(news)) + news for origin, news in states)
+                return _encode_news(update.content)[-1]
+        records = (
+            _RECORD.pack(update.version.origin, round(update.content.clock * 1000), len(body)) + body
+            for update in message.updates
+            for body in _encode_news(update.content)
+        )
+        return _STATES_FORMAT + b"".join(records)
 
     def decode(self, sender: PeerName, message: bytes) -> Digest | Request | Updates[AnyNews] | None:
         try:
@@ -55,24 +65,26 @@ class ViewCodec:
         return None
 
 
-def _encode_news(news: AnyNews) -> bytes:
-    return news.message if isinstance(news, PackedNews) else wire.encode(news)
+def _encode_news(news: AnyNews) -> tuple[bytes, ...]:
+    return (*news.earlier, news.message) if isinstance(news, PackedNews) else (wire.encode(news),)
 
 
 def _decode_states(message: bytes) -> Iterator[Update[AnyNews]]:
-    at = len(_STATES_FORMAT)
-    bodies: list[tuple[PeerName, bytes]] = []
+    records: list[tuple[PeerName, float, bytes]] = []
+    at, weight = len(_STATES_FORMAT), 0
     while at < len(message):
-        if len(bodies) == UPDATES_PER_MESSAGE:
-            raise ProtocolError(f"a message has the states of more than {UPDATES_PER_MESSAGE} nodes")
-        origin, length = _STATE.unpack_from(message, at)
-        (body,) = struct.unpack_from(f"{length}s", message, at + _STATE.size)
-        at += _STATE.size + length
-        bodies.append((origin, body))
-    for origin, body in bodies:
-        news = wire.skim(body) or wire.decode(body)
-        if isinstance(news, News | PackedNews):
-            yield from _as_updates(origin, news)
+        if len(records) == _MAX_RECORDS:
+            raise ProtocolError(f"an answer has more than {_MAX_RECORDS} records")
+        origin, clock_ms, length = _RECORD.unpack_from(message, at)
+        records.append((origin, clock_ms / 1000, struct.unpack_from(f"{length}s", message, at + _RECORD.size)[0]))
+        at += _RECORD.size + length
+    for origin, clock, body in records:
+        news = wire.skim(body)
+        weight += MAX_PARTS if news is None else news.weight
+        if weight > _MAX_WEIGHT:
+            return
+        if news is not None and clock < wire.MAX_SECONDS:
+            yield from _as_updates(origin, replace(news, clock=clock))
 
 
 def _as_updates(origin: PeerName, news: AnyNews) -> list[Update[AnyNews]]:

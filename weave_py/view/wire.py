@@ -23,6 +23,7 @@ _FORMAT = b"\x01"
 _MAX_BYTES = 1 << 20
 _MAX_PARTS, _MAX_KEY, _MAX_TEXT, _MAX_ITEMS = 8000, 100, 400, 16
 _MAX_NUMBER = 1 << 63
+MAX_SECONDS = 1e11
 # Parts that no two nodes have in common: to share them would only keep those of pods that are gone.
 _OF_ONE_NODE = ("pod:", "called:", "space")
 _HEAD = re.compile(rb'{"run":(\d{1,20}),"base":(\d{1,18}),"version":(\d{1,18}),"clock":(\d{1,11}\.\d{1,9}),')
@@ -56,7 +57,10 @@ class News:
 
 @dataclass(frozen=True, slots=True)
 class PackedNews:
-    """`News` whose parts are still in `message`, unchecked. `weight`: at least their number."""
+    """`News` whose parts are still in `message`, unchecked. `weight`: at least their number.
+
+    In a whole state that is passed on, `message` follows the messages `earlier`.
+    """
 
     run: int
     base: int
@@ -64,6 +68,7 @@ class PackedNews:
     clock: float
     message: bytes
     weight: int
+    earlier: tuple[bytes, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +125,7 @@ def encode(message: Message) -> bytes:
     match message:
         case News():
             body: dict[str, Any] = {"run": message.run, "base": message.base, "version": message.version}
-            body["clock"] = round(message.clock, 3)
+            body["clock"] = round(float(message.clock), 3)
             if message.changed:
                 body["changed"] = message.changed
             if message.gone:
@@ -264,7 +269,7 @@ def _number(number: Any) -> int:
 
 def read_seconds(number: Any) -> float:
     """A peer's time in seconds since the epoch. Raises ValueError."""
-    if type(number) not in (int, float) or not 0 <= number < 1e11:
+    if type(number) not in (int, float) or not 0 <= number < MAX_SECONDS:
         raise ValueError("not a time")
     return float(number)
 
