@@ -7,6 +7,7 @@ Source: docs/protocol/gossip.md, "Channels".
 """
 
 import logging
+from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import partial
 from random import Random
@@ -15,6 +16,7 @@ from typing import Protocol
 from mesh.config import Limits, Timing
 from mesh.connection import Connection
 from mesh.errors import MeshError, ProtocolError
+from mesh.guards import Guard
 from mesh.interfaces import Gossiper, GossipError
 from mesh.membership import CHANNEL as MIXED_CHANNEL
 from mesh.membership import Membership
@@ -34,6 +36,8 @@ from mesh.topology import Topology
 from mesh.topology_gossip import TopologyGossip
 
 TOPOLOGY_CHANNEL = "topology"
+# Its messages are never sent on an unencrypted connection or accepted from one, whoever their origin and destination.
+PASSWORDS_CHANNEL = "passwords"
 
 
 class Neighbours(Protocol):
@@ -47,6 +51,9 @@ class Neighbours(Protocol):
 
     @property
     def connections(self) -> Mapping[PeerName, Connection]: ...
+
+    @property
+    def guards(self) -> Counter[Guard]: ...
 
     def fresh_routes(self) -> Routes:
         """The routes, recalculated first if a recalculation is due."""
@@ -139,7 +146,7 @@ class Channels:
             elif tag == Tag.GOSSIP_BROADCAST:
                 self._on_broadcast(connection, payload)
             else:
-                self._on_unicast(payload)
+                self._on_unicast(connection, payload)
         except GossipError as error:
             # Malformed content is a peer's fault; anything else, such as ranges that differ, is an operator's.
             kind = ProtocolError if isinstance(error.__cause__, ProtocolError) else MeshError
@@ -165,11 +172,14 @@ class Channels:
         if news is not None:
             self._relay_broadcast(name, source, news)
 
-    def _on_unicast(self, payload: bytes) -> None:
+    def _on_unicast(self, connection: Connection, payload: bytes) -> None:
         name, origin, destination, data = decode_gossip_unicast(payload)
+        if not _may_carry(connection, name):
+            self._mesh.guards[Guard.CHANGES_REFUSED] += 1
+            return
         if destination != self._mesh.ourself:
             try:
-                self._send_unicast(destination, payload)
+                self._send_unicast(name, destination, payload)
             except GossipError as error:
                 self._log.info("%s", error)
             return
@@ -191,7 +201,7 @@ class Channels:
 
     def unicast(self, name: str, destination: PeerName, message: bytes) -> None:
         """Send to one peer. Raises GossipError if there is no route."""
-        self._send_unicast(destination, encode_gossip_unicast(name, self._mesh.ourself, destination, message))
+        self._send_unicast(name, destination, encode_gossip_unicast(name, self._mesh.ourself, destination, message))
 
     def broadcast(self, name: str, message: bytes) -> None:
         """Send along our own broadcast tree."""
@@ -273,7 +283,7 @@ class Channels:
         self._waiting.add(connection)
         self._flush.request()
 
-    def _send_unicast(self, destination: PeerName, payload: bytes) -> None:
+    def _send_unicast(self, name: str, destination: PeerName, payload: bytes) -> None:
         is_neighbour = destination in self._mesh.connections
         hop = destination if is_neighbour else self._mesh.fresh_routes().unicast_all.get(destination)
         if hop is None:
@@ -281,6 +291,8 @@ class Channels:
         connection = self._mesh.connections.get(hop)
         if connection is None:
             raise GossipError(f"unable to find connection to relay peer {format_peer_name(hop)}")
+        if not _may_carry(connection, name):
+            raise GossipError(f"not sending a message about passwords to {format_peer_name(hop)}: no encryption")
         connection.send(Tag.GOSSIP_UNICAST, payload)
 
     def _relay_broadcast(self, name: str, source: PeerName, message: bytes) -> None:
@@ -295,3 +307,7 @@ class Channels:
         names = self._mesh.fresh_routes().random_neighbours(self._rng, exclude)
         connections = (self._mesh.connections.get(name) for name in names)
         return [connection for connection in connections if connection is not None]
+
+
+def _may_carry(connection: Connection, channel: str) -> bool:
+    return channel != PASSWORDS_CHANNEL or connection.session_key is not None

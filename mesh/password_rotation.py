@@ -5,7 +5,8 @@ both ends have. Weave Net peers have a single password and keep the old one unti
 peer that connects with the old password after the change is a full member, but is not sent the new password: only peers
 that are in the mesh at the change, or are named later, receive it.
 
-The messages are unicasts on a channel of our own, sealed between neighbours but readable by relays, which are members:
+Only the newest password is sent, and only to peers that have proved one of ours. The messages are unicasts on a channel
+of our own. They use encrypted connections only (`mesh/gossip.py`), but are readable by relays, which are members:
 ASK u8 0, 16 bytes; TELL u8 1, the same 16 bytes, then 4 bytes of proof for each password, the preferred one first; ADD
 u8 2, u8 count, for each password u16 size and octets, then 6 bytes for each peer that has the first of them; ONLY u8 3
 with the content of ADD: the receiver accepts no other password from then on. After two changes at the same time both
@@ -18,12 +19,12 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from mesh.errors import ProtocolError
+from mesh.gossip import PASSWORDS_CHANNEL
 from mesh.guards import Guard
 from mesh.interfaces import Gossip, GossipError
 from mesh.names import PeerName, format_peer_name, peer_name_from_bytes, peer_name_to_bytes
 from mesh.router import Router
 
-CHANNEL = "passwords"
 MAX_PASSWORDS = 8
 MAX_PASSWORD_BYTES = 1024
 _NONCE_BYTES, _PROOF_BYTES, _NAME_BYTES = 16, 4, 6
@@ -78,7 +79,7 @@ class PasswordRotation:
     `members` returns the peers that belong to the mesh even while they are unreachable, with their nicknames.
     """
 
-    CHANNEL = CHANNEL
+    CHANNEL = PASSWORDS_CHANNEL
 
     def __init__(
         self,
@@ -93,8 +94,11 @@ class PasswordRotation:
         self._entropy = entropy
         self._gossip: Gossip | None = None
         self._nonce = b""
-        # Peers' answers to our last question: the indices of our passwords that they have, their preferred one first.
-        self._told: dict[PeerName, tuple[int, ...]] = {}
+        # The peers to which our last query could be sent, and those of our passwords that each has proved.
+        self._queried: list[PeerName] = []
+        self._proved: dict[PeerName, set[bytes]] = {}
+        # Peers that answered without any password, so a relay of an earlier release used an unencrypted connection.
+        self._unencrypted: set[PeerName] = set()
         # Peers whose answer had more than one password.
         self._with_several: set[PeerName] = set()
 
@@ -107,12 +111,13 @@ class PasswordRotation:
     def ask(self) -> None:
         """Ask all peers which passwords they have; `holders` grows with their answers."""
         self._nonce = self._entropy(_NONCE_BYTES)
-        self._told.clear()
+        self._proved.clear()
+        self._unencrypted.clear()
         self._with_several.clear()
-        self._send(self._others(), bytes((_ASK,)) + self._nonce)
+        self._queried = self._send(self._others(), bytes((_ASK,)) + self._nonce)
 
     def rotate(self, password: bytes) -> list[PeerName]:
-        """Use a new password and send it to the peers in the mesh. Returns these peers."""
+        """Use a new password and `give` it to all peers. Returns those reached. Raises RotationError, OSError."""
         current = self._router.passwords
         if not current:
             raise RotationError("this router has no password: give all routers one first")
@@ -121,13 +126,19 @@ class PasswordRotation:
         if len(current) >= MAX_PASSWORDS:
             raise RotationError(f"{MAX_PASSWORDS} passwords are valid: 'weave password finish' ends the old ones")
         if not 0 < len(password) <= MAX_PASSWORD_BYTES:
-            raise RotationError(f"a password has 1 to {MAX_PASSWORD_BYTES} octets")
+            raise RotationError(f"a password has 1 to {MAX_PASSWORD_BYTES} bytes")
+        self._check_relays()
         self._adopt((password, *current), frozenset())
         return self.give(self._others())
 
     def give(self, peers: Iterable[PeerName]) -> list[PeerName]:
-        """Send our passwords to peers that lack the newest. Returns the peers that can be reached."""
-        return self._send(peers, encode_change(Change(self._router.passwords, frozenset(self.holders()))))
+        """Send the newest password to those of the peers that have proved a password; `ask` comes first.
+
+        Returns the peers that can be reached. Raises RotationError.
+        """
+        self._check_relays()
+        change = Change(self._router.passwords[:1], frozenset(self.holders()))
+        return self._send(self._peers_with(self._router.passwords).intersection(peers), encode_change(change))
 
     def finish(self, *, force: bool = False) -> list[PeerName]:
         """End all passwords but the newest. Raises RotationError, OSError.
@@ -136,6 +147,7 @@ class PasswordRotation:
         """
         lacking = self.lacking()
         if not force:
+            self._check_relays()
             if away := self.away():
                 shown = ", ".join(f"{format_peer_name(name)}({nickname})" for name, nickname in away.items())
                 raise RotationError(
@@ -152,9 +164,7 @@ class PasswordRotation:
 
     def holders(self) -> set[PeerName]:
         """Peers that have proved the newest password, by their answer or by their connection to us."""
-        newest = self._router.passwords[:1]
-        told = {name for name, indexes in self._told.items() if 0 in indexes}
-        return told | {name for name, one in self._router.connections.items() if (one.password,) == newest}
+        return self._peers_with(self._router.passwords[:1])
 
     def lacking(self) -> list[PeerName]:
         """Peers that have not proved the newest password."""
@@ -171,8 +181,23 @@ class PasswordRotation:
         return sorted(self._with_several & self.holders()) if len(self._router.passwords) == 1 else []
 
     def answered(self) -> bool:
-        """Whether every peer has answered."""
-        return all(name in self._told for name in self._others())
+        """Whether every peer that could be queried has answered."""
+        return all(name in self._proved for name in self._queried)
+
+    def _peers_with(self, passwords: Sequence[bytes]) -> set[PeerName]:
+        """Peers that have proved one of the passwords, by their answer or by an encrypted connection to us."""
+        connections = self._router.connections.items()
+        neighbours = {name for name, one in connections if one.session_key is not None and one.password in passwords}
+        return neighbours | {name for name, proved in self._proved.items() if not proved.isdisjoint(passwords)}
+
+    def _check_relays(self) -> None:
+        """Raise RotationError if a relay is known to pass this channel's messages to an unencrypted connection."""
+        if self._unencrypted:
+            name = min(self._unencrypted)
+            raise RotationError(
+                f"{format_peer_name(name)}({self._router.topology.nickname(name)}) has no password, and a router of an "
+                "earlier release could relay passwords to it unencrypted: restart it with the password first"
+            )
 
     # --- the channel ---
 
@@ -211,11 +236,13 @@ class PasswordRotation:
         self._send([asker], bytes((_TELL,)) + nonce + proofs)
 
     def _hear(self, name: PeerName, proofs: bytes) -> None:
-        ours = {proof(password, self._nonce, name): at for at, password in enumerate(self._router.passwords)}
+        ours = {proof(password, self._nonce, name): password for password in self._router.passwords}
         end = min(len(proofs), _PROOF_BYTES * MAX_PASSWORDS)
         theirs = (proofs[at : at + _PROOF_BYTES] for at in range(0, end, _PROOF_BYTES))
         if self._router.topology.knows(name):
-            self._told[name] = tuple(ours[one] for one in theirs if one in ours)
+            self._proved[name] = {ours[one] for one in theirs if one in ours}
+            if not proofs:
+                self._unencrypted.add(name)
             if len(proofs) > _PROOF_BYTES:
                 self._with_several.add(name)
 

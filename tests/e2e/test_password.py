@@ -7,7 +7,7 @@ from contextlib import ExitStack
 import pytest
 
 from lab.net import LabError
-from lab.router import RANGE, wait_until
+from lab.router import RANGE, peer_name, wait_until
 from lab.traffic import ping, talking, tcp
 from tests.clusters import Cluster, cluster, mesh_links
 from tests.rings import await_one_ring
@@ -106,3 +106,16 @@ def test_stopped_owner_is_not_locked_out() -> None:
         made.await_routes()
         first.weave("password", "give", "host2")
         assert "1 of 1 peers have the newest password. Accepted passwords: 1." in first.weave("password", "finish")
+
+
+def test_optional_password_is_rotated_through_a_relay_but_not_sent_to_a_peer_without_one() -> None:
+    with cluster() as made:
+        for number, password in enumerate(("first", "first", "first", None), 1):
+            flags = ["--no-discovery", *(["--password-optional"] if password else [])]
+            made.start(number, [number - 1] if number > 1 else [], *flags, password=password)
+        made.await_links({1: {2}, 2: {1, 3}, 3: {2, 4}, 4: {3}})
+        made.await_routes()
+        answer = json.loads(made.routers[1].weave("password", "rotate", "--json", check=False))
+        assert answer["Given"] == [peer_name(2), peer_name(3)]
+        assert [row["Name"] for row in answer["Lacking"]] == [peer_name(4)]
+        assert made.routers[3].weave("password", "show") == made.routers[1].weave("password", "show")

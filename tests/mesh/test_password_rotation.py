@@ -3,11 +3,15 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import pairwise
 
 import pytest
 
+from mesh import gossip
+from mesh.connection import Connection
 from mesh.errors import ProtocolError
 from mesh.guards import Guard
+from mesh.messages import Tag, encode_gossip_unicast
 from mesh.names import PeerName
 from mesh.password_rotation import Change, PasswordRotation, RotationError, decode_change, encode_change
 from tests.mesh.sim import Network, Node
@@ -21,9 +25,10 @@ class Mesh:
     owners: dict[PeerName, str] = field(default_factory=dict)
     full_disks: set[int] = field(default_factory=set)
 
-    def add(self, number: int, *, foreign: bool = False, password: bytes = b"old") -> Node:
-        """`foreign`: one that does not know of rotation, as Weave Net's."""
-        node = self.network.add(number, passwords=(password,))
+    def add(self, number: int, *, foreign: bool = False, password: bytes = b"old", chained: bool = False) -> Node:
+        """`foreign`: one that does not know of rotation, as Weave Net's. `chained`: see `chain`."""
+        passwords = (password,) if password else ()
+        node = self.network.add(number, passwords=passwords, password_optional=chained, discovery=not chained)
         if not foreign:
             keep = partial(self._keep, number)
             made = PasswordRotation(node.router, keep, self.network.rng.randbytes, lambda: self.owners)
@@ -38,6 +43,12 @@ class Mesh:
 
     def passwords(self) -> set[tuple[bytes, ...]]:
         return {self.network.nodes[number].router.passwords for number in self.rotations}
+
+    def query(self, number: int) -> PasswordRotation:
+        """Let a router query its peers, as the HTTP API does before each change."""
+        self.rotations[number].ask()
+        self.network.clock.run(1)
+        return self.rotations[number]
 
     def ended(self) -> int:
         return sum(node.router.termination_count for node in self.network.nodes.values())
@@ -191,6 +202,113 @@ def test_what_cannot_be_done_is_said() -> None:
     plain = Network(1).add(1)
     with pytest.raises(RotationError, match="has no password"):
         PasswordRotation(plain.router, lambda passwords: None, bytes).rotate(b"new")
+
+
+OLD, NEW = b"the old password", b"the new password"
+
+
+def chain(*passwords: bytes) -> Mesh:
+    """Routers with `--password-optional`, each connected only to the one before it."""
+    made = Mesh(Network(7))
+    nodes = [made.add(number, password=password, chained=True) for number, password in enumerate(passwords, 1)]
+    for before, node in pairwise(nodes):
+        node.connect([before])
+    assert made.network.clock.run(60, made.network.agree)
+    made.network.clock.run(5)
+    assert [len(node.router.connections) for node in nodes] == [1, *[2] * (len(nodes) - 2), 1]
+    return made
+
+
+@dataclass
+class Sent:
+    """The gossip unicasts of all routers, by the kind of connection."""
+
+    encrypted: bytes = b""
+    unencrypted: bytes = b""
+
+
+@pytest.fixture
+def sent(monkeypatch: pytest.MonkeyPatch) -> Sent:
+    recorded, send = Sent(), Connection.send
+
+    def record(connection: Connection, tag: int, payload: bytes = b"") -> None:
+        if tag == Tag.GOSSIP_UNICAST and connection.session_key is None:
+            recorded.unencrypted += payload
+        elif tag == Tag.GOSSIP_UNICAST:
+            recorded.encrypted += payload
+        send(connection, tag, payload)
+
+    monkeypatch.setattr(Connection, "send", record)
+    return recorded
+
+
+def inject(made: Mesh, sender: int, hop: int, origin: int, destination: int, message: bytes) -> None:
+    """Send a message of the channel as a router without the check would."""
+    payload = encode_gossip_unicast("passwords", PeerName(origin), PeerName(destination), message)
+    made.network.nodes[sender].router.connections[PeerName(hop)].send(Tag.GOSSIP_UNICAST, payload)
+    made.network.clock.run(1)
+
+
+@pytest.mark.parametrize("passwords", [(OLD, b""), (OLD, OLD, b""), (OLD, OLD, OLD, b""), (OLD, OLD, b"", OLD)])
+def test_rotation_sends_nothing_on_unencrypted_connections(passwords: tuple[bytes, ...], sent: Sent) -> None:
+    made = chain(*passwords)
+    made.query(1).rotate(NEW)
+    made.query(1).give(map(PeerName, made.rotations))
+    made.query(1).finish(force=True)
+    made.network.clock.run(1)
+    assert sent.unencrypted == b""
+    assert made.kept == dict.fromkeys(range(1, passwords.index(b"") + 1), (NEW,))
+
+
+def test_relay_does_not_pass_passwords_to_an_unencrypted_connection(sent: Sent) -> None:
+    made = chain(OLD, OLD, b"")
+    inject(made, 1, 2, 1, 3, encode_change(Change((NEW, OLD), frozenset())))
+    assert NEW in sent.encrypted
+    assert sent.unencrypted == b""
+
+
+@pytest.mark.parametrize("alone", [False, True])
+@pytest.mark.parametrize(("origin", "destination"), [(3, 2), (3, 1), (1, 2), (2, 1)])
+def test_change_from_an_unencrypted_connection_is_refused(origin: int, destination: int, alone: bool) -> None:
+    made = chain(OLD, OLD, b"")
+    inject(made, 3, 2, origin, destination, encode_change(Change((NEW,), frozenset(), alone)))
+    assert made.kept == {}
+    assert made.network.nodes[2].router.guards[Guard.CHANGES_REFUSED] == 1
+
+
+def test_old_passwords_are_sent_to_nobody(sent: Sent) -> None:
+    made = chain(OLD, OLD, OLD)
+    assert made.query(1).rotate(NEW) == [2, 3]
+    assert made.query(1).give([PeerName(3)]) == [3]
+    assert made.passwords() == {(NEW, OLD)}
+    made.query(1).finish()
+    assert NEW in sent.encrypted
+    assert OLD not in sent.encrypted
+
+
+@pytest.mark.parametrize("answers", [False, True])
+def test_passwords_are_not_sent_through_an_older_relay_to_a_peer_without_one(
+    monkeypatch: pytest.MonkeyPatch, sent: Sent, answers: bool
+) -> None:
+    """Earlier releases relay on any connection. A peer without a password answers the query, unless it is Weave Net."""
+    monkeypatch.setattr(gossip, "_may_carry", lambda connection, channel: True)
+    made = chain(OLD, OLD, b"")
+    if answers:
+        with pytest.raises(RotationError, match=r"00:00:00:00:00:03\S* has no password"):
+            made.query(1).rotate(NEW)
+        assert made.kept == {}
+    else:
+        monkeypatch.setattr(made.rotations[3], "on_unicast", lambda sender, message: None)
+        assert made.query(1).rotate(NEW) == [2]
+        assert made.query(1).give([PeerName(3)]) == []
+    assert sent.unencrypted
+    assert NEW not in sent.unencrypted
+
+
+def test_change_of_an_earlier_release_with_all_its_passwords_is_accepted() -> None:
+    made = chain(OLD, OLD, OLD)
+    inject(made, 1, 2, 1, 3, encode_change(Change((NEW, OLD), frozenset())))
+    assert made.kept == {3: (NEW, OLD)}
 
 
 def test_a_change_on_the_wire() -> None:

@@ -93,6 +93,7 @@ def _text(status: dict[str, Any]) -> str:
     if lacking:
         lines.append("Send it to a router of this project: weave password give PEER.")
         lines.append("Restart a Weave Net router with it: weave password show.")
+        lines.append("Also restart a router that has no password: passwords are never sent unencrypted.")
     elif status["Away"]:
         lines.append("Start the unreachable routers, or remove their hosts: weave rmpeer PEER.")
     elif status["Unfinished"]:
