@@ -1,9 +1,9 @@
 """Builds the DNS answers, with their TTL, for names of the mesh's domain and for its addresses.
 
 An answer is kept in wire form with its question as key, so most queries cost one look-up. It is dropped when its name
-or address changes. Only answers about existing names are kept, so there are no more of them than names. Other questions
-raise `NotOurs`. Source: RFC 1035; RFC 8020 (empty non-terminals); RFC 8482 (ANY);
-docs/protocol/dns.md.
+or address changes. Only answers about existing names are kept, so their number is bounded. For a name of several
+containers, the answer depends on the client's networks (`dns.reachability`) and is kept for each set of them.
+Source: RFC 1035; RFC 8020 (empty non-terminals); RFC 8482 (ANY); docs/dns.md.
 """
 
 import struct
@@ -43,12 +43,15 @@ from dns.message import (
     text_name,
     wire_name,
 )
+from dns.reachability import UNKNOWN, Addresses, Scope
 from dns.table import NameTable
 
 # The owner name of every answer: a pointer to the question's name.
 _ASKED = b"\xc0\x0c"
 _REVERSE4, _REVERSE6 = b"\x07in-addr\x04arpa\0", b"\x03ip6\x04arpa\0"
 _OPT_SIZE = 11
+# Kept answers to one question. A container with CAP_NET_ADMIN can make up any number of networks.
+_MOST_SCOPES = 64
 _ONE_QUESTION = b"\0\1\0\0\0\0\0\0"
 _IN = IN.to_bytes(2, "big")
 _OUR_CLASSES = (_IN, ANY.to_bytes(2, "big"))
@@ -88,6 +91,9 @@ class Answers:
         # Kept answers by lower-cased question. Most have one record; these are stored as plain bytes to save memory.
         self._single: dict[bytes, bytes] = {}
         self._ready: dict[bytes, _Ready] = {}
+        self._scoped: dict[bytes, dict[Scope | None, _Ready]] = {}
+        # A client's networks by its packed address; None if they are not known yet.
+        self.get_scope: Callable[[bytes], Scope | None] = lambda client: UNKNOWN
         self._heads: dict[tuple[int, int, int], dict[bytes, bytes]] = {}
         self._ns = b"\x02ns" + wire
         # Lower-cased wire names below the domain that have an address.
@@ -115,7 +121,7 @@ class Answers:
         if wire is not None and wire != self.wire and self._is_in_domain(wire):
             assert self._v4 is not None and self._v6 is not None
             self._set_existence(wire, self._v4.has(name) or self._v6.has(name))
-        if wire is not None and (self._single or self._ready):
+        if wire is not None and (self._single or self._ready or self._scoped):
             names = [wire]
             if wire.endswith(self.wire) and wire[0] + 1 + len(self.wire) == len(wire):
                 names.append(wire[: wire[0] + 1] + b"\0")
@@ -137,10 +143,11 @@ class Answers:
     def _drop(self, asked: bytes) -> None:
         self._single.pop(asked, None)
         self._ready.pop(asked, None)
+        self._scoped.pop(asked, None)
 
     # --- answers ---
 
-    def quick(self, datagram: bytes) -> bytes | None:
+    def quick(self, datagram: bytes, client: bytes = b"") -> bytes | None:
         """A kept answer to a query, at most 512 bytes; None if `answer` must be called."""
         asked = datagram[12:].lower()
         single = self._single.get(asked)
@@ -150,20 +157,24 @@ class Answers:
         ready = self._ready.get(asked)
         if ready is None:
             if datagram[11:12] == b"\1":
-                return self._quick_edns(datagram)
-            return self._quick_missing(datagram, asked)
+                return self._quick_edns(datagram, client)
+            if asked not in self._scoped:
+                return self._quick_missing(datagram, asked)
+            ready = self._scoped[asked].get(self.get_scope(client))
+            if ready is None:
+                return None
         head = ready.heads.get(datagram[2:12])
         if head is None:
             return None
         self._shuffle(ready.answers)
         return b"".join((datagram[:2], head, datagram[12:], *ready.answers, ready.authority))
 
-    def _quick_edns(self, datagram: bytes) -> bytes | None:
+    def _quick_edns(self, datagram: bytes, client: bytes) -> bytes | None:
         """The answer to a query with a bare OPT record: the one without it, followed by our OPT record."""
         opt = self._opts.get(datagram[-_OPT_SIZE:-8] + datagram[-6:])
         if opt is None:
             return None
-        reply = self.quick(datagram[:11] + b"\0" + datagram[12:-_OPT_SIZE])
+        reply = self.quick(datagram[:11] + b"\0" + datagram[12:-_OPT_SIZE], client)
         if reply is None or len(reply) + _OPT_SIZE > MIN_SIZE:
             return None
         return b"".join((reply[:11], b"\1", reply[12:], opt))
@@ -179,14 +190,19 @@ class Answers:
         owner = (0xC000 + HEADER.size + len(name) - len(self.wire)).to_bytes(2, "big")
         return b"".join((datagram[:2], head, datagram[12:], owner, self._missing_tail))
 
-    def answer(self, query: Query, tcp: bool) -> bytes | NotOurs:
-        """Answer a query, or return NotOurs if it is valid and to be forwarded."""
+    def answer(
+        self, query: Query, tcp: bool, get_scope: Callable[[], Scope | None] = lambda: UNKNOWN
+    ) -> bytes | NotOurs | None:
+        """Answer a query, or return NotOurs if it is valid and to be forwarded.
+
+        `get_scope` is called only if the answer depends on the client's networks. If it returns None, so does this.
+        """
         if rcode := query.find_error():
             return build_reply(query, tcp, rcode=rcode)
         name, internet = query.name, query.question.endswith(_OUR_CLASSES)
         # The domain's DS record belongs to its parent zone (RFC 4035 §3.1.4.1).
         if self._is_in_domain(name) and (query.rtype != DS or name != self.wire):
-            return self._local(query, name, tcp) if internet else build_reply(query, tcp, rcode=REFUSED)
+            return self._local(query, name, tcp, get_scope) if internet else build_reply(query, tcp, rcode=REFUSED)
         if not internet:
             return _NOT_OURS
         if name.endswith((_REVERSE4, _REVERSE6)) and query.rtype != DS:
@@ -194,7 +210,7 @@ class Answers:
             return self._reverse(query, _reverse_address(name[: -len(zone)], size, digits), size, tcp)
         if name[0] + 2 >= len(name):
             # A name of one label may be short for a name in our domain.
-            return self._local(query, name[:-1] + self.wire if name[0] else b"", tcp, short=True)
+            return self._local(query, name[:-1] + self.wire if name[0] else b"", tcp, get_scope, short=True)
         return _NOT_OURS
 
     def _is_in_domain(self, name: bytes) -> bool:
@@ -210,7 +226,9 @@ class Answers:
             position += length + 1
         return position == domain
 
-    def _local(self, query: Query, name: bytes, tcp: bool, *, short: bool = False) -> bytes | NotOurs:
+    def _local(
+        self, query: Query, name: bytes, tcp: bool, get_scope: Callable[[], Scope | None], *, short: bool = False
+    ) -> bytes | NotOurs | None:
         assert self._v4 is not None and self._v6 is not None
         text = text_name(name) if name else None
         lower = text.lower() if text is not None else ""
@@ -223,6 +241,12 @@ class Answers:
                 self._probed(name)
             rcode = NOERROR if name in self._ancestors else NXDOMAIN
             return build_reply(query, tcp, rcode=rcode, authoritative=True, authority=[self._soa_record(query.name)])
+        scope = None
+        if {A: v4, AAAA: v6, ANY: v4 or v6}.get(query.rtype) and Addresses(v4, v6).depend_on_client():
+            if (scope := get_scope()) is None:
+                return None
+            static = self._v4.static_addresses(lower) | self._v6.static_addresses(lower)
+            v4, v6 = Addresses(v4, v6).select(scope, static)
         answers: list[bytes] = []
         # ANY is answered with a single type of record (RFC 8482 §4.1).
         if query.rtype == A or (query.rtype == ANY and v4):
@@ -234,7 +258,7 @@ class Answers:
         elif apex and query.rtype == NS:
             answers = [record(_ASKED, NS, self._ttl, self._ns)]
         keep = query.rtype in (A, AAAA) and name == wire_name(lower)
-        return self._give(query, answers, tcp, keep, [] if answers else [self._soa_record(query.name)])
+        return self._give(query, answers, tcp, keep, [] if answers else [self._soa_record(query.name)], scope)
 
     def _reverse(self, query: Query, address: int | None, size: int, tcp: bool) -> bytes | NotOurs:
         if query.rtype not in (PTR, ANY) or address is None:
@@ -249,16 +273,30 @@ class Answers:
         keep = query.rtype == PTR and query.name == reverse_name(address, size)
         return self._give(query, [record(_ASKED, PTR, self._ttl, target)], tcp, keep, [])
 
-    def _give(self, query: Query, answers: list[bytes], tcp: bool, keep: bool, authority: list[bytes]) -> bytes:
-        """An answer about an existing name; kept if it has the usual form."""
+    def _give(
+        self,
+        query: Query,
+        answers: list[bytes],
+        tcp: bool,
+        keep: bool,
+        authority: list[bytes],
+        scope: Scope | None = None,
+    ) -> bytes:
+        """An answer about an existing name; kept if it has the usual form, for one `scope` or for all clients."""
         size = HEADER.size + len(query.question) + sum(map(len, answers)) + sum(map(len, authority))
         if keep and size <= MIN_SIZE and query.question.endswith(_IN):
             asked = query.question.lower()
-            if len(answers) == 1 and not authority:
+            if len(answers) == 1 and not authority and scope is None:
                 self._single[asked] = answers[0]
             else:
                 heads = self._heads_for(NOERROR, len(answers), len(authority))
-                self._ready[asked] = _Ready(heads, list(answers), b"".join(authority))
+                ready = _Ready(heads, list(answers), b"".join(authority))
+                if scope is None:
+                    self._ready[asked] = ready
+                elif len(self._scoped.setdefault(asked, {})) < _MOST_SCOPES:
+                    self._scoped[asked][scope] = ready
+                else:
+                    self._scoped[asked] = {scope: ready}
         if len(answers) > 1:
             self._shuffle(answers)
         return build_reply(query, tcp, authoritative=True, answers=answers, authority=authority)

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
+from dns.reachability import Scope
 from mesh.names import PeerName
 
 # The container of static names, which stay until a user removes them.
@@ -39,6 +40,16 @@ class Client(Protocol):
 
     def send(self, reply: bytes) -> None:
         """Send the answer; no error if the client is gone."""
+
+
+class ClientNetworks(Protocol):
+    """Finds the networks of clients, by their packed addresses."""
+
+    def get_scope(self, client: bytes) -> Scope | None:
+        """The client's networks, or None if `request_scope` must find them first."""
+
+    def request_scope(self, client: bytes, done: Callable[[Scope], None]) -> None:
+        """Call `done` once with the client's networks, within a second."""
 
 
 Known = Callable[[PeerName], bool]

@@ -9,10 +9,12 @@ import logging
 import math
 import os
 import resource
+import socket
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
-from ipaddress import IPv4Address, IPv6Address, ip_address
+from functools import partial
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, ip_address
 from random import Random
 from typing import Any, NamedTuple
 
@@ -21,10 +23,11 @@ from dns.clients import Clients, Neighbourhood, parse_networks
 from dns.entries import VALID_TEXT, Entry, is_valid_text, qualified
 from dns.forwarder import BUCKETS_S, MOST_TRIES, MOST_WAITING, Forwarder
 from dns.gossip_wire import Family
-from dns.interfaces import EXTERNAL, Client, Known, NameJournal
+from dns.interfaces import EXTERNAL, Client, ClientNetworks, Known, NameJournal
 from dns.journal import Keeper
-from dns.message import MessageError, error_reply, parse_query, wire_name
+from dns.message import MessageError, Query, build_reply, error_reply, parse_query, wire_name
 from dns.names_channel import NameChannel
+from dns.reachability import Scope
 from dns.resolv_conf import Server, parse_servers
 from dns.table import NameTable
 from dns.tcp import TcpServer
@@ -128,8 +131,8 @@ class NameService:
     """Names of this host and of the mesh, and the user of the channel `nameserver` (`mesh.interfaces.Gossiper`).
 
     `known` says which peers are in the mesh, `clock` is Unix time in seconds. `look` lists this host's containers; it
-    is called at most once a second. Order of calls: construct, `attach`, `start`. Use it on the event loop's thread
-    only.
+    is called at most once a second. Without `networks` every client gets all addresses of a name. Order of calls:
+    construct, `attach`, `start`. Use it on the event loop's thread only.
     """
 
     def __init__(
@@ -143,6 +146,7 @@ class NameService:
         journal: NameJournal | None,
         log: logging.Logger,
         look: Callable[[], Neighbourhood] = Neighbourhood,
+        networks: ClientNetworks | None = None,
     ) -> None:
         self._settings = settings
         self._clock = clock
@@ -152,6 +156,9 @@ class NameService:
         self.clients = Clients(look, parse_networks(settings.clients), self._loop.time, self.counts)
         self.answers = Answers(settings.domain, settings.ttl, rng, self._probed)
         self.domain = self.answers.domain
+        self._networks = networks
+        if networks is not None:
+            self.answers.get_scope = networks.get_scope
         self._v4 = NameTable(ourself, self.domain, known, lambda name, address: self.answers.changed(name, address, 4))
         self._v6 = NameTable(ourself, self.domain, known, lambda name, address: self.answers.changed(name, address, 16))
         self.answers.serve(self._v4, self._v6)
@@ -230,6 +237,15 @@ class NameService:
         datagrams = UdpServer(self._loop, udp, self.answers.quick, self._ask, self.clients, self.counts)
         streams = TcpServer(self._ask, self.clients, self.counts)
         return _Server((address[0], port), datagrams, streams, await self._loop.create_server(streams, sock=tcp))
+
+    async def serve_isolated(self, udp: socket.socket, tcp: socket.socket, client: IPv4Address) -> Callable[[], None]:
+        """Answer one container on sockets in its namespace, without forwarding. Returns the call that closes them."""
+        clients = Clients(Neighbourhood, [IPv4Network(client)], self._loop.time, self.counts)
+        ask = partial(self._ask, forward=False)
+        streams = TcpServer(ask, clients, self.counts, client.packed)
+        listener = await self._loop.create_server(streams, sock=tcp)
+        datagrams = UdpServer(self._loop, udp, self.answers.quick, ask, clients, self.counts, client.packed)
+        return _Server(udp.getsockname(), datagrams, streams, listener).close
 
     def silence(self) -> None:
         """Close the server's sockets until `listen` is called again."""
@@ -390,7 +406,7 @@ class NameService:
 
     # --- queries ---
 
-    def _ask(self, datagram: bytes, client: Client) -> bool:
+    def _ask(self, datagram: bytes, client: Client, forward: bool = True) -> bool:
         """Answer a query that no kept answer serves. Returns False if the message is no query."""
         try:
             query = parse_query(datagram)
@@ -401,13 +417,21 @@ class NameService:
         if query is None:
             self.counts["no-query"] += 1
             return False
-        answer = self.answers.answer(query, client.tcp)
-        if isinstance(answer, NotOurs):
+        self._answer_query(query, client, forward)
+        return True
+
+    def _answer_query(self, query: Query, client: Client, forward: bool, scope: Scope | None = None) -> None:
+        answer = self.answers.answer(query, client.tcp, lambda: scope or self.answers.get_scope(client.address))
+        if answer is None:
+            assert self._networks is not None, "otherwise every scope is known"
+            self._networks.request_scope(client.address, partial(self._answer_query, query, client, forward))
+        elif not isinstance(answer, NotOurs):
+            client.send(answer)
+        elif forward:
             self._refresh()
             self._forwarder.ask(query, client, answer.rcode)
         else:
-            client.send(answer)
-        return True
+            client.send(build_reply(query, client.tcp, rcode=answer.rcode))
 
     def _probed(self, name: bytes) -> None:
         """Look whether this question is one that we sent to an upstream server."""

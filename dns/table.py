@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from dns.entries import TOMBSTONE_LIFE_S, Entry, Identity, is_below, is_valid_text, merged, qualified, table_order
+from dns.interfaces import EXTERNAL
 from dns.tombstones import Tombstones
 from mesh.names import PeerName
 
@@ -90,6 +91,10 @@ class NameTable:
     def addresses(self, name: str) -> list[int]:
         """The distinct addresses of a lower-cased name."""
         return list(dict.fromkeys(identity.address for identity in self._by_name.get(name, ())))
+
+    def static_addresses(self, name: str) -> set[int]:
+        """The addresses of a lower-cased name that were registered without a container."""
+        return {identity.address for identity in self._by_name.get(name, ()) if identity.container == EXTERNAL}
 
     def hostnames(self, address: int) -> list[str]:
         """The names of an address, in table order."""

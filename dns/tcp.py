@@ -43,9 +43,10 @@ Ask = Callable[[bytes, TcpClient], bool]
 
 
 class TcpServer:
-    """Creates the protocol object of each accepted connection."""
+    """Creates the protocol object of each accepted connection. `only_client`: as for `dns.udp.UdpServer`."""
 
-    def __init__(self, ask: Ask, clients: Clients, counts: Counter[str]) -> None:
+    def __init__(self, ask: Ask, clients: Clients, counts: Counter[str], only_client: bytes = b"") -> None:
+        self.only_client = only_client
         self.ask = ask
         self.clients = clients
         self.counts = counts
@@ -100,7 +101,7 @@ class _Connection(asyncio.Protocol):
         # uvloop's transports do not inherit from asyncio's.
         transport = cast(asyncio.Transport, transport)
         peer = transport.get_extra_info("peername")
-        self.address = packed(str(peer[0])) if peer else b""
+        self.address = (self._server.only_client or packed(str(peer[0]))) if peer else b""
         if not self.address or not self._server.opened(self):
             transport.abort()
             return

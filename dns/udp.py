@@ -23,7 +23,7 @@ _BATCH_DATAGRAMS = 64
 _BUFFER_BYTES = 1 << 20
 _ATTEMPTS = 16
 
-Quick = Callable[[bytes], bytes | None]
+Quick = Callable[[bytes, bytes], bytes | None]
 Ancillary = list[tuple[int, int, bytes]]
 
 
@@ -44,7 +44,10 @@ class UdpClient:
 
 
 class UdpServer:
-    """One bound socket. `quick` answers at once if it can; `slow` gets the other datagrams, with their client."""
+    """One bound socket. `quick` answers at once if it can; `slow` gets the other datagrams, with their client.
+
+    `only_client`: the packed address that all datagrams count for, whatever their source.
+    """
 
     def __init__(
         self,
@@ -54,7 +57,9 @@ class UdpServer:
         slow: Callable[[bytes, UdpClient], object],
         clients: Clients,
         counts: Counter[str],
+        only_client: bytes = b"",
     ) -> None:
+        self._only_client = only_client
         self._loop = loop
         self._sock = sock
         self._quick = quick
@@ -102,7 +107,7 @@ class UdpServer:
             return
         self._counts["udp-queries"] += len(datagrams)
         admit = self._clients.admit
-        clients = batch.clients(len(datagrams))
+        clients = [self._only_client] if self._only_client else batch.clients(len(datagrams))
         asked: Iterable[tuple[int, bytes, bytes]]
         if len(clients) > 1:
             asked = [one for one in zip(count(), datagrams, clients) if admit(one[2], COST_KEPT)]
@@ -111,7 +116,7 @@ class UdpServer:
         else:
             return
         for number, datagram, client in asked:
-            reply = quick(datagram)
+            reply = quick(datagram, client)
             if reply is not None:
                 batch.answer(number, reply)
             elif admit(client, COST_OTHER):
@@ -134,7 +139,7 @@ class UdpServer:
             if not self._clients.admit(client, COST_KEPT):
                 continue
             ancillary = [_asked_address(level, kind, value) for level, kind, value in received]
-            reply = self._quick(datagram)
+            reply = self._quick(datagram, client)
             if reply is not None:
                 self.send(reply, source, ancillary)
             elif self._clients.admit(client, COST_OTHER):

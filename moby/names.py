@@ -2,11 +2,15 @@
 
 These are its name, its host name, and its aliases on the mesh's networks; compose adds the names of services to the
 aliases. The container's name, and all names without a dot, belong to the domain. Identifiers that the engine made up
-are left out.
+are left out, and so are texts that are no valid DNS names.
 """
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
+
+# Of one container on one network; every host of the mesh stores each name.
+MOST_NAMES = 256
+_MAX_LABEL_BYTES, _MAX_NAME_BYTES = 63, 254
 
 
 class Name(NamedTuple):
@@ -33,15 +37,25 @@ def container_names(
     own.append(f"{hostname}.{own_domain}" if hostname and own_domain else hostname)
     called: list[tuple[str, Sequence[Any]]] = [(address, own) for address in attached]
     for endpoint in ((container.get("NetworkSettings") or {}).get("Networks") or {}).values():
-        address = str(endpoint.get("IPAddress") or "")
-        if address and on_mesh(str(endpoint.get("EndpointID") or "")):
-            called.append((address, (*own, *(endpoint.get("Aliases") or ()))))
+        if endpoint.get("IPAddress") and on_mesh(str(endpoint.get("EndpointID") or "")):
+            addresses = filter(None, (endpoint["IPAddress"], endpoint.get("GlobalIPv6Address")))
+            called += [(str(address), (*own, *(endpoint.get("Aliases") or ()))) for address in addresses]
     return frozenset(
-        Name(qualified, address)
-        for address, texts in called
-        for text in map(str, texts)
-        if (qualified := _qualified(text, domain)) and not _is_identifier(text, ident)
+        Name(hostname, address) for address, texts in called for hostname in _choose_names(texts, domain, ident)
     )
+
+
+def _choose_names(texts: Sequence[Any], domain: str, ident: str) -> list[str]:
+    """The first valid names within the domain."""
+    names = (_qualified(text, domain) for text in map(str, texts) if not _is_identifier(text, ident))
+    return list(dict.fromkeys(filter(_is_valid, names)))[:MOST_NAMES]
+
+
+def _is_valid(name: str) -> bool:
+    """Whether a qualified name fits a DNS message and is accepted by peers (RFC 1035 §2.3.4)."""
+    if not name.isprintable() or len(name.encode()) > _MAX_NAME_BYTES:
+        return False
+    return all(0 < len(label) <= _MAX_LABEL_BYTES for label in name.encode().removesuffix(b".").split(b"."))
 
 
 def _qualified(text: str, domain: str) -> str:

@@ -10,6 +10,7 @@ from random import Random
 from typing import Any
 
 from dns.entries import Entry
+from dns.interfaces import ClientNetworks
 from dns.service import NameService, NameSettings
 from mesh.interfaces import Gossiper
 from mesh.names import PeerName, parse_peer_name
@@ -83,7 +84,13 @@ class Rows:
 class Node:
     """One service, with its channels and its clock."""
 
-    def __init__(self, name: int, settings: NameSettings | None = None, journal: Rows | None = None) -> None:
+    def __init__(
+        self,
+        name: int,
+        settings: NameSettings | None = None,
+        journal: Rows | None = None,
+        networks: ClientNetworks | None = None,
+    ) -> None:
         self.now = float(NOW)
         self.peers = {PeerName(number) for number in range(1, 10)}
         self.air: dict[str, Air] = {}
@@ -95,6 +102,7 @@ class Node:
             rng=Random(1),
             journal=journal,
             log=LOG,
+            networks=networks,
         )
         self.users: dict[str, Gossiper] = {}
         self.service.attach(self._open)

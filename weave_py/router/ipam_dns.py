@@ -15,7 +15,7 @@ import logging
 import random
 import secrets
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, ip_interface, summarize_address_range
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -128,10 +128,16 @@ class Services:
             )
             exposure.families = self.families
         self.names: NameService | None = None
+        self._dns_tasks: list[Callable[[], Awaitable[None]]] = []
         if settings.names is not None:
             # Imported late: without the name service the router starts faster.
             from dns import service as name_service
+            from weave_py.router.dns_networks import ContainerNetworks
 
+            names_log = prefixed(log, f"[nameserver {format_peer_name(name)}]")
+            # On another port the clients are resolvers, such as CoreDNS, which share their answers with others.
+            direct = settings.dns_address is None or settings.dns_address[1] == _DNS_PORT
+            networks = ContainerNetworks(settings.bridge, names_log) if direct else None
             self.names = name_service.NameService(
                 name,
                 settings.names,
@@ -139,9 +145,17 @@ class Services:
                 clock=time.time,
                 rng=rng,
                 journal=store,
-                log=prefixed(log, f"[nameserver {format_peer_name(name)}]"),
+                log=names_log,
+                networks=networks,
                 look=lambda: neighbourhood(settings.bridge, settings.ipalloc_range, mesh_hosts(mesh.topology)),
             )
+            if networks is not None:
+                self._dns_tasks.append(networks.run)
+            if settings.docker is not None:
+                from weave_py.router.dns_internal import InternalNetworks
+
+                where = settings.bridge, settings.proc_path, settings.docker.engine
+                self._dns_tasks.append(InternalNetworks(self.names, *where, names_log).run)
 
     # --- start and stop ---
 
@@ -186,6 +200,8 @@ class Services:
     def _steps(self) -> list[tuple[Callable[[], Any], Callable[[], float]]]:
         """Each with the interval in seconds until the next time."""
         steps: list[tuple[Callable[[], Any], Callable[[], float]]] = [(self._look, lambda: _SCAN_INTERVAL_S)]
+        # These run until cancelled, and start again after an error.
+        steps += [(task, lambda: _SCAN_INTERVAL_S) for task in self._dns_tasks]
         if self.ipam is not None:
             steps.append((self._watch_ring, self._ring_pause))
         if self.names is not None and self._settings.docker_bridge and self._fixed_dns_address is None:

@@ -5,13 +5,15 @@ import logging
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
+from ipaddress import ip_network
 from random import Random
 
-from dns.authoritative import Answers, NotOurs, reverse_name
+from dns.authoritative import Answers, reverse_name
 from dns.forwarder import Forwarder
 from dns.gossip_wire import Family
 from dns.message import MessageError, Query, parse_query
 from dns.names_channel import NameChannel
+from dns.reachability import make_scope
 from dns.resolv_conf import Server
 from dns.table import NameTable
 from dns.upstream_reply import parse_reply
@@ -22,6 +24,7 @@ from tests.mesh.sim import Clock
 from tests.vectors import ROOT as VECTORS
 
 _HEADER = b"\x12\x34\1\0\0\1\0\0\0\0\0\0"
+_SCOPE = make_scope([ip_network("10.40.0.0/24")])
 _NOW = 1_700_000_000
 _LOG = logging.getLogger("dns")
 
@@ -35,6 +38,9 @@ def _make_zone() -> tuple[Answers, NameTable, NameTable]:
     answers.serve(v4, v6)
     v4.add("one.weave.local", "c", 0x0A200001)
     v6.add("sub.zone.weave.local", "c", 1)
+    for address in (0x0A200002, 0x0A280002):
+        v4.add("three.weave.local", "c", address)
+    answers.get_scope = lambda client: _SCOPE
     return answers, v4, v6
 
 
@@ -67,9 +73,9 @@ def _answer_query(data: bytes) -> None:
     quick = answers.quick(data)
     query = parse_query(data)
     if query is not None:
-        full = answers.answer(query, False)
+        full = answers.answer(query, False, lambda: _SCOPE)
         assert {quick, answers.quick(data)} <= {None, full}
-        if not isinstance(full, NotOurs):
+        if isinstance(full, bytes):
             assert len(full) <= query.limit(False)
             parse_reply(full, 12 + len(query.question))
 

@@ -1,0 +1,63 @@
+"""Selects the addresses of a name that lie in the client's networks, as Docker's own resolver does.
+
+If none does, or the client's networks are unknown, all are selected, since a route may lead to them. That decision
+covers both families: otherwise a client would get the AAAA record of another project's container beside the A record
+of its own. The low 32 bits of a container's IPv6 address are its IPv4 address (docs/ipv6.md), and all networks may
+share one IPv6 prefix, so such an address follows its IPv4 address.
+"""
+
+from collections.abc import Collection, Iterable
+from typing import NamedTuple
+
+from dns.clients import Network
+
+_LOW_32_BITS = 0xFFFFFFFF
+
+
+class Scope(NamedTuple):
+    """A client's networks in the mesh, each as (netmask, network address)."""
+
+    v4: frozenset[tuple[int, int]] = frozenset()
+    v6: frozenset[tuple[int, int]] = frozenset()
+
+
+UNKNOWN = Scope()
+
+
+class Addresses(NamedTuple):
+    """The addresses of one name."""
+
+    v4: list[int]
+    v6: list[int]
+
+    def depend_on_client(self) -> bool:
+        """Whether clients can get different selections, which takes more than one interface."""
+        return len(self.v4) + len([one for one in self.v6 if one & _LOW_32_BITS not in self.v4[:1]]) > 1
+
+    def select(self, scope: Scope, static: Collection[int]) -> "Addresses":
+        """The addresses for a client. The `static` ones belong to no container and are always included."""
+        near = {one for one in self.v4 if _contains(scope.v4, one)}
+        known = set(self.v4)
+        near6 = {
+            one
+            for one in self.v6
+            if (one & _LOW_32_BITS in near if one & _LOW_32_BITS in known else _contains(scope.v6, one))
+        }
+        if not near and not near6:
+            return self
+        return Addresses(
+            [one for one in self.v4 if one in near or one in static],
+            [one for one in self.v6 if one in near6 or one in static],
+        )
+
+
+def make_scope(networks: Iterable[Network]) -> Scope:
+    """The scope of a client with these networks."""
+    by_version: dict[int, set[tuple[int, int]]] = {4: set(), 6: set()}
+    for network in networks:
+        by_version[network.version].add((int(network.netmask), int(network.network_address)))
+    return Scope(frozenset(by_version[4]), frozenset(by_version[6]))
+
+
+def _contains(networks: frozenset[tuple[int, int]], address: int) -> bool:
+    return any(address & mask == network for mask, network in networks)

@@ -1,0 +1,233 @@
+"""Answers contain the addresses in the client's networks, also for containers without a route to the server."""
+
+import asyncio
+import contextlib
+import os
+import socket
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from ipaddress import ip_address, ip_network
+
+import pytest
+from dnslib import RCODE, DNSRecord
+
+from dns.interfaces import EXTERNAL
+from dns.reachability import UNKNOWN, Scope, make_scope
+from dns.service import NameSettings
+from host.docker_port import DockerPort, port_name
+from host.peer_addresses import MOST_ADDRESSES
+from tests.dns.names import LOG, Node
+from tests.dns.test_answers import ask, question
+from tests.dns.test_upstream import RealServer
+from tests.ipam.test_service import until
+from tests.namespaces import namespace, run, within
+from weave_py.router import dns_internal, dns_networks
+from weave_py.router.dns_internal import InternalNetworks
+from weave_py.router.dns_networks import ContainerNetworks, scan_scopes
+
+NEEDS_ROOT = pytest.mark.skipif(os.geteuid() != 0, reason="makes network namespaces: needs root")
+SHOP, BLOG, BLOG6, LEGACY = "10.40.0.2", "10.41.0.2", "fd12::a29:2", "192.0.2.7"
+SERVER = "172.17.0.1"
+
+
+def scope_of(*networks: str) -> Scope:
+    return make_scope(map(ip_network, networks))
+
+
+def addresses_in(reply: bytes) -> set[str]:
+    return {str(record.rdata) for record in DNSRecord.parse(reply).rr}
+
+
+class FixedNetworks:
+    """Every client has `scope`, which is known only on request unless `current`."""
+
+    def __init__(self) -> None:
+        self.scope, self.current, self.requests = UNKNOWN, True, 0
+
+    def get_scope(self, client: bytes) -> Scope | None:
+        return self.scope if self.current else None
+
+    def request_scope(self, client: bytes, done: Callable[[Scope], None]) -> None:
+        self.requests += 1
+        asyncio.get_running_loop().call_soon(done, self.scope)
+
+
+@pytest.mark.parametrize("current", [True, False])
+async def test_answer_has_the_addresses_in_the_client_s_networks(current: bool) -> None:
+    networks = FixedNetworks()
+    networks.current = current
+    node = Node(1, networks=networks)
+    await node.service.start(("127.0.0.1", 0))
+    for container, address in (("shop", SHOP), ("blog", BLOG), ("blog", BLOG6), ("six", "fd99::1"), (EXTERNAL, LEGACY)):
+        node.service.add("db.weave.local", container, address)
+    everything = {SHOP, BLOG, BLOG6, "fd99::1", LEGACY}
+    cases = [
+        (scope_of("10.40.0.0/24"), {SHOP, LEGACY}),
+        (scope_of("10.40.0.0/24", "fd12::/64"), {SHOP, LEGACY}),
+        (scope_of("10.41.0.0/24", "fd12::/64"), {BLOG, BLOG6, LEGACY}),
+        (scope_of("10.40.0.0/24", "10.41.0.0/24"), {SHOP, BLOG, BLOG6, LEGACY}),
+        (scope_of("fd99::/64"), {"fd99::1", LEGACY}),
+        (scope_of("10.42.0.0/24"), everything),
+        (UNKNOWN, everything),
+    ]
+    # The second round is answered from memory; the third follows a removal.
+    for removed in ("", "", "fd99::1"):
+        if removed:
+            node.service.delete(address=removed)
+            cases = [(scope, expected - {removed}) for scope, expected in cases if scope.v4 or not scope.v6]
+        for networks.scope, expected in cases:
+            for name, edns, tcp in (("db.weave.local", {}, False), ("DB", {"udp_len": 1232}, False), ("db", {}, True)):
+                replies = [await ask(node, question(name, rtype, **edns), tcp) for rtype in ("A", "AAAA")]
+                assert addresses_in(replies[0]) | addresses_in(replies[1]) == expected
+                assert [RCODE[reply[3] & 15] for reply in replies] == ["NOERROR"] * 2
+    assert (node.service.answers.quick(question("db.weave.local")) is not None) == current
+    await node.service.stop()
+
+
+async def test_name_of_one_interface_needs_no_scan() -> None:
+    networks = FixedNetworks()
+    networks.current = False
+    node = Node(1, networks=networks)
+    await node.service.start(("127.0.0.1", 0))
+    for address in (BLOG, BLOG6):
+        node.service.add("db.weave.local", "blog", address)
+    for rtype, address in (("A", BLOG), ("AAAA", BLOG6)):
+        assert addresses_in(await ask(node, question("db.weave.local", rtype))) == {address}
+    assert networks.requests == 0
+    await node.service.stop()
+
+
+# --- in the kernel ---
+
+
+def ip(name: str, *lines: str) -> None:
+    for line in lines:
+        run("ip", "-n", name, *line.split())
+
+
+@contextlib.contextmanager
+def container(host: str, endpoint: str, cidr: str, docker_address: str = "") -> Iterator[str]:
+    """A container as Docker's plugin connects it; without `docker_address` its network is internal."""
+    port = port_name(endpoint)
+    with namespace() as name:
+        ip(host, f"link add {port} master weave up type veth peer ethwe0 netns {name}")
+        run("ip", "-n", host, "link", "set", port, "alias", DockerPort("n1", endpoint, cidr).alias())
+        ip(name, f"addr add {cidr} dev ethwe0", "link set ethwe0 up")
+        if docker_address:
+            connect_to_docker_bridge(host, name, endpoint, docker_address)
+        yield name
+        ip(host, f"link del {port}")
+        if docker_address:
+            ip(name, "link del eth0")
+
+
+def connect_to_docker_bridge(host: str, name: str, endpoint: str, address: str) -> None:
+    ip(host, f"link add veth{endpoint} master docker0 up type veth peer eth0 netns {name}")
+    # The next container with this address then matches the host's neighbour entry, as with Docker.
+    ip(name, f"link set eth0 address 02:42:{ip_address(address).packed.hex(':')} up", f"addr add {address}/16 dev eth0")
+
+
+@pytest.fixture
+def host() -> Iterator[str]:
+    with namespace() as name:
+        ip(name, "link add weave up type bridge", "link add docker0 address 02:00:00:00:00:01 up type bridge")
+        ip(name, f"addr add {SERVER}/16 dev docker0")
+        yield name
+
+
+@contextlib.asynccontextmanager
+async def name_server() -> AsyncIterator[RealServer]:
+    """Serves two containers named `db` on Docker's bridge; yields its upstream server."""
+    upstream, networks = RealServer(), ContainerNetworks("weave", LOG)
+    node = Node(1, NameSettings(upstream=(await upstream.start(),), clients=("172.17.0.0/16",)), networks=networks)
+    await node.service.start((SERVER, 53))
+    for address in (SHOP, BLOG):
+        node.service.add("db.weave.local", address, address)
+    internal = InternalNetworks(node.service, "weave", "/proc", "/nonexistent/docker.sock", LOG)
+    tasks = [asyncio.create_task(work) for work in (networks.run(), internal.run())]
+    try:
+        yield upstream
+        assert not any(task.done() for task in tasks)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        await node.service.stop()
+        upstream.stop()
+
+
+async def resolve(name: str, hostname: str = "db", *, tcp: bool = False) -> set[str] | None:
+    """The addresses that a container gets; None if it cannot reach the server."""
+
+    def exchange() -> set[str] | None:
+        with contextlib.suppress(OSError):
+            query = DNSRecord.question(hostname)
+            return addresses_in(query.send(SERVER, 53, tcp=tcp, timeout=5))
+        return None
+
+    return await asyncio.to_thread(within, name, exchange)
+
+
+async def await_answer(name: str, expected: set[str]) -> None:
+    async with asyncio.timeout(60):
+        while await resolve(name) != expected:
+            await asyncio.sleep(0.05)
+
+
+def run_on(host: str, scenario: Callable[[], Awaitable[None]]) -> None:
+    async def main() -> None:
+        await scenario()
+
+    within(host, lambda: asyncio.run(main()))
+
+
+@NEEDS_ROOT
+def test_reused_address_on_docker_s_bridge_gets_its_new_networks(host: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dns_networks, "_LONGEST_WAIT_S", 60.0)
+
+    async def scenario() -> None:
+        async with name_server():
+            for cidr, expected in (("10.40.0.9/24", SHOP), ("10.41.0.9/24", BLOG)) * 2:
+                with container(host, "e1", cidr, "172.17.0.2") as name:
+                    assert await resolve(name) == await resolve(name, tcp=True) == {expected}
+
+    run_on(host, scenario)
+
+
+@NEEDS_ROOT
+def test_scan_ignores_duplicate_addresses_and_containers_with_too_many(host: str) -> None:
+    with container(host, "e1", "10.40.0.9/24", "172.17.0.2") as one, container(host, "e2", "10.41.0.9/24") as two:
+        ip(two, "addr add 172.17.0.2/16 dev lo")
+        scopes = within(host, lambda: scan_scopes("weave"))
+        assert {str(ip_address(address)): scope for address, scope in scopes.items()} == {
+            "10.40.0.9": scope_of("10.40.0.0/24"),
+            "10.41.0.9": scope_of("10.41.0.0/24"),
+        }
+        ip(one, *(f"addr add 10.50.{number}.1/24 dev ethwe0" for number in range(MOST_ADDRESSES)))
+        assert ip_address("10.40.0.9").packed not in within(host, lambda: scan_scopes("weave"))
+
+
+@NEEDS_ROOT
+def test_internal_container_resolves_only_the_mesh_s_names(host: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dns_internal, "_CHECK_INTERVAL_S", 0.1)
+
+    async def scenario() -> None:
+        async with name_server() as upstream:
+            with container(host, "e1", "10.40.0.9/24") as name:
+                await await_answer(name, {SHOP})
+                assert await resolve(name, tcp=True) == {SHOP}
+                assert (await resolve(name, "a.example.com"), upstream.asked) == (set(), 0)
+                # Port 53 stays free, and the server's address leads to no other port.
+                within(name, lambda: socket.create_server(("0.0.0.0", 53))).close()
+                with within(name, lambda: socket.create_server(("0.0.0.0", 80))), pytest.raises(ConnectionRefusedError):
+                    within(name, lambda: socket.create_connection((SERVER, 80), 30))
+
+                connect_to_docker_bridge(host, name, "e1", "172.17.0.2")
+                assert await resolve(name, "a.example.com") == {"10.9.0.0"}
+                await until(lambda: not run("ss", "-N", name, "-Hltun"))
+                ip(name, "link del eth0")
+                await await_answer(name, {SHOP})
+
+                ip(host, f"link set {port_name('e1')} nomaster alias none")
+                await until(lambda: not run("ss", "-N", name, "-Hltun"))
+
+    run_on(host, scenario)
