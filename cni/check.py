@@ -1,23 +1,23 @@
 """Answers CHECK: whether the pod's network is as ADD left it. Source: CNI specification 1.1, "CHECK"."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from ipaddress import ip_network
 from typing import Any
 
 from cni.config import Network
 from cni.errors import CniError
 from cni.pod import Found
-from cni.result import addresses_of
+from cni.result import addresses_of, list_objects, select_ips
 from host.pod_port import FIRST_INTERFACE
 
 _ALL = tuple(map(ip_network, ("0.0.0.0/0", "::/0")))
 
 
-def check_addresses(container: str, held: set[str], previous: Mapping[str, Any] | None) -> None:
-    """Check that the container still holds the addresses in the previous result. Raises CniError."""
+def check_addresses(container: str, interface: str, held: set[str], previous: Mapping[str, Any] | None) -> None:
+    """Check that the container still holds the addresses of its interface in the previous result. Raises CniError."""
     if not held:
         raise CniError(f"{container} holds no address")
-    for text in addresses_of(previous or {}):
+    for text in addresses_of(previous or {}, _is_named(interface)):
         if text.partition("/")[0] not in held:
             raise CniError(f"address {text} is not held by {container}")
 
@@ -31,7 +31,7 @@ def check_interface(interface: str, network: Network, held: set[str], found: Fou
     if not found.up:
         raise CniError(f'interface "{interface}" is down')
     there = {text.partition("/")[0] for text in found.addresses}
-    wanted = {text.partition("/")[0] for text in addresses_of(network.previous or {})}
+    wanted = {text.partition("/")[0] for text in addresses_of(network.previous or {}, _is_named(interface))}
     lost = wanted - there if wanted else set() if held & there else held
     if lost:
         raise CniError(f'address {min(lost)} is missing on interface "{interface}"')
@@ -39,12 +39,19 @@ def check_interface(interface: str, network: Network, held: set[str], found: Fou
     for wish in network.routes:
         if wish.destination not in here:
             raise CniError(f'route to {wish.destination} is missing on interface "{interface}"')
-    gave = [] if network.routes or interface != FIRST_INTERFACE else _destinations(network.previous)
+    gave = [] if network.routes or interface != FIRST_INTERFACE else _destinations(network.previous or {}, interface)
     if any(str(everything) in gave and everything not in here for everything in _ALL):
         raise CniError(f'the default route is missing on interface "{interface}"')
 
 
-def _destinations(previous: Mapping[str, Any] | None) -> list[Any]:
-    """Where the routes of a previous result lead."""
-    routes = (previous or {}).get("routes")
-    return [each.get("dst") for each in routes if isinstance(each, dict)] if isinstance(routes, list) else []
+def _is_named(interface: str) -> Callable[[Mapping[str, Any]], bool]:
+    """Selects the pod's interface in a result, which may also have those of other plugins."""
+    return lambda each: each.get("name") == interface and bool(each.get("sandbox"))
+
+
+def _destinations(previous: Mapping[str, Any], interface: str) -> list[Any]:
+    """Where the routes of a previous result lead, except those that another plugin has set as well."""
+    gateways = {str(each.get("gateway")) for each in select_ips(previous, _is_named(interface))}
+    routes = list_objects(previous, "routes")
+    foreign = {str(each.get("dst")) for each in routes if str(each.get("gw")) not in gateways}
+    return [each.get("dst") for each in routes if str(each.get("dst")) not in foreign]

@@ -1,47 +1,38 @@
 """Reads the network configuration that the runtime passes on standard input.
 
-It accepts all that Weave Net 2.8 accepts, for example names of fields in any case, as Go's decoder does. What 2.8
-refuses is refused with the same text, since runtimes show it. Source: CNI specification 1.1, "Network configuration
-format".
+It accepts all that Weave Net 2.8 accepts. What 2.8 refuses is refused with a text that begins like 2.8's, since
+runtimes show it. Source: CNI specification 1.1, "Network configuration format".
 """
 
 import json
 from collections.abc import Mapping
-from ipaddress import (
-    AddressValueError,
-    IPv4Address,
-    IPv4Network,
-    IPv6Address,
-    IPv6Network,
-    ip_address,
-    ip_interface,
-    ip_network,
-)
-from types import MappingProxyType
-from typing import Any, NamedTuple
+from ipaddress import AddressValueError, IPv4Address, ip_address, ip_interface, ip_network
+from typing import Any, NamedTuple, NoReturn
 
-from cni.errors import INCOMPATIBLE, INVALID_CONFIGURATION, CniError
+from cni.errors import INCOMPATIBLE, INVALID_CONFIGURATION, INVALID_VARIABLE, UNDECODABLE, UNSUPPORTED_FIELD, CniError
+from cni.fields import (
+    VALID_ATTACHMENTS,
+    fields,
+    invalid,
+    quote_value,
+    read_flag,
+    read_list,
+    read_number,
+    read_object,
+    read_text,
+)
+from host.rtnetlink import Route
 
 VERSIONS = ("0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0")
 _OLDEST = VERSIONS[0]
 _BUILT_IN = ("", "weave-ipam")
-_VALID = "cni.dev/valid-attachments"
 _LITERALS = ("null", "true", "false")
-# The fields that are read, here or in the result of earlier plugins.
-_FIELDS = (
-    *("cniVersion", "name", "type", "plugins", "bridge", "mtu", "hairpinMode", "isGateway", "ipMasq", "ipam", "dns"),
-    *("subnet", "gateway", "routes", "dst", "gw", "nameservers", "domain", "search", "options"),
-    *("prevResult", "runtimeConfig", "args", "cni", "ips", "ip4", "ip6", "ip", "address"),
-    *(_VALID, "containerID", "ifname"),
-)
-_SPELLED = {name.lower(): name for name in _FIELDS}
-
-
-class RouteWish(NamedTuple):
-    """A route in the configuration; without a gateway it uses the pod's."""
-
-    destination: IPv4Network | IPv6Network
-    gateway: IPv4Address | IPv6Address | None
+_REFUSED_FLAGS = {
+    "isGateway": "Gateway functionality not supported: isGateway is true; remove it, the host is the gateway anyway",
+    "ipMasq": "IP Masquerading functionality not supported: ipMasq is true; remove it, the router sets up NAT itself",
+}
+_MAX_U8, _MAX_U16, _MAX_U32 = 0xFF, 0xFFFF, 0xFFFFFFFF
+_MAX_DEPTH = 64
 
 
 class Network(NamedTuple):
@@ -54,66 +45,66 @@ class Network(NamedTuple):
     hairpin: bool
     subnet: str
     gateway: IPv4Address | None
-    routes: tuple[RouteWish, ...]
+    routes: tuple[Route, ...]
     static: str
     static6: str
     dns: Mapping[str, Any]
     delegate: str
     previous: Mapping[str, Any] | None
     valid: frozenset[tuple[str, str]] | None = None
-    document: Mapping[str, Any] = MappingProxyType({})
-
-
-def fields(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    """A JSON object with known fields renamed to their usual spelling, whatever their case."""
-    return {_SPELLED.get(name.lower(), name): value for name, value in pairs}
 
 
 def version_of(configuration: bytes) -> tuple[str, dict[str, Any]]:
     """The version to answer in, and the whole document. Raises CniError."""
     try:
-        document = json.loads(configuration, object_pairs_hook=fields)
-    except ValueError as error:
-        raise CniError(f"decoding version from network config: {_complaint(configuration, error)}") from error
+        document = json.loads(configuration, object_pairs_hook=fields, parse_constant=_refuse_constant)
+        _check_depth(document)
+    except (ValueError, RecursionError) as error:
+        text = f"decoding version from network config: {_complaint(configuration, error)}"
+        raise CniError(text, UNDECODABLE) from error
     if not isinstance(document, dict):
-        raise CniError("decoding version from network config: it is no JSON object")
+        raise CniError("decoding version from network config: it is no JSON object", UNDECODABLE)
     version = document.get("cniVersion") or _OLDEST
     if version not in VERSIONS:
         supported = " ".join(f'"{each}"' for each in VERSIONS)
-        details = f'config is "{version}", plugin supports [{supported}]'
+        details = f"config is {quote_value(version)}, plugin supports [{supported}]"
         raise CniError("incompatible CNI versions", INCOMPATIBLE, details)
     return version, document
 
 
 def parse(version: str, document: Mapping[str, Any], arguments: str, bridge: str) -> Network:
     """Validate the document. `arguments`: the values of CNI_ARGS; `bridge`: the default bridge. Raises CniError."""
-    if _flag(document, "isGateway", False):
-        raise CniError("Gateway functionality not supported")
-    if _flag(document, "ipMasq", False):
-        raise CniError("IP Masquerading functionality not supported")
-    ipam = _object(document, "ipam")
+    for name, refusal in _REFUSED_FLAGS.items():
+        if read_flag(document, name, False):
+            raise CniError(refusal, UNSUPPORTED_FIELD)
+    ipam = read_object(document, "ipam")
     mtu = document.get("mtu") or 0
-    if not isinstance(mtu, int) or isinstance(mtu, bool) or mtu < 0:
-        raise _wrong("mtu", mtu, "a number of octets")
-    kind = _text(ipam, "type")
-    previous = document.get("prevResult")
+    if type(mtu) is not int or mtu < 0:
+        raise invalid("mtu", mtu, "a number of octets")
+    kind = read_text(ipam, "type")
+    static, static6 = _read_static(document, arguments)
     return Network(
         version=version,
-        name=_text(document, "name"),
-        bridge=_text(document, "bridge") or bridge,
+        name=read_text(document, "name"),
+        bridge=read_text(document, "bridge") or bridge,
         mtu=mtu or None,
-        hairpin=_flag(document, "hairpinMode", True),
-        subnet=_text(ipam, "subnet"),
+        hairpin=read_flag(document, "hairpinMode", True),
+        subnet=_read_subnet(ipam),
         gateway=_address(ipam, "gateway"),
-        routes=tuple(_route(each) for each in _list(ipam, "routes")),
-        static=_static(document, arguments, 4),
-        static6=_static(document, arguments, 6),
-        dns=_object(document, "dns"),
+        routes=tuple(_route(each) for each in read_list(ipam, "routes", dict)),
+        static=static,
+        static6=static6,
+        dns=_read_dns(document),
         delegate="" if kind in _BUILT_IN else kind,
-        previous=previous if isinstance(previous, dict) else None,
+        previous=read_object(document, "prevResult") or None,
         valid=_attachments(document),
-        document=document,
     )
+
+
+def select_ipam_fields(document: Mapping[str, Any]) -> dict[str, Any]:
+    """The fields for `weave-ipam`, which gets its caller's whole configuration, with that plugin's `ipMasq`."""
+    own = ("name", "ipam", "runtimeConfig", "args", "prevResult", VALID_ATTACHMENTS)
+    return {name: document[name] for name in own if name in document}
 
 
 def cni_arguments(text: str) -> dict[str, str]:
@@ -124,96 +115,105 @@ def cni_arguments(text: str) -> dict[str, str]:
 # --- parts ---
 
 
-def _wrong(name: str, value: object, wanted: str) -> CniError:
-    return CniError(f"error parsing network config: {name} is {json.dumps(value)}, not {wanted}", INVALID_CONFIGURATION)
+def _refuse_constant(name: str) -> NoReturn:
+    raise ValueError(f"{name} is no JSON value")
 
 
-def _text(document: Mapping[str, Any], name: str) -> str:
-    value = document.get(name)
-    if value is not None and not isinstance(value, str):
-        raise _wrong(name, value, "a text")
-    return value or ""
+def _check_depth(document: object) -> None:
+    """Refuse what could be decoded, but would be too deep to quote in an error or to pass on. Raises ValueError."""
+    level = [document]
+    for _ in range(_MAX_DEPTH):
+        level = [
+            value
+            for each in level
+            if isinstance(each, dict | list)
+            for value in (each.values() if isinstance(each, dict) else each)
+        ]
+        if not level:
+            return
+    raise ValueError(f"it is nested more than {_MAX_DEPTH} deep")
 
 
-def _flag(document: Mapping[str, Any], name: str, otherwise: bool) -> bool:
-    value = document.get(name)
-    if value is not None and not isinstance(value, bool):
-        raise _wrong(name, value, "true or false")
-    return otherwise if value is None else value
-
-
-def _object(document: Mapping[str, Any], name: str) -> dict[str, Any]:
-    value = document.get(name)
-    if value is not None and not isinstance(value, dict):
-        raise _wrong(name, value, "an object")
-    return value or {}
-
-
-def _list(document: Mapping[str, Any], name: str) -> list[Any]:
-    value = document.get(name)
-    if value is not None and not isinstance(value, list):
-        raise _wrong(name, value, "a list")
-    return value or []
+def _read_subnet(ipam: Mapping[str, Any]) -> str:
+    text = read_text(ipam, "subnet")
+    try:
+        if text:
+            ip_network(text, strict=False)
+    except ValueError:
+        raise invalid("subnet", text, "a network") from None
+    return text
 
 
 def _address(document: Mapping[str, Any], name: str) -> IPv4Address | None:
-    text = _text(document, name)
+    text = read_text(document, name)
     try:
         return IPv4Address(text) if text else None
     except AddressValueError:
-        raise _wrong(name, text, "an IPv4 address") from None
+        raise invalid(name, text, "an IPv4 address") from None
 
 
-def _route(value: object) -> RouteWish:
-    if not isinstance(value, dict):
-        raise _wrong("routes", value, "a list of routes")
-    text = _text(value, "dst")
+def _route(value: Mapping[str, Any]) -> Route:
+    text = read_text(value, "dst")
     try:
         destination = ip_network(text, strict=False)
     except ValueError:
-        raise _wrong("dst", text, "a network") from None
-    gateway = _text(value, "gw")
+        raise invalid("dst", text, "a network") from None
+    gateway = read_text(value, "gw")
     try:
         way = ip_address(gateway) if gateway else None
         if way is not None and way.version != destination.version:
             raise ValueError
     except ValueError:
-        raise _wrong("gw", gateway, f"an IPv{destination.version} address") from None
-    return RouteWish(destination, way)
+        raise invalid("gw", gateway, f"an IPv{destination.version} address") from None
+    return Route(
+        destination,
+        way,
+        mtu=read_number(value, "mtu", _MAX_U16),
+        advmss=read_number(value, "advmss", _MAX_U16),
+        priority=read_number(value, "priority", _MAX_U32),
+        table=read_number(value, "table", _MAX_U32),
+        scope=read_number(value, "scope", _MAX_U8),
+    )
 
 
-def _static(document: Mapping[str, Any], arguments: str, version: int) -> str:
-    """The requested address of an IP version, if any: from the capability `ips`, from `args`, or from CNI_ARGS."""
-    wishes = _list(_object(document, "runtimeConfig"), "ips")
-    wishes = wishes or _list(_object(_object(document, "args"), "cni"), "ips")
-    given = cni_arguments(arguments).get("IP", "")
-    wishes = wishes or [each for each in given.split(",") if each]
-    found = []
-    for wish in wishes:
+def _read_static(document: Mapping[str, Any], arguments: str) -> tuple[str, str]:
+    """The requested IPv4 and IPv6 address, if any: from the capability `ips`, from `args`, or from CNI_ARGS."""
+    configured = read_list(read_object(document, "runtimeConfig"), "ips", str)
+    configured = configured or read_list(read_object(read_object(document, "args"), "cni"), "ips", str)
+    found: dict[int, str] = {}
+    for text in configured or filter(None, cni_arguments(arguments).get("IP", "").split(",")):
         try:
-            made = ip_interface(wish)
+            version = ip_interface(text).version
         except ValueError:
-            raise _wrong("ips", wish, "an address") from None
-        if made.version == version:
-            found.append(str(wish))
-    if len(found) > 1:
-        text = f"more than one IPv{version} address was asked for: an interface gets one"
-        raise CniError(text, INVALID_CONFIGURATION)
-    return "".join(found)
+            if configured:
+                raise invalid("ips", text, "an address") from None
+            raise CniError(f"invalid CNI_ARGS: IP is {quote_value(text)}, not an address", INVALID_VARIABLE) from None
+        if version in found:
+            refusal = f"more than one IPv{version} address was asked for: an interface gets one"
+            raise CniError(refusal, INVALID_CONFIGURATION)
+        found[version] = text
+    return found.get(4, ""), found.get(6, "")
+
+
+def _read_dns(document: Mapping[str, Any]) -> dict[str, Any]:
+    """The field `dns`, with the values of the capability `dns` in place of its own."""
+    runtime = read_object(read_object(document, "runtimeConfig"), "dns")
+    dns = dict(read_object(document, "dns"))
+    read_text(dns, "domain")
+    for name, capability in (("nameservers", "servers"), ("search", "searches"), ("options", "options")):
+        if values := read_list(runtime, capability, str) or read_list(dns, name, str):
+            dns[name] = values
+    return dns
 
 
 def _attachments(document: Mapping[str, Any]) -> frozenset[tuple[str, str]] | None:
-    if _VALID not in document:
+    if VALID_ATTACHMENTS not in document:
         return None
-    found = set()
-    for each in _list(document, _VALID):
-        if not isinstance(each, dict):
-            raise _wrong(_VALID, each, "a list of attachments")
-        found.add((_text(each, "containerID"), _text(each, "ifname")))
-    return frozenset(found)
+    listed = read_list(document, VALID_ATTACHMENTS, dict)
+    return frozenset((read_text(each, "containerID"), read_text(each, "ifname")) for each in listed)
 
 
-def _complaint(configuration: bytes, error: ValueError) -> str:
+def _complaint(configuration: bytes, error: Exception) -> str:
     """The position of a JSON error; for an error at the beginning in the words of Go's decoder."""
     text = configuration.decode(errors="replace").lstrip()
     if not text:

@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from ipaddress import IPv4Address, IPv4Interface, IPv6Address, ip_interface, ip_network
 
-from cni.config import Network, RouteWish
+from cni.config import Network
 from cni.errors import INVALID_CONFIGURATION, CniError
 from cni.result import Assigned
 from host.rtnetlink import Route
@@ -47,7 +47,7 @@ def assigned(families: Families, address: IPv4Interface, ways: Gateways) -> tupl
     return tuple(Assigned(each, ways.get(each.version)) for each in families.interfaces(address))
 
 
-def routes_for(wishes: Sequence[RouteWish], addresses: Sequence[Assigned]) -> list[Route]:
+def routes_for(wishes: Sequence[Route], addresses: Sequence[Assigned]) -> list[Route]:
     """The configured routes.
 
     If there are none, a default route for each gateway, and a route to the gateway if necessary.
@@ -62,18 +62,18 @@ def routes_for(wishes: Sequence[RouteWish], addresses: Sequence[Assigned]) -> li
     return found
 
 
-def given_routes(wishes: Sequence[RouteWish], addresses: Sequence[Assigned] = ()) -> list[Route]:
-    """The configured routes of the pod's families. Routes without a gateway use the pod's.
+def given_routes(wishes: Sequence[Route], addresses: Sequence[Assigned] = ()) -> list[Route]:
+    """The configured routes of the pod's families. Routes of global scope without a gateway use the pod's.
 
     A default route for IPv4 only means both families.
     """
     ways = {each.address.version: each.gateway for each in addresses}
     found = [
-        Route(wish.destination, wish.gateway or ways.get(wish.destination.version))
+        wish if wish.gateway or wish.scope else wish._replace(gateway=ways.get(wish.destination.version))
         for wish in wishes
         if not ways or wish.destination.version in ways
     ]
-    everything4 = any(wish.destination == EVERYWHERE[4] for wish in wishes)
-    if everything4 and ways.get(6) is not None and all(wish.destination.version == 4 for wish in wishes):
-        found.append(Route(EVERYWHERE[6], ways[6]))
+    if ways.get(6) is not None and all(wish.destination.version == 4 for wish in wishes):
+        defaults = (wish for wish in wishes if wish.destination == EVERYWHERE[4])
+        found += [Route(EVERYWHERE[6], ways[6], priority=wish.priority, table=wish.table) for wish in defaults]
     return found

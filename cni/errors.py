@@ -1,11 +1,14 @@
 """An error for the container runtime: a code of the CNI specification, one line of text, and details."""
 
+INCOMPATIBLE = 1
+UNSUPPORTED_FIELD = 2
+INVALID_VARIABLE = 4
+UNDECODABLE = 6
 INVALID_CONFIGURATION = 7
 TRY_AGAIN_LATER = 11
 NOT_AVAILABLE = 50
 # Codes from 100 on belong to the plugin; Weave Net uses this one for all errors.
 FAILED = 100
-INCOMPATIBLE = 1
 
 
 class CniError(Exception):

@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from ipaddress import IPv4Address, IPv4Network
 from typing import Protocol
 
+from cni.exemptions import Exemption
 from ipam import api
 
 # (bridge, pod network) -> this host's gateway address in that network. Raises CniError.
@@ -13,8 +14,7 @@ Gateway = Callable[[str, IPv4Network], Awaitable[IPv4Address]]
 class Policy(Protocol):
     """Network policy, as the start and end of a pod use it.
 
-    A pod is described by its CNI_ARGS; `interface` tells its interfaces apart, by sandbox and name. A new one also has
-    `port`, the name of its interface on the host.
+    A pod is described by its CNI_ARGS; `interface` tells its interfaces apart, by sandbox and name.
     """
 
     async def ready(self, addresses: Sequence[str], pod: Mapping[str, str]) -> None:
@@ -23,6 +23,22 @@ class Policy(Protocol):
 
     async def gone(self, pod: Mapping[str, str]) -> None:
         """An interface of a pod was removed. The next user of its addresses is another pod."""
+        ...
+
+
+class AntiSpoofing(Protocol):
+    """The anti-spoofing filters of pods' ports."""
+
+    async def protect(self, port: str, exemption: Exemption) -> None:
+        """Give the port of a new interface its filter."""
+        ...
+
+    async def cover(self) -> None:
+        """Bring the filters in line with the ports that exist: a pod loses the addresses of a removed interface."""
+        ...
+
+    async def find_mac_owner(self, mac: bytes) -> str:
+        """Where another interface has this MAC address; empty if none has."""
         ...
 
 

@@ -9,7 +9,7 @@ import json
 from collections.abc import Iterator
 from pathlib import Path
 
-from cni.config import fields
+from cni.fields import fields
 from host.files import rename_durably
 
 _KINDS = (".conf", ".conflist", ".json")

@@ -8,11 +8,12 @@ import contextlib
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from cni.errors import TRY_AGAIN_LATER, CniError
+from cni.errors import INVALID_CONFIGURATION, INVALID_VARIABLE, TRY_AGAIN_LATER, CniError
+from cni.options import Limit
 from cni.result import Interface
 from host import netns
 from host.addresses import Address
-from host.attach import attach, detach
+from host.attach import attach, check_mtu, detach
 from host.bridge import error_text
 from host.errors import HostError
 from host.iproute import IPRoute
@@ -20,6 +21,7 @@ from host.links import by_index, by_name, exists, namespace_number, ports
 from host.pod_port import FIRST_INTERFACE, PodPort, pod_port
 from host.routes import routes_by
 from host.rtnetlink import Link, Route, Rtnetlink
+from host.shaping import limit_rate
 
 _OLD_PORT_PREFIX = "vethwepl"
 _OLD_ID_DIGITS = 7
@@ -27,24 +29,30 @@ _OLD_ID_DIGITS = 7
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Parameters of an interface: the bridge, the MTU (octets; None for the bridge's), hairpin mode."""
+    """Parameters of an interface: the bridge, the MTU (octets; None for the bridge's), hairpin mode, a MAC address."""
 
     bridge: str
     mtu: int | None
     hairpin: bool
+    mac: str = ""
 
 
-def check_place(descriptor: int, bridge: str) -> None:
+def check_place(descriptor: int, bridge: str, mtu: int | None) -> None:
     """Check the conditions for an interface before anything is changed. Raises CniError."""
     try:
         with netns.opened(descriptor), Rtnetlink() as host:
-            if host.link(bridge) is None:
-                raise CniError(f'Failed to get netdev for "{bridge}" bridge: Link not found')
+            link = host.link(bridge)
     except HostError as error:
-        if "own network namespace" in str(error):
+        text = str(error)
+        if "own network namespace" in text:
             text = "can not specify host network namespace as network namespace to which container should be added"
-            raise CniError(text) from error
-        raise CniError(str(error)) from error
+        raise CniError(f"{text} (CNI_NETNS)", INVALID_VARIABLE) from error
+    if link is None:
+        raise CniError(f'Failed to get netdev for "{bridge}" bridge: Link not found', INVALID_CONFIGURATION)
+    try:
+        check_mtu(link, mtu)
+    except HostError as error:
+        raise CniError(str(error), INVALID_CONFIGURATION) from error
 
 
 def connect(
@@ -63,6 +71,7 @@ def connect(
             identity=port.container,
             alias=port.alias(),
             routes=routes,
+            mac=place.mac,
         )
         with Rtnetlink() as host:
             master, link = host.link(place.bridge), host.link(made.host_interface)
@@ -76,6 +85,17 @@ def connect(
         Interface(made.interface, made.mac, made.mtu, sandbox),
     )
     return interfaces, made.created
+
+
+def limit_bandwidth(descriptor: int, port: str, interface: str, ingress: Limit | None, egress: Limit | None) -> None:
+    """Limit the traffic to a pod at its port, and the traffic from it at its own interface. Raises CniError."""
+    try:
+        if ingress is not None:
+            limit_rate(port, *ingress)
+        if egress is not None:
+            netns.inside(descriptor, lambda: limit_rate(interface, *egress))
+    except (HostError, OSError) as error:
+        raise CniError(f"unable to limit the bandwidth: {error}; the kernel needs the module sch_tbf") from error
 
 
 def disconnect(descriptor: int | None, bridge: str, container: str, interface: str) -> tuple[list[str], list[str]]:

@@ -16,9 +16,10 @@ from ipaddress import IPv4Interface
 from typing import Protocol, TypeVar
 
 from cni import pod
-from cni.config import Network, parse, version_of
-from cni.errors import TRY_AGAIN_LATER, CniError
-from cni.interfaces import Addresses
+from cni.config import Network, version_of
+from cni.errors import INVALID_CONFIGURATION, TRY_AGAIN_LATER, CniError
+from cni.fields import read_text
+from cni.interfaces import Addresses, AntiSpoofing
 from cni.locks import ContainerLocks
 from cni.spool import Spool, name_of
 from cni.wire import Answer, Request, Role, WireError
@@ -55,8 +56,16 @@ class Releases:
     """Carries out releases."""
 
     def __init__(
-        self, bridge: str, addresses: Addresses, spool: Spool, run: Run, locks: ContainerLocks, log: logging.Logger
+        self,
+        bridge: str,
+        addresses: Addresses,
+        spool: Spool,
+        run: Run,
+        locks: ContainerLocks,
+        log: logging.Logger,
+        filters: AntiSpoofing,
     ) -> None:
+        self._filters = filters
         self._bridge = bridge
         self._addresses = addresses
         self._spool = spool
@@ -117,6 +126,7 @@ class Releases:
             look = partial(pod.disconnect, descriptor, self._bridge_of(request), container, interface)
             had, odd = await self._run(look)
             notes += odd
+            await self._filters.cover()
         owned = self._addresses.owned()
         ident = next((each for each in idents(request) if each in owned), "")
         try:
@@ -145,8 +155,7 @@ class Releases:
         If that cannot be read, the default one, so that the release still happens.
         """
         with contextlib.suppress(CniError):
-            version, document = version_of(request.configuration)
-            return parse(version, document, request.variable("ARGS"), self._bridge).bridge
+            return read_text(version_of(request.configuration)[1], "bridge") or self._bridge
         return self._bridge
 
     # --- releases on disk ---
@@ -202,7 +211,7 @@ class Releases:
     async def collect(self, network: Network) -> None:
         """Release the attachments of this network that the runtime does not list as valid. Raises CniError."""
         if network.valid is None:
-            raise CniError("cni.dev/valid-attachments is missing: nothing is released")
+            raise CniError("cni.dev/valid-attachments is missing: nothing is released", INVALID_CONFIGURATION)
         ports = await self._run(partial(pod.pods, network.bridge))
         for _, who in ports:
             if who is not None and who.is_of(network.name) and (who.container, who.interface) not in network.valid:

@@ -14,15 +14,16 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from ipaddress import IPv4Interface, ip_interface
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from cni import pod
 from cni.check import check_addresses, check_interface
-from cni.config import Network, cni_arguments, parse, version_of
+from cni.config import Network, cni_arguments, parse, select_ipam_fields, version_of
 from cni.dual_stack import assigned, gateways, given_routes, requested, routes_for
-from cni.errors import NOT_AVAILABLE, TRY_AGAIN_LATER, CniError
-from cni.interfaces import Addresses, Gateway, Policy
+from cni.errors import INVALID_VARIABLE, NOT_AVAILABLE, TRY_AGAIN_LATER, UNSUPPORTED_FIELD, CniError
+from cni.interfaces import Addresses, AntiSpoofing, Gateway, Policy
 from cni.locks import ContainerLocks
+from cni.options import Options, read_ipam_options, read_options
 from cni.release import Releases, idents
 from cni.result import Result, render, render_error
 from cni.spool import Spool, name_of
@@ -36,9 +37,15 @@ _THREADS = 8
 _ADDRESS_LIMIT_S = 90.0
 # Seconds for the connected peers to agree on the first ring; after a failure the runtime asks again.
 _RING_LIMIT_S = 3.0
-_REQUIRED = {"ADD": ("NETNS", "IFNAME", "PATH"), "DEL": ("IFNAME", "PATH"), "CHECK": ("NETNS", "IFNAME", "PATH")}
+# Attempts at a requested MAC address, whose previous owner may have been deleted just now, and their interval.
+_MAC_ATTEMPTS, _MAC_RETRY_S = 20, 0.1
+# So many different warnings are logged, each once. The runtime gets all of them.
+_MAX_LOGGED_WARNINGS = 64
+_ATTACHMENT = ("CONTAINERID", "NETNS", "IFNAME")
+_REQUIRED = {"ADD": _ATTACHMENT, "CHECK": _ATTACHMENT, "DEL": ("CONTAINERID", "IFNAME"), "": ("COMMAND",)}
 _VERBS = frozenset(("ADD", "DEL", "CHECK", "STATUS", "GC"))
-_INTERFACE = re.compile(r"[^\s/:%@]{1,15}")
+_INTERFACE = re.compile(r"[^\s/:%@\ufffd]+")
+_MAX_INTERFACE_BYTES = 15
 _CONTAINER = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
 _NO_ADDRESSES = "addresses are not allocated: the router was started without --ipalloc-range"
 T = TypeVar("T")
@@ -57,6 +64,7 @@ class CniService:
         gateway: Gateway,
         spool: Spool,
         log: logging.Logger,
+        filters: AntiSpoofing,
         policy: Policy | None = None,
         families: Callable[[], Families] = Families,
     ) -> None:
@@ -65,12 +73,16 @@ class CniService:
         self._gateway = gateway
         self._spool = spool
         self._log = log
+        self._filters = filters
         self._policy = policy
         self._families = families
         self._workers = ThreadPoolExecutor(_THREADS, "cni")
         self._locks = ContainerLocks()
         self.calls: Counter[tuple[str, str]] = Counter()
-        self._releases = None if addresses is None else Releases(bridge, addresses, spool, self._run, self._locks, log)
+        self._logged_warnings: set[str] = set()
+        self._releases = (
+            None if addresses is None else Releases(bridge, addresses, spool, self._run, self._locks, log, filters)
+        )
 
     # --- start and stop ---
 
@@ -95,14 +107,14 @@ class CniService:
         return answer
 
     async def _answer(self, request: Request) -> Answer:
-        version, notes = "", _missing(request)
+        version, missing = "", _missing(request)
+        notes = tuple(f"{name} env variable missing" for name in missing)
         try:
-            if notes:
-                raise CniError("required env variables missing")
+            if missing:
+                raise CniError(f"required env variables missing: {', '.join(missing)}", INVALID_VARIABLE)
             _check_names(request)
             version, document = version_of(request.configuration)
-            network = parse(version, document, request.variable("ARGS"), self._bridge)
-            return await self._do(request, network)
+            return await self._do(request, version, document)
         except CniError as error:
             return Answer(render_error(version, error), notes, 1)
         except Exception:
@@ -110,42 +122,51 @@ class CniService:
             self._log.exception("[cni] unexpected error during %s", request.variable("COMMAND"))
             return Answer(render_error(version, CniError("internal error; see the router's log")), (), 1)
 
-    async def _do(self, request: Request, network: Network) -> Answer:
-        command = request.variable("COMMAND")
+    async def _do(self, request: Request, version: str, document: dict[str, Any]) -> Answer:
+        command, arguments = request.variable("COMMAND"), request.variable("ARGS")
+        if command == "DEL":
+            # The configuration is not validated: a pod whose ADD was refused must be deletable as well.
+            return await self._delete(request)
+        creates_interface = request.role is Role.NET
+        own = document if creates_interface else select_ipam_fields(document)
+        network = parse(version, own, arguments, self._bridge)
         if command == "ADD":
+            if creates_interface:
+                options = read_options(version, document, arguments)
+            else:
+                options = read_ipam_options(document, arguments)
+            self._log_warnings(options.warnings)
             async with self._locks.of(request.variable("CONTAINERID")):
-                return Answer(render(network.version, await self._add(request, network)))
+                return Answer(render(version, await self._add(request, network, options)), options.warnings)
         if command == "STATUS":
             await self._status()
-            return Answer()
+        elif self._releases is None:
+            raise CniError(_NO_ADDRESSES)
+        elif command == "CHECK":
+            await self._check(request, network)
+        elif creates_interface:
+            await self._releases.collect(network)
+        return Answer()
+
+    async def _delete(self, request: Request) -> Answer:
         if self._releases is None:
             raise CniError(_NO_ADDRESSES)
-        if command == "DEL":
-            answer = await self._releases.delete(request)
-            if self._policy is not None:
-                await self._policy.gone(_pod(request))
-            return answer
-        if command == "CHECK":
-            await self._check(request, network)
-        elif command == "GC" and request.role is Role.NET:
-            await self._releases.collect(network)
-        elif command != "GC":
-            raise CniError(f"unknown CNI_COMMAND: {command}")
-        return Answer()
+        answer = await self._releases.delete(request)
+        if self._policy is not None:
+            await self._policy.gone(_pod(request))
+        return answer
 
     # --- ADD ---
 
-    async def _add(self, request: Request, network: Network) -> Result:
-        if not request.variable("CONTAINERID"):
-            raise CniError("unable to allocate IP address: Weave CNI Allocate: blank container name")
+    async def _add(self, request: Request, network: Network, options: Options) -> Result:
         if self._addresses is None or self._releases is None:
             raise CniError(_NO_ADDRESSES)
         addresses = self._addresses
         if request.role is Role.NET:
             if network.delegate:
                 text = f'ipam type "{network.delegate}" is not supported: the router gives addresses itself; '
-                raise CniError(f'{text}leave ipam.type out, or say "weave-ipam"')
-            await self._run(partial(pod.check_place, _namespace(request), network.bridge))
+                raise CniError(f'{text}leave ipam.type out, or say "weave-ipam"', UNSUPPORTED_FIELD)
+            await self._run(partial(pod.check_place, _namespace(request), network.bridge, network.mtu))
         # A waiting release of the same interface must be carried out before.
         await self._releases.do_waiting(name_of(request))
         before = addresses.owned()
@@ -153,7 +174,9 @@ class CniService:
         had = before[ident].cidrs if ident in before else ()
         cidr = await self._address(addresses, ident, network)
         try:
-            return await self._finish(request, network, cidr)
+            if not had:
+                await self._check_mac_unused(options)
+            return await self._finish(request, network, options, cidr)
         except BaseException:
             if cidr.addr not in {held.addr for held in had}:
                 with contextlib.suppress(IpamError):
@@ -176,7 +199,7 @@ class CniService:
         except IpamError as error:
             raise CniError(f"unable to allocate IP address: {error}") from error
 
-    async def _finish(self, request: Request, network: Network, cidr: Cidr) -> Result:
+    async def _finish(self, request: Request, network: Network, options: Options, cidr: Cidr) -> Result:
         """Connect the pod and build the result. If the call is cancelled, everything is undone."""
         address, gateway, families = IPv4Interface(str(cidr)), network.gateway, self._families()
         if request.role is Role.IPAM:
@@ -192,7 +215,7 @@ class CniService:
         addresses = assigned(families, address, ways)
         routes = routes_for(network.routes, addresses)
         port = PodPort(network.name, request.variable("CONTAINERID"), request.variable("IFNAME"), str(cidr))
-        place = pod.Place(network.bridge, network.mtu, network.hairpin)
+        place = pod.Place(network.bridge, network.mtu, network.hairpin, (options.mac or b"").hex(":"))
         sandbox = request.variable("NETNS")
         given = [each.address for each in addresses]
         connecting = asyncio.ensure_future(
@@ -201,17 +224,40 @@ class CniService:
         try:
             # A thread cannot be stopped: wait for it even if cancelled, and remove what it made.
             interfaces, _ = await asyncio.shield(connecting)
+            await self._configure_port(request, interfaces[1].name, options)
             if self._policy is not None:
-                described = {**_pod(request), "port": interfaces[1].name}
-                await self._policy.ready([str(each.ip) for each in given], described)
+                await self._policy.ready([str(each.ip) for each in given], _pod(request))
         except BaseException:
             await asyncio.wait([connecting])
             if connecting.exception() is None and connecting.result()[1]:
                 undo = partial(pod.disconnect, request.namespace, network.bridge, port.container, port.interface)
                 await self._run(undo)
+                await self._filters.cover()
             raise
         shown = given_routes(network.routes) if network.routes else routes
-        return Result(addresses, shown, network.dns, interfaces)
+        return Result(addresses, shown, network.dns, interfaces, network.previous)
+
+    async def _check_mac_unused(self, options: Options) -> None:
+        """Refuse another interface's MAC address, since Multus lets a pod's author request any. Raises CniError."""
+        if options.mac is None or options.mac_declared or options.exemption.covers(options.mac):
+            return
+        for _ in range(_MAC_ATTEMPTS):
+            if not (owner := await self._filters.find_mac_owner(options.mac)):
+                return
+            await asyncio.sleep(_MAC_RETRY_S)
+        raise CniError(f"MAC address {options.mac.hex(':')} is in use on {owner}: choose another", TRY_AGAIN_LATER)
+
+    async def _configure_port(self, request: Request, port: str, options: Options) -> None:
+        await self._filters.protect(port, options.exemption)
+        if options.ingress or options.egress:
+            limits = (request.variable("IFNAME"), options.ingress, options.egress)
+            await self._run(partial(pod.limit_bandwidth, _namespace(request), port, *limits))
+
+    def _log_warnings(self, warnings: tuple[str, ...]) -> None:
+        for warning in warnings:
+            if warning not in self._logged_warnings and len(self._logged_warnings) < _MAX_LOGGED_WARNINGS:
+                self._logged_warnings.add(warning)
+                self._log.warning("[cni] %s", warning)
 
     # --- CHECK and STATUS ---
 
@@ -221,9 +267,9 @@ class CniService:
         names = (*idents(request), request.variable("CONTAINERID"))
         cidrs = [ip_interface(str(cidr)) for ident in names if ident in owned for cidr in owned[ident].cidrs]
         held = {str(each.ip) for cidr in cidrs for each in self._families().interfaces(cidr)}
-        check_addresses(request.variable("CONTAINERID"), held, network.previous)
+        interface = request.variable("IFNAME")
+        check_addresses(request.variable("CONTAINERID"), interface, held, network.previous)
         if request.role is Role.NET:
-            interface = request.variable("IFNAME")
             found = await self._run(partial(pod.inspect, _namespace(request), network.bridge, interface))
             check_interface(interface, network, held, found)
 
@@ -244,21 +290,24 @@ class CniService:
 
 def _missing(request: Request) -> tuple[str, ...]:
     required = _REQUIRED.get(request.variable("COMMAND"), ())
-    return tuple(f"CNI_{name} env variable missing" for name in required if not request.variable(name))
+    return tuple(f"CNI_{name}" for name in required if not request.variable(name))
 
 
 def _check_names(request: Request) -> None:
-    container, interface = request.variable("CONTAINERID"), request.variable("IFNAME")
+    command, container, interface = map(request.variable, ("COMMAND", "CONTAINERID", "IFNAME"))
+    if command not in _VERBS:
+        raise CniError(f"unknown CNI_COMMAND: {command}", INVALID_VARIABLE)
     if container and not _CONTAINER.fullmatch(container):
-        raise CniError(f"invalid CNI_CONTAINERID: {container!r}")
-    if interface and (not _INTERFACE.fullmatch(interface) or interface in (".", "..")):
-        raise CniError(f"invalid CNI_IFNAME: {interface!r}")
+        raise CniError(f"invalid CNI_CONTAINERID: {container!r}", INVALID_VARIABLE)
+    too_long = len(interface.encode()) > _MAX_INTERFACE_BYTES
+    if interface and (too_long or not _INTERFACE.fullmatch(interface) or interface in (".", "..")):
+        raise CniError(f"invalid CNI_IFNAME: {interface!r}", INVALID_VARIABLE)
 
 
 def _namespace(request: Request) -> int:
     if request.namespace is None:
         path, reason = request.variable("NETNS"), request.obstacle or "no descriptor was sent"
-        raise CniError(f'error accessing namespace "{path}": {reason}')
+        raise CniError(f'error accessing namespace "{path}": {reason} (CNI_NETNS)', INVALID_VARIABLE)
     return request.namespace
 
 

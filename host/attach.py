@@ -66,17 +66,18 @@ def attach(
     identity: str | None = None,
     alias: str = "",
     routes: Sequence[Route] = (),
+    mac: str = "",
 ) -> Attachment:
     """Connect a container, given by name or by the descriptor of its namespace. Blocks for milliseconds.
 
     `mtu` in octets, by default the bridge's. `identity`: names the port on the host, by default made from the target.
-    `alias`: text stored with the port. Raises HostError.
+    `alias`: text stored with the port. `mac`: that of a new interface, by default a random one. Raises HostError.
     """
     wanted = [*routes, Route(IPv4Network(multicast.GROUPS))] if multicast_route else routes
     with netns.opened(target) as container, netns.locked(container), Rtnetlink() as host:
         try:
             master = _bridge(host, bridge, mtu)
-            join = _Join(host, container, identity or container.identity, master, interface, hairpin, alias)
+            join = _Join(host, container, identity or container.identity, master, interface, hairpin, alias, mac)
             made = netns.inside(container.descriptor, lambda: join.run(mtu or master.mtu, addresses, wanted))
             if made.created:
                 refuse_advertisements(made.host_interface)
@@ -111,9 +112,14 @@ def _bridge(host: Rtnetlink, name: str, mtu: int | None) -> Link:
     link = host.link(name)
     if link is None:
         raise HostError(f"bridge {name} does not exist: is the router running?")
-    if mtu is not None and not _MIN_MTU <= mtu <= link.mtu:
-        raise HostError(f"MTU {mtu} is out of range: bridge {name} takes {_MIN_MTU} to {link.mtu}")
+    check_mtu(link, mtu)
     return link
+
+
+def check_mtu(bridge: Link, mtu: int | None) -> None:
+    """Check that a bridge takes ports with this MTU. Raises HostError."""
+    if mtu is not None and not _MIN_MTU <= mtu <= bridge.mtu:
+        raise HostError(f"MTU {mtu} is out of range: bridge {bridge.name} takes {_MIN_MTU} to {bridge.mtu}")
 
 
 def _find_port(host: Rtnetlink, there: Rtnetlink, descriptor: int, interface: str) -> Link | None:
@@ -144,6 +150,7 @@ class _Join(NamedTuple):
     interface: str
     hairpin: bool
     alias: str
+    mac: str
 
     def run(self, mtu: int, wanted: Sequence[Address], routes: Sequence[Route]) -> Attachment:
         """Do all steps; if one fails, a new interface is removed again."""
@@ -172,7 +179,7 @@ class _Join(NamedTuple):
             return existing, False
         name = self._free_name(there)
         # Create the other end in the container: moving and renaming it takes the kernel many times as long.
-        self.host.add_veth(name, mtu, self.interface, self.container.descriptor)
+        self.host.add_veth(name, mtu, self.interface, self.container.descriptor, self.mac)
         port = self.host.link(name)
         if port is None:
             raise HostError(f"port {name} was removed meanwhile")

@@ -97,6 +97,6 @@ def _text(route: KernelRoute) -> str:
 
 
 def routes_by(host: Rtnetlink, index: int) -> set[Route]:
-    """The routes through an interface, of both families."""
-    every = (*host.routes(socket.AF_INET), *host.routes(socket.AF_INET6))
+    """The routes through an interface, of both families and all tables."""
+    every = (*host.routes(socket.AF_INET, all_tables=True), *host.routes(socket.AF_INET6, all_tables=True))
     return {route.way for route in every if route.index == index}

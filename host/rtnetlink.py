@@ -68,14 +68,15 @@ _BRPORT_STATE = 1
 # Flags of a bridge port, one octet each.
 _PORT_FLAGS = {"hairpin": 4, "learning": 8, "unicast_flood": 9, "mcast_flood": 27, "bcast_flood": 30, "isolated": 33}
 _IFA_ADDRESS, _IFA_LOCAL, _IFA_LABEL, _IFA_BROADCAST, _IFA_FLAGS, _IFA_TARGET_NETNSID = 1, 2, 3, 4, 8, 10
-_NODAD, _TENTATIVE = 0x02, 0x40
-_RTA_DST, _RTA_OIF, _RTA_GATEWAY = 1, 4, 5
+_NODAD, _TENTATIVE, _STABLE_PRIVACY = 0x02, 0x40, 0x800
+_RTA_DST, _RTA_OIF, _RTA_GATEWAY, _RTA_PRIORITY, _RTA_METRICS, _RTA_TABLE = 1, 4, 5, 6, 8, 15
+_RTAX_MTU, _RTAX_ADVMSS = 2, 8
 # Types of routes that lead nowhere, from RTN_BLACKHOLE to RTN_THROW.
 _DEAD_ENDS = range(6, 10)
 _NDMSG = struct.Struct("=BxxxiHBB")
-_NEWNEIGH, _DELNEIGH, _APPEND = 28, 29, 0x800
+_NEWNEIGH, _DELNEIGH, _GETNEIGH, _APPEND = 28, 29, 30, 0x800
 _NUD_PERMANENT, _NTF_SELF, _NTF_MASTER = 0x80, 0x02, 0x04
-_NDA_DST, _NDA_LLADDR, _NDA_PORT, _NDA_VNI = 1, 2, 6, 7
+_NDA_DST, _NDA_LLADDR, _NDA_PORT, _NDA_VNI, _NDA_MASTER = 1, 2, 6, 7, 9
 _NETNSA_NSID, _NETNSA_FD = 1, 3
 _NDTA_NAME, _NDTA_PARMS = 1, 6
 _NDTPA_IFINDEX, _NDTPA_BASE_REACHABLE_TIME, _NDTPA_DELAY_PROBE_TIME, _NDTPA_UCAST_PROBES = 1, 4, 7, 10
@@ -105,14 +106,22 @@ class Link(NamedTuple):
 
 
 class Route(NamedTuple):
-    """The way to a network: by a gateway, or directly on the link if there is none."""
+    """The way to a network: by a gateway, or directly on the link if there is none.
+
+    The further fields are those of ip-route(8), None for the kernel's default. Listings do not fill them in.
+    """
 
     destination: IPv4Network | IPv6Network
     gateway: IPv4Address | IPv6Address | None = None
+    mtu: int | None = None
+    advmss: int | None = None
+    priority: int | None = None
+    table: int | None = None
+    scope: int | None = None
 
 
 class KernelRoute(NamedTuple):
-    """A route of the main table. `kind`: 1 for unicast, see rtnetlink(7). `index`: of its interface, if it has one."""
+    """A listed route. `kind`: 1 for unicast, see rtnetlink(7). `index`: of its interface, if it has one."""
 
     kind: int
     way: Route
@@ -289,6 +298,14 @@ class Rtnetlink:
             return False
         return True
 
+    def find_port_of(self, bridge: int, mac: bytes) -> int | None:
+        """The index of the port behind which a bridge knows a MAC address, or of the bridge if it is its own."""
+        body = _NDMSG.pack(socket.AF_BRIDGE, 0, 0, 0, 0) + _attribute(_NDA_LLADDR, mac) + _u32(_NDA_MASTER, bridge)
+        try:
+            return int(_NDMSG.unpack_from(self._ask(_GETNEIGH, 0, body)[0])[1])
+        except FileNotFoundError:
+            return None
+
     def namespace_number(self, descriptor: int) -> int | None:
         """The number that this namespace has for another one; None if it has none."""
         payload = self._ask(_GETNSID, 0, bytes(4) + _u32(_NETNSA_FD, descriptor))[0]
@@ -308,15 +325,27 @@ class Rtnetlink:
 
     def usable_addresses(self, index: int, namespace: int | None) -> tuple[bytes, ...]:
         """The packed addresses for which an interface answers, without link-local ones. `namespace`: its number."""
+        listed = [(payload, _IFADDR.unpack_from(payload)) for payload in self._list_addresses(index, namespace)]
+        usable = (payload for payload, (_, _, flags, scope, _) in listed if scope < _SCOPE_LINK and ~flags & _TENTATIVE)
+        return tuple(map(_address, usable))
+
+    def list_generated_addresses(self, index: int, namespace: int | None) -> list[bytes]:
+        """The link-local addresses that the kernel derived from a secret (RFC 7217). Programs cannot set their flag."""
+        return [
+            _address(payload)
+            for payload in self._list_addresses(index, namespace)
+            if _IFADDR.unpack_from(payload)[3] == _SCOPE_LINK
+            and _number(_attributes(payload[_IFADDR.size :]).get(_IFA_FLAGS, bytes(4))) & _STABLE_PRIVACY
+        ]
+
+    def _list_addresses(self, index: int, namespace: int | None) -> list[bytes]:
         body = _IFADDR.pack(0, 0, 0, 0, index) + (b"" if namespace is None else _u32(_IFA_TARGET_NETNSID, namespace))
         # Only then does the kernel heed index and namespace of a listing.
         self._socket.setsockopt(SOL_NETLINK, _STRICT_CHECKS, 1)
         try:
-            listed = [(payload, _IFADDR.unpack_from(payload)) for payload in self._ask(_GETADDR, DUMP, body)]
+            return self._ask(_GETADDR, DUMP, body)
         finally:
             self._socket.setsockopt(SOL_NETLINK, _STRICT_CHECKS, 0)
-        usable = (payload for payload, (_, _, flags, scope, _) in listed if scope < _SCOPE_LINK and ~flags & _TENTATIVE)
-        return tuple(map(_address, usable))
 
     def add_address(self, index: int, address: IPv4Interface | IPv6Interface) -> bool:
         """Give an interface an address; returns whether it is new."""
@@ -335,23 +364,26 @@ class Rtnetlink:
         network = route.destination
         family = socket.AF_INET if network.version == 4 else socket.AF_INET6
         # IPv6 has no scopes of routes.
-        scope = _SCOPE_LINK if route.gateway is None and family == socket.AF_INET else 0
+        scope = route.scope or (_SCOPE_LINK if route.gateway is None and family == socket.AF_INET else 0)
         body = _RTMSG.pack(family, network.prefixlen, 0, 0, _TABLE_MAIN, _PROTO_BOOT, scope, _UNICAST, 0)
         if network.prefixlen:
             body += _attribute(_RTA_DST, network.network_address.packed)
         body += _u32(_RTA_OIF, index)
         if route.gateway is not None:
             body += _attribute(_RTA_GATEWAY, route.gateway.packed)
+        body += _optional_numbers({_RTA_PRIORITY: route.priority, _RTA_TABLE: route.table})
+        if metrics := _optional_numbers({_RTAX_MTU: route.mtu, _RTAX_ADVMSS: route.advmss}):
+            body += _attribute(_RTA_METRICS | _NESTED, metrics)
         return self._created(_NEWROUTE, body)
 
-    def routes(self, family: int = socket.AF_INET) -> list[KernelRoute]:
-        """The routes of the main table."""
+    def routes(self, family: int = socket.AF_INET, *, all_tables: bool = False) -> list[KernelRoute]:
+        """The routes of the main table, or of all."""
         network, address = (IPv4Network, IPv4Address) if family == socket.AF_INET else (IPv6Network, IPv6Address)
         found = []
         for payload in self._ask(_GETROUTE, DUMP, _RTMSG.pack(family, 0, 0, 0, 0, 0, 0, 0, 0)):
             _, prefix, _, _, table, _, _, kind, _ = _RTMSG.unpack_from(payload)
             # Without further options the kernel lists all tables.
-            if table != _TABLE_MAIN:
+            if table != _TABLE_MAIN and not all_tables:
                 continue
             have = _attributes(payload[_RTMSG.size :])
             destination = have.get(_RTA_DST, bytes(4 if family == socket.AF_INET else 16))
@@ -490,6 +522,10 @@ def _u8(kind: int, value: int) -> bytes:
 
 def _u32(kind: int, value: int) -> bytes:
     return _attribute(kind, _U32.pack(value))
+
+
+def _optional_numbers(values: dict[int, int | None]) -> bytes:
+    return b"".join(_u32(kind, value) for kind, value in values.items() if value)
 
 
 def _text(kind: int, text: str) -> bytes:

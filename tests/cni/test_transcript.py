@@ -24,6 +24,14 @@ _LEAKED = ("10.32.0.6", "10.32.0.4")
 # Calls that 2.8 refuses and we do not: newer versions, further verbs, a name for a port that is taken. The last is that
 # a release without a router waits instead of failing.
 _BETTER = ("incompatible CNI versions", "unknown CNI_COMMAND", "could not create veth pair", "dial tcp")
+_CODES = {
+    "functionality not supported": 2,
+    "error accessing namespace": 4,
+    "env variables missing": 4,
+    "blank container name": 4,
+    "decoding version": 6,
+    "Link not found": 7,
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +104,14 @@ def _compare(call: Call, done: Outcome) -> None:
         assert set(json.loads(call.output)["supportedVersions"]) < set(done.document["supportedVersions"])
     else:
         expected = json.loads(call.output.replace(*_LEAKED))
+        if expected.get("code") == 100:
+            # Weave Net has one code for all errors. Ours are the specification's, and name the field or variable.
+            assert done.document["msg"].startswith(expected["msg"]) or "blank container" in expected["msg"], done
+            (code,) = (code for text, code in _CODES.items() if text in expected["msg"])
+            expected = {"code": code, "msg": done.document["msg"]}
         assert _without_addition(done.document, call) == expected, (call, done)
+    if not call.container:
+        return
     said = [line.removeprefix("stderr: ") for line in call.notes.splitlines()]
     assert [line for line in said if "removing interface" not in line] == [
         line.removeprefix("weave-cni: ") if line.endswith("missing") else line

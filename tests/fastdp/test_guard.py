@@ -21,12 +21,14 @@ from fastdp.kernel import load_programs
 from host import bypass
 from host.attach import attach
 from host.bridge import ensure_bridge
+from host.bridge_addresses import Interface
 from host.links import by_name, ports
 from host.pod_port import PodPort
 from host.rtnetlink import Rtnetlink
 from lab.router import socket_in
 from tests.namespaces import namespace, run, within
 from weave_py.cli import guards
+from weave_py.router.filter_updates import FilterUpdates
 from weave_py.router.source_guard import SourceGuard
 
 OWN, OTHER = IPv4Address("10.32.0.9"), IPv4Address("10.32.0.10")
@@ -34,6 +36,7 @@ ALL = b"\xff" * 6
 STRANGER = bytes.fromhex("02aabbccddee")
 VLAN = b"\x81\x00"
 _EVERY = 3
+FORMER = Path(__file__).parents[1] / "vectors/fastdp/guard-a41a6b5.bpf.o"
 
 
 @dataclass(frozen=True, slots=True)
@@ -234,7 +237,7 @@ def test_ordinary_fragments_and_extension_headers_pass(site: Site) -> None:
 
 
 def test_filter_of_an_earlier_release_is_replaced_with_its_counters(site: Site) -> None:
-    former = load(parse((Path(__file__).parents[1] / "vectors/fastdp/guard-a41a6b5.bpf.o").read_bytes()))
+    former = load(parse(FORMER.read_bytes()))
     within(site.host, lambda: guard.put(site.port, site.mac, [OWN], former)).close()
     hidden = ipv6(site.mac, guard.link_local(site.mac), 44, fragment(58) + advertisement(IPv6Address(1), site.mac))
     site.passes(hidden, ipv4(site.mac, OTHER))
@@ -242,6 +245,42 @@ def test_filter_of_an_earlier_release_is_replaced_with_its_counters(site: Site) 
     assert site.dropped() == {"ipv4": 1}
     site.passes(hidden, ipv4(site.mac, OTHER))
     assert site.dropped() == {"ipv4": 2, "neighbour-discovery": 1}
+
+
+@pytest.mark.parametrize(
+    ("router_started", "now", "owner", "adopted"),
+    [
+        (1, 1001, "", True),
+        (1, 1001, "host2", False),
+        (1, 1031, "", False),
+        (1100, 1101, "", False),
+        (1100, 1105, "", True),
+        (1100, 1135, "", False),
+        (2000, 2005, "", False),
+    ],
+)
+def test_one_unused_mac_is_adopted_while_the_pod_starts(
+    site: Site, router_started: int, now: int, owner: str, adopted: bool
+) -> None:
+    held = within(site.host, lambda: guard.put(site.port, site.mac, [OWN]))
+    held.write(held.read()._replace(started=1000 * 10**9))
+    held.close()
+    updates, second = FilterUpdates(lambda mac, port: owner, router_started), b"\2" * 6
+
+    def update(mac: bytes) -> bool:
+        with Rtnetlink() as host:
+            return updates.select_permitted(host, site.port, Interface(mac, ()), now) is not None
+
+    assert within(site.host, lambda: [update(STRANGER), update(second)]) == [adopted, False]
+    assert site.passes(ipv4(STRANGER, OWN), ipv4(second, OWN)) == [adopted, False]
+
+
+def test_mac_that_an_earlier_release_blocked_is_reconsidered(site: Site) -> None:
+    former = load(parse(FORMER.read_bytes()))
+    held = within(site.host, lambda: guard.put(site.port, STRANGER, [OWN], former))
+    cover(site)
+    assert held.read().started
+    held.close()
 
 
 def test_further_sources_pass_until_their_last_origin_withdraws_them(site: Site) -> None:

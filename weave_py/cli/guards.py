@@ -3,7 +3,7 @@
 from host import netns
 from host.links import ports
 from host.pod_port import pod_port
-from host.rtnetlink import Rtnetlink
+from host.rtnetlink import Link, Rtnetlink
 
 _BRIDGE = "weave"
 
@@ -15,14 +15,22 @@ def let_off(target: str) -> bool:
     """
     from fastdp import guard
 
-    with netns.opened(target) as container, Rtnetlink() as host:
-        number = host.namespace_number(container.descriptor)
-    found = [guard.find(port.index) for port in ports(_BRIDGE) if number is not None and port.peer_namespace == number]
+    found = [guard.find(port.index) for port in _find_ports(target)]
     held = [one for one in found if one is not None]
     for one in held:
         one.open_to_any()
         one.close()
     return bool(held)
+
+
+def _find_ports(target: str) -> list[Link]:
+    """The ports of a pod. Its sandbox's id is in their aliases, so it is found without the runtime's help."""
+    listed = ports(_BRIDGE)
+    if named := [port for port in listed if (pod := pod_port(port.alias)) and pod.container == target]:
+        return named
+    with netns.opened(target) as container, Rtnetlink() as host:
+        number = host.namespace_number(container.descriptor)
+    return [port for port in listed if number is not None and port.peer_namespace == number]
 
 
 def drops() -> list[str]:

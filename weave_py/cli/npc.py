@@ -17,6 +17,10 @@ _EXIT_DENIED, _EXIT_UNKNOWN = 1, 2
 Document = Mapping[str, Any]
 
 
+class _NotRunningError(CliError):
+    """weave-npc does not listen on its socket."""
+
+
 def npc(arguments: list[str]) -> int:
     """Run a sub-command; returns the exit code."""
     words = list(arguments)
@@ -84,23 +88,33 @@ def _list(kind: str, as_json: bool) -> int:
 def _drops(words: list[str], follow: bool, as_json: bool) -> int:
     if words:
         raise UsageError("")
-    rows = _follow({"follow": "drops"}) if follow else iter(_ask({"ask": "drops"}))
+    try:
+        rows = _follow({"follow": "drops"}) if follow else iter(_ask({"ask": "drops"}))
+    except _NotRunningError as error:
+        # Anti-spoofing works without network policy.
+        if as_json or not _print_spoofed():
+            raise
+        print(error, file=sys.stderr)
+        return 0
     if as_json and not follow:
         _print(list(rows))
         return 0
     for one in rows:
         print(json.dumps(one) if as_json else f"{one['time']} {one['text']}", flush=True)
     if not as_json:
-        _forged()
+        _print_spoofed()
     return 0
 
 
-def _forged() -> None:
-    """Packets that pods sent with a foreign source address, which are dropped before policies. Shown to root only."""
+def _print_spoofed() -> bool:
+    """Print the drops of anti-spoofing, which precede policies; returns whether there are any. Needs root."""
     from weave_py.cli import guards
 
+    lines = []
     with contextlib.suppress(OSError):
-        print("".join(f"{line}\n" for line in guards.drops()), end="")
+        lines = guards.drops()
+    print("".join(f"{line}\n" for line in lines), end="")
+    return bool(lines)
 
 
 def _check(as_json: bool) -> int:
@@ -168,7 +182,7 @@ def _follow(question: Document) -> Iterator[Any]:
                     yield _answer(json.loads(line))
                 raise CliError("weave-npc ended")
         except (FileNotFoundError, ConnectionRefusedError) as error:
-            raise CliError(f"weave-npc does not run here: nobody answers at {path}") from error
+            raise _NotRunningError(f"weave-npc does not run here: nobody answers at {path}") from error
         except (OSError, ValueError) as error:
             raise CliError(f"weave-npc does not answer at {path}: {error}") from error
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from host.pod_port import pod_port
 from weave_py.doctor.check import Host
 from weave_py.doctor.finding import Finding, warning
 
@@ -20,10 +21,13 @@ def forged_sources(host: Host) -> Iterator[Finding]:
         )
     for port in guards.get("Ports") or ():
         count = sum(port["Dropped"].values())
-        if count >= _MIN_DROPS:
+        if count >= _MIN_DROPS and not port["AnySource"]:
+            pod = pod_port(port["Alias"])
+            target = "PID" if pod is None else pod.container
             yield warning(
                 f"{count} frames of a pod were dropped at {port['Port']}: their source addresses are not the pod's",
-                "'weave npc drops' names the pod; if it routes for others, 'weave attach --any-source' lets it",
+                f"if it needs them, 'weave attach --any-source {target}' permits them until it ends, and "
+                "allowedSources in the CNI configuration for new pods; 'weave npc drops' shows the kinds of frames",
                 key=f"forged {port['Port']}",
             )
 

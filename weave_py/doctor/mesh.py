@@ -218,13 +218,19 @@ def differences(host: Host) -> Iterator[Finding]:
 
 
 def duplicate_addresses(host: Host) -> Iterator[Finding]:
-    """Addresses that several containers have had for longer than a move takes."""
+    """IP and MAC addresses that several containers have had for longer than a move takes."""
     for address, hosts in sorted(((host.said.get("Bindings") or {}).get("Duplicates") or {}).items()):
         where = f"on {' and '.join(hosts)}" if len(hosts) > 1 else f"on {hosts[0]}"
         yield error(
             f"several containers have the address {address}, {where}",
             "give all but one of them another address; 'weave ps' lists the containers of a host",
             key=f"duplicate {address}",
+        )
+    for mac, hosts in sorted(((host.said.get("Bindings") or {}).get("DuplicateMACs") or {}).items()):
+        yield error(
+            f"several containers have the MAC address {mac}, on {' and '.join(hosts)}",
+            "give all but one of them another MAC address; 'weave ps' lists the containers of a host",
+            key=f"duplicate {mac}",
         )
 
 

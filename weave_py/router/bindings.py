@@ -1,7 +1,7 @@
 """Advertises the IP and MAC addresses of this host's containers to the mesh, and announces addresses that move.
 
 1. `host.bridge_addresses` reports what changed on the bridge. For a pod, only addresses that its anti-spoofing filter
-   allows count.
+   allows count (`filter_updates`).
 2. An address is advertised (`mesh.replication`) only if its container answers a probe for it. A real server behind a
    direct-routing balancer has the shared address, but does not answer.
 3. A new address is announced, since containers that knew its previous place would go on using that; but only if nobody
@@ -12,22 +12,24 @@ import asyncio
 import contextlib
 import logging
 import socket
+import time
 from collections import Counter
 from collections.abc import Collection
 from ipaddress import ip_address, ip_interface
 from typing import NamedTuple
 
-from fastdp import guard
 from host.announcement import announce_for
 from host.bridge_addresses import BridgeAddresses, Interface
 from host.errors import HostError
 from host.owners import find_owners
 from host.rtnetlink import Rtnetlink
-from mesh.names import format_peer_name, peer_label
+from mesh.names import PeerName, format_peer_name, peer_label
 from mesh.replication import Replica
 from mesh.tcp import MeshService
 from overlay.bindings import BindingTable
 from overlay.bindings_wire import CHANNEL, BindingCodec
+from weave_py.router.filter_updates import FilterUpdates
+from weave_py.router.mac_owners import MacOwners
 from weave_py.router.takeover import CONNECTIONS_FIRST_S
 
 # A container's start brings dozens of notifications, and its runtime waits meanwhile.
@@ -59,6 +61,10 @@ class Bindings:
         self._mesh = mesh
         self._log = log
         self._loop = asyncio.get_running_loop()
+        self._macs = MacOwners()
+        # The MAC addresses that filters block, and whether that may still end when their owner withdraws them.
+        self._blocked_macs: set[bytes] = set()
+        self._awaits_mac = False
         self.table = BindingTable(mesh.router.ourself, self._changed)
         self.replica = Replica(CHANNEL, mesh.router.open_channel, BindingCodec(), self.table)
         # The claims whose containers have answered, and the addresses that several of them have.
@@ -74,13 +80,13 @@ class Bindings:
 
     async def follow(self) -> None:
         """Advertise and announce this host's addresses, until cancelled."""
+        filters = FilterUpdates(self.find_mac_owner, time.monotonic())
         await asyncio.sleep(CONNECTIONS_FIRST_S)
-        await asyncio.gather(self._advertise_addresses(), self._announce_addresses())
+        await asyncio.gather(self._advertise_addresses(filters), self._announce_addresses())
 
     def document(self) -> dict[str, object]:
         """The report's object `Bindings`."""
         claims = {address: sorted(self.table.claims(address)) for address in self._duplicates}
-        nickname = self._mesh.topology.nickname
         return {
             "Own": len(self.table.own()),
             "Known": len(self.table),
@@ -90,15 +96,40 @@ class Bindings:
                 if len(hosts) > 1
             },
             "Duplicates": {
-                str(ip_address(address)): [peer_label(host, nickname(host)) for host in claims[address]]
+                str(ip_address(address)): list(map(self._label_host, claims[address]))
                 for address in self.lasting_duplicates()
             },
+            "DuplicateMACs": {mac.hex(":"): hosts for mac, hosts in self._list_duplicate_macs().items()},
             "Problems": [self._problem] if self._problem else [],
         }
 
     def lasting_duplicates(self) -> list[bytes]:
         """The addresses that several containers, of this host or of several, have had for longer than a move takes."""
         return [address for address, since in self._duplicates.items() if self._loop.time() - since >= _LASTING_S]
+
+    def find_mac_owner(self, mac: bytes, port: int | None = None) -> str:
+        """Where a MAC address is in use, apart from this port; empty if nowhere. Blocks. Raises OSError."""
+        if hosts := self._macs.find_hosts(mac):
+            return " and ".join(map(self._label_host, hosts))
+        # Virtual machines, macvlan devices and the containers of Weave Net have no bindings.
+        with Rtnetlink() as host:
+            bridge = host.link(self._bridge)
+            behind = None if bridge is None else host.find_port_of(bridge.index, mac)
+        if behind in (None, port) or self._macs.was_withdrawn(mac, time.monotonic()):
+            return ""
+        return f"bridge {self._bridge}"
+
+    def _list_duplicate_macs(self) -> dict[bytes, list[str]]:
+        """The MAC addresses that several interfaces have, including those that a filter blocks, with their hosts."""
+        lasting = self._macs.list_duplicates(time.monotonic() - _LASTING_S)
+        found = {mac: set(self._macs.find_hosts(mac)) for mac in lasting}
+        for mac in self._blocked_macs:
+            if hosts := self._macs.find_hosts(mac):
+                found[mac] = {*hosts, self.table.ourself}
+        return {mac: list(map(self._label_host, sorted(hosts))) for mac, hosts in found.items()}
+
+    def _label_host(self, host: PeerName) -> str:
+        return peer_label(host, self._mesh.topology.nickname(host))
 
     def _report_problem(self, error: Exception) -> None:
         problem = f"addresses of this host's containers are neither announced nor checked for duplicates: {error}"
@@ -108,6 +139,9 @@ class Bindings:
 
     def _changed(self, address: bytes) -> None:
         now, claims = self._loop.time(), self.table.claims(address)
+        self._macs.update(address, [(host, self.table.whole(host)[address]) for host in claims], time.monotonic())
+        if self._awaits_mac:
+            self._scan_due.set()
         if len(claims) > 1 or address in self._local_duplicates:
             if address not in self._duplicates:
                 self._duplicates[address] = now
@@ -123,7 +157,7 @@ class Bindings:
 
     # --- advertising ---
 
-    async def _advertise_addresses(self) -> None:
+    async def _advertise_addresses(self, filters: FilterUpdates) -> None:
         try:
             addresses = BridgeAddresses(self._bridge)
         except HostError as error:
@@ -136,7 +170,9 @@ class Bindings:
             while True:
                 self._scan_due.clear()
                 try:
-                    interfaces |= await asyncio.to_thread(_scan, addresses)
+                    interfaces |= await asyncio.to_thread(_scan, addresses, filters)
+                    self._blocked_macs = {found.mac for found in filters.blocked.values()}
+                    self._awaits_mac = bool(filters.waiting)
                     interfaces = {port: found for port, found in interfaces.items() if found is not None}
                     claims = {
                         _Claim(port, address, found.mac)
@@ -155,7 +191,7 @@ class Bindings:
                 in_doubt = claims != self._verified or not self._duplicates.keys().isdisjoint(self.table.own())
                 self._loop.add_reader(addresses.fileno(), self._scan_due.set)
                 try:
-                    await _wait(self._scan_due, _RETRY_S if in_doubt else None)
+                    await _wait(self._scan_due, _RETRY_S if in_doubt or self._awaits_mac else None)
                 finally:
                     self._loop.remove_reader(addresses.fileno())
                 await asyncio.sleep(_SETTLE_S)
@@ -178,6 +214,8 @@ class Bindings:
         owners = Counter(address for address, _ in {(claim.address, claim.mac) for claim in verified})
         previous, self._local_duplicates = self._local_duplicates, {each for each, count in owners.items() if count > 1}
         self._verified = verified
+        ports = Counter(mac for _, mac in {(claim.port, claim.mac) for claim in verified})
+        self._macs.set_local_duplicates((mac for mac, count in ports.items() if count > 1), time.monotonic())
         if changes := self.table.set_own({claim.address: claim.mac for claim in sorted(verified)}):
             self.replica.publish(changes)
         for address in previous ^ self._local_duplicates:
@@ -233,31 +271,18 @@ def _announce_sole_owners(bridge: str, macs: dict[bytes, bytes]) -> None:
     announce_for(bridge, [(mac, ip_interface(address)) for address, mac in sole])
 
 
-def _scan(addresses: BridgeAddresses) -> dict[int, Interface | None]:
+def _scan(addresses: BridgeAddresses, filters: FilterUpdates) -> dict[int, Interface | None]:
     """The changes on the bridge. Raises OSError."""
-    changes = addresses.changes()
+    changes = {**filters.blocked, **addresses.changes()}
     with Rtnetlink() as host:
         bridge = host.link_at(addresses.index) if addresses.index else None
         for port, found in changes.items():
+            filters.forget_port(port)
             if found is None or bridge is None or port == bridge.index:
                 continue
             changes[port] = None
             # The port may be gone already; a notification then follows.
             with contextlib.suppress(OSError):
-                if found.mac.hex(":") != bridge.mac and (permitted := _permitted(port, found)) is not None:
-                    changes[port] = permitted
+                permitted = filters.select_permitted(host, port, found, time.monotonic())
+                changes[port] = None if found.mac.hex(":") == bridge.mac else permitted
     return changes
-
-
-def _permitted(port: int, interface: Interface) -> Interface | None:
-    """What the port's guard, if it has one, lets a container say by itself. Raises OSError."""
-    held = guard.find(port)
-    if held is None:
-        return interface
-    with contextlib.closing(held):
-        allowed = held.read()
-    if allowed.any_source:
-        return interface
-    own = {address.packed for address in allowed.addresses}
-    kept = tuple(address for address in interface.addresses if address in own)
-    return Interface(interface.mac, kept) if interface.mac == allowed.mac else None

@@ -420,7 +420,8 @@ class Daemon:
 
         ipam, bridge = self.parts.services.ipam, self._settings.bridge
         policy = PolicyController() if self._settings.expect_npc else None
-        self._pods = Pods(path, self._store.path, bridge, ipam, self.exposure, self._log, policy)
+        find_mac_owner = self.parts.bindings.find_mac_owner
+        self._pods = Pods(path, self._store.path, bridge, ipam, self.exposure, self._log, policy, find_mac_owner)
         self.parts.bridge.restorers.append(self._pods.restore_guards)
         try:
             await self._pods.start(server.serve(routes, self._gate, self._log))

@@ -8,6 +8,7 @@ import asyncio
 import logging
 import os
 import socket
+from collections.abc import Callable
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from pathlib import Path
 from typing import Any
@@ -42,6 +43,7 @@ class Pods:
         exposure: Exposure,
         log: logging.Logger,
         policy: Policy | None = None,
+        find_mac_owner: Callable[[bytes], str] | None = None,
     ) -> None:
         self._path = path
         self._bridge = bridge
@@ -50,8 +52,10 @@ class Pods:
         self._log = log
         self._one = asyncio.Lock()
         spool = Spool(Path(os.path.abspath(store)).parent / DIRECTORY)
-        self._guard = SourceGuard(bridge, log, policy, lambda: exposure.families())
-        self._service = CniService(bridge, ipam, self._gateway, spool, log, self._guard, lambda: exposure.families())
+        self._guard = SourceGuard(bridge, log, find_mac_owner, lambda: exposure.families())
+        self._service = CniService(
+            bridge, ipam, self._gateway, spool, log, self._guard, policy, lambda: exposure.families()
+        )
         self.restore_guards = self._guard.restore
         self._server: CniServer | None = None
         self._http: HttpServer | None = None

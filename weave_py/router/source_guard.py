@@ -1,21 +1,26 @@
-"""Attaches a guard to the port of every pod, so that pods can send only from their own addresses.
+"""Attaches an anti-spoofing filter to the port of every pod, so that pods can send only from their own addresses.
 
-Pods that existed before an upgrade are included. If the kernel accepts no BPF program, pods work without a guard, and
-the report says why.
+A filter permits the addresses of all of the pod's interfaces on this bridge, since Linux may send from any of them by
+any interface, and what the administrator has declared. `filter_updates` adds what the pod gets after ADD. Pods that
+existed before an upgrade are included. If the kernel accepts no BPF program, pods work without a filter, and the report
+says why.
 """
 
 import asyncio
 import contextlib
 import logging
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from ipaddress import IPv4Interface
-from typing import Any
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from ipaddress import IPv4Interface, ip_network
+from typing import Any, NamedTuple
 
 from bpf.loader import Loaded
-from cni.interfaces import Policy
+from cni.exemptions import Exemption
 from cni.pod import pods
 from fastdp import guard
+from fastdp.guard import Origin
 from fastdp.kernel import KernelError, present
 from host.pod_port import pod_port
 from host.rtnetlink import Link, Rtnetlink
@@ -25,51 +30,57 @@ from ipam.inet6 import Families
 _ANSWERED_S = 0.01
 
 
-class SourceGuard:
-    """The guards of a bridge's pods: existing pods get them at the start, new ones before they count as ready.
+class _Held(NamedTuple):
+    """A port with its filter. `pod`: the same for all ports of a pod."""
 
-    It also forwards calls to network policy, if there is one.
+    port: Link
+    filter: guard.Port
+    pod: tuple[int | None, str]
+
+
+class SourceGuard:
+    """The filters of a bridge's pods (`cni.interfaces.AntiSpoofing`). Existing pods get them at the start.
+
+    `find_mac_owner` blocks, and returns where a MAC address is in use.
     """
 
     def __init__(
         self,
         bridge: str,
         log: logging.Logger,
-        policy: Policy | None,
+        find_mac_owner: Callable[[bytes], str] | None,
         families: Callable[[], Families] = Families,
     ) -> None:
         self._families = families
         self._bridge = bridge
         self._log = log
-        self._policy = policy
+        self._find_mac_owner = find_mac_owner
         self._problem = ""
-        self._turn = threading.Lock()
-        self._held: dict[Link, guard.Port] = {}
+        # `_turn` is held for milliseconds. The report needs only `_counters`, which protects their maps and sum.
+        self._turn, self._counters = threading.Lock(), threading.Lock()
+        self._held: dict[int, _Held] = {}
+        self._ended: Counter[str] = Counter()
         self._spare: Loaded | None = None
 
-    async def ready(self, addresses: Sequence[str], pod: Mapping[str, str]) -> None:
-        """A pod has its interface. Raises CniError where network policy does not let it start."""
-        problem = await asyncio.to_thread(self._cover_one, pod["port"])
+    async def protect(self, port: str, exemption: Exemption) -> None:
+        """Give the port of a new interface its filter."""
+        problem = await asyncio.to_thread(self._cover_one, port, exemption)
         self._tell(problem or self._problem)
         _after_the_answer(self._prepare)
-        if self._policy is not None:
-            await self._policy.ready(addresses, pod)
-
-    async def gone(self, pod: Mapping[str, str]) -> None:
-        """A pod's interface was removed, and its guard with it."""
-        _after_the_answer(self._refresh)
-        if self._policy is not None:
-            await self._policy.gone(pod)
 
     async def cover(self) -> None:
-        """Attach guards to all ports of pods that have none, and forget those of removed ports."""
-        await asyncio.to_thread(self._refresh)
+        """Attach filters to all ports of pods that have none, and forget those of removed ports."""
+        self._tell(await asyncio.to_thread(self._cover))
+
+    async def find_mac_owner(self, mac: bytes) -> str:
+        """Where another interface has this MAC address; empty if none has."""
+        return "" if self._find_mac_owner is None else await asyncio.to_thread(self._find_mac_owner, mac)
 
     def restore(self) -> Iterator[str]:
         """Attach the guards that other programs removed (a `bridge_watch.Restorer`). Raises KernelError."""
         repairs, failures = [], []
         with self._turn:
-            for port, held in self._held.items():
+            for port, held, _ in self._held.values():
                 try:
                     if present(port.index) and held.restore(port.index):
                         repairs.append(f"{port.name} had lost its anti-spoofing program")
@@ -80,56 +91,88 @@ class SourceGuard:
         if failures:
             raise KernelError("; ".join(failures))
 
-    def _refresh(self) -> None:
-        self._tell(self._cover())
-
     def _tell(self, problem: str) -> None:
         if problem and problem != self._problem:
             self._log.warning("pods may send from any source address: %s", problem)
         self._problem = problem
 
     def report(self) -> dict[str, Any]:
-        """Each guarded port, with its dropped packets by kind."""
+        """Each filtered port with its dropped packets by kind, and the sum for the pods that have ended."""
         rows = []
-        for port, held in tuple(self._held.items()):
-            with contextlib.suppress(OSError):
+        with self._counters:
+            for port, held, _ in tuple(self._held.values()):
                 found = held.read()
                 row = {"Port": port.name, "Alias": port.alias, "AnySource": found.any_source, "Dropped": found.dropped}
                 rows.append(row)
-        return {"Problem": self._problem, "Ports": rows}
+            return {"Problem": self._problem, "Ports": rows, "Ended": dict(self._ended)}
 
     def _cover(self) -> str:
         """Returns why some guards are impossible, or an empty text."""
         with self._turn, Rtnetlink() as host:
-            there = {port for port, _ in pods(self._bridge)}
-            for port in self._held.keys() - there:
-                self._held.pop(port).close()
-            problems = [self._guard(host, port) for port in there - self._held.keys()]
+            there = {port.index: port for port, _ in pods(self._bridge)}
+            # A port that was taken off the bridge keeps its filter, and will be put back.
+            for index in [index for index in self._held.keys() - there.keys() if not present(index)]:
+                self._forget_port(index)
+            problems = [self._guard(host, there[index]) for index in there.keys() - self._held.keys()]
         return next(filter(None, problems), "")
 
-    def _cover_one(self, name: str) -> str:
+    def _cover_one(self, name: str, exemption: Exemption | None = None) -> str:
         """The same for one port, since listing all of them takes milliseconds, for which a pod would wait."""
         with self._turn, Rtnetlink() as host:
             port, bridge = host.link(name), host.link(self._bridge)
-            if port is None or bridge is None or port.master != bridge.index or port in self._held:
+            if port is None or bridge is None or port.master != bridge.index:
                 return ""
-            return self._guard(host, port)
+            problem = "" if port.index in self._held else self._guard(host, port)
+            if exemption is not None and (held := self._held.get(port.index)):
+                held.filter.permit(Origin.CONFIGURATION, exemption.sources)
+                with self._counters:
+                    have = held.filter.read()
+                    any_source = have.any_source or exemption.any_source
+                    held.filter.write(have._replace(any_source=any_source, started=time.monotonic_ns()))
+            return problem
 
     def _guard(self, host: Rtnetlink, port: Link) -> str:
+        pod = pod_port(port.alias)
         try:
-            held = guard.find(port.index)
-            if held is None:
-                held = self._put(host, port)
-            else:
-                # Held first: if the program of an earlier release cannot be replaced now, `restore` tries again.
-                self._held[port] = held
-                held.restore(port.index)
+            found = guard.find(port.index)
+            attached = found or self._put(host, port)
+            if attached is None:
+                return ""
+            # Held first: if the program of an earlier release cannot be replaced now, `restore` tries again.
+            held = _Held(port, attached, (port.peer_namespace, port.name if pod is None else pod.container))
+            self._held[port.index] = held
+            if found is not None and found.restore(port.index):
+                self._reopen_mac(host, held)
+            self._share_addresses(held)
         except OSError as error:
             # A pod that has ended meanwhile needs none.
             return "" if host.link_at(port.index) is None else error.strerror or str(error)
-        if held is not None:
-            self._held[port] = held
         return ""
+
+    def _reopen_mac(self, host: Rtnetlink, held: _Held) -> None:
+        """Have a MAC address reconsidered that an earlier release blocked; a chained plugin may have set it."""
+        port = held.port
+        if port.peer is not None and port.peer_namespace is not None:
+            inner = host.link_elsewhere(port.peer, port.peer_namespace)
+            with self._counters:
+                have = held.filter.read()
+                if inner is not None and inner.mac != have.mac.hex(":"):
+                    held.filter.write(have._replace(started=time.monotonic_ns()))
+
+    def _forget_port(self, index: int) -> None:
+        with self._counters:
+            held = self._held.pop(index)
+            self._ended.update(held.filter.read().dropped)
+            held.filter.close()
+        self._share_addresses(held)
+
+    def _share_addresses(self, changed: _Held) -> None:
+        """After a port was added or removed, let each port of its pod send from the addresses of the others."""
+        filters = [held.filter for held in self._held.values() if held.pod == changed.pod]
+        for one in filters:
+            with self._counters:
+                addresses = [address for other in filters if other is not one for address in other.read().addresses]
+            one.permit(Origin.OTHER_INTERFACE, map(ip_network, addresses))
 
     def _put(self, host: Rtnetlink, port: Link) -> guard.Port | None:
         """A new guard; None if this is no pod of ours."""

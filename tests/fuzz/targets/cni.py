@@ -1,0 +1,57 @@
+"""Fuzz targets for what a container runtime, and through it the author of a pod, sends to the CNI plugin."""
+
+import json
+
+from cni.check import check_addresses
+from cni.config import parse, select_ipam_fields, version_of
+from cni.errors import CniError
+from cni.exemptions import ANNOTATION, read_exemption
+from cni.fields import POD_ANNOTATIONS
+from cni.options import read_ipam_options, read_options
+from cni.result import Result, render
+from cni.wire import Request, Role, WireError, decode_request, encode_request
+from tests.fuzz.target import Target
+
+_PERMITTED = {"annotationSources": {"web": ["10.48.0.0/24", "fd00::/64", "00:00:5e:00:01:07"]}}
+_CONFIGURATION = {
+    "cniVersion": "1.1.0",
+    "name": "weave",
+    "mtu": 1300,
+    "dns": {"nameservers": ["10.0.0.1"], "domain": "a"},
+    "ipam": {"subnet": "10.40.0.0/16", "routes": [{"dst": "10.0.0.0/8", "gw": "10.40.0.1", "table": 7}]},
+    "args": {"cni": {"ips": ["10.40.0.9"]}},
+    "runtimeConfig": {"mac": "02:00:00:00:00:42", "bandwidth": {"egressRate": 8000}, "portMappings": []},
+    "prevResult": {"interfaces": [{"name": "a", "sandbox": "b"}], "ips": [{"address": "1.1.1.1/8", "interface": 0}]},
+    "allowedSources": ["any", "10.0.0.0/8"],
+    "cni.dev/valid-attachments": [{"containerID": "a", "ifname": "eth0"}],
+    **_PERMITTED,
+}
+
+
+def _configuration(content: bytes) -> None:
+    version, document = version_of(content)
+    parse(version, select_ipam_fields(document), "", "weave")
+    read_ipam_options(document, "")
+    network = parse(version, document, "", "weave")
+    read_options(version, document, "K8S_POD_NAMESPACE=web")
+    render(version, Result((), network.routes, network.dns, (), network.previous))
+    check_addresses("a", "eth0", {"1.1.1.1"}, network.previous)
+
+
+def _arguments(content: bytes) -> None:
+    text = content.decode(errors="replace")
+    parse("1.1.0", {}, text, "weave")
+    read_options("1.1.0", _PERMITTED, text)
+
+
+def _annotation(content: bytes) -> None:
+    annotations = {ANNOTATION: content.decode(errors="surrogateescape")}
+    read_exemption({**_PERMITTED, "runtimeConfig": {POD_ANNOTATIONS: annotations}}, "web")
+
+
+TARGETS = {
+    "configuration": Target(_configuration, (CniError,), (json.dumps(_CONFIGURATION).encode(),)),
+    "arguments": Target(_arguments, (CniError,), (b"IgnoreUnknown=1;IP=10.32.0.9,fd00::9/64;MAC=02:00:00:00:00:42",)),
+    "annotation": Target(_annotation, (CniError,), (b"10.48.0.5, fd00::/80 00:00:5e:00:01:07",)),
+    "request": Target(decode_request, (WireError,), (encode_request(Request(Role.NET, {"CNI_ARGS": "a=b"}, b"{}")),)),
+}
