@@ -208,10 +208,11 @@ def test_weave_net_ran_here_since(tmp_path: Path) -> None:
 def test_addresses_of_the_docker_plugin_are_their_own_holders_for_weave_net(tmp_path):
     store = Store(str(tmp_path / "weave"))
     owned = {"docker:web:1f": Held(True, ("10.38.0.7/12",)), "weave:gateway:10.38.0.1": Held(False, ("10.38.0.1/12",))}
+    owned["weave:aux:10.38.0.2"] = Held(False, ("10.38.0.2/12",))
     store.commit_addresses(weave_net.read(str(SAMPLE)).ring, owned)
     theirs = weave_net.read(store.hand_back())
     store.close()
-    assert theirs.owned == {"10.38.0.7": Held(False, ("10.38.0.7/12",)), "10.38.0.1": Held(False, ("10.38.0.1/12",))}
+    assert theirs.owned == {f"10.38.0.{host}": Held(False, (f"10.38.0.{host}/12",)) for host in (1, 2, 7)}
 
 
 def test_handed_back_and_gone(tmp_path: Path) -> None:

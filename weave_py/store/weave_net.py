@@ -23,8 +23,8 @@ _VERSION = b"\x01\x00"
 _NEW, _BEFORE = ".new", ".before"
 _LARGEST_FILE_BYTES = 1 << 30
 _NAME_LIMIT = 1 << 48
-# How the identifiers of `moby.allocation` begin.
-_DOCKER_HOLDERS = ("docker:", "weave:gateway:")
+# How the identifiers of `moby.allocation` and `moby.reservations` begin.
+_DOCKER_HOLDERS = ("docker:", "weave:gateway:", "weave:aux:")
 
 
 class WeaveNetError(Exception):
