@@ -1,12 +1,15 @@
-"""docs/security.md states the limits that the code has."""
+"""docs/security.md states the limits, rights and cryptography that the code has."""
 
+import re
 from pathlib import Path
 
 import pytest
 
 from dns import clients
-from dns.forwarder import MOST_PENDING
+from dns.forwarder import MOST_WAITING
+from dns.message import MAX_QUERY_BYTES, OUR_SIZE
 from dns.table import MAX_NAMES
+from host.files import PRIVATE_FILE
 from ipam.merge import MAX_PARTS
 from ipam.wire import MAX_STATE_BYTES
 from mesh.config import LIMITS
@@ -14,14 +17,18 @@ from mesh.handshake import HEADER_TIMEOUT_S, INTRODUCTION_TIMEOUT_S, MAX_INTRODU
 from mesh.key_renewal import KEY_LIFE_S, KEY_PACKETS
 from mesh.messages import MAX_MESSAGE_BYTES
 from mesh.text import MAX_TEXT_CHARACTERS
+from moby.wishes import MAX_ADDRESSES
 from npc import drops
 from overlay import mac
+from overlay.bindings import MAX_IN_ALL
+from overlay.bindings_wire import MAX_PER_HOST
 from weave_py import log
 from weave_py.api import gate, http, http_server
-from weave_py.view import routes
-from weave_py.view.entries import MAX_ALL_PARTS
+from weave_py.view import routes, service
+from weave_py.view.entries import MAX_ALL_BYTES, MAX_ALL_PARTS, MAX_BYTES
 
-PAGE = (Path(__file__).parents[1] / "docs/security.md").read_text()
+ROOT = Path(__file__).parents[1]
+PAGE = (ROOT / "docs/security.md").read_text()
 
 
 @pytest.mark.parametrize(
@@ -31,22 +38,31 @@ PAGE = (Path(__file__).parents[1] / "docs/security.md").read_text()
         f"{LIMITS.call_burst} calls of a source at once, then {LIMITS.call_rate:.0f} a second",
         f"{HEADER_TIMEOUT_S:.0f} s to the first bytes, "
         f"{MAX_INTRODUCTION_BYTES >> 10} KiB and {INTRODUCTION_TIMEOUT_S:.0f} s for",
-        f"a client {clients.QUESTIONS_PER_S:,} answers a second from memory, "
+        f"A client gets {clients.QUESTIONS_PER_S:,} answers a second from memory, "
         f"or {clients.QUESTIONS_PER_S // clients.COST_OTHER:,} others",
-        f"{gate._MAX_LOCAL} from this host, {gate._MAX_REMOTE} from others, {gate._MAX_PER_SOURCE} from one source",
-        f"they wait {('no', 'one', 'two', 'three')[gate.PAUSE_FACTOR]} times as long as it took",
+        f"{gate._MAX_LOCAL} each for root's sockets",
+        f"{gate._MAX_REMOTE} from other hosts, {gate._MAX_PER_SOURCE} from one source",
+        f"| buffers | {gate.MAX_BUFFERED_BYTES >> 20} MiB each",
+        f"they wait at least {('no', 'one', 'two', 'three')[gate.PAUSE_FACTOR]} times as long as it took",
         f"{http_server._FIRST_REQUEST_S:.0f} s to the first one, {http_server._MAX_HEAD_BYTES >> 10} KiB of headers",
         f"{http_server._MAX_BODY_BYTES >> 10} KiB of body, {http._MAX_FIELDS:,} fields",
-        f"(`/ui`) | {routes._MAX_FOLLOWERS} |",
+        f"(`/ui`) | {routes._MAX_FOLLOWERS}, of them {routes.MAX_FOLLOWERS_PER_SOURCE} for one source |",
         f"links of one peer | {LIMITS.peers:,} each |",
         f"links of all peers together | {LIMITS.all_links:,} |",
         f"to reach peers | {LIMITS.targets:,}, of them {LIMITS.dials:,} at a time |",
         f"gossip that waits for a slow peer | {LIMITS.outbox_bytes >> 20} MiB",
-        f"{MOST_PENDING:,} open questions",
+        f"{MOST_WAITING:,} waiting queries",
+        f"{MAX_QUERY_BYTES:,} bytes for a query",
+        f"{OUR_SIZE:,} bytes for a query, and for an answer",
+        f"{service.QUERIES_PER_S} a second from one peer, {service.QUERIES_OF_ALL_PER_S} from all",
+        f"{MAX_PER_HOST:,} of one peer, {MAX_IN_ALL:,} in all",
+        f"At most {MAX_ADDRESSES} addresses",
+        f"log files have mode {PRIVATE_FILE:04o}",
         f"`weave-npc` remembers {drops._MAX_FLOWS:,} connections",
         f"names | {MAX_NAMES:,} |",
         f"the ring of addresses | {MAX_PARTS:,} parts |",
-        f"report of themselves | {MAX_ALL_PARTS:,} values |",
+        f"report of themselves | {MAX_ALL_PARTS:,} values",
+        f"{MAX_BYTES >> 20} MiB of one node, {MAX_ALL_BYTES >> 20} MiB in all",
         f"a message about addresses | {MAX_STATE_BYTES >> 20} MiB |",
         f"one message | {MAX_MESSAGE_BYTES >> 20} MiB |",
         f"for a slow peer | {LIMITS.unsent_bytes >> 20} MiB",
@@ -65,3 +81,17 @@ def test_a_limit_is_stated_as_it_is(stated: str) -> None:
 def test_keys_live_as_long_as_stated() -> None:
     assert "after an hour, after 2³² packets" in PAGE
     assert (KEY_LIFE_S, KEY_PACKETS) == (3600, 2**32)
+
+
+@pytest.mark.parametrize("deployment", ["systemd/weave.service", "weave-daemonset.yaml"])
+def test_every_capability_of_a_deployment_is_listed(deployment: str) -> None:
+    lines = re.findall(r"(?:CapabilityBoundingSet=|\badd: )(.*)", (ROOT / "deploy" / deployment).read_text())
+    granted = set(re.findall(r"[A-Z_]+", " ".join(lines).replace("CAP_", "")))
+    assert granted
+    assert granted <= set(re.findall(r"CAP_([A-Z_]+)", PAGE))
+
+
+def test_own_cipher_code_is_named_and_only_decrypts() -> None:
+    assert "`sleeve/core/aegis.c` decrypts them" in PAGE
+    source = (ROOT / "sleeve/core/aegis.c").read_text()
+    assert set(re.findall(r"\b(aegis_\w+)\(", source)) == {"aegis_works", "aegis_open"}
