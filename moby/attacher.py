@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from functools import lru_cache, partial
 from ipaddress import ip_interface
 from typing import Any
@@ -23,6 +24,7 @@ from moby.wishes import MarkError, is_marked, wishes
 _ADDRESS_LIMIT_S = 60.0
 _DEFAULT = "default"
 _REMEMBERED_WARNINGS = 256
+_PARALLEL_ATTACHES = 64
 
 
 class Attacher:
@@ -44,6 +46,8 @@ class Attacher:
         self._all = attach_all
         self._connect = connect
         self._families = families
+        # A container can make its attach wait by locking its namespace, which must not take the plugin's threads.
+        self._threads = ThreadPoolExecutor(_PARALLEL_ATTACHES, "docker-attach")
         # One start causes several events, and needs only one line.
         self._warn_once = lru_cache(_REMEMBERED_WARNINGS)(self._warn)
 
@@ -68,7 +72,8 @@ class Attacher:
             cidrs = [await self._address(ident, form) for form in forms]
             families = self._families()
             given = [each for cidr in cidrs for each in families.interfaces(ip_interface(str(cidr)))]
-            made = await asyncio.to_thread(partial(self._connect, str(pid), given, bridge=self._bridge))
+            connect = partial(self._connect, str(pid), given, bridge=self._bridge)
+            made = await asyncio.get_running_loop().run_in_executor(self._threads, connect)
         except (IpamError, HostError, ValueError) as error:
             self._log.warning("unable to attach container %s: %s", ident[:12], error)
             if had is None:
