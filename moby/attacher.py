@@ -18,7 +18,7 @@ from ipam.inet6 import Families
 from ipam.interfaces import Cidr, IpamError
 from moby.engine import Engine, NotThereError
 from moby.interfaces import Addresses
-from moby.wishes import MarkError, is_marked, wishes
+from moby.wishes import MarkError, find_requested_addresses, is_marked
 
 # The time limit for allocating an address.
 _ADDRESS_LIMIT_S = 60.0
@@ -61,7 +61,8 @@ class Attacher:
             return ()
         try:
             image = await engine.image_of(container) if is_marked(container) else {}
-            forms = wishes(container, image, attach_all=self._all, warn=partial(self._warn_once, ident, pid))
+            warn = partial(self._warn_once, ident, pid)
+            forms = find_requested_addresses(container, image, attach_all=self._all, warn=warn)
         except (MarkError, NotThereError) as error:
             self._warn_once(ident, pid, f"it is not attached: {error}")
             return ()

@@ -187,13 +187,13 @@ def _remove(host: Rtnetlink, name: str) -> None:
 
 
 def _finish(port: Link, former: str) -> bool:
-    """In the container's namespace: configure the interface if it has its address, which it gets after its name."""
+    """In the container's namespace: configure the interface once the engine has named, addressed and set it up."""
     with Rtnetlink() as there:
         link = None if port.peer is None else there.link_at(port.peer)
         if link is None:
             return True
         cidrs = there.addresses(link.index)
-        if not cidrs or link.name == former:
+        if not cidrs or link.name == former or not link.up:
             return False
         there.tune_neighbours(link.index)
         refuse_advertisements(link.name)

@@ -30,7 +30,7 @@ def is_marked(container: Mapping[str, Any]) -> bool:
     return bool(_find_marks(container))
 
 
-def wishes(
+def find_requested_addresses(
     container: Mapping[str, Any], image: Mapping[str, Any], *, attach_all: bool, warn: Callable[[str], None]
 ) -> tuple[str, ...]:
     """The addresses that a container wants, in the forms `ip:` and `net:`; empty if it wants none. Raises MarkError.

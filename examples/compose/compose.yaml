@@ -15,6 +15,7 @@ services:
     restart: always
     networks: [mesh]
     # The router, on Docker's bridge: Docker's own resolver knows the services of one host only.
+    # With "dns": ["172.17.0.1"] in /etc/docker/daemon.json, no service needs this.
     dns: 172.17.0.1
     dns_search: weave.local
   db: *service

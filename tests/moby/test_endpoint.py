@@ -44,6 +44,7 @@ def test_settings_once_the_engine_moved_the_interface():
         assert not settled()
         run("ip", "-n", container, "link", "set", guest, "name", "ethwe0")
         run("ip", "-n", container, "addr", "add", "10.32.0.5/12", "dev", "ethwe0")
+        assert not settled()
         run("ip", "-n", container, "link", "set", "ethwe0", "up")
         assert settled()
         assert setting(container, "ipv4/neigh/ethwe0/base_reachable_time_ms") == "5000"

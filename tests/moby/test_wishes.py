@@ -2,7 +2,7 @@
 
 import pytest
 
-from moby.wishes import MAX_ADDRESSES, MarkError, wishes
+from moby.wishes import MAX_ADDRESSES, MarkError, find_requested_addresses
 
 
 def container(*env, mode="bridge", **labels):
@@ -26,14 +26,15 @@ def container(*env, mode="bridge", **labels):
         ({"Config": None, "HostConfig": None}, (), ("net:default",)),
     ],
 )
-def test_wishes(document, wanted, of_all):
+def test_marks_and_network_mode_decide_the_addresses(document, wanted, of_all):
     assert decide(document)[0] == wanted
     assert decide(document, attach_all=True)[0] == (wanted if of_all is None else of_all)
 
 
 def decide(document, image=None, *, attach_all=False):
     warnings = []
-    return wishes(document, image or {}, attach_all=attach_all, warn=warnings.append), " ".join(warnings)
+    forms = find_requested_addresses(document, image or {}, attach_all=attach_all, warn=warnings.append)
+    return forms, " ".join(warnings)
 
 
 @pytest.mark.parametrize("mode", ["none", "bridge"])

@@ -12,7 +12,7 @@ from ipam.interfaces import Cidr
 from ipam.ranges import Subnet
 from moby.events import EventDecoder, ListDecoder
 from moby.plugin import Plugin
-from moby.wishes import LABEL, MAX_ADDRESSES, VARIABLE, MarkError, wishes
+from moby.wishes import LABEL, MAX_ADDRESSES, VARIABLE, MarkError, find_requested_addresses
 from tests.fuzz.target import Target
 from tests.moby.engine import Ports, Remembered, captured
 from tests.vectors import ROOT as VECTORS
@@ -78,9 +78,9 @@ def _parse_marks(data: bytes) -> None:
     of_image, label, *variables = (*data.decode(errors="surrogateescape").split("\n"), "")
     image = {"Config": {"Labels": {LABEL: of_image}}}
     container = {"Config": {"Labels": {LABEL: label}, "Env": variables}}
-    forms = wishes(container, image, attach_all=False, warn=lambda text: None)
+    forms = find_requested_addresses(container, image, attach_all=False, warn=lambda text: None)
     assert len(forms) <= MAX_ADDRESSES and all(form.isascii() and form.isprintable() for form in forms)
-    assert not wishes(container, container, attach_all=False, warn=lambda text: None)
+    assert not find_requested_addresses(container, container, attach_all=False, warn=lambda text: None)
 
 
 def _group_calls() -> list[bytes]:
