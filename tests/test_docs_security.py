@@ -24,7 +24,7 @@ from overlay.bindings import MAX_IN_ALL
 from overlay.bindings_wire import MAX_PER_HOST
 from weave_py import log
 from weave_py.api import gate, http, http_server
-from weave_py.view import routes, service
+from weave_py.view import readers, routes, service
 from weave_py.view.entries import MAX_ALL_BYTES, MAX_ALL_PARTS, MAX_BYTES
 
 ROOT = Path(__file__).parents[1]
@@ -46,7 +46,9 @@ PAGE = (ROOT / "docs/security.md").read_text()
         f"they wait at least {('no', 'one', 'two', 'three')[gate.PAUSE_FACTOR]} times as long as it took",
         f"{http_server._FIRST_REQUEST_S:.0f} s to the first one, {http_server._MAX_HEAD_BYTES >> 10} KiB of headers",
         f"{http_server._MAX_BODY_BYTES >> 10} KiB of body, {http._MAX_FIELDS:,} fields",
-        f"(`/ui`) | {routes._MAX_FOLLOWERS}, of them {routes.MAX_FOLLOWERS_PER_SOURCE} for one source |",
+        f"(`/ui`) | {routes._MAX_FOLLOWERS} each for root",
+        f"{routes.MAX_FOLLOWERS_PER_SOURCE} for one user or source",
+        f"| {1 / readers.QUERY_INTERVAL_S:.0f} a second for root",
         f"links of one peer | {LIMITS.peers:,} each |",
         f"links of all peers together | {LIMITS.all_links:,} |",
         f"to reach peers | {LIMITS.targets:,}, of them {LIMITS.dials:,} at a time |",
