@@ -10,6 +10,7 @@ from npc.base import UNKNOWN
 from npc.controller import Controller
 from npc.node import Node
 from npc.plan import Direction, ElementSet
+from npc.totals import Totals
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _BUCKETS_S = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
@@ -47,8 +48,12 @@ class _Figures(Collector):
         self._controller = controller
         self._node = node
         self._ages = ages
+        self._totals = Totals()
 
     def collect(self) -> Iterator[Metric]:
+        return map(self._totals.accumulate, self._read_families())
+
+    def _read_families(self) -> Iterator[Metric]:
         controller, figures = self._controller, self._controller.figures
         blocked = CounterMetricFamily(
             "weavenpc_blocked_connections",

@@ -360,6 +360,8 @@ class SleeveDataPath:
         self.packets = packets
         self._sink: FrameSink | None = None
         self._links: dict[PeerName, SleeveForwarder] = {}
+        # The sum of the counters of links that have ended.
+        self.ended_counts: Counter[str] = Counter()
         # Counts the changes of what `attrs` and `reason` of any link say.
         self.changes = 0
         self._beats: asyncio.TimerHandle | None = None
@@ -436,6 +438,7 @@ class SleeveDataPath:
         self._links[forwarder.peer] = forwarder
 
     def unregister(self, forwarder: SleeveForwarder) -> None:
+        self.ended_counts.update(forwarder.counts)
         if self._links.get(forwarder.peer) is forwarder:
             del self._links[forwarder.peer]
             self.changes += 1

@@ -12,6 +12,7 @@ from prometheus_client import CollectorRegistry, GCCollector, PlatformCollector,
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from npc.totals import Totals
 from weave_py.api.report import Document
 
 if TYPE_CHECKING:
@@ -31,6 +32,7 @@ _IPAM = (
 )
 # Datagrams that sleeve refused.
 _REFUSED = ("malformed", "replayed", "foreign-address")
+_TOTALS = Totals()
 
 
 def text(report: Callable[[], Document], addresses: Mapping[str, float] | None, names: "NameFigures | None") -> bytes:
@@ -56,6 +58,9 @@ class _Router(Collector):
         self._names = names
 
     def collect(self) -> Iterator[Metric]:
+        return map(_TOTALS.accumulate, self._read_families())
+
+    def _read_families(self) -> Iterator[Metric]:
         report = self._report()
         router = report["Router"]
         yield _connections(router)
@@ -185,8 +190,9 @@ def _names(figures: "NameFigures") -> Iterator[Metric]:
 def _container_drops(report: Document) -> Iterator[Metric]:
     """Packets of containers that were dropped: sent to the mesh's ports, or with a foreign source address."""
     counts = Counter((report.get("Exposure") or {}).get("Drops", {}))
-    for port in (report.get("CNI") or {}).get("Guards", {}).get("Ports", ()):
-        counts.update({f"source-{kind}": count for kind, count in port["Dropped"].items()})
+    guards = (report.get("CNI") or {}).get("Guards", {})
+    for dropped in (guards.get("Ended", {}), *(port["Dropped"] for port in guards.get("Ports", ()))):
+        counts.update({f"source-{kind}": count for kind, count in dropped.items()})
     drops = CounterMetricFamily(
         "weave_container_drops", "Packets of containers that this host dropped by its own rules.", labels=["reason"]
     )
@@ -230,8 +236,8 @@ def _traffic(router: Document) -> Iterator[Metric]:
     )
     sleeve = router.get("Sleeve") or {}
     events = Counter(sleeve.get("Counts") or {})
-    for link in sleeve.get("Links") or ():
-        events.update({event: link["Counts"][event] for event in _REFUSED if event in link["Counts"]})
+    for counts in (sleeve.get("Ended") or {}, *(link["Counts"] for link in sleeve.get("Links") or ())):
+        events.update({event: counts[event] for event in _REFUSED if event in counts})
     for event, count in events.items():
         datagrams.add_metric([event], count)
     yield datagrams

@@ -55,6 +55,7 @@ def fields(
         "Sleeve": {
             "Implementation": sleeve.packets.name,
             "Counts": dict(sorted(sleeve.counts.items())),
+            "Ended": dict(sorted(sleeve.ended_counts.items())),
             "Links": [
                 {
                     "Peer": format_peer_name(link.peer),
