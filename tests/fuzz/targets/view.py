@@ -1,25 +1,62 @@
 """Fuzz targets for the replicated tables: the view of the mesh and the bindings."""
 
+import json
 import zlib
+from typing import Any
 
+from mesh.links import Link
 from mesh.names import PeerName
-from mesh.replication import Updates
+from mesh.replication import Digest, Request, Update, Updates, Version
+from mesh.topology import Entry
 from overlay.bindings import BindingTable
 from overlay.bindings_wire import BindingCodec
 from tests.fuzz.target import Target
+from weave_py.view import journal, paths, search, text, wire
 from weave_py.view.codec import ViewCodec
 from weave_py.view.entries import Entries
+from weave_py.view.live import Feed
+from weave_py.view.mesh import node_of
+
+_ONE, _TWO = PeerName(1), PeerName(2)
 
 
 def _view(data: bytes) -> None:
-    codec, entries = ViewCodec(PeerName(1)), Entries(PeerName(1), 1, float)
+    """The input is JSON, which is compressed here, or a whole message."""
+    codec, entries = ViewCodec(_ONE), Entries(_ONE, 1, float)
     for message in (b"\1" + zlib.compress(data), data):
-        decoded = codec.decode(PeerName(2), message)
+        decoded = codec.decode(_TWO, message)
         for update in decoded.updates if isinstance(decoded, Updates) else ():
             entries.apply(update)
-            entries.whole(update.version.origin)
+            if (whole := entries.whole(update.version.origin)) is not None:
+                codec.encode(Updates([Update(update.version, 0, whole)]))
         if decoded is not None:
-            assert codec.decode(PeerName(2), codec.encode(decoded)) is not None
+            assert codec.decode(_TWO, codec.encode(decoded)) is not None
+    for entry in entries.others.values():
+        _show_parts(entry.parts)
+
+
+def _show_parts(parts: wire.Parts) -> None:
+    """Everything that readers get from a node's parts."""
+    nodes = {
+        name: node_of(Entry(name, "node", 1, 1, 1, True, {other: Link(other, "10.0.0.1:1", True, True)}), parts)
+        for name, other in ((_ONE, _TWO), (_TWO, _ONE))
+    }
+    assert (text.overview(nodes, 0.0) + paths.describe(nodes, [_ONE, _TWO], _TWO)).encode().count(b"\x1b") == 0
+    documents = text.document(nodes, _ONE, 0.0), Feed(_ONE).update(nodes, [], 0.0), search.pods_of(nodes[_TWO], ())
+    json.dumps([documents, search.search("1", nodes, (), ()), paths.holder(nodes, "1")], allow_nan=False)
+
+
+class _Nicknames:
+    def nickname(self, name: str) -> str:
+        return name
+
+
+def _answer(data: bytes) -> None:
+    """The input is the JSON of a node's events."""
+    reply = wire.decode(b"\1" + zlib.compress(b'{"reply":1,"clock":1,"answer":%s}' % data))
+    if isinstance(reply, wire.Reply):
+        view: Any = _Nicknames()
+        json.dumps(journal.merge_events(view, [(_TWO, reply.answer, 0.0)], []), allow_nan=False)
 
 
 def _bindings(data: bytes) -> None:
@@ -34,6 +71,25 @@ def _bindings(data: bytes) -> None:
     assert len(table) == 0
 
 
-_UPDATE = b'{"run":1,"base":0,"version":1,"clock":1,"changed":{"link:a":["established",1.5,null]},"gone":["b"]}'
+_UPDATE = (
+    b'{"run":1,"base":0,"version":1,"clock":1.5,"changed":{"link:00:00:00:00:00:01":["established","sleeve","a",1,""],'
+    b'"rate:00:00:00:00:00:01":[0.1,1,2.5,null],"about":["1","6",5,"x"],"space":["a",1,2,""],"pod:1":["10.0.0.1/8"],'
+    b'"call:10.0.0.1:1":["failed","a"],"finding:1":["error","a","b","c","d"],"policy":["a","b"]},"gone":["b"]}'
+)
+_VERSION = Version(_TWO, 1, 1)
+_VIEWS = [
+    _UPDATE,
+    b'{"want":1,"versions":[[1,2,3]]}',
+    ViewCodec(_ONE).encode(Updates([Update(_VERSION, 0, wire.News(1, 0, 1, 1.0, {"a": (1,)}))])),
+]
+_BINDINGS = [
+    BindingCodec().encode(Digest(_TWO, 1)),
+    BindingCodec().encode(Request([_VERSION])),
+    BindingCodec().encode(Updates([Update(_VERSION, 0, {bytes(4): b"\2" * 6, bytes(16): bytes(6)})])),
+]
 
-TARGETS = {"view": Target(_view, seeds=[_UPDATE]), "bindings": Target(_bindings)}
+TARGETS = {
+    "view": Target(_view, seeds=_VIEWS),
+    "answer": Target(_answer, seeds=[b'[[1.5,"link","00:00:00:00:00:01","up","",""]]']),
+    "bindings": Target(_bindings, seeds=_BINDINGS),
+}
