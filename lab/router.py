@@ -301,7 +301,9 @@ def _alive(pid: int) -> bool:
     except ProcessLookupError:
         return False
     try:
-        return not select.select([descriptor], [], [], 0)[0]
+        poller = select.poll()
+        poller.register(descriptor, select.POLLIN)
+        return not poller.poll(0)
     finally:
         os.close(descriptor)
 
