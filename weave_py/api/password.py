@@ -2,7 +2,7 @@
 
 GET /password                list the peers that have the newest password
 POST /password               set a new password (form: `password`, default random) and send it to all reachable peers
-POST /password/give          send the valid passwords to peers that lack the newest (form: `peer`, by name)
+POST /password/give          send the newest password to peers that lack it (form: `peer`, by name)
 POST /password/finish        accept only the newest password from now on (form: `force`)
 
 Only root may make changes, since whoever sets the password can join the mesh.
