@@ -184,3 +184,13 @@ def test_any_text_is_filled_or_refused(template: str) -> None:
 
 def test_version_check_reads_as_text() -> None:
     assert render("{{.V}}", {"V": report.VersionCheck(Enabled=False)}) == "version check update disabled"
+
+
+@pytest.mark.parametrize("use", ["{{$a = 1}}", "{{if $}}{{end}}"])
+def test_search_through_many_variables_counts_against_the_limit(use: str) -> None:
+    with pytest.raises(ExecutionError, match="steps"):
+        render("{{$a := 1}}" * 1000 + "{{range .Rows}}" + use + "{{end}}", {"Rows": [0] * 500})
+
+
+def test_unknown_escape_sequence_causes_no_warning(recwarn: pytest.WarningsRecorder) -> None:
+    assert (render('{{"\\d"}}', {}), len(recwarn)) == ("\\d", 0)

@@ -7,6 +7,7 @@ the report. `template_fill.py` fills it. Source: Go's text/template documentatio
 
 import ast
 import re
+import warnings
 from dataclasses import dataclass, field
 
 COMPARISONS = frozenset(("eq", "ne", "lt", "le", "gt", "ge"))
@@ -340,7 +341,9 @@ class _Reader:
         if text[0] == "`":
             return text[1:-1]
         try:
-            return str(ast.literal_eval(text))
+            # Python would write a warning about an unknown escape sequence to the router's log.
+            with warnings.catch_warnings(action="ignore"):
+                return str(ast.literal_eval(text))
         except (SyntaxError, ValueError):
             raise self.fail(f"invalid syntax: {text}") from None
 

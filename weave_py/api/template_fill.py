@@ -13,6 +13,8 @@ from weave_py.api.template import COMPARISONS, Branch, Call, Literal, Node, Oper
 
 # A step takes about a microsecond, and so does generating this many characters.
 _CHARACTERS_A_STEP = 100
+# So does searching this many variables.
+_VARIABLES_A_STEP = 20
 # Steps for any report, and for each value in it.
 _STEPS, _STEPS_A_VALUE = 10_000, 6
 _MAX_WIDTH = 1000
@@ -85,6 +87,7 @@ class _Filling:
             if pipe.declares:
                 self._variables.append((name, value))
             else:
+                self._spend(_CHARACTERS_A_STEP * len(self._variables) // _VARIABLES_A_STEP)
                 place = max(place for place, (known, _) in enumerate(self._variables) if known == name)
                 self._variables[place] = (name, value)
 
@@ -152,7 +155,7 @@ class _Filling:
         elif path.variable is None:
             value = dot
         else:
-            self._spend(len(self._variables))
+            self._spend(_CHARACTERS_A_STEP * len(self._variables) // _VARIABLES_A_STEP)
             # A range's variables do not exist in its `else`.
             value = next((value for name, value in reversed(self._variables) if name == path.variable), None)
         self._spend(len(path.fields))
