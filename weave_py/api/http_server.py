@@ -254,7 +254,10 @@ class HttpServer:
         under_way = [one.task for one in self.connections if one.task is not None and not one.streaming]
         if under_way:
             await asyncio.wait(under_way, timeout=_STOP_LIMIT_S)
+        remaining = [one.task for one in self.connections if one.task is not None]
         for connection in list(self.connections):
             connection.transport.close()
-            if connection.task is not None:
-                connection.task.cancel()
+        for task in remaining:
+            task.cancel()
+        if remaining:
+            await asyncio.wait(remaining, timeout=_STOP_LIMIT_S)
