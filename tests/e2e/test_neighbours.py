@@ -274,3 +274,19 @@ def test_interface_name_that_is_not_utf8_does_not_freeze_bindings() -> None:
         await_bindings(made, 4)
         run("ip", "-n", two, "link", "set", name, "up")
         await_bindings(made, 5)
+
+
+def test_forwarding_container_is_known_as_a_router_and_allmulticast_needs_no_join() -> None:
+    with cluster(fastdp=True) as made:
+        one, two, _ = three(made)
+        run(*inside(two, "sysctl", "-qw", "net.ipv6.conf.all.forwarding=1"))
+        forget(one)
+        assert ping(one, "fd32::2", count=1)
+        assert "router" in cached(one, "fd32::2")
+        run("ip", "-n", two, "link", "set", "ethwe", "allmulticast", "on")
+        receiver, sender = socket_in(two, socket.SOCK_DGRAM, socket.AF_PACKET), socket_in(one, socket.SOCK_DGRAM)
+        with receiver, sender:
+            receiver.bind(("ethwe", _IPV4))
+            receiver.settimeout(30)
+            sender.sendto(b"no member", ("239.1.1.1", 5007))
+            assert any(receiver.recv(2048).endswith(b"no member") for _ in range(20))
