@@ -19,7 +19,7 @@ def refused(host: Host) -> Iterator[Finding]:
     if count := counts.get("not-root"):
         yield warning(
             f"{count} changes of this router were refused, since only root may make them",
-            "run these commands as root, or launch with --http-users all",
+            "run these commands as root; --http-users all permits all changes except those of the password",
             key="not-root",
         )
     if count := counts.get("pages"):
