@@ -7,6 +7,7 @@ release (`script/debian-release`) that brings podman.
 import contextlib
 import json
 import os
+import re
 import shutil
 import sys
 from collections.abc import Iterator
@@ -23,6 +24,7 @@ from tests.cni.plugin import COURIER
 from tests.cri.runtime import PLUGINS, pause_image
 from weave_py.cli.netavark import install
 
+MANUAL = Path(__file__).parents[2] / "docs/podman.md"
 _RELEASE = os.environ.get("WEAVE_TEST_PODMAN", "")
 _PROGRAMS = f"{_RELEASE}/bin:{os.environ['PATH']}" if _RELEASE else os.environ["PATH"]
 
@@ -75,7 +77,7 @@ class Podman:
 
 @pytest.fixture(scope="module")
 def podman(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Podman]:
-    with cluster(ipam=RANGE) as made:
+    with cluster(ipam=RANGE, dns=True) as made:
         made.start(1, [], "--socket", str(made.directory / "h1/weaver.sock"))
         found = Podman(made, tmp_path_factory.mktemp("podman"))
         plugins, networks = found.directory / "plugins", found.directory / "net.d"
@@ -171,6 +173,47 @@ def test_containers_of_netavark(podman: Podman) -> None:
     podman("rm", "-a", "-f", "-t", "1")
     wait_until("no address is held", lambda: one not in router.get("/ip") and "10.33.0.7" not in router.get("/ip"), 10)
     assert "vethwepl" not in run("ip", "-n", podman.made.underlay.host(1).namespace, "link")
+
+
+def test_options_of_netavark(podman: Podman) -> None:
+    """How podman passes its options to the plugin; tests/weave_py/test_netavark.py has the whole list."""
+    if podman.knows_cni:
+        pytest.skip("this podman knows no plugins of netavark")
+    router, image = podman.made.routers[1], "localhost/pause:1"
+    flags = set(re.findall(r"(?m)^ +(?:-\w, )?(--[\w-]+)", podman("network", "create", "--help")))
+    assert {flag for flag in flags if f"`{flag}" not in MANUAL.read_text()} == set()
+    for words in (
+        "--gateway 10.41.0.1 --subnet 10.41.0.0/24",
+        "--ip-range 10.41.0.0/25 --subnet 10.41.0.0/24",
+        "--ipam-driver host-local",
+        "--interface-name br7",
+        "--dns 192.0.2.53",
+        "--ipv6",
+        "--opt isolate=true",
+    ):
+        with pytest.raises(LabError, match=f"failed: .*{words.split()[0]}"):
+            podman("network", "create", "-d", "weave", *words.split(), "refused")
+    words = "--internal --subnet 10.41.0.0/24 -o mtu=1300 --route 192.0.2.0/24,10.41.0.9,7 --label a=b"
+    podman("network", "create", "-d", "weave", *words.split(), "back")
+    network = "back:alias=store,ip=10.41.0.5,mac=02:00:00:00:41:05,interface_name=back0"
+    podman("run", "-d", "--name", "db", "--network", network, image)
+    (container,) = json.loads(podman("inspect", "db"))
+    enter = ("nsenter", f"--net=/proc/{container['State']['Pid']}/ns/net")
+    assert re.search("mtu 1300 .* 02:00:00:00:41:05", run(*enter, "ip", "-o", "link", "show", "back0"))
+    routes = run(*enter, "ip", "route")
+    assert "default" not in routes and "192.0.2.0/24 via 10.41.0.9 dev back0" in routes
+    assert f"nameserver {router.name_server()}" in Path(container["ResolvConfPath"]).read_text()
+    assert router.weave("dns-lookup", "store") == "10.41.0.5\n"
+    with pytest.raises(LabError, match="host_interface_name: the router"):
+        podman("run", "-d", "--network", "back:host_interface_name=port7", image)
+    podman("network", "create", "-d", "weave", "--disable-dns", "plain")
+    podman("run", "-d", "--name", "own", "--network", "plain", "--dns", "192.0.2.53", image)
+    assert "nameserver 192.0.2.53" in Path(podman("inspect", "-f", "{{.ResolvConfPath}}", "own")).read_text()
+    podman("network", "create", "-d", "weave", "-o", "ignore_published_ports=true", "beside")
+    podman("run", "-d", "--network", "beside", "--network", "podman", "-p", "18082:8080", image)
+    assert "18082" in podman.run("nft", "list", "ruleset") + podman.run("iptables-save")
+    podman("rm", "-a", "-f", "-t", "1")
+    wait_until("their names are gone", lambda: not router.weave("status", "dns").strip(), 30)
 
 
 def test_the_state_is_podmans_own(podman: Podman) -> None:
