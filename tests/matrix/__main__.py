@@ -25,7 +25,8 @@ _LIMIT_S = 3000
 _LINE = "{:<26} {:<36} {}"
 # What differs between versions of Python: the language, the standard library, extensions; and a router that starts.
 _CORE = ("tests/mesh", "tests/ipam", "tests/overlay", "tests/nft", "tests/weave_py/test_settings.py")
-_START = "tests/weave_py/test_launch.py::test_launch_stop_and_reset"
+_START = ("tests/weave_py/test_launch.py::test_launch_stop_and_reset", "tests/weave_py/test_task_failures.py")
+_WITH_ENGINE = ("engine", "compose", "options_engine", "unit")
 # Where script/debian-release puts them.
 _RELEASES = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "weave_py/debian")
 _PYTHON_LIBRARIES = (
@@ -85,7 +86,7 @@ def _unpacked(version: str) -> Path | None:
 
 
 def environment(version: str) -> Path:
-    """An environment of this Python with the router in it; made once."""
+    """An environment of this Python with this checkout in it."""
     place = PLACE / f"python{version}"
     if not (place / "made").exists():
         python = interpreter(version)
@@ -95,9 +96,9 @@ def environment(version: str) -> Path:
         # The pip of Debian 12 does not run on later Pythons.
         packages = place / f"lib/python{version}/site-packages"
         run(sys.executable, "-m", "pip", "install", "-q", "--target", str(packages), "pip", timeout=300)
-        pip = (str(place / "bin/python"), "-m", "pip")
-        run(*pip, "install", "-q", "-e", str(ROOT), *_FOR_TESTS, timeout=1200)
         (place / "made").touch()
+    # Every time, since the environment may have been made for another checkout, or for older C sources.
+    run(str(place / "bin/python"), "-m", "pip", "install", "-q", "-e", str(ROOT), *_FOR_TESTS, timeout=1200)
     return place / "bin/python"
 
 
@@ -160,7 +161,7 @@ def _docker(name: str, suite: str, *packages: str) -> Row:
     return Row(
         name,
         partial(_released, suite, "dockerd", "docker.io", *packages),
-        ("--all", "-n", "4", "tests/moby/test_engine.py", "tests/moby/test_compose.py"),
+        ("--all", "-n", "4", *(f"tests/moby/test_{name}.py" for name in _WITH_ENGINE)),
         environment={"WEAVE_TEST_DOCKER": str(_RELEASES / suite)} if packages else {},
     )
 
@@ -190,7 +191,7 @@ ROWS = (
         ("tests/host/test_rules.py", "-k", "legacy"),
     ),
     *(
-        Row(f"python-{version}", partial(python_version, version), (*_CORE, _START), partial(environment, version))
+        Row(f"python-{version}", partial(python_version, version), (*_CORE, *_START), partial(environment, version))
         for version in ("3.11", "3.12", "3.13", "3.14")
     ),
     _kernel("bullseye", "5.10"),

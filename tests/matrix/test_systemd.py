@@ -50,6 +50,19 @@ def test_it_starts_and_says_when_it_is_ready(host: Machine) -> None:
     assert not host.run("journalctl", "-u", "weave", "-p", "err", "-o", "cat", "-g", "Traceback|unable to", check=False)
 
 
+def test_state_is_private(host: Machine) -> None:
+    assert host.run("stat", "-c", "%a", "/var/lib/weave", "/var/lib/weave/weavedata.sqlite").split() == ["700", "600"]
+
+
+def test_names_are_served_on_dockers_bridge_when_it_appears(host: Machine) -> None:
+    host.run("ip", "link", "add", "docker0", "up", "type", "bridge")
+    host.run("ip", "address", "add", "172.17.0.1/16", "dev", "docker0")
+    host.weave("dns-add", "192.0.2.7", "-h", "db.weave.local")
+    query = ("dig", "+short", "+time=1", "@172.17.0.1", "db.weave.local")
+    wait_until("names are served", lambda: host.run(*query, check=False) == "192.0.2.7\n", SOON)
+    assert "172.17.0.1" in host.weave("dns-args")
+
+
 def test_a_killed_router_is_restarted_and_containers_stay(host: Machine) -> None:
     host.run("ip", "netns", "add", "web")
     address = host.weave("attach", "10.32.0.9/12", "web").strip()
