@@ -25,7 +25,11 @@ _LIMIT_S = 3000
 _LINE = "{:<26} {:<36} {}"
 # What differs between versions of Python: the language, the standard library, extensions; and a router that starts.
 _CORE = ("tests/mesh", "tests/ipam", "tests/overlay", "tests/nft", "tests/weave_py/test_settings.py")
-_START = ("tests/weave_py/test_launch.py::test_launch_stop_and_reset", "tests/weave_py/test_task_failures.py")
+_START = (
+    "tests/weave_py/test_launch.py::test_launch_stop_and_reset",
+    "tests/weave_py/test_task_failures.py",
+    "tests/moby/test_networks.py",
+)
 _WITH_ENGINE = ("engine", "compose", "options_engine", "unit")
 # Where script/debian-release puts them.
 _RELEASES = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "weave_py/debian")
