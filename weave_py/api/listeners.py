@@ -48,7 +48,8 @@ async def listen(server: HttpServer, address: str) -> None:
     """Listen on `host:port` or on a unix socket's path. Raises OSError, and ValueError for an invalid address."""
     loop = asyncio.get_running_loop()
     if address.startswith("/"):
-        server.add(await loop.create_unix_server(server, sock=unix_listener(address), backlog=_BACKLOG))
+        # Not `create_unix_server`, which from Python 3.13 on removes the file when it closes.
+        server.add(await loop.create_server(server, sock=unix_listener(address), backlog=_BACKLOG))
         return
     host, colon, port = address.rpartition(":")
     if not colon or not port.isdecimal() or int(port) > _MAX_PORT:
