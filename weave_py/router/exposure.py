@@ -114,11 +114,11 @@ class Exposure:
                     async with asyncio.timeout(until_beat(interval, time.time())):
                         await wake.wait()
                 wake.clear()
-                former_peers, self._peers = self._peers, self._list_peers()
-                if changes.any() or self.failure or self._tracking_began() or self._peers != former_peers:
-                    former_address = self.docker_address()
+                previous_peers, self._peers = self._peers, self._list_peers()
+                if changes.any() or self.failure or self._tracking_began() or self._peers != previous_peers:
+                    previous_address = self.docker_address()
                     self.failure = await self._look(self.failure)
-                    if self.docker_address() != former_address:
+                    if self.docker_address() != previous_address:
                         self.docker_changed.set()
                     await asyncio.sleep(min(interval, _CHECK_PAUSE_S))
 
