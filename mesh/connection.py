@@ -93,6 +93,7 @@ class Connection:
         "features",
         "last_heard",
         "local",
+        "opened_at",
         "outbound",
         "outbox",
         "overlay",
@@ -154,7 +155,7 @@ class Connection:
         self.overlay: OverlayConnection | None = None
         self.outbox = Outbox(limits)
         self.paused = False
-        self.last_heard = scheduler.now()
+        self.opened_at = self.last_heard = scheduler.now()
         # Unless the peer ended the stream, it may still hold the connection after we have closed it.
         self.ended_by_peer = False
         self.error: Exception | None = None

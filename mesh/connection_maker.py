@@ -58,6 +58,8 @@ class Target:
     # Since when the address has not answered, and since when its connection has existed.
     silent_since: float | None = None
     connected_at: float = inf
+    # Whether the first attempt waits for the peer to dial us.
+    awaited: bool = False
 
 
 class DirectPeer(NamedTuple):
@@ -87,6 +89,9 @@ class MakerMesh(Protocol):
 
     @property
     def routes(self) -> Routes: ...
+
+    def congestion_delay(self) -> float:
+        """Seconds by which work that can wait is postponed (`mesh.congestion`)."""
 
     def all_connections(self) -> Iterable[Connection]:
         """Connections in every state, the handshake included."""
@@ -292,7 +297,7 @@ class ConnectionMaker:
             self._retry_later(target, silent=silent)
 
     def _retry_now(self, target: Target) -> None:
-        target.interval = self._timing.retry_initial
+        target.interval, target.awaited = self._timing.retry_initial, False
         target.try_after = target.told_after = self._scheduler.now()
 
     def _retry_later(self, target: Target, *, silent: bool = False) -> None:
@@ -333,8 +338,8 @@ class ConnectionMaker:
                 del self._targets[address]
         for address in sorted(wanted):
             if address not in self._targets:
-                first = now + self._awaited.get(address, 0.0)
-                self._targets[address] = Target(address, first, self._timing.retry_initial)
+                wait = self._awaited.get(address, 0.0)
+                self._targets[address] = Target(address, now + wait, self._timing.retry_initial, awaited=wait > 0)
         connected = {connection.address for connection in self._mesh.all_connections()}
         callers = {one.remote[0] for one in self._mesh.connections.values() if not one.outbound}
         busy = {target.address for target in self._targets.values() if target.state is TargetState.ATTEMPTING}
@@ -351,6 +356,9 @@ class ConnectionMaker:
                     target.last_error = None
             else:
                 target.state = TargetState.WAITING
+                if target.awaited and target.try_after is not None and target.try_after <= now:
+                    # The call of an overloaded peer is late. Ours would become a duplicate connection.
+                    target.awaited, target.try_after = False, now + 2 * self._mesh.congestion_delay()
                 if target.try_after is not None and target.try_after <= now:
                     due.append(target)
         self._dial_due(due, now, len(busy))
@@ -367,6 +375,7 @@ class ConnectionMaker:
             return self._wanted
         self._news = False
         self._next_search = now + len(self._topology) * self._timing.maker_search_per_peer
+        self._next_search += self._mesh.congestion_delay() / 2
         self._wanted = self.direct_addresses
         self._explicit = {address for peer in self._direct.values() if peer.explicit_port for address in peer.addresses}
         self._moved = {address: until for address, until in self._moved.items() if until > now}

@@ -55,6 +55,9 @@ class Neighbours(Protocol):
     @property
     def guards(self) -> Counter[Guard]: ...
 
+    def congestion_delay(self) -> float:
+        """Seconds by which work that can wait is postponed (`mesh.congestion`)."""
+
     def fresh_routes(self) -> Routes:
         """The routes, recalculated first if a recalculation is due."""
 
@@ -120,7 +123,9 @@ class Channels:
         self._waiting: set[Connection] = set()
         self._flush = Coalesced(scheduler, 0.0, self._flush_waiting)
         broadcast = partial(self.broadcast, MIXED_CHANNEL)
-        self.membership = Membership(mesh.topology, lambda: mesh.connections, broadcast, scheduler)
+        self.membership = Membership(
+            mesh.topology, lambda: mesh.connections, mesh.congestion_delay, broadcast, scheduler
+        )
         self.open(MIXED_CHANNEL, self.membership)
 
     def open(self, name: str, user: Gossiper, *, digest: bool = False) -> Channel:

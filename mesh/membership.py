@@ -40,6 +40,7 @@ class Membership:
         self,
         topology: Topology,
         connections: Callable[[], Mapping[PeerName, Connection]],
+        congestion_delay: Callable[[], float],
         broadcast: Callable[[bytes], None],
         scheduler: Scheduler,
     ) -> None:
@@ -47,6 +48,7 @@ class Membership:
         self.ourself = topology.ourself.name
         self._topology = topology
         self._connections = connections
+        self._congestion_delay = congestion_delay
         self._broadcast = broadcast
         self._subscribers: list[Subscriber] = []
         # The UIDs of the other peers at the last refresh.
@@ -78,7 +80,7 @@ class Membership:
     @property
     def settling(self) -> float:
         """Seconds in which a broadcast or a change of the topology usually reaches all routers."""
-        return _SETTLE_S + counted(len(self._topology)) * _SETTLE_S_PER_PEER
+        return _SETTLE_S + counted(len(self._topology)) * _SETTLE_S_PER_PEER + self._congestion_delay()
 
     def refresh(self) -> None:
         """Read the runs from the topology, and notify the subscribers of changes."""

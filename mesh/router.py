@@ -11,6 +11,7 @@ from typing import cast
 
 from mesh import report
 from mesh.config import LIMITS, MAX_PROTOCOL_VERSION, TIMING, Limits, MeshConfig, Timing
+from mesh.congestion import Congestion
 from mesh.connection import Connection, Wire, address_text
 from mesh.connection_admission import (
     REPLACES_FEATURE,
@@ -101,6 +102,7 @@ class Router:
         self._connections: dict[PeerName, Connection] = {}
         self._introducing: set[Connection] = set()
         self._strangers = Strangers(limits)
+        self._congestion = Congestion()
         self.guards = counters()
         self.namesakes = Namesakes(
             peer_label(config.name, config.nickname),
@@ -212,6 +214,10 @@ class Router:
         """Connections in every state, the handshake included."""
         yield from self._connections.values()
         yield from self._introducing
+
+    def congestion_delay(self) -> float:
+        """Seconds by which work that can wait is postponed (`mesh.congestion`)."""
+        return self._congestion.delay(self._scheduler.now(), len(self.topology))
 
     def fresh_routes(self) -> Routes:
         """The routes, recalculated first if a recalculation is due."""
@@ -450,7 +456,7 @@ class Router:
             if not self._stopped:
                 self.collect()
                 self._recalculation.request()
-                self._topology_gossip.announce(urgent=connection.established)
+                self._topology_gossip.announce_loss(name)
         if connection.overlay is not None:
             connection.overlay.stop()
         if not isinstance(error, SelfConnectionError):
@@ -462,6 +468,8 @@ class Router:
         if connection.established or not connection.active:
             return
         connection.established = True
+        now = self._scheduler.now()
+        self._congestion.record_setup(now - connection.opened_at, now)
         self.topology.establish_link(connection.name)
         connection.log("connection fully established")
         self._recalculation.request()

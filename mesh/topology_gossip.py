@@ -1,6 +1,7 @@
 """The gossip channel `topology`, by which every router learns of all peers and their links.
 
 The rules are the same at every size; only the time for which changes are gathered grows with the mesh, up to a second.
+Overloaded routers wait longer (`mesh.congestion`), except with early entries and the loss of a link.
 
 1. A router announces its own entry to all neighbours. The other end of a newly established link gets it ahead of the
    announcement, because frames use a link only when both entries list it as established.
@@ -65,6 +66,9 @@ class TopologyMesh(Protocol):
     def fresh_routes(self) -> Routes:
         """The routes, recalculated first if a recalculation is due."""
 
+    def congestion_delay(self) -> float:
+        """Seconds by which work that can wait is postponed (`mesh.congestion`)."""
+
     def merged(self, merge: Merge, echoes: set[PeerName]) -> None:
         """An update was merged: update routes, removals, dialling and short ids.
 
@@ -93,12 +97,16 @@ class TopologyGossip:
         self._timing = timing
         self._limits = limits
         self._log = log
-        self._requests = TopologyRequests(topology, scheduler=scheduler, timing=timing, limits=limits)
+        self._requests = TopologyRequests(
+            topology, mesh.congestion_delay, scheduler=scheduler, timing=timing, limits=limits
+        )
         self._announcement = Coalesced(scheduler, timing.announce_delay, self._send_announcement)
         self._new_neighbours: set[PeerName] = set()
+        self._announced_links: set[PeerName] = set()
         # The last change of our own entry and of any entry, and the latest time for the pending announcement.
         self._own_change_at = self._any_change_at = 0.0
         self._announce_by = inf
+        self._urgent = False
         self._early = Coalesced(scheduler, timing.prompt_delay, self._send_early_entries)
         self._early_receivers: set[PeerName] = set()
         # Neighbours whose early entry is not passed on yet.
@@ -107,6 +115,8 @@ class TopologyGossip:
         self._relaying: dict[PeerName, set[PeerName]] = {}
         self._relay = Coalesced(scheduler, timing.prompt_delay, self._relay_entries)
         self._verification = Coalesced(scheduler, timing.verify_delay, self._verify_agreement)
+        # Neighbours that got a digest. Their whole lists are answers to it, not greetings.
+        self._verifying: set[PeerName] = set()
         self._changed_since_periodic: set[PeerName] = set()
         self._rotation: list[PeerName] = []
         # The last entry of each removed peer, and the time of the removal.
@@ -121,7 +131,7 @@ class TopologyGossip:
     @property
     def longest_delay(self) -> float:
         """Seconds after which a change of our entry is announced at the latest."""
-        return _LONGEST_WAIT * self._delay
+        return _LONGEST_WAIT * self._delay + self._mesh.congestion_delay()
 
     def stop(self) -> None:
         """Stop sending."""
@@ -138,17 +148,25 @@ class TopologyGossip:
         """
         if neighbour is not None:
             self._new_neighbours.add(neighbour)
+        self._urgent |= urgent
         self._own_change_at = now = self._scheduler.now()
-        self._announce_by = min(self._announce_by, now + (self._delay if urgent else self.longest_delay))
+        self._announce_by = min(self._announce_by, now + self._delay * (1 if urgent else _LONGEST_WAIT))
         self._announcement.request(self._delay)
         self._note_change()
 
+    def announce_loss(self, neighbour: PeerName) -> None:
+        """A link ended. That is urgent if the last announcement listed it as established, since peers then use it."""
+        self.announce(urgent=neighbour in self._announced_links)
+
     def _send_announcement(self) -> None:
-        wait = min(self._own_change_at + self._delay, self._announce_by) - self._scheduler.now()
+        congestion = 0.0 if self._urgent else self._mesh.congestion_delay()
+        wait = min(self._own_change_at + self._delay, self._announce_by) + congestion - self._scheduler.now()
         if wait > _TIMER_SLACK_S:
-            self._announcement.request(wait)
+            # An urgent change may come meanwhile.
+            self._announcement.request(min(wait, self._delay))
             return
-        self._announce_by = inf
+        self._announce_by, self._urgent = inf, False
+        self._announced_links = {name for name, one in self._mesh.connections.items() if one.established}
         self._early_receivers.clear()
         new, self._new_neighbours = self._new_neighbours, set()
         ourself = self._topology.ourself.name
@@ -198,7 +216,8 @@ class TopologyGossip:
 
     def _verify_agreement(self) -> None:
         """Send a digest once no entry is on its way any more; before that, all digests would differ."""
-        wait = self._any_change_at + self._delay + self._timing.verify_delay - self._scheduler.now()
+        quiet = self._delay + self._timing.verify_delay + self._mesh.congestion_delay()
+        wait = self._any_change_at + quiet - self._scheduler.now()
         if wait > _TIMER_SLACK_S:
             self._verification.request(wait)
         else:
@@ -208,6 +227,7 @@ class TopologyGossip:
         capable = [connection for connection in self._mesh.connections.values() if connection.speaks_summaries]
         chosen = self._rng.sample(capable, min(count, len(capable)))
         for connection in chosen:
+            self._verifying.add(connection.name)
             connection.send(ExtensionTag.DIGEST, _DIGEST.pack(self._topology.digest, len(self._topology)))
         return chosen
 
@@ -234,6 +254,7 @@ class TopologyGossip:
     def forget(self, connection: Connection) -> None:
         """The connection ended."""
         self._withheld.discard(connection.name)
+        self._verifying.discard(connection.name)
 
     def collected(self, name: PeerName, uid: int, version: int) -> None:
         """A peer was removed: do not learn the same entry again from a slower neighbour."""
@@ -307,6 +328,7 @@ class TopologyGossip:
         whole = bool(payload[0])
         topology = self._topology
         ourself, sender = topology.ourself.name, connection.name
+        repairs = whole and sender in self._verifying
         wanted: list[tuple[PeerName, Stamp]] = []
         current: set[PeerName] = set()
         for raw, uid, version in _RECORD.iter_unpack(memoryview(payload)[1:]):
@@ -321,7 +343,7 @@ class TopologyGossip:
                 if stamp == (entry.version, entry.uid):
                     if name in self._relaying:
                         self._relaying[name].add(sender)
-                elif name != ourself or uid != entry.uid:
+                elif uid != entry.uid or (name != ourself and (repairs or not self._announces_to_us(name))):
                     # The entry of our own previous run contains the version that we must exceed.
                     wanted.append((name, stamp))
             elif uid != entry.uid:
@@ -332,6 +354,11 @@ class TopologyGossip:
             # Send notices rather than entries: the peer then requests each entry from one neighbour only.
             connection.outbox.notices.update(filter(topology.describes, topology.names() - current))
         self.flush(connection)
+
+    def _announces_to_us(self, name: PeerName) -> bool:
+        """Whether this peer sends us each announcement itself. Requests would fetch the versions in between."""
+        owner = self._mesh.connections.get(name)
+        return owner is not None and owner.speaks_early_entries
 
     def _is_echo(self, name: PeerName, stamp: Stamp) -> bool:
         """Whether this is an entry that we removed a moment ago, from a neighbour that still has it."""
@@ -354,7 +381,7 @@ class TopologyGossip:
         for name in names:
             self._relaying[name] = {sender.name}
         if self._relaying:
-            self._relay.request(RELAY_WAIT * self._delay)
+            self._relay.request(RELAY_WAIT * self._delay + self._mesh.congestion_delay())
 
     def _relay_entries(self) -> None:
         relaying, self._relaying = self._relaying, {}

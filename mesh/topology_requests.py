@@ -3,7 +3,7 @@
 Source: docs/protocol/extensions.md, "Topology digests".
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from mesh.config import Limits, Timing
@@ -32,7 +32,16 @@ class _Request:
 class TopologyRequests:
     """The requests that wait for an answer."""
 
-    def __init__(self, topology: Topology, *, scheduler: Scheduler, timing: Timing, limits: Limits) -> None:
+    def __init__(
+        self,
+        topology: Topology,
+        congestion_delay: Callable[[], float],
+        *,
+        scheduler: Scheduler,
+        timing: Timing,
+        limits: Limits,
+    ) -> None:
+        self._congestion_delay = congestion_delay
         self._topology = topology
         self._scheduler = scheduler
         self._timeout = timing.request_timeout
@@ -74,10 +83,10 @@ class TopologyRequests:
         return entry is not None and entry.uid != 0 and (entry.version, entry.uid) >= self._pending[name].stamp
 
     def _retry_unanswered(self) -> None:
-        now = self._scheduler.now()
+        now, timeout = self._scheduler.now(), self._timeout + self._congestion_delay()
         batches: dict[Connection, list[PeerName]] = {}
         for name, pending in list(self._pending.items()):
-            if now < pending.sent_at + self._timeout:
+            if now < pending.sent_at + timeout:
                 continue
             pending.sources = [source for source in pending.sources[1:] if source.active]
             if pending.sources and not self._is_answered(name):

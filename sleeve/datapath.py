@@ -29,7 +29,6 @@ from sleeve.udp import interface_mtu, path_mtu
 CIPHER_FEATURE = "SleeveCipher"
 # The previous key is accepted for this time. A peer that has not confirmed the new key by then is gone.
 _OLD_KEY_S = 60.0
-_PROBE_WAIT_S_PER_LINK, _PROBE_WAIT_MAX_S = 0.02, 0.3
 # The next round of heartbeats has come within this time, also if its timer is late.
 _NEXT_BEAT_S = 1.5 * SLOW_HEARTBEAT_S
 # Each round checks the path MTU of all links in use, and of this many idle ones, which take turns.
@@ -65,7 +64,7 @@ class SleeveForwarder:
         headers = (_IPV6_HEADER if ":" in params.remote_address[0] else _IPV4_HEADER) + _UDP_HEADER
         self.mtu = PathMtu(headers + self._channel.overhead + FRAME_OVERHEAD + ETHERNET_HEADER, headers)
         remote = params.remote_address if params.outbound else None
-        self.link = SleeveLink(self, params.remote, params.connection_uid, self.mtu, remote, path.probe_wait)
+        self.link = SleeveLink(self, params.remote, params.connection_uid, self.mtu, remote)
         if remote is not None:
             self._channel.aim(remote)
         self._alarm = Alarm(path.loop, self.link, self._settle, _NEXT_BEAT_S)
@@ -384,11 +383,6 @@ class SleeveDataPath:
 
     def now(self) -> float:
         return self.loop.time()
-
-    @property
-    def probe_wait(self) -> float:
-        """Routers of a large mesh make many links at once, and answer late. Repeated probes would add to their work."""
-        return min(len(self._links) * _PROBE_WAIT_S_PER_LINK, _PROBE_WAIT_MAX_S)
 
     def prepare(self, params: ConnectionParams, events: ForwarderEvents) -> SleeveForwarder:
         address = params.remote_address[0]

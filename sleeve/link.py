@@ -24,6 +24,9 @@ SLOW_HEARTBEAT_S = 10.0
 SILENT_HEARTBEAT_S = 3.0
 HEARTBEAT_TIMEOUT_S = 60.0
 _GRACE_S = 5.0
+# An overloaded peer answers late, and repeated probes would add to its work. Until the path MTU is verified, a probe
+# waits for this multiple of the time that the first heartbeats took.
+_PROBE_WAIT_FACTOR, _PROBE_WAIT_MAX_S = 3.0, 3.0
 FRAGMENT_TEST_INTERVAL_S = 300.0
 HEARTBEAT_SIZE = ETHERNET_HEADER + 8
 FRAGMENT_TEST_SIZE = 60001
@@ -76,8 +79,7 @@ def heartbeat(connection_uid: int) -> bytes:
 class SleeveLink:
     """The state of one link. `remote` is the peer's UDP address, None until it is known.
 
-    Once it works, its heartbeats are sent in the data path's rounds. `probe_wait`: the least number of seconds before
-    a probe of the path MTU is repeated.
+    Once it works, its heartbeats are sent in the data path's rounds.
     """
 
     def __init__(
@@ -87,9 +89,8 @@ class SleeveLink:
         connection_uid: int,
         path: PathMtu,
         remote: Address | None,
-        probe_wait: float = 0.0,
     ) -> None:
-        self._probe_wait = probe_wait
+        self._probe_wait = 0.0
         self._effects = effects
         self.peer = peer
         self.heartbeat = heartbeat(connection_uid)
@@ -103,6 +104,7 @@ class SleeveLink:
         self.checked_at = -inf
         self._acknowledged = self._acknowledged_by_peer = False
         self._received_at = -inf
+        self._confirmed_at = inf
         self._verified_mtu: int | None = None
         self._interval = FIRST_HEARTBEAT_S
         self._hold = HoldTimer(HEARTBEAT_TIMEOUT_S, _GRACE_S)
@@ -120,7 +122,7 @@ class SleeveLink:
 
     def confirm(self, now: float) -> None:
         """The mesh added the connection."""
-        self.confirmed = True
+        self.confirmed, self._confirmed_at = True, now
         self._hold.restart(now)
         if self.remote is not None:
             self._beat(now)
@@ -247,6 +249,7 @@ class SleeveLink:
         if self._acknowledged_by_peer and self._received_at > -inf and not self.established:
             self.established = True
             self._heartbeat_at = None
+            self._probe_wait = min(_PROBE_WAIT_FACTOR * max(0.0, now - self._confirmed_at), _PROBE_WAIT_MAX_S)
             self.check_mtu(now)
             self._effects.established()
 
@@ -266,7 +269,7 @@ class SleeveLink:
 
     def _report_mtu(self) -> None:
         if self.path.verified and not self.path.probing and self.path.mtu != self._verified_mtu:
-            self._verified_mtu = self.path.mtu
+            self._verified_mtu, self._probe_wait = self.path.mtu, 0.0
             # The kernel's fragments may be too large for the new path.
             self._forget_fragment_test()
             self._effects.mtu_verified(self.path.mtu)

@@ -169,7 +169,7 @@ def test_summary_has_times_counts_and_faults_that_did_not_run() -> None:
     "options",
     [
         "--seed 1 --topology full --no-password --data-paths mixed --faults cut-udp,remove-vxlan,lower-mtu",
-        "--seed 2 --topology chain --no-password --data-paths fastdp --faults suspend,cut-link",
+        "--seed 2 --topology chain --no-password --data-paths fastdp --faults kill,suspend,cut-link",
         "--seed 3 --topology full --password --faults state-lost,isolate-host,reboot",
     ],
     ids=["full", "chain", "password"],

@@ -103,6 +103,20 @@ def test_the_first_heartbeats_come_soon_after_each_other() -> None:
     assert at == [0.02, 0.06, 0.14, 0.30, 0.62, 1.12, 1.62] and len(effects.sent) == 8
 
 
+def test_probe_is_not_repeated_while_a_slow_peer_may_still_answer() -> None:
+    made, effects = link(PEER)
+    made.confirm(0.0)
+    made.special(heartbeat(), PEER, 0.8)
+    made.control(Control.ESTABLISHED, b"", 0.8)
+    made.tick(0.8)
+    assert made.next_timer() == pytest.approx(0.8 + 2.4)
+    made.control(Control.MTU_VERIFIED, (1438).to_bytes(2, "big"), 1.6)
+    made.check_mtu(10.0)
+    made.tick(10.0)
+    assert made.next_timer() == pytest.approx(10.1), "later checks must find a black hole quickly"
+    assert effects.events == ["established", 1438]
+
+
 def test_the_acceptor_learns_where_the_peer_is() -> None:
     made, effects = link(None)
     made.confirm(0.0)
