@@ -34,7 +34,8 @@ def everything_passes(containers: dict[int, str], size: int) -> None:
     for name in containers.values():
         shown = ("ip", "-n", name, "-6", "addr", "show", "dev", "ethwe", "tentative")
         wait_until(f"the IPv6 address of {name}", lambda s=shown: not run(*s), 10)  # type: ignore[misc]
-    _for_all_pairs(list(containers), [stream, echo6])
+    _for_all_pairs(list(containers), [echo6])
+    _for_all_pairs(list(containers), [stream])
     for first, source in containers.items():
         others = {name: f"10.32.0.{number}" for number, name in containers.items() if number != first}
         for group in ("239.1.2.3", "10.47.255.255"):
