@@ -86,7 +86,7 @@ def load(settings: Settings) -> Programs | None:
 
     wanted = ["sleeve.native", "shutil"]
     if settings.names is not None:
-        wanted += ["dns.service", "weave_py.api.names"]
+        wanted += ["dns.service", "weave_py.api.names", "weave_py.router.dns_networks"]
     if settings.socket_path:
         wanted += ["weave_py.router.pods", "weave_py.router.policy_controller"]
     if settings.docker is not None:
