@@ -48,6 +48,7 @@ static long (*change_type)(void *, __u32) = (void *)BPF_FUNC_skb_change_type;
 #define REFLECTION_GUARD (SECOND / 2)
 #define ORIGIN_TTL 64             // as Weave Net's
 #define RELAY_TTL 255             // set by the first relay: all further relays and the underlay's routers share it
+#define FLOOD_TTL 128             // flooded unicast starts with this TTL: one above ORIGIN_TTL and up to this marks it
 #define ROUTER_AWAY (3 * SECOND / 2)  // without a sign of the daemon, which gives one each second
 #define RETAINED 0x8000           // in `upstream`: the peer's router is away
 #define ETHERNET 14
@@ -312,6 +313,12 @@ INLINE int flood(struct __sk_buff *skb, struct cpu *cpu, const struct tree *tree
     return tree->sleeve;
 }
 
+// Whether a unicast frame with this outer TTL is one of several copies. Its headers do not show that otherwise.
+INLINE int marks_flood(__u32 ttl)
+{
+    return ttl > ORIGIN_TTL && ttl <= FLOOD_TTL;
+}
+
 // Pass a frame to the daemon, behind a header that says why. The caller must not use the frame any more.
 INLINE int ask(struct __sk_buff *skb, const struct config *ours, __u8 reason, __u32 vni, const struct host *remote)
 {
@@ -419,7 +426,8 @@ SECTION("egress") int frame_out(struct __sk_buff *skb)
             return drop(LOCAL);
     }
     struct tree *tree = map_lookup(&trees, &ourself);
-    int sleeve = tree ? flood(skb, cpu, tree, ourself, ORIGIN_TTL, OUT_FLOOD) : 1;
+    __u32 ttl = target & GROUP ? ORIGIN_TTL : FLOOD_TTL;
+    int sleeve = tree ? flood(skb, cpu, tree, ourself, ttl, OUT_FLOOD) : 1;
     // The bridge itself sends group frames to sleeve's port, but no unicast frames that only we cannot place.
     if (sleeve && !(target & GROUP)) {
         note(OUT_TO_SLEEVE);
@@ -536,10 +544,10 @@ INLINE int arrive(struct __sk_buff *skb, int bypass)
             return drop(NO_KEY);
         return redirect(next->device, 0);
     }
-    if ((target & GROUP) && !on_tree)
+    if (!on_tree && ((target & GROUP) || marks_flood(key.tunnel_ttl)))
         return drop(DUPLICATE);
-    // If our own route is in the kernel, unicast is delivered whoever brings it, so that a restart loses nothing. It
-    // goes no further. A sleeve router floods all unicast after its restart, and those copies are dropped.
+    // If our own route is in the kernel, unicast that was sent to us alone is delivered whoever brings it, so that a
+    // restart loses nothing. It goes no further.
     if (!on_tree && sender->kind != FAST)
         return drop(REVERSE_PATH);
     if (!(source & GROUP))
@@ -557,6 +565,8 @@ INLINE int arrive(struct __sk_buff *skb, int bypass)
     cpu->counts[IN_FLOOD]++;
     if (!ttl)
         return TC_ACT_OK;
+    if (!(target & GROUP) && !marks_flood(ttl))
+        ttl = FLOOD_TTL;
     struct tree *tree = map_lookup(&trees, &from);
     int sleeve = tree ? flood(skb, cpu, tree, from, ttl, FLOODED_ON) : 1;
     if (!sleeve)

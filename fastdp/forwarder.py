@@ -162,7 +162,7 @@ class FastForwarder:
         origin, target = self._path.short(source), self._path.short(destination)
         if self._stopped or origin is None or target is None:
             self.counts["no-short-id"] += 1
-        elif self._send(packet(origin, target, frame)) is None:
+        elif self._send(packet(origin, target, frame), flooded=broadcast and not frame[0] & 1) is None:
             self.counts["frames-out"] += 1
             self.counts["bytes-out"] += len(frame)
         else:
@@ -241,11 +241,14 @@ class FastForwarder:
 
     # --- socket ---
 
-    def _send(self, data: bytes) -> int | None:
-        """Send a packet. Returns the path MTU if that is too small, else None; other errors are counted."""
+    def _send(self, data: bytes, *, flooded: bool = False) -> int | None:
+        """Send a packet. Returns the path MTU if that is too small, else None; other errors are counted.
+
+        `flooded`: it is a copy of a flooded unicast frame.
+        """
         for attempt in range(2):
             try:
-                self._socket.send(data)
+                self._socket.sendmsg([data], [udp.FLOOD_TTL[self._v6]] if flooded else [])
             except OSError as error:
                 if error.errno == errno.EMSGSIZE:
                     return self._path_mtu()

@@ -4,11 +4,17 @@ The device owns the port, so the socket receives only errors. Source: ip(7), ipv
 """
 
 import socket
+import struct
 from pathlib import Path
 
 _MTU_DISCOVER, _MTU = {False: 10, True: 23}, {False: 14, True: 24}
 _PMTUDISC_PROBE = 3
 _SO_NO_CHECK = 11
+# Ancillary data for the TTL that marks flooded unicast (docs/protocol/vxlan.md, "VNI").
+FLOOD_TTL = {
+    False: (socket.IPPROTO_IP, socket.IP_TTL, struct.pack("i", 128)),
+    True: (socket.IPPROTO_IPV6, socket.IPV6_HOPLIMIT, struct.pack("i", 128)),
+}
 # Writing to this file makes the kernel forget path MTUs.
 FLUSH = {False: Path("/proc/sys/net/ipv4/route/flush"), True: Path("/proc/sys/net/ipv6/route/flush")}
 

@@ -1,4 +1,4 @@
-"""The deviations that are no violation: a stated limit of the router, and what older routers get wrong. No I/O.
+"""The deviations that are no violation: what older routers get wrong. No I/O.
 
 Each function returns the reason, which the output shows, or an empty text.
 """
@@ -20,11 +20,11 @@ def excuse_duplicate(
         return ""
     if variant.release(duplicate.receiver.host) is not Release.CURRENT:
         return "an older router has no reverse path check, and delivers copies while the topology changes"
-    if duplicate.probe.traffic is Traffic.FLOODS:
+    if duplicate.probe.traffic is Traffic.FLOODS or set(variant.releases) == {Release.CURRENT}:
         return ""
     # Without a loop, each other host passes on at most one copy.
     if {duplicate.probe.sender.host, duplicate.receiver.host} <= set(fast) and duplicate.copies < len(variant.hosts):
-        return "between hosts with fastdp, unknown unicast may arrive once per neighbour while the topology changes"
+        return "older routers do not mark flooded unicast, so it may arrive twice while the topology changes"
     return ""
 
 

@@ -97,10 +97,12 @@ def test_duplicate_is_excused_only_at_an_older_router_before_the_mesh_has_settle
     assert not exemptions.excuse_duplicate(PAIR, duplicate, settled=11.0)
 
 
-def test_unicast_copies_are_excused_only_on_fastdp_without_a_loop_before_the_mesh_has_settled() -> None:
-    trio, probe = replace(PAIR, releases=(Release.CURRENT,) * 3), replace(make_flood(), traffic=Traffic.IPV4)
+def test_unicast_copies_are_excused_only_beside_older_routers_before_the_mesh_has_settled() -> None:
+    trio = replace(PAIR, releases=(Release.CURRENT, Release.CURRENT, Release.EARLIER))
+    probe = replace(make_flood(), traffic=Traffic.IPV4)
     twice, fast = Delivery(probe, JOB, 2), (1, 2)
     assert exemptions.excuse_duplicate(trio, twice, 11.0, fast)
+    assert not exemptions.excuse_duplicate(replace(trio, releases=(Release.CURRENT,) * 3), twice, 11.0, fast)
     assert not exemptions.excuse_duplicate(trio, twice, 9.0, fast)
     assert not exemptions.excuse_duplicate(trio, twice, 11.0, fast[:1])
     assert not exemptions.excuse_duplicate(trio, twice, 11.0, fast, protected=True)

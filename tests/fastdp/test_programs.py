@@ -235,6 +235,18 @@ def test_floods_are_accepted_from_the_parent_only(lab, kind):
     assert lab.heard() == [("10.99.0.3", packet(FOUR, THREE, BROADCAST))]
 
 
+def test_flooded_unicast_is_marked_and_accepted_from_the_parent_only(lab):
+    frame = unicast("02aa00000999", "02aa00000100")
+    lab.send("10.99.0.1", packet(ONE, OURSELF, frame))
+    assert lab.heard() == [("10.99.0.3", packet(ONE, THREE, frame))] and lab.ttl == 128
+    for ttl in (128, 65, 64, 129):
+        lab.senders["10.99.0.3"].setsockopt(socket.IPPROTO_IP, socket.IP_TTL, ttl)
+        lab.send("10.99.0.3", packet(ONE, OURSELF, frame))
+        assert lab.heard() == []
+    counts = lab.kernel.counts()
+    assert (counts["duplicate"], counts["in-unicast"]) == (2, 2)
+
+
 @pytest.mark.parametrize("destination", [OURSELF, THREE], ids=["flood", "relay"])
 def test_relays_decrement_the_ttl(lab, destination):
     def relayed(ttl):
