@@ -48,17 +48,20 @@ def assigned(families: Families, address: IPv4Interface, ways: Gateways) -> tupl
 
 
 def routes_for(wishes: Sequence[Route], addresses: Sequence[Assigned]) -> list[Route]:
-    """The configured routes.
+    """The configured routes, or else a default route for each gateway.
 
-    If there are none, a default route for each gateway, and a route to the gateway if necessary.
+    A gateway outside the pod's subnet gets an on-link route before the routes that use it.
     """
-    if wishes:
-        return given_routes(wishes, addresses)
-    found = []
+    found = given_routes(wishes, addresses)
     for address, gateway in ((each.address, each.gateway) for each in addresses):
-        if gateway is not None:
-            found += [] if gateway in address.network else [Route(ip_network(gateway))]
+        if gateway is None:
+            continue
+        if not wishes:
             found.append(Route(EVERYWHERE[address.version], gateway))
+        on_link = (address.network, *(route.destination for route in found if route.gateway is None))
+        users = [at for at, route in enumerate(found) if route.gateway == gateway]
+        if users and not any(gateway in network for network in on_link):
+            found.insert(users[0], Route(ip_network(gateway)))
     return found
 
 

@@ -255,8 +255,11 @@ class _Join(NamedTuple):
         """Announce the addresses, then add routes. The multicast route is last, since start-up scripts wait for it."""
         try:
             announce(self.interface, made.mac, wanted)
+            gateways = [route.gateway for route in routes if route.gateway is not None]
             for route in routes:
-                there.add_route(link.index, route)
+                # A gateway must be on-link on this interface, even if another interface has the same route to it.
+                to_gateway = route.gateway is None and any(gateway in route.destination for gateway in gateways)
+                there.add_route(link.index, route, append=to_gateway)
         except BaseException:
             had = [text for text in made.addresses if text not in made.added]
             _take_back(self.interface, link.index, made.added, had)

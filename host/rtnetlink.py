@@ -46,7 +46,7 @@ _ATTRIBUTE = struct.Struct("=HH")
 _U32 = struct.Struct("=I")
 _S32 = struct.Struct("=i")
 _U64 = struct.Struct("=Q")
-_REPLACE, _EXCL, _CREATE = 0x100, 0x200, 0x400
+_REPLACE, _EXCL, _CREATE, _APPEND = 0x100, 0x200, 0x400, 0x800
 _STRICT_CHECKS = 12
 _NEWLINK, _DELLINK, _GETLINK, _SETLINK = 16, 17, 18, 19
 _NEWADDR, _GETADDR, _NEWROUTE, _GETROUTE, _SETNEIGHTBL, _GETNSID = 20, 22, 24, 26, 67, 90
@@ -359,8 +359,11 @@ class Rtnetlink:
             body += _attribute(_IFA_BROADCAST, network.broadcast_address.packed)
         return self._created(_NEWADDR, body)
 
-    def add_route(self, index: int, route: Route) -> bool:
-        """Add a route through an interface; returns whether it is new."""
+    def add_route(self, index: int, route: Route, *, append: bool = False) -> bool:
+        """Add a route through an interface; returns whether it is new.
+
+        Another route with the same destination and metric prevents that, unless `append` adds this one behind it.
+        """
         network = route.destination
         family = socket.AF_INET if network.version == 4 else socket.AF_INET6
         # IPv6 has no scopes of routes.
@@ -374,7 +377,7 @@ class Rtnetlink:
         body += _optional_numbers({_RTA_PRIORITY: route.priority, _RTA_TABLE: route.table})
         if metrics := _optional_numbers({_RTAX_MTU: route.mtu, _RTAX_ADVMSS: route.advmss}):
             body += _attribute(_RTA_METRICS | _NESTED, metrics)
-        return self._created(_NEWROUTE, body)
+        return self._created(_NEWROUTE, body, _APPEND if append else _EXCL)
 
     def routes(self, family: int = socket.AF_INET, *, all_tables: bool = False) -> list[KernelRoute]:
         """The routes of the main table, or of all."""
@@ -409,9 +412,9 @@ class Rtnetlink:
             return None
         return _number(_attributes(found[_RTMSG.size :])[_RTA_OIF])
 
-    def _created(self, kind: int, body: bytes) -> bool:
+    def _created(self, kind: int, body: bytes, flags: int = _EXCL) -> bool:
         try:
-            self._do(kind, _CREATE | _EXCL, body)
+            self._do(kind, _CREATE | flags, body)
         except FileExistsError:
             return False
         return True

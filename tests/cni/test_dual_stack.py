@@ -146,3 +146,19 @@ def test_ipv6_alone() -> None:
         assert plugin.call("CHECK", "a1", pod, configuration={**CONFLIST, "prevResult": result}).status == 0
         plugin.delete("a1", pod)
         wait_until("its address is free", lambda: '"a1"' not in made.routers[1].get("/ip"), 10)
+
+
+@pytest.mark.parametrize("routes", [[], [{"dst": "0.0.0.0/0"}]])
+def test_two_networks_share_a_gateway_outside_their_subnets(plugin: Plugin, routes: list[dict[str, str]]) -> None:
+    container = f"m{len(routes)}"
+    with namespace() as pod:
+        for interface, subnet in (("eth0", "10.41.0.0/24"), ("net1", "10.42.0.0/24"), ("net1", "10.42.0.0/24")):
+            wanted = {**CONFLIST, "name": interface, "ipam": {"subnet": subnet, "routes": routes}}
+            result = plugin.add(container, pod, interface=interface, configuration=wanted)
+        for family in ("-4", "-6"):
+            (default,) = run("ip", "-n", pod, family, "route", "show", "default").splitlines()
+            assert "dev eth0" in default
+        for gateway in filter(None, (address.get("gateway") for address in result["ips"])):
+            run("ip", "netns", "exec", pod, "ping", "-c", "1", "-W", "10", gateway)
+        plugin.delete(container, pod, interface="net1")
+        plugin.delete(container, pod)

@@ -11,7 +11,10 @@ import pytest
 
 from cni.install import COURIER, InstallError, configuration, install, install_all, restore
 from cni.places import Place, places
+from tests.namespaces import namespace, run, within
 from tests.vectors import ROOT
+from weave_py.cli import netavark
+from weave_py.cli.cni import setup_cni
 from weave_py.doctor.check import Host
 from weave_py.doctor.cni import configurations
 
@@ -89,6 +92,18 @@ def test_the_command(tmp_path: Path) -> None:
     assert (tmp_path / "opt/cni/bin/weave-net").exists()
     assert (tmp_path / "etc/cni/net.d/10-weave.conflist").read_text() == configuration(False)
     assert f"wrote {tmp_path}/etc/cni/net.d/10-weave.conflist" in done.stderr
+
+
+@pytest.mark.parametrize("forwarding", [0, 1])
+def test_setup_warns_without_forwarding(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], forwarding: int
+) -> None:
+    monkeypatch.setenv("HOST_ROOT", str(tmp_path))
+    monkeypatch.setattr(netavark, "PLUGINS", tmp_path / "netavark")
+    with namespace() as node:
+        run("ip", "netns", "exec", node, "sysctl", "-qw", f"net.ipv4.ip_forward={forwarding}")
+        assert within(node, lambda: (setup_cni([]), netavark.setup_podman([]))) == (0, 0)
+    assert capsys.readouterr().err.count("net.ipv4.ip_forward is 0") == (0 if forwarding else 2)
 
 
 def portmap(directory: Path, *versions: str) -> None:

@@ -67,7 +67,7 @@ def test_network_option_has_its_documented_result(option: str, result: str) -> N
         return
     ports = [{"container_port": 80, "host_port": 8080}] if name == "ignore_published_ports" else None
     options, warnings = parse_attachment({**make_request(create_network(network)), "port_mappings": ports})
-    equals_default = bool(ports) or option in ("--driver weave", "--ipv6", "--label a=b", "--ignore", "--opt dns=true")
+    equals_default = option in ("--driver weave", "--ipv6", "--label a=b", "--ignore", "--opt dns=true")
     assert (options == Options(), warnings) == (equals_default, [])
 
 
@@ -189,3 +189,50 @@ def test_route_that_the_kernel_refuses_leaves_nothing_behind(router: Router) -> 
     with attach(router, {"routes": [{"destination": "192.0.2.0/24", "gateway": "198.51.100.1"}]}) as (place, result):
         assert result["error"].startswith("--route 192.0.2.0/24,198.51.100.1: ")
         wait_until("its interface is gone", lambda: "eth0" not in run("ip", "-n", place, "link"), 30)
+
+
+def connect(router: Router, place: str, interface: str, subnet: str, **fields: Any) -> dict[str, Any]:
+    """Connect a container to a new network; returns the request."""
+    network = create_network({**NETWORK, "name": interface, "subnets": [{"subnet": subnet}], **fields})
+    request = {**make_request(network, interface_name=interface), "container_id": place}
+    assert "error" not in call_plugin(router, request, "setup", str(NETNS / place))
+    return request
+
+
+def find_outgoing_interfaces(place: str) -> set[str]:
+    """The interfaces that the kernel selects for outside addresses of both families. Nothing is sent."""
+    routes = (run("ip", "-n", place, "-j", "route", "get", address) for address in ("192.0.2.1", "2001:db8::1"))
+    return {json.loads(route)[0]["dev"] for route in routes}
+
+
+def test_container_joins_and_leaves_networks_with_their_own_subnets(router: Router) -> None:
+    with attach(router, {}), namespace() as place:
+        # The gateway is now in the default subnet, outside those below.
+        requests = [
+            connect(router, place, "eth0", "10.41.0.0/24", internal=True),
+            connect(router, place, "eth1", "10.42.0.0/24"),
+            connect(router, place, "eth2", "10.43.0.0/24"),
+            connect(router, place, "eth3", "10.44.0.0/24", internal=True),
+        ]
+        for request, outgoing in zip(requests, ("eth1", "eth1", "eth2", ""), strict=True):
+            if outgoing:
+                assert find_outgoing_interfaces(place) == {outgoing}
+            else:
+                assert not any(route.startswith("default") for route in list_routes(place))
+            assert lookup(place, "job.weave.local", router.name_server())
+            assert call_plugin(router, request, "teardown", str(NETNS / place)) == {}
+            gone = f" {request['network_options']['interface_name']}@"
+            wait_until("it is disconnected", lambda: gone not in run("ip", "-n", place, "link"), 30)  # noqa: B023
+        wait_until("its addresses are free", lambda: place not in router.get("/ip"), 30)
+
+
+def test_replies_from_published_ports_leave_by_the_bridge_network(router: Router) -> None:
+    with attach(router, {"options": {"ignore_published_ports": "true"}}) as (place, _):
+        assert find_outgoing_interfaces(place) == {"eth0"}
+        # What netavark's driver `bridge` sets up.
+        run("ip", "-n", place, "link", "add", "eth1", "up", "type", "veth", "peer", "name", "outer")
+        run("ip", "-n", place, "link", "set", "outer", "up")
+        for address, gateway in (("10.89.0.2/24", "10.89.0.1"), ("fd89::2/64", "fd89::1")):
+            run("ip", "-n", place, "address", "add", address, "dev", "eth1")
+            run("ip", "-n", place, "route", "add", "default", "via", gateway, "metric", "100")
+        assert find_outgoing_interfaces(place) == {"eth1"}

@@ -12,6 +12,7 @@ import os
 import sys
 from pathlib import Path
 
+from host import sysctl
 from weave_py import __version__
 from weave_py.cli.arguments import take_flag
 from weave_py.cli.client import CliError, UsageError
@@ -44,4 +45,16 @@ def setup_cni(arguments: list[str]) -> int:
         raise CliError(str(error)) from error
     for line in said:
         print(line, file=sys.stderr)
+    if not back:
+        warn_without_forwarding()
     return 0
+
+
+def warn_without_forwarding() -> None:
+    """Print a warning if this host, the gateway of its containers, does not forward their packets."""
+    if sysctl.read("ipv4/ip_forward") == "0":
+        print(
+            "net.ipv4.ip_forward is 0, so containers will reach only the mesh: "
+            "run 'sysctl -w net.ipv4.ip_forward=1', and keep the setting in /etc/sysctl.d",
+            file=sys.stderr,
+        )

@@ -15,10 +15,11 @@ import subprocess
 import sys
 import time
 from collections.abc import Sequence
-from ipaddress import ip_address, ip_interface, ip_network
+from ipaddress import IPv4Address, IPv6Address, ip_address, ip_interface, ip_network
 from pathlib import Path
 from typing import Any
 
+from cni.dual_stack import EVERYWHERE
 from cni.install import COURIER
 from host import netns
 from host.errors import HostError
@@ -28,8 +29,9 @@ from host.rtnetlink import Route, Rtnetlink
 from weave_py import __version__
 from weave_py.cli.addresses import put_name
 from weave_py.cli.client import AbsentError, CliError, NotServedError, UsageError, call
+from weave_py.cli.cni import warn_without_forwarding
 from weave_py.cli.families import families
-from weave_py.cli.podman_options import Document, NetavarkError, Options, create_network, parse_attachment
+from weave_py.cli.podman_options import MAX_METRIC, Document, NetavarkError, Options, create_network, parse_attachment
 
 _API = "1.0.0"
 _LIMIT_S = 120
@@ -38,6 +40,8 @@ _CNI_VERSION = "1.0.0"
 _DNS_LIMIT_S, _DNS_POLL_S = 5.0, 0.1
 # podman adds this many characters of a container's id to its aliases.
 _SHORT_ID_SIZE = 12
+# The metric of a route that is added without one, by IP version.
+_KERNEL_METRICS = {4: 0, 6: 1024}
 
 # A directory in which netavark searches for plugins.
 PLUGINS = Path("/usr/local/lib/netavark")
@@ -65,13 +69,12 @@ def setup(namespace: str, request: Document) -> dict[str, Any]:
     mac = next(each["mac"] for each in result["interfaces"] if each.get("sandbox") and each["name"] == name)
     domains = _register_names(request, addresses)
     servers = _find_name_server() if domains and options.dns else []
-    if options.routes or options.metric or not options.default_route:
-        try:
-            netns.inside(namespace, lambda: _change_routes(name, options, result["ips"], servers))
-        except (HostError, NetavarkError, OSError) as error:
-            # netavark does not call `teardown` after a failed `setup`.
-            teardown(namespace, request)
-            raise NetavarkError(str(error)) from error
+    try:
+        netns.inside(namespace, lambda: _change_routes(name, options, result["ips"], servers))
+    except (HostError, NetavarkError, OSError) as error:
+        # netavark does not call `teardown` after a failed `setup`.
+        teardown(namespace, request)
+        raise NetavarkError(str(error)) from error
     return {
         "dns_server_ips": servers,
         "dns_search_domains": domains if servers else [],
@@ -132,17 +135,15 @@ def _change_routes(interface: str, options: Options, assigned: Sequence[Document
             raise NetavarkError(f"{interface} was removed meanwhile")
         for gateway in (ip_address(each["gateway"]) for each in assigned if each.get("gateway")):
             family = socket.AF_INET if gateway.version == 4 else socket.AF_INET6
-            default = {"family": family, "dst_len": 0, "gateway": str(gateway), "oif": link.index}
-            if options.metric or not options.default_route:
-                # It is missing if another network has the default route.
-                with contextlib.suppress(ProcessLookupError):
-                    ip.route("del", **default)
-            if options.metric:
-                ip.route("append", **default, priority=options.metric)
+            # It is missing if another network has the default route.
+            with contextlib.suppress(ProcessLookupError):
+                ip.route("del", family=family, dst_len=0, gateway=str(gateway), oif=link.index)
+            if options.default_route:
+                _add_default_route(kernel, link.index, gateway, options.metric)
             for server in map(ip_address, () if options.default_route else servers):
                 on_link = any(server in ip_interface(each["address"]).network for each in assigned)
-                if server.version == gateway.version and not on_link:
-                    kernel.add_route(link.index, Route(ip_network(server), gateway))
+                if server.version == gateway.version and not on_link and server != gateway:
+                    kernel.add_route(link.index, Route(ip_network(server), gateway), append=True)
         for destination, router, metric in options.routes:
             family = socket.AF_INET if router.version == 4 else socket.AF_INET6
             try:
@@ -150,6 +151,16 @@ def _change_routes(interface: str, options: Options, assigned: Sequence[Document
                 ip.route("add", family=family, **way)
             except OSError as error:
                 raise NetavarkError(f"--route {destination},{router}: {error.strerror}") from error
+
+
+def _add_default_route(kernel: Rtnetlink, index: int, gateway: IPv4Address | IPv6Address, metric: int) -> None:
+    """Use the first free metric, so that this route takes over when an earlier network is disconnected.
+
+    With equal metrics IPv6 would spread the traffic over both networks.
+    """
+    for priority in range(metric or _KERNEL_METRICS[gateway.version], MAX_METRIC + 1):
+        if kernel.add_route(index, Route(EVERYWHERE[gateway.version], gateway, priority=priority)):
+            return
 
 
 def _call_cni(command: str, namespace: str, request: Document, options: Options) -> str:
@@ -208,6 +219,7 @@ def setup_podman(arguments: list[str]) -> int:
     except OSError as error:
         raise CliError(f"unable to write {PLUGINS}/weave: {error.strerror}") from error
     print(f"wrote {program}; make a network: podman network create -d weave weave", file=sys.stderr)
+    warn_without_forwarding()
     return 0
 
 

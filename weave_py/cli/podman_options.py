@@ -15,7 +15,9 @@ Document = Mapping[str, Any]
 _IPAM_OPTIONS = {"driver": "weave", "options_checked": "true"}
 _MTU_OPTIONS = ("mtu", "com.docker.network.driver.mtu")
 _IMPLEMENTED = (*_MTU_OPTIONS, "metric", "no_default_route", "dns", "ignore_published_ports")
-_MIN_MTU, _MAX_MTU, _MAX_METRIC = 68, 65535, (1 << 32) - 1
+_MIN_MTU, _MAX_MTU, MAX_METRIC = 68, 65535, (1 << 32) - 1
+# Replies from published ports must leave by the network that publishes them, whose default route has the metric 100.
+_METRIC_BESIDE_BRIDGE = 1024
 _FLAG_VALUES = {"1": True, "t": True, "true": True, "0": False, "f": False, "false": False}
 _ONE_BRIDGE = "all networks share the router's bridge"
 _OTHER_DRIVERS = "it belongs to the drivers macvlan and ipvlan"
@@ -64,7 +66,6 @@ def create_network(network: Document) -> dict[str, Any]:
     subnets = [{"subnet": each["subnet"]} for each in network.get("subnets") or ()]
     stored = {**network, "subnets": subnets, "options": options, "dns_enabled": False, "ipam_options": _IPAM_OPTIONS}
     _parse_network(stored)
-    _parse_flag(options, "ignore_published_ports")
     return stored
 
 
@@ -134,9 +135,11 @@ def _parse_network(network: Document) -> Options:
     if len(mtus) > 1:
         raise NetavarkError(f"--opt {' and '.join(_MTU_OPTIONS)} differ: give one of them")
     default_route = not (_parse_flag(options, "no_default_route") or network.get("internal"))
-    metric = _parse_number(options, "metric", 0, _MAX_METRIC)
+    metric = _parse_number(options, "metric", 0, MAX_METRIC)
     if metric and not default_route:
         raise NetavarkError("--opt metric: this network has no default route; leave it out")
+    if _parse_flag(options, "ignore_published_ports") and default_route and "metric" not in options:
+        metric = _METRIC_BESIDE_BRIDGE
     return Options(
         subnet=_get_subnet(network),
         mtu=max(mtus, default=0),
