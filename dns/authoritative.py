@@ -1,8 +1,8 @@
 """Builds the DNS answers, with their TTL, for names of the mesh's domain and for its addresses.
 
 An answer is kept in wire form with its question as key, so most queries cost one look-up. It is dropped when its name
-or address changes. Only answers about existing names are kept, so their number is bounded. For a name of several
-containers, the answer depends on the client's networks (`dns.reachability`) and is kept for each set of them.
+or address changes. Only answers about existing names are kept, so their number is bounded. An answer that depends on
+the client's networks (`dns.reachability`) is kept for each set of them.
 Source: RFC 1035; RFC 8020 (empty non-terminals); RFC 8482 (ANY); docs/dns.md.
 """
 
@@ -242,7 +242,8 @@ class Answers:
             rcode = NOERROR if name in self._ancestors else NXDOMAIN
             return build_reply(query, tcp, rcode=rcode, authoritative=True, authority=[self._soa_record(query.name)])
         scope = None
-        if {A: v4, AAAA: v6, ANY: v4 or v6}.get(query.rtype) and Addresses(v4, v6).depend_on_client():
+        has_records = {A: v4, AAAA: v6, ANY: v4 or v6}.get(query.rtype)
+        if has_records and Addresses(v4, v6).depend_on_client(ipv6=query.rtype == AAAA):
             if (scope := get_scope()) is None:
                 return None
             static = self._v4.static_addresses(lower) | self._v6.static_addresses(lower)

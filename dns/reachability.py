@@ -3,7 +3,8 @@
 If none does, or the client's networks are unknown, all are selected, since a route may lead to them. That decision
 covers both families: otherwise a client would get the AAAA record of another project's container beside the A record
 of its own. The low 32 bits of a container's IPv6 address are its IPv4 address (docs/ipv6.md), and all networks may
-share one IPv6 prefix, so such an address follows its IPv4 address.
+share one IPv6 prefix, so such an address follows its IPv4 address. It is never selected if only that shared prefix
+makes it reachable: the client would connect to another project's container while its own is down.
 """
 
 from collections.abc import Collection, Iterable
@@ -30,8 +31,10 @@ class Addresses(NamedTuple):
     v4: list[int]
     v6: list[int]
 
-    def depend_on_client(self) -> bool:
-        """Whether clients can get different selections, which takes more than one interface."""
+    def depend_on_client(self, *, ipv6: bool) -> bool:
+        """Whether clients can get different selections of one family. For IPv4 that takes more than one interface."""
+        if ipv6 and self.v4:
+            return True
         return len(self.v4) + len([one for one in self.v6 if one & _LOW_32_BITS not in self.v4[:1]]) > 1
 
     def select(self, scope: Scope, static: Collection[int]) -> "Addresses":
@@ -44,7 +47,9 @@ class Addresses(NamedTuple):
             if (one & _LOW_32_BITS in near if one & _LOW_32_BITS in known else _contains(scope.v6, one))
         }
         if not near and not near6:
-            return self
+            # No IPv4 address is in the client's networks. A client without IPv4 has only the prefix to go by.
+            foreign = {one for one in self.v6 if scope.v4 and _contains(scope.v6, one) and one not in static}
+            return Addresses(self.v4, [one for one in self.v6 if one not in foreign])
         return Addresses(
             [one for one in self.v4 if one in near or one in static],
             [one for one in self.v6 if one in near6 or one in static],

@@ -13,6 +13,7 @@ from ipaddress import IPv4Address
 from typing import NamedTuple
 
 from ipam.interfaces import Cidr, IpamError
+from ipam.ranges import MIN_SUBNET_ADDRESSES, Subnet
 from moby.errors import PluginError
 from moby.interfaces import Addresses, Endpoints
 from moby.pools import Pool
@@ -52,7 +53,11 @@ class Allocation:
 
     def check(self, pool: Pool) -> str:
         """Why only containers with `--ip` can use a pool; empty if all can. Raises IpamError for an invalid pool."""
-        if self._ipam.subnet(str(pool.range)).overlaps(self._ipam.universe):
+        if _has_small_range(pool):
+            wanted = Subnet(pool.range.network_address, pool.range.prefixlen)
+        else:
+            wanted = self._ipam.subnet(str(pool.range))
+        if wanted.overlaps(self._ipam.universe):
             return ""
         return (
             f"subnet {pool.range} is outside the routers' --ipalloc-range {self._ipam.universe}: "
@@ -70,6 +75,8 @@ class Allocation:
                 return former
             except (IpamError, PluginError) as error:
                 self._log.info("Docker plugin: %s gets another address: %s", container or "a container", error)
+        if _has_small_range(pool):
+            return await self._claim_any(pool, container)
         # Each request gets its own identifier, since a container may have several endpoints.
         subnet = self._ipam.subnet(str(pool.range))
         cidr = await self._ipam.allocate(self._ident(container), subnet, is_container=True, timeout=_ADDRESS_LIMIT_S)
@@ -107,6 +114,20 @@ class Allocation:
     def connected(self, address: IPv4Address) -> None:
         """The endpoint with this address has its port."""
         self._promised.pop(address, None)
+
+    async def _claim_any(self, pool: Pool, container: str) -> IPv4Address:
+        """Claim the first available address of a small range."""
+        reason = ""
+        for address in pool.range:
+            if others := [ident for ident in self._holders(address) if not ident.startswith(f"{_HOLDER}:")]:
+                reason = f"address {address} is in use on this host, as {others[0]}"
+                continue
+            try:
+                await self.claim(pool, address, container)
+                return address
+            except (IpamError, PluginError) as error:
+                reason = str(error)
+        raise PluginError(f"--ip-range {pool.range} has no free address: {reason}")
 
     async def _take(self, pool: Pool, address: IPv4Address, container: str) -> None:
         while True:
@@ -159,6 +180,11 @@ class Allocation:
     async def _free(self, address: IPv4Address) -> None:
         for ident in self._holders(address):
             await self._ipam.free(ident, address)
+
+
+def _has_small_range(pool: Pool) -> bool:
+    """Whether `--ip-range` is too small for the allocator, which omits the first and last address of a range."""
+    return pool.range.num_addresses < MIN_SUBNET_ADDRESSES <= pool.subnet.num_addresses
 
 
 def _container(ident: str) -> str:

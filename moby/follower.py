@@ -17,7 +17,7 @@ from typing import Any, Protocol
 from host.docker_port import port_name
 from moby.engine import Engine, EngineError, NotThereError, TooLargeError
 from moby.events import Event
-from moby.names import Name, container_names
+from moby.names import MOST_NAMES, Name, container_names, find_omitted_names
 
 # Containers of an engine that has returned have no names until the next attempt.
 _RETRY_S, _LONGEST_RETRY_S = 1.0, 4.0
@@ -157,7 +157,20 @@ class Follower:
             self._log_gateway_priority(ident, container)
         attached = () if self._started is None else await self._started(engine, container)
         if self._names is not None:
-            self._replace(ident, container_names(container, self._names.domain, is_on_bridge, attached))
+            domain = self._names.domain
+            wanted = container_names(container, domain, is_on_bridge, attached)
+            if wanted != self._registered.get(ident):
+                self._log_omitted_names(ident, domain, find_omitted_names(container, domain, is_on_bridge, attached))
+            self._replace(ident, wanted)
+
+    def _log_omitted_names(self, ident: str, domain: str, omitted: Sequence[str]) -> None:
+        """The engine does not pass names to the plugin, which therefore cannot refuse them."""
+        if omitted:
+            self._log.warning(
+                "Docker's container %.12s: other hosts cannot resolve %.300a: "
+                "use at most %d valid DNS names, each without a dot or in %s",
+                *(ident, ", ".join(omitted), MOST_NAMES, domain),
+            )
 
     def _log_gateway_priority(self, ident: str, container: Mapping[str, Any]) -> None:
         """The engine does not pass this option to the plugin, which therefore cannot refuse it."""

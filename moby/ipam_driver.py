@@ -9,7 +9,7 @@ import logging
 import re
 from collections import OrderedDict
 from collections.abc import Callable
-from ipaddress import IPv4Address, IPv4Interface, IPv6Network
+from ipaddress import IPv4Interface, IPv6Interface
 from typing import Any
 
 from ipam.inet6 import Families
@@ -18,7 +18,7 @@ from moby.calls import parse_address, parse_address6, read_cidr, read_object, re
 from moby.errors import PluginError
 from moby.interfaces import Addresses, Document, Endpoints
 from moby.options import shown
-from moby.pools import make_pool, make_pool6, parse_network6, parse_pool, parse_pool6, pool6_ident
+from moby.pools import has_derived_subnets, make_pool, make_pool6, parse_network6, parse_pool, parse_pool6, pool6_ident
 from moby.reservations import AUXILIARY, GATEWAY, Reservation, Reservations
 
 LOCAL_SPACE, GLOBAL_SPACE = "weavelocal", "weaveglobal"
@@ -50,7 +50,7 @@ class IpamDriver:
         self.allocation = Allocation(addresses, endpoints, log, token)
         self.reservations = Reservations(addresses, families, log)
         # The latest IPv4 addresses by the MAC address of their endpoint, for the call that asks for the IPv6 address.
-        self._latest: OrderedDict[str, IPv4Address] = OrderedDict()
+        self._latest: OrderedDict[str, IPv4Interface] = OrderedDict()
         # The identifiers of the pools whose network is being created.
         self._creating: set[str] = set()
 
@@ -67,8 +67,9 @@ class IpamDriver:
         subnet, part = read_text(call, "Pool"), read_text(call, "SubPool")
         if call.get("V6"):
             subnet6 = make_pool6(subnet, part, self._default_subnet, self._families())
-            self._creating.add(pool6_ident(subnet6))
-            return {"PoolID": pool6_ident(subnet6), "Pool": str(subnet6), "Data": {_GATEWAY: str(subnet6)}}
+            ident = pool6_ident(subnet6, derived=not subnet)
+            self._creating.add(ident)
+            return {"PoolID": ident, "Pool": str(subnet6), "Data": {_GATEWAY: str(subnet6)}}
         pool = make_pool(subnet, part, self._default_subnet)
         if problem := self.allocation.check(pool):
             self._log.warning("Docker plugin: %s", problem)
@@ -122,7 +123,8 @@ class IpamDriver:
         subnet6 = parse_pool6(ident)
         if subnet6 is not None:
             if not is_reserved:
-                return {"Address": self._derive_address(subnet6, mac, wanted)}
+                derived = self._derive_address(mac, wanted)
+                return {"Address": str(derived) if has_derived_subnets(ident) else f"{derived.ip}/{subnet6.prefixlen}"}
             await self.reservations.reserve(Reservation(kind, parse_address6(wanted), subnet6.prefixlen))
             return {"Address": f"{wanted}/{subnet6.prefixlen}"}
         pool = parse_pool(ident, self._default_subnet)
@@ -138,20 +140,20 @@ class IpamDriver:
             address = parse_address(wanted)
             await self.allocation.claim(pool, address, container)
         if mac:
-            self._latest[mac] = address
+            self._latest[mac] = IPv4Interface(pool.cidr(address))
             if len(self._latest) > _LATEST:
                 self._latest.popitem(last=False)
         return {"Address": pool.cidr(address)}
 
-    def _derive_address(self, subnet: IPv6Network, mac: str, wanted: str) -> str:
+    def _derive_address(self, mac: str, wanted: str) -> IPv6Interface:
         """The IPv6 address that belongs to the IPv4 address that the endpoint got just before."""
         address = self._latest.get(mac)
-        derived = None if address is None else self._families().derived(IPv4Interface(address))
-        if derived is None:
+        derived = None if address is None else self._families().derived(address)
+        if address is None or derived is None:
             raise PluginError("IPv6 addresses are derived from IPv4 addresses: create the network with both")
         if wanted and parse_address6(wanted) != derived.ip:
-            raise PluginError(f"{wanted} does not belong to {address}: leave --ip6 out, or give {derived.ip}")
-        return f"{derived.ip}/{subnet.prefixlen}"
+            raise PluginError(f"{wanted} does not belong to {address.ip}: leave --ip6 out, or give {derived.ip}")
+        return derived
 
     async def release_address(self, call: Document) -> dict[str, Any]:
         """Free the address of an endpoint, or of a network that is removed."""

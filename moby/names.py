@@ -2,7 +2,7 @@
 
 These are its name, its host name, and its aliases on the mesh's networks; compose adds the names of services to the
 aliases. The container's name, and all names without a dot, belong to the domain. Identifiers that the engine made up
-are left out, and so are texts that are no valid DNS names.
+are left out, and so are names of other domains and texts that are no valid DNS names.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -28,6 +28,29 @@ def container_names(
     `domain` ends with a dot. `on_mesh` tells whether an endpoint, given by its identifier, is on the mesh's bridge.
     `attached` are addresses that the engine does not know.
     """
+    return frozenset(
+        Name(hostname, address)
+        for address, texts in _list_texts(container, domain, on_mesh, attached)
+        for hostname in _choose_names(texts, domain)
+    )
+
+
+def find_omitted_names(
+    container: Mapping[str, Any], domain: str, on_mesh: Callable[[str], bool], attached: Sequence[str] = ()
+) -> list[str]:
+    """The names that the user gave and `container_names` leaves out."""
+    omitted: list[str] = []
+    for _, texts in _list_texts(container, domain, on_mesh, attached):
+        chosen = set(_choose_names(texts, domain))
+        # Compose repeats the container's name, which may contain dots, as an alias.
+        omitted += [text for text in texts if chosen.isdisjoint((_qualified(text, domain), f"{text.lower()}.{domain}"))]
+    return list(dict.fromkeys(omitted))
+
+
+def _list_texts(
+    container: Mapping[str, Any], domain: str, on_mesh: Callable[[str], bool], attached: Sequence[str]
+) -> list[tuple[str, list[str]]]:
+    """Each address of the container in the mesh, with the names that the user gave it."""
     ident = str(container.get("Id") or "")
     config = container.get("Config") or {}
     # Names of containers may contain dots, but no domain.
@@ -40,14 +63,15 @@ def container_names(
         if endpoint.get("IPAddress") and on_mesh(str(endpoint.get("EndpointID") or "")):
             addresses = filter(None, (endpoint["IPAddress"], endpoint.get("GlobalIPv6Address")))
             called += [(str(address), (*own, *(endpoint.get("Aliases") or ()))) for address in addresses]
-    return frozenset(
-        Name(hostname, address) for address, texts in called for hostname in _choose_names(texts, domain, ident)
-    )
+    return [
+        (address, [text for text in map(str, texts) if text and not _is_identifier(text, ident)])
+        for address, texts in called
+    ]
 
 
-def _choose_names(texts: Sequence[Any], domain: str, ident: str) -> list[str]:
+def _choose_names(texts: Sequence[str], domain: str) -> list[str]:
     """The first valid names within the domain."""
-    names = (_qualified(text, domain) for text in map(str, texts) if not _is_identifier(text, ident))
+    names = (_qualified(text, domain) for text in texts)
     return list(dict.fromkeys(filter(_is_valid, names)))[:MOST_NAMES]
 
 

@@ -13,6 +13,8 @@ from moby.options import shown
 
 _FIRST = "weave"
 _OLDEST = "weavepool"
+# Replaces the range in the identifier of an IPv6 pool, which earlier releases do not read.
+_DERIVED = "derived"
 
 
 class Pool(NamedTuple):
@@ -61,9 +63,17 @@ def make_pool6(subnet: str, part: str, default: str, families: Families) -> IPv6
     return chosen
 
 
-def pool6_ident(subnet: IPv6Network) -> str:
-    """The identifier of an IPv6 pool, in the same form."""
-    return f"{_FIRST}-{subnet}-{subnet}"
+def pool6_ident(subnet: IPv6Network, *, derived: bool) -> str:
+    """The identifier of an IPv6 pool, in the same form. `derived`: the user gave no IPv6 subnet."""
+    return f"{_FIRST}-{subnet}-{_DERIVED if derived else subnet}"
+
+
+def has_derived_subnets(ident: str) -> bool:
+    """Whether each endpoint of an IPv6 pool gets the subnet that corresponds to its IPv4 subnet.
+
+    The pool itself cannot be that subnet, because the engine's request for it does not identify the network.
+    """
+    return ident.endswith(f"-{_DERIVED}")
 
 
 def parse_pool6(ident: str) -> IPv6Network | None:

@@ -83,16 +83,36 @@ async def test_answer_has_the_addresses_in_the_client_s_networks(current: bool) 
     await node.service.stop()
 
 
-async def test_name_of_one_interface_needs_no_scan() -> None:
+async def test_ipv4_address_of_one_interface_needs_no_scan() -> None:
     networks = FixedNetworks()
     networks.current = False
     node = Node(1, networks=networks)
     await node.service.start(("127.0.0.1", 0))
     for address in (BLOG, BLOG6):
         node.service.add("db.weave.local", "blog", address)
-    for rtype, address in (("A", BLOG), ("AAAA", BLOG6)):
-        assert addresses_in(await ask(node, question("db.weave.local", rtype))) == {address}
+    assert addresses_in(await ask(node, question("db.weave.local"))) == {BLOG}
     assert networks.requests == 0
+    await node.service.stop()
+
+
+async def test_shared_ipv6_prefix_does_not_lead_to_another_project() -> None:
+    networks = FixedNetworks()
+    node = Node(1, networks=networks)
+    await node.service.start(("127.0.0.1", 0))
+    for address in (BLOG, BLOG6):
+        node.service.add("db.weave.local", "blog", address)
+    cases = [
+        (scope_of("10.41.0.0/24", "fd12::/64"), {BLOG6}),
+        (scope_of("10.40.0.0/24", "fd12::/64"), set()),
+        (scope_of("10.40.0.0/24", "fd12::a20:0/108"), set()),
+        (scope_of("10.40.0.0/24", "fd12::a28:0/120"), {BLOG6}),
+        (scope_of("fd12::/64"), {BLOG6}),
+        (UNKNOWN, {BLOG6}),
+    ]
+    # The second round is answered from memory.
+    for networks.scope, expected in cases * 2:
+        reply = await ask(node, question("db", "AAAA"))
+        assert (RCODE[reply[3] & 15], addresses_in(reply)) == ("NOERROR", expected)
     await node.service.stop()
 
 

@@ -160,3 +160,13 @@ async def test_gateway_priority_is_logged(engine, caplog):
     async with following(engine) as node:
         await until(node.names)
     assert "--gw-priority has no effect" in caplog.text
+
+
+async def test_names_that_are_left_out_are_logged(engine, caplog):
+    engine.start(1, "10.32.0.1", name="shop.web")
+    container = engine.containers[IDENT]
+    container["Config"]["Hostname"] = "mq.shop"
+    container["NetworkSettings"]["Networks"]["weave"]["Aliases"] = ["shop.web", IDENT[:12], "db", "pg.internal", "a\nb"]
+    async with following(engine) as node:
+        await until(node.names)
+    assert "cannot resolve 'mq.shop, pg.internal, a\\nb':" in caplog.text

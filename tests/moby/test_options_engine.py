@@ -65,6 +65,7 @@ def test_options_of_compose_and_of_the_command_line():
             assert flags and not flags - {"--help"} - TABLE.keys()
         check_project(host)
         check_ipv6(host)
+        check_derived_subnets(host)
         check_refusals(host)
 
         # The host has a route to the default subnet, which makes the engine look for another pool.
@@ -110,6 +111,19 @@ def check_ipv6(host):
     host.docker("rm", "-f", "both")
     host.docker("network", "rm", "six")
     assert not holders(host)
+
+
+def check_derived_subnets(host):
+    """A container joins two networks without an IPv6 subnet, one of which has a range of one address."""
+    host.docker("network", "create", *MESH, "--ipv6", "--subnet", "10.43.0.0/24", "--ip-range", "10.43.0.7/32", "one")
+    host.docker("network", "create", *MESH, "--ipv6", "--subnet", "10.44.0.0/24", "two")
+    assert host.container("twice", network="one") == "10.43.0.7"
+    host.docker("network", "connect", "--ip", "10.44.0.9", "two", "twice")
+    host.docker("restart", "-t", "0", "twice")
+    addresses = inside(host, "twice", "ip", "-o", "addr")
+    assert " fd12::a2b:7/120 " in addresses and " fd12::a2c:9/120 " in addresses
+    host.docker("rm", "-f", "twice")
+    host.docker("network", "rm", "one", "two")
 
 
 def check_refusals(host):

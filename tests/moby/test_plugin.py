@@ -324,6 +324,36 @@ async def test_ipv6_address_of_a_network_is_reserved_with_its_ipv4_address(optio
         assert not ipam.owned()
 
 
+async def test_new_network_without_an_ipv6_subnet_follows_its_ipv4_subnet():
+    async with plugin(families=IPV6) as (made, _):
+        four = (await call(made, "IpamDriver.RequestPool", Pool="10.40.0.0/24"))[1]["PoolID"]
+        new = (await call(made, "IpamDriver.RequestPool", V6=True))[1]["PoolID"]
+        options = {"com.docker.network.endpoint.macaddress": "02:00:00:00:00:07"}
+        await call(made, "IpamDriver.RequestAddress", PoolID=four, Address="10.40.0.7", Options=options)
+        for pool, length in ((new, 120), ("weave-fd12::a20:0/108-fd12::a20:0/108", 108)):
+            answer = await call(made, "IpamDriver.RequestAddress", PoolID=pool, Options=options)
+            assert answer == (200, {"Address": f"fd12::a28:7/{length}"})
+
+
+@pytest.mark.parametrize(
+    ("part", "addresses"), [("10.45.0.7/32", ["10.45.0.7"]), ("10.45.0.6/31", ["10.45.0.6", "10.45.0.7"])]
+)
+async def test_every_address_of_a_small_range_is_allocated(part, addresses):
+    async with plugin(ports := Ports()) as (made, ipam):
+        pool = (await call(made, "IpamDriver.RequestPool", Pool="10.45.0.0/24", SubPool=part))[1]["PoolID"]
+        for address in addresses:
+            assert await call(made, "IpamDriver.RequestAddress", PoolID=pool) == (200, {"Address": f"{address}/24"})
+            ports.create("n", address, f"{address}/24", "")
+        _, answer = await call(made, "IpamDriver.RequestAddress", PoolID=pool)
+        assert f"--ip-range {part} has no free address" in answer["Err"]
+
+        # An address that was allocated by other means stays with its holder, even without a port.
+        ports.delete("10.45.0.7")
+        await call(made, "IpamDriver.ReleaseAddress", PoolID=pool, Address="10.45.0.7")
+        await ipam.claim("machine", Cidr.parse("10.45.0.7/24"))
+        assert "as machine" in (await call(made, "IpamDriver.RequestAddress", PoolID=pool))[1]["Err"]
+
+
 async def test_removed_network_does_not_free_the_hosts_address_that_was_its_gateway():
     async with plugin() as (made, ipam):
         await ipam.claim("weave:expose", Cidr.parse("10.32.0.7/12"))
