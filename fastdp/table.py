@@ -349,6 +349,9 @@ class KernelTable:
                     self._held[kept[short].hop] = self._clock()
                 del entries[short], kept[short]
                 self._unlearned.add(short)
+            elif entry.has_detour and not kept[short].near:
+                # Sleeve accepts this peer's floods from its parent in the topology, so the kernel needs the same.
+                kept[short] = kept[short]._replace(upstream=wanted[short].upstream)
         return {short: route._replace(retained=True) for short, route in kept.items()}
 
     def _last_route(self, short: int, route: Route, wanted: Route | None) -> Route | None:

@@ -413,6 +413,16 @@ def test_peers_behind_a_restarted_relay_do_not_move_to_sleeve_either(world):
     assert world.peer(TWO).kind is world.peer(ONE).kind is Kind.SLEEVE
 
 
+def test_retained_peer_with_a_route_over_sleeve_has_one_parent(world):
+    links = {ONE: world.table.admit(route(ONE).hop, ONE), THREE: world.table.admit(route(THREE).hop, THREE)}
+    world.table.routes([PeerRoute(ONE, world.links[ONE], ONE), PeerRoute(TWO, world.links[ONE], ONE)])
+    table = world.start()
+    assert table.admit(route(THREE).hop, THREE) == links[THREE]
+    table.routes([PeerRoute(TWO, world.slow, THREE), PeerRoute(THREE, world.slow, THREE)])
+    kept = table.retained()[SHORTS[TWO]]
+    assert (kept.hop, kept.upstream) == (route(ONE).hop, links[THREE])
+
+
 def test_a_distant_peer_keeps_its_route_from_before_its_loss(world):
     connect(world, ONE, TWO)
     neighbours = dict(world.hops)
