@@ -294,6 +294,8 @@ def test_parts_within_parts_are_one_value() -> None:
 
 async def test_a_source_gets_a_part_of_the_time_only(monkeypatch: pytest.MonkeyPatch) -> None:
     """Fifty connections ask for what takes 10 ms, again and again."""
+    # A process that gets less than a quarter of a core would never have to pause, so elapsed time is charged here.
+    monkeypatch.setattr(time, "thread_time", time.monotonic)
     answered = 0
 
     async def slow(request: Request) -> Response:
