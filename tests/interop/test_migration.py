@@ -123,7 +123,7 @@ def test_one_host_there_and_back(program: str, tmp_path: Path, monkeypatch: pyte
             ours = change_over(made, 1, real=False)
             made.await_links(mesh_links(2))
             wait_until("Weave Net's rules are gone", lambda: not rules_of_weave_net(ours), 30)
-            assert "Removed Weave Net's packet rules" in ours.log
+            wait_until("their removal is logged", lambda: "Removed Weave Net's packet rules" in ours.log, 30)
             assert links(ours) == {"weave", "vethwe-sleeve", "vethwepl1", "vethwepl11"}
             assert owned(ours) == held and ring(ours) == divided
             assert addresses_of(ours.host.namespace, "weave").split()[2] == bridge.split()[2]
