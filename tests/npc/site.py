@@ -172,52 +172,72 @@ class Site:
 
     def reached(self, probes: Sequence[Probe], expected: Sequence[bool]) -> list[bool]:
         """Whether each probe is answered. Probes that should be are repeated and awaited longer."""
-        open_probes = {}
-        for number, probe in enumerate(probes):
-            sock = inside(f"/run/netns/{probe.namespace}", partial(_send, probe))
-            open_probes[sock] = number
         found = [False] * len(probes)
-        started = again = time.monotonic()
-        try:
-            while waiting := [sock for sock, number in open_probes.items() if not found[number]]:
-                patient = any(expected[open_probes[sock]] for sock in waiting)
+        with contextlib.ExitStack() as stack:
+            sent = [inside(f"/run/netns/{probe.namespace}", partial(_SentProbe, probe)) for probe in probes]
+            for one in sent:
+                stack.callback(one.sock.close)
+            started = again = time.monotonic()
+            while waiting := {one.sock.fileno(): number for number, one in enumerate(sent) if not found[number]}:
+                patient = any(expected[number] for number in waiting.values())
                 left = started + (_REACHED * patience() if patient else _REFUSED) - time.monotonic()
                 if left <= 0:
                     break
                 if time.monotonic() > again + _AGAIN:
                     again = time.monotonic()
-                    for sock in waiting:
-                        _first_packet(sock, probes[open_probes[sock]])
-                left = min(left, _AGAIN)
+                    for number in waiting.values():
+                        sent[number].send_packet()
                 poll = select.poll()
-                for sock in waiting:
-                    poll.register(sock, select.POLLIN | select.POLLERR | select.POLLOUT * (sock.type & 1))
-                by_number = {sock.fileno(): sock for sock in waiting}
-                for number, _event in poll.poll(1000 * left):
-                    found[open_probes[by_number[number]]] |= _answered(by_number[number])
-        finally:
-            for sock in open_probes:
-                sock.close()
+                for descriptor, number in waiting.items():
+                    connecting = probes[number].protocol == "TCP"
+                    poll.register(descriptor, select.POLLIN | select.POLLERR | select.POLLOUT * connecting)
+                for descriptor, _event in poll.poll(1000 * min(left, _AGAIN)):
+                    found[waiting[descriptor]] |= sent[waiting[descriptor]].read_answer()
         return found
 
 
-def _answered(sock: socket.socket) -> bool:
-    if sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
-        return True
-    if sock.type == socket.SOCK_STREAM:
-        return True
-    with contextlib.suppress(BlockingIOError):
-        try:
-            return bool(sock.recv(2048))
-        except OSError as error:
-            if isinstance(error, BlockingIOError):
-                raise
+class _SentProbe:
+    """A probe's socket in the calling thread's namespace, after its first packet was sent."""
+
+    def __init__(self, probe: Probe) -> None:
+        self._probe = probe
+        self.sock = _open_socket(probe)
+        self._packet = b"probe"
+        if probe.protocol == "SCTP":
+            self._packet = sctp_init(probe.port)
+        elif probe.protocol == "ICMP":
+            self._packet = _echo(probe)
+        self.send_packet()
+
+    def send_packet(self) -> None:
+        """Send the packet, unless the protocol is TCP, whose packets the kernel sends and repeats."""
+        if self._probe.protocol != "TCP":
+            with contextlib.suppress(OSError):
+                self.sock.send(self._packet)
+
+    def read_answer(self) -> bool:
+        """Whether an answer to this probe has arrived. Call it when the socket is ready.
+
+        A raw socket receives the replies and ICMP errors of all probes with its protocol and addresses.
+        """
+        if self.sock.type != socket.SOCK_RAW:
             return True
-    return False
+        sctp = self._probe.protocol == "SCTP"
+        # The ports of SCTP; the identifier and sequence number of an echo request.
+        key = slice(0, 4) if sctp else slice(4, 8)
+        if any(quoted[key] == self._packet[key] for quoted in self._drain_queue(socket.MSG_ERRQUEUE)):
+            return True
+        expected = self._packet[2:4] + self._packet[:2] if sctp else self._packet[key]
+        ip_header = 20 if self.sock.family == socket.AF_INET else 0
+        return any(reply[ip_header:][key] == expected for reply in self._drain_queue(0))
+
+    def _drain_queue(self, flags: int) -> Iterator[bytes]:
+        with contextlib.suppress(OSError):
+            while True:
+                yield self.sock.recv(2048, flags)
 
 
-def _send(probe: Probe) -> socket.socket:
-    """Send a probe; returns its socket."""
+def _open_socket(probe: Probe) -> socket.socket:
     six = ":" in probe.destination
     family = socket.AF_INET6 if six else socket.AF_INET
     numbers = {"ICMP": (_ICMP6 if six else _ICMP), "SCTP": _SCTP}
@@ -239,18 +259,7 @@ def _send(probe: Probe) -> socket.socket:
     sock.bind((probe.source, 0))
     with contextlib.suppress(BlockingIOError):
         sock.connect((probe.destination, probe.port if probe.protocol in ("TCP", "UDP") else 0))
-    _first_packet(sock, probe)
     return sock
-
-
-def _first_packet(sock: socket.socket, probe: Probe) -> None:
-    """The first packet of a protocol for which the kernel has no connections."""
-    content = {"UDP": lambda: b"probe", "SCTP": lambda: sctp_init(probe.port), "ICMP": lambda: _echo(probe)}.get(
-        probe.protocol
-    )
-    if content is not None:
-        with contextlib.suppress(OSError):
-            sock.send(content())
 
 
 def sctp_init(port: int) -> bytes:

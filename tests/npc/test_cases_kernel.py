@@ -55,6 +55,12 @@ def test_forward(place: Site, case: Document) -> None:
     run_case(place, case, Options())
 
 
+def test_answer_to_one_probe_does_not_count_for_another(place: Site) -> None:
+    """The denied probe's raw socket is open when the ICMP error for the allowed probe arrives, and receives it too."""
+    case = next(case for case in CASES if case["name"] == "sctp-rule-is-not-tcp")
+    run_case(place, {**case, "probes": case["probes"][::-1]}, Options())
+
+
 # Where the two hooks differ, which is whom a node sees and may trust; all others with --long.
 _AT_POSTROUTING = ("own-node", "node", "host-network", "self", "default-deny", "icmp", "ipblock")
 
