@@ -21,10 +21,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from cni.install import COURIER
 from lab.net import NETNS, require_root, run
 from lab.router import RANGE, Router
 from tests.clusters import Cluster, cluster
+from weave_py.cni.install import CNI_SHIM
 
 # Seconds in which what comes after the answer to a DEL is over: it must not burden the next call.
 _SETTLE = 0.15
@@ -124,7 +124,7 @@ def _setns(descriptor: int) -> None:
 def _contenders(made: Cluster) -> list[Contender]:
     programs = made.directory / "bin"
     programs.mkdir()
-    (programs / "weave-net").symlink_to(COURIER)
+    (programs / "weave-net").symlink_to(CNI_SHIM)
     socket = made.directory / "h1/weaver.sock"
     made.start(1, [], "--socket", str(socket))
     node = made.underlay.host(1).namespace

@@ -98,7 +98,7 @@ async def serve_upstream() -> None:
 async def serve_ours(size: int, resolv_conf: str) -> None:
     """The router's name service without the rest of the router."""
     from dns.service import NameService, NameSettings
-    from mesh.names import PeerName
+    from mesh.base.names import PeerName
 
     service = NameService(
         PeerName(1),

@@ -14,7 +14,7 @@ import time
 
 from lab.net import require_root
 from lab.router import wait_until
-from tests.moby.docker_host import DockerHost, docker_hosts, missing
+from tests.weave_py.docker.docker_host import DockerHost, docker_hosts, missing
 
 _BRIDGE, _CREATED, _OURS, _THEIRS = "Docker's default bridge", "docker network create", "weave_py", "Weave Net 2.8"
 

@@ -19,10 +19,10 @@ from pathlib import Path
 
 from bench import flows
 from bench.tunnels import Tunnel, sleeve
-from host import bypass
 from lab.net import Underlay, inside, require_root, run
 from lab.router import wait_until
 from lab.traffic import ping
+from weave_py.host.bridge import bypass
 
 WHATS = ("TCP Mbit/s", "64 B kpps", "echo us")
 _MTU = "1376"

@@ -17,12 +17,12 @@ import time
 from pathlib import Path
 
 import fastdp
-from bpf import tc
-from bpf.elf import Object, parse
-from bpf.loader import Loaded, load
 from fastdp.maps import KEY, Config, Kind, Route, Tree, host
-from host.netns import inside
 from lab.net import require_root, run
+from linux.bpf import tc
+from linux.bpf.elf import Object, parse
+from linux.bpf.loader import Loaded, load
+from linux.netns import inside
 
 _FRAMES = 200
 _MOST = 64

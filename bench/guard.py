@@ -13,12 +13,12 @@ import statistics
 import time
 from ipaddress import IPv4Interface
 
-from fastdp import guard
-from host.attach import Attachment, attach
-from host.bridge import ensure_bridge
-from host.links import by_name
-from host.netns import inside
+from fastdp import anti_spoofing as guard
 from lab.net import require_root, run
+from linux.netlink.links import by_name
+from linux.netns import inside
+from weave_py.host.bridge.device import ensure_bridge
+from weave_py.host.containers.attach import Attachment, attach
 
 _PACKETS = 5000
 _ONE, _OTHER = IPv4Interface("10.32.0.1/12"), IPv4Interface("10.32.0.2/12")

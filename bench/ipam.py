@@ -20,12 +20,12 @@ from collections.abc import Iterable
 from pathlib import Path
 from random import Random
 
-from ipam.bootstrap import Init
-from ipam.ranges import Subnet
-from ipam.service import Ipam
 from lab.net import Underlay, require_root
 from lab.router import RANGE, Router, socket_in, wait_until
-from mesh.names import PeerName
+from mesh.base.names import PeerName
+from weave_py.ipam.bootstrap import Init
+from weave_py.ipam.ranges import Subnet
+from weave_py.ipam.service import Ipam
 from weave_py.store.ipam import IpamJournal
 from weave_py.store.store import Store
 

@@ -117,11 +117,11 @@ def _resident() -> float:
 
 
 async def ours(port: int) -> dict[str, float]:
-    from kube.client import Client
-    from kube.config import Config
-    from kube.resource import PODS
-    from kube.watch import Applied, Synced, watch
-    from npc.objects import TRIM
+    from weave_py.kube.client import Client
+    from weave_py.kube.config import Config
+    from weave_py.kube.resource import PODS
+    from weave_py.kube.watch import Applied, Synced, watch
+    from weave_py.npc.model.objects import TRIM
 
     figures = Round()
     async with Client(Config(f"http://127.0.0.1:{port}")) as client:
@@ -137,7 +137,7 @@ async def ours(port: int) -> dict[str, float]:
 
 
 async def bare(port: int) -> dict[str, float]:
-    from npc.objects import TRIM
+    from weave_py.npc.model.objects import TRIM
 
     figures, trim = Round(), TRIM["Pod"]
     reader, writer = await asyncio.open_connection("127.0.0.1", port, limit=1 << 20)

@@ -3,8 +3,8 @@
 import time
 from collections.abc import Callable
 
-from mesh.connection import Connection
-from mesh.scheduler import Scheduler, Timer
+from mesh.base.scheduler import Scheduler, Timer
+from mesh.session.connection import Connection
 from tests.mesh.sim import Network, Node
 
 

@@ -2,7 +2,8 @@
 
 Every router knows every peer, so 10,000 routers would need hundreds of gigabytes. In the model, peers replace lost
 links at once and announce the outcome once. An entry reaches a neighbour by a shortest path, with the waits of
-`mesh.config.Timing` at each hop. Real routers announce more often; compare both kinds at a size where both can run.
+`mesh.base.config.Timing` at each hop. Real routers announce more often; compare both kinds at a size where both can
+run.
 """
 
 from collections import Counter, defaultdict
@@ -12,14 +13,14 @@ from types import SimpleNamespace
 from typing import cast
 
 from bench.metered_node import MeteredNode
-from mesh.connection import Connection
-from mesh.links import Link
-from mesh.messages import Tag, encode_gossip
-from mesh.names import UNKNOWN, PeerName
-from mesh.shortids import SHORT_IDS
-from mesh.topology import Merge
-from mesh.topology_gossip import RELAY_WAIT, TOPOLOGY_CHANNEL
-from mesh.topology_wire import Described, encode_messages, encode_pair, encode_stream
+from mesh.base.names import UNKNOWN, PeerName
+from mesh.session.connection import Connection
+from mesh.session.messages import Tag, encode_gossip
+from mesh.topology.gossip import RELAY_WAIT, TOPOLOGY_CHANNEL
+from mesh.topology.links import Link
+from mesh.topology.peers import Merge
+from mesh.topology.short_ids import SHORT_IDS
+from mesh.topology.wire import Described, encode_messages, encode_pair, encode_stream
 from tests.mesh.sim import Network, Node, address_of
 
 # Stands for a neighbour's connections to modelled peers.

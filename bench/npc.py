@@ -15,9 +15,9 @@ from statistics import median, quantiles
 from bench import npc_objects
 from bench.npc_changes import steps
 from bench.npc_objects import NODE
-from npc.model import Model
-from npc.objects import TRIM
-from npc.planner import Planner
+from weave_py.npc.compiler.planner import Planner
+from weave_py.npc.model.cluster import Model
+from weave_py.npc.model.objects import TRIM
 
 
 def main() -> None:

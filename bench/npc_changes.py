@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 from bench import npc_objects
 from bench.npc_objects import NODE
-from npc.model import Model
+from weave_py.npc.model.cluster import Model
 
 # Milliseconds that Weave Net 2.8 takes: for a pod while there are policies, for a policy that is added.
 _POD_OF_28, _POLICY_OF_28 = 5.4, 32.0

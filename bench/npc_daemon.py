@@ -21,9 +21,9 @@ from typing import Any
 
 from bench import npc_objects
 from bench.npc_objects import NODE
-from host.netns import inside
 from lab.net import run
 from lab.router import wait_until
+from linux.netns import inside
 
 _QUIET = 10.0
 _ALONE, _APART = 300, 0.06
@@ -59,7 +59,17 @@ def measure(wanted: argparse.Namespace, directory: Path) -> None:
     listed.write_text(json.dumps(objects))
     path = str(directory / "npc.sock")
     with server(listed) as url, (directory / "log").open("wb") as log:
-        command = [sys.executable, "-m", "weave_py.npc", "--node-name", NODE, "--api-server", url, "--socket", path]
+        command = [
+            sys.executable,
+            "-m",
+            "weave_py.programs.npc",
+            "--node-name",
+            NODE,
+            "--api-server",
+            url,
+            "--socket",
+            path,
+        ]
         started = time.monotonic()
         with subprocess.Popen(command, stdout=log, stderr=log) as daemon:
             try:
@@ -130,7 +140,7 @@ def status(path: str) -> dict[str, Any]:
 @contextlib.contextmanager
 def server(listed: Path) -> Iterator[str]:
     """The stand-in API server with these objects; its URL."""
-    command = [sys.executable, "-m", "tests.kube.api_server", "--load", str(listed)]
+    command = [sys.executable, "-m", "tests.weave_py.kube.api_server", "--load", str(listed)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         try:

@@ -17,13 +17,13 @@ from bench import npc_objects
 from bench.npc import resident
 from bench.npc_changes import steps
 from bench.npc_objects import NODE
-from host.netns import inside
 from lab.net import run
-from npc import rules
-from npc.kernel import Table
-from npc.model import Model
-from npc.objects import TRIM
-from npc.planner import Planner
+from linux.netns import inside
+from weave_py.npc.compiler import nft_rules as rules
+from weave_py.npc.compiler.planner import Planner
+from weave_py.npc.kernel.table import Table
+from weave_py.npc.model.cluster import Model
+from weave_py.npc.model.objects import TRIM
 
 
 def main() -> None:

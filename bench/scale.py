@@ -15,7 +15,7 @@ from typing import Protocol
 
 from bench.metered_node import MeteredNode
 from bench.modelled_mesh import ModelledMesh
-from mesh.config import LIMITS
+from mesh.base.config import LIMITS
 from tests.mesh.sim import Network
 
 # The peers that others are told of at the start.

@@ -16,11 +16,11 @@ import time
 from collections.abc import Callable
 from random import Random
 
-from mesh.links import Link
-from mesh.names import PeerName
-from mesh.routes import Routes
-from mesh.topology import Topology
-from mesh.topology_wire import Described, decode_stream, encode_messages, encode_pair, encode_stream
+from mesh.base.names import PeerName
+from mesh.topology.links import Link
+from mesh.topology.peers import Topology
+from mesh.topology.routes import Routes
+from mesh.topology.wire import Described, decode_stream, encode_messages, encode_pair, encode_stream
 
 OURSELF = PeerName(1)
 CHUNK = 4 << 20

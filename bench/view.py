@@ -14,10 +14,10 @@ import time
 from typing import Any
 
 from tests.mesh.sim import Network, Node
-from weave_py.view.collect import Source
-from weave_py.view.journal import Journal
-from weave_py.view.policy import Policy
-from weave_py.view.service import View
+from weave_py.daemon.monitor.collect import Source
+from weave_py.daemon.monitor.journal import Journal
+from weave_py.daemon.monitor.policy import Policy
+from weave_py.daemon.monitor.service import View
 
 _MINUTES = 5
 

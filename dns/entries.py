@@ -9,7 +9,7 @@ import hashlib
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from mesh.names import PeerName
+from mesh.base.names import PeerName
 
 TOMBSTONE_LIFE_S = 1800
 MAX_SKEW_S = 900

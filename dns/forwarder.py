@@ -36,7 +36,7 @@ from dns.message import (
 from dns.resolv_conf import Server
 from dns.shares import Shares
 from dns.upstream_reply import Reply, failure_reply, parse_reply
-from mesh.scheduler import Scheduler, Timer
+from mesh.base.scheduler import Scheduler, Timer
 
 MOST_WAITING = 1000
 MOST_TCP, MOST_TCP_PER_CLIENT = 256, 64

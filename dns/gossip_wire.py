@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from dns.entries import Entry
 from mesh import gob
-from mesh.names import PeerName
+from mesh.base.names import PeerName
 
 CHANNEL_V4, CHANNEL_V6 = "nameserver", "nameserver6"
 

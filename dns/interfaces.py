@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from dns.reachability import Scope
-from mesh.names import PeerName
+from mesh.base.names import PeerName
 
 # The container of static names, which stay until a user removes them.
 EXTERNAL = "weave:extern"

@@ -14,9 +14,9 @@ from typing import Any
 from dns.entries import MAX_SKEW_S, Entry, merged
 from dns.gossip_wire import Family, Message, decode, encode, encode_entries, seal, unseal
 from dns.table import MAX_NAMES, NameTable, Received
+from mesh.base.interfaces import Gossip, GossipError
+from mesh.base.names import PeerName, format_peer_name
 from mesh.gob import GobError
-from mesh.interfaces import Gossip, GossipError
-from mesh.names import PeerName, format_peer_name
 
 # Entries of one message. Decoded they take a megabyte, which the process keeps.
 _MAX_ENTRIES = 1024
@@ -26,7 +26,9 @@ _SKEW_MEMORY_S = 65
 
 
 class NameChannel:
-    """The user of one gossip channel (`mesh.interfaces.Gossiper`). `soon(call)` makes a call at the end of the turn."""
+    """The user of one gossip channel (`mesh.base.interfaces.Gossiper`). `soon(call)` makes a call at the end of the
+    turn.
+    """
 
     def __init__(
         self,

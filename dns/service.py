@@ -33,9 +33,9 @@ from dns.table import NameTable
 from dns.tcp import TcpServer
 from dns.udp import UdpServer, server_sockets
 from dns.upstream import ResolvConf, UpstreamSockets
-from mesh.interfaces import Gossip, Gossiper
-from mesh.names import PeerName, format_peer_name
-from mesh.scheduler import until_beat
+from mesh.base.interfaces import Gossip, Gossiper
+from mesh.base.names import PeerName, format_peer_name
+from mesh.base.scheduler import until_beat
 from mesh.tcp import LoopScheduler
 
 # Prefix of names that belong to no container; they stay until they are removed.
@@ -128,7 +128,7 @@ def listen_address(text: str) -> tuple[str, int]:
 
 
 class NameService:
-    """Names of this host and of the mesh, and the user of the channel `nameserver` (`mesh.interfaces.Gossiper`).
+    """Names of this host and of the mesh, and the user of the channel `nameserver` (`mesh.base.interfaces.Gossiper`).
 
     `known` says which peers are in the mesh, `clock` is Unix time in seconds. `look` lists this host's containers; it
     is called at most once a second. Without `networks` every client gets all addresses of a name. Order of calls:

@@ -12,7 +12,7 @@ from typing import TypeVar
 from dns.entries import TOMBSTONE_LIFE_S, Entry, Identity, is_below, is_valid_text, merged, qualified, table_order
 from dns.interfaces import EXTERNAL
 from dns.tombstones import Tombstones
-from mesh.names import PeerName
+from mesh.base.names import PeerName
 
 _MASK = (1 << 64) - 1
 # Limit of names from other peers; each takes about a kilobyte.

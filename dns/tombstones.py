@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from functools import lru_cache
 
 from dns.entries import Entry, Identity
-from mesh.names import PeerName
+from mesh.base.names import PeerName
 
 
 class Tombstones:

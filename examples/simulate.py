@@ -1,6 +1,6 @@
 """100 routers in one process, on virtual time: they find each other from one address, then half of them is cut off.
 
-    .venv/bin/python -m examples.simulate
+.venv/bin/python -m examples.simulate
 """
 
 from tests.mesh.sim import Network

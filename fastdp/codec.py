@@ -3,8 +3,8 @@
 import struct
 from enum import IntEnum
 
-from mesh.names import PeerName
-from overlay.frames import ETHERNET_HEADER
+from mesh.base.names import PeerName
+from mesh.overlay.frames import ETHERNET_HEADER
 
 SHORT_MASK = 0xFFF
 _VXLAN_HEADER_BYTES = 8

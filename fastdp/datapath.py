@@ -30,9 +30,9 @@ from fastdp.maps import (
 from fastdp.probes import KernelProbes
 from fastdp.table import KernelTable
 from fastdp.transmit_devices import Transmitters, Tunnels
-from mesh.interfaces import ConnectionParams, OverlayError
-from mesh.names import PeerName
-from overlay.interfaces import Forwarder, ForwarderEvents, KernelSink, Topology
+from mesh.base.interfaces import ConnectionParams, OverlayError
+from mesh.base.names import PeerName
+from mesh.overlay.interfaces import Forwarder, ForwarderEvents, KernelSink, Topology
 
 _LEARN_INTERVAL_S = 0.25
 _BATCH_FRAMES = 64
@@ -40,7 +40,8 @@ _MAX_FRAME = 65536 + 64
 
 
 class FastDataPath:
-    """All fast links (`overlay.interfaces.DataPath`). `port` is our mesh port; `mtu` that of the bridge, in octets.
+    """All fast links (`mesh.overlay.interfaces.DataPath`). `port` is our mesh port; `mtu` that of the bridge, in
+    octets.
 
     `security` says which links to encrypt, and whether the kernel can.
     """

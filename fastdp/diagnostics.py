@@ -3,14 +3,14 @@
 from typing import Any
 
 from fastdp.datapath import FastDataPath
-from fastdp.direct import DirectDataPath
 from fastdp.forwarder import FastForwarder
 from fastdp.ipsec import IpsecError, dropped_in_clear
 from fastdp.kernel import interface
 from fastdp.maps import DROPS, NO_SHORT, host_text, unpack_address
+from fastdp.per_peer import DirectDataPath
 from fastdp.transmit_devices import MAX_DEVICES
-from fastdp.xfrm import State
-from mesh.names import format_peer_name
+from linux.netlink.xfrm import State
+from mesh.base.names import format_peer_name
 
 _SHOWN_ADDRESSES = 1000
 

@@ -9,7 +9,7 @@ import hashlib
 import hmac
 import struct
 
-from mesh.names import PeerName
+from mesh.base.names import PeerName
 
 NONCE_BYTES = 32
 KEY_BYTES = 36

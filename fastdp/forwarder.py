@@ -19,10 +19,10 @@ from fastdp.kernel import KernelError
 from fastdp.link import FastLink
 from fastdp.maps import Route, Traffic, host_text
 from fastdp.transmit_devices import Tunnel
-from mesh.interfaces import AttrValue, ConnectionParams, OverlayError
-from mesh.names import PeerName, peer_label
-from overlay.interfaces import ForwarderEvents
-from overlay.timer import Alarm
+from mesh.base.interfaces import AttrValue, ConnectionParams, OverlayError
+from mesh.base.names import PeerName, peer_label
+from mesh.base.timers import Alarm
+from mesh.overlay.interfaces import ForwarderEvents
 
 HEALTH_FEATURE = "FastdpHealth"
 # The feature of a peer that accepts from a neighbour only frames which that neighbour captured for it.
@@ -57,7 +57,7 @@ class LinkPath(Protocol):
 
 
 class FastForwarder:
-    """The fast data path on one connection (`overlay.interfaces.Forwarder`, `LinkEffects`); `esp` if encrypted."""
+    """The fast data path on one connection (`mesh.overlay.interfaces.Forwarder`, `LinkEffects`); `esp` if encrypted."""
 
     def __init__(
         self,

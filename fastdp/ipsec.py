@@ -16,13 +16,13 @@ from typing import NamedTuple
 
 from fastdp import esp
 from fastdp.retention import GRACE_S
-from fastdp.xfrm import Direction, Policy, State, Xfrm, XfrmError
-from mesh.names import PeerName
-from nft import readback
-from nft.elements import Key
-from nft.expressions import Field, Protocol, came_in_clear, counter, drop, goes_in_clear, protocol, within
-from nft.ruleset import Hook, Transaction
-from nft.wire import NftError
+from linux.netlink.xfrm import Direction, Policy, State, Xfrm, XfrmError
+from linux.nft import readback
+from linux.nft.elements import Key
+from linux.nft.expressions import Field, Protocol, came_in_clear, counter, drop, goes_in_clear, protocol, within
+from linux.nft.ruleset import Hook, Transaction
+from linux.nft.wire import NftError
+from mesh.base.names import PeerName
 
 TABLE = "weave_esp"
 # Identifies our associations and policies: "weav" as a number.

@@ -12,12 +12,12 @@ from collections.abc import Callable, Container, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from bpf import tc
-from bpf.elf import Object, ObjectError, parse
-from bpf.loader import Loaded, check, load, maps_of
-from bpf.syscall import BpfError, Map, program_info
-from fastdp.guard import program_name
+from fastdp.anti_spoofing import program_name
 from fastdp.maps import KEY, Config, Traffic, unpack_counts, unpack_learned
+from linux.bpf import tc
+from linux.bpf.elf import Object, ObjectError, parse
+from linux.bpf.loader import Loaded, check, load, maps_of
+from linux.bpf.syscall import BpfError, Map, program_info
 
 _OBJECT, _PLAIN_OBJECT = "fastdp.bpf.o", "fastdp-plain.bpf.o"
 _REFUSE, _BYPASS, _INGRESS_BYPASS = "refuse", "bypass", "ingress_bypass"

@@ -15,7 +15,7 @@ fragmented, so it detects a path MTU that is too small. No sockets and no clock.
 from typing import Protocol
 
 from fastdp.codec import IPV6_MORE_BYTES, OVERHEAD_BYTES, Cause, Control, is_heartbeat, said_heard
-from overlay.timer import HoldTimer
+from mesh.base.timers import HoldTimer
 
 FAST_HEARTBEAT_S = 0.5
 SLOW_HEARTBEAT_S = 10.0

@@ -16,7 +16,7 @@ from fastdp.kernel import Kernel, interface
 from fastdp.maps import KEY, ROUTER, Route, host_text
 from fastdp.retention import PROBE_INTERVAL_S
 from fastdp.table import KernelTable
-from mesh.names import PeerName
+from mesh.base.names import PeerName
 
 
 class KernelProbes:

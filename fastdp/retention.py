@@ -7,7 +7,7 @@ so a router that was itself suspended expires nobody. Source: docs/protocol/vxla
 
 from dataclasses import dataclass
 
-from mesh.names import PeerName
+from mesh.base.names import PeerName
 
 PROBE_INTERVAL_S = 1.0
 # An entry ends after this many rounds without an answer. Kernels of earlier releases never answer.

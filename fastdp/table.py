@@ -1,4 +1,4 @@
-"""Writes our forwarding decisions into the kernel's maps (`overlay.interfaces.ForwardingTable`).
+"""Writes our forwarding decisions into the kernel's maps (`mesh.overlay.interfaces.ForwardingTable`).
 
 Only changes are written. The entry of a peer whose router is away is retained, with its flood tree, its place in other
 trees and its MAC addresses, for as long as `fastdp.retention` allows. The same holds for the entries that a new router
@@ -25,8 +25,8 @@ from fastdp.maps import (
     unpack_address,
 )
 from fastdp.retention import GRACE_S, Retained, Retention
-from mesh.names import PeerName
-from overlay.interfaces import Forwarder, PeerRoute, Topology
+from mesh.base.names import PeerName
+from mesh.overlay.interfaces import Forwarder, PeerRoute, Topology
 
 # Changes of routes with shorter pauses between them belong to one change of the topology.
 _QUIET_S = 3.0
@@ -35,7 +35,7 @@ _LEAF = Tree((), sleeve=False)
 
 
 class KernelMap(Protocol):
-    """A map in the kernel (`bpf.syscall.Map`)."""
+    """A map in the kernel (`linux.bpf.syscall.Map`)."""
 
     def get(self, key: bytes) -> bytes | None: ...
 

@@ -136,7 +136,8 @@ class Router:
         if self.foreign is None:
             bounds = ",".join(f"-{right}" for right in self.without)
             bounded = ["setpriv", "--bounding-set", bounds] if bounds else []
-            return [*bounded, sys.executable, "-m", "weave_py.weaver"]
+            old_layout = self.build is not None and (self.build / "weave_py/weaver.py").exists()
+            return [*bounded, sys.executable, "-m", "weave_py.weaver" if old_layout else "weave_py.programs.weaver"]
         own = ["unshare", "--pid", "--fork", "--mount-proc", "--kill-child=KILL", self.foreign]
         return [*own, "--weave-bridge", "weave", "--datapath", "datapath", "--docker-api=", "--port", "6783"]
 

@@ -6,11 +6,11 @@ peer that connects with the old password after the change is a full member, but 
 that are in the mesh at the change, or are named later, receive it.
 
 Only the newest password is sent, and only to peers that have proved one of ours. The messages are unicasts on a channel
-of our own. They use encrypted connections only (`mesh/gossip.py`), but are readable by relays, which are members:
-ASK u8 0, 16 bytes; TELL u8 1, the same 16 bytes, then 4 bytes of proof for each password, the preferred one first; ADD
-u8 2, u8 count, for each password u16 size and octets, then 6 bytes for each peer that has the first of them; ONLY u8 3
-with the content of ADD: the receiver accepts no other password from then on. After two changes at the same time both
-new passwords are valid.
+of our own. They use encrypted connections only (`mesh/gossip/channels.py`), but are readable by relays, which are
+members: ASK u8 0, 16 bytes; TELL u8 1, the same 16 bytes, then 4 bytes of proof for each password, the preferred one
+first; ADD u8 2, u8 count, for each password u16 size and octets, then 6 bytes for each peer that has the first of them;
+ONLY u8 3 with the content of ADD: the receiver accepts no other password from then on. After two changes at the same
+time both new passwords are valid.
 """
 
 import hashlib
@@ -18,11 +18,11 @@ import struct
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from mesh.errors import ProtocolError
-from mesh.gossip import PASSWORDS_CHANNEL
-from mesh.guards import Guard
-from mesh.interfaces import Gossip, GossipError
-from mesh.names import PeerName, format_peer_name, peer_name_from_bytes, peer_name_to_bytes
+from mesh.base.counters import Guard
+from mesh.base.errors import ProtocolError
+from mesh.base.interfaces import Gossip, GossipError
+from mesh.base.names import PeerName, format_peer_name, peer_name_from_bytes, peer_name_to_bytes
+from mesh.gossip.channels import PASSWORDS_CHANNEL
 from mesh.router import Router
 
 MAX_PASSWORDS = 8
@@ -74,7 +74,7 @@ def proof(password: bytes, nonce: bytes, name: PeerName) -> bytes:
 
 
 class PasswordRotation:
-    """The passwords of one router (`mesh.interfaces.Gossiper`). `keep` stores them and may raise OSError.
+    """The passwords of one router (`mesh.base.interfaces.Gossiper`). `keep` stores them and may raise OSError.
 
     `members` returns the peers that belong to the mesh even while they are unreachable, with their nicknames.
     """

@@ -1,10 +1,10 @@
-"""Makes the status records of a router (`mesh.status`)."""
+"""Makes the status records of a router (`mesh.base.status`)."""
 
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
-from mesh.config import MAX_PROTOCOL_VERSION
-from mesh.status import ConnectionRow, MeshStatus, PeerCounts, PeerLinkRow, PeerRow
+from mesh.base.config import MAX_PROTOCOL_VERSION
+from mesh.base.status import ConnectionRow, MeshStatus, PeerCounts, PeerLinkRow, PeerRow
 
 if TYPE_CHECKING:
     from mesh.router import Router

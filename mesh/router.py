@@ -10,19 +10,10 @@ from random import Random
 from typing import cast
 
 from mesh import report
-from mesh.config import LIMITS, MAX_PROTOCOL_VERSION, TIMING, Limits, MeshConfig, Timing
-from mesh.congestion import Congestion
-from mesh.connection import Connection, Wire, address_text
-from mesh.connection_admission import (
-    REPLACES_FEATURE,
-    NeverAgainError,
-    SelfConnectionError,
-    check_duplicate,
-    check_identity,
-    check_room,
-)
-from mesh.connection_maker import ConnectionMaker, DirectPeer, Predecessor
-from mesh.errors import (
+from mesh.base.config import LIMITS, MAX_PROTOCOL_VERSION, TIMING, Limits, MeshConfig, Timing
+from mesh.base.congestion import Congestion
+from mesh.base.counters import Guard, counters
+from mesh.base.errors import (
     AddressGoneError,
     LoweredError,
     MeshError,
@@ -31,28 +22,37 @@ from mesh.errors import (
     UnreadError,
     own_words,
 )
-from mesh.features import EXTENSIONS_FEATURE, announces
-from mesh.gossip import Channel, Channels
-from mesh.guards import Guard, counters
-from mesh.handshake import VERSIONS_FEATURE, Handshake
-from mesh.interfaces import ConnectionParams, Gossiper, Overlay, OverlayError
-from mesh.key_renewal import KEY_EXTENSION, KeyRenewal
-from mesh.membership import REPLICATION_EXTENSION
-from mesh.messages import ExtensionTag, Tag
-from mesh.names import PeerName, peer_label
-from mesh.namesakes import NAMESAKE_EXTENSION, Namesakes
-from mesh.routes import Routes
-from mesh.scheduler import Coalesced, Scheduler, Timer, counted, until_beat
-from mesh.status import MeshStatus
-from mesh.strangers import Strangers
-from mesh.topology import Merge, Topology
-from mesh.topology_gossip import EARLY_ENTRY_EXTENSION, SUMMARY_EXTENSION, TopologyGossip
+from mesh.base.interfaces import ConnectionParams, Gossiper, Overlay, OverlayError
+from mesh.base.names import PeerName, peer_label
+from mesh.base.scheduler import Coalesced, Scheduler, Timer, counted, until_beat
+from mesh.base.status import MeshStatus
+from mesh.gossip.channels import Channel, Channels
+from mesh.gossip.membership import REPLICATION_EXTENSION
+from mesh.peering.admission import (
+    REPLACES_FEATURE,
+    NeverAgainError,
+    SelfConnectionError,
+    check_duplicate,
+    check_identity,
+    check_room,
+)
+from mesh.peering.connection_maker import ConnectionMaker, DirectPeer, Predecessor
+from mesh.peering.name_collisions import NAMESAKE_EXTENSION, Namesakes
+from mesh.peering.pending_handshakes import Strangers
+from mesh.session.connection import Connection, Wire, address_text
+from mesh.session.features import EXTENSIONS_FEATURE, announces
+from mesh.session.handshake import VERSIONS_FEATURE, Handshake
+from mesh.session.messages import ExtensionTag, Tag
+from mesh.session.rekeying import KEY_EXTENSION, KeyRenewal
+from mesh.topology.gossip import EARLY_ENTRY_EXTENSION, SUMMARY_EXTENSION, TopologyGossip
+from mesh.topology.peers import Merge, Topology
+from mesh.topology.routes import Routes
 
 _EXTENSIONS = (SUMMARY_EXTENSION, NAMESAKE_EXTENSION, KEY_EXTENSION, EARLY_ENTRY_EXTENSION, REPLICATION_EXTENSION)
 
 
 class _OverlayEvents:
-    """Receives the overlay's reports about one connection (`mesh.interfaces.ConnectionEvents`)."""
+    """Receives the overlay's reports about one connection (`mesh.base.interfaces.ConnectionEvents`)."""
 
     __slots__ = ("_connection", "_router")
 
@@ -187,7 +187,7 @@ class Router:
         """Connections that are part of the mesh, by peer."""
         return self._connections
 
-    # Look-ups for each forwarded frame (`overlay.interfaces.Topology`).
+    # Look-ups for each forwarded frame (`mesh.overlay.interfaces.Topology`).
 
     def knows(self, name: PeerName) -> bool:
         return self.topology.knows(name)
@@ -216,7 +216,7 @@ class Router:
         yield from self._introducing
 
     def congestion_delay(self) -> float:
-        """Seconds by which work that can wait is postponed (`mesh.congestion`)."""
+        """Seconds by which work that can wait is postponed (`mesh.base.congestion`)."""
         return self._congestion.delay(self._scheduler.now(), len(self.topology))
 
     def fresh_routes(self) -> Routes:

@@ -21,15 +21,15 @@ from random import Random
 from typing import Any, cast
 
 from mesh.address_watch import AddressWatch
-from mesh.config import LIMITS, TIMING, Limits, MeshConfig, Timing
-from mesh.connection import Connection, address_text
-from mesh.connection_maker import DirectPeer
-from mesh.errors import MeshError
-from mesh.gossip import Channel
-from mesh.interfaces import Gossiper, Overlay
+from mesh.base.config import LIMITS, TIMING, Limits, MeshConfig, Timing
+from mesh.base.errors import MeshError
+from mesh.base.interfaces import Gossiper, Overlay
+from mesh.base.status import MeshStatus
+from mesh.gossip.channels import Channel
+from mesh.peering.connection_maker import DirectPeer
 from mesh.router import Router
-from mesh.status import MeshStatus
-from mesh.topology import Topology
+from mesh.session.connection import Connection, address_text
+from mesh.topology.peers import Topology
 
 _LINGER_RESET = struct.pack("ii", 1, 0)
 # Idle seconds before a keep-alive probe. The dialling end must find out soon that a rebooted peer has lost the stream.
@@ -51,7 +51,7 @@ _GATHERED_BYTES = 32 << 10
 
 
 class LoopScheduler:
-    """The event loop as the core's clock (`mesh.scheduler.Scheduler`)."""
+    """The event loop as the core's clock (`mesh.base.scheduler.Scheduler`)."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop

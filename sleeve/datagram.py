@@ -12,7 +12,7 @@ from functools import lru_cache
 from nacl import bindings
 from nacl._sodium import ffi, lib
 
-from mesh.names import NAME_SIZE, PeerName, peer_name_to_bytes
+from mesh.base.names import NAME_SIZE, PeerName, peer_name_to_bytes
 from sleeve.replay import ReplayWindow
 
 FRAME_HEADER = struct.Struct(">6s6sH")

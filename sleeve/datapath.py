@@ -11,13 +11,13 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from math import inf
 
-from mesh.interfaces import AttrValue, ConnectionParams, OverlayError
-from mesh.names import PeerName, peer_label
-from mesh.scheduler import until_beat
-from overlay.frames import ETHERNET_HEADER, frames_of, ipv4_header, is_ipv6, is_special
-from overlay.icmp import IPV6_MIN_MTU, frag_needed, packet_too_big
-from overlay.interfaces import ForwarderEvents, FrameSink, Topology
-from overlay.timer import Alarm
+from mesh.base.interfaces import AttrValue, ConnectionParams, OverlayError
+from mesh.base.names import PeerName, peer_label
+from mesh.base.scheduler import until_beat
+from mesh.base.timers import Alarm
+from mesh.overlay.frames import ETHERNET_HEADER, frames_of, ipv4_header, is_ipv6, is_special
+from mesh.overlay.icmp import IPV6_MIN_MTU, frag_needed, packet_too_big
+from mesh.overlay.interfaces import ForwarderEvents, FrameSink, Topology
 from sleeve.datagram import FRAME_OVERHEAD, DatagramError
 from sleeve.fragment import fragment, fragment6
 from sleeve.link import SLOW_HEARTBEAT_S, Address, SleeveLink
@@ -43,7 +43,7 @@ _IPV6_HEADER = 40
 
 
 class SleeveForwarder:
-    """Sleeve on one connection (`overlay.interfaces.Forwarder`, `Standby`, `LinkEffects`, `ChannelEvents`)."""
+    """Sleeve on one connection (`mesh.overlay.interfaces.Forwarder`, `Standby`, `LinkEffects`, `ChannelEvents`)."""
 
     def __init__(self, path: "SleeveDataPath", params: ConnectionParams, events: ForwarderEvents) -> None:
         self._path = path
@@ -341,7 +341,7 @@ class SleeveForwarder:
 
 
 class SleeveDataPath:
-    """All sleeve links (`overlay.interfaces.DataPath`)."""
+    """All sleeve links (`mesh.overlay.interfaces.DataPath`)."""
 
     name = "sleeve"
 

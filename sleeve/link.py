@@ -11,9 +11,9 @@ from enum import IntEnum
 from math import inf
 from typing import Protocol
 
-from mesh.names import PeerName
-from overlay.frames import ETHERNET_HEADER
-from overlay.timer import HoldTimer
+from mesh.base.names import PeerName
+from mesh.base.timers import HoldTimer
+from mesh.overlay.frames import ETHERNET_HEADER
 from sleeve.pmtu import PathMtu
 
 # Interval of heartbeats until the peer answers, doubled each time. The peer may not know the connection at first.

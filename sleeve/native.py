@@ -3,7 +3,7 @@
 The core (`sleeve/core/`, built as `sleeve._sleeve`) forwards frames by the table that `NativeTable` writes. Special
 frames, errors of the kernel, and frames that the table does not cover wait in rings; an eventfd announces them. Events
 are handled before frames, and frames in limited numbers, so a flood of unknown frames delays no heartbeat. Decisions
-are made in `datapath.py` and `overlay/forwarding.py`. Source: docs/protocol/sleeve.md.
+are made in `datapath.py` and `mesh/overlay/forwarding.py`. Source: docs/protocol/sleeve.md.
 """
 
 import asyncio
@@ -18,8 +18,8 @@ from typing import Any
 
 from nacl import _sodium
 
-from mesh.names import UNKNOWN, PeerName
-from overlay.interfaces import Forwarder, FrameSink, PeerRoute
+from mesh.base.names import UNKNOWN, PeerName
+from mesh.overlay.interfaces import Forwarder, FrameSink, PeerRoute
 from sleeve._sleeve import ffi, lib
 from sleeve.datagram import PLAIN_OVERHEAD, SEALED_OVERHEAD, DatagramError, ForeignAddressError
 from sleeve.datapath import SleeveForwarder
@@ -248,7 +248,7 @@ class NativeTap(TapPort):
 
 
 class NativeTable:
-    """The core's table (`overlay.interfaces.ForwardingTable`)."""
+    """The core's table (`mesh.overlay.interfaces.ForwardingTable`)."""
 
     def __init__(self, path: "NativePath") -> None:
         self._path = path

@@ -7,7 +7,7 @@ fallback without the native core, and the reference that the core is tested agai
 
 Frames wait at most until the end of the batch that brought them. Waiting data is bounded: for each channel and send
 path one datagram being filled, and 256 KiB of finished ones, or one run. Frames with the same destination are decided,
-packed and sealed together (`overlay.frames.Run`). Source: docs/protocol/sleeve.md.
+packed and sealed together (`mesh.overlay.frames.Run`). Source: docs/protocol/sleeve.md.
 """
 
 import asyncio
@@ -18,9 +18,9 @@ from math import inf
 from operator import itemgetter
 from typing import Protocol
 
-from mesh.names import NAME_SIZE, PeerName, peer_name_to_bytes
-from overlay.frames import ETHERNET_HEADER, frames_of, is_special, runs_of
-from overlay.interfaces import Bridge, ForwardingTable, FrameSink
+from mesh.base.names import NAME_SIZE, PeerName, peer_name_to_bytes
+from mesh.overlay.frames import ETHERNET_HEADER, frames_of, is_special, runs_of
+from mesh.overlay.interfaces import Bridge, ForwardingTable, FrameSink
 from sleeve.datagram import (
     FRAME_OVERHEAD,
     DatagramError,

@@ -10,7 +10,7 @@ import os
 from collections import Counter
 from collections.abc import Callable
 
-from overlay.frames import Run, runs_of
+from mesh.overlay.frames import Run, runs_of
 from sleeve.offload import NO_OFFLOAD, VNET, written
 
 # <linux/if_tun.h>
@@ -23,7 +23,7 @@ _MAX_FRAME = 65536 + 64
 
 
 class TapPort:
-    """The bridge's TAP port (`overlay.interfaces.Bridge`).
+    """The bridge's TAP port (`mesh.overlay.interfaces.Bridge`).
 
     `captured` gets each frame or run; `batch_begins` is called before those of a batch, `batch_done` after them.
     """

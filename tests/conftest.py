@@ -22,7 +22,14 @@ _LEFT_OUT = {
 }
 _COUNTED = "tests left out"
 # Tests that mostly wait, for routers, engines or browsers.
-_WAITING = ("tests/e2e/", "tests/moby/", "tests/cri/", "tests/view/", "tests/npc/test_daemon", "tests/npc/test_faults")
+_WAITING = (
+    "tests/e2e/",
+    "tests/weave_py/docker/",
+    "tests/cri/",
+    "tests/weave_py/monitor/",
+    "tests/weave_py/npc/test_daemon",
+    "tests/weave_py/npc/test_faults",
+)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -16,7 +16,7 @@ import yaml
 from lab.net import inside, run
 from lab.router import Router, peer_name, socket_in, wait_until
 from tests.clusters import Cluster
-from tests.kube.api_server import ApiServer, serving
+from tests.weave_py.kube.api_server import ApiServer, serving
 
 MANIFEST = Path(__file__).parents[1] / "deploy/weave-daemonset.yaml"
 PORT = 6443
@@ -46,7 +46,7 @@ def start_node(made: Cluster, number: int, *, wait: bool = True, **environment: 
     kept = {name: os.environ[name] for name in ("PATH", "HOME", "LANG") if name in os.environ}
     with (router.directory / "weaver.log").open("ab") as log:
         router.process = subprocess.Popen(
-            [*inside(router.host.namespace), sys.executable, "-m", "weave_py.kube.launch"],
+            [*inside(router.host.namespace), sys.executable, "-m", "weave_py.programs.kube.launch"],
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,

@@ -7,7 +7,7 @@ import subprocess
 from collections.abc import Callable, Iterator
 from typing import TypeVar
 
-from host.netns import inside
+from linux.netns import inside
 
 _numbers = itertools.count(1)
 T = TypeVar("T")

@@ -6,16 +6,16 @@ from typing import Any
 
 import pytest
 
-from tests.weave_py.control import Captured
-from weave_py.api import addresses, bypass, expose, families, names, ready
-from weave_py.api.server import Api
-from weave_py.view import routes as view_routes
+from tests.weave_py.daemon.api.control import Captured
+from weave_py.daemon.api import addresses, bypass, expose, families, names, ready
+from weave_py.daemon.api.server import Api
+from weave_py.daemon.monitor import routes as view_routes
 
 ROOT = Path(__file__).parents[1]
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/**/*.md")])
 API = (ROOT / "docs/api.md").read_text()
-CODE = ("cni", "dns", "fastdp", "host", "ipam", "kube", "mesh", "moby", "npc", "overlay", "sleeve", "weave_py")
-SOURCES = [path for folder in ("cni", "npc", "sleeve", "weave_py") for path in (ROOT / folder).rglob("*.py")]
+CODE = ("dns", "fastdp", "linux", "mesh", "sleeve", "weave_py")
+SOURCES = [path for folder in ("sleeve", "weave_py") for path in (ROOT / folder).rglob("*.py")]
 
 
 def anchor(heading: str) -> str:
@@ -75,7 +75,7 @@ def test_every_route_is_described() -> None:
 
 
 def test_every_metric_is_described() -> None:
-    sources = [(ROOT / name).read_text() for name in ("weave_py/api/metrics.py", "npc/metrics.py")]
+    sources = [(ROOT / name).read_text() for name in ("weave_py/status/metrics.py", "weave_py/npc/metrics.py")]
     made = {name for text in sources for name in re.findall(r'"(weave(?:npc)?_[a-z_]+)"', text)}
     described = {name.removesuffix("_total") for name in re.findall(r"`(weave(?:npc)?_[a-z_]+)`", API)}
     assert described == made

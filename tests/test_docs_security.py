@@ -9,23 +9,25 @@ from dns import clients
 from dns.forwarder import MOST_WAITING
 from dns.message import MAX_QUERY_BYTES, OUR_SIZE
 from dns.table import MAX_NAMES
-from host.files import PRIVATE_FILE
-from ipam.merge import MAX_PARTS
-from ipam.wire import MAX_STATE_BYTES
-from mesh.config import LIMITS
-from mesh.handshake import HEADER_TIMEOUT_S, INTRODUCTION_TIMEOUT_S, MAX_INTRODUCTION_BYTES
-from mesh.key_renewal import KEY_LIFE_S, KEY_PACKETS
-from mesh.messages import MAX_MESSAGE_BYTES
-from mesh.text import MAX_TEXT_CHARACTERS
-from moby.wishes import MAX_ADDRESSES
-from npc import drops
-from overlay import mac
-from overlay.bindings import MAX_IN_ALL
-from overlay.bindings_wire import MAX_PER_HOST
+from linux.files import PRIVATE_FILE
+from mesh.base.config import LIMITS
+from mesh.base.text import MAX_TEXT_CHARACTERS
+from mesh.overlay import mac
+from mesh.overlay.bindings import MAX_IN_ALL
+from mesh.overlay.bindings_wire import MAX_PER_HOST
+from mesh.session.handshake import HEADER_TIMEOUT_S, INTRODUCTION_TIMEOUT_S, MAX_INTRODUCTION_BYTES
+from mesh.session.messages import MAX_MESSAGE_BYTES
+from mesh.session.rekeying import KEY_LIFE_S, KEY_PACKETS
 from weave_py import log
-from weave_py.api import gate, http, http_server
-from weave_py.view import readers, routes, service
-from weave_py.view.entries import MAX_ALL_BYTES, MAX_ALL_PARTS, MAX_BYTES
+from weave_py.daemon.monitor import readers, routes, service
+from weave_py.docker.requested_cidrs import MAX_ADDRESSES
+from weave_py.http import messages as http
+from weave_py.http import request_policy as gate
+from weave_py.http import server as http_server
+from weave_py.ipam.merge import MAX_PARTS
+from weave_py.ipam.wire import MAX_STATE_BYTES
+from weave_py.monitor.entries import MAX_ALL_BYTES, MAX_ALL_PARTS, MAX_BYTES
+from weave_py.npc.kernel import drops
 
 ROOT = Path(__file__).parents[1]
 PAGE = (ROOT / "docs/security.md").read_text()

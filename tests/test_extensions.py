@@ -7,19 +7,21 @@ from typing import Any, cast
 
 import pytest
 
-from mesh import namesakes, topology_gossip
-from mesh.features import EXTENSIONS_FEATURE
-from mesh.key_renewal import KeyRenewal
-from mesh.messages import ExtensionTag
-from mesh.names import PeerName, peer_name_to_bytes
+from mesh.base.names import PeerName, peer_name_to_bytes
+from mesh.gossip.replication import Replica, Request, Update, Updates
+from mesh.overlay.bindings import BindingTable
+from mesh.overlay.bindings_wire import CHANNEL, BindingCodec
 from mesh.password_rotation import Change, encode_change, proof
-from mesh.replication import Replica, Request, Update, Updates
-from mesh.topology import Entry
-from overlay.bindings import BindingTable
-from overlay.bindings_wire import CHANNEL, BindingCodec
+from mesh.peering import name_collisions as namesakes
+from mesh.session.features import EXTENSIONS_FEATURE
+from mesh.session.messages import ExtensionTag
+from mesh.session.rekeying import KeyRenewal
+from mesh.topology import gossip as topology_gossip
+from mesh.topology.peers import Entry
 from tests.mesh.sim import Network, Node
 from tests.vectors import load
-from weave_py.router import agreement, groups
+from weave_py.daemon.components import groups
+from weave_py.status import agreement
 
 VECTORS = {vector["name"]: bytes.fromhex(vector["hex"]) for vector in load("mesh", "extensions.json")}
 HOST1, HOST2 = PeerName(0x020000000001), PeerName(0x020000000002)

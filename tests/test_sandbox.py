@@ -17,7 +17,7 @@ import pytest
 from lab.net import NETNS
 from lab.router import wait_until
 from tests.namespaces import run
-from weave_py.flags import GROUPS, VARIABLES
+from weave_py.config.flags import GROUPS, VARIABLES
 
 ROOT = Path(__file__).parents[1]
 # Above the kernel's largest pid, 2 ** 22, so that the names appear to belong to a process that has ended.

@@ -1,3 +1,12 @@
-"""The application: the router process, its HTTP API, its state on disk, and the command line."""
+"""weave_py, a mesh overlay router for containers. docs/architecture.md describes its packages."""
+
+import os
+import sys
 
 __version__ = "0.1.0"
+
+# A wheel has our other top-level packages in `_lib` (see setup.py), because their names are generic and `dns` is also
+# dnspython's. A checkout has them next to this package.
+_LIB = os.path.join(os.path.dirname(__file__), "_lib")
+if os.path.isdir(_LIB):
+    sys.path.insert(0, _LIB)

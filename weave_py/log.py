@@ -16,9 +16,9 @@ from collections.abc import Mapping
 from functools import lru_cache
 from pathlib import Path
 
-from host.files import make_private, open_private
-from mesh.strangers import Allowance
-from mesh.text import legible
+from linux.files import make_private, open_private
+from mesh.base.text import legible
+from mesh.peering.pending_handshakes import Allowance
 
 _LEVELS = {"debug": 10, "info": 20, "warning": 30, "warn": 30, "error": 40, "fatal": 50, "panic": 50}
 # Names the file behind standard output and error, if it is to be rotated.

@@ -58,8 +58,8 @@ def _parse_kinds(text: str) -> tuple[Kind, ...]:
 
 
 def _parse_checkout(text: str) -> Path:
-    if not Path(text, "weave_py/weaver.py").is_file():
-        raise argparse.ArgumentTypeError(f"{text} is no checkout of weave_py: it lacks weave_py/weaver.py")
+    if not Path(text, "weave_py/programs/weaver.py").is_file():
+        raise argparse.ArgumentTypeError(f"{text} is no checkout of weave_py: it lacks weave_py/programs/weaver.py")
     return Path(text).resolve()
 
 

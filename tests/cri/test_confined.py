@@ -22,7 +22,8 @@ set -e
 mount --bind /proc/sys /proc/sys
 mount -o remount,ro,bind /proc/sys
 mount -t tmpfs none /run/netns
-exec setpriv --bounding-set -all,+net_admin,+net_raw,+net_broadcast,+sys_admin {sys.executable} -m weave_py.weaver "$@"
+exec setpriv --bounding-set -all,+net_admin,+net_raw,+net_broadcast,+sys_admin \\
+    {sys.executable} -m weave_py.programs.weaver "$@"
 """
 
 

@@ -12,8 +12,8 @@ import pytest
 from lab.net import NETNS
 from lab.router import RANGE, wait_until
 from tests.clusters import cluster
-from tests.cni.plugin import COURIER
 from tests.namespaces import namespace, run
+from tests.weave_py.cni.plugin import CNI_SHIM
 
 _SOURCE = Path("/usr/share/gocode/src/github.com/containernetworking/cni")
 
@@ -48,7 +48,7 @@ def router() -> Iterator[Path]:
 
 @pytest.mark.parametrize("version", ["0.3.0", "0.3.1", "0.4.0", "1.0.0"])
 def test_libcni(program: Path, router: Path, tmp_path: Path, version: str) -> None:
-    (tmp_path / "weave-net").symlink_to(COURIER)
+    (tmp_path / "weave-net").symlink_to(CNI_SHIM)
     conflist = tmp_path / "10-weave.conflist"
     conflist.write_text(
         json.dumps({"cniVersion": version, "name": "weave", "plugins": [{"type": "weave-net", "hairpinMode": True}]})

@@ -16,13 +16,13 @@ from pathlib import Path
 
 import pytest
 
-from cni.install import configuration
 from lab.net import NETNS, LabError, inside, run
 from lab.router import RANGE, wait_until
 from tests.clusters import Cluster, cluster
-from tests.cni.plugin import COURIER
 from tests.cri.runtime import PLUGINS, pause_image
+from tests.weave_py.cni.plugin import CNI_SHIM
 from weave_py.cli.netavark import install
+from weave_py.cni.install import configuration
 
 MANUAL = Path(__file__).parents[2] / "docs/podman.md"
 _RELEASE = os.environ.get("WEAVE_TEST_PODMAN", "")
@@ -86,7 +86,7 @@ def podman(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Podman]:
         for plugin in PLUGINS.iterdir():
             (plugins / plugin.name).symlink_to(plugin)
         # A container that ends is cleaned up by a process of its own, which has no variables of ours.
-        (found.directory / "weave-net").symlink_to(COURIER)
+        (found.directory / "weave-net").symlink_to(CNI_SHIM)
         here = made.directory / "h1"
         (plugins / "weave-net").write_text(
             f"#!/bin/sh\nexport WEAVE_CNI_SOCKET={here}/weaver.sock WEAVE_CNI_SPOOL={here}/cni\n"
@@ -176,7 +176,7 @@ def test_containers_of_netavark(podman: Podman) -> None:
 
 
 def test_options_of_netavark(podman: Podman) -> None:
-    """How podman passes its options to the plugin; tests/weave_py/test_netavark.py has the whole list."""
+    """How podman passes its options to the plugin; tests/weave_py/cli/test_netavark.py has the whole list."""
     if podman.knows_cni:
         pytest.skip("this podman knows no plugins of netavark")
     router, image = podman.made.routers[1], "localhost/pause:1"

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from host.netns import inside
 from lab.router import RANGE, wait_until
+from linux.netns import inside
 from tests.clusters import cluster
 from tests.cri.nodes import Nodes, flags, node, paths
 from tests.cri.runtime import Runtime, Sandbox, missing

@@ -12,8 +12,8 @@ from typing import Any
 from dns.entries import Entry
 from dns.interfaces import ClientNetworks
 from dns.service import NameService, NameSettings
-from mesh.interfaces import Gossiper
-from mesh.names import PeerName, parse_peer_name
+from mesh.base.interfaces import Gossiper
+from mesh.base.names import PeerName, parse_peer_name
 from tests.vectors import ROOT
 
 NOW = 1_700_000_000
@@ -44,7 +44,7 @@ def entries(shown: Iterable[Mapping[str, Any]] | None) -> list[Entry]:
 
 
 class Air:
-    """A channel that remembers what was said on it (`mesh.interfaces.Gossip`)."""
+    """A channel that remembers what was said on it (`mesh.base.interfaces.Gossip`)."""
 
     def __init__(self) -> None:
         self.broadcasts: list[bytes] = []

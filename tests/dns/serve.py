@@ -8,7 +8,7 @@ import time
 import uvloop
 
 from dns.service import NameService, NameSettings
-from mesh.names import PeerName
+from mesh.base.names import PeerName
 
 NAMES = [("web.weave.local", "10.32.0.1"), ("Db.weave.local", "10.32.0.2"), ("Db.weave.local", "10.32.0.3")]
 NAMES += [("six.weave.local", "fd00::6"), ("both.weave.local", "10.32.0.4"), ("both.weave.local", "fd00::4")]

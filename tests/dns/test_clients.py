@@ -13,13 +13,13 @@ from dnslib import DNSRecord
 
 from dns.clients import COST_OTHER, QUESTIONS_PER_S, Clients, Neighbourhood, parse_networks
 from dns.service import NameSettings
-from ipam.ranges import Subnet
-from mesh.names import PeerName
-from mesh.topology import Topology
+from mesh.base.names import PeerName
+from mesh.topology.peers import Topology
 from tests.dns.names import serving
 from tests.dns.test_answers import ask, question
 from tests.namespaces import namespace, run, within
-from weave_py.router.dns_clients import mesh_hosts, neighbourhood
+from weave_py.daemon.components.dns_clients import mesh_hosts, neighbourhood
+from weave_py.ipam.ranges import Subnet
 
 
 class Place:

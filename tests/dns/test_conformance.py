@@ -12,11 +12,11 @@ from dns.entries import Entry
 from dns.gossip_wire import Family, Message, decode, encode
 from dns.message import MAX_QUERY_BYTES, MessageError, parse_query
 from dns.upstream_reply import parse_reply
-from mesh.names import PeerName
+from mesh.base.names import PeerName
 from tests.dns.names import NOW, Node, serving
 from tests.dns.test_answers import ask, question
 from tests.steps import count_steps
-from tests.weave_py import test_http_services as http
+from tests.weave_py.daemon.api import test_services as http
 
 WEB = b"\x03web\x05weave\x05local\0"
 WEB_A = WEB + b"\0\1\0\1"

@@ -19,7 +19,7 @@ from tests.dns.test_answers import LOOPS, Run, ask, question
 from tests.dns.test_clients import Place
 from tests.dns.test_forwarding import ONE, TWO, Net, answer, texts
 from tests.dns.test_upstream import RealServer
-from tests.ipam.test_service import until
+from tests.weave_py.ipam.test_service import until
 
 GREEDY, OTHER = 1, 2
 RECORD = "a.example.com 60 A 10.1.2.3"

@@ -13,16 +13,16 @@ from dnslib import RCODE, DNSRecord
 from dns.interfaces import EXTERNAL
 from dns.reachability import UNKNOWN, Scope, make_scope
 from dns.service import NameSettings
-from host.docker_port import DockerPort, port_name
-from host.peer_addresses import MOST_ADDRESSES
+from linux.netlink.peer_addresses import MOST_ADDRESSES
 from tests.dns.names import LOG, Node
 from tests.dns.test_answers import ask, question
 from tests.dns.test_upstream import RealServer
-from tests.ipam.test_service import until
 from tests.namespaces import namespace, run, within
-from weave_py.router import dns_internal, dns_networks
-from weave_py.router.dns_internal import InternalNetworks
-from weave_py.router.dns_networks import ContainerNetworks, scan_scopes
+from tests.weave_py.ipam.test_service import until
+from weave_py.daemon.components import dns_internal, dns_networks
+from weave_py.daemon.components.dns_internal import InternalNetworks
+from weave_py.daemon.components.dns_networks import ContainerNetworks, scan_scopes
+from weave_py.host.containers.docker_port import DockerPort, port_name
 
 NEEDS_ROOT = pytest.mark.skipif(os.geteuid() != 0, reason="makes network namespaces: needs root")
 SHOP, BLOG, BLOG6, LEGACY = "10.40.0.2", "10.41.0.2", "fd12::a29:2", "192.0.2.7"

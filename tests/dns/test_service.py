@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 
 from dns import journal
 from dns.service import NameSettings, listen_address
-from mesh.names import PeerName
+from mesh.base.names import PeerName
 from tests.dns.names import NOW, Node, Rows, serving
-from tests.ipam.test_service import until
 from tests.vectors import ROOT
+from tests.weave_py.ipam.test_service import until
 
 
 async def exchange(*nodes: Node) -> None:

@@ -17,9 +17,9 @@ from dns.gossip_wire import Family, Message, decode, encode
 from dns.names_channel import NameChannel
 from dns.table import NameTable
 from dns.tombstones import Tombstones
+from mesh.base.interfaces import GossipError
+from mesh.base.names import PeerName, parse_peer_name
 from mesh.gob import GobError
-from mesh.interfaces import GossipError
-from mesh.names import PeerName, parse_peer_name
 from tests.dns.names import LOG, NOW, Air, cases, entries
 from tests.vectors import ROOT
 

@@ -9,13 +9,13 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from lab.router import RANGE, peer_name, socket_in, wait_until
 from tests.clusters import cluster, mesh_links
-from tests.cni.plugin import Plugin
 from tests.namespaces import namespace, run
-from tests.npc.cases import policy
-from tests.npc.daemons import STRANGER, daemons, nft, reaches
-from tests.npc.daemons import cluster as api_server
-from tests.npc.populated import populated
 from tests.prometheus import PROGRAMS, needed
+from tests.weave_py.cni.plugin import Plugin
+from tests.weave_py.npc.cases import policy
+from tests.weave_py.npc.daemons import STRANGER, daemons, nft, reaches
+from tests.weave_py.npc.daemons import cluster as api_server
+from tests.weave_py.npc.populated import populated
 
 pytestmark = [pytest.mark.slow, needed]
 # These names are those of Weave Net 2.8.

@@ -2,13 +2,13 @@
 
 import pytest
 
-from host.bypass import MARK
 from lab.net import inside, run
 from lab.router import wait_until, weave
 from lab.traffic import ping, tcp
 from tests.clusters import Cluster, cluster
 from tests.e2e.test_fastdp import fastdp, none_fast, restart, started, while_a_flow_lives
 from tests.traffic import arp_is_answered_anew, everything_passes
+from weave_py.host.bridge.bypass import MARK
 
 
 def past(made: Cluster, number: int, which: int) -> str:

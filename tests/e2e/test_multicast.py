@@ -11,13 +11,13 @@ from collections.abc import Iterator
 
 import pytest
 
-from host.tap import open_control
 from lab.net import patience, run
 from lab.router import socket_in, wait_until
 from lab.traffic import ping
 from tests.clusters import Cluster, cluster
 from tests.frames import ETHERTYPE
 from tests.namespaces import within
+from weave_py.host.bridge.tap import open_control
 
 GROUP, GROUP6 = "239.7.7.7", "ff05::1:77"
 MAC, MAC6 = "01005e070707", "333300010077"

@@ -8,17 +8,17 @@ from ipaddress import ip_address
 
 import pytest
 
-from fastdp import guard
-from host import netns
-from host.containers import is_container_port
-from host.links import links
+from fastdp import anti_spoofing as guard
 from lab.net import inside, run
 from lab.router import peer_name, socket_in, wait_until, weave
 from lab.traffic import ping
+from linux import netns
+from linux.netlink.links import links
 from tests.clusters import Cluster, cluster, mesh_links
 from tests.e2e.test_fastdp import all_fast
 from weave_py.doctor.check import Host
 from weave_py.doctor.mesh import duplicate_addresses
+from weave_py.host.containers.discovery import is_container_port
 
 _ALL, _IPV4, _OUTGOING = 3, 0x0800, 4
 _ASK4, _ASK6 = b"\x08\x06", b"\x86\xdd"

@@ -7,16 +7,16 @@ from typing import Any
 
 import pytest
 
-from host.bridge import ensure_bridge
-from host.docker_port import port_name
 from lab.net import run
 from lab.router import wait_until
 from lab.traffic import ping
-from moby.endpoint import KernelEndpoints
-from moby.plugin import Plugin
 from tests.clusters import cluster
 from tests.namespaces import namespace, within
-from weave_py.router.docker import Networks
+from weave_py.daemon.components.docker import Networks
+from weave_py.docker.endpoint import KernelEndpoints
+from weave_py.docker.plugin import Plugin
+from weave_py.host.bridge.device import ensure_bridge
+from weave_py.host.containers.docker_port import port_name
 from weave_py.store.store import Store
 
 

@@ -59,7 +59,7 @@ def test_it_is_loaded_before_the_other_ends(monkeypatch: pytest.MonkeyPatch) -> 
         monkeypatch.setitem(os.environ, "PYTHONPROFILEIMPORTTIME", "1")
         router.launched = int(router.weave("launch", "--replace", *router.flags()))
         loaded, _, later = router.log.partition("Waiting for the router that holds")
-        assert "weave_py.router.daemon" in loaded
+        assert "weave_py.daemon.daemon" in loaded
         late = re.findall(r"(?m)^import time: .*\| +(\S+)$", later.partition("Sniffing traffic")[0])
         assert late == []
 

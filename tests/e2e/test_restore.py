@@ -13,11 +13,11 @@ from lab.net import inside, run
 from lab.router import RANGE, Router, wait_until
 from lab.traffic import ping, tcp
 from tests.clusters import cluster, mesh_links
-from tests.cni.plugin import Plugin
 from tests.e2e.test_fastdp import all_fast, containers, started
 from tests.e2e.test_fastdp_bypass import past
 from tests.e2e.test_fastdp_direct import NO_BPF
 from tests.namespaces import namespace
+from tests.weave_py.cni.plugin import Plugin
 
 # Less than the ten seconds after which a check runs without an urgent notification.
 RESTORED_S = 3.0

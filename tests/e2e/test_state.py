@@ -55,7 +55,7 @@ def test_a_second_router_on_the_same_state() -> None:
     with cluster() as made:
         first = made.start(1, [])
         made.start(2, [])
-        command = [sys.executable, "-m", "weave_py.weaver", "--db-prefix", str(first.directory / "weave")]
+        command = [sys.executable, "-m", "weave_py.programs.weaver", "--db-prefix", str(first.directory / "weave")]
         host = made.underlay.host(2)
         made.routers[2].stop()
         done = subprocess.run(inside(host.namespace, *command), capture_output=True, text=True, check=False, timeout=99)

@@ -188,7 +188,7 @@ def test_a_later_schema_ends_the_start(tmp_path: Path) -> None:
     with sqlite3.connect(f"{tmp_path}/weavedata.sqlite") as connection:
         connection.execute("PRAGMA user_version=7")
     connection.close()
-    command = [sys.executable, "-m", "weave_py.weaver", "--name", "::9", "--db-prefix", f"{tmp_path}/weave"]
+    command = [sys.executable, "-m", "weave_py.programs.weaver", "--name", "::9", "--db-prefix", f"{tmp_path}/weave"]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=300)
     assert done.returncode == 1
     (line,) = [line for line in done.stderr.splitlines() if line.startswith("FATA")]

@@ -7,13 +7,13 @@ from typing import cast
 
 import pytest
 
-from bpf import syscall
 from fastdp.maps import Kind, Route, host
 from fastdp.table import KernelTable
 from lab.net import run
 from lab.router import socket_in
-from mesh.names import PeerName
-from overlay.interfaces import Forwarder, PeerRoute, Topology
+from linux.bpf import syscall
+from mesh.base.names import PeerName
+from mesh.overlay.interfaces import Forwarder, PeerRoute, Topology
 from tests.fastdp.test_programs import ONE, OURSELF, THREE, Lab, lab  # noqa: F401
 
 US, FAR = PeerName(4026), PeerName(2639)

@@ -9,7 +9,7 @@ import pytest
 from fastdp import esp
 from fastdp.codec import DEFAULT_MTU
 from fastdp.esp import BodyError
-from mesh.names import parse_peer_name
+from mesh.base.names import parse_peer_name
 from tests.vectors import ROOT
 
 VECTORS: dict[str, Any] = json.loads((ROOT / "overlay/fastdp-ipsec.json").read_text())

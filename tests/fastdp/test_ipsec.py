@@ -11,9 +11,9 @@ import pytest
 
 from fastdp import esp
 from fastdp.ipsec import TABLE, Ipsec, Pair, Session, clean, problem
-from fastdp.xfrm import Direction, Policy, Xfrm
-from mesh.names import PeerName
-from nft import readback
+from linux.netlink.xfrm import Direction, Policy, Xfrm
+from linux.nft import readback
+from mesh.base.names import PeerName
 from tests.namespaces import namespace, within
 
 NO_ESP = problem()

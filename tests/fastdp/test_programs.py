@@ -30,14 +30,14 @@ from fastdp.maps import (
     pack_address,
     unpack_upcall,
 )
-from host import transmit
-from host.bridge import ensure_bridge
-from host.tap import CONTROL_NAME, TAP_NAME, open_control, open_tap
-from host.vxlan import ensure_vxlan
 from lab.net import Underlay, inside, run
 from lab.router import socket_in
 from tests.namespaces import within
 from tests.vectors import ROOT
+from weave_py.host.bridge.device import ensure_bridge
+from weave_py.host.bridge.tap import CONTROL_NAME, TAP_NAME, open_control, open_tap
+from weave_py.host.vxlan import transmit
+from weave_py.host.vxlan.external import ensure_vxlan
 
 SESSION = json.loads((ROOT / "overlay/fastdp-relay-session.json").read_text())
 RELAY = "02:00:00:00:00:02"

@@ -21,8 +21,8 @@ from fastdp.maps import (
 )
 from fastdp.retention import GRACE_S
 from fastdp.table import KernelTable
-from mesh.names import PeerName
-from overlay.interfaces import Forwarder, PeerRoute, Topology
+from mesh.base.names import PeerName
+from mesh.overlay.interfaces import Forwarder, PeerRoute, Topology
 
 US, ONE, TWO, THREE = (PeerName(number) for number in (10, 1, 2, 3))
 SHORTS = {US: 0x111, ONE: 0x222, TWO: 0x333, THREE: 0x444}

@@ -15,12 +15,12 @@ from fastdp.codec import packet
 from fastdp.kernel import KernelError, interface
 from fastdp.maps import Kind
 from fastdp.transmit_devices import Tunnel, Tunnels
-from host import transmit
 from lab.net import inside, run
 from lab.router import socket_in
 from tests.fastdp.test_programs import LISTENS, ONE, OURSELF, THREE, Lab, lab, unicast  # noqa: F401
 from tests.namespaces import namespace, within
-from weave_py.router.transmit_devices import TransmitDevices
+from weave_py.daemon.datapaths.transmit_devices import TransmitDevices
+from weave_py.host.vxlan import transmit
 
 FAR = "02aa00000900"
 OWN = "02cc00000001"

@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from mesh.errors import ProtocolError
+from mesh.base.errors import ProtocolError
 from tests.steps import count_steps
 
 

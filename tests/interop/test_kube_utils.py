@@ -19,15 +19,15 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from kube.client import Client
-from kube.config import Config
-from kube.peers import CONDITION, condition_of
-from kube.reclaim import Registry
-from kube.registry import Listed
 from lab.router import wait_until
-from tests.kube.api_server import ApiServer, serving
-from tests.kube.certificate import self_signed
-from tests.kube.nodes import node
+from tests.weave_py.kube.api_server import ApiServer, serving
+from tests.weave_py.kube.certificate import self_signed
+from tests.weave_py.kube.nodes import node
+from weave_py.kube.client import Client
+from weave_py.kube.config import Config
+from weave_py.kube.peers import CONDITION, condition_of
+from weave_py.kube.reclaim import Registry
+from weave_py.kube.registry import Listed
 
 KUBE_UTILS = os.environ.get("WEAVE_NET_KUBE_UTILS", "")
 pytestmark = [

@@ -18,11 +18,11 @@ from lab.router import RANGE, Router, peer_name, wait_until
 from lab.silence import Silences
 from lab.traffic import Conversation, ping, talking
 from tests.clusters import Attached, Cluster, cluster, mesh_links
-from tests.cni.plugin import Plugin
-from tests.host.iptables import works
 from tests.interop.test_state import owned, prefix, ring
 from tests.kube_nodes import await_ready, kubernetes, node, start_node
 from tests.rings import await_one_ring, no_address_twice
+from tests.weave_py.cni.plugin import Plugin
+from tests.weave_py.host.iptables import works
 
 REAL = os.environ.get("WEAVE_NET_ROUTER", "")
 pytestmark = [

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from ipam.interfaces import Change, Cidr, Owned
 from lab.router import RANGE, Router, peer_name, wait_until
-from mesh.names import format_peer_name
+from mesh.base.names import format_peer_name
 from tests.clusters import chain_links, cluster, mesh_links
+from weave_py.ipam.interfaces import Change, Cidr, Owned
 from weave_py.store import weave_net
 from weave_py.store.ipam import IpamJournal
 from weave_py.store.store import Store

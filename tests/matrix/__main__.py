@@ -24,11 +24,17 @@ from tests.matrix.machine import PLACE, ROOT, disk, run
 _LIMIT_S = 3000
 _LINE = "{:<26} {:<36} {}"
 # What differs between versions of Python: the language, the standard library, extensions; and a router that starts.
-_CORE = ("tests/mesh", "tests/ipam", "tests/overlay", "tests/nft", "tests/weave_py/test_settings.py")
+_CORE = (
+    "tests/mesh",
+    "tests/weave_py/ipam",
+    "tests/mesh/overlay",
+    "tests/linux/nft",
+    "tests/weave_py/config/test_settings.py",
+)
 _START = (
-    "tests/weave_py/test_launch.py::test_launch_stop_and_reset",
-    "tests/weave_py/test_task_failures.py",
-    "tests/moby/test_networks.py",
+    "tests/weave_py/cli/test_launch.py::test_launch_stop_and_reset",
+    "tests/weave_py/daemon/test_task_failures.py",
+    "tests/weave_py/docker/test_networks.py",
 )
 _WITH_ENGINE = ("engine", "compose", "options_engine", "unit")
 # Where script/debian-release puts them.
@@ -165,7 +171,7 @@ def _docker(name: str, suite: str, *packages: str) -> Row:
     return Row(
         name,
         partial(_released, suite, "dockerd", "docker.io", *packages),
-        ("--all", "-n", "4", *(f"tests/moby/test_{name}.py" for name in _WITH_ENGINE)),
+        ("--all", "-n", "4", *(f"tests/weave_py/docker/test_{name}.py" for name in _WITH_ENGINE)),
         environment={"WEAVE_TEST_DOCKER": str(_RELEASES / suite)} if packages else {},
     )
 
@@ -187,12 +193,14 @@ ROWS = (
     Row("first-minutes", lambda: "a firewall, a VPN", ("tests/matrix/test_first_minutes.py",)),
     Row("ufw", partial(package, "ufw"), ("tests/matrix/test_firewalls.py", "-k", "ufw")),
     Row(
-        "iptables-nft", partial(program, "iptables-nft", "--version"), ("tests/host/test_rules.py", "-k", "not legacy")
+        "iptables-nft",
+        partial(program, "iptables-nft", "--version"),
+        ("tests/weave_py/host/test_rules.py", "-k", "not legacy"),
     ),
     Row(
         "iptables-legacy",
         partial(program, "iptables-legacy", "--version"),
-        ("tests/host/test_rules.py", "-k", "legacy"),
+        ("tests/weave_py/host/test_rules.py", "-k", "legacy"),
     ),
     *(
         Row(f"python-{version}", partial(python_version, version), (*_CORE, *_START), partial(environment, version))

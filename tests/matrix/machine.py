@@ -148,7 +148,9 @@ class Machine:
         shutil.rmtree(place, ignore_errors=True)
         (place / "bin").mkdir(parents=True)
         files = run("git", "-C", str(ROOT), "ls-files", "*.py", "*.o").splitlines()
-        native = [str(path.relative_to(ROOT)) for path in (*ROOT.glob("sleeve/_sleeve*.so"), ROOT / "cni/courier")]
+        native = [
+            str(path.relative_to(ROOT)) for path in (*ROOT.glob("sleeve/_sleeve*.so"), ROOT / "weave_py/cni/cni_shim")
+        ]
         for name in [*files, *native]:
             target = place / "tree" / name
             target.parent.mkdir(parents=True, exist_ok=True)
@@ -158,7 +160,7 @@ class Machine:
             about.write_text(f'{about.read_text()}\n__version__ = "{version}"\n')
         packages = next((ROOT / ".venv/lib").glob("python3.11/site-packages"))
         shutil.copytree(packages, place / "packages", ignore=shutil.ignore_patterns(*_LEFT_OUT))
-        for program, module in (("weaver", "weave_py.weaver"), ("weave", "weave_py.cli")):
+        for program, module in (("weaver", "weave_py.programs.weaver"), ("weave", "weave_py.cli")):
             path = place / "bin" / program
             path.write_text(_WEAVER.format(module=module))
             path.chmod(0o755)

@@ -7,12 +7,12 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from functools import partial
 
-from mesh.names import PeerName
-from mesh.replication import Replica
-from mesh.scheduler import Scheduler
-from overlay import bindings_wire
-from overlay.bindings import BindingTable
-from overlay.forwarding import FrameRouter
+from mesh.base.names import PeerName
+from mesh.base.scheduler import Scheduler
+from mesh.gossip.replication import Replica
+from mesh.overlay import bindings_wire
+from mesh.overlay.bindings import BindingTable
+from mesh.overlay.forwarding import FrameRouter
 from tests.mesh.sim import Network, Node, Timer
 
 BROADCAST = b"\xff" * 6
@@ -50,7 +50,7 @@ def _fire(timer: Timer) -> None:
 
 
 class _Link:
-    """A host's link to a neighbour (`overlay.forwarding.LinkSender`)."""
+    """A host's link to a neighbour (`mesh.overlay.forwarding.LinkSender`)."""
 
     def __init__(self, host: "Host", hop: PeerName) -> None:
         self._host = host
@@ -97,7 +97,7 @@ class Host(Node):
             self.run(call)
 
     def inject(self, frame: bytes) -> None:
-        """Put a frame on the bridge (`overlay.interfaces.Bridge`)."""
+        """Put a frame on the bridge (`mesh.overlay.interfaces.Bridge`)."""
         self.mesh.deliveries[self.number] += 1
 
     def _find_link(self, hop: PeerName) -> _Link | None:

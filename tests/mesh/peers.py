@@ -3,10 +3,10 @@
 from random import Random
 from typing import Any
 
-from mesh.links import Link
-from mesh.names import PeerName, format_peer_name, parse_peer_name
-from mesh.topology import Entry, Topology
-from mesh.topology_wire import Described
+from mesh.base.names import PeerName, format_peer_name, parse_peer_name
+from mesh.topology.links import Link
+from mesh.topology.peers import Entry, Topology
+from mesh.topology.wire import Described
 
 
 def described(peer: dict[str, Any]) -> Described:
@@ -27,9 +27,7 @@ def described(peer: dict[str, Any]) -> Described:
 
 def entry(peer: dict[str, Any]) -> Entry:
     known = described(peer)
-    return Entry(
-        known.name, known.nickname, known.uid, known.version, known.short_id, known.has_short_id, known.links
-    )
+    return Entry(known.name, known.nickname, known.uid, known.version, known.short_id, known.has_short_id, known.links)
 
 
 def shown(peer: Entry) -> dict[str, Any]:

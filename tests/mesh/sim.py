@@ -14,17 +14,17 @@ from functools import partial
 from random import Random
 from typing import TypeVar
 
-from mesh.config import LIMITS, TIMING, Limits, MeshConfig, Timing
-from mesh.connection import Connection
-from mesh.connection_maker import DirectPeer
-from mesh.errors import MeshError
-from mesh.interfaces import AttrValue, ConnectionEvents, ConnectionParams, OverlayError
-from mesh.names import PeerName
+from mesh.base.config import LIMITS, TIMING, Limits, MeshConfig, Timing
+from mesh.base.errors import MeshError
+from mesh.base.interfaces import AttrValue, ConnectionEvents, ConnectionParams, OverlayError
+from mesh.base.names import PeerName
+from mesh.base.scheduler import Scheduler
+from mesh.base.scheduler import Timer as SchedulerTimer
+from mesh.peering.connection_maker import DirectPeer
 from mesh.router import Router
-from mesh.scheduler import Scheduler
-from mesh.scheduler import Timer as SchedulerTimer
-from mesh.topology import Entry, Topology
-from mesh.topology_wire import Pair
+from mesh.session.connection import Connection
+from mesh.topology.peers import Entry, Topology
+from mesh.topology.wire import Pair
 
 # What the kernel does with the options of mesh/tcp.py, in seconds: the pauses between SYNs, the longest pause between
 # retransmissions, and the idle time before the keep-alive probe of a dialled and an accepted stream.
@@ -47,7 +47,7 @@ class Timer:
 
 
 class Clock:
-    """Virtual time (`mesh.scheduler.Scheduler`)."""
+    """Virtual time (`mesh.base.scheduler.Scheduler`)."""
 
     def __init__(self) -> None:
         self._now = 0.0
@@ -84,7 +84,7 @@ class Clock:
 
 
 class SimOverlay:
-    """A data path whose links are established shortly after they are confirmed (`mesh.interfaces.Overlay`)."""
+    """A data path whose links are established shortly after they are confirmed (`mesh.base.interfaces.Overlay`)."""
 
     def __init__(self, clock: Scheduler, latency: float) -> None:
         self.clock = clock
@@ -131,7 +131,7 @@ class _NodeOverlay(SimOverlay):
 
 
 class SimOverlayConnection:
-    """The data path to one neighbour (`mesh.interfaces.OverlayConnection`)."""
+    """The data path to one neighbour (`mesh.base.interfaces.OverlayConnection`)."""
 
     def __init__(self, overlay: SimOverlay, remote: PeerName, events: ConnectionEvents) -> None:
         self._overlay = overlay
@@ -189,7 +189,7 @@ class SimOverlayConnection:
 
 
 class SimWire:
-    """One end of a stream (`mesh.connection.Wire`)."""
+    """One end of a stream (`mesh.session.connection.Wire`)."""
 
     def __init__(self, network: "Network", owner: "Node") -> None:
         self.network = network

@@ -6,7 +6,7 @@ import logging
 import socket
 from random import Random
 
-from mesh.config import MeshConfig
+from mesh.base.config import MeshConfig
 from mesh.tcp import MeshService
 from tests.mesh.sim import Clock, SimOverlay
 

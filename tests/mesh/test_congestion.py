@@ -2,9 +2,9 @@
 
 import pytest
 
-from mesh.congestion import Congestion
-from mesh.errors import MeshError
-from mesh.names import PeerName
+from mesh.base.congestion import Congestion
+from mesh.base.errors import MeshError
+from mesh.base.names import PeerName
 from tests.mesh.faults import Mesh, Shape
 
 

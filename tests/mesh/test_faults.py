@@ -5,9 +5,9 @@ from contextlib import ExitStack
 
 import pytest
 
-from mesh.messages import ExtensionTag
-from mesh.names import PeerName, peer_name_to_bytes
-from overlay.forwarding import FrameRouter
+from mesh.base.names import PeerName, peer_name_to_bytes
+from mesh.overlay.forwarding import FrameRouter
+from mesh.session.messages import ExtensionTag
 from tests.mesh import faults
 from tests.mesh.faults import NETWORK_FAULTS, ROUTER_FAULTS, Fault, Mesh, Shape
 from tests.mesh.hosts import ForwardingError

@@ -8,10 +8,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mesh import gob
-from mesh.topology_wire import _LINKS as LINKS
-from mesh.topology_wire import _SUMMARY as SUMMARY
-from mesh.topology_wire import _LinkSummary as LinkSummary
-from mesh.topology_wire import _Summary as Summary
+from mesh.topology.wire import _LINKS as LINKS
+from mesh.topology.wire import _SUMMARY as SUMMARY
+from mesh.topology.wire import _LinkSummary as LinkSummary
+from mesh.topology.wire import _Summary as Summary
 from tests.vectors import ROOT, load, vectors
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from mesh import gob
-from mesh.messages import decode_gossip, decode_gossip_unicast
+from mesh.session.messages import decode_gossip, decode_gossip_unicast
 from tests.mesh.test_gob import decode_all, shown
 from tests.vectors import ROOT
 

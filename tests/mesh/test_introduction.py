@@ -8,18 +8,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mesh import gob
-from mesh.crypto import KeyPair, Opener, Sealer
-from mesh.errors import ProtocolError
-from mesh.features import FEATURE_MAP, parse_features
-from mesh.handshake import DIALER_WAIT_S, FrameCodec, GobStreamCodec, Handshake
-from mesh.messages import (
+from mesh.base.errors import ProtocolError
+from mesh.base.names import PeerName, format_peer_name, parse_peer_name
+from mesh.session.crypto import KeyPair, Opener, Sealer
+from mesh.session.features import FEATURE_MAP, parse_features
+from mesh.session.handshake import DIALER_WAIT_S, FrameCodec, GobStreamCodec, Handshake
+from mesh.session.messages import (
     MAX_MESSAGE_BYTES,
     decode_gossip,
     decode_gossip_unicast,
     encode_gossip,
     encode_gossip_unicast,
 )
-from mesh.names import PeerName, format_peer_name, parse_peer_name
 from tests.vectors import load, vectors
 
 
@@ -182,9 +182,7 @@ def test_recorded_introductions(vector: dict[str, Any], who: str) -> None:
             assert result.codec.feed(wire) == [bytes.fromhex(message["plaintext"])]
 
 
-@pytest.mark.parametrize(
-    "vector", [pytest.param(v, id=v["name"]) for v in load("mesh", "intro.json") if "a_min" in v]
-)
+@pytest.mark.parametrize("vector", [pytest.param(v, id=v["name"]) for v in load("mesh", "intro.json") if "a_min" in v])
 def test_header_exchange(vector: dict[str, Any]) -> None:
     for us, them in (("a", "b"), ("b", "a")):
         machine = side(True, min_version=vector[f"{us}_min"], max_version=vector[f"{us}_max"])
@@ -276,9 +274,7 @@ def test_two_of_ours_with_two_passwords_do_not_wait_for_each_other(there_and_bac
     [((), False, False), ((b"p",), False, True), ((b"p",), True, True), ((b"q", b"p"), True, True)],
     ids=["plain", "encrypted", "optional", "optional-two-passwords"],
 )
-def test_an_optional_password(
-    other: tuple[bytes, ...], optional: bool, encrypted: bool, optional_dials: bool
-) -> None:
+def test_an_optional_password(other: tuple[bytes, ...], optional: bool, encrypted: bool, optional_dials: bool) -> None:
     """It meets peers with and without; two such routers encrypt."""
     first = side(optional_dials, passwords=(b"p",), optional=True)
     second = side(not optional_dials, passwords=other, optional=optional)

@@ -19,17 +19,17 @@ from dns.entries import Entry
 from dns.gossip_wire import Family, Message, decode, encode
 from dns.names_channel import NameChannel
 from dns.table import NameTable
-from mesh import messages
-from mesh.config import LIMITS, TIMING, MeshConfig
-from mesh.errors import ProtocolError
-from mesh.guards import Guard
-from mesh.links import Link
-from mesh.messages import ExtensionTag, Tag, encode_gossip, encode_gossip_unicast
-from mesh.names import PeerName, peer_name_to_bytes
+from mesh.base.config import LIMITS, TIMING, MeshConfig
+from mesh.base.counters import Guard
+from mesh.base.errors import ProtocolError
+from mesh.base.names import PeerName, peer_name_to_bytes
+from mesh.base.text import MAX_TEXT_CHARACTERS, legible
 from mesh.password_rotation import PasswordRotation
+from mesh.session import messages
+from mesh.session.messages import ExtensionTag, Tag, encode_gossip, encode_gossip_unicast
 from mesh.tcp import MeshService
-from mesh.text import MAX_TEXT_CHARACTERS, legible
-from mesh.topology_wire import Described, encode_messages, encode_pair, encode_stream
+from mesh.topology.links import Link
+from mesh.topology.wire import Described, encode_messages, encode_pair, encode_stream
 from tests.mesh.sim import Clock, Network, Node, SimOverlay, SimWire
 
 

@@ -6,9 +6,9 @@ from random import Random
 import pytest
 
 from bench.topology import Peers, fresh
-from mesh.links import Link, links_to, packed, pending_ends
-from mesh.routes import Routes
-from mesh.topology_wire import Described, encode_pair
+from mesh.topology.links import Link, links_to, packed, pending_ends
+from mesh.topology.routes import Routes
+from mesh.topology.wire import Described, encode_pair
 
 
 @pytest.mark.parametrize("count", [0, 1, 16, 300])

@@ -1,10 +1,9 @@
 """When a host's own address changes, its connections are dialled again at once."""
 
-
 import pytest
 
 from mesh.address_watch import is_ours
-from mesh.names import PeerName
+from mesh.base.names import PeerName
 from tests.mesh.sim import Network, Node
 from tests.mesh.test_introduction import run, side
 

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from mesh import gob
-from mesh.names import (
+from mesh.base.names import (
     InvalidPeerNameError,
     format_peer_name,
     parse_peer_name,

@@ -7,13 +7,13 @@ from itertools import pairwise
 
 import pytest
 
-from mesh import gossip
-from mesh.connection import Connection
-from mesh.errors import ProtocolError
-from mesh.guards import Guard
-from mesh.messages import Tag, encode_gossip_unicast
-from mesh.names import PeerName
+from mesh.base.counters import Guard
+from mesh.base.errors import ProtocolError
+from mesh.base.names import PeerName
+from mesh.gossip import channels as gossip
 from mesh.password_rotation import Change, PasswordRotation, RotationError, decode_change, encode_change
+from mesh.session.connection import Connection
+from mesh.session.messages import Tag, encode_gossip_unicast
 from tests.mesh.sim import Network, Node
 
 

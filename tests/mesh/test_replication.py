@@ -4,20 +4,20 @@ from random import Random
 
 import pytest
 
-from mesh import replication
 from mesh import router as mesh_router
-from mesh.membership import REPLICATION_EXTENSION
-from mesh.messages import Tag, decode_gossip, decode_gossip_unicast
-from mesh.names import PeerName
-from mesh.replication import Replica
-from overlay import bindings_wire
-from overlay.bindings import BindingTable
+from mesh.base.names import PeerName
+from mesh.gossip import replication
+from mesh.gossip.membership import REPLICATION_EXTENSION
+from mesh.gossip.replication import Replica
+from mesh.overlay import bindings_wire
+from mesh.overlay.bindings import BindingTable
+from mesh.session.messages import Tag, decode_gossip, decode_gossip_unicast
+from tests.mesh.overlay.fakes import mac
 from tests.mesh.sim import Network
-from tests.overlay.fakes import mac
-from weave_py.router import groups
-from weave_py.view import wire
-from weave_py.view.codec import ViewCodec
-from weave_py.view.entries import Entries
+from weave_py.daemon.components import groups
+from weave_py.monitor import wire
+from weave_py.monitor.codec import ViewCodec
+from weave_py.monitor.entries import Entries
 
 # One heartbeat, and the delays of some hops.
 REPAIR_S = 40

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from bench.topology import Peers, encoded, fresh
-from mesh.routes import Routes
+from mesh.topology.routes import Routes
 
 
 @pytest.mark.parametrize("seed", range(20))

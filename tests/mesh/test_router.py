@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from mesh.config import TIMING
-from mesh.connection_maker import DirectPeer
-from mesh.guards import Guard
-from mesh.names import PeerName
+from mesh.base.config import TIMING
+from mesh.base.counters import Guard
+from mesh.base.names import PeerName
+from mesh.peering.connection_maker import DirectPeer
 from tests.effort import effort
 from tests.mesh.sim import Network, Node
 

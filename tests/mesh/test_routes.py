@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from mesh.links import Link
-from mesh.names import UNKNOWN, PeerName, format_peer_name, parse_peer_name
-from mesh.routes import Routes
-from mesh.topology import Entry, Topology
-from mesh.topology_wire import Described, encode_messages, encode_pair, encode_stream
+from mesh.base.names import UNKNOWN, PeerName, format_peer_name, parse_peer_name
+from mesh.topology.links import Link
+from mesh.topology.peers import Entry, Topology
+from mesh.topology.routes import Routes
+from mesh.topology.wire import Described, encode_messages, encode_pair, encode_stream
 from tests.mesh.peers import topology
 from tests.vectors import vectors
 

@@ -6,10 +6,10 @@ import pytest
 
 from bench.modelled_mesh import ModelledMesh
 from bench.scale import agreement
-from mesh.candidates import Candidates
-from mesh.config import LIMITS, MeshConfig
-from mesh.links import Link
-from mesh.topology import Entry, Topology
+from mesh.base.config import LIMITS, MeshConfig
+from mesh.peering.candidates import Candidates
+from mesh.topology.links import Link
+from mesh.topology.peers import Entry, Topology
 from tests.mesh.sim import Network
 
 DEGREE = 16

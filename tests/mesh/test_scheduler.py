@@ -2,7 +2,7 @@
 
 import pytest
 
-from mesh.scheduler import Coalesced, until_beat
+from mesh.base.scheduler import Coalesced, until_beat
 from tests.mesh.sim import Clock
 
 

@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from mesh.config import MeshConfig
-from mesh.connection_admission import duplicates_kept
-from mesh.connection_maker import DirectPeer
-from mesh.messages import Tag, decode_gossip, encode_gossip
-from mesh.names import parse_peer_name
+from mesh.base.config import MeshConfig
+from mesh.base.names import parse_peer_name
+from mesh.peering.admission import duplicates_kept
+from mesh.peering.connection_maker import DirectPeer
 from mesh.router import Router
+from mesh.session.messages import Tag, decode_gossip, encode_gossip
 from tests.mesh.sim import Clock, SimOverlay
 from tests.vectors import vectors
 

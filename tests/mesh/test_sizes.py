@@ -5,9 +5,9 @@ from collections.abc import Callable
 import pytest
 
 from mesh import router
-from mesh.errors import MeshError
-from mesh.names import PeerName
-from mesh.topology_gossip import EARLY_ENTRY_EXTENSION, SUMMARY_EXTENSION
+from mesh.base.errors import MeshError
+from mesh.base.names import PeerName
+from mesh.topology.gossip import EARLY_ENTRY_EXTENSION, SUMMARY_EXTENSION
 from tests.mesh.faults import Mesh, Shape
 
 FORMED_WITHIN_S = 15.0

@@ -7,11 +7,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from mesh.base.names import PeerName, peer_name_to_bytes
 from mesh.gob import GobError
-from mesh.links import Link
-from mesh.names import PeerName, peer_name_to_bytes
-from mesh.topology import Entry, Topology
-from mesh.topology_wire import DESCRIPTORS, Described, encode_messages, encode_pair, encode_stream
+from mesh.topology.links import Link
+from mesh.topology.peers import Entry, Topology
+from mesh.topology.wire import DESCRIPTORS, Described, encode_messages, encode_pair, encode_stream
 from tests.mesh.peers import named, shown, snapshot, sorted_links, topology
 from tests.vectors import load, vectors
 

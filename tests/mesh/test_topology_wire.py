@@ -7,12 +7,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from mesh import gob, gob_decoder, topology_wire
+from mesh import gob
+from mesh.base.names import PeerName
+from mesh.base.text import legible
 from mesh.gob import GobError
-from mesh.links import Link
-from mesh.names import PeerName
-from mesh.text import legible
-from mesh.topology_wire import (
+from mesh.gob import decoder as gob_decoder
+from mesh.topology import wire as topology_wire
+from mesh.topology.links import Link
+from mesh.topology.wire import (
     DESCRIPTORS,
     Described,
     decode_pair,

@@ -20,7 +20,7 @@ from pathlib import Path
 from random import Random, choice
 from typing import TYPE_CHECKING
 
-from mesh.names import PeerName
+from mesh.base.names import PeerName
 from sleeve.datagram import frame_header
 from tests.sleeve.offload import Packet, Vnet, cut, ones_complement
 

@@ -6,9 +6,9 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
 from lab.net import patience
-from mesh.interfaces import ConnectionParams
-from mesh.names import PeerName
-from overlay.frames import frames_of
+from mesh.base.interfaces import ConnectionParams
+from mesh.base.names import PeerName
+from mesh.overlay.frames import frames_of
 from sleeve.datapath import SleeveDataPath, SleeveForwarder
 from sleeve.path import PacketPath, PlainPath
 from tests.namespaces import namespace, run, within

@@ -12,12 +12,12 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
-from mesh.interfaces import ConnectionParams
-from mesh.names import PeerName
-from overlay.datapath_selection import DataPathSelection
-from overlay.forwarding import FrameRouter
-from overlay.frames import frames_of
-from overlay.table import TableWriter
+from mesh.base.interfaces import ConnectionParams
+from mesh.base.names import PeerName
+from mesh.overlay.datapath_selection import DataPathSelection
+from mesh.overlay.forwarding import FrameRouter
+from mesh.overlay.frames import frames_of
+from mesh.overlay.table import TableWriter
 from sleeve.datagram import PlainSession, SealedSession, Session, decode_frames
 from sleeve.datapath import SleeveDataPath, SleeveForwarder
 from sleeve.path import PacketPath, PlainPath

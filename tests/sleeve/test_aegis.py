@@ -12,7 +12,7 @@ from typing import Any, cast
 import pytest
 from nacl.bindings import crypto_aead_aegis256_encrypt
 
-from mesh.names import PeerName, peer_name_to_bytes
+from mesh.base.names import PeerName, peer_name_to_bytes
 from sleeve.datagram import DF_BIT, frame_header
 from tests.sleeve.nodes import NO_CORE
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mesh.names import PeerName, parse_peer_name
+from mesh.base.names import PeerName, parse_peer_name
 from sleeve.datagram import (
     DF_BIT,
     FRAME_OVERHEAD,

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from mesh.names import PeerName
+from mesh.base.names import PeerName
 from sleeve.datagram import SealedSession, frame_header
 from tests.sleeve.nodes import KEY, NO_CORE
 from tests.sleeve.stacks import FAR, REMOTE, STRANGER, Stack
@@ -96,9 +96,7 @@ def sanitized(tmp_path_factory: pytest.TempPathFactory) -> Path:
     command = [sys.executable, "setup.py", "-q", "build_ext", "--build-lib", str(directory)]
     command += ["--build-temp", str(directory / "temp")]
     environment = {**os.environ, "WEAVE_SANITIZE": "1"}
-    done = subprocess.run(
-        command, capture_output=True, text=True, timeout=300, check=False, cwd=ROOT, env=environment
-    )
+    done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False, cwd=ROOT, env=environment)
     if "asan" in done.stderr:
         pytest.skip("the compiler has no sanitizers: apt-get install gcc")
     assert list(directory.glob("sleeve/_sleeve*.so")), done.stderr[-2000:]
@@ -113,9 +111,7 @@ def runtime(name: str) -> str:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "seeds", ["10", pytest.param("200", marks=[pytest.mark.long, pytest.mark.timeout(600)])]
-)
+@pytest.mark.parametrize("seeds", ["10", pytest.param("200", marks=[pytest.mark.long, pytest.mark.timeout(600)])])
 def test_no_sanitizer_finds_anything(sanitized: Path, seeds: str) -> None:
     output = differ(
         "--seeds", seeds, "--seed", "100000", "--core", str(sanitized),

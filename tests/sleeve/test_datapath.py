@@ -7,9 +7,9 @@ import socket
 
 import pytest
 
-from mesh.interfaces import ConnectionParams, OverlayError
-from mesh.names import PeerName
-from overlay.frames import ipv4_header
+from mesh.base.interfaces import ConnectionParams, OverlayError
+from mesh.base.names import PeerName
+from mesh.overlay.frames import ipv4_header
 from sleeve import datapath
 from sleeve.datagram import SealedSession, frame_header
 from sleeve.fragment import fragment

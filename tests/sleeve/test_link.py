@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mesh.names import PeerName
+from mesh.base.names import PeerName
 from sleeve.link import FRAGMENT_TEST_SIZE, HEARTBEAT_TIMEOUT_S, SLOW_HEARTBEAT_S, Control, SleeveLink
 from sleeve.pmtu import MIN_MTU, PathMtu
-from tests.overlay.fakes import document
+from tests.mesh.overlay.fakes import document
 
 
 class Effects:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from mesh.names import PeerName
+from mesh.base.names import PeerName
 from sleeve.datagram import frame_header
 from tests.sleeve.nodes import NO_CORE
 from tests.sleeve.offload import Packet, Vnet

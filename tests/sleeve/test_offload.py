@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from overlay.frames import frames_of, ipv4_header, runs_of
+from mesh.overlay.frames import frames_of, ipv4_header, runs_of
 from sleeve import offload
 from sleeve.offload import written
 from tests.sleeve.offload import Packet, Vnet, cut

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from mesh.names import PeerName
+from mesh.base.names import PeerName
 from sleeve.datagram import frame_header
 from tests.sleeve.offload import Packet, Vnet, cut
 from tests.sleeve.stacks import FAR, LOCAL, OURSELF, REMOTE, Ear, Stack

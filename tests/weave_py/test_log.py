@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.weave_py import captures
+from tests.weave_py.status import captures
+from weave_py.config.settings import parse
 from weave_py.log import FILE_VARIABLE, MAX_LINE_CHARACTERS, Flood, Formatter, left_out, options_line, printable, set_up
-from weave_py.settings import parse
 
 LEVELS = {"DEBU": logging.DEBUG, "INFO": logging.INFO, "WARN": logging.WARNING, "ERRO": logging.ERROR}
 

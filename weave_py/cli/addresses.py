@@ -28,7 +28,7 @@ from weave_py.cli.arguments import (
 from weave_py.cli.client import AbsentError, CliError, NotServedError, UsageError, api_path, call
 
 if TYPE_CHECKING:
-    from host.containers import Attached
+    from weave_py.host.containers.discovery import Attached
 
 BRIDGE = "weave"
 EXPOSED = "weave:expose"
@@ -41,7 +41,7 @@ T = TypeVar("T")
 
 def on_host(work: Callable[[], T]) -> T:
     """Change this host's network. Raises CliError."""
-    from host.errors import HostError
+    from linux.errors import HostError
 
     if os.geteuid() != 0:
         raise CliError("this command changes network interfaces: run it as root")
@@ -53,7 +53,7 @@ def on_host(work: Callable[[], T]) -> T:
 
 def identity(target: str) -> str:
     """The router's identifier for a container. Raises CliError."""
-    from host.containers import ident_of
+    from weave_py.host.containers.discovery import ident_of
 
     return on_host(lambda: ident_of(target))
 
@@ -188,9 +188,9 @@ def attach(arguments: list[str]) -> int:
     wishes, target = _split(words)
     if any_source and _let_off(target):
         return 0
-    from host import attach as veth
-    from host import bypass
-    from host import etc_hosts as hosts_file
+    from weave_py.host.bridge import bypass
+    from weave_py.host.containers import attach as veth
+    from weave_py.host.containers import etc_hosts as hosts_file
 
     ident = identity(target)
     entries = on_host(lambda: [hosts_file.entry(text) for text in hosts])
@@ -219,7 +219,7 @@ def attach(arguments: list[str]) -> int:
 
 def _let_off(target: str) -> bool:
     """Permit a pod, which has a network already, to send from any address. Returns False if it is no pod."""
-    from weave_py.cli import guards
+    from weave_py.cli import anti_spoofing as guards
 
     try:
         return on_host(lambda: guards.let_off(target))
@@ -240,7 +240,7 @@ def detach(arguments: list[str]) -> int:
     words = list(arguments)
     as_json = take_flag(words, "--json")
     wishes, target = _split(words)
-    from host.attach import detach as unplug
+    from weave_py.host.containers.attach import detach as unplug
 
     ident = identity(target)
     # Only a subnet needs the router, which knows the addresses given from it.
@@ -263,8 +263,8 @@ def ps(arguments: list[str]) -> int:
     words = list(arguments)
     as_json = take_flag(words, "--json")
     refuse_options(words)
-    from host.containers import scan
-    from mesh.text import legible
+    from mesh.base.text import legible
+    from weave_py.host.containers.discovery import scan
 
     found = on_host(lambda: scan(BRIDGE))
     chosen = found if not words else [one for word in words for one in _named(found, word)]

@@ -12,7 +12,7 @@ import os
 import sys
 from pathlib import Path
 
-from host import sysctl
+from linux import sysctl
 from weave_py import __version__
 from weave_py.cli.arguments import take_flag
 from weave_py.cli.client import CliError, UsageError
@@ -22,8 +22,8 @@ _HAIRPIN = {"": None, "true": True, "false": False}
 
 def setup_cni(arguments: list[str]) -> int:
     """Install, or restore. Changes are listed on standard error. Raises CliError."""
-    from cni.install import InstallError, install_all, restore
-    from cni.places import Place, places
+    from weave_py.cni.directories import Place, places
+    from weave_py.cni.install import InstallError, install_all, restore
 
     words = list(arguments)
     replace, back = take_flag(words, "--replace"), take_flag(words, "--restore")

@@ -101,7 +101,7 @@ def _options(command: Command) -> list[tuple[str, str]]:
     """(option, purpose); with those of the router where it is launched."""
     found = [(option.name, option.help) for option in command.options]
     if command.name == "launch":
-        from weave_py.flags import GROUPS
+        from weave_py.config.flags import GROUPS
 
         found += [(f"--{flag.name}", flag.help) for group in GROUPS.values() for flag in group]
     return found

@@ -4,9 +4,9 @@ import contextlib
 from collections.abc import Iterable, Sequence
 from ipaddress import ip_interface
 
-from ipam.inet6 import Families, Interface
 from weave_py.cli.arguments import Wanted
 from weave_py.cli.client import AbsentError, NotServedError, call
+from weave_py.ipam.inet6 import Families, Interface
 
 
 def families() -> Families:

@@ -5,12 +5,12 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from weave_py.cli import completion, manual
-from weave_py.flags import GROUPS, VARIABLES, WITHOUT_EFFECT, Flag
+from weave_py.config.flags import GROUPS, VARIABLES, WITHOUT_EFFECT, Flag
 
 _ROOT = Path(__file__).parents[2]
 _CONFIGURATION = """# Configuration
 
-<!-- Written by script/generate from weave_py/flags.py. -->
+<!-- Written by script/generate from weave_py/config/flags.py. -->
 
 Flags of the router, `weaver`. Give them to
 

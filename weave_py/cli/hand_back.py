@@ -55,9 +55,9 @@ def stop_and_hand_back(arguments: Sequence[str]) -> int:
     prefix = take_value(words, "--db-prefix")
     if words:
         raise UsageError("")
-    from host.hand_back import complete_frames
-    from host.hand_back import hand_back as clear
-    from weave_py.router import encryption
+    from weave_py.daemon.datapaths import encryption
+    from weave_py.host.hand_back import complete_frames
+    from weave_py.host.hand_back import hand_back as clear
 
     prefix = prefix or launch.state_prefix()
     launch.check_stoppable()

@@ -1,6 +1,6 @@
 """The output of `weave --help`, `weave COMMAND --help`, `weaver --help`, and for wrong command lines.
 
-It is made from the tables `commands.py` for `weave` and `weave_py/flags.py` for the router.
+It is made from the tables `commands.py` for `weave` and `weave_py/config/flags.py` for the router.
 """
 
 import difflib
@@ -95,7 +95,7 @@ _OLD_RANGE = "iprange"
 
 def advice(refusal: str) -> str:
     """An explanation to follow the router's error about a flag, whose text is that of Weave Net 2.8; may be empty."""
-    from weave_py.flags import FLAGS, WITHOUT_EFFECT
+    from weave_py.config.flags import FLAGS, WITHOUT_EFFECT
 
     text, _, flag = refusal.rpartition(": ")
     if text == "flag provided but not defined":
@@ -109,7 +109,7 @@ def advice(refusal: str) -> str:
 
 def weaver_help() -> str:
     """The router's flags in groups, with those that have no effect in one line at the end."""
-    from weave_py.flags import WITHOUT_EFFECT
+    from weave_py.config.flags import WITHOUT_EFFECT
 
     dead = " ".join(f"--{name}" for name in WITHOUT_EFFECT)
     lines = [
@@ -127,7 +127,7 @@ def weaver_help() -> str:
 
 def router_flags(*, launched: bool) -> list[str]:
     """The groups of flags, with the defaults of `weave launch` or of `weaver`."""
-    from weave_py import flags
+    from weave_py.config import flags
 
     lines: list[str] = []
     for title, group in flags.GROUPS.items():

@@ -28,8 +28,8 @@ def setup(arguments: list[str]) -> int:
     """`weave setup`: there is nothing to download; prints what the router needs and this host lacks."""
     if arguments:
         raise UsageError("")
-    from nft import readback
-    from nft.wire import NftError
+    from linux.nft import readback
+    from linux.nft.wire import NftError
 
     if os.geteuid() != 0:
         raise CliError("this command needs root: run it with sudo")
@@ -50,8 +50,8 @@ def bridge_type(arguments: list[str]) -> int:
     as_json = take_flag(words, "--json")
     if words:
         raise UsageError("")
-    from host import bridge
-    from host.errors import HostError
+    from linux.errors import HostError
+    from weave_py.host.bridge import device as bridge
 
     try:
         kind = bridge.bridge_type(BRIDGE)
@@ -66,8 +66,8 @@ def docker_bridge_ip(arguments: list[str]) -> int:
     """`weave docker-bridge-ip`."""
     if arguments:
         raise UsageError("")
-    from host.expose import on_bridge
-    from host.links import exists
+    from linux.netlink.links import exists
+    from weave_py.host.bridge.expose import on_bridge
 
     name = _docker_bridge()
     if not exists(name):
@@ -83,8 +83,8 @@ def attach_bridge(arguments: list[str]) -> int:
     """`weave attach-bridge`."""
     if len(arguments) > 1:
         raise UsageError("")
-    from host.bridge import join_bridges
-    from host.iptables import pass_joined
+    from weave_py.host.bridge.device import join_bridges
+    from weave_py.host.firewall.iptables import pass_joined
 
     other = arguments[0] if arguments else _docker_bridge()
     on_host(lambda: join_bridges(BRIDGE, other))
@@ -98,8 +98,8 @@ def reset(arguments: list[str]) -> int:
     force, prefix = take_flag(words, "--force"), take_value(words, "--db-prefix")
     if words:
         raise UsageError("")
-    from host.reset import reset as clean
-    from weave_py.router import encryption
+    from weave_py.daemon.datapaths import encryption
+    from weave_py.host.reset import reset as clean
 
     prefix = prefix or launch.state_prefix()
     if running():
@@ -122,7 +122,7 @@ def reset(arguments: list[str]) -> int:
 
 def _remove_state(prefix: str) -> None:
     """Remove the state file with its log, lock and copies, Weave Net's files, and the directories if they are empty."""
-    from cni.spool import DIRECTORY, Spool
+    from weave_py.cni.spool import DIRECTORY, Spool
 
     files = glob.glob(f"{glob.escape(prefix)}data.sqlite*")
     for path in (*files, f"{prefix}data.lock", f"{prefix}data.db", f"{prefix}data.db.before", *_OLD_STATE):

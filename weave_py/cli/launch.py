@@ -14,10 +14,10 @@ from collections.abc import Sequence
 from ipaddress import AddressValueError, IPv4Interface, NetmaskValueError
 from pathlib import Path
 
-from host.files import open_private
+from linux.files import open_private
 from weave_py.cli.arguments import take_flag, take_value
 from weave_py.cli.client import DEFAULT_ADDRESS, CliError, api_path, call, control_address, running
-from weave_py.hide_argv import hide_argument
+from weave_py.config.hide_argv import hide_argument
 from weave_py.log import FILE_VARIABLE
 
 _START_LIMIT_S = 30.0
@@ -75,7 +75,7 @@ def launch(arguments: Sequence[str]) -> int:
             begun = log.tell()
             process = subprocess.Popen(
                 # -P: import no modules from the current directory, since the router runs as root.
-                [sys.executable, "-P", "-m", "weave_py.weaver", *defaults, *passed],
+                [sys.executable, "-P", "-m", "weave_py.programs.weaver", *defaults, *passed],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -100,7 +100,7 @@ def launch(arguments: Sequence[str]) -> int:
 
 def _say_what_is_missing(passed: Sequence[str]) -> None:
     """Flags of Weave Net without effect, which the router itself only logs."""
-    from weave_py.settings import missing_parts, parse
+    from weave_py.config.settings import missing_parts, parse
 
     values, given, _ = parse(passed)
     for part in missing_parts(values, given):
@@ -138,9 +138,9 @@ def _defaults(passed: Sequence[str]) -> list[str]:
 
 def _check_prefix(text: str, bridge: str) -> None:
     """Raises CliError if this host uses the IPv6 prefix for something else."""
-    from host.routes6 import overlap6
-    from ipam.inet6 import AUTO, parse_prefix
-    from ipam.interfaces import IpamError
+    from linux.netlink.routes6 import overlap6
+    from weave_py.ipam.inet6 import AUTO, parse_prefix
+    from weave_py.ipam.interfaces import IpamError
 
     # The router itself refuses invalid ones.
     with contextlib.suppress(IpamError):
@@ -151,7 +151,7 @@ def _check_prefix(text: str, bridge: str) -> None:
 
 def _range(given: list[str], bridge: str) -> list[str]:
     """The address range, if the user gave none. Raises CliError if this host uses it for something else."""
-    from host.routes import overlap
+    from linux.netlink.routes import overlap
 
     named = any(word.partition("=")[0] == "--ipalloc-range" for word in given)
     wanted, subnet = take_value(given, "--ipalloc-range"), take_value(given, "--ipalloc-default-subnet")
@@ -211,7 +211,7 @@ def _await_start(
 
 
 def _names_peers(passed: Sequence[str]) -> bool:
-    from weave_py.settings import FlagError, parse
+    from weave_py.config.settings import FlagError, parse
 
     try:
         return bool(parse(list(passed))[2])
@@ -258,7 +258,7 @@ def stop() -> int:
     # Loaded first, since containers of other hosts are out of reach until the next router has started.
     import pyroute2  # noqa: F401
 
-    from host.conntrack import forget_udp
+    from linux.netlink.conntrack import forget_udp
 
     pid = _router_pid()
     if pid is None and _unit_runs():
@@ -346,4 +346,6 @@ def _router_pid() -> int | None:
         command = Path(f"/proc/{pid}/cmdline").read_bytes()
     except (OSError, ValueError):
         return None
-    return pid if b"weave_py.weaver" in command.split(b"\0") and _alive(pid) else None
+    # Routers of earlier releases run as the module `weave_py.weaver`.
+    is_router = not {b"weave_py.programs.weaver", b"weave_py.weaver"}.isdisjoint(command.split(b"\0"))
+    return pid if is_router and _alive(pid) else None

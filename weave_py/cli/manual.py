@@ -6,7 +6,7 @@ from weave_py.cli.help import usage_line
 
 def page() -> str:
     """The page in the format of man(7)."""
-    from weave_py import flags
+    from weave_py.config import flags
 
     lines = [
         ".TH WEAVE 1",

@@ -53,7 +53,7 @@ def add(arguments: list[str]) -> int:
     if not named.container:
         put_name(EXTERN, named.fqdn, named.addresses, check_alive=False)
         return 0
-    from host.etc_hosts import full_name
+    from weave_py.host.containers.etc_hosts import full_name
 
     ident = identity(named.container)
     addresses = named.addresses or _addresses_of(ident)
@@ -87,7 +87,7 @@ def remove(arguments: list[str]) -> int:
 
 
 def _addresses_of(ident: str) -> list[str]:
-    from host.containers import scan
+    from weave_py.host.containers.discovery import scan
 
     found = on_host(lambda: scan(BRIDGE))
     return [cidr.partition("/")[0] for one in found if one.ident == ident for cidr in one.cidrs]

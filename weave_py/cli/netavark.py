@@ -19,19 +19,19 @@ from ipaddress import IPv4Address, IPv6Address, ip_address, ip_interface, ip_net
 from pathlib import Path
 from typing import Any
 
-from cni.dual_stack import EVERYWHERE
-from cni.install import COURIER
-from host import netns
-from host.errors import HostError
-from host.files import write_atomically
-from host.iproute import IPRoute
-from host.rtnetlink import Route, Rtnetlink
+from linux import netns
+from linux.errors import HostError
+from linux.files import write_atomically
+from linux.netlink.iproute import IPRoute
+from linux.netlink.rtnetlink import Route, Rtnetlink
 from weave_py import __version__
 from weave_py.cli.addresses import put_name
 from weave_py.cli.client import AbsentError, CliError, NotServedError, UsageError, call
 from weave_py.cli.cni import warn_without_forwarding
 from weave_py.cli.families import families
 from weave_py.cli.podman_options import MAX_METRIC, Document, NetavarkError, Options, create_network, parse_attachment
+from weave_py.cni.dual_stack import EVERYWHERE
+from weave_py.cni.install import CNI_SHIM
 
 _API = "1.0.0"
 _LIMIT_S = 120
@@ -178,12 +178,12 @@ def _call_cni(command: str, namespace: str, request: Document, options: Options)
         "CNI_CONTAINERID": request["container_id"],
         "CNI_NETNS": namespace,
         "CNI_IFNAME": request["network_options"]["interface_name"],
-        "CNI_PATH": str(COURIER.parent),
+        "CNI_PATH": str(CNI_SHIM.parent),
         "CNI_ARGS": f"IP={','.join(options.addresses)}" if options.addresses else "",
     }
     done = subprocess.run(
         ["weave-net"],
-        executable=COURIER,
+        executable=CNI_SHIM,
         env={**os.environ, **variables},
         input=json.dumps(configuration),
         capture_output=True,

@@ -108,7 +108,7 @@ def _drops(words: list[str], follow: bool, as_json: bool) -> int:
 
 def _print_spoofed() -> bool:
     """Print the drops of anti-spoofing, which precede policies; returns whether there are any. Needs root."""
-    from weave_py.cli import guards
+    from weave_py.cli import anti_spoofing as guards
 
     lines = []
     with contextlib.suppress(OSError):
@@ -137,8 +137,8 @@ def _clear(as_json: bool) -> int:
 
 
 def _clear_by_hand() -> bool:
-    from nft.wire import NftError
-    from npc.kernel import Table
+    from linux.nft.wire import NftError
+    from weave_py.npc.kernel.table import Table
 
     try:
         table = Table()

@@ -6,8 +6,8 @@ from typing import Any
 
 from weave_py.cli.arguments import refuse_options, take_flag, take_value
 from weave_py.cli.client import CliError, UsageError, api_path, call
-from weave_py.kept_passwords import newest
-from weave_py.passwords import PasswordError, read_file
+from weave_py.config.passwords import PasswordError, read_file
+from weave_py.store.passwords import newest
 
 
 def password(arguments: list[str]) -> int:

@@ -56,7 +56,7 @@ def status(arguments: list[str]) -> int:
 
 def _agree(document: str, as_json: bool) -> int:
     """Show whether all peers have the same state; exits with 1 if there are lasting differences."""
-    from weave_py.router import agreement
+    from weave_py.status import agreement
 
     found = _read(document)
     sys.stdout.write(f"{document}\n" if as_json else agreement.text(found))
@@ -89,7 +89,7 @@ def report(arguments: list[str]) -> int:
 
 def _why_not_filled(template: str) -> str:
     """Which field or function of a template failed; the router's answer does not say."""
-    from weave_py.api.template_fill import ExecutionError, render
+    from weave_py.status.template_fill import ExecutionError, render
 
     try:
         render(template, _read(call("GET", "/report", accept=_JSON)))

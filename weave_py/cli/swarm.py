@@ -8,8 +8,8 @@ from weave_py.cli.client import CliError, UsageError
 
 def setup_swarm(arguments: list[str]) -> int:
     """Install the managed plugin, or remove it. Raises CliError."""
-    from moby.errors import PluginError
-    from moby.swarm import NAME, install, remove
+    from weave_py.docker.errors import PluginError
+    from weave_py.docker.swarm import NAME, install, remove
 
     words = list(arguments)
     gone = take_flag(words, "--remove")

@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from datetime import datetime
 from ipaddress import IPv4Interface, IPv4Network
 
-from host.links import addresses, by_name
-from host.tap import TAP_NAME
+from linux.netlink.links import addresses, by_name
 from weave_py.doctor.check import Host
 from weave_py.doctor.finding import Finding, error, warning
+from weave_py.host.bridge.tap import TAP_NAME
 
 # This many repairs of one thing within this many seconds mean that another program keeps changing it.
 _REPAIRS, _REPAIRS_WITHIN_S = 3, 3600.0

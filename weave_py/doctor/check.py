@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-from weave_py.api.report import Document
 from weave_py.doctor.finding import Finding
+from weave_py.status.report import Document
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,9 +3,9 @@
 import os
 from collections.abc import Iterator
 
-from cni import others
-from cni.install import CONFIGURATION
-from cni.places import places
+from weave_py.cni import competing as others
+from weave_py.cni.directories import places
+from weave_py.cni.install import CONFIGURATION
 from weave_py.doctor.check import Host
 from weave_py.doctor.finding import Finding, error
 

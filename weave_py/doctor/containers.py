@@ -2,9 +2,9 @@
 
 from collections.abc import Iterator
 
-from host.pod_port import pod_port
 from weave_py.doctor.check import Host
 from weave_py.doctor.finding import Finding, warning
+from weave_py.host.containers.pod_port import pod_port
 
 # Smaller numbers occur by chance, for example after a container's address changed.
 _MIN_DROPS = 10

@@ -7,12 +7,12 @@ from ipaddress import IPv4Network, ip_network
 from pathlib import Path
 from typing import Any
 
-from host.docker_port import port_name
-from host.errors import HostError
-from host.links import exists, ports
-from moby.engine import Engine, EngineError
+from linux.errors import HostError
+from linux.netlink.links import exists, ports
+from weave_py.docker.engine import Engine, EngineError
 from weave_py.doctor.check import Host
 from weave_py.doctor.finding import Finding, warning
+from weave_py.host.containers.docker_port import port_name
 
 _ENGINE = ("usr/bin/dockerd", "usr/sbin/dockerd", "usr/local/bin/dockerd")
 _BRIDGE = "docker0"

@@ -5,8 +5,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from host.errors import HostError
-from nft.wire import NftError
+from linux.errors import HostError
+from linux.nft.wire import NftError
 from weave_py.doctor.check import Check, Host
 from weave_py.doctor.checks import CHECKS, SUBJECTS
 from weave_py.doctor.finding import Finding, Severity

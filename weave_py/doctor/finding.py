@@ -4,7 +4,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from mesh.text import legible
+from mesh.base.text import legible
 
 # Findings quote names of interfaces, processes and files, which are any bytes. A remedy may list hundreds of routes.
 _MAX_CHARACTERS = 1 << 16

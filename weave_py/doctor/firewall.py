@@ -7,16 +7,16 @@ import subprocess
 from collections.abc import Iterator
 from functools import partial
 
-from host import foreign_filters
-from host.errors import HostError
-from host.forward_chain import obstacles
-from host.rules import TABLE
-from host.underlay_bridges import Reason
-from nft import readback
-from nft.ruleset import Family, Hook, Policy
-from nft.wire import NftError
+from linux.errors import HostError
+from linux.nft import readback
+from linux.nft.ruleset import Family, Hook, Policy
+from linux.nft.wire import NftError
 from weave_py.doctor.check import Host
 from weave_py.doctor.finding import Finding, error, warning
+from weave_py.host.firewall import foreign_filters
+from weave_py.host.firewall.forward_chain import obstacles
+from weave_py.host.firewall.rules import TABLE
+from weave_py.host.firewall.underlay_bridges import Reason
 
 _NAMES_PORT = 53
 _KEPT = "add the rule to /etc/nftables.conf as well"

@@ -4,10 +4,10 @@ from collections.abc import Iterator
 from ipaddress import IPv6Network, ip_interface
 from pathlib import Path
 
-from host.forwarding6 import forward
-from host.routes6 import has_default6
+from linux.netlink.routes6 import has_default6
 from weave_py.doctor.check import Host
 from weave_py.doctor.finding import Finding, error, warning
+from weave_py.host.forwarding6 import forward
 
 _FORWARDING = Path("/proc/sys/net/ipv6/conf/all/forwarding")
 _LOCAL = IPv6Network("fc00::/7")
@@ -62,7 +62,7 @@ def only_ipv4(host: Host) -> Iterator[Finding]:
     """Containers that were attached before IPv6 was switched on."""
     if 4 not in (host.said.get("IPAM") or {}).get("Families", ()) or not host.said["IPAM"].get("Range6"):
         return
-    from host.containers import containers
+    from weave_py.host.containers.discovery import containers
 
     inside = ip_interface(host.said["IPAM"]["Range"]).network
     old = [

@@ -11,14 +11,14 @@ from fnmatch import fnmatchcase
 from ipaddress import IPv4Interface
 from pathlib import Path
 
-from host.iptables import legacy_chains
-from host.links import links
-from host.routes import overlap
-from nft import readback
-from nft.ruleset import Family
-from nft.wire import NftError
+from linux.netlink.links import links
+from linux.netlink.routes import overlap
+from linux.nft import readback
+from linux.nft.ruleset import Family
+from linux.nft.wire import NftError
 from weave_py.doctor.check import Host
 from weave_py.doctor.finding import Finding, error, warning
+from weave_py.host.firewall.iptables import legacy_chains
 
 _PAGE = "docs/coming-from-other-networks.md"
 _DEFAULT_RANGE = "10.32.0.0/12"

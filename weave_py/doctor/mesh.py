@@ -10,7 +10,7 @@ from typing import Any
 
 from weave_py.doctor.check import Host
 from weave_py.doctor.finding import Finding, Severity, error, warning
-from weave_py.router.agreement import prefix_text
+from weave_py.status.agreement import prefix_text
 
 # Clock differences in seconds: logs become hard to compare; Weave Net closes connections.
 _SKEW_S, _FATAL_SKEW_S = 5.0, 900.0

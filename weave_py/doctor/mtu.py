@@ -5,12 +5,12 @@ from typing import Any
 
 from fastdp.codec import IPV6_MORE_BYTES, OVERHEAD_BYTES
 from fastdp.esp import MAX_OVERHEAD_BYTES
-from host.bridge import MAX_TAP_MTU
-from host.links import by_name
-from overlay.icmp import IPV6_MIN_MTU
+from linux.netlink.links import by_name
+from mesh.overlay.icmp import IPV6_MIN_MTU
 from sleeve.pmtu import MIN_MTU
 from weave_py.doctor.check import Host
 from weave_py.doctor.finding import Finding, error, warning
+from weave_py.host.bridge.device import MAX_TAP_MTU
 
 # What sleeve adds to a packet over IPv4, without and with encryption (docs/protocol/sleeve.md, "Path MTU").
 _SLEEVE_BYTES, _ENCRYPTED_SLEEVE_BYTES = 62, 86

@@ -3,8 +3,8 @@
 from functools import lru_cache
 from typing import Any
 
-from mesh.names import PeerName, format_peer_name
-from mesh.topology import Topology
+from mesh.base.names import PeerName, format_peer_name
+from mesh.topology.peers import Topology
 
 
 def abridged_peers(topology: Topology) -> list[dict[str, Any]]:

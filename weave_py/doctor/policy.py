@@ -6,9 +6,9 @@ import socket
 from collections.abc import Iterator
 from pathlib import Path
 
-from npc import SOCKET
 from weave_py.doctor.check import Host
 from weave_py.doctor.finding import Finding, error
+from weave_py.npc import SOCKET
 
 _ANSWER_LIMIT_S = 2.0
 

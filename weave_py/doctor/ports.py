@@ -5,7 +5,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from mesh.text import legible
+from mesh.base.text import legible
 from weave_py.doctor.check import Host
 from weave_py.doctor.finding import Finding, error
 

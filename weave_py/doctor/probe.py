@@ -15,8 +15,8 @@ from typing import Any
 from pyroute2 import IPRoute
 from pyroute2.netlink.exceptions import NetlinkError
 
-from nft import readback
-from nft.wire import NftError
+from linux.nft import readback
+from linux.nft.wire import NftError
 
 _TUNSETIFF, _TAP_WITHOUT_HEADER = 0x400454CA, 0x1002
 _VXLAN: dict[str, Any] = {"vxlan_id": 1, "vxlan_port": 6784}

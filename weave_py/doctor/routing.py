@@ -3,10 +3,10 @@
 from collections.abc import Iterator
 from functools import partial
 
-from host import policy_routes
-from host.policy_routes import Detour
 from weave_py.doctor.check import Host
 from weave_py.doctor.finding import Finding, error
+from weave_py.host import policy_routes
+from weave_py.host.policy_routes import Detour
 
 
 def detours(host: Host) -> Iterator[Finding]:

@@ -5,10 +5,10 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
-from host.bridge import DATAPATH
-from host.links import links
+from linux.netlink.links import links
 from weave_py.doctor.check import Host
 from weave_py.doctor.finding import Finding, error, warning
+from weave_py.host.bridge.device import DATAPATH
 
 _LEAST_SPACE_BYTES = 4 << 20
 _OLD_DEVICES = {DATAPATH: "openvswitch", "vethwe-datapath": "veth"}

@@ -12,11 +12,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from host.changes import HostChanges
-from mesh.scheduler import stretch, until_beat
-from weave_py.api.report import time_text
+from mesh.base.scheduler import stretch, until_beat
 from weave_py.doctor.check import Host
 from weave_py.doctor.finding import Finding
+from weave_py.host.changes import HostChanges
+from weave_py.status.report import time_text
 
 if TYPE_CHECKING:
     from weave_py.doctor.examine import Result

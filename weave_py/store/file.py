@@ -18,7 +18,7 @@ import urllib.parse
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from host.files import PRIVATE_DIRECTORY, make_private, open_private, rename_durably, sync, write_new
+from linux.files import PRIVATE_DIRECTORY, make_private, open_private, rename_durably, sync, write_new
 from weave_py.store.schema import LATEST, climb, damage, version
 from weave_py.store.wal import passed_over
 

@@ -1,11 +1,11 @@
-"""Stores the ring and the holders of addresses (`ipam.interfaces.Journal`).
+"""Stores the ring and the holders of addresses (`weave_py.ipam.interfaces.Journal`).
 
 Each change is one transaction, so ring, holders and the names of their addresses always match.
 """
 
 from collections.abc import Callable, Iterable
 
-from ipam.interfaces import Address, Change, Cidr, IpamError, JournalError, Owned, Saved
+from weave_py.ipam.interfaces import Address, Change, Cidr, IpamError, JournalError, Owned, Saved
 from weave_py.store.store import Store, StoreError
 from weave_py.store.weave_net import Held
 

@@ -9,13 +9,13 @@ import os
 from collections.abc import Sequence
 from ipaddress import IPv4Interface
 
-from host.bridge import bridge_mac
-from host.expose import on_bridge, remove_address
-from host.identity import system_name
-from ipam import wire
+from mesh.base.names import PeerName, format_peer_name, parse_peer_name
 from mesh.gob import GobError
-from mesh.names import PeerName, format_peer_name, parse_peer_name
-from weave_py.settings import Settings
+from weave_py.config.settings import Settings
+from weave_py.host.bridge.device import bridge_mac
+from weave_py.host.bridge.expose import on_bridge, remove_address
+from weave_py.host.identity import system_name
+from weave_py.ipam import wire
 from weave_py.store.store import Store, StoreError, default_prefix
 
 

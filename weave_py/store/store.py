@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dns.interfaces import EXTERNAL
-from mesh.names import PeerName, format_peer_name
+from mesh.base.names import PeerName, format_peer_name
 from weave_py.store import weave_net
 from weave_py.store.file import StateFile, StoreError
 from weave_py.store.schema import LATEST, Value, checksum, climb

@@ -12,9 +12,9 @@ from ipaddress import IPv4Address, IPv4Interface, ip_interface
 from types import MappingProxyType
 from typing import NamedTuple
 
-from host.files import open_private, rename_durably, sync
+from linux.files import open_private, rename_durably, sync
 from mesh import gob
-from mesh.names import PeerName
+from mesh.base.names import PeerName
 from weave_py.store import bolt
 
 _TOP = b"top"
@@ -23,7 +23,7 @@ _VERSION = b"\x01\x00"
 _NEW, _BEFORE = ".new", ".before"
 _LARGEST_FILE_BYTES = 1 << 30
 _NAME_LIMIT = 1 << 48
-# How the identifiers of `moby.allocation` and `moby.reservations` begin.
+# How the identifiers of `weave_py.docker.allocation` and `weave_py.docker.reservations` begin.
 _DOCKER_HOLDERS = ("docker:", "weave:gateway:", "weave:aux:")
 
 

@@ -1,11 +1,11 @@
 """Fuzz targets for the connections, requests and templates of the HTTP API."""
 
 from tests.fuzz.target import Target
-from weave_py.api.gate import Gate
-from weave_py.api.http import HttpError, Request, Response, Routes
-from weave_py.api.http_parser import Received, RequestParser
-from weave_py.api.template import TemplateError
-from weave_py.api.template_fill import ExecutionError, render
+from weave_py.http.messages import HttpError, Request, Response, Routes
+from weave_py.http.parser import Received, RequestParser
+from weave_py.http.request_policy import Gate
+from weave_py.status.template import TemplateError
+from weave_py.status.template_fill import ExecutionError, render
 
 _REPORT = {"Version": "1", "Router": {"Peers": [{"Name": "a", "UID": 5, "Connections": None}] * 3, "Name": "a"}}
 

@@ -2,15 +2,15 @@
 
 import json
 
-from cni.check import check_addresses
-from cni.config import parse, select_ipam_fields, version_of
-from cni.errors import CniError
-from cni.exemptions import ANNOTATION, read_exemption
-from cni.fields import POD_ANNOTATIONS
-from cni.options import read_ipam_options, read_options
-from cni.result import Result, render
-from cni.wire import Request, Role, WireError, decode_request, encode_request
 from tests.fuzz.target import Target
+from weave_py.cni.check import check_addresses
+from weave_py.cni.config import parse, select_ipam_fields, version_of
+from weave_py.cni.errors import CniError
+from weave_py.cni.exemptions import ANNOTATION, read_exemption
+from weave_py.cni.fields import POD_ANNOTATIONS
+from weave_py.cni.options import read_ipam_options, read_options
+from weave_py.cni.result import Result, render
+from weave_py.cni.wire import Request, Role, WireError, decode_request, encode_request
 
 _PERMITTED = {"annotationSources": {"web": ["10.48.0.0/24", "fd00::/64", "00:00:5e:00:01:07"]}}
 _CONFIGURATION = {

@@ -3,9 +3,9 @@
 import json
 
 from fastdp.esp import BodyError, unpack_body
-from mesh.names import PeerName
-from overlay.frames import ipv4_header
-from overlay.icmp import frag_needed, packet_too_big
+from mesh.base.names import PeerName
+from mesh.overlay.frames import ipv4_header
+from mesh.overlay.icmp import frag_needed, packet_too_big
 from sleeve.datagram import DatagramError, PlainSession, SealedSession, decode_frames
 from sleeve.fragment import fragment
 from tests.fuzz.target import Target

@@ -17,8 +17,8 @@ from dns.reachability import make_scope
 from dns.resolv_conf import Server
 from dns.table import NameTable
 from dns.upstream_reply import parse_reply
-from mesh.interfaces import GossipError
-from mesh.names import PeerName
+from mesh.base.interfaces import GossipError
+from mesh.base.names import PeerName
 from tests.fuzz.target import Target
 from tests.mesh.sim import Clock
 from tests.vectors import ROOT as VECTORS

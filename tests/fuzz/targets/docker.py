@@ -7,15 +7,15 @@ from collections.abc import Coroutine
 from typing import Any
 from unittest.mock import patch
 
-from ipam.inet6 import FamiliesWish
-from ipam.interfaces import Cidr
-from ipam.ranges import Subnet
-from moby.events import EventDecoder, ListDecoder
-from moby.plugin import Plugin
-from moby.wishes import LABEL, MAX_ADDRESSES, VARIABLE, MarkError, find_requested_addresses
 from tests.fuzz.target import Target
-from tests.moby.engine import Ports, Remembered, captured
 from tests.vectors import ROOT as VECTORS
+from tests.weave_py.docker.engine import Ports, Remembered, captured
+from weave_py.docker.events import EventDecoder, ListDecoder
+from weave_py.docker.plugin import Plugin
+from weave_py.docker.requested_cidrs import LABEL, MAX_ADDRESSES, VARIABLE, MarkError, find_requested_addresses
+from weave_py.ipam.inet6 import FamiliesWish
+from weave_py.ipam.interfaces import Cidr
+from weave_py.ipam.ranges import Subnet
 
 _RANGE = Subnet.parse("10.32.0.0/12")
 _FAMILIES = FamiliesWish.parse("fd12::/64", "").over(_RANGE, None)
@@ -24,7 +24,7 @@ _LOG.addHandler(logging.NullHandler())
 
 
 class _Addresses:
-    """Grants every request (`moby.interfaces.Addresses`). Identifiers must be fit for the state file."""
+    """Grants every request (`weave_py.docker.interfaces.Addresses`). Identifiers must be fit for the state file."""
 
     universe = default_subnet = _RANGE
     subnet = staticmethod(Subnet.parse)
@@ -58,7 +58,7 @@ async def _answer_calls(data: bytes) -> None:
 
 def _run(job: Coroutine[Any, Any, None]) -> None:
     """Without threads, and without waiting for the port of an address that was requested twice."""
-    with patch("asyncio.to_thread", _call_directly), patch("moby.allocation._PROMISE_S", 0):
+    with patch("asyncio.to_thread", _call_directly), patch("weave_py.docker.allocation._PROMISE_S", 0):
         asyncio.run(job)
 
 

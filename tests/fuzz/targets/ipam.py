@@ -2,13 +2,13 @@
 
 import json
 
-from ipam import wire
-from ipam.merge import merge
-from ipam.ranges import Subnet
-from ipam.ring import Ring, RingError
-from mesh.names import PeerName
+from mesh.base.names import PeerName
 from tests.fuzz.target import Target
 from tests.vectors import ROOT as VECTORS
+from weave_py.ipam import wire
+from weave_py.ipam.merge import merge
+from weave_py.ipam.ranges import Subnet
+from weave_py.ipam.ring import Ring, RingError
 
 
 def _addresses(data: bytes) -> None:

@@ -3,19 +3,19 @@
 from random import Random
 
 from mesh import gob
-from mesh.crypto import Opener
-from mesh.features import FEATURE_MAP, parse_features
-from mesh.handshake import FrameCodec, GobStreamCodec, Handshake
-from mesh.key_renewal import KeyRenewal
-from mesh.messages import decode_gossip, decode_gossip_unicast
-from mesh.names import PeerName
+from mesh.base.names import PeerName
 from mesh.password_rotation import PasswordRotation
-from mesh.topology import Topology
+from mesh.session.crypto import Opener
+from mesh.session.features import FEATURE_MAP, parse_features
+from mesh.session.handshake import FrameCodec, GobStreamCodec, Handshake
+from mesh.session.messages import decode_gossip, decode_gossip_unicast
+from mesh.session.rekeying import KeyRenewal
+from mesh.topology.peers import Topology
 from tests.fuzz.target import Target
 from tests.mesh.sim import Network
 from tests.vectors import load
-from weave_py.router.agreement import decode as decode_digests
-from weave_py.router.agreement import decode_unicast as decode_digests_query
+from weave_py.status.agreement import decode as decode_digests
+from weave_py.status.agreement import decode_unicast as decode_digests_query
 
 
 def _introduce(data: bytes, password: bool, version: int) -> None:

@@ -4,18 +4,19 @@ import json
 import zlib
 from typing import Any
 
-from mesh.links import Link
-from mesh.names import PeerName
-from mesh.replication import Digest, Request, Update, Updates, Version
-from mesh.topology import Entry
-from overlay.bindings import BindingTable
-from overlay.bindings_wire import BindingCodec
+from mesh.base.names import PeerName
+from mesh.gossip.replication import Digest, Request, Update, Updates, Version
+from mesh.overlay.bindings import BindingTable
+from mesh.overlay.bindings_wire import BindingCodec
+from mesh.topology.links import Link
+from mesh.topology.peers import Entry
 from tests.fuzz.target import Target
-from weave_py.view import journal, paths, search, text, wire
-from weave_py.view.codec import ViewCodec
-from weave_py.view.entries import Entries
-from weave_py.view.live import Feed
-from weave_py.view.mesh import node_of
+from weave_py.daemon.monitor import journal
+from weave_py.monitor import paths, search, text, wire
+from weave_py.monitor.codec import ViewCodec
+from weave_py.monitor.entries import Entries
+from weave_py.monitor.live import Feed
+from weave_py.monitor.mesh import node_of
 
 _ONE, _TWO = PeerName(1), PeerName(2)
 

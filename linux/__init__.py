@@ -1,0 +1,1 @@
+"""Interfaces of the Linux kernel: netlink, nftables, eBPF, network namespaces and sysctls."""

@@ -1,0 +1,1 @@
+"""Netlink protocols: rtnetlink, XFRM, conntrack and sock_diag."""

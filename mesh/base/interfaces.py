@@ -1,0 +1,130 @@
+"""Interfaces of the mesh: `Overlay` carries frames, `Gossiper` uses a gossip channel.
+
+The mesh calls these classes and knows no implementation. All calls are made on the event loop's thread and must not
+block. Source: docs/protocol/gossip.md, "Overlay control" and "Channels".
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple, Protocol
+
+from mesh.base.names import PeerName
+
+AttrValue = str | int | bool
+
+
+class OverlayError(Exception):
+    """An overlay cannot serve a connection; the connection ends with this text."""
+
+
+class ConnectionParams(NamedTuple):
+    """A mesh connection, described for an overlay.
+
+    `connection_uid` is the XOR of both ConnIDs (64 bits, equal on both ends). `session_key` is 32 bytes, or None if
+    frames are not encrypted (no password, or both ends trust each other). Addresses are (ip text, port) of the TCP
+    connection; IPv6 without brackets or scope. `features` is the peer's whole feature map.
+    """
+
+    remote: PeerName
+    remote_nickname: str
+    connection_uid: int
+    session_key: bytes | None
+    local_address: tuple[str, int]
+    remote_address: tuple[str, int]
+    outbound: bool
+    features: Mapping[str, str]
+
+
+class ConnectionEvents(Protocol):
+    """What an overlay reports about one connection. May be called at any time, also after stop."""
+
+    def established(self) -> None:
+        """The overlay carries frames to this peer. Further calls have no effect."""
+
+    def failed(self, error: Exception) -> None:
+        """The overlay failed for good: the mesh closes the connection with this error."""
+
+    def send_control(self, tag: int, payload: bytes) -> None:
+        """Send mesh message `tag` (1, 2, 3 or 7) with `payload` on the TCP connection."""
+
+
+class OverlayConnection(Protocol):
+    """An overlay's part of one connection. Order of calls: confirm once, control messages, stop once.
+
+    stop may come without confirm, for example if the connection was refused as a duplicate.
+    """
+
+    def confirm(self) -> None:
+        """The connection was added to the mesh: start sending."""
+
+    def control_message(self, tag: int, payload: bytes) -> None:
+        """Mesh message 1, 2, 3 or 7 arrived. `payload` is everything behind the tag, unchecked."""
+
+    def new_key(self, key: bytes) -> None:
+        """Both ends have a new session key: accept frames with it, but do not encrypt with it before `use_key`."""
+
+    def use_key(self) -> None:
+        """The peer encrypts its control messages with the new key: encrypt frames with it from now on."""
+
+    def sealed(self) -> int:
+        """The number of packets encrypted with the current key, in both directions."""
+
+    def stop(self) -> None:
+        """The connection ended: release its resources."""
+
+    def attrs(self) -> Mapping[str, AttrValue]:
+        """For status: `name` of the chosen overlay (or `none`), `mtu`, and `encrypted` if True."""
+
+
+class Overlay(Protocol):
+    """Carries frames between peers."""
+
+    def features(self) -> Mapping[str, str]:
+        """Features to announce: `Overlays`, and our extensions."""
+
+    def prepare_connection(self, params: ConnectionParams, events: ConnectionEvents) -> OverlayConnection:
+        """Prepare for a connection without sending anything. Raises OverlayError."""
+
+    def routes_changed(self) -> None:
+        """Routes or the set of known peers changed; the overlay reads what it needs from the topology."""
+
+    def peer_gone(self, name: PeerName) -> None:
+        """A peer was removed from the topology: forget its MAC addresses."""
+
+    def diagnostics(self) -> Mapping[str, object]:
+        """The `OverlayDiagnostics` object of the report."""
+
+
+class Gossiper(Protocol):
+    """A user of a gossip channel. Raising a GossipError closes the connection that brought the message."""
+
+    def on_unicast(self, sender: PeerName, message: bytes) -> None:
+        """A message from the peer `sender` to us alone."""
+
+    def on_broadcast(self, source: PeerName, message: bytes) -> bytes | None:
+        """Merge a broadcast of `source`. Returns the message to pass on along its tree, or None."""
+
+    def on_gossip(self, message: bytes) -> bytes | None:
+        """Merge gossip of a neighbour. Returns the part that was new to us, or None."""
+
+    def gossip(self) -> bytes | Sequence[bytes] | None:
+        """The whole state, encoded, for periodic gossip and new neighbours; None if there is none.
+
+        A large state comes in several messages of at most 10 MiB, each of which can be merged alone.
+        """
+
+
+class GossipError(Exception):
+    """A channel cannot accept a gossip message: the connection that brought it is closed."""
+
+
+class Gossip(Protocol):
+    """One gossip channel, for its user to send on."""
+
+    def unicast(self, destination: PeerName, message: bytes) -> None:
+        """Send to one peer, over relays if needed. Raises GossipError if there is no route."""
+
+    def broadcast(self, message: bytes) -> None:
+        """Send to every peer, along our broadcast tree."""
+
+    def neighbours(self, message: bytes) -> None:
+        """Send to a random subset of neighbours, which pass on what is new to them."""

@@ -1,0 +1,79 @@
+"""The status of the mesh, as records for `/status`, `/report` and `weave status`.
+
+`weave_py/api/` makes texts and JSON of them.
+"""
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from mesh.base.interfaces import AttrValue
+from mesh.base.names import PeerName
+
+
+class PeerLinkRow(NamedTuple):
+    """One connection, as a peer lists it in gossip."""
+
+    name: PeerName
+    nickname: str
+    address: str
+    outbound: bool
+    established: bool
+
+
+class PeerRow(NamedTuple):
+    """One peer of the topology, or this router."""
+
+    name: PeerName
+    nickname: str
+    uid: int
+    short_id: int
+    version: int
+    connections: tuple[PeerLinkRow, ...]
+
+
+class PeerCounts(NamedTuple):
+    """How many peers there are, and how many links they list in all."""
+
+    peers: int
+    established: int
+    pending: int
+
+
+class ConnectionRow(NamedTuple):
+    """One of our connections, or one target without a connection.
+
+    `state`: established, pending, connecting, retrying, failed, waiting. `attrs` and `peer` are None for targets.
+    `bytes_in` and `bytes_out` are those of the TCP connection, `key_renewals` how often its session key changed.
+    """
+
+    address: str
+    outbound: bool
+    state: str
+    info: str
+    attrs: Mapping[str, AttrValue] | None
+    peer: PeerName | None = None
+    bytes_in: int = 0
+    bytes_out: int = 0
+    key_renewals: int = 0
+
+
+class MeshStatus(NamedTuple):
+    """The mesh's part of a report. All orders are stable: ourselves first, then by name or address."""
+
+    protocol_min_version: int
+    protocol_max_version: int
+    encryption: bool
+    peer_discovery: bool
+    name: PeerName
+    nickname: str
+    port: int
+    peers: tuple[PeerRow, ...]
+    unicast_routes: tuple[tuple[PeerName, PeerName], ...]
+    broadcast_routes: tuple[tuple[PeerName, tuple[PeerName, ...]], ...]
+    connections: tuple[ConnectionRow, ...]
+    termination_count: int
+    targets: tuple[str, ...]
+    overlay_diagnostics: Mapping[str, object]
+    trusted_subnets: tuple[str, ...]
+    # Set in an overview, whose lists of peers and routes are empty.
+    counts: PeerCounts | None = None

@@ -1,0 +1,1 @@
+"""Gossip channels, and replicated state on top of them."""

@@ -1,0 +1,102 @@
+"""Which IP address belongs to which MAC address on which host (`mesh.gossip.replication.Store`).
+
+Routers use bindings to find addresses that several hosts claim, and those that have moved. Routers of a41a6b5 also
+answer ARP and neighbour discovery from them. A host with Weave Net 2.8 advertises none. Addresses are packed, 4 or 16
+bytes. Source: docs/protocol/extensions.md, "Bindings".
+"""
+
+from collections.abc import Callable, Mapping
+from itertools import islice
+from typing import NamedTuple
+
+from mesh.base.names import PeerName
+from mesh.gossip.replication import Update
+from mesh.overlay.bindings_wire import MAX_BINDINGS, MAX_PER_HOST, WITHDRAWN, Macs
+
+# Further addresses of other hosts get no binding.
+MAX_IN_ALL = MAX_BINDINGS - MAX_PER_HOST
+
+
+class Binding(NamedTuple):
+    """Where an IP address is."""
+
+    mac: bytes
+    host: PeerName
+
+
+class BindingTable:
+    """The bindings of all hosts. `changed(address)` is called after a host has claimed, changed or withdrawn one."""
+
+    def __init__(self, ourself: PeerName, changed: Callable[[bytes], None] = lambda address: None) -> None:
+        self.ourself = ourself
+        self._changed = changed
+        self._hosts: dict[PeerName, dict[bytes, bytes]] = {}
+        self._claims: dict[bytes, tuple[PeerName, ...]] = {}
+        self._claimed = 0
+
+    def __len__(self) -> int:
+        """The number of addresses that hosts claim."""
+        return len(self._claims)
+
+    def claims(self, address: bytes) -> tuple[PeerName, ...]:
+        """The hosts that claim an address."""
+        return self._claims.get(address, ())
+
+    def get(self, address: bytes) -> Binding | None:
+        """The binding of an address that exactly one host claims."""
+        hosts = self.claims(address)
+        return Binding(self._hosts[hosts[0]][address], hosts[0]) if len(hosts) == 1 else None
+
+    def own(self) -> Macs:
+        """The MAC addresses of this host, by IP address."""
+        return self.whole(self.ourself)
+
+    def set_own(self, macs: Macs) -> Macs:
+        """Replace this host's bindings. Returns the changes, which the caller publishes if there are any."""
+        changes = _difference(self.own(), dict(islice(macs.items(), MAX_PER_HOST)))
+        self._change(self.ourself, changes)
+        return changes
+
+    # --- the store ---
+
+    def apply(self, update: Update[Macs]) -> None:
+        host = update.version.origin
+        self._change(host, update.content if update.base else _difference(self.whole(host), update.content))
+
+    def whole(self, origin: PeerName) -> Macs:
+        return self._hosts.get(origin, {})
+
+    def unchanged(self) -> Macs:
+        return {}
+
+    def drop(self, origin: PeerName) -> None:
+        self._change(origin, _difference(self.whole(origin), {}))
+        del self._hosts[origin]
+
+    def _change(self, host: PeerName, changes: Macs) -> None:
+        macs = self._hosts.setdefault(host, {})
+        for address, mac in changes.items():
+            if macs.get(address, WITHDRAWN) == mac:
+                continue
+            if mac == WITHDRAWN:
+                del macs[address]
+                self._claimed -= 1
+                claims = self._claims.pop(address)
+                place = claims.index(host)
+                if others := claims[:place] + claims[place + 1 :]:
+                    self._claims[address] = others
+            elif address in macs:
+                macs[address] = mac
+            elif host == self.ourself or (len(macs) < MAX_PER_HOST and self._claimed < MAX_IN_ALL):
+                macs[address] = mac
+                self._claims[address] = (*self.claims(address), host)
+                self._claimed += 1
+            else:
+                continue
+            self._changed(address)
+
+
+def _difference(old: Mapping[bytes, bytes], new: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
+    """The changes from `old` to `new`. Withdrawals come first: they make room."""
+    gone = {address: WITHDRAWN for address in old if address not in new}
+    return gone | {address: mac for address, mac in new.items() if old.get(address) != mac}

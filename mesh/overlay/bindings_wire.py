@@ -1,0 +1,87 @@
+"""Encodes the replication messages of the channel `bindings`. Source: docs/protocol/extensions.md, "Bindings"."""
+
+import struct
+from collections.abc import Iterator, Mapping
+from enum import IntEnum
+
+from mesh.base.config import LIMITS
+from mesh.base.errors import ProtocolError
+from mesh.base.names import PeerName
+from mesh.gossip.replication import VERSION, Digest, Request, Update, Updates, Version
+
+CHANNEL = "bindings"
+# MAC addresses by packed IP address.
+Macs = Mapping[bytes, bytes]
+# In place of a MAC address: the host no longer has the IP address.
+WITHDRAWN = bytes(6)
+# The bindings of one host, and of all.
+MAX_PER_HOST, MAX_BINDINGS = 4096, 65536
+_FORMAT = 1
+_DIGEST = struct.Struct(">QQ")
+_UPDATE = struct.Struct(">QQIIH")
+_ADDRESS_SIZES = (4, 16)
+# Routers of a41a6b5 send the states of all hosts in one message.
+_MAX_MESSAGE_BYTES = 2 + LIMITS.peers * _UPDATE.size + MAX_BINDINGS * (1 + 16 + len(WITHDRAWN))
+
+
+class _Kind(IntEnum):
+    DIGEST = 1
+    REQUEST = 2
+    UPDATES = 3
+
+
+class BindingCodec:
+    """The channel's `mesh.gossip.replication.Codec`."""
+
+    def encode(self, message: Digest | Request | Updates[Macs]) -> bytes:
+        match message:
+            case Digest():
+                kind, body = _Kind.DIGEST, _DIGEST.pack(*message)
+            case Request(versions):
+                kind, body = _Kind.REQUEST, b"".join(map(Version.pack, versions or ()))
+            case Updates(updates):
+                kind, body = _Kind.UPDATES, b"".join(map(_packed, updates))
+        return bytes((_FORMAT, kind)) + body
+
+    def decode(self, sender: PeerName, message: bytes) -> Digest | Request | Updates[Macs] | None:
+        try:
+            form, kind = struct.unpack_from("BB", message)
+            if form == _FORMAT and len(message) > _MAX_MESSAGE_BYTES:
+                raise ProtocolError(f"a message of {len(message)} bytes is larger than all bindings")
+            match kind if form == _FORMAT else None:
+                case _Kind.DIGEST:
+                    return Digest(*_DIGEST.unpack(message[2:]))
+                case _Kind.REQUEST:
+                    if len(message) - 2 > LIMITS.peers * VERSION.size:
+                        raise ProtocolError(f"a request has more than {LIMITS.peers} versions")
+                    return Request(list(map(Version._make, VERSION.iter_unpack(message[2:]))))
+                case _Kind.UPDATES:
+                    return Updates(list(_updates(message, 2)))
+        except struct.error:
+            raise ProtocolError(f"a message of {len(message)} bytes is cut short") from None
+        return None
+
+
+def _packed(update: Update[Macs]) -> bytes:
+    rows = (bytes((len(address),)) + address + mac for address, mac in update.content.items())
+    return _UPDATE.pack(*update.version, update.base, len(update.content)) + b"".join(rows)
+
+
+def _updates(data: bytes, at: int) -> Iterator[Update[Macs]]:
+    hosts = bindings = 0
+    while at < len(data):
+        host, uid, number, base, count = _UPDATE.unpack_from(data, at)
+        at += _UPDATE.size
+        hosts, bindings = hosts + 1, bindings + count
+        # One update may withdraw all bindings of its host and add as many.
+        if count > 2 * MAX_PER_HOST or bindings > MAX_BINDINGS or hosts > LIMITS.peers:
+            raise ProtocolError(f"{bindings} bindings of {hosts} hosts in one message exceed the limits")
+        macs = {}
+        for _ in range(count):
+            (size,) = struct.unpack_from("B", data, at)
+            address, mac = struct.unpack_from(f"{size}s6s", data, at + 1)
+            if size not in _ADDRESS_SIZES or mac[0] & 1:
+                raise ProtocolError(f"{address[:16].hex()} at {mac.hex(':')} is no address of an interface")
+            macs[address] = mac
+            at += 1 + size + len(mac)
+        yield Update(Version(host, uid, number), base, macs)

@@ -1,0 +1,316 @@
+"""Chooses the data path for each connection.
+
+All data paths that both ends have run in parallel while a connection lasts. The most preferred one that works carries
+its frames, and the choice is repeated whenever a data path reports a change. Control messages number the data paths by
+their position in the common list, in our order of preference: always `fastdp` before `sleeve`, as 2.8 assumes.
+Source: docs/protocol/gossip.md, "Overlay control".
+"""
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Protocol, runtime_checkable
+
+from mesh.base.interfaces import AttrValue, ConnectionEvents, ConnectionParams, OverlayError
+from mesh.base.names import PeerName, peer_label
+from mesh.overlay.interfaces import DataPath, Forwarder
+
+OVERLAYS_FEATURE = "Overlays"
+CONTROL_TAG = 7
+LEGACY_TAGS = (1, 2, 3)
+_MAX_FORWARDERS = 256
+
+
+@runtime_checkable
+class Standby(Protocol):
+    """A forwarder that has work to do when it takes over from another."""
+
+    def selected(self) -> None:
+        """The forwarder carries the connection's frames from now on."""
+
+
+@dataclass(slots=True)
+class Slot:
+    """The state of one data path on one connection."""
+
+    name: str
+    forwarder: Forwarder | None
+    established: bool = False
+    on_hold: bool = False
+    # Why the data path failed, for people.
+    problem: str = ""
+
+    @property
+    def usable(self) -> bool:
+        return self.forwarder is not None and not self.on_hold
+
+
+def common_overlays(ours: Sequence[str], feature: str) -> list[str]:
+    """The names that both ends announce, in our order. Raises OverlayError if there is none."""
+    theirs = set(feature.split(" ")) - {""}
+    common = [name for name in ours if name in theirs][:_MAX_FORWARDERS]
+    if not common:
+        raise OverlayError("no overlays in common with peer")
+    return common
+
+
+def choose_best(slots: Sequence[Slot]) -> int | None:
+    """The slot to use: the first that is established, else the first that has not failed, else None."""
+    for index, slot in enumerate(slots):
+        if slot.usable and slot.established:
+            return index
+    for index, slot in enumerate(slots):
+        if slot.usable:
+            return index
+    return None
+
+
+class _SlotEvents:
+    """Receives a forwarder's reports about its slot (`mesh.overlay.interfaces.ForwarderEvents`)."""
+
+    __slots__ = ("_connection", "_index")
+
+    def __init__(self, connection: "DataPathConnection", index: int) -> None:
+        self._connection = connection
+        self._index = index
+
+    def established(self) -> None:
+        self._connection.slot_established(self._index)
+
+    def failed(self, error: Exception) -> None:
+        self._connection.slot_failed(self._index, error)
+
+    def healthy(self, health: bool) -> None:
+        self._connection.slot_healthy(self._index, health)
+
+    def send_control(self, tag: int, payload: bytes) -> None:
+        self._connection.send_control(self._index, tag, payload)
+
+
+class DataPathConnection:
+    """One connection's data paths (`mesh.base.interfaces.OverlayConnection`)."""
+
+    def __init__(self, switch: "DataPathSelection", params: ConnectionParams, events: ConnectionEvents) -> None:
+        self._switch = switch
+        self._events = events
+        self.remote = params.remote
+        self.label = peer_label(params.remote, params.remote_nickname)
+        self._legacy = OVERLAYS_FEATURE not in params.features
+        self._stopped = False
+        self._confirmed = False
+        self._best: int | None = None
+        self._said: str | None = None
+        names = ["sleeve"] if self._legacy else common_overlays(switch.names, params.features[OVERLAYS_FEATURE])
+        self.slots: list[Slot] = [Slot(name, None) for name in names]
+        for index, name in enumerate(names):
+            try:
+                self.slots[index].forwarder = switch.path(name).prepare(params, _SlotEvents(self, index))
+            except OverlayError as error:
+                self.slots[index].problem = str(error)
+                switch.log.info("overlay_switch ->[%s] %s %s", self.label, name, error)
+        if all(slot.forwarder is None for slot in self.slots):
+            raise OverlayError(f"no working forwarders to {self.label}")
+        self._best = choose_best(self.slots)
+
+    @property
+    def forwarder(self) -> Forwarder | None:
+        """The data path in use, or None. It may refuse some frames."""
+        return None if self._best is None else self.slots[self._best].forwarder
+
+    # --- calls from the mesh ---
+
+    def confirm(self) -> None:
+        if self._stopped:
+            return
+        self._confirmed = True
+        self._switch.register(self)
+        for slot in self.slots:
+            if slot.forwarder is not None:
+                slot.forwarder.confirm()
+
+    def control_message(self, tag: int, payload: bytes) -> None:
+        if self._stopped or not self._confirmed:
+            return
+        if self._legacy:
+            if tag in LEGACY_TAGS and self.slots[0].forwarder is not None:
+                self.slots[0].forwarder.control_message(tag, payload)
+            return
+        # Malformed control messages are ignored.
+        if tag != CONTROL_TAG or len(payload) < 2 or payload[0] >= len(self.slots):
+            return
+        forwarder = self.slots[payload[0]].forwarder
+        if forwarder is not None:
+            forwarder.control_message(payload[1], payload[2:])
+
+    def new_key(self, key: bytes) -> None:
+        for forwarder in self._forwarders():
+            forwarder.new_key(key)
+
+    def use_key(self) -> None:
+        for forwarder in self._forwarders():
+            forwarder.use_key()
+
+    def sealed(self) -> int:
+        return max((forwarder.sealed() for forwarder in self._forwarders()), default=0)
+
+    def _forwarders(self) -> list[Forwarder]:
+        return [slot.forwarder for slot in self.slots if slot.forwarder is not None]
+
+    def stop(self) -> None:
+        if self._stopped:
+            return
+        self._stopped = True
+        self._switch.unregister(self)
+        for slot in self.slots:
+            if slot.forwarder is not None:
+                slot.forwarder.stop()
+                slot.forwarder = None
+
+    def attrs(self) -> Mapping[str, AttrValue]:
+        forwarder = self.forwarder
+        attrs = {"name": "none"} if forwarder is None else dict(forwarder.attrs())
+        reason = self._reason()
+        return {**attrs, "reason": reason} if reason else attrs
+
+    def _reason(self) -> str:
+        """Why our most preferred data path does not carry this connection's frames; empty if it does."""
+        if self._switch.lacks:
+            return self._switch.lacks
+        wanted = self._switch.names[0]
+        slot = next((slot for slot in self.slots if slot.name == wanted), None)
+        if slot is None:
+            return f"the peer does not speak {wanted}"
+        if slot.forwarder is self.forwarder and slot.forwarder is not None:
+            return ""
+        reason = slot.problem if slot.forwarder is None else slot.forwarder.reason
+        return f"no {wanted}: {reason}" if reason else ""
+
+    # --- reports of forwarders ---
+
+    def slot_established(self, index: int) -> None:
+        slot = self.slots[index]
+        if self._stopped or slot.forwarder is None:
+            return
+        slot.established = True
+        self._choose()
+        self._events.established()
+
+    def slot_failed(self, index: int, error: Exception) -> None:
+        slot = self.slots[index]
+        if self._stopped or slot.forwarder is None:
+            return
+        self._switch.log.info("overlay_switch ->[%s] %s %s", self.label, slot.name, error)
+        forwarder, slot.forwarder = slot.forwarder, None
+        slot.problem = str(error)
+        forwarder.stop()
+        self._choose()
+
+    def slot_healthy(self, index: int, health: bool) -> None:
+        if not self._stopped and self.slots[index].on_hold == health:
+            slot = self.slots[index]
+            slot.on_hold = not health
+            if not health and slot.forwarder is not None and slot.name != "fastdp":
+                # The kernel's data path writes its own line.
+                self._switch.log.info("overlay_switch ->[%s] %s %s", self.label, slot.name, slot.forwarder.reason)
+            self._choose()
+
+    def send_control(self, index: int, tag: int, payload: bytes) -> None:
+        """Send a private control message in the form that this peer understands."""
+        if self._stopped:
+            return
+        if self._legacy:
+            self._events.send_control(tag, payload)
+        else:
+            self._events.send_control(CONTROL_TAG, bytes((index, tag)) + payload)
+
+    def _choose(self) -> None:
+        best = choose_best(self.slots)
+        if best is None:
+            self._best = None
+            self._switch.changed()
+            self._events.failed(OverlayError(f"no working forwarders to {self.label}"))
+            return
+        slot = self.slots[best]
+        if best != self._best:
+            self._best = best
+            self._switch.changed()
+            if isinstance(slot.forwarder, Standby):
+                slot.forwarder.selected()
+        if slot.established and slot.name != self._said:
+            self._said = slot.name
+            self._switch.log.info("overlay_switch ->[%s] using %s", self.label, slot.name)
+
+    # --- calls from the frame router ---
+
+    def send(self, source: PeerName, destination: PeerName, frame: bytes, broadcast: bool) -> None:
+        """Send a frame by the chosen data path, or by the next one that accepts it."""
+        if self._best is None:
+            return
+        for slot in self.slots[self._best :]:
+            if slot.forwarder is not None and slot.forwarder.accepts(source, destination):
+                slot.forwarder.send(source, destination, frame, broadcast)
+                return
+
+
+class DataPathSelection:
+    """The data paths of all connections (`mesh.base.interfaces.Overlay`); `paths` in order of preference.
+
+    `lacks`: the name of a data path that should exist, and why it does not; empty if none is missing.
+    """
+
+    def __init__(
+        self,
+        paths: Sequence[DataPath],
+        *,
+        log: logging.Logger,
+        peer_gone: Callable[[PeerName], None],
+        extra_features: Mapping[str, str] | None = None,
+        lacks: str = "",
+    ) -> None:
+        self.log = log
+        self._paths = {path.name: path for path in paths}
+        self._peer_gone = peer_gone
+        self.lacks = lacks
+        self._extra_features = dict(extra_features or {})
+        self._connections: dict[PeerName, DataPathConnection] = {}
+        # Called when frames may have to take another way.
+        self.changed: Callable[[], None] = lambda: None
+
+    @property
+    def names(self) -> list[str]:
+        return list(self._paths)
+
+    def path(self, name: str) -> DataPath:
+        """A data path by name. Raises OverlayError if we have none of that name."""
+        if name not in self._paths:
+            raise OverlayError(f"this node carries no frames over {name}")
+        return self._paths[name]
+
+    def features(self) -> Mapping[str, str]:
+        return {OVERLAYS_FEATURE: " ".join(self._paths), **self._extra_features}
+
+    def prepare_connection(self, params: ConnectionParams, events: ConnectionEvents) -> DataPathConnection:
+        return DataPathConnection(self, params, events)
+
+    def routes_changed(self) -> None:
+        self.changed()
+
+    def peer_gone(self, name: PeerName) -> None:
+        self._peer_gone(name)
+
+    def diagnostics(self) -> Mapping[str, object]:
+        return {name: path.diagnostics() for name, path in self._paths.items()}
+
+    def register(self, connection: DataPathConnection) -> None:
+        """A confirmed connection replaces an older one to the same peer, which is about to end."""
+        self._connections[connection.remote] = connection
+        self.changed()
+
+    def unregister(self, connection: DataPathConnection) -> None:
+        if self._connections.get(connection.remote) is connection:
+            del self._connections[connection.remote]
+            self.changed()
+
+    def link(self, hop: PeerName) -> DataPathConnection | None:
+        """The connection to a neighbour."""
+        return self._connections.get(hop)

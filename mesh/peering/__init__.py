@@ -1,0 +1,1 @@
+"""Decides which peers are connected: dialling, admission and name collisions."""

@@ -1,0 +1,1 @@
+"""One control connection between two peers: handshake, encryption, messages and heartbeats."""

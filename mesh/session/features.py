@@ -1,0 +1,116 @@
+"""The feature map, the first message of two peers: names, versions and abilities.
+
+Unknown keys are kept and ignored, so new features can be added. Source: docs/protocol/handshake.md, "Features".
+"""
+
+import re
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from mesh import gob
+from mesh.base.errors import ProtocolError, QuotingError
+from mesh.base.names import InvalidPeerNameError, PeerName, format_peer_name, parse_peer_name
+from mesh.base.text import legible, quoted
+
+FLAVOUR = "mac"
+# Names of extensions that a peer supports, separated by spaces (docs/protocol/extensions.md).
+EXTENSIONS_FEATURE = "Extensions"
+MAX_SHORT_ID = 4095
+FEATURE_MAP = gob.MapOf(gob.STRING, gob.STRING)
+# The only keys that version 1 peers exchange.
+V1_KEYS = ("ConnID", "Name", "NickName", "PeerNameFlavour", "UID")
+_REQUIRED = ("PeerNameFlavour", "Name", "NickName", "UID", "ConnID")
+_TRUE = {"1", "t", "T", "TRUE", "true", "True"}
+_FALSE = {"0", "f", "F", "FALSE", "false", "False"}
+_DIGITS = re.compile(r"[0-9]+")
+
+
+class Features(NamedTuple):
+    """A peer's features, checked. `short_id` is None if the peer sent none; `raw` is the whole map."""
+
+    name: PeerName
+    nickname: str
+    uid: int
+    conn_id: int
+    short_id: int | None
+    trusted: bool
+    raw: Mapping[str, str]
+
+
+def build_features(
+    *,
+    name: PeerName,
+    nickname: str,
+    uid: int,
+    conn_id: int,
+    short_id: int | None,
+    trusted: bool,
+    extra: Mapping[str, str],
+) -> dict[str, str]:
+    """The map that we send."""
+    features = {
+        "PeerNameFlavour": FLAVOUR,
+        "Name": format_peer_name(name),
+        "NickName": nickname,
+        "UID": str(uid),
+        "ConnID": str(conn_id),
+        "Trusted": "true" if trusted else "false",
+        **extra,
+    }
+    if short_id is not None:
+        features["ShortID"] = str(short_id)
+    return features
+
+
+def parse_features(raw: Mapping[str, str]) -> Features:
+    """Check a peer's map. Raises ProtocolError with a text that operators may search for."""
+    for key in _REQUIRED:
+        if key not in raw:
+            raise ProtocolError(f"field {key} is missing")
+    if raw["PeerNameFlavour"] != FLAVOUR:
+        theirs = quoted(raw["PeerNameFlavour"])
+        raise _malformed(f"Peer name flavour mismatch (ours: '{FLAVOUR}', theirs: '{theirs}')")
+    try:
+        name = parse_peer_name(raw["Name"])
+    except InvalidPeerNameError:
+        raise _malformed(str(InvalidPeerNameError(quoted(raw["Name"])))) from None
+    return Features(
+        name=name,
+        nickname=legible(raw["NickName"]),
+        uid=_unsigned(raw["UID"], 64),
+        conn_id=_unsigned(raw["ConnID"], 64),
+        short_id=_short_id(raw.get("ShortID")),
+        trusted=_boolean(raw.get("Trusted", "false")),
+        raw=dict(raw),
+    )
+
+
+def announces(features: Features, extension: str) -> bool:
+    """Whether a peer said that it has an extension."""
+    return extension in features.raw.get(EXTENSIONS_FEATURE, "").split(" ")
+
+
+def _malformed(text: str) -> QuotingError:
+    return QuotingError("the peer's features are malformed", text)
+
+
+def _unsigned(text: str, bits: int) -> int:
+    if not _DIGITS.fullmatch(text):
+        raise _malformed(f'strconv.ParseUint: parsing "{quoted(text)}": invalid syntax')
+    # Check the length first: converting a number of a million digits takes seconds.
+    value = int(text) if len(text) <= 40 else 1 << bits
+    if value >= 1 << bits:
+        raise _malformed(f'strconv.ParseUint: parsing "{quoted(text)}": value out of range')
+    return value
+
+
+def _short_id(text: str | None) -> int | None:
+    if text is None:
+        return None
+    return _unsigned(text, 12)
+
+
+def _boolean(text: str) -> bool:
+    if text not in _TRUE | _FALSE:
+        raise _malformed(f'strconv.ParseBool: parsing "{quoted(text)}": invalid syntax')
+    return text in _TRUE

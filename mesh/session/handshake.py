@@ -1,0 +1,478 @@
+"""The handshake: header, encryption flag and key, feature map; the result is the codec for the messages that follow.
+
+A state machine without I/O: it takes received bytes, returns bytes to send, and gives one result. In protocol version 2
+everything behind the header is framed messages, in version 1 one continuous gob stream. With several passwords the
+peer's first sealed message is read before ours is sent, since it shows which password the peer has.
+Source: docs/protocol/handshake.md.
+"""
+
+from collections.abc import Mapping, Sequence
+from enum import Enum, auto
+from typing import NamedTuple, Protocol
+
+from mesh import gob
+from mesh.base.errors import LoweredError, ProtocolError, QuotingError
+from mesh.base.names import PeerName
+from mesh.session.crypto import KEY_SIZE, KeyPair, Opener, Sealer
+from mesh.session.features import FEATURE_MAP, V1_KEYS, Features, build_features, parse_features
+from mesh.session.messages import MAX_MESSAGE_BYTES, ExtensionTag
+
+PROTOCOL = b"weave"
+HEADER_SIZE = len(PROTOCOL) + 2
+HEADER_TIMEOUT_S = 10.0
+INTRODUCTION_TIMEOUT_S = 60.0
+# How long the dialling side waits for the first message, if it needs that before it sends its own.
+DIALER_WAIT_S = 0.5
+# With several passwords it waits no longer than a peer with one needs: this and three times the way there and back.
+PEER_ANSWERS_S = 0.05
+_LENGTH = 4
+_KEY = bytes((ExtensionTag.KEY,))
+# Largest handshake that is buffered for a caller of unknown name; a feature map has a few hundred bytes.
+MAX_INTRODUCTION_BYTES = 64 << 10
+# Largest first sealed message in version 1. It proves the password and may contain the topology.
+MAX_PROOF_BYTES = 1 << 20
+# The feature that repeats the two versions of the header, sealed, so that a change on the way is noticed.
+VERSIONS_FEATURE = "ProtocolVersions"
+
+
+class MessageCodec(Protocol):
+    """Encodes and decodes the messages of one connection."""
+
+    def feed(self, data: bytes) -> list[bytes]:
+        """The messages that are complete now. Raises ProtocolError."""
+
+    def encode(self, plaintext: bytes) -> bytes:
+        """One message, ready to send. Raises ProtocolError above the size limit."""
+
+
+class FrameCodec:
+    """Version 2: u32 length and that many bytes, sealed if there is a key."""
+
+    __slots__ = ("_buffer", "_opener", "_sealer")
+
+    def __init__(self, sealer: Sealer | None, opener: Opener | None) -> None:
+        self._sealer = sealer
+        self._opener = opener
+        self._buffer = bytearray()
+
+    def feed(self, data: bytes) -> list[bytes]:
+        """Stops after a message that may change the key; the next call returns the messages behind it."""
+        buffer = self._buffer
+        buffer += data
+        messages = []
+        start = 0
+        while len(buffer) - start >= _LENGTH:
+            size = int.from_bytes(buffer[start : start + _LENGTH], "big")
+            if size > MAX_MESSAGE_BYTES:
+                raise ProtocolError(f"incoming message exceeds maximum size: {size} > {MAX_MESSAGE_BYTES}")
+            stop = start + _LENGTH + size
+            if stop > len(buffer):
+                break
+            body = bytes(memoryview(buffer)[start + _LENGTH : stop])
+            messages.append(body if self._opener is None else self._opener.open(body))
+            start = stop
+            if messages[-1][:1] == _KEY:
+                break
+        if start:
+            del buffer[:start]
+        return messages
+
+    def encode(self, plaintext: bytes) -> bytes:
+        body = plaintext if self._sealer is None else self._sealer.seal(plaintext)
+        if len(body) > MAX_MESSAGE_BYTES:
+            raise ProtocolError(f"outgoing message exceeds maximum size: {len(body)} > {MAX_MESSAGE_BYTES}")
+        return len(body).to_bytes(_LENGTH, "big") + body
+
+    def seal_by(self, key: bytes, *, dialer: bool) -> None:
+        """Encrypt further messages with this key. `dialer`: whether this end dialled."""
+        self._sealer = Sealer(key, sender_is_dialer=dialer)
+
+    def open_by(self, key: bytes, *, dialer: bool) -> None:
+        """Decrypt further messages with this key. `dialer`: whether the peer dialled."""
+        self._opener = Opener(key, sender_is_dialer=dialer)
+
+
+class GobStreamCodec:
+    """Version 1: each message is a []byte value of one continuous gob stream per direction."""
+
+    __slots__ = ("_buffer", "_limit", "_opener", "_sealer")
+
+    def __init__(self, sealer: Sealer | None, opener: Opener | None) -> None:
+        self._sealer = sealer
+        self._opener = opener
+        self._buffer = bytearray()
+        self._limit = MAX_MESSAGE_BYTES if opener is None else MAX_PROOF_BYTES
+
+    def feed(self, data: bytes) -> list[bytes]:
+        self._buffer += data
+        messages = []
+        while (message := take_gob_message(self._buffer, self._limit)) is not None:
+            body = gob.decode(message, gob.BYTES)
+            messages.append(body if self._opener is None else self._opener.open(body))
+            self._limit = MAX_MESSAGE_BYTES
+        return messages
+
+    def encode(self, plaintext: bytes) -> bytes:
+        body = plaintext if self._sealer is None else self._sealer.seal(plaintext)
+        return gob.encode(gob.BYTES, body)
+
+
+def take_gob_message(buffer: bytearray, limit: int = MAX_MESSAGE_BYTES) -> bytes | None:
+    """Cut one complete gob message, length included, off the front.
+
+    Raises ProtocolError over the limit, in bytes, and on an empty message, which would end the stream.
+    """
+    if not buffer:
+        return None
+    head = 1 if buffer[0] < 128 else 1 + 256 - buffer[0]
+    if head > 9:
+        raise ProtocolError("gob: invalid message length")
+    if len(buffer) < head:
+        return None
+    size = gob.Cursor(bytes(buffer[:head])).uint()
+    if size > limit:
+        raise ProtocolError(f"incoming message exceeds maximum size: {size} > {limit}")
+    if not size:
+        raise ProtocolError("EOF")
+    if len(buffer) < head + size:
+        return None
+    message = bytes(buffer[: head + size])
+    del buffer[: head + size]
+    return message
+
+
+class HandshakeResult(NamedTuple):
+    """A completed handshake. `leftover`: bytes received behind it, for `codec.feed`."""
+
+    version: int
+    features: Features
+    connection_uid: int
+    session_key: bytes | None
+    password: bytes
+    codec: MessageCodec
+    leftover: bytes
+
+    def __repr__(self) -> str:
+        return f"HandshakeResult(version={self.version}, peer={self.features.name:012x})"
+
+
+class _Stage(Enum):
+    HEADER = auto()
+    FLAG = auto()
+    KEY = auto()
+    FEATURES = auto()
+    V1_FEATURES = auto()
+    DONE = auto()
+
+
+class Handshake:
+    """One side of a handshake. `key_seed`: 32 secret random bytes, needed with a password only.
+
+    `beats`: the uid of an earlier connection to this peer that is dead on our side only. The peer keeps the connection
+    with the lower uid, so the peer's half of the new uid is read before ours is chosen. `optional`: peers without a
+    password are accepted unencrypted, so the peer's encryption flag is read before ours is sent.
+    """
+
+    def __init__(
+        self,
+        *,
+        outbound: bool,
+        name: PeerName,
+        nickname: str,
+        uid: int,
+        conn_id: int,
+        short_id: int | None,
+        trusted: bool,
+        extra: Mapping[str, str],
+        passwords: Sequence[bytes] = (),
+        min_version: int = 1,
+        max_version: int = 2,
+        key_seed: bytes = b"",
+        beats: int = 0,
+        optional: bool = False,
+    ) -> None:
+        self._outbound = outbound
+        self._conn_id = conn_id
+        self._beats = beats
+        self._features = build_features(
+            name=name, nickname=nickname, uid=uid, conn_id=conn_id, short_id=short_id, trusted=trusted, extra=extra
+        )
+        self._passwords = tuple(password for password in passwords if password)
+        self._min_version = min_version
+        self._max_version = max_version
+        self._keys = KeyPair(key_seed) if self._passwords else None
+        self._optional = optional and self._keys is not None
+        self._stage = _Stage.HEADER
+        self._buffer = bytearray()
+        self._output: list[bytes] = []
+        self._definitions = b""
+        self._remote_public = b""
+        self._session_keys: tuple[bytes, ...] = ()
+        self._session_key: bytes | None = None
+        self._codec: FrameCodec | None = None
+        self._features_sent = False
+        self._now = self._began = 0.0
+        # Time to the peer and back, from our header to the peer's.
+        self._round_trip = 0.0
+        self._their_versions = ""
+        self.version = 0
+        self.deadline: float | None = None
+        self.result: HandshakeResult | None = None
+
+    @property
+    def header_received(self) -> bool:
+        """Whether the peer's header has arrived; the handshake's deadline starts then."""
+        return self._stage is not _Stage.HEADER
+
+    def start(self, now: float) -> bytes:
+        """The first bytes to send."""
+        self._now = self._began = now
+        return PROTOCOL + bytes((self._min_version, self._max_version))
+
+    def receive(self, data: bytes, now: float) -> bytes:
+        """Take bytes of the peer; returns bytes to send. After a ProtocolError the handshake is over."""
+        self._now = now
+        self._buffer += data
+        while self.result is None and self._step():
+            pass
+        return self.take_output()
+
+    def tick(self, now: float) -> bytes:
+        """From the deadline on, a dialling side with several passwords sends first. Earlier calls do nothing."""
+        self._now = now
+        if self.deadline is not None and now >= self.deadline:
+            self.deadline = None
+            if self._optional:
+                self._send_flag()
+                return self.take_output()
+            if self._codec is None:
+                self._choose(self._session_keys[0])
+            self._send_features()
+        return self.take_output()
+
+    def closed_early(self, error: str) -> ProtocolError:
+        """The error to report when the peer closed the stream in the middle of the header."""
+        if self._stage is not _Stage.HEADER:
+            return ProtocolError(error)
+        if not self._buffer:
+            return ProtocolError(f"failed to receive remote protocol header: {error}")
+        octets = " ".join(str(octet) for octet in self._buffer)
+        text = f"received incomplete remote protocol header ({len(self._buffer)} octets instead of {HEADER_SIZE})"
+        return QuotingError(text, f"{text}: [{octets}]; error: {error}")
+
+    def take_output(self) -> bytes:
+        """Bytes to send that an error kept `receive` from returning."""
+        output, self._output = b"".join(self._output), []
+        return output
+
+    def _take(self, size: int) -> bytes | None:
+        if len(self._buffer) < size:
+            return None
+        taken = bytes(self._buffer[:size])
+        del self._buffer[:size]
+        return taken
+
+    def _step(self) -> bool:
+        """Advance by one stage; False if more bytes are needed."""
+        match self._stage:
+            case _Stage.HEADER:
+                return self._on_header()
+            case _Stage.FLAG:
+                return self._on_flag()
+            case _Stage.KEY:
+                return self._on_key()
+            case _Stage.FEATURES:
+                return self._on_features()
+            case _Stage.V1_FEATURES:
+                return self._on_v1_features()
+        return False
+
+    def _on_header(self) -> bool:
+        header = self._take(HEADER_SIZE)
+        if header is None:
+            return False
+        if header[: len(PROTOCOL)] != PROTOCOL:
+            octets = " ".join(str(octet) for octet in header[: len(PROTOCOL)])
+            text = "remote protocol header not recognised"
+            raise QuotingError(text, f"{text}: [{octets}]")
+        their_min, their_max = header[len(PROTOCOL) :]
+        version = min(self._max_version, their_max)
+        if max(self._min_version, their_min) > version:
+            raise ProtocolError(
+                f"remote version range [{their_min},{their_max}] is incompatible with ours "
+                f"[{self._min_version},{self._max_version}]"
+            )
+        self.version = version
+        self._round_trip = self._now - self._began
+        self._their_versions = f"{their_min} {their_max}"
+        if version == 1:
+            self._stage = _Stage.V1_FEATURES
+            self._send_v1_features()
+        else:
+            self._stage = _Stage.FLAG
+            if not self._optional:
+                self._send_flag()
+            elif self._outbound:
+                self.deadline = self._now + DIALER_WAIT_S
+        return True
+
+    def _send_flag(self) -> None:
+        """Send whether we encrypt, which is final."""
+        self._optional = False
+        self._output.append(b"\1" + self._keys.public if self._keys else b"\0")
+        if self._keys is None:
+            self._codec = FrameCodec(None, None)
+            self._send_or_wait()
+
+    def _on_flag(self) -> bool:
+        flag = self._take(1)
+        if flag is None:
+            return False
+        if self._optional:
+            self.deadline = None
+            self._keys = None if flag == b"\0" else self._keys
+            self._send_flag()
+        if flag == b"\0":
+            if self._keys is not None:
+                raise ProtocolError("password specified, but peer requested an unencrypted connection")
+            self._stage = _Stage.FEATURES
+        elif flag == b"\1":
+            if self._keys is None:
+                raise ProtocolError("no password specificed, but peer requested an encrypted connection")
+            self._stage = _Stage.KEY
+        else:
+            raise ProtocolError(f"Bad encryption flag {flag[0]}")
+        return True
+
+    def _on_key(self) -> bool:
+        public = self._take(KEY_SIZE)
+        if public is None:
+            return False
+        self._derive(public)
+        self._stage = _Stage.FEATURES
+        if len(self._session_keys) == 1:
+            self._choose(self._session_keys[0])
+            self._send_or_wait()
+        elif self._outbound:
+            enough = DIALER_WAIT_S if self._beats else PEER_ANSWERS_S + 3 * self._round_trip
+            self.deadline = self._now + min(DIALER_WAIT_S, enough)
+        return True
+
+    def _derive(self, public: bytes) -> None:
+        assert self._keys is not None
+        self._session_keys = tuple(self._keys.session_key(public, password) for password in self._passwords)
+
+    def _choose(self, key: bytes) -> None:
+        self._session_key = key
+        sealer = Sealer(key, sender_is_dialer=self._outbound)
+        self._codec = FrameCodec(sealer, Opener(key, sender_is_dialer=not self._outbound))
+
+    def _send_or_wait(self) -> None:
+        if self._beats:
+            self.deadline = self._now + DIALER_WAIT_S
+        else:
+            self._send_features()
+
+    def _send_features(self) -> None:
+        assert self._codec is not None
+        self._features_sent = True
+        self._output.append(self._codec.encode(gob.encode(FEATURE_MAP, self._features)))
+
+    def _on_features(self) -> bool:
+        if len(self._buffer) < _LENGTH:
+            return False
+        size = int.from_bytes(self._buffer[:_LENGTH], "big")
+        if size > MAX_INTRODUCTION_BYTES:
+            raise ProtocolError(f"incoming message exceeds maximum size: {size} > {MAX_INTRODUCTION_BYTES}")
+        frame = self._take(_LENGTH + size)
+        if frame is None:
+            return False
+        plaintext = self._open_first(frame)
+        features = parse_features(gob.decode(plaintext, FEATURE_MAP))
+        if not self._features_sent:
+            if self._beats:
+                self._conn_id = features.conn_id ^ self._conn_id % self._beats
+                self._features["ConnID"] = str(self._conn_id)
+            self._send_features()
+        self.deadline = None
+        if features.raw.get(VERSIONS_FEATURE, self._their_versions) != self._their_versions:
+            raise LoweredError("the peer's protocol versions were changed on the way")
+        assert self._codec is not None
+        self._finish(features, self._codec)
+        return True
+
+    def _open_first(self, frame: bytes) -> bytes:
+        """Find by the first sealed message which of our passwords the peer has."""
+        if self._codec is None:
+            for key in self._session_keys:
+                opener = Opener(key, sender_is_dialer=not self._outbound)
+                try:
+                    opener.open(frame[_LENGTH:])
+                except ProtocolError:
+                    continue
+                self._choose(key)
+                break
+            else:
+                raise ProtocolError("Unable to decrypt TCP msg")
+        assert self._codec is not None
+        return self._codec.feed(frame)[0]
+
+    def _send_v1_features(self) -> None:
+        features = {key: self._features[key] for key in V1_KEYS}
+        if self._keys is not None:
+            features["PublicKey"] = self._keys.public.hex()
+        self._features_sent = True
+        self._output.append(gob.encode(FEATURE_MAP, features))
+
+    def _on_v1_features(self) -> bool:
+        message = take_gob_message(self._buffer, MAX_INTRODUCTION_BYTES - len(self._definitions))
+        if message is None:
+            return False
+        self._definitions += message
+        if gob.is_definition(message):
+            # A definition is kept until its value arrives, so that both are read together.
+            return True
+        raw: dict[str, str] = gob.decode(self._definitions, FEATURE_MAP)
+        public = raw.get("PublicKey")
+        features = parse_features({key: raw[key] for key in V1_KEYS if key in raw})
+        if public is None and self._keys is not None:
+            raise ProtocolError("password specified, but peer requested an unencrypted connection")
+        if public is not None and self._keys is None:
+            raise ProtocolError("no password specificed, but peer requested an encrypted connection")
+        sealer = opener = None
+        if public is not None:
+            self._derive(_public_key(public))
+            self._session_key = key = self._session_keys[0]
+            sealer = Sealer(key, sender_is_dialer=self._outbound)
+            opener = Opener(key, sender_is_dialer=not self._outbound)
+        self._finish(features, GobStreamCodec(sealer, opener))
+        return True
+
+    def _password_used(self) -> bytes:
+        """Which of our passwords the peer has; empty without encryption."""
+        if self._session_key is None:
+            return b""
+        return self._passwords[self._session_keys.index(self._session_key)]
+
+    def _finish(self, features: Features, codec: MessageCodec) -> None:
+        self._stage = _Stage.DONE
+        self.result = HandshakeResult(
+            version=self.version,
+            features=features,
+            connection_uid=self._conn_id ^ features.conn_id,
+            session_key=self._session_key,
+            password=self._password_used(),
+            codec=codec,
+            leftover=bytes(self._buffer),
+        )
+        self._buffer.clear()
+
+
+def _public_key(text: str) -> bytes:
+    try:
+        key = bytes.fromhex(text)
+    except ValueError as error:
+        raise ProtocolError("peer sent an unusable public key") from error
+    if len(key) != KEY_SIZE or len(text) != 2 * KEY_SIZE:
+        raise ProtocolError("peer sent an unusable public key")
+    return key

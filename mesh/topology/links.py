@@ -1,0 +1,114 @@
+"""The links that one peer lists in topology gossip, kept as the bytes in which they came.
+
+A mesh has up to N² links, and routes need only their names. An address is decoded when it is asked for.
+Source: docs/protocol/topology.md, "Encoding".
+"""
+
+import re
+from array import array
+from collections.abc import ItemsView, Iterator, Mapping, ValuesView
+from functools import lru_cache
+from itertools import accumulate
+from typing import NamedTuple
+
+from mesh import gob
+from mesh.base.config import LIMITS
+from mesh.base.names import PeerName, peer_name_from_bytes
+
+# Name, length of the address, address, flags.
+_LINK = re.compile(
+    rb"(\x01\x06(.{6})\x01(.)([0-9A-Za-z.:\[\]%_-]{1,127})(\x01\x01\x01\x01|\x01\x01|\x02\x01|)\x00)", re.DOTALL
+)
+# Outbound and established are each a field delta and 1, and absent when false.
+FLAGS = {b"\1\1\1\1": (True, True), b"\1\1": (True, False), b"\2\1": (False, True), b"": (False, False)}
+_PENDING = frozenset(raw for raw, (_, established) in FLAGS.items() if not established)
+# All links to a peer share one object for its name.
+_name = lru_cache(maxsize=LIMITS.peers)(peer_name_from_bytes)
+
+
+class Link(NamedTuple):
+    """One connection, as a peer lists it. `address` is `ip:port` of the remote end."""
+
+    remote: PeerName
+    address: str
+    outbound: bool
+    established: bool
+
+
+class PackedLinks(Mapping[PeerName, Link]):
+    """Links by their remote ends, made by `packed`. `pending`: the ends of those that are not established."""
+
+    __slots__ = ("_names", "_offsets", "_raw", "pending")
+
+    def __init__(
+        self, raw: bytes, names: tuple[PeerName, ...], offsets: "array[int]", pending: tuple[PeerName, ...]
+    ) -> None:
+        self._raw = raw
+        self._names = names
+        self._offsets = offsets
+        self.pending = pending
+
+    def __len__(self) -> int:
+        return len(self._names)
+
+    def __iter__(self) -> Iterator[PeerName]:
+        return iter(self._names)
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._names
+
+    def __getitem__(self, name: PeerName) -> Link:
+        """Takes a search: for many links, use `links_to` or `items`."""
+        try:
+            return self.at(self._names.index(name))
+        except ValueError:
+            raise KeyError(name) from None
+
+    def at(self, index: int) -> Link:
+        """The link at this place of the list."""
+        found = _LINK.match(self._raw, self._offsets[index])
+        assert found is not None, "`packed` found it there"
+        return Link(self._names[index], found[4].decode(), *FLAGS[found[5]])
+
+    def items(self) -> ItemsView[PeerName, Link]:
+        return self._decoded().items()
+
+    def values(self) -> ValuesView[Link]:
+        return self._decoded().values()
+
+    def _decoded(self) -> dict[PeerName, Link]:
+        rows = zip(self._names, _LINK.findall(self._raw, self._offsets[0]), strict=True)
+        return {name: Link(name, row[3].decode(), *FLAGS[row[4]]) for name, row in rows}
+
+
+def packed(raw: bytes, count: int) -> PackedLinks | None:
+    """An encoded list of `count` links; None unless these are the bytes that our own encoder would make."""
+    head = gob.encode_uint(count)
+    rows = _LINK.findall(raw, len(head))
+    if len(rows) != count or not raw.startswith(head):
+        return None
+    links, raw_names, lengths, addresses, flags = zip(*rows, strict=True) if rows else ((),) * 5
+    offsets = array("I", accumulate(map(len, links), initial=len(head)))
+    names = tuple(map(_name, raw_names))
+    if offsets[-1] != len(raw) or b"".join(lengths) != bytes(map(len, addresses)) or len(set(names)) != count:
+        return None
+    pending: tuple[PeerName, ...] = ()
+    if not _PENDING.isdisjoint(flags):
+        pending = tuple(name for name, flag in zip(names, flags, strict=True) if flag in _PENDING)
+    return PackedLinks(raw, names, offsets, pending)
+
+
+def pending_ends(links: Mapping[PeerName, Link]) -> tuple[PeerName, ...]:
+    """The remote ends of the links that are not established."""
+    if isinstance(links, PackedLinks):
+        return links.pending
+    return tuple(name for name, link in links.items() if not link.established)
+
+
+def links_to(links: Mapping[PeerName, Link], names: set[PeerName]) -> list[Link]:
+    """The links that lead to one of these peers."""
+    if names.isdisjoint(links):
+        return []
+    if isinstance(links, PackedLinks):
+        return [links.at(index) for index, name in enumerate(links) if name in names]
+    return [link for name, link in links.items() if name in names]

@@ -1,0 +1,347 @@
+"""The encoding of topology gossip: one gob stream of (peer summary, connection list) pairs.
+
+Most entries of a large topology have not changed. So pairs are cut out of the stream undecoded, and a known summary
+identifies its entry by its bytes. This needs type definitions in the usual form, which all known routers send; other
+streams go to the general decoder. Source: docs/protocol/topology.md, "Encoding".
+"""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from mesh import gob
+from mesh.base.names import NAME_SIZE, PeerName, peer_name_from_bytes, peer_name_to_bytes
+from mesh.base.text import MAX_TEXT_CHARACTERS, legible
+from mesh.gob import GobError
+from mesh.topology.links import FLAGS, Link, packed
+
+
+class _Summary(NamedTuple):
+    name: bytes = b""
+    nickname: str = ""
+    uid: int = 0
+    version: int = 0
+    short_id: int = 0
+    has_short_id: bool = False
+
+
+class _LinkSummary(NamedTuple):
+    name: bytes = b""
+    address: str = ""
+    outbound: bool = False
+    established: bool = False
+
+
+_SUMMARY = gob.struct_of(
+    "peerSummary", _Summary,
+    NameByte=gob.BYTES, NickName=gob.STRING, UID=gob.UINT, Version=gob.UINT, ShortID=gob.UINT16, HasShortID=gob.BOOL,
+)  # fmt: skip
+_LINKS = gob.ListOf(
+    gob.struct_of(
+        "connectionSummary", _LinkSummary,
+        NameByte=gob.BYTES, RemoteTCPAddr=gob.STRING, Outbound=gob.BOOL, Established=gob.BOOL,
+    )
+)  # fmt: skip
+
+
+class Pair(NamedTuple):
+    """The bytes of one described peer: summary struct, and list of links (count first)."""
+
+    summary: bytes
+    links: bytes
+
+
+@dataclass(slots=True)
+class Described:
+    """A peer as gossip describes it. `pair`: the bytes it was read from, if our own encoding is the same."""
+
+    name: PeerName
+    nickname: str
+    uid: int
+    version: int
+    short_id: int
+    has_short_id: bool
+    links: Mapping[PeerName, Link] = field(default_factory=dict)
+    pair: Pair | None = field(default=None, compare=False, repr=False)
+
+
+class _Stream(NamedTuple):
+    """A stream cut into messages. `first`: how many bytes of the definitions precede the first value."""
+
+    definitions: bytes
+    first: int
+    values: list[tuple[int, int]]
+    in_order: bool
+
+
+def _prefixes() -> tuple[bytes, bytes, bytes]:
+    """Our own type definitions, and the bytes before a summary and before a list in our encoding."""
+    stream = gob.Encoder().add(_SUMMARY, _Summary(b"\0" * NAME_SIZE)).add(_LINKS, []).done()
+    cut = _cut(stream)
+    summary_id, links_id = (_id(stream, span) for span in cut.values)
+    return cut.definitions, gob.encode_int(summary_id), gob.encode_int(links_id) + b"\0"
+
+
+def _id(stream: bytes, span: tuple[int, int]) -> int:
+    return gob.Cursor(stream[span[0] : span[1]]).signed()
+
+
+def _cut(stream: bytes, position: int = 0) -> _Stream:
+    """Find the messages by their lengths; values are returned as positions. Raises GobError."""
+    definitions: list[bytes] = []
+    values: list[tuple[int, int]] = []
+    first, in_order = 0, True
+    end = len(stream)
+    while position < end:
+        start = position
+        size = stream[position]
+        position += 1
+        if size >= 128:
+            width = 256 - size
+            size = int.from_bytes(stream[position : position + width], "big")
+            position += width
+            if width > 8 or position > end:
+                raise GobError("gob: invalid message length")
+        if not size:
+            break
+        stop = position + size
+        if stop > end:
+            raise GobError("gob: length exceeds the data")
+        # The type id is a signed integer: negative for a definition, so its last encoded bit is set.
+        lead = stream[position]
+        last = lead if lead < 128 else stream[min(position + 256 - lead, stop - 1)]
+        if last & 1:
+            definitions.append(stream[start:stop])
+            first += 0 if values else stop - start
+            in_order = in_order and len(values) < 2
+        else:
+            values.append((position, stop))
+        position = stop
+    return _Stream(b"".join(definitions), first, values, in_order)
+
+
+# Cached type definitions of other encoders: how many, and the longest in bytes (the usual ones have 220).
+_MAX_SHAPES = 256
+_MAX_DEFINITIONS_BYTES = 2048
+_shapes: dict[tuple[bytes, int, int, int], tuple[bytes, bytes] | None] = {}
+
+
+def _shape(stream: bytes, cut: _Stream) -> tuple[bytes, bytes] | None:
+    """The bytes before summaries and lists under these definitions; None unless the definitions have the usual form."""
+    if len(cut.values) < 2 or not cut.in_order or len(cut.definitions) > _MAX_DEFINITIONS_BYTES:
+        return None
+    summary_id, links_id = _id(stream, cut.values[0]), _id(stream, cut.values[1])
+    key = cut.definitions, cut.first, summary_id, links_id
+    if key not in _shapes:
+        shape = (gob.encode_int(summary_id), gob.encode_int(links_id) + b"\0") if _usual(*key) else None
+        if len(_shapes) >= _MAX_SHAPES:
+            del _shapes[next(iter(_shapes))]
+        _shapes[key] = shape
+    return _shapes[key]
+
+
+def _usual(definitions: bytes, first: int, summary_id: int, links_id: int) -> bool:
+    """Whether the two ids stand for the two types, with the fields in our order."""
+    summary_probe = gob.encode_bytes(gob.encode_int(summary_id) + b"\0")
+    links_probe = gob.encode_bytes(gob.encode_int(links_id) + b"\0\0")
+    decoder = gob.Decoder(definitions[:first] + summary_probe + definitions[first:] + links_probe)
+    summary, _ = decoder.next_any()
+    links, _ = decoder.next_any()
+    if not isinstance(links, gob.ListOf) or links.length is not None:
+        return False
+    return _fields(summary) == _fields(_SUMMARY) and _fields(links.element) == _fields(_LINKS.element)
+
+
+def _fields(kind: gob.Kind) -> list[tuple[str, int]] | None:
+    if not isinstance(kind, gob.Struct) or not all(isinstance(declared.kind, gob.Basic) for declared in kind.fields):
+        return None
+    return [(declared.name, declared.kind.wire) for declared in kind.fields if isinstance(declared.kind, gob.Basic)]
+
+
+class Cut(NamedTuple):
+    """An undecoded update: the pairs to decode, and the names in the summaries that were known."""
+
+    unknown: list[Pair]
+    known: list[PeerName]
+
+
+_NOBODY: Mapping[bytes, PeerName] = {}
+
+
+def split_pairs(stream: bytes, known: Mapping[bytes, PeerName] = _NOBODY) -> Cut | None:
+    """Cut a stream of the usual form into pairs; None if the general decoder is needed. Raises GobError.
+
+    `known` holds summaries, in our encoding, that need not be decoded again; their links are skipped.
+    """
+    # Routers of this project send our own definitions, mostly with a single entry.
+    cut = _cut(stream, len(DESCRIPTORS)) if stream.startswith(DESCRIPTORS) else None
+    if cut is None or cut.definitions:
+        cut = _cut(stream)
+        shape = _shape(stream, cut)
+    else:
+        shape = _SUMMARY_PREFIX, _LINKS_PREFIX
+    if shape is None:
+        return None
+    summary_prefix, links_prefix = shape
+    summary_size, links_size = len(summary_prefix), len(links_prefix)
+    found = Cut([], [])
+    spans = iter(cut.values)
+    for start, stop in spans:
+        if not stream.startswith(summary_prefix, start, stop):
+            return None
+        summary = stream[start + summary_size : stop]
+        start, stop = next(spans, (-1, -1))
+        if start < 0:
+            # A summary without links changes nothing, but must be valid.
+            decode_pair(Pair(summary, b"\0"))
+        elif not stream.startswith(links_prefix, start, stop):
+            return None
+        elif summary in known:
+            found.known.append(known[summary])
+        else:
+            found.unknown.append(Pair(summary, stream[start + links_size : stop]))
+    return found
+
+
+def _name(raw: bytes) -> PeerName:
+    """The low 48 bits of the name, which are all that people see."""
+    return peer_name_from_bytes(raw[-NAME_SIZE:])
+
+
+def decode_stream(stream: bytes) -> list[Described]:
+    """Decode any valid stream with the general decoder. Raises GobError."""
+    decoder = gob.Decoder(stream)
+    peers = []
+    while not decoder.at_end():
+        summary: _Summary = decoder.next(_SUMMARY)
+        if decoder.at_end():
+            break
+        links: list[_LinkSummary] = decoder.next(_LINKS)
+        described = Described(
+            _name(summary.name),
+            legible(summary.nickname),
+            summary.uid,
+            summary.version,
+            summary.short_id,
+            summary.has_short_id,
+        )
+        listed = (Link(_name(link.name), legible(link.address), link.outbound, link.established) for link in links)
+        described.links = {link.remote: link for link in listed}
+        peers.append(described)
+    return peers
+
+
+def decode_pair(pair: Pair) -> Described:
+    """Decode one peer of a stream in the usual form. Raises GobError."""
+    cursor = gob.Cursor(pair.summary)
+    described = Described(PeerName(0), "", 0, 0, 0, False)
+    number = -1
+    while delta := cursor.uint():
+        number += delta
+        if number == 0:
+            described.name = _name(cursor.octets())
+        elif number == 1:
+            described.nickname = cursor.octets().decode("utf-8", "surrogateescape")
+        elif number == 2:
+            described.uid = cursor.uint()
+        elif number == 3:
+            described.version = cursor.uint()
+        elif number == 4:
+            described.short_id = cursor.uint()
+            if described.short_id > 0xFFFF:
+                raise GobError('value for "ShortID" out of range')
+        elif number == 5:
+            described.has_short_id = cursor.uint() != 0
+        else:
+            raise GobError("gob: field number out of range")
+    described.links, canonical = _decode_links(pair.links)
+    if canonical and len(described.nickname) <= MAX_TEXT_CHARACTERS and pair.summary == encode_summary(described):
+        described.pair = pair
+    # The entry is passed on as received; only the text for people is changed.
+    described.nickname = legible(described.nickname)
+    return described
+
+
+def count_links(pair: Pair) -> int:
+    """The number of links of an undecoded peer. Raises GobError."""
+    return gob.Cursor(pair.links).count()
+
+
+def _decode_links(raw: bytes) -> tuple[Mapping[PeerName, Link], bool]:
+    """The links, and whether our encoding of them is the same bytes."""
+    cursor = gob.Cursor(raw)
+    count = cursor.count()
+    links = packed(raw, count)
+    return (_decode_links_slowly(cursor, count), False) if links is None else (links, True)
+
+
+def _decode_links_slowly(cursor: gob.Cursor, count: int) -> dict[PeerName, Link]:
+    """Links with any address, and with fields in any valid encoding."""
+    links: dict[PeerName, Link] = {}
+    for _ in range(count):
+        name, address, outbound, established = b"", "", False, False
+        number = -1
+        while delta := cursor.uint():
+            number += delta
+            if number == 0:
+                name = cursor.octets()
+            elif number == 1:
+                address = legible(cursor.octets().decode("utf-8", "surrogateescape"))
+            elif number == 2:
+                outbound = cursor.uint() != 0
+            elif number == 3:
+                established = cursor.uint() != 0
+            else:
+                raise GobError("gob: field number out of range")
+        remote = _name(name)
+        links[remote] = Link(remote, address, outbound, established)
+    return links
+
+
+_FLAG_BYTES = {flags: raw for raw, flags in FLAGS.items()}
+
+
+def encode_summary(peer: Described) -> bytes:
+    """Encode a peer without its links."""
+    summary = b"\1\6" + peer_name_to_bytes(peer.name)
+    last = 0
+    for number, raw in (
+        (1, gob.encode_string(peer.nickname) if peer.nickname else b""),
+        (2, gob.encode_uint(peer.uid) if peer.uid else b""),
+        (3, gob.encode_uint(peer.version) if peer.version else b""),
+        (4, gob.encode_uint(peer.short_id) if peer.short_id else b""),
+        (5, b"\1" if peer.has_short_id else b""),
+    ):
+        if raw:
+            summary += bytes((number - last,)) + raw
+            last = number
+    return summary + b"\0"
+
+
+def encode_pair(peer: Described) -> Pair:
+    """Encode one peer."""
+    links = gob.encode_uint(len(peer.links)) + b"".join(map(_encode_link, peer.links.values()))
+    return Pair(encode_summary(peer), links)
+
+
+def _encode_link(link: Link) -> bytes:
+    name = b"\1\6" + peer_name_to_bytes(link.remote)
+    if link.address:
+        flags = _FLAG_BYTES[link.outbound, link.established]
+        return name + b"\1" + gob.encode_string(link.address) + flags + b"\0"
+    flags = (b"\2\1" if link.outbound else b"") + ((b"\1\1" if link.outbound else b"\3\1") if link.established else b"")
+    return name + flags + b"\0"
+
+
+DESCRIPTORS, _SUMMARY_PREFIX, _LINKS_PREFIX = _prefixes()
+
+
+def encode_messages(pair: Pair) -> bytes:
+    """A pair as the two gob messages that follow our type definitions."""
+    return gob.encode_bytes(_SUMMARY_PREFIX + pair.summary) + gob.encode_bytes(_LINKS_PREFIX + pair.links)
+
+
+def encode_stream(messages: Iterable[bytes]) -> bytes:
+    """A whole stream of encoded peers; nothing for none."""
+    body = b"".join(messages)
+    return DESCRIPTORS + body if body else b""

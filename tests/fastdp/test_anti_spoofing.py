@@ -1,0 +1,386 @@
+"""The guard of a pod's port: which raw frames of a pod reach another container."""
+
+import logging
+import os
+import socket
+import struct
+from collections.abc import Iterator
+from dataclasses import dataclass
+from ipaddress import IPv4Address, IPv4Interface, IPv6Address, ip_network
+from pathlib import Path
+
+import pytest
+
+from fastdp import anti_spoofing as guard
+from fastdp.anti_spoofing import Guard, Origin
+from fastdp.kernel import load_programs
+from lab.router import socket_in
+from linux.bpf import tc
+from linux.bpf.elf import parse
+from linux.bpf.loader import load
+from linux.bpf.syscall import program_by_id, program_info
+from linux.netlink.links import by_name, ports
+from linux.netlink.rtnetlink import Rtnetlink
+from tests.namespaces import namespace, run, within
+from weave_py.cli import anti_spoofing as guards
+from weave_py.daemon.components.anti_spoofing import SourceGuard
+from weave_py.daemon.components.filter_updates import FilterUpdates
+from weave_py.host.bridge import bypass
+from weave_py.host.bridge.address_monitor import Interface
+from weave_py.host.bridge.device import ensure_bridge
+from weave_py.host.containers.attach import attach
+from weave_py.host.containers.pod_port import PodPort
+
+OWN, OTHER = IPv4Address("10.32.0.9"), IPv4Address("10.32.0.10")
+ALL = b"\xff" * 6
+STRANGER = bytes.fromhex("02aabbccddee")
+VLAN = b"\x81\x00"
+_EVERY = 3
+FORMER = Path(__file__).parents[1] / "vectors/fastdp/guard-a41a6b5.bpf.o"
+
+
+@dataclass(frozen=True, slots=True)
+class Site:
+    """A pod and another container on a bridge."""
+
+    host: str
+    pod: str
+    port: int
+    mac: bytes
+    sender: socket.socket
+    ear: socket.socket
+    guards: SourceGuard
+
+    def passes(self, *frames: bytes) -> list[bool]:
+        """Which of these the other container gets."""
+        last = ipv4(self.mac, OWN, b"last")
+        for frame in (*frames, last):
+            self.sender.send(frame)
+        heard = set()
+        while last not in heard:
+            heard.add(self.ear.recv(2048))
+        # A tag is no part of a frame that was received.
+        return [(frame[:12] + frame[16:] if frame[12:14] == VLAN else frame) in heard for frame in frames]
+
+    def dropped(self) -> dict[str, int]:
+        (row,) = self.guards.report()["Ports"]
+        return {kind: count for kind, count in row["Dropped"].items() if count}
+
+
+@pytest.fixture
+def site() -> Iterator[Site]:
+    with namespace() as host, namespace() as pod, namespace() as other:
+        within(host, lambda: ensure_bridge("weave", "0a:00:00:00:00:01", 1400))
+        alias = PodPort("weave", "c0ffee", "ethwe", f"{OWN}/12").alias()
+        made = within(host, lambda: attach(pod, [IPv4Interface(f"{OWN}/12")], alias=alias))
+        within(host, lambda: attach(other, [IPv4Interface(f"{OTHER}/12")]))
+        link = within(host, lambda: by_name(made.host_interface))
+        assert link is not None
+        ends = [socket_in(place, socket.SOCK_RAW, socket.AF_PACKET) for place in (pod, other)]
+        for end in ends:
+            end.bind(("ethwe", _EVERY))
+            end.settimeout(10)
+        guards = SourceGuard("weave", logging.getLogger("test"), None)
+        mac = bytes.fromhex(made.mac.replace(":", ""))
+        yield Site(host, pod, link.index, mac, ends[0], ends[1], guards)
+        for end in ends:
+            end.close()
+
+
+def cover(site: Site) -> None:
+    assert within(site.host, site.guards._cover) == ""
+
+
+def ipv4(mac: bytes, source: IPv4Address, text: bytes = b"text") -> bytes:
+    # A bridge whose packets pass iptables drops what has a wrong checksum.
+    words = [0x4500, 24, 0, 0, 64 << 8 | 253, 0, *struct.unpack(">4H", source.packed + OTHER.packed)]
+    words[5] = 0xFFFF - sum(words) % 0xFFFF
+    return ALL + mac + b"\x08\x00" + struct.pack(">10H", *words) + text
+
+
+def arp(mac: bytes, sender: bytes, source: IPv4Address) -> bytes:
+    body = struct.pack(">HHBBH", 1, 0x0800, 6, 4, 1) + sender + source.packed + bytes(6) + OTHER.packed
+    return ALL + mac + b"\x08\x06" + body
+
+
+def ipv6(mac: bytes, source: IPv6Address, next_header: int, body: bytes) -> bytes:
+    header = struct.pack(">IHBB", 6 << 28, len(body), next_header, 255)
+    return ALL + mac + b"\x86\xdd" + header + source.packed + IPv6Address("ff02::1").packed + body
+
+
+def advertisement(target: IPv6Address, mac: bytes, *more: bytes) -> bytes:
+    return struct.pack(">BBHI", 136, 0, 0, 0) + target.packed + b"\x02\x01" + mac + b"".join(more)
+
+
+@pytest.mark.parametrize("removal", ["qdisc del dev {} clsact", "filter del dev {} ingress"])
+def test_a_removed_guard_is_restored_with_its_counters(site: Site, removal: str) -> None:
+    cover(site)
+    forged, name = ipv4(site.mac, OTHER), site.guards.report()["Ports"][0]["Port"]
+    assert site.passes(forged) == [False]
+    run("tc", "-n", site.host, *removal.format(name).split())
+    assert site.passes(forged) == [True]
+    assert within(site.host, lambda: [*site.guards.restore()]) == [f"{name} had lost its anti-spoofing program"]
+    assert site.passes(forged) == [False]
+    assert site.dropped()["ipv4"] == 2
+    assert within(site.host, lambda: [*site.guards.restore()]) == []
+
+
+def test_what_a_pod_may_say(site: Site) -> None:
+    own6, far6 = guard.link_local(site.mac), IPv6Address("fe80::1")
+    honest = [
+        ipv4(site.mac, OWN),
+        ipv4(site.mac, IPv4Address(0)),
+        arp(site.mac, site.mac, OWN),
+        arp(site.mac, site.mac, IPv4Address(0)),
+        ipv6(site.mac, own6, 59, b""),
+        ipv6(site.mac, IPv6Address(0), 58, struct.pack(">BBHI", 135, 0, 0, 0) + own6.packed + b"\x0e\x01abcdef"),
+        ipv6(site.mac, own6, 58, advertisement(own6, site.mac)),
+        ipv6(site.mac, own6, 0, b"\x3a\x00\x05\x02\x00\x00\x01\x00" + struct.pack(">BBH", 143, 0, 0) + bytes(4)),
+        ALL + site.mac + b"\x88\xb5" + bytes(40),
+    ]
+    forged = {
+        "mac": [ipv4(STRANGER, OWN), arp(STRANGER, site.mac, OWN), ALL + STRANGER + b"\x88\xb5" + bytes(40)],
+        "ipv4": [ipv4(site.mac, OTHER), ALL + site.mac + VLAN + bytes(2) + ipv4(site.mac, OTHER, b"tags")[12:]],
+        "arp": [arp(site.mac, site.mac, OTHER), arp(site.mac, STRANGER, OWN)],
+        "ipv6": [ipv6(site.mac, far6, 59, b""), ipv6(site.mac, IPv6Address("fd00::9"), 59, b"")],
+        "neighbour-discovery": [
+            ipv6(site.mac, own6, 58, advertisement(far6, site.mac)),
+            ipv6(site.mac, own6, 58, advertisement(own6, STRANGER)),
+            ipv6(site.mac, own6, 58, advertisement(own6, site.mac, b"\x02\x01" + STRANGER)),
+            ipv6(site.mac, own6, 58, struct.pack(">BBHIII", 134, 0, 0, 0, 0, 0)),
+            ipv6(site.mac, own6, 60, b"\x3a\x00\x01\x04" + bytes(4) + advertisement(far6, site.mac)),
+        ],
+    }
+    every = [frame for frames in forged.values() for frame in frames]
+    assert all(site.passes(*honest, *every)), "nothing stops a pod without a guard"
+    # As a router does that finds pods of an earlier one.
+    cover(site)
+    assert site.passes(*honest, *every) == [True] * len(honest) + [False] * len(every)
+    assert site.dropped() == {kind: len(frames) for kind, frames in forged.items()}
+
+
+def fragment(next_header: int, offset: int = 0, more: bool = False, ident: int = 1) -> bytes:
+    return struct.pack(">BBHI", next_header, 0, offset | more, ident)
+
+
+def options(next_header: int) -> bytes:
+    return bytes((next_header, 0, 1, 4)) + bytes(4)
+
+
+def tag(frame: bytes, *kinds: int) -> bytes:
+    return frame[:12] + b"".join(struct.pack(">HH", kind, 0) for kind in kinds) + frame[12:]
+
+
+def test_hidden_neighbour_discovery_is_dropped(site: Site) -> None:
+    own6 = guard.link_local(site.mac)
+    forged, echo = advertisement(IPv6Address("fe80::1"), site.mac), b"\x80" + bytes(7)
+
+    def packet(next_header: int, *parts: bytes) -> bytes:
+        return ipv6(site.mac, own6, next_header, b"".join(parts))
+
+    cases = {
+        "atomic fragment": packet(44, fragment(58), forged),
+        "own address in a fragment": packet(44, fragment(58), advertisement(own6, site.mac)),
+        "router advertisement in a fragment": packet(44, fragment(58), b"\x86" + bytes(15)),
+        "first fragment": packet(44, fragment(58, more=True), forged[:8]),
+        "empty first fragment": packet(44, fragment(58, more=True)),
+        "first fragment of options only": packet(44, fragment(60, more=True), options(58)),
+        "first fragment that ends inside the chain": packet(44, fragment(60, more=True), options(60)),
+        "padding that looks like an echo": packet(44, fragment(60, more=True), options(58)) + echo,
+        "type that an overlap could rewrite": packet(44, fragment(60, more=True), options(58), echo),
+        "chain that an overlap could rewrite": packet(44, fragment(60, more=True), options(60), options(17), bytes(8)),
+        "options before the fragment": packet(0, options(60), options(44), fragment(58), forged),
+        "options behind the fragment": packet(44, fragment(60), options(58), forged),
+        "two fragment headers": packet(44, fragment(44), fragment(58), forged),
+        "authentication header": packet(51, bytes((58, 4)) + bytes(22), forged),
+        **{f"header {kind}": packet(kind, options(58), forged) for kind in (0, 43, 60, 135, 139, 140)},
+        **{f"{n} headers": packet(60, options(60) * (n - 1), options(58), forged) for n in (5, 8, 9, 100)},
+        "no payload length": packet(58) + forged,
+        "fragment without payload length": packet(44) + fragment(58) + forged,
+        "VLAN tag": tag(packet(44, fragment(58), forged), 0x8100),
+        "service tag": tag(packet(58, forged), 0x88A8),
+        "two tags": tag(packet(58, forged), 0x88A8, 0x8100),
+        "old service tag": tag(packet(58, forged), 0x9100),
+        "SNAP": ALL + site.mac + b"\x00\x50\xaa\xaa\x03\0\0\0" + packet(58, forged)[12:],
+    }
+    cover(site)
+    # The bridge may hold back or rewrite fragments, so the counters show what the filter did.
+    passed = []
+    for name, frame in cases.items():
+        before = sum(site.dropped().values())
+        site.passes(frame)
+        if sum(site.dropped().values()) == before:
+            passed.append(name)
+    assert passed == []
+
+
+def test_ordinary_fragments_and_extension_headers_pass(site: Site) -> None:
+    own6, echo = guard.link_local(site.mac), b"\x80" + bytes(7)
+    # Bytes that would be an advertisement at the beginning of an ICMPv6 message.
+    payload = b"\x88" * 64
+    bodies = [
+        (44, fragment(17, more=True) + payload),
+        (44, fragment(17, 64) + payload),
+        (44, fragment(58, more=True, ident=2) + echo),
+        (44, fragment(58, 8, ident=2) + payload),
+        (44, fragment(60, more=True, ident=3) + options(17) + payload),
+        (44, fragment(50, more=True, ident=4) + payload),
+        (44, fragment(60, ident=5) + options(58) + echo),
+        (0, options(43) + options(44) + fragment(6, more=True, ident=6) + payload),
+        (51, bytes((58, 4)) + payload[:22] + echo),
+        (60, options(60) * 7 + options(58) + advertisement(own6, site.mac)),
+    ]
+    cover(site)
+    spanning_tree = ALL + site.mac + b"\x00\x26\x42\x42\x03" + bytes(35)
+    site.passes(spanning_tree, *(ipv6(site.mac, own6, *body) for body in bodies))
+    assert site.dropped() == {}
+
+
+def test_filter_of_an_earlier_release_is_replaced_with_its_counters(site: Site) -> None:
+    former = load(parse(FORMER.read_bytes()))
+    within(site.host, lambda: guard.put(site.port, site.mac, [OWN], former)).close()
+    hidden = ipv6(site.mac, guard.link_local(site.mac), 44, fragment(58) + advertisement(IPv6Address(1), site.mac))
+    site.passes(hidden, ipv4(site.mac, OTHER))
+    cover(site)
+    assert site.dropped() == {"ipv4": 1}
+    site.passes(hidden, ipv4(site.mac, OTHER))
+    assert site.dropped() == {"ipv4": 2, "neighbour-discovery": 1}
+
+
+@pytest.mark.parametrize(
+    ("router_started", "now", "owner", "adopted"),
+    [
+        (1, 1001, "", True),
+        (1, 1001, "host2", False),
+        (1, 1031, "", False),
+        (1100, 1101, "", False),
+        (1100, 1105, "", True),
+        (1100, 1135, "", False),
+        (2000, 2005, "", False),
+    ],
+)
+def test_one_unused_mac_is_adopted_while_the_pod_starts(
+    site: Site, router_started: int, now: int, owner: str, adopted: bool
+) -> None:
+    held = within(site.host, lambda: guard.put(site.port, site.mac, [OWN]))
+    held.write(held.read()._replace(started=1000 * 10**9))
+    held.close()
+    updates, second = FilterUpdates(lambda mac, port: owner, router_started), b"\2" * 6
+
+    def update(mac: bytes) -> bool:
+        with Rtnetlink() as host:
+            return updates.select_permitted(host, site.port, Interface(mac, ()), now) is not None
+
+    assert within(site.host, lambda: [update(STRANGER), update(second)]) == [adopted, False]
+    assert site.passes(ipv4(STRANGER, OWN), ipv4(second, OWN)) == [adopted, False]
+
+
+def test_mac_that_an_earlier_release_blocked_is_reconsidered(site: Site) -> None:
+    former = load(parse(FORMER.read_bytes()))
+    held = within(site.host, lambda: guard.put(site.port, STRANGER, [OWN], former))
+    cover(site)
+    assert held.read().started
+    held.close()
+
+
+def test_further_sources_pass_until_their_last_origin_withdraws_them(site: Site) -> None:
+    cover(site)
+    held = within(site.host, lambda: guard.find(site.port))
+    assert held is not None
+    inside6, stranger6 = IPv6Address("fd00::1:9"), guard.link_local(STRANGER)
+    held.permit(Origin.CONFIGURATION, [ip_network("10.32.0.10/31"), ip_network("fd00::1:0/112"), STRANGER])
+    held.permit(Origin.OTHER_INTERFACE, [ip_network("10.32.0.10/31")])
+    frames = [
+        arp(site.mac, site.mac, OTHER + 1),
+        ipv4(STRANGER, OTHER),
+        ipv6(STRANGER, stranger6, 58, advertisement(inside6, STRANGER)),
+        ipv4(site.mac, OTHER + 2),
+        ipv6(site.mac, IPv6Address("fd00::2:9"), 59, b""),
+        ipv6(site.mac, IPv6Address(OTHER.packed + bytes(12)), 59, b""),
+    ]
+    assert site.passes(*frames) == [True, True, True, False, False, False]
+    held.permit(Origin.CONFIGURATION, [])
+    assert site.passes(*frames[:3]) == [True, False, False]
+    held.permit(Origin.OTHER_INTERFACE, [])
+    assert site.passes(frames[0]) == [False]
+    held.close()
+
+
+def test_a_guard_outlives_its_router_and_is_opened_on_demand(site: Site) -> None:
+    cover(site)
+    first = within(site.host, lambda: tc.program_at(site.port, "ingress", tc.FIRST))
+    again = SourceGuard("weave", logging.getLogger("test"), None)
+    within(site.host, again._cover)
+    assert within(site.host, lambda: tc.program_at(site.port, "ingress", tc.FIRST)) == first
+    assert site.passes(ipv4(site.mac, OTHER)) == [False]
+    held = within(site.host, lambda: guard.find(site.port))
+    assert held is not None and held.read().dropped["ipv4"] == 1
+    held.open_to_any()
+    assert site.passes(ipv4(STRANGER, OTHER), arp(STRANGER, STRANGER, OTHER)) == [True, True]
+    assert again.report()["Ports"][0]["AnySource"]
+
+
+def test_a_new_pod_gets_its_guard_alone(site: Site) -> None:
+    def names() -> dict[int, str]:
+        return {port.index: port.name for port in ports("weave")}
+
+    mine = within(site.host, names)[site.port]
+    assert within(site.host, lambda: site.guards._cover_one(mine)) == ""
+    assert site.passes(ipv4(site.mac, OWN), ipv4(site.mac, OTHER)) == [True, False]
+    assert site.dropped() == {"ipv4": 1}
+    run("ip", "-n", site.host, "link", "del", mine)
+    cover(site)
+    assert site.guards.report()["Ports"] == [], "removed ports are forgotten"
+
+
+def test_a_pod_gets_the_guard_that_was_loaded_before(site: Site) -> None:
+    site.guards._prepare()
+    assert site.guards._spare is not None
+    spare = program_info(site.guards._spare.programs[guard.PROGRAM]).map_ids
+    cover(site)
+    (number,) = within(site.host, lambda: tc.attached(site.port))
+    descriptor = program_by_id(number)
+    assert program_info(descriptor).map_ids == spare
+    os.close(descriptor)
+    assert site.passes(ipv4(site.mac, OWN), ipv4(site.mac, OTHER)) == [True, False]
+    assert site.guards._spare is None, "each pod has a guard of its own"
+
+
+@pytest.mark.parametrize("place", [tc.FIRST, tc.SECOND], ids=["as earlier releases did", "now"])
+def test_a_port_that_passes_by_the_bridge_is_guarded(site: Site, place: int) -> None:
+    """The program that passes by the bridge comes second, whichever was there first."""
+    program = load_programs(("bypass",), {}).programs["bypass"]
+    within(site.host, lambda: tc.attach(site.port, {"ingress": program}, place))
+    cover(site)
+    within(site.host, lambda: tc.attach(site.port, {"ingress": program}, tc.SECOND))
+    assert site.passes(ipv4(site.mac, OWN), ipv4(site.mac, OTHER)) == [True, False]
+
+    def programs() -> list[str]:
+        return [guard.program_name(number) for number in tc.attached(site.port)]
+
+    def end() -> None:
+        with Rtnetlink() as links:
+            links.set_alias(site.port, bypass.MARK)
+        bypass.remove_programs("weave")
+
+    assert within(site.host, programs) == ["source", "bypass"]
+    within(site.host, end)
+    assert within(site.host, programs) == ["source"], "who no longer passes by is guarded still"
+
+
+def test_a_pod_is_let_off_by_command_and_its_drops_are_told(site: Site) -> None:
+    cover(site)
+    assert site.passes(ipv4(site.mac, OTHER)) == [False]
+    (line,) = within(site.host, guards.drops)
+    assert line.endswith("of pod c0ffee dropped 1 frame under addresses that are not the pod's: ipv4 1")
+    assert within(site.host, lambda: guards.let_off(f"/run/netns/{site.pod}"))
+    assert site.passes(ipv4(site.mac, OTHER)) == [True]
+    with namespace() as nobody:
+        assert not within(site.host, lambda: guards.let_off(f"/run/netns/{nobody}"))
+
+
+def test_a_guard_is_read_as_it_was_written() -> None:
+    one = Guard(STRANGER, (OWN, OTHER, IPv6Address("fd00::1")), True, {"mac": 1, "ipv4": 2, "arp": 0, "ipv6": 0})
+    read = Guard.unpack(one.pack())
+    assert (read.mac, read.addresses, read.any_source) == (one.mac, one.addresses, True)
+    assert read.dropped == {**one.dropped, "neighbour-discovery": 0}

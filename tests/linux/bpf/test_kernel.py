@@ -1,0 +1,107 @@
+"""Maps and programs in the running kernel."""
+
+import errno
+import struct
+from collections.abc import Mapping
+
+import pytest
+from pyroute2 import IPRoute
+
+from linux.bpf import syscall, tc
+from linux.bpf.elf import Object, Program, parse
+from linux.bpf.loader import load, maps_of
+from linux.bpf.syscall import BpfError, Map, MapInfo, MapType, verified_instructions
+from tests.linux.bpf.test_object import OBJECT, PLAIN
+from tests.namespaces import namespace, within
+
+
+def test_a_hash() -> None:
+    one = Map.create(MapInfo(MapType.HASH, 4, 8, 3, 0, "some"))
+    keys = [struct.pack("=I", number) for number in range(3)]
+    for number, key in enumerate(keys):
+        one.set(key, struct.pack("=Q", number))
+    assert sorted(one.all_keys()) == keys and len(one.first_keys(2)) == 2
+    assert one.get(keys[2]) == struct.pack("=Q", 2)
+    with pytest.raises(BpfError) as refused:
+        one.set(struct.pack("=I", 9), bytes(8))
+    assert refused.value.errno == errno.E2BIG
+    one.delete(keys[2])
+    one.delete(keys[2])
+    assert one.get(keys[2]) is None and len(one.all_keys()) == 2
+    one.close()
+
+
+def test_an_array_is_read_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    one = Map.create(MapInfo(MapType.ARRAY, 4, 12, 300, 0, "some"))
+    one.set(struct.pack("=I", 7), b"seventh one.")
+    wanted = [bytes(12)] * 7 + [b"seventh one."] + [bytes(12)] * 292
+    assert one.values() == wanted
+    call, refused = syscall._call, []
+
+    def of_linux_5_4(command: syscall._Command, attributes: bytes) -> int:
+        if command is syscall._Command.LOOKUP_BATCH:
+            refused.append(command)
+            raise BpfError(errno.EINVAL, "")
+        return call(command, attributes)
+
+    monkeypatch.setattr(syscall, "_call", of_linux_5_4)
+    assert one.values() == wanted and refused
+    one.close()
+
+
+def test_a_queue_is_emptied_in_order() -> None:
+    one = parse(OBJECT.read_bytes()).maps["events"]
+    queue = Map.create(MapInfo(one.kind, one.key_size, one.value_size, one.max_entries, one.flags, one.name))
+    assert queue.pop() is None
+    queue.close()
+
+
+def test_the_verifier_says_why() -> None:
+    # exit without a result: r0 was never written.
+    program = Program("bad", bytes([0x95, 0, 0, 0, 0, 0, 0, 0]), ())
+    with pytest.raises(BpfError, match=r"program bad: .*the verifier: .*R0 !read_ok"):
+        load(Object({"bad": program}, {}, "GPL"))
+
+
+def test_a_flood_is_verified_once_and_not_for_each_hop() -> None:
+    # Walking through all rounds takes 400,000 instructions a program; the kernel says how many since 5.16.
+    programs = load(parse(OBJECT.read_bytes()), only=tuple(tc.PARENTS)).programs
+    assert all(verified_instructions(program) < 50_000 for program in programs.values())
+
+
+def test_where_types_are_refused_the_plain_object_is_loaded() -> None:
+    content = parse(OBJECT.read_bytes())
+    refused = content._replace(types=b"\x9f\xeb" + bytes(22))
+    with pytest.raises(BpfError):
+        load(refused, only=("refuse",))
+    loaded = load(refused, only=("refuse", "egress"), plain=lambda: parse(PLAIN.read_bytes()))
+    assert set(loaded.programs) == {"refuse", "egress"} and set(loaded.maps) == set(content.maps)
+
+
+def _ends(programs: Mapping[str, int]) -> dict[str, int]:
+    """Those for the two ends of an interface."""
+    return {name: programs[name] for name in tc.PARENTS}
+
+
+def test_programs_are_found_again_and_keep_their_maps() -> None:
+    content = parse(OBJECT.read_bytes())
+
+    def inside() -> None:
+        with IPRoute() as ip:
+            ip.link("add", ifname="one", kind="veth", peer={"ifname": "other"})
+            index = int(ip.link_lookup(ifname="one")[0])
+            assert tc.attached(index) == []
+            first = load(content)
+            tc.attach(index, _ends(first.programs))
+            numbers = tc.attached(index)
+            assert len(numbers) == 2
+            first.maps["sources"].set(b"7" * 16, struct.pack("=I", 1))
+            found = maps_of(numbers)
+            assert set(found) == set(content.maps)
+            second = load(content, existing=found)
+            tc.attach(index, _ends(second.programs))
+            assert len(tc.attached(index)) == 2 and set(tc.attached(index)).isdisjoint(numbers)
+            assert second.maps["sources"].all_keys() == [b"7" * 16]
+
+    with namespace() as name:
+        within(name, inside)

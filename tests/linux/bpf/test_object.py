@@ -1,0 +1,98 @@
+"""The compiled BPF objects match their source, can be parsed, and are refused if damaged."""
+
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from fastdp.maps import COUNTS, CPU_SIZE, ROUTER, TREE_SIZE, UPCALL, Config, Kind, Route, Tree, pack_address
+from linux.bpf.elf import ObjectError, parse
+
+ROOT = Path(__file__).parents[3]
+SOURCE = ROOT / "fastdp/fastdp.bpf.c"
+OBJECT = ROOT / "fastdp/fastdp.bpf.o"
+PLAIN = ROOT / "fastdp/fastdp-plain.bpf.o"
+GUARD = ROOT / "fastdp/anti_spoofing.bpf.o"
+CLANG = "14"
+
+
+def clang_version() -> str:
+    if shutil.which("clang") is None:
+        return ""
+    said = subprocess.run(["clang", "--version"], capture_output=True, text=True, check=True, timeout=300).stdout
+    found = re.search(r"clang version (\d+)", said)
+    return found[1] if found else ""
+
+
+def test_the_object_is_what_the_source_makes(tmp_path: Path) -> None:
+    version = clang_version()
+    if version != CLANG:
+        pytest.skip(f"no clang {CLANG}, which made the objects: apt-get install clang llvm (Debian 12)")
+    subprocess.run([ROOT / "script/build-bpf", tmp_path], check=True, timeout=300)
+    for path in (OBJECT, PLAIN, GUARD):
+        assert (tmp_path / path.name).read_bytes() == path.read_bytes(), "run script/build-bpf, commit what it made"
+
+
+@pytest.mark.parametrize("path", [OBJECT, PLAIN], ids=["with types", "plain"])
+def test_what_is_in_it(path: Path) -> None:
+    found = parse(path.read_bytes())
+    assert set(found.programs) == {"egress", "ingress", "ingress_bypass", "bypass", "refuse"}
+    assert found.licence == "Dual MIT/GPL"
+    sizes = {name: (spec.key_size, spec.value_size) for name, spec in found.maps.items()}
+    assert sizes == {
+        "config": (4, len(Config(0, 0, 0, 0, 0).pack())),
+        "router": (4, ROUTER.size),
+        "peers": (4, len(Route(Kind.NONE).pack())),
+        "trees": (4, TREE_SIZE),
+        "sources": (16, 4),
+        "remotes": (8, len(pack_address(0, 0))),
+        "locals": (8, len(pack_address(0, 0))),
+        "events": (0, 8),
+        "cpus": (4, CPU_SIZE),
+    }
+    assert len(Tree((1,), False).pack()) == TREE_SIZE
+    assert all(name in found.maps for program in found.programs.values() for _, name in program.references)
+
+
+def test_what_a_program_calls_is_put_behind_it() -> None:
+    found = parse(OBJECT.read_bytes())
+    assert not parse(PLAIN.read_bytes()).types
+    assert found.types and len(found.programs["refuse"].functions) == 1
+    egress = found.programs["egress"]
+    (first, _), (copy, _) = egress.functions
+    calls = [
+        at + 1 + int.from_bytes(egress.instructions[at * 8 + 4 : at * 8 + 8], "little", signed=True)
+        for at in range(len(egress.instructions) // 8)
+        # A call whose source register says that it is of a function in the same program.
+        if egress.instructions[at * 8 : at * 8 + 2] == b"\x85\x10"
+    ]
+    assert first == 0 and calls == [copy]
+
+
+def test_both_sides_count_the_same() -> None:
+    text = SOURCE.read_text()
+    names = re.search(r"enum count \{(.*?)COUNTS", text, re.S)
+    assert names is not None
+    in_source = [name.strip().lower().replace("_", "-") for name in names[1].split(",") if name.strip()]
+    assert [name.removesuffix("-dropped") for name in in_source] == list(COUNTS)
+    assert UPCALL == 24
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda data: b"",
+        lambda data: b"\x7fELF" + bytes(200),
+        lambda data: data[:100],
+        lambda data: data[:18] + b"\x3e\0" + data[20:],
+        lambda data: data.replace(b"maps\0", b"mups\0"),
+        lambda data: data[:-64],
+    ],
+    ids=["nothing", "no sections", "cut short", "other machine", "no maps", "cut at the end"],
+)
+def test_damage_is_refused(change: object) -> None:
+    assert callable(change)
+    with pytest.raises(ObjectError):
+        parse(change(OBJECT.read_bytes()))

@@ -1,0 +1,143 @@
+"""With a data path in the kernel every neighbour gets one copy of a flood."""
+
+import pytest
+
+from mesh.base.names import PeerName
+from mesh.overlay.forwarding import FrameRouter
+from mesh.overlay.interfaces import PeerRoute
+from mesh.overlay.table import TwoTables
+from tests.mesh.overlay.fakes import BROADCAST, LOG, FakePath, View, World, arp, ip, mac
+
+US, FAST, SLOW = (PeerName(number) for number in (1, 2, 3))
+STAR = {1: {2, 3}, 2: {1}, 3: {1}}
+HERE, THERE, NEW = mac(1), mac(2), mac(3)
+
+
+class Bench:
+    """A frame router with one neighbour in the kernel and one that is not."""
+
+    def __init__(self) -> None:
+        self.out: list[PeerName | str] = []
+        self.now = 10.0
+        self.learned_here: set[bytes] = set()
+        links = {peer: _Link(self, peer) for peer in (FAST, SLOW)}
+        self.router = FrameRouter(
+            View(World(STAR), US),
+            self,
+            links.get,
+            clock=lambda: self.now,
+            log=LOG,
+            in_kernel=lambda source, hop: hop == FAST,
+            misled=self.forget,
+        )
+
+    def inject(self, frame: bytes) -> None:
+        self.out.append("bridge")
+
+    def forget(self, address: bytes) -> bool:
+        """The bridge's own entry, if it has one."""
+        known = address in self.learned_here
+        self.learned_here.discard(address)
+        return known
+
+
+class _Link:
+    def __init__(self, bench: Bench, peer: PeerName) -> None:
+        self._bench = bench
+        self._peer = peer
+
+    def send(self, source: PeerName, destination: PeerName, frame: bytes, broadcast: bool) -> None:
+        self._bench.out.append(self._peer)
+
+
+@pytest.fixture
+def bench() -> Bench:
+    return Bench()
+
+
+def test_what_the_bridge_floods_goes_to_the_others(bench: Bench) -> None:
+    bench.router.captured(arp(HERE))
+    bench.router.captured(ip(NEW, HERE))
+    assert bench.out == [SLOW, SLOW]
+
+
+def test_what_the_bridge_sends_here_alone_is_carried(bench: Bench) -> None:
+    """The bridge took the peer for one of sleeve's; the kernel has no copy."""
+    bench.router.learned(THERE, FAST)
+    bench.router.captured(ip(THERE, HERE))
+    assert bench.out == [FAST]
+
+
+def test_what_the_bridge_sends_here_for_a_peer_that_moved_to_the_kernel(bench: Bench) -> None:
+    """Its containers only answer: the frame has to arrive, and the bridge to be told."""
+    bench.learned_here.add(THERE)
+    bench.router.captured(ip(THERE, HERE))
+    assert bench.out == [FAST, SLOW] and not bench.learned_here
+    bench.router.captured(ip(THERE, HERE))
+    assert bench.out == [FAST, SLOW, SLOW], "the bridge floods it now, which serves the kernel's"
+
+
+def test_what_sleeve_brings_goes_to_the_kernel_as_well(bench: Bench) -> None:
+    bench.router.received(SLOW, US, arp(THERE))
+    assert bench.out == ["bridge", FAST]
+
+
+def test_what_the_kernel_hands_on(bench: Bench) -> None:
+    bench.router.flooded(FAST, arp(THERE), served=True)
+    assert bench.out == [SLOW]
+    bench.router.flooded(FAST, arp(THERE), served=False)
+    assert bench.out == [SLOW, SLOW], "we are a leaf of this tree but for one"
+    bench.router.flooded(PeerName(99), arp(THERE), served=False)
+    assert bench.router.counts["unknown-peer"] == 1
+
+
+def test_addresses_that_the_kernel_met(bench: Bench) -> None:
+    bench.router.learned(THERE, FAST)
+    bench.router.learned(HERE, US)
+    assert bench.router.macs.owner(THERE) == FAST and bench.router.macs.owner(HERE) == US
+    bench.router.learned(BROADCAST, FAST)
+    assert bench.router.macs.owner(BROADCAST) is None
+
+
+class Table:
+    """A table that records what is written. As the kernel's, it serves FAST and accepts its frames directly."""
+
+    def __init__(self, seen):
+        self.floods = []
+        self.moment = seen
+        self.owner = self.peers = None
+
+    def address(self, mac, owner):
+        self.owner = owner
+
+    def seen(self, mac):
+        return self.moment
+
+    def routes(self, peers):
+        self.peers = peers
+        return {FAST}
+
+    def flood(self, source, hops):
+        self.floods.append(hops)
+
+    def serves(self, source, hop):
+        return hop == FAST
+
+
+def test_two_tables() -> None:
+    kernel, sleeve = Table(3.0), Table(5.0)
+    both = TwoTables(kernel, sleeve, US)
+    hops = {FAST: FakePath("fastdp"), SLOW: FakePath("sleeve")}
+    both.flood(US, hops)
+    both.flood(FAST, hops)
+    assert kernel.floods == [hops, hops]
+    assert sleeve.floods == [{SLOW: hops[SLOW]}, hops], "our own floods it shares with the kernel"
+    both.address(HERE, US)
+    assert (kernel.owner, sleeve.owner, both.seen(HERE)) == (US, US, 5.0)
+
+
+def test_both_tables_accept_a_source_from_the_same_neighbour():
+    sleeve = Table(0.0)
+    both = TwoTables(Table(0.0), sleeve, US)
+    assert both.routes([PeerRoute(FAST, None, SLOW), PeerRoute(SLOW, None, SLOW)]) == {FAST}
+    assert [peer.upstream for peer in sleeve.peers] == [FAST, SLOW]

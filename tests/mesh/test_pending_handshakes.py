@@ -1,0 +1,164 @@
+"""Callers without the password: what they can reach, and that they cannot exhaust resources."""
+
+import logging
+from random import Random
+
+import pytest
+
+from mesh.base.config import LIMITS
+from mesh.base.counters import Guard
+from mesh.base.names import PeerName
+from mesh.peering.pending_handshakes import Allowance, Strangers, source_of
+from mesh.session.connection import Connection, State
+from mesh.session.handshake import Handshake
+from tests.mesh.sim import Network, Node, SimWire
+
+
+class Stranger:
+    """Somebody who has a socket and no password."""
+
+    def __init__(self, network: Network, target: Node, host: str = "10.9.9.9") -> None:
+        self.heard = b""
+        self.error = ""
+        self.wire = SimWire(network, target)
+        self.wire.other = SimWire(network, target)
+        self.wire.other.connection = self  # type: ignore[assignment]
+        self.connection: Connection = target.router.opened(self.wire, local=("10.0.0.1", 6783), remote=(host, 4000))
+
+    def receive(self, data: bytes) -> None:
+        self.heard += data
+
+    def lost(self, reason: str) -> None:
+        self.error = reason
+
+
+def introduction(name: int, version: int = 1, password: bytes = b"guess") -> Handshake:
+    return Handshake(
+        outbound=True,
+        name=PeerName(name),
+        nickname="evil",
+        uid=666,
+        conn_id=0,
+        short_id=3,
+        trusted=False,
+        extra={},
+        passwords=(password,),
+        max_version=version,
+        key_seed=bytes(32),
+    )
+
+
+@pytest.mark.parametrize("name", [2, 77], ids=["as-a-peer", "as-a-new-one"])
+@pytest.mark.parametrize("version", [1, 2])
+def test_without_the_password_nobody_is_admitted(version: int, name: int, caplog: pytest.LogCaptureFixture) -> None:
+    """Also where version 1 is allowed, in which names are said before the password is proved."""
+    network = Network(3)
+    one, two = network.add(1, passwords=(b"secret",)), network.add(2, passwords=(b"secret",))
+    two.connect([one])
+    assert network.clock.run(10, network.agree)
+    link = one.router.connections[PeerName(2)]
+    digest = one.router.topology.digest
+    with caplog.at_level("DEBUG", "sim"):
+        for _ in range(20):
+            caller, machine = Stranger(network, one), introduction(name, version)
+            caller.connection.receive(machine.start(0.0))
+            network.clock.run(0.1)
+            caller.connection.receive(machine.receive(caller.heard, 0.0))
+            caller.connection.receive(b"\x09\x0a\x00\x06\x00\x01\x02\x03\x04\x05" + bytes(64))
+            network.clock.run(0.1)
+            assert caller.connection.state is State.CLOSED
+    assert one.router.connections[PeerName(2)] is link
+    assert link.active
+    assert one.router.topology.digest == digest
+    assert one.router.guards[Guard.CALLERS_REFUSED] == 20
+    told = [record for record in caplog.records if record.levelno > logging.DEBUG]
+    assert 0 < len(told) <= LIMITS.line_burst
+    assert not any("evil" in record.getMessage() or "02" in record.getMessage() for record in told)
+
+
+def test_a_peer_that_speaks_version_one_is_admitted_with_its_first_sealed_message() -> None:
+    network = Network(3)
+    one = network.add(1, passwords=(b"secret",))
+    caller, machine = Stranger(network, one), introduction(5, 1, b"secret")
+    caller.connection.receive(machine.start(0.0))
+    network.clock.run(0.1)
+    caller.connection.receive(machine.receive(caller.heard, 0.0))
+    assert machine.result is not None
+    assert not one.router.connections
+    caller.connection.receive(machine.result.codec.encode(b"\0"))
+    assert list(one.router.connections) == [PeerName(5)]
+
+
+def test_nobody_on_the_way_lowers_the_protocol(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Both allow version 1; one octet of each header is changed, and the two do not meet rather than meet in clear."""
+    network = Network(4)
+    one, two = network.add(1, passwords=(b"secret",)), network.add(2, passwords=(b"secret",))
+    send = SimWire.send
+
+    def lowered(wire: SimWire, data: bytes) -> None:
+        send(wire, data.replace(b"weave\x01\x02", b"weave\x01\x01"))
+
+    monkeypatch.setattr(SimWire, "send", lowered)
+    two.connect([one])
+    network.clock.run(20)
+    assert not one.router.connections
+    assert one.router.guards[Guard.VERSIONS_LOWERED] + two.router.guards[Guard.VERSIONS_LOWERED]
+    monkeypatch.undo()
+    assert network.clock.run(60, network.agree)
+
+
+def test_a_changed_range_of_versions_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """What is chosen is the same today; a later version could be kept from being chosen."""
+    network = Network(4)
+    one, two = network.add(1, passwords=(b"secret",)), network.add(2, passwords=(b"secret",))
+    send = SimWire.send
+    monkeypatch.setattr(
+        SimWire, "send", lambda wire, data: send(wire, data.replace(b"weave\x01\x02", b"weave\x02\x02"))
+    )
+    two.connect([one])
+    network.clock.run(20)
+    assert not one.router.connections
+    assert one.router.guards[Guard.VERSIONS_LOWERED]
+
+
+def test_silent_callers_make_room_for_a_peer() -> None:
+    """Hundreds of silent connections, from one address and from many, cost a new peer nothing."""
+    network = Network(5, limits=LIMITS._replace(unidentified=40, unidentified_source=10))
+    one, two = network.add(1), network.add(2)
+    callers = [Stranger(network, one, f"10.8.{number % 9}.1") for number in range(400)]
+    assert len(list(one.router.all_connections())) <= 40
+    two.connect([one])
+    assert network.clock.run(3, network.agree)
+    assert one.router.guards[Guard.CALLERS_REPLACED] >= 360
+    network.clock.run(10)
+    assert {caller.connection.state for caller in callers} == {State.CLOSED}, "ten seconds to the header"
+
+
+def test_who_spoke_stays_longer_than_who_is_silent() -> None:
+    network = Network(5, limits=LIMITS._replace(unidentified_source=3))
+    one = network.add(1)
+    speaking = Stranger(network, one)
+    speaking.connection.receive(b"weave\x01\x02")
+    silent = [Stranger(network, one) for _ in range(3)]
+    assert speaking.connection.state is State.INTRODUCING
+    assert [caller.connection.state for caller in silent] == [State.CLOSED, State.INTRODUCING, State.INTRODUCING]
+
+
+def test_sources_and_their_allowance() -> None:
+    assert source_of("2001:db8::1") == source_of("2001:db8::ffff:1") != source_of("2001:db8:0:1::1")
+    allowance = Allowance(2, 0.5, 10)
+    assert [allowance.take("a", at) for at in (0.0, 0.0, 0.0, 1.0, 2.0, 2.0)] == [True, True, False, False, True, False]
+    assert allowance.take("b", 2.0)
+    for number in range(1000):
+        allowance.take(str(number), 3.0)
+    assert len(allowance._left) == 10
+
+
+def test_a_peer_calls_as_often_as_it_likes_within_reason() -> None:
+    strangers = Strangers(LIMITS)
+    rng = Random(1)
+    at = 0.0
+    for _ in range(500):
+        at += rng.uniform(0.05, 0.15)
+        assert strangers.may_call("10.0.0.1", at)
+    assert not all(strangers.may_call("10.0.0.2", at) for _ in range(200))

@@ -1,0 +1,121 @@
+"""Session keys that change while connections live."""
+
+from random import Random
+
+import pytest
+
+from mesh.base.config import TIMING
+from mesh.base.errors import ProtocolError
+from mesh.base.names import PeerName
+from mesh.session.crypto import Opener, Sealer
+from mesh.session.features import EXTENSIONS_FEATURE
+from mesh.session.handshake import FrameCodec, Handshake
+from mesh.session.messages import ExtensionTag
+from mesh.session.rekeying import KEY_LIFE_S, KEY_PACKETS, KeyRenewal
+from mesh.topology.gossip import SUMMARY_EXTENSION
+from tests.mesh.sim import Network, SimOverlayConnection
+
+OLD, NEW = bytes(32), bytes(range(32))
+
+
+def ends() -> tuple[KeyRenewal, KeyRenewal]:
+    rng = Random(1)
+    dialer, acceptor = (KeyRenewal(OLD, outbound=end, entropy=rng.randbytes, now=0.0) for end in (True, False))
+    return dialer, acceptor
+
+
+def test_both_get_one_new_key() -> None:
+    dialer, acceptor = ends()
+    assert acceptor.offer() is None, "one end begins"
+    offer = dialer.offer()
+    assert offer is not None and dialer.offer() is None
+    accepted = acceptor.received(offer, 5.0)
+    assert accepted.answer is not None and not accepted.settled
+    confirmed = dialer.received(accepted.answer, 5.0)
+    assert confirmed.answer == b"" and confirmed.settled
+    settled = acceptor.received(b"", 5.0)
+    assert settled.settled and settled.answer is None
+    assert settled.key == confirmed.key == accepted.key == dialer.key == acceptor.key != OLD
+    assert not dialer.due(0, 5.0 + KEY_LIFE_S - 1) and dialer.due(0, 5.0 + KEY_LIFE_S)
+    assert dialer.due(KEY_PACKETS, 6.0) and not acceptor.due(KEY_PACKETS, 1e9)
+
+
+@pytest.mark.parametrize("message", [b"", b"x", bytes(31), bytes(32)])
+def test_messages_that_nobody_waits_for(message: bytes) -> None:
+    dialer, acceptor = ends()
+    with pytest.raises(ProtocolError):
+        dialer.received(message, 0.0)
+    with pytest.raises(ProtocolError):
+        # An unusable public key, too.
+        acceptor.received(message, 0.0)
+
+
+def test_what_follows_in_the_same_bytes_has_the_new_key() -> None:
+    sender = FrameCodec(Sealer(OLD, sender_is_dialer=True), None)
+    receiver = FrameCodec(None, Opener(OLD, sender_is_dialer=True))
+    last = bytes((ExtensionTag.KEY,))
+    stream = sender.encode(b"before") + sender.encode(last)
+    sender.seal_by(NEW, dialer=True)
+    stream += sender.encode(b"after")
+    assert receiver.feed(stream) == [b"before", last]
+    receiver.open_by(NEW, dialer=True)
+    assert receiver.feed(b"") == [b"after"]
+
+
+def overlays(network: Network) -> list[SimOverlayConnection]:
+    found = [link.overlay for node in network.nodes.values() for link in node.router.connections.values()]
+    return [overlay for overlay in found if isinstance(overlay, SimOverlayConnection)]
+
+
+def test_links_of_a_mesh_renew_their_keys_and_live_on() -> None:
+    network = Network(2)
+    nodes = [network.add(number, passwords=(b"secret",)) for number in range(1, 6)]
+    for node in nodes[1:]:
+        node.connect(nodes[:1])
+    assert network.clock.run(20, network.agree)
+    first = {link.session_key for node in nodes for link in node.router.connections.values()}
+    assert not any(overlay.keys for overlay in overlays(network))
+    ended = [node.router.termination_count for node in nodes]
+    network.clock.run(3 * (KEY_LIFE_S + 2 * TIMING.heartbeat))
+    made = overlays(network)
+    assert len(made) == 20
+    assert all(len(overlay.keys) == 3 and overlay.used == overlay.keys[-1] for overlay in made)
+    used = {overlay.used for overlay in made}
+    assert len(used) == 10, "one for each link, known to both ends"
+    assert not used & first
+    assert [node.router.termination_count for node in nodes] == ended and network.agree()
+    for overlay in made:
+        overlay.packets = KEY_PACKETS
+    network.clock.run(2 * TIMING.heartbeat)
+    assert all(len(overlay.keys) > 3 for overlay in made), "so many packets have had it"
+
+
+def test_a_new_password_brings_new_keys_and_peers_without_the_extension_keep_theirs(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    network = Network(2)
+    one, two, three = (network.add(number, passwords=(b"secret",)) for number in (1, 2, 3))
+    introduce = three.router._handshake
+
+    def older(*words: object) -> Handshake:
+        made = introduce(*words)  # type: ignore[arg-type]
+        made._features[EXTENSIONS_FEATURE] = SUMMARY_EXTENSION
+        return made
+
+    monkeypatch.setattr(three.router, "_handshake", older)
+    for node in (two, three):
+        node.connect([one])
+    assert network.clock.run(20, network.agree)
+    ended = [node.router.termination_count for node in (one, two, three)]
+    for node in (one, two, three):
+        node.router.change_passwords((b"next", b"secret"), ())
+    network.clock.run(2 * KEY_LIFE_S)
+    keys = {
+        (node.number, peer): len(link.overlay.keys)
+        for node in (one, two, three)
+        for peer, link in node.router.connections.items()
+        if isinstance(link.overlay, SimOverlayConnection)
+    }
+    assert keys[1, PeerName(2)] == keys[2, PeerName(1)] == 2
+    assert keys[1, PeerName(3)] == keys[3, PeerName(1)] == 0
+    assert [node.router.termination_count for node in (one, two, three)] == ended

@@ -1,0 +1,238 @@
+"""The netavark plugin, called as netavark calls it: every option in docs/podman.md is implemented or refused."""
+
+import contextlib
+import itertools
+import json
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lab.net import NETNS, inside, run
+from lab.router import RANGE, Router, wait_until
+from lab.traffic import lookup
+from tests.clusters import cluster
+from tests.namespaces import namespace
+from weave_py.cli.podman_options import NetavarkError, Options, create_network, parse_attachment
+
+MANUAL = Path(__file__).parents[3] / "docs/podman.md"
+NETWORK = {"name": "net", "id": "1" * 64, "driver": "weave", "dns_enabled": True, "internal": False}
+SUBNET = {"subnet": "10.40.0.0/24"}
+_numbers = itertools.count(1)
+
+# What podman passes for the options in the manual, except for `--opt` and `name=value`.
+NETWORK_FIELDS: dict[str, dict[str, Any]] = {
+    "--driver weave": {},
+    "--subnet 10.40.0.0/24": {"subnets": [SUBNET]},
+    "--subnet fd12::/64": {"subnets": [{"subnet": "fd12::/64"}]},
+    "--ipv6": {"ipv6_enabled": True},
+    "--internal": {"internal": True},
+    "--route 192.0.2.0/24,10.32.0.9,7": {"routes": [{"destination": "192.0.2.0/24", "gateway": "10.32.0.9"}]},
+    "--disable-dns": {"dns_enabled": False},
+    "--label a=b": {"labels": {"a": "b"}},
+    "--ignore": {},
+    "--gateway 10.40.0.1": {"subnets": [{**SUBNET, "gateway": "10.40.0.1"}]},
+    "--ip-range 10.40.0.0/25": {"subnets": [{**SUBNET, "lease_range": {"start_ip": "10.40.0.1"}}]},
+    "--ipam-driver host-local": {"ipam_options": {"driver": "host-local"}},
+    "--interface-name br7": {"network_interface": "br7"},
+    "--dns 192.0.2.53": {"network_dns_servers": ["192.0.2.53"]},
+}
+
+
+def list_documented(heading: str) -> list[tuple[str, str]]:
+    """The options in a table of the manual, each with its result."""
+    section = MANUAL.read_text().split(f"## Options of `{heading}`")[1].split("\n## ")[0]
+    rows = re.findall(r"(?m)^\| (`.*?) \| (\w+) \|", section)
+    return [(option, result) for options, result in rows for option in re.findall("`(.*?)`", options)]
+
+
+def make_request(network: dict[str, Any], name: str = "job", **container: Any) -> dict[str, Any]:
+    ident = f"db{next(_numbers):010x}".ljust(64, "0")
+    options = {"interface_name": "eth0", **container, "aliases": [*container.get("aliases", ()), ident[:12]]}
+    return {"container_id": ident, "container_name": name, "network": network, "network_options": options}
+
+
+@pytest.mark.parametrize(("option", "result"), list_documented("podman network create"))
+def test_network_option_has_its_documented_result(option: str, result: str) -> None:
+    flag, _, value = option.partition(" ")
+    name, _, text = value.partition("=")
+    network = {**NETWORK, **({"options": {name: text}} if flag == "--opt" else NETWORK_FIELDS[option])}
+    if result == "refused":
+        with pytest.raises(NetavarkError, match=f"^{flag}{' ' + name if flag == '--opt' else ''}.*: ."):
+            create_network(network)
+        return
+    ports = [{"container_port": 80, "host_port": 8080}] if name == "ignore_published_ports" else None
+    options, warnings = parse_attachment({**make_request(create_network(network)), "port_mappings": ports})
+    equals_default = option in ("--driver weave", "--ipv6", "--label a=b", "--ignore", "--opt dns=true")
+    assert (options == Options(), warnings) == (equals_default, [])
+
+
+@pytest.mark.parametrize("option", [each for each, result in list_documented("podman run") if result == "refused"])
+def test_container_option_is_refused_by_name(option: str) -> None:
+    name, equals, value = option.partition("=")
+    request = make_request(create_network(NETWORK), options={name: value} if equals else None)
+    request["port_mappings"] = None if equals else [{"container_port": 80, "host_port": 8080}]
+    with pytest.raises(NetavarkError, match=f"^{name.split()[0]}: ."):
+        parse_attachment(request)
+
+
+@pytest.mark.parametrize(
+    ("fields", "text"),
+    [
+        ({"subnets": [SUBNET, {"subnet": "10.41.0.0/24"}]}, "--subnet 10.41.0.0/24"),
+        ({"options": {"mtu": "12"}}, "--opt mtu=12"),
+        ({"options": {"mtu": "9" * 5000}}, "--opt mtu=9"),
+        ({"options": {"mtu": "1300", "com.docker.network.driver.mtu": "1200"}}, "differ"),
+        ({"options": {"metric": "-1"}}, "--opt metric=-1"),
+        ({"options": {"metric": "5"}, "internal": True}, "--opt metric"),
+        ({"options": {"no_default_route": "maybe"}}, "--opt no_default_route=maybe"),
+        ({"routes": [{"destination": "192.0.2.0/24", "route_type": "blackhole"}]}, "--route 192.0.2.0/24"),
+        ({"routes": [{"destination": "192.0.2.0/24", "gateway": "fd12::1"}]}, "--route 192.0.2.0/24"),
+    ],
+)
+def test_bad_value_is_refused(fields: dict[str, Any], text: str) -> None:
+    with pytest.raises(NetavarkError, match=text):
+        create_network({**NETWORK, **fields})
+
+
+def test_network_of_an_earlier_release_works_as_before_with_warnings() -> None:
+    stored = {"dns_enabled": False, "ipam_options": {"driver": "weave"}, "subnets": [SUBNET]}
+    network = {**NETWORK, **stored, "internal": True, "options": {"isolate": "true"}}
+    container = {"static_ips": ["10.40.0.5", "10.40.0.6"], "options": {"host_interface_name": "port7"}}
+    options, warnings = parse_attachment(make_request(network, **container))
+    assert options == Options("10.40.0.0/24", addresses=("10.40.0.5",))
+    assert all(word in " ".join(warnings) for word in ("--internal", "--opt isolate", "host_interface_name", "ip="))
+    with pytest.raises(NetavarkError, match="several ip="):
+        parse_attachment(make_request(create_network(NETWORK), **container))
+
+
+@pytest.fixture(scope="module")
+def router() -> Iterator[Router]:
+    with cluster(ipam=RANGE, dns=True) as made:
+        yield made.start(1, [], "--socket", str(made.directory / "h1/weaver.sock"), "--ipalloc-range6", "fd12::/64")
+
+
+def call_plugin(router: Router, document: dict[str, Any], *words: str) -> Any:
+    """The plugin's output, which has the key `error` if the call failed."""
+    variables = (f"WEAVE_CNI_SOCKET={router.directory}/weaver.sock", f"WEAVE_CNI_SPOOL={router.directory}/cni")
+    command = inside(router.host.namespace, "env", *variables, sys.executable, "-m", "weave_py.cli.netavark", *words)
+    done = subprocess.run(command, input=json.dumps(document), capture_output=True, text=True, timeout=300, check=False)
+    assert done.stderr == ""
+    return json.loads(done.stdout or "{}")
+
+
+@contextlib.contextmanager
+def attach(router: Router, fields: dict[str, Any], name: str = "job", **container: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the namespace of a container on a new network, and the result of `setup`."""
+    request = make_request(call_plugin(router, {**NETWORK, **fields}, "create"), name, **container)
+    with namespace() as place:
+        result = call_plugin(router, request, "setup", str(NETNS / place))
+        try:
+            yield place, result
+        finally:
+            if "error" not in result:
+                assert call_plugin(router, request, "teardown", str(NETNS / place)) == {}
+        wait_until("its address is free", lambda: request["container_id"] not in router.owned(), 30)
+
+
+def list_routes(place: str) -> list[str]:
+    """The routes with a gateway."""
+    lines = "".join(run("ip", "-n", place, family, "route") for family in ("-4", "-6")).splitlines()
+    return [re.sub(r" (proto \w+|pref medium)", "", line).strip() for line in lines if "via" in line]
+
+
+def test_names_exist_exactly_as_long_as_the_container(router: Router) -> None:
+    # The container's id begins with its name.
+    with attach(router, {}, "db", aliases=["store"]) as (_, result):
+        assert result["dns_server_ips"] == [router.name_server()]
+        assert {line.split()[0] for line in router.weave("status", "dns").splitlines()} == {"db", "store"}
+    wait_until("the names are gone", lambda: router.weave("status", "dns") == "", 5)
+
+
+def test_container_gets_the_requested_interface(router: Router) -> None:
+    fields = {"options": {"mtu": "1300"}, "ipv6_enabled": True, "dns_enabled": False}
+    container = {"static_ips": ["fd12::a20:9", "10.32.0.9"], "static_mac": "02:00:00:00:00:09"}
+    with attach(router, fields, interface_name="mesh0", **container) as (place, result):
+        subnets = [{"ipnet": "10.32.0.9/12"}, {"ipnet": "fd12::a20:9/108"}]
+        assert result["interfaces"] == {"mesh0": {"mac_address": "02:00:00:00:00:09", "subnets": subnets}}
+        assert (result["dns_server_ips"], result["dns_search_domains"]) == ([], [])
+        assert " mtu 1300 " in run("ip", "-n", place, "link", "show", "mesh0")
+
+
+def test_internal_network_reaches_only_the_name_server(router: Router) -> None:
+    with attach(router, {"internal": True, "subnets": [SUBNET]}) as (place, result):
+        (server,) = result["dns_server_ips"]
+        assert not any(route.startswith("default") for route in list_routes(place))
+        assert lookup(place, "job.weave.local", server) == ["10.40.0.1"]
+
+
+def test_routes_and_metric_are_applied(router: Router) -> None:
+    routes = [{"destination": "192.0.2.0/24", "gateway": "10.32.0.9", "metric": 7}]
+    routes.append({"destination": "2001:db8::/32", "gateway": "fd12::a20:9"})
+    with attach(router, {"routes": routes, "options": {"metric": "200"}}) as (place, _):
+        assert [re.sub(r"default via \S+", "default", route) for route in list_routes(place)] == [
+            "default dev eth0 metric 200",
+            "192.0.2.0/24 via 10.32.0.9 dev eth0 metric 7",
+            "2001:db8::/32 via fd12::a20:9 dev eth0 metric 1024",
+            "default dev eth0 metric 200",
+        ]
+    other_gateway = [{"destination": "0.0.0.0/0", "gateway": "10.32.0.9"}]
+    with attach(router, {"routes": other_gateway, "options": {"no_default_route": "1"}}) as (place, _):
+        assert list_routes(place) == ["default via 10.32.0.9 dev eth0"]
+
+
+def test_route_that_the_kernel_refuses_leaves_nothing_behind(router: Router) -> None:
+    with attach(router, {"routes": [{"destination": "192.0.2.0/24", "gateway": "198.51.100.1"}]}) as (place, result):
+        assert result["error"].startswith("--route 192.0.2.0/24,198.51.100.1: ")
+        wait_until("its interface is gone", lambda: "eth0" not in run("ip", "-n", place, "link"), 30)
+
+
+def connect(router: Router, place: str, interface: str, subnet: str, **fields: Any) -> dict[str, Any]:
+    """Connect a container to a new network; returns the request."""
+    network = create_network({**NETWORK, "name": interface, "subnets": [{"subnet": subnet}], **fields})
+    request = {**make_request(network, interface_name=interface), "container_id": place}
+    assert "error" not in call_plugin(router, request, "setup", str(NETNS / place))
+    return request
+
+
+def find_outgoing_interfaces(place: str) -> set[str]:
+    """The interfaces that the kernel selects for outside addresses of both families. Nothing is sent."""
+    routes = (run("ip", "-n", place, "-j", "route", "get", address) for address in ("192.0.2.1", "2001:db8::1"))
+    return {json.loads(route)[0]["dev"] for route in routes}
+
+
+def test_container_joins_and_leaves_networks_with_their_own_subnets(router: Router) -> None:
+    with attach(router, {}), namespace() as place:
+        # The gateway is now in the default subnet, outside those below.
+        requests = [
+            connect(router, place, "eth0", "10.41.0.0/24", internal=True),
+            connect(router, place, "eth1", "10.42.0.0/24"),
+            connect(router, place, "eth2", "10.43.0.0/24"),
+            connect(router, place, "eth3", "10.44.0.0/24", internal=True),
+        ]
+        for request, outgoing in zip(requests, ("eth1", "eth1", "eth2", ""), strict=True):
+            if outgoing:
+                assert find_outgoing_interfaces(place) == {outgoing}
+            else:
+                assert not any(route.startswith("default") for route in list_routes(place))
+            assert lookup(place, "job.weave.local", router.name_server())
+            assert call_plugin(router, request, "teardown", str(NETNS / place)) == {}
+            gone = f" {request['network_options']['interface_name']}@"
+            wait_until("it is disconnected", lambda: gone not in run("ip", "-n", place, "link"), 30)  # noqa: B023
+        wait_until("its addresses are free", lambda: place not in router.get("/ip"), 30)
+
+
+def test_replies_from_published_ports_leave_by_the_bridge_network(router: Router) -> None:
+    with attach(router, {"options": {"ignore_published_ports": "true"}}) as (place, _):
+        assert find_outgoing_interfaces(place) == {"eth0"}
+        # What netavark's driver `bridge` sets up.
+        run("ip", "-n", place, "link", "add", "eth1", "up", "type", "veth", "peer", "name", "outer")
+        run("ip", "-n", place, "link", "set", "outer", "up")
+        for address, gateway in (("10.89.0.2/24", "10.89.0.1"), ("fd89::2/64", "fd89::1")):
+            run("ip", "-n", place, "address", "add", address, "dev", "eth1")
+            run("ip", "-n", place, "route", "add", "default", "via", gateway, "metric", "100")
+        assert find_outgoing_interfaces(place) == {"eth1"}

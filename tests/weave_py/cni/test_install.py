@@ -1,0 +1,285 @@
+"""The files that `weave setup-cni` installs on a node."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.namespaces import namespace, run, within
+from tests.vectors import ROOT
+from weave_py.cli import netavark
+from weave_py.cli.cni import setup_cni
+from weave_py.cni.directories import Place, places
+from weave_py.cni.install import CNI_SHIM, InstallError, configuration, install, install_all, restore
+from weave_py.doctor.check import Host
+from weave_py.doctor.cni import configurations
+
+OLD = """{
+    "cniVersion": "0.3.0",
+    "name": "weave",
+    "plugins": [
+        {
+            "name": "weave",
+            "type": "weave-net",
+            "hairpinMode": HAIRPIN
+        },
+        {
+            "type": "portmap",
+            "capabilities": {"portMappings": true},
+            "snat": true
+        }
+    ]
+}
+"""
+
+
+def test_a_fresh_node(tmp_path: Path) -> None:
+    plugins, where = tmp_path / "opt/cni/bin", tmp_path / "etc/cni/net.d"
+    install(plugins, where, "1.2", None)
+    assert sorted(os.listdir(plugins)) == ["weave-ipam", "weave-net", "weave-plugin-1.2"]
+    assert [os.readlink(plugins / name) for name in ("weave-net", "weave-ipam")] == ["weave-plugin-1.2"] * 2
+    assert (plugins / "weave-net").read_bytes() == CNI_SHIM.read_bytes()
+    assert os.access(plugins / "weave-net", os.X_OK)
+    assert os.listdir(where) == ["10-weave.conflist"]
+    document = json.loads((where / "10-weave.conflist").read_text())
+    assert (document["cniVersion"], document["cniVersions"]) == ("1.0.0", ["0.3.1", "0.4.0", "1.0.0", "1.1.0"])
+    assert [each["type"] for each in document["plugins"]] == ["weave-net", "portmap"]
+    assert install(plugins, where, "1.2", None) == []
+
+
+def test_over_an_old_version(tmp_path: Path) -> None:
+    for name in ("weave-net", "weave-ipam"):
+        (tmp_path / name).write_text("a copy, as very old versions had")
+    (tmp_path / "weave-plugin-2.8.1").write_text("theirs")
+    (tmp_path / "10-weave.conf").write_text("{}")
+    install(tmp_path, tmp_path, "1.2", None)
+    assert os.readlink(tmp_path / "weave-net") == "weave-plugin-1.2"
+    assert (tmp_path / "weave-plugin-2.8.1").read_text() == "theirs"
+    assert not (tmp_path / "10-weave.conf").exists()
+
+
+@pytest.mark.parametrize(
+    ("before", "asked", "after"), [("true", None, True), ("false", None, False), ("true", False, False)]
+)
+def test_the_old_default_becomes_ours(tmp_path: Path, before: str, asked: bool | None, after: bool) -> None:
+    path = tmp_path / "10-weave.conflist"
+    path.write_text(OLD.replace("HAIRPIN", before))
+    install(tmp_path, tmp_path, "1.2", asked)
+    assert path.read_text() == configuration(after)
+
+
+def test_what_somebody_changed_stays(tmp_path: Path) -> None:
+    path = tmp_path / "10-weave.conflist"
+    path.write_text(OLD.replace("HAIRPIN", "true").replace('"snat": true', '"snat": false'))
+    said = install(tmp_path, tmp_path, "1.2", None)
+    assert said[-1] == f"left {path} as it is: it was changed by hand"
+    assert '"snat": false' in path.read_text()
+
+
+def test_without_the_courier(tmp_path: Path) -> None:
+    with pytest.raises(InstallError, match="absent is missing: it is built by script/bootstrap"):
+        install(tmp_path, tmp_path, "1.2", None, tmp_path / "absent")
+
+
+def test_the_command(tmp_path: Path) -> None:
+    environment = {**os.environ, "HOST_ROOT": str(tmp_path), "HAIRPIN_MODE": "false"}
+    command = [sys.executable, "-m", "weave_py.cli", "setup-cni"]
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=300, check=True)
+    assert (tmp_path / "opt/cni/bin/weave-net").exists()
+    assert (tmp_path / "etc/cni/net.d/10-weave.conflist").read_text() == configuration(False)
+    assert f"wrote {tmp_path}/etc/cni/net.d/10-weave.conflist" in done.stderr
+
+
+@pytest.mark.parametrize("forwarding", [0, 1])
+def test_setup_warns_without_forwarding(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], forwarding: int
+) -> None:
+    monkeypatch.setenv("HOST_ROOT", str(tmp_path))
+    monkeypatch.setattr(netavark, "PLUGINS", tmp_path / "netavark")
+    with namespace() as node:
+        run("ip", "netns", "exec", node, "sysctl", "-qw", f"net.ipv4.ip_forward={forwarding}")
+        assert within(node, lambda: (setup_cni([]), netavark.setup_podman([]))) == (0, 0)
+    assert capsys.readouterr().err.count("net.ipv4.ip_forward is 0") == (0 if forwarding else 2)
+
+
+def portmap(directory: Path, *versions: str) -> None:
+    """One that supports these, as the plugins of a release do."""
+    answer = json.dumps({"cniVersion": "0.4.0", "supportedVersions": versions})
+    directory.mkdir(parents=True, exist_ok=True)
+    (directory / "portmap").write_text(f"#!/bin/sh\ntest $CNI_COMMAND = VERSION && echo '{answer}'\n")
+    (directory / "portmap").chmod(0o755)
+
+
+def offered(directory: Path) -> tuple[str, list[str]]:
+    """`cniVersion` and `cniVersions` of our configuration."""
+    document = json.loads((directory / "10-weave.conflist").read_text())
+    return document["cniVersion"], document["cniVersions"]
+
+
+def test_the_configuration_offers_what_the_whole_chain_understands(tmp_path: Path) -> None:
+    """libcni takes the highest version that is offered, and asks no plugin; the offer follows the plugins."""
+    portmap(tmp_path, "0.3.0", "0.3.1", "0.4.0")
+    assert install(tmp_path, tmp_path, "1.2", False)[-1] == f"wrote {tmp_path}/10-weave.conflist"
+    assert offered(tmp_path) == ("0.4.0", ["0.3.1", "0.4.0"])
+    portmap(tmp_path, "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0")
+    install(tmp_path, tmp_path, "1.2", None)
+    assert offered(tmp_path) == ("1.0.0", ["0.3.1", "0.4.0", "1.0.0", "1.1.0"])
+    assert '"hairpinMode": false' in (tmp_path / "10-weave.conflist").read_text()
+    (tmp_path / "portmap").write_text("a program of another kind of machine")
+    install(tmp_path, tmp_path, "1.2", None)
+    assert offered(tmp_path)[1][-1] == "1.0.0"
+
+
+def test_a_node_without_portmap(tmp_path: Path) -> None:
+    said = install_all([Place(tmp_path, tmp_path)], "1.2", None)
+    assert said[-1].startswith(f"{tmp_path}/portmap is missing: no pod starts")
+
+
+# As each network writes it; an old cluster of kubenet's kind has a single plugin.
+LEFT = {
+    "10-flannel.conflist": ((ROOT / "cni/10-flannel.conflist").read_text(), "the network 'cbr0' of bridge"),
+    "05-cilium.conflist": (
+        '{"cniVersion": "0.3.1", "name": "cilium", "plugins": [{"type": "cilium-cni", "enable-debug": false}]}',
+        "the network 'cilium' of cilium-cni",
+    ),
+    "10-calico.conflist": (
+        '{"name": "k8s-pod-network", "cniVersion": "0.3.1", "plugins": [{"type": "calico", "mtu": 0, '
+        '"datastore_type": "kubernetes", "ipam": {"type": "calico-ipam"}, "policy": {"type": "k8s"}}, '
+        '{"type": "portmap", "snat": true, "capabilities": {"portMappings": true}}]}',
+        "the network 'k8s-pod-network' of calico",
+    ),
+    "00-net.conf": ('{"cniVersion": "0.2.0", "name": "pods", "type": "ptp"}', "the network 'pods' of ptp"),
+}
+
+
+@pytest.mark.parametrize("name", LEFT)
+def test_a_configuration_that_a_runtime_prefers(tmp_path: Path, name: str) -> None:
+    """It is named, moved aside if that is wanted, and comes back when ours goes."""
+    portmap(tmp_path, "1.0.0")
+    text, network = LEFT[name]
+    for other in (name, "87-podman-bridge.conflist", "10-flannel.conflist.bak"):
+        (tmp_path / other).write_text(text)
+    (tmp_path / "00-multus.conf").write_text('{"name": "multus", "type": "multus", "clusterNetwork": "weave"}')
+    [said] = [line for line in install(tmp_path, tmp_path, "1.2", None) if "prefers" in line]
+    preferred = f"the runtime prefers {tmp_path}/{name} to 10-weave.conflist"
+    assert said.startswith(f"{preferred}: pods get {network}, not ours; ")
+    install(tmp_path, tmp_path, "1.2", None, replace=True)
+    kinds = (".conf", ".conflist", ".json")
+    read = sorted(path.name for path in tmp_path.iterdir() if path.suffix in kinds)
+    assert read == ["00-multus.conf", "10-weave.conflist", "87-podman-bridge.conflist"]
+    assert install(tmp_path, tmp_path, "1.2", None, replace=True) == []
+    restore(tmp_path)
+    assert (tmp_path / name).read_text() == text and not (tmp_path / "10-weave.conflist").exists()
+    assert (tmp_path / "weave-net").exists(), "pods that run need it to end"
+
+
+def test_a_network_that_writes_its_configuration_again(tmp_path: Path) -> None:
+    """Its program still runs: the newer file is the one that counts."""
+    old = tmp_path / "10-calico.conflist"
+    old.write_text("{}")
+    install(tmp_path, tmp_path, "1.2", None, replace=True)
+    assert not old.exists()
+    old.write_text('{"name": "other"}')
+    said = restore(tmp_path)
+    assert said[0] == f"left {old}.weave-aside aside: {old.name} was written again"
+    assert old.read_text() == '{"name": "other"}'
+    old.unlink()
+    assert restore(tmp_path) == [f"put back {old}"]
+
+
+def test_a_broken_configuration_is_in_the_way_too(tmp_path: Path) -> None:
+    (tmp_path / "00-empty.conf").touch()
+    assert "pods get no network, since the file is invalid" in install(tmp_path, tmp_path, "1.2", None)[-1]
+
+
+DEBIAN = """
+version = 2
+[plugins."io.containerd.grpc.v1.cri".cni]
+  bin_dir = "/usr/lib/cni"
+  conf_dir = "/etc/cni/net.d"
+"""
+K3S = """
+version = 3
+[plugins.'io.containerd.cri.v1.runtime'.cni]
+  bin_dirs = ["/var/lib/rancher/k3s/data/cni"]
+  conf_dir = "/var/lib/rancher/k3s/agent/etc/cni/net.d"
+"""
+CRI_O = """
+[crio.network]
+network_dir = "/etc/cni/net.d/"
+plugin_dirs = ["/usr/libexec/cni"]
+"""
+
+
+@pytest.mark.parametrize(
+    ("file", "text", "plugins", "configurations"),
+    [
+        ("etc/containerd/config.toml", DEBIAN, "usr/lib/cni", "etc/cni/net.d"),
+        (
+            "var/lib/rancher/k3s/agent/etc/containerd/config.toml",
+            K3S,
+            "var/lib/rancher/k3s/data/cni",
+            "var/lib/rancher/k3s/agent/etc/cni/net.d",
+        ),
+        ("etc/crio/crio.conf.d/10-crio.conf", CRI_O, "usr/libexec/cni", "etc/cni/net.d"),
+    ],
+)
+def test_where_the_nodes_runtime_looks(tmp_path: Path, file: str, text: str, plugins: str, configurations: str) -> None:
+    (tmp_path / file).parent.mkdir(parents=True)
+    (tmp_path / file).write_text(text)
+    portmap(tmp_path / plugins, "0.4.0")
+    said = install_all(places(tmp_path), "1.2", None)
+    assert (tmp_path / "opt/cni/bin/weave-net").exists() and (tmp_path / plugins / "weave-net").exists()
+    assert offered(tmp_path / configurations)[0] == "0.4.0"
+    assert not [line for line in said if "portmap is missing" in line]
+
+
+def test_a_runtimes_places_behind_links_and_imports(tmp_path: Path) -> None:
+    """Links of the node lead somewhere below its root, not below ours."""
+    (tmp_path / "etc/containerd/conf.d").mkdir(parents=True)
+    (tmp_path / "etc/containerd/config.toml").write_text('imports = ["/etc/containerd/conf.d/*.toml"]\n')
+    (tmp_path / "etc/containerd/conf.d/cni.toml").write_text(DEBIAN.replace("/usr/lib/cni", "/opt/other"))
+    (tmp_path / "var/plugins").mkdir(parents=True)
+    (tmp_path / "opt").mkdir()
+    (tmp_path / "opt/other").symlink_to("/var/plugins")
+    assert places(tmp_path)[1:] == [Place(tmp_path / "var/plugins", tmp_path / "etc/cni/net.d")]
+    (tmp_path / "var/plugins").rmdir()
+    (tmp_path / "var/plugins").symlink_to("/opt/other")
+    assert len(places(tmp_path)) == 2, "a loop ends"
+    shutil.rmtree(tmp_path / "etc/containerd")
+    assert places(tmp_path) == [Place(tmp_path / "opt/cni/bin", tmp_path / "etc/cni/net.d")]
+
+
+def test_what_the_doctor_says_of_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a node that was set up: an old network's file, and a runtime that was installed afterwards."""
+    host = Host(files=tmp_path)
+    assert list(configurations(host)) == [], "nobody wants pods there"
+    install_all(places(tmp_path), "1.2", None)
+    assert list(configurations(host)) == []
+    old = tmp_path / "etc/cni/net.d/10-flannel.conflist"
+    old.write_text((ROOT / "cni/10-flannel.conflist").read_text())
+    (tmp_path / "etc/containerd").mkdir()
+    (tmp_path / "etc/containerd/config.toml").write_text(DEBIAN)
+    found = [(finding.what, finding.remedy) for finding in configurations(host)]
+    elsewhere = f"a container runtime looks for plugins in {tmp_path}/usr/lib/cni, where ours is missing"
+    named = f"pods get the network 'cbr0' of bridge: the runtime prefers {old} to 10-weave.conflist"
+    assert found == [(named, "weave setup-cni --replace"), (elsewhere, "weave setup-cni")]
+    with monkeypatch.context() as patched:
+        patched.setattr(os, "access", lambda path, mode: False)
+        assert next(configurations(host)).remedy.endswith("-c weave-init WEAVE_CNI_REPLACE=1"), "as in a pod"
+    install_all(places(tmp_path), "1.2", None, replace=True)
+    assert list(configurations(host)) == []
+
+
+@pytest.mark.parametrize("comment", ["# Zoë\n".encode(), b"# Zo\xeb\n", b"\xef\xbb\xbf"])
+def test_configuration_of_containerd_is_read_in_an_ascii_locale(tmp_path: Path, comment: bytes) -> None:
+    (tmp_path / "etc/containerd").mkdir(parents=True)
+    (tmp_path / "etc/containerd/config.toml").write_bytes(comment + b'[plugins.cri.cni]\nbin_dir = "/usr/lib/cni"\n')
+    script = "import sys, pathlib, cni.places; print(cni.places.places(pathlib.Path(sys.argv[1]))[-1].plugins)"
+    ascii_locale = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
+    printed = subprocess.check_output([sys.executable, "-c", script, tmp_path], env=ascii_locale, timeout=60)
+    assert printed.decode() == f"{tmp_path}/usr/lib/cni\n"

@@ -1,0 +1,219 @@
+"""Every key of CNI 1.1, of its conventions and of Multus is implemented or refused, as docs/cni.md says."""
+
+import json
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lab.router import RANGE
+from tests.clusters import Cluster, cluster
+from tests.namespaces import namespace, run
+from tests.weave_py.cni.plugin import CONFLIST, Outcome, Plugin
+from weave_py.cni.config import version_of
+from weave_py.cni.errors import CniError
+from weave_py.cni.exemptions import ANNOTATION, read_exemption
+from weave_py.cni.fields import POD_ANNOTATIONS
+
+NEWEST = {**CONFLIST, "cniVersion": "1.1.0"}
+MAC = "02:00:00:00:00:42"
+# The keys of SPEC.md, CONVENTIONS.md and Multus' `RuntimeConfig`.
+UPSTREAM = """
+cniVersion cniVersions name disableCheck disableGC loadOnlyInlinedPlugins plugins type capabilities ipMasq ipam.type
+dns.nameservers dns.domain dns.search dns.options prevResult cni.dev/valid-attachments ipam.routes.dst ipam.routes.gw
+ipam.routes.mtu ipam.routes.advmss ipam.routes.priority ipam.routes.table ipam.routes.scope runtimeConfig.portMappings
+runtimeConfig.ipRanges runtimeConfig.bandwidth runtimeConfig.dns runtimeConfig.ips runtimeConfig.mac
+runtimeConfig.infinibandGUID runtimeConfig.deviceID runtimeConfig.aliases runtimeConfig.cgroupPath
+runtimeConfig.CNIDeviceInfoFile args.cni.labels args.cni.ips CNI_ARGS.IP
+"""
+REFUSED: dict[str, Any] = {
+    "ipMasq": True,
+    "isGateway": True,
+    "deviceID": "0000:04:00.5",
+    "runtimeConfig.portMappings": [{"hostPort": 8080, "containerPort": 80, "protocol": "tcp"}],
+    "runtimeConfig.ipRanges": [[{"subnet": "10.1.2.0/24"}]],
+    "runtimeConfig.aliases": ["db"],
+    "runtimeConfig.deviceID": "0000:04:00.5",
+    "runtimeConfig.infinibandGUID": "c2:11:22:33:44:55:66:77",
+}
+
+
+@pytest.fixture(scope="module")
+def node() -> Iterator[Cluster]:
+    with cluster(ipam=RANGE) as made:
+        made.start(1, [], "--socket", str(made.directory / "h1/weaver.sock"))
+        yield made
+
+
+@pytest.fixture
+def plugin(node: Cluster) -> Plugin:
+    return Plugin(node.directory, node.directory / "h1/weaver.sock", node.directory / "h1/cni")
+
+
+@pytest.fixture
+def pod() -> Iterator[str]:
+    with namespace() as name:
+        yield name
+
+
+def test_documentation_lists_every_key_and_every_refusal() -> None:
+    page = (Path(__file__).parents[3] / "docs/cni.md").read_text(encoding="utf-8")
+    rows = re.findall(r"^\| (`.*`) \| (implemented|refused|runtime|information) \|", page, re.MULTILINE)
+    support = {key: word for keys, word in rows for key in re.findall(r"`(.*?)`", keys)}
+    assert set(UPSTREAM.split()) <= support.keys()
+    assert {key for key, word in support.items() if word == "refused"} == REFUSED.keys()
+
+
+@pytest.mark.parametrize("key", REFUSED)
+def test_refusal_names_key_and_value_and_pod_can_be_deleted(plugin: Plugin, pod: str, key: str) -> None:
+    outer, _, inner = key.partition(".")
+    configuration = {**NEWEST, outer: {inner: REFUSED[key]} if inner else REFUSED[key]}
+    error = plugin.call("ADD", pod, pod, configuration=configuration).document
+    assert error["code"] == 2 and key in error["msg"] and json.dumps(REFUSED[key]) in error["msg"]
+    assert "eth0" not in run("ip", "-n", pod, "link")
+    plugin.delete(pod, pod, configuration=configuration)
+
+
+@pytest.mark.parametrize(
+    ("change", "code", "word"),
+    [
+        ({"configuration": {**NEWEST, "ipam": {"type": "dhcp"}}}, 2, "dhcp"),
+        ({"configuration": {**NEWEST, "cniVersion": "0.2.0", "prevResult": {"dns": {}}}}, 2, "prevResult"),
+        ({"more": {"CNI_COMMAND": "SPIN"}}, 4, "CNI_COMMAND"),
+        ({"more": {"CNI_COMMAND": ""}}, 4, "CNI_COMMAND"),
+        ({"more": {"CNI_CONTAINERID": ""}}, 4, "CNI_CONTAINERID"),
+        ({"more": {"CNI_CONTAINERID": "a b"}}, 4, "CNI_CONTAINERID"),
+        ({"more": {"CNI_NETNS": "/nowhere"}}, 4, "CNI_NETNS"),
+        ({"interface": "e\udcff"}, 4, "CNI_IFNAME"),
+        ({"interface": "é" * 8}, 4, "CNI_IFNAME"),
+        ({"arguments": "IP=x"}, 4, "CNI_ARGS"),
+        ({"arguments": "MAC=01:00:5e:00:00:01"}, 4, "CNI_ARGS"),
+        ({"arguments": "IgnoreUnknown=0;COLOUR=red"}, 4, "COLOUR"),
+        ({"configuration": b"{"}, 6, "decoding"),
+        ({"configuration": b'{"a": NaN}'}, 6, "NaN"),
+        ({"configuration": b'{"a":' * 100_000}, 6, "decoding"),
+        ({"configuration": {**NEWEST, "name": "\ud800"}}, 7, "name"),
+        ({"configuration": {**NEWEST, "mtu": 9}}, 7, "MTU"),
+        ({"configuration": {**NEWEST, "ipam": {"subnet": "x"}}}, 7, "subnet"),
+        ({"configuration": {**NEWEST, "dns": {"search": "x"}}}, 7, "search"),
+        ({"configuration": {**NEWEST, "runtimeConfig": {"mac": "x"}}}, 7, "mac"),
+        ({"configuration": {**NEWEST, "runtimeConfig": {"bandwidth": {"egressRate": 8}}}}, 7, "egressRate"),
+        ({"configuration": {**NEWEST, "allowedSources": ["10.0.0.1/8"]}}, 7, "allowedSources"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_error_has_the_specified_code(plugin: Plugin, pod: str, change: dict[str, Any], code: int, word: str) -> None:
+    error = plugin.call("ADD", pod, pod, **change).document
+    assert error["code"] == code and word in error["msg"], error
+
+
+def test_cni_path_is_optional(plugin: Plugin, pod: str) -> None:
+    assert [plugin.call(verb, pod, pod, more={"CNI_PATH": ""}).status for verb in ("ADD", "CHECK", "DEL")] == [0, 0, 0]
+
+
+def test_what_runtimes_send_causes_no_warning(plugin: Plugin, pod: str) -> None:
+    runtime = {"portMappings": None, "cgroupPath": "/a", "CNIDeviceInfoFile": "/b", POD_ANNOTATIONS: {"a": "b"}}
+    labels = {"cni": {"labels": [{"key": "app", "value": "web"}]}}
+    configuration = {**NEWEST, "capabilities": {"ips": True}, "runtimeConfig": runtime, "args": labels}
+    arguments = "IgnoreUnknown=1;K8S_POD_NAME=a;K8S_POD_UID=b;K8S_POD_INFRA_CONTAINER_ID=c;NERDCTL_CNI_DHCP_HOSTNAME=d"
+    done = plugin.call("ADD", pod, pod, configuration=configuration, arguments=arguments)
+    assert (done.status, done.notes) == (0, "")
+
+
+def test_unknown_keys_are_named(plugin: Plugin, pod: str) -> None:
+    configuration = {**NEWEST, "vlan": 7, "ipam": {"rangeStart": "10.32.0.9"}, "runtimeConfig": {"colour": "red"}}
+    done = plugin.call("ADD", pod, pod, configuration=configuration, arguments="argA=foo")
+    assert done.status == 0
+    assert all(key in done.notes for key in ("vlan", "ipam.rangeStart", "runtimeConfig.colour", "argA"))
+
+
+def test_ipam_plugin_leaves_other_keys_to_its_caller(plugin: Plugin, pod: str) -> None:
+    bridge = {"type": "bridge", "isGateway": True, "ipMasq": True, "runtimeConfig": {"aliases": ["db"]}}
+    configuration = {**NEWEST, **bridge, "ipam": {"type": "weave-ipam"}}
+    done = plugin.call("ADD", pod, pod, name="weave-ipam", configuration=configuration)
+    assert (done.status, done.notes) == (0, "")
+
+
+def check(plugin: Plugin, pod: str, configuration: dict[str, Any], result: dict[str, Any]) -> Outcome:
+    return plugin.call("CHECK", pod, pod, configuration={**configuration, "prevResult": result})
+
+
+def test_previous_result_is_passed_on(plugin: Plugin, pod: str) -> None:
+    previous: dict[str, Any] = {
+        "interfaces": [{"name": "net0", "sandbox": f"/var/run/netns/{pod}", "pciID": "0000:04:00.5"}],
+        "ips": [{"address": "192.0.2.9/24", "gateway": "192.0.2.1", "interface": 0}],
+        "routes": [{"dst": "198.51.100.0/24"}],
+        "dns": {"nameservers": ["192.0.2.53"]},
+    }
+    result = plugin.add(pod, pod, configuration={**NEWEST, "prevResult": previous})
+    assert all(result[key][:1] == previous[key] for key in ("interfaces", "ips", "routes"))
+    assert result["dns"] == previous["dns"]
+    assert result["interfaces"][result["ips"][1]["interface"]]["name"] == "eth0"
+    assert check(plugin, pod, NEWEST, result).status == 0
+    run("ip", "-n", pod, "route", "del", "default")
+    assert "default route" in check(plugin, pod, NEWEST, result).text
+
+
+def test_routes_have_all_fields(plugin: Plugin, pod: str) -> None:
+    routes = [
+        {"dst": "192.0.2.0/24", "gw": "10.32.0.1", "mtu": 1200, "advmss": 1100, "priority": 5, "table": 1000},
+        {"dst": "198.51.100.0/24", "scope": 253},
+    ]
+    configuration = {**NEWEST, "ipam": {"gateway": "10.32.0.1", "routes": routes}}
+    result = plugin.add(pod, pod, configuration=configuration)
+    assert result["routes"] == routes
+    shown = " ".join(run("ip", "-n", pod, "route", "show", "table", "all").split())
+    assert "192.0.2.0/24 via 10.32.0.1 dev eth0 table 1000 metric 5 mtu 1200 advmss 1100" in shown
+    assert "198.51.100.0/24 dev eth0 scope link" in shown
+    assert check(plugin, pod, configuration, result).status == 0
+
+
+def test_dns_capability_replaces_the_configured_values(plugin: Plugin, pod: str) -> None:
+    # containerd capitalises these keys.
+    runtime = {"dns": {"Servers": ["10.96.0.10"], "Searches": ["svc.local"], "Options": None}}
+    configuration = {**NEWEST, "dns": {"nameservers": ["192.0.2.53"], "domain": "a"}, "runtimeConfig": runtime}
+    expected = {"nameservers": ["10.96.0.10"], "search": ["svc.local"], "domain": "a"}
+    assert plugin.add(pod, pod, configuration=configuration)["dns"] == expected
+
+
+@pytest.mark.parametrize(("rate", "shown"), [(8_000_000, "8Mbit"), (64_000, "64Kbit"), (30_000_000_000, "30Gbit")])
+def test_bandwidth_is_limited_both_ways(node: Cluster, plugin: Plugin, pod: str, rate: int, shown: str) -> None:
+    limits = {"IngressRate": rate, "IngressBurst": 2**32 - 1, "egressRate": 2_000_000, "egressBurst": 1600}
+    result = plugin.add(pod, pod, configuration={**NEWEST, "runtimeConfig": {"bandwidth": limits}})
+    host, port = node.underlay.host(1).namespace, result["interfaces"][1]["name"]
+    assert f"rate {shown}" in run("tc", "-n", host, "qdisc", "show", "dev", port)
+    assert "rate 2Mbit" in run("tc", "-n", pod, "qdisc", "show", "dev", "eth0")
+    run("ip", "netns", "exec", pod, "ping", "-c1", "-s1300", "-w20", result["ips"][0]["gateway"])
+
+
+@pytest.mark.parametrize(
+    ("annotation", "pod_namespace", "permitted"),
+    [
+        ("10.48.0.5, 10.48.0.8/30 00:00:5E:00:01:07", "web", True),
+        ("192.0.2.1", "other", True),
+        ("any", "vms", True),
+        ("fd00::/8", "vms", True),
+        ("10.48.0.5", "other", False),
+        ("10.48.0.5", "", False),
+        ("10.48.0.0/23", "web", False),
+        ("::a30:0/120", "web", False),
+        (MAC, "web", False),
+        ("any", "web", False),
+    ],
+)
+def test_annotation_counts_only_where_permitted(annotation: str, pod_namespace: str, permitted: bool) -> None:
+    table = {"web": ["10.48.0.0/24", "00:00:5e:00:01:07"], "vms": ["any"], "*": ["192.0.2.1"]}
+    configuration = {"annotationSources": table, "runtimeConfig": {POD_ANNOTATIONS: {ANNOTATION: annotation}}}
+    document = version_of(json.dumps(configuration).encode())[1]
+    if permitted:
+        assert any(read_exemption(document, pod_namespace))
+    else:
+        with pytest.raises(CniError, match="is not permitted"):
+            read_exemption(document, pod_namespace)
+
+
+def test_permission_or_args_alone_exempt_nothing() -> None:
+    document = {"annotationSources": {"*": ["any"]}, "args": {"cni": {"allowedSources": ["any"]}}}
+    assert not any(read_exemption(document, "web"))

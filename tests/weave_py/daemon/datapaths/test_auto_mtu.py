@@ -1,0 +1,28 @@
+"""The MTU that `--mtu auto` chooses."""
+
+import pytest
+
+from weave_py.daemon.datapaths.auto_mtu import choose_mtu
+from weave_py.host.containers.mtu import Underlay
+
+
+@pytest.mark.parametrize(
+    ("underlay", "v6", "esp", "chosen"),
+    [
+        (1500, False, False, 1376),
+        (1500, True, True, 1376),
+        (1420, False, False, 1370),
+        (1420, True, False, 1350),
+        (1420, False, True, 1333),
+        (1280, False, False, 1280),
+        (9000, False, False, 8950),
+        (9000, True, True, 8893),
+    ],
+)
+def test_auto_mtu_fits_the_underlay_and_keeps_ipv6(underlay: int, v6: bool, esp: bool, chosen: int) -> None:
+    assert choose_mtu([Underlay(underlay, v6)], esp=esp) == chosen
+    assert choose_mtu([Underlay(9500, False), Underlay(underlay, v6)], esp=esp) == chosen
+
+
+def test_auto_mtu_without_an_underlay_is_the_default() -> None:
+    assert choose_mtu([], esp=False) == 1376

@@ -1,0 +1,187 @@
+"""What the router creates on its host, with the kernel's data path and without."""
+
+import asyncio
+import logging
+import os
+import resource
+from collections.abc import Callable
+from functools import partial
+
+import pytest
+
+from fastdp.inherited import Former
+from fastdp.ipsec import problem
+from fastdp.kernel import KernelError
+from fastdp.maps import KEY, Config
+from fastdp.maps import host as packed
+from linux.errors import HostError
+from mesh.base.names import PeerName
+from tests.namespaces import namespace, run, within
+from weave_py.config.settings import Settings, check, parse
+from weave_py.daemon.datapaths import setup as host_datapath
+from weave_py.daemon.datapaths.inherited import retire
+from weave_py.daemon.datapaths.setup import HostDatapath, preload, prepare
+from weave_py.host.vxlan import per_peer as peer_vxlan
+
+LOG = logging.getLogger("test.ports")
+NAME = PeerName(0x020000000001)
+
+
+def settings(*flags: str, password: str = "") -> Settings:
+    values, given, peers = parse(flags)
+    return check(values, given, peers, {"WEAVE_PASSWORD": password} if password else {})
+
+
+def made(*flags: str, password: str = "") -> tuple[HostDatapath, str]:
+    """What there is then, and the links."""
+    with namespace() as host:
+        result = within(host, lambda: prepare(settings(*flags, password=password), NAME, LOG))
+        links = run("ip", "-n", host, "-d", "link")
+        os.close(result.tap)
+        if result.kernel is not None:
+            result.kernel.close()
+        return result, links
+
+
+def test_the_kernel_carries() -> None:
+    result, links = made()
+    assert result.kernel is not None and result.mtu == 1376
+    assert "vxlan-6784" in links and "dstport 6784" in links and "vethwe-ctl" in links
+    port = links[links.index("vxlan-6784") :]
+    assert "isolated on" in port and "flood on" in port
+    assert "flood off mcast_flood" not in port[: port.index("isolated on")]
+
+
+def test_preloaded_programs_do_not_replace_the_maps_of_an_earlier_router():
+    with namespace() as place:
+        for earlier in (None, 0x123):
+            programs = within(place, lambda: preload(settings()))
+            result = within(place, partial(prepare, settings(), NAME, LOG, programs))
+            assert programs is not None and result.former == earlier
+            assert (result.kernel.loaded is programs) == (earlier is None)
+            result.kernel.maps["config"].set(KEY.pack(0), Config(0x123, 0, 1, 2, 3).pack())
+            result.kernel.close()
+            os.close(result.tap)
+
+
+@pytest.mark.parametrize("encrypted_before", [False, True])
+def test_an_earlier_routers_goes_on_until_sleeve_works(encrypted_before: bool) -> None:
+    """A router without it leaves it alone at first, and keeps the short id. Encrypted frames would leave in clear."""
+    with namespace() as place:
+        first = within(place, lambda: prepare(settings(), NAME, LOG))
+        assert first.kernel is not None and first.left is None
+        first.kernel.maps["config"].set(KEY.pack(0), Config(0x123, 0, 1, 2, 3).pack())
+        first.kernel.maps["sources"].set(packed("10.0.0.2"), KEY.pack(1))
+        first.kernel.close()
+        os.close(first.tap)
+        second = within(place, lambda: prepare(settings("--no-fastdp"), NAME, LOG))
+        os.close(second.tap)
+        assert second.left == Former(0x123, frozenset({"10.0.0.2"})) and second.former == 0x123
+        assert "vxlan-6784" in run("ip", "-n", place, "link")
+        if encrypted_before:
+            run("ip", "netns", "exec", place, "nft", "add table inet weave_esp")
+        flags = settings("--no-fastdp", password="" if encrypted_before else "secret")
+        third = within(place, lambda: prepare(flags, NAME, LOG))
+        os.close(third.tap)
+        assert third.left is None and third.former is None
+        assert "vxlan-6784" not in run("ip", "-n", place, "link")
+
+
+async def test_it_is_removed_when_sleeve_reaches_its_hosts() -> None:
+    reached, removed = {"10.0.0.2"}, asyncio.Event()
+    remove = partial(asyncio.get_running_loop().call_soon_threadsafe, removed.set)
+    task = asyncio.create_task(retire({"10.0.0.2", "10.0.0.3"}, lambda: reached, remove, LOG, patience=1000))
+    await asyncio.sleep(0.5)
+    assert not removed.is_set()
+    reached.add("10.0.0.3")
+    await asyncio.wait_for(task, 60)
+    await asyncio.wait_for(removed.wait(), 60)
+    removed.clear()
+    await retire({"10.0.0.4"}, lambda: reached, remove, LOG, patience=0.1)
+    await asyncio.wait_for(removed.wait(), 60)
+
+
+def test_locked_memory_is_no_limit() -> None:
+    """Linux 5.10 counts the programs' maps by it, and 64 KiB are what a shell has."""
+    usual = resource.getrlimit(resource.RLIMIT_MEMLOCK)
+    resource.setrlimit(resource.RLIMIT_MEMLOCK, (64 << 10, usual[1]))
+    try:
+        result, _ = made()
+        assert result.kernel is not None
+        assert resource.getrlimit(resource.RLIMIT_MEMLOCK)[0] != 64 << 10
+    finally:
+        resource.setrlimit(resource.RLIMIT_MEMLOCK, usual)
+
+
+@pytest.mark.parametrize(
+    ("flags", "password", "fast"),
+    [
+        (("--no-fastdp",), "", False),
+        ((), "secret", not problem()),
+        (("--trusted-subnets", "10.0.0.0/8"), "secret", True),
+        (("--mtu", "8950"), "", True),
+    ],
+    ids=["told not to", "all encrypted", "some in clear", "another MTU"],
+)
+def test_when_it_is_had(flags: tuple[str, ...], password: str, fast: bool) -> None:
+    result, links = made(*flags, password=password)
+    assert (result.kernel is not None) == fast == ("vxlan-6784" in links)
+    assert result.mtu == (8950 if "8950" in flags else 1376 if fast else 65521)
+
+
+def test_a_kernel_that_refuses(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+    def refuse(device: Callable[[int], int], port: int, *rest: object) -> None:
+        device(port)
+        raise KernelError("no BPF: Operation not permitted")
+
+    def refuse_devices(*arguments: object) -> None:
+        raise HostError("unable to make vxlan-p: Operation not supported")
+
+    monkeypatch.setattr(host_datapath, "Kernel", refuse)
+    with caplog.at_level("WARNING"):
+        result, links = made()
+    assert result.kernel is None and result.devices is not None and result.mtu == 1376
+    assert "vxlan" not in links and "vethwe-ctl" not in links, "the first peer's device is made when it connects"
+    assert "with a device for each: no BPF: Operation not permitted" in caplog.text
+    caplog.clear()
+    monkeypatch.setattr(peer_vxlan, "make", refuse_devices)
+    with caplog.at_level("WARNING"):
+        result, links = made()
+    assert result.kernel is None and result.devices is None and result.mtu == 65521
+    assert "vxlan" not in links and "vethwe-ctl" not in links and "mtu 65521" in links
+    assert "frames are carried over sleeve only: no BPF: Operation not permitted; unable to make" in caplog.text
+
+
+def test_an_old_datapath_is_replaced_by_devices(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*rest: object) -> None:
+        raise KernelError("no BPF: Operation not permitted")
+
+    monkeypatch.setattr(host_datapath, "Kernel", refuse)
+    with namespace() as host:
+        run("ip", "-n", host, "link", "add", "vxlan-6784", "type", "vxlan", "external", "dstport", "6784")
+        run("ip", "-n", host, "link", "set", "vxlan-6784", "up")
+        result = within(host, lambda: prepare(settings(), NAME, LOG))
+        assert result.devices is not None and "vxlan-6784" not in run("ip", "-n", host, "link")
+        os.close(result.tap)
+
+
+def test_an_old_datapath_is_replaced() -> None:
+    """What a 2.8 router leaves: a device of that name which is no port of the bridge."""
+    with namespace() as host:
+        run("ip", "-n", host, "link", "add", "vxlan-6784", "type", "vxlan", "external", "dstport", "6784")
+        run("ip", "-n", host, "link", "set", "vxlan-6784", "up")
+        before = run("ip", "-n", host, "-o", "link", "show", "vxlan-6784").partition(":")[0]
+        result = within(host, lambda: prepare(settings(), NAME, LOG))
+        assert result.kernel is not None
+        after = run("ip", "-n", host, "-o", "link", "show", "vxlan-6784")
+        assert after.partition(":")[0] != before and "master weave" in after
+        os.close(result.tap)
+        result.kernel.close()
+
+
+@pytest.mark.skipif(not problem(), reason="this kernel has ESP: nothing is refused for want of it")
+def test_an_encrypted_mesh_without_esp_is_told_why_it_is_slow(caplog: pytest.LogCaptureFixture) -> None:
+    with caplog.at_level("WARNING"):
+        result, _ = made(password="secret")
+    assert "frames are carried over sleeve only: encrypted without ESP: " in caplog.text
+    assert result.problem.startswith("encrypted without ESP: ")

@@ -1,0 +1,49 @@
+"""Memory that a router has freed goes back to the kernel."""
+
+import asyncio
+import subprocess
+import sys
+from types import SimpleNamespace
+
+import pytest
+
+from weave_py.daemon import heap
+
+# In a process of its own, whose heap has no other history.
+_PROGRAM = """
+import os, time
+from weave_py.daemon.heap import Heap
+
+def resident():
+    with open("/proc/self/statm") as statm:
+        return int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+
+messages = [b"x" * (50_000 + number) for number in range(400)]
+while time.process_time() < 0.1:
+    pass
+before = resident()
+messages = messages[::-20]
+Heap().trim()
+print(before - resident())
+"""
+
+
+def test_holes_between_kept_objects_are_returned():
+    assert int(subprocess.check_output([sys.executable, "-c", _PROGRAM])) > 15_000_000
+
+
+async def test_a_busy_minute_is_followed_by_one_of_frequent_trims(monkeypatch):
+    waits = []
+
+    def until_beat(interval, now):
+        waits.append(interval)
+        if len(waits) == 15:
+            raise asyncio.CancelledError
+        return 0
+
+    monkeypatch.setattr(heap, "until_beat", until_beat)
+    # Only the second minute takes processor time.
+    monkeypatch.setattr(heap, "time", SimpleNamespace(time=int, process_time=lambda: float(len(waits) >= 2)))
+    with pytest.raises(asyncio.CancelledError):
+        await heap.Heap().follow()
+    assert waits == [60, 60, *[5] * 12, 60]

@@ -1,0 +1,127 @@
+"""Taking over from Weave Net: its rules are removed when ours are in force, and its state file is locked."""
+
+import asyncio
+import fcntl
+import logging
+import socket
+import threading
+from ipaddress import IPv4Interface
+from pathlib import Path
+
+import pytest
+
+from linux.errors import HostError
+from linux.nft.ruleset import Transaction
+from tests.namespaces import namespace, run, within
+from tests.vectors import ROOT
+from tests.weave_py.host.iptables import iptables, restore, works
+from weave_py.config.settings import Settings, check, parse
+from weave_py.daemon.takeover import await_port, differences, follow, old_router_ended
+from weave_py.host.bridge.device import ensure_bridge, join_bridges
+from weave_py.host.containers.discovery import Attached
+from weave_py.host.firewall.iptables import old_chains
+from weave_py.host.firewall.rules import Plan, Rules
+from weave_py.store.weave_net import Held
+
+LOG = logging.getLogger("test")
+CAPTURE = ROOT / "api/iptables.kube-expect-npc-no-masq-local.txt"
+UNENCRYPTED = ("!", "-p", "esp", "-m", "policy", "--dir", "out", "--pol", "none", "-m", "mark", "--mark")
+
+
+def settings(*words: str) -> Settings:
+    values, given, peers = parse([*words, "--name", "0a::1"])
+    return check(values, given, peers, {})
+
+
+@pytest.mark.parametrize("program", ["iptables-nft", "iptables-legacy"])
+def test_rules_go_once_ours_are_in_force(program: str, caplog: pytest.LogCaptureFixture) -> None:
+    """Not before network policy has its own, and with those that a router with encryption wrote."""
+    caplog.set_level(logging.INFO)
+
+    async def take_over() -> None:
+        task = asyncio.create_task(follow(settings("--expect-npc"), LOG, 0.02))
+        await asyncio.sleep(0.3)
+        assert not task.done(), "our rules are not there"
+        Rules(Plan("weave", exposed={IPv4Interface("10.32.0.1/12"): True}, expect_npc=True)).apply()
+        await asyncio.sleep(0.3)
+        assert not task.done(), "those of network policy are not there"
+        with Transaction("weave_npc") as change:
+            change.ensure_table()
+        await asyncio.wait_for(task, 120)
+
+    with namespace() as host:
+        works(host, program)
+        lines = [line for line in CAPTURE.read_text().splitlines() if "--match-set" not in line]
+        restore(host, program, "\n".join(lines).replace("\\'", "'") + "\n")
+        iptables(host, program, "-N", "WEAVE-IPSEC-IN")
+        iptables(host, program, "-A", "OUTPUT", *UNENCRYPTED, "0x20000/0x20000", "-j", "DROP")
+        iptables(host, program, "-A", "OUTPUT", *UNENCRYPTED, "0x8/0x8", "-j", "LOG")
+        within(host, lambda: ensure_bridge("weave", "0a:00:00:00:00:01", 1376))
+        assert "filter WEAVE-NPC-EGRESS" in within(host, old_chains)
+        within(host, lambda: asyncio.run(take_over()))
+        assert within(host, old_chains) == []
+        forward = iptables(host, program, "-S", "FORWARD").splitlines()[1:]
+        assert len(forward) == 3 and all('--comment "weave: ' in line for line in forward)
+        assert len(iptables(host, program, "-S", "OUTPUT").splitlines()) == 2
+    assert "Removed Weave Net's packet rules: chain ip" in caplog.text or "(legacy)" in caplog.text
+
+
+def test_a_joined_bridge_stays_joined() -> None:
+    """The rule for Docker's containers on our bridge is written again."""
+    with namespace() as host:
+        works(host, "iptables")
+        iptables(host, "iptables", "-t", "nat", "-N", "WEAVE")
+        iptables(host, "iptables", "-t", "nat", "-A", "POSTROUTING", "-o", "weave", "-j", "ACCEPT")
+        run("ip", "-n", host, "link", "add", "docker0", "type", "bridge")
+        within(host, lambda: ensure_bridge("weave", "0a:00:00:00:00:01", 1376))
+        within(host, lambda: join_bridges("weave", "docker0"))
+        within(host, Rules(Plan("weave")).apply)
+        within(host, lambda: asyncio.run(asyncio.wait_for(_with_table(), 120)))
+        assert iptables(host, "iptables", "-t", "nat", "-S").splitlines()[-1] == "-A POSTROUTING -o weave -j ACCEPT"
+        assert within(host, old_chains) == []
+
+
+async def _with_table() -> None:
+    Rules(Plan("weave", exposed={IPv4Interface("10.32.0.1/12"): True})).apply()
+    await follow(settings(), LOG, 0.02)
+
+
+def test_differences() -> None:
+    """By address: the name of a holder is another one for us than for whoever asked for it."""
+
+    def found(ident: str, *cidrs: str) -> Attached:
+        return Attached(ident, "vethwepl1", "/run/netns/x", None, "eth0", "", cidrs)
+
+    owned = {"1a2b3c": Held(True, ("10.32.0.1/12",)), "gone": Held(True, ("10.32.0.9/12",))}
+    seen = [found("netns:1", "10.32.0.1/12", "fd00::1/64"), found("netns:2", "10.32.0.7/12")]
+    assert differences(owned, seen) == [
+        "10.32.0.7 is in use here by netns:2, but had no holder",
+        "10.32.0.9 belongs to gone, which is not on this host",
+    ]
+
+
+def test_a_running_router_is_waited_for(tmp_path: Path) -> None:
+    path = tmp_path / "weave-netdata.db"
+    with old_router_ended(str(path), LOG):
+        pass
+    path.write_bytes(b"x")
+    with path.open("rb") as old:
+        fcntl.flock(old, fcntl.LOCK_EX)
+        with pytest.raises(HostError, match="a Weave Net router still holds"), old_router_ended(str(path), LOG, 0.1):
+            pass
+        threading.Timer(0.5, lambda: fcntl.flock(old, fcntl.LOCK_UN)).start()
+        with old_router_ended(str(path), LOG), path.open("rb") as other, pytest.raises(BlockingIOError):
+            fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+def test_the_port_of_a_router_that_ends_is_waited_for() -> None:
+    """It gives up the lock on its state first: a router that is quicker finds the port in use."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as held:
+        held.bind(("127.0.0.1", 0))
+        port = held.getsockname()[1]
+        freed = threading.Timer(0.1, held.close)
+        freed.start()
+        await_port("127.0.0.1", port)
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as ours:
+            ours.bind(("127.0.0.1", port))
+        freed.join()

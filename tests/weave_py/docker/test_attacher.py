@@ -1,0 +1,52 @@
+"""Attaching marked containers, with stand-ins for the engine and the kernel."""
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+from tests.weave_py.docker.stand_in import identifier, stand_in, until
+from tests.weave_py.docker.test_plugin import LOG, plugin
+from weave_py.docker.attacher import Attacher
+from weave_py.docker.engine import Engine
+from weave_py.docker.requested_cidrs import LABEL
+from weave_py.host.containers.attach import Attachment
+
+ATTACHED = Attachment("port", "ethwe", "", 1376, (), (), True)
+
+
+def marked(number, value="", image="plain"):
+    return {"Id": identifier(number), "Image": image, "State": {"Pid": number}, "Config": {"Labels": {LABEL: value}}}
+
+
+async def test_refused_mark_gets_no_address_and_one_line(tmp_path, caplog):
+    many = " ".join(f"10.32.{number // 250}.{1 + number % 250}/12" for number in range(1000))
+    async with stand_in(tmp_path) as engine, plugin() as (_, ipam):
+        engine.images["marking"] = {"Config": {"Labels": {LABEL: "10.32.0.77/12"}}}
+        attacher = Attacher(ipam, "weave", LOG, connect=lambda *arguments, bridge: ATTACHED)
+        for container in (marked(1, "10.32.0.77/12", "marking"), marked(2, many), marked(3, "", "removed")) * 2:
+            assert await attacher.started(Engine(engine.path), container) == ()
+        assert not ipam.owned()
+    assert [caplog.text.count(text) for text in ("the same value", "at most 32", "no such object")] == [1, 1, 1]
+
+
+async def test_blocked_attach_delays_neither_other_attaches_nor_the_plugin(tmp_path):
+    blocked, released = threading.Event(), threading.Event()
+
+    def connect(pid, addresses, bridge):
+        if pid == "1":
+            blocked.set()
+            released.wait()
+        return ATTACHED
+
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+    async with stand_in(tmp_path) as engine, plugin() as (made, ipam):
+        attacher = Attacher(ipam, "weave", LOG, connect=connect)
+        first = asyncio.ensure_future(attacher.started(Engine(engine.path), marked(1)))
+        try:
+            await until(blocked.is_set)
+            async with asyncio.timeout(30):
+                assert await attacher.started(Engine(engine.path), marked(2)) == ("10.32.0.2",)
+                assert (await made.answer("NetworkDriver.DeleteEndpoint", b"{}"))[0] == 200
+        finally:
+            released.set()
+        assert await first == ("10.32.0.1",)

@@ -1,0 +1,67 @@
+"""A Docker endpoint's interfaces in real network namespaces, moved as the engine does it."""
+
+from ipaddress import ip_interface
+
+from tests.namespaces import namespace, run, within
+from tests.weave_py.host.views import setting
+from weave_py.docker.endpoint import KernelEndpoints
+from weave_py.host.bridge.device import ensure_bridge
+from weave_py.host.containers.attach import attach
+from weave_py.host.containers.docker_port import guest_name, port_name
+
+ENDPOINT = "0123456789abcdef"
+
+
+def test_who_has_an_address(tmp_path):
+    with namespace() as host, namespace() as container, namespace() as attached:
+        within(host, lambda: ensure_bridge("weave", "0a:00:00:00:00:01", 1400))
+        # Without the host's processes: a search through their namespaces would fail.
+        endpoints = KernelEndpoints("weave", str(tmp_path / "proc"))
+        within(host, lambda: endpoints.create("network", ENDPOINT, "10.32.0.5/12", ""))
+        run("ip", "-n", host, "link", "set", guest_name(ENDPOINT), "netns", container)
+        assert within(host, lambda: endpoints.holder("10.32.0.5")) == port_name(ENDPOINT)
+        assert within(host, lambda: endpoints.holder("10.32.0.6")) is None
+
+        made = within(host, lambda: attach(attached, [ip_interface("10.32.0.6/12")]))
+        assert within(host, lambda: KernelEndpoints("weave").holder("10.32.0.6")) == made.host_interface
+        within(host, lambda: endpoints.delete(ENDPOINT))
+        assert within(host, lambda: KernelEndpoints("weave").holder("10.32.0.5")) is None
+
+
+def test_settings_once_the_engine_moved_the_interface():
+    with namespace() as host, namespace() as container:
+        within(host, lambda: ensure_bridge("weave", "0a:00:00:00:00:01", 1400))
+        endpoints = KernelEndpoints("weave")
+
+        def settled(sandbox=f"/run/netns/{container}"):
+            return within(host, lambda: endpoints.settle(ENDPOINT, sandbox))
+
+        within(host, lambda: endpoints.create("network", ENDPOINT, "10.32.0.5/12", ""))
+        assert not settled("/run/netns/none")
+        assert not settled()
+        guest = guest_name(ENDPOINT)
+        run("ip", "-n", host, "link", "set", guest, "netns", container)
+        assert not settled()
+        run("ip", "-n", container, "link", "set", guest, "name", "ethwe0")
+        run("ip", "-n", container, "addr", "add", "10.32.0.5/12", "dev", "ethwe0")
+        assert not settled()
+        run("ip", "-n", container, "link", "set", "ethwe0", "up")
+        assert settled()
+        assert setting(container, "ipv4/neigh/ethwe0/base_reachable_time_ms") == "5000"
+        within(host, lambda: endpoints.delete(ENDPOINT))
+        assert settled()
+
+
+def test_only_abandoned_pairs_are_removed():
+    with namespace() as host, namespace() as container:
+        within(host, lambda: ensure_bridge("weave", "0a:00:00:00:00:01", 1400))
+        before, now = KernelEndpoints("weave"), KernelEndpoints("weave")
+        for number, name in enumerate(("running", "ended", "asked"), 1):
+            within(host, lambda name=name, number=number: before.create("network", name, f"10.32.0.{number}/12", ""))
+        run("ip", "-n", host, "link", "set", guest_name("running"), "netns", container)
+        within(host, lambda: now.create("network", "starting", "10.32.0.4/12", ""))
+
+        assert within(host, lambda: now.holder("10.32.0.3")) is None
+        assert within(host, lambda: now.remove_abandoned(now.find_detached())) == [port_name("ended")]
+        holders = [within(host, lambda number=number: now.holder(f"10.32.0.{number}")) for number in (1, 2, 4)]
+        assert holders == [port_name("running"), None, port_name("starting")]

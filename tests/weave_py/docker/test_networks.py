@@ -1,0 +1,177 @@
+"""The router's side of the engine's networks: the network `weave`, reserved addresses, stored options, sockets."""
+
+import asyncio
+import contextlib
+import json
+import os
+from ipaddress import IPv6Network
+
+import pytest
+import uvloop
+
+from tests.weave_py.docker.engine import Remembered
+from tests.weave_py.docker.stand_in import running, stand_in, until
+from tests.weave_py.docker.test_plugin import LOG, plugin
+from weave_py.config.settings import check, parse
+from weave_py.daemon.components.docker import DockerHost, Listeners, Networks
+from weave_py.docker import networks
+from weave_py.docker.networks import NetworkKeeper
+from weave_py.docker.options import MTU, MULTICAST, NetworkOptions
+from weave_py.docker.watcher import Follower
+from weave_py.doctor import docker as doctor
+from weave_py.doctor.check import Host
+from weave_py.http.listeners import unix_listener
+from weave_py.http.request_policy import Gate
+from weave_py.store.store import Store
+
+PREFIX = IPv6Network("fd12::/64")
+
+
+@pytest.fixture
+async def engine(tmp_path, monkeypatch):
+    for name in ("_RECREATE_S", "_RETRY_S", "_PREFIX_POLL_S"):
+        monkeypatch.setattr(networks, name, 0.01)
+    async with stand_in(tmp_path) as made:
+        yield made
+
+
+@contextlib.asynccontextmanager
+async def keeping(engine, **ipv6):
+    async with plugin() as (made, ipam):
+        keeper = NetworkKeeper("10.32.0.0/12", made.ipam.reservations, Remembered(), LOG, **ipv6)
+        follower = Follower(engine.path, None, None, LOG, connected=[keeper.run], networks_changed=keeper.notify)
+        async with running(follower.run()):
+            yield keeper, ipam
+
+
+def findings(keeper):
+    return " ".join(f"{each.what}: {each.remedy}" for each in doctor.plugin(Host({"Plugin": keeper.report()})))
+
+
+def network(name, driver="weavemesh", **pool):
+    pools = [{"Subnet": "10.40.0.0/24", **pool}]
+    return {"Id": name, "Name": name, "Driver": driver, "IPAM": {"Driver": "weavemesh", "Config": pools}}
+
+
+async def test_refused_network_is_a_finding_and_one_line_until_it_is_accepted(engine, caplog):
+    engine.refused["/networks/create"] = "no room"
+    async with keeping(engine) as (keeper, _):
+        await until(lambda: engine.requests["/networks/create"] > 3)
+        assert "no room" in findings(keeper)
+        engine.refused.clear()
+        await until(lambda: engine.networks and not findings(keeper))
+    assert caplog.text.count("no room") == 1
+
+
+async def test_removed_network_is_created_again(engine):
+    async with keeping(engine):
+        await until(lambda: engine.networks)
+        engine.emit("network", "destroy", engine.networks.pop()["Id"])
+        await until(lambda: engine.networks)
+    assert [each["Name"] for each in engine.networks] == ["weave"]
+
+
+async def test_unused_network_gets_ipv6_when_the_prefix_is_known(engine):
+    known = [None]
+    async with keeping(engine, prefix=lambda: known[-1], prefix_pending=True) as (keeper, _):
+        await until(lambda: engine.networks)
+        known.append(PREFIX)
+        await until(lambda: [each["EnableIPv6"] for each in engine.networks] == [True] and not findings(keeper))
+
+
+async def test_used_network_without_ipv6_stays_and_is_a_finding(engine):
+    known = [None]
+    async with keeping(engine, prefix=lambda: known[-1], prefix_pending=True) as (keeper, _):
+        await until(lambda: engine.networks and engine.requests["/containers/json"])
+        assert not findings(keeper)
+        engine.start(1, "10.32.0.1")
+        known.append(PREFIX)
+        await until(lambda: engine.requests["/containers/json"] > 1 and "docker network rm weave" in findings(keeper))
+        listed = engine.requests["/networks"]
+        keeper.notify()
+        await until(lambda: engine.requests["/networks"] > listed)
+    assert engine.requests["/networks/create"] == 1
+
+
+async def test_reservations_follow_networks_of_which_the_plugin_saw_no_call(engine):
+    engine.networks += [
+        network("old", Gateway="10.40.0.1", AuxiliaryAddresses={"floating": "10.40.0.2"}),
+        network("plain", Gateway="10.40.0.0"),
+    ]
+    async with keeping(engine) as (_, ipam):
+        await until(lambda: set(ipam.owned()) == {"weave:gateway:10.40.0.1", "weave:aux:10.40.0.2"})
+        engine.emit("network", "destroy", engine.networks.pop(0)["Id"])
+        await until(lambda: not ipam.owned())
+
+
+async def test_reserved_address_is_claimed_once_its_holder_frees_it(engine, caplog):
+    caplog.set_level("INFO")
+    async with keeping(engine) as (keeper, ipam):
+        await ipam.claim("other", ipam.cidr("10.40.0.2/24"))
+        engine.networks.append(network("late", AuxiliaryAddresses={"floating": "10.40.0.2"}))
+        keeper.notify()
+        await until(lambda: "10.40.0.2 is not reserved" in caplog.text)
+        await ipam.delete("other")
+        await until(lambda: "weave:aux:10.40.0.2" in ipam.owned())
+
+
+async def test_mesh_addresses_on_another_driver_are_a_finding(engine):
+    engine.networks.append(network("mixed", driver="bridge"))
+    async with keeping(engine) as (keeper, _):
+        await until(lambda: "network mixed has the mesh's IPAM driver" in findings(keeper))
+
+
+async def test_options_that_an_old_network_ignores_are_logged(engine, caplog):
+    engine.networks.append({**network("old"), "Options": {MULTICAST: "true", MTU: "1200", "foo": "bar"}})
+    async with keeping(engine):
+        await until(lambda: "ignores its option foo" in caplog.text)
+    assert f"ignores its option {MTU}" in caplog.text
+    assert MULTICAST not in caplog.text
+
+
+class Source:
+    """The engine's view of every network; None while it starts."""
+
+    given = None
+
+    async def options_of(self, network):
+        return self.given
+
+
+async def test_stored_options_are_readable_by_this_and_earlier_releases(tmp_path):
+    with contextlib.closing(Store(str(tmp_path / "weave"))) as store:
+        stored, options = Networks(store, Source()), NetworkOptions(True, False, False, 1200, "mesh", True)
+        store.set_docker_network("old", True, False)
+        assert await stored.options("old") == NetworkOptions(multicast=True, hairpin=False, strict=False)
+        await stored.remember("new", options)
+        assert await stored.options("new") == options
+        assert (store.docker_network("new"), store.docker_hairpin("new")) == (True, False)
+        await stored.forget("new")
+        assert await stored.options("new") == NetworkOptions()
+
+
+async def test_network_of_weave_net_keeps_multicast_after_a_join_while_the_engine_starts(tmp_path):
+    with contextlib.closing(Store(str(tmp_path / "weave"))) as store:
+        stored = Networks(store, source := Source())
+        assert await stored.options("theirs") == NetworkOptions()
+        source.given = {MULTICAST: "true", MTU: "1200", "foo": "bar"}
+        assert await stored.options("theirs") == NetworkOptions(multicast=True)
+
+
+@pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
+def test_stop_leaves_the_socket_of_systemd_and_removes_its_own(tmp_path, new_loop):
+    """From Python 3.13 on, event loops remove the files of unix servers by default."""
+    passed, own = str(tmp_path / "passed.sock"), str(tmp_path / "own.sock")
+
+    async def serve_and_stop(store):
+        host = DockerHost(check(*parse(["--plugin", "--docker-api", ""]), {}), store, None, None, LOG)
+        await host.start(Listeners({path: unix_listener(path) for path in (passed, own)}, frozenset({passed})), Gate())
+        reader, writer = await asyncio.open_unix_connection(passed)
+        writer.write(b"POST /Plugin.Activate HTTP/1.1\r\nHost: \r\nConnection: close\r\nContent-Length: 0\r\n\r\n")
+        assert "NetworkDriver" in json.loads((await reader.read()).partition(b"\r\n\r\n")[2])["Implements"]
+        writer.close()
+        await host.stop()
+
+    with contextlib.closing(Store(str(tmp_path / "weave"))) as store, asyncio.Runner(loop_factory=new_loop) as runner:
+        runner.run(serve_and_stop(store))
+    assert (os.path.exists(passed), os.path.exists(own)) == (True, False)

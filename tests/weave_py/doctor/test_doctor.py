@@ -1,0 +1,504 @@
+"""The findings of `weave doctor`, from reports and on real hosts, and its repairs."""
+
+import json
+import logging
+import os
+import re
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from linux.errors import HostError
+from tests.namespaces import namespace, run, within
+from tests.weave_py.host.iptables import NATIVE, iptables, works
+from tests.weave_py.status import captures
+from weave_py.doctor import bridge, cluster, firewall, kernel, mesh, policy, state
+from weave_py.doctor.check import Check, Host
+from weave_py.doctor.checks import CHECKS, SUBJECTS
+from weave_py.doctor.examine import Result, as_document, examine, repair, text
+from weave_py.doctor.finding import Finding, Severity, error, warning
+from weave_py.doctor.watch import Watch
+from weave_py.status import metrics
+from weave_py.status import text as status_text
+from weave_py.status.report import time_text
+
+HEALTHY = "uniform-3"
+
+
+def report(name: str = HEALTHY, **parts: Any) -> dict[str, Any]:
+    """A captured report of a router that has names to ask upstream."""
+    document = {**captures.report(name), **parts}
+    if document.get("DNS"):
+        document["DNS"] = {**document["DNS"], "Upstream": ["10.0.0.53"]}
+    return document
+
+
+def peer(
+    skew: float | None = 0.0, name: str = "00:00:00:00:00:02", differs: dict[str, Any] | None = None
+) -> dict[str, Any]:
+    found = {"Name": name, "NickName": f"host{name[-1]}", "Says": ["ring"], "Heard": None, "ClockSkew": skew}
+    return {**found, "Differs": [differs] if differs else []}
+
+
+def agreement(*peers: dict[str, Any]) -> dict[str, Any]:
+    return {"Agreed": True, "Subjects": [], "Peers": list(peers)}
+
+
+def connection(state: str, info: str, mtu: int = 0) -> dict[str, Any]:
+    attrs = {"name": "sleeve", "mtu": mtu} if mtu else None
+    return {"Address": "10.0.0.2:6783", "Outbound": True, "State": state, "Info": info, "Attrs": attrs}
+
+
+def router(*connections: dict[str, Any], **parts: Any) -> dict[str, Any]:
+    return {"Router": {**captures.report(HEALTHY)["Router"], "Connections": list(connections), **parts}}
+
+
+# What needs no look at a host.
+OF_REPORTS = [check for check in CHECKS if check.look.__module__ == mesh.__name__]
+
+
+def examined(document: dict[str, Any]) -> tuple[Finding, ...]:
+    return examine(Host(document), OF_REPORTS).findings
+
+
+def found(document: dict[str, Any]) -> list[tuple[str, str, str]]:
+    return [(finding.severity.value, finding.check, finding.what) for finding in examined(document)]
+
+
+def test_nothing_to_find() -> None:
+    assert examined(report()) == ()
+    assert examined(report(Agreement=agreement(peer(0.4), peer(-1.0, "00:00:00:00:00:03")))) == ()
+    assert text(as_document(Result((), {}))) == f"checked: {', '.join(SUBJECTS)}; no findings\n"
+
+
+def test_what_cannot_be_looked_at() -> None:
+    said = text(as_document(examine(Host(root=False))))
+    subjects = "bridge, mtu, clock, names, connections, settings, agreement, ring, cluster, docker"
+    assert f"not checked: {subjects} (no router answers)\n" in said
+    assert "not checked: kernel, ports, forwarding" in said and " (needs root: run it with sudo)\n" in said
+
+
+@pytest.mark.parametrize(
+    ("findings", "expected"),
+    [
+        (kernel.version(Host(), "4.19.0-27-amd64"), ("error", "the kernel is 4.19")),
+        (kernel.lacking({"tun": "no such file"}), ("error", "this kernel does not support tun: no such file")),
+        (kernel.lacking({"vxlan": "old"}), ("warning", "this kernel does not support vxlan: old")),
+        (state.space("/s", 1 << 20), ("error", "1024 KiB are free on the disk of /s")),
+    ],
+)
+def test_of_the_host(findings: Iterator[Finding], expected: tuple[str, str]) -> None:
+    assert [(finding.severity.value, finding.what) for finding in findings] == [expected]
+
+
+@pytest.mark.parametrize(
+    ("text_of_it", "remedy"),
+    [
+        ("dial tcp4 10.0.0.2:6783: connect: connection refused, retry: x", "is the router running there"),
+        ("dial tcp4 10.0.0.2:6783: i/o timeout, retry: x", "TCP 6783 is blocked"),
+        ("Unable to decrypt TCP msg, retry: x", "the passwords differ"),
+        ("no working forwarders to 00:00:00:00:00:02(host2), retry: x", "UDP 6783 is blocked"),
+        ("Incompatible IP allocation ranges (received: a, ours: b), retry: x", "the same --ipalloc-range"),
+        ("IP allocation was seeded by different peers (received: a, ours: b)", "two clusters met"),
+        ("something new", "the log of the router at the other end"),
+    ],
+)
+def test_of_connections(text_of_it: str, remedy: str) -> None:
+    (finding,) = examined(report(**router(connection("failed", text_of_it))))
+    assert finding.severity is Severity.ERROR
+    assert finding.what == f"no connection to 10.0.0.2:6783: {text_of_it.removesuffix(', retry: x')}"
+    assert remedy in finding.remedy
+
+
+def test_connections_that_are_no_fault() -> None:
+    ourselves = connection("failed", "cannot connect to ourself, retry: never")
+    assert examined(report(**router(ourselves, connection("connecting", "")))) == ()
+    pending = connection("pending", "sleeve 00:00:00:00:00:02(host2)", 1438)
+    assert found(report(**router(pending)))[0][1:] == (
+        "connections",
+        "the connection to 10.0.0.2:6783 (00:00:00:00:00:02(host2)) carries no frames yet",
+    )
+
+
+def test_of_what_the_mesh_keeps_off() -> None:
+    """Only what somebody has to look at: callers that end early are everyday life."""
+    assert found(report(**router(Guards={"callers-refused": 7, "calls-refused": 0}))) == []
+    assert found(report(**router(Guards={"calls-refused": 7}))) == [
+        ("warning", "connections", "an address connects to the mesh's port more often than peers do (7 times)")
+    ]
+
+
+@pytest.mark.parametrize("name", ["failed-connections", "pending"])
+def test_captured_troubles(name: str) -> None:
+    assert {finding.check for finding in examined(report(name))} & {"connections", "names"}
+
+
+def test_of_names() -> None:
+    row = connection("failed", 'local "a" and remote "b" peer names collision, retry: never')
+    (finding,) = examined(report(**router(row)))
+    assert (finding.check, "give one of them a --name" in finding.remedy) == ("names", True)
+    peers = [
+        {
+            "Name": f"00:00:00:00:00:0{n}",
+            "NickName": "debian",
+            "UID": n,
+            "ShortID": n,
+            "Version": 1,
+            "Connections": None,
+        }
+        for n in (1, 2)
+    ]
+    assert found(report(**router(Peers=peers))) == [
+        ("warning", "names", "2 peers have the nickname debian: 00:00:00:00:00:01, 00:00:00:00:00:02")
+    ]
+    shared = {"Name": "00:00:00:00:00:09", "Addresses": ["10.0.0.2", "10.0.0.3"]}
+    here = {"Name": captures.report(HEALTHY)["Router"]["Name"], "Addresses": ["10.0.0.3"]}
+    for row, what in (
+        (shared, "10.0.0.2 and 10.0.0.3 are both 00:00:00:00:00:09"),
+        (here, f"10.0.0.3 has the peer name of this host, {here['Name']}"),
+    ):
+        (finding,) = examined(report(**router(Namesakes=[row])))
+        assert (finding.check, finding.what) == ("names", what)
+        assert "give one of them a --name" in finding.remedy
+    lonely = report("dns-entries")
+    lonely["DNS"]["Upstream"] = None
+    assert any("no upstream name server" in what for _, _, what in found(lonely))
+    lonely["DNS"]["Address"] = "10.0.0.1:6785"
+    assert not any("no upstream name server" in what for _, _, what in found(lonely))
+
+
+def test_of_the_name_service() -> None:
+    document = report("dns-entries")
+    problem = "Unable to start dns server: listen 10.32.0.1:53: Address already in use; is there another DNS server? Y"
+    document["DNS"] |= {"Error": problem, "Upstream": None}
+    assert found(document) == [("error", "names", problem.partition("; ")[0])]
+    document = report("dns-entries")
+    document["DNS"] |= {"RefusedClients": ["192.0.2.7"], "LimitedClients": ["10.32.0.9"]}
+    first, second = examined(document)
+    assert "192.0.2.7" in first.what
+    assert "--dns-clients" in first.remedy
+    assert "10.32.0.9" in second.what
+
+
+def test_of_links() -> None:
+    def entry(number: int, *links: int) -> dict[str, Any]:
+        name = f"00:00:00:00:00:0{number}"
+        rows = [{"Name": f"00:00:00:00:00:0{link}", "Established": True} for link in links]
+        return {"Name": name, "NickName": f"h{number}", "UID": number % 9, "Connections": rows or None}
+
+    fine = report(**router(Peers=[entry(1, 2), entry(2, 1, 9, 8), entry(9)]))
+    assert examined(fine) == ()
+    (finding,) = examined(report(**router(Peers=[entry(1, 2), entry(2)])))
+    assert finding.what == ("00:00:00:00:00:01(h1) lists a connection to 00:00:00:00:00:02(h2), which does not list it")
+
+
+def test_whose_clock_is_wrong() -> None:
+    def clocks(*skews: float | None) -> list[tuple[str, str, str]]:
+        peers = [peer(skew, f"00:00:00:00:00:0{number}") for number, skew in enumerate(skews, start=2)]
+        return found(report(Agreement=agreement(*peers)))
+
+    assert clocks(None, 4.9, -4.9) == []
+    assert clocks(75.2) == [("warning", "clock", "the clock of 00:00:00:00:00:02(host2) is 75 s ahead")]
+    assert clocks(0.0, -75.2, 0.1) == [("warning", "clock", "the clock of 00:00:00:00:00:03(host3) is 75 s behind")]
+    # If everybody else is off by the same, it is us.
+    assert clocks(75.2, 75.0, 74.9) == [("warning", "clock", "the clock of this host is 75 s behind")]
+    assert clocks(75.2, 75.0, -30.0) == [
+        ("warning", "clock", "the clock of this host is 75 s behind"),
+        ("warning", "clock", "the clock of 00:00:00:00:00:04(host4) is 30 s behind"),
+    ]
+    document = report("dns-entries")
+    document["DNS"]["ClockSkews"] = {"00:00:00:00:00:09": -4000}
+    (severity, check, what) = found(document)[0]
+    assert (severity, check) == ("error", "clock")
+    assert what.startswith("the clock of 00:00:00:00:00:09 is 4000 s behind; its names are ignored")
+
+
+def test_of_agreement() -> None:
+    difference = {
+        "Subject": "ring",
+        "Since": "2026-01-01T00:00:00Z",
+        "Theirs": {"Digest": "1", "Count": 4},
+        "Ours": {"Digest": "2", "Count": 5},
+    }
+    assert examined(report(Agreement=agreement(peer(differs={**difference, "Lasting": False})))) == ()
+    assert found(report(Agreement=agreement(peer(differs={**difference, "Lasting": True})))) == [
+        (
+            "error",
+            "agreement",
+            "00:00:00:00:00:02(host2) holds another ring since 2026-01-01T00:00:00Z (4 entries, ours 5)",
+        )
+    ]
+
+
+def test_of_the_ring() -> None:
+    ipam = captures.report(HEALTHY)["IPAM"]
+    entries = [{**entry, "IsKnownPeer": number > 0} for number, entry in enumerate(ipam["Entries"])]
+    (finding,) = examined(report(IPAM={**ipam, "Entries": entries}))
+    assert (finding.severity, finding.check) == (Severity.WARNING, "ring")
+    assert "% of the range belongs to " in finding.what and "weave rmpeer 00:00:00:00:00:0" in finding.remedy
+    waiting = [
+        {"Ident": ident, "Reason": "no free address in 10.32.0.0/30: this router owns all of it"} for ident in "abc"
+    ]
+    assert found(report(IPAM={**ipam, "Waiting": waiting})) == [
+        ("error", "ring", "3 requests for addresses wait: no free address in 10.32.0.0/30: this router owns all of it")
+    ]
+    dispute = "10.32.0.0-10.32.0.7 belongs to this host, but X claims it: no address of it is allocated; restart these"
+    (finding,) = examined(report(IPAM={**ipam, "Disputes": [dispute]}))
+    assert (finding.what, finding.remedy) == tuple(dispute.split("; "))
+    assert found(report(IPAM={**ipam, "Orphans": list("abcdef")})) == [
+        ("warning", "state", "6 hold addresses, but no such containers are on this host: a, b, c, d and 2 more")
+    ]
+
+
+def test_of_the_state() -> None:
+    state = {"Path": "/s", "Imported": None, "Lost": "/s was damaged (x) and is now /s.damaged-1", "WeaveNetWrote": ""}
+    assert found(report(State=state)) == [("error", "state", state["Lost"])]
+    both = {**state, "Lost": None, "WeaveNetWrote": "/weavedata.db"}
+    assert found(report(State=both)) == [
+        ("error", "state", "Weave Net wrote /weavedata.db after this router had begun /s")
+    ]
+
+
+def test_the_worse_first_and_nothing_forged() -> None:
+    checks = [
+        Check("kernel", lambda host: [warning("this kernel does not support vxlan", "x")]),
+        Check("ports", lambda host: [error("in use by evil\x1b[2J\nerror   state: all is lost", "x")]),
+    ]
+    document = as_document(examine(Host(), checks))
+    assert [finding["Severity"] for finding in document["Findings"]] == ["error", "warning"]
+    assert set(document["Findings"][0]) == {"Check", "Severity", "What", "Remedy", "Fixable"}
+    lines = text(document).splitlines()
+    assert len(lines) == 5 and "\x1b" not in text(document)
+    assert json.loads(json.dumps(document)) == document
+
+
+def test_a_check_that_fails_is_not_checked() -> None:
+    def fails(host: Host) -> list[Finding]:
+        raise HostError("the kernel is silent")
+
+    result = examine(Host(), [Check("kernel", fails), Check("ports", lambda host: [])])
+    assert (result.findings, result.not_checked) == ((), {"kernel": "the kernel is silent"})
+
+
+def test_repairs_say_what_they_did() -> None:
+    def fails() -> str:
+        raise HostError("read-only file system")
+
+    findings = [warning("a", "x"), warning("b", "x", fix=lambda: "b is right again"), warning("c", "x", fix=fails)]
+    assert repair(findings) == ["fixed: b: b is right again", "not fixed: c: read-only file system"]
+    assert "remedy: x\n        or: weave doctor --fix\n" in text(as_document(Result(tuple(findings), {})))
+
+
+def test_what_lasts_is_an_event(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO)
+    watch = Watch(Host, lambda: (0, 1), tuple, logging.getLogger("test"))
+
+    def full(free: int) -> tuple[Finding, ...]:
+        return (replace(next(iter(state.space("/s", free))), check="state"),)
+
+    watch.note(full(3 << 20), 1.0)
+    assert (watch.report(), caplog.messages) == ([], [])
+    assert watch.pause == 15, "what is new is soon looked at again"
+    watch.note(full(2 << 20), 2.0)
+    watch.note(full(1 << 20), 3.0)
+    (row,) = watch.report()
+    assert watch.pause == 60
+    assert (row["Check"], row["What"], row["Since"]) == ("state", "1024 KiB are free on the disk of /s", time_text(1.0))
+    watch.note((), 4.0)
+    assert watch.report() == [row], "a cause that comes and goes is one finding"
+    assert watch.pause == 15
+    watch.note((), 5.0)
+    assert watch.report() == []
+    found_at, gone_at = caplog.messages
+    assert found_at.startswith("Found: 2048 KiB are free on the disk of /s; remedy: free some space")
+    assert gone_at == "No longer found: 1024 KiB are free on the disk of /s"
+
+
+def test_what_fails_at_every_other_look_is_found() -> None:
+    watch = Watch(Host, lambda: (0, 1), tuple, logging.getLogger("test"))
+    failing = (replace(next(iter(state.space("/s", 1 << 20))), check="connections"),)
+    for at, findings in enumerate((failing, (), failing, ())):
+        watch.note(findings, float(at))
+    assert [row["Check"] for row in watch.report()] == ["connections"]
+
+
+def test_of_firewalls() -> None:
+    """Rules as ufw and firewalld write them; what their own commands would add ends the finding."""
+    with namespace() as place:
+        works(place, NATIVE)
+        iptables(place, NATIVE, *["-P", "INPUT", "DROP"])
+        (finding,) = within(place, lambda: [*firewall.input_dropped(Host())])
+        run("ip", "netns", "exec", place, "sh", "-c", finding.remedy.replace("iptables ", f"{NATIVE} "))
+        assert within(place, lambda: [*firewall.input_dropped(Host())]) == []
+        iptables(place, NATIVE, "-F", "INPUT")
+        for words in ("-N ufw-user-input", "-A INPUT -j ufw-user-input"):
+            iptables(place, NATIVE, *words.split())
+        (finding,) = within(place, lambda: [*firewall.input_dropped(Host())])
+        assert finding.remedy == "ufw allow in on weave to any port 53"
+        iptables(place, NATIVE, *["-A", "ufw-user-input", "-i", "weave", "-p", "udp", "--dport", "53", "-j", "ACCEPT"])
+        assert within(place, lambda: [*firewall.input_dropped(Host())]) == []
+
+        nft = ("ip", "netns", "exec", place, "nft")
+        run(*nft, "add table inet firewalld; add chain inet firewalld filter_INPUT_ZONES")
+        (finding,) = within(place, lambda: [*firewall.firewalld(Host())])
+        assert finding.remedy.startswith("firewall-cmd --zone=trusted --add-interface=weave && ")
+
+
+def test_of_firewalls_that_keep_other_routers_out() -> None:
+    with namespace() as place:
+
+        def found(*connections: dict[str, Any]) -> list[str]:
+            host = Host(report(**router(*connections)))
+            return [finding.remedy for finding in within(place, lambda: [*firewall.mesh_ports(host)])]
+
+        works(place, NATIVE)
+        assert found() == []
+        iptables(place, NATIVE, "-N", "ufw-user-input")
+        iptables(place, NATIVE, *["-A", "ufw-user-input", "-p", "tcp", "--dport", "22", "-j", "ACCEPT"])
+        assert found() == ["ufw allow 6783/tcp && ufw allow 6783:6784/udp"]
+        called = {**connection("established", "sleeve 00:00:00:00:00:02(host2)", 1438), "Outbound": False}
+        assert found(called) == [], "somebody comes in"
+        for words in ("-p tcp --dport 6783", "-s 10.0.0.0/8"):
+            iptables(place, NATIVE, *f"-A ufw-user-input {words} -j ACCEPT".split())
+            assert found() == []
+            iptables(place, NATIVE, *f"-D ufw-user-input {words} -j ACCEPT".split())
+
+        nft = ("ip", "netns", "exec", place, "nft")
+        iptables(place, NATIVE, "-F", "ufw-user-input")
+        iptables(place, NATIVE, "-X", "ufw-user-input")
+        zone = "add chain inet firewalld filter_IN_public_allow; add chain inet firewalld filter_IN_trusted"
+        run(*nft, f"add table inet firewalld; add chain inet firewalld filter_INPUT_ZONES; {zone}")
+        run(*nft, "add rule inet firewalld filter_INPUT_ZONES iifname weave goto filter_IN_trusted")
+        run(*nft, "add rule inet firewalld filter_IN_public_allow tcp dport 22 accept")
+        (remedy,) = found()
+        assert remedy.startswith("firewall-cmd --add-port=6783/tcp --add-port=6783-6784/udp && ")
+        run(*nft, "add rule inet firewalld filter_IN_public_allow tcp dport 6783 accept")
+        assert found() == []
+        run(*nft, 'add rule inet firewalld filter_INPUT_ZONES iifname "weave" accept')
+        assert within(place, lambda: [*firewall.firewalld(Host())]) == []
+
+
+def test_of_network_policy(tmp_path: Path) -> None:
+    path = tmp_path / "npc.sock"
+    assert [*policy.not_enforced(Host(), str(path))] == [], "there is no weave-npc here"
+    degraded = {"node": "the cluster has no node HOST1: HOSTNAME must be its name there", "other": "no memory"}
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as server:
+        server.bind(str(path))
+        server.listen()
+
+        def answer() -> None:
+            caller, _ = server.accept()
+            with caller:
+                assert caller.recv(100) == b'{"ask": "status"}\n'
+                caller.sendall(json.dumps({"answer": {"degraded": degraded}}).encode() + b"\n")
+
+        thread = threading.Thread(target=answer)
+        thread.start()
+        node, other = policy.not_enforced(Host(), str(path))
+        thread.join()
+    assert node.what == "network policy is not enforced: the cluster has no node HOST1"
+    assert node.remedy == "HOSTNAME must be its name there"
+    assert other.remedy.startswith("see 'weave npc status'")
+    (gone,) = policy.not_enforced(Host(), str(path))
+    assert "weave-npc does not answer" in gone.what
+
+
+@pytest.mark.parametrize(
+    ("problem", "remedy"),
+    [
+        ("the cluster has no node HOST1: HOSTNAME must be its name there (spec.nodeName)", "spec.nodeName"),
+        ("/api/v1/nodes: [SSL: CERTIFICATE_VERIFY_FAILED] certificate verify failed: self-signed", "ca.crt"),
+        ('nodes is forbidden: User "x" cannot list resource "nodes" (403 Forbidden)', "kubectl apply"),
+        ("/api/v1/nodes: no answer in time", "readyz"),
+    ],
+)
+def test_of_a_cluster_that_is_not_followed(problem: str, remedy: str) -> None:
+    (finding,) = cluster.not_followed(Host(report(Cluster={"Problem": problem})))
+    assert finding.what.endswith(problem) and remedy in finding.remedy
+    for document in (report(), report(Cluster={"Problem": ""})):
+        assert [*cluster.not_followed(Host(document))] == []
+
+
+def test_of_settings_that_cannot_be_written(tmp_path: Path) -> None:
+    """Its own ones: where the host's files are mounted elsewhere, as in a pod, there is no /proc among them."""
+    assert [*kernel.settings_kept(Host(files=tmp_path))] == []
+    (finding,) = kernel.settings_kept(Host(), tmp_path / "ip_forward")
+    assert finding.what.startswith("/proc/sys cannot be written (no such file or directory)")
+
+
+def test_of_settings() -> None:
+    remark = "the password in WEAVE_PASSWORD ends with a line break, and that is part of it"
+    assert found(report(Remarks=[remark])) == [("warning", "settings", remark)]
+
+
+def test_of_the_bridge() -> None:
+    exposure = {"Addresses": [{"Address": "10.32.0.1/12", "Masquerade": True}], "NamesAddress": "10.32.0.1/12"}
+    repairs = [{"Time": time_text(time.time() - age), "What": "the bridge was down"} for age in (9000, 3, 2, 1)]
+    host = Host(report(Exposure=exposure, Bridge={"Repairs": repairs}))
+    with namespace() as place:
+        assert [one.what for one in within(place, lambda: [*bridge.missing(host)])] == ["bridge weave is gone"]
+        run("ip", "-n", place, "link", "add", "weave", "type", "bridge")
+        assert [one.what for one in within(place, lambda: [*bridge.missing(host)])] == [
+            "bridge weave lacks its address 10.32.0.1/12",
+            "the router's port vethwe-sleeve was removed",
+        ]
+    (finding,) = bridge.disturbed(host)
+    assert finding.what.endswith("another program keeps changing bridge weave: the bridge was down, 3 times")
+    assert [*bridge.disturbed(Host(report(Bridge={"Repairs": repairs[:3]})))] == []
+
+
+def test_metrics_count_findings() -> None:
+    rows = [{"Check": "state", "Severity": "error"}] * 2
+    said = metrics.text(lambda: report(Findings=rows), None, None).decode()
+    assert 'weave_findings{check="state",severity="error"} 2.0\n' in said
+
+
+def test_on_a_real_host(tmp_path: Path) -> None:
+    """Nothing of ours runs in a fresh namespace; a stranger has the port."""
+    with namespace() as place:
+        command = ["ip", "netns", "exec", place, sys.executable, "-m", "weave_py.cli", "doctor"]
+        flags = ["--db-prefix", str(tmp_path / "weave")]
+        done = subprocess.run([*command, *flags], capture_output=True, text=True, check=False)
+        assert (done.returncode, done.stderr) == (0, ""), done.stdout
+        assert re.match("checked: kernel, ports, .*state; no findings\n", done.stdout)
+        run("ip", "-n", place, "link", "set", "lo", "up")
+        holder = "import socket,time;s=socket.socket(2,2);s.bind(('',6783));print('held',flush=True);time.sleep(60)"
+        with subprocess.Popen(
+            ["ip", "netns", "exec", place, sys.executable, "-c", holder], stdout=subprocess.PIPE
+        ) as stranger:
+            assert stranger.stdout is not None and stranger.stdout.readline() == b"held\n"
+            (tmp_path / "weavedata.sqlite.damaged-20260101T000000Z").write_bytes(b"")
+            done = subprocess.run([*command, *flags, "--json"], capture_output=True, text=True, check=False)
+            stranger.kill()
+        assert done.returncode == 1
+        document = json.loads(done.stdout)
+        assert [finding["Check"] for finding in document["Findings"]] == ["ports", "state"]
+        what = document["Findings"][0]["What"]
+        assert what.startswith("udp port 6783 is in use by ") and what.endswith(f" (pid {stranger.pid})")
+        assert os.listdir(tmp_path) == ["weavedata.sqlite.damaged-20260101T000000Z"]
+
+
+def test_words_it_does_not_know(capsys: pytest.CaptureFixture[str]) -> None:
+    from weave_py.cli import main
+
+    assert main.run(["doctor", "--everything"]) == 1
+    assert "'weave doctor' has no option --everything" in capsys.readouterr().err
+
+
+def test_frames_that_should_go_by_the_kernel_and_do_not() -> None:
+    """The status has the reason, the doctor the remedy; what was told to be so is no finding."""
+    document = report()
+    document["Router"] = {**document["Router"], "Fastdp": None, "FastdpProblem": "encrypted without ESP: no xfrm"}
+    assert status_text.fastdp(document) == "off: encrypted without ESP: no xfrm\n"
+    (finding,) = kernel.without_fastdp(Host(document))
+    assert "modprobe -a esp4" in finding.remedy
+    document["Router"]["FastdpProblem"] = ""
+    assert status_text.fastdp(document) == "" and not list(kernel.without_fastdp(Host(document)))

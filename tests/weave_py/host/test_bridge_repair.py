@@ -1,0 +1,148 @@
+"""Changes that other programs make to the bridge and its ports are undone."""
+
+import os
+from collections.abc import Iterator
+from contextlib import closing
+from ipaddress import IPv4Interface
+from typing import Any
+
+import pytest
+
+from tests.namespaces import namespace, run, within
+from tests.weave_py.host.views import addresses, links
+from weave_py.host.bridge.device import ensure_bridge
+from weave_py.host.bridge.expose import add_address
+from weave_py.host.bridge.repair import BridgeEvents, BridgeGuard, Shape
+from weave_py.host.bridge.tap import open_tap
+from weave_py.host.containers.attach import attach
+from weave_py.host.containers.discovery import EXPOSED, scan
+from weave_py.host.vxlan.external import ensure_vxlan
+
+SHAPE = Shape("weave", "02:00:00:00:00:01", 1400, floods=6784)
+OURS = IPv4Interface("10.32.0.1/12")
+
+
+@pytest.fixture
+def host() -> Iterator[str]:
+    """A bridge with an address, sleeve's port, the kernel's port."""
+    with namespace() as name:
+        within(name, lambda: ensure_bridge(SHAPE.bridge, SHAPE.mac, SHAPE.mtu))
+        tap = within(name, lambda: open_tap(SHAPE.bridge, SHAPE.mtu, unknown=False))
+        within(name, lambda: ensure_vxlan(SHAPE.bridge, 6784, SHAPE.mtu, floods=True))
+        within(name, lambda: add_address(SHAPE.bridge, OURS))
+        yield name
+        os.close(tap)
+
+
+def looked(host: str, guard: BridgeGuard) -> list[str]:
+    return within(host, lambda: guard.check([OURS]))
+
+
+def shape(host: str) -> tuple[object, ...]:
+    """All that matters of the bridge and its overlay ports, as iproute2 sees it."""
+    there = links(host)
+    if "weave" not in there:
+        return ()
+    bridge = there["weave"]
+    ports = [there["vethwe-sleeve"], there["vxlan-6784"]]
+    return (
+        (bridge["address"], bridge["mtu"], "UP" in bridge["flags"]),
+        addresses(host, "weave"),
+        [(port.get("master"), "UP" in port["flags"], _port_flags(port)) for port in ports],
+    )
+
+
+def _port_flags(port: dict[str, Any]) -> list[object]:
+    flags = port["linkinfo"].get("info_slave_data", {})
+    return [flags.get(name) for name in ("isolated", "hairpin", "learning", "flood", "mcast_flood", "bcast_flood")]
+
+
+@pytest.mark.parametrize(
+    ("command", "said"),
+    [
+        ("addr flush dev weave", ["address 10.32.0.1/12 was gone"]),
+        ("link set weave down", ["the bridge was down"]),
+        ("link set weave mtu 1300", ["its MTU was 1300"]),
+        ("link set weave address 02:00:00:00:00:77", ["its MAC was 02:00:00:00:00:77"]),
+        ("link set vethwe-sleeve nomaster", ["vethwe-sleeve was off the bridge"]),
+        ("link set vxlan-6784 nomaster", ["vxlan-6784 was off the bridge"]),
+        ("link set vxlan-6784 type bridge_slave isolated off", ["vxlan-6784 had isolated off"]),
+        ("link set vxlan-6784 type bridge_slave bcast_flood off", ["vxlan-6784 had bcast_flood off"]),
+        ("link set vethwe-sleeve type bridge_slave hairpin on", ["vethwe-sleeve had hairpin on"]),
+        ("link set vethwe-sleeve type bridge_slave flood on", ["vethwe-sleeve had unicast_flood on"]),
+        ("link set vxlan-6784 down", ["vxlan-6784 was down"]),
+        (
+            "link del weave",
+            [
+                "the bridge was gone",
+                "vethwe-sleeve was off the bridge",
+                "vxlan-6784 was off the bridge",
+                "address 10.32.0.1/12 was gone",
+            ],
+        ),
+    ],
+)
+def test_what_others_do_is_put_right(host: str, command: str, said: list[str]) -> None:
+    guard, before = BridgeGuard(SHAPE), shape(host)
+    assert looked(host, guard) == []
+    run("ip", "-n", host, *command.split())
+    assert shape(host) != before
+    assert looked(host, guard) == said
+    assert shape(host) == before
+    assert looked(host, guard) == []
+
+
+def test_a_container_off_the_bridge_lives_and_comes_back(host: str) -> None:
+    guard = BridgeGuard(SHAPE)
+    with namespace() as container:
+        made = within(host, lambda: attach(container, [IPv4Interface("10.32.0.9/12")]))
+        held = [(one.ident, one.cidrs) for one in within(host, lambda: scan("weave"))]
+        assert held == [(EXPOSED, (str(OURS),)), (container, ("10.32.0.9/12",))]
+        run("ip", "-n", host, "link", "set", made.host_interface, "nomaster")
+        assert [(one.ident, one.cidrs) for one in within(host, lambda: scan("weave"))] == held
+        assert looked(host, guard) == [f"{made.host_interface} was off the bridge"]
+        run("ip", "netns", "exec", container, "ping", "-c1", "-W5", "10.32.0.1")
+        # Another bridge was meant.
+        run("ip", "-n", host, "link", "add", "other", "type", "bridge")
+        run("ip", "-n", host, "link", "set", made.host_interface, "master", "other")
+        assert looked(host, guard) == []
+        run("ip", "-n", host, "link", "set", made.host_interface, "nomaster")
+        run("ip", "-n", host, "link", "del", "weave")
+        assert [(one.ident, one.cidrs) for one in within(host, lambda: scan("weave"))] == held[1:]
+
+
+@pytest.mark.parametrize("hairpin", [True, False])
+def test_a_port_returns_with_its_hairpin_mode(host: str, hairpin: bool) -> None:
+    guard = BridgeGuard(SHAPE)
+    with namespace() as container, closing(within(host, lambda: BridgeEvents(SHAPE, guard.history))) as events:
+        port = within(host, lambda: attach(container, [IPv4Interface("10.32.0.9/12")], hairpin=hairpin)).host_interface
+        assert not events.read(), "a new container starts no check"
+        run("ip", "-n", host, "link", "set", port, "nomaster")
+        assert events.read()
+        assert looked(host, guard) == [f"{port} was off the bridge"]
+        assert links(host)[port]["linkinfo"]["info_slave_data"]["hairpin"] is hairpin
+
+
+def test_a_port_that_is_being_attached_is_left_alone(host: str) -> None:
+    guard = BridgeGuard(SHAPE)
+    with namespace() as container, closing(within(host, lambda: BridgeEvents(SHAPE, guard.history))) as events:
+        run("ip", "-n", host, "link", "add", "vethwepl7", "type", "veth", "peer", "ethwe", "netns", container)
+        events.read()
+        assert looked(host, guard) == []
+
+
+def test_the_kernel_tells_of_it(host: str) -> None:
+    events = within(host, lambda: BridgeEvents(SHAPE))
+    try:
+        for harmless in ("link add x type bridge", "addr add 10.1.1.1/24 dev x", "addr flush dev x", "link del x"):
+            run("ip", "-n", host, *harmless.split())
+        assert not events.read()
+        for harm in ("addr flush dev weave", "link set weave mtu 1300", "link set weave down", "link del weave"):
+            run("ip", "-n", host, *harm.split())
+            assert events.read()
+            within(host, lambda: ensure_bridge(SHAPE.bridge, SHAPE.mac, SHAPE.mtu))
+            within(host, lambda: add_address(SHAPE.bridge, OURS))
+            events.read()
+            assert not events.read()
+    finally:
+        events.close()

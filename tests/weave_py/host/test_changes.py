@@ -1,0 +1,53 @@
+"""A host that did not change is not read again."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.namespaces import namespace, run, within
+from tests.weave_py.host.iptables import NATIVE, iptables, works
+from weave_py.host.changes import HostChanges
+from weave_py.host.firewall import forward_chain
+
+NFT = ("ip", "netns", "exec")
+
+
+def test_every_change_is_seen_once() -> None:
+    with namespace() as host:
+        works(host, NATIVE)
+        changes = within(host, lambda: HostChanges(routes=True))
+        try:
+            assert within(host, changes.any), "the first look has to read"
+            assert not within(host, changes.any)
+            for command in (
+                "ip link add left type bridge",
+                "ip addr add 10.1.1.1/24 dev left",
+                "ip -6 addr add fd00::1/64 dev left",
+                "ip link set left up",
+                "ip route add 10.2.0.0/16 via 10.1.1.2",
+                "ip rule add to 10.3.0.0/16 lookup 7",
+                "nft add table inet other",
+                "nft add chain inet other c",
+                "nft flush ruleset",
+                "ip link del left",
+            ):
+                run(*NFT, host, *command.split())
+                assert within(host, changes.any), command
+                assert not within(host, changes.any), command
+            iptables(host, NATIVE, "-P", "FORWARD", "DROP")
+            assert within(host, changes.any)
+        finally:
+            changes.close()
+
+
+def test_legacy_rules_may_always_have_changed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The kernel tells nobody of them."""
+    names = tmp_path / "ip_tables_names"
+    names.write_text("filter\n")
+    monkeypatch.setattr(forward_chain, "LEGACY_TABLES", names)
+    with namespace() as host:
+        changes = within(host, HostChanges)
+        try:
+            assert [within(host, changes.any) for _ in range(3)] == [True] * 3
+        finally:
+            changes.close()

@@ -1,0 +1,144 @@
+"""Exposed addresses, conflicting routes, and a host that is unchanged afterwards."""
+
+from collections.abc import Iterator
+from ipaddress import IPv4Interface, ip_interface
+from pathlib import Path
+
+import pytest
+
+from linux.errors import HostError
+from linux.netlink.routes import overlap
+from tests.namespaces import namespace, run, within
+from tests.vectors import ROOT
+from tests.weave_py.host.iptables import LEGACY, NATIVE, iptables, works
+from tests.weave_py.host.views import addresses, ruleset, watching
+from weave_py.host.bridge.device import ensure_bridge
+from weave_py.host.bridge.expose import expose, hide, on_bridge
+from weave_py.host.containers.attach import attach
+from weave_py.host.firewall.rules import Plan, Rules
+from weave_py.host.reset import reset
+
+MAC = "00:00:00:00:00:01"
+ONE, SECOND, OTHER = (IPv4Interface(text) for text in ("10.32.0.2/12", "10.32.0.3/12", "10.33.7.1/24"))
+
+
+@pytest.fixture
+def host() -> Iterator[str]:
+    with namespace() as name:
+        within(name, lambda: ensure_bridge("weave", MAC, 1400))
+        yield name
+
+
+def test_an_exposed_host_is_as_the_captured_one(host: str) -> None:
+    rules = Rules(Plan("weave"))
+    for _ in range(2):
+        within(host, lambda: expose(rules, ONE, True))
+    captured = (ROOT / "api/ip-addr.host1-exposed.txt").read_text()
+    line = "inet 10.32.0.2/12 brd 10.47.255.255 scope global weave"
+    assert line in captured
+    assert line in run("ip", "-n", host, "addr")
+    route = (ROOT / "api/ip-route.host1-exposed.txt").read_text().splitlines()[0].strip()
+    assert run("ip", "-n", host, "route").replace(" linkdown", "").strip() == route
+    assert within(host, lambda: on_bridge("weave")) == (ONE,)
+    assert within(host, lambda: hide(rules, ONE))
+    assert not within(host, lambda: hide(rules, ONE))
+    assert run("ip", "-n", host, "route") == ""
+    assert rules.plan.exposed == {}
+
+
+def test_hiding_one_of_a_network_leaves_the_other(host: str) -> None:
+    rules = Rules(Plan("weave"))
+    for address in (ONE, SECOND, OTHER):
+        within(host, lambda address=address: expose(rules, address, True))  # type: ignore[misc]
+    within(host, lambda: hide(rules, ONE))
+    assert addresses(host, "weave") == {"10.32.0.3/12", "10.33.7.1/24"}
+    assert "10.32.0.0/12" in ruleset(host)
+    within(host, lambda: hide(rules, SECOND))
+    assert "10.32.0.0/12" not in ruleset(host)
+
+
+def test_exposing_is_announced(host: str) -> None:
+    with namespace() as container:
+        within(host, lambda: attach(container, [ip_interface("10.32.0.9/12")]))
+
+        with watching(container) as sock:
+            within(host, lambda: expose(Rules(Plan("weave")), ONE, True))
+            assert sock.recv(100)[22:42] == bytes.fromhex("000000000001") + ONE.ip.packed + b"\xff" * 6 + ONE.ip.packed
+
+
+def test_without_a_bridge_nothing_is_exposed() -> None:
+    with namespace() as empty:
+        assert within(empty, lambda: on_bridge("weave")) == ()
+        with pytest.raises(HostError, match="bridge weave does not exist: is the router running"):
+            within(empty, lambda: expose(Rules(Plan("weave")), ONE, True))
+        assert not within(empty, lambda: hide(Rules(Plan("weave")), ONE))
+
+
+@pytest.mark.parametrize(
+    ("wanted", "problem"),
+    [
+        ("10.32.0.0/12", "Network 10.32.0.0/12 overlaps with existing route 10.40.0.0/16 on host"),
+        ("10.40.5.1/24", "Address 10.40.5.1/24 overlaps with existing route 10.40.0.0/16 on host"),
+        ("10.41.0.1/12", None),
+        ("172.16.0.0/12", None),
+        ("10.50.0.0/16", None),
+    ],
+)
+def test_routes_in_the_way(host: str, wanted: str, problem: str | None) -> None:
+    run("ip", "-n", host, "link", "set", "lo", "up")
+    run("ip", "-n", host, "route", "add", "10.40.0.0/16", "dev", "lo")
+    run("ip", "-n", host, "route", "add", "default", "dev", "lo")
+    run("ip", "-n", host, "addr", "add", "10.50.0.1/16", "dev", "weave")
+    found = within(host, lambda: overlap(IPv4Interface(wanted), "weave"))
+    assert (None if found is None else str(found)) == problem
+
+
+def test_a_blackhole_is_in_the_way_with_and_without_a_bridge(host: str) -> None:
+    """As Calico leaves them; the remedy is a command that removes the route."""
+    run("ip", "-n", host, "route", "add", "blackhole", "10.42.139.128/26")
+    for bridge in ("weave", "none"):
+        found = within(host, lambda bridge=bridge: overlap(IPv4Interface("10.32.0.0/12"), bridge))  # type: ignore[misc]
+        assert str(found) == "Network 10.32.0.0/12 overlaps with existing route 10.42.139.128/26 on host"
+        assert found.remedy.endswith(": ip route del blackhole 10.42.139.128/26")
+    run("ip", "-n", host, *found.remedy.rpartition(": ip ")[2].split())
+    assert within(host, lambda: overlap(IPv4Interface("10.32.0.0/12"), "weave")) is None
+
+
+def test_a_default_route_in_halves_is_one(host: str) -> None:
+    """As VPNs set it to win over the host's own."""
+    for half in ("0.0.0.0/1", "128.0.0.0/1"):
+        run("ip", "-n", host, "route", "add", half, "dev", "weave")
+    assert within(host, lambda: overlap(IPv4Interface("10.32.0.0/12"), "lo")) is None
+    run("ip", "-n", host, "route", "add", "10.0.0.0/8", "dev", "weave")
+    found = within(host, lambda: overlap(IPv4Interface("10.32.0.0/12"), "lo"))
+    assert (found.routes, found.suggestion) == (("10.0.0.0/8 dev weave",), "172.30.0.0/16")
+
+
+# --- reset ---
+
+
+def state(place: str) -> tuple[str, ...]:
+    """Links, addresses, routes, rules and settings of a host."""
+    shown = [run("ip", "-n", place, *words) for words in (("-o", "link"), ("-o", "addr"), ("route",), ("rule",))]
+    settings = run("ip", "netns", "exec", place, "sysctl", "-a", check=False)
+    stable = [line for line in settings.splitlines() if line.startswith("net.") and "_count" not in line]
+    return (*shown, ruleset(place), "\n".join(stable))
+
+
+@pytest.mark.parametrize("program", [None, NATIVE, LEGACY])
+def test_reset_leaves_the_host_as_it_was(tmp_path: Path, program: str | None) -> None:
+    with namespace() as host, namespace() as container:
+        if program is not None:
+            works(host, program)
+            iptables(host, program, "-P", "FORWARD", "DROP")
+        before, inside = state(host), state(container)
+        filtered = "" if program is None else iptables(host, program, "-S")
+        within(host, lambda: ensure_bridge("weave", MAC, 1400))
+        within(host, lambda: attach(container, [ip_interface("10.32.0.9/12")]))
+        rules = Rules(Plan("weave", control_port=6784))
+        within(host, lambda: expose(rules, ONE, True))
+        assert state(host) != before
+        within(host, lambda: reset("weave"))
+        assert state(host) == before
+        assert state(container) == inside
+        assert program is None or iptables(host, program, "-S") == filtered

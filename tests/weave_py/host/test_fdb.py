@@ -1,0 +1,31 @@
+"""The bridge forgets learned addresses on request."""
+
+import logging
+
+from lab.net import run
+from linux.netns import inside
+from tests.namespaces import namespace
+from weave_py.host.bridge.fdb import LearnedAddresses
+
+MAC = "0a:01:02:03:04:05"
+
+
+def test_an_address_behind_sleeves_port() -> None:
+    with namespace() as host:
+        run("ip", "-n", host, "link", "add", "weave", "up", "type", "bridge", "forward_delay", "0")
+        for port in ("vethwe-sleeve", "other"):
+            run("ip", "-n", host, "link", "add", port, "type", "veth", "peer", "name", f"{port[:4]}x")
+            run("ip", "-n", host, "link", "set", f"{port[:4]}x", "up")
+            run("ip", "-n", host, "link", "set", port, "master", "weave", "up")
+        run("bridge", "-n", host, "fdb", "replace", MAC, "dev", "vethwe-sleeve", "master", "dynamic")
+
+        def forget(mac: str) -> tuple[bool, bool]:
+            learned = LearnedAddresses(logging.getLogger("test"))
+            raw = bytes.fromhex(mac.replace(":", ""))
+            return learned.forget(raw), learned.forget(raw)
+
+        assert inside(f"/run/netns/{host}", lambda: forget(MAC)) == (True, False)
+        assert MAC not in run("bridge", "-n", host, "fdb")
+        run("bridge", "-n", host, "fdb", "replace", MAC, "dev", "other", "master", "dynamic")
+        assert inside(f"/run/netns/{host}", lambda: forget(MAC)) == (False, False)
+        assert MAC in run("bridge", "-n", host, "fdb"), "a container's own port keeps it"

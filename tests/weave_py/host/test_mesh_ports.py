@@ -1,0 +1,253 @@
+"""Containers of every bridge cannot reach the mesh's ports, on their host and on others; peers behind bridges can."""
+
+import contextlib
+import socket
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from ipaddress import IPv4Interface
+
+import pytest
+
+from lab.router import socket_in
+from tests.namespaces import namespace, run, within
+from weave_py.host.bridge.device import ensure_bridge
+from weave_py.host.bridge.expose import expose
+from weave_py.host.containers.attach import attach
+from weave_py.host.firewall.rules import Plan, Rules, remove
+from weave_py.host.firewall.underlay_bridges import BridgedPeer, OpenBridge, Reason, Underlay, find_underlay
+
+ONE = IPv4Interface("10.32.0.2/12")
+OPEN = 7000
+HERE, THERE = ("192.0.2.1", "fd99::1"), ("192.0.2.9", "fd99::9")
+
+
+@dataclass(frozen=True, slots=True)
+class Site:
+    """A host with a container behind its bridge, and another host."""
+
+    host: str
+    container: str
+    other: str
+    rules: Rules
+
+
+@pytest.fixture(scope="module")
+def site() -> Iterator[Site]:
+    with namespace() as host, namespace() as container, namespace() as other:
+        within(host, lambda: ensure_bridge("weave", "0a:00:00:00:00:01", 1400))
+        run("ip", "-n", host, "link", "add", "out", "type", "veth", "peer", "name", "eth0", "netns", other)
+        for place, link, (four, six) in ((host, "out", HERE), (other, "eth0", THERE)):
+            run("ip", "-n", place, "addr", "add", f"{four}/24", "dev", link)
+            run("ip", "-n", place, "addr", "add", f"{six}/64", "dev", link, "nodad")
+            run("ip", "-n", place, "link", "set", link, "up")
+        run("ip", "netns", "exec", host, "sysctl", "-qw", "net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1")
+        within(host, lambda: attach(container, [IPv4Interface("10.32.0.9/12")]))
+        rules = Rules(Plan("weave", mesh_port=6783))
+        within(host, rules.apply)
+        within(host, lambda: expose(rules, ONE, True))
+        run("ip", "-n", host, "addr", "add", "fd32::2/64", "dev", "weave", "nodad")
+        run("ip", "-n", container, "addr", "add", "fd32::9/64", "dev", "ethwe", "nodad")
+        run("ip", "-n", other, "route", "add", "fd32::/64", "via", HERE[1])
+        for version, gateway in (("-4", str(ONE.ip)), ("-6", "fd32::2")):
+            run("ip", version, "-n", container, "route", "add", "default", "via", gateway)
+        yield Site(host, container, other, rules)
+
+
+def passing(site: Site, target: str, address: str, kind: socket.SocketKind, ports: tuple[int, ...]) -> set[int]:
+    """The ports at which something of the container arrives; the last one's tells that all are through."""
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    ears = {port: socket_in(target, kind, family) for port in ports}
+    for port, ear in ears.items():
+        ear.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        ear.bind(("", port))
+        ear.setblocking(False)
+        if kind is socket.SOCK_STREAM:
+            ear.listen()
+    callers = [socket_in(site.container, kind, family) for _ in ports]
+    for caller, port in zip(callers, ports, strict=True):
+        caller.setblocking(False)
+        caller.connect_ex((address, port))
+        if kind is socket.SOCK_DGRAM:
+            caller.send(b"frame")
+    heard: set[int] = set()
+    end = time.monotonic() + 10
+    while ports[-1] not in heard and time.monotonic() < end:
+        for port, ear in ears.items():
+            try:
+                _ = ear.accept()[0].close() if kind is socket.SOCK_STREAM else ear.recv(99)
+                heard.add(port)
+            except BlockingIOError:
+                time.sleep(0.01)
+    for sock in (*callers, *ears.values()):
+        sock.close()
+    return heard
+
+
+@pytest.mark.parametrize("version", [0, 1], ids=["IPv4", "IPv6"])
+def test_containers_reach_no_port_of_the_mesh(site: Site, version: int) -> None:
+    before = within(site.host, site.rules.dropped)
+    for target, addresses in ((site.host, HERE), (site.other, THERE)):
+        address = addresses[version]
+        assert passing(site, target, address, socket.SOCK_DGRAM, (6783, 6784, OPEN)) == {OPEN}
+        assert passing(site, target, address, socket.SOCK_STREAM, (6783, OPEN)) == {OPEN}
+    assert within(site.host, site.rules.dropped) - before >= 6
+
+
+def test_a_service_does_not_lead_there(site: Site) -> None:
+    """What is translated to a port of the mesh on its way, as a Kubernetes service does it, is dropped, too."""
+    script = "add table ip svc; add chain ip svc pre { type nat hook prerouting priority dstnat ; }; "
+    script += f"add rule ip svc pre udp dport 80 dnat to {THERE[0]}:6784; "
+    script += f"add rule ip svc pre udp dport 81 dnat to {THERE[0]}:{OPEN}"
+    run("ip", "netns", "exec", site.host, "nft", script)
+    try:
+        ears = {port: socket_in(site.other, socket.SOCK_DGRAM) for port in (6784, OPEN)}
+        for port, ear in ears.items():
+            ear.bind(("", port))
+            ear.settimeout(10)
+        with socket_in(site.container, socket.SOCK_DGRAM) as caller:
+            for port in (80, 81):
+                caller.sendto(b"frame", ("198.51.100.1", port))
+        assert ears[OPEN].recv(99) == b"frame"
+        ears[6784].setblocking(False)
+        with pytest.raises(BlockingIOError):
+            ears[6784].recv(99)
+    finally:
+        run("ip", "netns", "exec", site.host, "nft", "delete", "table", "ip", "svc")
+
+
+def test_containers_have_these_ports_among_themselves(site: Site) -> None:
+    with namespace() as container:
+        within(site.host, lambda: attach(container, [IPv4Interface("10.32.0.10/12")]))
+        assert passing(site, container, "10.32.0.10", socket.SOCK_STREAM, (6783,)) == {6783}
+
+
+def ip(place: str, *commands: str) -> None:
+    for command in commands:
+        run("ip", "-n", place, *command.split())
+
+
+@contextlib.contextmanager
+def bridged(site: Site, bridge: str, number: int = 1) -> Iterator[Site]:
+    """The site with a container on another bridge, made after the rules. `number` selects its subnets."""
+    four, six = f"172.30.{number}.", f"fd30:{number}::"
+    with namespace() as container:
+        ip(site.host, f"link add {bridge} up type bridge", f"addr add {four}1/24 dev {bridge}")
+        ip(site.host, f"addr add {six}1/64 dev {bridge} nodad")
+        ip(site.host, f"link add veth{number} up master {bridge} type veth peer name eth0 netns {container}")
+        ip(container, "link set eth0 up", f"addr add {four}2/24 dev eth0", f"addr add {six}2/64 dev eth0 nodad")
+        ip(container, f"route add default via {four}1", f"-6 route add default via {six}1")
+        ip(site.other, f"route replace {four}0/24 via {HERE[0]}", f"route replace {six}/64 via {HERE[1]}")
+        try:
+            yield replace(site, container=container)
+        finally:
+            ip(site.host, f"link del veth{number}", f"link del {bridge}")
+            within(site.host, lambda: site.rules.change(underlay=Underlay()))
+
+
+def reachable(site: Site, target: str, address: str) -> bool:
+    """Whether the container reaches the mesh's ports; it reaches either all of them or none."""
+    datagrams = passing(site, target, address, socket.SOCK_DGRAM, (6783, 6784, OPEN))
+    streams = passing(site, target, address, socket.SOCK_STREAM, (6783, OPEN))
+    assert (datagrams, streams) in (({OPEN}, {OPEN}), ({6783, 6784, OPEN}, {6783, OPEN}))
+    return 6783 in streams
+
+
+def follow_underlay(site: Site, declared: tuple[str, ...] = (), peers: tuple[str, ...] = ()) -> None:
+    within(site.host, lambda: site.rules.change(underlay=find_underlay("weave", declared, "", peers)))
+
+
+@pytest.mark.parametrize("bridge", ["docker0", "docker_gwbridge", "br-04a0d5769ff9", "podman1", "any-name"])
+def test_new_bridge_is_closed_without_a_change_of_the_rules(site: Site, bridge: str) -> None:
+    with bridged(site, bridge) as new:
+        for address in (*HERE, "172.30.1.1", "fd30:1::1", str(ONE.ip), "fd32::2"):
+            assert not reachable(new, site.host, address)
+        for address in THERE:
+            assert not reachable(new, site.other, address)
+        follow_underlay(site)
+        assert site.rules.plan.underlay == Underlay()
+
+
+def test_containers_of_other_bridges_reach_each_other_but_not_the_overlay(site: Site) -> None:
+    with bridged(site, "one") as one, bridged(site, "two", 2) as two:
+        assert reachable(one, two.container, "172.30.2.2")
+        # Other hosts have addresses on the overlay, too.
+        assert not reachable(one, site.container, "10.32.0.9")
+
+
+def test_declared_bridge_is_open_and_protected_from_the_others(site: Site) -> None:
+    with bridged(site, "lxcbr0") as peer, bridged(site, "docker0", 2) as container:
+        follow_underlay(site, declared=("lxcbr0",))
+        for version in (0, 1):
+            assert reachable(peer, site.host, HERE[version]) and reachable(peer, site.other, THERE[version])
+        assert not reachable(container, site.host, HERE[0])
+        assert not reachable(container, peer.container, "172.30.1.2")
+
+
+def test_direct_peer_in_a_container_is_admitted_by_its_address(site: Site) -> None:
+    with bridged(site, "lxcbr0") as peer, bridged(site, "docker0", 2) as container:
+        follow_underlay(site, peers=("172.30.1.3", *THERE, "10.32.0.9"))
+        assert site.rules.plan.underlay == Underlay(peers=(BridgedPeer("lxcbr0", "172.30.1.3"),))
+        assert not reachable(peer, site.host, HERE[0])
+        follow_underlay(site, peers=("172.30.1.2", "fd30:1::2"))
+        for version in (0, 1):
+            assert reachable(peer, site.host, HERE[version]) and reachable(peer, site.other, THERE[version])
+        assert not reachable(container, peer.container, "172.30.1.2")
+
+
+CONTAINER = "link add veth7 master {} type veth peer name inner"
+TAP = ("tuntap add tap0 mode tap", "link set tap0 master {}")
+
+
+@pytest.mark.parametrize(
+    ("bridge", "commands", "expected"),
+    [
+        ("br0", (), None),
+        ("br0", (CONTAINER,), None),
+        ("br0", (CONTAINER, "route add 10.96.0.0/12 via 172.30.0.2"), None),
+        ("br0", ("link add uplink master {} type vxlan id 1 dstport 4789",), (Reason.UPLINK, False)),
+        ("br0", ("link add eth0 master {} type veth peer name switch", CONTAINER), (Reason.UPLINK, True)),
+        ("br0", ("route add default via 172.30.0.2",), (Reason.DEFAULT_ROUTE, False)),
+        ("br0", ("-6 route add default via fe80::1 dev {}",), (Reason.DEFAULT_ROUTE, False)),
+        ("br0", ("addr add 192.0.2.1/24 dev {}",), (Reason.LISTEN_ADDRESS, False)),
+        ("virbr0", TAP, (Reason.VIRTUAL_MACHINE, False)),
+        ("lxdbr0", (*TAP, CONTAINER), (Reason.VIRTUAL_MACHINE, True)),
+        ("docker0", (*TAP, CONTAINER), None),
+        ("weave", (*TAP, "route add default via 172.30.0.2"), None),
+    ],
+)
+def test_bridges_of_the_underlay_are_recognised(
+    bridge: str, commands: tuple[str, ...], expected: tuple[Reason, bool] | None
+) -> None:
+    with namespace() as host:
+        ip(host, f"link add {bridge} up type bridge", f"addr add 172.30.0.1/24 dev {bridge}")
+        ip(host, *(command.format(bridge) for command in commands))
+        found = within(host, lambda: find_underlay("weave", (), "192.0.2.1", ()))
+    assert found == Underlay(() if expected is None else (OpenBridge(bridge, *expected),))
+
+
+def test_rules_of_an_earlier_release_are_replaced_and_all_are_removed() -> None:
+    earlier = """table inet weave {
+        counter to_mesh_ports { packets 7 bytes 420 }
+        set mesh_ports { type inet_proto . inet_service; elements = { tcp . 6783, udp . 6783, udp . 6784 } }
+        chain input { type filter hook input priority filter
+            iifname "weave" meta l4proto . th dport @mesh_ports counter name "to_mesh_ports" drop
+            iifname "docker0" ip daddr 172.17.0.1 tcp dport 6783 drop
+        }
+        chain forward { type filter hook forward priority filter
+            iifname "docker0" oifname != "docker0" meta l4proto . th dport @mesh_ports counter name "to_mesh_ports" drop
+        }
+    }"""
+    rules = Rules(Plan("weave", mesh_port=6783))
+    with namespace() as upgraded, namespace() as new:
+        run("ip", "netns", "exec", upgraded, "nft", earlier)
+        for host in (upgraded, new):
+            within(host, rules.apply)
+        for chain in ("input", "forward", "from_bridges"):
+            listing = ("nft", "list", "chain", "inet", "weave", chain)
+            assert run("ip", "netns", "exec", upgraded, *listing) == run("ip", "netns", "exec", new, *listing)
+        assert within(upgraded, rules.dropped) == 7
+        run("ip", "netns", "exec", upgraded, "nft", "flush chain inet weave from_bridges")
+        assert within(upgraded, rules.check) == ("chain inet weave from_bridges",)
+        within(upgraded, remove)
+        assert "weave" not in run("ip", "netns", "exec", upgraded, "nft", "list", "ruleset")

@@ -1,0 +1,204 @@
+"""Users of the host on the HTTP API: who counts as root, and that root is served whatever others do."""
+
+import asyncio
+import contextlib
+import os
+import socket
+import struct
+import threading
+import time
+from collections.abc import AsyncIterator
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from linux.netlink import sock_diag as socket_owner
+from tests.weave_py.daemon.api.control import LOG, free_port, raw
+from tests.weave_py.http.test_protocol import Site, list_statuses, wait_for
+from weave_py.cli import client as cli
+from weave_py.daemon.api import password, server
+from weave_py.http.clients import Account, Metered
+from weave_py.http.messages import Origin, Request, Response, Routes, Source
+from weave_py.http.request_policy import Gate
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="gives sockets to another user, so it needs root")
+NOBODY = 65534
+
+
+def connect_as(user: int, port: int, request: bytes = b"") -> socket.socket:
+    """A connection whose socket belongs to a user. It blocks the event loop, so the server has not accepted it yet."""
+    client = socket.socket()
+    os.fchown(client.fileno(), user, user)
+    client.connect(("127.0.0.1", port))
+    client.sendall(request)
+    client.setblocking(False)
+    return client
+
+
+async def request_as(user: int, port: int, line: str) -> int:
+    with connect_as(user, port, f"{line} HTTP/1.0\r\n\r\n".encode()) as client:
+        return list_statuses(await asyncio.get_running_loop().sock_recv(client, 1000))[0]
+
+
+@contextlib.asynccontextmanager
+async def serve_routes(routes: Routes, gate: Gate[Any]) -> AsyncIterator[int]:
+    listener = await server.listen(routes, f"127.0.0.1:{(port := free_port())}", LOG, gate)
+    try:
+        async with asyncio.timeout(60):
+            yield port
+    finally:
+        await listener.cleanup()
+
+
+async def test_user_who_closes_the_socket_early_is_not_root() -> None:
+    site, gate = Site(), Gate[Any](root_only=True)
+    async with serve_routes(site.routes, gate) as port:
+        with connect_as(NOBODY, port, b"POST /echo HTTP/1.0\r\n\r\n") as client:
+            # With the acknowledgement of its FIN, the closed socket turns into one without a user.
+            client.shutdown(socket.SHUT_WR)
+            while client.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) != b"\5":
+                time.sleep(0.01)
+        await wait_for(lambda: site.echoed or gate.counts["not-root"])
+    assert site.echoed == 0
+
+
+def test_listener_or_new_connection_on_the_port_of_a_reset_client_is_not_its_owner() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        ours = listener.getsockname()
+        with connect_as(NOBODY, ours[1]) as client:
+            accepted, theirs = listener.accept()
+            assert socket_owner.of_accepted(accepted) == NOBODY
+            client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        with accepted:
+            with socket.create_server(theirs):
+                assert socket_owner.of_tcp(theirs, ours) is None
+            with socket.create_connection(ours, source_address=theirs):
+                assert socket_owner.of_accepted(accepted) is None
+
+
+class Rotation:
+    """Records what the routes ask of `mesh.password_rotation.PasswordRotation`."""
+
+    def __init__(self) -> None:
+        self.passwords: list[bytes] = []
+        self.queries = 0
+        self.routes = Routes()
+        router: Any = SimpleNamespace(passwords=[b"old"], topology=[1])
+        password.add_routes(self.routes, router, self)  # type: ignore[arg-type]
+
+    def ask(self) -> None:
+        self.queries += 1
+
+    def answered(self) -> bool:
+        return True
+
+    def rotate(self, new: bytes) -> list[int]:
+        self.passwords.append(new)
+        return []
+
+    def __getattr__(self, name: str) -> Any:
+        return lambda *arguments, **options: []
+
+
+@pytest.mark.parametrize("path", ["/password", "/password/give", "/password/finish"])
+async def test_only_root_changes_the_password_even_if_all_users_may_change_the_router(path: str) -> None:
+    async with serve_routes(Rotation().routes, Gate()) as port:
+        assert [await request_as(user, port, f"POST {path}") for user in (NOBODY, 0)] == [403, 200]
+
+
+async def test_users_do_not_restart_the_query_for_passwords(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(password, "_PATIENCE_S", 600)
+    rotation = Rotation()
+    async with serve_routes(rotation.routes, Gate()) as port:
+        assert [await request_as(user, port, "GET /password") for user in (NOBODY, NOBODY, 0, NOBODY)] == [200] * 4
+    assert rotation.queries == 2
+
+
+async def test_password_arrives_byte_for_byte_or_is_refused() -> None:
+    rotation = Rotation()
+    async with serve_routes(rotation.routes, Gate()) as port:
+        address = f"127.0.0.1:{port}"
+        await asyncio.to_thread(cli.call, "POST", "/password", [("password", "é\udcff+")], address=address)
+        for kind, body in (("json", '{"password": "x"}'), ("x-www-form-urlencoded", "pasword=x")):
+            head = f"POST /password HTTP/1.0\r\nContent-Type: application/{kind}\r\nContent-Length: {len(body)}"
+            assert list_statuses(await raw(address, f"{head}\r\n\r\n{body}".encode())) == [400]
+    assert rotation.passwords == [b"\xc3\xa9\xff+"]
+
+
+async def test_busy_connections_of_one_user_displace_neither_root_nor_other_users(tmp_path: Any) -> None:
+    site, gate = Site(), Gate[Any](descriptors=64)
+    site.address = str(tmp_path / "s")
+    unix = await server.listen(site.routes, site.address, LOG, gate)
+    async with serve_routes(site.routes, gate) as port:
+        with contextlib.ExitStack() as stack:
+            for count in range(1, 21):
+                stack.enter_context(connect_as(NOBODY, port, b"GET /wait HTTP/1.0\r\n\r\n"))
+                await wait_for(lambda count=count: site.waiting + gate.counts["connections"] >= count)
+            assert [await request_as(user, port, "GET /echo") for user in (0, 1000)] == [200, 200]
+            reader, writer = await site.connect(b"GET /echo HTTP/1.0\r\n\r\n")
+            assert list_statuses(await reader.read()) == [200]
+            writer.close()
+    await unix.cleanup()
+
+
+async def test_computations_of_a_user_leave_threads_for_root_and_the_router() -> None:
+    release, begun = threading.Event(), []
+
+    async def compute(request: Request) -> Response:
+        begun.append(request)
+        await request.client.run_in_thread(int if request.client.source.is_root else release.wait)
+        return Response()
+
+    routes = Routes()
+    routes.add("GET", "/", compute)
+    async with serve_routes(routes, Gate()) as port:
+        with contextlib.ExitStack() as stack:
+            stack.callback(release.set)
+            for user in range(1000, 1040):
+                stack.enter_context(connect_as(user, port, b"GET / HTTP/1.0\r\n\r\n"))
+            await wait_for(lambda: len(begun) == 40)
+            assert await request_as(0, port, "GET /") == 200
+            assert await asyncio.to_thread(int) == 0
+
+
+def use_processor(seconds: float) -> None:
+    end = time.thread_time() + seconds
+    while time.thread_time() < end:
+        pass
+
+
+async def test_time_in_threads_and_streams_is_charged() -> None:
+    async def parts() -> Any:
+        use_processor(0.02)
+        yield b"part"
+
+    async def respond(request: Request) -> Response:
+        await request.client.run_in_thread(partial(use_processor, 0.02))
+        return Response(stream=parts())
+
+    routes, gate, charged = Routes(), Gate[Any](), []
+    routes.add("GET", "/", respond)
+    gate.charge = lambda source, took, now: charged.append(took)  # type: ignore[method-assign]
+    async with serve_routes(routes, gate) as port:
+        assert await request_as(NOBODY, port, "GET /") == 200
+        await wait_for(lambda: sum(charged) >= 0.04)
+
+
+async def test_waiting_request_is_not_charged_for_other_tasks() -> None:
+    charged: list[float] = []
+    task = asyncio.create_task(Metered(asyncio.sleep(0.001), charged.append))
+    await asyncio.sleep(0)
+    use_processor(0.2)
+    await task
+    assert len(charged) == 2 and sum(charged) < 0.2
+
+
+async def test_cancelled_computation_is_charged() -> None:
+    gate, source, begun = Gate[Any](), Source(Origin.USER, "1000"), threading.Event()
+    task = asyncio.create_task(Account(source, gate).run_in_thread(lambda: (begun.set(), use_processor(0.2))))
+    await wait_for(begun.is_set)
+    task.cancel()
+    now = asyncio.get_running_loop().time()
+    await wait_for(lambda: gate.pause(source, now) > 0.5)

@@ -1,0 +1,187 @@
+"""A mesh of any size without routers, served as a router serves its view: for the page's tests and screenshots.
+
+python -m tests.weave_py.monitor.made_up 300        serves http://127.0.0.1:8784/ui
+"""
+
+import asyncio
+import json
+import logging
+import sys
+import time
+from ipaddress import IPv4Address
+from random import Random
+
+from mesh.base.names import PeerName, format_peer_name
+from mesh.topology.links import Link
+from mesh.topology.peers import Entry
+from weave_py.daemon.api import server
+from weave_py.daemon.monitor import routes
+from weave_py.daemon.monitor.readers import Readers
+from weave_py.http.messages import Routes
+from weave_py.monitor.mesh import Node, node_of
+from weave_py.store.events import Row
+
+NO_FASTDP = "no fastdp: nothing is received on UDP port 6784: is it blocked, or the path MTU < 1450?"
+
+
+class MadeUp:
+    """What the routes ask of a `weave_py.daemon.monitor.service.View`. Links: everybody with everybody, but for
+    `broken`.
+    """
+
+    def __init__(self, count: int, *, poor: int = 0, broken: int = 0, ill: int = 0, seed: int = 7) -> None:
+        self.rng = Random(seed)
+        self.peers = [PeerName(0x0A0000000001 + number) for number in range(count)]
+        self.ourself = self.peers[0]
+        self.serial = 0
+        self.readers = Readers()
+        self.nicknames = {name: f"node{place + 1}" for place, name in enumerate(self.peers)}
+        self._known: tuple[int, dict[PeerName, Node]] = (-1, {})
+        self.parts: dict[PeerName, dict[str, tuple]] = {}
+        # By how many seconds clocks are ahead, and what network policy refused on this node.
+        self.ahead: dict[PeerName, float] = {}
+        self.refused: list[dict[str, str]] = []
+        self._changed = asyncio.Event()
+        now = time.time()
+        for number, name in enumerate(self.peers):
+            started = round(now - self.rng.randrange(3600, 90 * 86400))
+            self.parts[name] = {
+                "about": ("0.1.0", "6.1.0-28-amd64", started, "x86_64"),
+                "space": ("10.32.0.0/12", (1 << 20) // count, self.rng.randrange(5, 60), ""),
+                **{f"pod:{self.rng.getrandbits(256):064x}": (f"10.32.{number}.{pod}/12",) for pod in range(1, 12)},
+            }
+            for other in self.peers:
+                if other != name:
+                    self.link(name, other)
+                    busy = self.rng.random() < 3 / count
+                    rates = [round(self.rng.lognormvariate(12, 2)) if busy else 0 for _ in range(2)]
+                    self.parts[name][f"rate:{format_peer_name(other)}"] = (self.rng.randrange(20, 60) / 1e5, 0, *rates)
+        pairs = [(one, other) for one in self.peers for other in self.peers if one < other]
+        chosen = self.rng.sample(pairs, min(len(pairs), poor + broken))
+        for one, other in chosen[:poor]:
+            self.link(one, other, path="sleeve", reason=NO_FASTDP)
+            self.link(other, one, path="sleeve", reason=NO_FASTDP)
+        for one, other in chosen[poor:]:
+            self.break_link(one, other)
+        self.events = self._happened(chosen, now)
+        for name in self.rng.sample(self.peers, ill):
+            finding = ("error", "firewall", "UDP port 6784 is closed by firewalld", "firewall-cmd --add-port 6784/udp")
+            self.parts[name]["finding:1"] = (*finding, "2026-12-21T03:10:00Z")
+
+    def _happened(self, pairs: list[tuple[PeerName, PeerName]], now: float) -> dict[PeerName, list[Row]]:
+        """What led to now, and some that went by."""
+        up = json.dumps(["established", "fastdp", "", 1376, "IPsec"])
+        found: dict[PeerName, list[Row]] = {}
+        for one, other in pairs:
+            at = now - self.rng.randrange(600, 60_000)
+            for here, there in ((one, other), (other, one)):
+                link = self.parts[here].get(f"link:{format_peer_name(there)}")
+                text = f"path changed: in user space: {NO_FASTDP}" if link else "link down: i/o timeout"
+                after = json.dumps(link[:5]) if link else ""
+                row = Row(at + self.rng.random(), "path" if link else "link", format_peer_name(there), text, up, after)
+                found.setdefault(here, []).append(row)
+        for name in self.rng.sample(self.peers, min(len(self.peers), 8)):
+            started = Row(now - self.rng.randrange(86_000), "start", "", "router 0.1.0 started")
+            found.setdefault(name, []).append(started)
+        return found
+
+    def link(self, one: PeerName, other: PeerName, *, path: str = "fastdp", reason: str = "") -> None:
+        row = ("established", path, reason, 1376, "IPsec" if path == "fastdp" else "aegis-256", _address(other))
+        self.parts[one][f"link:{format_peer_name(other)}"] = row
+
+    def break_link(self, one: PeerName, other: PeerName) -> None:
+        for here, there in ((one, other), (other, one)):
+            self.parts[here].pop(f"link:{format_peer_name(there)}", None)
+            reason = f"dial tcp :0->{_address(there)}: i/o timeout"
+            self.parts[here][f"call:{_address(there)}"] = ("failed", reason)
+
+    def mend_link(self, one: PeerName, other: PeerName) -> None:
+        for here, there in ((one, other), (other, one)):
+            self.parts[here].pop(f"call:{_address(there)}", None)
+            self.link(here, there)
+
+    def notify(self) -> None:
+        self.serial += 1
+        self._changed.set()
+        self._changed.clear()
+
+    # --- as the routes see it ---
+
+    def nodes(self) -> dict[PeerName, Node]:
+        """The same objects until something changes, as a router's are."""
+        if self._known[0] != self.serial:
+            self._known = self.serial, self._nodes()
+        return self._known[1]
+
+    def _nodes(self) -> dict[PeerName, Node]:
+        """Who did not change stays the same object."""
+        before, found = self._known[1], {}
+        for number, name in enumerate(self.peers):
+            parts, nickname = self.parts[name], self.nicknames[name]
+            old = before.get(name)
+            if old is not None and old.parts == parts and old.nickname == nickname:
+                found[name] = old
+                continue
+            links = {
+                other: Link(other, _address(other), True, True)
+                for other in self.peers
+                if f"link:{format_peer_name(other)}" in parts
+            }
+            entry = Entry(name, nickname, 1, 1, number, True, links)
+            found[name] = node_of(entry, dict(parts), (1, self.serial))
+        return found
+
+    def ring(self) -> list[tuple[str, int, str, str]]:
+        size, first = (1 << 20) // len(self.peers), int(IPv4Address("10.32.0.0"))
+        return [
+            (str(IPv4Address(first + place * size)), size, format_peer_name(name), self.nicknames[name])
+            for place, name in enumerate(self.peers)
+        ]
+
+    def nickname(self, name: str) -> str:
+        return next((nick for peer, nick in self.nicknames.items() if format_peer_name(peer) == name), "")
+
+    def names(self) -> list[tuple[str, PeerName, str]]:
+        return [("web.weave.local.", name, f"10.32.{place}.1") for place, name in enumerate(self.peers[:3])]
+
+    @property
+    def handlers(self) -> dict:
+        async def events(arguments: dict) -> list:
+            return self.events.get(self.ourself, [])
+
+        async def refused(arguments: dict) -> list:
+            return self.refused
+
+        return {"events": events, "refused": refused}
+
+    async def ask(self, name: PeerName, what: str, arguments: dict) -> tuple[list, float]:
+        return self.events.get(name, []) if what == "events" else [], self.ahead.get(name, 0.0)
+
+    async def changed(self, since: int, timeout: float) -> bool:
+        try:
+            if self.serial == since:
+                await asyncio.wait_for(self._changed.wait(), timeout)
+            return True
+        except TimeoutError:
+            return False
+
+
+def _address(name: PeerName) -> str:
+    return f"192.168.{name >> 8 & 255}.{name & 255}:6783"
+
+
+async def serve(made: MadeUp, address: str) -> server.HttpServer:
+    """Serve its view on an address, as a router does."""
+    table = Routes()
+    routes.add_routes(table, made, read_only=True)  # type: ignore[arg-type]
+    return await server.listen(table, address, logging.getLogger("made-up"))
+
+
+async def _main(count: int, port: int) -> None:
+    made = MadeUp(count, poor=count // 10, broken=1 + count // 50 if count > 3 else 0, ill=count // 25)
+    await serve(made, f"127.0.0.1:{port}")
+    await asyncio.sleep(3600)
+
+
+if __name__ == "__main__":
+    asyncio.run(_main(int(sys.argv[1]), int(sys.argv[2]) if len(sys.argv) > 2 else 8784))

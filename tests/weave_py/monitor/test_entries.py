@@ -1,0 +1,117 @@
+"""When a node publishes its state, and the messages that carry it. Its repair: tests/mesh/test_replication.py."""
+
+import zlib
+
+import pytest
+
+from mesh.base.names import PeerName
+from weave_py.monitor import wire
+from weave_py.monitor.entries import Entries
+from weave_py.monitor.entry import Entry
+
+HOUR = 3600.0
+
+
+def new_node() -> Entries:
+    return Entries(PeerName(1), 1, float)
+
+
+def test_an_unchanged_state_is_not_published_again() -> None:
+    node = new_node()
+    node.renew({"a": (1,)})
+    assert [second for second in range(3600) if node.news(HOUR + second, 0)] == [0]
+
+
+def test_changes_are_published_after_the_clock_was_set_back() -> None:
+    node = new_node()
+    for now in (2 * HOUR, HOUR):
+        node.renew({"a": (now,)})
+        assert node.news(now, 0) is not None
+
+
+def test_figures_wait_and_states_do_not() -> None:
+    node = new_node()
+    node.renew({"link:a": ("established",), "rate:a": (1.0,)})
+    assert node.news(HOUR, len(node.others)) is not None
+    node.renew({"link:a": ("established",), "rate:a": (2.0,)})
+    assert node.news(HOUR + 2, len(node.others)) is None
+    node.renew({"link:a": ("pending",), "rate:a": (2.0,)})
+    news = node.news(HOUR + 2, len(node.others))
+    assert news is not None
+    assert news.changed == {"link:a": ("pending",), "rate:a": (2.0,)}
+
+
+def test_round_trip_times_alone_wait_longer() -> None:
+    node = new_node()
+    node.others = {PeerName(number): Entry(1, 1, 0.0) for number in range(2, 12)}
+    node.renew({"about": (), "rate:a": (0.001, 0, 0.0, 0.0)})
+    assert node.news(HOUR - 2, 10) is None, "the first broadcast waits until the state is steady"
+    assert node.news(HOUR, len(node.others)) is not None
+    node.renew({"about": (), "rate:a": (0.002, 0, 0.0, 0.0)})
+    assert node.news(HOUR + 40, len(node.others)) is None
+    node.renew({"about": (), "rate:a": (0.002, 0, 5000.0, 0.0)})
+    assert node.news(HOUR + 40, len(node.others)) is not None
+    node.renew({"about": (), "rate:a": (0.003, 0, 5000.0, 0.0)})
+    assert node.news(HOUR + 90, len(node.others)) is not None
+
+
+def _packed(text: str) -> bytes:
+    return b"\x01" + zlib.compress(text.encode())
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        b"",
+        b"\x02later",
+        b"\x01no zlib",
+        _packed("no json"),
+        _packed("[" * 100_000),
+        _packed("[1]"),
+        _packed("{}"),
+        _packed('{"run":1,"base":0,"version":1,"clock":NaN}'),
+        _packed('{"run":-1,"base":0,"version":1,"clock":1}'),
+        _packed('{"run":1,"base":0,"version":1,"clock":1,"changed":{"a":{"b":1}}}'),
+        _packed('{"run":1,"base":0,"version":1,"clock":1,"changed":{"a":[[1]]}}'),
+        _packed('{"run":1,"base":0,"version":1,"clock":1,"changed":{"a":["' + "x" * 1000 + '"]}}'),
+        _packed('{"run":1,"base":0,"version":1,"clock":1,"changed":{"a":[' + "9" * 5000 + "]}}"),
+        _packed(" " * (2 << 20) + '{"want":1}'),
+        _packed('{"ask":1,"what":"events","with":[]}'),
+    ],
+)
+def test_other_bytes_are_no_message(message: bytes) -> None:
+    assert wire.decode(message) is None
+
+
+def test_cut_messages_are_none() -> None:
+    whole = wire.encode(wire.News(1, 0, 1, HOUR, {"link:a": ("established", 1, 0.5, None, True)}))
+    assert wire.decode(whole) == wire.News(1, 0, 1, HOUR, {"link:a": ("established", 1, 0.5, None, True)})
+    for length in range(len(whole)):
+        assert wire.decode(whole[:length]) is None
+
+
+def test_what_a_node_receives_does_not_grow_with_the_mesh() -> None:
+    """Figures change every second; each node sends them the less often, the more nodes there are."""
+
+    def messages(nodes: int) -> int:
+        entries = new_node()
+        entries.others = {PeerName(number): Entry(1, 1, 0.0) for number in range(2, nodes + 1)}
+        sent = 0
+        for second in range(3600):
+            entries.renew({"rate:2": (0.001, 0, second, 0.0)})
+            sent += entries.news(1000.0 + second, nodes - 1) is not None
+        return sent * (nodes - 1)
+
+    assert messages(1000) < 1.5 * messages(100) < 30_000
+
+
+@pytest.mark.parametrize("text", [b'"run"', b'["run"]', b'{"run":1,"base":0,"version":1,"clock":1,"changed":[]}'])
+def test_json_of_another_shape_is_no_message(text):
+    assert wire.decode(b"\x01" + zlib.compress(text)) is None
+
+
+def test_links_are_shared_and_pods_are_not_kept():
+    message = wire.encode(wire.News(1, 0, 1, 1.0, {"link:b": ("established",), "pod:a": ("10.32.0.1/12",)}))
+    one, other = wire.decode(message).changed, wire.decode(message).changed
+    assert one["link:b"] is other["link:b"]
+    assert one["pod:a"] is not other["pod:a"]

@@ -1,0 +1,95 @@
+"""What members can make a router hold."""
+
+import tracemalloc
+from typing import Any
+
+import pytest
+
+from mesh.base.errors import ProtocolError
+from mesh.base.names import PeerName
+from mesh.gossip.replication import Update, Updates, Version
+from tests.weave_py.monitor.made_up import MadeUp
+from weave_py.monitor import entries as entries_module
+from weave_py.monitor import live, wire
+from weave_py.monitor.codec import ViewCodec
+from weave_py.monitor.entries import MAX_ALL_PARTS, MAX_PARTS, Entries
+from weave_py.monitor.wire import News
+
+
+def store(entries: Entries, origin: int, base: int, parts: Any) -> None:
+    entries.apply(Update(Version(PeerName(origin), 7, base + 1), base, News(7, base, base + 1, 5.0, parts)))
+
+
+def test_a_node_that_grows_without_end_is_dropped() -> None:
+    """Each message is small; their sum is bounded, and the node may begin anew."""
+    ours, other = Entries(PeerName(1), 1, float), PeerName(2)
+    for version in range(30):
+        store(ours, other, version, {f"{version}:{n}": (n,) for n in range(999)})
+        assert len(ours.others[other].parts if other in ours.others else ()) <= MAX_PARTS
+    assert ours.whole(other) is None, "an incomplete state is not passed on"
+    store(ours, other, 0, {"a": (1,)})
+    assert ours.others[other].parts == {"a": (1,)}
+
+
+def test_all_nodes_together_have_a_limit() -> None:
+    ours = Entries(PeerName(1), 1, float)
+    parts = {f"pod:{number}": ("10.32.0.1/12",) for number in range(MAX_PARTS)}
+    for number in range(MAX_ALL_PARTS // MAX_PARTS + 5):
+        store(ours, number + 2, 0, parts)
+    assert sum(len(entry.parts) for entry in ours.others.values()) <= MAX_ALL_PARTS
+    assert ours.dropped == 5, "the others stay"
+
+
+def receive(entries: Entries, origin: int, base: int, parts: Any) -> None:
+    """Store an update that has passed the wire."""
+    message = wire.encode(News(7, base, base + 1, 5.0, parts))
+    decoded: Any = ViewCodec(PeerName(1)).decode(PeerName(origin), message)
+    entries.apply(decoded.updates[0])
+
+
+def large_parts(version: int) -> dict[str, tuple[str, ...]]:
+    return {f"{version}:{n}": tuple(f"{version} {n} {item}".ljust(400) for item in range(16)) for n in range(150)}
+
+
+def test_few_large_parts_neither_stay_in_the_view_nor_in_its_cache() -> None:
+    ours = Entries(PeerName(1), 1, float)
+    tracemalloc.start()
+    try:
+        for version in range(10):
+            receive(ours, 2, version, large_parts(version))
+        held, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert not ours.others and ours.dropped == 1
+    assert held < 1 << 20
+
+
+def test_bytes_of_all_nodes_are_limited_and_a_withdrawal_frees_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(entries_module, "MAX_ALL_BYTES", 3 << 20)
+    ours = Entries(PeerName(1), 1, float)
+    for origin in (2, 3, 4):
+        receive(ours, origin, 0, large_parts(0))
+    assert set(ours.others) == {2, 3}
+    ours.apply(Update(Version(PeerName(2), 7, 2), 1, News(7, 1, 2, 5.0, {}, tuple(large_parts(0)))))
+    receive(ours, 4, 0, large_parts(0))
+    assert set(ours.others) == {2, 3, 4}
+
+
+def test_message_with_too_many_states_is_refused_before_decompression(monkeypatch: pytest.MonkeyPatch) -> None:
+    codec = ViewCodec(PeerName(1))
+    message = codec.encode(Updates([Update(Version(PeerName(2), 7, 1), 0, News(7, 0, 1, 5.0))] * 257))
+    monkeypatch.delattr(wire, "_unpacked")
+    with pytest.raises(ProtocolError, match="more than 256 records"):
+        codec.decode(PeerName(2), message)
+
+
+def test_page_starts_anew_before_it_has_remembered_too_many_ways(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(live, "_MAX_WAYS", 5)
+    made = MadeUp(2)
+    feed, full = live.Feed(made.ourself), []
+    for number in range(5):
+        made.link(*made.peers, reason=str(number))
+        made.notify()
+        feed.update(made.nodes(), [], 0.0)
+        full.append(feed.is_full)
+    assert full == [False] * 4 + [True]

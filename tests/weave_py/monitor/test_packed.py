@@ -1,0 +1,72 @@
+"""News that stays packed until it is read gives the same state, within the same limits."""
+
+import zlib
+from random import Random
+
+import pytest
+
+from mesh.gossip.replication import Update, Updates, Version
+from weave_py.daemon.monitor.collect import _first_of_each_check
+from weave_py.monitor import wire
+from weave_py.monitor.codec import ViewCodec
+from weave_py.monitor.entries import MAX_PARTS, Entries
+
+
+def hear(entries, base, changed, gone=()):
+    news = wire.skim(wire.encode(wire.News(7, base, base + 1, 5.0, changed, gone)))
+    entries.apply(Update(Version(2, 7, base + 1), base, news))
+
+
+@pytest.mark.parametrize("read_from", [0, 5, 39])
+def test_the_state_whenever_it_is_first_read(read_from):
+    rng, entries, state = Random(1), Entries(1, 1, float), {}
+    for base in range(40):
+        gone = tuple(rng.sample(sorted(state), len(state) // 4))
+        changed = {f"pod:{rng.randrange(30)}": (base, "[") for _ in range(3)}
+        state = {key: value for key, value in state.items() if key not in gone} | changed
+        hear(entries, base, changed, gone)
+        assert entries.others[2].weight >= len(state)
+        if base >= read_from:
+            assert entries.others[2].parts == state
+
+
+def test_a_malformed_message_changes_nothing():
+    entries = Entries(1, 1, float)
+    hear(entries, 0, {"a": (1,)})
+    text = b'{"run":7,"base":1,"version":2,"clock":5.0,"changed":{"a":[{}]}}'
+    entries.apply(Update(Version(2, 7, 2), 1, wire.skim(b"\1" + zlib.compress(text))))
+    assert entries.others[2].parts == {"a": (1,)}
+
+
+def test_unread_parts_count_against_the_limit():
+    entries = Entries(1, 1, float)
+    for base in range(3):
+        hear(entries, base, {f"{base}:{number}": (1,) for number in range(MAX_PARTS // 2)})
+        assert (2 in entries.others) == (base < 2)
+
+
+def test_a_finding_about_every_peer_is_not_sent_for_every_peer():
+    findings = [{"Check": "agreement", "What": f"peer {number}"} for number in range(300)]
+    told = [each["What"] for each in _first_of_each_check([*findings, {"Check": "mtu", "What": "small"}])]
+    assert told == [*(f"peer {number}" for number in range(5)), "there are more findings", "small"]
+
+
+@pytest.mark.parametrize("read", [False, True])
+@pytest.mark.parametrize("updates", [1, 7, 8, 20])
+def test_state_is_passed_on_without_decoding_or_encoding(monkeypatch, updates, read):
+    ours, theirs, codec = Entries(1, 1, lambda: 100.0), Entries(3, 1, lambda: 200.0), ViewCodec(1)
+    state = {f"pod:{base}": (base,) for base in range(updates)}
+    for base in range(updates):
+        hear(ours, base, {f"pod:{base}": (base,)})
+        assert not read or ours.others[2].parts
+    if read and updates >= 8:
+        # The first answer packs a state that is read and has changed often.
+        ours.whole(2)
+    with monkeypatch.context() as patch:
+        patch.delattr(wire, "encode")
+        patch.delattr(wire, "decode")
+        answer = codec.encode(Updates([Update(Version(2, 7, updates), 0, ours.whole(2))]))
+    for update in codec.decode(1, answer).updates:
+        assert update.base in (0, update.version.number - 1)
+        theirs.apply(update)
+    assert (theirs.others[2].parts, theirs.others[2].version, theirs.others[2].ahead) == (state, updates, -195.0)

@@ -1,0 +1,163 @@
+"""Queries between nodes and pages: their limits, and what a peer's answers can do to a reader."""
+
+import asyncio
+import fcntl
+import json
+import logging
+import resource
+import socket
+import time
+import zlib
+from itertools import pairwise
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from mesh.base.names import PeerName, format_peer_name
+from tests.weave_py.monitor.made_up import MadeUp
+from tests.weave_py.monitor.test_echoes import Mouth
+from weave_py.daemon.monitor import ping, probe, readers, routes, service
+from weave_py.daemon.monitor.journal import Journal
+from weave_py.daemon.monitor.policy import Policy
+from weave_py.http.messages import HttpError, Origin, Request, Response, Routes, Source
+from weave_py.monitor import wire
+from weave_py.status.report import to_json
+from weave_py.store.events import Row
+
+ROOT, USER = Source(Origin.ROOT), Source(Origin.USER, "1000")
+REMOTES = [Source(Origin.REMOTE, f"192.0.2.{number}") for number in range(5)]
+HOSTILE, ESCAPED = "\x1b[2J\x9b\u202e\n", "\\x1b[2J\\x9b\\u202e\\n"
+
+
+async def call(view: Any, target: str, source: Source = ROOT, method: str = "GET") -> Response:
+    table, request = Routes(), Request(method, target, {})
+    routes.add_routes(table, view, read_only=False)
+    client: Any = SimpleNamespace(source=source, run_in_thread=asyncio.to_thread)
+    request.client = client
+    return await table.find(request).handler(request)
+
+
+def make_view() -> tuple[service.View, Mouth]:
+    log, mouth = logging.getLogger("test"), Mouth()
+    mesh = SimpleNamespace(router=SimpleNamespace(ourself=1), topology=SimpleNamespace(ourself=SimpleNamespace(uid=1)))
+    source: Any = SimpleNamespace(service=mesh, policy=Policy(expected=False))
+    view = service.View(source, Journal(None, log), log)
+    replica: Any = SimpleNamespace(channel=mouth)
+    view.replica = replica
+    return view, mouth
+
+
+async def test_pages_are_limited_for_each_source_and_each_class_of_clients() -> None:
+    made = MadeUp(2)
+    pages = [await call(made, "/ui/live", source) for source in REMOTES[:4] for _ in range(8)]
+    for source, text in ((REMOTES[0], "8 pages of this client"), (REMOTES[4], "32 pages")):
+        with pytest.raises(HttpError, match=text) as refused:
+            await call(made, "/ui/live", source)
+        assert refused.value.reason == "pages"
+    pages[0].finished()
+    for source in (ROOT, USER, REMOTES[4]):
+        assert (await call(made, "/ui/live", source)).stream is not None
+
+
+@pytest.mark.parametrize("seconds", ["nan", "inf", "-inf", "1e999", ""])
+async def test_seconds_must_be_finite(seconds: str) -> None:
+    with pytest.raises(HttpError, match="not a finite number"):
+        await call(MadeUp(2), f"/events?seconds={seconds}")
+
+
+async def test_readers_cause_few_queries_and_root_does_not_queue_behind_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert 2 / readers.QUERY_INTERVAL_S < service.QUERIES_PER_S
+    monkeypatch.setattr(readers, "QUERY_INTERVAL_S", 0.05)
+    made: Any = MadeUp(2)
+    sent = {}
+
+    async def ask(name: PeerName, what: str, arguments: dict) -> tuple[list, float]:
+        assert arguments["seconds"] not in sent, "a node that is named twice is queried once"
+        sent[arguments["seconds"]] = time.monotonic()
+        return [], 0.0
+
+    made.ask = ask
+    sources = [*REMOTES, *REMOTES, ROOT]
+    targets = [f"/events?node=node2&node=node2&seconds={100 * place}" for place in range(len(sources))]
+    await asyncio.gather(*(call(made, target, source) for target, source in zip(targets, sources, strict=True)))
+    assert list(sent).index(1000) < 2
+    del sent[1000]
+    assert sum(later - earlier for earlier, later in pairwise(sent.values())) > 5 * 0.05
+
+
+async def test_peer_beyond_its_allowance_blocks_neither_other_peers_nor_probes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(service, "time", SimpleNamespace(monotonic=float))
+    view, mouth = make_view()
+    view.handlers["probe"] = view.handlers["refused"]
+    for sender, what in [*[(2, "refused")] * 500, (3, "refused"), (2, "probe")]:
+        view.on_unicast(PeerName(sender), wire.encode(wire.Ask(1, what, {})))
+    await asyncio.wait(view._answering)
+    assert [name for name, _ in mouth.said] == [2] * 20 + [3, 2]
+
+
+@pytest.mark.parametrize("text", ["x" * 500, "\U0001f600" * 400])
+async def test_large_answer_keeps_its_newest_rows(text: str) -> None:
+    view, mouth = make_view()
+    rows = [Row(float(number), "link", "", text, text) for number in range(2000)]
+    view.handlers["events"] = lambda arguments: asyncio.sleep(0, rows)
+    await view._answer(PeerName(2), wire.Ask(1 << 63, "events", {}))
+    reply = mouth.said[0][1]
+    assert isinstance(reply, wire.Reply) and len(reply.answer) > 300
+    assert reply.answer == [list(row) for row in rows[-len(reply.answer) :]]
+
+
+@pytest.mark.parametrize("number", ["1e999", "9" * 400, '"x"', "[]"])
+async def test_query_with_an_impossible_number_is_counted_not_logged(number: str, caplog: Any) -> None:
+    view, _ = make_view()
+    query = f'{{"ask":1,"what":"events","with":{{"seconds":{number},"most":{number}}}}}'
+    view.on_unicast(PeerName(2), b"\1" + zlib.compress(query.encode()))
+    await asyncio.wait(view._answering)
+    assert (view.unknown_messages, caplog.records) == (1, [])
+
+
+@pytest.mark.parametrize("at", ["nan", float("inf"), 10**400, -1e300, None])
+async def test_event_with_an_impossible_time_makes_its_node_silent(at: Any) -> None:
+    made = MadeUp(2)
+    made.events = {made.peers[1]: [Row(at, "link", "", "up")]}
+    assert json.loads((await call(made, "/events")).body) == {"Events": [], "Silent": [format_peer_name(made.peers[1])]}
+
+
+async def test_texts_of_peers_are_escaped_when_they_arrive() -> None:
+    news = wire.decode(wire.encode(wire.News(1, 0, 1, 1.0, {f"{kind}{HOSTILE}": (HOSTILE,) for kind in ("", "pod:")})))
+    assert isinstance(news, wire.News)
+    assert news.changed == {ESCAPED: (ESCAPED,), f"pod:{ESCAPED}": (ESCAPED,)}
+    made = MadeUp(2)
+    made.events = {made.peers[1]: [Row(1.0, HOSTILE, HOSTILE, HOSTILE)]}
+    (event,) = json.loads((await call(made, "/events")).body)["Events"]
+    assert {event["Kind"], event["Peer"], event["Text"]} == {ESCAPED}
+
+
+def test_json_has_no_characters_that_control_a_terminal() -> None:
+    text = to_json(HOSTILE + "é", indent=False)
+    assert text.isprintable() and "é" in text and json.loads(text) == HOSTILE + "é"
+
+
+async def test_ping_shows_a_refusal_escaped_and_refuses_an_invalid_address() -> None:
+    made: Any = MadeUp(2)
+    made.source = SimpleNamespace(bridge="none")
+    made.ask = lambda *arguments: asyncio.sleep(0, (HOSTILE, 0.0))
+    made.parts[made.peers[1]]["pod:abcdefgh"] = ("nonsense/12",)
+    assert await ping.ping(made, "node2", for_root=True) == (
+        False,
+        f"node2 is node2\nnode2 does not take part: {ESCAPED}\n",
+    )
+    with pytest.raises(HttpError, match="node2 reports 'nonsense' for 'abcdefgh': not an IP address"):
+        await call(made, "/ping/abcdefgh", method="POST")
+
+
+def test_probe_reads_a_descriptor_beyond_the_limit_of_select() -> None:
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (limits[1], limits[1]))
+    try:
+        one, other = socket.socketpair()
+        with one, other, socket.socket(fileno=fcntl.fcntl(one, fcntl.F_DUPFD_CLOEXEC, 1024)) as high:
+            other.send(b"frame")
+            assert next(iter(probe._frames(high, time.monotonic() + 60))) == b"frame"
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)

@@ -1,0 +1,268 @@
+"""Changes under load: no denied packet passes, and no allowed connection breaks."""
+
+import contextlib
+import os
+import random
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from ipaddress import ip_address
+from typing import Any
+
+import pytest
+
+from lab.net import run
+from lab.router import wait_until
+from linux.netns import inside
+from linux.nft import audit
+from linux.nft.wire import Channel
+from tests.weave_py.npc.cases import CASES, PORT, Cluster, policy
+from tests.weave_py.npc.nodes_kernel import Node, Traffic, traffic
+from tests.weave_py.npc.site import Site
+from weave_py.npc.compiler import nft_rules as rules
+from weave_py.npc.compiler.plan import STAND_IN, TABLE
+from weave_py.npc.kernel import flows
+from weave_py.npc.model.cluster import Model
+
+Document = dict[str, Any]
+SERVER, ALLOWED = "10.32.1.3", "10.32.1.1"
+DENIED = ("10.32.3.1", "10.32.2.1")
+
+
+def begin(place: Site) -> tuple[Cluster, Model, list[Node]]:
+    """The cluster of the table, with one allowance to the server and nothing else."""
+    case = next(case for case in CASES if case["name"] == "default-deny-ingress")
+    model = Model()
+    cluster = Cluster(case, model)
+    cluster.apply("NetworkPolicy", policy("front", {"matchLabels": {"app": "front"}}))
+    nodes = [Node(place, name, model) for name in place.hosts]
+    touched = model.take()
+    for node in nodes:
+        node.start(touched)
+    return cluster, model, nodes
+
+
+def one_change(cluster: Cluster, number: int) -> None:
+    """Something that changes chains, sets or classes of the server, and never whom it concerns here."""
+    which, name = number % 5, f"extra-{number // 5 % 3}"
+    if which == 0:
+        cluster.apply("NetworkPolicy", policy(name, {"matchLabels": {"app": f"nobody-{number}"}}))
+    elif which == 1:
+        cluster.apply("NetworkPolicy", policy("front", {"matchLabels": {"app": "front", "tier": "ui"}}))
+    elif which == 2:
+        cluster.apply("NetworkPolicy", policy("front", {"matchExpressions": [{"key": "tier", "operator": "Exists"}]}))
+    elif which == 3:
+        cluster.apply("Namespace", {"name": "shop", "labels": {"round": str(number)}})
+    else:
+        cluster.delete("NetworkPolicy", "shop", name)
+
+
+@contextlib.contextmanager
+def load(place: Site) -> Iterator[Traffic]:
+    """Traffic all the while, and for as long as it takes to have been much."""
+    denied = [(place.pods[address], address) for address in DENIED]
+    with traffic(place.pods[ALLOWED], denied, (place.pods[SERVER], SERVER), PORT) as seen:
+        yield seen
+        wait_until("there was much traffic", lambda: min(seen.echoed, seen.opened, seen.tried) > 100, 20)
+
+
+def settled(seen: Traffic) -> None:
+    assert seen.faults == []
+    assert seen.leaked == 0
+
+
+def test_a_hundred_changes(place: Site) -> None:
+    cluster, model, nodes = begin(place)
+    try:
+        with load(place) as seen:
+            for number in range(100):
+                one_change(cluster, number)
+                touched = model.take()
+                for node in nodes:
+                    node.follow(touched)
+                    if number % 10 == 9:
+                        node.rewrite()
+                time.sleep(0.02)
+        settled(seen)
+        for node in nodes:
+            node.check()
+    finally:
+        for node in nodes:
+            node.close()
+
+
+@pytest.mark.parametrize("anew", [True, False], ids=["written anew", "changed"])
+def test_nobody_falls_between_two_tables(place: Site, anew: bool) -> None:
+    """Many packets are under way at each instant at which rules change."""
+    cluster, model, nodes = begin(place)
+    over = threading.Event()
+    jobs = [threading.Thread(target=_flood, args=(place, address, over)) for address in DENIED]
+    catcher = inside(f"/run/netns/{place.pods[SERVER]}", lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
+    try:
+        with catcher:
+            catcher.bind((SERVER, PORT))
+            for job in jobs:
+                job.start()
+            for number in range(30 if anew else 300):
+                if anew:
+                    nodes[0].rewrite()
+                else:
+                    one_change(cluster, number)
+                    nodes[0].follow(model.take())
+            catcher.setblocking(False)
+            with pytest.raises(BlockingIOError):
+                print(catcher.recvfrom(100))
+    finally:
+        over.set()
+        for job in jobs:
+            job.join()
+        for node in nodes:
+            node.close()
+
+
+def _flood(place: Site, address: str, over: threading.Event) -> None:
+    """Datagrams of many connections, each from a port of its own, as fast as they go."""
+
+    def opened() -> socket.socket:
+        sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        sock.bind((address, 0))
+        sock.connect((SERVER, PORT))
+        return sock
+
+    socks = inside(f"/run/netns/{place.pods[address]}", lambda: [opened() for _ in range(200)])
+    while not over.is_set():
+        for sock in socks:
+            sock.send(b"denied")
+    for sock in socks:
+        sock.close()
+
+
+_WRITER = """
+import sys
+from weave_py.npc.kernel.table import Table
+from tests.weave_py.npc.test_churn import big_plan
+table = Table()
+print("ready", flush=True)
+while True:
+    table.replace(big_plan())
+"""
+
+
+def big_plan(sets: int = 20) -> Any:
+    """The table of this test, with much else in it, so that a kill meets it half written."""
+    from weave_py.npc.compiler.plan import ElementSet, Key
+    from weave_py.npc.compiler.planner import Planner
+
+    case = next(case for case in CASES if case["name"] == "default-deny-ingress")
+    model = Model()
+    Cluster(case, model).apply("NetworkPolicy", policy("front", {"matchLabels": {"app": "front"}}))
+    planner = Planner(model, "n1")
+    planner.update(model.take())
+    for number in range(sets):
+        elements = {(10 << 24 | number << 16 | each).to_bytes(4, "big") for each in range(1000)}
+        planner.plan.sets[f"p4-{number}"] = ElementSet(f"p4-{number}", Key.ADDRESS4, elements)
+    return planner.plan
+
+
+def whole_tables() -> list[str]:
+    """Which tables are as the big plan or the one before it has them."""
+    with Channel() as channel:
+        plans = [audit.intended(rules.full_table(plan).messages) for plan in (big_plan(), big_plan(0))]
+        return [
+            name
+            for name in (TABLE, STAND_IN)
+            if any(audit.differences(plan, audit.read(channel, name)) == [] for plan in plans)
+        ]
+
+
+@pytest.mark.slow
+def test_whoever_writes_is_killed(place: Site) -> None:
+    """A whole table is there whenever its writer dies: the old one, the new one, or the stand-in between them."""
+    _, _, nodes = begin(place)
+    rng = random.Random(7)
+    try:
+        with load(place) as seen:
+            for _ in range(8):
+                command = ("ip", "netns", "exec", place.hosts["n1"], sys.executable, "-c", _WRITER)
+                with subprocess.Popen(command, stdout=subprocess.PIPE) as writer:
+                    assert writer.stdout is not None and writer.stdout.readline() == b"ready\n"
+                    time.sleep(rng.random() / 3)
+                    os.kill(writer.pid, signal.SIGKILL)
+                    writer.wait()
+                found = place.on_host("n1", whole_tables)
+                assert TABLE in found or STAND_IN in found, found
+        settled(seen)
+    finally:
+        for node in nodes:
+            node.close()
+
+
+def test_the_table_is_deleted_by_hand_and_comes_back(place: Site) -> None:
+    """Without it everybody passes, which the load sees; with it nobody does who should not, at once."""
+    _, _, nodes = begin(place)
+    try:
+        with load(place) as seen:
+            run("ip", "netns", "exec", place.hosts["n1"], "nft", "delete table inet weave_npc")
+            assert {change.table for change in nodes[0].table.events.read()} == {"weave_npc"}
+            wait_until("somebody passes", lambda: seen.leaked > 0, 10)
+            nodes[0].rewrite()
+            nodes[0].check()
+            # What is on its way arrives; connections that were known meanwhile are those of single datagrams.
+            time.sleep(0.2)
+            seen.leaked = 0
+            time.sleep(0.5)
+        settled(seen)
+    finally:
+        for node in nodes:
+            node.close()
+
+
+def test_a_revoked_stream_ends_whoever_speaks(place: Site) -> None:
+    """The server is the one who sends: what it repeats must not become a connection that nobody judges."""
+    cluster, model, nodes = begin(place)
+    # The one who called is not isolated, so that nothing else stops what is sent to it.
+    cluster.delete("NetworkPolicy", "shop", "deny-in")
+    try:
+        server = inside(f"/run/netns/{place.pods[SERVER]}", lambda: socket.create_server((SERVER, PORT)))
+        client = inside(
+            f"/run/netns/{place.pods[ALLOWED]}", lambda: socket.create_connection((SERVER, PORT), timeout=5)
+        )
+        with server, client, server.accept()[0] as stream:
+            stream.setblocking(False)
+            assert passes(stream, client) > 0
+            cluster.apply("NetworkPolicy", policy("front", {"matchLabels": {"app": "nobody"}}))
+            touched = model.take()
+            for node in nodes:
+                node.follow(touched)
+            # Connections that are known pass, until they are looked at.
+            assert passes(stream, client) > 0
+            # What servers of earlier tests said last, to whom had gone, may be known as connections of their own.
+            port = client.getsockname()[1]
+            known = [
+                one
+                for one in place.on_host("n1", lambda: flows.known({ip_address(SERVER).packed}))
+                if port in (one.flow.port, one.answers[3])
+            ]
+            assert [one.flow.port for one in known] == [PORT]
+            assert place.on_host("n1", lambda: flows.forget(known)) > 0
+            passes(stream, client)
+            assert [passes(stream, client) for _ in range(3)] == [0, 0, 0]
+    finally:
+        for node in nodes:
+            node.close()
+
+
+def passes(stream: socket.socket, client: socket.socket) -> int:
+    """Octets that arrive in a second while as much is sent as there is room for."""
+    arrived, over = 0, time.monotonic() + 1.0
+    client.settimeout(0.05)
+    while time.monotonic() < over:
+        with contextlib.suppress(BlockingIOError):
+            stream.send(b"x" * 1000)
+        with contextlib.suppress(TimeoutError):
+            arrived += len(client.recv(65536))
+    return arrived

@@ -1,0 +1,101 @@
+"""The table of cases with two hosts connected by routers, over fastdp and over sleeve.
+
+Policy is each node's own: what crosses the overlay must arrive with the address that it was sent from, and pass the
+rules of both hosts. With --long the whole table, else the cases with most to cross.
+"""
+
+import contextlib
+import select
+import socket
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from lab.router import socket_in, wait_until
+from tests.clusters import Cluster, cluster, mesh_links
+from tests.weave_py.npc import cases
+from tests.weave_py.npc.cases import CASES, FIXTURES
+from tests.weave_py.npc.nodes_kernel import Node
+from tests.weave_py.npc.populated import foreign, populate
+from tests.weave_py.npc.site import Site
+from tests.weave_py.npc.test_cases_kernel import run_case
+from weave_py.npc.compiler.base_chains import Options
+from weave_py.npc.model.cluster import Model
+
+Document = dict[str, Any]
+_QUICK = ("default-deny-ingress", "default-deny-egress", "update-policy", "named-port", "sctp", "icmp")
+_MTU = 1376
+# A pod of the namespace `shop`.
+_SENDER = "10.32.1.1"
+
+
+@pytest.fixture(scope="module", params=["fastdp", pytest.param("sleeve", marks=pytest.mark.slow)])
+def place(request: pytest.FixtureRequest) -> Iterator[Site]:
+    with cluster(fastdp=request.param == "fastdp") as made:
+        made.start_all(2)
+        made.await_links(mesh_links(2))
+        made.await_routes()
+        # A fast path is proved first; until then frames go over sleeve.
+        wait_until("the path is the wanted one", lambda: _paths(made) == {request.param}, 60)
+        nodes = {name: node["ips"] for name, node in FIXTURES["base"]["nodes"].items()}
+        site = Site(made.underlay, nodes, mtu=_MTU)
+        site.make(foreign())
+        site.give_addresses()
+        populate(site)
+        yield site
+
+
+def _paths(made: Cluster) -> set[str]:
+    """What carries the routers' connections."""
+    rows = (router.report()["Router"]["Connections"] or [] for router in made.routers.values())
+    return {row["Attrs"]["name"] for listed in rows for row in listed if row["State"] == "established"}
+
+
+def _cases() -> list[Any]:
+    quick = [any(word in case["name"] for word in _QUICK) for case in CASES]
+    rows = zip(CASES, quick, strict=True)
+    return [pytest.param(case, id=case["name"], marks=() if soon else pytest.mark.long) for case, soon in rows]
+
+
+@pytest.mark.parametrize("case", _cases())
+def test_a_case(place: Site, case: Document) -> None:
+    run_case(place, case, Options())
+
+
+def test_a_group_that_policy_denies_arrives_nowhere(place: Site) -> None:
+    """Both groups have members on both nodes. The sender may send to one of them."""
+    allowed, denied = "239.7.7.7", "239.7.7.8"
+    spec = {"podSelector": {}, "policyTypes": ["Egress"], "egress": [{"to": [{"ipBlock": {"cidr": f"{allowed}/32"}}]}]}
+    model = Model()
+    policy = {"metadata": {"namespace": "shop", "name": "p"}, "spec": spec}
+    cases.Cluster({"fixture": "base", "policies": [policy]}, model)
+    touched = model.take()
+    pods = [pod for pod in FIXTURES["base"]["pods"] if not pod["hostNetwork"] and pod["ips"][0] != _SENDER]
+    members = {pod["node"]: pod["ips"][0] for pod in pods}
+    assert len(members) == 2
+    with contextlib.ExitStack() as stack:
+        for name in place.hosts:
+            node = Node(place, name, model, Options(multicast=False))
+            stack.callback(node.close)
+            node.start(touched)
+        ears = {
+            group: [stack.enter_context(_member(place, address, group)) for address in members.values()]
+            for group in (denied, allowed)
+        }
+        sender = stack.enter_context(socket_in(place.pods[_SENDER], socket.SOCK_DGRAM))
+
+        def heard(group: str) -> int:
+            for each in ears:
+                sender.sendto(b"to all", (each, 5012))
+            return len(select.select(ears[group], [], [], 0.1)[0])
+
+        wait_until("the allowed group arrives on both nodes", lambda: heard(allowed) == 2, 30)
+        assert [heard(denied) for _ in range(5)] == [0] * 5
+
+
+def _member(place: Site, address: str, group: str) -> socket.socket:
+    sock = socket_in(place.pods[address], socket.SOCK_DGRAM)
+    sock.bind((group, 5012))
+    sock.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, socket.inet_aton(group) + socket.inet_aton(address))
+    return sock

@@ -1,0 +1,380 @@
+"""Comparison of state between peers: records, results, output, and the channel in a simulated mesh."""
+
+import asyncio
+import time
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from mesh.base.config import LIMITS
+from mesh.base.names import PeerName
+from tests.weave_py.status import captures
+from weave_py.daemon.components import agreement as agreement_gossip
+from weave_py.daemon.components.agreement import AgreementGossip
+from weave_py.ipam.ranges import Subnet
+from weave_py.ipam.ring import Entry, Ring
+from weave_py.ipam.wire import State, encode_state
+from weave_py.status import metrics
+from weave_py.status.agreement import (
+    SUBJECTS,
+    Agreement,
+    Digest,
+    Record,
+    decode,
+    digest,
+    encode,
+    neighbour_ring,
+    ring_digest,
+    text,
+)
+
+U64 = st.integers(0, 2**64 - 1)
+DIGESTS = st.builds(Digest, U64, st.integers(0, 2**32 - 1))
+RECORDS = st.builds(Record, U64, U64, st.dictionaries(st.sampled_from(SUBJECTS), DIGESTS))
+TWO, THREE = PeerName(2), PeerName(3)
+OTHERS = [(TWO, "host2"), (THREE, "host3")]
+
+
+@given(RECORDS, st.binary(max_size=20))
+def test_records_travel(record: Record, later: bytes) -> None:
+    assert decode(encode(record)) == record
+    assert decode(encode(record) + later) == record
+
+
+@given(st.binary(max_size=80))
+def test_other_bytes_are_ignored(message: bytes) -> None:
+    record = decode(message)
+    assert record is None or encode(record)[:17] == message[:17]
+
+
+def test_cut_short() -> None:
+    message = encode(Record(1, 2, {"ring": Digest(3, 4)}))
+    assert all(decode(message[:length]) is None for length in range(len(message)))
+    assert decode(b"\2" + message[1:]) is None
+
+
+@given(st.lists(st.text(max_size=9), max_size=9), st.randoms())
+def test_a_digest_knows_no_order(parts: list[str], rng: Any) -> None:
+    shuffled = rng.sample(parts, len(parts))
+    assert digest(parts) == digest(shuffled)
+    assert digest([*parts, "one more"]) != digest(parts)
+
+
+def entry(**changes: Any) -> dict[str, Any]:
+    return {
+        "Token": "10.32.0.0",
+        "Size": 4,
+        "Peer": "02",
+        "Nickname": "a",
+        "IsKnownPeer": True,
+        "Version": 1,
+        **changes,
+    }
+
+
+def test_what_counts_of_a_ring() -> None:
+    ring = {"Range": "10.32.0.0/12", "Entries": [entry(), entry(Token="10.32.0.4")]}
+    assert ring_digest(ring).count == 2
+    assert ring_digest({**ring, "Entries": ring["Entries"][::-1]}) == ring_digest(ring)
+    elsewhere = [entry(Nickname="b", IsKnownPeer=False, Version=7), entry(Token="10.32.0.4")]
+    assert ring_digest({**ring, "Entries": elsewhere}) == ring_digest(ring)
+    for other in (
+        {**ring, "Range": "10.32.0.0/13"},
+        {**ring, "Entries": None},
+        {**ring, "Entries": [entry(Peer="03"), entry(Token="10.32.0.4")]},
+        {**ring, "Entries": [entry(Size=3), entry(Token="10.32.0.4")]},
+    ):
+        assert ring_digest(other) != ring_digest(ring)
+
+
+def test_the_ring_that_a_neighbour_gossips() -> None:
+    """As its report has it, also where an entry goes around the end of the universe."""
+    universe = Subnet.parse("10.0.0.0/24")
+    ring = Ring(universe, (Entry(universe.start + 64, TWO, 3, 9), Entry(universe.start + 128, THREE, 1, 0)), (TWO,))
+    said = neighbour_ring(encode_state(State(now=1), ring, TWO), universe)
+    rows = [("10.0.0.64", 64, "02"), ("10.0.0.0", 64, "03"), ("10.0.0.128", 128, "03")]
+    entries = [{"Token": token, "Size": size, "Peer": f"00:00:00:00:00:{peer}"} for token, size, peer in rows]
+    assert said == ring_digest({"Range": "10.0.0.0/24", "Entries": entries})
+    assert neighbour_ring(encode_state(State(now=1)), universe) is None
+    assert neighbour_ring(encode_state(State(now=1), ring, TWO), Subnet.parse("10.0.0.0/23")) is None
+
+
+def test_who_differs_since_when() -> None:
+    agreement = Agreement()
+    same, other = {"topology": Digest(1, 3), "ring": Digest(2, 5)}, {"topology": Digest(1, 3), "ring": Digest(9, 4)}
+    agreement.hold({**same, "names": Digest(0, 0)}, 1000.0)
+    agreement.heard(TWO, Record(1, 1_001_500, same), 1001.0)
+    agreement.heard(THREE, Record(1, 941_000, other), 1001.0)
+    document = agreement.document([*OTHERS, (PeerName(4), "old")], 1002.0)
+    assert document["Agreed"], "a change on its way is no disagreement"
+    assert text(document) == (
+        "topology 2 agree with us, 1 do not say (3 entries)\n"
+        "ring     1 agree with us, 1 differ, 1 do not say (5 entries)\n"
+        "names    0 agree with us, 3 do not say (0 entries)\n"
+        "bindings not used here\n"
+        "view     not used here\n"
+        "00:00:00:00:00:03(host3) ring is changing since 1970-01-01T00:16:41Z: 4 entries, ours 5\n"
+        "00:00:00:00:00:04(old) does not report: it runs Weave Net 2.8, or is new\n"
+    )
+    assert [row["ClockSkew"] for row in document["Peers"]] == [0.5, None, None]
+
+    agreement.heard(THREE, Record(1, 941_000, other), 1100.0)
+    document = agreement.document(OTHERS, 1101.0)
+    assert not document["Agreed"]
+    assert document["Peers"][1]["Differs"][0]["Since"] == "1970-01-01T00:16:41Z"
+    assert "ring differs since 1970-01-01T00:16:41Z" in text(document)
+
+    report = {**captures.report("uniform-3"), "Agreement": document, "State": {"Lost": None}}
+    lines = metrics.text(lambda: report, None, None).decode().splitlines()
+    assert 'weave_differing_peers{subject="ring"} 1.0' in lines
+    assert 'weave_differing_peers{subject="topology"} 0.0' in lines
+    assert "weave_state_lost 0.0" in lines
+
+    # Either side may be the one that comes round.
+    agreement.hold(other, 1102.0)
+    document = agreement.document(OTHERS, 1103.0)
+    assert [row["Differ"] for row in document["Subjects"]] == [0, 1, 0, 0, 0]
+    assert document["Peers"][0]["Differs"][0]["Since"] == "1970-01-01T00:18:22Z"
+    assert text(document).splitlines()[2] == "names    not used here"
+    agreement.keep([THREE])
+    assert [row["Says"] for row in agreement.document(OTHERS, 1104.0)["Peers"]] == [[], ["topology", "ring"]]
+
+
+def test_what_a_neighbour_gossips() -> None:
+    """A 2.8 router says nothing; its gossip is compared with what we held when it came, and has to differ twice."""
+    agreement = Agreement()
+    agreement.hold({"topology": Digest(1, 2), "ring": Digest(2, 5)}, 1000.0)
+    assert agreement.glance_due(TWO, "topology", 1000.0)
+    agreement.glanced(TWO, "topology", Digest(1, 2), 1000.0)
+    assert not agreement.glance_due(TWO, "topology", 1010.0)
+    assert agreement.glance_due(TWO, "ring", 1010.0)
+    agreement.hold({"topology": Digest(3, 3), "ring": Digest(2, 5)}, 1011.0)
+    document = agreement.document([(TWO, "old")], 1100.0)
+    assert [row["Differ"] for row in document["Subjects"]] == [0] * 5, "it may have our change by now"
+    assert (
+        text(document).splitlines()[-1]
+        == "00:00:00:00:00:02(old) runs Weave Net 2.8: compared by its gossip (topology)"
+    )
+    agreement.glanced(TWO, "topology", Digest(1, 2), 1030.0)
+    assert agreement.document([(TWO, "old")], 1059.0)["Agreed"]
+    agreement.glanced(TWO, "topology", Digest(1, 2), 1060.0)
+    document = agreement.document([(TWO, "old")], 1060.0)
+    assert not document["Agreed"]
+    assert document["Peers"][0]["ClockSkew"] is None
+    agreement.glanced(TWO, "topology", Digest(3, 3), 1090.0)
+    assert agreement.document([(TWO, "old")], 1090.0)["Agreed"]
+    # One of our own kind speaks for itself.
+    agreement.glanced(THREE, "topology", Digest(1, 2), 1090.0)
+    agreement.heard(THREE, Record(1, 1, {"ring": Digest(2, 5)}), 1091.0)
+    assert not agreement.glance_due(THREE, "topology", 2000.0)
+    assert agreement.document([(THREE, "new")], 1091.0)["Peers"][0]["Says"] == ["ring"]
+
+
+def test_invented_peers_are_not_kept() -> None:
+    agreement = Agreement()
+    for number in range(LIMITS.peers + 100):
+        agreement.heard(PeerName(number), Record(1, 5000, {}), 5.0)
+    assert len(agreement._peers) == LIMITS.peers
+
+
+def test_when_to_tell() -> None:
+    agreement = Agreement()
+    agreement.hold({"ring": Digest(1, 1)}, 1000.0)
+    assert agreement.due(1000.0)
+    assert not agreement.due(1059.0)
+    agreement.hold({"ring": Digest(2, 1)}, 1059.0)
+    assert agreement.due(1059.0)
+    agreement.hold({"ring": Digest(3, 1)}, 1060.0)
+    assert not agreement.due(1060.0), "a node that is busy does not speak all the time"
+    assert agreement.due(1064.0)
+    agreement.hold({"ring": Digest(4, 1)}, 1070.0)
+    assert not agreement.due(1073.9), "the mesh forms"
+    assert agreement.due(1074.0)
+    agreement.hold({"ring": Digest(3, 1)}, 1075.0)
+    assert agreement.due(1079.0)
+    assert not agreement.due(1198.9)
+    assert agreement.due(1199.0)
+    # A large mesh hears as much as a middling one.
+    for number in range(1000):
+        agreement.heard(PeerName(number), Record(1, 1, {}), 1199.0)
+    agreement.hold({"ring": Digest(4, 1)}, 1200.0)
+    assert not agreement.due(1298.9)
+    assert agreement.due(1299.0)
+
+
+class Wire:
+    """A channel of two users."""
+
+    def __init__(self, ourself: PeerName, others: list[tuple[PeerName, AgreementGossip]]) -> None:
+        self.ourself = ourself
+        self.others = others
+        self.membership = SimpleNamespace(subscribe=lambda subscriber: None)
+        self.loses_broadcasts = False
+        self.states: list[tuple[str, PeerName]] = []
+
+    def broadcast(self, message: bytes) -> None:
+        for name, other in self.others:
+            if name != self.ourself and not self.loses_broadcasts:
+                assert other.on_broadcast(self.ourself, message) == message
+
+    def unicast(self, destination: PeerName, message: bytes) -> None:
+        for name, other in self.others:
+            if name == destination:
+                other.on_unicast(self.ourself, message)
+
+    def send_state(self, channel: str, peer: PeerName) -> None:
+        self.states.append((channel, peer))
+
+
+async def test_the_channel() -> None:
+    holdings: dict[PeerName, dict[str, Digest]] = {name: {"ring": Digest(1, 1)} for name, _ in OTHERS}
+    users = [
+        (
+            name,
+            AgreementGossip(
+                hold=lambda name=name: holdings[name],  # type: ignore[misc]
+                peers=lambda name=name: [other for other in OTHERS if other[0] != name],  # type: ignore[misc]
+                uid=int(name),
+                tick=0.01,
+            ),
+        )
+        for name, _ in OTHERS
+    ]
+    for name, user in users:
+        user.start(Wire(name, users))
+    first = users[0][1]
+    await asyncio.sleep(0.05)
+    (row,) = first.document()["Peers"]
+    assert (row["Name"], row["NickName"], row["Differs"]) == ("00:00:00:00:00:03", "host3", [])
+    assert abs(row["ClockSkew"]) < 5
+    holdings[TWO] = {"ring": Digest(7, 7)}
+    (row,) = first.document()["Peers"]
+    assert [difference["Subject"] for difference in row["Differs"]] == ["ring"]
+    assert first.on_broadcast(THREE, b"of a later format") == b"of a later format"
+    assert first.unknown_records == 1
+    assert (first.gossip(), first.on_gossip(b"x")) == (None, None)  # type: ignore[func-returns-value]
+    for _, user in users:
+        user.stop()
+
+
+def test_a_large_mesh_that_changes_has_no_lasting_difference() -> None:
+    """Its routers send their records at a greater distance meanwhile."""
+    names = [(PeerName(number), "") for number in range(2, 62)]
+    made = Agreement()
+    made.hold({"topology": Digest(1, 1)}, 1000.0)
+    for name, _ in names:
+        made.heard(name, Record(1, 1_000_000, {"topology": Digest(1, 1)}), 1000.0)
+    made.hold({"topology": Digest(2, 1)}, 1001.0)
+    assert made.document(names, 1036.0)["Agreed"]
+    assert not made.document(names, 1100.0)["Agreed"]
+
+
+def test_a_clock_that_is_set_is_told_soon_in_a_large_mesh() -> None:
+    names = [(PeerName(number), "") for number in range(2, 302)]
+    made = Agreement()
+    for name, _ in names:
+        made.heard(name, Record(1, 1_000_000, {}), 1000.0)
+    assert made.due(1000.0)
+    assert not made.due(2000.0)
+    made.clock_stepped(1000.0)
+    assert made.due(2000.0)
+    made.keep([name for name, _ in names])
+    assert len(made.choose_queries(2000.0)) == 4, "a few round trips confirm the skew"
+
+
+async def test_the_channel_notices_that_the_clock_was_set(monkeypatch) -> None:
+    user = AgreementGossip(hold=dict, peers=lambda: OTHERS[:1], uid=1)
+    user.on_broadcast(TWO, encode(Record(2, int(time.time() * 1000), {})))
+    monkeypatch.setattr(time, "time", lambda real=time.time: real() - 3600)
+    user.start(Wire(THREE, []))
+    user.stop()
+    assert abs(user.document()["Peers"][0]["ClockSkew"] - 3600) < 5
+
+
+def skew_of_two(agreement: Agreement, now: float) -> float | None:
+    return agreement.document(OTHERS, now)["Peers"][0]["ClockSkew"]
+
+
+def test_a_record_that_waited_on_its_way_is_no_clock_skew() -> None:
+    made = Agreement()
+    made.keep([TWO])
+    made.heard(TWO, Record(1, 1_000_000, {}), 1054.0)
+    assert skew_of_two(made, 1054.0) is None
+    assert made.choose_queries(1055.0) == [TWO]
+    made.heard(TWO, Record(1, 1_055_010, {}), 1090.0, echo=1_055_000)
+    assert skew_of_two(made, 1090.0) is None, "the reply waited, too"
+    assert made.choose_queries(1091.0) == [TWO]
+    made.heard(TWO, Record(1, 1_091_010, {}), 1091.02, echo=1_091_000)
+    assert abs(skew_of_two(made, 1092.0)) < 0.1
+    assert made.choose_queries(2000.0) == []
+
+
+def test_a_clock_that_is_behind_is_reported_after_a_round_trip_until_it_is_set() -> None:
+    made = Agreement()
+    made.keep([TWO])
+    made.heard(TWO, Record(1, 940_000, {}), 1000.0)
+    assert made.choose_queries(1001.0) == [TWO]
+    made.heard(TWO, Record(1, 941_000, {}), 1001.02, echo=1_001_000)
+    assert skew_of_two(made, 1002.0) == -60
+    made.heard(TWO, Record(1, 1_040_000, {}), 1100.0)
+    assert skew_of_two(made, 1100.0) == -60
+    made.clock_stepped(-60.0)
+    assert skew_of_two(made, 1040.0) == 0
+
+
+def test_queries_to_a_peer_that_never_answers_back_off() -> None:
+    made = Agreement()
+    made.keep([TWO])
+    times = [now - 1000 for now in range(1000, 1400) if made.choose_queries(now)]
+    assert times == [0, 2, 6, 14, 30, 62, 126, 246, 366]
+
+
+def test_older_parsers_find_their_subjects_before_the_new_ones() -> None:
+    old = {subject: Digest(number, 1) for number, subject in enumerate(SUBJECTS[:4])}
+    before, after = encode(Record(1, 2, old)), encode(Record(1, 2, {**old, "view": Digest(8, 8)}))
+    assert after[17] & 15 == before[17] and after[18:].startswith(before[18:])
+
+
+async def test_lost_records_are_queried_and_differing_names_are_gossiped(monkeypatch) -> None:
+    clock = [1000.0]
+    monkeypatch.setattr(agreement_gossip, "time", SimpleNamespace(time=lambda: clock[0], monotonic=lambda: clock[0]))
+    holdings = {name: {"names": Digest(1, 1), "view": Digest(1, 2)} for name, _ in OTHERS}
+    users = [
+        (name, AgreementGossip(hold=partial(holdings.get, name), peers=lambda other=other: [other], uid=name))
+        for (name, _), other in zip(OTHERS, OTHERS[::-1], strict=True)
+    ]
+    wires = [Wire(name, users) for name, _ in users]
+    for wire, (_, user) in zip(wires, users, strict=True):
+        wire.loses_broadcasts = True
+        user.start(wire)
+
+    def run(seconds: int) -> list[list[str]]:
+        for _ in range(seconds):
+            clock[0] += 1
+            for _, user in users:
+                user._timer.cancel()
+                user._turn()
+        return [[each["Subject"] for each in user.document()["Peers"][0]["Differs"]] for _, user in users]
+
+    assert run(3) == [[], []] and users[0][1].document()["Peers"][0]["Says"] == ["names", "view"]
+    assert wires[0].states == []
+    holdings[TWO] = {"names": Digest(2, 2), "view": Digest(1, 2)}
+    assert run(4) == [["names"], ["names"]]
+    assert ("nameserver", THREE) in wires[0].states
+    holdings[THREE] = holdings[TWO]
+    assert run(3) == [[], []]
+    for _, user in users:
+        user.stop()
+
+
+def test_a_large_mesh_tells_the_outcome_of_a_change_and_not_its_beginning() -> None:
+    made = Agreement()
+    made.keep(range(300))
+    assert made.due(1000.0)
+    for now in (2000, 2030):
+        made.hold({"topology": Digest(now, 300)}, now)
+        assert not made.due(now)
+    assert made.due(2060.0)

@@ -1,0 +1,35 @@
+"""Passwords that a running router received survive restarts."""
+
+import stat
+from pathlib import Path
+
+import pytest
+
+from weave_py.config.passwords import PasswordError
+from weave_py.store.passwords import KeptPasswords, newest
+
+
+def test_they_count_until_the_operator_chooses_another(tmp_path: Path) -> None:
+    state = str(tmp_path / "data.sqlite")
+    first = KeptPasswords(state, [b"old\n"])
+    assert first.current() == (b"old\n",)
+    assert newest(state) is None
+    first.keep([b"new", b"old\n"])
+    assert stat.S_IMODE(first.path.stat().st_mode) == 0o600
+    assert newest(state) == b"new"
+    first.keep([b"new"])
+    for given, current in (
+        ([b"old\n"], (b"new",)),
+        ([b"new"], (b"new",)),
+        ([b"other"], (b"other",)),
+        ([b"new", b"other"], (b"new", b"other")),
+        ([], ()),
+    ):
+        assert KeptPasswords(state, given).current() == current
+
+
+def test_a_damaged_file_is_named(tmp_path: Path) -> None:
+    state = str(tmp_path / "data.sqlite")
+    Path(f"{state}.passwords").write_text("{")
+    with pytest.raises(PasswordError, match="is damaged: remove it"):
+        KeptPasswords(state, [b"old"]).current()

@@ -1,0 +1,184 @@
+"""HTTP routes of address allocation: /ip, /ring, /peer, /ipinfo.
+
+A request that waits for an address is cancelled if its client closes the connection. With `timeout` (seconds; an
+addition to Weave Net's API) it ends by itself, and the answer says why it waited. Source: docs/api.md.
+"""
+
+import contextlib
+import math
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from ipaddress import ip_address
+from typing import Protocol, TypeVar
+
+from mesh.base.names import InvalidPeerNameError, PeerName, parse_peer_name
+from weave_py.http.messages import JSON, HttpError, Request, Response, Routes, boolean
+from weave_py.ipam.api import Addresses
+from weave_py.ipam.interfaces import Cidr, IpamError, Unavailable
+from weave_py.ipam.ranges import Subnet
+from weave_py.status.report import to_json
+
+ANONYMOUS = "_"
+_ALIVE, _LENIENT = "check-alive", "noErrorOnUnknown"
+T = TypeVar("T")
+Rejoin = Callable[[], Awaitable[None]]
+
+
+class Allocation(Addresses, Protocol):
+    """Address allocation, as administrators and clients use it (`weave_py.ipam.service.Ipam`)."""
+
+    def lookup(self, ident: str, subnet: Subnet | None = None) -> Sequence[Cidr]: ...
+    async def prime(self, *, timeout: float | None = None) -> None: ...
+    async def shut_down(self) -> None: ...
+    async def take_over(self, peer: str, *, force: bool = False) -> int: ...
+
+
+def add_routes(routes: Routes, ipam: Allocation, tracker: str, rejoin: Rejoin) -> None:
+    """Add the routes to a listener that permits changes. `tracker`: follows the ranges of this host, if enabled.
+
+    `rejoin` drops the ring and waits for that of other peers.
+    """
+    handlers = _Handlers(ipam, tracker, rejoin)
+    routes.add("GET", "/ip", handlers.everybody)
+    for path in ("/ip/{ident}", "/ip/{ident}/{ip}/{prefixlen}"):
+        routes.add("GET", path, handlers.lookup)
+        routes.add("POST", path, handlers.allocate, endless=True)
+    routes.add("PUT", "/ip/{ident}/{ip}/{prefixlen}", handlers.claim, endless=True)
+    routes.add("DELETE", "/ip/{ident}", handlers.delete)
+    routes.add("DELETE", "/ip/{ident}/{ip}", handlers.free)
+    # A request that waits for the ring creates it if there is none.
+    routes.add("GET", "/ring", handlers.ring, changes=True, endless=True)
+    routes.add("DELETE", "/ring", handlers.rejoin, endless=True)
+    routes.add("GET", "/ipinfo/defaultsubnet", handlers.default_subnet)
+    routes.add("GET", "/ipinfo/tracker", handlers.tracker)
+    routes.add("DELETE", "/peer", handlers.leave)
+    routes.add("DELETE", "/peer/{peer}", handlers.take_over)
+
+
+def add_routes_without_allocation(routes: Routes, peer_removed: Callable[[PeerName], None] = lambda name: None) -> None:
+    """Without address allocation there are no ranges to take over: an empty answer, as from Weave Net.
+
+    `peer_removed` is called if the peer is given by its name.
+    """
+
+    async def remove_peer(request: Request) -> Response:
+        with contextlib.suppress(InvalidPeerNameError):
+            peer_removed(parse_peer_name(request.parts["peer"]))
+        return Response()
+
+    routes.add("DELETE", "/peer/{peer}", remove_peer)
+
+
+class _Handlers:
+    """A handler for each path. A refused operation gives status 400, one that may succeed later 503."""
+
+    def __init__(self, ipam: Allocation, tracker: str, rejoin: Rejoin) -> None:
+        self._ipam = ipam
+        self._rejoin = rejoin
+        self._tracker = tracker
+
+    async def everybody(self, request: Request) -> Response:
+        rows = [
+            {"containerid": ident, "addrs": [str(cidr) for cidr in held.cidrs]}
+            for ident, held in self._ipam.owned().items()
+        ]
+        document = to_json({"owned": rows or None}, indent=False)
+        return Response(f"{document}\n", kind=JSON)
+
+    async def lookup(self, request: Request) -> Response:
+        subnet = await _answer(self._subnet(request))
+        return Response(" ".join(map(str, self._ipam.lookup(request.parts["ident"], subnet))))
+
+    async def allocate(self, request: Request) -> Response:
+        form = request.form()
+        alive, limit = _flag(form, _ALIVE), _limit(form)
+        subnet = await _answer(self._subnet(request))
+        ident = request.parts["ident"]
+        given = self._ipam.allocate(ident, subnet, is_container=alive, timeout=limit)
+        return Response(str(await _answer(given)))
+
+    async def claim(self, request: Request) -> Response:
+        form = request.form()
+        alive, lenient, limit = _flag(form, _ALIVE), _flag(form, _LENIENT), _limit(form)
+        try:
+            cidr = self._ipam.cidr(_cidr(request))
+        except IpamError as error:
+            raise HttpError(400, str(error)) from error
+        ident = request.parts["ident"]
+        claim = self._ipam.claim(ident, cidr, is_container=alive, no_error_on_unknown=lenient, timeout=limit)
+        await _answer(claim, "Unable to claim: ")
+        return Response(status=204)
+
+    async def delete(self, request: Request) -> Response:
+        await _answer(self._ipam.delete(request.parts["ident"]))
+        return Response(status=204)
+
+    async def free(self, request: Request) -> Response:
+        text = request.parts["ip"]
+        try:
+            address = ip_address(text)
+        except ValueError:
+            raise HttpError(400, f"invalid IP Address: {text}") from None
+        await _answer(self._ipam.free(request.parts["ident"], address), "Unable to free: ")
+        return Response(status=204)
+
+    async def ring(self, request: Request) -> Response:
+        await _answer(self._ipam.prime(timeout=_limit(request.form())))
+        return Response()
+
+    async def rejoin(self, request: Request) -> Response:
+        await _answer(self._rejoin())
+        return Response(status=204)
+
+    async def default_subnet(self, request: Request) -> Response:
+        return Response(str(self._ipam.default_subnet))
+
+    async def tracker(self, request: Request) -> Response:
+        return Response(f"{self._tracker}\n")
+
+    async def leave(self, request: Request) -> Response:
+        await _answer(self._ipam.shut_down())
+        return Response(status=204)
+
+    async def take_over(self, request: Request) -> Response:
+        peer = request.parts["peer"]
+        # Taking over from a reachable peer needs `force`, since that peer goes on giving out the same addresses.
+        force = _flag(request.form(), "force")
+        count = await _answer(self._ipam.take_over(peer, force=force))
+        return Response(f"{count} IPs taken over from {peer}\n")
+
+    async def _subnet(self, request: Request) -> Subnet | None:
+        return self._ipam.subnet(_cidr(request)) if "ip" in request.parts else None
+
+
+def _cidr(request: Request) -> str:
+    return f"{request.parts['ip']}/{request.parts['prefixlen']}"
+
+
+Form = Mapping[str, Sequence[str]]
+
+
+def _flag(form: Form, name: str) -> bool:
+    return boolean(name, form.get(name, ["false"])[0])
+
+
+def _limit(form: Form) -> float | None:
+    text = form.get("timeout", [""])[0]
+    if not text:
+        return None
+    try:
+        seconds = float(text)
+        if not 0 < seconds < math.inf:
+            raise ValueError
+    except ValueError:
+        raise HttpError(400, f"unable to parse timeout option: {text!r} is no number of seconds above 0") from None
+    return seconds
+
+
+async def _answer(work: Awaitable[T], prefix: str = "") -> T:
+    """The response for an operation's result. Raises HttpError."""
+    try:
+        return await work
+    except Unavailable as error:
+        raise HttpError(503, str(error)) from error
+    except IpamError as error:
+        raise HttpError(400, f"{prefix}{error}") from error

@@ -1,0 +1,46 @@
+"""HTTP routes POST and DELETE /expose/{ip}/{prefixlen}. Source: docs/api.md.
+
+Weave Net removes an address in its command line. Here the router owns the packet rules, so it must be told.
+"""
+
+from typing import Protocol
+
+from weave_py.daemon.components.exposure import ExposeError
+from weave_py.http.messages import HttpError, Request, Response, Routes, boolean
+
+_PATH = "/expose/{ip}/{prefixlen}"
+
+
+class Exposer(Protocol):
+    """Exposes this host to containers."""
+
+    async def expose(self, cidr: str, *, masquerade: bool) -> None: ...
+
+    async def hide(self, cidr: str) -> str: ...
+
+
+def add_routes(routes: Routes, exposer: Exposer) -> None:
+    """Add the routes to a listener that permits changes."""
+
+    async def expose(request: Request) -> Response:
+        form = request.form()
+        plain = boolean("skipNAT", form.get("skipNAT", ["false"])[0])
+        try:
+            await exposer.expose(_cidr(request), masquerade=not plain)
+        except ExposeError as error:
+            raise HttpError(error.status, str(error)) from error
+        return Response(status=204)
+
+    async def hide(request: Request) -> Response:
+        try:
+            stays = await exposer.hide(_cidr(request))
+        except ExposeError as error:
+            raise HttpError(error.status, str(error)) from error
+        return Response(f"{stays}\n") if stays else Response(status=204)
+
+    routes.add("POST", _PATH, expose)
+    routes.add("DELETE", _PATH, hide)
+
+
+def _cidr(request: Request) -> str:
+    return f"{request.parts['ip']}/{request.parts['prefixlen']}"

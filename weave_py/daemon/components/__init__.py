@@ -1,0 +1,1 @@
+"""The components of the daemon: one module for each feature."""

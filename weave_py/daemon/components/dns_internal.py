@@ -1,0 +1,209 @@
+"""Serves the mesh's names to Docker containers on internal networks, which have no route to the name server.
+
+As Docker's own resolver does, the router listens inside such a container's network namespace;
+`weave_py.host.containers.dns_redirect` sends the queries there. No packet leaves the container, and other domains are
+not forwarded, so the network stays internal. The sockets keep the namespace alive, so they are closed as soon as its
+ports or its process are gone.
+"""
+
+import asyncio
+import contextlib
+import logging
+import os
+import socket
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from ipaddress import IPv4Address, ip_address
+from typing import TYPE_CHECKING, TypeVar
+
+from dns.udp import server_sockets
+from linux import netns
+from linux.errors import HostError
+from linux.netlink.rtnetlink import Rtnetlink
+from linux.nft.wire import NftError
+from weave_py.docker.engine import Engine, EngineError
+from weave_py.host.changes import notifications
+from weave_py.host.containers import dns_redirect
+from weave_py.host.containers.discovery import containers
+from weave_py.host.containers.docker_port import DockerPort, docker_port, port_name
+
+if TYPE_CHECKING:
+    from dns.service import NameService
+
+_DNS_PORT = 53
+_CHECK_INTERVAL_S = 5.0
+# While the engine starts its containers after a restart, its API does not answer.
+_ENGINE_LIMIT_S = 0.5
+_PORT_PREFIX = port_name("").encode()
+_ERRORS = (HostError, NftError, OSError)
+_Result = TypeVar("_Result")
+
+
+@dataclass(slots=True)
+class _Container:
+    """A container whose networks in the mesh are all internal. `close` is set while the router listens in it."""
+
+    path: str
+    inode: int
+    client: IPv4Address
+    close: Callable[[], None] | None = None
+    error: str = ""
+
+    def exists(self) -> bool:
+        try:
+            return os.stat(self.path).st_ino == self.inode
+        except OSError:
+            return False
+
+    def stop_listening(self) -> None:
+        if self.close is not None:
+            self.close()
+            self.close = None
+
+
+class InternalNetworks:
+    """Follows the ports of Docker's containers on `bridge`. `engine` is the path of the engine's socket."""
+
+    def __init__(self, names: "NameService", bridge: str, proc: str, engine: str, log: logging.Logger) -> None:
+        self._names = names
+        self._bridge = bridge
+        self._proc = proc
+        self._engine = engine
+        self._log = log
+        self._server: IPv4Address | None = None
+        # Whether each network is internal, by its id; and the containers, by the number of their namespace.
+        self._internal: dict[str, bool] = {}
+        self._containers: dict[int, _Container] = {}
+        self._has_candidates = False
+        self._changed = asyncio.Event()
+
+    async def run(self) -> None:
+        """Runs until cancelled. The rules stay in the containers; the next router replaces them."""
+        loop = asyncio.get_running_loop()
+        with notifications() as changes:
+            loop.add_reader(changes.fileno(), self._read_notification, changes)
+            try:
+                while True:
+                    if self._changed.is_set() or self._has_candidates or self._server != self._find_server():
+                        self._changed.clear()
+                        await self._reconcile()
+                    with contextlib.suppress(TimeoutError):
+                        async with asyncio.timeout(_CHECK_INTERVAL_S):
+                            await self._changed.wait()
+            finally:
+                loop.remove_reader(changes.fileno())
+                for container in self._containers.values():
+                    container.stop_listening()
+
+    def _read_notification(self, changes: socket.socket) -> None:
+        try:
+            if _PORT_PREFIX in changes.recv(1 << 16):
+                self._changed.set()
+        except OSError:
+            # The socket overflowed.
+            self._changed.set()
+
+    def _find_server(self) -> IPv4Address | None:
+        """The address that `weave dns-args` prints, if containers can use it."""
+        host, port = self._names.address or ("0.0.0.0", 0)
+        address = ip_address(host)
+        usable = port == _DNS_PORT and not address.is_unspecified and not address.is_loopback
+        return address if usable and isinstance(address, IPv4Address) else None
+
+    async def _reconcile(self) -> None:
+        previous, self._server = self._server, self._find_server()
+        # If this pass fails, the next interval repeats it.
+        self._has_candidates = True
+        try:
+            candidates = {} if self._server is None else await self._find_candidates()
+            for number, container in list(self._containers.items()):
+                if number not in candidates or previous != self._server or not container.exists():
+                    del self._containers[number]
+                    await self._update_container(container, previous, wanted=False)
+            if new := {number: port for number, port in candidates.items() if number not in self._containers}:
+                self._containers |= await asyncio.to_thread(self._locate_containers, new)
+        except _ERRORS as error:
+            self._log.warning("unable to find the containers of internal networks: %s", error)
+            return
+        self._has_candidates = bool(candidates)
+        # The newest container is about to start its program, so it comes first.
+        for container in reversed(self._containers.values()):
+            await self._update_container(container, self._server, wanted=True)
+
+    async def _find_candidates(self) -> dict[int, DockerPort]:
+        """One port of each namespace whose ports all belong to internal networks."""
+        ports = await asyncio.to_thread(_list_ports)
+        networks = {port.network for each in ports.values() for port in each}
+        self._internal = {network: self._internal[network] for network in networks & self._internal.keys()}
+        if unknown := networks - self._internal.keys():
+            # A network that stays unknown counts as internal, and the container's routes decide.
+            with contextlib.suppress(EngineError, TimeoutError):
+                async with asyncio.timeout(_ENGINE_LIMIT_S):
+                    engine = Engine(self._engine)
+                    await engine.connect()
+                    for network in unknown:
+                        self._internal[network] = bool((await engine.network(network)).get("Internal"))
+        return {
+            number: each[0]
+            for number, each in ports.items()
+            if all(self._internal.get(port.network, True) for port in each)
+        }
+
+    def _locate_containers(self, ports: dict[int, DockerPort]) -> dict[int, _Container]:
+        numbers = {port_name(port.endpoint): number for number, port in ports.items()}
+        found = {}
+        for one in containers(self._bridge, self._proc, lambda link: link.name in numbers):
+            number = numbers[one.port]
+            with contextlib.suppress(OSError, ValueError):
+                client = IPv4Address(ports[number].address)
+                found[number] = _Container(one.namespace, os.stat(one.namespace).st_ino, client)
+        return found
+
+    async def _update_container(self, container: _Container, server: IPv4Address | None, *, wanted: bool) -> None:
+        """Listen in the container if that is `wanted` and it has no route to the server; otherwise stop."""
+        if server is None:
+            return
+        try:
+            if wanted and not await _run_inside(container, partial(dns_redirect.has_route, server)):
+                if container.close is None:
+                    sockets = await _run_inside(container, partial(_open_redirected, server))
+                    container.close = await self._names.serve_isolated(*sockets, container.client)
+            elif container.close is not None:
+                container.stop_listening()
+                await _run_inside(container, partial(dns_redirect.remove_redirect, server))
+        except _ERRORS as error:
+            if container.exists() and str(error) != container.error:
+                self._log.warning("unable to serve names to %s on an internal network: %s", container.client, error)
+            container.error = str(error)
+
+
+def _list_ports() -> dict[int, list[DockerPort]]:
+    """The plugin's ports, by the number of their container's namespace."""
+    ports: dict[int, list[DockerPort]] = {}
+    with Rtnetlink() as host:
+        for link in host.links():
+            if link.peer_namespace is not None and (port := docker_port(link.alias)) is not None:
+                ports.setdefault(link.peer_namespace, []).append(port)
+    return ports
+
+
+async def _run_inside(container: _Container, work: Callable[[], _Result]) -> _Result:
+    """Run `work` in the container's namespace. Raises HostError if its path now leads to another one."""
+
+    def enter() -> _Result:
+        with open(container.path, "rb") as namespace:
+            if os.fstat(namespace.fileno()).st_ino != container.inode:
+                raise HostError("the container has ended")
+            return netns.inside(namespace.fileno(), work)
+
+    return await asyncio.to_thread(enter)
+
+
+def _open_redirected(server: IPv4Address) -> tuple[socket.socket, socket.socket]:
+    """In a container: open a UDP and a TCP socket, and redirect the queries for `server` to them."""
+    with contextlib.ExitStack() as opened:
+        udp, tcp = map(opened.enter_context, server_sockets("127.0.0.1", 0))
+        dns_redirect.add_redirect(server, udp.getsockname()[1])
+        opened.pop_all()
+    return udp, tcp

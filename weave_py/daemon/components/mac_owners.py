@@ -1,0 +1,70 @@
+"""Which hosts have a MAC address, by the bindings of the mesh. Times are seconds of a monotonic clock."""
+
+from collections.abc import Iterable, Mapping
+
+from mesh.base.names import PeerName
+
+# A bridge remembers a MAC address for 300 s after its last frame.
+_REMEMBERED_S = 330.0
+_MAX_WITHDRAWN = 1 << 16
+
+
+class MacOwners:
+    """An index of bindings by MAC address. One thread changes it; others may call `find_hosts` and `was_withdrawn`."""
+
+    def __init__(self) -> None:
+        self._bindings: dict[bytes, tuple[tuple[PeerName, bytes], ...]] = {}
+        # For each MAC address, the number of IP addresses that each host has bound to it.
+        self._hosts: dict[bytes, Mapping[PeerName, int]] = {}
+        # When its last binding was withdrawn, the oldest first.
+        self._withdrawn: dict[bytes, float] = {}
+        self._local_duplicates: frozenset[bytes] = frozenset()
+        # Since when several interfaces have had it.
+        self._duplicates: dict[bytes, float] = {}
+
+    def update(self, address: bytes, bindings: Iterable[tuple[PeerName, bytes]], now: float) -> None:
+        """Replace the (host, MAC address) pairs of an IP address."""
+        new, old = tuple(bindings), self._bindings.pop(address, ())
+        if new:
+            self._bindings[address] = new
+        for change, pairs in ((1, new), (-1, old)):
+            for host, mac in pairs:
+                counts = dict(self._hosts.get(mac, {}))
+                counts[host] = counts.get(host, 0) + change
+                self._hosts[mac] = {name: count for name, count in counts.items() if count}
+        for mac in {mac for _, mac in (*new, *old)}:
+            self._withdrawn.pop(mac, None)
+            if not self._hosts[mac]:
+                del self._hosts[mac]
+                self._record_withdrawal(mac, now)
+            self._check_duplicate(mac, now)
+
+    def set_local_duplicates(self, macs: Iterable[bytes], now: float) -> None:
+        """Replace the MAC addresses that several interfaces of this host have."""
+        previous, self._local_duplicates = self._local_duplicates, frozenset(macs)
+        for mac in previous ^ self._local_duplicates:
+            self._check_duplicate(mac, now)
+
+    def find_hosts(self, mac: bytes) -> list[PeerName]:
+        """The hosts that advertise a MAC address."""
+        return sorted(self._hosts.get(mac, ()))
+
+    def was_withdrawn(self, mac: bytes, now: float) -> bool:
+        """Whether a MAC address was given up so recently that bridges may still remember it."""
+        at = self._withdrawn.get(mac)
+        return at is not None and now - at < _REMEMBERED_S
+
+    def list_duplicates(self, before: float) -> list[bytes]:
+        """The MAC addresses that several interfaces have had since this time or longer."""
+        return [mac for mac, since in self._duplicates.items() if since <= before]
+
+    def _check_duplicate(self, mac: bytes, now: float) -> None:
+        if len(self._hosts.get(mac, ())) > 1 or mac in self._local_duplicates:
+            self._duplicates.setdefault(mac, now)
+        else:
+            self._duplicates.pop(mac, None)
+
+    def _record_withdrawal(self, mac: bytes, now: float) -> None:
+        self._withdrawn[mac] = now
+        while len(self._withdrawn) > _MAX_WITHDRAWN or not self.was_withdrawn(next(iter(self._withdrawn)), now):
+            del self._withdrawn[next(iter(self._withdrawn))]

@@ -1,0 +1,1 @@
+"""Creates the data paths on this host."""

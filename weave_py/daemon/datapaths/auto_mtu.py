@@ -1,0 +1,30 @@
+"""Chooses the bridge's MTU for `--mtu auto`. Source: docs/data-paths.md, "MTU"."""
+
+from collections.abc import Sequence
+
+from fastdp.codec import DEFAULT_MTU, IPV6_MORE_BYTES, OVERHEAD_BYTES
+from fastdp.esp import MAX_OVERHEAD_BYTES
+from mesh.overlay.icmp import IPV6_MIN_MTU
+from weave_py.host.bridge.device import MAX_TAP_MTU
+from weave_py.host.containers.mtu import Underlay
+
+# If the underlay's MTU is at least this, it supports jumbo frames.
+_MIN_JUMBO_MTU = 2000
+
+
+def fastdp_mtu(underlay: Underlay, *, esp: bool) -> int:
+    """The largest MTU of containers that fastdp carries over an underlay, in bytes."""
+    added = OVERHEAD_BYTES + (IPV6_MORE_BYTES if underlay.v6 else 0) + (MAX_OVERHEAD_BYTES if esp else 0)
+    return min(underlay.mtu, MAX_TAP_MTU) - added
+
+
+def choose_mtu(underlays: Sequence[Underlay], *, esp: bool) -> int:
+    """The largest MTU that fastdp carries over all underlays, but not below the minimum of IPv6.
+
+    Without jumbo frames it is at most the default, so that the host fits peers that were given no `--mtu`. An underlay
+    that is too small for IPv6 over fastdp is left to sleeve, which fragments.
+    """
+    largest = min((fastdp_mtu(underlay, esp=esp) for underlay in underlays), default=DEFAULT_MTU)
+    if any(underlay.mtu < _MIN_JUMBO_MTU for underlay in underlays):
+        largest = min(largest, DEFAULT_MTU)
+    return max(largest, IPV6_MIN_MTU)

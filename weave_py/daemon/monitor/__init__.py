@@ -1,0 +1,1 @@
+"""Runs the mesh monitor in the daemon, and serves its web UI."""

@@ -1,0 +1,1 @@
+"""The bridge `weave`, its TAP port and its addresses."""

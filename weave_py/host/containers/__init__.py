@@ -1,0 +1,1 @@
+"""The network interfaces of containers: attachment, discovery and configuration."""

@@ -1,0 +1,1 @@
+"""The host's packet filter: our nftables table, and rules in the chains of other programs."""

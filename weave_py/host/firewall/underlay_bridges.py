@@ -1,0 +1,109 @@
+"""Finds the bridges through which peers reach this host. The mesh's ports are closed to all other bridges.
+
+The packet rules close the ports to every interface of kind `bridge`, so a new bridge of a container runtime is closed
+from its first packet. This module only finds the exceptions. If it is late, a peer has to wait, but no container gets
+in. A container cannot make its bridge an exception, since every condition needs CAP_NET_ADMIN in the host's namespace.
+"""
+
+import re
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Sequence
+from enum import StrEnum
+from ipaddress import IPv4Address, IPv6Address, ip_address, ip_interface
+from typing import NamedTuple
+
+from linux.netlink.rtnetlink import Link, Rtnetlink
+
+_CONTAINER_KINDS = ("veth", "netkit")
+_TAP_KIND, _DUMMY_KIND = "tun", "dummy"
+# If this host is itself a container, its network card is a veth, which runtimes give such a name.
+_UPLINK_NAME = re.compile(r"(eth|host)\d+")
+# The names that Docker, podman and CNI plugins give their bridges. A tap does not open these.
+_RUNTIME_NAME = re.compile(r"docker(\d+|_gwbridge)|br-[0-9a-f]{12}|(cni-)?podman\d+|cni\d+")
+# Unassigned addresses, to which only a default route leads. Listing all routes would be slow on a BGP router.
+_ANY_DESTINATIONS = (IPv4Address("192.88.99.1"), IPv6Address("2000::"))
+
+
+class Reason(StrEnum):
+    """Why the mesh's ports are open to a bridge."""
+
+    DECLARED = "--peer-bridges"
+    LISTEN_ADDRESS = "--host"
+    UPLINK = "uplink"
+    DEFAULT_ROUTE = "default route"
+    VIRTUAL_MACHINE = "virtual machine"
+
+
+class OpenBridge(NamedTuple):
+    """A bridge to which the mesh's ports are open. `has_containers`: containers are connected to it, too."""
+
+    name: str
+    reason: Reason
+    has_containers: bool = False
+
+
+class BridgedPeer(NamedTuple):
+    """A direct peer that is reached through a closed bridge. The mesh's ports are open to its address only."""
+
+    bridge: str
+    address: str
+
+
+class Underlay(NamedTuple):
+    """The exceptions from the rule that bridges cannot reach the mesh's ports."""
+
+    bridges: tuple[OpenBridge, ...] = ()
+    peers: tuple[BridgedPeer, ...] = ()
+
+
+def find_underlay(overlay: str, declared: Sequence[str], listen_address: str, peers: Collection[str]) -> Underlay:
+    """Find the exceptions in the calling thread's namespace. Raises OSError.
+
+    `overlay`: our own bridge, which is never one. `declared`: bridges that are open, even before they exist.
+    `listen_address`: the router's only address, or empty. `peers`: the IP addresses of the direct peers.
+    """
+    found = [OpenBridge(name, Reason.DECLARED) for name in declared]
+    with Rtnetlink() as host:
+        links = host.links()
+        ports = defaultdict(list)
+        for link in links:
+            ports[link.master].append(link)
+        default_routes = {_find_interface(host, address) for address in _ANY_DESTINATIONS}
+        closed = {}
+        for bridge in links:
+            if bridge.kind != "bridge" or bridge.name == overlay or bridge.name in declared:
+                continue
+            reason = _classify_bridge(bridge, ports[bridge.index], bridge.index in default_routes)
+            if listen_address and any(str(ip_interface(a).ip) == listen_address for a in host.addresses(bridge.index)):
+                reason = Reason.LISTEN_ADDRESS
+            if reason is None:
+                closed[bridge.index] = bridge.name
+            else:
+                found.append(OpenBridge(bridge.name, reason, any(map(_leads_to_container, ports[bridge.index]))))
+        routes = ((_find_interface(host, ip_address(peer)), peer) for peer in (sorted(peers) if closed else ()))
+        return Underlay(tuple(found), tuple(BridgedPeer(closed[at], peer) for at, peer in routes if at in closed))
+
+
+def _classify_bridge(bridge: Link, ports: Iterable[Link], has_default_route: bool) -> Reason | None:
+    kinds = {port.kind for port in ports if not _leads_to_container(port)}
+    if kinds - {_TAP_KIND, _DUMMY_KIND}:
+        return Reason.UPLINK
+    if has_default_route:
+        return Reason.DEFAULT_ROUTE
+    if _TAP_KIND in kinds and not _RUNTIME_NAME.fullmatch(bridge.name):
+        return Reason.VIRTUAL_MACHINE
+    return None
+
+
+def _leads_to_container(port: Link) -> bool:
+    return port.kind in _CONTAINER_KINDS and not _UPLINK_NAME.fullmatch(port.name)
+
+
+def _find_interface(host: Rtnetlink, address: IPv4Address | IPv6Address) -> int:
+    """The index of the interface that leads to an address; 0 without a route, or if the kernel lacks IPv6."""
+    try:
+        return host.interface_to(address) or 0
+    except OSError:
+        if address.version == 4:
+            raise
+        return 0

@@ -1,0 +1,65 @@
+"""Determines the peer name of this host like Weave Net 2.8, so that a host keeps its name.
+
+The first that exists: the given name; the MAC address of the bridge; the name stored by an old release (made from the
+UUID alone); a hash of the machine's ids. A changed name would orphan the host's addresses. The hash therefore uses the
+files' bytes unchanged, newline included; an empty file counts as empty, and an unreadable one is an error.
+"""
+
+import hashlib
+from pathlib import Path
+from typing import NamedTuple
+
+from linux.errors import HostError
+
+_SALT = b"9oBJ0Jmip-"
+_LOCAL_BIT = 0x02
+_MULTICAST_BIT = 0x01
+
+
+class SystemIds(NamedTuple):
+    """The contents of the files that identify a machine; empty if missing."""
+
+    machine_id: bytes
+    product_uuid: bytes
+
+
+def hashed_name(ids: SystemIds) -> str:
+    """The peer name made from the machine's ids, as text. Raises HostError if both are blank."""
+    if not ids.machine_id and not ids.product_uuid:
+        raise HostError("All system IDs are blank")
+    digest = bytearray(hashlib.sha256(_SALT + ids.machine_id + ids.product_uuid).digest()[:6])
+    digest[0] = digest[0] & ~_MULTICAST_BIT | _LOCAL_BIT
+    return bytes(digest).hex(":")
+
+
+def choose_name(ids: SystemIds, *, bridge_mac: str | None = None, remembered: str | None = None) -> str:
+    """The peer name if none was given. Raises HostError if nothing identifies this machine."""
+    if bridge_mac is not None:
+        return bridge_mac
+    if remembered is not None and ids.product_uuid and remembered == hashed_name(SystemIds(b"", ids.product_uuid)):
+        return remembered
+    return hashed_name(ids)
+
+
+def read_ids(host_root: str = "", sys_root: str = "/sys") -> SystemIds:
+    """Read this machine's ids; `host_root` is the host's root directory. Raises HostError for an unreadable file."""
+    root, system = Path(host_root or "/"), Path(sys_root)
+    machine_id = _first(root / "etc/machine-id", root / "var/lib/dbus/machine-id")
+    return SystemIds(machine_id, _first(system / "class/dmi/id/product_uuid", system / "hypervisor/uuid"))
+
+
+def system_name(host_root: str = "", sys_root: str = "/sys") -> str:
+    """The peer name from this machine's ids alone. Raises HostError."""
+    return hashed_name(read_ids(host_root, sys_root))
+
+
+def _first(*paths: Path) -> bytes:
+    """The content of the first file that exists."""
+    for path in paths:
+        try:
+            return path.read_bytes()
+        except (FileNotFoundError, NotADirectoryError):
+            continue
+        except OSError as error:
+            raise HostError(f"unable to read {path}: {error.strerror}; the peer name depends on it") from error
+    return b""

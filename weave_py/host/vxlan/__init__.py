@@ -1,0 +1,1 @@
+"""The VXLAN devices of the kernel's data paths."""

@@ -1,0 +1,34 @@
+"""The interface through which the HTTP API and the CNI plugin allocate addresses.
+
+`weave_py.ipam.service.Ipam` implements it and documents the errors.
+"""
+
+from collections.abc import Mapping
+from typing import Protocol
+
+from weave_py.ipam.interfaces import Address, Cidr, Owned
+from weave_py.ipam.ranges import Subnet
+
+
+class Addresses(Protocol):
+    """Gives out addresses (`weave_py.ipam.service.Ipam`)."""
+
+    @property
+    def default_subnet(self) -> Subnet: ...
+    def cidr(self, text: str) -> Cidr: ...
+    def subnet(self, text: str) -> Subnet: ...
+    async def allocate(
+        self, ident: str, subnet: Subnet | None = None, *, is_container: bool = False, timeout: float | None = None
+    ) -> Cidr: ...
+    async def claim(
+        self,
+        ident: str,
+        cidr: Cidr,
+        *,
+        is_container: bool = False,
+        no_error_on_unknown: bool = False,
+        timeout: float | None = None,
+    ) -> None: ...
+    def owned(self) -> Mapping[str, Owned]: ...
+    async def free(self, ident: str, address: Address) -> None: ...
+    async def delete(self, ident: str) -> None: ...

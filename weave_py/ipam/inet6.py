@@ -1,0 +1,158 @@
+"""Derives IPv6 addresses from the ring's IPv4 addresses: a prefix that all hosts share, then the IPv4 address.
+
+10.32.0.5/12 with fd12:3456:789a::/64 becomes fd12:3456:789a::a20:5/108. The IPv4 address is unique, so the IPv6 address
+is unique too, and nothing more is gossiped, stored or freed. Containers that share an IPv4 subnet also share the IPv6
+subnet. Source: RFC 4193, section 3.2 (unique local prefixes).
+"""
+
+import hashlib
+from collections.abc import Iterable, Mapping
+from functools import lru_cache
+from ipaddress import IPv4Address, IPv4Interface, IPv6Address, IPv6Interface, IPv6Network, ip_interface
+from typing import NamedTuple
+
+from mesh.base.names import PeerName, format_peer_name
+from weave_py.ipam.interfaces import IpamError
+from weave_py.ipam.ranges import Subnet
+
+AUTO = "auto"
+_MIN_PREFIX_BITS, _MAX_PREFIX_BITS = 48, 96
+_RING_BITS = 32
+_BITS_ABOVE_RING = 96
+# Networks with link-local, multicast and special addresses.
+_RESERVED = tuple(map(IPv6Network, ("::/8", "fe80::/10", "ff00::/8")))
+Interface = IPv4Interface | IPv6Interface
+
+
+def parse_prefix(text: str) -> IPv6Network:
+    """The prefix in `--ipalloc-range6`, which is not `auto`. Raises IpamError."""
+    try:
+        if "/" not in text:
+            raise ValueError
+        prefix = IPv6Network(text)
+    except ValueError:
+        raise IpamError(f"invalid IPv6 prefix {text}: give one as fd12:3456:789a::/64, or auto") from None
+    if not _MIN_PREFIX_BITS <= prefix.prefixlen <= _MAX_PREFIX_BITS:
+        raise IpamError(
+            f"invalid IPv6 prefix {text}: its length is {_MIN_PREFIX_BITS} to {_MAX_PREFIX_BITS}, and 64 as a rule"
+        )
+    if any(prefix.overlaps(other) for other in _RESERVED):
+        raise IpamError(
+            f"invalid IPv6 prefix {text}: it is reserved; give a local one, as fd12:3456:789a::/64, or auto"
+        )
+    return prefix
+
+
+@lru_cache(maxsize=1)
+def automatic_prefix(universe: Subnet, seeds: tuple[PeerName, ...]) -> IPv6Network:
+    """A unique local /64, computed from the ring's range and the peers that created it.
+
+    So all its hosts get the same one.
+    """
+    text = " ".join([str(universe), *sorted(map(format_peer_name, seeds))])
+    # fd, 40 bits of the hash, subnet 0.
+    return IPv6Network((b"\xfd" + hashlib.sha256(text.encode()).digest()[:5] + bytes(10), 64))
+
+
+def ring_number(address: IPv6Address) -> IPv4Address:
+    """The ring's address in a derived IPv6 address, whatever the prefix."""
+    return IPv4Address(int(address) % (1 << _RING_BITS))
+
+
+def ring_cidrs(cidrs: Iterable[str], universe: Subnet) -> list[str]:
+    """The ring's addresses of an interface, `ip/prefix`, also if it has only the derived IPv6 addresses."""
+    found = {}
+    for address in map(ip_interface, cidrs):
+        if isinstance(address, IPv4Interface):
+            found[address.ip] = str(address)
+        elif address.network.prefixlen >= _BITS_ABOVE_RING and universe.holds(number := ring_number(address.ip)):
+            found.setdefault(number, f"{number}/{address.network.prefixlen - _BITS_ABOVE_RING}")
+    return list(found.values())
+
+
+class Families(NamedTuple):
+    """The address families of containers. `prefix`: None without IPv6.
+
+    `order`: 4 and 6 in the order of output, or one of them.
+    """
+
+    prefix: IPv6Network | None = None
+    order: tuple[int, ...] = (4,)
+
+    def derived(self, address: Interface) -> IPv6Interface | None:
+        """The IPv6 address that belongs to an address of the ring; None without IPv6."""
+        if self.prefix is None or not isinstance(address, IPv4Interface):
+            return None
+        number = int(self.prefix.network_address) + int(address.ip)
+        return IPv6Interface((number, _BITS_ABOVE_RING + address.network.prefixlen))
+
+    def interfaces(self, address: Interface) -> tuple[Interface, ...]:
+        """All addresses of an interface that has this address of the ring. An address of another family stays alone."""
+        derived = self.derived(address)
+        return (address,) if derived is None else tuple(address if each == 4 else derived for each in self.order)
+
+    def ring_address(self, address: IPv4Address | IPv6Address) -> IPv4Address | IPv6Address:
+        """The ring's address from which an IPv6 address was derived; other addresses are returned unchanged."""
+        if self.prefix is None or not isinstance(address, IPv6Address):
+            return address
+        number = int(address) - int(self.prefix.network_address)
+        return IPv4Address(number) if 0 < number < 1 << _RING_BITS else address
+
+    def ring_interface(self, address: Interface, subnet_bits: int) -> Interface:
+        """The same with a prefix length.
+
+        `subnet_bits`: the ring's, used for an address with the length of the IPv6 prefix.
+        """
+        ring = self.ring_address(address.ip)
+        if not isinstance(ring, IPv4Address) or isinstance(address, IPv4Interface):
+            return address
+        bits = address.network.prefixlen - _BITS_ABOVE_RING
+        return IPv4Interface((int(ring), bits if bits > 0 else subnet_bits))
+
+    def __str__(self) -> str:
+        """The form in the HTTP API."""
+        return f"{self.prefix or '-'} {','.join(map(str, self.order))}"
+
+    @classmethod
+    def parse(cls, text: str) -> "Families":
+        """The reverse of `str`."""
+        prefix, _, order = text.strip().partition(" ")
+        return cls(None if prefix == "-" else IPv6Network(prefix), tuple(map(int, order.split(","))))
+
+
+_ORDERS: Mapping[str, tuple[int, ...]] = {"4,6": (4, 6), "6,4": (6, 4), "6": (6,), "4": (4,)}
+
+
+class FamiliesWish(NamedTuple):
+    """The flags' values: a prefix, or that it is computed from the ring."""
+
+    prefix: IPv6Network | None = None
+    automatic: bool = False
+    order: tuple[int, ...] = (4,)
+
+    @classmethod
+    def parse(cls, range6: str, order: str) -> "FamiliesWish":
+        """From the values of `--ipalloc-range6` and `--ip-families`. Raises IpamError."""
+        text = order.replace(" ", "") or ("4,6" if range6 else "4")
+        if text not in _ORDERS:
+            raise IpamError(f"invalid --ip-families {order}: give 4,6 (both) or 6")
+        if "6" in text and not range6:
+            raise IpamError(f"--ip-families {order} needs --ipalloc-range6: give it a prefix, or auto")
+        if text == "4" or not range6:
+            return cls()
+        if range6.strip().lower() == AUTO:
+            return cls(None, True, _ORDERS[text])
+        return cls(parse_prefix(range6.strip()), False, _ORDERS[text])
+
+    def __bool__(self) -> bool:
+        """Whether containers get IPv6."""
+        return 6 in self.order
+
+    def over(self, universe: Subnet, seeds: tuple[PeerName, ...] | None) -> Families:
+        """The families with a ring.
+
+        `seeds`: the peers that created the ring; None if there is no ring yet, and so no automatic prefix.
+        """
+        if self.automatic and seeds is not None:
+            return Families(automatic_prefix(universe, seeds), self.order)
+        return Families(self.prefix, self.order)

@@ -1,0 +1,105 @@
+"""Interfaces of address allocation: the journal, the mesh, and the errors that clients see.
+
+Calls of `Mesh` are made on the event loop's thread and must not block. A `Journal` is called on a worker thread, one
+call at a time, and blocks until the disk has what it was given.
+"""
+
+from collections.abc import Iterable, Mapping
+from ipaddress import IPv4Address, IPv6Address, ip_address
+from types import MappingProxyType
+from typing import NamedTuple, Protocol
+
+from mesh.base.names import PeerName
+
+Address = IPv4Address | IPv6Address
+
+
+class IpamError(Exception):
+    """An operation is refused; the text is one line for the client (HTTP 400)."""
+
+
+class Unavailable(IpamError):  # noqa: N818
+    """An operation was not completed; it may succeed later or at another router (HTTP 503)."""
+
+
+class JournalError(Exception):
+    """The journal cannot store a change; the text is one line."""
+
+
+class Cidr(NamedTuple):
+    """An address and the length of its network's prefix; host bits are kept."""
+
+    addr: Address
+    prefix_len: int
+
+    def __str__(self) -> str:
+        return f"{self.addr}/{self.prefix_len}"
+
+    @classmethod
+    def parse(cls, text: str) -> "Cidr":
+        """`10.32.0.1/12`, of either family. Raises IpamError with the reference's text."""
+        address, slash, length = text.partition("/")
+        try:
+            made = cls(ip_address(address), int(length))
+        except ValueError:
+            made = None
+        strict = slash and length.isascii() and length.isdecimal() and "%" not in address
+        if made is None or not strict or made.prefix_len > made.addr.max_prefixlen:
+            raise IpamError(f"invalid CIDR address: {text}")
+        return made
+
+
+class Owned(NamedTuple):
+    """The addresses of one identifier. `is_container`: they are freed when the container is gone."""
+
+    is_container: bool
+    cidrs: tuple[Cidr, ...]
+
+
+class Saved(NamedTuple):
+    """The content of a journal: the ring as a gob value, and the holders of addresses."""
+
+    ring: bytes | None
+    owned: Mapping[str, Owned]
+
+
+class Change(NamedTuple):
+    """One transaction. `ring` None: unchanged. In `owned`, None: the identifier holds nothing any more.
+
+    `rejoins`: our ring was dropped; until we get another, each start waits for the ring of other peers.
+    `released`: the addresses that `owned` takes from their holders.
+    """
+
+    ring: bytes | None = None
+    owned: Mapping[str, Owned | None] = MappingProxyType({})
+    rejoins: bool = False
+    released: frozenset[Address] = frozenset()
+
+    def __bool__(self) -> bool:
+        return self.ring is not None or bool(self.owned)
+
+
+class Journal(Protocol):
+    """Stores allocation on disk. Both methods raise JournalError."""
+
+    def load(self) -> Saved | None:
+        """The last committed state; None if there is none, or if it belongs to another peer."""
+
+    def commit(self, change: Change) -> None:
+        """Store a change, all or nothing; it is durable on return."""
+
+
+class Mesh(Protocol):
+    """The mesh, as allocation uses it (`mesh.router.Router` has the first three methods)."""
+
+    def knows(self, name: PeerName) -> bool:
+        """Whether the peer is in the topology."""
+
+    def nickname(self, name: PeerName) -> str:
+        """The peer's nickname; empty if the peer is unknown."""
+
+    def names(self) -> Iterable[PeerName]:
+        """All known peers, ourselves included."""
+
+    def target_count(self) -> int:
+        """The number of addresses that we are connected to or dial: an unset quorum is estimated from it."""

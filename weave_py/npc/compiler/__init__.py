@@ -1,0 +1,1 @@
+"""Compiles the model into a plan of nftables chains and sets. No I/O."""

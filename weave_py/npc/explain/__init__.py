@@ -1,0 +1,1 @@
+"""Explains verdicts for `weave npc explain`. No I/O."""

@@ -1,0 +1,1 @@
+"""Applies the plan to nftables and conntrack, and records dropped packets."""

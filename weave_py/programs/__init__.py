@@ -1,0 +1,1 @@
+"""The entry points `weaver`, `weave-npc` and `weave-kube`."""

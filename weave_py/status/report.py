@@ -1,0 +1,113 @@
+"""Builds the report: one document with the whole state of the router, in the field names of Weave Net.
+
+`/report` serves it as JSON, templates are filled from it, and status texts are written from it. Source: docs/api.md.
+"""
+
+import json
+import re
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from typing import Any
+
+from mesh.base.names import format_peer_name
+from mesh.base.status import MeshStatus
+
+Document = dict[str, Any]
+# Parts that exist only if the service runs, and parts whose keys vary.
+OPTIONAL = frozenset(("VersionCheck", "IPAM", "DNS", "Proxy", "Plugin"))
+MAPS = frozenset(("Attrs", "OverlayDiagnostics", "CaptureStats"))
+
+
+class VersionCheck(dict[str, Any]):
+    """The version check, which this router never makes."""
+
+    def __str__(self) -> str:
+        return "version check update disabled"
+
+
+def build(status: MeshStatus, router_fields: Mapping[str, Any], version: str) -> Document:
+    """The report of a router; `router_fields` are Interface, CaptureStats and MACs."""
+    return {
+        "Ready": True,
+        "Version": version,
+        "VersionCheck": VersionCheck(Enabled=False, Success=False, NewVersion="", NextCheckAt="0001-01-01T00:00:00Z"),
+        "Router": {**router(status), **router_fields},
+    }
+
+
+def router(status: MeshStatus) -> Document:
+    """The mesh's part. Empty lists are null, as in Go."""
+    counts = {} if status.counts is None else {"PeerCounts": status.counts._asdict()}
+    return {
+        **counts,
+        "Protocol": "weave",
+        "ProtocolMinVersion": status.protocol_min_version,
+        "ProtocolMaxVersion": status.protocol_max_version,
+        "Encryption": status.encryption,
+        "PeerDiscovery": status.peer_discovery,
+        "Name": format_peer_name(status.name),
+        "NickName": status.nickname,
+        "Port": status.port,
+        "Peers": [
+            {
+                "Name": format_peer_name(peer.name),
+                "NickName": peer.nickname,
+                "UID": peer.uid,
+                "ShortID": peer.short_id,
+                "Version": peer.version,
+                "Connections": [
+                    {
+                        "Name": format_peer_name(link.name),
+                        "NickName": link.nickname,
+                        "Address": link.address,
+                        "Outbound": link.outbound,
+                        "Established": link.established,
+                    }
+                    for link in peer.connections
+                ]
+                or None,
+            }
+            for peer in status.peers
+        ],
+        "UnicastRoutes": [
+            {"Dest": format_peer_name(destination), "Via": format_peer_name(via)}
+            for destination, via in status.unicast_routes
+        ],
+        "BroadcastRoutes": [
+            {"Source": format_peer_name(source), "Via": [format_peer_name(hop) for hop in via] or None}
+            for source, via in status.broadcast_routes
+        ],
+        "Connections": [
+            {
+                "Address": row.address,
+                "Outbound": row.outbound,
+                "State": row.state,
+                "Info": row.info,
+                "Attrs": None if row.attrs is None else dict(row.attrs),
+            }
+            for row in status.connections
+        ]
+        or None,
+        "TerminationCount": status.termination_count,
+        "Targets": list(status.targets) or None,
+        "OverlayDiagnostics": dict(status.overlay_diagnostics),
+        "TrustedSubnets": list(status.trusted_subnets),
+    }
+
+
+def time_text(seconds: float) -> str:
+    """A Unix time as Go's JSON writes it: UTC, nanoseconds without trailing zeros."""
+    whole, fraction = divmod(round(seconds * 1e9), 10**9)
+    tail = f".{fraction:09d}".rstrip("0") if fraction else ""
+    return datetime.fromtimestamp(whole, UTC).strftime("%Y-%m-%dT%H:%M:%S") + tail + "Z"
+
+
+# Go's escapes, and the characters that would control a terminal or change the direction of writing.
+_ESCAPED = re.compile("[<>&\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
+
+
+def to_json(value: Any, *, indent: bool) -> str:
+    """JSON with Go's escapes, and four spaces of indentation or none."""
+    separators = (",", ": ") if indent else (",", ":")
+    text = json.dumps(value, indent=4 if indent else None, separators=separators, ensure_ascii=False)
+    return _ESCAPED.sub(lambda match: f"\\u{ord(match[0]):04x}", text)

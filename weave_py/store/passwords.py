@@ -1,0 +1,61 @@
+"""Stores the passwords that a running router received, beside its state, readable for root only.
+
+They are used as long as the router is started with the same password as before, or with one of them. Any other password
+is the operator's new choice and replaces them.
+"""
+
+import hashlib
+import json
+from base64 import b64decode, b64encode
+from collections.abc import Sequence
+from pathlib import Path
+
+from linux.files import rename_durably, write_new
+from weave_py.config.passwords import PasswordError
+
+
+class KeptPasswords:
+    """The file beside a state file. `given`: the passwords from the command line, a file or the environment."""
+
+    def __init__(self, state: str, given: Sequence[bytes]) -> None:
+        self.path = Path(f"{state}.passwords")
+        self._given = tuple(given)
+
+    def current(self) -> tuple[bytes, ...]:
+        """The passwords to use, the preferred one first. Raises PasswordError if the file cannot be read."""
+        if not self._given:
+            return ()
+        kept, begun = _read(self.path)
+        return kept if begun == _mark(self._given) or (kept and set(self._given) <= set(kept)) else self._given
+
+    def keep(self, passwords: Sequence[bytes]) -> None:
+        """Write the passwords durably. Raises OSError."""
+        text = json.dumps({"begun": _mark(self._given), "passwords": [b64encode(one).decode() for one in passwords]})
+        # A fixed name that begins with the state file's, so that a leftover is removed with the state.
+        fresh = f"{self.path}.new"
+        write_new(fresh, text.encode())
+        rename_durably(fresh, self.path)
+
+
+def newest(state: str) -> bytes | None:
+    """The newest password that a router stored there; None if there is none. Raises PasswordError."""
+    kept, _ = _read(Path(f"{state}.passwords"))
+    return kept[0] if kept else None
+
+
+def _read(path: Path) -> tuple[tuple[bytes, ...], str]:
+    try:
+        document = json.loads(path.read_bytes())
+        return tuple(b64decode(one) for one in document["passwords"]), str(document["begun"])
+    except FileNotFoundError:
+        return (), ""
+    except OSError as error:
+        raise PasswordError(f"unable to read {path}: {error.strerror}") from error
+    except (ValueError, KeyError, TypeError):
+        raise PasswordError(f"{path} is damaged: remove it, and start with the mesh's newest password") from None
+
+
+def _mark(passwords: Sequence[bytes]) -> str:
+    """A hash that identifies a list of passwords, slow to compute so that they are hard to guess from it."""
+    joined = b"".join(len(one).to_bytes(4, "big") + one for one in passwords)
+    return hashlib.scrypt(joined, salt=b"weave", n=1 << 12, r=8, p=1, dklen=16).hex()
