@@ -124,8 +124,8 @@ def test_updates_that_overlap_probe_what_the_waiting_pod_answers() -> None:
 
 def test_all_packages_get_into_the_image() -> None:
     let_in = (TOP / ".dockerignore").read_text().splitlines()
-    packages = tomllib.loads((TOP / "pyproject.toml").read_text())["tool"]["setuptools"]["packages"]
-    assert {f"!{name.partition('.')[0]}" for name in packages} <= set(let_in)
+    packages = tomllib.loads((TOP / "pyproject.toml").read_text())["tool"]["setuptools"]["packages"]["find"]["include"]
+    assert {f"!{name.removesuffix('*')}" for name in packages} <= set(let_in)
 
 
 def test_the_pins_are_what_we_ask_for() -> None:
@@ -141,4 +141,4 @@ def test_the_pins_are_what_we_ask_for() -> None:
         assert wanted.specifier.contains(pins[canonicalize_name(wanted.name)]), text
     version = re.search(r"^ARG VERSION=(\S+)$", dockerfile, re.MULTILINE)
     assert version is not None and version[1] == __version__
-    assert {one["image"] for one in containers().values()} == {f"weave-py:{project['version']}"}
+    assert {one["image"] for one in containers().values()} == {f"weave-py:{__version__}"}
