@@ -24,8 +24,9 @@ from mesh.base.errors import (
 )
 from mesh.base.interfaces import ConnectionParams, Gossiper, Overlay, OverlayError
 from mesh.base.names import PeerName, peer_label
-from mesh.base.scheduler import Coalesced, Scheduler, Timer, counted, until_beat
+from mesh.base.scheduler import counted
 from mesh.base.status import MeshStatus
+from mesh.base.timers import CoalescedCall, Scheduler, Timer, until_aligned_tick
 from mesh.gossip.channels import Channel, Channels
 from mesh.gossip.membership import REPLICATION_EXTENSION
 from mesh.peering.admission import (
@@ -125,10 +126,12 @@ class Router:
         self.maker = ConnectionMaker(
             self, self.topology, config, dial, scheduler=scheduler, rng=rng, timing=timing, limits=limits, log=log
         )
-        self._recalculation = Coalesced(scheduler, timing.route_delay, self._recalculate, prompt=timing.prompt_delay)
+        self._recalculation = CoalescedCall(
+            scheduler, timing.route_delay, self._recalculate, prompt=timing.prompt_delay
+        )
         # Peers whose entry came before those that lead to them, and until when they are kept.
         self._newcomers: dict[PeerName, float] = {}
-        self._collection = Coalesced(scheduler, timing.collect_delay, self.collect)
+        self._collection = CoalescedCall(scheduler, timing.collect_delay, self.collect)
         self._periodic: Timer | None = None
         self._heartbeats: Timer | None = None
         self._phase = 0.0
@@ -541,7 +544,7 @@ class Router:
         self._channels.send_digests()
 
     def _wait_to_beat(self) -> None:
-        wait = until_beat(self._timing.heartbeat, self._scheduler.now() - self._phase)
+        wait = until_aligned_tick(self._timing.heartbeat, self._scheduler.now() - self._phase)
         self._heartbeats = self._scheduler.call_later(wait, self._beat)
 
     def _gossip_periodically(self) -> None:

@@ -51,7 +51,7 @@ _GATHERED_BYTES = 32 << 10
 
 
 class LoopScheduler:
-    """The event loop as the core's clock (`mesh.base.scheduler.Scheduler`)."""
+    """The event loop as the core's clock (`mesh.base.timers.Scheduler`)."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop

@@ -18,7 +18,7 @@ from mesh.base.counters import Guard
 from mesh.base.errors import MeshError, ProtocolError
 from mesh.base.interfaces import Gossiper, GossipError
 from mesh.base.names import PeerName, format_peer_name
-from mesh.base.scheduler import Coalesced, Scheduler
+from mesh.base.timers import CoalescedCall, Scheduler
 from mesh.gossip.membership import CHANNEL as MIXED_CHANNEL
 from mesh.gossip.membership import Membership
 from mesh.gossip.surrogate import Surrogate
@@ -115,7 +115,7 @@ class Channels:
         self._digests: list[str] = []
         self._surrogates: dict[str, Surrogate] = {}
         self._waiting: set[Connection] = set()
-        self._flush = Coalesced(scheduler, 0.0, self._flush_waiting)
+        self._flush = CoalescedCall(scheduler, 0.0, self._flush_waiting)
         broadcast = partial(self.broadcast, MIXED_CHANNEL)
         self.membership = Membership(
             mesh.topology, lambda: mesh.connections, mesh.congestion_delay, broadcast, scheduler

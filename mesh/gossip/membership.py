@@ -10,7 +10,8 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Protocol
 
 from mesh.base.names import PeerName
-from mesh.base.scheduler import Coalesced, Scheduler, counted
+from mesh.base.scheduler import counted
+from mesh.base.timers import CoalescedCall, Scheduler
 from mesh.session.connection import Connection
 from mesh.session.features import announces
 from mesh.topology.peers import Topology
@@ -54,7 +55,7 @@ class Membership:
         # The UIDs of the other peers at the last refresh.
         self._runs: dict[PeerName, int] = {}
         self._mixed_until = -math.inf
-        self._notice = Coalesced(scheduler, _SETTLE_S, self._broadcast_notice)
+        self._notice = CoalescedCall(scheduler, _SETTLE_S, self._broadcast_notice)
 
     def subscribe(self, subscriber: Subscriber) -> None:
         """Add a subscriber, for which all known peers appear now."""

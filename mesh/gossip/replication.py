@@ -25,7 +25,7 @@ from typing import Generic, NamedTuple, Protocol, TypeVar
 from mesh.base.errors import ProtocolError
 from mesh.base.interfaces import GossipError
 from mesh.base.names import PeerName
-from mesh.base.scheduler import Coalesced
+from mesh.base.timers import CoalescedCall
 from mesh.gossip.channels import Channel
 from mesh.session.messages import MAX_MESSAGE_BYTES
 
@@ -119,7 +119,7 @@ class Advertiser:
         self._beacon = beacon
         # The notice that the mesh is mixed may come after the peers, so they are kept until a heartbeat.
         self._appeared: dict[PeerName, float] = {}
-        self._push = Coalesced(self._membership.scheduler, 0.0, self._push_state)
+        self._push = CoalescedCall(self._membership.scheduler, 0.0, self._push_state)
         self._membership.subscribe(self)
 
     def on_peers(self, appeared: Collection[PeerName], ended: Collection[PeerName]) -> None:
@@ -177,9 +177,11 @@ class Replica(Generic[Content]):
         # The time of the last answer to each peer, and the newest request of those that must wait for the next.
         self._answered: dict[PeerName, float] = {}
         self._deferred: dict[PeerName, list[Version] | None] = {}
-        self._answer_later = Coalesced(membership.scheduler, 0.0, self._answer_deferred)
-        self._request = Coalesced(membership.scheduler, 0.0, self._send_next_request)
-        self._gossip = Coalesced(membership.scheduler, _GOSSIP_DELAY_S, lambda: self.channel.neighbours(self.gossip()))
+        self._answer_later = CoalescedCall(membership.scheduler, 0.0, self._answer_deferred)
+        self._request = CoalescedCall(membership.scheduler, 0.0, self._send_next_request)
+        self._gossip = CoalescedCall(
+            membership.scheduler, _GOSSIP_DELAY_S, lambda: self.channel.neighbours(self.gossip())
+        )
         membership.subscribe(self)
         Advertiser(self.channel, self._own_state, self._beacon)
 

@@ -9,7 +9,7 @@ from hashlib import blake2b
 
 from mesh.base.config import Limits
 from mesh.base.names import PeerName
-from mesh.base.scheduler import Scheduler
+from mesh.base.timers import Scheduler
 
 
 class Surrogate:

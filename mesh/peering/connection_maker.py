@@ -18,8 +18,9 @@ from typing import NamedTuple, Protocol
 from mesh.base.config import Limits, MeshConfig, Timing
 from mesh.base.errors import AddressGoneError, SilenceError
 from mesh.base.names import PeerName
-from mesh.base.scheduler import Coalesced, Scheduler, Timer, counted
+from mesh.base.scheduler import counted
 from mesh.base.status import ConnectionRow
+from mesh.base.timers import CoalescedCall, Scheduler, Timer
 from mesh.peering.candidates import Candidates, host_of, with_port
 from mesh.session.connection import Connection
 from mesh.topology.peers import Topology
@@ -141,10 +142,10 @@ class ConnectionMaker:
         self._predecessors: dict[str, Predecessor] = {}
         self._news = True
         self._next_search = 0.0
-        self._evaluation = Coalesced(scheduler, timing.maker_delay, self.evaluate, prompt=timing.prompt_delay)
+        self._evaluation = CoalescedCall(scheduler, timing.maker_delay, self.evaluate, prompt=timing.prompt_delay)
         # Whether due targets wait for a running handshake to complete.
         self._held_back = False
-        self._continuation = Coalesced(scheduler, 2 * timing.prompt_delay, self.evaluate)
+        self._continuation = CoalescedCall(scheduler, 2 * timing.prompt_delay, self.evaluate)
         self._alarm: Timer | None = None
         self._alarm_at = inf
         self._waiting = 0

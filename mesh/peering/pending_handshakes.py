@@ -5,11 +5,11 @@ longest is dropped for a new one, so peers can always connect. A source is an IP
 IPv6 address, since one host can use any address of it.
 """
 
-from collections import Counter, OrderedDict
-from ipaddress import ip_address
+from collections import Counter
 from typing import Protocol
 
 from mesh.base.config import Limits
+from mesh.base.rate_limit import SourceLimiter, source_of
 
 
 class Caller(Protocol):
@@ -23,36 +23,7 @@ class Caller(Protocol):
         """Whether the caller has not sent the protocol's header yet."""
 
 
-def source_of(host: str) -> str:
-    """The key under which callers are counted: IPv4 address or IPv6 /64 network."""
-    if ":" not in host:
-        return host
-    try:
-        return ip_address(host).exploded[:19]
-    except ValueError:
-        return host
-
-
-class Allowance:
-    """Token buckets by source: a burst, then `rate` a second. The sources that were quiet longest are forgotten."""
-
-    __slots__ = ("_burst", "_left", "_rate", "_sources")
-
-    def __init__(self, burst: float, rate: float, sources: int) -> None:
-        self._burst = burst
-        self._rate = rate
-        self._sources = sources
-        self._left: OrderedDict[str, tuple[float, float]] = OrderedDict()
-
-    def take(self, source: str, now: float) -> bool:
-        """Take one token of the source; False if there is none."""
-        left, at = self._left.pop(source, (self._burst, now))
-        left = min(self._burst, left + (now - at) * self._rate)
-        allowed = left >= 1
-        self._left[source] = (left - 1 if allowed else left, now)
-        if len(self._left) > self._sources:
-            self._left.popitem(last=False)
-        return allowed
+Allowance = SourceLimiter
 
 
 class Strangers:
@@ -62,8 +33,8 @@ class Strangers:
         self._limits = limits
         self._callers: dict[Caller, str] = {}
         self._count: Counter[str] = Counter()
-        self._calls = Allowance(limits.call_burst, limits.call_rate, limits.sources)
-        self._lines = Allowance(limits.line_burst, limits.line_rate, limits.sources)
+        self._calls = SourceLimiter(limits.call_burst, limits.call_rate, limits.sources)
+        self._lines = SourceLimiter(limits.line_burst, limits.line_rate, limits.sources)
 
     def may_call(self, host: str, now: float) -> bool:
         """Whether a source may open another connection now."""

@@ -14,7 +14,7 @@ from mesh.base.config import MAX_PROTOCOL_VERSION, Limits, Timing
 from mesh.base.errors import LoweredError, MeshError, NamesakeError, SilenceError, UnreadError
 from mesh.base.interfaces import OverlayConnection
 from mesh.base.names import PeerName, peer_label
-from mesh.base.scheduler import Scheduler, Timer
+from mesh.base.timers import Scheduler, Timer
 from mesh.session.features import Features
 from mesh.session.handshake import (
     HEADER_TIMEOUT_S,

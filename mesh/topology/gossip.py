@@ -30,7 +30,7 @@ from typing import Protocol
 from mesh.base.config import Limits, Timing
 from mesh.base.errors import ProtocolError
 from mesh.base.names import PeerName
-from mesh.base.scheduler import Coalesced, Scheduler
+from mesh.base.timers import CoalescedCall, Scheduler
 from mesh.session.connection import Connection
 from mesh.session.messages import ExtensionTag, Tag, encode_gossip
 from mesh.topology.peers import Merge, Topology
@@ -100,21 +100,21 @@ class TopologyGossip:
         self._requests = TopologyRequests(
             topology, mesh.congestion_delay, scheduler=scheduler, timing=timing, limits=limits
         )
-        self._announcement = Coalesced(scheduler, timing.announce_delay, self._send_announcement)
+        self._announcement = CoalescedCall(scheduler, timing.announce_delay, self._send_announcement)
         self._new_neighbours: set[PeerName] = set()
         self._announced_links: set[PeerName] = set()
         # The last change of our own entry and of any entry, and the latest time for the pending announcement.
         self._own_change_at = self._any_change_at = 0.0
         self._announce_by = inf
         self._urgent = False
-        self._early = Coalesced(scheduler, timing.prompt_delay, self._send_early_entries)
+        self._early = CoalescedCall(scheduler, timing.prompt_delay, self._send_early_entries)
         self._early_receivers: set[PeerName] = set()
         # Neighbours whose early entry is not passed on yet.
         self._withheld: set[PeerName] = set()
         # New entries of others that wait to be passed on, and the peers that are known to have each.
         self._relaying: dict[PeerName, set[PeerName]] = {}
-        self._relay = Coalesced(scheduler, timing.prompt_delay, self._relay_entries)
-        self._verification = Coalesced(scheduler, timing.verify_delay, self._verify_agreement)
+        self._relay = CoalescedCall(scheduler, timing.prompt_delay, self._relay_entries)
+        self._verification = CoalescedCall(scheduler, timing.verify_delay, self._verify_agreement)
         # Neighbours that got a digest. Their whole lists are answers to it, not greetings.
         self._verifying: set[PeerName] = set()
         self._changed_since_periodic: set[PeerName] = set()

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from mesh.base.config import Limits, Timing
 from mesh.base.names import PeerName, peer_name_to_bytes
-from mesh.base.scheduler import Coalesced, Scheduler
+from mesh.base.timers import CoalescedCall, Scheduler
 from mesh.session.connection import Connection
 from mesh.session.messages import ExtensionTag
 from mesh.topology.peers import Topology
@@ -48,7 +48,7 @@ class TopologyRequests:
         # No mesh has this many peers, so further names are invented.
         self._capacity = 4 * limits.peers
         self._pending: dict[PeerName, _Request] = {}
-        self._retry = Coalesced(scheduler, timing.request_timeout, self._retry_unanswered)
+        self._retry = CoalescedCall(scheduler, timing.request_timeout, self._retry_unanswered)
 
     def request(self, connection: Connection, entries: Iterable[tuple[PeerName, Stamp]]) -> None:
         """Request entries that this neighbour has, except those that were already requested from another."""

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 
 from mesh.base.names import PeerName
-from mesh.base.scheduler import Scheduler
+from mesh.base.timers import Scheduler
 from mesh.gossip.replication import Replica
 from mesh.overlay import bindings_wire
 from mesh.overlay.bindings import BindingTable

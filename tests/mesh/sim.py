@@ -18,8 +18,8 @@ from mesh.base.config import LIMITS, TIMING, Limits, MeshConfig, Timing
 from mesh.base.errors import MeshError
 from mesh.base.interfaces import AttrValue, ConnectionEvents, ConnectionParams, OverlayError
 from mesh.base.names import PeerName
-from mesh.base.scheduler import Scheduler
-from mesh.base.scheduler import Timer as SchedulerTimer
+from mesh.base.timers import Scheduler
+from mesh.base.timers import Timer as SchedulerTimer
 from mesh.peering.connection_maker import DirectPeer
 from mesh.router import Router
 from mesh.session.connection import Connection
@@ -47,7 +47,7 @@ class Timer:
 
 
 class Clock:
-    """Virtual time (`mesh.base.scheduler.Scheduler`)."""
+    """Virtual time (`mesh.base.timers.Scheduler`)."""
 
     def __init__(self) -> None:
         self._now = 0.0

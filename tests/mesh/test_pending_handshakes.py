@@ -8,7 +8,7 @@ import pytest
 from mesh.base.config import LIMITS
 from mesh.base.counters import Guard
 from mesh.base.names import PeerName
-from mesh.peering.pending_handshakes import Allowance, Strangers, source_of
+from mesh.peering.pending_handshakes import Strangers
 from mesh.session.connection import Connection, State
 from mesh.session.handshake import Handshake
 from tests.mesh.sim import Network, Node, SimWire
@@ -142,16 +142,6 @@ def test_who_spoke_stays_longer_than_who_is_silent() -> None:
     silent = [Stranger(network, one) for _ in range(3)]
     assert speaking.connection.state is State.INTRODUCING
     assert [caller.connection.state for caller in silent] == [State.CLOSED, State.INTRODUCING, State.INTRODUCING]
-
-
-def test_sources_and_their_allowance() -> None:
-    assert source_of("2001:db8::1") == source_of("2001:db8::ffff:1") != source_of("2001:db8:0:1::1")
-    allowance = Allowance(2, 0.5, 10)
-    assert [allowance.take("a", at) for at in (0.0, 0.0, 0.0, 1.0, 2.0, 2.0)] == [True, True, False, False, True, False]
-    assert allowance.take("b", 2.0)
-    for number in range(1000):
-        allowance.take(str(number), 3.0)
-    assert len(allowance._left) == 10
 
 
 def test_a_peer_calls_as_often_as_it_likes_within_reason() -> None:
