@@ -75,9 +75,11 @@ def test_every_route_is_described() -> None:
 
 
 def test_every_metric_is_described() -> None:
-    sources = [(ROOT / name).read_text() for name in ("weave_py/status/metrics.py", "weave_py/npc/metrics.py")]
-    made = {name for text in sources for name in re.findall(r'"(weave(?:npc)?_[a-z_]+)"', text)}
-    described = {name.removesuffix("_total") for name in re.findall(r"`(weave(?:npc)?_[a-z_]+)`", API)}
+    """Any module may define a metric, with `gauge` or `counter`; two modules also keep tables of metric names."""
+    tables = [(ROOT / name).read_text() for name in ("weave_py/status/metrics.py", "weave_py/npc/metrics.py")]
+    made = {name for text in tables for name in re.findall(r'"(weave(?:npc)?_[a-z0-9_]+)"', text)}
+    made |= {name for path in SOURCES for name in re.findall(r'\b(?:gauge|counter)\(\s*"(\w+)"', path.read_text())}
+    described = {name.removesuffix("_total") for name in re.findall(r"`(weave(?:npc)?_[a-z0-9_]+)`", API)}
     assert described == made
 
 

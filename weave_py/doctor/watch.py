@@ -10,7 +10,7 @@ import logging
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from mesh.base.scheduler import stretch, until_beat
 from weave_py.doctor.check import Host
@@ -20,6 +20,7 @@ from weave_py.status.report import time_text
 
 if TYPE_CHECKING:
     from weave_py.doctor.examine import Result
+    from weave_py.status.report_types import FindingReport
 
 # All checks take some hundredths of a second, more in a large mesh. What changed is checked again sooner.
 _INTERVAL_S = 60.0
@@ -133,7 +134,7 @@ class Watch:
             elif seen.looks >= _CHECKS_TO_CONFIRM:
                 self._log.info("No longer found: %s", seen.finding.what)
 
-    def report(self) -> list[dict[str, Any]]:
+    def report(self) -> "list[FindingReport]":
         """The current findings."""
         return [
             {

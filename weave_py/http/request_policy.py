@@ -14,10 +14,13 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from ipaddress import IPv6Address, ip_address
 from itertools import chain
-from typing import Generic, TypeVar
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 from mesh.base.text import legible
 from weave_py.http.messages import HttpError, Origin, Source
+
+if TYPE_CHECKING:
+    from weave_py.http.report_types import HttpReport
 
 # The number of file descriptors to assume if it is unknown.
 _DEFAULT_DESCRIPTORS = 4096
@@ -155,7 +158,7 @@ class Gate(Generic[T]):
         self._paid_until = {other: until for other, until in self._paid_until.items() if until > now}
         self._paid_until[source] = start + took * (1 + PAUSE_FACTOR) * (1 + len(self._paid_until))
 
-    def report(self) -> dict[str, object]:
+    def report(self) -> "HttpReport":
         """The report's object `HTTP`."""
         return {
             "Connections": sum(map(len, self._places.values())),

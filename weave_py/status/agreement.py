@@ -17,7 +17,7 @@ import struct
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mesh.base.config import LIMITS
 from mesh.base.names import PeerName, format_peer_name
@@ -26,6 +26,9 @@ from weave_py.ipam.ranges import Subnet
 from weave_py.ipam.wire import decode_state
 from weave_py.log import printable
 from weave_py.status.report import time_text
+
+if TYPE_CHECKING:
+    from weave_py.status.report_types import AgreementReport, DigestReport, PeerAgreement, SubjectReport
 
 CHANNEL = "digests"
 # The prefix is that of containers' IPv6 addresses; it is shown where a router has one.
@@ -334,6 +337,9 @@ class Agreement:
         return sum([min(peer.since.values()) <= before for peer in self._peers.values() if peer.since])
 
     def document(self, peers: Iterable[tuple[PeerName, str]], now: float) -> dict[str, Any]:
+        return dict(self.report(peers, now))
+
+    def report(self, peers: Iterable[tuple[PeerName, str]], now: float) -> "AgreementReport":
         """The report's object `Agreement`, with these peers (name, nickname)."""
         others = sorted(peers)
         settling = _settling(len(others))
@@ -350,19 +356,19 @@ class Agreement:
         told = [self._ours, *(peer.holding for peer in self._peers.values())]
         return subject != "prefix" or any(subject in each and each[subject].count for each in told)
 
-    def _subject(self, subject: str, others: list[tuple[PeerName, str]]) -> dict[str, Any]:
+    def _subject(self, subject: str, others: list[tuple[PeerName, str]]) -> "SubjectReport":
         said = [self._peers[name] for name, _ in others if name in self._peers]
         comparable = [peer for peer in said if subject in peer.holding] if subject in self._ours else []
         differ = sum(1 for peer in comparable if subject in peer.since)
         return {
             "Subject": subject,
-            "Ours": _shown(self._ours.get(subject)),
+            "Ours": _shown(self._ours[subject]) if subject in self._ours else None,
             "Agree": len(comparable) - differ,
             "Differ": differ,
             "Unknown": len(others) - len(comparable),
         }
 
-    def _row(self, name: PeerName, nickname: str, now: float, settling: float) -> dict[str, Any]:
+    def _row(self, name: PeerName, nickname: str, now: float, settling: float) -> "PeerAgreement":
         peer = self._peers.get(name)
         return {
             "Name": format_peer_name(name),
@@ -378,8 +384,8 @@ class Agreement:
                     "Subject": subject,
                     "Since": time_text(since),
                     "Lasting": peer.glances.get(subject, now) - since >= settling,
-                    "Theirs": _shown(peer.holding.get(subject)),
-                    "Ours": _shown(self._ours.get(subject)),
+                    "Theirs": _shown(peer.holding[subject]),
+                    "Ours": _shown(self._ours[subject]),
                 }
                 for subject, since in sorted(peer.since.items())
             ],
@@ -397,8 +403,8 @@ def _settling(peers: int) -> float:
     return _LASTING_AFTER_S + _distances(peers)[1]
 
 
-def _shown(value: Digest | None) -> dict[str, Any] | None:
-    return None if value is None else {"Digest": f"{value.value:016x}", "Count": value.count}
+def _shown(value: Digest) -> "DigestReport":
+    return {"Digest": f"{value.value:016x}", "Count": value.count}
 
 
 def prefix_text(theirs: int, ours: int) -> str:

@@ -1,25 +1,23 @@
-"""Prometheus metrics, written from the report: first Weave Net's, with their names and help texts, then our own.
+"""The router's Prometheus metrics. Those that Weave Net has keep its names and help texts. Source: docs/api.md.
 
-Source: docs/api.md; Prometheus, "Exposition formats".
+Most metrics are derived from the report. A component contributes any other by returning a `counter` or a `gauge` from
+its `metrics` method. Families are plain records, so that only `exposition` needs prometheus_client.
 """
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
-from typing import TYPE_CHECKING
-
-from prometheus_client import CollectorRegistry, GCCollector, PlatformCollector, ProcessCollector, generate_latest
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
-from prometheus_client.registry import Collector
-
-from weave_py.npc.totals import Totals
-from weave_py.status.report import Document
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
     from dns.service import NameFigures
+    from fastdp.report_types import FastdpReport
+    from weave_py.status.report_types import Report, RouterReport
 
-# Name, help text, and the value in the report of address allocation.
-_IPAM = (
+# A single value; or the values by label value, which is a tuple if there are several labels.
+_Values = float | Mapping[Any, float]
+
+_IPAM_GAUGES = (
     ("weave_max_ips", "Size of IP address space used by allocator."),
     ("weave_ipam_unreachable_count", "Number of unreachable peers."),
     ("weave_ipam_unreachable_percentage", "Percentage of IP addresses owned  by unreachable peers."),
@@ -30,235 +28,169 @@ _IPAM = (
     ("weave_ipam_orphans", "Number of owners of addresses that are not seen on this host."),
     ("weave_ipam_ring_entries", "Number of entries of the ring of address ranges."),
 )
-# Datagrams that sleeve refused.
-_REFUSED = ("malformed", "replayed", "foreign-address")
-_TOTALS = Totals()
+# The counters of a sleeve link that count refused datagrams.
+_SLEEVE_REFUSALS = ("malformed", "replayed", "foreign-address")
 
 
-def text(report: Callable[[], Document], addresses: Mapping[str, float] | None, names: "NameFigures | None") -> bytes:
-    """All metrics. `addresses` and `names`: values of these services, None if one is off."""
-    registry = CollectorRegistry(auto_describe=False)
-    registry.register(_Router(report, addresses, names))
-    for collector in (ProcessCollector, PlatformCollector, GCCollector):
-        collector(registry=registry)
-    return generate_latest(registry)
+class Family(NamedTuple):
+    """A metric family. Each sample has a suffix for the name, labels and a value."""
+
+    kind: str
+    name: str
+    help: str
+    samples: list[tuple[str, dict[str, str], float]]
 
 
-class _Router(Collector):
-    """The metrics of the router itself."""
+def gauge(name: str, help_text: str, values: _Values, *labels: str) -> Family:
+    """A gauge: `gauge(name, text, 3)`, or with labels `gauge(name, text, {"up": 3}, "state")`."""
+    if not isinstance(values, Mapping):
+        return Family("gauge", name, help_text, [("", {}, values)])
+    keys = ((key,) if isinstance(key, str) else key for key in values)
+    label_sets = (dict(zip(labels, key, strict=True)) for key in keys)
+    return Family("gauge", name, help_text, [("", *sample) for sample in zip(label_sets, values.values(), strict=True)])
 
-    def __init__(
-        self,
-        report: Callable[[], Document],
-        addresses: Mapping[str, float] | None,
-        names: "NameFigures | None",
-    ) -> None:
-        self._report = report
-        self._addresses = addresses
-        self._names = names
 
-    def collect(self) -> Iterator[Metric]:
-        return map(_TOTALS.accumulate, self._read_families())
+def counter(name: str, help_text: str, values: _Values, *labels: str) -> Family:
+    """A counter, with the arguments of `gauge`. Its name gets `_total`, and the exported value never falls."""
+    return gauge(name, help_text, values, *labels)._replace(kind="counter")
 
-    def _read_families(self) -> Iterator[Metric]:
-        report = self._report()
-        router = report["Router"]
-        yield _connections(router)
-        yield CounterMetricFamily(
-            "weave_connection_terminations",
-            "Number of peer-to-peer connections terminated.",
-            value=router["TerminationCount"],
+
+def text(report: Callable[[], Any], addresses: Mapping[str, float] | None, names: "NameFigures | None") -> bytes:
+    """All metrics."""
+    from importlib import import_module
+
+    whole = report()
+    families = [] if addresses is None else [*list_ipam_families(addresses, whole.get("IPAM", {}).get("Range6", ""))]
+    families += [] if names is None else list_dns_families(names)
+    return bytes(import_module("weave_py.status.exposition").render_metrics(whole, families))
+
+
+def list_families(report: "Report", contributed: Iterable[Family]) -> Iterator[Family]:
+    """The metrics that are derived from the report, together with those that components have `contributed`."""
+    router = report["Router"]
+    yield _count_connections(router)
+    terminations = router["TerminationCount"]
+    yield counter("weave_connection_terminations", "Number of peer-to-peer connections terminated.", terminations)
+    if "CNI" in report:
+        verbs = report["CNI"]["Calls"].items()
+        calls = {(verb, outcome): count for verb, outcomes in verbs for outcome, count in outcomes.items()}
+        yield counter("weave_cni_calls", "Number of calls of the CNI plugin.", calls, "verb", "outcome")
+    yield gauge("weave_flows", "Number of forwarding entries in use.", len(router.get("MACs") or ()))
+    yield from contributed
+    yield from _count_traffic(router)
+    yield counter("weave_mesh_guards", "Refused calls and messages of peers.", router.get("Guards") or {}, "guard")
+    if fastdp := router.get("Fastdp"):
+        yield from _count_fastdp_events(fastdp)
+    yield counter("weave_frames", "Frames in user space, by event.", router.get("Frames") or {}, "event")
+    yield _count_sleeve_events(router)
+    yield _count_container_drops(report)
+    if http := report.get("HTTP"):
+        yield gauge("weave_http_connections", "Open connections to HTTP listeners.", http["Connections"])
+        yield counter("weave_http_refused", "Refused requests and connections.", http["Refused"], "reason")
+    if "Log" in report:
+        suppressed = report["Log"]["LeftOut"]
+        yield counter(
+            "weave_log_left_out", "Lines left out of the log because too many of their kind came.", suppressed
         )
-        if "CNI" in report:
-            labels = ["verb", "outcome"]
-            calls = CounterMetricFamily("weave_cni_calls", "Number of calls of the CNI plugin.", labels=labels)
-            for verb, outcomes in report["CNI"]["Calls"].items():
-                for outcome, count in outcomes.items():
-                    calls.add_metric([verb, outcome], count)
-            yield calls
-        yield GaugeMetricFamily(
-            "weave_flows", "Number of forwarding entries in use.", value=len(router.get("MACs") or ())
-        )
-        if self._addresses is not None:
-            ips = GaugeMetricFamily("weave_ips", "Number of IP addresses.", labels=["state"])
-            ips.add_metric(["local-used"], self._addresses["weave_ips"])
-            yield ips
-            prefix = (report.get("IPAM") or {}).get("Range6")
-            if prefix:
-                families = GaugeMetricFamily(
-                    "weave_ipv6", "1 where containers get IPv6 addresses; their prefix.", labels=["prefix"]
-                )
-                families.add_metric([prefix], 1)
-                yield families
-            for name, help_ in _IPAM:
-                if name in self._addresses:
-                    yield GaugeMetricFamily(name, help_, value=self._addresses[name])
-        if self._names is not None:
-            yield from _names(self._names)
-        yield from _traffic(router)
-        yield from _container_drops(report)
-        if "HTTP" in report:
-            yield from _listeners(report["HTTP"])
-        if "Log" in report:
-            yield CounterMetricFamily(
-                "weave_log_left_out",
-                "Lines left out of the log because too many of their kind came.",
-                value=report["Log"]["LeftOut"],
-            )
-        yield from _health(report)
+    yield from _list_health_gauges(report)
 
 
-def _connections(router: Document) -> Metric:
-    """For each existing pair of state and type both values of `encryption`, one of them 0."""
-    counts: Counter[tuple[str, str, str]] = Counter()
-    pairs = set()
-    for row in router["Connections"] or ():
-        attrs = row["Attrs"] or {}
-        state, kind = row["State"], str(attrs.get("name", "unknown"))
-        pairs.add((state, kind))
-        counts[state, kind, "yes" if attrs.get("encrypted") else ""] += 1
-    family = GaugeMetricFamily(
-        "weave_connections", "Number of peer-to-peer connections.", labels=["state", "type", "encryption"]
-    )
-    for state, kind in sorted(pairs):
-        for encryption in ("", "yes"):
-            family.add_metric([state, kind, encryption], counts[state, kind, encryption])
-    return family
+def list_ipam_families(values: Mapping[str, float], prefix6: str) -> Iterator[Family]:
+    """The metrics of IPAM. `values` is keyed by metric name; `prefix6` is the containers' IPv6 prefix, or empty."""
+    yield gauge("weave_ips", "Number of IP addresses.", {"local-used": values["weave_ips"]}, "state")
+    if prefix6:
+        yield gauge("weave_ipv6", "1 where containers get IPv6 addresses; their prefix.", {prefix6: 1}, "prefix")
+    yield from (gauge(name, help_text, values[name]) for name, help_text in _IPAM_GAUGES if name in values)
 
 
-def _health(report: Document) -> Iterator[Metric]:
-    """Peers whose state has differed for longer than a change takes, and whether our own state is complete."""
-    if report.get("Agreement"):
-        differing = Counter(
-            difference["Subject"]
-            for peer in report["Agreement"]["Peers"]
-            for difference in peer["Differs"]
-            if difference["Lasting"]
-        )
-        family = GaugeMetricFamily(
-            "weave_differing_peers", "Number of peers whose replicated state differs from ours.", labels=["subject"]
-        )
-        for row in report["Agreement"]["Subjects"]:
-            family.add_metric([row["Subject"]], differing[row["Subject"]])
-        yield family
-    found = GaugeMetricFamily(
-        "weave_findings", "Number of problems that 'weave doctor' finds.", labels=["check", "severity"]
-    )
-    for (check, severity), count in Counter(
-        (finding["Check"], finding["Severity"]) for finding in report.get("Findings") or ()
-    ).items():
-        found.add_metric([check, severity], count)
-    yield found
-    if report.get("State"):
-        lost = report["State"]["Lost"] is not None
-        yield GaugeMetricFamily(
-            "weave_state_lost", "1 from damage of the state file until peers have restored it.", value=lost
-        )
-
-
-def _listeners(http: Document) -> Iterator[Metric]:
-    """Connections to the HTTP listeners, and refused requests."""
-    yield GaugeMetricFamily("weave_http_connections", "Open connections to HTTP listeners.", value=http["Connections"])
-    refused = CounterMetricFamily("weave_http_refused", "Refused requests and connections.", labels=["reason"])
-    for reason, count in http["Refused"].items():
-        refused.add_metric([reason], count)
-    yield refused
-
-
-def _names(figures: "NameFigures") -> Iterator[Metric]:
-    """Registered names, counters of the DNS server, and response times of upstream servers."""
-    yield GaugeMetricFamily("weave_dns_entries", "Number of DNS entries.", value=figures.own)
-    events = CounterMetricFamily("weave_dns_events", "DNS queries, by result.", labels=["event"])
-    for event, count in figures.counts.items():
-        events.add_metric([event], count)
-    yield events
-    yield GaugeMetricFamily(
-        "weave_dns_upstream_pending", "Questions to upstream DNS servers without an answer yet.", value=figures.pending
-    )
-    total, buckets = 0, []
-    for bound, count in figures.latency:
+def list_dns_families(statistics: "NameFigures") -> Iterator[Family]:
+    """The metrics of DNS: registered names, the server's counters, and the latency of upstream servers."""
+    yield gauge("weave_dns_entries", "Number of DNS entries.", statistics.own)
+    yield counter("weave_dns_events", "DNS queries, by result.", statistics.counts, "event")
+    pending = statistics.pending
+    yield gauge("weave_dns_upstream_pending", "Questions to upstream DNS servers without an answer yet.", pending)
+    help_text = "Seconds until an upstream DNS server answered, including attempts at other servers."
+    latency = Family("histogram", "weave_dns_upstream_seconds", help_text, [])
+    total = 0
+    for bound, count in statistics.latency:
         total += count
-        buckets.append(("+Inf" if bound == math.inf else str(bound), float(total)))
-    yield HistogramMetricFamily(
-        "weave_dns_upstream_seconds",
-        "Seconds until an upstream DNS server answered, including attempts at other servers.",
-        buckets=buckets,
-        sum_value=figures.latency_sum,
-    )
+        latency.samples.append(("_bucket", {"le": "+Inf" if bound == math.inf else str(bound)}, total))
+    latency.samples.extend((("_count", {}, total), ("_sum", {}, statistics.latency_sum)))
+    yield latency
 
 
-def _container_drops(report: Document) -> Iterator[Metric]:
-    """Packets of containers that were dropped: sent to the mesh's ports, or with a foreign source address."""
-    counts = Counter((report.get("Exposure") or {}).get("Drops", {}))
-    guards = (report.get("CNI") or {}).get("Guards", {})
-    for dropped in (guards.get("Ended", {}), *(port["Dropped"] for port in guards.get("Ports", ()))):
-        counts.update({f"source-{kind}": count for kind, count in dropped.items()})
-    drops = CounterMetricFamily(
-        "weave_container_drops", "Packets of containers that this host dropped by its own rules.", labels=["reason"]
-    )
-    for reason, count in counts.items():
-        drops.add_metric([reason], count)
-    yield drops
+def _count_connections(router: "RouterReport") -> Family:
+    """As in Weave Net, each existing pair of state and type has both values of `encryption`, even if one is 0."""
+    counts: dict[tuple[str, ...], int] = {}
+    for connection in router["Connections"] or ():
+        attrs = connection["Attrs"] or {}
+        state, path = connection["State"], str(attrs.get("name", "unknown"))
+        for encryption in ("", "yes"):
+            counts.setdefault((state, path, encryption), 0)
+        counts[state, path, "yes" if attrs.get("encrypted") else ""] += 1
+    labels = ("state", "type", "encryption")
+    return gauge("weave_connections", "Number of peer-to-peer connections.", dict(sorted(counts.items())), *labels)
 
 
-def _traffic(router: Document) -> Iterator[Metric]:
-    """For each connection: traffic in each direction, and dropped frames."""
-    volume = CounterMetricFamily(
-        "weave_connection_bytes",
-        "Bytes of a connection; plane is data or control.",
-        labels=["peer", "direction", "plane"],
-    )
-    packets = CounterMetricFamily(
-        "weave_connection_packets", "Datagrams of a connection.", labels=["peer", "direction"]
-    )
-    for row in router["Connections"] or ():
-        counters = row.get("Counters")
-        if not counters:
-            continue
-        for direction in ("In", "Out"):
-            labels = [counters["Peer"], direction.lower()]
-            volume.add_metric([*labels, "data"], counters[f"Bytes{direction}"])
-            volume.add_metric([*labels, "control"], counters[f"ControlBytes{direction}"])
-            packets.add_metric(labels, counters[f"Packets{direction}"])
-    yield volume
-    yield packets
-    guards = CounterMetricFamily("weave_mesh_guards", "Refused calls and messages of peers.", labels=["guard"])
-    for guard, count in (router.get("Guards") or {}).items():
-        guards.add_metric([guard], count)
-    yield guards
-    yield from _fastdp(router.get("Fastdp") or {})
-    frames = CounterMetricFamily("weave_frames", "Frames in user space, by event.", labels=["event"])
-    for event, count in (router.get("Frames") or {}).items():
-        frames.add_metric([event], count)
-    yield frames
-    datagrams = CounterMetricFamily(
-        "weave_sleeve_events", "Refused datagrams of sleeve, and datagrams without a connection.", labels=["event"]
-    )
-    sleeve = router.get("Sleeve") or {}
-    events = Counter(sleeve.get("Counts") or {})
-    for counts in (sleeve.get("Ended") or {}, *(link["Counts"] for link in sleeve.get("Links") or ())):
-        events.update({event: counts[event] for event in _REFUSED if event in counts})
-    for event, count in events.items():
-        datagrams.add_metric([event], count)
-    yield datagrams
+def _count_traffic(router: "RouterReport") -> Iterator[Family]:
+    """The bytes and packets of each connection, in each direction."""
+    volume: Counter[tuple[str, ...]] = Counter()
+    packets: Counter[tuple[str, ...]] = Counter()
+    for connection in router["Connections"] or ():
+        if counts := connection.get("Counters"):
+            peer = counts["Peer"]
+            volume[peer, "in", "data"] += counts["BytesIn"]
+            volume[peer, "in", "control"] += counts["ControlBytesIn"]
+            volume[peer, "out", "data"] += counts["BytesOut"]
+            volume[peer, "out", "control"] += counts["ControlBytesOut"]
+            packets[peer, "in"] += counts["PacketsIn"]
+            packets[peer, "out"] += counts["PacketsOut"]
+    help_text = "Bytes of a connection; plane is data or control."
+    yield counter("weave_connection_bytes", help_text, volume, "peer", "direction", "plane")
+    yield counter("weave_connection_packets", "Datagrams of a connection.", packets, "peer", "direction")
 
 
-def _fastdp(fastdp: Document) -> Iterator[Metric]:
-    """Counters of the kernel's programs, and changes between fastdp and sleeve; nothing without such programs."""
-    if not fastdp:
-        return
-    events = CounterMetricFamily("weave_fastdp_events", "Frames in the kernel, by event.", labels=["event"])
-    for event, count in fastdp["Counts"].items():
-        if event not in fastdp["Drops"]:
-            events.add_metric([event], count)
-    yield events
-    drops = CounterMetricFamily("weave_fastdp_drops", "Frames that the kernel's data path dropped.", labels=["reason"])
-    for reason, count in fastdp["Drops"].items():
-        drops.add_metric([reason], count)
-    yield drops
-    changes = CounterMetricFamily(
-        "weave_fastdp_changes", "Changes of a link from fastdp to sleeve or back.", labels=["peer"]
-    )
+def _count_fastdp_events(fastdp: "FastdpReport") -> Iterator[Family]:
+    """The counters of the eBPF programs, and the failovers between fastdp and sleeve."""
+    events = {event: count for event, count in fastdp["Counts"].items() if event not in fastdp["Drops"]}
+    yield counter("weave_fastdp_events", "Frames in the kernel, by event.", events, "event")
+    yield counter("weave_fastdp_drops", "Frames that the kernel's data path dropped.", fastdp["Drops"], "reason")
+    failovers: Counter[str] = Counter()
     for link in fastdp["Links"] or ():
-        changes.add_metric([link["Peer"]], link["Changes"])
-    yield changes
+        failovers[link["Peer"]] += link["Changes"]
+    yield counter("weave_fastdp_changes", "Changes of a link from fastdp to sleeve or back.", failovers, "peer")
+
+
+def _count_sleeve_events(router: "RouterReport") -> Family:
+    events: Counter[str] = Counter()
+    if sleeve := router.get("Sleeve"):
+        events.update(sleeve.get("Counts", {}))
+        for counts in (sleeve.get("Ended", {}), *(link["Counts"] for link in sleeve.get("Links") or ())):
+            events.update({event: counts[event] for event in _SLEEVE_REFUSALS if event in counts})
+    help_text = "Refused datagrams of sleeve, and datagrams without a connection."
+    return counter("weave_sleeve_events", help_text, events, "event")
+
+
+def _count_container_drops(report: "Report") -> Family:
+    """The dropped packets of containers: those sent to the mesh's ports, and those with a spoofed source address."""
+    drops = Counter(report.get("Exposure", {}).get("Drops", {}))
+    if filters := report.get("CNI", {}).get("Guards"):
+        for dropped in (filters.get("Ended", {}), *(port["Dropped"] for port in filters["Ports"])):
+            drops.update({f"source-{kind}": count for kind, count in dropped.items()})
+    help_text = "Packets of containers that this host dropped by its own rules."
+    return counter("weave_container_drops", help_text, drops, "reason")
+
+
+def _list_health_gauges(report: "Report") -> Iterator[Family]:
+    """The peers whose state has not converged with ours, the doctor's findings, and the loss of stored state."""
+    if agreement := report.get("Agreement"):
+        differences = (difference for peer in agreement["Peers"] for difference in peer["Differs"])
+        lasting = Counter(difference["Subject"] for difference in differences if difference["Lasting"])
+        peers = {row["Subject"]: lasting[row["Subject"]] for row in agreement["Subjects"]}
+        help_text = "Number of peers whose replicated state differs from ours."
+        yield gauge("weave_differing_peers", help_text, peers, "subject")
+    findings = Counter((finding["Check"], finding["Severity"]) for finding in report.get("Findings") or ())
+    yield gauge("weave_findings", "Number of problems that 'weave doctor' finds.", findings, "check", "severity")
+    if state := report.get("State"):
+        lost = state["Lost"] is not None
+        yield gauge("weave_state_lost", "1 from damage of the state file until peers have restored it.", lost)

@@ -5,41 +5,45 @@
 
 import json
 import re
-from collections.abc import Mapping
 from datetime import UTC, datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from mesh.base.names import format_peer_name
 from mesh.base.status import MeshStatus
 
-Document = dict[str, Any]
+if TYPE_CHECKING:
+    from weave_py.status.report_types import ForwardingReport, MeshReport, Report
+
+Document = Any
 # Parts that exist only if the service runs, and parts whose keys vary.
 OPTIONAL = frozenset(("VersionCheck", "IPAM", "DNS", "Proxy", "Plugin"))
 MAPS = frozenset(("Attrs", "OverlayDiagnostics", "CaptureStats"))
 
 
-class VersionCheck(dict[str, Any]):
+class VersionCheck(dict[str, bool | str]):
     """The version check, which this router never makes."""
 
     def __str__(self) -> str:
         return "version check update disabled"
 
 
-def build(status: MeshStatus, router_fields: Mapping[str, Any], version: str) -> Document:
-    """The report of a router; `router_fields` are Interface, CaptureStats and MACs."""
+def build(status: MeshStatus, router_fields: Any, version: str) -> Any:
+    return build_report(status, router_fields, version)
+
+
+def build_report(status: MeshStatus, forwarding: "ForwardingReport", version: str) -> "Report":
+    """The sections that every report has. Components add theirs."""
     return {
         "Ready": True,
         "Version": version,
         "VersionCheck": VersionCheck(Enabled=False, Success=False, NewVersion="", NextCheckAt="0001-01-01T00:00:00Z"),
-        "Router": {**router(status), **router_fields},
+        "Router": {**build_mesh_report(status), **forwarding},
     }
 
 
-def router(status: MeshStatus) -> Document:
+def build_mesh_report(status: MeshStatus) -> "MeshReport":
     """The mesh's part. Empty lists are null, as in Go."""
-    counts = {} if status.counts is None else {"PeerCounts": status.counts._asdict()}
-    return {
-        **counts,
+    mesh: MeshReport = {
         "Protocol": "weave",
         "ProtocolMinVersion": status.protocol_min_version,
         "ProtocolMaxVersion": status.protocol_max_version,
@@ -93,6 +97,10 @@ def router(status: MeshStatus) -> Document:
         "OverlayDiagnostics": dict(status.overlay_diagnostics),
         "TrustedSubnets": list(status.trusted_subnets),
     }
+    if status.counts is None:
+        return mesh
+    peers, established, pending = status.counts
+    return {"PeerCounts": {"peers": peers, "established": established, "pending": pending}, **mesh}
 
 
 def time_text(seconds: float) -> str:

@@ -56,7 +56,7 @@ class Source(NamedTuple):
     sleeve: SleeveDataPath
     fast: FastDataPath | DirectDataPath | None
     services: Services
-    findings: Callable[[], list[dict[str, Any]]]
+    findings: Callable[[], list[Any]]
     bridge: str
     policy: Policy
 

@@ -368,7 +368,7 @@ def view_of(
     sleeve: SleeveDataPath,
     fast: FastDataPath | DirectDataPath | None,
     services: Services,
-    findings: Callable[[], list[dict[str, Any]]],
+    findings: Callable[[], list[Any]],
     log: logging.Logger,
 ) -> View:
     """Create the view of a router from these parts."""

@@ -1,0 +1,68 @@
+"""The types of the report's `Router.Fastdp`. Import them only under TYPE_CHECKING: creating them slows the start."""
+
+from typing import TypedDict
+
+
+class SecurityAssociation(TypedDict):
+    SPI: str
+    Packets: int
+    Bytes: int
+    Replayed: int
+    Failed: int
+
+
+class EspReport(TypedDict, total=False):
+    """Either both security associations of a link, or the reason why they cannot be read."""
+
+    In: SecurityAssociation | None
+    Out: SecurityAssociation | None
+    Problem: str
+
+
+class FastdpLink(TypedDict):
+    Peer: str
+    Address: str
+    Established: bool
+    Reason: str
+    PathMTU: int  # 0 if unknown
+    Needs: int  # the smallest path MTU that carries a full frame
+    Changes: int
+    ESP: EspReport | None
+    Counts: dict[str, int]
+
+
+class FastdpPeer(TypedDict):
+    ShortID: int
+    Name: str
+    Path: str
+    Hop: str
+    Device: str
+    Retained: bool
+
+
+class FastdpMac(TypedDict):
+    Mac: str
+    Name: str
+    ShortID: int | None
+    Age: float  # seconds
+
+
+class TransmitReport(TypedDict):
+    Devices: int
+    Limit: int
+    Problem: str
+
+
+class FastdpReport(TypedDict):
+    Mode: str
+    Problem: str
+    Ports: list[int]
+    MTU: int
+    Adopted: bool
+    Links: list[FastdpLink] | None
+    Peers: list[FastdpPeer] | None
+    MACs: list[FastdpMac] | None
+    Transmit: TransmitReport | None
+    Bypass: list[str] | None
+    Counts: dict[str, int]
+    Drops: dict[str, int]

@@ -1,0 +1,37 @@
+"""Writes metrics in Prometheus's text format. Import it late: prometheus_client is slow to load."""
+
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING
+
+from prometheus_client import CollectorRegistry, GCCollector, PlatformCollector, ProcessCollector, generate_latest
+from prometheus_client.core import Metric
+from prometheus_client.registry import Collector
+
+from weave_py.npc.totals import Totals
+from weave_py.status.metrics import Family, list_families
+
+if TYPE_CHECKING:
+    from weave_py.status.report_types import Report
+
+_TOTALS = Totals()
+
+
+def render_metrics(report: "Report", contributed: Iterable[Family] = ()) -> bytes:
+    """The body of `/metrics`: the metrics of the report, of the components (`contributed`) and of the process."""
+    registry = CollectorRegistry(auto_describe=False)
+    registry.register(_FamilyCollector(list_families(report, contributed)))
+    for collector in (ProcessCollector, PlatformCollector, GCCollector):
+        collector(registry=registry)
+    return generate_latest(registry)
+
+
+class _FamilyCollector(Collector):
+    def __init__(self, families: Iterable[Family]) -> None:
+        self._families = families
+
+    def collect(self) -> Iterator[Metric]:
+        for family in self._families:
+            metric = Metric(family.name, family.help, family.kind)
+            for suffix, labels, value in family.samples:
+                metric.add_sample(family.name + suffix, labels, value)
+            yield _TOTALS.accumulate(metric)
