@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from fastdp.codec import DEFAULT_MTU, ends, parse_probe_reply, vni
+from fastdp.diagnostics import describe_ebpf_path
 from fastdp.forwarder import DIRECT_FEATURE, HEALTH, HEALTH_FEATURE, FastForwarder, is_ours, port_of
 from fastdp.ipsec import Ipsec, IpsecError, Pair, Security, Session
 from fastdp.kernel import Kernel, KernelError
@@ -182,9 +183,12 @@ class FastDataPath:
         pair = Pair(params.local_address[0], params.remote_address[0], port)
         return self.ipsec.session(pair, params.session_key, self.ourself, params.remote)
 
-    def diagnostics(self) -> object:
-        """None: Weave Net's report shows its datapath's ports and flows here; ours are in the report's `Fastdp`."""
-        return None
+    def report(self) -> Mapping[str, object]:
+        return {"Fastdp": describe_ebpf_path(self)}
+
+    @property
+    def revision(self) -> object:
+        return [link.reason for link in self._links.values()]
 
     def links(self) -> Sequence[FastForwarder]:
         """All confirmed links, for status."""

@@ -1,37 +1,39 @@
 """The report's `Fastdp`: links with their health, peers by short id, learned addresses, counters of dropped frames."""
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from fastdp.datapath import FastDataPath
 from fastdp.forwarder import FastForwarder
 from fastdp.ipsec import IpsecError, dropped_in_clear
 from fastdp.kernel import interface
 from fastdp.maps import DROPS, NO_SHORT, host_text, unpack_address
-from fastdp.per_peer import DirectDataPath
 from fastdp.transmit_devices import MAX_DEVICES
 from linux.netlink.xfrm import State
 from mesh.base.names import format_peer_name
 
+if TYPE_CHECKING:
+    from fastdp.datapath import FastDataPath
+    from fastdp.per_peer import DirectDataPath
 _SHOWN_ADDRESSES = 1000
 
 
-def document(path: FastDataPath | DirectDataPath) -> dict[str, Any]:
-    """The report's `Fastdp`. Ages are in seconds; a long list of addresses is cut."""
-    if isinstance(path, DirectDataPath):
-        return {
-            "Mode": "a device per peer",
-            "Problem": path.problem,
-            "Ports": path.ports,
-            "MTU": path.mtu,
-            "Adopted": path.adopted,
-            "Links": [_link(link) for link in path.links()] or None,
-            "Peers": None,
-            "MACs": None,
-            "Transmit": None,
-            "Bypass": None,
-            "Counts": dict(sorted(path.counts.items())),
-            "Drops": {},
-        }
+def describe_per_peer_path(path: "DirectDataPath") -> dict[str, Any]:
+    return {
+        "Mode": "a device per peer",
+        "Problem": path.problem,
+        "Ports": path.ports,
+        "MTU": path.mtu,
+        "Adopted": path.adopted,
+        "Links": [_link(link) for link in path.links()] or None,
+        "Peers": None,
+        "MACs": None,
+        "Transmit": None,
+        "Bypass": None,
+        "Counts": dict(sorted(path.counts.items())),
+        "Drops": {},
+    }
+
+
+def describe_ebpf_path(path: "FastDataPath") -> dict[str, Any]:
     kernel = path.kernel
     counts = kernel.counts()
     return {
@@ -98,7 +100,7 @@ def _association(state: State | None) -> dict[str, Any] | None:
     }
 
 
-def _addresses(path: FastDataPath) -> list[dict[str, Any]]:
+def _addresses(path: "FastDataPath") -> list[dict[str, Any]]:
     found = []
     now = path.now()
     for name in ("locals", "remotes"):

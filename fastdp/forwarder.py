@@ -22,7 +22,7 @@ from fastdp.transmit_devices import Tunnel
 from mesh.base.interfaces import AttrValue, ConnectionParams, OverlayError
 from mesh.base.names import PeerName, peer_label
 from mesh.base.timers import Alarm
-from mesh.overlay.interfaces import ForwarderEvents
+from mesh.overlay.interfaces import ForwarderEvents, LinkTraffic
 
 HEALTH_FEATURE = "FastdpHealth"
 # The feature of a peer that accepts from a neighbour only frames which that neighbour captured for it.
@@ -181,6 +181,16 @@ class FastForwarder:
     @property
     def reason(self) -> str:
         return self.link.trouble
+
+    @property
+    def cipher(self) -> str:
+        return "" if self.esp is None else "IPsec"
+
+    def read_traffic(self) -> LinkTraffic:
+        counts = self.traffic()
+        # Every VXLAN packet carries one frame.
+        frames = counts["frames-in"], counts["frames-out"]
+        return LinkTraffic(counts["bytes-in"], counts["bytes-out"], *frames, *frames)
 
     def traffic(self) -> Counter[str]:
         """Frames and bytes since the link began, and errors. Links to one address are counted together."""

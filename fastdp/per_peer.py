@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from fastdp.codec import DEFAULT_MTU, Cause, vni
+from fastdp.diagnostics import describe_per_peer_path
 from fastdp.forwarder import DIRECT_FEATURE, HEALTH, HEALTH_FEATURE, FastForwarder, is_ours, port_of
 from fastdp.kernel import KernelError, present
 from fastdp.maps import Kind, Route, Traffic, host, host_text
@@ -187,8 +188,12 @@ class DirectDataPath:
     def port_of(self, params: ConnectionParams) -> int:
         return port_of(params, self._port)
 
-    def diagnostics(self) -> object:
-        return None
+    def report(self) -> Mapping[str, object]:
+        return {"Fastdp": describe_per_peer_path(self)}
+
+    @property
+    def revision(self) -> object:
+        return [link.reason for link in self._links.values()]
 
     def links(self) -> Sequence[FastForwarder]:
         return list(self._links.values())

@@ -12,12 +12,12 @@ from collections.abc import Mapping, Sequence
 from math import inf
 
 from mesh.base.interfaces import AttrValue, ConnectionParams, OverlayError
-from mesh.base.names import PeerName, peer_label
+from mesh.base.names import PeerName, format_peer_name, peer_label
 from mesh.base.scheduler import until_beat
 from mesh.base.timers import Alarm
 from mesh.overlay.frames import ETHERNET_HEADER, frames_of, ipv4_header, is_ipv6, is_special
 from mesh.overlay.icmp import IPV6_MIN_MTU, frag_needed, packet_too_big
-from mesh.overlay.interfaces import ForwarderEvents, FrameSink, Topology
+from mesh.overlay.interfaces import ForwarderEvents, ForwardingTable, FrameSink, LinkTraffic, Topology
 from sleeve.datagram import FRAME_OVERHEAD, DatagramError
 from sleeve.fragment import fragment, fragment6
 from sleeve.link import SLOW_HEARTBEAT_S, Address, SleeveLink
@@ -88,6 +88,15 @@ class SleeveForwarder:
     def counts(self) -> Mapping[str, int]:
         """Counters of this link's frames and datagrams, by name."""
         return self._channel.counts
+
+    @property
+    def cipher(self) -> str:
+        return self._channel.cipher
+
+    def read_traffic(self) -> LinkTraffic:
+        counts = self._channel.counts
+        names = "bytes-in", "bytes-out", "datagrams-in", "datagrams-out", "frames-in", "frames-out"
+        return LinkTraffic(*(counts.get(name, 0) for name in names))
 
     # --- calls from the data path selection ---
 
@@ -394,9 +403,39 @@ class SleeveDataPath:
         """The features to announce."""
         return {CIPHER_FEATURE: self.packets.cipher} if self.packets.cipher else {}
 
-    def diagnostics(self) -> object:
-        """None: Weave Net's report had nothing about sleeve."""
-        return None
+    @property
+    def table(self) -> ForwardingTable | None:
+        return self.packets.table
+
+    @property
+    def revision(self) -> object:
+        return self.changes
+
+    def set_passwords(self, passwords: Sequence[bytes]) -> None:
+        """Do nothing: sleeve uses only the session keys of its connections."""
+
+    def drop_peer(self, name: PeerName) -> None:
+        """Do nothing: no state of sleeve outlives a connection."""
+
+    def report(self) -> Mapping[str, object]:
+        links = [
+            {
+                "Peer": format_peer_name(link.peer),
+                "Cipher": link.cipher or None,
+                "MTU": link.mtu.mtu,
+                "MTUVerified": link.mtu.verified,
+                "FragmentsPass": link.link.fragments_pass,
+                "Counts": dict(sorted(link.counts.items())),
+            }
+            for link in self._links.values()
+        ]
+        section = {
+            "Implementation": self.packets.name,
+            "Counts": dict(sorted(self.counts.items())),
+            "Ended": dict(sorted(self.ended_counts.items())),
+            "Links": links or None,
+        }
+        return {"Sleeve": section}
 
     def links(self) -> Sequence[SleeveForwarder]:
         """All confirmed links, for status."""

@@ -271,7 +271,6 @@ class DataPathSelection:
         self._paths = {path.name: path for path in paths}
         self._peer_gone = peer_gone
         self.lacks = lacks
-        self._extra_features = dict(extra_features or {})
         self._connections: dict[PeerName, DataPathConnection] = {}
         # Called when frames may have to take another way.
         self.changed: Callable[[], None] = lambda: None
@@ -287,7 +286,10 @@ class DataPathSelection:
         return self._paths[name]
 
     def features(self) -> Mapping[str, str]:
-        return {OVERLAYS_FEATURE: " ".join(self._paths), **self._extra_features}
+        features = {OVERLAYS_FEATURE: " ".join(self._paths)}
+        for path in self._paths.values():
+            features.update(path.features())
+        return features
 
     def prepare_connection(self, params: ConnectionParams, events: ConnectionEvents) -> DataPathConnection:
         return DataPathConnection(self, params, events)
@@ -299,7 +301,8 @@ class DataPathSelection:
         self._peer_gone(name)
 
     def diagnostics(self) -> Mapping[str, object]:
-        return {name: path.diagnostics() for name, path in self._paths.items()}
+        """Return the report's `OverlayDiagnostics`. Only its keys remain from Weave Net; see `DataPath.report`."""
+        return dict.fromkeys(self._paths)
 
     def register(self, connection: DataPathConnection) -> None:
         """A confirmed connection replaces an older one to the same peer, which is about to end."""

@@ -6,7 +6,7 @@ Source: docs/protocol/sleeve.md, "Forwarding"; docs/protocol/gossip.md, "Overlay
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, runtime_checkable
 
 from mesh.base.interfaces import AttrValue, ConnectionParams
 from mesh.base.names import PeerName
@@ -55,9 +55,31 @@ class ForwarderEvents(Protocol):
         """Send the private control message `tag` to the peer's forwarder of the same data path."""
 
 
+class LinkTraffic(NamedTuple):
+    """The traffic of a link since it began. Packets are those of the underlay; one may carry several frames."""
+
+    bytes_in: int = 0
+    bytes_out: int = 0
+    packets_in: int = 0
+    packets_out: int = 0
+    frames_in: int = 0
+    frames_out: int = 0
+
+    def plus(self, other: "LinkTraffic") -> "LinkTraffic":
+        return LinkTraffic(*map(sum, zip(self, other, strict=True)))
+
+
 class Forwarder(Protocol):
     """One data path on one connection."""
 
+    @property
+    def peer(self) -> PeerName: ...
+
+    @property
+    def cipher(self) -> str:
+        """The name of the link's encryption, for people; empty if it has none."""
+
+    def read_traffic(self) -> LinkTraffic: ...
     def confirm(self) -> None: ...
 
     def control_message(self, tag: int, payload: bytes) -> None:
@@ -101,17 +123,43 @@ class PeerRoute(NamedTuple):
 
 
 class DataPath(Protocol):
-    """A way to carry frames: `sleeve` or `fastdp`."""
+    """A way to carry frames between neighbours, such as `sleeve` or `fastdp`."""
 
     @property
     def name(self) -> str:
-        """The name in the feature `Overlays`."""
+        """The name under which the handshake feature `Overlays` announces this data path."""
+
+    @property
+    def table(self) -> "ForwardingTable | None":
+        """The table by which the data path forwards without Python, if any. See also `KernelForwardingTable`."""
+
+    @property
+    def revision(self) -> object:
+        """A value that compares unequal to its predecessor when a link's `attrs` or `reason` may have changed."""
+
+    def features(self) -> Mapping[str, str]:
+        """Return further features to announce in the handshake."""
+
+    def attach(self, sink: "KernelSink") -> None:
+        """Set the receiver of arriving frames, and start. Called once, before the first `prepare`."""
 
     def prepare(self, params: ConnectionParams, events: ForwarderEvents) -> Forwarder:
-        """A forwarder for a connection; it sends nothing before `confirm`. Raises mesh.interfaces.OverlayError."""
+        """Return a forwarder for a connection. It sends nothing before `confirm`. Raises OverlayError."""
 
-    def diagnostics(self) -> object:
-        """For the report; None if there is nothing to report."""
+    def links(self) -> Sequence[Forwarder]:
+        """Return the forwarders that are confirmed and not stopped."""
+
+    def report(self) -> Mapping[str, object]:
+        """Return the data path's sections of the report's `Router`, by key."""
+
+    def set_passwords(self, passwords: Sequence[bytes]) -> None:
+        """Accept these mesh passwords from now on. Session keys arrive through the forwarders instead."""
+
+    def drop_peer(self, name: PeerName) -> None:
+        """Release whatever outlives the connection to a peer, because the peer was removed from the mesh."""
+
+    def close(self) -> None:
+        """Close sockets and cancel timers. Forwarders are stopped by their connections."""
 
 
 class FrameSink(Protocol):
@@ -173,6 +221,7 @@ class ForwardingTable(Protocol):
         """Set the next hops for floods of `source`. The next `routes` may remove them."""
 
 
+@runtime_checkable
 class KernelForwardingTable(ForwardingTable, Protocol):
     """The table of the kernel's data path."""
 

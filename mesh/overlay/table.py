@@ -83,6 +83,43 @@ class TableWriter:
         return None if link is None else link.forwarder
 
 
+class TableChain:
+    """The tables of all data paths in order of preference, written as one (`KernelForwardingTable`).
+
+    The bridge floods to the port of every data path. Each table holds only the next hops of its own data path, so no
+    neighbour receives two copies.
+    """
+
+    def __init__(self, tables: Sequence[ForwardingTable], ourself: PeerName) -> None:
+        self.tables = tables
+        self._kernel_tables = [table for table in tables if isinstance(table, KernelForwardingTable)]
+        self._ourself = ourself
+
+    def address(self, mac: bytes, owner: PeerName | None) -> None:
+        for table in self.tables:
+            table.address(mac, owner)
+
+    def seen(self, mac: bytes) -> float:
+        return max(table.seen(mac) for table in self.tables)
+
+    def routes(self, peers: Sequence[PeerRoute]) -> Collection[PeerName]:
+        direct: set[PeerName] = set()
+        for table in self.tables:
+            # If two tables accepted a source from different neighbours, a flood could loop.
+            peers = [peer._replace(upstream=peer.name) if peer.name in direct else peer for peer in peers]
+            direct.update(table.routes(peers))
+        return direct
+
+    def flood(self, source: PeerName, hops: Mapping[PeerName, Forwarder]) -> None:
+        for table in self.tables:
+            table.flood(source, hops)
+            if source == self._ourself and table in self._kernel_tables:
+                hops = {hop: forwarder for hop, forwarder in hops.items() if not self.serves(source, hop)}
+
+    def serves(self, source: PeerName, hop: PeerName) -> bool:
+        return any(table.serves(source, hop) for table in self._kernel_tables)
+
+
 class TwoTables:
     """The kernel's table and sleeve's, written as one (`mesh.overlay.interfaces.ForwardingTable`).
 

@@ -6,16 +6,43 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
-from fastdp import diagnostics
 from fastdp.datapath import FastDataPath
 from fastdp.per_peer import DirectDataPath
 from mesh.base.names import format_peer_name
 from mesh.base.status import MeshStatus
 from mesh.overlay.forwarding import FrameRouter
+from mesh.overlay.interfaces import LinkTraffic
 from mesh.tcp import MeshService
 from sleeve.datapath import SleeveDataPath
+from weave_py.daemon.datapaths.assembly import DataPaths
 from weave_py.host.bridge.tap import TAP_NAME
 from weave_py.status import report
+
+
+def build_fields(service: MeshService, datapaths: DataPaths) -> dict[str, Any]:
+    """Return `Interface`, `CaptureStats` and `MACs` as in Weave Net's report, followed by weave_py's additions."""
+    return {**_common_fields(service, datapaths.frames), **datapaths.report()}
+
+
+def add_traffic(rows: list[dict[str, Any]] | None, status: MeshStatus, datapaths: DataPaths) -> None:
+    """Add `Counters` to the row of each live connection: its frames on all data paths, and its control traffic."""
+    traffic_by_peer = datapaths.read_traffic()
+    for row, connection in zip(rows or (), status.connections, strict=True):
+        if connection.peer is None:
+            continue
+        traffic = traffic_by_peer.get(connection.peer, LinkTraffic())
+        row["Counters"] = {
+            "Peer": format_peer_name(connection.peer),
+            "BytesIn": traffic.bytes_in,
+            "BytesOut": traffic.bytes_out,
+            "PacketsIn": traffic.packets_in,
+            "PacketsOut": traffic.packets_out,
+            "FramesIn": traffic.frames_in,
+            "FramesOut": traffic.frames_out,
+            "ControlBytesIn": connection.bytes_in,
+            "ControlBytesOut": connection.bytes_out,
+            "KeyRenewals": connection.key_renewals,
+        }
 
 
 def fields(
@@ -29,6 +56,11 @@ def fields(
 
     `fast_problem`: why the kernel carries no frames although it should, or empty.
     """
+    sections = {"Fastdp": None, "FastdpProblem": fast_problem if fast is None else ""}
+    return {**_common_fields(service, frames), **sections, **({} if fast is None else fast.report()), **sleeve.report()}
+
+
+def _common_fields(service: MeshService, frames: FrameRouter) -> dict[str, Any]:
     now = asyncio.get_running_loop().time()
     addresses = [
         {
@@ -50,25 +82,6 @@ def fields(
         ]
         or None,
         "Guards": {str(guard): count for guard, count in service.router.guards.items()},
-        "Fastdp": None if fast is None else diagnostics.document(fast),
-        "FastdpProblem": fast_problem if fast is None else "",
-        "Sleeve": {
-            "Implementation": sleeve.packets.name,
-            "Counts": dict(sorted(sleeve.counts.items())),
-            "Ended": dict(sorted(sleeve.ended_counts.items())),
-            "Links": [
-                {
-                    "Peer": format_peer_name(link.peer),
-                    "Cipher": link.channel.cipher or None,
-                    "MTU": link.mtu.mtu,
-                    "MTUVerified": link.mtu.verified,
-                    "FragmentsPass": link.link.fragments_pass,
-                    "Counts": dict(sorted(link.counts.items())),
-                }
-                for link in sleeve.links()
-            ]
-            or None,
-        },
     }
 
 

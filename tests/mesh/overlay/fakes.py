@@ -80,8 +80,8 @@ class FakePath:
     def reason(self) -> str:
         return "silence"
 
-    def diagnostics(self) -> object:
-        return None
+    def features(self) -> Mapping[str, str]:
+        return {}
 
 
 class Recorder:

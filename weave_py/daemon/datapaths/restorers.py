@@ -2,7 +2,7 @@
 
 import asyncio
 import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
 from fastdp.datapath import FastDataPath
@@ -10,20 +10,22 @@ from fastdp.kernel import present
 from fastdp.per_peer import DirectDataPath
 from linux.netlink.links import by_index
 from sleeve.path import Port
-from weave_py.daemon.components.bridge_watch import Restorer
 from weave_py.daemon.datapaths.per_peer_devices import DirectDevices
 from weave_py.host.bridge import tap
 from weave_py.host.bridge.device import MAX_TAP_MTU
 from weave_py.host.bridge.repair import Shape
 
+# A restorer runs in a thread. It repairs kernel objects, and returns a description of each fault that it repaired.
+Restorer = Callable[[], Iterable[str]]
+
 
 def list_restorers(shape: Shape, port: Port, descriptor: int, fast: object) -> list[Restorer]:
     """The restorers of a router with this TAP port, its descriptor, and this fast data path."""
     loop, index = asyncio.get_running_loop(), socket.if_nametoindex(tap.TAP_NAME)
-    restorers: list[Restorer] = [partial(_restore_sleeve_tap, loop, shape, port, descriptor, index)]
+    restorers: list[Restorer] = [partial(restore_sleeve_tap, loop, shape, port, descriptor, index)]
     if isinstance(fast, FastDataPath):
         restorers += [
-            partial(_restore_control_tap, fast),
+            partial(restore_control_tap, fast),
             fast.kernel.restore_programs,
             fast.kernel.check_devices,
             fast.tunnels.check_devices,
@@ -33,7 +35,7 @@ def list_restorers(shape: Shape, port: Port, descriptor: int, fast: object) -> l
     return restorers
 
 
-def _restore_sleeve_tap(
+def restore_sleeve_tap(
     loop: asyncio.AbstractEventLoop, shape: Shape, port: Port, descriptor: int, index: int
 ) -> Iterator[str]:
     if not present(index):
@@ -44,7 +46,7 @@ def _restore_sleeve_tap(
         tap.join(shape.bridge, shape.mtu, unknown=shape.floods is None)
 
 
-def _restore_control_tap(fast: FastDataPath) -> Iterator[str]:
+def restore_control_tap(fast: FastDataPath) -> Iterator[str]:
     loop, kernel = fast.loop, fast.kernel
     link = by_index(kernel.ctl_index)
     if link is None:

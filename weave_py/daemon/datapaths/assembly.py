@@ -1,0 +1,200 @@
+"""Builds the data paths, and presents them to the rest of the daemon as one object.
+
+Frames enter from the bridge's TAP port or from a link. Most are forwarded by a data path's own table. The rest reach
+the `FrameRouter`, which sends them over the data path that `DataPathSelection` has chosen for the next hop.
+"""
+
+import asyncio
+import contextlib
+import logging
+import socket
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from fastdp.inherited import stop_flooding
+from mesh.base.names import PeerName, format_peer_name
+from mesh.base.scheduler import until_beat
+from mesh.overlay.datapath_selection import DataPathSelection
+from mesh.overlay.forwarding import FrameRouter
+from mesh.overlay.interfaces import DataPath, KernelForwardingTable, LinkTraffic
+from mesh.overlay.table import TableChain, TableWriter
+from mesh.tcp import MeshService
+from sleeve.path import Port
+from sleeve.select_path import packet_path
+from weave_py.config.settings import Settings, SettingsError
+from weave_py.daemon.datapaths.builders import BUILDERS, BuildContext, Builder
+from weave_py.daemon.datapaths.inherited import remove_devices, retire
+from weave_py.daemon.datapaths.restorers import restore_sleeve_tap
+from weave_py.daemon.datapaths.setup import HostDatapath
+from weave_py.daemon.paced import Paced
+from weave_py.host.bridge.fdb import LearnedAddresses
+from weave_py.host.bridge.repair import Shape
+from weave_py.host.bridge.tap import TAP_NAME
+from weave_py.host.vxlan.external import PREFIX
+
+_MAC_EXPIRY_INTERVAL_S = 60.0
+
+
+class UdpBindError(OSError):
+    """The router's UDP port cannot be bound."""
+
+
+class DataPaths:
+    """All data paths of a router, attached to the mesh and to the bridge. `build_datapaths` creates it."""
+
+    def __init__(self, paths: Sequence[DataPath], context: BuildContext, service: MeshService, tap: Port) -> None:
+        self._paths = paths
+        self._context = context
+        self._service = service
+        self._tap = tap
+        # The functions that repair the data paths' kernel objects, for `BridgeWatch`.
+        self.restorers = context.restorers
+        # Called when a peer has left the topology.
+        self.on_peer_gone: Callable[[PeerName], None] = lambda name: None
+        self._selection = DataPathSelection(
+            paths,
+            log=context.log,
+            peer_gone=self._forget_peer,
+            lacks=context.host.lacks if context.host.devices is None else "",
+        )
+        self.frames = self._build_frame_router()
+        for path in paths:
+            path.attach(self.frames)
+        service.attach_overlay(self._selection)
+        self.frames.rewrite_tables()
+        tap.start(self.frames.captured, context.packets.flush)
+
+    def _build_frame_router(self) -> FrameRouter:
+        context, topology = self._context, self._context.topology
+        packet_debug = context.settings.packet_debug
+        tables = [path.table for path in self._paths if path.table is not None]
+        kernel_tables = [table for table in tables if isinstance(table, KernelForwardingTable)]
+        # To be logged, a frame must pass the frame router. Only the frames that the kernel carries are exempt.
+        chain = TableChain(kernel_tables if packet_debug else tables, topology.ourself)
+        writer = None
+        if chain.tables:
+            paced = Paced(context.loop, peers=lambda: len(self._service.topology))
+            writer = TableWriter(topology, self._selection.link, chain, paced, all_trees=bool(kernel_tables))
+            self._selection.changed = writer.request
+        return FrameRouter(
+            topology,
+            self._tap,
+            self._selection.link,
+            clock=context.loop.time,
+            log=context.log,
+            packet_debug=packet_debug,
+            writer=writer,
+            in_kernel=chain.serves,
+            misled=LearnedAddresses(context.log).forget if kernel_tables else lambda mac: False,
+        )
+
+    def _forget_peer(self, name: PeerName) -> None:
+        self.frames.macs.forget_peer(name)
+        self.on_peer_gone(name)
+
+    @property
+    def bridge_shape(self) -> Shape:
+        """The configuration of the bridge that these data paths need."""
+        return _describe_bridge(self._context)
+
+    def set_passwords(self, passwords: Sequence[bytes]) -> None:
+        """Accept these passwords from now on."""
+        for path in self._paths:
+            path.set_passwords(passwords)
+
+    def drop_peer(self, name: PeerName) -> None:
+        """Stop forwarding to a peer that was removed from the mesh (`weave rmpeer`)."""
+        for path in self._paths:
+            path.drop_peer(name)
+
+    def close(self) -> None:
+        """Close all sockets and the TAP port. The kernel continues to forward."""
+        for path in reversed(self._paths):
+            path.close()
+        self._tap.close()
+
+    # --- background tasks ---
+
+    async def expire_macs(self) -> None:
+        """Age out MAC addresses, until cancelled."""
+        while True:
+            await asyncio.sleep(until_beat(_MAC_EXPIRY_INTERVAL_S, time.time()))
+            self.frames.macs.expire(self._context.loop.time())
+
+    async def retire_inherited(self) -> None:
+        """Remove the previous router's kernel data path once sleeve has taken over. Returns at once without one."""
+        context = self._context
+        if context.host.left is not None:
+            remove = partial(remove_devices, context.settings.bridge)
+            await retire(context.host.left.hosts, self._list_next_hop_addresses, remove, context.log)
+
+    def _list_next_hop_addresses(self) -> set[str]:
+        router = self._service.router
+        return {
+            connection.remote[0]
+            for connection in router.connections.values()
+            if connection.established and router.unicast(connection.name) == connection.name
+        }
+
+    # --- statistics ---
+
+    def read_traffic(self) -> dict[PeerName, LinkTraffic]:
+        """Return the traffic of each neighbour, summed over all data paths."""
+        totals: dict[PeerName, LinkTraffic] = {}
+        for path in self._paths:
+            for link in path.links():
+                totals[link.peer] = totals.get(link.peer, LinkTraffic()).plus(link.read_traffic())
+        return totals
+
+    def find_cipher(self, peer: PeerName) -> str:
+        """Return the cipher of the data path that carries a neighbour's frames, or "" if there is none."""
+        connection = self._selection.link(peer)
+        return "" if connection is None or connection.forwarder is None else connection.forwarder.cipher
+
+    @property
+    def revision(self) -> object:
+        """A value that compares unequal to its predecessor when the `attrs` of a connection may have changed."""
+        return [path.revision for path in self._paths]
+
+    def report(self) -> dict[str, object]:
+        """Return the data paths' sections of the report's `Router`."""
+        host = self._context.host
+        sections: dict[str, object] = {"Fastdp": None, "FastdpProblem": host.problem if host.devices is None else ""}
+        for path in self._paths:
+            sections.update(path.report())
+        return sections
+
+
+def build_datapaths(
+    settings: Settings,
+    host: HostDatapath,
+    service: MeshService,
+    log: logging.Logger,
+    builders: Sequence[Builder] = BUILDERS,
+) -> DataPaths:
+    """Build every data path that this host can run, and start forwarding. Call it before the mesh starts.
+
+    Raises UdpBindError, or SettingsError if WEAVE_SLEEVE asks for an implementation that is not available.
+    """
+    loop = asyncio.get_running_loop()
+    if host.left is not None:
+        with contextlib.suppress(OSError):
+            stop_flooding(f"{PREFIX}{settings.port + 1}")
+    try:
+        packets = packet_path(loop, service.router.ourself, settings.host, settings.port, log)
+    except OSError as error:
+        raise UdpBindError(*error.args) from error
+    except ValueError as error:
+        raise SettingsError(str(error)) from error
+    context = BuildContext(loop, settings, host, service.router, packets, [], log)
+    tap, tap_index = packets.port(host.tap), socket.if_nametoindex(TAP_NAME)
+    context.restorers.append(partial(restore_sleeve_tap, loop, _describe_bridge(context), tap, host.tap, tap_index))
+    paths = [path for build in builders if (path := build(context)) is not None]
+    return DataPaths(paths, context, service, tap)
+
+
+def _describe_bridge(context: BuildContext) -> Shape:
+    settings, host = context.settings, context.host
+    flood_port = settings.port + 1 if host.kernel is not None else None
+    return Shape(settings.bridge, format_peer_name(context.topology.ourself), host.mtu, flood_port)

@@ -1,0 +1,68 @@
+"""The list of data paths, in order of preference.
+
+To add a data path, implement `mesh.overlay.interfaces.DataPath`, write a builder for it, and put the builder in
+`BUILDERS`. No module outside this package names the class of a data path.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import NamedTuple
+
+from fastdp.datapath import FastDataPath
+from fastdp.per_peer import DirectDataPath
+from mesh.overlay.interfaces import DataPath, Topology
+from sleeve.datapath import SleeveDataPath
+from sleeve.path import PacketPath
+from weave_py.config.settings import Settings
+from weave_py.daemon.datapaths.restorers import Restorer, restore_control_tap
+from weave_py.daemon.datapaths.setup import HostDatapath
+from weave_py.daemon.datapaths.transmit_devices import TransmitDevices
+
+
+class BuildContext(NamedTuple):
+    """What a builder may use. It appends to `restorers` the functions that repair its kernel objects."""
+
+    loop: asyncio.AbstractEventLoop
+    settings: Settings
+    host: HostDatapath
+    topology: Topology
+    packets: PacketPath
+    restorers: list[Restorer]
+    log: logging.Logger
+
+
+# A builder returns None if its data path is turned off, or if this host cannot run it.
+Builder = Callable[[BuildContext], DataPath | None]
+
+
+def _build_ebpf_vxlan(context: BuildContext) -> DataPath | None:
+    host, kernel = context.host, context.host.kernel
+    if kernel is None:
+        return None
+    path = FastDataPath(
+        context.loop, context.topology, kernel, port=context.settings.port, mtu=host.mtu, security=host.security,
+        log=context.log, transmitters=TransmitDevices(host.mtu),
+    )  # fmt: skip
+    restore_tap = partial(restore_control_tap, path)
+    context.restorers.extend((restore_tap, kernel.restore_programs, kernel.check_devices, path.tunnels.check_devices))
+    return path
+
+
+def _build_per_peer_vxlan(context: BuildContext) -> DataPath | None:
+    host, port = context.host, context.settings.port
+    if host.devices is None:
+        return None
+    context.restorers.append(host.devices.restore_ports)
+    return DirectDataPath(
+        context.loop, context.topology, host.devices, port=port, mtu=host.mtu, problem=host.problem, log=context.log
+    )
+
+
+def _build_sleeve(context: BuildContext) -> DataPath:
+    return SleeveDataPath(context.loop, context.topology, context.packets, log=context.log)
+
+
+# Control messages identify a data path by its position, so all releases must agree on this order.
+BUILDERS: Sequence[Builder] = (_build_ebpf_vxlan, _build_per_peer_vxlan, _build_sleeve)
