@@ -21,6 +21,7 @@ from mesh.base.scheduler import until_beat
 from mesh.base.text import legible
 from weave_py.config.settings import Settings
 from weave_py.daemon.components import exposure6
+from weave_py.daemon.errors import ExposeError as ExposeError
 from weave_py.host.bridge import expose as host_expose
 from weave_py.host.bridge.device import pin_mac
 from weave_py.host.changes import HostChanges
@@ -35,14 +36,6 @@ _CHECK_INTERVAL_S = 10.0
 _CHECK_PAUSE_S = 0.5
 _NAMES = "address of names"
 _RTMGRP_IPV4_IFADDR = 0x10
-
-
-class ExposeError(Exception):
-    """The request failed: one line, and the HTTP status for the response."""
-
-    def __init__(self, text: str, status: int = 500) -> None:
-        super().__init__(text)
-        self.status = status
 
 
 def plan_of(settings: Settings) -> Plan:

@@ -1,0 +1,13 @@
+"""The daemon's exceptions. Each text is a single line for the operator."""
+
+
+class StartError(Exception):
+    """The router cannot start."""
+
+
+class ExposeError(Exception):
+    """An address of the bridge could not be changed. `status` is the HTTP status of the response."""
+
+    def __init__(self, text: str, status: int = 500) -> None:
+        super().__init__(text)
+        self.status = status
