@@ -14,10 +14,10 @@ import time
 from typing import Any
 
 from tests.mesh.sim import Network, Node
-from weave_py.daemon.monitor.collect import Source
+from weave_py.daemon.monitor.collect import MonitorSources
 from weave_py.daemon.monitor.journal import Journal
-from weave_py.daemon.monitor.policy import Policy
-from weave_py.daemon.monitor.service import View
+from weave_py.daemon.monitor.policy import PolicyPoller
+from weave_py.daemon.monitor.service import MeshMonitor
 
 _MINUTES = 5
 
@@ -34,27 +34,29 @@ class _Service:
 
 
 class _Nothing:
-    """No data path of its own, no addresses, no names."""
+    """The statistics of a router without data paths."""
 
-    ipam = names = None
-    changes = 0
+    revision = 0
 
-    def links(self) -> tuple[()]:
-        return ()
+    def read_traffic(self) -> dict[Any, Any]:
+        return {}
+
+    def find_cipher(self, peer: object) -> str:
+        return ""
 
 
-def add_view(network: Network, node: Node) -> View:
+def add_view(network: Network, node: Node) -> MeshMonitor:
     """The view of one router, on virtual time."""
     nothing: Any = _Nothing()
     service: Any = _Service(node)
     log = logging.getLogger("bench")
-    source = Source(service, nothing, None, nothing, list, "", Policy(expected=False))
-    view = View(source, Journal(None, log), log, lambda: 1e9 + network.clock.now(), network.clock.call_later)
-    view.begin()
+    source = MonitorSources(service, nothing, None, None, nothing, list, "", PolicyPoller(expected=False))
+    view = MeshMonitor(source, Journal(None, log), log, lambda: 1e9 + network.clock.now(), network.clock.call_later)
+    view.open_channel()
 
     def turn() -> None:
-        view.turn()
-        network.clock.call_later(view.pause, turn)
+        view.tick()
+        network.clock.call_later(view.tick_interval, turn)
 
     network.clock.call_later(network.rng.random(), turn)
     return view

@@ -19,14 +19,15 @@ from mesh.session.handshake import HEADER_TIMEOUT_S, INTRODUCTION_TIMEOUT_S, MAX
 from mesh.session.messages import MAX_MESSAGE_BYTES
 from mesh.session.rekeying import KEY_LIFE_S, KEY_PACKETS
 from weave_py import log
-from weave_py.daemon.monitor import readers, routes, service
+from weave_py.daemon.monitor import routes, service
 from weave_py.docker.requested_cidrs import MAX_ADDRESSES
 from weave_py.http import messages as http
 from weave_py.http import request_policy as gate
 from weave_py.http import server as http_server
 from weave_py.ipam.merge import MAX_PARTS
 from weave_py.ipam.wire import MAX_STATE_BYTES
-from weave_py.monitor.entries import MAX_ALL_BYTES, MAX_ALL_PARTS, MAX_BYTES
+from weave_py.monitor.entries import MAX_ALL_BYTES, MAX_ALL_FIELDS, MAX_BYTES
+from weave_py.monitor.timing import TIMING as MONITOR_TIMING
 from weave_py.npc.kernel import drops
 
 ROOT = Path(__file__).parents[1]
@@ -48,9 +49,9 @@ PAGE = (ROOT / "docs/security.md").read_text()
         f"they wait at least {('no', 'one', 'two', 'three')[gate.PAUSE_FACTOR]} times as long as it took",
         f"{http_server._FIRST_REQUEST_S:.0f} s to the first one, {http_server._MAX_HEAD_BYTES >> 10} KiB of headers",
         f"{http_server._MAX_BODY_BYTES >> 10} KiB of body, {http._MAX_FIELDS:,} fields",
-        f"(`/ui`) | {routes._MAX_FOLLOWERS} each for root",
-        f"{routes.MAX_FOLLOWERS_PER_SOURCE} for one user or source",
-        f"| {1 / readers.QUERY_INTERVAL_S:.0f} a second for root",
+        f"(`/ui`) | {routes._MAX_STREAMS} each for root",
+        f"{routes.MAX_STREAMS_PER_SOURCE} for one user or source",
+        f"| {1 / MONITOR_TIMING.query_interval:.0f} a second for root",
         f"links of one peer | {LIMITS.peers:,} each |",
         f"links of all peers together | {LIMITS.all_links:,} |",
         f"to reach peers | {LIMITS.targets:,}, of them {LIMITS.dials:,} at a time |",
@@ -65,7 +66,7 @@ PAGE = (ROOT / "docs/security.md").read_text()
         f"`weave-npc` remembers {drops._MAX_FLOWS:,} connections",
         f"names | {MAX_NAMES:,} |",
         f"the ring of addresses | {MAX_PARTS:,} parts |",
-        f"report of themselves | {MAX_ALL_PARTS:,} values",
+        f"report of themselves | {MAX_ALL_FIELDS:,} values",
         f"{MAX_BYTES >> 20} MiB of one node, {MAX_ALL_BYTES >> 20} MiB in all",
         f"a message about addresses | {MAX_STATE_BYTES >> 20} MiB |",
         f"one message | {MAX_MESSAGE_BYTES >> 20} MiB |",

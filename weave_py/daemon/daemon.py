@@ -34,7 +34,7 @@ from mesh.base.scheduler import until_beat
 from mesh.base.status import MeshStatus
 from mesh.overlay.datapath_selection import DataPathSelection
 from mesh.overlay.forwarding import FrameRouter
-from mesh.overlay.interfaces import DataPath, ForwardingTable
+from mesh.overlay.interfaces import DataPath, ForwardingTable, LinkTraffic
 from mesh.overlay.table import TableWriter, TwoTables
 from mesh.password_rotation import PasswordRotation
 from mesh.tcp import MeshService, is_address, split_peer
@@ -61,7 +61,10 @@ from weave_py.daemon.datapaths.setup import HostDatapath, fit
 from weave_py.daemon.heap import Heap
 from weave_py.daemon.limits import host_names, raise_descriptor_limit
 from weave_py.daemon.monitor import routes as view_routes
-from weave_py.daemon.monitor.service import View, view_of
+from weave_py.daemon.monitor.collect import MonitorSources
+from weave_py.daemon.monitor.journal import Journal
+from weave_py.daemon.monitor.policy import PolicyPoller
+from weave_py.daemon.monitor.service import MeshMonitor
 from weave_py.daemon.paced import Paced
 from weave_py.daemon.task_failures import TaskFailures
 from weave_py.doctor.check import Host
@@ -80,6 +83,7 @@ from weave_py.ipam.service import CHANNEL as IPAM_CHANNEL
 from weave_py.log import left_out
 from weave_py.status import report
 from weave_py.status.agreement import Digest
+from weave_py.store.events import Events
 from weave_py.store.passwords import KeptPasswords
 from weave_py.store.store import Store, StoreError
 
@@ -95,6 +99,25 @@ class StartError(Exception):
     """The router cannot start; the text is one line for people."""
 
 
+class _Statistics(NamedTuple):
+    paths: list[DataPath]
+    service: MeshService
+
+    @property
+    def revision(self) -> object:
+        return [path.revision for path in self.paths]
+
+    def read_traffic(self) -> dict[PeerName, LinkTraffic]:
+        totals: dict[PeerName, LinkTraffic] = {}
+        for link in (link for path in self.paths for link in path.links()):
+            totals[link.peer] = totals.get(link.peer, LinkTraffic()).plus(link.read_traffic())
+        return totals
+
+    def find_cipher(self, peer: PeerName) -> str:
+        forwarder = getattr(self.service.router.connections[peer].overlay, "forwarder", None)
+        return "" if forwarder is None else str(forwarder.cipher)
+
+
 class _Parts(NamedTuple):
     """The running parts, for the HTTP API and for stopping them."""
 
@@ -107,7 +130,7 @@ class _Parts(NamedTuple):
     services: Services
     bridge: BridgeWatch
     peers: DirectPeers
-    view: View
+    view: MeshMonitor
     groups: groups.GroupGossip
     bindings: Bindings
     # Why the kernel carries no frames although it should, or empty.
@@ -174,7 +197,7 @@ class Daemon:
             # Resolve names only now, so that a slow resolver does not delay the start.
             work = (self._expire(), self.parts.peers.follow(), self.exposure.watch(), systemd.show_life(),
                     self._clean_up(ports.mtu), self._doctor.follow(), self.parts.bridge.follow(), Heap().follow(),
-                    self.parts.bindings.follow(), *self.parts.view.work())  # fmt: skip
+                    self.parts.bindings.follow(), *(run() for run in self.parts.view.tasks().values()))  # fmt: skip
             tasks = [loop.create_task(one) for one in (*work, self.parts.services.follow())]
             if ports.left is not None:
                 remove = partial(remove_devices, self._settings.bridge)
@@ -258,7 +281,19 @@ class Daemon:
         bridge = BridgeWatch(shape, self.exposure, log)
         bridge.restorers += list_restorers(shape, port, ports.tap, fast)
         self.ready = ready.Ready(Readiness(settings.ready_patience), peers.status, self._has_ring, bridge.list_failures)
-        view = view_of(settings, self._store, service, sleeve, fast, services, self._doctor.report, log)
+        statistics = _Statistics([sleeve] if fast is None else [fast, sleeve], service)
+        policy = PolicyPoller(expected=settings.expect_npc)
+        sources = MonitorSources(
+            service,
+            statistics,
+            services.ipam,
+            services.names,
+            services.families,
+            self._doctor.report,
+            settings.bridge,
+            policy,
+        )
+        view = MeshMonitor(sources, Journal(Events(self._store.file) if settings.events else None, log), log)
         gossip = groups.GroupGossip(service.router)
         bindings = Bindings(settings.bridge, service, log)
         self._parts = _Parts(

@@ -1,1 +1,1 @@
-"""The view of the whole mesh: routers exchange states and events of their nodes, and serve a page that shows them."""
+"""The mesh monitor: the states and events that routers exchange, and the web UI that shows them. Sans-IO."""

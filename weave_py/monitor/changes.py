@@ -1,82 +1,94 @@
-"""Derives events from the difference between two states of a node. Pure functions."""
+"""Derives events from the difference between two states of a node. Sans-IO."""
 
 import json
 from collections.abc import Iterator, Mapping
 
 from mesh.base.names import PeerName, format_peer_name
-from weave_py.monitor.entries import under
-from weave_py.monitor.mesh import host_of, shaped, without_addresses
-from weave_py.monitor.wire import Parts, Value
+from weave_py.monitor.entries import select_fields
+from weave_py.monitor.mesh import coerce_values, strip_addresses, strip_port
+from weave_py.monitor.wire import Fields, FieldValue
 from weave_py.store.events import Row
 
+# The defaults of a link's field: state, data path, reason, MTU, encryption, address.
 _LINK = ("", "", "", 0, "", "")
-_PATHS = {"fastdp": "in the kernel", "sleeve": "in user space"}
+# Where a data path runs. One that is not listed here is described by its name.
+PATH_LOCATIONS = {"fastdp": "in the kernel", "sleeve": "in user space"}
 
 
-def changes(before: Parts, after: Parts, now: float, ended: Mapping[str, str] | None = None) -> Iterator[Row]:
-    """The events of a node and its links. `peer` is the other node of an event, if there is one.
+def diff_states(before: Fields, after: Fields, now: float, ended: Mapping[str, str] | None = None) -> Iterator[Row]:
+    """The events of a node and its links.
 
-    `ended`: why links ended between the two states, by peer. They may be up again.
+    `ended` gives, by peer, the reason why a link went down between the two states. It may be up again.
     """
-    yield from _links(before, after, now, ended or {})
-    found, lost = dict(under("finding:", after)), dict(under("finding:", before))
-    for key in found.keys() - lost.keys():
-        severity, check, what, remedy = shaped(found[key], "", "", "", "")
+    yield from _diff_links(before, after, now, ended or {})
+    current, previous = dict(select_fields("finding:", after)), dict(select_fields("finding:", before))
+    for key in current.keys() - previous.keys():
+        severity, check, what, remedy = coerce_values(current[key], "", "", "", "")
         yield Row(now, "finding", "", f"{check}: {what}; remedy: {remedy}", "", str(severity))
-    for key in lost.keys() - found.keys():
-        severity, check, what = shaped(lost[key], "", "", "")
+    for key in previous.keys() - current.keys():
+        severity, check, what = coerce_values(previous[key], "", "", "")
         yield Row(now, "finding", "", f"no longer {check}: {what}", str(severity), "")
-    yield from _addresses(before.get("space"), after.get("space"), now)
-    old, new = shaped(before.get("policy"), "", "", 0), shaped(after.get("policy"), "", "", 0)
+    yield from _diff_address_space(before.get("space"), after.get("space"), now)
+    old, new = coerce_values(before.get("policy"), "", "", 0), coerce_values(after.get("policy"), "", "", 0)
     if "policy" in before and old[:2] != new[:2]:
         yield Row(now, "policy", "", f"network policy is {new[0]}: {new[1]}".rstrip(": "), str(old[0]), str(new[0]))
     if "policy" in before and new[2] != old[2]:
         yield Row(now, "policy", "", f"foreign changes of the rules were undone: {new[2]} so far")
 
 
-def _links(before: Parts, after: Parts, now: float, ended: Mapping[str, str]) -> Iterator[Row]:
-    old, new = dict(under("link:", before)), dict(under("link:", after))
-    reasons = {host_of(address): str(shaped(value, "", "")[1]) for address, value in under("call:", after)}
+def _diff_links(before: Fields, after: Fields, now: float, ended: Mapping[str, str]) -> Iterator[Row]:
+    old, new = dict(select_fields("link:", before)), dict(select_fields("link:", after))
+    reasons = {
+        strip_port(address): str(coerce_values(value, "", "")[1]) for address, value in select_fields("call:", after)
+    }
     for peer in sorted(old.keys() | new.keys()):
-        was, now_is = old.get(peer), new.get(peer)
-        if was is not None and (now_is is None or peer in ended):
-            why = ended.get(peer) or reasons.get(host_of(str(shaped(was, *_LINK)[-1])), "")
-            yield Row(now, "link", peer, "link down" + (f": {without_addresses(why)}" if why else ""), _packed(was), "")
-            was = None
-        if was == now_is:
+        old_link, new_link = old.get(peer), new.get(peer)
+        if old_link is not None and (new_link is None or peer in ended):
+            cause = ended.get(peer) or reasons.get(strip_port(str(coerce_values(old_link, *_LINK)[-1])), "")
+            yield Row(
+                now,
+                "link",
+                peer,
+                "link down" + (f": {strip_addresses(cause)}" if cause else ""),
+                _encode_link(old_link),
+                "",
+            )
+            old_link = None
+        if old_link == new_link:
             continue
-        state, path, reason, mtu, *_ = shaped(now_is, *_LINK)
-        old_state, old_path, old_reason, old_mtu, *_ = shaped(was, *_LINK)
-        steps = _packed(was), _packed(now_is)
-        if was is None or state != old_state:
-            how = _PATHS.get(str(path), "no data path yet") if state == "established" else "no data path yet"
-            yield Row(now, "link", peer, f"link up, {how}" + (f": {reason}" if reason else ""), *steps)
+        state, path, reason, mtu, *_ = coerce_values(new_link, *_LINK)
+        old_state, old_path, old_reason, old_mtu, *_ = coerce_values(old_link, *_LINK)
+        transition = _encode_link(old_link), _encode_link(new_link)
+        location = PATH_LOCATIONS.get(str(path), path)
+        if old_link is None or state != old_state:
+            how = location if state == "established" and path != "none" else "no data path yet"
+            yield Row(now, "link", peer, f"link up, {how}" + (f": {reason}" if reason else ""), *transition)
         elif path != old_path:
-            text = f"path changed: {_PATHS.get(str(path), path)}"
-            yield Row(now, "path", peer, text + (f": {reason}" if reason else ""), *steps)
+            yield Row(now, "path", peer, f"path changed: {location}" + (f": {reason}" if reason else ""), *transition)
         elif mtu != old_mtu:
-            yield Row(now, "mtu", peer, f"MTU {old_mtu} became {mtu}", *steps)
+            yield Row(now, "mtu", peer, f"MTU {old_mtu} became {mtu}", *transition)
         elif reason != old_reason:
-            yield Row(now, "path", peer, f"still {_PATHS.get(str(path), path)}: {reason or 'no reason left'}", *steps)
+            yield Row(now, "path", peer, f"still {location}: {reason or 'no reason left'}", *transition)
 
 
-def _packed(link: Value | None) -> str:
-    """A link's state, path, reason, MTU and encryption, for showing past states of the mesh."""
+def _encode_link(link: FieldValue | None) -> str:
+    """A link's state, data path, reason, MTU and encryption as JSON, from which the web UI replays the past."""
     return "" if link is None else json.dumps(link[:5])
 
 
-def _addresses(before: Value | None, after: Value | None, now: float) -> Iterator[Row]:
+def _diff_address_space(before: FieldValue | None, after: FieldValue | None, now: float) -> Iterator[Row]:
     if before is None or after is None:
         return
-    (universe, owned, _, trouble), (former, had, _, past) = (shaped(one, "", 0, 0, "") for one in (after, before))
-    if owned != had or universe != former:
-        yield Row(now, "ring", "", f"owns {owned} addresses of {universe}, before {had}", str(had), str(owned))
-    if trouble != past:
-        yield Row(now, "addresses", "", str(trouble) or f"solved: {past}")
+    cidr, owned, _, problem = coerce_values(after, "", 0, 0, "")
+    old_cidr, old_owned, _, old_problem = coerce_values(before, "", 0, 0, "")
+    if owned != old_owned or cidr != old_cidr:
+        yield Row(now, "ring", "", f"owns {owned} addresses of {cidr}, before {old_owned}", str(old_owned), str(owned))
+    if problem != old_problem:
+        yield Row(now, "addresses", "", str(problem) or f"solved: {old_problem}")
 
 
-def membership(before: Mapping[PeerName, str], after: Mapping[PeerName, str], now: float) -> Iterator[Row]:
-    """Peers that joined or left the mesh, by name and nickname."""
+def diff_membership(before: Mapping[PeerName, str], after: Mapping[PeerName, str], now: float) -> Iterator[Row]:
+    """The events of peers that joined or left the mesh. Both maps give nicknames by peer name."""
     for name in sorted(after.keys() - before.keys()):
         yield Row(now, "peer", format_peer_name(name), f"{after[name]} joined the mesh", "", after[name])
     for name in sorted(before.keys() - after.keys()):

@@ -1,159 +1,154 @@
-"""Stores the states of all nodes (`mesh.gossip.replication.Store`), and decides when this node's changes are published.
+"""Stores the states of all nodes (`mesh.gossip.replication.Store`), and decides when to publish this node's changes.
 
-Important changes are published soon, figures seldom. All intervals grow with the mesh, so the number of messages that a
-node receives does not. Times are seconds since the epoch.
+Changes of state are published promptly, and statistics seldom. All times are Unix times in seconds.
 """
 
 from collections.abc import Callable, Iterator
 
 from mesh.base.names import PeerName
-from mesh.base.scheduler import stretch
+from mesh.base.timers import interval_scale
 from mesh.gossip.replication import Update
-from weave_py.monitor.entry import Entry
-from weave_py.monitor.wire import AnyNews, News, Parts, Value
+from weave_py.monitor.entry import NodeState
+from weave_py.monitor.timing import TIMING
+from weave_py.monitor.wire import AnyUpdate, Fields, FieldValue, News
 
-# Parts whose names begin like this are figures, which are sent less often.
-FIGURES = "rate:"
-# Of a link that was not measured yet: round-trip time, loss, rates.
-NO_FIGURES: Value = (0.0, 0, 0.0, 0.0)
-_PROMPT_S, _PROMPT_S_PER_PEER = 0.5, 1 / 50
-_FIGURES_S, _FIGURES_S_PER_PEER = 5.0, 1.0
-# Round-trip times vary always, and are not measured more often.
-_TRIPS_S_PER_PEER = 4.0
-# While changes follow each other within this time, the wait that grows with the mesh doubles, this many times at most:
-# a node that joins a large mesh gets its links one by one.
-_BURST_S, _MOST_DOUBLINGS = 15.0, 4
-# The first broadcast, and further ones during a burst, wait for a time without changes, but not for ever.
-_STILL_S_PER_PEER = 1 / 20
-_LONGEST_S, _LONGEST_S_PER_PEER = 10.0, 1.0
-# The greatest number of parts of a node; a node with a thousand links and pods has far fewer.
-MAX_PARTS = 8000
-# The greatest number of all nodes together; a thousand nodes with thirty pods each have 360,000.
-MAX_ALL_PARTS = 500_000
-# The memory of unpacked parts, of one node and of all. A usual part takes 300 to 500 bytes.
+# The key prefix of the fields that hold a link's statistics.
+_STATISTICS = "rate:"
+# The statistics of a link that was not measured yet: round-trip time, loss, and two rates.
+NO_STATISTICS: FieldValue = (0.0, 0, 0.0, 0.0)
+_MAX_DOUBLINGS = 4
+# The limit on the fields of one node. A node with a thousand links and pods has far fewer.
+MAX_FIELDS = 8000
+# The limit on the fields of all nodes together. A thousand nodes with thirty pods each have 360,000.
+MAX_ALL_FIELDS = 500_000
+# The memory limits for decoded fields, of one node and of all. A typical field takes 300 to 500 bytes.
 MAX_BYTES, MAX_ALL_BYTES = 4 << 20, 160 << 20
-# Beyond so many, news is unpacked as it comes: the first reader must not hold up the router for long.
-_MAX_PACKED_PARTS = 50_000
+# Above this many fields, decode updates on arrival, so that the first read does not block the event loop.
+_MAX_PACKED_FIELDS = 50_000
 
 
 class Entries:
-    """The state of all nodes that use the channel. `run` is this node's. `changed` is called after each update."""
+    """The states of all nodes that use the channel. `on_change` is called after each update from another node."""
 
     def __init__(
-        self, ourself: PeerName, run: int, clock: Callable[[], float], changed: Callable[[], None] = lambda: None
+        self,
+        ourself: PeerName,
+        incarnation: int,
+        clock: Callable[[], float],
+        on_change: Callable[[], None] = lambda: None,
     ) -> None:
         self._ourself = ourself
-        self._run = run
+        self._incarnation = incarnation
         self._clock = clock
-        self._notify = changed
+        self._on_change = on_change
         self._version = 0
-        self._said = 0.0
+        self._published_at = 0.0
         self._doublings = 0
-        self._told: dict[str, Value] = {}
-        self.own: dict[str, Value] = {}
+        self._published: dict[str, FieldValue] = {}
+        self.own: dict[str, FieldValue] = {}
         self.changes = 0
-        # How `own` differs from `_told`, and the `changes` and version for which this was found.
-        self._difference: tuple[tuple[str, ...], dict[str, Value]] = (), {}
+        # How `own` differs from `_published`, and the `changes` and version for which that was computed.
+        self._difference: tuple[tuple[str, ...], dict[str, FieldValue]] = (), {}
         self._compared = 0, 0
-        # How often a node's state did not fit.
+        # How often a node's state was dropped because it exceeded a limit.
         self.dropped = 0
-        self.others: dict[PeerName, Entry] = {}
-        # The weight of them all.
+        self.others: dict[PeerName, NodeState] = {}
+        # The total weight of `others`.
         self._weight = 0
-        # The sizes at each node's last update, and their sum.
+        # The size of each node's state at its last update, and the sum of those sizes.
         self._sizes: dict[PeerName, int] = {}
         self._size = 0
-        # When a change was last seen, and the number of changes by then.
-        self._changed = 0.0, -1
+        # When a change was last noticed, and the value of `changes` at that time.
+        self._last_change = 0.0, -1
 
     # --- this node's state ---
 
-    def renew(self, parts: Parts) -> None:
-        """Store this node's current parts."""
-        if parts != self.own:
-            self.own = dict(parts)
+    def renew(self, fields: Fields) -> None:
+        """Replace this node's fields."""
+        if fields != self.own:
+            self.own = dict(fields)
             self.changes += 1
 
     @property
-    def figures_pause(self) -> float:
-        """Seconds between two broadcasts of figures alone."""
-        return _FIGURES_S + len(self.others) * _FIGURES_S_PER_PEER
+    def statistics_interval(self) -> float:
+        """Seconds between two updates that change only statistics."""
+        return TIMING.statistics.for_peers(len(self.others))
 
     def news(self, now: float, peers: int) -> News | None:
-        """The changes to publish now, if any, in a mesh with so many other nodes."""
+        """The update to publish now, if one is due in a mesh with this many other nodes."""
         # The clock may have been set back.
-        since = abs(now - self._said)
-        if since < _PROMPT_S + peers * _PROMPT_S_PER_PEER * 2**self._doublings:
+        elapsed = abs(now - self._published_at)
+        if elapsed < TIMING.update.for_peers(peers * 2**self._doublings):
             return None
-        if (self._doublings or not self._version) and self._gets_links(now, peers):
+        if (self._doublings or not self._version) and self._is_debouncing(now, peers):
             return None
-        gone, changed = self._unsaid()
-        matters = any(not key.startswith(FIGURES) for key in (*changed, *gone))
-        trips_alone = not gone and not any(map(self._differs, changed))
-        pause = _FIGURES_S + peers * _TRIPS_S_PER_PEER * stretch(peers) if trips_alone else self.figures_pause
-        if not (matters or ((changed or gone) and since >= pause)):
+        removed, changed = self._diff_unpublished()
+        urgent = any(not key.startswith(_STATISTICS) for key in (*changed, *removed))
+        only_rtt = not removed and not any(map(self._changed_beyond_rtt, changed))
+        interval = TIMING.echo.for_peers(peers * interval_scale(peers)) if only_rtt else self.statistics_interval
+        if not (urgent or ((changed or removed) and elapsed >= interval)):
             return None
-        self._said = now
-        self._doublings = min(self._doublings + 1, _MOST_DOUBLINGS) if matters and since < _BURST_S else 0
+        self._published_at = now
+        self._doublings = min(self._doublings + 1, _MAX_DOUBLINGS) if urgent and elapsed < TIMING.burst else 0
         self._version += 1
-        self._told = dict(self.own)
-        return News(self._run, self._version - 1, self._version, now, changed, gone)
+        self._published = dict(self.own)
+        return News(self._incarnation, self._version - 1, self._version, now, changed, removed)
 
-    def _gets_links(self, now: float, peers: int) -> bool:
-        """Whether this node's state is still changing, and the last broadcast was not long ago."""
-        self._said = self._said or now
-        if self._changed[1] != self.changes:
-            self._changed = now, self.changes
-        longest = _LONGEST_S + peers * _LONGEST_S_PER_PEER
-        return abs(now - self._changed[0]) < peers * _STILL_S_PER_PEER and abs(now - self._said) < longest
+    def _is_debouncing(self, now: float, peers: int) -> bool:
+        """Whether to hold an update back, because the state is still changing and the last update is recent."""
+        self._published_at = self._published_at or now
+        if self._last_change[1] != self.changes:
+            self._last_change = now, self.changes
+        changing = abs(now - self._last_change[0]) < TIMING.debounce.for_peers(peers)
+        return changing and abs(now - self._published_at) < TIMING.max_debounce.for_peers(peers)
 
-    def _unsaid(self) -> tuple[tuple[str, ...], dict[str, Value]]:
-        """The parts that went, and those that changed, since the last broadcast of changes."""
-        state = self.changes, self._version
-        if self._compared != state:
-            gone = tuple(key for key in self._told if key not in self.own)
-            changed = {key: value for key, value in self.own.items() if self._told.get(key) != value}
-            self._compared, self._difference = state, (gone, changed)
+    def _diff_unpublished(self) -> tuple[tuple[str, ...], dict[str, FieldValue]]:
+        """The keys that were removed and the fields that changed since the last update."""
+        revision = self.changes, self._version
+        if self._compared != revision:
+            removed = tuple(key for key in self._published if key not in self.own)
+            changed = {key: value for key, value in self.own.items() if self._published.get(key) != value}
+            self._compared, self._difference = revision, (removed, changed)
         return self._difference
 
-    def _differs(self, key: str) -> bool:
-        """Whether more than the round-trip time of these figures changed."""
-        return self.own[key][1:] != self._told.get(key, NO_FIGURES)[1:]
+    def _changed_beyond_rtt(self, key: str) -> bool:
+        """Whether more than the round-trip time changed in a link's statistics."""
+        return self.own[key][1:] != self._published.get(key, NO_STATISTICS)[1:]
 
-    # --- the store ---
+    # --- mesh.gossip.replication.Store ---
 
-    def unchanged(self) -> AnyNews:
-        return News(self._run, self._version, self._version, self._clock())
+    def unchanged(self) -> AnyUpdate:
+        return News(self._incarnation, self._version, self._version, self._clock())
 
-    def whole(self, origin: PeerName) -> AnyNews | None:
+    def whole(self, origin: PeerName) -> AnyUpdate | None:
         if origin == self._ourself:
-            return News(self._run, 0, self._version, self._clock(), self._told)
-        entry = self.others.get(origin)
-        return None if entry is None else entry.whole(self._clock())
+            return News(self._incarnation, 0, self._version, self._clock(), self._published)
+        state = self.others.get(origin)
+        return None if state is None else state.full_state(self._clock())
 
-    def apply(self, update: Update[AnyNews]) -> None:
-        """Add a node's news. Beyond the limits nothing of the node is kept, until its whole state arrives again."""
-        origin, news = update.version.origin, update.content
-        ahead = news.clock - self._clock()
+    def apply(self, update: Update[AnyUpdate]) -> None:
+        """Apply a node's update. A state that exceeds a limit is dropped, until the full state arrives again."""
+        origin, content = update.version.origin, update.content
+        skew = content.clock - self._clock()
         if not update.base:
             self.drop(origin)
-            self.others[origin] = Entry(news.run, news.version, ahead)
-        entry = self.others.get(origin)
-        if entry is None:
+            self.others[origin] = NodeState(content.incarnation, content.version, skew)
+        state = self.others.get(origin)
+        if state is None:
             return
-        # Transmission time can only make a clock appear late.
-        entry.version, entry.ahead = news.version, max(entry.ahead, ahead)
-        self._weight -= entry.weight
-        room = min(MAX_PARTS, _MAX_PACKED_PARTS - self._weight) - entry.weight
-        entry.add(news, unpack=isinstance(news, News) or news.weight > room)
-        self._weight += entry.weight
-        self._size += entry.size - self._sizes.get(origin, 0)
-        self._sizes[origin] = entry.size
-        too_many = entry.weight > MAX_PARTS or self._weight > MAX_ALL_PARTS
-        if too_many or entry.size > MAX_BYTES or self._size > MAX_ALL_BYTES:
+        # Transmission delay can only make a clock appear late, so the largest skew is the most accurate.
+        state.version, state.skew = content.version, max(state.skew, skew)
+        self._weight -= state.weight
+        room = min(MAX_FIELDS, _MAX_PACKED_FIELDS - self._weight) - state.weight
+        state.add(content, unpack=isinstance(content, News) or content.weight > room)
+        self._weight += state.weight
+        self._size += state.size - self._sizes.get(origin, 0)
+        self._sizes[origin] = state.size
+        too_many = state.weight > MAX_FIELDS or self._weight > MAX_ALL_FIELDS
+        if too_many or state.size > MAX_BYTES or self._size > MAX_ALL_BYTES:
             self.dropped += 1
             self.drop(origin)
-        self._notify()
+        self._on_change()
 
     def drop(self, origin: PeerName) -> None:
         if origin in self.others:
@@ -161,8 +156,8 @@ class Entries:
             self._size -= self._sizes.pop(origin, 0)
 
 
-def under(prefix: str, parts: Parts) -> Iterator[tuple[str, Value]]:
-    """Parts of one kind, by the part of their name after the prefix."""
-    for key, value in parts.items():
+def select_fields(prefix: str, fields: Fields) -> Iterator[tuple[str, FieldValue]]:
+    """The fields whose keys have this prefix, with the prefix removed."""
+    for key, value in fields.items():
         if key.startswith(prefix):
             yield key[len(prefix) :], value

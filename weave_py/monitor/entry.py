@@ -1,86 +1,93 @@
-"""The state of another node, as the messages that it sent.
+"""The replica of another node's state, stored as the messages that the node sent.
 
-Most routers are never asked for the view, so the messages are unpacked only when somebody reads the state. Peers that
-request the state get the same messages.
+Nobody ever reads the mesh monitor of most routers, so messages are decoded lazily, when the state is first read. Peers
+that request the state get the same messages.
 """
 
 from dataclasses import dataclass, field
 
 from weave_py.monitor import wire
-from weave_py.monitor.wire import AnyNews, News, PackedNews, Parts
+from weave_py.monitor.wire import AnyUpdate, Fields, News, PackedUpdate
 
-# So many packed messages are merged into one.
+# At this number, the stored messages are compacted into one.
 MAX_MESSAGES = 8
 
 
 @dataclass(slots=True)
-class Entry:
-    """A node during one run. `ahead`: how many seconds its clock is ahead of this node's.
+class NodeState:
+    """The state of one incarnation of a node.
 
-    `weight`: at least the number of its parts.
+    `skew`: the seconds by which its clock is ahead of ours. `weight`: an upper bound on the number of its fields.
     """
 
-    run: int
+    incarnation: int
     version: int
-    ahead: float
+    skew: float
     weight: int = 0
-    _parts: Parts = field(default_factory=dict)
-    _parts_bytes: int = 0
-    # The messages that are not in `_parts` yet.
-    _unread: list[bytes] = field(default_factory=list)
-    # A whole state and all later changes; None if they must be made anew from `_parts`.
+    _fields: Fields = field(default_factory=dict)
+    _fields_bytes: int = 0
+    # The messages that have not been applied to `_fields` yet.
+    _undecoded: list[bytes] = field(default_factory=list)
+    # A full state and all later updates, or None if they must be encoded again from `_fields`.
     _messages: list[bytes] | None = field(default_factory=list)
 
     @property
     def size(self) -> int:
-        """The bytes of memory of the messages, and of the parts that are unpacked."""
-        return self._parts_bytes + sum(map(len, self._messages or ()))
+        """The bytes of memory that the messages and the decoded fields take."""
+        return self._fields_bytes + sum(map(len, self._messages or ()))
 
     @property
-    def parts(self) -> Parts:
-        """The node's parts. Messages that turn out to be malformed change nothing."""
-        unread, self._unread = self._unread, []
-        for news in map(wire.decode, unread):
-            if isinstance(news, News):
-                self._apply(news)
-        return self._parts
+    def parts(self) -> Fields:
+        """The node's fields. Messages that turn out to be malformed change nothing."""
+        undecoded, self._undecoded = self._undecoded, []
+        for update in map(wire.decode, undecoded):
+            if isinstance(update, News):
+                self._apply_update(update)
+        return self._fields
 
-    def _apply(self, news: News) -> None:
-        before, self._parts = self._parts, _applied(self._parts, news)
-        touched = {*news.changed, *news.gone}
-        self._parts_bytes += wire.measure_parts(self._parts, touched) - wire.measure_parts(before, touched)
+    def _apply_update(self, update: News) -> None:
+        before, self._fields = self._fields, _merge_fields(self._fields, update)
+        touched = {*update.changed, *update.removed}
+        self._fields_bytes += wire.measure_fields(self._fields, touched) - wire.measure_fields(before, touched)
 
-    def add(self, news: AnyNews, *, unpack: bool) -> None:
-        """Take changes. With `unpack`, `weight` becomes exact."""
-        if isinstance(news, News):
-            self._parts, self._messages = self.parts, None
-            self._apply(news)
+    def add(self, update: AnyUpdate, *, unpack: bool) -> None:
+        """Add an update. With `unpack`, it is decoded at once, which makes `weight` exact."""
+        if isinstance(update, News):
+            self._fields, self._messages = self.parts, None
+            self._apply_update(update)
         else:
-            self._unread.append(news.message)
-            self.weight += news.weight
+            self._undecoded.append(update.message)
+            self.weight += update.weight
             fits = self._messages is not None and len(self._messages) < MAX_MESSAGES - 1
-            self._messages = [*(self._messages or ()), news.message] if fits else None
-        if unpack or self._parts:
+            self._messages = [*(self._messages or ()), update.message] if fits else None
+        if unpack or self._fields:
             self.weight = len(self.parts)
         elif self._messages is None:
             self.weight = len(self.parts)
-            whole = wire.skim(self._repack()[0])
-            if whole is not None:
-                self._parts, self._parts_bytes, self._unread, self.weight = {}, 0, [whole.message], whole.weight
+            compacted = wire.peek_update(self._compact_messages()[0])
+            if compacted is not None:
+                self._fields, self._fields_bytes, self._undecoded, self.weight = (
+                    {},
+                    0,
+                    [compacted.message],
+                    compacted.weight,
+                )
 
-    def _repack(self) -> list[bytes]:
-        self._messages = [wire.encode(News(self.run, 0, self.version, 0.0, self.parts))]
+    def _compact_messages(self) -> list[bytes]:
+        self._messages = [wire.encode(News(self.incarnation, 0, self.version, 0.0, self.parts))]
         return self._messages
 
-    def whole(self, now: float) -> PackedNews:
-        """The whole state, with the node's clock at our time `now`."""
-        *earlier, last = self._messages or self._repack()
-        return PackedNews(self.run, 0, self.version, max(0.0, now + self.ahead), last, self.weight, tuple(earlier))
+    def full_state(self, now: float) -> PackedUpdate:
+        """The full state, stamped with what the node's clock shows at our time `now`."""
+        *earlier, last = self._messages or self._compact_messages()
+        return PackedUpdate(
+            self.incarnation, 0, self.version, max(0.0, now + self.skew), last, self.weight, tuple(earlier)
+        )
 
 
-def _applied(parts: Parts, news: News) -> Parts:
-    """A new map, since a thread may be reading the old one."""
-    if not news.gone:
-        return {**parts, **news.changed}
-    gone = set(news.gone)
-    return {**{key: value for key, value in parts.items() if key not in gone}, **news.changed}
+def _merge_fields(fields: Fields, update: News) -> Fields:
+    """Apply an update to a copy of the map, since a thread may be reading the original."""
+    if not update.removed:
+        return {**fields, **update.changed}
+    removed = set(update.removed)
+    return {**{key: value for key, value in fields.items() if key not in removed}, **update.changed}

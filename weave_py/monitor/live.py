@@ -1,8 +1,8 @@
-"""Encodes the mesh for a browser that follows it: first everything, then the nodes that changed.
+"""Encodes the mesh for the web UI's event stream: first every node, then the nodes that changed. Sans-IO.
 
-Properties that many links have in common are sent once, as a *way*. Then a node's links are strings with one character
-for each other node, in the order of their numbers: one string with the way, and others with figures on a logarithmic
-scale. 300 nodes with 45,000 links fit in 300 KB. `static/live.js` decodes it. Pure functions.
+Each distinct `LinkState` is sent once and gets a number. A node's links are then strings with one character for each
+other node, in the order of node numbers: one string for the link states, and others for statistics on a logarithmic
+scale. That fits 300 nodes with 45,000 links into 300 KB. `static/live.js` decodes it.
 """
 
 import math
@@ -11,109 +11,118 @@ from functools import lru_cache
 from typing import Any
 
 from mesh.base.names import PeerName, format_peer_name
-from weave_py.monitor.entries import under
-from weave_py.monitor.mesh import Figures, Node, Way, addresses, failed_calls, links_of
+from weave_py.monitor.entries import select_fields
+from weave_py.monitor.mesh import (
+    LinkState,
+    LinkStatistics,
+    Node,
+    list_failed_dials,
+    list_node_links,
+    map_hosts_to_peers,
+)
 
-# Characters start at "#". They leave out the backslash, which JSON would escape, and continue far above it.
+# Numbers map to the characters from "#" up to the backslash, which JSON would escape, and continue at U+0100.
 _FIRST, _COMMON, _FURTHER = 35, 57, 256
 _NO_LINK = " "
-# Every way is remembered for the life of a feed, and a node can report ever new ones.
-_MAX_WAYS = 10_000
-# Unit and factor of a step: round-trip time in s, lost segments per thousand, octets a second.
+# A feed remembers every link state, and a node could report new ones without end.
+_MAX_LINK_STATES = 10_000
+# The unit and the factor per step of each scale: round-trip time in seconds, loss per thousand, and bytes a second.
 SCALES = ((1e-5, 1.3), (1.0, 1.14), (1000.0, 1.35), (1000.0, 1.35))
 
 
-def character(number: int) -> str:
-    """The character for a number."""
+def encode_number(number: int) -> str:
+    """The character that stands for a number."""
     return chr(_FIRST + number if number < _COMMON else _FURTHER + number - _COMMON)
 
 
-def level(figure: float, unit: float, factor: float) -> int:
-    """The step of a figure on the logarithmic scale; 0 for none."""
-    return 0 if figure <= 0 else max(1, min(_COMMON - 1, 1 + round(math.log(figure / unit, factor))))
+def quantize(value: float, unit: float, factor: float) -> int:
+    """The step of a value on a logarithmic scale; 0 for none."""
+    return 0 if value <= 0 else max(1, min(_COMMON - 1, 1 + round(math.log(value / unit, factor))))
 
 
 @lru_cache(maxsize=4096)
-def _steps(told: Figures) -> tuple[str, ...]:
-    return tuple(character(level(figure, *scale)) for figure, scale in zip(told, SCALES, strict=True))
+def _encode_statistics(statistics: LinkStatistics) -> tuple[str, ...]:
+    return tuple(encode_number(quantize(value, *scale)) for value, scale in zip(statistics, SCALES, strict=True))
 
 
-class Feed:
-    """Remembers what one browser has received. `ourself` is this node."""
+class UpdateFeed:
+    """The event stream to one browser, which remembers what that browser has received."""
 
     def __init__(self, ourself: PeerName) -> None:
         self._ourself = ourself
         self._numbers: dict[PeerName, int] = {}
-        self._ways: dict[Way, int] = {}
+        self._link_states: dict[LinkState, int] = {}
         self._sent: dict[PeerName, object] = {}
         self._ring: object = None
-        self._begun = False
+        self._started = False
 
     @property
     def is_full(self) -> bool:
-        """Whether the browser should continue with a new feed."""
-        return len(self._ways) > _MAX_WAYS
+        """Whether the stream should end, so that the browser reconnects and gets a new feed."""
+        return len(self._link_states) > _MAX_LINK_STATES
 
     def update(self, nodes: Mapping[PeerName, Node], ring: Any, now: float) -> dict[str, Any] | None:
-        """The changes since the last call, or None. `ring`: the owners of addresses, always sent completely."""
+        """The changes since the last call, or None. The IPAM `ring` is sent in full whenever it changes."""
         gone = [name for name in self._sent if name not in nodes]
         for name in gone:
             del self._sent[name]
         for name in sorted(nodes, key=lambda name: (nodes[name].label, name)):
             self._numbers.setdefault(name, len(self._numbers))
-        known = len(self._ways)
-        changed = [node for node in nodes.values() if self._sent.get(node.name) != (node.topology, node.mark)]
-        # Looks at every link, so only where somebody calls in vain.
-        vain = any(key.startswith("call:") for node in changed for key in node.parts or ())
-        at = addresses(node.topology for node in nodes.values()) if vain else {}
-        rows = [self._row(node, at) for node in changed]
+        known = len(self._link_states)
+        changed = [node for node in nodes.values() if self._sent.get(node.name) != (node.topology, node.revision)]
+        # Mapping addresses visits every link, so it is done only if a node has failed to dial.
+        dial_failed = any(key.startswith("call:") for node in changed for key in node.fields or ())
+        peers_by_host = map_hosts_to_peers(node.topology for node in nodes.values()) if dial_failed else {}
+        rows = [self._encode_node(node, peers_by_host) for node in changed]
         for node in changed:
-            self._sent[node.name] = (node.topology, node.mark)
-        news: dict[str, Any] = {} if self._begun else {"self": format_peer_name(self._ourself)}
-        self._begun = True
+            self._sent[node.name] = (node.topology, node.revision)
+        update: dict[str, Any] = {} if self._started else {"self": format_peer_name(self._ourself)}
+        self._started = True
         if rows:
-            news["nodes"] = rows
+            update["nodes"] = rows
         if gone:
-            news["gone"] = [self._numbers[name] for name in gone]
-        if len(self._ways) > known:
-            news["ways"] = [list(way) for way in list(self._ways)[known:]]
+            update["gone"] = [self._numbers[name] for name in gone]
+        if len(self._link_states) > known:
+            update["ways"] = [list(state) for state in list(self._link_states)[known:]]
         if ring != self._ring:
-            self._ring = news["ring"] = ring
-        return {"now": round(now, 1), **news} if news else None
+            self._ring = update["ring"] = ring
+        return {"now": round(now, 1), **update} if update else None
 
-    def _row(self, node: Node, at: Mapping[str, PeerName]) -> dict[str, Any]:
-        ways = [_NO_LINK] * len(self._numbers)
-        figures: list[list[str]] = [[character(0)] * len(ways) for _ in SCALES]
-        for peer, way, told in links_of(node):
-            self._set(ways, figures, peer, way, told)
-        for peer, way in failed_calls(node, at):
-            self._set(ways, figures, peer, way, Figures())
+    def _encode_node(self, node: Node, peers_by_host: Mapping[str, PeerName]) -> dict[str, Any]:
+        states = [_NO_LINK] * len(self._numbers)
+        columns: list[list[str]] = [[encode_number(0)] * len(states) for _ in SCALES]
+        for peer, state, statistics in list_node_links(node):
+            self._set_link(states, columns, peer, state, statistics)
+        for peer, state in list_failed_dials(node, peers_by_host):
+            self._set_link(states, columns, peer, state, LinkStatistics())
         row: dict[str, Any] = {
             "i": self._numbers[node.name],
             "name": format_peer_name(node.name),
             "nick": node.nickname,
-            "tells": node.parts is not None,
+            "tells": node.fields is not None,
             "health": int(node.health),
             "gone": node.gone,
             "problems": [list(problem) for problem in node.problems],
-            "about": node.part("about", "", "", 0, ""),
-            "space": node.part("space", "", 0, 0, ""),
-            "policy": node.part("policy", "")[0],
-            "ahead": round(node.ahead, 2),
-            "pods": sum(1 for _ in under("pod:", node.parts or {})),
-            "ways": "".join(ways),
+            "about": node.read_field("about", "", "", 0, ""),
+            "space": node.read_field("space", "", 0, 0, ""),
+            "policy": node.read_field("policy", "")[0],
+            "ahead": round(node.skew, 2),
+            "pods": sum(1 for _ in select_fields("pod:", node.fields or {})),
+            "ways": "".join(states),
         }
-        for name, column in zip(("trip", "loss", "in", "out"), figures, strict=True):
+        for name, column in zip(("trip", "loss", "in", "out"), columns, strict=True):
             text = "".join(column)
-            if text.strip(character(0)):
+            if text.strip(encode_number(0)):
                 row[name] = text
         return row
 
-    def _set(self, ways: list[str], figures: list[list[str]], peer: PeerName, way: Way, told: Figures) -> None:
-        place = self._numbers.get(peer)
-        if place is None:
+    def _set_link(
+        self, states: list[str], columns: list[list[str]], peer: PeerName, state: LinkState, statistics: LinkStatistics
+    ) -> None:
+        index = self._numbers.get(peer)
+        if index is None:
             return
-        ways[place] = character(self._ways.setdefault(way, len(self._ways)))
-        if any(told):
-            for column, step in zip(figures, _steps(told), strict=True):
-                column[place] = step
+        states[index] = encode_number(self._link_states.setdefault(state, len(self._link_states)))
+        if any(statistics):
+            for column, step in zip(columns, _encode_statistics(statistics), strict=True):
+                column[index] = step

@@ -1,7 +1,7 @@
-"""All nodes and links with their problems, derived from the topology and from what nodes report. Pure functions.
+"""The model of the mesh: nodes and links with their health, from the topology and from what nodes report. Sans-IO.
 
-The topology contains all nodes; only routers of this project report more. Peers may send anything: a part that does not
-have the right form is ignored.
+The topology has every node, but only weave_py routers report fields. Peers may send anything, so a value of the wrong
+type is replaced by a default.
 """
 
 import re
@@ -13,28 +13,29 @@ from typing import NamedTuple
 
 from mesh.base.names import PeerName, format_peer_name
 from mesh.topology.peers import Entry
-from weave_py.monitor.entries import under
-from weave_py.monitor.wire import Parts, Value
+from weave_py.monitor.entries import select_fields
+from weave_py.monitor.wire import Fields, FieldValue
 
+# From this loss per thousand on, a link counts as poor.
 _LOSSY = 10
-# The address is left out, since the link has it already.
-_DIALLED = re.compile(r"^dial tcp \S+: (connect: )?")
-_NOTHING: Parts = {}
+# The start of a dial error, which only repeats the link's address.
+_DIAL_PREFIX = re.compile(r"^dial tcp \S+: (connect: )?")
+_NO_FIELDS: Fields = {}
 
 
 class Health(IntEnum):
-    """The state of a link or node; higher is worse."""
+    """The health of a link or node; higher is worse."""
 
     WELL = 0
-    # Carries frames, but not in the best way.
+    # The link carries frames, but not over the best data path, or with loss.
     POOR = 1
     BROKEN = 2
 
 
-class Way(NamedTuple):
-    """The properties of a link as one end reports them, which many links have in common.
+class LinkState(NamedTuple):
+    """The properties of a link as one end reports them. Many links have the same ones.
 
-    `reason` tells why there is no better path, or no path.
+    `reason` explains why no better data path is in use, or none at all.
     """
 
     health: Health
@@ -44,11 +45,8 @@ class Way(NamedTuple):
     encryption: str = ""
 
 
-class Figures(NamedTuple):
-    """Round-trip time in seconds, lost segments per thousand, octets a second received and sent.
-
-    0: too small or unknown.
-    """
+class LinkStatistics(NamedTuple):
+    """The round-trip time in seconds, lost segments per thousand, and bytes a second. 0 means negligible or unknown."""
 
     round_trip: float = 0.0
     loss: int = 0
@@ -56,15 +54,15 @@ class Figures(NamedTuple):
     sent: float = 0.0
 
 
-UNTOLD = Way(Health.WELL, "")
-UNESTABLISHED = Way(Health.BROKEN, "none", "connected, but no data path works yet")
+UNREPORTED = LinkState(Health.WELL, "")
+UNESTABLISHED = LinkState(Health.BROKEN, "none", "connected, but no data path works yet")
 
 
-_QUIET = Figures()
+_IDLE = LinkStatistics()
 
 
-class Problem(NamedTuple):
-    """A problem of a node."""
+class NodeFinding(NamedTuple):
+    """A finding that a node reports."""
 
     severity: str
     check: str
@@ -75,19 +73,19 @@ class Problem(NamedTuple):
 
 @dataclass(slots=True)
 class Node:
-    """One node. `parts` is None for a router that does not use the channel, such as Weave Net's.
+    """One node. `fields` is None for a router that does not use the channel, such as Weave Net's.
 
-    `mark` changes whenever the parts change. `ahead` is how many seconds the node's clock is ahead. `gone`: the node
-    owns addresses, but is unreachable.
+    `revision` changes whenever the fields change. `skew` is the seconds by which the node's clock is ahead. A node is
+    `gone` if it owns addresses but is unreachable.
     """
 
     name: PeerName
     nickname: str
-    parts: Parts | None
+    fields: Fields | None
     topology: Entry
-    mark: tuple[int, int] = (0, 0)
-    ahead: float = 0.0
-    problems: list[Problem] = field(default_factory=list)
+    revision: tuple[int, int] = (0, 0)
+    skew: float = 0.0
+    problems: list[NodeFinding] = field(default_factory=list)
     gone: bool = False
 
     @property
@@ -95,156 +93,160 @@ class Node:
         """The name for display."""
         return self.nickname or format_peer_name(self.name)
 
-    def part(self, key: str, *like: str | int | float) -> tuple[str | int | float, ...]:
-        """A part's values, each with the type of its default."""
-        return shaped((self.parts or _NOTHING).get(key), *like)
+    def read_field(self, key: str, *defaults: str | int | float) -> tuple[str | int | float, ...]:
+        """The values of a field, coerced to the types of the defaults."""
+        return coerce_values((self.fields or _NO_FIELDS).get(key), *defaults)
 
     @property
     def health(self) -> Health:
-        """The state of the node itself, without its links."""
+        """The health of the node itself, regardless of its links."""
         if any(problem.severity == "error" for problem in self.problems):
             return Health.BROKEN
         return Health.POOR if self.problems else Health.WELL
 
 
-def shaped(value: Value | None, *like: str | int | float) -> tuple[str | int | float, ...]:
-    """Values with the types of their defaults. A missing value, or one of another type, becomes the default."""
-    found = []
-    for place, default in enumerate(like):
-        item = value[place] if value is not None and place < len(value) else None
-        right = isinstance(item, str) if isinstance(default, str) else isinstance(item, int | float)
-        found.append(item if right and item is not None and not isinstance(item, bool) else default)
-    return tuple(found)
+def coerce_values(value: FieldValue | None, *defaults: str | int | float) -> tuple[str | int | float, ...]:
+    """Give values the types of their defaults. A missing value, or one of another type, becomes the default."""
+    values = []
+    for index, default in enumerate(defaults):
+        item = value[index] if value is not None and index < len(value) else None
+        matches = isinstance(item, str) if isinstance(default, str) else isinstance(item, int | float)
+        values.append(item if matches and item is not None and not isinstance(item, bool) else default)
+    return tuple(values)
 
 
-def node_of(entry: Entry, parts: Parts | None, mark: tuple[int, int] = (0, 0), ahead: float = 0.0) -> Node:
-    """A node from its entry in the topology and its reported parts."""
-    node = Node(entry.name, entry.nickname, parts, entry, mark, ahead)
-    for _, value in under("finding:", parts or _NOTHING):
-        severity, check, what, remedy, since = map(str, shaped(value, "warning", "", "", "", ""))
-        node.problems.append(Problem(severity, check, what, remedy, since))
-    policy = node.part("policy", "", "")
+def build_node(entry: Entry, fields: Fields | None, revision: tuple[int, int] = (0, 0), skew: float = 0.0) -> Node:
+    """Build a node from its topology entry and the fields that it reported."""
+    node = Node(entry.name, entry.nickname, fields, entry, revision, skew)
+    for _, value in select_fields("finding:", fields or _NO_FIELDS):
+        severity, check, what, remedy, since = map(str, coerce_values(value, "warning", "", "", "", ""))
+        node.problems.append(NodeFinding(severity, check, what, remedy, since))
+    policy = node.read_field("policy", "", "")
     if policy[0] not in ("", "ready"):
-        node.problems.append(Problem("error", "policy", str(policy[1]) or str(policy[0]), "weave npc status"))
+        node.problems.append(NodeFinding("error", "policy", str(policy[1]) or str(policy[0]), "weave npc status"))
     return node
 
 
-def gone_node(entry: Entry) -> Node:
-    """A node that left the mesh and still owns addresses. It has no entry in the topology, so one is created."""
+def build_gone_node(entry: Entry) -> Node:
+    """Build a node that left the mesh but still owns addresses. Its `entry` is a placeholder."""
     node = Node(entry.name, entry.nickname, None, entry, gone=True)
     remedy = f"start it again; if it is gone for good: weave rmpeer {format_peer_name(entry.name)}"
-    node.problems.append(Problem("error", "mesh", "cannot be reached", remedy))
+    node.problems.append(NodeFinding("error", "mesh", "cannot be reached", remedy))
     return node
 
 
-def links_of(node: Node) -> Iterator[tuple[PeerName, Way, Figures]]:
-    """A node's links, as that node sees them."""
-    parts = node.parts or _NOTHING
+def list_node_links(node: Node) -> Iterator[tuple[PeerName, LinkState, LinkStatistics]]:
+    """A node's links, as that node reports them."""
+    fields = node.fields or _NO_FIELDS
     for peer, link in node.topology.links.items():
         name = format_peer_name(peer)
-        told = parts.get(f"link:{name}")
-        if told is None:
-            yield peer, UNTOLD if link.established else UNESTABLISHED, _QUIET
+        reported = fields.get(f"link:{name}")
+        if reported is None:
+            yield peer, UNREPORTED if link.established else UNESTABLISHED, _IDLE
             continue
-        rate = parts.get(f"rate:{name}")
-        figures = _QUIET if rate is None else _figures(rate[:4])
-        # Without the address, which differs between links.
-        way = _way(told[:5])
-        if way.health is Health.WELL and figures.loss >= _LOSSY:
-            way = way._replace(health=Health.POOR)
-        yield peer, way, figures
+        rate = fields.get(f"rate:{name}")
+        statistics = _IDLE if rate is None else _parse_statistics(rate[:4])
+        # The address is omitted, since it differs between links and would defeat the cache.
+        state = _parse_link_state(reported[:5])
+        if state.health is Health.WELL and statistics.loss >= _LOSSY:
+            state = state._replace(health=Health.POOR)
+        yield peer, state, statistics
 
 
-# Figures have two digits, so that many links of a large mesh have the same ones.
+# Statistics are rounded to two digits, so many links of a large mesh have the same ones.
 @lru_cache(maxsize=1024)
-def _figures(told: Value) -> Figures:
-    return Figures(*shaped(told, *_QUIET))  # type: ignore[arg-type]
+def _parse_statistics(reported: FieldValue) -> LinkStatistics:
+    return LinkStatistics(*coerce_values(reported, *_IDLE))  # type: ignore[arg-type]
 
 
 @lru_cache(maxsize=1024)
-def _way(told: Value) -> Way:
-    state, path, reason, mtu, encryption = shaped(told, "", "", "", 0, "")
-    if state != "established":
-        return Way(Health.BROKEN, "none", str(reason) or UNESTABLISHED.reason)
-    return Way(Health.POOR if reason else Health.WELL, str(path), str(reason), int(mtu), str(encryption))
+def _parse_link_state(reported: FieldValue) -> LinkState:
+    phase, path, reason, mtu, encryption = coerce_values(reported, "", "", "", 0, "")
+    if phase != "established":
+        return LinkState(Health.BROKEN, "none", str(reason) or UNESTABLISHED.reason)
+    return LinkState(Health.POOR if reason else Health.WELL, str(path), str(reason), int(mtu), str(encryption))
 
 
-def failed_calls(node: Node, at: Mapping[str, PeerName]) -> Iterator[tuple[PeerName, Way]]:
-    """Peers of the mesh that a node cannot connect to. `at` returns the peer at an address (without port)."""
-    for address, value in under("call:", node.parts or _NOTHING):
-        peer = at.get(host_of(address))
+def list_failed_dials(node: Node, peers_by_host: Mapping[str, PeerName]) -> Iterator[tuple[PeerName, LinkState]]:
+    """The peers of the mesh that a node fails to dial. `peers_by_host` is the result of `map_hosts_to_peers`."""
+    for address, value in select_fields("call:", node.fields or _NO_FIELDS):
+        peer = peers_by_host.get(strip_port(address))
         if peer is not None and peer != node.name and peer not in node.topology.links:
-            reason = without_addresses(str(shaped(value, "", "")[1]))
-            yield peer, Way(Health.BROKEN, "none", f"no connection: {reason}")
+            reason = strip_addresses(str(coerce_values(value, "", "")[1]))
+            yield peer, LinkState(Health.BROKEN, "none", f"no connection: {reason}")
 
 
-def without_addresses(reason: str) -> str:
-    """The reason why a connection failed, without addresses."""
-    return _DIALLED.sub("", reason)
+def strip_addresses(reason: str) -> str:
+    """Remove the addresses from the error of a failed connection."""
+    return _DIAL_PREFIX.sub("", reason)
 
 
-def host_of(address: str) -> str:
+def strip_port(address: str) -> str:
     """`ip:port` without the port."""
     return address.rpartition(":")[0]
 
 
-def addresses(entries: Iterable[Entry]) -> dict[str, PeerName]:
-    """The peer at each address, according to the connections of others. Addresses with several peers are left out."""
-    found: dict[str, PeerName | None] = {}
+def map_hosts_to_peers(entries: Iterable[Entry]) -> dict[str, PeerName]:
+    """The peer at each IP address, according to the links of others. Addresses with several peers are omitted."""
+    peers: dict[str, PeerName | None] = {}
     for entry in entries:
         for peer, link in entry.links.items():
-            host = host_of(link.address)
-            if found.setdefault(host, peer) != peer:
-                found[host] = None
-    return {host: peer for host, peer in found.items() if peer is not None}
+            host = strip_port(link.address)
+            if peers.setdefault(host, peer) != peer:
+                peers[host] = None
+    return {host: peer for host, peer in peers.items() if peer is not None}
 
 
-class Link(NamedTuple):
-    """A link with the views of both ends: `way` is the worse one. Rates are those of `one`."""
+class MergedLink(NamedTuple):
+    """A link that combines the reports of both ends: `state` is the worse one, and rates are those of `one`."""
 
     one: Node
     other: Node
-    way: Way
-    figures: Figures
+    state: LinkState
+    statistics: LinkStatistics
 
 
-def all_links(nodes: Mapping[PeerName, Node]) -> list[Link]:
-    """Every link once, the worst first, then the busiest."""
-    found: dict[tuple[PeerName, PeerName], tuple[Way, Figures]] = {}
+def list_links(nodes: Mapping[PeerName, Node]) -> list[MergedLink]:
+    """List every link once, the worst first, then the busiest."""
+    merged: dict[tuple[PeerName, PeerName], tuple[LinkState, LinkStatistics]] = {}
 
-    def add(source: PeerName, peer: PeerName, way: Way, figures: Figures) -> None:
+    def merge_link(source: PeerName, peer: PeerName, state: LinkState, statistics: LinkStatistics) -> None:
         if peer not in nodes:
             return
         mirrored = source > peer
         pair = (peer, source) if mirrored else (source, peer)
         if mirrored:
-            figures = figures._replace(received=figures.sent, sent=figures.received)
-        before = found.get(pair)
+            statistics = statistics._replace(received=statistics.sent, sent=statistics.received)
+        before = merged.get(pair)
         if before is not None:
-            # A reported way tells more than an unknown one.
-            if way is not before[0]:
-                way = max(before[0], way, key=lambda one: (one.health, bool(one.reason), bool(one.path)))
-            figures = _joined(before[1], figures)
-        found[pair] = way, figures
+            # Of two equally healthy states, prefer the one with more detail.
+            if state is not before[0]:
+                state = max(before[0], state, key=lambda end: (end.health, bool(end.reason), bool(end.path)))
+            statistics = _merge_statistics(before[1], statistics)
+        merged[pair] = state, statistics
 
-    at = addresses(node.topology for node in nodes.values())
+    peers_by_host = map_hosts_to_peers(node.topology for node in nodes.values())
     for node in nodes.values():
-        for peer, way, figures in links_of(node):
-            add(node.name, peer, way, figures)
-        for peer, way in failed_calls(node, at):
+        for peer, state, statistics in list_node_links(node):
+            merge_link(node.name, peer, state, statistics)
+        for peer, state in list_failed_dials(node, peers_by_host):
             if peer in nodes and node.name not in nodes[peer].topology.links:
-                add(node.name, peer, way, Figures())
-    links = [Link(nodes[one], nodes[other], way, figures) for (one, other), (way, figures) in found.items()]
-    links.sort(key=lambda link: (-link.way.health, -(link.figures.received + link.figures.sent), link.one.label))
+                merge_link(node.name, peer, state, LinkStatistics())
+    links = [
+        MergedLink(nodes[one], nodes[other], state, statistics) for (one, other), (state, statistics) in merged.items()
+    ]
+    links.sort(
+        key=lambda link: (-link.state.health, -(link.statistics.received + link.statistics.sent), link.one.label)
+    )
     return links
 
 
 @lru_cache(maxsize=4096)
-def _joined(one: Figures, other: Figures) -> Figures:
-    """Combine the views of both ends. The shorter round-trip time is right, since a busy end only adds to it."""
-    trips = [figures.round_trip for figures in (one, other) if figures.round_trip]
-    return Figures(
-        min(trips, default=0.0),
+def _merge_statistics(one: LinkStatistics, other: LinkStatistics) -> LinkStatistics:
+    """Merge the statistics of both ends. The shorter round-trip time is right, since a busy end only adds delay."""
+    rtts = [statistics.round_trip for statistics in (one, other) if statistics.round_trip]
+    return LinkStatistics(
+        min(rtts, default=0.0),
         max(one.loss, other.loss),
         max(one.received, other.received),
         max(one.sent, other.sent),

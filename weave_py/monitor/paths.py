@@ -1,4 +1,4 @@
-"""Finds the path of frames between two nodes, and the node that a user's word means. Pure functions.
+"""Finds the route of frames between two nodes, and resolves the names of nodes and pods that users give. Sans-IO.
 
 Routes follow from the topology alone (`mesh/topology/routes.py`), so each node can compute those of others.
 """
@@ -9,34 +9,34 @@ from itertools import pairwise
 
 from mesh.base.names import PeerName, format_peer_name
 from weave_py.log import printable
-from weave_py.monitor.entries import under
-from weave_py.monitor.mesh import UNTOLD, Node, links_of
-from weave_py.monitor.text import STATES, figures_text, quantity
+from weave_py.monitor.entries import select_fields
+from weave_py.monitor.mesh import UNREPORTED, Node, list_node_links
+from weave_py.monitor.text import STATES, format_quantity, format_statistics
 
 
 class UnknownTargetError(Exception):
-    """No node or several nodes have this name. The text is one line."""
+    """A name matches no node, or several. The message is one line."""
 
 
 class AmbiguousTargetError(UnknownTargetError):
-    """Several are called that."""
+    """A name matches several nodes."""
 
 
-def called(nodes: Mapping[PeerName, Node], word: str) -> PeerName:
-    """The node with this name or nickname. Raises UnknownTargetError."""
-    found = [node.name for node in nodes.values() if word in (node.nickname, format_peer_name(node.name))]
-    if len(found) == 1:
-        return found[0]
-    if found:
-        names = ", ".join(map(format_peer_name, found))
-        raise AmbiguousTargetError(f"{len(found)} nodes are called {word!r}: use a name: {names}")
-    raise UnknownTargetError(f"no node is called {word!r}: 'weave status mesh' lists them")
+def resolve_node(nodes: Mapping[PeerName, Node], target_name: str) -> PeerName:
+    """Find the node with this peer name or nickname. Raises UnknownTargetError."""
+    matches = [node.name for node in nodes.values() if target_name in (node.nickname, format_peer_name(node.name))]
+    if len(matches) == 1:
+        return matches[0]
+    if matches:
+        names = ", ".join(map(format_peer_name, matches))
+        raise AmbiguousTargetError(f"{len(matches)} nodes are called {target_name!r}: use a name: {names}")
+    raise UnknownTargetError(f"no node is called {target_name!r}: 'weave status mesh' lists them")
 
 
-def next_hop(nodes: Mapping[PeerName, Node], start: PeerName, target: PeerName) -> PeerName | None:
-    """The neighbour to which a node sends frames for `target`.
+def find_next_hop(nodes: Mapping[PeerName, Node], start: PeerName, target: PeerName) -> PeerName | None:
+    """The neighbour to which `start` sends frames for `target`.
 
-    The same search as in `mesh.topology.routes`, by names in each level.
+    This is the breadth-first search of `mesh.topology.routes`, which visits each level in the order of peer names.
     """
 
     @cache
@@ -50,60 +50,60 @@ def next_hop(nodes: Mapping[PeerName, Node], start: PeerName, target: PeerName) 
     hops = {other: other for other in neighbours(start)}
     level, reached = sorted(hops), {start, *hops}
     while level and target not in hops:
-        following = []
+        next_level = []
         for name in level:
             for other in neighbours(name):
                 if other not in reached:
                     reached.add(other)
                     hops[other] = hops[name]
-                    following.append(other)
-        level = sorted(following)
+                    next_level.append(other)
+        level = sorted(next_level)
     return hops.get(target)
 
 
-def way(nodes: Mapping[PeerName, Node], start: PeerName, target: PeerName) -> list[PeerName]:
-    """The nodes on the path, including both ends; only the start if there is no path."""
-    passed = [start]
-    while passed[-1] != target:
-        hop = next_hop(nodes, passed[-1], target)
-        if hop is None or hop in passed:
+def trace_route(nodes: Mapping[PeerName, Node], start: PeerName, target: PeerName) -> list[PeerName]:
+    """The nodes on the route, including both ends, or only `start` if there is no route."""
+    route = [start]
+    while route[-1] != target:
+        hop = find_next_hop(nodes, route[-1], target)
+        if hop is None or hop in route:
             return [start]
-        passed.append(hop)
-    return passed
+        route.append(hop)
+    return route
 
 
-def describe(nodes: Mapping[PeerName, Node], passed: Sequence[PeerName], target: PeerName) -> str:
-    """The path between two nodes, hop by hop."""
-    start = passed[0]
+def describe_route(nodes: Mapping[PeerName, Node], route: Sequence[PeerName], target: PeerName) -> str:
+    """Describe a route to `target`, hop by hop and in both directions."""
+    start = route[0]
     ends = f"{nodes[start].label} to {nodes[target].label}"
     if start == target:
         return f"{nodes[start].label}: that is one node\n"
-    if len(passed) == 1:
+    if len(route) == 1:
         return f"{ends}: no path; 'weave status mesh' shows what is broken\n"
-    lines = [f"{ends}: {'direct' if len(passed) == 2 else f'{len(passed) - 1} hops'}"]
-    for one, other in pairwise(passed):
+    lines = [f"{ends}: {'direct' if len(route) == 2 else f'{len(route) - 1} hops'}"]
+    for one, other in pairwise(route):
         for here, there in ((one, other), (other, one)):
-            views = {peer: (seen, figures) for peer, seen, figures in links_of(nodes[here])}
-            seen, figures = views[there]
-            if seen is UNTOLD:
+            links = {peer: (state, statistics) for peer, state, statistics in list_node_links(nodes[here])}
+            state, statistics = links[there]
+            if state is UNREPORTED:
                 lines.append(f"  {nodes[here].label} -> {nodes[there].label}: connected; it sends no details")
                 continue
-            trip, loss, _ = figures_text(figures)
-            facts = [STATES[seen.health], " ".join(filter(None, (seen.path, seen.encryption))), f"MTU {seen.mtu}"]
-            facts += [f"round trip {trip}", f"lost {loss}", f"sends {quantity(figures.sent)} bytes/s"]
-            lines.append(f"  {nodes[here].label} -> {nodes[there].label}: {', '.join(facts)}")
-            if seen.reason:
-                lines.append(f"      why not better: {seen.reason}")
+            rtt, loss, _ = format_statistics(statistics)
+            details = [STATES[state.health], " ".join(filter(None, (state.path, state.encryption))), f"MTU {state.mtu}"]
+            details += [f"round trip {rtt}", f"lost {loss}", f"sends {format_quantity(statistics.sent)} bytes/s"]
+            lines.append(f"  {nodes[here].label} -> {nodes[there].label}: {', '.join(details)}")
+            if state.reason:
+                lines.append(f"      why not better: {state.reason}")
     return "".join(f"{printable(line)}\n" for line in lines)
 
 
-def holder(nodes: Mapping[PeerName, Node], word: str) -> tuple[PeerName, str] | None:
-    """The node with a pod, and the pod's address. `word` is the beginning of its identifier, or an address."""
+def find_pod(nodes: Mapping[PeerName, Node], target_name: str) -> tuple[PeerName, str] | None:
+    """Find a pod by its address or by a prefix of its container ID. Returns its node and its address."""
     for node in nodes.values():
-        for ident, held in under("pod:", node.parts or {}):
-            addresses = [str(cidr).partition("/")[0] for cidr in held]
-            if word in addresses:
-                return node.name, word
-            if addresses and ident.startswith(word) and len(word) >= min(8, len(ident)):
+        for ident, cidrs in select_fields("pod:", node.fields or {}):
+            addresses = [str(cidr).partition("/")[0] for cidr in cidrs]
+            if target_name in addresses:
+                return node.name, target_name
+            if addresses and ident.startswith(target_name) and len(target_name) >= min(8, len(ident)):
                 return node.name, addresses[0]
     return None

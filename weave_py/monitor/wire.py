@@ -1,7 +1,8 @@
-"""Messages of the channel `view`: a byte with the format, then a compressed JSON object. Pure functions.
+"""The wire format of the mesh monitor's gossip channel `view`: a format byte, then a zlib-compressed JSON object.
 
-A node's state is a map of small parts. `News` contains the parts that changed since an earlier version, which keeps
-messages small. A receiver notices missing news by the version. Source: docs/protocol/extensions.md, "View".
+A node's state is a map of small *fields*. An update (`News`) carries only the fields that changed since a base version,
+so messages stay small, and a receiver detects a lost update by its version. Sans-IO.
+Source: docs/protocol/extensions.md, "View".
 """
 
 import json
@@ -19,50 +20,50 @@ from mesh.base.text import legible
 
 CHANNEL = "view"
 _FORMAT = b"\x01"
-# The size limit of a message; a node with a thousand links and pods needs far less.
+# The size limit of a decompressed message. A node with a thousand links and pods needs far less.
 _MAX_BYTES = 1 << 20
-_MAX_PARTS, _MAX_KEY, _MAX_TEXT, _MAX_ITEMS = 8000, 100, 400, 16
+_MAX_FIELDS, _MAX_KEY, _MAX_TEXT, _MAX_ITEMS = 8000, 100, 400, 16
 _MAX_NUMBER = 1 << 63
 MAX_SECONDS = 1e11
-# Parts that no two nodes have in common: to share them would only keep those of pods that are gone.
-_OF_ONE_NODE = ("pod:", "called:", "space")
-_HEAD = re.compile(rb'{"run":(\d{1,20}),"base":(\d{1,18}),"version":(\d{1,18}),"clock":(\d{1,11}\.\d{1,9}),')
-_USUAL_PART_BYTES = 100
-# The memory of a part's slot in its map, and the most that a cached part may take.
-_SLOT_BYTES, _MAX_SHARED_BYTES = 40, 640
-# The limit of a text in an answer. An event has two parts in JSON, and may quote one.
+# Fields that no two nodes have in common. Interning them would only keep those of deleted pods alive.
+_NODE_SPECIFIC = ("pod:", "called:", "space")
+_HEADER = re.compile(rb'{"run":(\d{1,20}),"base":(\d{1,18}),"version":(\d{1,18}),"clock":(\d{1,11}\.\d{1,9}),')
+_TYPICAL_FIELD_BYTES = 100
+# The memory of a field's slot in its map, and the largest field that is interned.
+_SLOT_BYTES, _MAX_INTERNED_BYTES = 40, 640
+# The length limit of a string in a reply. An event contains two fields as JSON, and may quote another.
 _MAX_ANSWER_TEXT = 4096
 # Room for the other members of a reply.
-_REPLY_HEAD_BYTES = 100
+_REPLY_HEADER_BYTES = 100
 
 Scalar = str | int | float | bool | None
-Value = tuple[Scalar, ...]
-Parts = Mapping[str, Value]
+FieldValue = tuple[Scalar, ...]
+Fields = Mapping[str, FieldValue]
 
 
 @dataclass(frozen=True, slots=True)
 class News:
-    """Parts of the sender's state that changed after version `base`; the whole state if `base` is 0.
+    """An update: the sender's fields that changed after version `base`, or its full state if `base` is 0.
 
-    `run` identifies this run of the node. `clock` is its time in seconds since the epoch.
+    `incarnation` is the UID of the sender's router process, and `clock` is its Unix time.
     """
 
-    run: int
+    incarnation: int
     base: int
     version: int
     clock: float
-    changed: Parts = field(default_factory=dict)
-    gone: tuple[str, ...] = ()
+    changed: Fields = field(default_factory=dict)
+    removed: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
-class PackedNews:
-    """`News` whose parts are still in `message`, unchecked. `weight`: at least their number.
+class PackedUpdate:
+    """An update whose fields are still undecoded and unchecked in `message`. `weight` is at least their number.
 
-    In a whole state that is passed on, `message` follows the messages `earlier`.
+    A full state that is relayed consists of the messages in `earlier`, followed by `message`.
     """
 
-    run: int
+    incarnation: int
     base: int
     version: int
     clock: float
@@ -73,37 +74,36 @@ class PackedNews:
 
 @dataclass(frozen=True, slots=True)
 class Want:
-    """Requests the receiver's whole state; with `versions` (origin, run, number) all states that are newer."""
+    """Requests the receiver's full state, or all states newer than `versions` (origin, incarnation, number)."""
 
     versions: tuple[tuple[int, int, int], ...] | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Echo:
-    """Asks for an `EchoReply` with the same number.
+    """Requests an `EchoReply` with the same number.
 
-    `trip`: the round-trip time that the sender measured last, in seconds, 0 if none; None from older releases, which
-    do not tell it.
+    `rtt` is the round-trip time that the sender last measured, in seconds, or 0. Older releases do not send it (None).
     """
 
     number: int
-    trip: float | None = None
+    rtt: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class EchoReply:
-    """`clock` is the sender's time in seconds since the epoch."""
+    """`clock` is the sender's Unix time."""
 
     number: int
     clock: float
 
 
 @dataclass(frozen=True, slots=True)
-class Ask:
-    """A query: `what` names it, `arguments` depend on it. Each query has its own form of answer."""
+class Query:
+    """A query to one node. The form of its `arguments` and of its answer depend on its `kind`."""
 
     number: int
-    what: str
+    kind: str
     arguments: Mapping[str, Any]
 
 
@@ -116,32 +116,32 @@ class Reply:
     answer: Any
 
 
-AnyNews = News | PackedNews
-Message = News | Want | Echo | EchoReply | Ask | Reply
+AnyUpdate = News | PackedUpdate
+Message = News | Want | Echo | EchoReply | Query | Reply
 
 
 def encode(message: Message) -> bytes:
-    """The message as octets."""
+    """Encode a message for the channel."""
     match message:
         case News():
-            body: dict[str, Any] = {"run": message.run, "base": message.base, "version": message.version}
+            body: dict[str, Any] = {"run": message.incarnation, "base": message.base, "version": message.version}
             body["clock"] = round(float(message.clock), 3)
             if message.changed:
                 body["changed"] = message.changed
-            if message.gone:
-                body["gone"] = message.gone
+            if message.removed:
+                body["gone"] = message.removed
         case Want():
             body = {"want": 1}
             if message.versions is not None:
                 body["versions"] = message.versions
         case Echo():
             body = {"echo": message.number}
-            if message.trip is not None:
-                body["trip"] = round(message.trip, 6)
+            if message.rtt is not None:
+                body["trip"] = round(message.rtt, 6)
         case EchoReply():
             body = {"back": message.number, "clock": round(message.clock, 6)}
-        case Ask():
-            body = {"ask": message.number, "what": message.what, "with": message.arguments}
+        case Query():
+            body = {"ask": message.number, "what": message.kind, "with": message.arguments}
         case Reply():
             body = {"reply": message.number, "clock": round(message.clock, 6), "answer": message.answer}
     return _FORMAT + zlib.compress(_encode_json(body))
@@ -152,41 +152,41 @@ def _encode_json(value: Any) -> bytes:
 
 
 def fit_answer(answer: Any) -> Any:
-    """An answer that fits into a message: a list loses its first rows, which are the oldest."""
-    room = _MAX_BYTES - _REPLY_HEAD_BYTES
+    """Truncate an answer so that it fits into a message. A list loses its first rows, which are the oldest."""
+    room = _MAX_BYTES - _REPLY_HEADER_BYTES
     if not isinstance(answer, list) or len(_encode_json(answer)) <= room:
         return answer
     sizes = accumulate(len(_encode_json(row)) + 1 for row in reversed(answer))
     return answer[len(answer) - sum(size <= room for size in sizes) :]
 
 
-def measure_parts(parts: Parts, keys: Iterable[str]) -> int:
-    """The bytes of memory that these parts take, if they exist and share nothing with others."""
-    present = [key for key in keys if key in parts]
-    values = [parts[key] for key in present]
+def measure_fields(fields: Fields, keys: Iterable[str]) -> int:
+    """The bytes of memory that the fields with these keys take, assuming that none is interned."""
+    present = [key for key in keys if key in fields]
+    values = [fields[key] for key in present]
     return _SLOT_BYTES * len(present) + sum(map(getsizeof, chain(present, values, *values)))
 
 
 def decode(message: bytes) -> Message | None:
-    """A peer's message; None if its form is unknown."""
+    """Decode and validate a peer's message. Returns None if it is malformed or of an unknown kind."""
     try:
-        return _read(json.loads(_unpacked(message), parse_constant=_refuse))
+        return _read_message(json.loads(_decompress(message), parse_constant=_reject_constant))
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         return None
 
 
-def skim(message: bytes) -> PackedNews | None:
-    """Read only the head of news with changes, as `encode` writes them; None for all other messages."""
-    text = _unpacked(message)
-    head = _HEAD.match(text)
-    if head is None:
+def peek_update(message: bytes) -> PackedUpdate | None:
+    """Read only the header of an update with changes, as `encode` writes it. Returns None for any other message."""
+    text = _decompress(message)
+    header = _HEADER.match(text)
+    if header is None:
         return None
-    weight = max(text.count(b"["), max(len(text), len(message)) // _USUAL_PART_BYTES)
-    return PackedNews(int(head[1]), int(head[2]), int(head[3]), float(head[4]), message, weight)
+    weight = max(text.count(b"["), max(len(text), len(message)) // _TYPICAL_FIELD_BYTES)
+    return PackedUpdate(int(header[1]), int(header[2]), int(header[3]), float(header[4]), message, weight)
 
 
-def _unpacked(message: bytes) -> bytes:
-    """A message's JSON; empty if it has another format or is too long."""
+def _decompress(message: bytes) -> bytes:
+    """The JSON text of a message, or nothing if the message has another format or is too long."""
     if message[:1] != _FORMAT:
         return b""
     stream = zlib.decompressobj()
@@ -197,92 +197,97 @@ def _unpacked(message: bytes) -> bytes:
     return text if stream.eof else b""
 
 
-def _refuse(word: str) -> NoReturn:
-    raise ValueError(f"{word} is no number")
+def _reject_constant(constant: str) -> NoReturn:
+    raise ValueError(f"{constant} is not a number")
 
 
-def _read(body: Any) -> Message:
+def _read_message(body: Any) -> Message:
     if "run" in body:
-        if len(body.get("changed", ())) + len(body.get("gone", ())) > _MAX_PARTS:
-            raise ValueError("too many parts")
-        gone = tuple(map(_key, body.get("gone", ())))
-        changed = dict(_part(key, value) for key, value in body.get("changed", {}).items())
-        run, base, version = (_number(body[name]) for name in ("run", "base", "version"))
-        return News(run, base, version, read_seconds(body["clock"]), changed, gone)
+        if len(body.get("changed", ())) + len(body.get("gone", ())) > _MAX_FIELDS:
+            raise ValueError("too many fields")
+        removed = tuple(map(_read_key, body.get("gone", ())))
+        changed = dict(_read_field(key, value) for key, value in body.get("changed", {}).items())
+        incarnation, base, version = (_read_number(body[name]) for name in ("run", "base", "version"))
+        return News(incarnation, base, version, read_seconds(body["clock"]), changed, removed)
     if "want" in body:
         if "versions" not in body:
             return Want()
         if len(body["versions"]) > LIMITS.peers:
             raise ValueError("too many versions")
-        return Want(tuple((_number(origin), _number(run), _number(number)) for origin, run, number in body["versions"]))
+        return Want(
+            tuple(
+                (_read_number(origin), _read_number(incarnation), _read_number(number))
+                for origin, incarnation, number in body["versions"]
+            )
+        )
     if "echo" in body:
-        return Echo(_number(body["echo"]), read_seconds(body["trip"]) if "trip" in body else None)
+        return Echo(_read_number(body["echo"]), read_seconds(body["trip"]) if "trip" in body else None)
     if "back" in body:
-        return EchoReply(_number(body["back"]), read_seconds(body["clock"]))
+        return EchoReply(_read_number(body["back"]), read_seconds(body["clock"]))
     if "ask" in body:
         if not isinstance(body["with"], dict):
-            raise ValueError("arguments are an object")
-        return Ask(_number(body["ask"]), _key(body["what"]), body["with"])
-    return Reply(_number(body["reply"]), read_seconds(body["clock"]), body["answer"])
+            raise ValueError("the arguments are not an object")
+        return Query(_read_number(body["ask"]), _read_key(body["what"]), body["with"])
+    return Reply(_read_number(body["reply"]), read_seconds(body["clock"]), body["answer"])
 
 
 class _UncachedError(Exception):
-    """A part is large, or had to be escaped. The cache does not store the result of a call that raises."""
+    """A field is too large to intern, or had to be escaped. Raising keeps it out of the cache."""
 
 
 @lru_cache(maxsize=32768)
-def _shared(items: tuple[Any, ...], *kinds: type) -> Value:
-    """Check a part, and return the same object for equal ones. Raises ValueError, and _UncachedError.
+def _intern_field(items: tuple[Any, ...], *kinds: type) -> FieldValue:
+    """Validate a field, and return one shared object for equal fields. Raises ValueError or _UncachedError.
 
-    This saves time and memory: in a large mesh, every node reports mostly the same. The types belong to the key,
-    because 1, 1.0 and true are equal.
+    Interning saves time and memory, because the nodes of a large mesh report mostly the same values. The `kinds` are
+    part of the cache key, because 1, 1.0 and True compare equal.
     """
-    value = tuple(map(_scalar, items))
-    if sum(map(getsizeof, value)) > _MAX_SHARED_BYTES or value != items:
+    value = tuple(map(_read_scalar, items))
+    if sum(map(getsizeof, value)) > _MAX_INTERNED_BYTES or value != items:
         raise _UncachedError
     return items
 
 
-def _part(key: Any, value: Any) -> tuple[str, Value]:
-    name = _key(key)
+def _read_field(key: Any, value: Any) -> tuple[str, FieldValue]:
+    name = _read_key(key)
     if not isinstance(value, list) or len(value) > _MAX_ITEMS:
-        raise ValueError("not a part")
-    if not name.startswith(_OF_ONE_NODE):
+        raise ValueError("not a field")
+    if not name.startswith(_NODE_SPECIFIC):
         try:
-            return cast(str, _shared((name,))[0]), _shared(tuple(value), *map(type, value))
+            return cast(str, _intern_field((name,))[0]), _intern_field(tuple(value), *map(type, value))
         except _UncachedError:
             pass
-    return name, tuple(map(_scalar, value))
+    return name, tuple(map(_read_scalar, value))
 
 
-def _key(key: Any) -> str:
+def _read_key(key: Any) -> str:
     if not isinstance(key, str) or len(key) > _MAX_KEY:
-        raise ValueError("not the name of a part")
+        raise ValueError("not the key of a field")
     return legible(key, _MAX_KEY)
 
 
-def _number(number: Any) -> int:
+def _read_number(number: Any) -> int:
     if type(number) is not int or not 0 <= number < 1 << 64:
-        raise ValueError("not a number that belongs there")
+        raise ValueError("not an unsigned 64-bit integer")
     return number
 
 
 def read_seconds(number: Any) -> float:
-    """A peer's time in seconds since the epoch. Raises ValueError."""
+    """Validate a time in seconds that a peer sent. Raises ValueError."""
     if type(number) not in (int, float) or not 0 <= number < MAX_SECONDS:
         raise ValueError("not a time")
     return float(number)
 
 
 def read_text(item: Any) -> str:
-    """A value in a peer's answer, as a text that is safe to show."""
+    """Convert a value in a peer's answer to a string that is safe to display."""
     try:
         return legible(str(item), _MAX_ANSWER_TEXT)
     except RecursionError:
         return ""
 
 
-def _scalar(item: Any) -> Scalar:
+def _read_scalar(item: Any) -> Scalar:
     if isinstance(item, str) and len(item) <= _MAX_TEXT:
         return legible(item, _MAX_TEXT)
     if item is None or (isinstance(item, int | float) and abs(item) < _MAX_NUMBER):
@@ -290,6 +295,6 @@ def _scalar(item: Any) -> Scalar:
     raise ValueError("not a value")
 
 
-def fitting(text: str) -> str:
-    """A text cut to the greatest length in a part."""
+def truncate_text(text: str) -> str:
+    """Truncate a string to the length limit of a field."""
     return text if len(text) <= _MAX_TEXT else text[: _MAX_TEXT - 1] + "…"

@@ -2,7 +2,6 @@
 
 import json
 import zlib
-from typing import Any
 
 from mesh.base.names import PeerName
 from mesh.gossip.replication import Digest, Request, Update, Updates, Version
@@ -15,8 +14,8 @@ from weave_py.daemon.monitor import journal
 from weave_py.monitor import paths, search, text, wire
 from weave_py.monitor.codec import ViewCodec
 from weave_py.monitor.entries import Entries
-from weave_py.monitor.live import Feed
-from weave_py.monitor.mesh import node_of
+from weave_py.monitor.live import UpdateFeed
+from weave_py.monitor.mesh import build_node
 
 _ONE, _TWO = PeerName(1), PeerName(2)
 
@@ -36,28 +35,28 @@ def _view(data: bytes) -> None:
         _show_parts(entry.parts)
 
 
-def _show_parts(parts: wire.Parts) -> None:
+def _show_parts(parts: wire.Fields) -> None:
     """Everything that readers get from a node's parts."""
     nodes = {
-        name: node_of(Entry(name, "node", 1, 1, 1, True, {other: Link(other, "10.0.0.1:1", True, True)}), parts)
+        name: build_node(Entry(name, "node", 1, 1, 1, True, {other: Link(other, "10.0.0.1:1", True, True)}), parts)
         for name, other in ((_ONE, _TWO), (_TWO, _ONE))
     }
-    assert (text.overview(nodes, 0.0) + paths.describe(nodes, [_ONE, _TWO], _TWO)).encode().count(b"\x1b") == 0
-    documents = text.document(nodes, _ONE, 0.0), Feed(_ONE).update(nodes, [], 0.0), search.pods_of(nodes[_TWO], ())
-    json.dumps([documents, search.search("1", nodes, (), ()), paths.holder(nodes, "1")], allow_nan=False)
-
-
-class _Nicknames:
-    def nickname(self, name: str) -> str:
-        return name
+    assert (text.format_overview(nodes, 0.0) + paths.describe_route(nodes, [_ONE, _TWO], _TWO)).encode().count(
+        b"\x1b"
+    ) == 0
+    documents = (
+        text.build_document(nodes, _ONE, 0.0),
+        UpdateFeed(_ONE).update(nodes, [], 0.0),
+        search.list_pods(nodes[_TWO], ()),
+    )
+    json.dumps([documents, search.search_mesh("1", nodes, (), ()), paths.find_pod(nodes, "1")], allow_nan=False)
 
 
 def _answer(data: bytes) -> None:
     """The input is the JSON of a node's events."""
     reply = wire.decode(b"\1" + zlib.compress(b'{"reply":1,"clock":1,"answer":%s}' % data))
     if isinstance(reply, wire.Reply):
-        view: Any = _Nicknames()
-        json.dumps(journal.merge_events(view, [(_TWO, reply.answer, 0.0)], []), allow_nan=False)
+        json.dumps(journal.merge_events(str, [(_TWO, reply.answer, 0.0)], []), allow_nan=False)
 
 
 def _bindings(data: bytes) -> None:

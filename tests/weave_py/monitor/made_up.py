@@ -16,16 +16,17 @@ from mesh.topology.links import Link
 from mesh.topology.peers import Entry
 from weave_py.daemon.api import server
 from weave_py.daemon.monitor import routes
-from weave_py.daemon.monitor.readers import Readers
+from weave_py.daemon.monitor.readers import ReaderLimits
 from weave_py.http.messages import Routes
-from weave_py.monitor.mesh import Node, node_of
+from weave_py.monitor import wire
+from weave_py.monitor.mesh import Node, build_node
 from weave_py.store.events import Row
 
 NO_FASTDP = "no fastdp: nothing is received on UDP port 6784: is it blocked, or the path MTU < 1450?"
 
 
 class MadeUp:
-    """What the routes ask of a `weave_py.daemon.monitor.service.View`. Links: everybody with everybody, but for
+    """What the routes ask of a `weave_py.daemon.monitor.service.MeshMonitor`. Links: everybody with everybody, but for
     `broken`.
     """
 
@@ -34,7 +35,7 @@ class MadeUp:
         self.peers = [PeerName(0x0A0000000001 + number) for number in range(count)]
         self.ourself = self.peers[0]
         self.serial = 0
-        self.readers = Readers()
+        self.readers = ReaderLimits()
         self.nicknames = {name: f"node{place + 1}" for place, name in enumerate(self.peers)}
         self._known: tuple[int, dict[PeerName, Node]] = (-1, {})
         self.parts: dict[PeerName, dict[str, tuple]] = {}
@@ -107,7 +108,7 @@ class MadeUp:
 
     # --- as the routes see it ---
 
-    def nodes(self) -> dict[PeerName, Node]:
+    def list_nodes(self) -> dict[PeerName, Node]:
         """The same objects until something changes, as a router's are."""
         if self._known[0] != self.serial:
             self._known = self.serial, self._nodes()
@@ -119,7 +120,7 @@ class MadeUp:
         for number, name in enumerate(self.peers):
             parts, nickname = self.parts[name], self.nicknames[name]
             old = before.get(name)
-            if old is not None and old.parts == parts and old.nickname == nickname:
+            if old is not None and old.fields == parts and old.nickname == nickname:
                 found[name] = old
                 continue
             links = {
@@ -128,42 +129,43 @@ class MadeUp:
                 if f"link:{format_peer_name(other)}" in parts
             }
             entry = Entry(name, nickname, 1, 1, number, True, links)
-            found[name] = node_of(entry, dict(parts), (1, self.serial))
+            found[name] = build_node(entry, dict(parts), (1, self.serial))
         return found
 
-    def ring(self) -> list[tuple[str, int, str, str]]:
+    def list_ranges(self) -> list[tuple[str, int, str, str]]:
         size, first = (1 << 20) // len(self.peers), int(IPv4Address("10.32.0.0"))
         return [
             (str(IPv4Address(first + place * size)), size, format_peer_name(name), self.nicknames[name])
             for place, name in enumerate(self.peers)
         ]
 
-    def nickname(self, name: str) -> str:
+    def find_nickname(self, name: str) -> str:
         return next((nick for peer, nick in self.nicknames.items() if format_peer_name(peer) == name), "")
 
-    def names(self) -> list[tuple[str, PeerName, str]]:
+    def list_dns_records(self) -> list[tuple[str, PeerName, str]]:
         return [("web.weave.local.", name, f"10.32.{place}.1") for place, name in enumerate(self.peers[:3])]
 
-    @property
-    def handlers(self) -> dict:
-        async def events(arguments: dict) -> list:
-            return self.events.get(self.ourself, [])
+    async def query(self, name: PeerName, kind: str, arguments: dict) -> tuple[list, float]:
+        refused = self.refused if name == self.ourself else []
+        return self.events.get(name, []) if kind == "events" else refused, self.ahead.get(name, 0.0)
 
-        async def refused(arguments: dict) -> list:
-            return self.refused
-
-        return {"events": events, "refused": refused}
-
-    async def ask(self, name: PeerName, what: str, arguments: dict) -> tuple[list, float]:
-        return self.events.get(name, []) if what == "events" else [], self.ahead.get(name, 0.0)
-
-    async def changed(self, since: int, timeout: float) -> bool:
+    async def wait_for_change(self, since: int, timeout: float) -> bool:
         try:
             if self.serial == since:
                 await asyncio.wait_for(self._changed.wait(), timeout)
             return True
         except TimeoutError:
             return False
+
+
+class Mouth:
+    """A channel that records the unicasts that are sent."""
+
+    def __init__(self) -> None:
+        self.said: list[tuple[PeerName, wire.Message | None]] = []
+
+    def unicast(self, name: PeerName, message: bytes) -> None:
+        self.said.append((name, wire.decode(message)))
 
 
 def _address(name: PeerName) -> str:

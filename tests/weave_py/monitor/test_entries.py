@@ -7,7 +7,7 @@ import pytest
 from mesh.base.names import PeerName
 from weave_py.monitor import wire
 from weave_py.monitor.entries import Entries
-from weave_py.monitor.entry import Entry
+from weave_py.monitor.entry import NodeState
 
 HOUR = 3600.0
 
@@ -43,7 +43,7 @@ def test_figures_wait_and_states_do_not() -> None:
 
 def test_round_trip_times_alone_wait_longer() -> None:
     node = new_node()
-    node.others = {PeerName(number): Entry(1, 1, 0.0) for number in range(2, 12)}
+    node.others = {PeerName(number): NodeState(1, 1, 0.0) for number in range(2, 12)}
     node.renew({"about": (), "rate:a": (0.001, 0, 0.0, 0.0)})
     assert node.news(HOUR - 2, 10) is None, "the first broadcast waits until the state is steady"
     assert node.news(HOUR, len(node.others)) is not None
@@ -95,7 +95,7 @@ def test_what_a_node_receives_does_not_grow_with_the_mesh() -> None:
 
     def messages(nodes: int) -> int:
         entries = new_node()
-        entries.others = {PeerName(number): Entry(1, 1, 0.0) for number in range(2, nodes + 1)}
+        entries.others = {PeerName(number): NodeState(1, 1, 0.0) for number in range(2, nodes + 1)}
         sent = 0
         for second in range(3600):
             entries.renew({"rate:2": (0.001, 0, second, 0.0)})

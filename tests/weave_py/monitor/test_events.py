@@ -4,7 +4,6 @@ import sqlite3
 import threading
 import time
 from pathlib import Path
-from typing import cast
 
 import pytest
 
@@ -13,9 +12,8 @@ from tests.disks import fill, small_disk
 from tests.weave_py.monitor.made_up import MadeUp
 from weave_py.cli import events as command
 from weave_py.cli.client import CliError
-from weave_py.daemon.monitor.journal import everywhere, merge_events
-from weave_py.daemon.monitor.service import View
-from weave_py.monitor.changes import changes, membership
+from weave_py.daemon.monitor.journal import merge_events, query_nodes
+from weave_py.monitor.changes import diff_membership, diff_states
 from weave_py.store import events
 from weave_py.store.events import Events, Row
 from weave_py.store.schema import damage, version
@@ -27,7 +25,7 @@ SLOW = ("established", "sleeve", "no fastdp: path MTU 1300 < 1426", 1250, "", "1
 
 
 def texts(before: dict, after: dict) -> list[tuple[str, str, str]]:
-    return [(row.kind, row.peer, row.text) for row in changes(before, after, NOW)]
+    return [(row.kind, row.peer, row.text) for row in diff_states(before, after, NOW)]
 
 
 def test_links() -> None:
@@ -41,7 +39,7 @@ def test_links() -> None:
 
 
 def test_a_link_that_was_down_between_two_looks():
-    down, up = changes({"link:b": UP}, {"link:b": UP}, NOW, {"b": "timed out waiting for UDP heartbeat"})
+    down, up = diff_states({"link:b": UP}, {"link:b": UP}, NOW, {"b": "timed out waiting for UDP heartbeat"})
     assert (down.text, up.text) == ("link down: timed out waiting for UDP heartbeat", "link up, in the kernel")
     assert down.before == up.after != down.after == up.before
 
@@ -52,7 +50,7 @@ def test_what_is_no_link() -> None:
     assert texts(finding, {}) == [("finding", "", "no longer ports: port 6784 is taken")]
     spaces = [{"space": ("10.32.0.0/12", owned, 3, "")} for owned in (100, 50)]
     assert texts(*spaces) == [("ring", "", "owns 50 addresses of 10.32.0.0/12, before 100")]
-    rows = membership({PeerName(1): "one"}, {PeerName(2): "two"}, NOW)
+    rows = diff_membership({PeerName(1): "one"}, {PeerName(2): "two"}, NOW)
     assert [row.text for row in rows] == ["two joined the mesh", "one left the mesh"]
 
 
@@ -137,8 +135,7 @@ async def test_clock_differences_are_taken_out() -> None:
         name: [Row(at + late + made.ahead.get(name, 0.0), "link", "", text)]
         for name, late, text in ((one, 0, "first"), (two, 10, "second"), (three, 20, "third"))
     }
-    view = cast(View, made)
-    rows, silent = merge_events(view, *await everywhere(view, "events", {}, made.peers))
+    rows, silent = merge_events(str, *await query_nodes(lambda name: made.query(name, "events", {}), made.peers))
     assert silent == []
     assert [row["Text"] for row in rows] == ["first", "second", "third"]
     assert [round(row["At"] - at) for row in rows] == [0, 10, 20]

@@ -12,7 +12,7 @@ from tests.weave_py.monitor.made_up import MadeUp
 from weave_py.monitor import entries as entries_module
 from weave_py.monitor import live, wire
 from weave_py.monitor.codec import ViewCodec
-from weave_py.monitor.entries import MAX_ALL_PARTS, MAX_PARTS, Entries
+from weave_py.monitor.entries import MAX_ALL_FIELDS, MAX_FIELDS, Entries
 from weave_py.monitor.wire import News
 
 
@@ -25,7 +25,7 @@ def test_a_node_that_grows_without_end_is_dropped() -> None:
     ours, other = Entries(PeerName(1), 1, float), PeerName(2)
     for version in range(30):
         store(ours, other, version, {f"{version}:{n}": (n,) for n in range(999)})
-        assert len(ours.others[other].parts if other in ours.others else ()) <= MAX_PARTS
+        assert len(ours.others[other].parts if other in ours.others else ()) <= MAX_FIELDS
     assert ours.whole(other) is None, "an incomplete state is not passed on"
     store(ours, other, 0, {"a": (1,)})
     assert ours.others[other].parts == {"a": (1,)}
@@ -33,10 +33,10 @@ def test_a_node_that_grows_without_end_is_dropped() -> None:
 
 def test_all_nodes_together_have_a_limit() -> None:
     ours = Entries(PeerName(1), 1, float)
-    parts = {f"pod:{number}": ("10.32.0.1/12",) for number in range(MAX_PARTS)}
-    for number in range(MAX_ALL_PARTS // MAX_PARTS + 5):
+    parts = {f"pod:{number}": ("10.32.0.1/12",) for number in range(MAX_FIELDS)}
+    for number in range(MAX_ALL_FIELDS // MAX_FIELDS + 5):
         store(ours, number + 2, 0, parts)
-    assert sum(len(entry.parts) for entry in ours.others.values()) <= MAX_ALL_PARTS
+    assert sum(len(entry.parts) for entry in ours.others.values()) <= MAX_ALL_FIELDS
     assert ours.dropped == 5, "the others stay"
 
 
@@ -78,18 +78,18 @@ def test_bytes_of_all_nodes_are_limited_and_a_withdrawal_frees_them(monkeypatch:
 def test_message_with_too_many_states_is_refused_before_decompression(monkeypatch: pytest.MonkeyPatch) -> None:
     codec = ViewCodec(PeerName(1))
     message = codec.encode(Updates([Update(Version(PeerName(2), 7, 1), 0, News(7, 0, 1, 5.0))] * 257))
-    monkeypatch.delattr(wire, "_unpacked")
+    monkeypatch.delattr(wire, "_decompress")
     with pytest.raises(ProtocolError, match="more than 256 records"):
         codec.decode(PeerName(2), message)
 
 
 def test_page_starts_anew_before_it_has_remembered_too_many_ways(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(live, "_MAX_WAYS", 5)
+    monkeypatch.setattr(live, "_MAX_LINK_STATES", 5)
     made = MadeUp(2)
-    feed, full = live.Feed(made.ourself), []
+    feed, full = live.UpdateFeed(made.ourself), []
     for number in range(5):
         made.link(*made.peers, reason=str(number))
         made.notify()
-        feed.update(made.nodes(), [], 0.0)
+        feed.update(made.list_nodes(), [], 0.0)
         full.append(feed.is_full)
     assert full == [False] * 4 + [True]

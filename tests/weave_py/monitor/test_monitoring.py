@@ -26,7 +26,7 @@ from tests.weave_py.monitor.browser import forwarded
 from tests.weave_py.npc.daemons import STRANGER, Daemon, daemons, reaches
 from tests.weave_py.npc.daemons import cluster as api_server
 from tests.weave_py.npc.populated import populated
-from weave_py.daemon.monitor.policy import Policy
+from weave_py.daemon.monitor.policy import PolicyPoller
 
 MONITORING = Path(__file__).parents[3] / "deploy/monitoring"
 RULES = MONITORING / "alerts.yaml"
@@ -216,7 +216,7 @@ def test_network_policy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
                     wait_until(f"{panel} has data", lambda e=expression: refused(e), 60)
             # The page's list of what was refused, from the same socket.
             monkeypatch.setenv("WEAVE_NPC_SOCKET", both[0].socket)
-            rows = asyncio.run(Policy(expected=True).refused({}))
+            rows = asyncio.run(PolicyPoller(expected=True).list_drops({}))
             assert STRANGER in rows[-1]["source"]
             assert rows[-1]["policies"]
             both[0].stop()

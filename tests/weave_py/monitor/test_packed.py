@@ -6,14 +6,14 @@ from random import Random
 import pytest
 
 from mesh.gossip.replication import Update, Updates, Version
-from weave_py.daemon.monitor.collect import _first_of_each_check
+from weave_py.daemon.monitor.collect import _cap_findings
 from weave_py.monitor import wire
 from weave_py.monitor.codec import ViewCodec
-from weave_py.monitor.entries import MAX_PARTS, Entries
+from weave_py.monitor.entries import MAX_FIELDS, Entries
 
 
 def hear(entries, base, changed, gone=()):
-    news = wire.skim(wire.encode(wire.News(7, base, base + 1, 5.0, changed, gone)))
+    news = wire.peek_update(wire.encode(wire.News(7, base, base + 1, 5.0, changed, gone)))
     entries.apply(Update(Version(2, 7, base + 1), base, news))
 
 
@@ -34,20 +34,20 @@ def test_a_malformed_message_changes_nothing():
     entries = Entries(1, 1, float)
     hear(entries, 0, {"a": (1,)})
     text = b'{"run":7,"base":1,"version":2,"clock":5.0,"changed":{"a":[{}]}}'
-    entries.apply(Update(Version(2, 7, 2), 1, wire.skim(b"\1" + zlib.compress(text))))
+    entries.apply(Update(Version(2, 7, 2), 1, wire.peek_update(b"\1" + zlib.compress(text))))
     assert entries.others[2].parts == {"a": (1,)}
 
 
 def test_unread_parts_count_against_the_limit():
     entries = Entries(1, 1, float)
     for base in range(3):
-        hear(entries, base, {f"{base}:{number}": (1,) for number in range(MAX_PARTS // 2)})
+        hear(entries, base, {f"{base}:{number}": (1,) for number in range(MAX_FIELDS // 2)})
         assert (2 in entries.others) == (base < 2)
 
 
 def test_a_finding_about_every_peer_is_not_sent_for_every_peer():
     findings = [{"Check": "agreement", "What": f"peer {number}"} for number in range(300)]
-    told = [each["What"] for each in _first_of_each_check([*findings, {"Check": "mtu", "What": "small"}])]
+    told = [each["What"] for each in _cap_findings([*findings, {"Check": "mtu", "What": "small"}])]
     assert told == [*(f"peer {number}" for number in range(5)), "there are more findings", "small"]
 
 
@@ -69,4 +69,4 @@ def test_state_is_passed_on_without_decoding_or_encoding(monkeypatch, updates, r
     for update in codec.decode(1, answer).updates:
         assert update.base in (0, update.version.number - 1)
         theirs.apply(update)
-    assert (theirs.others[2].parts, theirs.others[2].version, theirs.others[2].ahead) == (state, updates, -195.0)
+    assert (theirs.others[2].parts, theirs.others[2].version, theirs.others[2].skew) == (state, updates, -195.0)

@@ -8,6 +8,7 @@ import resource
 import socket
 import time
 import zlib
+from dataclasses import replace
 from itertools import pairwise
 from types import SimpleNamespace
 from typing import Any
@@ -15,13 +16,13 @@ from typing import Any
 import pytest
 
 from mesh.base.names import PeerName, format_peer_name
-from tests.weave_py.monitor.made_up import MadeUp
-from tests.weave_py.monitor.test_echoes import Mouth
+from tests.weave_py.monitor.made_up import MadeUp, Mouth
 from weave_py.daemon.monitor import ping, probe, readers, routes, service
 from weave_py.daemon.monitor.journal import Journal
-from weave_py.daemon.monitor.policy import Policy
+from weave_py.daemon.monitor.policy import PolicyPoller
 from weave_py.http.messages import HttpError, Origin, Request, Response, Routes, Source
 from weave_py.monitor import wire
+from weave_py.monitor.timing import TIMING
 from weave_py.status.report import to_json
 from weave_py.store.events import Row
 
@@ -38,11 +39,11 @@ async def call(view: Any, target: str, source: Source = ROOT, method: str = "GET
     return await table.find(request).handler(request)
 
 
-def make_view() -> tuple[service.View, Mouth]:
+def make_view() -> tuple[service.MeshMonitor, Mouth]:
     log, mouth = logging.getLogger("test"), Mouth()
     mesh = SimpleNamespace(router=SimpleNamespace(ourself=1), topology=SimpleNamespace(ourself=SimpleNamespace(uid=1)))
-    source: Any = SimpleNamespace(service=mesh, policy=Policy(expected=False))
-    view = service.View(source, Journal(None, log), log)
+    source: Any = SimpleNamespace(service=mesh, bridge="none", policy=PolicyPoller(expected=False))
+    view = service.MeshMonitor(source, Journal(None, log), log)
     replica: Any = SimpleNamespace(channel=mouth)
     view.replica = replica
     return view, mouth
@@ -67,17 +68,17 @@ async def test_seconds_must_be_finite(seconds: str) -> None:
 
 
 async def test_readers_cause_few_queries_and_root_does_not_queue_behind_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert 2 / readers.QUERY_INTERVAL_S < service.QUERIES_PER_S
-    monkeypatch.setattr(readers, "QUERY_INTERVAL_S", 0.05)
+    assert 2 / TIMING.query_interval < service.QUERIES_PER_S
+    monkeypatch.setattr(readers, "TIMING", replace(TIMING, query_interval=0.05))
     made: Any = MadeUp(2)
     sent = {}
 
-    async def ask(name: PeerName, what: str, arguments: dict) -> tuple[list, float]:
+    async def query(name: PeerName, kind: str, arguments: dict) -> tuple[list, float]:
         assert arguments["seconds"] not in sent, "a node that is named twice is queried once"
         sent[arguments["seconds"]] = time.monotonic()
         return [], 0.0
 
-    made.ask = ask
+    made.query = query
     sources = [*REMOTES, *REMOTES, ROOT]
     targets = [f"/events?node=node2&node=node2&seconds={100 * place}" for place in range(len(sources))]
     await asyncio.gather(*(call(made, target, source) for target, source in zip(targets, sources, strict=True)))
@@ -91,7 +92,7 @@ async def test_peer_beyond_its_allowance_blocks_neither_other_peers_nor_probes(m
     view, mouth = make_view()
     view.handlers["probe"] = view.handlers["refused"]
     for sender, what in [*[(2, "refused")] * 500, (3, "refused"), (2, "probe")]:
-        view.on_unicast(PeerName(sender), wire.encode(wire.Ask(1, what, {})))
+        view.on_unicast(PeerName(sender), wire.encode(wire.Query(1, what, {})))
     await asyncio.wait(view._answering)
     assert [name for name, _ in mouth.said] == [2] * 20 + [3, 2]
 
@@ -101,7 +102,7 @@ async def test_large_answer_keeps_its_newest_rows(text: str) -> None:
     view, mouth = make_view()
     rows = [Row(float(number), "link", "", text, text) for number in range(2000)]
     view.handlers["events"] = lambda arguments: asyncio.sleep(0, rows)
-    await view._answer(PeerName(2), wire.Ask(1 << 63, "events", {}))
+    await view._answer_query(PeerName(2), wire.Query(1 << 63, "events", {}))
     reply = mouth.said[0][1]
     assert isinstance(reply, wire.Reply) and len(reply.answer) > 300
     assert reply.answer == [list(row) for row in rows[-len(reply.answer) :]]
@@ -140,10 +141,10 @@ def test_json_has_no_characters_that_control_a_terminal() -> None:
 
 async def test_ping_shows_a_refusal_escaped_and_refuses_an_invalid_address() -> None:
     made: Any = MadeUp(2)
-    made.source = SimpleNamespace(bridge="none")
-    made.ask = lambda *arguments: asyncio.sleep(0, (HOSTILE, 0.0))
+    made.bridge = "none"
+    made.query = lambda *arguments: asyncio.sleep(0, (HOSTILE, 0.0))
     made.parts[made.peers[1]]["pod:abcdefgh"] = ("nonsense/12",)
-    assert await ping.ping(made, "node2", for_root=True) == (
+    assert await ping.ping_target(made, "node2", for_root=True) == (
         False,
         f"node2 is node2\nnode2 does not take part: {ESCAPED}\n",
     )
@@ -158,6 +159,6 @@ def test_probe_reads_a_descriptor_beyond_the_limit_of_select() -> None:
         one, other = socket.socketpair()
         with one, other, socket.socket(fileno=fcntl.fcntl(one, fcntl.F_DUPFD_CLOEXEC, 1024)) as high:
             other.send(b"frame")
-            assert next(iter(probe._frames(high, time.monotonic() + 60))) == b"frame"
+            assert next(iter(probe._read_frames(high, time.monotonic() + 60))) == b"frame"
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)

@@ -5,7 +5,7 @@ Weave Net removes an address in its command line. Here the router owns the packe
 
 from typing import Protocol
 
-from weave_py.daemon.components.exposure import ExposeError
+from weave_py.daemon.errors import ExposeError
 from weave_py.http.messages import HttpError, Request, Response, Routes, boolean
 
 _PATH = "/expose/{ip}/{prefixlen}"

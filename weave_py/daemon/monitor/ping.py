@@ -1,198 +1,220 @@
-"""The router's side of `weave ping`: finds the target, starts the listener on its node, and tests each data path."""
+"""The router's side of `weave ping`: finds the target, starts the reflector on its node, and tests each data path."""
 
 import asyncio
+import os
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
 from ipaddress import IPv4Address, IPv6Address, ip_address
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from linux.netlink.links import links
 from mesh.base.names import PeerName, peer_name_to_bytes
-from mesh.overlay.datapath_selection import DataPathConnection
+from mesh.overlay.interfaces import Forwarder
 from weave_py.daemon.monitor import probe
 from weave_py.log import printable
 from weave_py.monitor import wire
+from weave_py.monitor.changes import PATH_LOCATIONS
 from weave_py.monitor.mesh import Node
-from weave_py.monitor.paths import AmbiguousTargetError, UnknownTargetError, called, holder, way
+from weave_py.monitor.paths import AmbiguousTargetError, UnknownTargetError, find_pod, resolve_node, trace_route
+from weave_py.monitor.timing import TIMING
 
-if TYPE_CHECKING:
-    from weave_py.daemon.monitor.service import View
-
-_PATHS = {"fastdp": "in the kernel (fastdp)", "sleeve": "in user space (sleeve)"}
 _MAX_PROBES = 8
 T = TypeVar("T")
 
 
+class PingContext(Protocol):
+    """What a ping needs from the mesh monitor, where these members are documented."""
+
+    ourself: PeerName
+    bridge: str
+
+    def tick(self) -> None: ...
+
+    def list_nodes(self) -> dict[PeerName, Node]: ...
+
+    def resolve_dns_name(self, hostname: str) -> tuple[PeerName, str] | None: ...
+
+    def list_forwarders(self, neighbour: PeerName) -> dict[str, Forwarder] | None: ...
+
+    def find_active_path(self, neighbour: PeerName) -> str: ...
+
+    async def query(
+        self, name: PeerName, kind: str, arguments: Mapping[str, Any], timeout: float = ...
+    ) -> tuple[Any, float]: ...
+
+
 @cache
-def _executor(*, for_root: bool) -> ThreadPoolExecutor:
-    """Probes block for seconds, so they do not use the default executor, whose threads store addresses."""
+def _get_executor(*, for_root: bool) -> ThreadPoolExecutor:
+    """Probes block for seconds, so they avoid the default executor, whose threads IPAM needs for its commits."""
     return ThreadPoolExecutor(_MAX_PROBES, "ping")
 
 
 async def _run_probe(call: Callable[[], T], for_root: bool) -> T:
-    return await asyncio.get_running_loop().run_in_executor(_executor(for_root=for_root), call)
+    return await asyncio.get_running_loop().run_in_executor(_get_executor(for_root=for_root), call)
 
 
 class Reflector:
-    """Returns test frames to one peer at a time, on request."""
+    """Reflects the probes of one peer at a time, on request."""
 
     def __init__(self, bridge: str) -> None:
         self._bridge = bridge
-        self._busy: dict[str, asyncio.Task[dict[int, int]]] = {}
+        self._running: dict[str, asyncio.Task[dict[int, int]]] = {}
 
-    async def answer(self, arguments: Mapping[str, Any]) -> Any:
-        """A peer's request. With `begin`: start listening. Without it: return how many frames arrived on each path."""
+    async def answer_query(self, arguments: Mapping[str, Any]) -> Any:
+        """Answer a peer's query. With `begin`, start to reflect; without it, return how many probes arrived."""
         nonce = str(arguments["nonce"])
         if not arguments.get("begin"):
-            task = self._busy.pop(nonce, None)
+            task = self._running.pop(nonce, None)
             return None if task is None else sorted((await task).items())
-        if self._busy:
-            for key in [key for key, task in self._busy.items() if task.done()]:
-                del self._busy[key]
-            if self._busy:
-                return "another ping is under way there"
+        self._running = {key: task for key, task in self._running.items() if not task.done()}
+        if self._running:
+            return "another ping is under way there"
         loop, listening = asyncio.get_running_loop(), asyncio.Event()
 
         def ready() -> None:
             loop.call_soon_threadsafe(listening.set)
 
-        task = loop.create_task(asyncio.to_thread(probe.reflect, self._bridge, bytes.fromhex(nonce), ready))
-        self._busy[nonce] = task
-        begun = loop.create_task(listening.wait())
-        await asyncio.wait((task, begun), return_when=asyncio.FIRST_COMPLETED)
-        begun.cancel()
+        task = loop.create_task(asyncio.to_thread(probe.reflect_probes, self._bridge, bytes.fromhex(nonce), ready))
+        self._running[nonce] = task
+        started = loop.create_task(listening.wait())
+        await asyncio.wait((task, started), return_when=asyncio.FIRST_COMPLETED)
+        started.cancel()
         if task.done() and task.exception() is not None:
-            del self._busy[nonce]
+            del self._running[nonce]
             return f"it cannot listen on its bridge: {task.exception()}"
         return ""
 
 
-async def ping(view: "View", word: str, *, for_root: bool) -> tuple[bool, str]:
-    """Test the path to a node or pod. Returns whether everything works, and the results. Raises UnknownTargetError."""
-    found = _find(view, word)
-    if found is None:
-        # A container may have been attached since the last look at this node.
-        view.turn()
-        found = _find(view, word)
-    if found is None:
+async def ping_target(monitor: PingContext, target_name: str, *, for_root: bool) -> tuple[bool, str]:
+    """Test the route to a node or pod. Returns whether everything works, and the text. Raises UnknownTargetError."""
+    resolved = _resolve_target(monitor, target_name)
+    if resolved is None:
+        # A container may have been attached since the last tick.
+        monitor.tick()
+        resolved = _resolve_target(monitor, target_name)
+    if resolved is None:
         hint = "give a node, or a pod's address, name or container id"
-        raise UnknownTargetError(f"neither a node nor a pod is called {word!r}: {hint}")
-    target, address = found
-    nodes = view.nodes()
+        raise UnknownTargetError(f"neither a node nor a pod is called {target_name!r}: {hint}")
+    target, address = resolved
+    nodes = monitor.list_nodes()
     if target not in nodes:
-        raise UnknownTargetError(f"the node of {word!r} has left the mesh")
+        raise UnknownTargetError(f"the node of {target_name!r} has left the mesh")
     where = f"on {nodes[target].label}" if address else nodes[target].label
-    lines = [f"{word} is {where if address in ('', word) else f'{address} {where}'}"]
+    lines = [f"{target_name} is {where if address in ('', target_name) else f'{address} {where}'}"]
     try:
         pod = ip_address(address) if address else None
     except ValueError:
-        raise UnknownTargetError(f"{nodes[target].label} reports {address!r} for {word!r}: not an IP address") from None
-    good = True
+        raise UnknownTargetError(
+            f"{nodes[target].label} reports {address!r} for {target_name!r}: not an IP address"
+        ) from None
+    works = True
     try:
-        if target != view.ourself:
-            good = await _ping_node(view, nodes, target, lines, for_root)
+        if target != monitor.ourself:
+            works = await _ping_node(monitor, nodes, target, lines, for_root)
         if pod is not None:
-            good = await _ping_pod(view, pod, lines, for_root) and good
-        elif target == view.ourself:
+            works = await _ping_pod(monitor, pod, lines, for_root) and works
+        elif target == monitor.ourself:
             lines.append("that is this node")
     except OSError as error:
-        good = False
-        lines.append(f"BROKEN: unable to send on the bridge {view.source.bridge}: {error}; run 'weave doctor'")
-    return good, "".join(f"{printable(line)}\n" for line in lines)
+        works = False
+        lines.append(f"BROKEN: unable to send on the bridge {monitor.bridge}: {error}; run 'weave doctor'")
+    return works, "".join(f"{printable(line)}\n" for line in lines)
 
 
-def _find(view: "View", word: str) -> tuple[PeerName, str] | None:
-    """A node, or a pod's node and address. Raises AmbiguousTargetError."""
-    nodes = view.nodes()
+def _resolve_target(monitor: PingContext, target_name: str) -> tuple[PeerName, str] | None:
+    """Find a node, or a pod's node and address. Raises AmbiguousTargetError."""
+    nodes = monitor.list_nodes()
     try:
-        return called(nodes, word), ""
+        return resolve_node(nodes, target_name), ""
     except AmbiguousTargetError:
         raise
     except UnknownTargetError:
-        return holder(nodes, word) or view.named(word)
+        return find_pod(nodes, target_name) or monitor.resolve_dns_name(target_name)
 
 
 async def _ping_node(
-    view: "View", nodes: Mapping[PeerName, Node], target: PeerName, lines: list[str], for_root: bool
+    monitor: PingContext, nodes: Mapping[PeerName, Node], target: PeerName, lines: list[str], for_root: bool
 ) -> bool:
-    label, bridge = nodes[target].label, view.source.bridge
-    passed = way(nodes, view.ourself, target)
-    if len(passed) == 1:
+    label, bridge = nodes[target].label, monitor.bridge
+    route = trace_route(nodes, monitor.ourself, target)
+    if len(route) == 1:
         lines.append(f"BROKEN: there is no path for frames to {label}; 'weave status connections' says why")
         return False
-    if len(passed) > 2:
-        lines.append(f"by way of {', '.join(nodes[hop].label for hop in passed[1:-1])}")
-    nonce = probe.nonce()
+    if len(route) > 2:
+        lines.append(f"by way of {', '.join(nodes[hop].label for hop in route[1:-1])}")
+    nonce = os.urandom(8)
     try:
-        refusal, _ = await view.ask(target, "probe", {"nonce": nonce.hex(), "begin": 1})
+        refusal, _ = await monitor.query(target, "probe", {"nonce": nonce.hex(), "begin": 1})
     except TimeoutError:
         lines.append(f"{label} does not answer on the control connection, or cannot take part (Weave Net 2.8 cannot)")
-        return nodes[target].parts is None
+        return nodes[target].fields is None
     if refusal:
         lines.append(f"{label} does not take part: {wire.read_text(refusal)}")
         return False
-    if passed[1] not in view.source.service.router.connections:
-        lines.append(f"BROKEN: the connection to {nodes[passed[1]].label} has just ended")
+    forwarders = monitor.list_forwarders(route[1])
+    if forwarders is None:
+        lines.append(f"BROKEN: the connection to {nodes[route[1]].label} has just ended")
         return False
-    trials = _trials(view, passed[1], target, _mtu(bridge))
-    ends = peer_name_to_bytes(view.ourself), peer_name_to_bytes(target)
-    await _run_probe(partial(probe.bounce, bridge, nonce, *ends, trials), for_root)
+    trials = _plan_trials(forwarders, monitor.ourself, target, _read_bridge_mtu(bridge))
+    ends = peer_name_to_bytes(monitor.ourself), peer_name_to_bytes(target)
+    await _run_probe(partial(probe.send_probes, bridge, nonce, *ends, trials), for_root)
     try:
-        rows, _ = await view.ask(target, "probe", {"nonce": nonce.hex()}, timeout=probe.LISTEN_S + 3)
-        came = {int(path): int(count) for path, count in rows or ()}
+        rows, _ = await monitor.query(target, "probe", {"nonce": nonce.hex()}, timeout=TIMING.reflect + 3)
+        arrived = {int(path): int(count) for path, count in rows or ()}
     except (TimeoutError, ValueError, TypeError, OverflowError):
-        came = {}
-    used = view.path_to(passed[1])
-    good = True
+        arrived = {}
+    active_path = monitor.find_active_path(route[1])
+    works = True
     for number, trial in enumerate(trials):
-        there, back = came.get(number, 0), len(trial.trips)
-        text = f"  {_PATHS.get(trial.name, trial.name)}, frames of {trial.size} bytes: "
-        if back:
-            lost = f" ({there} arrived)" if back < probe.COUNT else ""
-            text += f"{back} of {probe.COUNT} came back{lost}, {min(trial.trips) * 1000:.2f} ms"
+        forward, returned = arrived.get(number, 0), len(trial.rtts)
+        path = f"{PATH_LOCATIONS[trial.name]} ({trial.name})" if trial.name in PATH_LOCATIONS else trial.name
+        text = f"  {path}, frames of {trial.size} bytes: "
+        if returned:
+            lost = f" ({forward} arrived)" if returned < probe.COUNT else ""
+            text += f"{returned} of {probe.COUNT} came back{lost}, {min(trial.rtts) * 1000:.2f} ms"
         else:
-            text += f"BROKEN on the way {'back' if there else 'there'}: {there} of {probe.COUNT} arrived, none returned"
-        lines.append(text + (" (in use)" if trial.name == used else ""))
-        good = good and (bool(back) or trial.name != used)
-    return good
+            text += (
+                f"BROKEN on the way {'back' if forward else 'there'}: {forward} of {probe.COUNT} arrived, none returned"
+            )
+        lines.append(text + (" (in use)" if trial.name == active_path else ""))
+        works = works and (bool(returned) or trial.name != active_path)
+    return works
 
 
-def _mtu(bridge: str) -> int:
-    """What containers may send, at most what a socket sends in one piece."""
+def _read_bridge_mtu(bridge: str) -> int:
+    """The MTU of containers, capped at what a socket sends in one piece."""
     return min(9000, next((link.mtu for link in links() if link.name == bridge), 1500))
 
 
-def _trials(view: "View", hop: PeerName, target: PeerName, most: int) -> list[probe.Trial]:
-    """Small and full-size frames for each data path of the connection to the first hop."""
-    overlay = view.source.service.router.connections[hop].overlay
+def _plan_trials(
+    forwarders: Mapping[str, Forwarder], source: PeerName, target: PeerName, max_mtu: int
+) -> list[probe.Trial]:
+    """Plan a trial with small frames and one with full-size frames for each data path to the first hop."""
     trials: list[probe.Trial] = []
     loop = asyncio.get_running_loop()
-    for slot in overlay.slots if isinstance(overlay, DataPathConnection) else ():
-        forwarder = slot.forwarder
-        if forwarder is None:
-            continue
+    for path, forwarder in forwarders.items():
 
-        def send(frame: bytes, forwarder: Any = forwarder) -> None:
-            loop.call_soon_threadsafe(forwarder.send, view.ourself, target, frame, False)
+        def send(frame: bytes, forwarder: Forwarder = forwarder) -> None:
+            loop.call_soon_threadsafe(forwarder.send, source, target, frame, False)
 
         mtu = forwarder.attrs().get("mtu", 0)
-        trials.append(probe.Trial(slot.name, 60, send))
+        trials.append(probe.Trial(path, 60, send))
         if isinstance(mtu, int) and mtu:
-            trials.append(probe.Trial(slot.name, min(mtu, most) + 14, send))
+            trials.append(probe.Trial(path, min(mtu, max_mtu) + 14, send))
     return trials
 
 
-async def _ping_pod(view: "View", address: IPv4Address | IPv6Address, lines: list[str], for_root: bool) -> bool:
-    bridge = view.source.bridge
-    mtu = _mtu(bridge)
-    arguments = bridge, peer_name_to_bytes(view.ourself), address, mtu
-    small, large = await _run_probe(partial(probe.ask_address, *arguments), for_root)
-    how = "ARP" if address.version == 4 else "neighbour discovery"
+async def _ping_pod(monitor: PingContext, address: IPv4Address | IPv6Address, lines: list[str], for_root: bool) -> bool:
+    bridge = monitor.bridge
+    mtu = _read_bridge_mtu(bridge)
+    arguments = bridge, peer_name_to_bytes(monitor.ourself), address, mtu
+    small, large = await _run_probe(partial(probe.probe_address, *arguments), for_root)
+    protocol = "ARP" if address.version == 4 else "neighbour discovery"
     if not small:
-        lines.append(f"  BROKEN: nobody answers for {address} ({how}): does the pod run, and is its interface up?")
+        lines.append(f"  BROKEN: nobody answers for {address} ({protocol}): does the pod run, and is its interface up?")
         return False
-    lines.append(f"  {address} answers ({how}): {len(small)} of {probe.COUNT}, {min(small) * 1000:.2f} ms")
+    lines.append(f"  {address} answers ({protocol}): {len(small)} of {probe.COUNT}, {min(small) * 1000:.2f} ms")
     if not large:
         lines.append(f"  BROKEN for large frames: none of {mtu} bytes is answered; compare MTUs on the way")
         return False

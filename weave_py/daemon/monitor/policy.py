@@ -1,4 +1,4 @@
-"""Queries this node's weave-npc: whether network policy is in force, refused connections, and pods' addresses."""
+"""Polls this node's weave-npc for the state of network policy, for dropped connections, and for the names of pods."""
 
 import asyncio
 import json
@@ -6,34 +6,33 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
-from weave_py.monitor.wire import Value, fitting
+from weave_py.monitor.timing import TIMING
+from weave_py.monitor.wire import FieldValue, truncate_text
 from weave_py.npc import SOCKET
 
-_ANSWER_S = 5.0
-_PAUSE_S = 15.0
 _MAX_LINE_BYTES = 16 << 20
-_MOST_REFUSED = 200
+_MAX_DROPS = 200
 
 
-class Policy:
-    """weave-npc on its socket (WEAVE_NPC_SOCKET). `state` is empty if none is expected."""
+class PolicyPoller:
+    """A client of weave-npc's socket (WEAVE_NPC_SOCKET). It does nothing unless weave-npc is `expected`."""
 
     def __init__(self, *, expected: bool) -> None:
         self._expected = expected
         self._path = os.environ.get("WEAVE_NPC_SOCKET") or SOCKET
-        # State, problem, and the number of foreign changes of the rules that were undone.
-        self.state: Value | None = None
+        # The state, its problems, and the number of rule changes by other programs that were undone.
+        self.state: FieldValue | None = None
         # `namespace/pod` by address.
         self.pods: Mapping[str, str] = {}
 
-    async def follow(self) -> None:
-        """Query at intervals, until cancelled."""
+    async def run(self) -> None:
+        """Poll at intervals, until cancelled."""
         while self._expected:
             try:
-                found = await self._ask("status")
-                wrong = "; ".join(f"{reason}: {text}" for reason, text in found["degraded"].items())
-                self.state = (str(found["state"]), fitting(wrong), int(found["repairs"]))
-                rows = await self._ask("pods")
+                status = await self._query_npc("status")
+                problems = "; ".join(f"{reason}: {text}" for reason, text in status["degraded"].items())
+                self.state = (str(status["state"]), truncate_text(problems), int(status["repairs"]))
+                rows = await self._query_npc("pods")
                 self.pods = {
                     str(address).partition("/")[0]: str(row["pod"])
                     for row in rows
@@ -41,23 +40,23 @@ class Policy:
                     for address in row["addresses"]
                 }
             except (OSError, ValueError, KeyError, TypeError, TimeoutError) as error:
-                self.state = ("silent", fitting(f"weave-npc does not answer: {error}"), 0)
-            await asyncio.sleep(_PAUSE_S)
+                self.state = ("silent", truncate_text(f"weave-npc does not answer: {error}"), 0)
+            await asyncio.sleep(TIMING.policy_poll)
 
-    async def refused(self, arguments: Mapping[str, Any]) -> list[dict[str, Any]]:
-        """The latest refused connections, with the policies that refused them."""
+    async def list_drops(self, arguments: Mapping[str, Any]) -> list[dict[str, Any]]:
+        """Answer a peer's query: the latest dropped connections, with the policies that dropped them."""
         if not self._expected:
             return []
         try:
-            return list(await self._ask("drops"))[-_MOST_REFUSED:]
+            return list(await self._query_npc("drops"))[-_MAX_DROPS:]
         except (OSError, ValueError, KeyError, TypeError, TimeoutError):
             return []
 
-    async def _ask(self, question: str) -> Any:
-        async with asyncio.timeout(_ANSWER_S):
+    async def _query_npc(self, query: str) -> Any:
+        async with asyncio.timeout(TIMING.query_timeout):
             reader, writer = await asyncio.open_unix_connection(self._path, limit=_MAX_LINE_BYTES)
             try:
-                writer.write(json.dumps({"ask": question}).encode() + b"\n")
+                writer.write(json.dumps({"ask": query}).encode() + b"\n")
                 return json.loads(await reader.readline())["answer"]
             finally:
                 writer.close()

@@ -1,7 +1,7 @@
-"""Runs the view in the router: sends this node's changes to the mesh, and stores those of other nodes.
+"""Runs the mesh monitor in the router: publishes this node's state, stores that of others, and answers queries.
 
-Connects `entries` to the event loop's clock and, by `mesh.gossip.replication`, to the channel `view`. It starts after
-the router, whose start it does not delay.
+It connects `weave_py.monitor.entries` to the event loop and, through `mesh.gossip.replication`, to the channel `view`.
+It starts after the router is up, so it does not delay the start.
 """
 
 import asyncio
@@ -12,138 +12,132 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from typing import TYPE_CHECKING, Any
 
-from fastdp.datapath import FastDataPath
-from fastdp.per_peer import DirectDataPath
 from mesh.base.config import LIMITS
 from mesh.base.counters import Guard
 from mesh.base.interfaces import GossipError
 from mesh.base.names import InvalidPeerNameError, PeerName, format_peer_name, parse_peer_name
-from mesh.base.scheduler import stretch, until_beat
+from mesh.base.rate_limit import SourceLimiter
+from mesh.base.timers import interval_scale, until_aligned_tick
 from mesh.gossip.replication import Replica
-from mesh.peering.pending_handshakes import Allowance
-from mesh.tcp import MeshService
+from mesh.overlay.datapath_selection import DataPathConnection
+from mesh.overlay.interfaces import Forwarder
 from mesh.topology.peers import Entry
-from sleeve.datapath import SleeveDataPath
 from weave_py import __version__
-from weave_py.config.settings import Settings
-from weave_py.daemon.components.ipam_dns import Services
-from weave_py.daemon.monitor.collect import Collector, Source
+from weave_py.daemon.monitor.collect import MonitorSources, StateCollector
 from weave_py.daemon.monitor.journal import Journal
-from weave_py.daemon.monitor.policy import Policy
-from weave_py.daemon.monitor.readers import Readers
+from weave_py.daemon.monitor.readers import ReaderLimits
 from weave_py.monitor import wire
-from weave_py.monitor.changes import changes, membership
+from weave_py.monitor.changes import diff_membership, diff_states
 from weave_py.monitor.codec import ViewCodec
 from weave_py.monitor.entries import Entries
-from weave_py.monitor.mesh import Node, gone_node, node_of
-from weave_py.monitor.search import Name
-from weave_py.monitor.wire import AnyNews, Parts
-from weave_py.store.events import Events, Row
-from weave_py.store.store import Store
-
-# Seconds between two comparisons of this node's state; more in a large mesh.
-_TICK_S, _TICK_S_PER_PEER, _LONG_TICK_S = 1.0, 1 / 10, 4.0
-# Seconds between two echoes to a neighbour, and from a comparison to the echoes: meanwhile all routers are busy.
-_ECHO_S, _ECHO_S_PER_PEER, _QUIET_AFTER_S = 5.0, 4.0, 0.4
-_ECHOES_KEPT = 3
-_ANSWER_S = 5.0
-_SETTLED_S = 60.0
-# The queries that are answered: at once and each second, for one peer and for all. Probes count apart from the others.
-_QUERY_BURST, QUERIES_PER_S, QUERIES_OF_ALL_PER_S = 20, 10, 50
-_MAX_ANSWERING = 256
+from weave_py.monitor.mesh import Node, build_gone_node, build_node
+from weave_py.monitor.timing import TIMING
+from weave_py.monitor.wire import AnyUpdate, Fields
+from weave_py.store.events import Row
 
 if TYPE_CHECKING:
     from weave_py.daemon.monitor.ping import Reflector
+    from weave_py.monitor.search import DnsRecord, OwnedRange
 
-Handler = Callable[[Mapping[str, Any]], Awaitable[Any]]
+_RTT_SAMPLES = 3
+# The rate limits on queries: the burst and the rate for one peer, and the rate for all. Probes have their own buckets.
+_QUERY_BURST, QUERIES_PER_S, QUERIES_OF_ALL_PER_S = 20, 10, 50
+_MAX_ANSWERING = 256
+
+QueryHandler = Callable[[Mapping[str, Any]], Awaitable[Any]]
 
 
 def _call_later(delay: float, call: Callable[[], None]) -> None:
     asyncio.get_running_loop().call_later(delay, call)
 
 
-class View:
-    """This node's view of the mesh."""
+class MeshMonitor:
+    """This node's copy of the state of the whole mesh. `clock` returns the Unix time."""
 
     def __init__(
         self,
-        source: Source,
+        sources: MonitorSources,
         journal: Journal,
         log: logging.Logger,
         clock: Callable[[], float] = time.time,
-        later: Callable[[float, Callable[[], None]], object] = _call_later,
+        call_later: Callable[[float, Callable[[], None]], object] = _call_later,
     ) -> None:
-        self.source = source
-        self._clock = clock
-        self._later = later
-        self.entries = Entries(self.ourself, source.service.topology.ourself.uid, clock, self._notify)
-        self.collector = Collector(source, clock())
-        self.journal = journal
-        self.handlers: dict[str, Handler] = {"events": journal.answer, "probe": self._probe,
-                                            "refused": source.policy.refused}  # fmt: skip
-        self._reflector: Reflector | None = None
-        # The parts and links at the last comparison; the peers by nickname, and the digest and size of their topology.
-        self._before: tuple[Parts, Parts] = {}, {}
-        self._peers: dict[PeerName, str] = {}
-        self._topology: tuple[int, int] | None = None
-        # The nicknames of all peers of this run, since events name those that left.
-        self._called: dict[PeerName, str] = {}
-        # Why links ended since the last comparison, by the peer's name.
-        self._ended: dict[str, str] = {}
-        self.unknown_messages = 0
+        self._sources = sources
+        self._service = sources.service
+        self._journal = journal
         self._log = log
-        self.replica: Replica[AnyNews] | None = None
-        self._echoes: dict[int, tuple[PeerName, float]] = {}
-        self._trips: dict[PeerName, list[float]] = {}
-        # Neighbours with an older release, which do not tell what they measure.
-        self._reticent: set[PeerName] = set()
-        self._next_echo = self._next_measure = 0.0
-        self._replies: dict[int, asyncio.Future[tuple[wire.Reply, float]]] = {}
-        self._answering: set[asyncio.Task[None]] = set()
-        self._allowance = Allowance(_QUERY_BURST, QUERIES_PER_S, LIMITS.peers)
-        self._allowance_of_all = Allowance(2 * QUERIES_OF_ALL_PER_S, QUERIES_OF_ALL_PER_S, 2)
-        # Changes whenever there may be something new.
+        self._clock = clock
+        self._call_later = call_later
+        self.ourself = sources.service.router.ourself
+        self.bridge = sources.bridge
+        self.entries = Entries(self.ourself, sources.service.topology.ourself.uid, clock, self._wake_readers)
+        self.collector = StateCollector(sources, clock())
+        self.replica: Replica[AnyUpdate] | None = None
+        self.readers = ReaderLimits()
+        # Incremented whenever readers may find something new.
         self.serial = 0
         self._changed = asyncio.Event()
-        self._gone: dict[PeerName, Entry] = {}
-        self.readers = Readers()
+        # As of the last tick: the fields and links, the nicknames of peers, and the digest and size of the topology.
+        self._before: tuple[Fields, Fields] = {}, {}
+        self._peers: dict[PeerName, str] = {}
+        self._topology: tuple[int, int] | None = None
+        # The nicknames of all peers since the start, because events also name peers that have left.
+        self._nicknames: dict[PeerName, str] = {}
+        # The reasons why links went down since the last tick, by peer name.
+        self._link_errors: dict[str, str] = {}
+        self._gone_entries: dict[PeerName, Entry] = {}
+        self._echoes: dict[int, tuple[PeerName, float]] = {}
+        self._rtts: dict[PeerName, list[float]] = {}
+        # Neighbours with an older release, whose echoes do not carry the round-trip time.
+        self._older_neighbours: set[PeerName] = set()
+        self._next_echo = self._next_measure = 0.0
+        self.handlers: dict[str, QueryHandler] = {
+            "events": journal.answer_query,
+            "probe": self._answer_probe,
+            "refused": sources.policy.list_drops,
+        }
+        self._reflector: Reflector | None = None
+        self._replies: dict[int, asyncio.Future[tuple[wire.Reply, float]]] = {}
+        self._answering: set[asyncio.Task[None]] = set()
+        self._peer_limit = SourceLimiter(_QUERY_BURST, QUERIES_PER_S, LIMITS.peers)
+        self._shared_limit = SourceLimiter(2 * QUERIES_OF_ALL_PER_S, QUERIES_OF_ALL_PER_S, 2)
+        self.unknown_messages = 0
 
-    @property
-    def ourself(self) -> PeerName:
-        """This node."""
-        return self.source.service.router.ourself
+    def tasks(self) -> dict[str, Callable[[], Coroutine[None, None, None]]]:
+        """The background tasks by name. Each may be started again after it has failed."""
+        return {"monitor": self.run, "monitor-events": self._journal.run, "monitor-policy": self._sources.policy.run}
 
-    def work(self) -> tuple[Coroutine[None, None, None], ...]:
-        """The tasks that run as long as the router."""
-        return self.follow(), self.journal.follow(), self.source.policy.follow()
-
-    async def follow(self) -> None:
-        """Run until cancelled. This is the outermost level, so an unexpected error is logged and does not end it."""
-        self.begin()
+    async def run(self) -> None:
+        """Tick until cancelled. An error in one tick is only logged: a fault of monitoring must not stop the router."""
+        self.open_channel()
         while True:
             try:
-                self.turn()
+                self.tick()
             except Exception:
-                self._log.exception("unexpected error while looking at this node")
-            await asyncio.sleep(until_beat(self.pause, time.time()))
+                self._log.exception("unexpected error while collecting this node's state")
+            await asyncio.sleep(until_aligned_tick(self.tick_interval, time.time()))
 
-    def begin(self) -> None:
-        """Start to use the channel."""
-        open_channel = self.source.service.router.open_channel
-        self.replica = Replica(wire.CHANNEL, open_channel, ViewCodec(self.ourself), self.entries, self.on_unicast)
-        self.journal.note([Row(self._clock(), "start", "", f"router {__version__} started")])
-        self.source.service.router.link_ended = self._link_ended
+    def open_channel(self) -> None:
+        """Join the gossip channel, unless that has been done."""
+        if self.replica is not None:
+            return
+        router = self._service.router
+        self.replica = Replica(
+            wire.CHANNEL, router.open_channel, ViewCodec(self.ourself), self.entries, self.on_unicast
+        )
+        self._journal.record([Row(self._clock(), "start", "", f"router {__version__} started")])
+        router.link_ended = self._on_link_ended
 
-    def _link_ended(self, name: PeerName, error: Exception) -> None:
-        self._ended.setdefault(format_peer_name(name), wire.fitting(str(error)))
+    def _on_link_ended(self, name: PeerName, error: Exception) -> None:
+        self._link_errors.setdefault(format_peer_name(name), wire.truncate_text(str(error)))
 
     @property
-    def pause(self) -> float:
-        """Seconds between two comparisons: in a large mesh a multiple of five, to coincide with other timers."""
-        pause = _TICK_S + (len(self.source.service.topology) - 1) * _TICK_S_PER_PEER
-        return round(pause) if pause < _LONG_TICK_S else 5 * round(pause / 5)
+    def tick_interval(self) -> float:
+        """Seconds between two ticks. In a large mesh it is a multiple of five, to coincide with other timers."""
+        interval = TIMING.tick.for_peers(len(self._service.topology) - 1)
+        return round(interval) if interval < TIMING.long_tick else 5 * round(interval / 5)
 
-    async def changed(self, since: int, timeout: float) -> bool:
+    async def wait_for_change(self, since: int, timeout: float) -> bool:
         """Wait until `serial` differs from `since`, at most `timeout` seconds. Returns whether it differs."""
         with contextlib.suppress(TimeoutError):
             if self.serial == since:
@@ -151,119 +145,120 @@ class View:
             return True
         return False
 
-    def nodes(self) -> dict[PeerName, Node]:
+    def list_nodes(self) -> dict[PeerName, Node]:
         """All nodes of the mesh, as this node knows them."""
-        topology, others = self.source.service.topology, self.entries.others
-        found = {}
+        topology, others = self._service.topology, self.entries.others
+        nodes = {}
         for name in topology.names():
             entry = topology.get(name)
             if entry is None:
                 continue
             if name == topology.ourself.name:
-                found[name] = node_of(entry, self.entries.own, (1, self.entries.changes))
-            elif name in others:
-                other = others[name]
-                found[name] = node_of(entry, other.parts, (other.run, other.version), other.ahead)
+                nodes[name] = build_node(entry, self.entries.own, (1, self.entries.changes))
+            elif state := others.get(name):
+                nodes[name] = build_node(entry, state.parts, (state.incarnation, state.version), state.skew)
             else:
-                found[name] = node_of(entry, None)
-        for name in self.collector.unreachable.keys() - found.keys():
-            found[name] = gone_node(self._gone[name])
-        return found
+                nodes[name] = build_node(entry, None)
+        for name in self.collector.unreachable.keys() - nodes.keys():
+            nodes[name] = build_gone_node(self._gone_entries[name])
+        return nodes
 
-    def ring(self) -> list[tuple[str, int, str, str]]:
-        """The owners of addresses: first address, count, peer's name and nickname."""
-        ipam = self.source.services.ipam
+    def list_ranges(self) -> "list[OwnedRange]":
+        """The ranges of the IPAM ring, with their owners."""
+        ipam = self._sources.ipam
         entries = None if ipam is None else ipam.report()["Entries"]
-        return [(each["Token"], each["Size"], each["Peer"], each["Nickname"]) for each in entries or () if each["Size"]]
+        return [(row["Token"], row["Size"], row["Peer"], row["Nickname"]) for row in entries or () if row["Size"]]
 
-    def turn(self) -> None:
-        """Read this node's state, and send changes to the others."""
-        assert self.replica is not None, "begin opens it"
+    def tick(self) -> None:
+        """Collect this node's state, record events, and publish an update if one is due."""
+        assert self.replica is not None, "open_channel was not called"
         now = self._clock()
-        topology = self.source.service.topology
-        self.source.service.router.guards[Guard.VIEWS_REFUSED] = self.entries.dropped
+        topology = self._service.topology
+        self._service.router.guards[Guard.VIEWS_REFUSED] = self.entries.dropped
         if now >= self._next_echo:
-            self._next_echo = now + _ECHO_S + len(self._neighbours()) * _ECHO_S_PER_PEER * stretch(len(topology))
-            self._later(_QUIET_AFTER_S, self._echo)
-        # Counters of all links take long to read: often only while a page shows them.
-        measure = now >= self._next_measure or bool(self.readers.pages)
+            self._next_echo = now + TIMING.echo.for_peers(len(self._list_neighbours()) * interval_scale(len(topology)))
+            self._call_later(TIMING.echo_delay, self._send_echoes)
+        # Reading the counters of all links is slow, so it happens at every tick only while the web UI is open.
+        measure = now >= self._next_measure or bool(self.readers.streams)
         if measure:
-            self._next_measure = now + self.entries.figures_pause
-        parts = self.collector.parts(now, measure=measure)
-        self._gone = {
-            name: self._gone.get(name) or Entry(name, nickname) for name, nickname in self.collector.unreachable.items()
+            self._next_measure = now + self.entries.statistics_interval
+        fields = self.collector.collect_fields(now, measure=measure)
+        self._gone_entries = {
+            name: self._gone_entries.get(name) or Entry(name, nickname)
+            for name, nickname in self.collector.unreachable.items()
         }
-        self.entries.renew(parts)
-        self._note(parts, now)
-        news = self.entries.news(now, len(topology) - 1)
-        if news is not None:
-            self.replica.publish(news)
-        self._notify()
+        self.entries.renew(fields)
+        self._record_events(fields, now)
+        if (update := self.entries.news(now, len(topology) - 1)) is not None:
+            self.replica.publish(update)
+        self._wake_readers()
 
-    def _note(self, parts: Parts, now: float) -> None:
-        """Record the changes since the last comparison as events."""
-        state = parts, self.collector.links
-        if state != self._before or self._ended:
+    def _record_events(self, fields: Fields, now: float) -> None:
+        """Record the changes since the last tick as events."""
+        state = fields, self.collector.links
+        if state != self._before or self._link_errors:
             before, self._before = self._before, state
-            ended, self._ended = self._ended, {}
-            self.journal.note(changes({**before[0], **before[1]}, {**parts, **self.collector.links}, now, ended))
-        topology = self.source.service.topology
-        state_of_mesh = topology.digest, len(topology)
-        if state_of_mesh == self._topology:
+            link_errors, self._link_errors = self._link_errors, {}
+            links = self.collector.links
+            self._journal.record(diff_states({**before[0], **before[1]}, {**fields, **links}, now, link_errors))
+        topology = self._service.topology
+        fingerprint = topology.digest, len(topology)
+        if fingerprint == self._topology:
             return
-        self._topology = state_of_mesh
+        self._topology = fingerprint
         peers = {name: topology.nickname(name) or format_peer_name(name) for name in topology.names()}
         if peers != self._peers:
-            self._called = {**(self._called if len(self._called) < LIMITS.peers else {}), **peers}
-        # Nodes that were there before this one did not join.
-        if peers.keys() != self._peers.keys() and now - self.collector.started > _SETTLED_S:
-            self.journal.note(membership(self._peers, peers, now))
+            self._nicknames = {**(self._nicknames if len(self._nicknames) < LIMITS.peers else {}), **peers}
+        if peers.keys() != self._peers.keys() and now - self.collector.started > TIMING.startup:
+            self._journal.record(diff_membership(self._peers, peers, now))
         self._peers = peers
 
-    def nickname(self, name: str) -> str:
-        """The nickname of a peer given by its name as text, also of one that left; empty for none."""
+    def find_nickname(self, name: str) -> str:
+        """The nickname for a formatted peer name, even if the peer has left; empty if it is unknown."""
         try:
             peer = parse_peer_name(name) if name else None
         except InvalidPeerNameError:
             return ""
         if peer is None:
             return ""
-        known = self.source.service.topology.nickname(peer)
-        return known or self._called.get(peer) or self.collector.unreachable.get(peer, "")
+        nickname = self._service.topology.nickname(peer)
+        return nickname or self._nicknames.get(peer) or self.collector.unreachable.get(peer, "")
 
-    async def _probe(self, arguments: Mapping[str, Any]) -> Any:
-        if self._reflector is None:
-            from weave_py.daemon.monitor.ping import Reflector
-
-            self._reflector = Reflector(self.source.bridge)
-        return await self._reflector.answer(arguments)
-
-    def names(self) -> list[Name]:
-        """The mesh's names, as this node knows them."""
-        service = self.source.services.names
-        entries = () if service is None else service.entries(removed=False)
+    def list_dns_records(self) -> "list[DnsRecord]":
+        """The DNS records of the whole mesh, as this node knows them."""
+        dns = self._sources.names
+        entries = () if dns is None else dns.entries(removed=False)
         return [(entry.hostname, entry.origin, entry.address) for entry in entries]
 
-    def named(self, word: str) -> tuple[PeerName, str] | None:
-        """The nodes that registered a name, with or without the domain, and the addresses."""
-        service = self.source.services.names
-        wanted = {word.lower().rstrip(".") + end for end in (".", f".{service.domain}" if service else ".")}
-        rows = ((origin, address) for name, origin, address in self.names() if name.lower().rstrip(".") + "." in wanted)
-        return next(rows, None)
+    def resolve_dns_name(self, hostname: str) -> tuple[PeerName, str] | None:
+        """The node and the address of the first record for a name, which may omit the domain."""
+        dns, records = self._sources.names, self.list_dns_records()
+        fqdns = {hostname.lower().rstrip(".") + suffix for suffix in (".", f".{dns.domain}" if dns else ".")}
+        return next(
+            ((node, address) for name, node, address in records if name.lower().rstrip(".") + "." in fqdns), None
+        )
 
-    def path_to(self, neighbour: PeerName) -> str:
-        """The data path in use to a neighbour."""
-        connection = self.source.service.router.connections.get(neighbour)
+    def list_forwarders(self, neighbour: PeerName) -> dict[str, Forwarder] | None:
+        """The working forwarders to a neighbour, by data path, or None if there is no connection."""
+        connection = self._service.router.connections.get(neighbour)
+        if connection is None:
+            return None
+        slots = connection.overlay.slots if isinstance(connection.overlay, DataPathConnection) else ()
+        return {slot.name: slot.forwarder for slot in slots if slot.forwarder is not None}
+
+    def find_active_path(self, neighbour: PeerName) -> str:
+        """The name of the data path that carries frames to a neighbour."""
+        connection = self._service.router.connections.get(neighbour)
         overlay = None if connection is None else connection.overlay
         return "none" if overlay is None else str(overlay.attrs().get("name", "none"))
 
-    def _notify(self) -> None:
+    def _wake_readers(self) -> None:
         self.serial += 1
         self._changed.set()
         self._changed.clear()
 
-    def _tell(self, name: PeerName, message: wire.Message) -> bool:
-        """Send to one node. Returns whether there is a path."""
+    def _send_message(self, name: PeerName, message: wire.Message) -> bool:
+        """Send a message to one node. Returns whether there is a route."""
         if self.replica is None:
             return False
         try:
@@ -272,85 +267,96 @@ class View:
             return False
         return True
 
-    # --- round trips ---
+    # --- round-trip times ---
 
-    def _neighbours(self) -> list[PeerName]:
-        """The neighbours of this project."""
-        return [name for name in self.source.service.router.connections if name in self.entries.others]
+    def _list_neighbours(self) -> list[PeerName]:
+        """The neighbours that run the mesh monitor."""
+        return [name for name in self._service.router.connections if name in self.entries.others]
 
-    def _echo(self) -> None:
-        """Send echoes, all at once. Of two neighbours, the one with the lower name measures, and tells the other."""
-        neighbours = self._neighbours()
+    def _send_echoes(self) -> None:
+        """Send all echoes at once. Of two neighbours, the one with the lower name measures, and reports the result."""
+        neighbours = self._list_neighbours()
         self._echoes.clear()
-        self._trips = {name: trips for name, trips in self._trips.items() if name in neighbours}
-        self._reticent &= set(neighbours)
+        self._rtts = {name: rtts for name, rtts in self._rtts.items() if name in neighbours}
+        self._older_neighbours &= set(neighbours)
         for name in neighbours:
-            if name < self.ourself and name not in self._reticent:
+            if name < self.ourself and name not in self._older_neighbours:
                 continue
             number = secrets.randbits(32)
             self._echoes[number] = name, self._clock()
-            self._tell(name, wire.Echo(number, self.collector.round_trips.get(name, 0.0)))
+            self._send_message(name, wire.Echo(number, self.collector.round_trips.get(name, 0.0)))
 
-    def _echoed(self, sender: PeerName, reply: wire.EchoReply) -> None:
-        name, asked = self._echoes.pop(reply.number, (None, 0.0))
-        took = self._clock() - asked
+    def _on_echo_reply(self, sender: PeerName, reply: wire.EchoReply) -> None:
+        name, sent_at = self._echoes.pop(reply.number, (None, 0.0))
+        elapsed = self._clock() - sent_at
         # The clock may have been set meanwhile.
-        if name != sender or took < 0:
+        if name != sender or elapsed < 0:
             return
-        trips = self._trips.setdefault(sender, [])
-        trips.append(took)
-        del trips[:-_ECHOES_KEPT]
-        # The shortest of some round trips: a busy router answers late, although the path is as fast as before.
-        self.collector.round_trips[sender] = min(trips)
+        rtts = self._rtts.setdefault(sender, [])
+        rtts.append(elapsed)
+        del rtts[:-_RTT_SAMPLES]
+        # Take the minimum of a few samples, since a busy router answers late although the path is as fast as before.
+        self.collector.round_trips[sender] = min(rtts)
 
-    # --- questions ---
+    # --- queries ---
 
-    async def ask(self, name: PeerName, what: str, arguments: Mapping[str, Any], timeout: float = _ANSWER_S) -> Any:
-        """Send a query to a node. Returns its answer, and how many seconds its clock is ahead. Raises TimeoutError."""
+    async def query(
+        self, name: PeerName, kind: str, arguments: Mapping[str, Any], timeout: float = TIMING.query_timeout
+    ) -> tuple[Any, float]:
+        """Query a node. Returns its answer, and the seconds by which its clock is ahead. Raises TimeoutError."""
+        if name == self.ourself:
+            return await self.handlers[kind](arguments), 0.0
         number = secrets.randbits(48)
         reply: asyncio.Future[tuple[wire.Reply, float]] = asyncio.get_running_loop().create_future()
         self._replies[number] = reply
-        asked = self._clock()
+        sent_at = self._clock()
         try:
-            if not self._tell(name, wire.Ask(number, what, arguments)):
-                raise TimeoutError("there is no way to it")
-            found, came = await asyncio.wait_for(reply, timeout)
+            if not self._send_message(name, wire.Query(number, kind, arguments)):
+                raise TimeoutError("no route to the node")
+            message, received_at = await asyncio.wait_for(reply, timeout)
         finally:
             del self._replies[number]
-        return found.answer, found.clock - (asked + came) / 2
+        return message.answer, message.clock - (sent_at + received_at) / 2
 
-    def _may_query(self, sender: PeerName, ask: wire.Ask) -> bool:
-        """Take a token of the sender's allowance. A peer beyond its own does not use that of all."""
-        kind, now = "probe" if ask.what == "probe" else "other", time.monotonic()
-        allowed = self._allowance.take(f"{sender} {kind}", now) and self._allowance_of_all.take(kind, now)
+    async def _answer_probe(self, arguments: Mapping[str, Any]) -> Any:
+        if self._reflector is None:
+            from weave_py.daemon.monitor.ping import Reflector
+
+            self._reflector = Reflector(self.bridge)
+        return await self._reflector.answer_query(arguments)
+
+    def _admit_query(self, sender: PeerName, query: wire.Query) -> bool:
+        """Apply the rate limits. A peer that exceeds its own limit takes no token from the shared bucket."""
+        kind, now = "probe" if query.kind == "probe" else "other", time.monotonic()
+        allowed = self._peer_limit.take(f"{sender} {kind}", now) and self._shared_limit.take(kind, now)
         return allowed and len(self._answering) < _MAX_ANSWERING
 
-    async def _answer(self, sender: PeerName, ask: wire.Ask) -> None:
+    async def _answer_query(self, sender: PeerName, query: wire.Query) -> None:
         try:
-            answer = await self.handlers[ask.what](ask.arguments)
-            self._tell(sender, wire.Reply(ask.number, self._clock(), wire.fit_answer(answer)))
+            answer = await self.handlers[query.kind](query.arguments)
+            self._send_message(sender, wire.Reply(query.number, self._clock(), wire.fit_answer(answer)))
         except (KeyError, ValueError, TypeError, OverflowError, RecursionError):
-            # A query of a later version, or an invalid one.
+            # The query is invalid, or of a later release.
             self.unknown_messages += 1
         except Exception:
-            self._log.exception("unexpected error while answering a peer")
+            self._log.exception("unexpected error while answering a peer's query")
 
     # --- the channel ---
 
     def on_unicast(self, sender: PeerName, message: bytes) -> None:
-        """Process a message that is no part of replication: an echo, a query, or the reply to one."""
+        """Handle a message that is not part of replication: an echo, a query, or the reply to either."""
         match wire.decode(message):
-            case wire.Echo(number, trip):
-                self._tell(sender, wire.EchoReply(number, self._clock()))
-                if trip is None:
-                    self._reticent.add(sender)
-                elif trip:
-                    self.collector.round_trips[sender] = trip
+            case wire.Echo(number, rtt):
+                self._send_message(sender, wire.EchoReply(number, self._clock()))
+                if rtt is None:
+                    self._older_neighbours.add(sender)
+                elif rtt:
+                    self.collector.round_trips[sender] = rtt
             case wire.EchoReply() as reply:
-                self._echoed(sender, reply)
-            case wire.Ask() as ask:
-                if self._may_query(sender, ask):
-                    task = asyncio.get_running_loop().create_task(self._answer(sender, ask))
+                self._on_echo_reply(sender, reply)
+            case wire.Query() as query:
+                if self._admit_query(sender, query):
+                    task = asyncio.get_running_loop().create_task(self._answer_query(sender, query))
                     self._answering.add(task)
                     task.add_done_callback(self._answering.discard)
             case wire.Reply() as reply:
@@ -359,19 +365,3 @@ class View:
                     waiting.set_result((reply, self._clock()))
             case _:
                 self.unknown_messages += 1
-
-
-def view_of(
-    settings: Settings,
-    store: Store,
-    service: MeshService,
-    sleeve: SleeveDataPath,
-    fast: FastDataPath | DirectDataPath | None,
-    services: Services,
-    findings: Callable[[], list[Any]],
-    log: logging.Logger,
-) -> View:
-    """Create the view of a router from these parts."""
-    policy = Policy(expected=settings.expect_npc)
-    source = Source(service, sleeve, fast, services, findings, settings.bridge, policy)
-    return View(source, Journal(Events(store.file) if settings.events else None, log), log)
