@@ -121,12 +121,12 @@ async def ours(port: int) -> dict[str, float]:
     from weave_py.kube.config import Config
     from weave_py.kube.resource import PODS
     from weave_py.kube.watch import Applied, Synced, watch
-    from weave_py.npc.model.objects import TRIM
+    from weave_py.npc.kinds import POD
 
     figures = Round()
     async with Client(Config(f"http://127.0.0.1:{port}")) as client:
         synced = False
-        async with contextlib.aclosing(watch(client, PODS, TRIM["Pod"])) as events:
+        async with contextlib.aclosing(watch(client, PODS, POD.trim)) as events:
             async for event in events:
                 if isinstance(event, Synced):
                     figures.listed()
@@ -137,9 +137,9 @@ async def ours(port: int) -> dict[str, float]:
 
 
 async def bare(port: int) -> dict[str, float]:
-    from weave_py.npc.model.objects import TRIM
+    from weave_py.npc.kinds import POD
 
-    figures, trim = Round(), TRIM["Pod"]
+    figures, trim = Round(), POD.trim
     reader, writer = await asyncio.open_connection("127.0.0.1", port, limit=1 << 20)
     kept: dict[tuple[str, str], Any] = {}
     token = "0"

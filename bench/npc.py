@@ -11,13 +11,14 @@ import gc
 import time
 from collections.abc import Callable, Iterable
 from statistics import median, quantiles
+from typing import Any
 
 from bench import npc_objects
 from bench.npc_changes import steps
 from bench.npc_objects import NODE
 from weave_py.npc.compiler.planner import Planner
+from weave_py.npc.kinds import NAMESPACE, NETWORK_POLICY, POD, Kind
 from weave_py.npc.model.cluster import Model
-from weave_py.npc.model.objects import TRIM
 
 
 def main() -> None:
@@ -30,22 +31,22 @@ def main() -> None:
     parser.add_argument("--changes", type=int, default=1_000)
     wanted = parser.parse_args()
     before = resident()
-    kept = {
-        "Namespace": [TRIM["Namespace"](each) for each in npc_objects.namespaces(wanted.namespaces)],
-        "NetworkPolicy": [
-            TRIM["NetworkPolicy"](each) for each in npc_objects.policies(wanted.policies, wanted.namespaces)
+    kept: dict[Kind[Any, Any], Iterable[Any]] = {
+        NAMESPACE: [NAMESPACE.trim(each) for each in npc_objects.namespaces(wanted.namespaces)],
+        NETWORK_POLICY: [
+            NETWORK_POLICY.trim(each) for each in npc_objects.policies(wanted.policies, wanted.namespaces)
         ],
-        "Pod": [TRIM["Pod"](each) for each in npc_objects.pods(wanted.pods, wanted.namespaces, wanted.local)],
+        POD: [POD.trim(each) for each in npc_objects.pods(wanted.pods, wanted.namespaces, wanted.local)],
     }
     listed = resident()
     started, worked = time.perf_counter(), time.process_time()
     model = Model()
     for kind, documents in kept.items():
         for document in documents:
-            model.apply(kind, document)
+            kind.put(model, kind.parse(document))
     modelled = time.perf_counter()
     planner = Planner(model, NODE)
-    change = planner.update(model.take())
+    change = planner.update(model.take_dirty())
     planned, worked = time.perf_counter(), time.process_time() - worked
     gc.collect()
     plan = planner.plan
@@ -68,7 +69,7 @@ def measure_changes(model: Model, planner: Planner, wanted: argparse.Namespace) 
     def one(step: Callable[[int], None], number: int) -> tuple[float, int]:
         started = time.process_time()
         step(number)
-        size = planner.update(model.take()).size()
+        size = planner.update(model.take_dirty()).size()
         return (time.process_time() - started) * 1000, size
 
     print(f"{count} changes of each kind, CPU milliseconds: median, p99, most; parts of the table; 2.8 beside it")

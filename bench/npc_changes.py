@@ -5,6 +5,7 @@ from collections.abc import Callable
 
 from bench import npc_objects
 from bench.npc_objects import NODE
+from weave_py.npc.kinds import NETWORK_POLICY, POD
 from weave_py.npc.model.cluster import Model
 
 # Milliseconds that Weave Net 2.8 takes: for a pod while there are policies, for a policy that is added.
@@ -19,18 +20,18 @@ def steps(model: Model, wanted: argparse.Namespace) -> tuple[Step, ...]:
 
     def relabel(number: int) -> None:
         node = NODE if number % pods < wanted.local else "node-1"
-        model.apply("Pod", npc_objects.pod(number % pods, namespaces, node, app=f"app-{number % 7}"))
+        POD.apply(model, npc_objects.pod(number % pods, namespaces, node, app=f"app-{number % 7}"))
 
     def join(number: int) -> None:
-        model.apply("Pod", npc_objects.pod(pods + number, namespaces, NODE))
+        POD.apply(model, npc_objects.pod(pods + number, namespaces, NODE))
 
     def leave(number: int) -> None:
         gone = npc_objects.pod(pods + number, namespaces, NODE)["metadata"]
-        model.delete("Pod", gone["name"], gone["namespace"])
+        model.delete_pod((gone["namespace"], gone["name"]))
 
     def repolicy(number: int) -> None:
         number %= wanted.policies
-        model.apply("NetworkPolicy", npc_objects.policy(number, namespaces, number // namespaces + 1))
+        NETWORK_POLICY.apply(model, npc_objects.policy(number, namespaces, number // namespaces + 1))
 
     return (
         ("pod relabelled", relabel, _POD_OF_28),

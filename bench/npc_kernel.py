@@ -10,8 +10,9 @@ import argparse
 import gc
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from statistics import median, quantiles
+from typing import Any
 
 from bench import npc_objects
 from bench.npc import resident
@@ -22,8 +23,8 @@ from linux.netns import inside
 from weave_py.npc.compiler import nft_rules as rules
 from weave_py.npc.compiler.planner import Planner
 from weave_py.npc.kernel.table import Table
+from weave_py.npc.kinds import NAMESPACE, NETWORK_POLICY, POD, Kind
 from weave_py.npc.model.cluster import Model
-from weave_py.npc.model.objects import TRIM
 
 
 def main() -> None:
@@ -42,20 +43,20 @@ def main() -> None:
 
 def measure(wanted: argparse.Namespace) -> None:
     """All of it, in the namespace of the calling thread."""
-    kept = {
-        "Namespace": npc_objects.namespaces(wanted.namespaces),
-        "NetworkPolicy": npc_objects.policies(wanted.policies, wanted.namespaces),
-        "Pod": npc_objects.pods(wanted.pods, wanted.namespaces, wanted.local),
+    kept: dict[Kind[Any, Any], Iterable[Any]] = {
+        NAMESPACE: npc_objects.namespaces(wanted.namespaces),
+        NETWORK_POLICY: npc_objects.policies(wanted.policies, wanted.namespaces),
+        POD: npc_objects.pods(wanted.pods, wanted.namespaces, wanted.local),
     }
-    trimmed = {kind: [TRIM[kind](each) for each in documents] for kind, documents in kept.items()}
+    trimmed = {kind: [kind.trim(each) for each in documents] for kind, documents in kept.items()}
     table = Table()
     started = time.perf_counter()
     model = Model()
     for kind, documents in trimmed.items():
         for document in documents:
-            model.apply(kind, document)
+            kind.put(model, kind.parse(document))
     planner = Planner(model, NODE)
-    planner.update(model.take())
+    planner.update(model.take_dirty())
     planned = time.perf_counter()
     change = rules.full_table(planner.plan)
     written = time.perf_counter()
@@ -83,7 +84,7 @@ def measure_changes(table: Table, model: Model, planner: Planner, wanted: argpar
     def one(step: Callable[[int], None], number: int) -> tuple[float, float, float]:
         began, processor = time.perf_counter(), time.process_time()
         step(number)
-        change = planner.update(model.take())
+        change = planner.update(model.take_dirty())
         planned = time.perf_counter()
         if change:
             table.apply(change, planner.plan)

@@ -1,8 +1,6 @@
-"""A Kubernetes API client on asyncio, and the tasks of an overlay's node in its cluster.
+"""A Kubernetes API client on asyncio, and the tasks that keep a router in step with its cluster.
 
-Independent of our other packages.
-
-`config`, `client`: one cluster, requests. `watch`: follow a resource. `peers`: the other nodes. `registry`, `reclaim`:
-the object that lists peers, and the removal of departed ones. `node_status`: our node's condition. `membership` runs
-all of these.
+`config` and `client` make requests, and `watch` follows a resource with a `reflector`. `peers` derives dial targets
+from nodes. `registry` and `reclaim` list peers in a ConfigMap and remove departed ones. `node_status` sets our node's
+condition. `membership` runs all of these.
 """

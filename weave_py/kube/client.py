@@ -1,12 +1,12 @@
-"""Requests to the API server, each with a time limit and a limit on what is read.
+"""Makes requests to the API server, each with a timeout and a limit on the size of the response.
 
     async with Client(in_cluster()) as client:
         node = await client.get(NODES, "node-1")
         await client.patch(NODES, "node-1", {…}, subresource="status")
 
-All calls raise `ApiError` (the server refuses: status, reason, message) or `KubeError` (it cannot be reached, or its
-answer is malformed). Objects are plain dictionaries. If the server refuses our token and the file contains a new one,
-the request is repeated. Source: Kubernetes API concepts.
+All calls raise `ApiError` if the server rejects the request, and `KubeError` if it is unreachable or its response is
+malformed. Objects are plain dictionaries. If the server rejects our token and the token file has a new one, the request
+is repeated. Source: Kubernetes API concepts.
 """
 
 import contextlib
@@ -21,19 +21,18 @@ import aiohttp
 
 from weave_py.kube.config import Config, Credentials
 from weave_py.kube.errors import ApiError, KubeError, LimitError
-from weave_py.kube.lines import Lines
+from weave_py.kube.lines import LineSplitter
 from weave_py.kube.resource import Object, Resource
+from weave_py.kube.timing import TIMING
 
 MERGE = "application/merge-patch+json"
 STRATEGIC = "application/strategic-merge-patch+json"
 JSON_PATCH = "application/json-patch+json"
-# Most objects on one page of a list.
+# The default `limit` of a list request.
 PAGE_OBJECTS = 500
 
 _JSON = "application/json"
-_CONNECT_LIMIT_S = 10.0
-_REQUEST_LIMIT_S = 30.0
-_MAX_ANSWER_BYTES = 256 << 20
+_MAX_RESPONSE_BYTES = 256 << 20
 _MAX_LINE_BYTES = 16 << 20
 _MAX_ERROR_BYTES = 1 << 20
 _CHUNK_BYTES = 64 << 10
@@ -42,7 +41,7 @@ _KEEPALIVE = ((socket.TCP_KEEPIDLE, 15), (socket.TCP_KEEPINTVL, 10), (socket.TCP
 
 
 class Client:
-    """One API server; an asynchronous context manager. `clock`: monotonic seconds."""
+    """A client of one API server, used as an asynchronous context manager. `clock` returns monotonic seconds."""
 
     def __init__(
         self, config: Config, *, agent: str = "weave-kube", clock: Callable[[], float] = time.monotonic
@@ -56,13 +55,13 @@ class Client:
         self._session = aiohttp.ClientSession(
             headers={"User-Agent": self._agent, "Accept": _JSON},
             cookie_jar=aiohttp.DummyCookieJar(),
-            timeout=aiohttp.ClientTimeout(total=_REQUEST_LIMIT_S, sock_connect=_CONNECT_LIMIT_S),
+            timeout=aiohttp.ClientTimeout(total=TIMING.request_timeout, sock_connect=TIMING.connect_timeout),
             read_bufsize=_CHUNK_BYTES,
         )
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, error_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self.close()
 
@@ -73,7 +72,7 @@ class Client:
     # --- objects ---
 
     async def get(self, resource: Resource, name: str, namespace: str = "") -> Object:
-        return await self._object("GET", resource.path(namespace, name))
+        return await self._request_object("GET", resource.path(namespace, name))
 
     async def list(
         self,
@@ -84,12 +83,14 @@ class Client:
         limit: int = PAGE_OBJECTS,
         token: str = "",
     ) -> Object:
-        """One page: `items` (without kind) and `metadata` with `resourceVersion` and, if more follow, `continue`.
+        """Request one page: `items` (without `content_type`), and `metadata` with `resourceVersion` and perhaps
+        `continue`.
 
-        `limit` 0: no limit. `token`: the previous page's `continue`; `query`: labelSelector, fieldSelector.
+        A `limit` of 0 means none. `token` is the previous page's `continue`. `query` may have label and field
+        selectors.
         """
-        asked = {**(query or {}), "limit": str(limit)} | ({"continue": token} if token else {})
-        page = await self._object("GET", resource.path(namespace), query=asked)
+        parameters = {**(query or {}), "limit": str(limit)} | ({"continue": token} if token else {})
+        page = await self._request_object("GET", resource.path(namespace), query=parameters)
         if not isinstance(page.get("items", []), list | None) or not isinstance(page.get("metadata"), dict):
             raise KubeError(f"{resource.path(namespace)} answers with no list")
         return page
@@ -97,9 +98,9 @@ class Client:
     async def list_all(
         self, resource: Resource, namespace: str = "", *, query: Mapping[str, str] | None = None
     ) -> Sequence[Object]:
-        """All objects at one moment; for resources with few objects.
+        """List all objects as one consistent snapshot. Use this for resources with few objects.
 
-        If a continue token expires, all objects are requested in one response, as by client-go's pager.
+        If a continue token expires, all objects are requested in one response, as client-go's pager does.
         """
         items: list[Object] = []
         token = ""
@@ -117,14 +118,14 @@ class Client:
                 return items
 
     async def create(self, resource: Resource, document: Object, namespace: str = "", *, manager: str = "") -> Object:
-        """Create an object; `manager` owns its fields. Raises ApiError 409, reason AlreadyExists, if it exists."""
-        return await self._object("POST", resource.path(namespace), document, query=_managed(manager))
+        """Create an object with this field manager. Raises ApiError 409 (AlreadyExists) if it exists."""
+        return await self._request_object("POST", resource.path(namespace), document, query=_manager_query(manager))
 
     async def update(self, resource: Resource, document: Object, *, manager: str = "") -> Object:
         """Replace an object. Raises ApiError 409 if it changed since the `resourceVersion` in the document."""
         meta = document["metadata"]
         path = resource.path(meta.get("namespace", ""), meta["name"])
-        return await self._object("PUT", path, document, query=_managed(manager))
+        return await self._request_object("PUT", path, document, query=_manager_query(manager))
 
     async def patch(
         self,
@@ -134,64 +135,72 @@ class Client:
         namespace: str = "",
         *,
         subresource: str = "",
-        kind: str = STRATEGIC,
+        content_type: str = STRATEGIC,
         manager: str = "",
     ) -> Object:
         path = resource.path(namespace, name, subresource)
-        return await self._object("PATCH", path, patch, query=_managed(manager), kind=kind)
+        return await self._request_object(
+            "PATCH", path, patch, query=_manager_query(manager), content_type=content_type
+        )
 
     async def delete(self, resource: Resource, name: str, namespace: str = "") -> Object:
-        return await self._object("DELETE", resource.path(namespace, name))
+        return await self._request_object("DELETE", resource.path(namespace, name))
 
     # --- streams ---
 
     async def stream(
         self, resource: Resource, namespace: str, query: Mapping[str, str], *, limit: float
     ) -> AsyncGenerator[Sequence[bytes], None]:
-        """Yield lines, a few at a time, until the server ends the stream. Raises KubeError after `limit` seconds.
+        """Yield batches of lines until the server ends the stream. Raises KubeError after `limit` seconds.
 
         Close the iterator (`contextlib.aclosing`), or the connection stays open until it is garbage-collected.
         """
         path = resource.path(namespace)
-        timeout = aiohttp.ClientTimeout(total=limit, sock_connect=_CONNECT_LIMIT_S)
-        cutter = Lines(_MAX_LINE_BYTES)
-        with _as_ours(path):
-            async with self._answer("GET", path, None, query, timeout) as answer:
-                _probe(answer)
-                # The caller also waits for the stream to open.
+        timeout = aiohttp.ClientTimeout(total=limit, sock_connect=TIMING.connect_timeout)
+        splitter = LineSplitter(_MAX_LINE_BYTES)
+        with _translate_errors(path):
+            async with self._send_request("GET", path, None, query, timeout) as response:
+                _enable_keepalive(response)
+                # An empty batch signals that the stream is open.
                 yield []
-                async for chunk in answer.content.iter_any():
-                    lines = cutter.feed(chunk)
+                async for chunk in response.content.iter_any():
+                    lines = splitter.feed(chunk)
                     if lines:
                         yield lines
 
     # --- requests ---
 
-    async def _object(
-        self, method: str, path: str, document: Any = None, *, query: Mapping[str, str] | None = None, kind: str = _JSON
+    async def _request_object(
+        self,
+        method: str,
+        path: str,
+        document: Any = None,
+        *,
+        query: Mapping[str, str] | None = None,
+        content_type: str = _JSON,
     ) -> Object:
         body = None if document is None else json.dumps(document, separators=(",", ":"), ensure_ascii=False).encode()
-        with _as_ours(path):
-            async with self._answer(method, path, body, query or {}, None, kind) as answer:
-                parsed = json.loads(await _read(answer, _MAX_ANSWER_BYTES))
+        with _translate_errors(path):
+            async with self._send_request(method, path, body, query or {}, None, content_type) as response:
+                parsed = json.loads(await _read_body(response, _MAX_RESPONSE_BYTES))
         if not isinstance(parsed, dict):
             raise KubeError(f"{path} answers with no object")
         return parsed
 
     @contextlib.asynccontextmanager
-    async def _answer(
+    async def _send_request(
         self,
         method: str,
         path: str,
         body: bytes | None,
         query: Mapping[str, str],
         timeout: aiohttp.ClientTimeout | None,
-        kind: str = _JSON,
+        content_type: str = _JSON,
     ) -> AsyncIterator[aiohttp.ClientResponse]:
-        """A successful response, its body unread. Raises ApiError."""
+        """Yield a successful response with its body unread. Raises ApiError."""
         assert self._session is not None, "the client is not open"
-        for last in (False, True):
-            headers = self._credentials.headers() | ({"Content-Type": kind} if body is not None else {})
+        for is_retry in (False, True):
+            headers = self._credentials.headers() | ({"Content-Type": content_type} if body is not None else {})
             limits: dict[str, Any] = {} if timeout is None else {"timeout": timeout}
             async with self._session.request(
                 method,
@@ -199,21 +208,21 @@ class Client:
                 params=query,
                 data=body,
                 headers=headers,
-                ssl=self._credentials.tls(),
+                ssl=self._credentials.tls_context(),
                 allow_redirects=False,
                 **limits,
-            ) as answer:
-                if answer.status == 401 and not last and self._credentials.refused():
+            ) as response:
+                if response.status == 401 and not is_retry and self._credentials.reload_token():
                     continue
-                if not 200 <= answer.status < 300:
-                    raise _refusal(answer, await _read(answer, _MAX_ERROR_BYTES))
-                yield answer
+                if not 200 <= response.status < 300:
+                    raise _parse_api_error(response, await _read_body(response, _MAX_ERROR_BYTES))
+                yield response
                 return
 
 
 @contextlib.contextmanager
-def _as_ours(path: str) -> Iterator[None]:
-    """Turn errors of transport and JSON into a KubeError with one line."""
+def _translate_errors(path: str) -> Iterator[None]:
+    """Translate transport and JSON errors into a KubeError with a one-line message."""
     try:
         yield
     except KubeError:
@@ -226,9 +235,9 @@ def _as_ours(path: str) -> Iterator[None]:
         raise KubeError(f"{path}: the answer is no JSON: {error}") from error
 
 
-async def _read(answer: aiohttp.ClientResponse, limit: int) -> bytes:
+async def _read_body(response: aiohttp.ClientResponse, limit: int) -> bytes:
     chunks: list[bytes] = []
-    async for chunk in answer.content.iter_any():
+    async for chunk in response.content.iter_any():
         chunks.append(chunk)
         limit -= len(chunk)
         if limit < 0:
@@ -236,26 +245,26 @@ async def _read(answer: aiohttp.ClientResponse, limit: int) -> bytes:
     return b"".join(chunks)
 
 
-def _refusal(answer: aiohttp.ClientResponse, raw: bytes) -> ApiError:
-    """The text of a Status object, or the body itself if a proxy answered."""
+def _parse_api_error(response: aiohttp.ClientResponse, raw: bytes) -> ApiError:
+    """Build the error from the Status object in a response, or from the raw body if a proxy answered."""
     try:
         status = json.loads(raw)
     except ValueError:
         status = None
     if not isinstance(status, dict):
         status = {"message": raw[:200].decode("utf-8", "replace").strip()}
-    after = answer.headers.get("Retry-After", "")
+    retry_after = response.headers.get("Retry-After", "")
     message, reason = str(status.get("message") or ""), str(status.get("reason") or "")
-    return ApiError(answer.status, reason, message, float(after) if after.isdecimal() else None)
+    return ApiError(response.status, reason, message, float(retry_after) if retry_after.isdecimal() else None)
 
 
-def _managed(manager: str) -> dict[str, str]:
+def _manager_query(manager: str) -> dict[str, str]:
     return {"fieldManager": manager} if manager else {}
 
 
-def _probe(answer: aiohttp.ClientResponse) -> None:
-    """Make the kernel detect a dead connection: a stream may be silent for minutes."""
-    connection = answer.connection
+def _enable_keepalive(response: aiohttp.ClientResponse) -> None:
+    """Enable TCP keepalive, so that the kernel detects a dead connection: a watch may be silent for minutes."""
+    connection = response.connection
     sock = connection.transport.get_extra_info("socket") if connection and connection.transport else None
     if sock is None:
         return

@@ -1,7 +1,7 @@
-"""The address of the API server and our credentials: in a pod, those of its mounted service account.
+"""The API server's address and our credentials, which in a pod are those of its mounted service account.
 
-Tokens expire, and the kubelet replaces their file and the bundle of authorities. Both are read again regularly, and at
-once when the server refuses us. Source: Kubernetes, "Accessing the API from a Pod".
+Tokens expire, and the kubelet rotates the token file and the CA bundle. Both are reloaded periodically, and the token
+also when the server rejects it. Source: Kubernetes, "Accessing the API from a Pod".
 """
 
 import os
@@ -11,17 +11,16 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from weave_py.kube.errors import ConfigError
+from weave_py.kube.timing import TIMING
 
 SERVICE_ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
-# Seconds after which the token's file is read again.
-_TOKEN_REREAD_S = 10.0
 
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """One API server. `token` is used without a `token_file`; without either, requests are anonymous.
+    """One API server. `token` is used if there is no `token_file`; without either, requests are anonymous.
 
-    `ca_file`: certificate authorities in PEM; None: those of the system.
+    `ca_file` is a CA bundle in PEM format; None selects the system's.
     """
 
     url: str
@@ -35,68 +34,68 @@ def in_cluster(environ: Mapping[str, str] = os.environ, directory: Path = SERVIC
     host, port = environ.get("KUBERNETES_SERVICE_HOST"), environ.get("KUBERNETES_SERVICE_PORT")
     if not host or not port:
         raise ConfigError("no KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT: this is no pod of a cluster")
-    token, authorities = directory / "token", directory / "ca.crt"
-    for path in (token, authorities):
+    token, ca_bundle = directory / "token", directory / "ca.crt"
+    for path in (token, ca_bundle):
         if not path.is_file():
             raise ConfigError(f"no {path}: the pod has no service account mounted")
-    return Config(f"https://{f'[{host}]' if ':' in host else host}:{port}", token_file=token, ca_file=authorities)
+    return Config(f"https://{f'[{host}]' if ':' in host else host}:{port}", token_file=token, ca_file=ca_bundle)
 
 
-def _context(authorities: str) -> ssl.SSLContext:
-    """Trust these authorities like Go's clients do, whatever the default of this Python is.
+def _create_tls_context(ca_bundle: str) -> ssl.SSLContext:
+    """Create a TLS context that trusts these CAs as Go's clients do, regardless of this Python's defaults.
 
-    Python 3.13 refuses authorities without key identifier or key usage, which many clusters have; older ones refuse an
-    intermediate authority without its root.
+    Python 3.13 rejects a CA without a key identifier or key usage, which many clusters have. Older versions reject an
+    intermediate CA without its root.
     """
-    context = ssl.create_default_context(cadata=authorities)
+    context = ssl.create_default_context(cadata=ca_bundle)
     context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
     return context
 
 
 class Credentials:
-    """The credentials for each request. `clock`: monotonic seconds."""
+    """Provides current credentials for each request. `clock` returns monotonic seconds."""
 
     def __init__(self, config: Config, clock: Callable[[], float]) -> None:
         self._config = config
         self._clock = clock
         self._token = config.token
-        self._token_read: float | None = None
-        self._authorities = b""
-        self._authorities_read: float | None = None
+        self._token_read_at: float | None = None
+        self._ca_bundle = b""
+        self._ca_bundle_read_at: float | None = None
         self._context: ssl.SSLContext | None = None
 
     def headers(self) -> dict[str, str]:
         """The headers for a request. Raises ConfigError if no token could be read yet."""
-        if self._config.token_file is not None and self._due(self._token_read):
+        if self._config.token_file is not None and self._is_stale(self._token_read_at):
             self._read_token(self._config.token_file)
         return {"Authorization": f"Bearer {self._token}"} if self._token else {}
 
-    def refused(self) -> bool:
-        """The server refused the token: read the file again. Returns whether there is a new one."""
-        before, self._token_read = self._token, None
+    def reload_token(self) -> bool:
+        """Reload the token after the server rejected it. Returns whether the token has changed."""
+        before, self._token_read_at = self._token, None
         self.headers()
         return self._token != before
 
-    def tls(self) -> ssl.SSLContext | bool:
-        """How to verify the server; True: by the system's authorities. Raises ConfigError."""
+    def tls_context(self) -> ssl.SSLContext | bool:
+        """The TLS context that verifies the server, or True for the system's CAs. Raises ConfigError."""
         path = self._config.ca_file
         if path is None or not self._config.url.startswith("https:"):
             return True
-        if self._due(self._authorities_read):
-            self._authorities_read = self._clock()
+        if self._is_stale(self._ca_bundle_read_at):
+            self._ca_bundle_read_at = self._clock()
             try:
-                authorities = path.read_bytes()
-                if authorities != self._authorities:
-                    self._context = _context(authorities.decode())
-                    self._authorities = authorities
+                ca_bundle = path.read_bytes()
+                if ca_bundle != self._ca_bundle:
+                    self._context = _create_tls_context(ca_bundle.decode())
+                    self._ca_bundle = ca_bundle
             except (OSError, ValueError, ssl.SSLError) as error:
                 if self._context is None:
                     raise ConfigError(f"the authorities in {path} cannot be used: {error}") from error
         assert self._context is not None
         return self._context
 
-    def _due(self, read: float | None) -> bool:
-        return read is None or self._clock() - read >= _TOKEN_REREAD_S
+    def _is_stale(self, read_at: float | None) -> bool:
+        return read_at is None or self._clock() - read_at >= TIMING.credentials_reload
 
     def _read_token(self, path: Path) -> None:
         try:
@@ -104,4 +103,4 @@ class Credentials:
         except (OSError, ValueError) as error:
             if not self._token:
                 raise ConfigError(f"the token in {path} cannot be read: {error}") from error
-        self._token_read = self._clock()
+        self._token_read_at = self._clock()

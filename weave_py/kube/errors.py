@@ -2,7 +2,7 @@
 
 
 class KubeError(Exception):
-    """The API server cannot be reached, or its answer is malformed; the text is one line."""
+    """The API server is unreachable, or its response is malformed. The message is one line."""
 
 
 class ConfigError(KubeError):
@@ -10,13 +10,13 @@ class ConfigError(KubeError):
 
 
 class LimitError(KubeError):
-    """A response exceeded the limit of size or time."""
+    """A response exceeded the size limit or the timeout."""
 
 
 class ApiError(KubeError):
-    """The API server refuses a request: HTTP status, Kubernetes' reason (may be empty) and message.
+    """The API server rejected a request, with an HTTP status, a Kubernetes reason (may be empty) and a message.
 
-    `retry_after`: seconds that the server asks to wait, or None.
+    `retry_after` is the server's Retry-After in seconds, or None.
     """
 
     def __init__(self, status: int, reason: str, message: str, retry_after: float | None = None) -> None:
@@ -28,10 +28,10 @@ class ApiError(KubeError):
 
     @property
     def gone(self) -> bool:
-        """The resource version is too old: HTTP 410."""
+        """Whether the resourceVersion or the continue token has expired (HTTP 410)."""
         return self.status == 410
 
     @property
     def conflict(self) -> bool:
-        """Another client changed or created the object: HTTP 409."""
+        """Whether another client changed or created the object (HTTP 409)."""
         return self.status == 409

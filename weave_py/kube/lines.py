@@ -3,29 +3,29 @@
 from weave_py.kube.errors import KubeError
 
 
-class Lines:
-    """Collects the bytes of a stream. `limit`: longest line in bytes."""
+class LineSplitter:
+    """Buffers the bytes of a stream. `limit` is the maximum length of a line in bytes."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
-        self._begun: list[bytes] = []
+        self._partial: list[bytes] = []
         self._size = 0
 
     def feed(self, chunk: bytes) -> list[bytes]:
-        """The lines that are complete now, without line ends and blank lines. Raises KubeError if one is too long."""
+        """Return the completed, non-empty lines without their line ends. Raises KubeError if a line is too long."""
         first, *rest = chunk.split(b"\n")
-        self._keep(first)
+        self._buffer_part(first)
         if not rest:
             return []
-        lines = [b"".join(self._begun), *rest[:-1]]
-        self._begun.clear()
+        lines = [b"".join(self._partial), *rest[:-1]]
+        self._partial.clear()
         self._size = 0
-        self._keep(rest[-1])
+        self._buffer_part(rest[-1])
         return [line for line in lines if line]
 
-    def _keep(self, part: bytes) -> None:
+    def _buffer_part(self, part: bytes) -> None:
         self._size += len(part)
         if self._size > self._limit:
             raise KubeError(f"a line of the stream has more than {self._limit} bytes")
         if part:
-            self._begun.append(part)
+            self._partial.append(part)

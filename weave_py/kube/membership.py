@@ -1,9 +1,9 @@
-"""Keeps this node part of its cluster: dials other nodes, takes over departed ones' addresses, reports its condition.
+"""Keeps the router in step with its cluster: dials nodes, reclaims departed peers' addresses, sets the node condition.
 
     await Membership(client, Registry(client, own, reachable=…), router, own_addresses).run()      until cancelled
 
 A new node is dialled. When a node is deleted, all routers try to take over its addresses after a random delay, and one
-succeeds; then the node is no longer dialled. Errors of the API server only cause delays.
+succeeds. Only then is the node no longer dialled. API errors only cause delays; any other error is raised by `run`.
 """
 
 import asyncio
@@ -19,18 +19,15 @@ from weave_py.kube.backoff import delay
 from weave_py.kube.client import Client
 from weave_py.kube.errors import ApiError, KubeError
 from weave_py.kube.node_status import NodeStatus
-from weave_py.kube.peers import Targets, trim_node
+from weave_py.kube.peers import DialTargets, trim_node
 from weave_py.kube.reclaim import Registry
-from weave_py.kube.reflector import Follower
+from weave_py.kube.reflector import Reflector
 from weave_py.kube.resource import NODES, Object
+from weave_py.kube.timing import TIMING
 from weave_py.kube.watch import Deleted, watch
 
 _T = TypeVar("_T")
 _LOG = logging.getLogger("weave.kube")
-# Reclaiming from a gone node begins after a random delay up to this, so that nodes do not do it all at once.
-_MAX_RECLAIM_DELAY_S = 5.0
-_RECLAIM_RETRY_S = 60.0
-_HEALTH_INTERVAL_S = 5.0
 _NOT_FOUND = 404
 
 
@@ -41,7 +38,7 @@ class Router(Protocol):
         """Connect to these addresses; with `replace`, forget all others."""
 
     async def remove_peer(self, peer: str) -> None:
-        """Take over the addresses of a peer. Raises KubeError if that fails; trying again later."""
+        """Take over the addresses of a peer. Raises KubeError if that fails; the call is then retried."""
 
     def trouble(self) -> str:
         """Why pods of this node have no connectivity; empty if they have."""
@@ -51,7 +48,7 @@ class Router(Protocol):
 
 
 class Membership:
-    """Runs until cancelled. `own_addresses`: this host's, as texts. `follow_nodes`: dial the nodes of the cluster."""
+    """`own_addresses` are this host's, as text. With `follow_nodes` the router dials the nodes of the cluster."""
 
     def __init__(
         self,
@@ -74,37 +71,37 @@ class Membership:
         self._clock = clock
         self._sleep = sleep
         self._log = log
-        self._targets = Targets(registry.own.node, own_addresses)
+        self._targets = DialTargets(registry.own.node, own_addresses)
         self._status = NodeStatus()
-        self.nodes = Follower(trim_node, self._rng)
+        self.nodes = Reflector(trim_node, self._rng)
         self._departed = asyncio.Event()
-        # What was refused and is being tried again, with the reason.
-        self._refused: dict[str, str] = {}
+        # The operations that are being retried, each with its last error.
+        self._failing: dict[str, str] = {}
 
     @property
     def trouble(self) -> str:
-        """Why this node cannot follow its cluster; empty if it does."""
-        return next(iter(self._refused.values()), self.nodes.trouble)
+        """Why this node cannot follow its cluster; empty if it can."""
+        return next(iter(self._failing.values()), self.nodes.last_error)
 
     async def run(self) -> None:
         """Run until cancelled; errors of the API server do not end it."""
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._watch())
-            tasks.create_task(self._reclaim())
-            tasks.create_task(self._tell())
-            tasks.create_task(self._record())
+            tasks.create_task(self._watch_nodes())
+            tasks.create_task(self._reclaim_addresses())
+            tasks.create_task(self._maintain_condition())
+            tasks.create_task(self._record_ring())
 
-    async def _watch(self) -> None:
-        """Follow the nodes: dial new ones at once, report deleted ones to `_reclaim`."""
-        events = watch(self._client, NODES, trim_node, follower=self.nodes, clock=self._clock, sleep=self._sleep)
-        async with contextlib.aclosing(events) as told:
-            async for event in told:
+    async def _watch_nodes(self) -> None:
+        """Watch the nodes: dial new ones at once, and signal deletions to `_reclaim_addresses`."""
+        events = watch(self._client, NODES, trim_node, reflector=self.nodes, clock=self._clock, sleep=self._sleep)
+        async with contextlib.aclosing(events):
+            async for event in events:
                 if isinstance(event, Deleted):
                     self._departed.set()
                 elif self.nodes.synced:
-                    await self._dial(dropping=not self._departed.is_set())
+                    await self._update_targets(dropping=not self._departed.is_set())
 
-    async def _dial(self, *, dropping: bool) -> None:
+    async def _update_targets(self, *, dropping: bool) -> None:
         if not self._follow_nodes:
             return
         change = self._targets.update(list(self.nodes.objects.values()), dropping=dropping)
@@ -112,25 +109,22 @@ class Membership:
             addresses, replace = change
             await self._router.connect(addresses, replace)
 
-    async def _reclaim(self) -> None:
-        """Take over the addresses of departed nodes, at the start and after each deletion, until nothing is left."""
-        await self._insist("listing this node's peer", self._be_listed)
+    async def _reclaim_addresses(self) -> None:
+        """Take over the addresses of departed nodes, at the start and after each deletion, until none is left."""
+        await self._retry_operation("listing this node's peer", self._register_peer)
         while True:
             self._departed.clear()
-            left = not await self._insist("removing peers of nodes that are gone", self._reclaim_once)
+            incomplete = not await self._retry_operation("removing peers of nodes that are gone", self._reclaim_once)
             if self.nodes.synced:
-                # If another node was deleted meanwhile, its addresses come first: until then it is still dialled.
-                await self._dial(dropping=not self._departed.is_set())
+                # If another node was deleted meanwhile, keep dialling it until its addresses have been reclaimed.
+                await self._update_targets(dropping=not self._departed.is_set())
             with contextlib.suppress(TimeoutError):
-                retry = _RECLAIM_RETRY_S * (1 + self._rng.random()) if left else None
+                retry = TIMING.reclaim_retry * (1 + self._rng.random()) if incomplete else None
                 await asyncio.wait_for(self._departed.wait(), retry)
-                await self._sleep(_MAX_RECLAIM_DELAY_S * self._rng.random())
+                await self._sleep(TIMING.max_reclaim_delay * self._rng.random())
 
-    async def _be_listed(self) -> None:
-        """List this peer in the cluster.
-
-        Not with a node name that does not exist: other nodes would take over its addresses.
-        """
+    async def _register_peer(self) -> None:
+        """Register our peer. Its node must exist, since other nodes would otherwise take over its addresses."""
         own = self._registry.own.node
         try:
             await self._client.get(NODES, own)
@@ -143,51 +137,49 @@ class Membership:
     async def _reclaim_once(self) -> bool:
         return await self._registry.reclaim(self._router.remove_peer)
 
-    async def _tell(self) -> None:
+    async def _maintain_condition(self) -> None:
         """Keep this node's condition up to date."""
         failures = 0
         own = self._registry.own.node
         while True:
-            self._status.health(self._clock(), self._router.trouble())
+            self._status.record_health(self._clock(), self._router.trouble())
             condition = self._status.due(self._clock(), self._own_node())
-            wait = _HEALTH_INTERVAL_S
+            wait = TIMING.health_interval
             if condition is not None:
                 try:
-                    await node_status.patch(self._client, own, condition, time.time)
+                    await node_status.patch_condition(self._client, own, condition, time.time)
                 except KubeError as error:
                     failures += 1
-                    wait = delay(failures, self._rng, error.retry_after if isinstance(error, ApiError) else None)
-                    self._complain("setting the condition of this node", error, failures)
+                    wait = self._log_failure("setting the condition of this node", error, failures)
                 else:
                     failures = 0
-                    self._status.said(self._clock(), condition)
+                    self._status.record_written(self._clock(), condition)
                     self._log.info("[kube] node %s: %s", own, condition.reason)
             await self._sleep(wait)
 
     def _own_node(self) -> Object | None:
         return self.nodes.objects.get(("", self._registry.own.node)) if self.nodes.synced else None
 
-    async def _record(self) -> None:
+    async def _record_ring(self) -> None:
         """Record in the cluster that a ring exists, as soon as there is one."""
         while not self._router.has_ring():
-            await self._sleep(_HEALTH_INTERVAL_S)
-        await self._insist("recording that there is a ring", self._registry.founded)
+            await self._sleep(TIMING.health_interval)
+        await self._retry_operation("recording that there is a ring", self._registry.mark_founded)
 
-    async def _insist(self, what: str, act: Callable[[], Awaitable[_T]]) -> _T:
-        """Repeat an action until API server and router accept it."""
+    async def _retry_operation(self, description: str, operation: Callable[[], Awaitable[_T]]) -> _T:
+        """Repeat an operation with backoff until it raises no KubeError."""
         failures = 0
         while True:
             try:
-                done = await act()
-                self._refused.pop(what, None)
-                return done
+                result = await operation()
+                self._failing.pop(description, None)
+                return result
             except KubeError as error:
                 failures += 1
-                self._refused[what] = str(error)
-                self._complain(what, error, failures)
-                await self._sleep(
-                    delay(failures, self._rng, error.retry_after if isinstance(error, ApiError) else None)
-                )
+                self._failing[description] = str(error)
+                await self._sleep(self._log_failure(description, error, failures))
 
-    def _complain(self, what: str, error: Exception, failures: int) -> None:
-        self._log.log(logging.WARNING if failures == 1 else logging.DEBUG, "[kube] %s: %s", what, error)
+    def _log_failure(self, description: str, error: KubeError, failures: int) -> float:
+        """Log a failure, as a warning only the first time, and return the seconds until the next attempt."""
+        self._log.log(logging.WARNING if failures == 1 else logging.DEBUG, "[kube] %s: %s", description, error)
+        return delay(failures, self._rng, error.retry_after if isinstance(error, ApiError) else None)

@@ -1,8 +1,8 @@
-"""Decides when to set the condition NetworkUnavailable of our node.
+"""Decides when to set the NetworkUnavailable condition of our node. Only `patch_condition` does I/O.
 
-It is False, with the reason that 2.8 gives, as soon as the router works. It is True, which keeps new pods away, after
-some time without connectivity. It is written after changes, and again if another program changed it. Only `patch` does
-I/O.
+The condition becomes False, with the same reason as in Weave Net 2.8, as soon as the router works. It becomes True,
+which keeps new pods off the node, after some time without connectivity. It is written after each change, and again if
+another program changed it.
 """
 
 from collections.abc import Callable
@@ -12,18 +12,16 @@ from datetime import UTC, datetime
 from weave_py.kube.client import Client
 from weave_py.kube.peers import CONDITION, condition_of
 from weave_py.kube.resource import NODES, Object
+from weave_py.kube.timing import TIMING
 
 UP = "WeaveIsUp"
 DOWN = "WeaveHasNoConnectivity"
 _UP_TEXT = "Weave pod has set this"
-# The time without connectivity until the condition is set, and the interval at which it is repeated.
-PATIENCE_S = 60.0
-_REPEAT_S = 60.0
 
 
 @dataclass(frozen=True, slots=True)
 class Condition:
-    """The condition to write: `unavailable`, and the reason."""
+    """The condition to write; `text` is its message."""
 
     unavailable: bool
     text: str
@@ -32,50 +30,52 @@ class Condition:
     def reason(self) -> str:
         return DOWN if self.unavailable else UP
 
-    def holds(self, node: Object) -> bool:
+    def is_set_on(self, node: Object) -> bool:
         """Whether the node has this condition."""
-        said = condition_of(node, CONDITION) or {}
-        return (said.get("status"), said.get("reason")) == (str(self.unavailable), self.reason)
+        current = condition_of(node, CONDITION) or {}
+        return (current.get("status"), current.get("reason")) == (str(self.unavailable), self.reason)
 
 
 class NodeStatus:
-    """Decides when to set the condition. `patience`: seconds; times are seconds on a monotonic clock."""
+    """Decides when to write the condition. All times are seconds on a monotonic clock."""
 
-    def __init__(self, patience: float = PATIENCE_S) -> None:
-        self._patience = patience
-        self._unwell_since: float | None = None
-        self._wanted: Condition | None = None
-        self._said: Condition | None = None
-        self._said_at = 0.0
+    def __init__(self) -> None:
+        self._unhealthy_since: float | None = None
+        self._desired: Condition | None = None
+        self._written: Condition | None = None
+        self._written_at = 0.0
 
-    def health(self, now: float, trouble: str) -> None:
-        """Report the router's state: empty if it works, else the problem."""
-        if not trouble:
-            self._unwell_since = None
-            self._wanted = Condition(False, _UP_TEXT)
+    def record_health(self, now: float, problem: str) -> None:
+        """Record the router's health. `problem` describes its problem, and is empty if it works."""
+        if not problem:
+            self._unhealthy_since = None
+            self._desired = Condition(False, _UP_TEXT)
             return
-        if self._unwell_since is None:
-            self._unwell_since = now
-        if now - self._unwell_since >= self._patience and not (self._wanted and self._wanted.unavailable):
-            self._wanted = Condition(True, trouble)
+        if self._unhealthy_since is None:
+            self._unhealthy_since = now
+        lasting = now - self._unhealthy_since >= TIMING.unavailable_after
+        if lasting and not (self._desired and self._desired.unavailable):
+            self._desired = Condition(True, problem)
 
     def due(self, now: float, node: Object | None) -> Condition | None:
-        """The condition to write now, or None. `node`: as in the cluster, None if unknown."""
-        if self._wanted is None or (self._wanted == self._said and now - self._said_at < _REPEAT_S):
+        """The condition to write now, or None. `node` is the Node object in the cluster, or None if it is unknown."""
+        if self._desired is None or (
+            self._desired == self._written and now - self._written_at < TIMING.condition_repeat
+        ):
             return None
-        if self._wanted == self._said and (node is None or self._wanted.holds(node)):
+        if self._desired == self._written and (node is None or self._desired.is_set_on(node)):
             return None
-        return self._wanted
+        return self._desired
 
-    def said(self, now: float, condition: Condition) -> None:
-        """The condition was written."""
-        self._said, self._said_at = condition, now
+    def record_written(self, now: float, condition: Condition) -> None:
+        """Record that the condition was written."""
+        self._written, self._written_at = condition, now
 
 
-async def patch(client: Client, node: str, condition: Condition, clock: Callable[[], float]) -> None:
-    """Write the condition. `clock`: seconds since 1970. Raises KubeError."""
+async def patch_condition(client: Client, node: str, condition: Condition, clock: Callable[[], float]) -> None:
+    """Write the condition. `clock` returns seconds since the epoch. Raises KubeError."""
     now = datetime.fromtimestamp(clock(), UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-    said = {
+    entry = {
         "type": CONDITION,
         "status": str(condition.unavailable),
         "reason": condition.reason,
@@ -83,4 +83,4 @@ async def patch(client: Client, node: str, condition: Condition, clock: Callable
         "lastHeartbeatTime": now,
         "lastTransitionTime": now,
     }
-    await client.patch(NODES, node, {"status": {"conditions": [said]}}, subresource="status")
+    await client.patch(NODES, node, {"status": {"conditions": [entry]}}, subresource="status")

@@ -1,10 +1,17 @@
-"""Decides how to follow a resource: which list or watch to request next, and what an answer means for its objects.
+"""A sans-IO reflector, as in client-go: it mirrors a resource into a cache by ListAndWatch, and reports the changes.
 
-No I/O: `next` tells what to do; `page`, `line`, `ended` and `failed` report the result and return events. First a list
-is requested in pages, then watches from its version on, one after another. If the version is too old, or errors
-persist, a new list follows; it yields only the differences, never a moment without objects. Objects are trimmed before
-they are stored, and changes outside the trimmed part are no events. Lists name no resource version: with
-version 0 the server's cache ignores `limit` and sends all objects in one response.
+Theory of operation. `next_action` returns the request to make, and the `on_*` methods take its result:
+
+    LIST, page by page  --last page: its resourceVersion-->  WATCH  --closed normally-->  WATCH from the last version
+         ^------- relist: 410 Gone, another 4xx, or three failures in a row -------'
+
+Every event and bookmark advances the resourceVersion, so the next watch misses nothing. Each failure is followed by a
+backoff. 401, 403 and 429 never cause a relist, since it would fail too. A relist is compared with the cache and yields
+only the differences, so a consumer never sees an empty cluster. It holds them back until its last page and then reports
+deletions first, since a deleted pod's address may be in use again. An object whose UID changed is deleted and added.
+
+`trim` (client-go's transform) reduces objects before they are cached, and a change outside the trimmed part is no
+event. Lists set no resourceVersion: with "0" the server's watch cache ignores `limit` and sends everything at once.
 Source: Kubernetes API concepts ("Efficient detection of changes", "Semantics for get and list").
 """
 
@@ -17,22 +24,14 @@ from typing import Any
 from weave_py.kube.backoff import delay
 from weave_py.kube.errors import ApiError, KubeError, LimitError
 from weave_py.kube.resource import Object
+from weave_py.kube.timing import TIMING
 
-# Reduces an object to the needed part, of any type that can be compared; None: the object is ignored.
+# Reduces an object to the part that is needed, as any value that supports `==`. None ignores the object.
 Trim = Callable[[Object], Any]
 Key = tuple[str, str]
 
-# The server is asked to end a watch after a random time in this range. If it does not, we do some seconds later.
-_WATCH_S = (300, 600)
-_WATCH_OVERTIME_S = 30.0
-# Servers send bookmarks every minute, or never. If they stop for this long, the watch is considered dead.
-_MAX_SILENCE_S = 180.0
-# A watch that ends sooner than this without an event has failed.
-_FAILED_WITHIN_S = 1.0
-# Refusals that may pass; a new list would not help.
 _RETRY_STATUSES = (401, 403, 429)
-# After this many failed watches in a row the resource is listed again.
-_FAILURES_BEFORE_LIST = 3
+_FAILURES_BEFORE_RELIST = 3
 _PAGE_OBJECTS = 500
 _MIN_PAGE_OBJECTS, _MAX_PAGE_OBJECTS = 30, 32000
 _PAGE_FACTOR = 4
@@ -40,21 +39,21 @@ _PAGE_FACTOR = 4
 
 @dataclass(frozen=True, slots=True)
 class Applied:
-    """An object is new, or its trimmed part changed."""
+    """An object was added, or its trimmed part was modified."""
 
     object: Any
 
 
 @dataclass(frozen=True, slots=True)
 class Deleted:
-    """An object was deleted, or is ignored now; with its last trimmed part."""
+    """An object was deleted, or `trim` now ignores it. `object` is its last known state."""
 
     object: Any
 
 
 @dataclass(frozen=True, slots=True)
 class Synced:
-    """A list is complete: `objects` holds the cluster's state. Repeated after each new list."""
+    """A list is complete, so the cache holds the cluster's state. This is repeated after each relist."""
 
 
 Event = Applied | Deleted | Synced
@@ -62,20 +61,22 @@ Event = Applied | Deleted | Synced
 
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """Wait for some seconds."""
+    """Back off before the next request."""
 
     seconds: float
 
 
 @dataclass(frozen=True, slots=True)
-class AskPage:
+class ListRequest:
+    """Request one page of a list; `token` is the continue token of the previous page."""
+
     limit: int
     token: str
 
 
 @dataclass(frozen=True, slots=True)
-class AskWatch:
-    """Request a watch; `limit`: give it up after this many seconds."""
+class WatchRequest:
+    """Request a watch, and abandon it after `limit` seconds."""
 
     query: dict[str, str]
     limit: float
@@ -83,7 +84,7 @@ class AskWatch:
 
 @dataclass(slots=True)
 class _Listing:
-    """A list in progress: objects seen, changed and replaced."""
+    """A list in progress: its page size and continue token, and the objects seen, changed and replaced so far."""
 
     limit: int = _PAGE_OBJECTS
     token: str = ""
@@ -92,198 +93,192 @@ class _Listing:
     replaced: list[Any] = field(default_factory=list)
 
 
-class Follower:
-    """Follows one resource. `objects`: the trimmed objects by namespace and name; do not change it.
+class Reflector:
+    """Mirrors one resource. `objects` is the read-only cache of trimmed objects, by namespace and name.
 
-    `trouble`: the last failure, empty once all is well; `failures` in a row; `lists`, `watches`: how many were
-    completed, or begun.
+    `last_error` is empty while the reflector is healthy. `failures` counts consecutive failures, `lists` the completed
+    lists, and `watches` the opened watches.
     """
 
     def __init__(self, trim: Trim, rng: Random) -> None:
         self.objects: dict[Key, Any] = {}
         self.synced = False
-        self.trouble = ""
+        self.last_error = ""
         self.failures = 0
         self.lists = 0
         self.watches = 0
         self._trim = trim
         self._rng = rng
         self._uids: dict[Key, str] = {}
-        self._version = ""
+        self._resource_version = ""
         self._listing = _Listing()
-        self._pause = 0.0
-        self._began = 0.0
-        self._brought = False
-        self._bookmarks = False
+        self._backoff = 0.0
+        self._watch_opened_at = 0.0
+        self._watch_had_events = False
+        self._has_bookmarks = False
 
     @property
-    def silence(self) -> float | None:
-        """Seconds of silence after which a watch is given up; None until the server has sent a bookmark.
+    def idle_timeout(self) -> float | None:
+        """The seconds of silence after which a watch is abandoned; None until the server has sent a bookmark.
 
-        Bookmarks are optional. If a server stops sending them, this costs one new watch, which has no such limit.
+        Bookmarks are optional. If a server stops sending them, this costs one new watch, which has no such timeout.
         """
-        return _MAX_SILENCE_S if self._bookmarks else None
+        return TIMING.bookmark_timeout if self._has_bookmarks else None
 
-    def next(self) -> Pause | AskPage | AskWatch:
-        if self._pause:
-            pause, self._pause = self._pause, 0.0
+    def next_action(self) -> Pause | ListRequest | WatchRequest:
+        if self._backoff:
+            pause, self._backoff = self._backoff, 0.0
             return Pause(pause)
-        if not self._version:
-            return AskPage(self._listing.limit, self._listing.token)
-        seconds = self._rng.randint(*_WATCH_S)
+        if not self._resource_version:
+            return ListRequest(self._listing.limit, self._listing.token)
+        seconds = self._rng.randint(*TIMING.watch_timeout)
         query = {"watch": "true", "allowWatchBookmarks": "true"}
-        query |= {"resourceVersion": self._version, "timeoutSeconds": str(seconds)}
-        return AskWatch(query, seconds + _WATCH_OVERTIME_S)
+        query |= {"resourceVersion": self._resource_version, "timeoutSeconds": str(seconds)}
+        return WatchRequest(query, seconds + TIMING.watch_grace)
 
-    def page(self, document: Object) -> Iterator[Event]:
-        """Take a page of a list. Raises KubeError if it has no version."""
+    def on_page(self, document: Object) -> Iterator[Event]:
+        """Handle a page of a list. Raises KubeError if it has no resourceVersion."""
         meta, listing = document["metadata"], self._listing
         version = meta.get("resourceVersion")
         if not version or not isinstance(version, str):
             raise KubeError("a list has no resourceVersion")
-        first = not self.synced
+        initial = not self.synced
         for item in document.get("items") or []:
-            key, fresh = self._kept(item)
-            if fresh is None:
+            key, trimmed = _object_key(item), self._trim(item)
+            if trimmed is None:
                 continue
             listing.seen.add(key)
-            # Deletions wait for the last page, but new and changed objects are reported with each page.
-            for former in self._replaced(key, item):
-                if first:
-                    yield Deleted(former)
+            # The initial list reports objects page by page. A relist waits for its last page.
+            for previous in self._evict_replaced(key, item):
+                if initial:
+                    yield Deleted(previous)
                 else:
-                    listing.replaced.append(former)
-            if self._store(key, item, fresh):
-                if first:
-                    yield Applied(fresh)
+                    listing.replaced.append(previous)
+            if self._cache_object(key, item, trimmed):
+                if initial:
+                    yield Applied(trimmed)
                 else:
-                    listing.changed[key] = fresh
+                    listing.changed[key] = trimmed
         listing.token = meta.get("continue") or ""
         if not listing.token:
-            yield from self._complete(version)
+            yield from self._finish_list(version)
 
-    def opened(self, now: float) -> None:
-        """A watch began at `now`, in seconds. A quiet watch is a healthy one."""
-        self._began, self._brought = now, False
-        self.trouble = ""
+    def on_watch_opened(self, now: float) -> None:
+        """Handle the start of a watch at `now`, in seconds. An open watch counts as healthy even without events."""
+        self._watch_opened_at, self._watch_had_events = now, False
+        self.last_error = ""
         self.watches += 1
 
-    def line(self, raw: bytes) -> Iterator[Event]:
-        """Take a line of the watch. Raises KubeError if the watch must be given up."""
+    def on_watch_line(self, raw: bytes) -> Iterator[Event]:
+        """Handle a line of the watch. Raises KubeError if the watch must be abandoned."""
         try:
             event = json.loads(raw)
-            kind, found = event["type"], event["object"]
-            if kind == "ERROR":
-                raise _refusal(found)
-            version = found["metadata"]["resourceVersion"]
+            event_type, item = event["type"], event["object"]
+            if event_type == "ERROR":
+                raise _parse_error_event(item)
+            version = item["metadata"]["resourceVersion"]
             if not version or not isinstance(version, str):
                 raise ValueError
         except (ValueError, KeyError, TypeError) as error:
             raise KubeError(f"a line of a watch is no event: {raw[:80]!r}") from error
-        self._version = version
-        self._bookmarks = self._bookmarks or kind == "BOOKMARK"
-        self._well()
-        if kind in ("ADDED", "MODIFIED"):
-            yield from self._applied(found)
-        elif kind == "DELETED":
-            yield from self._deleted(_key(found))
+        self._resource_version = version
+        self._has_bookmarks = self._has_bookmarks or event_type == "BOOKMARK"
+        self._record_success()
+        if event_type in ("ADDED", "MODIFIED"):
+            yield from self._apply_object(item)
+        elif event_type == "DELETED":
+            yield from self._delete_object(_object_key(item))
 
-    def ended(self, now: float) -> None:
-        """The watch ended normally. If it was very short, pause before the next."""
-        if not self._brought and now - self._began < _FAILED_WITHIN_S:
-            self._failed("watches end at once")
+    def on_watch_closed(self, now: float) -> None:
+        """Handle the normal end of a watch. A very short watch without events counts as a failure."""
+        if not self._watch_had_events and now - self._watch_opened_at < TIMING.min_watch_duration:
+            self._record_failure("watches end at once")
         else:
-            self._well()
+            self._record_success()
 
-    def failed(self, error: KubeError) -> None:
-        """A list or a watch failed."""
-        refusal = error if isinstance(error, ApiError) else None
-        self._failed(str(error), refusal.retry_after if refusal else None)
-        if refusal and refusal.status in _RETRY_STATUSES:
+    def on_error(self, error: KubeError) -> None:
+        """Handle a failed list or watch request."""
+        api_error = error if isinstance(error, ApiError) else None
+        self._record_failure(str(error), api_error.retry_after if api_error else None)
+        if api_error and api_error.status in _RETRY_STATUSES:
             return
-        senseless = refusal is not None and refusal.status < 500
+        client_error = api_error is not None and api_error.status < 500
         listing = self._listing
-        if self._version:
-            if senseless or self.failures >= _FAILURES_BEFORE_LIST:
-                self._version = ""
+        if self._resource_version:
+            if client_error or self.failures >= _FAILURES_BEFORE_RELIST:
+                self._resource_version = ""
         elif isinstance(error, LimitError):
             # The same page would exceed the limit again. A continue token is valid for any page size.
             listing.limit = max(listing.limit // _PAGE_FACTOR, _MIN_PAGE_OBJECTS)
-        elif senseless:
+        elif client_error:
             if listing.token:
                 # The list took so long that its continue token expired: request larger pages.
                 listing.limit = min(listing.limit * _PAGE_FACTOR, _MAX_PAGE_OBJECTS)
             listing.token = ""
             listing.seen.clear()
 
-    # --- objects ---
+    # --- the cache ---
 
-    def _failed(self, text: str, retry_after: float | None = None) -> None:
+    def _record_failure(self, text: str, retry_after: float | None = None) -> None:
         self.failures += 1
-        self._bookmarks = False
-        self.trouble = text
-        self._pause = delay(self.failures, self._rng, retry_after)
+        self._has_bookmarks = False
+        self.last_error = text
+        self._backoff = delay(self.failures, self._rng, retry_after)
 
-    def _well(self) -> None:
+    def _record_success(self) -> None:
         self.failures = 0
-        self.trouble = ""
-        self._brought = True
+        self.last_error = ""
+        self._watch_had_events = True
 
-    def _kept(self, found: Object) -> tuple[Key, Any]:
-        return _key(found), self._trim(found)
-
-    def _store(self, key: Key, found: Object, fresh: Any) -> bool:
-        """Store an object; returns whether it is new or changed."""
-        self._uids[key] = found["metadata"].get("uid", "")
-        if self.objects.get(key) == fresh:
+    def _cache_object(self, key: Key, item: Object, trimmed: Any) -> bool:
+        """Cache an object; returns whether it is new or modified."""
+        self._uids[key] = item["metadata"].get("uid", "")
+        if self.objects.get(key) == trimmed:
             return False
-        self.objects[key] = fresh
+        self.objects[key] = trimmed
         return True
 
-    def _replaced(self, key: Key, found: Object) -> list[Any]:
-        """The previous object with this name, if it was another one."""
-        if self._uids.get(key, uid := found["metadata"].get("uid", "")) == uid:
+    def _evict_replaced(self, key: Key, item: Object) -> list[Any]:
+        """Remove and return the cached object with this name if it has another UID."""
+        if self._uids.get(key, uid := item["metadata"].get("uid", "")) == uid:
             return []
         del self._uids[key]
         return [self.objects.pop(key)]
 
-    def _applied(self, found: Object) -> Iterator[Event]:
-        key, fresh = self._kept(found)
-        if fresh is None:
-            yield from self._deleted(key)
+    def _apply_object(self, item: Object) -> Iterator[Event]:
+        key, trimmed = _object_key(item), self._trim(item)
+        if trimmed is None:
+            yield from self._delete_object(key)
             return
-        for former in self._replaced(key, found):
-            yield Deleted(former)
-        if self._store(key, found, fresh):
-            yield Applied(fresh)
+        for previous in self._evict_replaced(key, item):
+            yield Deleted(previous)
+        if self._cache_object(key, item, trimmed):
+            yield Applied(trimmed)
 
-    def _deleted(self, key: Key) -> Iterator[Event]:
+    def _delete_object(self, key: Key) -> Iterator[Event]:
         self._uids.pop(key, None)
-        former = self.objects.pop(key, None)
-        if former is not None:
-            yield Deleted(former)
+        previous = self.objects.pop(key, None)
+        if previous is not None:
+            yield Deleted(previous)
 
-    def _complete(self, version: str) -> Iterator[Event]:
-        """The last page has arrived.
-
-        Report deletions first, since the addresses of deleted objects may be in use again.
-        """
+    def _finish_list(self, version: str) -> Iterator[Event]:
+        """Finish a list: report deletions, then the changes that were held back."""
         listing, self._listing = self._listing, _Listing()
-        self._version = version
+        self._resource_version = version
         self.lists += 1
         self.synced = True
-        for former in listing.replaced:
-            yield Deleted(former)
+        for previous in listing.replaced:
+            yield Deleted(previous)
         for key in [key for key in self.objects if key not in listing.seen]:
-            yield from self._deleted(key)
-        for key, fresh in listing.changed.items():
-            if self.objects.get(key) is fresh:
-                yield Applied(fresh)
+            yield from self._delete_object(key)
+        for key, trimmed in listing.changed.items():
+            if self.objects.get(key) is trimmed:
+                yield Applied(trimmed)
         yield Synced()
 
 
-def _key(found: Object) -> Key:
-    meta = found.get("metadata") if isinstance(found, dict) else None
+def _object_key(item: Object) -> Key:
+    meta = item.get("metadata") if isinstance(item, dict) else None
     if isinstance(meta, dict):
         namespace, name = meta.get("namespace") or "", meta.get("name")
         if isinstance(namespace, str) and isinstance(name, str):
@@ -291,8 +286,8 @@ def _key(found: Object) -> Key:
     raise KubeError("an object has no name")
 
 
-def _refusal(status: Any) -> ApiError:
-    """The error in an event of type ERROR, which contains a Status. Raises TypeError, ValueError."""
+def _parse_error_event(status: Any) -> ApiError:
+    """Parse the Status in an ERROR event. Raises TypeError and ValueError."""
     if not isinstance(status, dict):
         raise TypeError
     return ApiError(int(status.get("code") or 0), str(status.get("reason") or ""), str(status.get("message") or ""))

@@ -1,8 +1,8 @@
-"""The ConfigMap that lists a cluster's peers, and the locks for their removal. No I/O.
+"""The format of the ConfigMap that lists a cluster's peers and holds the locks for their removal. Sans-IO.
 
-`kube-system/weave-net` has no data, only annotations. Weave Net 2.8 reads and writes them as well, so their texts are
-equal to the byte. One annotation is ours: the number of nodes when the first ring was created, and whether a ring
-exists; 2.8 keeps it unread.
+`kube-system/weave-net` has only annotations. Weave Net 2.8 reads and writes them too, so their values must match byte
+for byte. One annotation is ours, and 2.8 preserves it unread: the number of nodes when the first ring was created, and
+whether a ring exists.
 """
 
 import json
@@ -16,36 +16,36 @@ from weave_py.kube.resource import Object
 
 NAMESPACE, NAME = "kube-system", "weave-net"
 MANAGER = "kube-peers.weave.works"
-_PEERS = f"{MANAGER}/peers"
-_RING = "weave-py/ring"
-_FOREIGN = re.compile(r"[^A-Za-z0-9\-_./]")
+_PEERS_ANNOTATION = f"{MANAGER}/peers"
+_RING_ANNOTATION = "weave-py/ring"
+_INVALID_KEY_CHARACTERS = re.compile(r"[^A-Za-z0-9\-_./]")
 
 
 class Listed(NamedTuple):
-    """A peer, with its name as text, and its node."""
+    """A registry entry: a peer name as text, and the name of its node."""
 
     peer: str
     node: str
 
 
-class Ring(NamedTuple):
+class RingRecord(NamedTuple):
     """The number of nodes when the first peer recorded it, and whether a ring exists."""
 
     nodes: int
     founded: bool
 
 
-def _annotations(document: Object) -> dict[str, str]:
+def _get_annotations(document: Object) -> dict[str, str]:
     return document["metadata"].get("annotations") or {}
 
 
-def _annotated(document: Object, annotations: dict[str, str]) -> Object:
+def _with_annotations(document: Object, annotations: dict[str, str]) -> Object:
     return {**document, "metadata": {**document["metadata"], "annotations": annotations}}
 
 
 def listed_peers(document: Object) -> list[Listed]:
-    """The peers in the list. Raises KubeError if it cannot be parsed: a new list would lose peers."""
-    text = _annotations(document).get(_PEERS)
+    """The registered peers. Raises KubeError if the list cannot be parsed, since replacing it would lose peers."""
+    text = _get_annotations(document).get(_PEERS_ANNOTATION)
     if not text:
         return []
     try:
@@ -57,7 +57,7 @@ def listed_peers(document: Object) -> list[Listed]:
 def _with_list(document: Object, peers: Sequence[Listed]) -> Object:
     entries = [{"PeerName": peer, "NodeName": node} for peer, node in peers]
     text = json.dumps({"Peers": entries}, separators=(",", ":"), ensure_ascii=False)
-    return _annotated(document, {**_annotations(document), _PEERS: text})
+    return _with_annotations(document, {**_get_annotations(document), _PEERS_ANNOTATION: text})
 
 
 def with_peer(document: Object, added: Listed) -> Object | None:
@@ -74,66 +74,66 @@ def without_peer(document: Object, peer: str) -> Object:
 
 def lock_name(peer: str) -> str:
     """The annotation that locks the removal of a peer."""
-    return f"{MANAGER}/{_FOREIGN.sub('_', peer)}"
+    return f"{MANAGER}/{_INVALID_KEY_CHARACTERS.sub('_', peer)}"
 
 
 def lock_holder(document: Object, peer: str) -> str:
     """The peer that holds the lock; empty if there is none."""
-    return _annotations(document).get(lock_name(peer), "")
+    return _get_annotations(document).get(lock_name(peer), "")
 
 
 def with_lock(document: Object, peer: str, holder: str) -> Object:
-    return _annotated(document, {**_annotations(document), lock_name(peer): holder})
+    return _with_annotations(document, {**_get_annotations(document), lock_name(peer): holder})
 
 
 def without_lock(document: Object, peer: str) -> Object:
-    return _annotated(document, {k: v for k, v in _annotations(document).items() if k != lock_name(peer)})
+    return _with_annotations(document, {k: v for k, v in _get_annotations(document).items() if k != lock_name(peer)})
 
 
 def holds_locks(document: Object, holder: str) -> bool:
-    return holder in _annotations(document).values()
+    return holder in _get_annotations(document).values()
 
 
 def without_locks_of(document: Object, holder: str) -> Object:
     """Release all locks of a peer."""
-    return _annotated(document, {k: v for k, v in _annotations(document).items() if v != holder})
+    return _with_annotations(document, {k: v for k, v in _get_annotations(document).items() if v != holder})
 
 
 def departed(document: Object, own: Listed, nodes: Collection[str]) -> list[Listed]:
-    """The listed peers whose node does not exist, or is ours and came back with another peer name."""
+    """The listed peers whose node does not exist, or whose node is ours and has come back with another peer name."""
     others = (entry for entry in listed_peers(document) if entry.peer != own.peer)
     return [entry for entry in others if entry.node not in nodes or entry.node == own.node]
 
 
-def ring(document: Object) -> Ring | None:
-    """The record about the ring; None if there is none, or if it is malformed."""
+def ring(document: Object) -> RingRecord | None:
+    """The ring annotation; None if it is missing or malformed."""
     try:
-        said = json.loads(_annotations(document).get(_RING, "null"))
-        return Ring(int(said["Nodes"]), bool(said["Founded"]))
+        recorded = json.loads(_get_annotations(document).get(_RING_ANNOTATION, "null"))
+        return RingRecord(int(recorded["Nodes"]), bool(recorded["Founded"]))
     except (ValueError, KeyError, TypeError):
         return None
 
 
-def with_ring(document: Object, said: Ring) -> Object:
-    text = json.dumps({"Nodes": said.nodes, "Founded": said.founded}, separators=(",", ":"))
-    return _annotated(document, {**_annotations(document), _RING: text})
+def with_ring(document: Object, recorded: RingRecord) -> Object:
+    text = json.dumps({"Nodes": recorded.nodes, "Founded": recorded.founded}, separators=(",", ":"))
+    return _with_annotations(document, {**_get_annotations(document), _RING_ANNOTATION: text})
 
 
-def begins_ring(document: Object, own: Listed) -> bool:
-    """Whether no other peer is recorded before us."""
+def is_first_peer(document: Object, own: Listed) -> bool:
+    """Whether we are the first peer: neither a ring nor another peer is recorded."""
     return ring(document) is None and all(entry == own for entry in listed_peers(document))
 
 
 def consensus(document: Object, nodes: Sequence[Object]) -> int:
-    """N for `--ipalloc-init consensus=N` of a node without a ring.
+    """Return N for `--ipalloc-init consensus=N` on a node without a ring.
 
-    The first ring needs a majority of the nodes, ours included. If there may be one already, or the first node counted
-    another number, a second ring must be prevented even while the owners of the first are slow to connect: then N is
-    the number of all nodes that the cluster hears. (A large group of later nodes, cut off from all owners, could still
-    create another.)
+    The first ring needs a majority of the nodes, ours included. If a ring may exist already, or the first node counted
+    differently, a second ring must be prevented even while the owners of the first are slow to connect. N is then
+    chosen so that its quorum is all nodes whose kubelet posts its status. (A large group of later nodes that is cut off
+    from all owners could still create a second ring.)
     """
-    count, said = router_count(nodes), ring(document)
-    if said is not None and not said.founded and said.nodes == count:
+    count, recorded = router_count(nodes), ring(document)
+    if recorded is not None and not recorded.founded and recorded.nodes == count:
         return count
     return max(1, 2 * sum(runs_router(node) and is_heard(node) for node in nodes) - 2)
 

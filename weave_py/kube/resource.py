@@ -1,4 +1,4 @@
-"""Kinds of objects, and their paths in the API."""
+"""API resources and their URL paths."""
 
 from dataclasses import dataclass
 from typing import Any
@@ -10,7 +10,7 @@ Object = dict[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class Resource:
-    """A kind of object. `group` is empty for the core group; `plural` is the name in paths."""
+    """An API resource. `group` is empty for the core group, and `plural` is the name in paths."""
 
     group: str
     version: str
@@ -18,7 +18,7 @@ class Resource:
     namespaced: bool = True
 
     def path(self, namespace: str = "", name: str = "", subresource: str = "") -> str:
-        """The path of all objects, of a namespace's, of one object, or of a part of it."""
+        """The path of the whole collection, of one namespace's objects, of one object, or of its subresource."""
         parts = ["apis", self.group, self.version] if self.group else ["api", self.version]
         if namespace and self.namespaced:
             parts += ["namespaces", namespace]

@@ -1,13 +1,13 @@
-"""Follows a Kubernetes resource as an endless stream of events.
+"""Runs a reflector on asyncio, and yields the changes of a Kubernetes resource as an endless stream of events.
 
     async for event in watch(client, PODS, trim):
         match event:
-            case Applied(pod): …          new, or changed in the part that `trim` keeps
-            case Deleted(pod): …          as last kept
-            case Synced(): …              all existing objects were reported; repeated after each new list
+            case Applied(pod): …          added, or modified in the part that `trim` keeps
+            case Deleted(pod): …          deleted; with its last known state
+            case Synced(): …              all existing objects have been reported; repeated after each relist
 
-`trim` gets an object as the server sends it (in lists without `kind`) and returns the part to keep, or None to ignore
-the object. Errors only cause another attempt (`weave_py/kube/reflector.py`); a new list reports differences. Close the
+`trim` gets an object as the server sends it (list items have no `kind`). It returns the part to cache, or None to
+ignore the object. API errors are retried, and a relist reports only differences (`weave_py.kube.reflector`). Close the
 iterator with `contextlib.aclosing`.
 """
 
@@ -20,10 +20,10 @@ from random import Random
 
 from weave_py.kube.client import Client
 from weave_py.kube.errors import KubeError
-from weave_py.kube.reflector import Applied, AskPage, AskWatch, Deleted, Event, Follower, Pause, Synced, Trim
+from weave_py.kube.reflector import Applied, Deleted, Event, ListRequest, Pause, Reflector, Synced, Trim, WatchRequest
 from weave_py.kube.resource import Resource
 
-__all__ = ["Applied", "Deleted", "Event", "Follower", "Synced", "Trim", "watch"]
+__all__ = ["Applied", "Deleted", "Event", "Reflector", "Synced", "Trim", "watch"]
 
 _LOG = logging.getLogger("weave.kube")
 
@@ -35,68 +35,64 @@ async def watch(
     *,
     namespace: str = "",
     query: Mapping[str, str] | None = None,
-    follower: Follower | None = None,
+    reflector: Reflector | None = None,
     rng: Random | None = None,
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
     log: logging.Logger = _LOG,
 ) -> AsyncGenerator[Event, None]:
-    """Follow a resource. `query`: labelSelector, fieldSelector.
-
-    `follower`: your own, made with `trim`, to inspect the progress.
-    """
-    follower = follower or Follower(trim, rng or Random())
+    """List and watch a resource. `query` may have label and field selectors. Pass a `reflector` to inspect it."""
+    reflector = reflector or Reflector(trim, rng or Random())
     while True:
-        step = follower.next()
-        if isinstance(step, Pause):
-            await sleep(step.seconds)
+        action = reflector.next_action()
+        if isinstance(action, Pause):
+            await sleep(action.seconds)
             continue
         try:
-            if isinstance(step, AskPage):
-                page = await client.list(resource, namespace, query=query, limit=step.limit, token=step.token)
-                for event in follower.page(page):
+            if isinstance(action, ListRequest):
+                page = await client.list(resource, namespace, query=query, limit=action.limit, token=action.token)
+                for event in reflector.on_page(page):
                     yield event
             else:
-                async with contextlib.aclosing(
-                    _events(client, resource, namespace, query, step, follower, clock)
-                ) as told:
-                    async for event in told:
+                events = _run_watch(client, resource, namespace, query, action, reflector, clock)
+                async with contextlib.aclosing(events):
+                    async for event in events:
                         yield event
         except KubeError as error:
-            follower.failed(error)
-            level = logging.WARNING if follower.failures == 1 else logging.DEBUG
+            reflector.on_error(error)
+            level = logging.WARNING if reflector.failures == 1 else logging.DEBUG
             log.log(level, "[kube] following %s: %s", resource.plural, error)
 
 
-async def _events(
+async def _run_watch(
     client: Client,
     resource: Resource,
     namespace: str,
     query: Mapping[str, str] | None,
-    step: AskWatch,
-    follower: Follower,
+    action: WatchRequest,
+    reflector: Reflector,
     clock: Callable[[], float],
 ) -> AsyncGenerator[Event, None]:
-    """The events of one watch."""
-    lines = client.stream(resource, namespace, {**(query or {}), **step.query}, limit=step.limit)
-    async with contextlib.aclosing(lines) as chunks:
+    """Yield the events of one watch request."""
+    lines = client.stream(resource, namespace, {**(query or {}), **action.query}, limit=action.limit)
+    async with contextlib.aclosing(lines) as batches:
         opened = False
-        while (chunk := await _next(chunks, follower.silence, resource.path(namespace))) is not None:
+        while (batch := await _next_batch(batches, reflector.idle_timeout, resource.path(namespace))) is not None:
             if not opened:
-                follower.opened(clock())
+                reflector.on_watch_opened(clock())
                 opened = True
-            for line in chunk:
-                for event in follower.line(line):
+            for line in batch:
+                for event in reflector.on_watch_line(line):
                     yield event
-    follower.ended(clock())
+    reflector.on_watch_closed(clock())
 
 
-async def _next(
-    chunks: AsyncGenerator[Sequence[bytes], None], silence: float | None, path: str
+async def _next_batch(
+    batches: AsyncGenerator[Sequence[bytes], None], idle_timeout: float | None, path: str
 ) -> Sequence[bytes] | None:
-    """The next chunk, None at the end. Raises KubeError after this many seconds of silence."""
+    """Return the next batch of lines, or None at the end. Raises KubeError after `idle_timeout` seconds of silence."""
     try:
-        async with asyncio.timeout(silence):
-            return await anext(chunks, None)
+        async with asyncio.timeout(idle_timeout):
+            return await anext(batches, None)
     except TimeoutError as error:
-        raise KubeError(f"{path}: no more bookmarks, nor anything else") from error
+        raise KubeError(f"{path}: the watch has stopped sending events and bookmarks") from error

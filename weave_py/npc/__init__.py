@@ -1,4 +1,4 @@
-"""Network policy: makes nftables rules of Kubernetes' policies, and explains each verdict."""
+"""Kubernetes NetworkPolicy: compiles policies into nftables rules, and explains each verdict."""
 
-# Where weave-npc answers the router and the command line, which load no more than this.
+# The control socket of weave-npc. It is defined here so that the router and the CLI need to import nothing else.
 SOCKET = "/run/weave/npc.sock"

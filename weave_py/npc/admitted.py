@@ -1,8 +1,8 @@
-"""Stores which pods of this node started with which addresses, for the next run of weave-npc.
+"""Persists the addresses with which the pods of this node started, for the next weave-npc process.
 
-A pod's status names its address some time after the start. Until then only weave-npc knows the owner, so a restart
-without this file would take the rules from a running pod. The file is beside the socket, in a directory that a reboot
-clears.
+A pod's status shows its address only some time after the pod has started. Until then only weave-npc knows the owner of
+the address, so without this file a restart would remove the rules of a running pod. The file is next to the control
+socket, in a directory that a reboot clears.
 """
 
 import contextlib
@@ -15,58 +15,58 @@ PodKey = tuple[str, str]
 
 
 @dataclass(slots=True)
-class Interfaces:
+class PodInterfaces:
     """A pod's addresses in network byte order, by interface."""
 
     uid: str
     addresses: dict[str, tuple[bytes, ...]] = field(default_factory=dict)
 
-    def all(self) -> tuple[bytes, ...]:
+    def all_addresses(self) -> tuple[bytes, ...]:
         """The addresses of all interfaces."""
-        return tuple(address for listed in self.addresses.values() for address in listed)
+        return tuple(address for addresses in self.addresses.values() for address in addresses)
 
 
 class Admitted:
-    """Pods by namespace and name. `keep` writes `pods` to the file if `changed`; without a path it does nothing."""
+    """The admitted pods by namespace and name. Set `changed` after editing `pods`. Without a path nothing is stored."""
 
     def __init__(self, path: Path | None) -> None:
         self._path = path
-        self.pods: dict[PodKey, Interfaces] = {}
+        self.pods: dict[PodKey, PodInterfaces] = {}
         self.changed = False
         # A missing or truncated file counts as empty.
         if path is not None:
             with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
-                self.pods = {(one["namespace"], one["name"]): _interfaces(one) for one in json.loads(path.read_text())}
+                self.pods = {(row["namespace"], row["name"]): _parse_row(row) for row in json.loads(path.read_text())}
 
     def keep(self) -> None:
-        """Write the whole file, or leave it as it is. Raises OSError."""
+        """Replace the file atomically if `changed` is set. Raises OSError."""
         if self._path is None or not self.changed:
             return
         rows = [
             {
                 "namespace": namespace,
                 "name": name,
-                "uid": one.uid,
-                "addresses": {key: [each.hex() for each in listed] for key, listed in one.addresses.items()},
+                "uid": pod.uid,
+                "addresses": {interface: list(map(bytes.hex, packed)) for interface, packed in pod.addresses.items()},
             }
-            for (namespace, name), one in self.pods.items()
+            for (namespace, name), pod in self.pods.items()
         ]
-        fresh = self._path.with_suffix(".new")
+        temporary = self._path.with_suffix(".new")
         try:
-            fresh.unlink(missing_ok=True)
-            fresh.touch(0o600)
-            fresh.write_text(json.dumps(rows))
+            temporary.unlink(missing_ok=True)
+            temporary.touch(0o600)
+            temporary.write_text(json.dumps(rows))
             # No fsync: the content has no meaning after a reboot.
-            os.replace(fresh, self._path)
+            os.replace(temporary, self._path)
         except OSError:
-            fresh.unlink(missing_ok=True)
+            temporary.unlink(missing_ok=True)
             raise
         self.changed = False
 
 
-def _interfaces(row: dict[str, object]) -> Interfaces:
+def _parse_row(row: dict[str, object]) -> PodInterfaces:
     addresses = row["addresses"]
     if not isinstance(addresses, dict):
         raise ValueError("addresses are given by interface")
-    listed = {str(key): tuple(bytes.fromhex(each) for each in found) for key, found in addresses.items()}
-    return Interfaces(str(row["uid"]), listed)
+    parsed = {str(interface): tuple(map(bytes.fromhex, texts)) for interface, texts in addresses.items()}
+    return PodInterfaces(str(row["uid"]), parsed)

@@ -1,12 +1,12 @@
-"""Keeps the kernel's table in step with the cluster's policies: takes events, commits changes.
+"""Reconciles the kernel's table with the cluster's policies: receives watch events and commits the changes.
 
-    a change after a quiet time     committed at once
-    further changes within 30 ms    one commit for all of them
-    the kernel refuses a change     the whole table is written; if that fails, too, again after 1 s, 2 s, ... 60 s
-    another program changes it      compared, and written if it differs; this is repeated every ten minutes
+    a change after a quiet period    is committed at once
+    further changes within 30 ms     are batched into one commit
+    the kernel refuses a change      the whole table is written; if that fails too, it is retried with backoff
+    another program edits the table  the table is audited, and rewritten if it differs; also every ten minutes
 
-The table is never cleared. Until all policies are known, and while the API server is away, the existing one stays in
-force.
+The table is never cleared. Until all kinds have been listed, and while the API server is unreachable, the existing
+table stays in force.
 """
 
 import asyncio
@@ -17,34 +17,33 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from functools import partial
+from typing import Any
 
 from linux.nft.wire import NftError
-from weave_py.npc.admitted import Admitted, Interfaces
+from weave_py.npc.admitted import Admitted, PodInterfaces
 from weave_py.npc.compiler.base_chains import Options
+from weave_py.npc.compiler.plan import Change
 from weave_py.npc.compiler.planner import Planner
 from weave_py.npc.kernel import bridge, flows
 from weave_py.npc.kernel.table import Table
+from weave_py.npc.kinds import KINDS, NODE, POD, Kind
 from weave_py.npc.model.cluster import Model
-from weave_py.npc.model.objects import Document, Pod
+from weave_py.npc.model.objects import Document
 from weave_py.npc.model.verdict import Connection, judge
+from weave_py.npc.timing import TIMING
 
-_BATCH_WINDOW_S = 0.03
+# A change of up to this many elements is written on the event loop, since starting a thread would cost more.
 _INLINE_COMMIT_MAX = 500
-_FIRST_RETRY_S, _LAST_RETRY_S = 1.0, 60.0
-_AUDIT_INTERVAL_S = 600.0
-_DEBOUNCE_S = 0.2
-_REVIEW_INTERVAL_S = 1.0
-KINDS = ("Namespace", "Pod", "NetworkPolicy", "Node")
-# Median and 99th percentile are those of this many last commits.
+# The median and the 99th percentile cover this many recent commits.
 _MAX_COMMIT_TIMES = 2000
 
 
 @dataclass(slots=True)
-class Figures:
-    """Statistics. Seconds: `took` of commits, `latency` from an event until its rules are in force."""
+class Statistics:
+    """Statistics. `durations` are those of commits, `latency` runs from an event to its commit; both in seconds."""
 
     commits: int = 0
-    took: deque[float] = field(default_factory=partial(deque, maxlen=_MAX_COMMIT_TIMES))
+    durations: deque[float] = field(default_factory=partial(deque, maxlen=_MAX_COMMIT_TIMES))
     latency: deque[float] = field(default_factory=partial(deque, maxlen=_MAX_COMMIT_TIMES))
     failures: dict[str, int] = field(default_factory=dict)
     flows_cut: int = 0
@@ -53,9 +52,9 @@ class Figures:
 
 
 class Controller:
-    """The network policy of one node.
+    """Enforces network policy on one node.
 
-    `observe` is called after each commit with its seconds and whether it was a full one.
+    `observe` is called after each commit with its duration in seconds, and whether it wrote the whole table.
     """
 
     def __init__(
@@ -75,7 +74,7 @@ class Controller:
         self.node = node
         self.planner = Planner(model, node, options)
         self.table = table
-        self.figures = Figures()
+        self.statistics = Statistics()
         self.degraded: dict[str, str] = {}
         self.warnings: dict[str, str] = {}
         self.cleared = False
@@ -85,21 +84,21 @@ class Controller:
         self._fetch = fetch
         self._observe = observe
         self._admitted = admitted or Admitted(None)
-        self._commits: set[asyncio.Task[bool]] = set()
-        self._missing = set(KINDS)
-        self._synced = asyncio.Event()
+        self._tasks = asyncio.TaskGroup()
+        self._unlisted = {kind.name for kind in KINDS}
+        self._all_listed = asyncio.Event()
         self._changed = asyncio.Event()
-        self._suspect = asyncio.Event()
-        self._review = asyncio.Event()
-        self._reviewed: set[bytes] = set()
-        self._turn = asyncio.Lock()
-        self._first: float | None = None
+        self._audit_due = asyncio.Event()
+        self._review_due = asyncio.Event()
+        self._to_review: set[bytes] = set()
+        self._table_lock = asyncio.Lock()
+        self._first_event_at: float | None = None
         self._written = False
-        self._whole = True
-        self._retry = _FIRST_RETRY_S
-        self._commit_over = 0.0
+        self._needs_rebuild = True
+        self._failed_commits = 0
+        self._last_commit_at = 0.0
 
-    # --- events of the cluster ---
+    # --- watch events ---
 
     @property
     def ready(self) -> bool:
@@ -108,46 +107,32 @@ class Controller:
 
     @property
     def synced(self) -> bool:
-        """Whether every kind of object was listed once, and the resulting rules are in the kernel."""
+        """Whether every kind has been listed once, and the resulting rules are in the kernel."""
         return self._written
 
-    def apply(self, kind: str, document: Document) -> None:
-        """An object is new or changed."""
-        self.model.apply(kind, document)
-        self._touch()
-        self._look_for_node()
+    def apply(self, kind: Kind[Any, Any], trimmed: object) -> None:
+        """Handle an added or modified object."""
+        kind.put(self.model, kind.parse(trimmed))
+        self._schedule_commit()
+        self._check_own_node()
 
-    def put(self, pod: Pod) -> None:
-        """A pod is new or changed."""
-        self.model.put(pod)
-        self._touch()
+    def delete(self, kind: Kind[Any, Any], trimmed: object) -> None:
+        """Handle a deleted object."""
+        kind.delete(self.model, trimmed)
+        self._schedule_commit()
+        self._check_own_node()
 
-    def drop(self, pod: Pod) -> None:
-        """A pod was deleted."""
-        self.model.delete("Pod", pod.name, pod.namespace, pod.uid)
-        self._touch()
+    def mark_listed(self, kind: Kind[Any, Any]) -> None:
+        """Handle the end of a list: all objects of the kind have been reported."""
+        self._unlisted.discard(kind.name)
+        if not self._unlisted:
+            self._all_listed.set()
+        self._schedule_commit()
+        self._check_own_node()
 
-    def delete(self, kind: str, document: Document) -> None:
-        """An object was deleted."""
-        metadata = document["metadata"]
-        self.model.delete(kind, metadata["name"], metadata.get("namespace") or "", metadata.get("uid") or "")
-        self._touch()
-        self._look_for_node()
-
-    def complete(self, kind: str) -> None:
-        """All objects of a kind were reported once."""
-        self._missing.discard(kind)
-        if not self._missing:
-            self._synced.set()
-        self._touch()
-        self._look_for_node()
-
-    def _look_for_node(self) -> None:
-        """Check that the cluster has a node with our name.
-
-        If not, no pod counts as local, and nothing would be filtered.
-        """
-        if "Node" in self._missing or self.node in self.model.nodes:
+    def _check_own_node(self) -> None:
+        """Check that the cluster has a node with our name. Otherwise no pod counts as local, and none is filtered."""
+        if NODE.name in self._unlisted or self.node in self.model.nodes:
             if self.degraded.pop("node", ""):
                 self._log.info("the cluster has a node %s now", self.node)
             return
@@ -156,141 +141,133 @@ class Controller:
             self._log.error("%s; no pod is filtered", text)
         self.degraded["node"] = text
 
-    def awaited(self) -> list[str]:
-        """The kinds of objects whose first list is incomplete."""
-        return sorted(self._missing)
+    def unlisted_kinds(self) -> list[str]:
+        """The kinds whose initial list is not complete yet."""
+        return sorted(self._unlisted)
 
-    def _touch(self) -> None:
-        if self._first is None:
-            self._first = time.monotonic()
+    def _schedule_commit(self) -> None:
+        if self._first_event_at is None:
+            self._first_event_at = time.monotonic()
         self._changed.set()
 
     def rebuild(self) -> None:
         """Write the whole table with the next commit."""
-        self._whole = True
-        self._touch()
+        self._needs_rebuild = True
+        self._schedule_commit()
 
-    def move(self, options: Options) -> None:
-        """Move the rules to another hook."""
+    def change_options(self, options: Options) -> None:
+        """Rebuild the table with other options, such as another hook."""
         planner = Planner(self.model, self.node, options)
-        planner.update(self.model.everything())
+        planner.update(self.model.all_keys())
         self.planner, self._options = planner, options
         self.rebuild()
 
-    # --- start and end of pods ---
+    # --- pod start and teardown ---
 
     async def admit(self, namespace: str, name: str, uid: str, addresses: Iterable[bytes], interface: str = "") -> bool:
-        """Put the rules for a starting pod into the kernel, and return when they are there.
+        """Commit the rules for a starting pod, and return once they are in the kernel. False if the pod is unknown.
 
-        False if the pod is unknown.
-
-        A pod may have several interfaces in our network; their addresses are added up.
+        A pod may have several interfaces in the overlay; the addresses of all of them count.
         """
-        await self._synced.wait()
-        known = self._admitted.pods.get((namespace, name))
-        if known is None or known.uid != uid:
-            known = self._admitted.pods[namespace, name] = Interfaces(uid)
-        known.addresses[interface] = tuple(addresses)
-        addresses = known.all()
+        await self._all_listed.wait()
+        pod = self._admitted.pods.get((namespace, name))
+        if pod is None or pod.uid != uid:
+            pod = self._admitted.pods[namespace, name] = PodInterfaces(uid)
+        pod.addresses[interface] = tuple(addresses)
+        addresses = pod.all_addresses()
         if not self.model.admit(namespace, name, uid, addresses):
             document = None if self._fetch is None else await self._fetch(namespace, name)
             if document is None:
                 return False
-            self.model.apply("Pod", document)
+            POD.apply(self.model, document)
             if not self.model.admit(namespace, name, uid, addresses):
                 return False
-        self._touch()
+        self._schedule_commit()
         self._admitted.changed = True
         while not await self.commit():
-            await asyncio.sleep(_BATCH_WINDOW_S)
+            await asyncio.sleep(TIMING.batch_window)
         return True
 
     async def release(self, namespace: str, name: str, uid: str, interface: str = "") -> None:
-        """A pod of this node has lost an interface.
+        """Handle the removal of a local pod's interface.
 
-        Ignored if the pod already has a new interface of that name, or is unknown here: a running pod must keep its
-        rules.
+        The call is ignored if the pod is unknown here, or already has a new interface of that name, because a running
+        pod must keep its rules.
         """
-        known = self._admitted.pods.get((namespace, name))
-        if known is None or known.uid != uid or known.addresses.pop(interface, None) is None:
+        pod = self._admitted.pods.get((namespace, name))
+        if pod is None or pod.uid != uid or pod.addresses.pop(interface, None) is None:
             return
-        for other, addresses in known.addresses.items():
+        for other, addresses in pod.addresses.items():
             await self.admit(namespace, name, uid, addresses, other)
             return
         del self._admitted.pods[namespace, name]
         self._admitted.changed = True
         if self.model.release(namespace, name, uid):
-            self._touch()
+            self._schedule_commit()
             await self.commit()
 
     # --- commits ---
 
     async def run(self) -> None:
-        """Commit changes until cancelled."""
+        """Commit changes until cancelled. An unexpected error in any task or commit is raised as an ExceptionGroup."""
         loop = asyncio.get_running_loop()
-        loop.add_reader(self.table.events.fileno(), self._told)
-        tasks = [asyncio.create_task(one()) for one in (self._committing, self._auditing, self._cutting)]
+        loop.add_reader(self.table.events.fileno(), self._on_table_event)
         try:
-            await asyncio.gather(*tasks)
+            async with self._tasks:
+                for job in (self._run_commits, self._run_audits, self._run_reviews):
+                    self._tasks.create_task(job())
         finally:
             loop.remove_reader(self.table.events.fileno())
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _committing(self) -> None:
-        await self._synced.wait()
+    async def _run_commits(self) -> None:
+        await self._all_listed.wait()
         while True:
             # Retry a failed write of the admitted pods even if nothing changes.
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_LAST_RETRY_S if self._admitted.changed else None):
+                async with asyncio.timeout(TIMING.commit_retry.maximum if self._admitted.changed else None):
                     await self._changed.wait()
-            await asyncio.sleep(max(0.0, self._commit_over + _BATCH_WINDOW_S - time.monotonic()))
+            await asyncio.sleep(max(0.0, self._last_commit_at + TIMING.batch_window - time.monotonic()))
             if not await self.commit():
-                await asyncio.sleep(self._retry)
-                self._retry = min(2 * self._retry, _LAST_RETRY_S)
-                self._touch()
+                self._failed_commits += 1
+                await asyncio.sleep(TIMING.commit_retry.delay(self._failed_commits))
+                self._schedule_commit()
 
     async def commit(self) -> bool:
         """Commit all changes now; False if the kernel refused them. Cancelling the caller does not stop the commit."""
-        task = asyncio.create_task(self._commit())
-        self._commits.add(task)
-        task.add_done_callback(self._commits.discard)
-        return await asyncio.shield(task)
+        # The commit belongs to the group of `run`: if it crashes, the plan has missed changes and must not stay in use.
+        return await asyncio.shield(self._tasks.create_task(self._commit_changes()))
 
-    async def _commit(self) -> bool:
-        async with self._turn:
+    async def _commit_changes(self) -> bool:
+        async with self._table_lock:
             if self.cleared:
                 return True
             if not self._written:
-                self._recall()
-            first, self._first = self._first, None
+                self._restore_admitted()
+            first_event_at, self._first_event_at = self._first_event_at, None
             self._changed.clear()
             started = time.monotonic()
-            change = self.planner.update(self.model.take())
-            full = self._whole
-            self._keep()
+            change = self.planner.update(self.model.take_dirty())
+            full = self._needs_rebuild
+            self._save_admitted()
             try:
                 if not full and change:
-                    full = not await self._incremental(
-                        partial(self.table.apply, change, self.planner.plan), change.size()
-                    )
+                    full = not await self._write_change(change)
                 if full:
-                    await self._replace()
+                    await self._write_table()
             except (NftError, OSError) as error:
-                self._refused(error)
+                self._on_commit_refused(error)
                 return False
-            over = self._commit_over = time.monotonic()
+            finished = self._last_commit_at = time.monotonic()
             if full or change:
-                self._count(over - started, full)
-                if first is not None and not full:
-                    self.figures.latency.append(over - first)
-            self._to_review(change.review)
-            self._retry = _FIRST_RETRY_S
+                self._count_commit(finished - started, full)
+                if first_event_at is not None and not full:
+                    self.statistics.latency.append(finished - first_event_at)
+            self._schedule_review(change.review)
+            self._failed_commits = 0
             return True
 
-    def _keep(self) -> None:
-        """Store the admitted pods for the next run. A full disk does not delay rules."""
+    def _save_admitted(self) -> None:
+        """Store the admitted pods for the next process. A full disk must not delay the rules."""
         try:
             self._admitted.keep()
         except OSError as error:
@@ -302,31 +279,31 @@ class Controller:
             if self.warnings.pop("admitted", ""):
                 self._log.info("the pods that have started are stored again")
 
-    def _recall(self) -> None:
-        """Load the pods admitted by the previous run that still exist."""
-        for (namespace, name), known in list(self._admitted.pods.items()):
-            if not self.model.admit(namespace, name, known.uid, known.all()):
+    def _restore_admitted(self) -> None:
+        """Restore the pods that the previous process admitted, if they still exist."""
+        for (namespace, name), pod in list(self._admitted.pods.items()):
+            if not self.model.admit(namespace, name, pod.uid, pod.all_addresses()):
                 del self._admitted.pods[namespace, name]
 
-    async def _incremental(self, write: Callable[[], None], size: int) -> bool:
+    async def _write_change(self, change: Change) -> bool:
         """Commit a change; returns whether the kernel accepted it."""
+        write = partial(self.table.apply, change, self.planner.plan)
         try:
-            # Starting a thread costs more than a small change.
-            await asyncio.to_thread(write) if size > _INLINE_COMMIT_MAX else write()
+            await asyncio.to_thread(write) if change.size() > _INLINE_COMMIT_MAX else write()
         except NftError as error:
-            self._fail(error)
+            self._count_failure(error)
             self._log.warning("%s; the whole table is written anew", error)
             return False
         return True
 
-    async def _replace(self) -> None:
+    async def _write_table(self) -> None:
         plan = self.planner.plan
         adopted = not self._written and not await asyncio.to_thread(self.table.audit, plan)
         if adopted:
             self._log.info("the table of an earlier run is correct, and stays")
         else:
             await asyncio.to_thread(self.table.replace, plan)
-        self._whole, self._written = False, True
+        self._needs_rebuild, self._written = False, True
         self.degraded.pop("kernel", None)
         for name, text in self.table.refused.items():
             self._log.error("refused by the kernel, its pods stay isolated: %s: %s", name, text)
@@ -334,101 +311,106 @@ class Controller:
             self.degraded["refused"] = "; ".join(self.table.refused.values())
         else:
             self.degraded.pop("refused", None)
-        self._to_review(key for mapped in plan.maps.values() for key in mapped.chains)
+        self._schedule_review(key for verdict_map in plan.maps.values() for key in verdict_map.chains)
 
-    def _refused(self, error: Exception) -> None:
-        self._fail(error)
-        self._whole = True
+    def _on_commit_refused(self, error: Exception) -> None:
+        self._count_failure(error)
+        self._needs_rebuild = True
         self.degraded["kernel"] = str(error)
-        self._log.error("%s; the old rules stay, next attempt in %.0f s", error, self._retry)
+        delay = TIMING.commit_retry.delay(self._failed_commits + 1)
+        self._log.error("%s; the old rules stay, next attempt in %.0f s", error, delay)
 
-    def _fail(self, error: Exception) -> None:
+    def _count_failure(self, error: Exception) -> None:
         reason = str(getattr(error, "errno", 0) or "other")
-        self.figures.failures[reason] = self.figures.failures.get(reason, 0) + 1
+        self.statistics.failures[reason] = self.statistics.failures.get(reason, 0) + 1
 
-    def _count(self, seconds: float, full: bool) -> None:
-        self.figures.commits += 1
-        self.figures.took.append(seconds)
+    def _count_commit(self, seconds: float, full: bool) -> None:
+        self.statistics.commits += 1
+        self.statistics.durations.append(seconds)
         self._observe(seconds, full)
 
     async def clear(self) -> bool:
         """Remove the table until the next start; returns whether it existed. Raises NftError."""
-        async with self._turn:
+        async with self._table_lock:
             self.cleared = True
             self.degraded["cleared"] = "rules were removed by hand: nothing is filtered until weave-npc starts again"
             return await asyncio.to_thread(self.table.remove)
 
     # --- changes by other programs ---
 
-    def _told(self) -> None:
+    def _on_table_event(self) -> None:
         if any(change.table in ("", self.table.name) for change in list(self.table.events.read())):
-            self._suspect.set()
+            self._audit_due.set()
 
-    async def _auditing(self) -> None:
-        await self._synced.wait()
+    async def _run_audits(self) -> None:
+        await self._all_listed.wait()
         while True:
             try:
-                await asyncio.wait_for(self._suspect.wait(), _AUDIT_INTERVAL_S)
-                await asyncio.sleep(_DEBOUNCE_S)
+                await asyncio.wait_for(self._audit_due.wait(), TIMING.audit_interval)
+                await asyncio.sleep(TIMING.audit_debounce)
             except TimeoutError:
                 # The kernel may accept now what it refused before.
-                self._whole = self._whole or bool(self.table.refused)
-                self._touch()
-            self._suspect.clear()
+                self._needs_rebuild = self._needs_rebuild or bool(self.table.refused)
+                self._schedule_commit()
+            self._audit_due.clear()
             await self.audit()
 
     async def audit(self, *, repair: bool = True) -> list[str]:
-        """The differences between the kernel's table and the plan; with `repair` a table that differs is written."""
+        """Return the differences between the kernel's table and the plan. With `repair`, rewrite a differing table."""
         if not self._written or self.cleared:
             return []
-        async with self._turn:
+        async with self._table_lock:
             try:
-                found = [] if self._whole else await asyncio.to_thread(self.table.audit, self.planner.plan)
+                differences = (
+                    [] if self._needs_rebuild else await asyncio.to_thread(self.table.audit, self.planner.plan)
+                )
             except (NftError, OSError) as error:
-                self._fail(error)
+                self._count_failure(error)
                 self._log.error("unable to audit the table: %s", error)
                 return [str(error)]
-        if found and repair:
-            self.figures.repairs += 1
-            self._log.error("another program changed the rules of network policy: %s; restored", "; ".join(found[:5]))
+        if differences and repair:
+            self.statistics.repairs += 1
+            self._log.error(
+                "another program changed the rules of network policy: %s; restored", "; ".join(differences[:5])
+            )
             self.rebuild()
             await self.commit()
-        return found
+        return differences
 
     # --- established connections ---
 
-    def _to_review(self, addresses: Iterable[bytes]) -> None:
+    def _schedule_review(self, addresses: Iterable[bytes]) -> None:
         if not self._keep_established:
-            self._reviewed.update(addresses)
-            if self._reviewed:
-                self._review.set()
+            self._to_review.update(addresses)
+            if self._to_review:
+                self._review_due.set()
 
-    async def _cutting(self) -> None:
+    async def _run_reviews(self) -> None:
         while True:
-            await self._review.wait()
-            self._review.clear()
-            addresses, self._reviewed = self._reviewed, set()
+            await self._review_due.wait()
+            self._review_due.clear()
+            addresses, self._to_review = self._to_review, set()
             try:
-                await self._cut(addresses)
+                await self._end_denied_flows(addresses)
             except (NftError, OSError) as error:
-                self._fail(error)
+                self._count_failure(error)
                 self._log.error("%s; connections that policy no longer allows may continue", error)
-                self._reviewed |= addresses
-                self._review.set()
-            await asyncio.sleep(_REVIEW_INTERVAL_S)
+                self._to_review |= addresses
+                self._review_due.set()
+            await asyncio.sleep(TIMING.review_interval)
 
-    async def _cut(self, addresses: set[bytes]) -> None:
-        """Judge the connections of these addresses again, and end those that are no longer allowed."""
-        ours, known = await asyncio.to_thread(lambda: (bridge.addresses(), flows.known(addresses)))
-        stale = [one for one in known if not self._allowed(one.flow, ours)]
+    async def _end_denied_flows(self, addresses: set[bytes]) -> None:
+        """Evaluate the conntrack entries of these addresses again, and end the connections that are now denied."""
+        node_addresses, known = await asyncio.to_thread(lambda: (bridge.addresses(), flows.known(addresses)))
+        stale = [entry for entry in known if not self._is_allowed(entry.flow, node_addresses)]
         if stale:
             cut = await asyncio.to_thread(flows.forget, stale)
-            self.figures.flows_cut += cut
+            self.statistics.flows_cut += cut
             self._log.info("%d connections that policy no longer allows were ended", cut)
 
-    def _allowed(self, flow: flows.Flow, ours: Collection[bytes]) -> bool:
+    def _is_allowed(self, flow: flows.Flow, node_addresses: Collection[bytes]) -> bool:
         """Whether policy allows a connection. This node and its pods can always reach each other."""
-        if flow.source in ours or flow.destination in ours:
+        if flow.source in node_addresses or flow.destination in node_addresses:
             return True
         connection = Connection(flow.source, flow.destination, flow.protocol, flow.port)
         return judge(self.model, connection, multicast=self._options.multicast, closed=self._options.closed).allowed

@@ -1,4 +1,4 @@
-"""Answers the questions of `weave npc` as JSON documents."""
+"""Handles the requests on the control socket: those of the router for starting pods, and those of `weave npc`."""
 
 import asyncio
 import logging
@@ -8,90 +8,90 @@ from ipaddress import ip_address
 
 from linux.nft.wire import NftError
 from weave_py.kube.errors import KubeError
-from weave_py.npc.compiler.plan import Direction
 from weave_py.npc.controller import Controller
-from weave_py.npc.explain.explanation import explained, text
-from weave_py.npc.explain.query import UnknownError, questions
-from weave_py.npc.explain.simulate import Packet, run
+from weave_py.npc.explain.explanation import explain_query, format_lines
+from weave_py.npc.explain.query import QueryError, parse_queries
+from weave_py.npc.explain.simulate import SimulatedPacket, trace_packet
 from weave_py.npc.kernel import flows
-from weave_py.npc.kernel.drops import Drop
-from weave_py.npc.model.objects import Pod, packed
+from weave_py.npc.kernel.drops import DroppedConnection
+from weave_py.npc.model.objects import Pod, pack_address
 from weave_py.npc.model.policy import Policy
+from weave_py.npc.model.traffic import Direction
 from weave_py.npc.model.verdict import Connection, Exemption, Verdict
-from weave_py.npc.node import Node
-from weave_py.npc.server import Answer, AskError, Request
+from weave_py.npc.node import NodeMonitor
+from weave_py.npc.server import Answer, Request, RequestError
+from weave_py.npc.timing import TIMING
 
-_ADMIT_LIMIT_S = 5.0
 
+class RequestHandlers:
+    """Answers requests from the model, the statistics and the kernel. `closed`: fail closed when a pod starts."""
 
-class Answers:
-    """Answers from the model, the statistics and the kernel."""
-
-    def __init__(self, controller: Controller, node: Node, log: logging.Logger, *, closed: bool) -> None:
+    def __init__(self, controller: Controller, node: NodeMonitor, log: logging.Logger, *, closed: bool) -> None:
         self._controller = controller
         self._node = node
         self._log = log
-        self._closed = closed
+        self._fail_closed = closed
         self._started = time.time()
 
     async def answer(self, request: Request) -> Answer:
-        """Answer one question."""
+        """Handle one request."""
         if "wait" in request:
-            return await self._wait(request)
+            return await self._admit_pod(request)
         if "release" in request:
-            await self._controller.release(*_identity(request))
+            await self._controller.release(*_parse_pod_identity(request))
             return {"ok": True}
-        asked = request.get("ask")
-        if asked == "status":
+        topic = request.get("ask")
+        if topic == "status":
             return {"answer": self.status()}
-        if asked == "pods":
+        if topic == "pods":
             return {"answer": self.pods()}
-        if asked == "policies":
+        if topic == "policies":
             return {"answer": self.policies()}
-        if asked == "drops":
+        if topic == "drops":
             return {"answer": [drop.document() for drop in self._node.drops.last]}
-        if asked == "explain":
-            return {"answer": await self._explain(request)}
-        if asked == "check":
+        if topic == "explain":
+            return {"answer": await self._explain_connection(request)}
+        if topic == "check":
             return {"answer": await self._controller.audit(repair=False)}
-        if asked == "clear":
+        if topic == "clear":
             return {"answer": await self._controller.clear()}
-        raise AskError(f"no such question: {asked!r}")
+        raise RequestError(f"unknown request {topic!r}")
 
     async def follow(self, request: Request) -> AsyncIterator[Answer]:
         """Report drops as they happen."""
         if request["follow"] != "drops":
-            raise AskError(f"nothing of this name to follow: {request['follow']!r}")
-        queue: asyncio.Queue[Drop] = asyncio.Queue(1000)
-        self._node.followers.add(queue)
+            raise RequestError(f"cannot follow {request['follow']!r}: only 'drops' can be followed")
+        queue: asyncio.Queue[DroppedConnection] = asyncio.Queue(1000)
+        self._node.subscribers.add(queue)
         try:
             for drop in list(self._node.drops.last)[-10:]:
                 yield {"answer": drop.document()}
             while True:
                 yield {"answer": (await queue.get()).document()}
         finally:
-            self._node.followers.discard(queue)
+            self._node.subscribers.discard(queue)
 
-    # --- pods that start ---
+    # --- starting pods ---
 
-    async def _wait(self, request: Request) -> Answer:
-        """Whether a pod may start: its rules are in the kernel, or it is no pod of Kubernetes, or --startup=open."""
-        listed = request["wait"]
-        addresses = [packed(text) for text in listed] if isinstance(listed, list) else [None]
-        if None in addresses:
-            raise AskError(f"not addresses: {listed!r}")
-        namespace, name, uid, interface = _identity(request)
+    async def _admit_pod(self, request: Request) -> Answer:
+        """Allow a pod to start once its rules are in the kernel. With --startup=open it may also start without them."""
+        texts = request["wait"]
+        packed = [pack_address(text) for text in texts] if isinstance(texts, list) else [None]
+        if None in packed:
+            raise RequestError(f"expected a list of IP addresses, got {texts!r}")
+        namespace, name, uid, interface = _parse_pod_identity(request)
         try:
-            async with asyncio.timeout(_ADMIT_LIMIT_S):
+            async with asyncio.timeout(TIMING.admit_timeout):
                 if not name:
                     # Kubernetes does not know this container, so no policy selects it.
                     return {"ok": True}
-                wanted = [address for address in addresses if address is not None]
-                known = await self._controller.admit(namespace, name, uid, wanted, interface)
+                known = await self._controller.admit(namespace, name, uid, filter(None, packed), interface)
                 # Packets on a new bridge may still bypass the rules.
-                reason = await self._node.look_at_bridge() if known else f"there is no known pod {namespace}/{name}"
+                reason = (
+                    await self._node.ensure_bridge_filtering() if known else f"there is no known pod {namespace}/{name}"
+                )
         except TimeoutError:
-            missing = ", ".join(self._controller.awaited())
+            missing = ", ".join(self._controller.unlisted_kinds())
             reason = f"still waiting for the list of: {missing}" if missing else "the rules are not in the kernel"
         except (KubeError, NftError, OSError) as error:
             self._log.error("unable to prepare the starting pod %s/%s: %s", namespace, name, error)
@@ -102,24 +102,24 @@ class Answers:
             reason = f"{type(error).__name__}: {error}"
         if not reason:
             return {"ok": True}
-        if self._closed:
+        if self._fail_closed:
             return {"ok": False, "reason": f"network policy of {namespace}/{name} is not in force: {reason}"}
         return {"ok": True, "unfiltered": reason}
 
-    # --- questions ---
+    # --- queries ---
 
     def status(self) -> dict[str, object]:
         """Whether policy is in force, and if not, why."""
         controller, plan = self._controller, self._controller.planner.plan
-        figures = controller.figures
-        isolated = {key for led in plan.maps.values() for key in led.chains}
+        statistics = controller.statistics
+        isolated = {key for verdict_map in plan.maps.values() for key in verdict_map.chains}
         return {
             "node": controller.node,
             "ready": controller.ready,
             "state": "ready" if controller.ready else "degraded" if controller.degraded else "starting",
             "degraded": dict(controller.degraded),
             "warnings": dict(controller.warnings),
-            "awaited": controller.awaited(),
+            "awaited": controller.unlisted_kinds(),
             "hook": self._node.options.hook.value,
             "bridge": self._node.options.bridge,
             "objects": {
@@ -130,52 +130,51 @@ class Answers:
                 "sets": len(plan.sets),
                 "chains": len(plan.chains),
             },
-            "commits": figures.commits,
-            "lastCommitSeconds": (figures.took or [0.0])[-1],
-            "latencySeconds": _spread(figures.latency),
-            "repairs": figures.repairs,
-            "flowsCut": figures.flows_cut,
-            "dropsPerMinute": round(self._node.per_minute, 1),
+            "commits": statistics.commits,
+            "lastCommitSeconds": (statistics.durations or [0.0])[-1],
+            "latencySeconds": _compute_percentiles(statistics.latency),
+            "repairs": statistics.repairs,
+            "flowsCut": statistics.flows_cut,
+            "dropsPerMinute": round(self._node.drops_per_minute, 1),
             "refused": dict(controller.table.refused),
             "policyErrors": {
                 str(policy): policy.error for policy in controller.model.policies.values() if policy.error
             },
         }
 
-    async def _explain(self, request: Request) -> list[dict[str, object]]:
-        """Explain a connection for each address family: the model's verdict, the kernel's rules, drops, connections."""
-        words = [request.get(field) for field in ("source", "destination", "port")]
-        if not all(isinstance(word, str) for word in words):
-            raise AskError("source, destination and port are texts")
+    async def _explain_connection(self, request: Request) -> list[dict[str, object]]:
+        """Explain a connection for each address family, with the loaded rules, recent drops and conntrack entries."""
+        arguments = [request.get(field) for field in ("source", "destination", "port")]
+        if not all(isinstance(argument, str) for argument in arguments):
+            raise RequestError("source, destination and port must be strings")
         controller = self._controller
-        source, destination, port = map(str, words)
+        source, destination, port = map(str, arguments)
         options = self._node.options
         try:
-            asked = questions(controller.model, source, destination, port)
-        except UnknownError as error:
-            raise AskError(str(error)) from error
-        found = []
-        for question in asked:
+            queries = parse_queries(controller.model, source, destination, port)
+        except QueryError as error:
+            raise RequestError(str(error)) from error
+        documents = []
+        for query in queries:
             proposals = bool(request.get("whyNot"))
-            explanation = explained(
-                controller.model, question, multicast=options.multicast, closed=options.closed, proposals=proposals
+            explanation = explain_query(
+                controller.model, query, multicast=options.multicast, closed=options.closed, proposals=proposals
             )
             connection = explanation.connection
             document: dict[str, object] = explanation.document()
-            document["programmed"] = await self._programmed(connection, explanation.verdict)
+            document["programmed"] = await self._describe_loaded_rules(connection, explanation.verdict)
             drops = self._node.drops.between(connection.source, connection.destination)
             document["drops"] = [str(drop) for drop in drops[-3:]]
             known = await asyncio.to_thread(flows.known, {connection.source, connection.destination})
             ends = (connection.source, connection.destination)
-            document["flows"] = [_flow(one.flow) for one in known if (one.flow.source, one.flow.destination) == ends][
-                :3
-            ]
-            document["text"] = text(document)
-            found.append(document)
-        return found
+            established = [entry.flow for entry in known if (entry.flow.source, entry.flow.destination) == ends]
+            document["flows"] = [_describe_flow(flow) for flow in established[:3]]
+            document["text"] = format_lines(document)
+            documents.append(document)
+        return documents
 
-    async def _programmed(self, connection: Connection, verdict: Verdict) -> str:
-        """What the rules loaded on this node do with the connection."""
+    async def _describe_loaded_rules(self, connection: Connection, verdict: Verdict) -> str:
+        """Describe what the rules loaded on this node do with the connection."""
         local = [
             pod
             for pod in map(self._controller.model.owner, (connection.source, connection.destination))
@@ -183,12 +182,12 @@ class Answers:
         ]
         if not local:
             return "neither end is on this node"
-        different = await self._controller.audit(repair=False)
-        if not self._controller.synced or different:
-            return f"the kernel's rules differ from the policies: {'; '.join(different[:3]) or 'not written yet'}"
+        differences = await self._controller.audit(repair=False)
+        if not self._controller.synced or differences:
+            return f"the kernel's rules differ from the policies: {'; '.join(differences[:3]) or 'not written yet'}"
         if verdict.exemption is Exemption.OWN_NODE:
             return "the rules do not apply between a node and its own pods"
-        passes = run(self._controller.planner.plan, Packet(connection)).accepted
+        passes = trace_packet(self._controller.planner.plan, SimulatedPacket(connection)).accepted
         if passes == verdict.allowed:
             return f"the loaded rules agree: {'accept' if passes else 'drop'}"
         if passes:
@@ -199,16 +198,19 @@ class Answers:
         """The pods of this node, with the policies that isolate them."""
         model = self._controller.model
         local = (pod for pod in model.pods.values() if pod.node == self._controller.node and not pod.finished)
-        return [self._pod(pod) for pod in sorted(local, key=lambda pod: pod.key)]
+        return [self._describe_pod(pod) for pod in sorted(local, key=lambda pod: pod.key)]
 
-    def _pod(self, pod: Pod) -> dict[str, object]:
+    def _describe_pod(self, pod: Pod) -> dict[str, object]:
         model = self._controller.model
-        selecting = model.selecting(pod)
+        selecting = model.policies_selecting(pod)
         return {
             "pod": str(pod),
             "addresses": [str(ip_address(address)) for address in model.addresses(pod.key)],
             "hostNetwork": pod.host_network,
-            **{way.name.lower(): [str(one) for one in selecting if way in one.rules] for way in Direction},
+            **{
+                direction.name.lower(): [str(policy) for policy in selecting if direction in policy.rules]
+                for direction in Direction
+            },
         }
 
     def policies(self) -> list[dict[str, object]]:
@@ -217,45 +219,45 @@ class Answers:
         targets: dict[tuple[str, str], list[str]] = {}
         for pod in model.pods.values():
             if pod.node == self._controller.node:
-                for policy in model.selecting(pod):
+                for policy in model.policies_selecting(pod):
                     targets.setdefault(policy.key, []).append(str(pod))
-        dropped = self._dropped()
+        dropped = self._count_drops()
         return [
-            self._policy(policy, targets.get(key, []), dropped.get(key, 0))
+            self._describe_policy(policy, targets.get(key, []), dropped.get(key, 0))
             for key, policy in sorted(model.policies.items())
         ]
 
-    def _policy(self, policy: Policy, targets: list[str], dropped: int) -> dict[str, object]:
+    def _describe_policy(self, policy: Policy, targets: list[str], dropped: int) -> dict[str, object]:
         return {
             "policy": str(policy),
-            "directions": [way.name.lower() for way in Direction if way in policy.rules],
+            "directions": [direction.name.lower() for direction in Direction if direction in policy.rules],
             "pods": sorted(targets),
             "dropped": dropped,
             "error": policy.error,
         }
 
-    def _dropped(self) -> Mapping[tuple[str, str], int]:
+    def _count_drops(self) -> Mapping[tuple[str, str], int]:
         """The number of packets dropped by the classes that a policy belongs to."""
         totals: dict[tuple[str, str], int] = {}
-        for name, (packets, _octets) in self._controller.table.counters().items():
+        for name, (packets, _bytes) in self._controller.table.counters().items():
             for key in self._controller.planner.policies_of(name):
                 totals[key] = totals.get(key, 0) + packets
         return totals
 
 
-def _spread(seconds: Collection[float]) -> dict[str, float]:
+def _compute_percentiles(seconds: Collection[float]) -> dict[str, float]:
     """Median and 99th percentile."""
-    row = sorted(seconds)
-    return {"median": row[len(row) // 2], "p99": row[len(row) * 99 // 100]} if row else {}
+    ordered = sorted(seconds)
+    return {"median": ordered[len(ordered) // 2], "p99": ordered[len(ordered) * 99 // 100]} if ordered else {}
 
 
-def _flow(flow: flows.Flow) -> str:
+def _describe_flow(flow: flows.Flow) -> str:
     ends = f"{ip_address(flow.source)} -> {ip_address(flow.destination)}"
     return f"{ends}, protocol {flow.protocol}, port {flow.port}, is established and passes"
 
 
-def _identity(request: Request) -> tuple[str, str, str, str]:
-    found = [request.get(field) or "" for field in ("namespace", "name", "uid", "interface")]
-    if not all(isinstance(each, str) for each in found):
-        raise AskError("namespace, name, uid and interface are texts")
-    return found[0], found[1], found[2], found[3]
+def _parse_pod_identity(request: Request) -> tuple[str, str, str, str]:
+    values = [request.get(field) or "" for field in ("namespace", "name", "uid", "interface")]
+    if not all(isinstance(value, str) for value in values):
+        raise RequestError("namespace, name, uid and interface must be strings")
+    return values[0], values[1], values[2], values[3]

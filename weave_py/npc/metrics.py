@@ -7,17 +7,18 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from weave_py.npc.compiler.base_chains import UNKNOWN
-from weave_py.npc.compiler.plan import Direction, ElementSet
+from weave_py.npc.compiler.plan import ElementSet
 from weave_py.npc.controller import Controller
-from weave_py.npc.node import Node
+from weave_py.npc.model.traffic import Direction
+from weave_py.npc.node import NodeMonitor
 from weave_py.npc.totals import Totals
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _BUCKETS_S = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
 
 
-class Metrics:
-    """The metrics. `ages`: seconds since the API server last sent anything about each resource."""
+class NpcMetrics:
+    """The metrics registry of weave-npc."""
 
     def __init__(self) -> None:
         self._registry = CollectorRegistry(auto_describe=False)
@@ -31,20 +32,20 @@ class Metrics:
         ProcessCollector(registry=self._registry)
 
     def observe(self, seconds: float, full: bool) -> None:
-        """A commit took `seconds`."""
+        """Record the duration of a commit."""
         self._seconds.labels("full" if full else "incremental").observe(seconds)
 
-    def follow(self, controller: Controller, node: Node, ages: Callable[[], Mapping[str, float]]) -> None:
-        """Take the values from these objects."""
-        self._registry.register(_Figures(controller, node, ages))
+    def register(self, controller: Controller, node: NodeMonitor, ages: Callable[[], Mapping[str, float]]) -> None:
+        """Collect from these objects. `ages` returns the seconds since the API server's last message, by resource."""
+        self._registry.register(_PolicyCollector(controller, node, ages))
 
-    def text(self) -> bytes:
-        """All metrics as text."""
+    def render(self) -> bytes:
+        """All metrics in the Prometheus text format."""
         return generate_latest(self._registry)
 
 
-class _Figures(Collector):
-    def __init__(self, controller: Controller, node: Node, ages: Callable[[], Mapping[str, float]]) -> None:
+class _PolicyCollector(Collector):
+    def __init__(self, controller: Controller, node: NodeMonitor, ages: Callable[[], Mapping[str, float]]) -> None:
         self._controller = controller
         self._node = node
         self._ages = ages
@@ -54,7 +55,7 @@ class _Figures(Collector):
         return map(self._totals.accumulate, self._read_families())
 
     def _read_families(self) -> Iterator[Metric]:
-        controller, figures = self._controller, self._controller.figures
+        controller, statistics = self._controller, self._controller.statistics
         blocked = CounterMetricFamily(
             "weavenpc_blocked_connections",
             "Connection attempts blocked by policy controller.",
@@ -63,17 +64,17 @@ class _Figures(Collector):
         for (protocol, port), count in self._node.drops.blocked.items():
             blocked.add_metric([protocol, port], count)
         yield blocked
-        # A counter's name would end in `_total` today; dashboards use this one.
+        # A counter family would get the suffix `_total`, but existing dashboards use the name without it.
         errors = Metric("weavenpc_policy_enforcement_errors", "Number of policy enforcement errors.", "unknown")
-        failed = figures.handler_errors + sum(figures.failures.values())
+        failed = statistics.handler_errors + sum(statistics.failures.values())
         errors.add_sample("weavenpc_policy_enforcement_errors", {}, failed)
         yield errors
-        yield self._drops()
+        yield self._collect_drops()
         failures = CounterMetricFamily("weavenpc_sync_failures", "Commits that failed, by errno.", labels=["reason"])
-        for reason, count in figures.failures.items():
+        for reason, count in statistics.failures.items():
             failures.add_metric([reason], count)
         yield failures
-        yield self._objects()
+        yield self._collect_objects()
         ages = GaugeMetricFamily(
             "weavenpc_watch_age_seconds", "Seconds since the API server's last message.", labels=["resource"]
         )
@@ -89,17 +90,17 @@ class _Figures(Collector):
             degraded.add_metric([reason], 1)
         yield degraded
         yield CounterMetricFamily(
-            "weavenpc_flows_cut", "Connections ended since policy no longer allows them.", value=figures.flows_cut
+            "weavenpc_flows_cut", "Connections ended since policy no longer allows them.", value=statistics.flows_cut
         )
         yield CounterMetricFamily(
-            "weavenpc_repairs", "Repairs of rules that another program had changed.", value=figures.repairs
+            "weavenpc_repairs", "Repairs of rules that another program had changed.", value=statistics.repairs
         )
 
-    def _drops(self) -> Metric:
+    def _collect_drops(self) -> Metric:
         family = CounterMetricFamily(
             "weavenpc_drops", "Packets dropped by policy.", labels=["direction", "namespace", "policies"]
         )
-        for name, (packets, _octets) in self._controller.table.counters().items():
+        for name, (packets, _bytes) in self._controller.table.counters().items():
             policies = self._controller.planner.policies_of(name)
             if name == UNKNOWN:
                 family.add_metric([Direction.INGRESS.name.lower(), "", UNKNOWN], packets)
@@ -109,12 +110,15 @@ class _Figures(Collector):
                 family.add_metric(labels, packets)
         return family
 
-    def _objects(self) -> Metric:
+    def _collect_objects(self) -> Metric:
         controller, plan = self._controller, self._controller.planner.plan
         model = controller.model
         sets = plan.sets.values()
-        elements = sum(len(one.elements if isinstance(one, ElementSet) else one.ranges) for one in sets)
-        isolated = {key for led in plan.maps.values() for key in led.chains}
+        elements = sum(
+            len(planned_set.elements if isinstance(planned_set, ElementSet) else planned_set.ranges)
+            for planned_set in sets
+        )
+        isolated = {key for verdict_map in plan.maps.values() for key in verdict_map.chains}
         family = GaugeMetricFamily("weavenpc_objects", "Objects of the cluster and of the kernel.", labels=["kind"])
         for kind, count in (
             ("pods", len(model.pods)),

@@ -1,11 +1,11 @@
-"""Answers questions on a unix socket: each is a line of JSON, and so is each answer.
+"""The control socket of weave-npc: a unix socket on which each request and each response is one line of JSON.
 
     {"wait": ["10.32.0.5"], "namespace": "shop", "name": "db-0", "uid": "..."}   -> {"ok": true}
     {"release": true, "namespace": "shop", "name": "db-0", "uid": "..."}         -> {"ok": true}
     {"ask": "status"}                                                            -> {"answer": {...}}
-    {"follow": "drops"}                                                          -> {"answer": {...}} again and again
+    {"follow": "drops"}                                                          -> {"answer": {...}}, repeatedly
 
-The router sends the first when a pod starts and the second when it has ended; `weave npc` sends the others.
+The router sends the first request when a pod starts and the second when it has ended; `weave npc` sends the others.
 """
 
 import asyncio
@@ -23,14 +23,14 @@ _MAX_LINE_BYTES = 1 << 20
 _SOCKET_MODE = 0o600
 
 
-class AskError(Exception):
-    """The question is malformed or names something unknown."""
+class RequestError(Exception):
+    """The request is malformed or names an unknown object."""
 
 
-class Server:
-    """Serves the socket.
+class ControlServer:
+    """Serves the control socket.
 
-    `answer` handles a question; `follow` yields answers until the client closes the connection.
+    `answer` handles a request. `follow` yields responses until the client closes the connection.
     """
 
     def __init__(
@@ -47,11 +47,11 @@ class Server:
         self._server: asyncio.Server | None = None
 
     async def start(self) -> None:
-        """Listen; a socket left by an earlier run is replaced. Raises OSError."""
+        """Listen, replacing a socket that a previous process left. Raises OSError."""
         self._path.parent.mkdir(parents=True, exist_ok=True)
         with contextlib.suppress(FileNotFoundError):
             self._path.unlink()
-        self._server = await asyncio.start_unix_server(self._serve, self._path, limit=_MAX_LINE_BYTES)
+        self._server = await asyncio.start_unix_server(self._serve_connection, self._path, limit=_MAX_LINE_BYTES)
         os.chmod(self._path, _SOCKET_MODE)
 
     async def stop(self) -> None:
@@ -61,29 +61,29 @@ class Server:
             with contextlib.suppress(FileNotFoundError):
                 self._path.unlink()
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _serve_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             while line := await reader.readline():
-                async for answer in self._answers(line):
+                async for answer in self._handle_line(line):
                     writer.write(json.dumps(answer).encode() + b"\n")
                     await writer.drain()
         except (ConnectionError, ValueError):
-            # The client closed the connection, or sends an endless line.
+            # The client closed the connection, or sent a line above the size limit.
             pass
         finally:
             writer.close()
 
-    async def _answers(self, line: bytes) -> AsyncIterator[Answer]:
+    async def _handle_line(self, line: bytes) -> AsyncIterator[Answer]:
         try:
             request = json.loads(line)
             if not isinstance(request, dict):
-                raise AskError("a question is a JSON object")
+                raise RequestError("a request must be a JSON object")
             if "follow" in request:
                 async for answer in self._follow(request):
                     yield answer
             else:
                 yield await self._answer(request)
-        except (AskError, json.JSONDecodeError, UnicodeDecodeError) as error:
+        except (RequestError, json.JSONDecodeError, UnicodeDecodeError) as error:
             yield {"error": str(error)}
         except Exception as error:
             self._log.exception("unable to answer %.200r", line)

@@ -1,15 +1,15 @@
-"""Keeps Prometheus counters from falling while the process lives. No I/O.
+"""Keeps Prometheus counters monotonic for the life of the process. Sans-IO.
 
-Many counters are read from objects that end or are replaced: connections, pods, the kernel's tables. Prometheus takes
-any fall for a restart, and `rate()` then shows the whole value as a burst. So each series is the sum of the rises
-between its readings. Source: Prometheus, "Metric types".
+Many counters are read from objects that end or are replaced, such as connections, pods and kernel tables. Prometheus
+treats any decrease as a counter reset, and `rate()` then shows the whole value as a burst. Each series is therefore the
+sum of the increases between its readings. Source: Prometheus, "Metric types".
 """
 
 from collections import Counter, OrderedDict
 
 from prometheus_client.core import Metric
 
-# Beyond so many series, those that have been absent longest start again at zero if they return.
+# Above this many series, the least recently seen ones are evicted. They restart at zero if they return.
 _MAX_SERIES = 100_000
 Labels = tuple[tuple[str, str], ...]
 

@@ -2,6 +2,7 @@
 
 import shutil
 import ssl
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -14,8 +15,9 @@ from weave_py.kube.backoff import delay
 from weave_py.kube.client import JSON_PATCH, MERGE, Client
 from weave_py.kube.config import Config, in_cluster
 from weave_py.kube.errors import ApiError, ConfigError, KubeError
-from weave_py.kube.lines import Lines
+from weave_py.kube.lines import LineSplitter
 from weave_py.kube.resource import CONFIG_MAPS, NETWORK_POLICIES, NODES, PODS
+from weave_py.kube.timing import TIMING
 
 MAP = {"metadata": {"name": "weave-net", "namespace": "kube-system"}}
 
@@ -89,9 +91,9 @@ async def test_objects() -> None:
             await client.update(CONFIG_MAPS, {**made, "data": {"a": "c"}})
         assert caught.value.conflict and caught.value.reason == "Conflict"
         assert await client.get(CONFIG_MAPS, "weave-net", "kube-system") == changed
-        await client.patch(CONFIG_MAPS, "weave-net", {"data": {"a": None}}, "kube-system", kind=MERGE)
+        await client.patch(CONFIG_MAPS, "weave-net", {"data": {"a": None}}, "kube-system", content_type=MERGE)
         added = [{"op": "add", "path": "/data/x", "value": "y"}]
-        patched = await client.patch(CONFIG_MAPS, "weave-net", added, "kube-system", kind=JSON_PATCH)
+        patched = await client.patch(CONFIG_MAPS, "weave-net", added, "kube-system", content_type=JSON_PATCH)
         assert patched["data"] == {"x": "y"}
         await client.delete(CONFIG_MAPS, "weave-net", "kube-system")
         with pytest.raises(ApiError, match=r'configmaps "weave-net" not found \(404 NotFound\)'):
@@ -110,7 +112,7 @@ async def test_what_is_no_answer() -> None:
         assert caught.value.retry_after == 7
         # `ok`, which is no JSON.
         with pytest.raises(KubeError, match="no JSON"):
-            await client._object("GET", "/healthz")
+            await client._request_object("GET", "/healthz")
         url = server.url
     async with Client(Config(url)) as client:
         with pytest.raises(KubeError):
@@ -118,7 +120,7 @@ async def test_what_is_no_answer() -> None:
 
 
 async def test_a_server_that_does_not_answer(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("weave_py.kube.client._REQUEST_LIMIT_S", 0.2)
+    monkeypatch.setattr("weave_py.kube.client.TIMING", replace(TIMING, request_timeout=0.2))
     async with ApiServer() as server, Client(Config(server.url)) as client:
         server.hang()
         with pytest.raises(KubeError, match="no answer in time"):
@@ -170,13 +172,13 @@ def test_lines_of_all_sizes() -> None:
     rng = Random(5)
     for _ in range(200):
         lines = [bytes(rng.choices(b"ab", k=rng.randint(1, 9))) for _ in range(rng.randint(1, 9))]
-        stream, cutter, out = b"\n".join(lines) + b"\n", Lines(9), []
+        stream, cutter, out = b"\n".join(lines) + b"\n", LineSplitter(9), []
         while stream:
             size = rng.randint(1, 12)
             out += cutter.feed(stream[:size])
             stream = stream[size:]
         assert out == lines
-    cutter = Lines(9)
+    cutter = LineSplitter(9)
     with pytest.raises(KubeError):
         [cutter.feed(b"12345") for _ in range(2)]
 

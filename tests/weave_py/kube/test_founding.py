@@ -61,7 +61,7 @@ async def test_two_that_join_a_single_node_and_meet_each_other_first(founded: bo
     nodes.register(1)
     inits = [await nodes.start(1)]
     if founded:
-        await nodes.registry(1).founded()
+        await nodes.registry(1).mark_founded()
     nodes.register(2, 3)
     inits += await asyncio.gather(nodes.start(2), nodes.start(3))
     for wise in (True, False):
@@ -96,7 +96,7 @@ async def test_a_cluster_that_grows(seed: int) -> None:
     nodes = Nodes(seed)
     nodes.register(1)
     inits = [await nodes.start(1)]
-    await nodes.registry(1).founded()
+    await nodes.registry(1).mark_founded()
     batches = [range(1, 2)]
     while len(inits) < 7:
         batches.append(range(len(inits) + 1, len(inits) + 1 + nodes.rng.randint(1, 3)))

@@ -52,9 +52,9 @@ def put(server: ApiServer, number: int) -> None:
     server.objects.put("nodes", node(f"n{number}", ("InternalIP", f"10.0.0.{number}")))
 
 
-async def until(holds: Callable[[], bool]) -> None:
+async def until(condition: Callable[[], bool]) -> None:
     async with asyncio.timeout(30 * patience()):
-        while not holds():
+        while not condition():
             await asyncio.sleep(0.01)
 
 

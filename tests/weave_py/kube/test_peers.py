@@ -3,7 +3,7 @@
 import pytest
 
 from tests.weave_py.kube.nodes import node
-from weave_py.kube.peers import Targets, address_of, peer_addresses, trim_node
+from weave_py.kube.peers import DialTargets, address_of, peer_addresses, trim_node
 from weave_py.kube.resource import Object
 
 IN, EX = "InternalIP", "ExternalIP"
@@ -56,7 +56,7 @@ def cluster(*numbers: int) -> list[Object]:
 
 def test_what_the_router_is_told() -> None:
     """Those who come are added; when one goes, the whole list replaces what there was."""
-    targets = Targets("n1", ())
+    targets = DialTargets("n1", ())
     assert targets.update(cluster(1, 2), dropping=True) == (["10.0.0.2"], False)
     assert targets.update(cluster(1, 2), dropping=True) is None
     assert targets.update(cluster(1, 2, 3, 4), dropping=True) == (["10.0.0.3", "10.0.0.4"], False)
@@ -67,7 +67,7 @@ def test_what_the_router_is_told() -> None:
 
 
 def test_a_list_without_us_drops_nobody() -> None:
-    targets = Targets("n1", ())
+    targets = DialTargets("n1", ())
     targets.update(cluster(1, 2, 3), dropping=True)
     assert targets.update([], dropping=True) is None
     assert targets.update(cluster(4), dropping=True) == (["10.0.0.4"], False)

@@ -15,7 +15,7 @@ from weave_py.kube.client import Client
 from weave_py.kube.config import Config
 from weave_py.kube.errors import KubeError
 from weave_py.kube.reclaim import Registry
-from weave_py.kube.registry import Listed, Ring
+from weave_py.kube.registry import Listed, RingRecord
 from weave_py.kube.resource import Object
 
 A, B, D = (Listed(f"00:00:00:00:00:{n}", f"node-{m}") for n, m in (("01", "a"), ("0b", "b"), ("0d", "d")))
@@ -133,18 +133,18 @@ def cluster(*numbers: int, unheard: int = 0) -> list[Object]:
 @pytest.mark.parametrize(
     ("said", "nodes", "expected"),
     [
-        (Ring(3, False), cluster(1, 2, 3), 3),  # a first ring: half and one more
-        (Ring(1, False), cluster(1), 1),
-        (Ring(1, False), cluster(1, 2, 3), 4),  # whoever was first needs nobody: a second ring takes all three
-        (Ring(3, True), cluster(1, 2, 3), 4),
-        (Ring(3, True), cluster(1, 2, unheard=1), 2),
-        (Ring(3, True), cluster(1), 1),
+        (RingRecord(3, False), cluster(1, 2, 3), 3),  # a first ring: half and one more
+        (RingRecord(1, False), cluster(1), 1),
+        (RingRecord(1, False), cluster(1, 2, 3), 4),  # whoever was first needs nobody: a second ring takes all three
+        (RingRecord(3, True), cluster(1, 2, 3), 4),
+        (RingRecord(3, True), cluster(1, 2, unheard=1), 2),
+        (RingRecord(3, True), cluster(1), 1),
         (None, cluster(1, 2, 3, 4), 6),  # nodes of 2.8 are here: not fewer than they count
-        (Ring(2, False), [*cluster(1, 2), node("w", windows=True)], 2),
-        (Ring(1, False), [], 1),
+        (RingRecord(2, False), [*cluster(1, 2), node("w", windows=True)], 2),
+        (RingRecord(1, False), [], 1),
     ],
 )
-def test_how_many_it_takes_to_begin_a_ring(said: Ring | None, nodes: list[Object], expected: int) -> None:
+def test_how_many_it_takes_to_begin_a_ring(said: RingRecord | None, nodes: list[Object], expected: int) -> None:
     held = document() if said is None else registry.with_ring(document(), said)
     assert registry.ring(held) == said
     assert registry.consensus(held, nodes) == expected
@@ -158,11 +158,11 @@ async def test_the_first_who_asks_records_how_many_there_are() -> None:
         await first.add()
         assert await first.consensus(cluster(1)) == 1
         assert await Registry(client, B).consensus(cluster(1, 2, 3)) == 4
-        await first.founded()
+        await first.mark_founded()
         await Registry(client, B).add()
         assert await Registry(client, D).consensus(cluster(1, 2, 3)) == 4
         written = len([request for request in server.requests if request.method == "PUT"])
-        await Registry(client, D).founded()
+        await Registry(client, D).mark_founded()
         assert len([request for request in server.requests if request.method == "PUT"]) == written
         annotations = server.objects.get("configmaps", "weave-net", "kube-system")["metadata"]["annotations"]
         assert annotations["weave-py/ring"] == '{"Nodes":1,"Founded":true}'

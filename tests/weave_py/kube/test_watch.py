@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from random import Random
 
 import pytest
@@ -13,8 +13,9 @@ from tests.weave_py.kube.api_server import ApiServer
 from weave_py.kube.client import Client
 from weave_py.kube.config import Config
 from weave_py.kube.errors import KubeError
-from weave_py.kube.reflector import Follower
+from weave_py.kube.reflector import Reflector
 from weave_py.kube.resource import NODES, Object
+from weave_py.kube.timing import TIMING
 from weave_py.kube.watch import Applied, Deleted, Synced, watch
 
 
@@ -26,7 +27,7 @@ def trim(node: Object) -> Object:
 class Model:
     """What somebody who listens knows, and what was wrong about what was told."""
 
-    follower: Follower = field(default_factory=lambda: Follower(trim, Random(3)))
+    reflector: Reflector = field(default_factory=lambda: Reflector(trim, Random(3)))
     known: dict[str, Object] = field(default_factory=dict)
     clears: int = 0
     news: asyncio.Event = field(default_factory=asyncio.Event)
@@ -35,7 +36,7 @@ class Model:
         async def soon(seconds: float) -> None:
             await asyncio.sleep(seconds / 100)
 
-        events = watch(client, NODES, trim, follower=self.follower, sleep=soon)
+        events = watch(client, NODES, trim, reflector=self.reflector, sleep=soon)
         async with contextlib.aclosing(events) as told:
             async for event in told:
                 match event:
@@ -47,9 +48,9 @@ class Model:
                         self.clears += not self.known
                 self.news.set()
 
-    async def until(self, holds: Callable[[], bool], seconds: float = 20.0) -> None:
+    async def until(self, is_set_on: Callable[[], bool], seconds: float = 20.0) -> None:
         async with asyncio.timeout(seconds * patience()):
-            while not holds():
+            while not is_set_on():
                 self.news.clear()
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(self.news.wait(), 0.05)
@@ -63,7 +64,7 @@ async def followed() -> AsyncIterator[tuple[ApiServer, Model]]:
         model = Model()
         listening = asyncio.create_task(model.listen(client))
         try:
-            await model.until(lambda: model.follower.synced and server.watching == 1)
+            await model.until(lambda: model.reflector.synced and server.watching == 1)
             yield server, model
             assert not listening.done(), listening.exception()
         finally:
@@ -82,7 +83,7 @@ async def test_changes_arrive() -> None:
         server.objects.remove("nodes", "a")
         put(server, "b", "new")
         await model.until(lambda: set(model.known) == {"b", "c", "d"} and model.known["b"]["labels"] == {"l": "new"})
-        assert model.follower.lists == 1
+        assert model.reflector.lists == 1
 
 
 Trouble = tuple[Callable[[ApiServer], None], ...]
@@ -107,12 +108,12 @@ def befall(server: ApiServer, trouble: Trouble) -> None:
 async def test_a_watch_goes_on_where_it_was(name: str) -> None:
     """No new list, nothing missed, nothing told twice."""
     async with followed() as (server, model):
-        begun = model.follower.watches
+        begun = model.reflector.watches
         befall(server, INTERRUPTIONS[name])
         put(server, "d")
         server.objects.remove("nodes", "a")
-        await model.until(lambda: set(model.known) == {"b", "c", "d"} and model.follower.watches > begun)
-        assert model.follower.lists == 1
+        await model.until(lambda: set(model.known) == {"b", "c", "d"} and model.reflector.watches > begun)
+        assert model.reflector.lists == 1
         asked = [asked for asked in server.requests if asked.verb == "watch"]
         assert all(asked.query["allowWatchBookmarks"] == "true" for asked in asked)
 
@@ -143,7 +144,7 @@ async def test_a_new_list_tells_differences(name: str) -> None:
         server.release()
         await model.until(lambda: set(model.known) == {"b", "c", "d"} and server.watching == 1)
         assert model.known["b"]["labels"] == {"l": "new"}
-        assert model.follower.lists >= 2 and model.clears == 0
+        assert model.reflector.lists >= 2 and model.clears == 0
 
 
 async def test_a_silent_watch_is_noticed() -> None:
@@ -161,16 +162,16 @@ async def test_a_silent_watch_is_noticed() -> None:
 
 async def test_bookmarks_that_end_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     """The server is connected and mute, long before the watch should be over."""
-    monkeypatch.setattr("weave_py.kube.reflector._MAX_SILENCE_S", 0.5)
+    monkeypatch.setattr("weave_py.kube.reflector.TIMING", replace(TIMING, bookmark_timeout=0.5))
     async with followed() as (server, model):
         await asyncio.sleep(1)
-        assert model.follower.watches == 1, "without bookmarks it may be silent"
+        assert model.reflector.watches == 1, "without bookmarks it may be silent"
         server.bookmark()
-        await model.until(lambda: model.follower.silence is not None)
+        await model.until(lambda: model.reflector.idle_timeout is not None)
         server.stall_watches()
         put(server, "d")
         await model.until(lambda: "d" in model.known)
-        assert (model.follower.lists, model.follower.watches, model.follower.silence) == (1, 2, None)
+        assert (model.reflector.lists, model.reflector.watches, model.reflector.idle_timeout) == (1, 2, None)
 
 
 async def test_random_trouble_ends_in_agreement() -> None:
@@ -204,12 +205,12 @@ async def many_nodes() -> AsyncIterator[tuple[ApiServer, Client]]:
 
 async def list_by_watch(client: Client) -> int:
     """The number of nodes after the first complete list."""
-    follower = Follower(trim, Random(1))
-    async with contextlib.aclosing(watch(client, NODES, trim, follower=follower, sleep=no_pause)) as events:
+    reflector = Reflector(trim, Random(1))
+    async with contextlib.aclosing(watch(client, NODES, trim, reflector=reflector, sleep=no_pause)) as events:
         async for event in events:
             if isinstance(event, Synced):
                 break
-    return len(follower.objects)
+    return len(reflector.objects)
 
 
 async def list_at_once(client: Client) -> int:
@@ -227,7 +228,7 @@ async def test_first_list_is_paginated() -> None:
 
 
 async def test_list_completes_although_a_full_page_exceeds_the_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("weave_py.kube.client._MAX_ANSWER_BYTES", 40_000)
+    monkeypatch.setattr("weave_py.kube.client._MAX_RESPONSE_BYTES", 40_000)
     async with many_nodes() as (server, client):
         assert await list_by_watch(client) == 700
         assert [asked.query["limit"] for asked in server.requests] == ["500", *["125"] * 6]

@@ -10,8 +10,9 @@ from itertools import count
 from typing import Any
 
 from tests.vectors import ROOT
-from weave_py.npc.compiler.plan import Protocol
+from tests.weave_py.npc.models import apply_object, delete_object
 from weave_py.npc.model.cluster import Model
+from weave_py.npc.model.traffic import Protocol
 from weave_py.npc.model.verdict import ICMP, ICMP6, Connection
 
 Document = dict[str, Any]
@@ -35,7 +36,7 @@ class Cluster:
         self._nodes = {name: node["ips"] for name, node in fixture["nodes"].items()}
         for name, addresses in self._nodes.items():
             listed = [{"type": "InternalIP", "address": address} for address in addresses]
-            model.apply("Node", {"metadata": {"name": name}, "status": {"addresses": listed}})
+            apply_object(model, "Node", {"metadata": {"name": name}, "status": {"addresses": listed}})
         self._pods: dict[str, list[str]] = {}
         for name, namespace in {**fixture["namespaces"], **case.get("extra_namespaces", {})}.items():
             self.apply("Namespace", {"name": name, "labels": namespace["labels"]})
@@ -64,16 +65,16 @@ class Cluster:
             document = api_pod(document, f"{next(self._created):010}")
         elif kind == "Namespace":
             document = {"metadata": document}
-        self.model.apply(kind, document)
+        apply_object(self.model, kind, document)
 
     def delete(self, kind: str, namespace: str, name: str) -> None:
         """An object is gone; with a namespace goes what is in it, as the API server has it."""
         if kind == "Namespace":
             for pod in list(self.model.pods_in.get(name, ())):
-                self.model.delete("Pod", pod[1], name)
+                delete_object(self.model, "Pod", pod[1], name)
             for policy in [each for each in self.model.policies if each[0] == name]:
-                self.model.delete("NetworkPolicy", policy[1], name)
-        self.model.delete(kind, name, namespace)
+                delete_object(self.model, "NetworkPolicy", policy[1], name)
+        delete_object(self.model, kind, name, namespace)
 
     def connection(self, probe: Document) -> Connection:
         """What a probe sends first."""

@@ -7,8 +7,9 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from weave_py.npc.compiler.plan import Protocol
+from tests.weave_py.npc.models import apply_object, delete_object
 from weave_py.npc.model.cluster import Model
+from weave_py.npc.model.traffic import Protocol
 from weave_py.npc.model.verdict import ICMP, ICMP6, Connection
 
 Document = dict[str, Any]
@@ -209,7 +210,7 @@ class World:
         model = Model()
         objects = list(self.objects.items())
         for (kind, _, _), document in [objects[number % len(objects)] for number in order] + objects:
-            model.apply(kind, document)
+            apply_object(model, kind, document)
         for key, admitted in self.admitted.items():
             model.admit(*key, "", [ip_address(each).packed for each in admitted])
         return model
@@ -244,8 +245,8 @@ class World:
         metadata |= {"uid": str(number), "creationTimestamp": f"{number:06}"}
         whole = {"metadata": metadata, **document}
         self.objects[kind, namespace, name] = whole
-        self.model.apply(kind, whole)
+        apply_object(self.model, kind, whole)
 
     def _delete(self, kind: str, namespace: str, name: str) -> None:
         self.objects.pop((kind, namespace, name), None)
-        self.model.delete(kind, name, namespace)
+        delete_object(self.model, kind, name, namespace)

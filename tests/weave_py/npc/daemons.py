@@ -67,6 +67,11 @@ class Daemon:
         return self._log.read_text()
 
     @property
+    def exit_status(self) -> int | None:
+        assert self._process is not None
+        return self._process.poll()
+
+    @property
     def pid(self) -> int:
         assert self._process is not None
         return self._process.pid

@@ -3,7 +3,7 @@
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Chain, Change, Count, ElementSet, InSet, Jump, Plan, RangeSet, Set, VerdictMap
 from weave_py.npc.compiler.planner import Planner
-from weave_py.npc.explain.simulate import Packet, run
+from weave_py.npc.explain.simulate import SimulatedPacket, trace_packet
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.verdict import Connection
 
@@ -18,8 +18,8 @@ class Nodes:
 
     def update(self) -> dict[str, Change]:
         """Update all nodes from the model; returns the change of each."""
-        touched = self.model.take()
-        changes = {name: planner.update(touched) for name, planner in self.planners.items()}
+        dirty = self.model.take_dirty()
+        changes = {name: planner.update(dirty) for name, planner in self.planners.items()}
         for name, change in changes.items():
             apply(self.kernels[name], change)
         return changes
@@ -35,7 +35,7 @@ class Nodes:
             own = self.model.nodes.get(name, frozenset())
             if connection.source in own or connection.destination in own:
                 continue
-            if not run(self.kernels[name], Packet(connection)).accepted:
+            if not trace_packet(self.kernels[name], SimulatedPacket(connection)).accepted:
                 return False
         return True
 

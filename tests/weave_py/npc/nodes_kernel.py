@@ -15,7 +15,7 @@ from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.planner import Planner
 from weave_py.npc.kernel import bridge
 from weave_py.npc.kernel.table import Table
-from weave_py.npc.model.cluster import Model, Touched
+from weave_py.npc.model.cluster import DirtyKeys, Model
 
 _PAUSE = 0.002
 
@@ -29,18 +29,18 @@ class Node:
         self.table: Table = made.on_host(name, Table)
         made.on_host(name, lambda: bridge.ensure(BRIDGE))
 
-    def start(self, touched: Touched) -> None:
+    def start(self, dirty: DirtyKeys) -> None:
         """Write the first plan as a whole."""
-        self._planner.update(touched)
+        self._planner.update(dirty)
         self.rewrite()
 
     def rewrite(self) -> None:
         """Write the whole table again."""
         self.table.replace(self._planner.plan)
 
-    def follow(self, touched: Touched) -> None:
+    def follow(self, dirty: DirtyKeys) -> None:
         """Apply a change."""
-        change = self._planner.update(touched)
+        change = self._planner.update(dirty)
         self.table.apply(change, self._planner.plan)
 
     def check(self) -> None:

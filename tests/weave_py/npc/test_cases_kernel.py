@@ -30,9 +30,9 @@ def run_case(made: Site, case: Document, options: Options) -> None:
     nodes = [Node(made, name, model, options) for name in made.hosts]
     try:
         for number, probes in enumerate(cluster.steps(case)):
-            touched = model.take()
+            dirty = model.take_dirty()
             for node in nodes:
-                (node.follow if number else node.start)(touched)
+                (node.follow if number else node.start)(dirty)
             for node in nodes:
                 node.check()
             wanted = [probe["expect"] == "allow" for probe in probes]
@@ -82,9 +82,9 @@ def test_a_pod_that_forges_the_address_of_its_node(place: Site) -> None:
     model = Model()
     Cluster(case, model)
     nodes = [Node(place, name, model, Options(hook=Hook.POSTROUTING)) for name in place.hosts]
-    touched = model.take()
+    dirty = model.take_dirty()
     for node in nodes:
-        node.start(touched)
+        node.start(dirty)
     attacker, victim = place.pods["10.32.3.1"], place.pods["10.32.1.3"]
     try:
         run("ip", "-n", attacker, "addr", "add", "192.0.2.11/32", "dev", "lo")

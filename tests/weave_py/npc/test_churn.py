@@ -40,9 +40,9 @@ def begin(place: Site) -> tuple[Cluster, Model, list[Node]]:
     cluster = Cluster(case, model)
     cluster.apply("NetworkPolicy", policy("front", {"matchLabels": {"app": "front"}}))
     nodes = [Node(place, name, model) for name in place.hosts]
-    touched = model.take()
+    dirty = model.take_dirty()
     for node in nodes:
-        node.start(touched)
+        node.start(dirty)
     return cluster, model, nodes
 
 
@@ -81,9 +81,9 @@ def test_a_hundred_changes(place: Site) -> None:
         with load(place) as seen:
             for number in range(100):
                 one_change(cluster, number)
-                touched = model.take()
+                dirty = model.take_dirty()
                 for node in nodes:
-                    node.follow(touched)
+                    node.follow(dirty)
                     if number % 10 == 9:
                         node.rewrite()
                 time.sleep(0.02)
@@ -112,7 +112,7 @@ def test_nobody_falls_between_two_tables(place: Site, anew: bool) -> None:
                     nodes[0].rewrite()
                 else:
                     one_change(cluster, number)
-                    nodes[0].follow(model.take())
+                    nodes[0].follow(model.take_dirty())
             catcher.setblocking(False)
             with pytest.raises(BlockingIOError):
                 print(catcher.recvfrom(100))
@@ -161,7 +161,7 @@ def big_plan(sets: int = 20) -> Any:
     model = Model()
     Cluster(case, model).apply("NetworkPolicy", policy("front", {"matchLabels": {"app": "front"}}))
     planner = Planner(model, "n1")
-    planner.update(model.take())
+    planner.update(model.take_dirty())
     for number in range(sets):
         elements = {(10 << 24 | number << 16 | each).to_bytes(4, "big") for each in range(1000)}
         planner.plan.sets[f"p4-{number}"] = ElementSet(f"p4-{number}", Key.ADDRESS4, elements)
@@ -235,9 +235,9 @@ def test_a_revoked_stream_ends_whoever_speaks(place: Site) -> None:
             stream.setblocking(False)
             assert passes(stream, client) > 0
             cluster.apply("NetworkPolicy", policy("front", {"matchLabels": {"app": "nobody"}}))
-            touched = model.take()
+            dirty = model.take_dirty()
             for node in nodes:
-                node.follow(touched)
+                node.follow(dirty)
             # Connections that are known pass, until they are looked at.
             assert passes(stream, client) > 0
             # What servers of earlier tests said last, to whom had gone, may be known as connections of their own.

@@ -47,12 +47,12 @@ def test_a_drop_is_told_with_names(place: Site, both: list[Daemon]) -> None:
     assert 'weavenpc_blocked_connections_total{dport="5432",protocol="tcp"}' in text
     assert 'weavenpc_drops_total{direction="ingress",namespace="shop",policies="shop/front"}' in text
     assert "weavenpc_ready 1.0" in text
-    explained = both[0].ask({"ask": "explain", "source": "ops/front", "destination": "shop/db", "port": "5432"})[
+    explain_query = both[0].ask({"ask": "explain", "source": "ops/front", "destination": "shop/db", "port": "5432"})[
         "answer"
     ]
-    assert explained[0]["verdict"] == "deny"
-    assert explained[0]["programmed"] == "the loaded rules agree: drop"
-    assert explained[0]["drops"]
+    assert explain_query[0]["verdict"] == "deny"
+    assert explain_query[0]["programmed"] == "the loaded rules agree: drop"
+    assert explain_query[0]["drops"]
     assert both[0].ask({"ask": "explain", "source": "no/one", "destination": "shop/db", "port": "1"})["error"]
 
 

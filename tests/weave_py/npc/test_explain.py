@@ -10,8 +10,9 @@ from hypothesis import strategies as st
 
 from tests.weave_py.npc.cases import CASES, Cluster
 from tests.weave_py.npc.clusters import World, changes, connections
-from weave_py.npc.explain.explanation import Explanation, explain, explained, text
-from weave_py.npc.explain.query import End, Question, UnknownError
+from tests.weave_py.npc.models import apply_object
+from weave_py.npc.explain.explanation import Explanation, explain, explain_query, format_lines
+from weave_py.npc.explain.query import End, Query, QueryError
 from weave_py.npc.explain.suggest_fix import Proposal
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.verdict import Connection, judge
@@ -35,14 +36,14 @@ def shop(*policies: dict[str, Any]) -> Model:
     return model
 
 
-def words(model: Model, source: str, destination: str, port: str, *, proposals: bool = False) -> list[str]:
-    return text(explain(model, source, destination, port, proposals=proposals)[0].document())
+def explain_lines(model: Model, source: str, destination: str, port: str, *, proposals: bool = False) -> list[str]:
+    return format_lines(explain(model, source, destination, port, proposals=proposals)[0].document())
 
 
 def test_an_allowed_connection_names_the_rule() -> None:
     rule = {"from": [{"podSelector": app("cart")}], "ports": [{"port": 80}, {"port": 5432}]}
     model = shop(ingress("deny", {}), ingress("p", app("db"), {"from": [{"podSelector": app("ops")}]}, rule))
-    assert words(model, "shop/cart", "shop/db", "5432") == [
+    assert explain_lines(model, "shop/cart", "shop/db", "5432") == [
         "allow: shop/cart (10.32.1.2) -> shop/db (10.32.1.3) 5432/TCP",
         "  egress of shop/cart (10.32.1.2): not isolated by any policy",
         "  ingress to shop/db (10.32.1.3): isolated by shop/deny, shop/p",
@@ -64,7 +65,7 @@ def test_a_denial_has_a_reason_for_every_rule() -> None:
         ),
         ingress("bad", app("db"), {"ports": [{"protocol": "GRE"}]}),
     )
-    assert words(model, "blog/cart", "shop/db", "sql")[2:] == [
+    assert explain_lines(model, "blog/cart", "shop/db", "sql")[2:] == [
         "  ingress to shop/db (10.32.1.3): isolated by shop/bad, shop/deny, shop/p",
         "    shop/bad: cannot be used and allows nothing: "
         "spec.ingress[0].ports[0].protocol: 'GRE' is none of TCP, UDP, SCTP",
@@ -89,7 +90,7 @@ def test_a_denial_has_a_reason_for_every_rule() -> None:
 )
 def test_what_is_exempt(source: str, destination: str, exempt: str) -> None:
     model = shop(ingress("deny", {}))
-    assert f"  exempt: {exempt}" in words(model, source, destination, "53/udp")
+    assert f"  exempt: {exempt}" in explain_lines(model, source, destination, "53/udp")
 
 
 @pytest.mark.parametrize(
@@ -111,7 +112,7 @@ def test_what_is_exempt(source: str, destination: str, exempt: str) -> None:
     ],
 )
 def test_what_is_not_known(source: str, destination: str, port: str, error: str) -> None:
-    with pytest.raises(UnknownError) as raised:
+    with pytest.raises(QueryError) as raised:
         explain(shop(), source, destination, port)
     assert str(raised.value) == error
 
@@ -119,7 +120,7 @@ def test_what_is_not_known(source: str, destination: str, port: str, error: str)
 def test_an_address_of_nobody_is_closed_on_demand() -> None:
     closed = (ip_network("10.32.0.0/12"),)
     (found,) = explain(shop(), "shop/cart", "10.32.9.9", "80", closed=closed)
-    assert text(found.document())[:2] == [
+    assert format_lines(found.document())[:2] == [
         "deny: shop/cart (10.32.1.2) -> 10.32.9.9 80/TCP",
         "  closed: no pod and no node has the destination's address (--unknown=drop)",
     ]
@@ -130,8 +131,8 @@ def test_pods_on_the_hosts_network_and_finished_ones_are_noted() -> None:
     model = shop()
     for name, host, phase in (("proxy", True, "Running"), ("job", False, "Succeeded")):
         spec, status = {"nodeName": "n1", "hostNetwork": host}, {"phase": phase, "podIP": "192.0.2.11"}
-        model.apply("Pod", {"metadata": {"namespace": "ops", "name": name}, "spec": spec, "status": status})
-    proxy, job = (words(model, f"ops/{name}", "shop/db", "80") for name in ("proxy", "job"))
+        apply_object(model, "Pod", {"metadata": {"namespace": "ops", "name": name}, "spec": spec, "status": status})
+    proxy, job = (explain_lines(model, f"ops/{name}", "shop/db", "80") for name in ("proxy", "job"))
     assert proxy[-1] == "  note: ops/proxy is on the network of its node n1, and judged as the node"
     assert proxy[0].startswith("allow: node n1 (192.0.2.11) ->")
     assert job[-1] == "  note: ops/job has finished: policies ignore it"
@@ -140,16 +141,16 @@ def test_pods_on_the_hosts_network_and_finished_ones_are_noted() -> None:
 def test_what_the_kernel_says_is_added_by_the_caller() -> None:
     (first, _) = explain(shop(), "shop/cart", "shop/db", "80")
     document = first.document() | {"programmed": "agrees", "flows": ["tcp established"], "drops": ["at 15:00"]}
-    assert text(document)[-3:] == ["  on this node: agrees", "  flow: tcp established", "  dropped: at 15:00"]
+    assert format_lines(document)[-3:] == ["  on this node: agrees", "  flow: tcp established", "  dropped: at 15:00"]
 
 
 def test_a_proposal_adds_the_port_where_only_that_is_missing() -> None:
     rule = {"from": [{"podSelector": app("cart")}], "ports": [{"port": 80}]}
     model = shop(ingress("deny", {}), ingress("p", app("db"), rule))
-    assert words(model, "shop/cart", "shop/db", "5432", proposals=True)[-1] == (
+    assert explain_lines(model, "shop/cart", "shop/db", "5432", proposals=True)[-1] == (
         '    to allow it, add to spec.ingress[0].ports of shop/p: {"protocol": "TCP", "port": 5432}'
     )
-    assert words(model, "blog/cart", "shop/db", "5432", proposals=True)[-1] == (
+    assert explain_lines(model, "blog/cart", "shop/db", "5432", proposals=True)[-1] == (
         '    to allow it, add to spec.ingress of shop/deny: {"from": [{"podSelector": {"matchLabels": {"app": "cart", '
         '"tier": "logic"}}, "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "blog"}}}], "ports": '
         '[{"protocol": "TCP", "port": 5432}]}'
@@ -187,12 +188,12 @@ def ask(model: Model, connection: Connection) -> Explanation:
         End(str(ip_address(each)), each, model.owner(each), model.node_of(each))
         for each in (connection.source, connection.destination)
     ]
-    return explained(model, Question(ends[0], ends[1], connection, ()), proposals=True)
+    return explain_query(model, Query(ends[0], ends[1], connection, ()), proposals=True)
 
 
 def check(model: Model, found: Explanation) -> None:
     """A side that denies has a reason for each rule of each policy; one that allows has the rule."""
-    assert text(found.document())
+    assert format_lines(found.document())
     for each in (found.egress, found.ingress):
         side = each.side
         if side.allowed:
@@ -211,7 +212,7 @@ def check_proposals(world: World, found: Explanation) -> None:
     model = world.again([])
     for proposal in proposals:
         assert proposal is not None
-        model.apply("NetworkPolicy", amended(world, proposal))
+        apply_object(model, "NetworkPolicy", amended(world, proposal))
     assert judge(model, found.connection).allowed
 
 

@@ -24,14 +24,29 @@ Document = dict[str, Any]
 CLIENT, OTHER_CLIENT = "203.0.113.9", "203.0.113.8"
 MANY = 10_000
 OUTAGE = 600.0
-# weave-npc with times of seconds where there are minutes.
+# weave-npc with timeouts of seconds instead of minutes.
 _IMPATIENT = """
-from weave_py.kube import reflector as follower
-from weave_py.npc import controller
-from weave_py import npc
-follower._WATCH_S, follower._WATCH_OVERTIME_S = (2, 2), 2.0
-npc._AWAY_AFTER_S, npc._CHECK_INTERVAL_S, controller._LAST_RETRY_S = 3.0, 0.2, 1.0
-npc.main()
+from weave_py.kube.timing import TIMING as kube
+from weave_py.npc.timing import TIMING as npc
+from weave_py.programs.npc import main
+for timing, field, value in (
+    (kube, "watch_timeout", (2, 2)),
+    (kube, "watch_grace", 2.0),
+    (npc, "api_unreachable_after", 3.0),
+    (npc, "api_check_interval", 0.2),
+    (npc, "commit_retry", npc.commit_retry._replace(maximum=1.0)),
+):
+    object.__setattr__(timing, field, value)
+main()
+"""
+# weave-npc in which one of the periodic tasks crashes. An OSError must not pass for a failure to start.
+_CRASHING = """
+from weave_py.npc.node import NodeMonitor
+from weave_py.programs.npc import main
+async def crash(self):
+    raise OSError("injected fault")
+NodeMonitor.run = crash
+main()
 """
 
 
@@ -302,3 +317,17 @@ def test_a_pod_that_cannot_be_asked_for(place: Site, api: tuple[ApiServer, str],
     assert not answer["ok"] and "network policy of shop/unheard is not in force" in answer["reason"]
     assert "unable to prepare the starting pod shop/unheard: " in both[0].log
     assert "Traceback" not in both[0].log
+
+
+def test_failed_task_ends_the_process_with_its_traceback(
+    place: Site, api: tuple[ApiServer, str], tmp_path: Path
+) -> None:
+    daemon = Daemon(place, "n1", api[1], tmp_path)
+    daemon.program = ("-c", _CRASHING)
+    try:
+        daemon.start(wait=False)
+        wait_until("weave-npc has exited", daemon.ended, 30)
+        assert daemon.exit_status == 1
+        assert "a task failed" in daemon.log and "in crash" in daemon.log and "OSError: injected fault" in daemon.log
+    finally:
+        daemon.stop()

@@ -28,7 +28,7 @@ from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Hook
 from weave_py.npc.kernel.bridge import IPVS_DEVICE
 from weave_py.npc.model.cluster import Model
-from weave_py.npc.node import best_hook
+from weave_py.npc.node import choose_hook
 
 SERVICE, NODE_PORT = "10.96.0.10", 30080
 # All of this node, which translates for its own pods.
@@ -90,10 +90,10 @@ def node(place: Site) -> Iterator[Node]:
     block = {"from": [{"ipBlock": {"cidr": f"{CLIENT}/32"}}], "ports": [{"port": 5432}]}
     spec = {"podSelector": {"matchLabels": {"app": "db"}}, "policyTypes": ["Ingress"], "ingress": [block]}
     cluster.apply("NetworkPolicy", {"metadata": {"name": "client", "namespace": "shop"}, "spec": spec})
-    hook: Hook = place.on_host("n1", lambda: best_hook(""))
+    hook: Hook = place.on_host("n1", lambda: choose_hook(""))
     assert hook is Hook.POSTROUTING
     made = Node(place, "n1", model, Options(hook=hook))
-    made.start(model.take())
+    made.start(model.take_dirty())
     try:
         yield made
     finally:

@@ -22,7 +22,6 @@ from weave_py.npc.compiler.plan import (
     Base,
     Chain,
     Count,
-    Direction,
     Drop,
     ElementSet,
     Established,
@@ -38,8 +37,9 @@ from weave_py.npc.compiler.plan import (
     Vmap,
 )
 from weave_py.npc.kernel import bridge, flows
-from weave_py.npc.kernel.drops import Drops, Judged
+from weave_py.npc.kernel.drops import DropLog, Endpoint
 from weave_py.npc.kernel.table import Table
+from weave_py.npc.model.traffic import Direction
 
 
 def packed(text: str) -> bytes:
@@ -140,10 +140,10 @@ def test_drops_are_told_counted_and_survive_a_rewrite(place: str) -> None:
             with contextlib.suppress(PermissionError):
                 within(place, lambda: send("127.0.0.6", "127.0.0.9"))
         within(place, lambda: send("127.0.0.7", "127.0.0.9"))
-        drops = Drops(lambda direction, address: Judged("shop/db", ("shop/p",)))
+        drops = DropLog(lambda direction, address: Endpoint("shop/db", ("shop/p",)))
         deadline, told = time.monotonic() + 60, []
         while sum(drops.blocked.values()) < 3 and time.monotonic() < deadline:
-            told += [drop for each in log.read() if (drop := drops.see(each.prefix, each.packet, time.time()))]
+            told += [drop for each in log.read() if (drop := drops.record(each.prefix, each.packet, time.time()))]
         assert drops.blocked == {("udp", "99"): 3}
         [drop] = told
         assert (drop.direction, drop.isolated, drop.policies) == (Direction.INGRESS, "shop/db", ("shop/p",))

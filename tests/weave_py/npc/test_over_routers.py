@@ -70,7 +70,7 @@ def test_a_group_that_policy_denies_arrives_nowhere(place: Site) -> None:
     model = Model()
     policy = {"metadata": {"namespace": "shop", "name": "p"}, "spec": spec}
     cases.Cluster({"fixture": "base", "policies": [policy]}, model)
-    touched = model.take()
+    dirty = model.take_dirty()
     pods = [pod for pod in FIXTURES["base"]["pods"] if not pod["hostNetwork"] and pod["ips"][0] != _SENDER]
     members = {pod["node"]: pod["ips"][0] for pod in pods}
     assert len(members) == 2
@@ -78,7 +78,7 @@ def test_a_group_that_policy_denies_arrives_nowhere(place: Site) -> None:
         for name in place.hosts:
             node = Node(place, name, model, Options(multicast=False))
             stack.callback(node.close)
-            node.start(touched)
+            node.start(dirty)
         ears = {
             group: [stack.enter_context(_member(place, address, group)) for address in members.values()]
             for group in (denied, allowed)

@@ -6,11 +6,13 @@ from typing import Any
 import pytest
 
 from tests.weave_py.npc.cases import Cluster
+from tests.weave_py.npc.models import apply_object, delete_object
 from tests.weave_py.npc.nodes import Nodes
 from weave_py.npc.compiler import naming
 from weave_py.npc.compiler.base_chains import Options
-from weave_py.npc.compiler.plan import Change, Hook, Protocol
+from weave_py.npc.compiler.plan import Change, Hook
 from weave_py.npc.model.cluster import Model
+from weave_py.npc.model.traffic import Protocol
 from weave_py.npc.model.verdict import Connection
 
 Document = dict[str, Any]
@@ -65,7 +67,7 @@ def test_a_peer_elsewhere_costs_one_element_and_a_stranger_nothing() -> None:
 
 def test_a_policy_whose_rules_change_changes_its_chain_alone() -> None:
     shop = Shop(policy("p", app("front")), policy("q", app("front"), ports=[{"port": 80}]))
-    shop.model.apply("NetworkPolicy", policy("q", app("front"), ports=[{"port": 81}]))
+    apply_object(shop.model, "NetworkPolicy", policy("q", app("front"), ports=[{"port": 81}]))
     change = shop.change()
     # A rule for each family.
     assert len(change.rules) == 1 and change.size() == 2
@@ -115,11 +117,11 @@ def test_a_bad_policy_isolates_and_the_others_go_on() -> None:
 
 def test_changes_that_undo_each_other_are_none() -> None:
     shop = Shop(policy("p", app("front")))
-    shop.model.delete("NetworkPolicy", "p", "shop")
-    shop.model.apply("NetworkPolicy", policy("p", app("front")))
+    delete_object(shop.model, "NetworkPolicy", "p", "shop")
+    apply_object(shop.model, "NetworkPolicy", policy("p", app("front")))
     change = shop.change()
     assert not change
-    shop.model.delete("Pod", "db", "shop")
+    delete_object(shop.model, "Pod", "db", "shop")
     assert shop.change().unmapped.keys() == {"in4", "in6"}
 
 
@@ -140,7 +142,7 @@ def test_names_that_would_be_equal_are_not(monkeypatch: pytest.MonkeyPatch) -> N
         "p4-0000000000000000-2",
     }
     assert shop.passes("10.32.1.1", "10.32.1.3") and not shop.passes("10.32.1.2", "10.32.1.3")
-    shop.model.delete("NetworkPolicy", "p", "shop")
+    delete_object(shop.model, "NetworkPolicy", "p", "shop")
     shop.change()
     assert shop.passes("10.32.1.2", "10.32.1.1") and not shop.passes("10.32.1.3", "10.32.1.1")
 

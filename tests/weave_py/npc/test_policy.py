@@ -4,10 +4,10 @@ from typing import Any
 
 import pytest
 
-from weave_py.npc.compiler.plan import Direction, PortRange, Protocol
 from weave_py.npc.model.policy import NamedPort, parse
-from weave_py.npc.model.selector import EVERYTHING, Index, Selector
+from weave_py.npc.model.selector import EVERYTHING, Selector, SelectorIndex
 from weave_py.npc.model.selector import parse as parse_selector
+from weave_py.npc.model.traffic import Direction, PortRange, Protocol
 
 INGRESS, EGRESS = Direction.INGRESS, Direction.EGRESS
 
@@ -110,7 +110,7 @@ def test_operators(operator: str, values: list[str], matching: list[str | None])
 
 
 def test_an_index_finds_what_matches_and_forgets() -> None:
-    index: Index[str] = Index()
+    index: SelectorIndex[str] = SelectorIndex()
     for name, wanted in (("db", {"app": "db"}), ("both", {"app": "db", "tier": "x"}), ("all", {})):
         index.add("shop", selector(matchLabels=wanted), name)
     assert set(index.matching("shop", {"app": "db", "other": "z"})) == {"db", "all"}

@@ -37,10 +37,10 @@ def test_a_plan_that_followed_is_the_plan_made_anew(
             world.change(change)
         made = nodes.update()
         model = world.again(order)
-        touched = model.take()
+        dirty = model.take_dirty()
         for name, planner in nodes.planners.items():
             fresh = Planner(model, name, options)
-            fresh.update(touched)
+            fresh.update(dirty)
             assert planner.plan == fresh.plan
             assert nodes.kernels[name] == planner.plan
         for probe in probes:

@@ -9,10 +9,11 @@ from hypothesis import strategies as st
 
 from tests.weave_py.npc.cases import FIXTURES, api_pod
 from tests.weave_py.npc.clusters import NAMESPACES, container_ports, labels, specs
+from tests.weave_py.npc.models import apply_object
 from tests.weave_py.npc.nodes_kernel import Node
 from tests.weave_py.npc.site import Probe, Site
-from weave_py.npc.compiler.plan import Protocol
 from weave_py.npc.model.cluster import Model
+from weave_py.npc.model.traffic import Protocol
 from weave_py.npc.model.verdict import Connection, judge
 
 Document = dict[str, Any]
@@ -62,20 +63,20 @@ def follow(place: Site, world: tuple[list[Document], list[tuple[str, Document]]]
     model = Model()
     for name, addresses in place.nodes.items():
         listed = [{"type": "InternalIP", "address": address} for address in addresses]
-        model.apply("Node", {"metadata": {"name": name}, "status": {"addresses": listed}})
+        apply_object(model, "Node", {"metadata": {"name": name}, "status": {"addresses": listed}})
     for name in NAMESPACES:
-        model.apply("Namespace", {"metadata": {"name": name, "labels": {"kubernetes.io/metadata.name": name}}})
+        apply_object(model, "Namespace", {"metadata": {"name": name, "labels": {"kubernetes.io/metadata.name": name}}})
     for pod in pods:
-        model.apply("Pod", api_pod(pod, "1"))
+        apply_object(model, "Pod", api_pod(pod, "1"))
     nodes = [Node(place, name, model) for name in place.hosts]
     try:
         for half in (policies[::2], policies[1::2]):
             for number, (namespace, spec) in enumerate(half):
                 metadata = {"namespace": namespace, "name": f"policy{number}"}
-                model.apply("NetworkPolicy", {"metadata": metadata, "spec": spec})
-            touched = model.take()
+                apply_object(model, "NetworkPolicy", {"metadata": metadata, "spec": spec})
+            dirty = model.take_dirty()
             for node in nodes:
-                node.follow(touched) if node.table.exists() else node.start(touched)
+                node.follow(dirty) if node.table.exists() else node.start(dirty)
                 node.check()
             check(place, model, pods)
     finally:

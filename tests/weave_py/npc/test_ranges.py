@@ -6,8 +6,8 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from weave_py.npc.compiler.plan import PortRange, Protocol
-from weave_py.npc.model.ranges import Network, merged_ports, spans
+from weave_py.npc.model.ranges import Network, merge_ip_blocks, merge_ports
+from weave_py.npc.model.traffic import PortRange, Protocol
 
 _FIRST = int(ip_address("10.0.0.0"))
 
@@ -26,7 +26,7 @@ blocks = st.lists(st.tuples(networks(), st.lists(networks(), max_size=3).map(tup
 def test_spans_hold_what_a_block_holds_and_no_exception_of_it(
     listed: list[tuple[Network, tuple[Network, ...]]],
 ) -> None:
-    found = spans(listed)
+    found = merge_ip_blocks(listed)
     assert all(first <= last for first, last in found)
     assert all(one[1] + 1 < other[0] for one, other in pairwise(found))
     for number in (0, *range(_FIRST - 1, _FIRST + 65), 2**32 - 1):
@@ -37,11 +37,11 @@ def test_spans_hold_what_a_block_holds_and_no_exception_of_it(
 
 def test_an_exception_takes_nothing_from_another_block() -> None:
     whole, part = ip_network("10.0.0.0/8"), ip_network("10.1.0.0/16")
-    assert spans([(whole, (part,)), (part, ())]) == spans([(whole, ())])
-    assert spans([(whole, (ip_network("0.0.0.0/0"),))]) == ()
+    assert merge_ip_blocks([(whole, (part,)), (part, ())]) == merge_ip_blocks([(whole, ())])
+    assert merge_ip_blocks([(whole, (ip_network("0.0.0.0/0"),))]) == ()
 
 
 def test_ports_are_merged_by_protocol() -> None:
     tcp, udp = Protocol.TCP, Protocol.UDP
     listed = [PortRange(tcp, 80, 81), PortRange(udp, 82, 90), PortRange(tcp, 82, 90), PortRange(tcp, 85, 86)]
-    assert merged_ports(listed) == (PortRange(tcp, 80, 90), PortRange(udp, 82, 90))
+    assert merge_ports(listed) == (PortRange(tcp, 80, 90), PortRange(udp, 82, 90))

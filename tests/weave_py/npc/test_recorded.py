@@ -5,10 +5,11 @@ from ipaddress import ip_address
 from typing import Any
 
 from tests.vectors import ROOT
-from weave_py.npc.compiler.plan import Protocol
+from tests.weave_py.npc.models import apply_object
 from weave_py.npc.compiler.planner import Planner
+from weave_py.npc.kinds import NAMESPACE, NETWORK_POLICY, POD
 from weave_py.npc.model.cluster import Model
-from weave_py.npc.model.objects import TRIM
+from weave_py.npc.model.traffic import Protocol
 from weave_py.npc.model.verdict import Connection, judge
 
 
@@ -23,9 +24,17 @@ def listed(name: str) -> list[dict[str, Any]]:
     return found
 
 
-def test_a_recorded_life_of_pods_trimmed_and_whole() -> None:
-    whole, trimmed = Model(), Model()
-    planner = Planner(trimmed, "n2")
+def test_trimming_recorded_objects_keeps_what_is_parsed() -> None:
+    policy = recorded("np-create")["response"]["body"]
+    assert NETWORK_POLICY.parse(NETWORK_POLICY.trim(policy)) == NETWORK_POLICY.parse(policy)
+    for namespace in listed("ns-list"):
+        assert NAMESPACE.parse(NAMESPACE.trim(namespace)) == NAMESPACE.parse(namespace)
+        assert len(json.dumps(NAMESPACE.trim(namespace))) < len(json.dumps(namespace)) / 2
+
+
+def test_incremental_plan_equals_a_new_one_after_each_recorded_pod_event() -> None:
+    model = Model()
+    planner = Planner(model, "n2")
     policy = recorded("np-create")["response"]["body"]
     policy["spec"]["podSelector"] = {"matchLabels": {"app": "x"}}
     for kind, documents in (
@@ -34,23 +43,18 @@ def test_a_recorded_life_of_pods_trimmed_and_whole() -> None:
         ("NetworkPolicy", [policy]),
     ):
         for document in documents:
-            whole.apply(kind, document)
-            trimmed.apply(kind, TRIM[kind](document))
+            apply_object(model, kind, document)
     isolated = []
     for _, event in recorded("pods-from-rv")["lines"]:
         if event["type"] == "BOOKMARK":
             continue
-        metadata = event["object"]["metadata"]
-        for model in (whole, trimmed):
-            if event["type"] == "DELETED":
-                model.delete("Pod", metadata["name"], metadata["namespace"], metadata["uid"])
-            else:
-                cut = TRIM["Pod"] if model is trimmed else dict
-                model.apply("Pod", cut(event["object"]))
-        assert whole.pods == trimmed.pods and whole.policies == trimmed.policies and whole.nodes == trimmed.nodes
-        planner.update(trimmed.take())
-        fresh = Planner(whole, "n2")
-        fresh.update(whole.everything())
+        if event["type"] == "DELETED":
+            POD.delete(model, POD.trim(event["object"]))
+        else:
+            POD.apply(model, event["object"])
+        planner.update(model.take_dirty())
+        fresh = Planner(model, "n2")
+        fresh.update(model.all_keys())
         assert planner.plan == fresh.plan
         isolated.append(len(planner.plan.maps["in4"].chains))
     assert max(isolated) > 0 and isolated[-1] == 0
@@ -60,9 +64,9 @@ def test_a_recorded_policy_lets_pass_what_it_says() -> None:
     model = Model()
     policy = recorded("np-create")["response"]["body"]
     policy["spec"]["podSelector"] = {}
-    model.apply("NetworkPolicy", policy)
+    apply_object(model, "NetworkPolicy", policy)
     for pod in listed("pods-list-running"):
-        model.apply("Pod", pod)
+        apply_object(model, "Pod", pod)
     (first, *_) = (pod for pod in model.pods.values() if model.addresses(pod.key))
     target = model.addresses(first.key)[0]
     sources = [("10.2.0.1", True), ("10.1.0.1", False)]

@@ -68,7 +68,7 @@ def test_policy_is_about_who_is_behind_a_service(place: Site, hook: Hook) -> Non
     spec = {"podSelector": {"matchLabels": {"app": "db"}}, "policyTypes": ["Ingress"], "ingress": [block]}
     cluster.apply("NetworkPolicy", {"metadata": {"name": "client", "namespace": "shop"}, "spec": spec})
     node = Node(place, "n1", model, Options(hook=hook))
-    node.start(model.take())
+    node.start(model.take_dirty())
     rows = [
         (FRIEND, SERVICE, 80, True),
         (STRANGER, SERVICE, 80, False),

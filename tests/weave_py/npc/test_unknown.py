@@ -29,14 +29,14 @@ def test_a_container_that_is_no_pod(place: Site, options: Options) -> None:
     always = [("192.0.2.11", "10.32.3.1"), ("10.32.3.1", "10.32.1.1"), ("10.32.3.1", "10.32.1.2")]
     probes = [reach(*ends) for ends in (*askers, *always)]
     try:
-        touched = model.take()
+        dirty = model.take_dirty()
         for node in nodes:
-            node.start(touched)
+            node.start(dirty)
         assert all(place.reached(probes, [True] * 6))
         cluster.delete("Pod", "ops", "front")
-        touched = model.take()
+        dirty = model.take_dirty()
         for node in nodes:
-            node.follow(touched)
+            node.follow(dirty)
             node.check()
         wanted = [not options.closed] * 3 + [True] * 3
         assert place.reached(probes, wanted) == wanted

@@ -1,1 +1,1 @@
-"""Compiles the model into a plan of nftables chains and sets. No I/O."""
+"""Compiles the model into a plan of nftables chains and sets. Sans-IO."""

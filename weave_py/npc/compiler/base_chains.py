@@ -1,4 +1,4 @@
-"""The part of the table that does not depend on policies: base chains, exemptions, maps of isolated addresses."""
+"""The part of the table that does not depend on policies: base chains, exemptions and maps of isolated addresses."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -8,7 +8,6 @@ from weave_py.npc.compiler.plan import (
     Base,
     Chain,
     Count,
-    Direction,
     Drop,
     ElementSet,
     Established,
@@ -26,15 +25,16 @@ from weave_py.npc.compiler.plan import (
     Vmap,
 )
 from weave_py.npc.model.ranges import Network
+from weave_py.npc.model.traffic import Direction
 from weave_py.npc.model.verdict import ICMP6_EXEMPT, MULTICAST
 
-# The map of isolated addresses for each direction, by length of address.
+# The names of the verdict maps of isolated addresses, by direction and address size in bytes.
 ISOLATED = {
     Direction.INGRESS: {4: "in4", 16: "in6"},
     Direction.EGRESS: {4: "eg4", 16: "eg6"},
 }
 SELF = {4: "self4", 16: "self6"}
-# Sets of the addresses of pods and nodes, and the counter of packets dropped because their target is in none of them.
+# The sets of all pod and node addresses, and the counter of packets dropped because their destination is in neither.
 KNOWN = {4: "known4", 16: "known6"}
 UNKNOWN = "unknown"
 _OWN_ADDRESS = {
@@ -47,15 +47,15 @@ _PRIORITIES = {
     Hook.POSTROUTING: {Direction.EGRESS: 94, Direction.INGRESS: 95},
 }
 _CHAINS = {Direction.INGRESS: "ingress", Direction.EGRESS: "egress"}
-# Before connection tracking, so that forged packets create no connection.
-_BEFORE_TRACKING = -300
+# The anti-spoofing chain runs before conntrack, so that spoofed packets create no conntrack entry.
+_BEFORE_CONNTRACK = -300
 
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """How a node attaches its table. `hook` is FORWARD, or POSTROUTING if kube-proxy uses IPVS.
+    """The node's options for its table. `hook` is FORWARD, or POSTROUTING if kube-proxy uses IPVS.
 
-    Packets to addresses of the networks `closed` that belong to no pod or node are dropped.
+    In the `closed` networks, packets to an address that belongs to no pod or node are dropped.
     """
 
     hook: Hook = Hook.FORWARD
@@ -64,15 +64,15 @@ class Options:
     closed: tuple[Network, ...] = ()
 
 
-def maps() -> Iterator[VerdictMap]:
-    """The maps of isolated addresses, empty."""
+def make_maps() -> Iterator[VerdictMap]:
+    """Create the empty verdict maps of isolated addresses."""
     for names in ISOLATED.values():
         yield VerdictMap(names[4], Key.ADDRESS4)
         yield VerdictMap(names[16], Key.ADDRESS6)
 
 
-def sets(options: Options) -> Iterator[ElementSet]:
-    """The sets of pods that reach themselves and, if needed, of known addresses; empty."""
+def make_sets(options: Options) -> Iterator[ElementSet]:
+    """Create the empty sets for hairpin traffic (a pod to itself) and, if needed, for known addresses."""
     yield ElementSet(SELF[4], Key.ADDRESS4_ADDRESS4)
     yield ElementSet(SELF[16], Key.ADDRESS6_ADDRESS6)
     if options.closed:
@@ -80,24 +80,24 @@ def sets(options: Options) -> Iterator[ElementSet]:
         yield ElementSet(KNOWN[16], Key.ADDRESS6)
 
 
-def counters(options: Options) -> Iterator[str]:
-    """The counters that belong to no class."""
+def counter_names(options: Options) -> Iterator[str]:
+    """The counters that belong to no pod class."""
     if options.closed:
         yield UNKNOWN
 
 
-def chains(options: Options) -> Iterator[Chain]:
-    """The base chains. Egress comes first; packets that it accepts still pass ingress."""
+def make_chains(options: Options) -> Iterator[Chain]:
+    """Create the base chains. The egress chain runs first; packets that it accepts still traverse the ingress chain."""
     for direction, name in _CHAINS.items():
         base = Base(options.hook, _PRIORITIES[options.hook][direction])
-        yield Chain(name, tuple(_rules(direction, options)), base)
+        yield Chain(name, tuple(_make_base_rules(direction, options)), base)
     if options.hook is Hook.POSTROUTING:
-        # At POSTROUTING this node's packets are recognised by their source address, which a pod could forge.
-        forged = Rule((InInterface(options.bridge), FromOwnNode()), (Drop(),), "forged source")
-        yield Chain("forged", (forged,), Base(Hook.PREROUTING, _BEFORE_TRACKING))
+        # Anti-spoofing: at POSTROUTING the node's packets are recognised by a source address that a pod could forge.
+        spoofed = Rule((InInterface(options.bridge), FromOwnNode()), (Drop(),), "forged source")
+        yield Chain("forged", (spoofed,), Base(Hook.PREROUTING, _BEFORE_CONNTRACK))
 
 
-def _rules(direction: Direction, options: Options) -> Iterator[Rule]:
+def _make_base_rules(direction: Direction, options: Options) -> Iterator[Rule]:
     accept = (Accept(),)
     yield Rule((Established(),), accept)
     if options.hook is Hook.POSTROUTING:
@@ -112,13 +112,13 @@ def _rules(direction: Direction, options: Options) -> Iterator[Rule]:
         yield Rule((), (Vmap(_OWN_ADDRESS[direction][size], name),))
     if direction is Direction.INGRESS:
         for network in options.closed:
-            yield from _closed(network)
+            yield from _make_unknown_address_rules(network)
 
 
-def _closed(network: Network) -> Iterator[Rule]:
+def _make_unknown_address_rules(network: Network) -> Iterator[Rule]:
     size = network.max_prefixlen // 8
-    nobody = InSet((_OWN_ADDRESS[Direction.INGRESS][size],), KNOWN[size], negate=True)
-    matches = (ToNetwork(str(network)), nobody)
-    noted = (Count(UNKNOWN), Log(f"wnpc:{Direction.INGRESS.value}:{UNKNOWN}"))
-    yield Rule(matches, noted, "nobody's address")
+    unknown = InSet((_OWN_ADDRESS[Direction.INGRESS][size],), KNOWN[size], negate=True)
+    matches = (ToNetwork(str(network)), unknown)
+    count_and_log = (Count(UNKNOWN), Log(f"wnpc:{Direction.INGRESS.value}:{UNKNOWN}"))
+    yield Rule(matches, count_and_log, "nobody's address")
     yield Rule(matches, (Drop(),))

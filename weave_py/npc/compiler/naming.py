@@ -1,7 +1,7 @@
-"""Unique names for sets and chains: hashes of their content.
+"""Allocates unique names for sets and chains, which are hashes of their content.
 
-Authors of policies control the content and could search for collisions. So the content is compared, too, and a second
-one with the same hash gets a number.
+Policy authors control the content and could search for hash collisions. The content is therefore compared as well, and
+a name that collides gets a numeric suffix.
 """
 
 import json
@@ -10,22 +10,22 @@ from hashlib import blake2b
 Part = str | None | list["Part"]
 
 
-class Names:
-    """The hashes in use, each with its content."""
+class NameAllocator:
+    """The names in use, each with the content that it stands for."""
 
     def __init__(self) -> None:
-        self._keys: dict[str, str] = {}
+        self._contents: dict[str, str] = {}
 
-    def take(self, key: Part) -> str:
-        """A name for the content: 16 hexadecimal digits, more if another content has them."""
+    def allocate(self, key: Part) -> str:
+        """Return the name for this content: 16 hexadecimal digits, with a suffix after a collision."""
         text = json.dumps(key, separators=(",", ":"))
-        plain = blake2b(text.encode(), digest_size=8).hexdigest()
-        name, number = plain, 1
-        while self._keys.setdefault(name, text) != text:
+        digest = blake2b(text.encode(), digest_size=8).hexdigest()
+        name, number = digest, 1
+        while self._contents.setdefault(name, text) != text:
             number += 1
-            name = f"{plain}-{number}"
+            name = f"{digest}-{number}"
         return name
 
     def free(self, name: str) -> None:
         """Release a name."""
-        del self._keys[name]
+        del self._contents[name]

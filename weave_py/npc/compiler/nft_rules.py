@@ -1,7 +1,7 @@
-"""Turns a plan into an nftables transaction, and a change of it into several. No I/O.
+"""Translates a plan into one nftables transaction, and a change of a plan into three. Sans-IO.
 
-Objects that the kernel refused can be left out (`without`): a policy's chain then has no rules, so that its class still
-drops; rules that use a refused set are left out.
+Objects that the kernel refused can be left out (`without`). A refused policy chain stays empty, so that its pod class
+still drops the packets, and rules that use a refused set are omitted.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -10,7 +10,8 @@ from linux.nft import expressions as nf
 from linux.nft.elements import Key, KeyType, Member
 from linux.nft.ruleset import Hook, Transaction
 from weave_py.npc.compiler import plan
-from weave_py.npc.compiler.plan import Change, Plan, PortRange, RangeSet, Rule
+from weave_py.npc.compiler.plan import Change, Plan, RangeSet, Rule
+from weave_py.npc.model.traffic import PortRange
 
 _COMMENT = "network policy of weave; rewritten by weave-npc"
 _KEYS: dict[str, Key] = {
@@ -37,132 +38,132 @@ _PORT_FIELDS = (nf.Field.PROTOCOL, nf.Field.DESTINATION_PORT)
 _ICMPV6 = 58
 _LAST_PORT = 65535
 
-Figures = Mapping[str, tuple[int, int]]
+CounterValues = Mapping[str, tuple[int, int]]
 
 
 def full_table(
-    wanted: Plan, counted: Figures | None = None, without: Collection[str] = (), table: str = plan.TABLE
+    desired: Plan, counted: CounterValues | None = None, without: Collection[str] = (), table: str = plan.TABLE
 ) -> Transaction:
-    """The messages that replace the table by this plan. Counters start with the packets and bytes in `counted`."""
-    figures = counted or {}
-    change = Transaction(table)
-    change.replace_table(_COMMENT)
-    for name in wanted.counters:
-        change.add_counter(name, *figures.get(name, (0, 0)))
-    for one in wanted.sets.values():
-        if one.name not in without:
-            _add_set(change, one)
-            if not isinstance(one, RangeSet):
-                change.add_members(one.name, _key(one.key), map(Member, one.elements))
-    for name in wanted.maps:
-        change.add_verdict_map(name, _key(wanted.maps[name].key))
-    for chain in wanted.chains.values():
-        _add_chain(change, chain.name, chain.base)
-    for chain in wanted.chains.values():
+    """The transaction that replaces the table with a plan. Counters start at the packets and bytes in `counted`."""
+    initial = counted or {}
+    transaction = Transaction(table)
+    transaction.replace_table(_COMMENT)
+    for name in desired.counters:
+        transaction.add_counter(name, *initial.get(name, (0, 0)))
+    for planned_set in desired.sets.values():
+        if planned_set.name not in without:
+            _add_set(transaction, planned_set)
+            if not isinstance(planned_set, RangeSet):
+                transaction.add_members(planned_set.name, _key_type(planned_set.key), map(Member, planned_set.elements))
+    for name in desired.maps:
+        transaction.add_verdict_map(name, _key_type(desired.maps[name].key))
+    for chain in desired.chains.values():
+        _add_chain(transaction, chain.name, chain.base)
+    for chain in desired.chains.values():
         if chain.name not in without:
-            _add_rules(change, chain.name, chain.rules, without)
-    for led in wanted.maps.values():
-        change.add_members(led.name, _key(led.key), _leading(led.chains))
-    return change
+            _add_rules(transaction, chain.name, chain.rules, without)
+    for verdict_map in desired.maps.values():
+        transaction.add_members(verdict_map.name, _key_type(verdict_map.key), _goto_members(verdict_map.chains))
+    return transaction
 
 
-def incremental(wanted: Change, after: Plan) -> tuple[Transaction, Transaction, Transaction]:
-    """Several transactions that change the table; `after` is the plan that results.
+def translate_change(change: Change, after: Plan) -> tuple[Transaction, Transaction, Transaction]:
+    """The transactions that apply a change: additions, then updates, then deletions. `after` is the resulting plan.
 
-    First new objects, then changes, then deletions. A packet under way looks up maps in their new state but finds only
-    rules that existed when it arrived: with a single transaction it could find none and pass.
+    A packet in flight sees maps in their new state, but only the rules that existed when it arrived. With a single
+    transaction it could be sent to a chain without visible rules, and pass.
     """
-    return _new(wanted, after), _switch(wanted, after), _gone(wanted)
+    return _create_objects(change, after), _update_objects(change, after), _delete_objects(change)
 
 
-def _new(wanted: Change, after: Plan) -> Transaction:
-    """Add objects to which nothing refers yet."""
-    change = Transaction(plan.TABLE)
-    for name in wanted.new_counters:
-        change.add_counter(name)
-    for one in wanted.new_sets.values():
-        _add_set(change, one)
-        _add_elements(change, one.name, wanted.added.get(one.name, ()), after)
-    for led in wanted.new_maps.values():
-        change.add_verdict_map(led.name, _key(led.key))
-    for name, base in wanted.new_chains.items():
-        _add_chain(change, name, base)
-    for name in wanted.new_chains:
-        _add_rules(change, name, wanted.rules.get(name, ()))
-    return change
+def _create_objects(change: Change, after: Plan) -> Transaction:
+    """Add the new objects, to which nothing refers yet."""
+    transaction = Transaction(plan.TABLE)
+    for name in change.new_counters:
+        transaction.add_counter(name)
+    for new_set in change.new_sets.values():
+        _add_set(transaction, new_set)
+        _add_elements(transaction, new_set.name, change.added.get(new_set.name, ()), after)
+    for verdict_map in change.new_maps.values():
+        transaction.add_verdict_map(verdict_map.name, _key_type(verdict_map.key))
+    for name, base in change.new_chains.items():
+        _add_chain(transaction, name, base)
+    for name in change.new_chains:
+        _add_rules(transaction, name, change.rules.get(name, ()))
+    return transaction
 
 
-def _switch(wanted: Change, after: Plan) -> Transaction:
-    change = Transaction(plan.TABLE)
-    for name, elements in wanted.added.items():
-        if name not in wanted.new_sets:
-            _add_elements(change, name, elements, after)
-    for name, rules in wanted.rules.items():
-        if name not in wanted.new_chains:
-            change.flush_chain(name)
-            _add_rules(change, name, rules)
-    for name, elements in wanted.unmapped.items():
-        change.delete_members(name, _key(after.maps[name].key), map(Member, elements))
-    for name, chains in wanted.mapped.items():
-        change.add_members(name, _key(after.maps[name].key), _leading(chains))
-    for name, elements in wanted.removed.items():
-        change.delete_members(name, _key(after.sets[name].key), map(Member, elements))
-    return change
+def _update_objects(change: Change, after: Plan) -> Transaction:
+    transaction = Transaction(plan.TABLE)
+    for name, elements in change.added.items():
+        if name not in change.new_sets:
+            _add_elements(transaction, name, elements, after)
+    for name, rules in change.rules.items():
+        if name not in change.new_chains:
+            transaction.flush_chain(name)
+            _add_rules(transaction, name, rules)
+    for name, elements in change.unmapped.items():
+        transaction.delete_members(name, _key_type(after.maps[name].key), map(Member, elements))
+    for name, chains in change.mapped.items():
+        transaction.add_members(name, _key_type(after.maps[name].key), _goto_members(chains))
+    for name, elements in change.removed.items():
+        transaction.delete_members(name, _key_type(after.sets[name].key), map(Member, elements))
+    return transaction
 
 
-def _gone(wanted: Change) -> Transaction:
-    """Remove objects to which nothing refers any more."""
-    change = Transaction(plan.TABLE)
-    for name in wanted.gone_chains:
-        change.flush_chain(name)
-    for name in wanted.gone_chains:
-        change.delete_chain(name)
-    for name in wanted.gone_maps | wanted.gone_sets:
-        change.delete_set(name)
-    for name in wanted.gone_counters:
-        change.delete_counter(name)
-    return change
+def _delete_objects(change: Change) -> Transaction:
+    """Delete the objects to which nothing refers any more."""
+    transaction = Transaction(plan.TABLE)
+    for name in change.gone_chains:
+        transaction.flush_chain(name)
+    for name in change.gone_chains:
+        transaction.delete_chain(name)
+    for name in change.gone_maps | change.gone_sets:
+        transaction.delete_set(name)
+    for name in change.gone_counters:
+        transaction.delete_counter(name)
+    return transaction
 
 
-def _add_elements(change: Transaction, name: str, elements: Iterable[bytes], after: Plan) -> None:
-    change.add_members(name, _key(after.sets[name].key), map(Member, elements))
+def _add_elements(transaction: Transaction, name: str, elements: Iterable[bytes], after: Plan) -> None:
+    transaction.add_members(name, _key_type(after.sets[name].key), map(Member, elements))
 
 
-def _leading(chains: Mapping[bytes, str]) -> Iterator[Member]:
+def _goto_members(chains: Mapping[bytes, str]) -> Iterator[Member]:
     return (Member(key, verdict=nf.to(chain)) for key, chain in chains.items())
 
 
-def _key(kind: plan.Key) -> KeyType:
-    row = tuple(_KEYS[name] for name in kind.value)
-    return row if len(row) > 1 else row[0]
+def _key_type(kind: plan.Key) -> KeyType:
+    parts = tuple(_KEYS[name] for name in kind.value)
+    return parts if len(parts) > 1 else parts[0]
 
 
-def _add_set(change: Transaction, one: plan.Set) -> None:
-    interval = isinstance(one, RangeSet)
-    change.add_set(one.name, _key(one.key), interval=interval, comment=one.comment)
-    if isinstance(one, RangeSet):
-        ranges = (Member(first, last) for first, last in one.ranges)
-        change.add_members(one.name, _key(one.key), ranges, interval=True)
+def _add_set(transaction: Transaction, planned_set: plan.Set) -> None:
+    interval = isinstance(planned_set, RangeSet)
+    transaction.add_set(planned_set.name, _key_type(planned_set.key), interval=interval, comment=planned_set.comment)
+    if isinstance(planned_set, RangeSet):
+        ranges = (Member(first, last) for first, last in planned_set.ranges)
+        transaction.add_members(planned_set.name, _key_type(planned_set.key), ranges, interval=True)
 
 
-def _add_chain(change: Transaction, name: str, base: plan.Base | None) -> None:
+def _add_chain(transaction: Transaction, name: str, base: plan.Base | None) -> None:
     if base is None:
-        change.add_chain(name)
+        transaction.add_chain(name)
     else:
-        change.add_chain(name, _HOOKS[base.hook], base.priority)
+        transaction.add_chain(name, _HOOKS[base.hook], base.priority)
 
 
 # --- rules ---
 
 
-def _add_rules(change: Transaction, chain: str, rules: Iterable[Rule], without: Collection[str] = ()) -> None:
+def _add_rules(transaction: Transaction, chain: str, rules: Iterable[Rule], without: Collection[str] = ()) -> None:
     for rule in rules:
         if not any(isinstance(match, plan.InSet) and match.name in without for match in rule.matches):
-            row = [*(_match(change, one) for one in rule.matches), *(_action(one) for one in rule.actions)]
-            change.add_rule(chain, *row, comment=rule.comment)
+            matches = [_translate_match(transaction, match) for match in rule.matches]
+            transaction.add_rule(chain, *matches, *map(_translate_action, rule.actions), comment=rule.comment)
 
 
-def _match(change: Transaction, match: plan.Match) -> nf.Expression:
+def _translate_match(transaction: Transaction, match: plan.Match) -> nf.Expression:
     match match:
         case plan.Established():
             return nf.state(nf.State.ESTABLISHED | nf.State.RELATED)
@@ -172,33 +173,33 @@ def _match(change: Transaction, match: plan.Match) -> nf.Expression:
             return nf.in_interface(name)
         case plan.Icmp6Types(ranges):
             types = [Member(bytes((first,)), bytes((last,))) for first, last in ranges]
-            unnamed = change.add_anonymous(Key.ICMPV6_TYPE, types, interval=True)
-            return nf.protocol(_ICMPV6) + nf.within((nf.Field.ICMPV6_TYPE,), unnamed)
+            anonymous_set = transaction.add_anonymous(Key.ICMPV6_TYPE, types, interval=True)
+            return nf.protocol(_ICMPV6) + nf.within((nf.Field.ICMPV6_TYPE,), anonymous_set)
         case plan.ToNetwork(network):
             return nf.ip_destination(network)
         case plan.InSet(fields, name, negate):
             return nf.within([_FIELDS[field] for field in fields], name, negate=negate)
         case plan.PortsIn(ranges):
-            return _ports(change, ranges)
+            return _translate_ports(transaction, ranges)
 
 
-def _ports(change: Transaction, ranges: tuple[PortRange, ...]) -> nf.Expression:
-    """A single port or protocol without a set; several ports in a hash set, ranges in an interval set."""
+def _translate_ports(transaction: Transaction, ranges: tuple[PortRange, ...]) -> nf.Expression:
+    """One port or one whole protocol needs no set; several ports use a hash set, and ranges an interval set."""
     first = ranges[0]
     if len(ranges) == 1 and (first.first, first.last) == (0, _LAST_PORT):
         return nf.protocol(first.protocol)
-    interval = any(one.first != one.last for one in ranges)
-    members = [Member(_port_key(one, one.first), _port_key(one, one.last)) for one in ranges]
+    interval = any(ports.first != ports.last for ports in ranges)
+    members = [Member(_port_key(ports, ports.first), _port_key(ports, ports.last)) for ports in ranges]
     if len(ranges) == 1 and not interval:
         return nf.protocol(first.protocol) + nf.port(first.first)
-    return nf.within(_PORT_FIELDS, change.add_anonymous(_PORTS, members, interval=interval))
+    return nf.within(_PORT_FIELDS, transaction.add_anonymous(_PORTS, members, interval=interval))
 
 
-def _port_key(one: PortRange, port: int) -> bytes:
-    return plan.element(bytes((one.protocol,)), port.to_bytes(2, "big"))
+def _port_key(ports: PortRange, port: int) -> bytes:
+    return plan.element(bytes((ports.protocol,)), port.to_bytes(2, "big"))
 
 
-def _action(action: plan.Action) -> nf.Expression:
+def _translate_action(action: plan.Action) -> nf.Expression:
     match action:
         case plan.Accept():
             return nf.accept()

@@ -1,48 +1,34 @@
-"""The content of the table `inet weave_npc` as values: chains, sets, maps, counters; and changes of it.
+"""The plan: the desired content of the table `inet weave_npc` as values, and the difference between two plans.
 
-Keys of sets and maps are encoded as the kernel compares them: addresses in network byte order, parts of a concatenation
-one after another, each padded to four bytes (`element`). So a plan can be compared with the kernel's table byte for
-byte. Names contain a hash of the object's content, comments tell it in words. This module knows neither Kubernetes nor
-netlink.
+Keys of sets and maps are encoded as the kernel compares them: addresses in network byte order, and the parts of a
+concatenation each padded to four bytes (`element`). A plan can thus be compared with the kernel's table byte for byte.
+An object's name is a hash of its content, and its comment describes it. This module knows neither Kubernetes objects
+nor netlink.
 
-A packet passes, in this order: the base chain's exemptions, the verdict map of the direction, the class chain. That one
-has administrators' policies (reserved), a jump to each policy's chain, then the drop, or defaults (reserved).
+A packet traverses the exemptions of the base chain, the verdict map of its direction, and the chain of its pod class.
+The class chain jumps to the chain of each policy and then drops.
 """
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from enum import Enum, IntEnum
+from enum import Enum
+
+from weave_py.npc.model.traffic import PortRange
 
 TABLE = "weave_npc"
 # The table that is in force while the main one is replaced.
 STAND_IN = "weave_npc_stand_in"
 
-# First letters of chains that base chains lead to; the letter of the direction and a dash follow.
+# Prefixes of chain names; the letter of the direction and a dash follow. "a" and "b" are reserved for the tiers of
+# ClusterNetworkPolicy: ordered Admin rules before the policies, and Baseline rules in place of the drop.
 CLASS, POLICY = "c", "p"
-# For ClusterNetworkPolicy: ordered rules before the policies, and defaults in place of the drop. Not used yet.
-RESERVED_ADMIN, RESERVED_BASELINE = "a", "b"
-
-
-class Direction(Enum):
-    """The direction in which a chain judges; the value is the letter in names of chains."""
-
-    INGRESS = "i"
-    EGRESS = "e"
-
-
-class Protocol(IntEnum):
-    """Transport protocols in policies."""
-
-    TCP = 6
-    UDP = 17
-    SCTP = 132
 
 
 # --- matches ---
 
 
 class Field(Enum):
-    """A field of a packet: its name and size in bytes."""
+    """A header field of a packet: its name in nft and its size in bytes."""
 
     SOURCE4 = ("saddr", 4)
     DESTINATION4 = ("daddr", 4)
@@ -73,15 +59,6 @@ def element(*parts: bytes) -> bytes:
     if len(parts) == 1:
         return parts[0]
     return b"".join(part + bytes(-len(part) % 4) for part in parts)
-
-
-@dataclass(frozen=True, slots=True, order=True)
-class PortRange:
-    """Ports `first` to `last` of a protocol, both included; 0 to 65535 means all."""
-
-    protocol: Protocol
-    first: int
-    last: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,9 +94,9 @@ class ToNetwork:
 
 @dataclass(frozen=True, slots=True)
 class InSet:
-    """The fields, joined, are an element of a set or, with `negate`, are not.
+    """The concatenated fields are an element of a set or, with `negate`, are not.
 
-    The fields determine the address family; packets of the other one never match.
+    The fields determine the address family; packets of the other family never match.
     """
 
     fields: tuple[Field, ...]
@@ -129,7 +106,7 @@ class InSet:
 
 @dataclass(frozen=True, slots=True)
 class PortsIn:
-    """Protocol and destination port are in one of these sorted, disjoint ranges: an anonymous set."""
+    """The protocol and destination port are in one of these sorted, disjoint ranges (an anonymous set)."""
 
     ranges: tuple[PortRange, ...]
 
@@ -147,7 +124,7 @@ class Accept:
 
 @dataclass(frozen=True, slots=True)
 class Drop:
-    """The packet is dropped."""
+    """Drop the packet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,7 +136,7 @@ class Jump:
 
 @dataclass(frozen=True, slots=True)
 class Vmap:
-    """Continue in the chain that the map has for the field (`goto`); without an entry continue here."""
+    """`vmap`: go to the chain that the map has for the field. If the map has no entry, continue in this chain."""
 
     field: Field
     name: str
@@ -167,16 +144,16 @@ class Vmap:
 
 @dataclass(frozen=True, slots=True)
 class Count:
-    """Count in a named counter."""
+    """Increment a named counter."""
 
     counter: str
 
 
 @dataclass(frozen=True, slots=True)
 class Log:
-    """Send packets to an NFLOG group, cut to `snaplen` bytes: at most `rate` a second, `burst` at once.
+    """Send the first `snaplen` bytes to an NFLOG group, with a rate limit of `rate` packets a second and a `burst`.
 
-    Beyond the rate the rule does not match, so the verdict must be in a rule of its own.
+    Above the rate limit the rule does not match, so the verdict must be in a separate rule.
     """
 
     prefix: str
@@ -219,7 +196,7 @@ class Base:
 
 @dataclass(frozen=True, slots=True)
 class Chain:
-    """A chain with its rules. Without `base` it is reached by jumps only."""
+    """A chain with its rules. A chain without `base` is a regular chain, which only jumps reach."""
 
     name: str
     rules: tuple[Rule, ...]
@@ -240,7 +217,7 @@ class ElementSet:
 class RangeSet:
     """An interval set of addresses: sorted, disjoint ranges (first, last), both included.
 
-    It is never edited: other content has another name.
+    It is immutable: a set with other content has another name.
     """
 
     name: str
@@ -275,10 +252,10 @@ class Plan:
 class Change:
     """The difference between two plans, to be applied in the order of the fields.
 
-    New objects come before references to them, deleted ones after. `added` and `mapped` include the elements of new
-    sets and maps, `rules` the rules of new chains; an existing chain in `rules` loses its old ones. A key of `mapped`
-    that led elsewhere is also in `unmapped`, which is applied first. `review` does not concern the table: isolated
-    local addresses that may have lost a permission, whose established connections must be judged again.
+    Objects are created before they are referenced, and deleted after their last reference. `added` and `mapped` include
+    the elements of new sets and maps, and `rules` the rules of new chains. An existing chain in `rules` is flushed
+    first. A key that moves to another chain is in both `unmapped` and `mapped`. `review` does not affect the table: it
+    holds the isolated local addresses that may have lost a permission, whose connections must be evaluated again.
     """
 
     new_counters: set[str] = field(default_factory=set)
@@ -302,6 +279,6 @@ class Change:
 
     def size(self) -> int:
         """The number of changed elements and rules, which determines the cost of the transaction."""
-        lists: Iterable[dict[str, set[bytes]] | dict[str, dict[bytes, str]] | dict[str, tuple[Rule, ...]]]
-        lists = (self.added, self.removed, self.unmapped, self.mapped, self.rules)
-        return sum(len(entry) for each in lists for entry in each.values())
+        edits: Iterable[dict[str, set[bytes]] | dict[str, dict[bytes, str]] | dict[str, tuple[Rule, ...]]]
+        edits = (self.added, self.removed, self.unmapped, self.mapped, self.rules)
+        return sum(len(entry) for by_name in edits for entry in by_name.values())

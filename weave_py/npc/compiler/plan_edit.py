@@ -16,15 +16,15 @@ class PlanEditor:
         self._chains_before: dict[str, Chain | None] = {}
         self._map_before: dict[str, dict[bytes, str | None]] = {}
 
-    def take(self) -> Change:
-        """The changes since the last call."""
+    def take_change(self) -> Change:
+        """Return the net change since the last call."""
         change = self._change
         for name, before in self._chains_before.items():
-            self._settle_chain(change, before, self.plan.chains.get(name))
+            self._diff_chain(change, before, self.plan.chains.get(name))
         for name, keys in self._map_before.items():
-            self._settle_map(change, name, keys)
+            self._diff_map(change, name, keys)
         for elements in (change.added, change.removed):
-            for name in [name for name, listed in elements.items() if not listed]:
+            for name in [name for name, keys in elements.items() if not keys]:
                 del elements[name]
         self._change, self._chains_before, self._map_before = Change(), {}, {}
         return change
@@ -37,11 +37,11 @@ class PlanEditor:
         self.plan.chains[chain.name] = chain
 
     def drop_chain(self, name: str) -> None:
-        """Remove a chain to which no rule leads any more."""
+        """Remove a chain to which nothing jumps any more."""
         self._chains_before.setdefault(name, self.plan.chains.get(name))
         del self.plan.chains[name]
 
-    def _settle_chain(self, change: Change, before: Chain | None, after: Chain | None) -> None:
+    def _diff_chain(self, change: Change, before: Chain | None, after: Chain | None) -> None:
         if after is None:
             if before is not None:
                 change.gone_chains.add(before.name)
@@ -54,12 +54,12 @@ class PlanEditor:
     def add_counter(self, name: str) -> None:
         """Add a named counter."""
         self.plan.counters.add(name)
-        _toggle(self._change.new_counters, self._change.gone_counters, name)
+        _record_edit(self._change.new_counters, self._change.gone_counters, name)
 
     def drop_counter(self, name: str) -> None:
         """Remove a named counter."""
         self.plan.counters.discard(name)
-        _toggle(self._change.gone_counters, self._change.new_counters, name)
+        _record_edit(self._change.gone_counters, self._change.new_counters, name)
 
     # --- sets ---
 
@@ -76,26 +76,28 @@ class PlanEditor:
         if self._change.new_sets.pop(name, None) is None:
             self._change.gone_sets.add(name)
 
-    def add_element(self, to: ElementSet, element: bytes) -> None:
+    def add_element(self, target: ElementSet, element: bytes) -> None:
         """Add a new element."""
-        to.elements.add(element)
-        self._note(self._change.added, self._change.removed, to.name, element)
+        target.elements.add(element)
+        self._record_element(self._change.added, self._change.removed, target.name, element)
 
-    def add_elements(self, to: ElementSet, elements: set[bytes]) -> None:
+    def add_elements(self, target: ElementSet, elements: set[bytes]) -> None:
         """Add new elements."""
-        to.elements |= elements
-        back = self._change.removed.get(to.name, set()) & elements
-        if back:
-            self._change.removed[to.name] -= back
-        self._change.added.setdefault(to.name, set()).update(elements - back if back else elements)
+        target.elements |= elements
+        restored = self._change.removed.get(target.name, set()) & elements
+        if restored:
+            self._change.removed[target.name] -= restored
+        self._change.added.setdefault(target.name, set()).update(elements - restored if restored else elements)
 
-    def remove_element(self, of: ElementSet, element: bytes) -> None:
+    def remove_element(self, target: ElementSet, element: bytes) -> None:
         """Remove an existing element."""
-        of.elements.discard(element)
-        self._note(self._change.removed, self._change.added, of.name, element)
+        target.elements.discard(element)
+        self._record_element(self._change.removed, self._change.added, target.name, element)
 
-    def _note(self, kind: dict[str, set[bytes]], opposite: dict[str, set[bytes]], name: str, element: bytes) -> None:
-        _toggle(kind.setdefault(name, set()), opposite.setdefault(name, set()), element)
+    def _record_element(
+        self, edits: dict[str, set[bytes]], opposite: dict[str, set[bytes]], name: str, element: bytes
+    ) -> None:
+        _record_edit(edits.setdefault(name, set()), opposite.setdefault(name, set()), element)
 
     # --- maps ---
 
@@ -104,8 +106,8 @@ class PlanEditor:
         self.plan.maps[new.name] = new
         self._change.new_maps[new.name] = new
 
-    def lead(self, name: str, key: bytes, chain: str | None) -> None:
-        """Set the chain for a key of a map; None removes the key."""
+    def map_key(self, name: str, key: bytes, chain: str | None) -> None:
+        """Set the chain for a key of a verdict map; None removes the key."""
         chains = self.plan.maps[name].chains
         self._map_before.setdefault(name, {}).setdefault(key, chains.get(key))
         if chain is None:
@@ -113,7 +115,7 @@ class PlanEditor:
         else:
             chains[key] = chain
 
-    def _settle_map(self, change: Change, name: str, keys: dict[bytes, str | None]) -> None:
+    def _diff_map(self, change: Change, name: str, keys: dict[bytes, str | None]) -> None:
         chains = self.plan.maps[name].chains
         for key, before in keys.items():
             after = chains.get(key)
@@ -125,9 +127,9 @@ class PlanEditor:
                 change.mapped.setdefault(name, {})[key] = after
 
 
-def _toggle(kind: set[T], opposite: set[T], item: T) -> None:
+def _record_edit(edits: set[T], opposite: set[T], item: T) -> None:
     """Record an edit, or cancel the opposite edit if that was recorded."""
     if item in opposite:
         opposite.discard(item)
     else:
-        kind.add(item)
+        edits.add(item)

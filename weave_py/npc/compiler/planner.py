@@ -1,9 +1,22 @@
-"""Computes a node's plan from the model, and updates it with the model's changes.
+"""Computes a node's plan from the model, and updates it incrementally.
 
-In each direction a local pod belongs to the class of pods that the same policies isolate. A class has a chain, which
-jumps to the chain of each policy and then drops; so adding a pod to a class costs one map element for each address.
-Policies have chains while they isolate a local pod, and sets exist while such a policy uses them. The cost of an update
-depends on the size of the change, and the result equals that of a new planner.
+Theory of operation. In each direction, the local pods that the same policies isolate form a pod class:
+
+    verdict map        class chain                policy chain            shared set
+    pod address   ->   jump to each policy,  ->   accept if peer and  ->  pods of a selector,
+                       then count, log, drop      port match              named ports, ipBlocks
+
+An object exists only while one to its left refers to it, so a policy that selects no local pod costs nothing here, and
+a pod that joins an existing class costs one map element for each address. `update` gets the keys of changed objects and
+reads their current state from the model, so it is level-triggered and events may be merged. It
+1. moves the changed pods, and those of relabelled namespaces, between the shared sets;
+2. moves local pods between classes, including all in the namespace of a changed policy;
+3. compiles the policies that changed or are used for the first time;
+4. garbage-collects classes, policy chains and sets, from left to right.
+
+Steps 1 and 2 remove all old entries before they add new ones, since an address can pass from one pod to another within
+an update. `PlanEditor` reduces the edits to their net effect. The cost depends on the size of the change, and the
+result always equals the plan that a new planner would compute.
 """
 
 from collections.abc import Callable, Iterable
@@ -11,14 +24,13 @@ from dataclasses import dataclass, field
 
 from weave_py.npc.compiler import base_chains as base
 from weave_py.npc.compiler.known_addresses import KnownAddresses
-from weave_py.npc.compiler.naming import Names
+from weave_py.npc.compiler.naming import NameAllocator
 from weave_py.npc.compiler.plan import (
     CLASS,
     POLICY,
     Chain,
     Change,
     Count,
-    Direction,
     Drop,
     ElementSet,
     Jump,
@@ -28,16 +40,17 @@ from weave_py.npc.compiler.plan import (
     element,
 )
 from weave_py.npc.compiler.plan_edit import PlanEditor
-from weave_py.npc.compiler.pod_sets import Identity, PodSets, User
+from weave_py.npc.compiler.pod_sets import PodSets, SetIdentity, SetUser
 from weave_py.npc.compiler.policy_rules import compile_rules
-from weave_py.npc.model.cluster import Model, Touched
+from weave_py.npc.model.cluster import DirtyKeys, Model
 from weave_py.npc.model.objects import PodKey
 from weave_py.npc.model.policy import PolicyKey
+from weave_py.npc.model.traffic import Direction
 
 
 @dataclass(slots=True, eq=False)
 class PodClass:
-    """The local pods that the same policies isolate in a direction; `name` is that of its chain and counter."""
+    """The local pods that the same policies isolate in one direction."""
 
     direction: Direction
     policies: tuple[PolicyKey, ...]
@@ -46,7 +59,7 @@ class PodClass:
 
     @property
     def name(self) -> str:
-        """The name of its chain and counter."""
+        """The name of the class's chain and counter."""
         return f"{CLASS}{self.direction.value}-{self.stem}"
 
 
@@ -54,8 +67,8 @@ ClassKey = tuple[Direction, tuple[PolicyKey, ...]]
 
 
 @dataclass(slots=True)
-class _Local:
-    """A local pod as it is in the plan."""
+class _LocalPod:
+    """The addresses and classes that the plan currently has for a local pod."""
 
     addresses: tuple[bytes, ...] = ()
     classes: dict[Direction, PodClass] = field(default_factory=dict)
@@ -71,27 +84,27 @@ class _ActivePolicy:
 
 
 class Planner:
-    """Computes the plan of a node. The first update must contain everything in the model."""
+    """Computes the plan of a node. The first update must contain all keys of the model."""
 
     def __init__(self, model: Model, node: str, options: base.Options = base.Options()) -> None:  # noqa: B008
         self._model = model
         self._node = node
         self._editor = PlanEditor()
-        self._names = Names()
+        self._names = NameAllocator()
         self._sets = PodSets(model, node, self._editor)
-        self._known = KnownAddresses(model, self._editor) if options.closed else None
-        self._locals: dict[PodKey, _Local] = {}
+        self._known_addresses = KnownAddresses(model, self._editor) if options.closed else None
+        self._locals: dict[PodKey, _LocalPod] = {}
         self._locals_in: dict[str, set[PodKey]] = {}
         self._classes: dict[ClassKey, PodClass] = {}
-        self._active: dict[User, _ActivePolicy] = {}
+        self._active: dict[SetUser, _ActivePolicy] = {}
         self._review: set[PodKey] = set()
-        for mapped in base.maps():
-            self._editor.add_map(mapped)
-        for made in base.sets(options):
-            self._editor.add_set(made)
-        for counter in base.counters(options):
+        for verdict_map in base.make_maps():
+            self._editor.add_map(verdict_map)
+        for base_set in base.make_sets(options):
+            self._editor.add_set(base_set)
+        for counter in base.counter_names(options):
             self._editor.add_counter(counter)
-        for chain in base.chains(options):
+        for chain in base.make_chains(options):
             self._editor.put_chain(chain)
 
     @property
@@ -99,49 +112,49 @@ class Planner:
         """The current plan. Only updates may change it."""
         return self._editor.plan
 
-    def update(self, touched: Touched) -> Change:
-        """Apply changes of the model; every result of its `take` must be passed here once, in order."""
-        pods = set(touched.pods)
-        for namespace in touched.namespaces:
+    def update(self, dirty: DirtyKeys) -> Change:
+        """Apply changes of the model. Every result of `Model.take_dirty` must be passed here once, in order."""
+        pods = set(dirty.pods)
+        for namespace in dirty.namespaces:
             pods |= self._model.pods_in.get(namespace, set())
-        self._sets.place(pods)
-        if self._known is not None:
-            self._known.update(touched)
-        for key in touched.policies:
+        self._sets.update_pods(pods)
+        if self._known_addresses is not None:
+            self._known_addresses.update(dirty)
+        for key in dirty.policies:
             pods |= self._locals_in.get(key[0], set())
-        fresh: set[User] = set()
-        self._settle(pods, fresh)
-        for key in touched.policies:
-            fresh.update((key, direction) for direction in Direction)
-        for user in fresh:
-            self._compile(user)
-        self._collect()
-        self._sets.collect()
-        change = self._editor.take()
-        self._note_review(change)
+        to_compile: set[SetUser] = set()
+        self._reclassify_pods(pods, to_compile)
+        for key in dirty.policies:
+            to_compile.update((key, direction) for direction in Direction)
+        for user in to_compile:
+            self._compile_policy(user)
+        self._remove_unused()
+        self._sets.remove_unused()
+        change = self._editor.take_change()
+        self._record_review(change)
         return change
 
     # --- local pods ---
 
-    def _settle(self, keys: Iterable[PodKey], fresh: set[User]) -> None:
-        """Move pods between address maps and classes: first remove them from the old ones, then add them to the new."""
-        wanted = [(key, *self._wanted(key)) for key in keys]
-        for key, addresses, classes in wanted:
-            known = self._locals.get(key)
-            if known is None:
+    def _reclassify_pods(self, keys: Iterable[PodKey], to_compile: set[SetUser]) -> None:
+        """Move pods between classes and verdict maps: first remove all old entries, then add the new ones."""
+        desired = [(key, *self._desired_state(key)) for key in keys]
+        for key, addresses, classes in desired:
+            local = self._locals.get(key)
+            if local is None:
                 continue
-            for direction, pod_class in list(known.classes.items()):
+            for direction, pod_class in list(local.classes.items()):
                 if classes.get(direction) != pod_class.policies:
                     pod_class.pods.discard(key)
-                    del known.classes[direction]
-                    self._lead(direction, known.addresses, None)
-            gone = tuple(each for each in known.addresses if each not in addresses)
-            self._lead_all(gone, {})
-            self._reach_self(gone, self._editor.remove_element)
-        for key, addresses, classes in wanted:
-            self._settle_one(key, addresses, classes, fresh)
+                    del local.classes[direction]
+                    self._map_addresses(direction, local.addresses, None)
+            lost = tuple(address for address in local.addresses if address not in addresses)
+            self._map_both_directions(lost, {})
+            self._edit_hairpin_sets(lost, self._editor.remove_element)
+        for key, addresses, classes in desired:
+            self._classify_pod(key, addresses, classes, to_compile)
 
-    def _wanted(self, key: PodKey) -> tuple[tuple[bytes, ...], dict[Direction, tuple[PolicyKey, ...]]]:
+    def _desired_state(self, key: PodKey) -> tuple[tuple[bytes, ...], dict[Direction, tuple[PolicyKey, ...]]]:
         """The addresses of a local pod and the policies that isolate it; empty for other pods."""
         pod = self._model.pods.get(key)
         if pod is None or pod.node != self._node:
@@ -149,139 +162,139 @@ class Planner:
         addresses = self._model.addresses(key)
         if not addresses:
             return (), {}
-        selecting = self._model.selecting(pod)
+        selecting = self._model.policies_selecting(pod)
         isolating = {
-            direction: tuple(each.key for each in selecting if direction in each.rules) for direction in Direction
+            direction: tuple(policy.key for policy in selecting if direction in policy.rules) for direction in Direction
         }
         return addresses, {direction: keys for direction, keys in isolating.items() if keys}
 
-    def _settle_one(
+    def _classify_pod(
         self,
         key: PodKey,
         addresses: tuple[bytes, ...],
         classes: dict[Direction, tuple[PolicyKey, ...]],
-        fresh: set[User],
+        to_compile: set[SetUser],
     ) -> None:
-        known = self._locals.get(key)
+        local = self._locals.get(key)
         if not addresses:
-            if known is not None:
+            if local is not None:
                 del self._locals[key]
                 self._locals_in[key[0]].discard(key)
                 if not self._locals_in[key[0]]:
                     del self._locals_in[key[0]]
             return
-        if known is None:
-            known = self._locals[key] = _Local()
+        if local is None:
+            local = self._locals[key] = _LocalPod()
             self._locals_in.setdefault(key[0], set()).add(key)
-        new = tuple(each for each in addresses if each not in known.addresses)
-        self._reach_self(new, self._editor.add_element)
+        new = tuple(address for address in addresses if address not in local.addresses)
+        self._edit_hairpin_sets(new, self._editor.add_element)
         if new:
             self._review.add(key)
-        known.addresses = addresses
+        local.addresses = addresses
         for direction, policies in classes.items():
-            if direction not in known.classes:
-                known.classes[direction] = self._class(direction, policies, fresh)
-                known.classes[direction].pods.add(key)
+            if direction not in local.classes:
+                local.classes[direction] = self._ensure_class(direction, policies, to_compile)
+                local.classes[direction].pods.add(key)
                 self._review.add(key)
-        self._lead_all(addresses, known.classes)
+        self._map_both_directions(addresses, local.classes)
 
-    def _lead_all(self, addresses: tuple[bytes, ...], classes: dict[Direction, PodClass]) -> None:
+    def _map_both_directions(self, addresses: tuple[bytes, ...], classes: dict[Direction, PodClass]) -> None:
         for direction in Direction:
-            self._lead(direction, addresses, classes.get(direction))
+            self._map_addresses(direction, addresses, classes.get(direction))
 
-    def _lead(self, direction: Direction, addresses: tuple[bytes, ...], pod_class: PodClass | None) -> None:
+    def _map_addresses(self, direction: Direction, addresses: tuple[bytes, ...], pod_class: PodClass | None) -> None:
         for address in addresses:
             name = base.ISOLATED[direction][len(address)]
-            self._editor.lead(name, address, None if pod_class is None else pod_class.name)
+            self._editor.map_key(name, address, None if pod_class is None else pod_class.name)
 
-    def _reach_self(self, addresses: tuple[bytes, ...], edit: Callable[[ElementSet, bytes], None]) -> None:
+    def _edit_hairpin_sets(self, addresses: tuple[bytes, ...], edit: Callable[[ElementSet, bytes], None]) -> None:
         for address in addresses:
-            into = self.plan.sets[base.SELF[len(address)]]
-            assert isinstance(into, ElementSet)
-            edit(into, element(address, address))
+            hairpin_set = self.plan.sets[base.SELF[len(address)]]
+            assert isinstance(hairpin_set, ElementSet)
+            edit(hairpin_set, element(address, address))
 
     # --- classes and policies ---
 
-    def _class(self, direction: Direction, policies: tuple[PolicyKey, ...], fresh: set[User]) -> PodClass:
-        """The class for these policies, created with its chain if needed.
+    def _ensure_class(
+        self, direction: Direction, policies: tuple[PolicyKey, ...], to_compile: set[SetUser]
+    ) -> PodClass:
+        """Return the class for these policies, and create it with its chain if needed.
 
-        Policies used for the first time are added to `fresh`.
+        Policies that are used for the first time are added to `to_compile`.
         """
-        known = self._classes.get((direction, policies))
-        if known is not None:
-            return known
-        stem = self._names.take(["class", direction.value, [[*each] for each in policies]])
-        made = self._classes[direction, policies] = PodClass(direction, policies, stem)
+        if (direction, policies) in self._classes:
+            return self._classes[direction, policies]
+        stem = self._names.allocate(["class", direction.value, [[*key] for key in policies]])
+        pod_class = self._classes[direction, policies] = PodClass(direction, policies, stem)
         jumps = []
         for key in policies:
             active = self._active.get((key, direction))
             if active is None:
-                active = self._activate((key, direction))
-                fresh.add((key, direction))
-            active.classes.add(made)
+                active = self._activate_policy((key, direction))
+                to_compile.add((key, direction))
+            active.classes.add(pod_class)
             jumps.append(Rule((), (Jump(active.chain),)))
-        self._editor.add_counter(made.name)
-        why = f"isolated by {', '.join('/'.join(each) for each in policies)}"
-        noted = Rule((), (Count(made.name), Log(f"wnpc:{direction.value}:{stem}")), why)
-        self._editor.put_chain(Chain(made.name, (*jumps, noted, Rule((), (Drop(),)))))
-        return made
+        self._editor.add_counter(pod_class.name)
+        comment = f"isolated by {', '.join('/'.join(key) for key in policies)}"
+        count_and_log = Rule((), (Count(pod_class.name), Log(f"wnpc:{direction.value}:{stem}")), comment)
+        self._editor.put_chain(Chain(pod_class.name, (*jumps, count_and_log, Rule((), (Drop(),)))))
+        return pod_class
 
-    def _activate(self, user: User) -> _ActivePolicy:
+    def _activate_policy(self, user: SetUser) -> _ActivePolicy:
         key, direction = user
-        stem = self._names.take(["policy", direction.value, [*key]])
+        stem = self._names.allocate(["policy", direction.value, [*key]])
         active = self._active[user] = _ActivePolicy(stem, f"{POLICY}{direction.value}-{stem}")
         return active
 
-    def _compile(self, user: User) -> None:
+    def _compile_policy(self, user: SetUser) -> None:
         """Compile the rules of a policy that isolates local pods."""
         key, direction = user
         active, policy = self._active.get(user), self._model.policies.get(key)
         if active is None or policy is None:
             return
-        held: set[Identity] = set()
+        held: set[SetIdentity] = set()
 
-        def name(identity: Identity, size: int) -> str:
+        def set_name(identity: SetIdentity, size: int) -> str:
             held.add(identity)
-            return self._sets.name(identity, size)
+            return self._sets.ensure_set(identity, size)
 
-        rules = compile_rules(policy, direction, name)
+        rules = compile_rules(policy, direction, set_name)
         self._sets.hold(user, held)
         before = self.plan.chains.get(active.chain)
         if before is not None and before.rules != rules:
-            self._review.update(pod for each in active.classes for pod in each.pods)
+            self._review.update(pod for pod_class in active.classes for pod in pod_class.pods)
         self._editor.put_chain(Chain(active.chain, rules))
 
-    def _collect(self) -> None:
+    def _remove_unused(self) -> None:
         """Remove classes without pods, and policies without classes."""
         for key in [key for key, pod_class in self._classes.items() if not pod_class.pods]:
-            gone = self._classes.pop(key)
-            self._names.free(gone.stem)
-            self._editor.drop_chain(gone.name)
-            self._editor.drop_counter(gone.name)
-            for policy in gone.policies:
-                self._active[policy, gone.direction].classes.discard(gone)
+            empty = self._classes.pop(key)
+            self._names.free(empty.stem)
+            self._editor.drop_chain(empty.name)
+            self._editor.drop_counter(empty.name)
+            for policy in empty.policies:
+                self._active[policy, empty.direction].classes.discard(empty)
         for user in [user for user, active in self._active.items() if not active.classes]:
-            idle = self._active.pop(user)
-            self._names.free(idle.stem)
-            self._editor.drop_chain(idle.chain)
+            unused = self._active.pop(user)
+            self._names.free(unused.stem)
+            self._editor.drop_chain(unused.chain)
             self._sets.hold(user, set())
 
     # --- look-ups ---
 
-    def _note_review(self, change: Change) -> None:
-        """Record isolated addresses that may have lost a permission, by a change of their class, its rules or peers."""
+    def _record_review(self, change: Change) -> None:
+        """Record the isolated addresses that may have lost a permission because their class, rules or peers changed."""
         for name in change.removed:
             for user in self._sets.users(name):
                 active = self._active.get(user)
                 if active is not None:
-                    self._review.update(pod for each in active.classes for pod in each.pods)
+                    self._review.update(pod for pod_class in active.classes for pod in pod_class.pods)
         for key in self._review:
-            known = self._locals.get(key)
-            if known is not None and known.classes:
-                change.review.update(known.addresses)
+            local = self._locals.get(key)
+            if local is not None and local.classes:
+                change.review.update(local.addresses)
         self._review.clear()
 
     def policies_of(self, chain: str) -> tuple[PolicyKey, ...]:
-        """The policies of a class, by the name of its chain or counter; none if it does not exist."""
-        found = (each.policies for each in self._classes.values() if each.name == chain)
-        return next(found, ())
+        """The policies of the class with this chain or counter name; empty if there is no such class."""
+        return next((pod_class.policies for pod_class in self._classes.values() if pod_class.name == chain), ())

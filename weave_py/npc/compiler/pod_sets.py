@@ -1,87 +1,88 @@
-"""The sets that policies' rules use: pods of a selector, named ports, address blocks. Equal sets are shared.
+"""The sets that policy rules refer to: the pods of a selector, named ports, and ipBlocks. Equal sets are shared.
 
-A set exists while a policy uses it. A changed pod touches only the sets that it enters or leaves: the sets of each pod
-are recorded, and selectors are found by the labels that they match.
+A set exists while a policy uses it. A changed pod touches only the sets that it enters or leaves, because each pod's
+memberships are recorded and selectors are indexed by label.
 """
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
-from weave_py.npc.compiler.naming import Names, Part
-from weave_py.npc.compiler.plan import Direction, ElementSet, Key, RangeSet, element
+from weave_py.npc.compiler.naming import NameAllocator, Part
+from weave_py.npc.compiler.plan import ElementSet, Key, RangeSet, element
 from weave_py.npc.compiler.plan_edit import PlanEditor
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Pod, PodKey
 from weave_py.npc.model.policy import NamedPort, PodPeer, PolicyKey
 from weave_py.npc.model.ranges import Span
-from weave_py.npc.model.selector import Index, Selector
+from weave_py.npc.model.selector import Selector, SelectorIndex
+from weave_py.npc.model.traffic import Direction
 
 _KEYS = {4: Key.ADDRESS4, 16: Key.ADDRESS6}
 _PORT_KEYS = {4: Key.ADDRESS4_PROTOCOL_PORT, 16: Key.ADDRESS6_PROTOCOL_PORT}
 _FAMILY = {4: "4", 16: "6"}
-# The scope of selectors for all namespaces; no namespace has this name.
+# The index scope of selectors that span namespaces. No namespace has this name.
 _CLUSTER = ""
 
 
 @dataclass(frozen=True, slots=True)
-class PortNames:
-    """Named ports: of local pods, as destinations of ingress, or of all pods."""
+class NamedPorts:
+    """Named ports, resolved on the local pods (for ingress) or on all pods (for egress)."""
 
     local: bool
     ports: tuple[NamedPort, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Blocks:
-    """Sorted, disjoint ranges of addresses; `size` is the length of an address in bytes."""
+class IpBlocks:
+    """Sorted, disjoint address ranges; `size` is the size of an address in bytes."""
 
     size: int
     spans: tuple[Span, ...]
 
 
-# A user of a set: a policy in one direction. And the content that identifies a set.
-User = tuple[PolicyKey, Direction]
-Identity = PodPeer | PortNames | Blocks
+# The user of a set is a policy in one direction. The identity of a set is the description of its content.
+SetUser = tuple[PolicyKey, Direction]
+SetIdentity = PodPeer | NamedPorts | IpBlocks
 
 
 @dataclass(slots=True, eq=False)
-class _Shared:
-    """A set for each length of address, its users, and its content."""
+class _SharedSet:
+    """The kernel sets for one identity, one for each address size, and their users."""
 
-    identity: Identity
+    identity: SetIdentity
     stem: str
     names: dict[int, str]
     sets: dict[int, ElementSet] = field(default_factory=dict)
-    users: set[User] = field(default_factory=set)
-    # One object, shared by all pods in the set.
-    whole: "_Member" = field(init=False)
+    users: set[SetUser] = field(default_factory=set)
+    # The member without a port. All pods of the set share this one tuple, to save memory.
+    address_only: "_Member" = field(init=False)
 
     def __post_init__(self) -> None:
-        self.whole = (self, ())
+        self.address_only = (self, ())
 
     def members(self, pod: Pod) -> Iterator["_Member"]:
-        """What a pod adds to the set: itself, or each of its ports that the set contains."""
-        if not isinstance(self.identity, PortNames):
-            yield self.whole
+        """What a pod contributes to the set: its address, or each of its named ports that the set resolves."""
+        if not isinstance(self.identity, NamedPorts):
+            yield self.address_only
             return
         for named, number in pod.ports:
             if named in self.identity.ports:
                 yield self, (bytes((named.protocol,)), number.to_bytes(2, "big"))
 
 
-# A set, and what follows a pod's address in its keys.
-_Member = tuple[_Shared, tuple[bytes, ...]]
+# A set, and the parts that follow the pod's address in the set's keys.
+_Member = tuple[_SharedSet, tuple[bytes, ...]]
 
 
 @dataclass(slots=True)
-class _Place:
-    """A pod's addresses, and its part in each set."""
+class _Membership:
+    """A pod's addresses, and what it contributes to each set."""
 
     addresses: tuple[bytes, ...]
     members: tuple[_Member, ...]
 
     def elements(self) -> Iterator[tuple[ElementSet, bytes]]:
-        """The keys in each set."""
+        """The pod's elements, each with its set."""
         for address in self.addresses:
             for shared, rest in self.members:
                 yield shared.sets[len(address)], element(address, *rest)
@@ -94,191 +95,191 @@ class PodSets:
         self._model = model
         self._node = node
         self._editor = editor
-        self._names = Names()
-        self._shared: dict[Identity, _Shared] = {}
-        self._by_name: dict[str, _Shared] = {}
-        self._held: dict[User, set[Identity]] = {}
-        self._unused: set[Identity] = set()
-        self._peers: Index[_Shared] = Index()
-        self._declaring: dict[NamedPort, set[_Shared]] = {}
-        self._places: dict[PodKey, _Place] = {}
+        self._names = NameAllocator()
+        self._shared: dict[SetIdentity, _SharedSet] = {}
+        self._by_name: dict[str, _SharedSet] = {}
+        self._held: dict[SetUser, set[SetIdentity]] = {}
+        self._unused: set[SetIdentity] = set()
+        self._peers: SelectorIndex[_SharedSet] = SelectorIndex()
+        self._declaring: dict[NamedPort, set[_SharedSet]] = {}
+        self._memberships: dict[PodKey, _Membership] = {}
 
     # --- users ---
 
-    def name(self, identity: Identity, size: int) -> str:
-        """The name of a set for addresses of `size` bytes, which is created and filled if needed."""
+    def ensure_set(self, identity: SetIdentity, size: int) -> str:
+        """Return the name of the set for addresses of `size` bytes. The set is created and filled if needed."""
         shared = self._shared.get(identity)
         if shared is None:
-            shared = self._make(identity)
+            shared = self._create_set(identity)
         return shared.names[size]
 
-    def hold(self, user: User, wanted: set[Identity]) -> None:
-        """The sets that a user needs from now on; others are released."""
+    def hold(self, user: SetUser, needed: set[SetIdentity]) -> None:
+        """Record the sets that a user needs from now on, and release its other sets."""
         before = self._held.pop(user, set())
-        if wanted:
-            self._held[user] = wanted
-        for identity in wanted - before:
+        if needed:
+            self._held[user] = needed
+        for identity in needed - before:
             self._shared[identity].users.add(user)
-        for identity in before - wanted:
+        for identity in before - needed:
             shared = self._shared[identity]
             shared.users.discard(user)
             if not shared.users:
                 self._unused.add(identity)
 
-    def users(self, name: str) -> Iterable[User]:
+    def users(self, name: str) -> Iterable[SetUser]:
         """The users of the set with this name."""
         shared = self._by_name.get(name)
         return () if shared is None else shared.users
 
-    def collect(self) -> None:
+    def remove_unused(self) -> None:
         """Remove sets without users."""
         for identity in self._unused:
             shared = self._shared[identity]
             if not shared.users:
-                self._drop(shared)
+                self._delete_set(shared)
         self._unused.clear()
 
-    def _make(self, identity: Identity) -> _Shared:
-        stem = self._names.take(_key(identity))
-        letter = {PodPeer: "p", PortNames: "n", Blocks: "b"}[type(identity)]
-        sizes = (identity.size,) if isinstance(identity, Blocks) else (4, 16)
-        shared = _Shared(identity, stem, {size: f"{letter}{_FAMILY[size]}-{stem}" for size in sizes})
+    def _create_set(self, identity: SetIdentity) -> _SharedSet:
+        stem = self._names.allocate(_naming_key(identity))
+        letter = {PodPeer: "p", NamedPorts: "n", IpBlocks: "b"}[type(identity)]
+        sizes = (identity.size,) if isinstance(identity, IpBlocks) else (4, 16)
+        shared = _SharedSet(identity, stem, {size: f"{letter}{_FAMILY[size]}-{stem}" for size in sizes})
         self._shared[identity] = shared
         self._by_name.update(dict.fromkeys(shared.names.values(), shared))
-        # A candidate for removal, unless a user takes it before.
+        # The set is removed again unless a user holds it before the next `remove_unused`.
         self._unused.add(identity)
-        if isinstance(identity, Blocks):
+        if isinstance(identity, IpBlocks):
             self._editor.add_set(_range_set(shared.names[identity.size], identity))
             return shared
         keys = _KEYS if isinstance(identity, PodPeer) else _PORT_KEYS
         for size, name in shared.names.items():
-            shared.sets[size] = ElementSet(name, keys[size], comment=_comment(identity))
+            shared.sets[size] = ElementSet(name, keys[size], comment=_describe_set(identity))
             self._editor.add_set(shared.sets[size])
         if isinstance(identity, PodPeer):
-            self._peers.add(*_scope(identity), shared)
+            self._peers.add(*_index_scope(identity), shared)
         else:
             for named in identity.ports:
                 self._declaring.setdefault(named, set()).add(shared)
-        self._fill(shared)
+        self._fill_set(shared)
         return shared
 
-    def _fill(self, shared: _Shared) -> None:
-        """Fill a new set with the pods that have been placed; others follow when they are."""
-        found: dict[int, set[bytes]] = {size: set() for size in shared.sets}
-        for pod in self._members(shared.identity):
-            place = self._places.get(pod.key)
-            if place is None:
+    def _fill_set(self, shared: _SharedSet) -> None:
+        """Fill a new set with the pods whose memberships are recorded. `update_pods` adds the others later."""
+        by_size: dict[int, set[bytes]] = {size: set() for size in shared.sets}
+        for pod in self._matching_pods(shared.identity):
+            membership = self._memberships.get(pod.key)
+            if membership is None:
                 continue
             members = tuple(shared.members(pod))
-            place.members += members
-            for address in place.addresses:
-                into = found[len(address)]
+            membership.members += members
+            for address in membership.addresses:
+                elements = by_size[len(address)]
                 for _, rest in members:
-                    into.add(element(address, *rest) if rest else address)
-        for size, elements in found.items():
+                    elements.add(element(address, *rest) if rest else address)
+        for size, elements in by_size.items():
             self._editor.add_elements(shared.sets[size], elements)
 
-    def _members(self, identity: Identity) -> Iterable[Pod]:
+    def _matching_pods(self, identity: SetIdentity) -> Iterable[Pod]:
         if isinstance(identity, PodPeer):
             return self._model.peers(identity)
-        assert isinstance(identity, PortNames)
+        assert isinstance(identity, NamedPorts)
         keys = {key for named in identity.ports for key in self._model.pods_declaring.get(named, ())}
         pods = (self._model.pods[key] for key in keys)
         return (pod for pod in pods if not identity.local or pod.node == self._node)
 
-    def _drop(self, shared: _Shared) -> None:
+    def _delete_set(self, shared: _SharedSet) -> None:
         identity = shared.identity
         del self._shared[identity]
         self._names.free(shared.stem)
         for name in shared.names.values():
             del self._by_name[name]
             self._editor.drop_set(name)
-        if isinstance(identity, Blocks):
+        if isinstance(identity, IpBlocks):
             return
         if isinstance(identity, PodPeer):
-            self._peers.discard(*_scope(identity), shared)
+            self._peers.discard(*_index_scope(identity), shared)
         else:
             for named in identity.ports:
                 self._declaring[named].discard(shared)
                 if not self._declaring[named]:
                     del self._declaring[named]
-        for pod in self._members(identity):
-            place = self._places.get(pod.key)
-            if place is not None:
-                place.members = tuple(each for each in place.members if each[0] is not shared)
+        for pod in self._matching_pods(identity):
+            membership = self._memberships.get(pod.key)
+            if membership is not None:
+                membership.members = tuple(member for member in membership.members if member[0] is not shared)
 
     # --- pods ---
 
-    def place(self, keys: Iterable[PodKey]) -> None:
-        """Put pods into their present sets: first remove them from those they left, then add them to the new ones.
+    def update_pods(self, keys: Iterable[PodKey]) -> None:
+        """Update the memberships of pods: first remove all old elements, then add the new ones.
 
-        All pods that changed together must be passed together, since one may have the address of another.
+        Pods that changed together must be passed together, since one may have taken over the address of another.
         """
         entered: list[tuple[ElementSet, bytes]] = []
         for key in keys:
-            before = self._places.pop(key, None)
-            after = self._find_place(key)
+            before = self._memberships.pop(key, None)
+            after = self._compute_membership(key)
             if after is not None:
-                self._places[key] = after
-            old = set() if before is None else {(into.name, what) for into, what in before.elements()}
-            new = {} if after is None else {(into.name, what): into for into, what in after.elements()}
-            for name, what in old - new.keys():
-                self._remove(name, what)
-            entered += [(into, what) for (name, what), into in new.items() if (name, what) not in old]
-        for into, what in entered:
-            self._editor.add_element(into, what)
+                self._memberships[key] = after
+            old = set() if before is None else {(target.name, member) for target, member in before.elements()}
+            new = {} if after is None else {(target.name, member): target for target, member in after.elements()}
+            for name, member in old - new.keys():
+                self._remove_element(name, member)
+            entered += [(target, member) for (name, member), target in new.items() if (name, member) not in old]
+        for target, member in entered:
+            self._editor.add_element(target, member)
 
-    def _remove(self, name: str, what: bytes) -> None:
+    def _remove_element(self, name: str, member: bytes) -> None:
         shared = self._by_name[name]
-        self._editor.remove_element(next(each for each in shared.sets.values() if each.name == name), what)
+        self._editor.remove_element(next(target for target in shared.sets.values() if target.name == name), member)
 
-    def _find_place(self, key: PodKey) -> _Place | None:
+    def _compute_membership(self, key: PodKey) -> _Membership | None:
         addresses = self._model.addresses(key)
         if not addresses:
             return None
         pod = self._model.pods[key]
-        found = [*self._peers.matching(pod.namespace, pod.labels)]
+        matching = [*self._peers.matching(pod.namespace, pod.labels)]
         for shared in self._peers.matching(_CLUSTER, pod.labels):
             assert isinstance(shared.identity, PodPeer)
             if self._model.in_namespaces(shared.identity, pod.namespace):
-                found.append(shared)
+                matching.append(shared)
         for named, _ in pod.ports:
-            found += [each for each in self._declaring.get(named, ()) if self._counts(each, pod)]
-        listed = dict.fromkeys(found)
-        return _Place(addresses, tuple(member for shared in listed for member in shared.members(pod)))
+            matching += [shared for shared in self._declaring.get(named, ()) if self._resolves_on(shared, pod)]
+        members = (member for shared in dict.fromkeys(matching) for member in shared.members(pod))
+        return _Membership(addresses, tuple(members))
 
-    def _counts(self, shared: _Shared, pod: Pod) -> bool:
-        assert isinstance(shared.identity, PortNames)
+    def _resolves_on(self, shared: _SharedSet, pod: Pod) -> bool:
+        assert isinstance(shared.identity, NamedPorts)
         return not shared.identity.local or pod.node == self._node
 
 
-def _scope(peer: PodPeer) -> tuple[str, Selector]:
+def _index_scope(peer: PodPeer) -> tuple[str, Selector]:
     return (_CLUSTER if peer.namespace is None else peer.namespace), peer.pods
 
 
-def _range_set(name: str, blocks: Blocks) -> RangeSet:
+def _range_set(name: str, blocks: IpBlocks) -> RangeSet:
     size = blocks.size
-    listed = tuple((first.to_bytes(size, "big"), last.to_bytes(size, "big")) for first, last in blocks.spans)
-    return RangeSet(name, _KEYS[size], listed)
+    ranges = tuple((first.to_bytes(size, "big"), last.to_bytes(size, "big")) for first, last in blocks.spans)
+    return RangeSet(name, _KEYS[size], ranges)
 
 
-def _comment(identity: PodPeer | PortNames) -> str:
+def _describe_set(identity: PodPeer | NamedPorts) -> str:
     if isinstance(identity, PodPeer):
         return str(identity)
     where = "of this node" if identity.local else "of the cluster"
-    return f"ports {', '.join(str(each) for each in identity.ports)} of pods {where}"
+    return f"ports {', '.join(map(str, identity.ports))} of pods {where}"
 
 
-def _key(identity: Identity) -> Part:
-    """The text from which the set's name is made."""
+def _naming_key(identity: SetIdentity) -> Part:
+    """The content that is hashed for the set's name."""
     if isinstance(identity, PodPeer):
         return ["pods", identity.namespace, _selector_key(identity.namespaces), _selector_key(identity.pods)]
-    if isinstance(identity, PortNames):
-        return ["ports", str(identity.local), [[each.name, each.protocol.name] for each in identity.ports]]
+    if isinstance(identity, NamedPorts):
+        return ["ports", str(identity.local), [[port.name, port.protocol.name] for port in identity.ports]]
     return ["block", str(identity.size), [[str(first), str(last)] for first, last in identity.spans]]
 
 
 def _selector_key(selector: Selector | None) -> Part:
     if selector is None:
         return None
-    return [[each.key, each.operator, list(each.values)] for each in selector.requirements]
+    return [[requirement.key, requirement.operator, list(requirement.values)] for requirement in selector.requirements]

@@ -1,15 +1,16 @@
-"""Compiles a policy, for one direction, into the rules of its chain: one for each way in which a connection can match.
+"""Compiles one direction of a policy into the rules of its chain, one rule for each combination of peer and ports.
 
-Ingress compares the source with the peers, egress the destination; ports are always the destination's. A rule without
-peers and ports accepts both address families and all protocols.
+Ingress rules compare the source address with the peers, and egress rules the destination address. Ports are always
+destination ports. A rule without peers and ports accepts both address families and all protocols.
 """
 
 from collections.abc import Callable, Iterator
 
-from weave_py.npc.compiler.plan import Accept, Direction, Field, InSet, Match, PortsIn, Rule
-from weave_py.npc.compiler.pod_sets import Blocks, Identity, PortNames
-from weave_py.npc.model.policy import BlockPeer, PodPeer, Policy, PolicyRule
-from weave_py.npc.model.ranges import spans
+from weave_py.npc.compiler.plan import Accept, Field, InSet, Match, PortsIn, Rule
+from weave_py.npc.compiler.pod_sets import IpBlocks, NamedPorts, SetIdentity
+from weave_py.npc.model.policy import IpBlockPeer, PodPeer, Policy, PolicyRule
+from weave_py.npc.model.ranges import merge_ip_blocks
+from weave_py.npc.model.traffic import Direction
 
 _PEER = {
     Direction.INGRESS: {4: Field.SOURCE4, 16: Field.SOURCE6},
@@ -18,53 +19,54 @@ _PEER = {
 _DESTINATION = {4: Field.DESTINATION4, 16: Field.DESTINATION6}
 _VERSIONS = {4: 4, 16: 6}
 
-# Gives the name of a set for addresses of a length.
-SetName = Callable[[Identity, int], str]
-# Matches, and the length of addresses to which they apply; None for any.
+# Returns the name of the set with this content, for addresses of this size in bytes.
+SetName = Callable[[SetIdentity, int], str]
+# Matches, and the address size to which they apply; None for both address families.
 _Condition = tuple[tuple[Match, ...], int | None]
 
 
-def compile_rules(policy: Policy, direction: Direction, name: SetName) -> tuple[Rule, ...]:
-    """The rules of the policy's chain. Names of the sets that they need come from `name`."""
+def compile_rules(policy: Policy, direction: Direction, set_name: SetName) -> tuple[Rule, ...]:
+    """Compile the rules of the policy's chain. `set_name` provides the sets that they need."""
     return tuple(
         Rule(matches, (Accept(),), f"{policy}#{number}")
         for number, rule in enumerate(policy.rules.get(direction, ()))
-        for matches in _ways(rule, direction, name)
+        for matches in _combine_conditions(rule, direction, set_name)
     )
 
 
-def _ways(rule: PolicyRule, direction: Direction, name: SetName) -> Iterator[tuple[Match, ...]]:
-    ports = list(_ports(rule, direction, name))
-    for peer, peer_size in _peers(rule, direction, name):
+def _combine_conditions(rule: PolicyRule, direction: Direction, set_name: SetName) -> Iterator[tuple[Match, ...]]:
+    """Combine each peer with each port condition of the same address family."""
+    ports = list(_port_conditions(rule, direction, set_name))
+    for peer, peer_size in _peer_conditions(rule, direction, set_name):
         for port, port_size in ports:
             if peer_size is None or port_size is None or peer_size == port_size:
                 yield (*peer, *port)
 
 
-def _peers(rule: PolicyRule, direction: Direction, name: SetName) -> Iterator[_Condition]:
+def _peer_conditions(rule: PolicyRule, direction: Direction, set_name: SetName) -> Iterator[_Condition]:
     if not rule.peers:
         yield (), None
         return
-    pods = dict.fromkeys(each for each in rule.peers if isinstance(each, PodPeer))
+    pods = dict.fromkeys(peer for peer in rule.peers if isinstance(peer, PodPeer))
     for size, peer_field in _PEER[direction].items():
-        identities: list[Identity] = [*pods, *_blocks(rule, size)]
+        identities: list[SetIdentity] = [*pods, *_merge_blocks(rule, size)]
         for identity in identities:
-            yield (InSet((peer_field,), name(identity, size)),), size
+            yield (InSet((peer_field,), set_name(identity, size)),), size
 
 
-def _blocks(rule: PolicyRule, size: int) -> Iterator[Blocks]:
-    """All address blocks of one family, joined."""
-    listed = [each for each in rule.peers if isinstance(each, BlockPeer) and each.network.version == _VERSIONS[size]]
-    if ranges := spans((each.network, each.exceptions) for each in listed):
-        yield Blocks(size, ranges)
+def _merge_blocks(rule: PolicyRule, size: int) -> Iterator[IpBlocks]:
+    """The union of the rule's ipBlocks of one address family."""
+    blocks = [peer for peer in rule.peers if isinstance(peer, IpBlockPeer) and peer.network.version == _VERSIONS[size]]
+    if ranges := merge_ip_blocks((block.network, block.exceptions) for block in blocks):
+        yield IpBlocks(size, ranges)
 
 
-def _ports(rule: PolicyRule, direction: Direction, name: SetName) -> Iterator[_Condition]:
+def _port_conditions(rule: PolicyRule, direction: Direction, set_name: SetName) -> Iterator[_Condition]:
     if rule.portless:
         yield (), None
     if rule.ports:
         yield (PortsIn(rule.ports),), None
     if rule.named:
-        identity = PortNames(direction is Direction.INGRESS, rule.named)
+        identity = NamedPorts(direction is Direction.INGRESS, rule.named)
         for size, address in _DESTINATION.items():
-            yield (InSet((address, Field.PROTOCOL, Field.PORT), name(identity, size)),), size
+            yield (InSet((address, Field.PROTOCOL, Field.PORT), set_name(identity, size)),), size

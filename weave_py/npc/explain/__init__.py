@@ -1,1 +1,1 @@
-"""Explains verdicts for `weave npc explain`. No I/O."""
+"""Explains verdicts for `weave npc explain`. Sans-IO."""

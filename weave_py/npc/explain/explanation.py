@@ -1,7 +1,7 @@
 """Explains why a connection is allowed or denied: the policies at both ends, and the rules that match or do not.
 
-`Explanation` contains the verdict of the model (`weave_py.npc.model.verdict`); its `document` is for programs, and
-`text` prints it. The caller can add what the kernel says: `programmed` (text), `drops` and `flows` (lists of texts).
+`Explanation` contains the model's verdict (`weave_py.npc.model.verdict`). Its `document` is the JSON form, which
+`format_lines` renders. The caller may add the kernel's state: `programmed` (a text), `drops` and `flows` (lists).
 """
 
 from collections.abc import Mapping
@@ -10,15 +10,15 @@ from ipaddress import ip_address
 from json import dumps
 from typing import Any
 
-from weave_py.npc.compiler.plan import Direction
-from weave_py.npc.explain.query import End, Question, questions
-from weave_py.npc.explain.reasons import port_text, why_not
+from weave_py.npc.explain.query import End, Query, parse_queries
+from weave_py.npc.explain.reasons import explain_mismatch, format_port
 from weave_py.npc.explain.suggest_fix import Proposal, propose
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.ranges import Network
-from weave_py.npc.model.verdict import Connection, Match, Side, Verdict, judge
+from weave_py.npc.model.traffic import Direction
+from weave_py.npc.model.verdict import Connection, RuleMatch, Side, Verdict, judge
 
-_WORDS = {Direction.EGRESS: "egress of", Direction.INGRESS: "ingress to"}
+_SIDE_LABELS = {Direction.EGRESS: "egress of", Direction.INGRESS: "ingress to"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +31,7 @@ class Candidate:
 
 @dataclass(frozen=True, slots=True)
 class ExplainedSide:
-    """One end: its verdict and, if it denies, every rule that might have allowed, and a change that would allow."""
+    """One end with its verdict. If it denies, also the rules that failed to match, and a change that would allow."""
 
     end: End
     side: Side
@@ -39,18 +39,18 @@ class ExplainedSide:
     proposal: Proposal | None
 
     def document(self) -> dict[str, Any]:
-        """The document for programs."""
+        """The JSON form."""
         match = self.side.match
         document: dict[str, Any] = {
             "end": str(self.end),
             "isolated": bool(self.side.policies),
-            "policies": [str(each) for each in self.side.policies],
+            "policies": [str(policy) for policy in self.side.policies],
             "allowed": self.side.allowed,
         }
         if match is not None and self.side.policies:
-            document["allowedBy"] = _match(match)
+            document["allowedBy"] = _describe_match(match)
         if self.candidates:
-            document["candidates"] = [{"rule": each.rule, "reasons": list(each.reasons)} for each in self.candidates]
+            document["candidates"] = [{"rule": rule.rule, "reasons": list(rule.reasons)} for rule in self.candidates]
         if self.proposal is not None:
             document["proposal"] = self.proposal.document()
         return document
@@ -60,36 +60,36 @@ class ExplainedSide:
 class Explanation:
     """The explanation of one connection."""
 
-    question: Question
+    query: Query
     verdict: Verdict
     egress: ExplainedSide
     ingress: ExplainedSide
 
     @property
     def allowed(self) -> bool:
-        """The verdict."""
+        """Whether the connection is allowed."""
         return self.verdict.allowed
 
     @property
     def connection(self) -> Connection:
-        """The connection in question."""
-        return self.question.connection
+        """The connection that is explained."""
+        return self.query.connection
 
     def document(self) -> dict[str, Any]:
-        """The document for programs, and for `text`."""
+        """The JSON form, which `format_lines` takes too."""
         exemption = self.verdict.exemption
         return {
             "verdict": "allow" if self.allowed else "deny",
-            "source": str(self.question.source),
-            "destination": str(self.question.destination),
+            "source": str(self.query.source),
+            "destination": str(self.query.destination),
             "sourceAddress": str(ip_address(self.connection.source)),
             "destinationAddress": str(ip_address(self.connection.destination)),
-            "port": self.question.what,
+            "port": self.query.port_text,
             "exempt": None if exemption is None else exemption.value,
             "unknownDestination": self.verdict.closed,
             "egress": self.egress.document(),
             "ingress": self.ingress.document(),
-            "notes": list(self.question.notes),
+            "notes": list(self.query.notes),
         }
 
 
@@ -107,68 +107,68 @@ def explain(
 
     Raises UnknownError.
     """
-    asked = questions(model, source, destination, port)
-    return tuple(explained(model, each, multicast=multicast, closed=closed, proposals=proposals) for each in asked)
+    queries = parse_queries(model, source, destination, port)
+    return tuple(
+        explain_query(model, query, multicast=multicast, closed=closed, proposals=proposals) for query in queries
+    )
 
 
-def explained(
+def explain_query(
     model: Model,
-    question: Question,
+    query: Query,
     *,
     multicast: bool = True,
     closed: tuple[Network, ...] = (),
     proposals: bool = False,
 ) -> Explanation:
-    """The explanation of one question, as `judge` answers it; with `proposals`, also a change that would allow it."""
-    verdict = judge(model, question.connection, multicast=multicast, closed=closed)
+    """Explain the verdict of `judge` on one query. With `proposals`, add a change that would allow the connection."""
+    verdict = judge(model, query.connection, multicast=multicast, closed=closed)
 
-    def side(end: End, judged: Side) -> ExplainedSide:
-        wanted = proposals and not verdict.allowed
-        proposal = propose(model, judged, question.connection) if wanted else None
-        return ExplainedSide(end, judged, candidates(model, judged, question.connection), proposal)
+    def explain_side(end: End, side: Side) -> ExplainedSide:
+        proposal = propose(model, side, query.connection) if proposals and not verdict.allowed else None
+        return ExplainedSide(end, side, _list_candidates(model, side, query.connection), proposal)
 
-    return Explanation(
-        question, verdict, side(question.source, verdict.egress), side(question.destination, verdict.ingress)
-    )
+    egress, ingress = explain_side(query.source, verdict.egress), explain_side(query.destination, verdict.ingress)
+    return Explanation(query, verdict, egress, ingress)
 
 
-def candidates(model: Model, side: Side, connection: Connection) -> tuple[Candidate, ...]:
-    """Every rule of an end that denies, with the reason why it does not match; empty if the end allows."""
+def _list_candidates(model: Model, side: Side, connection: Connection) -> tuple[Candidate, ...]:
+    """List every rule of a denying end with the reasons why it does not match; empty if the end allows."""
     if side.allowed:
         return ()
-    found = []
+    candidates = []
     for policy in side.policies:
         rules = policy.rules[side.direction]
         if policy.error:
-            found.append(Candidate(str(policy), (f"cannot be used and allows nothing: {policy.error}",)))
+            candidates.append(Candidate(str(policy), (f"cannot be used and allows nothing: {policy.error}",)))
         elif not rules:
-            found.append(Candidate(str(policy), (f"allows no {side.direction.name.lower()} at all",)))
+            candidates.append(Candidate(str(policy), (f"allows no {side.direction.name.lower()} at all",)))
         for number, rule in enumerate(rules):
-            peers, ports = why_not(model, rule, side.direction, connection)
-            found.append(Candidate(f"{policy}#{number}", (*peers, *ports)))
-    return tuple(found)
+            peers, ports = explain_mismatch(model, rule, side.direction, connection)
+            candidates.append(Candidate(f"{policy}#{number}", (*peers, *ports)))
+    return tuple(candidates)
 
 
-def _match(match: Match) -> dict[str, str]:
+def _describe_match(match: RuleMatch) -> dict[str, str]:
     return {
         "rule": f"{match.policy}#{match.rule}",
         "peer": "any" if match.peer is None else str(match.peer),
-        "port": "any" if match.port is None else port_text(match.port),
+        "port": "any" if match.port is None else format_port(match.port),
     }
 
 
 # --- text ---
 
 
-def text(document: Mapping[str, Any]) -> list[str]:
-    """The lines for people, from `Explanation.document` and the caller's additions."""
+def format_lines(document: Mapping[str, Any]) -> list[str]:
+    """Render `Explanation.document`, with the caller's additions, for a terminal."""
     lines = [f"{document['verdict']}: {document['source']} -> {document['destination']} {document['port']}"]
     if document["exempt"]:
         lines.append(f"  exempt: {document['exempt']}")
     if document["unknownDestination"]:
         lines.append("  closed: no pod and no node has the destination's address (--unknown=drop)")
     for direction in (Direction.EGRESS, Direction.INGRESS):
-        lines += _side_text(document[direction.name.lower()], direction)
+        lines += _format_side(document[direction.name.lower()], direction)
     lines += [f"  note: {note}" for note in document["notes"]]
     if "programmed" in document:
         lines.append(f"  on this node: {document['programmed']}")
@@ -177,11 +177,11 @@ def text(document: Mapping[str, Any]) -> list[str]:
     return lines
 
 
-def _side_text(side: Mapping[str, Any], direction: Direction) -> list[str]:
-    where = f"  {_WORDS[direction]} {side['end']}"
+def _format_side(side: Mapping[str, Any], direction: Direction) -> list[str]:
+    heading = f"  {_SIDE_LABELS[direction]} {side['end']}"
     if not side["isolated"]:
-        return [f"{where}: not isolated by any policy"]
-    lines = [f"{where}: isolated by {', '.join(side['policies'])}"]
+        return [f"{heading}: not isolated by any policy"]
+    lines = [f"{heading}: isolated by {', '.join(side['policies'])}"]
     if "allowedBy" in side:
         match = side["allowedBy"]
         lines.append(f"    allowed by {match['rule']}: peer {match['peer']}, port {match['port']}")

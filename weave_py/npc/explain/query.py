@@ -1,28 +1,28 @@
-"""Parses a question of `weave npc explain`: two ends and a port, which give connections to judge.
+"""Parses the arguments of `weave npc explain`, two ends and a port, into the connections to evaluate.
 
-shop/front  shop/db  5432          a pod by namespace and name, an address, node:NAME; a number or the port's name
-shop/front  10.32.1.3  53/udp      tcp where no protocol is named; icmp has no port: 0/icmp
+shop/front  shop/db  5432          an end is NAMESPACE/POD, an address or node:NAME; a port is a number or a name
+shop/front  10.32.1.3  53/udp      the default protocol is tcp; ICMP has no port and is written 0/icmp
 """
 
 from dataclasses import dataclass
 from ipaddress import ip_address
 
-from weave_py.npc.compiler.plan import Protocol
 from weave_py.npc.model.cluster import Model
-from weave_py.npc.model.objects import Pod, packed
-from weave_py.npc.model.policy import ALL_PORTS, NamedPort
+from weave_py.npc.model.objects import Pod, pack_address
+from weave_py.npc.model.policy import NamedPort
+from weave_py.npc.model.traffic import ALL_PORTS, Protocol
 from weave_py.npc.model.verdict import ICMP, ICMP6, Connection
 
 
-class UnknownError(Exception):
-    """The question is malformed or names something unknown; the text names the word."""
+class QueryError(Exception):
+    """The query is malformed or names an unknown object; the message names the argument."""
 
 
 @dataclass(frozen=True, slots=True)
 class End:
     """One end as given, with its address, and the pod or node that owns it."""
 
-    named: str
+    argument: str
     address: bytes
     pod: Pod | None
     node: str
@@ -35,8 +35,8 @@ class End:
 
 
 @dataclass(frozen=True, slots=True)
-class Question:
-    """A connection in question; notes tell special properties of its ends."""
+class Query:
+    """A connection to explain. `notes` describe special properties of its ends."""
 
     source: End
     destination: End
@@ -44,98 +44,98 @@ class Question:
     notes: tuple[str, ...]
 
     @property
-    def what(self) -> str:
+    def port_text(self) -> str:
         """Protocol and port as text."""
-        return protocol_name(self.connection.protocol, self.connection.port)
+        return format_protocol_port(self.connection.protocol, self.connection.port)
 
 
-def protocol_name(protocol: int, port: int) -> str:
-    """Protocol and port as people write them."""
+def format_protocol_port(protocol: int, port: int) -> str:
+    """Format protocol and port, such as `53/UDP`."""
     return "ICMP" if protocol in (ICMP, ICMP6) else f"{port}/{Protocol(protocol).name}"
 
 
-def questions(model: Model, source: str, destination: str, port: str) -> tuple[Question, ...]:
-    """The connections for a question, one for each address family that both ends have. Raises UnknownError."""
-    sources, source_notes = _ends(model, source)
-    destinations, destination_notes = _ends(model, destination)
+def parse_queries(model: Model, source: str, destination: str, port: str) -> tuple[Query, ...]:
+    """Return one query for each address family that both ends have. Raises QueryError."""
+    sources, source_notes = _resolve_ends(model, source)
+    destinations, destination_notes = _resolve_ends(model, destination)
     sizes = [size for size in (4, 16) if size in sources and size in destinations]
     if not sizes:
-        raise UnknownError(f"{source} and {destination} have no address of one family")
+        raise QueryError(f"{source} and {destination} have no address of one family")
     return tuple(
-        Question(
+        Query(
             sources[size],
             destinations[size],
-            _connection(sources[size], destinations[size], port),
+            _make_connection(sources[size], destinations[size], port),
             (*source_notes, *destination_notes),
         )
         for size in sizes
     )
 
 
-def _ends(model: Model, named: str) -> tuple[dict[int, End], tuple[str, ...]]:
-    """An end for each length of address, with notes."""
-    found, notes = _addresses(model, named)
+def _resolve_ends(model: Model, argument: str) -> tuple[dict[int, End], tuple[str, ...]]:
+    """Resolve an argument to one end for each address size, and the notes about it."""
+    addresses, notes = _resolve_addresses(model, argument)
     ends: dict[int, End] = {}
-    for address in found:
+    for address in addresses:
         owner = model.owner(address)
         node = "" if owner is not None else model.node_of(address)
-        ends.setdefault(len(address), End(named, address, owner, node))
+        ends.setdefault(len(address), End(argument, address, owner, node))
     return ends, tuple(notes)
 
 
-def _addresses(model: Model, named: str) -> tuple[list[bytes], list[str]]:
-    if named.startswith("node:"):
-        node = named.removeprefix("node:")
+def _resolve_addresses(model: Model, argument: str) -> tuple[list[bytes], list[str]]:
+    if argument.startswith("node:"):
+        node = argument.removeprefix("node:")
         if not model.nodes.get(node):
-            raise UnknownError(f"no node {node} with an address is known")
+            raise QueryError(f"no node {node} with an address is known")
         return sorted(model.nodes[node]), []
-    address = packed(named)
+    address = pack_address(argument)
     if address is not None:
         return [address], []
-    namespace, slash, name = named.partition("/")
+    namespace, slash, name = argument.partition("/")
     if not slash:
-        raise UnknownError(f"{named!r} is neither NAMESPACE/POD, an address, nor node:NAME")
+        raise QueryError(f"{argument!r} is neither NAMESPACE/POD, an address, nor node:NAME")
     pod = model.pods.get((namespace, name))
     if pod is None:
-        raise UnknownError(f"no pod {named} is known")
+        raise QueryError(f"no pod {argument} is known")
     return _pod_addresses(model, pod)
 
 
 def _pod_addresses(model: Model, pod: Pod) -> tuple[list[bytes], list[str]]:
-    found, notes = list(model.addresses(pod.key)), []
+    addresses, notes = list(model.addresses(pod.key)), []
     if pod.host_network:
         notes.append(f"{pod} is on the network of its node {pod.node}, and judged as the node")
     elif pod.finished:
         notes.append(f"{pod} has finished: policies ignore it")
-    elif not found and pod.addresses:
+    elif not addresses and pod.addresses:
         notes.append(f"{pod} has lost its address to another pod")
-    found = found or list(pod.addresses)
-    if not found:
-        raise UnknownError(f"pod {pod} has no address yet")
-    return found, notes
+    addresses = addresses or list(pod.addresses)
+    if not addresses:
+        raise QueryError(f"pod {pod} has no address yet")
+    return addresses, notes
 
 
-def _connection(source: End, destination: End, port: str) -> Connection:
-    wanted, _, protocol = port.partition("/")
+def _make_connection(source: End, destination: End, port: str) -> Connection:
+    port_text, _, protocol = port.partition("/")
     if protocol.lower() in ("icmp", "icmpv6"):
         number = ICMP if len(destination.address) == 4 else ICMP6
         return Connection(source.address, destination.address, number)
     try:
-        known = Protocol[protocol.upper() or "TCP"]
+        transport = Protocol[protocol.upper() or "TCP"]
     except KeyError:
-        raise UnknownError(f"{protocol!r} is none of tcp, udp, sctp, icmp") from None
-    return Connection(source.address, destination.address, known, _port(destination, wanted, known))
+        raise QueryError(f"{protocol!r} is none of tcp, udp, sctp, icmp") from None
+    return Connection(source.address, destination.address, transport, _resolve_port(destination, port_text, transport))
 
 
-def _port(destination: End, wanted: str, protocol: Protocol) -> int:
-    if wanted.isdecimal():
-        if not 1 <= int(wanted) <= ALL_PORTS[1]:
-            raise UnknownError(f"{wanted} is no port")
-        return int(wanted)
+def _resolve_port(destination: End, port_text: str, protocol: Protocol) -> int:
+    if port_text.isdecimal():
+        if not 1 <= int(port_text) <= ALL_PORTS[1]:
+            raise QueryError(f"{port_text} is no port")
+        return int(port_text)
     if destination.pod is None:
-        raise UnknownError(f"{destination.named} is no pod, so it has no port called {wanted!r}")
-    number = destination.pod.port(NamedPort(wanted, protocol))
+        raise QueryError(f"{destination.argument} is no pod, so it has no port called {port_text!r}")
+    number = destination.pod.port_number(NamedPort(port_text, protocol))
     if number is None:
         declared = ", ".join(str(named) for named, _ in destination.pod.ports) or "none"
-        raise UnknownError(f"{destination.pod} declares no port {wanted}/{protocol.name}; it declares {declared}")
+        raise QueryError(f"{destination.pod} declares no port {port_text}/{protocol.name}; it declares {declared}")
     return number

@@ -1,41 +1,42 @@
-"""Tells in words why a policy's rule does not match a connection: because of its peers, or of its ports."""
+"""Describes why a policy rule does not match a connection: because of its peers, or because of its ports."""
 
 from collections.abc import Iterator
 from ipaddress import ip_address
 
-from weave_py.npc.compiler.plan import Direction, PortRange
-from weave_py.npc.explain.query import protocol_name
+from weave_py.npc.explain.query import format_protocol_port
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Pod
-from weave_py.npc.model.policy import ALL_PORTS, BlockPeer, NamedPort, Peer, PodPeer, PolicyRule
+from weave_py.npc.model.policy import IpBlockPeer, NamedPort, Peer, PodPeer, PolicyRule
 from weave_py.npc.model.selector import Labels, Requirement, Selector
+from weave_py.npc.model.traffic import ALL_PORTS, Direction, PortRange
 from weave_py.npc.model.verdict import Connection, peer_matches, port_matches
 
 
-def why_not(
+def explain_mismatch(
     model: Model, rule: PolicyRule, direction: Direction, connection: Connection
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Why none of the rule's peers match, and why none of its ports do; both empty if the rule matches."""
     address = connection.source if direction is Direction.INGRESS else connection.destination
     other = model.owner(address)
     peers: tuple[str, ...] = ()
-    if rule.peers and not any(peer_matches(model, each, address, other) for each in rule.peers):
-        peers = tuple(f"peer: {_peer(model, each, address, other)}" for each in rule.peers)
-    return peers, tuple(_ports(model, rule, connection))
+    if rule.peers and not any(peer_matches(model, peer, address, other) for peer in rule.peers):
+        peers = tuple(f"peer: {_explain_peer(model, peer, address, other)}" for peer in rule.peers)
+    return peers, tuple(_explain_ports(model, rule, connection))
 
 
-def _peer(model: Model, peer: Peer, address: bytes, pod: Pod | None) -> str:
+def _explain_peer(model: Model, peer: Peer, address: bytes, pod: Pod | None) -> str:
     ip = ip_address(address)
-    if isinstance(peer, BlockPeer):
+    if isinstance(peer, IpBlockPeer):
         if ip not in peer.network:
             return f"{ip} is not in {peer.network}"
-        return f"{ip} is in the exception {next(each for each in peer.exceptions if ip in each)} of {peer.network}"
+        excepted = next(network for network in peer.exceptions if ip in network)
+        return f"{ip} is in the exception {excepted} of {peer.network}"
     if pod is None:
         return f"{ip} is no pod, {peer} wanted"
-    return _namespace(model, peer, pod) or _labels(peer.pods, pod.labels, "label", "pod")
+    return _explain_namespace(model, peer, pod) or _explain_labels(peer.pods, pod.labels, "label", "pod")
 
 
-def _namespace(model: Model, peer: PodPeer, pod: Pod) -> str:
+def _explain_namespace(model: Model, peer: PodPeer, pod: Pod) -> str:
     """Why the pod's namespace does not match; empty if it does."""
     if model.in_namespaces(peer, pod.namespace):
         return ""
@@ -44,43 +45,43 @@ def _namespace(model: Model, peer: PodPeer, pod: Pod) -> str:
     labels = model.namespaces.get(pod.namespace)
     if labels is None:
         return f"namespace {pod.namespace} is not known"
-    return _labels(peer.namespaces, labels, "namespace label", f"namespace {pod.namespace}")
+    return _explain_labels(peer.namespaces, labels, "namespace label", f"namespace {pod.namespace}")
 
 
-def _labels(selector: Selector, labels: Labels, what: str, whose: str) -> str:
-    missing = selector.mismatch(labels)
+def _explain_labels(selector: Selector, labels: Labels, label_kind: str, owner: str) -> str:
+    missing = selector.first_unmet(labels)
     assert missing is not None
-    return f"{what} {missing} wanted, {whose} {_has(missing, labels)}"
+    return f"{label_kind} {missing} wanted, {owner} {_describe_label(missing, labels)}"
 
 
-def _has(missing: Requirement, labels: Labels) -> str:
+def _describe_label(missing: Requirement, labels: Labels) -> str:
     value = labels.get(missing.key)
     return f"has no {missing.key}" if value is None else f"has {missing.key}={value}"
 
 
-def _ports(model: Model, rule: PolicyRule, connection: Connection) -> Iterator[str]:
+def _explain_ports(model: Model, rule: PolicyRule, connection: Connection) -> Iterator[str]:
     destination = model.owner(connection.destination)
-    listed: tuple[PortRange | NamedPort, ...] = (*rule.ports, *rule.named)
-    if rule.portless or any(port_matches(each, connection, destination) for each in listed):
+    entries: tuple[PortRange | NamedPort, ...] = (*rule.ports, *rule.named)
+    if rule.portless or any(port_matches(entry, connection, destination) for entry in entries):
         return
-    what = protocol_name(connection.protocol, connection.port)
+    requested = format_protocol_port(connection.protocol, connection.port)
     if rule.ports:
-        yield f"port: {what} not in {', '.join(port_text(each) for each in rule.ports)}"
+        yield f"port: {requested} not in {', '.join(format_port(entry) for entry in rule.ports)}"
     for named in rule.named:
-        yield _named(named, what, destination)
+        yield _explain_named_port(named, requested, destination)
 
 
-def _named(named: NamedPort, what: str, destination: Pod | None) -> str:
+def _explain_named_port(named: NamedPort, requested: str, destination: Pod | None) -> str:
     if destination is None:
         return f"named port {named}: the destination is no pod, so it names none"
-    number = destination.port(named)
+    number = destination.port_number(named)
     if number is None:
         return f"named port {named} is not declared by {destination}"
-    return f"named port {named.name} is {number}/{named.protocol.name} on {destination}, not {what}"
+    return f"named port {named.name} is {number}/{named.protocol.name} on {destination}, not {requested}"
 
 
-def port_text(port: PortRange | NamedPort) -> str:
-    """An entry of a rule's ports as people write it."""
+def format_port(port: PortRange | NamedPort) -> str:
+    """Format an entry of a rule's ports."""
     if isinstance(port, NamedPort):
         return str(port)
     if (port.first, port.last) == ALL_PORTS:

@@ -1,7 +1,7 @@
-"""Evaluates a plan for a packet like the kernel would, in plain Python.
+"""Evaluates a plan for a packet in plain Python, as the kernel would.
 
-Used to judge established connections after a change, and to explain the loaded rules, from a plan that was read back.
-Its result must equal that of `weave_py.npc.model.verdict` for the model.
+`weave npc explain` uses it to show what the loaded rules do. The result must equal the verdict that
+`weave_py.npc.model.verdict` derives from the model.
 """
 
 from bisect import bisect_right
@@ -37,8 +37,8 @@ _DESTINATIONS = {Field.DESTINATION4: 4, Field.DESTINATION6: 16}
 
 
 @dataclass(frozen=True, slots=True)
-class Packet:
-    """A packet that passes the node's hooks."""
+class SimulatedPacket:
+    """A packet that traverses the node's netfilter hooks."""
 
     connection: Connection
     established: bool = False
@@ -48,58 +48,60 @@ class Packet:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """A matching rule: its chain and its number there."""
+    """A matching rule: its chain and its index in that chain."""
 
     chain: str
     rule: int
 
 
 @dataclass(frozen=True, slots=True)
-class Passage:
+class Trace:
     """The result for a packet, and every matching rule in order."""
 
     accepted: bool
     steps: tuple[Step, ...]
 
 
-def run(plan: Plan, packet: Packet) -> Passage:
+def trace_packet(plan: Plan, packet: SimulatedPacket) -> Trace:
     """Evaluate all base chains in the order in which the packet passes them."""
     bases = sorted(
         (_ORDER[chain.base.hook], chain.base.priority, chain.name) for chain in plan.chains.values() if chain.base
     )
     steps: list[Step] = []
     for _, _, name in bases:
-        if _walk(plan, plan.chains[name], packet, steps) is False:
-            return Passage(False, tuple(steps))
-    return Passage(True, tuple(steps))
+        if _evaluate_chain(plan, plan.chains[name], packet, steps) is False:
+            return Trace(False, tuple(steps))
+    return Trace(True, tuple(steps))
 
 
-def _walk(plan: Plan, chain: Chain, packet: Packet, steps: list[Step]) -> bool | None:
+def _evaluate_chain(plan: Plan, chain: Chain, packet: SimulatedPacket, steps: list[Step]) -> bool | None:
     """Whether a chain accepts; None if the packet reaches its end."""
     for number, rule in enumerate(chain.rules):
-        if not all(_matches(plan, each, packet) for each in rule.matches):
+        if not all(_evaluate_match(plan, match, packet) for match in rule.matches):
             continue
         steps.append(Step(chain.name, number))
-        for decided, goes_on in _act(plan, rule, packet, steps):
-            if decided is not None or not goes_on:
-                return decided
+        for verdict, continues in _run_actions(plan, rule, packet, steps):
+            if verdict is not None or not continues:
+                return verdict
     return None
 
 
-def _act(plan: Plan, rule: Rule, packet: Packet, steps: list[Step]) -> Iterator[tuple[bool | None, bool]]:
-    """The decision of each action, and whether the chain continues."""
+def _run_actions(
+    plan: Plan, rule: Rule, packet: SimulatedPacket, steps: list[Step]
+) -> Iterator[tuple[bool | None, bool]]:
+    """Yield each action's verdict, and whether evaluation continues in this chain."""
     for action in rule.actions:
         if isinstance(action, Accept | Drop):
             yield isinstance(action, Accept), False
         elif isinstance(action, Jump):
-            yield _walk(plan, plan.chains[action.chain], packet, steps), True
+            yield _evaluate_chain(plan, plan.chains[action.chain], packet, steps), True
         elif isinstance(action, Vmap):
-            chain = plan.maps[action.name].chains.get(_part(action.field, packet.connection) or b"")
+            chain = plan.maps[action.name].chains.get(_extract_field(action.field, packet.connection) or b"")
             if chain is not None:
-                yield _walk(plan, plan.chains[chain], packet, steps), False
+                yield _evaluate_chain(plan, plan.chains[chain], packet, steps), False
 
 
-def _part(field: Field, connection: Connection) -> bytes | None:
+def _extract_field(field: Field, connection: Connection) -> bytes | None:
     """The bytes of a field; None if the packet does not have it."""
     if field in _SOURCES:
         return connection.source if len(connection.source) == _SOURCES[field] else None
@@ -110,15 +112,16 @@ def _part(field: Field, connection: Connection) -> bytes | None:
     return connection.port.to_bytes(2, "big")
 
 
-def _matches(plan: Plan, match: Match, packet: Packet) -> bool:
+def _evaluate_match(plan: Plan, match: Match, packet: SimulatedPacket) -> bool:
     connection = packet.connection
     if isinstance(match, InSet):
-        parts = [_part(each, connection) for each in match.fields]
-        known = [each for each in parts if each is not None]
+        parts = [_extract_field(field, connection) for field in match.fields]
+        known = [part for part in parts if part is not None]
         return len(known) == len(parts) and _in_set(plan, match.name, element(*known)) != match.negate
     if isinstance(match, PortsIn):
         return any(
-            each.protocol == connection.protocol and each.first <= connection.port <= each.last for each in match.ranges
+            ports.protocol == connection.protocol and ports.first <= connection.port <= ports.last
+            for ports in match.ranges
         )
     if isinstance(match, Icmp6Types):
         kind = connection.icmp_type
@@ -133,8 +136,8 @@ def _matches(plan: Plan, match: Match, packet: Packet) -> bool:
 
 
 def _in_set(plan: Plan, name: str, key: bytes) -> bool:
-    found = plan.sets[name]
-    if isinstance(found, RangeSet):
-        position = bisect_right(found.ranges, key, key=lambda span: span[0]) - 1
-        return position >= 0 and key <= found.ranges[position][1]
-    return key in found.elements
+    planned_set = plan.sets[name]
+    if isinstance(planned_set, RangeSet):
+        position = bisect_right(planned_set.ranges, key, key=lambda span: span[0]) - 1
+        return position >= 0 and key <= planned_set.ranges[position][1]
+    return key in planned_set.elements

@@ -1,29 +1,34 @@
 """Proposes the smallest change of a policy that would allow a connection, for `weave npc explain --why-not`.
 
-If a rule matches except for the port, the port is added to it. Otherwise a new rule is proposed for this port and for
-pods with the labels of this peer, or for its address if it is no pod or its namespace is unknown.
+If a rule matches except for the port, the proposal adds the port to that rule. Otherwise it adds a new rule for this
+port and for pods with the peer's labels. It uses an ipBlock if the peer is not a pod or its namespace is unknown.
 """
 
 from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import Any
 
-from weave_py.npc.compiler.plan import Direction, Protocol
-from weave_py.npc.explain.reasons import why_not
+from weave_py.npc.explain.reasons import explain_mismatch
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Pod
 from weave_py.npc.model.policy import Policy
+from weave_py.npc.model.traffic import Direction, Protocol
 from weave_py.npc.model.verdict import Connection, Side
 
-# Labels that change with each roll-out, or belong to a single pod.
-_PASSING = ("pod-template-hash", "controller-revision-hash", "pod-template-generation", "apps.kubernetes.io/pod-index")
+# These labels change with each rollout, or belong to a single pod.
+_VOLATILE_LABELS = (
+    "pod-template-hash",
+    "controller-revision-hash",
+    "pod-template-generation",
+    "apps.kubernetes.io/pod-index",
+)
 _SECTIONS = {Direction.INGRESS: ("ingress", "from"), Direction.EGRESS: ("egress", "to")}
 _METADATA_NAME = "kubernetes.io/metadata.name"
 
 
 @dataclass(frozen=True, slots=True)
 class Proposal:
-    """An addition to a policy: `addition` to the ports of `rule`, or as a new rule if that is None."""
+    """An addition to a policy: to the ports of the rule with the index `rule`, or a new rule if that is None."""
 
     policy: str
     section: str
@@ -31,57 +36,57 @@ class Proposal:
     addition: dict[str, Any]
 
     def document(self) -> dict[str, Any]:
-        """The document for programs."""
+        """The JSON form."""
         where = self.section if self.rule is None else f"{self.section}[{self.rule}].ports"
         return {"policy": self.policy, "add to": f"spec.{where}", "value": self.addition}
 
 
 def propose(model: Model, side: Side, connection: Connection) -> Proposal | None:
     """A change that would make a denying end allow; None if it allows, or if all its policies are invalid."""
-    usable = [each for each in side.policies if not each.error]
+    usable = [policy for policy in side.policies if not policy.error]
     if side.allowed or not usable:
         return None
     section, peers = _SECTIONS[side.direction]
-    port = _port(connection)
+    port = _propose_port(connection)
     for policy in usable if port else ():
-        number = _lacking_port(model, policy, side.direction, connection)
+        number = _find_rule_lacking_port(model, policy, side.direction, connection)
         if number is not None:
             return Proposal(str(policy), section, number, port)
     address = connection.source if side.direction is Direction.INGRESS else connection.destination
-    rule: dict[str, Any] = {peers: [_peer(model, usable[0], address)]}
+    rule: dict[str, Any] = {peers: [_propose_peer(model, usable[0], address)]}
     if port:
         rule["ports"] = [port]
     return Proposal(str(usable[0]), section, None, rule)
 
 
-def _lacking_port(model: Model, policy: Policy, direction: Direction, connection: Connection) -> int | None:
-    """A rule of the policy whose peers match, so that only the port is missing."""
+def _find_rule_lacking_port(model: Model, policy: Policy, direction: Direction, connection: Connection) -> int | None:
+    """Find a rule of the policy whose peers match, so that only the port is missing."""
     for number, rule in enumerate(policy.rules[direction]):
-        peers, _ = why_not(model, rule, direction, connection)
+        peers, _ = explain_mismatch(model, rule, direction, connection)
         if rule.peers and not peers:
             return number
     return None
 
 
-def _port(connection: Connection) -> dict[str, Any]:
-    """The port in the form of a policy; empty for protocols that policies cannot name."""
+def _propose_port(connection: Connection) -> dict[str, Any]:
+    """The connection's port as a NetworkPolicyPort; empty for protocols that policies cannot name."""
     if connection.protocol not in list(Protocol):
         return {}
     return {"protocol": Protocol(connection.protocol).name, "port": connection.port}
 
 
-def _peer(model: Model, policy: Policy, address: bytes) -> dict[str, Any]:
+def _propose_peer(model: Model, policy: Policy, address: bytes) -> dict[str, Any]:
     pod = model.owner(address)
     labels = {} if pod is None else model.namespaces.get(pod.namespace, {})
     if pod is None or (pod.namespace != policy.namespace and not labels):
         ip = ip_address(address)
         return {"ipBlock": {"cidr": f"{ip}/{ip.max_prefixlen}"}}
-    peer: dict[str, Any] = {"podSelector": {"matchLabels": _lasting(pod)}}
+    peer: dict[str, Any] = {"podSelector": {"matchLabels": _stable_labels(pod)}}
     if pod.namespace != policy.namespace:
-        named = {_METADATA_NAME: pod.namespace} if _METADATA_NAME in labels else dict(labels)
-        peer["namespaceSelector"] = {"matchLabels": named}
+        match_labels = {_METADATA_NAME: pod.namespace} if _METADATA_NAME in labels else dict(labels)
+        peer["namespaceSelector"] = {"matchLabels": match_labels}
     return peer
 
 
-def _lasting(pod: Pod) -> dict[str, str]:
-    return {key: value for key, value in pod.labels.items() if key not in _PASSING}
+def _stable_labels(pod: Pod) -> dict[str, str]:
+    return {key: value for key, value in pod.labels.items() if key not in _VOLATILE_LABELS}

@@ -1,7 +1,7 @@
-"""Records the packets that network policy dropped: the connection, its pods, the policies that isolate them.
+"""Records the packets that network policy dropped: the connection, its pods, and the policies that isolate them.
 
-Repeated attempts are reported once a minute. Metrics are bounded: ports beyond the first 200 count as `other`. No I/O
-and no clock.
+Repeated attempts of a connection are reported once a minute. To bound the cardinality of the metrics, ports after the
+first 200 are counted as `other`. Sans-IO.
 """
 
 from collections import Counter, OrderedDict, deque
@@ -9,20 +9,20 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from weave_py.npc.compiler.plan import Direction
-from weave_py.npc.kernel.packet import TCP, Packet, parse
+from weave_py.npc.kernel.packet import TCP, PacketHeaders, parse_headers
+from weave_py.npc.model.traffic import Direction
+from weave_py.npc.timing import TIMING
 
 PREFIX = "wnpc:"
-_MAX_ROWS = 1000
+_MAX_RECENT = 1000
 _MAX_FLOWS = 10_000
-_REPEAT_AFTER_S = 60.0
 _MAX_PORTS = 200
-_COUNTED = {6: "tcp", 17: "udp", 132: "sctp"}
+_COUNTED_PROTOCOLS = {6: "tcp", 17: "udp", 132: "sctp"}
 OTHER = "other"
 
 
 @dataclass(frozen=True, slots=True)
-class Judged:
+class Endpoint:
     """The pod, node or address at one end of a connection, and the policies that isolate it."""
 
     name: str
@@ -30,29 +30,29 @@ class Judged:
 
 
 # Finds the owner of an address, and the policies that isolate it in a direction.
-Who = Callable[[Direction, bytes], Judged]
+DescribeAddress = Callable[[Direction, bytes], Endpoint]
 
 
 @dataclass(frozen=True, slots=True)
-class Drop:
-    """A refused connection. `at` in seconds since 1970; `isolated` is the pod whose policies refused it."""
+class DroppedConnection:
+    """A dropped connection attempt. `at` is in seconds since the epoch."""
 
     at: float
     direction: Direction
-    packet: Packet
+    packet: PacketHeaders
     source: str
     destination: str
     policies: tuple[str, ...]
 
     @property
     def isolated(self) -> str:
-        """The end that is isolated by the policies which refused the connection."""
+        """The end whose policies dropped the packet."""
         return self.destination if self.direction is Direction.INGRESS else self.source
 
     def __str__(self) -> str:
-        way = self.direction.name.lower()
-        why = f" ({way} {self.isolated}, policies: {', '.join(self.policies) or 'none'})"
-        return f"{self.packet} blocked by Weave NPC.{why}"
+        direction = self.direction.name.lower()
+        cause = f" ({direction} {self.isolated}, policies: {', '.join(self.policies) or 'none'})"
+        return f"{self.packet} blocked by Weave NPC.{cause}"
 
     def document(self) -> dict[str, object]:
         """The drop as a JSON document."""
@@ -61,8 +61,8 @@ class Drop:
             "time": datetime.fromtimestamp(self.at, UTC).isoformat(timespec="milliseconds"),
             "direction": self.direction.name.lower(),
             "protocol": packet.protocol_name,
-            "source": packet.end(packet.source, packet.source_port),
-            "destination": packet.end(packet.destination, packet.port),
+            "source": packet.format_end(packet.source, packet.source_port),
+            "destination": packet.format_end(packet.destination, packet.port),
             "sourceName": self.source,
             "destinationName": self.destination,
             "policies": list(self.policies),
@@ -70,54 +70,61 @@ class Drop:
         }
 
 
-class Drops:
-    """The last refused connections, and counters of all."""
+class DropLog:
+    """The most recent dropped connections, and counters of all of them."""
 
-    def __init__(self, who: Who) -> None:
+    def __init__(self, describe: DescribeAddress) -> None:
         self.blocked: Counter[tuple[str, str]] = Counter()
-        self.last: deque[Drop] = deque(maxlen=_MAX_ROWS)
-        self._who = who
-        self._told: OrderedDict[tuple[Direction, bytes, bytes, int, int], float] = OrderedDict()
+        self.last: deque[DroppedConnection] = deque(maxlen=_MAX_RECENT)
+        self._describe = describe
+        self._reported_at: OrderedDict[tuple[Direction, bytes, bytes, int, int], float] = OrderedDict()
         self._ports: set[int] = set()
 
-    def see(self, prefix: str, packet: bytes, now: float) -> Drop | None:
-        """Take a logged packet. Returns the drop unless it was reported recently. `now`: seconds since 1970."""
-        seen = parse(packet)
+    def record(self, prefix: str, logged: bytes, now: float) -> DroppedConnection | None:
+        """Record a packet from NFLOG at `now`, in seconds since the epoch. Returns None if it needs no report."""
+        packet = parse_headers(logged)
         letter = prefix.removeprefix(PREFIX)[:1]
-        if not prefix.startswith(PREFIX) or seen is None or letter not in (way.value for way in Direction):
+        if (
+            not prefix.startswith(PREFIX)
+            or packet is None
+            or letter not in (direction.value for direction in Direction)
+        ):
             return None
         direction = Direction(letter)
-        if seen.protocol in _COUNTED and seen.opens:
-            self.blocked[_COUNTED[seen.protocol], self._label(seen.port)] += 1
-        if (seen.protocol == TCP and not seen.opens) or not self._new(direction, seen, now):
+        if packet.protocol in _COUNTED_PROTOCOLS and packet.opens:
+            self.blocked[_COUNTED_PROTOCOLS[packet.protocol], self._port_label(packet.port)] += 1
+        if (packet.protocol == TCP and not packet.opens) or not self._should_report(direction, packet, now):
             return None
-        drop = self._drop(direction, seen, now)
+        drop = self._describe_drop(direction, packet, now)
         self.last.append(drop)
         return drop
 
-    def between(self, source: bytes, destination: bytes) -> list[Drop]:
+    def between(self, source: bytes, destination: bytes) -> list[DroppedConnection]:
         """The last drops from one address to another, oldest first."""
-        return [one for one in self.last if (one.packet.source, one.packet.destination) == (source, destination)]
+        return [drop for drop in self.last if (drop.packet.source, drop.packet.destination) == (source, destination)]
 
-    def _drop(self, direction: Direction, seen: Packet, now: float) -> Drop:
-        here, there = self._who(Direction.EGRESS, seen.source), self._who(Direction.INGRESS, seen.destination)
-        policies = there.policies if direction is Direction.INGRESS else here.policies
-        return Drop(now, direction, seen, here.name, there.name, policies)
+    def _describe_drop(self, direction: Direction, packet: PacketHeaders, now: float) -> DroppedConnection:
+        source, destination = (
+            self._describe(Direction.EGRESS, packet.source),
+            self._describe(Direction.INGRESS, packet.destination),
+        )
+        policies = destination.policies if direction is Direction.INGRESS else source.policies
+        return DroppedConnection(now, direction, packet, source.name, destination.name, policies)
 
-    def _label(self, port: int) -> str:
+    def _port_label(self, port: int) -> str:
         if port not in self._ports:
             if len(self._ports) >= _MAX_PORTS:
                 return OTHER
             self._ports.add(port)
         return str(port)
 
-    def _new(self, direction: Direction, seen: Packet, now: float) -> bool:
-        flow = (direction, seen.source, seen.destination, seen.protocol, seen.port)
-        before = self._told.get(flow)
-        if before is not None and now - before < _REPEAT_AFTER_S:
+    def _should_report(self, direction: Direction, packet: PacketHeaders, now: float) -> bool:
+        flow = (direction, packet.source, packet.destination, packet.protocol, packet.port)
+        before = self._reported_at.get(flow)
+        if before is not None and now - before < TIMING.drop_report_interval:
             return False
-        self._told[flow] = now
-        self._told.move_to_end(flow)
-        while len(self._told) > _MAX_FLOWS:
-            self._told.popitem(last=False)
+        self._reported_at[flow] = now
+        self._reported_at.move_to_end(flow)
+        while len(self._reported_at) > _MAX_FLOWS:
+            self._reported_at.popitem(last=False)
         return True

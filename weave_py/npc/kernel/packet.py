@@ -5,19 +5,19 @@ from ipaddress import ip_address
 
 TCP, UDP, SCTP = 6, 17, 132
 NAMES = {TCP: "TCP", UDP: "UDP", SCTP: "SCTP", 1: "ICMP", 58: "ICMPv6"}
-_EXTENSIONS = frozenset((0, 43, 60, 135))
-_FRAGMENT = 44
+_EXTENSION_HEADERS = frozenset((0, 43, 60, 135))
+_FRAGMENT_HEADER = 44
 _SYN, _ACK = 0x02, 0x10
-_INIT = 1
-_FLAGS = 13
-_CHUNK = 12
+_SCTP_INIT = 1
+_TCP_FLAGS_OFFSET = 13
+_SCTP_CHUNK_OFFSET = 12
 
 
 @dataclass(frozen=True, slots=True)
-class Packet:
-    """Source, destination and protocol, in network byte order; ports are 0 if there are none or they are not visible.
+class PacketHeaders:
+    """The addresses (in network byte order), protocol and ports of a packet. Absent or truncated ports are 0.
 
-    `opens`: the packet is the first of a connection (for UDP and protocols without connections: always).
+    `opens` is set for a TCP SYN or an SCTP INIT, and always for UDP and other connectionless protocols.
     """
 
     source: bytes
@@ -32,49 +32,54 @@ class Packet:
         """The protocol's name, or its number if it has none."""
         return NAMES.get(self.protocol, f"protocol {self.protocol}")
 
-    def end(self, address: bytes, port: int) -> str:
-        """One end of the connection as `ADDRESS:PORT`."""
+    def format_end(self, address: bytes, port: int) -> str:
+        """Format one end of the connection as `ADDRESS:PORT`."""
         shown = str(ip_address(address))
         if not port:
             return shown
         return f"[{shown}]:{port}" if len(address) == 16 else f"{shown}:{port}"
 
     def __str__(self) -> str:
-        here, there = self.end(self.source, self.source_port), self.end(self.destination, self.port)
-        return f"{self.protocol_name} connection from {here} to {there}"
+        source, destination = (
+            self.format_end(self.source, self.source_port),
+            self.format_end(self.destination, self.port),
+        )
+        return f"{self.protocol_name} connection from {source} to {destination}"
 
 
-def parse(packet: bytes) -> Packet | None:
+def parse_headers(packet: bytes) -> PacketHeaders | None:
     """Parse the first bytes of a packet; None if it is not IP."""
     version = packet[0] >> 4 if packet else 0
     if version == 4 and len(packet) >= 20:
-        first = not int.from_bytes(packet[6:8], "big") & 0x1FFF
-        return _transport(packet[12:16], packet[16:20], packet[9], packet[(packet[0] & 15) * 4 :] if first else b"")
+        first_fragment = not int.from_bytes(packet[6:8], "big") & 0x1FFF
+        return _parse_transport(
+            packet[12:16], packet[16:20], packet[9], packet[(packet[0] & 15) * 4 :] if first_fragment else b""
+        )
     if version == 6 and len(packet) >= 40:
-        protocol, rest = _behind_extensions(packet[6], packet[40:])
-        return _transport(packet[8:24], packet[24:40], protocol, rest)
+        protocol, rest = _skip_extension_headers(packet[6], packet[40:])
+        return _parse_transport(packet[8:24], packet[24:40], protocol, rest)
     return None
 
 
-def _behind_extensions(protocol: int, rest: bytes) -> tuple[int, bytes]:
+def _skip_extension_headers(protocol: int, rest: bytes) -> tuple[int, bytes]:
     while len(rest) >= 8:
-        if protocol in _EXTENSIONS:
+        if protocol in _EXTENSION_HEADERS:
             protocol, rest = rest[0], rest[(rest[1] + 1) * 8 :]
-        elif protocol == _FRAGMENT:
-            first = not int.from_bytes(rest[2:4], "big") & 0xFFF8
-            protocol, rest = rest[0], rest[8:] if first else b""
+        elif protocol == _FRAGMENT_HEADER:
+            first_fragment = not int.from_bytes(rest[2:4], "big") & 0xFFF8
+            protocol, rest = rest[0], rest[8:] if first_fragment else b""
         else:
             break
     return protocol, rest
 
 
-def _transport(source: bytes, destination: bytes, protocol: int, rest: bytes) -> Packet:
+def _parse_transport(source: bytes, destination: bytes, protocol: int, rest: bytes) -> PacketHeaders:
     if protocol not in (TCP, UDP, SCTP) or len(rest) < 4:
-        return Packet(source, destination, protocol)
+        return PacketHeaders(source, destination, protocol)
     opens = True
-    if protocol == TCP and len(rest) > _FLAGS:
-        opens = rest[_FLAGS] & (_SYN | _ACK) == _SYN
-    if protocol == SCTP and len(rest) > _CHUNK:
-        opens = rest[_CHUNK] == _INIT
+    if protocol == TCP and len(rest) > _TCP_FLAGS_OFFSET:
+        opens = rest[_TCP_FLAGS_OFFSET] & (_SYN | _ACK) == _SYN
+    if protocol == SCTP and len(rest) > _SCTP_CHUNK_OFFSET:
+        opens = rest[_SCTP_CHUNK_OFFSET] == _SCTP_INIT
     ports = (int.from_bytes(rest[:2], "big"), int.from_bytes(rest[2:4], "big"))
-    return Packet(source, destination, protocol, *ports, opens)
+    return PacketHeaders(source, destination, protocol, *ports, opens)

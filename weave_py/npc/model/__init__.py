@@ -1,1 +1,1 @@
-"""Pods, namespaces and policies, and the verdicts that follow from them. No I/O."""
+"""Pods, namespaces and policies, and the verdicts that follow from them. Sans-IO."""

@@ -1,30 +1,28 @@
-"""The state of the cluster that policies depend on: pods with addresses and labels, and the policies that select them.
+"""The cluster state that policies depend on: pods with their addresses and labels, and the policies that select them.
 
-Objects of the API may come in any order. The resulting state depends on the objects alone. Changes are collected for
-the planner (`weave_py.npc.compiler.planner`), which takes them with `take`.
+API objects may arrive in any order; the resulting state depends only on the objects. The keys of changed objects are
+collected for the planner (`weave_py.npc.compiler.planner`), which fetches them with `take_dirty`.
 
-An address has one owner. If several pods claim it, since the new one was reported before the end of the old, it belongs
-to the one that this node admitted, else to the one created last. What the node itself reports about its pods (`admit`,
-`release`) overrides their status, which arrives later.
+An address has one owner. Several pods claim it if a new pod is reported before the deletion of the old one. It then
+belongs to the pod that this node admitted, or else to the newest pod. The node's own reports about its pods (`admit`,
+`release`) override the pod status, which arrives later.
 """
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from weave_py.npc.model import objects, policy
-from weave_py.npc.model.objects import Document, Pod, PodKey
+from weave_py.npc.model.objects import Pod, PodKey
 from weave_py.npc.model.policy import NamedPort, PodPeer, Policy, PolicyKey
-from weave_py.npc.model.selector import Index, Labels, Pair
+from weave_py.npc.model.selector import Label, Labels, SelectorIndex
 
-KINDS = ("Namespace", "Pod", "NetworkPolicy", "Node")
 T = TypeVar("T")
 K = TypeVar("K")
 
 
 @dataclass(slots=True)
-class Touched:
-    """What changed: pods (labels, addresses, existence), namespaces' labels, policies, nodes' addresses."""
+class DirtyKeys:
+    """The keys of changed objects: pods (labels, addresses, existence), namespaces (labels), policies and nodes."""
 
     pods: set[PodKey] = field(default_factory=set)
     namespaces: set[str] = field(default_factory=set)
@@ -36,7 +34,7 @@ class Touched:
 
 
 class Model:
-    """Namespaces, pods, policies and nodes."""
+    """Namespaces, pods, policies and nodes, with the indexes that selectors need."""
 
     def __init__(self) -> None:
         self.namespaces: dict[str, Labels] = {}
@@ -44,169 +42,165 @@ class Model:
         self.policies: dict[PolicyKey, Policy] = {}
         self.nodes: dict[str, frozenset[bytes]] = {}
         self.pods_in: dict[str, set[PodKey]] = {}
-        self.pods_with: dict[Pair, set[PodKey]] = {}
+        self.pods_with: dict[Label, set[PodKey]] = {}
         self.pods_declaring: dict[NamedPort, set[PodKey]] = {}
-        self._targets: Index[PolicyKey] = Index()
+        self._pod_selectors: SelectorIndex[PolicyKey] = SelectorIndex()
+        # The pods that claim each address, the owner first.
         self._claims: dict[bytes, tuple[PodKey, ...]] = {}
         self._nodes_at: dict[bytes, set[str]] = {}
         self._admitted: dict[PodKey, tuple[bytes, ...]] = {}
-        self._touched = Touched()
+        self._dirty = DirtyKeys()
 
-    def take(self) -> Touched:
-        """The changes since the last call."""
-        touched, self._touched = self._touched, Touched()
-        return touched
+    def take_dirty(self) -> DirtyKeys:
+        """Return the keys of the objects that changed since the last call."""
+        dirty, self._dirty = self._dirty, DirtyKeys()
+        return dirty
 
-    def everything(self) -> Touched:
-        """Everything, for a reader that begins anew."""
-        return Touched(set(self.pods), set(self.namespaces), set(self.policies), set(self.nodes))
+    def all_keys(self) -> DirtyKeys:
+        """The keys of all objects, for the first update of a new planner."""
+        return DirtyKeys(set(self.pods), set(self.namespaces), set(self.policies), set(self.nodes))
 
-    # --- objects of the API ---
+    # --- namespaces and nodes ---
 
-    def apply(self, kind: str, document: Document) -> None:
-        """Take an object in its current state, whole or trimmed. `kind` is the API's name."""
-        name = document["metadata"]["name"]
-        if kind == "Pod":
-            self.put(objects.pod(document))
-        elif kind == "NetworkPolicy":
-            self._apply_policy(policy.parse(document))
-        elif kind == "Namespace":
-            found = objects.labels(document)
-            if self.namespaces.get(name) != found:
-                self.namespaces[name] = found
-                self._touched.namespaces.add(name)
-        elif kind == "Node":
-            self._set_node(name, objects.node_addresses(document))
+    def set_namespace(self, name: str, labels: Labels | None) -> None:
+        """Set the labels of a namespace; None deletes the namespace."""
+        if self.namespaces.get(name) == labels:
+            return
+        if labels is None:
+            del self.namespaces[name]
+        else:
+            self.namespaces[name] = labels
+        self._dirty.namespaces.add(name)
 
-    def delete(self, kind: str, name: str, namespace: str = "", uid: str = "") -> None:
-        """Delete an object; with `uid`, only if it still has that one."""
-        if kind == "Pod":
-            known = self.pods.get((namespace, name))
-            if known is not None and uid in ("", known.uid):
-                self._forget_pod(known)
-        elif kind == "NetworkPolicy":
-            self._forget_policy((namespace, name))
-        elif kind == "Namespace":
-            if self.namespaces.pop(name, None) is not None:
-                self._touched.namespaces.add(name)
-        elif kind == "Node":
-            self._set_node(name, None)
+    def set_node(self, name: str, addresses: frozenset[bytes] | None) -> None:
+        """Set the addresses of a node; None deletes the node."""
+        previous = self.nodes.pop(name, None)
+        if addresses is not None:
+            self.nodes[name] = addresses
+        if previous == addresses:
+            return
+        for address in previous or ():
+            _remove_from_index(self._nodes_at, address, name)
+        for address in addresses or ():
+            self._nodes_at.setdefault(address, set()).add(name)
+        self._dirty.nodes.add(name)
 
     # --- policies ---
 
-    def _apply_policy(self, new: Policy) -> None:
-        known = self.policies.get(new.key)
-        if known == new:
+    def put_policy(self, new: Policy) -> None:
+        """Add or update a policy."""
+        previous = self.policies.get(new.key)
+        if previous == new:
             return
-        if known is not None:
-            self._targets.discard(known.namespace, known.target, known.key)
+        if previous is not None:
+            self._pod_selectors.discard(previous.namespace, previous.target, previous.key)
         self.policies[new.key] = new
-        self._targets.add(new.namespace, new.target, new.key)
-        self._touched.policies.add(new.key)
+        self._pod_selectors.add(new.namespace, new.target, new.key)
+        self._dirty.policies.add(new.key)
 
-    def _forget_policy(self, key: PolicyKey) -> None:
-        known = self.policies.pop(key, None)
-        if known is not None:
-            self._targets.discard(known.namespace, known.target, key)
-            self._touched.policies.add(key)
+    def delete_policy(self, key: PolicyKey) -> None:
+        """Delete a policy, if it exists."""
+        previous = self.policies.pop(key, None)
+        if previous is not None:
+            self._pod_selectors.discard(previous.namespace, previous.target, key)
+            self._dirty.policies.add(key)
 
-    def refuse(self, key: PolicyKey, error: str) -> None:
-        """The kernel refused this policy: until it changes, it isolates its pods and allows nothing."""
-        if key in self.policies:
-            self._apply_policy(self.policies[key].refused(error))
-
-    def selecting(self, pod: Pod) -> list[Policy]:
-        """The policies that select a pod, by name. None selects pods on the host's network and finished pods."""
+    def policies_selecting(self, pod: Pod) -> list[Policy]:
+        """The policies that select a pod, sorted by name. No policy selects a hostNetwork pod or a finished pod."""
         if pod.host_network or pod.finished:
             return []
-        return [self.policies[key] for key in sorted(self._targets.matching(pod.namespace, pod.labels))]
+        return [self.policies[key] for key in sorted(self._pod_selectors.matching(pod.namespace, pod.labels))]
 
     # --- pods ---
 
-    def put(self, new: Pod) -> None:
-        """A pod as it is now."""
-        known = self.pods.get(new.key)
-        if known == new:
+    def put_pod(self, new: Pod) -> None:
+        """Add or update a pod."""
+        previous = self.pods.get(new.key)
+        if previous == new:
             return
-        before = self._claimed(known)
-        if known is not None and known.uid != new.uid:
-            if new.created < known.created:
+        before = self._claimed_addresses(previous)
+        if previous is not None and previous.uid != new.uid:
+            if new.created < previous.created:
                 # A late event about an earlier pod with this name.
                 return
             self._admitted.pop(new.key, None)
-        if known is not None:
-            self._unlist(known)
+        if previous is not None:
+            self._unindex_pod(previous)
         self.pods[new.key] = new
-        self._list(new)
-        self._touched.pods.add(new.key)
-        self._claim(new.key, before, self._claimed(new))
+        self._index_pod(new)
+        self._dirty.pods.add(new.key)
+        self._update_claims(new.key, before, self._claimed_addresses(new))
 
-    def _forget_pod(self, pod: Pod) -> None:
-        before = self._claimed(pod)
+    def delete_pod(self, key: PodKey, uid: str = "") -> None:
+        """Delete a pod. If `uid` is given, a pod with the same name but another UID stays."""
+        pod = self.pods.get(key)
+        if pod is None or uid not in ("", pod.uid):
+            return
+        before = self._claimed_addresses(pod)
         del self.pods[pod.key]
         self._admitted.pop(pod.key, None)
-        self._unlist(pod)
-        self._touched.pods.add(pod.key)
-        self._claim(pod.key, before, ())
+        self._unindex_pod(pod)
+        self._dirty.pods.add(pod.key)
+        self._update_claims(pod.key, before, ())
 
-    def _list(self, pod: Pod) -> None:
+    def _index_pod(self, pod: Pod) -> None:
         self.pods_in.setdefault(pod.namespace, set()).add(pod.key)
         for pair in pod.labels.items():
             self.pods_with.setdefault(pair, set()).add(pod.key)
         for named, _ in pod.ports:
             self.pods_declaring.setdefault(named, set()).add(pod.key)
 
-    def _unlist(self, pod: Pod) -> None:
-        _drop(self.pods_in, pod.namespace, pod.key)
+    def _unindex_pod(self, pod: Pod) -> None:
+        _remove_from_index(self.pods_in, pod.namespace, pod.key)
         for pair in pod.labels.items():
-            _drop(self.pods_with, pair, pod.key)
+            _remove_from_index(self.pods_with, pair, pod.key)
         for named, _ in pod.ports:
-            _drop(self.pods_declaring, named, pod.key)
+            _remove_from_index(self.pods_declaring, named, pod.key)
 
     # --- addresses ---
 
     def admit(self, namespace: str, name: str, uid: str, addresses: Iterable[bytes]) -> bool:
-        """A local pod is about to start with these addresses. False if the pod is not known yet.
+        """Record the addresses with which a local pod is about to start. Returns False if the pod is not known yet.
 
-        `uid` may be empty, since some container runtimes do not tell it.
+        `uid` may be empty, since some container runtimes do not provide it.
         """
-        return self._settle(namespace, name, uid, tuple(addresses))
+        return self._override_addresses(namespace, name, uid, tuple(addresses))
 
     def release(self, namespace: str, name: str, uid: str) -> bool:
-        """The network of a local pod was removed: it has no address, whatever its status says."""
-        return self._settle(namespace, name, uid, ())
+        """Record that a local pod's network was torn down: the pod has no address, regardless of its status."""
+        return self._override_addresses(namespace, name, uid, ())
 
-    def _settle(self, namespace: str, name: str, uid: str, addresses: tuple[bytes, ...]) -> bool:
+    def _override_addresses(self, namespace: str, name: str, uid: str, addresses: tuple[bytes, ...]) -> bool:
         pod = self.pods.get((namespace, name))
         if pod is None or uid not in ("", pod.uid):
             return False
-        before = self._claimed(pod)
+        before = self._claimed_addresses(pod)
         self._admitted[pod.key] = addresses
-        self._touched.pods.add(pod.key)
-        self._claim(pod.key, before, self._claimed(pod))
+        self._dirty.pods.add(pod.key)
+        self._update_claims(pod.key, before, self._claimed_addresses(pod))
         return True
 
-    def _claimed(self, pod: Pod | None) -> tuple[bytes, ...]:
+    def _claimed_addresses(self, pod: Pod | None) -> tuple[bytes, ...]:
         if pod is None or pod.host_network or pod.finished:
             return ()
         return self._admitted.get(pod.key, pod.addresses)
 
-    def _claim(self, key: PodKey, before: tuple[bytes, ...], after: tuple[bytes, ...]) -> None:
-        """A pod's addresses changed, or its rank among pods that claim the same address."""
+    def _update_claims(self, key: PodKey, before: tuple[bytes, ...], after: tuple[bytes, ...]) -> None:
+        """Choose the owners again after a change of a pod's addresses, or of its rank among their claimants."""
         for address in dict.fromkeys((*before, *after)):
             claimants = self._claims.get(address, ())
-            rivals = [each for each in claimants if each != key]
+            rivals = [claimant for claimant in claimants if claimant != key]
             if address in after:
                 rivals.append(key)
             if len(rivals) > 1:
-                rivals.sort(key=self._rank, reverse=True)
+                rivals.sort(key=self._rank_claimant, reverse=True)
             if rivals:
                 self._claims[address] = tuple(rivals)
             else:
                 self._claims.pop(address, None)
-            self._touched.pods.update(claimants[:1], rivals[:1])
+            self._dirty.pods.update(claimants[:1], rivals[:1])
 
-    def _rank(self, key: PodKey) -> tuple[bool, str, str, PodKey]:
+    def _rank_claimant(self, key: PodKey) -> tuple[bool, str, str, PodKey]:
         pod = self.pods[key]
         return key in self._admitted, pod.created, pod.uid, key
 
@@ -216,31 +210,18 @@ class Model:
         return None if claimants is None else self.pods[claimants[0]]
 
     def addresses(self, key: PodKey) -> tuple[bytes, ...]:
-        """The addresses that a pod owns; none if it is deleted, finished, or on the host's network."""
-        claimed = self._claimed(self.pods.get(key))
+        """The addresses that a pod owns. A deleted, finished or hostNetwork pod owns none."""
+        claimed = self._claimed_addresses(self.pods.get(key))
         return tuple(address for address in claimed if self._claims[address][0] == key)
 
     def node_of(self, address: bytes) -> str:
         """The node with this address; empty if there is none."""
         return min(self._nodes_at.get(address, ("",)))
 
-    def _set_node(self, name: str, addresses: frozenset[bytes] | None) -> None:
-        """Set the addresses of a node; None if it was deleted."""
-        before = self.nodes.pop(name, None)
-        if addresses is not None:
-            self.nodes[name] = addresses
-        if before == addresses:
-            return
-        for address in before or ():
-            _drop(self._nodes_at, address, name)
-        for address in addresses or ():
-            self._nodes_at.setdefault(address, set()).add(name)
-        self._touched.nodes.add(name)
-
     # --- peers ---
 
     def is_peer(self, peer: PodPeer, pod: Pod) -> bool:
-        """Whether a pod is one of the peers. An unknown namespace has no labels to match."""
+        """Whether a policy peer selects a pod. No namespace selector matches an unknown namespace."""
         if not self.in_namespaces(peer, pod.namespace):
             return False
         return peer.pods.matches(pod.labels)
@@ -249,18 +230,18 @@ class Model:
         """Whether the peer's namespace selector includes this namespace."""
         if peer.namespaces is None:
             return namespace == peer.namespace
-        known = self.namespaces.get(namespace)
-        return known is not None and peer.namespaces.matches(known)
+        labels = self.namespaces.get(namespace)
+        return labels is not None and peer.namespaces.matches(labels)
 
     def peers(self, peer: PodPeer) -> Iterator[Pod]:
         """All pods that the peer selects, with or without an address."""
-        for key in self._candidates(peer):
+        for key in self._candidate_pods(peer):
             pod = self.pods[key]
             if self.is_peer(peer, pod):
                 yield pod
 
-    def _candidates(self, peer: PodPeer) -> Iterable[PodKey]:
-        pair = peer.pods.pair()
+    def _candidate_pods(self, peer: PodPeer) -> Iterable[PodKey]:
+        pair = peer.pods.required_label()
         if peer.namespace is not None:
             return self.pods_in.get(peer.namespace, ())
         if pair is not None:
@@ -269,8 +250,8 @@ class Model:
         return (key for name in selected for key in self.pods_in.get(name, ()))
 
 
-def _drop(index: dict[T, set[K]], at: T, key: K) -> None:
-    found = index[at]
-    found.discard(key)
-    if not found:
-        del index[at]
+def _remove_from_index(index: dict[T, set[K]], term: T, key: K) -> None:
+    keys = index[term]
+    keys.discard(key)
+    if not keys:
+        del index[term]

@@ -1,4 +1,4 @@
-"""Errors in objects of the cluster."""
+"""Errors in Kubernetes objects."""
 
 
 class PolicyError(Exception):

@@ -1,32 +1,27 @@
-"""Pods, namespaces and nodes of the API, reduced to what policies need.
+"""Parses Pod, Namespace and Node objects into the parts that policies depend on."""
 
-`trim` returns a small object with the same structure, to be stored in place of the original: 10,000 pods would take 20
-MB.
-"""
-
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from ipaddress import ip_address
 from sys import intern
 from typing import Any
 
-from weave_py.npc.compiler.plan import Protocol
 from weave_py.npc.model.policy import NamedPort
 from weave_py.npc.model.selector import Labels
+from weave_py.npc.model.traffic import Protocol
 
 Document = Mapping[str, Any]
 PodKey = tuple[str, str]
 
-_FINISHED = ("Succeeded", "Failed")
-_PROTOCOLS = {each.name: each for each in Protocol}
-_METADATA = ("name", "namespace", "uid", "resourceVersion", "creationTimestamp", "labels")
-# The UID of a static pod. The API server shows a mirror pod with another one.
-_STATIC_UID = "kubernetes.io/config.hash"
+_FINISHED_PHASES = ("Succeeded", "Failed")
+_PROTOCOLS = {protocol.name: protocol for protocol in Protocol}
+# This annotation holds the UID of a static pod. The API server shows a mirror pod, which has another UID.
+_STATIC_UID_ANNOTATION = "kubernetes.io/config.hash"
 
 
 @dataclass(frozen=True, slots=True)
 class Pod:
-    """A pod. `addresses`: from its status, in network byte order; `created`: text that can be sorted."""
+    """A pod. `addresses` come from its status, in network byte order. `created` is a timestamp that sorts as text."""
 
     key: PodKey
     uid: str
@@ -40,72 +35,72 @@ class Pod:
 
     @property
     def namespace(self) -> str:
-        """The name of its namespace."""
+        """The name of the pod's namespace."""
         return self.key[0]
 
     @property
     def name(self) -> str:
-        """Its name within the namespace."""
+        """The pod's name within its namespace."""
         return self.key[1]
 
-    def port(self, named: NamedPort) -> int | None:
-        """The number of a named port; the first, if several containers declare it."""
+    def port_number(self, named: NamedPort) -> int | None:
+        """The number of a named port. If several containers declare the name, the first one counts."""
         return next((number for port, number in self.ports if port == named), None)
 
     def __str__(self) -> str:
         return f"{self.namespace}/{self.name}"
 
 
-def pod(document: Document) -> Pod:
-    """Read a Pod object."""
+def parse_pod(document: Document) -> Pod:
+    """Parse a Pod object."""
     metadata, spec, status = document["metadata"], document.get("spec") or {}, document.get("status") or {}
     return Pod(
         key=(intern(metadata["namespace"]), metadata["name"]),
-        uid=_uid(metadata),
+        uid=_runtime_uid(metadata),
         created=metadata.get("creationTimestamp") or "",
-        labels=labels(document),
-        addresses=tuple(dict.fromkeys(_addresses(status))),
+        labels=parse_labels(document),
+        addresses=tuple(dict.fromkeys(_parse_pod_addresses(status))),
         node=intern(spec.get("nodeName") or ""),
         host_network=bool(spec.get("hostNetwork")),
-        finished=status.get("phase") in _FINISHED,
-        ports=tuple(_ports(spec)),
+        finished=status.get("phase") in _FINISHED_PHASES,
+        ports=tuple(_parse_named_ports(spec)),
     )
 
 
-def _uid(metadata: Document) -> str:
+def _runtime_uid(metadata: Document) -> str:
     """The UID that the container runtime uses for a pod."""
-    return (metadata.get("annotations") or {}).get(_STATIC_UID) or metadata.get("uid") or ""
+    return (metadata.get("annotations") or {}).get(_STATIC_UID_ANNOTATION) or metadata.get("uid") or ""
 
 
-def labels(document: Document) -> Labels:
+def parse_labels(document: Document) -> Labels:
     """The labels of any object."""
     return {intern(key): intern(value) for key, value in (document["metadata"].get("labels") or {}).items()}
 
 
-def node_addresses(document: Document) -> frozenset[bytes]:
-    """The addresses of a Node object, without its host names."""
-    listed = (document.get("status") or {}).get("addresses") or ()
-    return frozenset(found for each in listed if (found := packed(each.get("address") or "")) is not None)
+def parse_node_addresses(document: Document) -> frozenset[bytes]:
+    """The IP addresses of a Node object, without its host names."""
+    entries = (document.get("status") or {}).get("addresses") or ()
+    return frozenset(filter(None, (pack_address(entry.get("address") or "") for entry in entries)))
 
 
-def packed(text: str) -> bytes | None:
-    """An address in network byte order, 4 or 16 bytes; None if the text is none."""
+def pack_address(text: str) -> bytes | None:
+    """An address in network byte order, 4 or 16 bytes; None if the text is not an address."""
     try:
         return ip_address(text).packed
     except ValueError:
         return None
 
 
-def _addresses(status: Document) -> Iterator[bytes]:
-    listed = [each.get("ip") for each in status.get("podIPs") or ()] or [status.get("podIP")]
-    for text in listed:
-        address = packed(text or "")
+def _parse_pod_addresses(status: Document) -> Iterator[bytes]:
+    texts = [entry.get("ip") for entry in status.get("podIPs") or ()] or [status.get("podIP")]
+    for text in texts:
+        address = pack_address(text or "")
         if address is not None:
             yield address
 
 
-def _ports(spec: Document) -> Iterator[tuple[NamedPort, int]]:
-    """Named ports of all containers. Those of init containers count only if no other container has the name."""
+def _parse_named_ports(spec: Document) -> Iterator[tuple[NamedPort, int]]:
+    """The named ports of all containers. An init container's port counts only if no other container uses the name."""
     seen = set()
     for container in (*(spec.get("containers") or ()), *(spec.get("initContainers") or ())):
         for port in container.get("ports") or ():
@@ -116,48 +111,3 @@ def _ports(spec: Document) -> Iterator[tuple[NamedPort, int]]:
             if named not in seen:
                 seen.add(named)
                 yield named, int(port["containerPort"])
-
-
-# --- trimming ---
-
-
-def _trim_pod(document: Document) -> dict[str, Any]:
-    spec, status = document.get("spec") or {}, document.get("status") or {}
-    containers = {
-        kind: [
-            {"ports": [{"name": port["name"], **_kept(port, "containerPort", "protocol")} for port in named]}
-            for container in spec.get(kind) or ()
-            if (named := [port for port in container.get("ports") or () if port.get("name")])
-        ]
-        for kind in ("containers", "initContainers")
-    }
-    return {
-        "metadata": _kept(document["metadata"], *_METADATA) | {"uid": _uid(document["metadata"])},
-        "spec": _kept(spec, "nodeName", "hostNetwork") | {kind: kept for kind, kept in containers.items() if kept},
-        "status": _kept(status, "phase", "podIP", "podIPs"),
-    }
-
-
-def _trim_namespace(document: Document) -> dict[str, Any]:
-    return {"metadata": _kept(document["metadata"], *_METADATA)}
-
-
-def _trim_policy(document: Document) -> dict[str, Any]:
-    return {"metadata": _kept(document["metadata"], *_METADATA), "spec": document.get("spec") or {}}
-
-
-def _trim_node(document: Document) -> dict[str, Any]:
-    metadata = _kept(document["metadata"], *_METADATA)
-    return {"metadata": metadata, "status": _kept(document.get("status") or {}, "addresses")}
-
-
-def _kept(document: Document, *fields: str) -> dict[str, Any]:
-    return {field: document[field] for field in fields if document.get(field)}
-
-
-TRIM: Mapping[str, Callable[[Document], dict[str, Any]]] = {
-    "Pod": _trim_pod,
-    "Namespace": _trim_namespace,
-    "NetworkPolicy": _trim_policy,
-    "Node": _trim_node,
-}

@@ -1,7 +1,7 @@
-"""Parses a NetworkPolicy: the pods it selects, its directions, and what its rules allow.
+"""Parses a NetworkPolicy: the pods that it selects, its policy types, and what its rules allow.
 
-Defaults of the API server are applied here, too. A policy with invalid rules allows nothing and isolates its pods; if
-even its selector is invalid, all pods of the namespace. The error is stored with it.
+The API server's defaults are applied here too. Parsing fails closed: a policy with an invalid rule isolates its pods
+and allows nothing, and one with an invalid podSelector isolates its whole namespace. The policy records the error.
 """
 
 from collections.abc import Callable, Mapping
@@ -10,13 +10,13 @@ from functools import partial
 from ipaddress import ip_network
 from typing import Any, TypeVar
 
-from weave_py.npc.compiler.plan import Direction, PortRange, Protocol
 from weave_py.npc.model import selector
 from weave_py.npc.model.errors import PolicyError
-from weave_py.npc.model.ranges import Network, merged_ports
+from weave_py.npc.model.ranges import Network, merge_ports
 from weave_py.npc.model.selector import EVERYTHING, Selector
+from weave_py.npc.model.traffic import ALL_PORTS, Direction, PortRange, Protocol
 
-ALL_PORTS = (0, 65535)
+# For each direction: its name in `policyTypes`, the field of its rules, and the field of a rule's peers.
 _SECTIONS = {Direction.INGRESS: ("Ingress", "ingress", "from"), Direction.EGRESS: ("Egress", "egress", "to")}
 
 PolicyKey = tuple[str, str]
@@ -24,7 +24,7 @@ PolicyKey = tuple[str, str]
 
 @dataclass(frozen=True, slots=True, order=True)
 class PodPeer:
-    """Pods selected by `pods`, in one namespace or in those that a selector selects."""
+    """The pods that `pods` selects, either in one namespace or in those that a namespaceSelector selects."""
 
     namespace: str | None
     namespaces: Selector | None
@@ -36,20 +36,20 @@ class PodPeer:
 
 
 @dataclass(frozen=True, slots=True)
-class BlockPeer:
-    """An address block without its exceptions."""
+class IpBlockPeer:
+    """An ipBlock: a CIDR without its `except` ranges."""
 
     network: Network
     exceptions: tuple[Network, ...]
 
     def __str__(self) -> str:
-        exceptions = ", ".join(str(each) for each in self.exceptions)
+        exceptions = ", ".join(map(str, self.exceptions))
         return f"{self.network} except {exceptions}" if exceptions else str(self.network)
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class NamedPort:
-    """A port by the name that the destination pod declares."""
+    """A port given by the name that the destination pod declares for it."""
 
     name: str
     protocol: Protocol
@@ -58,13 +58,16 @@ class NamedPort:
         return f"{self.name}/{self.protocol.name}"
 
 
-Peer = PodPeer | BlockPeer
+Peer = PodPeer | IpBlockPeer
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
 class PolicyRule:
-    """What a rule allows. No peers: everyone; no ports: all protocols. `ports` are merged."""
+    """An ingress or egress rule. Without peers it allows all peers, and without ports all protocols.
+
+    `ports` are merged ranges.
+    """
 
     peers: tuple[Peer, ...]
     ports: tuple[PortRange, ...]
@@ -78,7 +81,7 @@ class PolicyRule:
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """A policy. `rules` has an entry for each direction in which it isolates; `error`: why it is invalid."""
+    """A NetworkPolicy. `rules` has an entry for each direction that it isolates. `error` is set if it is invalid."""
 
     namespace: str
     name: str
@@ -94,8 +97,8 @@ class Policy:
     def __str__(self) -> str:
         return f"{self.namespace}/{self.name}"
 
-    def refused(self, error: str) -> "Policy":
-        """The same policy without its rules: it isolates and allows nothing."""
+    def without_rules(self, error: str) -> "Policy":
+        """The same policy without its rules, so that it isolates its pods and allows nothing."""
         return replace(self, rules=dict.fromkeys(self.rules, ()), error=error)
 
 
@@ -105,105 +108,111 @@ def parse(document: Mapping[str, Any]) -> Policy:
     namespace = str(metadata["namespace"])
     spec = document.get("spec") or {}
     errors: list[str] = []
-    target = _kept(lambda: selector.parse(spec.get("podSelector") or {}, "spec.podSelector"), EVERYTHING, errors)
-    directions = _kept(lambda: _directions(spec), tuple(Direction), errors)
-    nothing: tuple[PolicyRule, ...] = ()
-    rules = {each: _kept(partial(_section, spec, each, namespace), nothing, errors) for each in directions}
+    target = _parse_or_fail_closed(
+        lambda: selector.parse(spec.get("podSelector") or {}, "spec.podSelector"), EVERYTHING, errors
+    )
+    directions = _parse_or_fail_closed(lambda: _parse_policy_types(spec), tuple(Direction), errors)
+    no_rules: tuple[PolicyRule, ...] = ()
+    rules = {
+        direction: _parse_or_fail_closed(partial(_parse_rules, spec, direction, namespace), no_rules, errors)
+        for direction in directions
+    }
     policy = Policy(namespace, str(metadata["name"]), target, rules)
-    return policy.refused(errors[0]) if errors else policy
+    return policy.without_rules(errors[0]) if errors else policy
 
 
-def _kept(read: Callable[[], T], otherwise: T, errors: list[str]) -> T:
-    """The parsed value or, if it is invalid, the strictest substitute."""
+def _parse_or_fail_closed(parser: Callable[[], T], strictest: T, errors: list[str]) -> T:
+    """Return the parsed value. If it is invalid, record the error and return the strictest substitute."""
     try:
-        return read()
+        return parser()
     except PolicyError as error:
         errors.append(str(error))
     except (TypeError, AttributeError, KeyError, ValueError) as error:
         errors.append(f"not as the API describes a NetworkPolicy: {error}")
-    return otherwise
+    return strictest
 
 
-def _directions(spec: Mapping[str, Any]) -> tuple[Direction, ...]:
-    """The directions in which the policy isolates: as declared, else ingress, and egress if it has such rules."""
-    named = spec.get("policyTypes")
-    if not named:
+def _parse_policy_types(spec: Mapping[str, Any]) -> tuple[Direction, ...]:
+    """The directions that the policy isolates. The default is ingress, plus egress if the policy has egress rules."""
+    policy_types = spec.get("policyTypes")
+    if not policy_types:
         return tuple(Direction) if spec.get("egress") else (Direction.INGRESS,)
     known = {section[0]: direction for direction, section in _SECTIONS.items()}
-    if unknown := [each for each in named if each not in known]:
+    if unknown := [name for name in policy_types if name not in known]:
         raise PolicyError(f"spec.policyTypes: {unknown[0]!r} is none of {', '.join(known)}")
-    return tuple(direction for name, direction in known.items() if name in named)
+    return tuple(direction for name, direction in known.items() if name in policy_types)
 
 
-def _section(spec: Mapping[str, Any], direction: Direction, namespace: str) -> tuple[PolicyRule, ...]:
-    _, section, peers = _SECTIONS[direction]
+def _parse_rules(spec: Mapping[str, Any], direction: Direction, namespace: str) -> tuple[PolicyRule, ...]:
+    _, section, peers_field = _SECTIONS[direction]
     return tuple(
-        _rule(rule, peers, namespace, f"spec.{section}[{number}]")
+        _parse_rule(rule, peers_field, namespace, f"spec.{section}[{number}]")
         for number, rule in enumerate(spec.get(section) or ())
     )
 
 
-def _rule(document: Mapping[str, Any], peers: str, namespace: str, what: str) -> PolicyRule:
-    found = tuple(
-        _peer(peer, namespace, f"{what}.{peers}[{number}]") for number, peer in enumerate(document.get(peers) or ())
+def _parse_rule(document: Mapping[str, Any], peers_field: str, namespace: str, path: str) -> PolicyRule:
+    peers = tuple(
+        _parse_peer(peer, namespace, f"{path}.{peers_field}[{number}]")
+        for number, peer in enumerate(document.get(peers_field) or ())
     )
-    ports = [_port(port, f"{what}.ports[{number}]") for number, port in enumerate(document.get("ports") or ())]
+    ports = [_parse_port(port, f"{path}.ports[{number}]") for number, port in enumerate(document.get("ports") or ())]
     return PolicyRule(
-        found,
-        merged_ports(each for each in ports if isinstance(each, PortRange)),
-        tuple(sorted({each for each in ports if isinstance(each, NamedPort)})),
+        peers,
+        merge_ports(port for port in ports if isinstance(port, PortRange)),
+        tuple(sorted({port for port in ports if isinstance(port, NamedPort)})),
     )
 
 
-def _peer(document: Mapping[str, Any], namespace: str, what: str) -> Peer:
-    """Parse a peer. One with only unknown fields is refused, since it may be of a newer kind."""
+def _parse_peer(document: Mapping[str, Any], namespace: str, path: str) -> Peer:
+    """Parse a NetworkPolicyPeer. A peer with only unknown fields is rejected, since it may be of a newer kind."""
     block, pods, namespaces = (document.get(name) for name in ("ipBlock", "podSelector", "namespaceSelector"))
     if block is not None:
         if pods is not None or namespaces is not None:
-            raise PolicyError(f"{what}: ipBlock beside a selector")
-        return _block(block, f"{what}.ipBlock")
+            raise PolicyError(f"{path}: ipBlock beside a selector")
+        return _parse_ip_block(block, f"{path}.ipBlock")
     if pods is None and namespaces is None:
-        raise PolicyError(f"{what}: neither ipBlock, podSelector nor namespaceSelector")
-    selected = EVERYTHING if pods is None else selector.parse(pods, f"{what}.podSelector")
+        raise PolicyError(f"{path}: neither ipBlock, podSelector nor namespaceSelector")
+    selected = EVERYTHING if pods is None else selector.parse(pods, f"{path}.podSelector")
     if namespaces is None:
         return PodPeer(namespace, None, selected)
-    return PodPeer(None, selector.parse(namespaces, f"{what}.namespaceSelector"), selected)
+    return PodPeer(None, selector.parse(namespaces, f"{path}.namespaceSelector"), selected)
 
 
-def _block(document: Mapping[str, Any], what: str) -> BlockPeer:
-    network = _network(document.get("cidr"), f"{what}.cidr")
-    exceptions = tuple(_network(each, f"{what}.except") for each in document.get("except") or ())
-    for each in exceptions:
-        if each.version != network.version:
-            raise PolicyError(f"{what}.except: {each} is of another family than {network}")
-    return BlockPeer(network, exceptions)
+def _parse_ip_block(document: Mapping[str, Any], path: str) -> IpBlockPeer:
+    network = _parse_cidr(document.get("cidr"), f"{path}.cidr")
+    exceptions = tuple(_parse_cidr(text, f"{path}.except") for text in document.get("except") or ())
+    for excepted in exceptions:
+        if excepted.version != network.version:
+            raise PolicyError(f"{path}.except: {excepted} is of another family than {network}")
+    return IpBlockPeer(network, exceptions)
 
 
-def _network(text: object, what: str) -> Network:
-    """Parse a network; host bits are ignored."""
+def _parse_cidr(text: object, path: str) -> Network:
+    """Parse a CIDR; host bits are ignored."""
     if not isinstance(text, str):
-        raise PolicyError(f"{what}: {text!r} is no network")
+        raise PolicyError(f"{path}: {text!r} is no network")
     try:
         return ip_network(text, strict=False)
     except ValueError as error:
-        raise PolicyError(f"{what}: {text!r} is no network") from error
+        raise PolicyError(f"{path}: {text!r} is no network") from error
 
 
-def _port(document: Mapping[str, Any], what: str) -> PortRange | NamedPort:
-    protocol, port, end = (document.get(name) for name in ("protocol", "port", "endPort"))
+def _parse_port(document: Mapping[str, Any], path: str) -> PortRange | NamedPort:
+    protocol_name, port, end = (document.get(name) for name in ("protocol", "port", "endPort"))
     try:
-        known = Protocol[protocol or "TCP"]
+        protocol = Protocol[protocol_name or "TCP"]
     except KeyError:
-        raise PolicyError(f"{what}.protocol: {protocol!r} is none of TCP, UDP, SCTP") from None
+        raise PolicyError(f"{path}.protocol: {protocol_name!r} is none of TCP, UDP, SCTP") from None
     if port is None:
         if end is not None:
-            raise PolicyError(f"{what}: endPort {end} without port")
-        return PortRange(known, *ALL_PORTS)
+            raise PolicyError(f"{path}: endPort {end} without port")
+        return PortRange(protocol, *ALL_PORTS)
     if isinstance(port, str):
         if end is not None:
-            raise PolicyError(f"{what}: endPort {end} beside the named port {port}")
-        return NamedPort(port, known)
+            raise PolicyError(f"{path}: endPort {end} beside the named port {port}")
+        return NamedPort(port, protocol)
     last = port if end is None else end
     if not (isinstance(port, int) and isinstance(last, int) and 1 <= port <= last <= ALL_PORTS[1]):
-        raise PolicyError(f"{what}: {port} to {last} is no range of ports")
-    return PortRange(known, port, last)
+        raise PolicyError(f"{path}: {port} to {last} is no range of ports")
+    return PortRange(protocol, port, last)

@@ -1,49 +1,51 @@
-"""Unites and subtracts ranges of addresses and ports.
+"""Computes unions and differences of address ranges and port ranges.
 
-Results are sorted and disjoint, as the kernel's interval sets need.
+Results are sorted and disjoint, as nftables interval sets require.
 """
 
 from collections.abc import Iterable
 from ipaddress import IPv4Network, IPv6Network
 
-from weave_py.npc.compiler.plan import PortRange
+from weave_py.npc.model.traffic import PortRange
 
 Network = IPv4Network | IPv6Network
 Span = tuple[int, int]
 
 
-def spans(blocks: Iterable[tuple[Network, tuple[Network, ...]]]) -> tuple[Span, ...]:
-    """The union of address blocks of one family, each without its exceptions, as (first, last) numbers.
+def merge_ip_blocks(blocks: Iterable[tuple[Network, tuple[Network, ...]]]) -> tuple[Span, ...]:
+    """The union of ipBlocks of one address family, each without its `except` ranges, as (first, last) integers.
 
-    An exception applies to its own block only.
+    An `except` range applies only to its own block.
     """
-    found: list[Span] = []
+    allowed: list[Span] = []
     for network, exceptions in blocks:
-        found += _subtract(_span(network), merged(_span(each) for each in exceptions))
-    return merged(found)
+        allowed += _subtract_spans(
+            _network_span(network), merge_spans(_network_span(excepted) for excepted in exceptions)
+        )
+    return merge_spans(allowed)
 
 
-def _span(network: Network) -> Span:
+def _network_span(network: Network) -> Span:
     return int(network.network_address), int(network.broadcast_address)
 
 
-def _subtract(whole: Span, holes: Iterable[Span]) -> list[Span]:
+def _subtract_spans(whole: Span, holes: Iterable[Span]) -> list[Span]:
     """A range without the `holes`, which are sorted and disjoint."""
-    left: list[Span] = []
+    remainder: list[Span] = []
     first, last = whole
     for hole_first, hole_last in holes:
         if hole_last < first or hole_first > last:
             continue
         if hole_first > first:
-            left.append((first, hole_first - 1))
+            remainder.append((first, hole_first - 1))
         first = hole_last + 1
     if first <= last:
-        left.append((first, last))
-    return left
+        remainder.append((first, last))
+    return remainder
 
 
-def merged(ranges: Iterable[Span]) -> tuple[Span, ...]:
-    """The union of ranges as sorted, disjoint ones that do not touch."""
+def merge_spans(ranges: Iterable[Span]) -> tuple[Span, ...]:
+    """The union of ranges, as sorted ranges that neither overlap nor adjoin."""
     result: list[Span] = []
     for first, last in sorted(ranges):
         if result and first <= result[-1][1] + 1:
@@ -53,11 +55,11 @@ def merged(ranges: Iterable[Span]) -> tuple[Span, ...]:
     return tuple(result)
 
 
-def merged_ports(ports: Iterable[PortRange]) -> tuple[PortRange, ...]:
-    """The union of port ranges as sorted, disjoint ones, by protocol."""
-    listed = list(ports)
+def merge_ports(ports: Iterable[PortRange]) -> tuple[PortRange, ...]:
+    """The union of port ranges, sorted by protocol and port."""
+    entries = list(ports)
     return tuple(
         PortRange(protocol, first, last)
-        for protocol in sorted({each.protocol for each in listed})
-        for first, last in merged((each.first, each.last) for each in listed if each.protocol == protocol)
+        for protocol in sorted({entry.protocol for entry in entries})
+        for first, last in merge_spans((entry.first, entry.last) for entry in entries if entry.protocol == protocol)
     )

@@ -1,4 +1,4 @@
-"""Label selectors: whether and why they match, and a search for all that match some labels.
+"""Label selectors: matching, the reason for a mismatch, and an index that finds the selectors for given labels.
 
 Selectors have a canonical form, so that equivalent ones are equal and share one set in the kernel.
 """
@@ -11,7 +11,7 @@ from typing import Any, Generic, TypeVar
 from weave_py.npc.model.errors import PolicyError
 
 Labels = Mapping[str, str]
-Pair = tuple[str, str]
+Label = tuple[str, str]
 
 _OPERATORS = ("In", "NotIn", "Exists", "DoesNotExist")
 
@@ -48,77 +48,77 @@ class Selector:
 
     def matches(self, labels: Labels) -> bool:
         """Whether labels meet every requirement."""
-        # A loop, since this runs for every pod of a namespace and a generator would cost more.
+        # This runs for every pod of a namespace, and a plain loop is cheaper than a generator.
         for requirement in self.requirements:  # noqa: SIM110
             if not requirement.matches(labels):
                 return False
         return True
 
-    def mismatch(self, labels: Labels) -> Requirement | None:
+    def first_unmet(self, labels: Labels) -> Requirement | None:
         """The first requirement that the labels do not meet."""
-        return next((each for each in self.requirements if not each.matches(labels)), None)
+        return next((requirement for requirement in self.requirements if not requirement.matches(labels)), None)
 
-    def pair(self) -> Pair | None:
-        """A label that all selected pods have; None if there is no single one."""
-        for each in self.requirements:
-            if each.operator == "In" and len(each.values) == 1:
-                return each.key, each.values[0]
+    def required_label(self) -> Label | None:
+        """A label that every selected object has; None if the selector requires no single value."""
+        for requirement in self.requirements:
+            if requirement.operator == "In" and len(requirement.values) == 1:
+                return requirement.key, requirement.values[0]
         return None
 
     def __str__(self) -> str:
-        return ",".join(str(each) for each in self.requirements) or "all"
+        return ",".join(map(str, self.requirements)) or "all"
 
 
 EVERYTHING = Selector(())
 
 
-def parse(document: object, what: str) -> Selector:
-    """Parse a LabelSelector of the API. Raises PolicyError, whose text begins with `what`."""
+def parse(document: object, path: str) -> Selector:
+    """Parse a LabelSelector of the API. Raises PolicyError, whose text begins with `path`."""
     if not isinstance(document, Mapping):
-        raise PolicyError(f"{what} is no selector: {document!r}")
+        raise PolicyError(f"{path} is no selector: {document!r}")
     labels = document.get("matchLabels") or {}
     if not isinstance(labels, Mapping):
-        raise PolicyError(f"{what}.matchLabels is no map: {labels!r}")
-    found = {_requirement(str(key), "In", (str(value),)) for key, value in labels.items()}
+        raise PolicyError(f"{path}.matchLabels is no map: {labels!r}")
+    requirements = {_make_requirement(str(key), "In", (str(value),)) for key, value in labels.items()}
     for expression in document.get("matchExpressions") or ():
-        found.add(_expression(expression, f"{what}.matchExpressions"))
-    return Selector(tuple(sorted(found)))
+        requirements.add(_parse_expression(expression, f"{path}.matchExpressions"))
+    return Selector(tuple(sorted(requirements)))
 
 
-def _expression(document: Mapping[str, Any], what: str) -> Requirement:
+def _parse_expression(document: Mapping[str, Any], path: str) -> Requirement:
     operator, values = document.get("operator"), document.get("values") or ()
     if operator not in _OPERATORS:
-        raise PolicyError(f"{what}: operator {operator!r} is none of {', '.join(_OPERATORS)}")
+        raise PolicyError(f"{path}: operator {operator!r} is none of {', '.join(_OPERATORS)}")
     if not document.get("key"):
-        raise PolicyError(f"{what}: a condition without a key")
+        raise PolicyError(f"{path}: a condition without a key")
     if (operator in ("In", "NotIn")) != bool(values):
-        raise PolicyError(f"{what}: {operator} of {document['key']} with {'' if values else 'no '}values")
-    return _requirement(str(document["key"]), str(operator), values)
+        raise PolicyError(f"{path}: {operator} of {document['key']} with {'' if values else 'no '}values")
+    return _make_requirement(str(document["key"]), str(operator), values)
 
 
-def _requirement(key: str, operator: str, values: Iterable[str]) -> Requirement:
+def _make_requirement(key: str, operator: str, values: Iterable[str]) -> Requirement:
     return Requirement(intern(key), intern(operator), tuple(sorted({intern(str(value)) for value in values})))
 
 
 Item = TypeVar("Item")
 
 
-class Index(Generic[Item]):
-    """Many selectors, each with an item; finds those that match some labels without trying all.
+class SelectorIndex(Generic[Item]):
+    """Maps selectors to items, and finds the items that match given labels without trying every selector.
 
-    Scopes, here namespaces, are separate. A selector that requires a certain label is stored under that label.
+    Each scope (a namespace) is separate. A selector that requires a certain label is stored under that label.
     """
 
     def __init__(self) -> None:
-        self._buckets: dict[tuple[str, Pair | None], dict[Item, Selector]] = {}
+        self._buckets: dict[tuple[str, Label | None], dict[Item, Selector]] = {}
 
     def add(self, scope: str, selector: Selector, item: Item) -> None:
-        """Add an item, once in a scope."""
-        self._buckets.setdefault((scope, selector.pair()), {})[item] = selector
+        """Add an item. It may occur only once in a scope."""
+        self._buckets.setdefault((scope, selector.required_label()), {})[item] = selector
 
     def discard(self, scope: str, selector: Selector, item: Item) -> None:
         """Remove an item that was added with this selector."""
-        bucket = (scope, selector.pair())
+        bucket = (scope, selector.required_label())
         items = self._buckets.get(bucket, {})
         items.pop(item, None)
         if not items:

@@ -1,7 +1,7 @@
 """Decides from the model alone whether a connection is allowed: the basis of `explain`, and the rules' reference.
 
-If policies isolate the source in egress, one of their egress rules must match; the same holds for the destination and
-ingress. Both ends are judged, even if they are on different nodes.
+If policies isolate the source for egress, one of their egress rules must match. Likewise, if policies isolate the
+destination for ingress, one of their ingress rules must match. Both ends are evaluated, even on different nodes.
 """
 
 from collections.abc import Iterator
@@ -9,23 +9,23 @@ from dataclasses import dataclass
 from enum import Enum
 from ipaddress import ip_address
 
-from weave_py.npc.compiler.plan import Direction, PortRange
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Pod
-from weave_py.npc.model.policy import BlockPeer, NamedPort, Peer, Policy, PolicyRule
+from weave_py.npc.model.policy import IpBlockPeer, NamedPort, Peer, Policy
 from weave_py.npc.model.ranges import Network
+from weave_py.npc.model.traffic import Direction, PortRange
 
 ICMP, ICMP6 = 1, 58
-# ICMPv6 for multicast listeners, router and neighbour discovery, without which a pod finds no neighbour.
+# The ICMPv6 types of MLD, router discovery and neighbour discovery. Without them a pod cannot resolve any neighbour.
 ICMP6_EXEMPT = ((130, 137), (143, 143))
 MULTICAST = ("224.0.0.0/4", "ff00::/8")
 
 
 @dataclass(frozen=True, slots=True)
 class Connection:
-    """The first packet of a connection: addresses in network byte order, after NAT for services.
+    """The first packet of a connection. Addresses are in network byte order, after the DNAT of Services.
 
-    `port` is the destination's, 0 for protocols without ports. `icmp_type` is that of ICMPv6.
+    `port` is the destination port, or 0 for a protocol without ports. `icmp_type` applies to ICMPv6.
     """
 
     source: bytes
@@ -45,8 +45,8 @@ class Exemption(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Match:
-    """The rule that allows: its number in its section, and the entries that matched; None means any."""
+class RuleMatch:
+    """The rule that allows a connection: its index in the policy, and its matching peer and port (None: any)."""
 
     policy: Policy
     rule: int
@@ -56,12 +56,12 @@ class Match:
 
 @dataclass(frozen=True, slots=True)
 class Side:
-    """The verdict of one end: its pod, the policies that isolate it in this direction, and the rule that allows."""
+    """The verdict at one end: its pod, the policies that isolate the pod in this direction, and the allowing rule."""
 
     direction: Direction
     pod: Pod | None
     policies: tuple[Policy, ...]
-    match: Match | None
+    match: RuleMatch | None
 
     @property
     def allowed(self) -> bool:
@@ -71,9 +71,9 @@ class Side:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The verdict, with both ends even if the first one denies; exempt connections have them, too.
+    """The verdict on a connection. Both ends are evaluated, even if the first one denies or the connection is exempt.
 
-    `closed`: the destination is an unknown address, which pods may not reach.
+    `closed` is set if the destination is an unknown address that pods may not reach.
     """
 
     exemption: Exemption | None
@@ -88,28 +88,28 @@ class Verdict:
 
 
 def judge(model: Model, connection: Connection, *, multicast: bool = True, closed: tuple[Network, ...] = ()) -> Verdict:
-    """The verdict on a connection. `multicast`: whether multicast passes without a policy.
+    """Evaluate the policies for a connection. With `multicast`, multicast is exempt.
 
-    Unknown addresses of the networks `closed` are denied, unless a node is the source: it may have a container with the
-    address.
+    Connections to unknown addresses in the `closed` networks are denied. Those from a node are not, since the node may
+    run a container with that address.
     """
     source, destination = model.owner(connection.source), model.owner(connection.destination)
     return Verdict(
-        _exemption(model, connection, source, destination, multicast),
-        _side(model, Direction.EGRESS, connection, source, destination),
-        _side(model, Direction.INGRESS, connection, destination, source),
-        destination is None and _to_nobody(model, connection, closed),
+        _find_exemption(model, connection, source, destination, multicast),
+        _evaluate_side(model, Direction.EGRESS, connection, source, destination),
+        _evaluate_side(model, Direction.INGRESS, connection, destination, source),
+        destination is None and _is_closed_destination(model, connection, closed),
     )
 
 
-def _to_nobody(model: Model, connection: Connection, closed: tuple[Network, ...]) -> bool:
+def _is_closed_destination(model: Model, connection: Connection, closed: tuple[Network, ...]) -> bool:
     ip = ip_address(connection.destination)
-    if not any(ip in each for each in closed):
+    if not any(ip in network for network in closed):
         return False
     return not model.node_of(connection.destination) and not model.node_of(connection.source)
 
 
-def _exemption(
+def _find_exemption(
     model: Model, connection: Connection, source: Pod | None, destination: Pod | None, multicast: bool
 ) -> Exemption | None:
     if connection.protocol == ICMP6 and any(first <= connection.icmp_type <= last for first, last in ICMP6_EXEMPT):
@@ -124,35 +124,34 @@ def _exemption(
     return None
 
 
-def _side(model: Model, direction: Direction, connection: Connection, own: Pod | None, other: Pod | None) -> Side:
-    selecting = () if own is None else model.selecting(own)
-    policies = tuple(each for each in selecting if direction in each.rules)
-    match = next(_matches(model, direction, policies, connection, other), None)
+def _evaluate_side(
+    model: Model, direction: Direction, connection: Connection, own: Pod | None, other: Pod | None
+) -> Side:
+    selecting = () if own is None else model.policies_selecting(own)
+    policies = tuple(policy for policy in selecting if direction in policy.rules)
+    match = next(_find_matches(model, direction, policies, connection, other), None)
     return Side(direction, own, policies, match)
 
 
-def _matches(
+def _find_matches(
     model: Model, direction: Direction, policies: tuple[Policy, ...], connection: Connection, other: Pod | None
-) -> Iterator[Match]:
+) -> Iterator[RuleMatch]:
     address = connection.source if direction is Direction.INGRESS else connection.destination
     destination = model.owner(connection.destination)
     for policy in policies:
         for number, rule in enumerate(policy.rules[direction]):
-            peer = next((each for each in rule.peers if peer_matches(model, each, address, other)), None)
-            port = next((each for each in _entries(rule) if port_matches(each, connection, destination)), None)
+            peer = next((entry for entry in rule.peers if peer_matches(model, entry, address, other)), None)
+            ports: tuple[PortRange | NamedPort, ...] = (*rule.ports, *rule.named)
+            port = next((entry for entry in ports if port_matches(entry, connection, destination)), None)
             if (peer is not None or not rule.peers) and (port is not None or rule.portless):
-                yield Match(policy, number, peer, port)
-
-
-def _entries(rule: PolicyRule) -> tuple[PortRange | NamedPort, ...]:
-    return *rule.ports, *rule.named
+                yield RuleMatch(policy, number, peer, port)
 
 
 def peer_matches(model: Model, peer: Peer, address: bytes, pod: Pod | None) -> bool:
     """Whether an address, or the pod that owns it, is one of the peers."""
-    if isinstance(peer, BlockPeer):
+    if isinstance(peer, IpBlockPeer):
         ip = ip_address(address)
-        return ip in peer.network and not any(ip in each for each in peer.exceptions)
+        return ip in peer.network and not any(ip in excepted for excepted in peer.exceptions)
     return pod is not None and model.is_peer(peer, pod)
 
 
@@ -162,4 +161,4 @@ def port_matches(entry: PortRange | NamedPort, connection: Connection, destinati
         return False
     if isinstance(entry, PortRange):
         return entry.first <= connection.port <= entry.last
-    return destination is not None and destination.port(entry) == connection.port
+    return destination is not None and destination.port_number(entry) == connection.port

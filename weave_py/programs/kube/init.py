@@ -1,7 +1,7 @@
 """Prepares a node for the router's container: loads kernel modules, writes sysctls, installs the CNI plugin.
 
-This needs more rights than the router has, so it runs in an init container. A module that cannot be loaded is no error:
-it may be built in, or unnecessary.
+This needs more privileges than the router has, so it runs in an init container. A module that cannot be loaded is not
+an error, since it may be built in or not needed.
 """
 
 import ctypes
@@ -31,32 +31,32 @@ _MODULES = (
     "gcm",
     "seqiv",
 )
-_LOAD_LIMIT_S = 20.0
-_BRIDGED = ("bridge-nf-call-iptables", "bridge-nf-call-ip6tables")
-_SETTINGS = Path("/proc/sys")
-_ELSEWHERE = "home/kubernetes/bin"
+_MODPROBE_TIMEOUT_S = 20.0
+_BRIDGE_SYSCTLS = ("bridge-nf-call-iptables", "bridge-nf-call-ip6tables")
+_SYSCTL_ROOT = Path("/proc/sys")
+_FALLBACK_BIN = "home/kubernetes/bin"
 _MS_REMOUNT, _MS_BIND, _MS_NOSUID, _MS_NODEV, _MS_NOEXEC = 0x20, 0x1000, 0x2, 0x4, 0x8
 
 
 def prepare(environment: Mapping[str, str], log: logging.Logger) -> None:
-    """Do all steps. Raises HostError if containers could not be connected afterwards."""
+    """Run all steps. Raises HostError if pods could not be attached afterwards."""
     load_modules(log)
     open_settings(log)
-    _filter_bridged(log)
+    _enable_bridge_netfilter(log)
     install_plugin(environment, log)
 
 
 def install_plugin(environment: Mapping[str, str], log: logging.Logger) -> None:
     """Install the CNI plugin and its configuration like `weave setup-cni`. Raises HostError."""
-    configurations = environment.get("WEAVE_CNI_CONF_DIR") or _root(environment) / "etc/cni/net.d"
-    where = [Place(plugin_directory(environment), Path(configurations))]
+    configurations = environment.get("WEAVE_CNI_CONF_DIR") or _host_root(environment) / "etc/cni/net.d"
+    locations = [Place(plugin_directory(environment), Path(configurations))]
     if environment.get("NODE_ROOT"):
-        # The first place is the usual one, which is mounted into this container.
-        where += places(Path(environment["NODE_ROOT"]))[1:]
+        # The first location is the default one, which is mounted into this container and listed already.
+        locations += places(Path(environment["NODE_ROOT"]))[1:]
     hairpin = {"true": True, "false": False}.get(environment.get("HAIRPIN_MODE", ""))
     replace = environment.get("WEAVE_CNI_REPLACE", "") not in ("", "0", "false")
     try:
-        for line in install_all(where, __version__, hairpin, replace=replace):
+        for line in install_all(locations, __version__, hairpin, replace=replace):
             log.info("%s", line)
     except InstallError as error:
         raise HostError(f"Failed to install the Weave CNI plugin: {error}") from error
@@ -70,31 +70,31 @@ def load_modules(log: logging.Logger) -> None:
         return
     for module in _MODULES:
         try:
-            done = subprocess.run(
-                (program, module), capture_output=True, encoding="utf-8", errors="replace", timeout=_LOAD_LIMIT_S
+            result = subprocess.run(
+                (program, module), capture_output=True, encoding="utf-8", errors="replace", timeout=_MODPROBE_TIMEOUT_S
             )
-            problem = done.stderr.strip()
+            problem = result.stderr.strip()
         except (OSError, subprocess.SubprocessError) as error:
-            done, problem = None, str(error)
-        if done is None or done.returncode:
+            result, problem = None, str(error)
+        if result is None or result.returncode:
             log.debug("module %s was not loaded: %s", module, problem)
 
 
 def open_settings(log: logging.Logger) -> None:
-    """Make /proc/sys of this container writable if possible; by way of the node's namespace it is the node's."""
-    if not os.statvfs(_SETTINGS).f_flag & os.ST_RDONLY:
+    """Remount this container's /proc/sys writable, if possible. With hostNetwork its sysctls are the node's."""
+    if not os.statvfs(_SYSCTL_ROOT).f_flag & os.ST_RDONLY:
         return
     libc = ctypes.CDLL(None, use_errno=True)
     flags = _MS_REMOUNT | _MS_BIND | _MS_NOSUID | _MS_NODEV | _MS_NOEXEC
-    if libc.mount(None, str(_SETTINGS).encode(), None, flags, None) != 0:
+    if libc.mount(None, str(_SYSCTL_ROOT).encode(), None, flags, None) != 0:
         reason = os.strerror(ctypes.get_errno())
-        log.warning("%s cannot be written (%s): interfaces keep the kernel's defaults", _SETTINGS, reason)
+        log.warning("%s cannot be written (%s): interfaces keep the kernel's defaults", _SYSCTL_ROOT, reason)
 
 
-def _filter_bridged(log: logging.Logger) -> None:
-    """Make packets between containers of this node pass packet rules, which services' addresses need."""
-    for name in _BRIDGED:
-        path = _SETTINGS / "net/bridge" / name
+def _enable_bridge_netfilter(log: logging.Logger) -> None:
+    """Make bridged packets between the pods of this node traverse netfilter, which Service addresses need."""
+    for name in _BRIDGE_SYSCTLS:
+        path = _SYSCTL_ROOT / "net/bridge" / name
         try:
             path.write_text("1")
         except OSError as error:
@@ -107,17 +107,17 @@ def _filter_bridged(log: logging.Logger) -> None:
 
 
 def plugin_directory(environment: Mapping[str, str]) -> Path:
-    """The plugin directory of the node's runtime, as a path in this container. Raises HostError if there is none."""
+    """The CNI plugin directory of the node's runtime, as a path in this container. Raises HostError if none exists."""
     if environment.get("WEAVE_CNI_PLUGIN_DIR"):
         return Path(environment["WEAVE_CNI_PLUGIN_DIR"])
-    root = _root(environment)
-    for place in (root / "opt/cni/bin", root / _ELSEWHERE):
-        if place.is_dir():
-            return place
+    root = _host_root(environment)
+    for directory in (root / "opt/cni/bin", root / _FALLBACK_BIN):
+        if directory.is_dir():
+            return directory
     raise HostError(
-        f"Failed to install the Weave CNI plugin: there is neither {root}/opt/cni/bin nor {root}/{_ELSEWHERE}"
+        f"Failed to install the Weave CNI plugin: there is neither {root}/opt/cni/bin nor {root}/{_FALLBACK_BIN}"
     )
 
 
-def _root(environment: Mapping[str, str]) -> Path:
+def _host_root(environment: Mapping[str, str]) -> Path:
     return Path(environment.get("HOST_ROOT", "/host") or "/")

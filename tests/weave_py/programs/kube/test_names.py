@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from weave_py.programs.kube.names import Named, PodNames, trim
+from weave_py.programs.kube.names import PodNames, PodRecord, trim_pod
 
 
 def pod(name: str = "web", address: str = "10.32.0.5", **more: Any) -> dict[str, Any]:
@@ -22,41 +22,41 @@ def names() -> PodNames:
 
 
 def kept(document: dict[str, Any]) -> dict[str, Any]:
-    found = trim(document)
+    found = trim_pod(document)
     assert found is not None
     return found
 
 
-WEB = Named("web.shop.weave.local.", "pod:uid-web", "10.32.0.5")
+WEB = PodRecord("web.shop.weave.local.", "pod:uid-web", "10.32.0.5")
 
 
 def test_over_a_pods_life() -> None:
     made = names()
-    assert list(made.applied(kept(pod()))) == [(True, WEB)]
-    assert list(made.applied(kept(pod()))) == []
-    moved = Named(WEB.hostname, WEB.holder, "10.32.0.6")
-    assert list(made.applied(kept(pod(address="10.32.0.6")))) == [(False, WEB), (True, moved)]
-    assert list(made.deleted(kept(pod()))) == [(False, moved)]
-    assert list(made.deleted(kept(pod()))) == []
+    assert list(made.on_applied(kept(pod()))) == [(True, WEB)]
+    assert list(made.on_applied(kept(pod()))) == []
+    moved = PodRecord(WEB.hostname, WEB.holder, "10.32.0.6")
+    assert list(made.on_applied(kept(pod(address="10.32.0.6")))) == [(False, WEB), (True, moved)]
+    assert list(made.on_deleted(kept(pod()))) == [(False, moved)]
+    assert list(made.on_deleted(kept(pod()))) == []
 
 
 def test_both_addresses_have_the_name() -> None:
     made, both = names(), pod()
     both["status"]["podIPs"] = [{"ip": "10.32.0.5"}, {"ip": "fd12:3456:789a::a20:5"}]
     six = WEB._replace(address="fd12:3456:789a::a20:5")
-    assert list(made.applied(kept(both))) == [(True, WEB), (True, six)]
-    assert list(made.deleted(kept(both))) == [(False, WEB), (False, six)]
+    assert list(made.on_applied(kept(both))) == [(True, WEB), (True, six)]
+    assert list(made.on_deleted(kept(both))) == [(False, WEB), (False, six)]
 
 
 @pytest.mark.parametrize("other", [pod(address=""), pod(host=True), pod(phase="Succeeded"), pod(phase="Failed")])
 def test_pods_without_an_address_of_their_own(other: dict[str, Any]) -> None:
-    assert trim(other) is None
+    assert trim_pod(other) is None
 
 
 def test_pods_outside_the_overlay_have_no_name() -> None:
     made = names()
     for address in ("192.168.1.5", "fd00::5"):
-        assert list(made.applied(kept(pod(address=address)))) == []
+        assert list(made.on_applied(kept(pod(address=address)))) == []
 
 
 def test_only_what_matters_is_kept() -> None:
@@ -69,12 +69,12 @@ def test_only_what_matters_is_kept() -> None:
 def test_new_sandbox_with_the_same_address_is_registered_again() -> None:
     made, restarted = names(), pod()
     restarted["status"]["containerStatuses"] = [{"restartCount": 1}]
-    assert list(made.applied(kept(pod()))) == [(True, WEB)]
-    assert list(made.applied(kept(restarted))) == [(True, WEB)]
+    assert list(made.on_applied(kept(pod()))) == [(True, WEB)]
+    assert list(made.on_applied(kept(restarted))) == [(True, WEB)]
 
 
 def test_stored_name_of_a_deleted_pod_is_stale_although_its_address_is_in_use() -> None:
     made = names()
-    list(made.applied(kept(pod())))
-    former = Named("job.shop.weave.local.", "pod:uid-job", WEB.address)
+    list(made.on_applied(kept(pod())))
+    former = PodRecord("job.shop.weave.local.", "pod:uid-job", WEB.address)
     assert made.find_stale([WEB, former, ("www.weave.local.", "weave:extern", WEB.address)]) == [former]

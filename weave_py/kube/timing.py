@@ -1,0 +1,39 @@
+"""The intervals, timeouts and backoffs of the Kubernetes client."""
+
+from dataclasses import dataclass
+
+from mesh.base.timers import Backoff
+
+
+@dataclass(frozen=True, slots=True)
+class Timing:
+    """All values are in seconds."""
+
+    # Retries of failed requests have jitter, so that the nodes do not all return to a restarted API server at once.
+    retry: Backoff = Backoff(1.0, 30.0, jitter=(0.5, 1.0))
+    # A longer Retry-After is capped, so that one response cannot stop a watch for long.
+    max_retry_after: float = 120.0
+    connect_timeout: float = 10.0
+    request_timeout: float = 30.0
+    # The kubelet rotates the token and the CA bundle, so their files are read again after this time.
+    credentials_reload: float = 10.0
+    # The range of a watch's random `timeoutSeconds`. If the server does not end the watch, we do after the grace time.
+    watch_timeout: tuple[int, int] = (300, 600)
+    watch_grace: float = 30.0
+    # Servers send bookmarks every minute, or never. If they stop for this long, the watch is considered dead.
+    bookmark_timeout: float = 180.0
+    # A watch that ends sooner than this without an event counts as failed, which prevents a busy loop.
+    min_watch_duration: float = 1.0
+    # After a node's deletion, each router waits a random time up to this, so that they do not all race for the lock.
+    max_reclaim_delay: float = 5.0
+    # An incomplete reclaim, and an update conflict, are retried after one to two times these values.
+    reclaim_retry: float = 60.0
+    conflict_retry: float = 2.0
+    # The router's health is polled at this interval. Only a lasting failure sets NetworkUnavailable, since that keeps
+    # new pods off the node. A condition that another program changed is restored at most once in `condition_repeat`.
+    health_interval: float = 5.0
+    unavailable_after: float = 60.0
+    condition_repeat: float = 60.0
+
+
+TIMING = Timing()

@@ -1,0 +1,37 @@
+"""The intervals and timeouts of weave-npc."""
+
+from dataclasses import dataclass
+
+from mesh.base.timers import Backoff
+
+
+@dataclass(frozen=True, slots=True)
+class Timing:
+    """All values are in seconds."""
+
+    # Changes within this time after a commit are batched, so that a burst of events costs few transactions.
+    batch_window: float = 0.03
+    # Retries after the kernel refused the whole table. A failed write of the admitted pods waits for the maximum.
+    commit_retry: Backoff = Backoff(1.0, 60.0)
+    # The table is audited this often even without an nftables event, and refused objects are tried again.
+    audit_interval: float = 600.0
+    # The audit waits this long after another program's edit, since more edits usually follow.
+    audit_debounce: float = 0.2
+    # The minimum time between two reviews of established connections, each of which dumps the conntrack table.
+    review_interval: float = 1.0
+    # A starting pod waits this long for its rules, and fetching an unknown pod may take part of that time.
+    admit_timeout: float = 5.0
+    pod_fetch_timeout: float = 3.0
+    # Other programs can change the bridge's attributes and kube-proxy's mode, so both are polled.
+    node_check_interval: float = 10.0
+    # A connection that keeps retrying is logged at most this often.
+    drop_report_interval: float = 60.0
+    # A failing watch makes weave-npc unready after this much silence, which is checked at the interval below.
+    api_unreachable_after: float = 60.0
+    api_check_interval: float = 5.0
+    # During a rolling update the new process polls the old one's port, and gives up waiting after the timeout.
+    predecessor_poll: float = 0.1
+    predecessor_timeout: float = 120.0
+
+
+TIMING = Timing()
