@@ -1,44 +1,39 @@
-"""Answers readiness probes for a new pod that waits for the end of the node's old one.
+"""Answers readiness probes for a new pod while it waits for the node's old pod to exit.
 
-With `maxSurge` in its update strategy a DaemonSet stops the old pod once the new one is ready. Both use the node's
-network. If the old router answers the probe's address, nothing is needed; else this module answers.
+With `maxSurge` in its update strategy, a DaemonSet stops the old pod once the new one is ready. Both use hostNetwork.
+If the old router listens on the probe's address, it answers for the new pod too; otherwise this module answers.
 Source: Kubernetes, "Perform a Rolling Update on a DaemonSet".
 """
 
+import asyncio
 import contextlib
 from collections.abc import Iterator
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Thread
 
+from weave_py.http.listeners import listen
+from weave_py.http.messages import Request, Response
+from weave_py.http.request_policy import Gate
+from weave_py.http.server import Connection, HttpServer
 
-class _Ready(BaseHTTPRequestHandler):
-    def do_GET(self) -> None:
-        body = b"ready to take over\n"
-        self.send_response(200)
-        self.send_header("Content-Length", str(len(body)))
-        self.end_headers()
-        self.wfile.write(body)
 
-    def log_message(self, format: str, *args: object) -> None:
-        """Do not log probes."""
+async def _answer_probe(request: Request, connection: Connection) -> Response:
+    return Response("ready to take over\n")
 
 
 @contextlib.contextmanager
 def standing_by(address: str) -> Iterator[None]:
-    """Answer probes at `host:port`, unless it is empty or the old router answers there."""
-    host, _, port = address.rpartition(":")
-    try:
-        server = ThreadingHTTPServer((host, int(port)), _Ready) if port else None
-    except OSError:
-        server = None
-    if server is None:
-        yield
-        return
-    thread = Thread(target=server.serve_forever, args=(0.02,), daemon=True)
-    thread.start()
-    try:
-        yield
-    finally:
-        server.shutdown()
-        server.server_close()
-        thread.join()
+    """Answer probes at `host:port`, unless the address is empty or the old router listens there."""
+    server = HttpServer(_answer_probe, Gate())
+    with asyncio.Runner() as runner:
+        with contextlib.suppress(OSError, ValueError):
+            runner.run(listen(server, address))
+        # The caller blocks while it waits, so the event loop runs in a thread.
+        loop = runner.get_loop()
+        thread = Thread(target=loop.run_forever, daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            loop.call_soon_threadsafe(loop.stop)
+            thread.join()
+            runner.run(server.cleanup())
