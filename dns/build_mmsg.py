@@ -17,7 +17,6 @@ struct msghdr { void *msg_name; unsigned int msg_namelen; struct iovec *msg_iov;
 struct mmsghdr { struct msghdr msg_hdr; unsigned int msg_len; };
 int recvmmsg(int sockfd, struct mmsghdr *msgvec, unsigned int vlen, int flags, void *timeout);
 int connect(int sockfd, const void *addr, unsigned int addrlen);
-ssize_t sendto(int sockfd, const void *buf, size_t len, int flags, const void *addr, unsigned int addrlen);
 int sendmmsg(int sockfd, struct mmsghdr *msgvec, unsigned int vlen, int flags);
 """
 

@@ -1,10 +1,14 @@
-"""Forwards questions to upstream servers: chooses the server, repeats questions, and selects the answer.
+"""Forwards queries to upstream servers: selects the server, retransmits, and validates and caches the response.
 
-Equal questions of several clients are sent once; this also ends loops, since a question that comes back to us waits for
-itself. Servers are asked in order: the next one as well if an answer takes long, and at once if one refuses or fails.
-The first good answer counts. A server that was slow is asked last for a while, one that forwards our questions back to
-us (found by a probe) not at all. Waiting queries, TCP connections and the cache are limited and shared among clients.
-Source: RFC 5452, RFC 6891, RFC 7766, RFC 9520.
+A query that misses the cache joins a *resolution*. Identical queries share one, which prevents birthday attacks and
+also ends forwarding loops: a query that comes back to us waits for itself. A resolution queries the servers in order,
+the next one as well after a second, and at once after an error. Each server gets a random query ID and a random source
+port, and a response must match both and the question section (RFC 5452). A truncated response is retried over TCP
+(RFC 7766), and FORMERR without EDNS (RFC 6891). The first valid response goes to all waiting clients. If there is
+none, they get an error, which is cached briefly (RFC 9520).
+
+A server that was slow is queried last for a while, and one that returns our loop probe is not queried at all. Waiting
+queries, TCP connections and the cache are limited and shared fairly among clients. The module is sans-IO.
 """
 
 import logging
@@ -35,22 +39,18 @@ from dns.message import (
 )
 from dns.resolv_conf import Server
 from dns.shares import Shares
+from dns.timing import TIMING
 from dns.upstream_reply import Reply, failure_reply, parse_reply
 from mesh.base.scheduler import Scheduler, Timer
 
 MOST_WAITING = 1000
 MOST_TCP, MOST_TCP_PER_CLIENT = 256, 64
-_NEXT_AFTER_S = 1.0
-_TICK_S = 0.25
 MOST_TRIES = 6
-_SLOW_FOR_S = 10.0
-_WITHOUT_EDNS_FOR_S = 60.0
-_PROBE_INTERVAL_S, _LOOP_MEMORY_S = 60.0, 130.0
 _FAILURES = (FORMERR, SERVFAIL, NOTIMP, REFUSED)
-_FORWARDED = RECURSION_DESIRED | AUTHENTIC | CHECKING_DISABLED
+_FORWARDED_FLAGS = RECURSION_DESIRED | AUTHENTIC | CHECKING_DISABLED
 _ID_AND_FLAGS = struct.Struct(">HH")
 _RANDOM_IDS = struct.Struct("256H")
-_WITH_OPT, _WITHOUT = b"\0\1\0\0\0\0\0\1", b"\0\1\0\0\0\0\0\0"
+_COUNTS_EDNS, _COUNTS = b"\0\1\0\0\0\0\0\1", b"\0\1\0\0\0\0\0\0"
 _OPT, _OPT_DO = opt_record(False), opt_record(True)
 BUCKETS_S = (0.002, 0.01, 0.05, 0.2, 1.0, 5.0)
 
@@ -58,49 +58,44 @@ BUCKETS_S = (0.002, 0.01, 0.05, 0.2, 1.0, 5.0)
 class Upstream(Protocol):
     """The sockets that a forwarder uses."""
 
-    def send(self, server: Server, number: int, message: bytes) -> None:
-        """Send a datagram from the port of query id `number`. Replies and errors are reported to the forwarder."""
+    def send(self, server: Server, query_id: int, message: bytes) -> None:
+        """Send a datagram from the source port of this query ID. Responses and errors are reported to the forwarder."""
 
-    def release(self, number: int) -> None:
-        """Close the port of a query id."""
+    def release(self, query_id: int) -> None:
+        """Close the source port of a query ID."""
 
     def ask_tcp(self, server: Server, message: bytes, done: Callable[[bytes | None], None]) -> None:
-        """Send one message over TCP; `done` is called once, with the answer or None."""
+        """Send one query over TCP; `done` is called once, with the response or None."""
 
 
 @dataclass(slots=True, eq=False)
-class _Pending:
-    """A question in progress. `tries`: the servers that have not answered, by query id.
+class _Resolution:
+    """The work on one question. `outstanding`: the servers that have not responded, by query ID.
 
-    `without_edns`: the servers that rejected it with an OPT record. `rcode`: the answer if no server resolves it.
+    `rejected_edns`: the servers that rejected its OPT record. `rcode`: what clients get if no server resolves it.
     """
 
     key: bytes
     query: Query
-    order: Sequence[Server]
-    since: float
-    next_at: float
-    waiting: dict["_Waiter", None]
-    tries: dict[int, Server]
-    asked: int = 0
-    tcp: int = 0
-    without_edns: tuple[Server, ...] = ()
+    servers: Sequence[Server]
+    started_at: float
+    retransmit_at: float
+    waiters: list["_Waiter"]
+    outstanding: dict[int, Server]
+    transmissions: int = 0
+    tcp_exchanges: int = 0
+    rejected_edns: tuple[Server, ...] = ()
     rcode: int = SERVFAIL
 
 
-@dataclass(slots=True, eq=False)
-class _Waiter:
-    """A client's query that waits for a question in progress."""
-
-    pending: _Pending
-    query: Query
-    client: Client
+# A client's query that waits for a resolution. It is a plain tuple, since one is made for every query.
+_Waiter = tuple[Client, Query, _Resolution]
 
 
 class Forwarder:
-    """Forwards questions. `entropy(n)` gives n unpredictable bytes; `domain` is ours, in wire form.
+    """A caching forwarder. `entropy(n)` returns n unpredictable bytes; `domain` is our zone, in wire format.
 
-    `charge(client, size)` is called for each reply that came by TCP, with its size in bytes.
+    `charge(client, size)` is called for each response that came over TCP, with its size in bytes.
     """
 
     def __init__(
@@ -118,29 +113,29 @@ class Forwarder:
     ) -> None:
         self._upstream = upstream
         self._scheduler = scheduler
+        self._now = scheduler.now
         self._timeout = timeout
         self._domain = domain
         self._entropy = entropy
         self._counts = counts
         self._log = log
         self._charge = charge
-        self._most_waiting = most_waiting
-        self._random: list[int] = []
+        self._max_waiting = most_waiting
+        self._random_ids: list[int] = []
         self.servers: tuple[Server, ...] = ()
-        self._slow: dict[Server, float] = {}
-        self._replied_at: dict[Server, float] = {}
-        # Until when each server that does not support EDNS is queried without it.
-        self._plain: dict[Server, float] = {}
-        self._loops: dict[Server, float] = {}
+        self._slow_until: dict[Server, float] = {}
+        self._responded_at: dict[Server, float] = {}
+        self._no_edns_until: dict[Server, float] = {}
+        self._looped_at: dict[Server, float] = {}
         self._probes: dict[bytes, Server] = {}
         self._probe_at = 0.0
-        self._pending: dict[bytes, _Pending] = {}
-        self._by_id: dict[int, _Pending] = {}
+        self._resolutions: dict[bytes, _Resolution] = {}
+        self._by_id: dict[int, _Resolution] = {}
         self._waiters: Shares[_Waiter] = Shares()
         self._tcp: Shares[object] = Shares()
         self._cache = ReplyCache()
         self._timer: Timer | None = None
-        # Number of answers by duration, for BUCKETS_S and above, and the sum of durations.
+        # A histogram of response times: the count for each of BUCKETS_S and above, and their sum.
         self.latency = [0] * (len(BUCKETS_S) + 1)
         self.latency_sum = 0.0
 
@@ -151,288 +146,291 @@ class Forwarder:
         if tuple(servers) != self.servers:
             self.servers = tuple(servers)
             self._cache.clear()
-            self._slow.clear()
-            self._replied_at.clear()
-            self._plain.clear()
-            self._probe_at = self._scheduler.now()
+            self._slow_until.clear()
+            self._responded_at.clear()
+            self._no_edns_until.clear()
+            self._probe_at = self._now()
 
     @property
     def loops(self) -> list[Server]:
-        """Servers that are not used because they forward our questions to us."""
-        oldest = self._scheduler.now() - _LOOP_MEMORY_S
-        return [server for server in self.servers if self._loops.get(server, -_LOOP_MEMORY_S) > oldest]
+        """The servers that are not used because they forward our queries back to us."""
+        oldest = self._now() - TIMING.loop_memory_s
+        return [server for server in self.servers if self._looped_at.get(server, oldest) > oldest]
 
     @property
     def pending(self) -> int:
-        """The number of questions in progress."""
-        return len(self._pending)
+        """The number of resolutions in progress."""
+        return len(self._resolutions)
 
     def probed(self, name: bytes) -> None:
-        """A question arrived that only this router sends: the server that got it forwards to us."""
+        """Handle a query that may be our own loop probe. If it is, the server that got the probe forwards to us."""
         server = self._probes.get(name)
         if server is None:
             return
         if server not in self.loops:
             self._log.warning("upstream DNS server %s forwards to this one, so it is not asked", server)
-        self._loops[server] = self._scheduler.now()
-        for number in [number for number, pending in self._by_id.items() if pending.tries[number] == server]:
-            self.failed(number)
+        self._looped_at[server] = self._now()
+        for query_id, resolution in list(self._by_id.items()):
+            if resolution.outstanding.get(query_id) == server:
+                self.failed(query_id)
 
-    def _probe(self, now: float) -> None:
-        self._probe_at = now + _PROBE_INTERVAL_S
+    def _send_loop_probes(self, now: float) -> None:
+        self._probe_at = now + TIMING.loop_probe_s
         self._probes.clear()
         for server in self.servers:
             label = b"weave-loop-" + self._entropy(8).hex().encode()
             name = bytes((len(label),)) + label + self._domain
             self._probes[name] = server
             question = name + TXT.to_bytes(2, "big") + b"\0\1"
-            number = self._number()
-            self._upstream.send(server, number, _ID_AND_FLAGS.pack(number, RECURSION_DESIRED) + _WITHOUT + question)
-            # Only the probe's return as a query matters, not the reply.
-            self._upstream.release(number)
+            query_id = self._choose_id()
+            self._upstream.send(server, query_id, _ID_AND_FLAGS.pack(query_id, RECURSION_DESIRED) + _COUNTS + question)
+            # Only the probe's return as a query matters, not the response.
+            self._upstream.release(query_id)
 
-    # --- questions ---
+    def _rank_servers(self, now: float) -> list[Server]:
+        """The usable servers, slow ones last."""
+        loops = self.loops
+        servers = [server for server in self.servers if server not in loops]
+        return sorted(servers, key=lambda server: self._slow_until.get(server, 0.0) > now)
+
+    def _mark_slow(self, server: Server) -> None:
+        if server not in self._slow_until:
+            self._log.info("upstream DNS server %s does not answer", server)
+        self._slow_until[server] = self._now() + TIMING.slow_server_s
+
+    # --- queries ---
 
     def ask(self, query: Query, client: Client, rcode: int) -> None:
-        """Answer a client's valid query, at once or later; with `rcode` if there is no server."""
+        """Answer a client's valid query, at once or later; with `rcode` if there is no upstream server."""
         # Only the name is lower-cased: the bytes of a type, such as HTTPS (65), may be letters.
         dnssec_ok = query.edns is not None and query.edns.dnssec_ok
-        key = query.name + query.question[-4:] + _ID_AND_FLAGS.pack(dnssec_ok, query.flags & _FORWARDED)
-        now = self._scheduler.now()
-        kept = self._cache.get(key, now)
-        if kept is not None:
+        key = query.name + query.question[-4:] + _ID_AND_FLAGS.pack(dnssec_ok, query.flags & _FORWARDED_FLAGS)
+        now = self._now()
+        cached = self._cache.get(key, now)
+        if cached is not None:
             self._counts["cached"] += 1
-            client.send(kept[0].for_client(query, client.tcp, kept[1]))
+            client.send(cached[0].for_client(query, client.tcp, cached[1]))
             return
-        if self._waiters.total >= self._most_waiting and not self._evict_waiter(client):
+        if self._waiters.total >= self._max_waiting and not self._evict_waiter(client):
             client.send(build_reply(query, client.tcp, rcode=SERVFAIL))
             return
-        pending = self._pending.get(key)
-        if pending is None:
+        resolution = self._resolutions.get(key)
+        if resolution is None:
             if now >= self._probe_at and self.servers:
-                self._probe(now)
-            order = self._order(now) if self._slow or self._loops else self.servers
-            if not order:
+                self._send_loop_probes(now)
+            servers = self._rank_servers(now) if self._slow_until or self._looped_at else self.servers
+            if not servers:
                 self._counts["no-upstream"] += 1
                 client.send(build_reply(query, client.tcp, rcode=rcode))
                 return
-            pending = self._pending[key] = _Pending(key, query, order, now, now + _NEXT_AFTER_S, {}, {})
+            resolution = self._resolutions[key] = _Resolution(
+                key, query, servers, now, now + TIMING.retransmit_s, [], {}
+            )
             self._counts["forwarded"] += 1
-            self._try(pending)
+            self._transmit_query(resolution, servers[0], self._choose_id())
             if self._timer is None:
-                self._timer = self._scheduler.call_later(_TICK_S, self._tick)
-        waiter = _Waiter(pending, query, client)
-        pending.waiting[waiter] = None
+                self._timer = self._scheduler.call_later(TIMING.forwarder_tick_s, self._on_tick)
+        waiter = client, query, resolution
+        resolution.waiters.append(waiter)
         self._waiters.add(client.address, waiter)
 
     def _evict_waiter(self, client: Client) -> bool:
         """Fail the oldest query of the client with the most. Returns False if `client` has the most itself."""
         self._counts["too-many-pending"] += 1
-        victim = self._waiters.choose_victim(client.address)
-        if victim is None:
+        waiter = self._waiters.choose_victim(client.address)
+        if waiter is None:
             return False
-        self._waiters.remove(victim.client.address, victim)
-        del victim.pending.waiting[victim]
-        if not victim.pending.waiting:
-            self._end(victim.pending)
-        victim.client.send(build_reply(victim.query, victim.client.tcp, rcode=SERVFAIL))
+        victim, query, resolution = waiter
+        self._waiters.remove(victim.address, waiter)
+        resolution.waiters.remove(waiter)
+        if not resolution.waiters:
+            self._end_resolution(resolution)
+        victim.send(build_reply(query, victim.tcp, rcode=SERVFAIL))
         return True
 
-    def _order(self, now: float) -> list[Server]:
-        """The servers in the order in which to ask them."""
-        loops = self.loops
-        servers = [server for server in self.servers if server not in loops]
-        return sorted(servers, key=lambda server: self._slow.get(server, 0.0) > now)
-
-    def _uses_edns(self, pending: _Pending, server: Server) -> bool:
+    def _uses_edns(self, resolution: _Resolution, server: Server) -> bool:
         """Whether to send an OPT record. DNSSEC needs one, so its queries always try it first (RFC 6891 §6.2.2)."""
-        if server in pending.without_edns:
+        if server in resolution.rejected_edns:
             return False
-        if self._plain.get(server, 0.0) <= pending.since:
+        if self._no_edns_until.get(server, 0.0) <= resolution.started_at:
             return True
-        return pending.query.edns is not None and pending.query.edns.dnssec_ok
+        return resolution.query.edns is not None and resolution.query.edns.dnssec_ok
 
-    def _message(self, pending: _Pending, server: Server, number: int) -> bytes:
-        query = pending.query
-        head = _ID_AND_FLAGS.pack(number, query.flags & _FORWARDED)
-        if (self._plain or pending.without_edns) and not self._uses_edns(pending, server):
-            return head + _WITHOUT + query.question
+    def _encode_query(self, resolution: _Resolution, server: Server, query_id: int) -> bytes:
+        query = resolution.query
+        head = _ID_AND_FLAGS.pack(query_id, query.flags & _FORWARDED_FLAGS)
+        if (self._no_edns_until or resolution.rejected_edns) and not self._uses_edns(resolution, server):
+            return head + _COUNTS + query.question
         opt = _OPT_DO if query.edns is not None and query.edns.dnssec_ok else _OPT
-        return head + _WITH_OPT + query.question + opt
+        return head + _COUNTS_EDNS + query.question + opt
 
-    def _number(self) -> int:
-        """An unused, unpredictable query id."""
+    def _choose_id(self) -> int:
+        """An unused, unpredictable query ID."""
         while True:
-            if not self._random:
-                self._random = list(_RANDOM_IDS.unpack(self._entropy(_RANDOM_IDS.size)))
-            number = self._random.pop()
-            if number not in self._by_id:
-                return number
+            if not self._random_ids:
+                self._random_ids = list(_RANDOM_IDS.unpack(self._entropy(_RANDOM_IDS.size)))
+            query_id = self._random_ids.pop()
+            if query_id not in self._by_id:
+                return query_id
 
-    def _try(self, pending: _Pending, again: Server | None = None) -> bool:
-        """Ask the next server, or one again; False if all were asked often enough."""
-        if pending.asked >= MOST_TRIES or (again is None and pending.asked >= 2 * len(pending.order)):
+    def _transmit_query(self, resolution: _Resolution, server: Server, query_id: int) -> None:
+        resolution.transmissions += 1
+        resolution.outstanding[query_id] = server
+        self._by_id[query_id] = resolution
+        self._upstream.send(server, query_id, self._encode_query(resolution, server, query_id))
+
+    def _retransmit_query(self, resolution: _Resolution, server: Server | None = None) -> bool:
+        """Query `server` again, or else the next one. Returns False if all were queried often enough."""
+        count, servers = resolution.transmissions, resolution.servers
+        if count >= MOST_TRIES or (server is None and count >= 2 * len(servers)):
             return False
-        server = again or pending.order[pending.asked % len(pending.order)]
-        pending.asked += 1
-        for number, asked in pending.tries.items():  # noqa: B007
-            if asked == server:
-                # A retransmission keeps its id and port: a second pair would double a forger's chance.
-                break
-        else:
-            number = self._number()
-            pending.tries[number] = server
-            self._by_id[number] = pending
-        self._upstream.send(server, number, self._message(pending, server, number))
+        server = server or servers[count % len(servers)]
+        # A retransmission keeps its ID and port, since a second pair would double the chance of a spoofed response.
+        query_ids = [query_id for query_id, queried in resolution.outstanding.items() if queried == server]
+        self._transmit_query(resolution, server, query_ids[0] if query_ids else self._choose_id())
         return True
 
-    def _end_try(self, number: int) -> Server:
-        """Stop waiting for the reply with this id; returns its server."""
-        self._upstream.release(number)
-        return self._by_id.pop(number).tries.pop(number)
+    def _release_id(self, query_id: int) -> Server:
+        """Stop waiting for the response with this ID; returns its server."""
+        self._upstream.release(query_id)
+        return self._by_id.pop(query_id).outstanding.pop(query_id)
 
-    # --- answers of servers ---
+    # --- responses ---
 
-    def received(self, number: int, datagram: bytes) -> None:
-        """Handle a datagram that arrived at the port of query id `number`."""
-        pending = self._by_id.get(number)
-        if pending is None:
+    def received(self, query_id: int, datagram: bytes) -> None:
+        """Handle a datagram that arrived at the source port of this query ID."""
+        resolution = self._by_id.get(query_id)
+        if resolution is None:
             return
-        if not _is_reply(datagram, number, pending.query):
+        if not _matches_query(datagram, query_id, resolution.query):
             self._counts["reply-mismatch"] += 1
             return
-        server = self._end_try(number)
-        now = self._replied_at[server] = self._scheduler.now()
-        if self._slow and server in self._slow:
-            del self._slow[server]
+        server = self._release_id(query_id)
+        now = self._responded_at[server] = self._now()
+        if self._slow_until and server in self._slow_until:
+            del self._slow_until[server]
             self._log.info("upstream DNS server %s answers again", server)
         if datagram[2] & TRUNCATED >> 8:
-            # A truncated reply is not used: the missing part may be the essential one (RFC 2181 §9, RFC 7766 §5).
-            self._retry_by_tcp(pending, server, datagram)
+            # A truncated response is not used: the missing part may be the essential one (RFC 2181 §9, RFC 7766 §5).
+            self._retry_over_tcp(resolution, server, datagram)
         else:
-            self._judge(pending, server, datagram, now)
+            self._handle_response(resolution, server, datagram, now)
 
-    def _retry_by_tcp(self, pending: _Pending, server: Server, truncated: bytes) -> None:
-        client = min((waiter.client.address for waiter in pending.waiting), key=self._tcp.count)
+    def failed(self, query_id: int) -> None:
+        """Handle the error that the query with this ID cannot reach its server."""
+        resolution = self._by_id.get(query_id)
+        if resolution is not None:
+            self._mark_slow(self._release_id(query_id))
+            self._fail_over(resolution)
+
+    def _retry_over_tcp(self, resolution: _Resolution, server: Server, truncated: bytes) -> None:
+        client = min((client.address for client, _, _ in resolution.waiters), key=self._tcp.count)
         if self._tcp.total >= MOST_TCP or self._tcp.count(client) >= MOST_TCP_PER_CLIENT:
             self._counts["too-many-tcp"] += 1
-            self._judge(pending, server, truncated, self._scheduler.now())
+            self._handle_response(resolution, server, truncated, self._now())
             return
-        pending.tcp += 1
+        resolution.tcp_exchanges += 1
         self._counts["tcp-retries"] += 1
-        number = self._number()
+        query_id = self._choose_id()
 
-        def done(reply: bytes | None) -> None:
-            self._tcp.remove(client, done)
-            pending.tcp -= 1
-            if self._pending.get(pending.key) is not pending:
+        def on_done(message: bytes | None) -> None:
+            self._tcp.remove(client, on_done)
+            resolution.tcp_exchanges -= 1
+            if self._resolutions.get(resolution.key) is not resolution:
                 return
-            if reply is None or not _is_reply(reply, number, pending.query):
-                reply = truncated
-            self._charge(client, len(reply))
-            self._judge(pending, server, reply, self._scheduler.now())
+            if message is None or not _matches_query(message, query_id, resolution.query):
+                message = truncated
+            self._charge(client, len(message))
+            self._handle_response(resolution, server, message, self._now())
 
-        self._tcp.add(client, done)
-        self._upstream.ask_tcp(server, self._message(pending, server, number), done)
+        self._tcp.add(client, on_done)
+        self._upstream.ask_tcp(server, self._encode_query(resolution, server, query_id), on_done)
 
-    def _judge(self, pending: _Pending, server: Server, message: bytes, now: float) -> None:
-        """Deliver a reply, unless another server may have a better one."""
+    def _handle_response(self, resolution: _Resolution, server: Server, message: bytes, now: float) -> None:
+        """Deliver a response, unless it is an error and another server may have a better one."""
         try:
-            reply = parse_reply(message, 12 + len(pending.query.question) * message[5])
+            reply = parse_reply(message, 12 + len(resolution.query.question) * message[5])
         except MessageError:
             if message[3] & RCODE not in _FAILURES:
                 self._counts["malformed-replies"] += 1
-                self._failure(pending)
+                self._fail_over(resolution)
                 return
             # Old servers reject a query by returning its header, with counts of records that are not there.
             reply = failure_reply(message[3] & RCODE)
-        # Extended response codes concern our OPT record, not the client's.
+        # Extended RCODEs concern our OPT record, not the client's.
         if reply.rcode in _FAILURES or reply.rcode > RCODE:
             self._counts["upstream-failures"] += 1
-            pending.rcode = SERVFAIL if reply.rcode > RCODE else reply.rcode
-            if reply.rcode in (FORMERR, NOTIMP) and not reply.edns and self._uses_edns(pending, server):
-                pending.without_edns += (server,)
-                if self._try(pending, server):
+            resolution.rcode = SERVFAIL if reply.rcode > RCODE else reply.rcode
+            if reply.rcode in (FORMERR, NOTIMP) and not reply.edns and self._uses_edns(resolution, server):
+                resolution.rejected_edns += (server,)
+                if self._retransmit_query(resolution, server):
                     return
-            self._failure(pending)
+            self._fail_over(resolution)
             return
-        if server in pending.without_edns:
+        if server in resolution.rejected_edns:
             # Only this success shows that the server rejected EDNS and not the question.
-            self._plain[server] = now + _WITHOUT_EDNS_FOR_S
-        took = now - pending.since
-        self.latency[bisect_left(BUCKETS_S, took)] += 1
-        self.latency_sum += took
-        self._deliver(pending, reply, now)
+            self._no_edns_until[server] = now + TIMING.no_edns_s
+        elapsed = now - resolution.started_at
+        self.latency[bisect_left(BUCKETS_S, elapsed)] += 1
+        self.latency_sum += elapsed
+        self._deliver_response(resolution, reply, now)
 
-    def failed(self, number: int) -> None:
-        """The query with this id cannot reach its server: ask another one."""
-        pending = self._by_id.get(number)
-        if pending is not None:
-            self._mark_slow(self._end_try(number))
-            self._failure(pending)
+    def _fail_over(self, resolution: _Resolution) -> None:
+        """After a server failed, query one that was not tried yet, or give up if no response can come any more."""
+        now = self._now()
+        if resolution.transmissions < len(resolution.servers) and self._retransmit_query(resolution):
+            resolution.retransmit_at = now + TIMING.retransmit_s
+        elif not resolution.outstanding and not resolution.tcp_exchanges:
+            self._deliver_response(resolution, failure_reply(resolution.rcode), now)
 
-    def _failure(self, pending: _Pending) -> None:
-        """One server fewer can still answer."""
-        now = self._scheduler.now()
-        fresh = pending.asked < len(pending.order)
-        if fresh and self._try(pending):
-            pending.next_at = now + _NEXT_AFTER_S
-        elif not pending.tries and not pending.tcp:
-            self._deliver(pending, failure_reply(pending.rcode), now)
-
-    def _deliver(self, pending: _Pending, reply: Reply, now: float) -> None:
-        """Cache the result of a question and send it to all waiting clients."""
-        self._end(pending)
-        if reply.ttl and pending.query.flags & RECURSION_DESIRED:
-            self._cache.put(pending.key, reply, now, next(iter(pending.waiting)).client.address)
-        for waiter in pending.waiting:
-            client = waiter.client
+    def _deliver_response(self, resolution: _Resolution, reply: Reply, now: float) -> None:
+        """Cache the result of a resolution and send it to all waiting clients."""
+        self._end_resolution(resolution)
+        if reply.ttl and resolution.query.flags & RECURSION_DESIRED:
+            self._cache.put(resolution.key, reply, now, resolution.waiters[0][0].address)
+        for waiter in resolution.waiters:
+            client, query, _ = waiter
             self._waiters.remove(client.address, waiter)
-            client.send(reply.for_client(waiter.query, client.tcp))
-        # Waiters refer to their question, and the cycle would be left to the garbage collector.
-        pending.waiting.clear()
+            client.send(reply.for_client(query, client.tcp))
+        # Waiters refer to their resolution, and the cycle would be left to the garbage collector.
+        resolution.waiters.clear()
 
-    def _end(self, pending: _Pending) -> None:
-        del self._pending[pending.key]
-        while pending.tries:
-            self._end_try(next(iter(pending.tries)))
+    def _end_resolution(self, resolution: _Resolution) -> None:
+        del self._resolutions[resolution.key]
+        while resolution.outstanding:
+            self._release_id(next(iter(resolution.outstanding)))
 
     # --- timers ---
 
-    def _tick(self) -> None:
-        now = self._scheduler.now()
-        for pending in list(self._pending.values()):
-            if now >= pending.since + self._timeout:
+    def _on_tick(self) -> None:
+        now = self._now()
+        for resolution in list(self._resolutions.values()):
+            if now >= resolution.started_at + self._timeout:
                 self._counts["timeouts"] += 1
-                self._late(pending)
-                self._deliver(pending, failure_reply(pending.rcode), now)
-            elif now >= pending.next_at:
-                self._late(pending)
-                pending.next_at = now + _NEXT_AFTER_S
-                self._try(pending)
-        self._timer = self._scheduler.call_later(_TICK_S, self._tick) if self._pending else None
+                self._mark_silent_servers(resolution)
+                self._deliver_response(resolution, failure_reply(resolution.rcode), now)
+            elif now >= resolution.retransmit_at:
+                self._mark_silent_servers(resolution)
+                resolution.retransmit_at = now + TIMING.retransmit_s
+                self._retransmit_query(resolution)
+        self._timer = self._scheduler.call_later(TIMING.forwarder_tick_s, self._on_tick) if self._resolutions else None
 
-    def _late(self, pending: _Pending) -> None:
-        for server in pending.tries.values():
+    def _mark_silent_servers(self, resolution: _Resolution) -> None:
+        for server in resolution.outstanding.values():
             # If the server answered other queries meanwhile, the name is slow, not the server.
-            if self._replied_at.get(server, -1.0) <= pending.since:
+            if self._responded_at.get(server, -1.0) <= resolution.started_at:
                 self._mark_slow(server)
 
-    def _mark_slow(self, server: Server) -> None:
-        if server not in self._slow:
-            self._log.info("upstream DNS server %s does not answer", server)
-        self._slow[server] = self._scheduler.now() + _SLOW_FOR_S
-
     def stop(self) -> None:
-        """Drop all questions."""
+        """Stop the timer, which abandons all resolutions."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
 
-def _is_reply(message: bytes, number: int, query: Query) -> bool:
-    """Whether a message replies to this id and question. The name's case may differ; an error may omit the question."""
-    if len(message) < 12 or message[0] << 8 | message[1] != number or message[2] & 0xF8 != 0x80 or message[4]:
+def _matches_query(message: bytes, query_id: int, query: Query) -> bool:
+    """Whether a message is a response with this ID and question. Its case may differ, and an error may omit it."""
+    if len(message) < 12 or message[0] << 8 | message[1] != query_id or message[2] & 0xF8 != 0x80 or message[4]:
         return False
     if message[5] != 1:
         return not message[5] and message[3] & RCODE in _FAILURES

@@ -1,7 +1,7 @@
-"""Parses queries and builds replies in the wire format.
+"""Parses queries and builds responses in wire format.
 
 Compression pointers are skipped and never followed, so the cost of a message is linear in its size. Names are compared
-in lower-cased wire form, where lengths are below 64 and so are no letters. Source: RFC 1035 §4, RFC 6891, RFC 9619.
+in lower-cased wire format, where label lengths are below 64 and thus no letters. Source: RFC 1035 §4, 6891, 9619.
 """
 
 import struct
@@ -14,26 +14,26 @@ NOERROR, FORMERR, SERVFAIL, NXDOMAIN, NOTIMP, REFUSED = range(6)
 BADVERS = 16
 A, NS, SOA, PTR, TXT, AAAA, OPT, DS, IXFR, AXFR, ANY = 1, 2, 6, 12, 16, 28, 41, 43, 251, 252, 255
 IN = 1
-# Flags in the second and third byte of the header.
+# The flags in the third and fourth byte of the header.
 RESPONSE, AUTHORITATIVE, TRUNCATED, RECURSION_DESIRED, RECURSION_AVAILABLE = 0x8000, 0x0400, 0x0200, 0x0100, 0x0080
 AUTHENTIC, CHECKING_DISABLED, OPCODE, RCODE = 0x0020, 0x0010, 0x7800, 0x000F
-MIN_SIZE = 512
-OUR_SIZE = 1232
+# The UDP payload size that every client accepts, and the one that we advertise with EDNS.
+MIN_SIZE, OUR_SIZE = 512, 1232
 MAX_NAME_BYTES = 255
-# Over TCP, too. A query with the longest name, a cookie and padding has less than half of this.
+# This limit holds over TCP, too. A query with the longest name, a cookie and padding needs less than half of it.
 MAX_QUERY_BYTES = 1232
 _OPT_FIXED = struct.Struct(">BHHBBHH")
 _DNSSEC_OK = 0x8000
-# Type, class, time to live and length of a resource record.
+# The TYPE, CLASS, TTL and RDLENGTH of a resource record.
 RECORD = struct.Struct(">HHIH")
 
 
 class MessageError(Exception):
-    """Malformed DNS message."""
+    """A DNS message is malformed."""
 
 
 class Edns(NamedTuple):
-    """The OPT record of a query: largest UDP answer (bytes), version, DO bit, and whether it is well-formed."""
+    """The OPT record of a query: UDP payload size in bytes, version, DO bit, and whether it is well-formed."""
 
     size: int
     version: int
@@ -41,11 +41,11 @@ class Edns(NamedTuple):
     valid: bool = True
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class Query:
-    """A query with one question. `question`: name, type and class as asked; `name`: lower-cased wire form.
+    """A parsed query. `question`: its question section as received; `name`: the lower-cased QNAME in wire format.
 
-    With any other number of questions, both are empty.
+    Both are empty unless QDCOUNT is 1.
     """
 
     ident: bytes
@@ -56,7 +56,7 @@ class Query:
     edns: Edns | None
 
     def find_error(self) -> int:
-        """The response code if the query cannot be served whatever its name, else NOERROR."""
+        """The RCODE if the query cannot be served whatever its name, else NOERROR."""
         edns = self.edns
         if edns is not None and (edns.version or not edns.valid):
             return BADVERS if edns.version else FORMERR
@@ -67,27 +67,28 @@ class Query:
         return REFUSED if self.rtype in (IXFR, AXFR) else NOERROR
 
     def limit(self, tcp: bool) -> int:
-        """Largest answer in bytes."""
+        """The size limit of the response in bytes."""
         if tcp:
             return 65535
-        # Limit answers whatever the client permits: long ones are fragmented, which often fails, and would amplify
-        # floods of queries with forged senders.
+        # Our limit holds whatever the client advertises. Larger responses are fragmented, which often fails, and would
+        # serve amplification attacks with spoofed sources.
         return MIN_SIZE if self.edns is None else min(max(MIN_SIZE, self.edns.size), OUR_SIZE)
 
 
 def parse_query(datagram: bytes) -> Query | None:
-    """Parse a query; None if it is an answer or too short to be answered. Raises MessageError if it is malformed."""
-    if len(datagram) < HEADER.size or datagram[2] & 0x80:
+    """Parse a query; None if it is a response or has no whole header. Raises MessageError if it is malformed."""
+    size = len(datagram)
+    if size < 12 or datagram[2] & 0x80:
         return None
-    if len(datagram) > MAX_QUERY_BYTES:
+    if size > MAX_QUERY_BYTES:
         raise MessageError(f"query of more than {MAX_QUERY_BYTES} bytes")
     _, flags, questions, answers, authority, additional = HEADER.unpack_from(datagram)
     question = name = b""
-    rtype, position = 0, HEADER.size
+    rtype, position = 0, 12
     try:
         if questions == 1:
             position = name_end(datagram, position) + 4
-            question = datagram[HEADER.size : position]
+            question = datagram[12:position]
             name, rtype = question[:-4].lower(), question[-4] << 8 | question[-3]
         else:
             for _ in range(questions):
@@ -97,13 +98,13 @@ def parse_query(datagram: bytes) -> Query | None:
             position, edns = _find_opt(datagram, position, answers + authority, additional)
     except (IndexError, struct.error):
         raise MessageError("record goes beyond the query") from None
-    if position > len(datagram):
+    if position > size:
         raise MessageError("record goes beyond the query")
     return Query(datagram[:2], flags, question, name, rtype, edns)
 
 
 def name_end(message: bytes, start: int) -> int:
-    """The position behind an uncompressed name. Raises MessageError."""
+    """The position after an uncompressed name. Raises MessageError."""
     position = start
     try:
         while length := message[position]:
@@ -118,7 +119,7 @@ def name_end(message: bytes, start: int) -> int:
 
 
 def skip_name(message: bytes, position: int) -> int:
-    """The position behind a name, which may end in a pointer. Raises IndexError and MessageError."""
+    """The position after a name, which may end in a compression pointer. Raises IndexError and MessageError."""
     while length := message[position]:
         if length >= 0xC0:
             return position + 2
@@ -129,21 +130,21 @@ def skip_name(message: bytes, position: int) -> int:
 
 
 def _find_opt(message: bytes, position: int, before: int, additional: int) -> tuple[int, Edns | None]:
-    """Skip the records of a query; returns their end and its OPT record. `before`: the records of other sections."""
+    """Skip the records of a query; returns their end and its OPT record. `before`: the count in earlier sections."""
     edns = None
-    for number in range(before + additional):
+    for index in range(before + additional):
         owned_by_root = not message[position]
         position = skip_name(message, position)
         rtype, size, ttl, length = RECORD.unpack_from(message, position)
         position += RECORD.size + length
         if rtype == OPT:
-            valid = edns is None and owned_by_root and number >= before
-            valid = valid and _are_options(message[position - length : position])
+            valid = edns is None and owned_by_root and index >= before
+            valid = valid and _has_valid_options(message[position - length : position])
             edns = Edns(size, ttl >> 16 & 255, bool(ttl & _DNSSEC_OK), valid)
     return position, edns
 
 
-def _are_options(options: bytes) -> bool:
+def _has_valid_options(options: bytes) -> bool:
     """Whether EDNS options fill their record exactly. None is implemented, so all are ignored (RFC 6891 §6.1.2)."""
     position = 0
     while position + 4 <= len(options):
@@ -152,7 +153,7 @@ def _are_options(options: bytes) -> bool:
 
 
 def encode_labels(labels: Sequence[bytes]) -> bytes:
-    """The wire form of labels. Raises ValueError if a label is empty or too long."""
+    """Encode labels as a name in wire format. Raises ValueError if a label is empty, or it or the name is too long."""
     if any(not 0 < len(label) < 64 for label in labels):
         raise ValueError("label of no or more than 63 bytes")
     wire = b"".join(bytes((len(label),)) + label for label in labels) + b"\0"
@@ -162,7 +163,7 @@ def encode_labels(labels: Sequence[bytes]) -> bytes:
 
 
 def wire_name(name: str) -> bytes | None:
-    """The wire form of a name with its final dot; None if it has none (an empty label, or one of 64 bytes)."""
+    """The wire format of a fully qualified name; None if it has none, for example because of an empty label."""
     if name == ".":
         return b"\0"
     try:
@@ -172,7 +173,7 @@ def wire_name(name: str) -> bytes | None:
 
 
 def text_name(wire: bytes) -> str | None:
-    """The text of an uncompressed wire name, with its final dot; None if a label contains a dot."""
+    """The fully qualified text of an uncompressed name in wire format; None if a label contains a dot."""
     labels = []
     position = 0
     while length := wire[position]:
@@ -184,20 +185,20 @@ def text_name(wire: bytes) -> str | None:
     return text.decode("utf-8", "surrogateescape")
 
 
-def record(owner: bytes, rtype: int, ttl: int, value: bytes) -> bytes:
-    """One resource record of class IN."""
-    return owner + RECORD.pack(rtype, IN, ttl, len(value)) + value
+def record(owner: bytes, rtype: int, ttl: int, rdata: bytes) -> bytes:
+    """Encode one resource record of class IN."""
+    return owner + RECORD.pack(rtype, IN, ttl, len(rdata)) + rdata
 
 
 def reply_flags(flags: int, rcode: int, authoritative: bool) -> int:
-    """The flags of an answer to a query with `flags`."""
+    """The flags of the response to a query with `flags`."""
     # RD and CD have a meaning only in queries, not in other operations.
-    kept = flags & OPCODE or flags & (RECURSION_DESIRED | CHECKING_DISABLED)
-    return RESPONSE | kept | RECURSION_AVAILABLE | (AUTHORITATIVE if authoritative else 0) | rcode & RCODE
+    copied = flags & OPCODE or flags & (RECURSION_DESIRED | CHECKING_DISABLED)
+    return RESPONSE | copied | RECURSION_AVAILABLE | (AUTHORITATIVE if authoritative else 0) | rcode & RCODE
 
 
 def opt_record(dnssec_ok: bool, rcode: int = 0) -> bytes:
-    """Our OPT record, with the upper bits of `rcode`."""
+    """Encode our OPT record, with the upper bits of an extended `rcode`."""
     return _OPT_FIXED.pack(0, OPT, OUR_SIZE, rcode >> 4, 0, _DNSSEC_OK if dnssec_ok else 0, 0)
 
 
@@ -210,7 +211,7 @@ def build_reply(
     answers: Sequence[bytes] = (),
     authority: Sequence[bytes] = (),
 ) -> bytes:
-    """The answer to a query: as many records as the client accepts, with the TC flag if some are missing (RFC 6891)."""
+    """Encode a response with as many records as the client accepts, and the TC flag if some are missing (RFC 6891)."""
     opt = b"" if query.edns is None else opt_record(query.edns.dnssec_ok, rcode)
     flags = reply_flags(query.flags, rcode, authoritative)
     room = query.limit(tcp) - HEADER.size - len(query.question) - len(opt)
@@ -222,7 +223,7 @@ def build_reply(
             break
         fitting.append(answer)
     if sum(map(len, authority)) > room:
-        # The authority section is optional here: it tells only how long to remember the answer.
+        # The authority section is optional here: it only enables negative caching.
         authority = ()
     counts = (1 if query.question else 0, len(fitting), len(authority), 1 if opt else 0)
     header = query.ident + flags.to_bytes(2, "big") + struct.pack(">HHHH", *counts)
@@ -230,7 +231,7 @@ def build_reply(
 
 
 def error_reply(datagram: bytes) -> bytes:
-    """The answer to a message of which only the header is usable. Other operations may have other formats."""
+    """The response to a message of which only the header is usable. Other opcodes may have other formats."""
     flags = int.from_bytes(datagram[2:4], "big")
     rcode = NOTIMP if flags & OPCODE else FORMERR
     return datagram[:2] + reply_flags(flags, rcode, False).to_bytes(2, "big") + bytes(8)

@@ -1,110 +1,83 @@
 """Receives and sends datagrams in batches, with one system call for many.
 
-An answer reuses the buffer into which the kernel wrote the sender's address, so addresses are not decoded unless
-needed. Buffers are allocated once. Source: recvmmsg(2), sendmmsg(2), connect(2).
+Socket addresses stay in the kernel's format, so a response is addressed without decoding its query's source. Buffers
+are allocated once. Source: recvmmsg(2), sendmmsg(2), connect(2).
 """
 
 import socket
-from typing import Any
+import struct
+from typing import Any, Literal
 
 from dns.mmsg_abi import ffi as _ffi
 
 _libc: Any = _ffi.dlopen(None)
-_ADDRESS_BYTES = 32
+_DONTWAIT = int(socket.MSG_DONTWAIT)
 _AF_UNSPEC = bytes(16)
 
 
 def disconnect(descriptor: int) -> bool:
     """Dissolve a UDP socket's association and free its port, which the socket module cannot; returns success."""
-    return not _libc.connect(descriptor, _AF_UNSPEC, len(_AF_UNSPEC))
+    return not _libc.connect(descriptor, _AF_UNSPEC, 16)
+
+
+class _MessageVector:
+    """An array of `struct mmsghdr`, each with a slot of `size` bytes in `payloads` and one in `addresses`."""
+
+    def __init__(self, count: int, size: int, address_size: int) -> None:
+        self.headers = _ffi.new("struct mmsghdr[]", count)
+        self._iovecs = _ffi.new("struct iovec[]", count)
+        payloads, addresses = _ffi.new("char[]", count * size), _ffi.new("char[]", count * address_size)
+        for slot in range(count):
+            self._iovecs[slot] = payloads + slot * size, size
+            self.headers[slot].msg_hdr = addresses + slot * address_size, address_size, self._iovecs + slot, 1
+        self.offsets = range(0, count * size, size)
+        # Access through cffi's fields costs several times as much as through these views.
+        self.payloads, self.addresses = memoryview(_ffi.buffer(payloads)), memoryview(_ffi.buffer(addresses))
+        self.sizes = _view_field(self._iovecs, "struct iovec", "iov_len", "N")
+        self.transferred = _view_field(self.headers, "struct mmsghdr", "msg_len", "I")
+
+
+def _view_field(array: Any, ctype: str, field: str, code: Literal["I", "N"]) -> memoryview:
+    """A view of one field in all structs of an array; `code` is the field's type in the `struct` module."""
+    view = memoryview(_ffi.buffer(array)).cast(code)
+    return view[_ffi.offsetof(ctype, field) // view.itemsize :: _ffi.sizeof(ctype) // view.itemsize]
 
 
 class Batch:
-    """Buffers for `count` datagrams of a socket, of at most `largest_in` bytes in and `largest_out` out.
+    """Transfers up to `count` datagrams of a socket in one system call; each has at most `size` bytes."""
 
-    Order of calls: `receive`, then `datagram` and `answer` for any of the received ones, then `send`.
-    """
-
-    def __init__(self, sock: socket.socket, count: int, largest_in: int, largest_out: int) -> None:
+    def __init__(self, sock: socket.socket, count: int, size: int) -> None:
         self._descriptor = sock.fileno()
-        self._v6 = sock.family == socket.AF_INET6
         self._count = count
-        self._largest_in = largest_in
-        self._largest_out = largest_out
-        self._addresses = _ffi.new("char[]", count * _ADDRESS_BYTES)
-        self._in = _ffi.new("char[]", count * largest_in)
-        self._out = _ffi.new("char[]", count * largest_out)
-        self._senders = _ffi.buffer(self._addresses)
-        self._received = _ffi.buffer(self._in)
-        self._answers = _ffi.buffer(self._out)
-        self._in_parts = _ffi.new("struct iovec[]", count)
-        self._out_parts = _ffi.new("struct iovec[]", count)
-        self._in_heads = _ffi.new("struct mmsghdr[]", count)
-        self._out_heads = _ffi.new("struct mmsghdr[]", count)
-        for number in range(count):
-            self._in_parts[number].iov_base = self._in + number * largest_in
-            self._in_parts[number].iov_len = largest_in
-            self._out_parts[number].iov_base = self._out + number * largest_out
-            for heads, parts in ((self._in_heads, self._in_parts), (self._out_heads, self._out_parts)):
-                heads[number].msg_hdr.msg_iov = parts + number
-                heads[number].msg_hdr.msg_iovlen = 1
-            self._in_heads[number].msg_hdr.msg_name = self._addresses + number * _ADDRESS_BYTES
-            self._in_heads[number].msg_hdr.msg_namelen = _ADDRESS_BYTES
-        self._answered = 0
+        # The size of sockaddr_in6 or sockaddr_in, and the position of the IP address in it.
+        self._address_size, self.host = (28, slice(8, 24)) if sock.family == socket.AF_INET6 else (16, slice(4, 8))
+        self._split_addresses = struct.Struct(f"{self._address_size}s").iter_unpack
+        self._in = _MessageVector(count, size, self._address_size)
+        self._out = _MessageVector(count, size, self._address_size)
 
-    def receive(self) -> list[bytes]:
-        """Receive at most `count` datagrams; returns their number. Raises OSError, for example BlockingIOError."""
-        self._answered = 0
-        count = _libc.recvmmsg(self._descriptor, self._in_heads, self._count, socket.MSG_DONTWAIT, _ffi.NULL)
+    def receive(self) -> list[tuple[bytes, bytes]]:
+        """Receive datagrams, each with its source's socket address. Raises OSError, for example BlockingIOError."""
+        vector = self._in
+        count = _libc.recvmmsg(self._descriptor, vector.headers, self._count, _DONTWAIT, _ffi.NULL)
         if count < 0:
             raise OSError(_ffi.errno, "recvmmsg")
-        received, largest, heads = self._received, self._largest_in, self._in_heads
-        return [
-            received[start : start + heads[number].msg_len]
-            for number, start in zip(range(count), range(0, count * largest, largest), strict=True)
-        ]
+        payloads, sources = vector.payloads.obj, self._split_addresses(vector.addresses)
+        slots = zip(vector.transferred[:count], vector.offsets, sources)  # noqa: B905
+        return [(payloads[start : start + size], source) for size, start, (source,) in slots]
 
-    def answer(self, number: int, reply: bytes) -> None:
-        """Queue an answer, of at most `largest_out` bytes, to received datagram `number`."""
-        slot = self._answered
-        start = slot * self._largest_out
-        self._answers[start : start + len(reply)] = reply
-        self._out_parts[slot].iov_len = len(reply)
-        head = self._out_heads[slot].msg_hdr
-        head.msg_name = self._addresses + number * _ADDRESS_BYTES
-        head.msg_namelen = 28 if self._v6 else 16
-        self._answered = slot + 1
-
-    def send(self) -> list[int]:
-        """Send the queued answers. Returns the errors of those that failed."""
-        done, errors = 0, []
-        while done < self._answered:
-            heads = self._out_heads + done
-            count = _libc.sendmmsg(self._descriptor, heads, self._answered - done, socket.MSG_DONTWAIT)
-            if count < 0:
+    def send(self, datagrams: list[tuple[bytes, bytes]]) -> list[int]:
+        """Send datagrams, each to its socket address. Returns the errno of each that failed."""
+        vector, address_size, errors = self._out, self._address_size, []
+        payloads, addresses, sizes, offsets = vector.payloads, vector.addresses, vector.sizes, vector.offsets
+        while datagrams:
+            batch = datagrams[: self._count]
+            for slot, (payload, address) in enumerate(batch):
+                start = offsets[slot]
+                sizes[slot] = size = len(payload)
+                payloads[start : start + size] = payload
+                addresses[slot * address_size : (slot + 1) * address_size] = address
+            sent = _libc.sendmmsg(self._descriptor, vector.headers, len(batch), _DONTWAIT)
+            if sent < 0:
                 errors.append(_ffi.errno)
-                count = 1
-            done += count
-        self._answered = 0
+            datagrams = datagrams[max(sent, 1) :]
         return errors
-
-    def clients(self, count: int) -> list[bytes]:
-        """The packed addresses of the first `count` senders; only one if all are equal."""
-        raw = self._senders[: count * _ADDRESS_BYTES]
-        if not self._v6:
-            addresses = memoryview(raw).cast("I")[1 :: _ADDRESS_BYTES // 4].tolist()
-            if addresses.count(addresses[0]) == count:
-                return [raw[4:8]]
-        first, last = (8, 24) if self._v6 else (4, 8)
-        return [raw[start + first : start + last] for start in range(0, len(raw), _ADDRESS_BYTES)]
-
-    def source(self, number: int) -> bytes:
-        """The socket address of the sender of datagram `number`, for `send_to`."""
-        start = number * _ADDRESS_BYTES
-        address: bytes = self._senders[start : start + (28 if self._v6 else 16)]
-        return address
-
-    def send_to(self, reply: bytes, source: bytes) -> None:
-        """Send one answer, possibly long after its query. Raises OSError."""
-        if _libc.sendto(self._descriptor, reply, len(reply), 0, source, len(source)) < 0:
-            raise OSError(_ffi.errno, "sendto")

@@ -182,7 +182,7 @@ class NameService:
             # Each try has a socket, and half of the descriptors must remain for the rest of the router.
             most_waiting=min(MOST_WAITING, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // (2 * MOST_TRIES)),
         )
-        self._sockets.serve(self._forwarder)
+        self._sockets.forwarder = self._forwarder
         self._resolv_conf: ResolvConf | None = None
         self._servers: dict[tuple[str, int], _Server] = {}
         self._purging: asyncio.TimerHandle | None = None
@@ -421,7 +421,7 @@ class NameService:
         return True
 
     def _answer_query(self, query: Query, client: Client, forward: bool, scope: Scope | None = None) -> None:
-        answer = self.answers.answer(query, client.tcp, lambda: scope or self.answers.get_scope(client.address))
+        answer = self.answers.answer(query, client.tcp, client.address, scope)
         if answer is None:
             assert self._networks is not None, "otherwise every scope is known"
             self._networks.request_scope(client.address, partial(self._answer_query, query, client, forward))

@@ -1,8 +1,9 @@
-"""Sockets towards upstream servers, and the file that names the servers.
+"""The sockets towards upstream servers, and the resolv.conf that names the servers.
 
-Each query has a connected socket with a random port of its own, so that only its server can answer. Sockets are reused:
-Linux frees the port of a socket that is disconnected and picks a new one when it connects again, which costs a fraction
-of a new socket. Source: RFC 5452 §9.2, connect(2).
+Each query has a connected socket with a random source port, so that only its server can respond. Sockets are reused:
+Linux frees the port of a disconnected socket and picks a new one at the next connect, for a fraction of the cost of a
+new socket. The system calls for many queries are made in a row: alternating them with Python code would keep the CPU's
+caches cold for both. Source: RFC 5452 §9.2, connect(2).
 """
 
 import asyncio
@@ -12,6 +13,7 @@ import os
 import select
 import socket
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
 from typing import Any
@@ -19,120 +21,146 @@ from typing import Any
 from dns.forwarder import Forwarder
 from dns.mmsg import disconnect
 from dns.resolv_conf import Server, parse_resolv_conf
+from dns.timing import TIMING
 
-_MOST_IDLE_SOCKETS = 128
+_MAX_IDLE_SOCKETS = 128
 _BATCH_DATAGRAMS = 64
-_LARGEST_ANSWER_BYTES = 2048
-_TCP_CONNECT_S = 2.0
-_CHECK_INTERVAL_S = 5.0
-_LARGEST_FILE_BYTES = 64 << 10
+_MAX_RESPONSE_BYTES = 2048
+_MAX_FILE_BYTES = 64 << 10
+
+
+@dataclass(slots=True, eq=False)
+class _QuerySocket:
+    """A UDP socket, the pool of idle sockets of its address family, and its query's ID (None while it has no query)."""
+
+    sock: socket.socket
+    pool: list["_QuerySocket"]
+    query_id: int | None = None
 
 
 class UpstreamSockets:
-    """`dns.forwarder.Upstream` on the event loop. `timeout`: seconds for a TCP exchange."""
+    """Implements `dns.forwarder.Upstream` on the event loop. `timeout`: seconds for a TCP exchange."""
+
+    forwarder: Forwarder
 
     def __init__(self, loop: asyncio.AbstractEventLoop, timeout: float) -> None:
         self._loop = loop
         self._timeout = timeout
-        self._forwarder: Forwarder | None = None
-        # All UDP sockets are behind one descriptor, so that many replies cost one callback of the event loop.
+        # All UDP sockets are behind one descriptor, so that many responses cost one callback of the event loop.
         self._epoll: select.epoll | None = None
-        # The sockets in use by query id, each with its address family, and the query ids by descriptor.
-        self._busy: dict[int, tuple[socket.socket, int]] = {}
-        self._numbers: dict[int, int] = {}
-        self._idle: dict[int, list[socket.socket]] = {socket.AF_INET: [], socket.AF_INET6: []}
-        self._just_read = -1
+        self._by_descriptor: dict[int, _QuerySocket] = {}
+        self._by_id: dict[int, _QuerySocket] = {}
+        self._pools: dict[int, list[_QuerySocket]] = {socket.AF_INET: [], socket.AF_INET6: []}
+        self._outbox: list[tuple[Server, int, bytes]] = []
+        # The sockets that were released while responses are handled; None at other times.
+        self._released: list[_QuerySocket] | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def serve(self, forwarder: Forwarder) -> None:
-        """Set the forwarder that gets the answers."""
-        self._forwarder = forwarder
+    def send(self, server: Server, query_id: int, message: bytes) -> None:
+        if not self._outbox:
+            self._loop.call_soon(self._flush_queries)
+        self._outbox.append((server, query_id, message))
 
-    def send(self, server: Server, number: int, message: bytes) -> None:
-        try:
-            if number in self._busy:
-                sock = self._busy[number][0]
-            else:
-                family, address = _resolve_scope(server) if "%" in server.host else _resolve_cached(server)
-                idle = self._idle[family]
-                sock = idle.pop() if idle else self._open_socket(family)
-                self._busy[number] = sock, family
-                self._numbers[sock.fileno()] = number
-                sock.connect(address)
-            sock.send(message)
-        except BlockingIOError:
-            # Treat it like a packet lost in the network.
-            pass
-        except OSError:
-            assert self._forwarder is not None
-            self._loop.call_soon(self._forwarder.failed, number)
+    def _flush_queries(self) -> None:
+        outbox, self._outbox = self._outbox, []
+        for server, query_id, message in outbox:
+            try:
+                entry = self._by_id.get(query_id)
+                if entry is None:
+                    family, address = _resolve_scope(server) if "%" in server.host else _resolve_cached(server)
+                    pool = self._pools[family]
+                    entry = self._by_id[query_id] = pool.pop() if pool else self._open_socket(family)
+                    entry.query_id = query_id
+                    entry.sock.connect(address)
+                entry.sock.send(message)
+            except BlockingIOError:
+                # Treat it like a packet lost in the network.
+                pass
+            except OSError:
+                self._loop.call_soon(self.forwarder.failed, query_id)
 
-    def release(self, number: int) -> None:
-        if number not in self._busy:
+    def release(self, query_id: int) -> None:
+        if self._outbox:
+            self._flush_queries()
+        entry = self._by_id.pop(query_id, None)
+        if entry is None:
             return
-        sock, family = self._busy.pop(number)
-        descriptor, idle = sock.fileno(), self._idle[family]
-        del self._numbers[descriptor]
-        # Only a socket whose reply was just read is reused. Any other may hold a datagram or an error.
-        if descriptor == self._just_read and len(idle) < _MOST_IDLE_SOCKETS and disconnect(descriptor):
-            idle.append(sock)
+        entry.query_id = None
+        if self._released is None:
+            self._close_socket(entry)
         else:
-            sock.close()
+            self._released.append(entry)
 
     def ask_tcp(self, server: Server, message: bytes, done: Callable[[bytes | None], None]) -> None:
-        task = self._loop.create_task(self._exchange(server, message, done))
+        task = self._loop.create_task(self._exchange_over_tcp(server, message, done))
         self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(self._on_task_done)
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled():
+            # This raises the task's exception, if any, so that the event loop logs it now.
+            task.result()
 
     def close(self) -> None:
         for task in self._tasks:
             task.cancel()
-        for number in list(self._busy):
-            self.release(number)
-        for idle in self._idle.values():
-            while idle:
-                idle.pop().close()
+        for entry in list(self._by_descriptor.values()):
+            self._close_socket(entry)
+        for collection in (self._outbox, self._by_id, *self._pools.values()):
+            collection.clear()
         if self._epoll is not None:
             self._loop.remove_reader(self._epoll.fileno())
             self._epoll.close()
             self._epoll = None
 
-    def _open_socket(self, family: int) -> socket.socket:
+    def _open_socket(self, family: int) -> _QuerySocket:
         if self._epoll is None:
             self._epoll = select.epoll()
-            self._loop.add_reader(self._epoll.fileno(), self._read_replies)
+            self._loop.add_reader(self._epoll.fileno(), self._read_responses, self._epoll)
         sock = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         self._epoll.register(sock, select.EPOLLIN)
-        return sock
+        entry = self._by_descriptor[sock.fileno()] = _QuerySocket(sock, self._pools[family])
+        return entry
 
-    def _read_replies(self) -> None:
-        assert self._forwarder is not None and self._epoll is not None
-        for descriptor, _ in self._epoll.poll(0, _BATCH_DATAGRAMS):
-            number = self._numbers.get(descriptor)
-            if number is None:
-                self._discard_idle(descriptor)
+    def _close_socket(self, entry: _QuerySocket) -> None:
+        del self._by_descriptor[entry.sock.fileno()]
+        entry.sock.close()
+
+    def _read_responses(self, epoll: select.epoll) -> None:
+        # The datagram of each readable socket, or None for an ICMP error: no server listens there.
+        datagrams: dict[_QuerySocket, bytes | None] = {}
+        for descriptor, _ in epoll.poll(0, _BATCH_DATAGRAMS):
+            entry = self._by_descriptor[descriptor]
+            if entry.query_id is None:
+                # An idle socket holds a second response to its last query.
+                entry.pool.remove(entry)
+                self._close_socket(entry)
                 continue
             try:
-                datagram = self._busy[number][0].recv(_LARGEST_ANSWER_BYTES)
+                datagrams[entry] = entry.sock.recv(_MAX_RESPONSE_BYTES)
             except BlockingIOError:
-                continue
+                pass
             except OSError:
-                # An ICMP error: no server listens there.
-                self._forwarder.failed(number)
-                continue
-            self._just_read = descriptor
-            self._forwarder.received(number, datagram)
-            self._just_read = -1
+                datagrams[entry] = None
+        released = self._released = []
+        try:
+            for entry, datagram in datagrams.items():
+                if entry.query_id is not None and datagram is not None:
+                    self.forwarder.received(entry.query_id, datagram)
+                elif entry.query_id is not None:
+                    self.forwarder.failed(entry.query_id)
+        finally:
+            self._released = None
+            for entry in released:
+                # Only a socket whose response was just read is reused. Any other may hold a datagram or an error.
+                if datagrams.get(entry) and len(entry.pool) < _MAX_IDLE_SOCKETS and disconnect(entry.sock.fileno()):
+                    entry.pool.append(entry)
+                else:
+                    self._close_socket(entry)
 
-    def _discard_idle(self, descriptor: int) -> None:
-        """Close an idle socket that holds a second reply to its last query."""
-        for idle in self._idle.values():
-            for sock in [sock for sock in idle if sock.fileno() == descriptor]:
-                idle.remove(sock)
-                sock.close()
-
-    async def _connected_stream(self, server: Server) -> socket.socket:
-        """A TCP connection to a server. Not by the event loop, since uvloop does not support addresses with a scope."""
+    async def _connect_stream(self, server: Server) -> socket.socket:
+        """Connect to a server without the event loop's help, since uvloop does not support addresses with a scope."""
         family, address = _resolve_scope(server)
         sock = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         connected = asyncio.Event()
@@ -151,13 +179,13 @@ class UpstreamSockets:
             raise
         return sock
 
-    async def _exchange(self, server: Server, message: bytes, done: Callable[[bytes | None], None]) -> None:
+    async def _exchange_over_tcp(self, server: Server, message: bytes, done: Callable[[bytes | None], None]) -> None:
         reply: bytes | None = None
         writer: asyncio.StreamWriter | None = None
         try:
             async with asyncio.timeout(self._timeout):
-                async with asyncio.timeout(_TCP_CONNECT_S):
-                    reader, writer = await asyncio.open_connection(sock=await self._connected_stream(server))
+                async with asyncio.timeout(TIMING.tcp_connect_s):
+                    reader, writer = await asyncio.open_connection(sock=await self._connect_stream(server))
                 writer.write(len(message).to_bytes(2, "big") + message)
                 size = int.from_bytes(await reader.readexactly(2), "big")
                 reply = await reader.readexactly(size)
@@ -170,13 +198,13 @@ class UpstreamSockets:
 
 
 def _resolve_scope(server: Server) -> tuple[int, Any]:
-    """A server's address family and socket address, with the scope of `fe80::1%eth0`, as routers announce it."""
+    """A server's address family and socket address. Router advertisements name servers with a scope: `fe80::1%eth0`."""
     flags = socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
     family, _, _, _, address = socket.getaddrinfo(server.host, server.port, type=socket.SOCK_DGRAM, flags=flags)[0]
     return int(family), address
 
 
-# Not for addresses with a scope, since an interface's index can change.
+# Addresses with a scope are not cached, since an interface's index can change.
 _resolve_cached = lru_cache(maxsize=32)(_resolve_scope)
 
 
@@ -187,34 +215,31 @@ class ResolvConf:
         self._path = Path(path)
         self._own_host = own_host
         self._log = log
-        self._seen: tuple[int, int, int] | None = None
+        self._version: tuple[int, int, int] | None = None
         self._error = ""
         self._check_at = 0.0
         self.servers: Sequence[Server] = ()
 
     def check(self, now: float) -> bool:
-        """Read the file if it changed, at most every 5 s; returns whether it was.
-
-        `now`: seconds of a monotonic clock.
-        """
+        """Read the file if it changed and a check is due; returns whether it was read. `now` is a monotonic time."""
         if now < self._check_at:
             return False
-        self._check_at = now + _CHECK_INTERVAL_S
+        self._check_at = now + TIMING.resolv_conf_s
         try:
             stat = os.stat(self._path)
-            seen = (stat.st_mtime_ns, stat.st_ino, stat.st_size)
-            if seen == self._seen:
+            version = (stat.st_mtime_ns, stat.st_ino, stat.st_size)
+            if version == self._version:
                 return False
             with open(self._path, "rb") as file:
-                data = file.read(_LARGEST_FILE_BYTES)
+                content = file.read(_MAX_FILE_BYTES)
         except OSError as error:
             if self._error != (error.strerror or ""):
                 self._error = error.strerror or ""
                 self._log.warning("%s: %s; upstream DNS servers are unchanged", self._path, self._error.lower())
             return False
-        self._seen, self._error = seen, ""
+        self._version, self._error = version, ""
         # Editors on Windows put a byte order mark first, or write UTF-16.
-        encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
-        self.servers = parse_resolv_conf(data.decode(encoding, "replace"), self._own_host)
+        encoding = "utf-16" if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
+        self.servers = parse_resolv_conf(content.decode(encoding, "replace"), self._own_host)
         self._log.info("upstream DNS servers: %s", ", ".join(map(str, self.servers)) or "none")
         return True

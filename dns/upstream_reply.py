@@ -1,7 +1,7 @@
-"""Parses replies of upstream servers, so that they can be kept, aged and cut to size.
+"""Parses the responses of upstream servers, so that they can be cached, aged and truncated.
 
-A reply is kept without question and OPT record, which concern only two neighbours. Compressed names point backwards
-only, so a reply can be cut between two records. Source: RFC 1035 §4.1, RFC 2308 §5, RFC 6891 §6.
+A response is cached without its question section and OPT record, which are hop-by-hop. Compression pointers only point
+backwards, so a response can be cut between two records. Source: RFC 1035 §4.1, RFC 2308 §5, RFC 6891 §6.
 """
 
 import struct
@@ -11,6 +11,7 @@ from dns.message import (
     AUTHENTIC,
     CHECKING_DISABLED,
     HEADER,
+    MIN_SIZE,
     NXDOMAIN,
     OPCODE,
     OPT,
@@ -27,111 +28,112 @@ from dns.message import (
     skip_name,
 )
 
-_FLAGS_AND_COUNTS = struct.Struct(">HHHHH")
+_HEADER = struct.Struct(">2sHHHHH")
 _TTL = struct.Struct(">I")
-_OF_CLIENT = RECURSION_DESIRED | CHECKING_DISABLED
-# Longest time that replies are kept, in seconds, whatever their time to live.
-_MAX_TTL_S, _MAX_NEGATIVE_TTL_S = 300, 30
-# RFC 9520 §3.2.
-_FAILURE_TTL_S = 1
+_RECORD_BYTES = RECORD.size
+_PASSED_FLAGS = 0xFFFF & ~(OPCODE | RECURSION_DESIRED | CHECKING_DISABLED)
+_CLIENT_FLAGS = RECURSION_DESIRED | CHECKING_DISABLED
+# The longest time for which a response is cached, whatever its TTL. Failures are cached as well (RFC 9520 §3.2).
+_MAX_TTL_S, _MAX_NEGATIVE_TTL_S, _FAILURE_TTL_S = 300, 30, 1
 
 
 @dataclass(slots=True)
 class Reply:
-    """One reply. `body`: its records without OPT; `ttls`: positions of times to live; `ends`: ends of its answers.
+    """An upstream response. `body`: its records without OPT. `rcode` has all 12 bits. `edns`: it had an OPT record.
 
-    `needed`: where additional records begin. `ttl`: seconds to keep it, 0 for not at all. `rcode` has all 12 bits.
-    `edns`: whether it had an OPT record.
+    `ttl_offsets`, `answer_ends` and `additional_start` are offsets in `body`. `ttl`: seconds to cache it, or 0.
     """
 
     flags: int
     rcode: int
     counts: tuple[int, int, int]
     body: bytes
-    ttls: list[int]
-    ends: list[int]
-    needed: int
+    ttl_offsets: list[int]
+    answer_ends: list[int]
+    additional_start: int
     ttl: int
     edns: bool = False
 
     def for_client(self, query: Query, tcp: bool, age: int = 0) -> bytes:
-        """The reply for one client: its id and spelling, at most the size that it accepts, `age` seconds old."""
+        """Encode the response for one client: with its ID and letter case, within its size limit, `age` seconds old."""
         opt = b"" if query.edns is None else opt_record(query.edns.dnssec_ok, self.rcode)
-        flags = self.flags & ~_OF_CLIENT | query.flags & _OF_CLIENT
+        flags = self.flags | query.flags & _CLIENT_FLAGS
         if flags & AUTHENTIC and not (query.flags & AUTHENTIC or (query.edns is not None and query.edns.dnssec_ok)):
-            # RFC 6840 §5.8.
+            # Only a client that set AD or DO gets the AD flag (RFC 6840 §5.8).
             flags &= ~AUTHENTIC
-        body = self._aged(age) if age else self.body
+        body = self._decrement_ttls(age) if age else self.body
         answers, authority, additional = self.counts
-        room = query.limit(tcp) - HEADER.size - len(query.question) - len(opt)
-        if self.needed <= room < len(body):
-            # Additional records are optional (RFC 2181 §9).
-            body, additional = body[: self.needed], 0
-        elif len(body) > room:
-            answers = sum(end <= room for end in self.ends)
-            body = body[: self.ends[answers - 1]] if answers else b""
-            authority = additional = 0
-            flags |= TRUNCATED
-        header = _FLAGS_AND_COUNTS.pack(flags, 1, answers, authority, additional + bool(opt))
-        return b"".join((query.ident, header, query.question, body, opt))
+        overhead = 12 + len(query.question) + len(opt)
+        if overhead + len(body) > MIN_SIZE and len(body) > (room := query.limit(tcp) - overhead):
+            if self.additional_start <= room:
+                # Additional records are optional (RFC 2181 §9).
+                body, additional = body[: self.additional_start], 0
+            else:
+                answers = sum(end <= room for end in self.answer_ends)
+                body = body[: self.answer_ends[answers - 1]] if answers else b""
+                authority = additional = 0
+                flags |= TRUNCATED
+        header = _HEADER.pack(query.ident, flags, 1, answers, authority, additional + 1 if opt else additional)
+        return header + query.question + body + opt
 
-    def _aged(self, age: int) -> bytes:
+    def _decrement_ttls(self, age: int) -> bytes:
         body = bytearray(self.body)
-        for position in self.ttls:
+        for position in self.ttl_offsets:
             (ttl,) = _TTL.unpack_from(body, position)
             _TTL.pack_into(body, position, max(0, ttl - age))
         return bytes(body)
 
 
 def failure_reply(rcode: int) -> Reply:
-    """The reply to a query that no server resolved."""
+    """The response to a query that no server resolved."""
     return Reply(RESPONSE | RECURSION_AVAILABLE | rcode, rcode, (0, 0, 0), b"", [], [], 0, _FAILURE_TTL_S)
 
 
 def parse_reply(message: bytes, start: int) -> Reply:
-    """Parse a reply whose records begin at `start`, behind its single question. Raises MessageError."""
+    """Parse a response whose records begin at `start`, after its question section. Raises MessageError."""
     _, flags, _, answers, authority, additional = HEADER.unpack_from(message)
-    ttls: list[int] = []
-    ends: list[int] = []
-    lowest = _MAX_TTL_S
-    negative: int | None = None
+    ttl_offsets: list[int] = []
+    answer_ends: list[int] = []
+    min_ttl = _MAX_TTL_S
+    negative_ttl: int | None = None
     rcode = flags & RCODE
-    stop = position = start
-    needed, essential = 0, answers + authority
+    end = position = start
+    additional_start, essential = 0, answers + authority
     edns = False
     try:
-        for number in range(essential + additional):
-            position = skip_name(message, position)
+        for index in range(essential + additional):
+            # Most owner names are a single compression pointer.
+            position = position + 2 if message[position] >= 0xC0 else skip_name(message, position)
             rtype, _, ttl, length = RECORD.unpack_from(message, position)
             if rtype == OPT:
-                if number < essential:
+                if index < essential:
                     raise MessageError("OPT record outside the additional section")
                 edns = True
                 rcode |= ttl >> 24 << 4
-                position += RECORD.size + length
+                position += _RECORD_BYTES + length
                 additional -= 1
-                if number < essential + additional:
+                if index < essential + additional:
                     # Later records cannot move up, since names may point into them. The section is optional.
-                    stop, additional = start + needed, 0
-                    del ttls[essential:]
+                    end, additional = start + additional_start, 0
+                    del ttl_offsets[essential:]
                 break
-            ttls.append(position + 4 - start)
-            stop = position = position + RECORD.size + length
-            if number < essential:
-                needed = position - start
-                if number < answers:
-                    ends.append(needed)
+            ttl_offsets.append(position + 4 - start)
+            end = position = position + _RECORD_BYTES + length
+            if index < essential:
+                additional_start = position - start
+                if index < answers:
+                    answer_ends.append(additional_start)
                 elif rtype == SOA:
-                    negative = _TTL.unpack_from(message, position - 4)[0]
-            if ttl < lowest:
-                lowest = ttl
+                    negative_ttl = _TTL.unpack_from(message, position - 4)[0]
+            if ttl < min_ttl:
+                min_ttl = ttl
     except (struct.error, IndexError):
         raise MessageError("record goes beyond the reply") from None
     if position > len(message):
         raise MessageError("record goes beyond the reply")
-    if not answers or rcode == NXDOMAIN or negative is not None:
-        lowest = 0 if negative is None else min(lowest, negative, _MAX_NEGATIVE_TTL_S)
+    if not answers or rcode == NXDOMAIN or negative_ttl is not None:
+        min_ttl = 0 if negative_ttl is None else min(min_ttl, negative_ttl, _MAX_NEGATIVE_TTL_S)
     if flags & TRUNCATED:
-        lowest = 0
-    kept = RESPONSE | flags & ~OPCODE | RECURSION_AVAILABLE
-    return Reply(kept, rcode, (answers, authority, additional), message[start:stop], ttls, ends, needed, lowest, edns)
+        min_ttl = 0
+    flags, counts = flags & _PASSED_FLAGS | RESPONSE | RECURSION_AVAILABLE, (answers, authority, additional)
+    return Reply(flags, rcode, counts, message[start:end], ttl_offsets, answer_ends, additional_start, min_ttl, edns)

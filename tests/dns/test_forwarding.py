@@ -23,7 +23,7 @@ from tests.mesh.sim import Clock
 ONE, TWO = Server("192.0.2.1"), Server("192.0.2.2")
 
 
-@dataclass
+@dataclass(eq=False)
 class Asker:
     """A client (`dns.interfaces.Client`)."""
 

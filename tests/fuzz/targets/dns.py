@@ -73,7 +73,7 @@ def _answer_query(data: bytes) -> None:
     quick = answers.quick(data)
     query = parse_query(data)
     if query is not None:
-        full = answers.answer(query, False, lambda: _SCOPE)
+        full = answers.answer(query, False)
         assert {quick, answers.quick(data)} <= {None, full}
         if isinstance(full, bytes):
             assert len(full) <= query.limit(False)
