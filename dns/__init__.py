@@ -1,1 +1,1 @@
-"""DNS for containers: registered names, gossiped among peers, and a server that forwards all other questions."""
+"""DNS for containers: a registry of names that peers gossip, an authoritative server for them, and a forwarder."""

@@ -14,11 +14,11 @@ from itertools import product
 from random import Random
 from typing import NamedTuple
 
-from dns.entries import qualified
+from dns.entries import qualify_name
 from dns.message import (
     AAAA,
     ANY,
-    AUTHENTIC,
+    AUTHENTIC_DATA,
     CHECKING_DISABLED,
     DS,
     HEADER,
@@ -36,12 +36,12 @@ from dns.message import (
     TXT,
     A,
     Query,
-    build_reply,
-    opt_record,
-    record,
-    reply_flags,
-    text_name,
-    wire_name,
+    build_response,
+    decode_name,
+    encode_name,
+    encode_opt,
+    encode_record,
+    response_flags,
 )
 from dns.reachability import UNKNOWN, Addresses, Scope
 from dns.table import NameTable
@@ -57,13 +57,13 @@ _IN = IN.to_bytes(2, "big")
 _OUR_CLASSES = (_IN, ANY.to_bytes(2, "big"))
 
 
-class NotOurs(NamedTuple):
+class NotAuthoritative(NamedTuple):
     """We are not authoritative for the name. `rcode`: the response if there is no upstream server."""
 
     rcode: int
 
 
-_NOT_OURS = NotOurs(SERVFAIL)
+_NOT_AUTHORITATIVE = NotAuthoritative(SERVFAIL)
 
 
 @dataclass(slots=True)
@@ -75,17 +75,17 @@ class _CachedResponse:
     authority: bytes
 
 
-class Answers:
-    """The zone's authoritative server. `probed(name)` is called for each query that may be a loop probe."""
+class Zone:
+    """The zone's authoritative server. `on_probe(name)` is called for each query that may be a loop probe."""
 
-    def __init__(self, domain: str, ttl: int, rng: Random, probed: Callable[[bytes], None]) -> None:
-        wire = wire_name(qualified(domain))
+    def __init__(self, domain: str, ttl: int, rng: Random, on_probe: Callable[[bytes], None]) -> None:
+        wire = encode_name(qualify_name(domain))
         assert wire is not None, "the domain was not checked"
-        self.domain = qualified(domain)
+        self.domain = qualify_name(domain)
         self.wire = wire.lower()
         self._ttl = ttl
         self._shuffle = rng.shuffle
-        self._on_probe = probed
+        self._on_probe = on_probe
         self._v4: NameTable | None = None
         self._v6: NameTable | None = None
         # The cache, by lower-cased question. Most responses have one record, stored as plain bytes to save memory.
@@ -103,21 +103,21 @@ class Answers:
         # The numbers are SERIAL, REFRESH, RETRY, EXPIRE and the negative TTL, which equals the TTL of answers.
         self._soa = self._ns + b"\x0ahostmaster" + wire + struct.pack(">IIIII", 1, 3600, 600, 86400, ttl)
         # Our OPT records by the client's, without its size field.
-        self._opts = {opt[:3] + opt[5:]: opt for opt in (opt_record(False), opt_record(True))}
+        self._opts = {opt[:3] + opt[5:]: opt for opt in (encode_opt(False), encode_opt(True))}
         self._single_heads = self._map_headers(NOERROR, 1, 0)
         self._nxdomain_heads = self._map_headers(NXDOMAIN, 0, 1)
         self._nxdomain_suffixes = tuple(self.wire + rtype.to_bytes(2, "big") + _IN for rtype in (A, AAAA))
-        self._nxdomain_soa = record(b"", SOA, ttl, self._soa)
+        self._nxdomain_soa = encode_record(b"", SOA, ttl, self._soa)
         self._nxdomain_max_bytes = min(MAX_NAME_BYTES + 4, MIN_SIZE - HEADER.size - 2 - len(self._nxdomain_soa))
 
-    def serve(self, v4: NameTable, v6: NameTable) -> None:
+    def set_tables(self, v4: NameTable, v6: NameTable) -> None:
         """Set the tables that the responses are built from."""
         self._v4, self._v6 = v4, v6
 
-    def changed(self, name: str, address: int, size: int) -> None:
+    def invalidate(self, name: str, address: int, size: int) -> None:
         """Invalidate the cached responses for a lower-cased name and for an address of `size` bytes."""
         # A peer may send a name without the final dot, which no query matches.
-        wire = wire_name(name) if name.endswith(".") else None
+        wire = encode_name(name) if name.endswith(".") else None
         if wire is not None and wire != self.wire and wire.endswith(self.wire) and self._has_zone_at_label(wire):
             assert self._v4 is not None and self._v6 is not None
             self._set_existence(wire, self._v4.has(name) or self._v6.has(name))
@@ -147,7 +147,7 @@ class Answers:
 
     # --- responses ---
 
-    def quick(self, datagram: bytes, client: bytes = b"") -> bytes | None:
+    def try_fast_path(self, datagram: bytes, client: bytes = b"") -> bytes | None:
         """The fast path: a response of at most 512 bytes without parsing the query; None if `answer` must be called."""
         question = datagram[12:].lower()
         single = self._single.get(question)
@@ -176,10 +176,10 @@ class Answers:
         opt = self._opts.get(datagram[-_OPT_SIZE:-8] + datagram[-6:])
         if opt is None:
             return None
-        reply = self.quick(datagram[:11] + b"\0" + datagram[12:-_OPT_SIZE], client)
-        if reply is None or len(reply) + _OPT_SIZE > MIN_SIZE:
+        response = self.try_fast_path(datagram[:11] + b"\0" + datagram[12:-_OPT_SIZE], client)
+        if response is None or len(response) + _OPT_SIZE > MIN_SIZE:
             return None
-        return b"".join((reply[:11], b"\1", reply[12:], opt))
+        return b"".join((response[:11], b"\1", response[12:], opt))
 
     def _respond_nxdomain(self, datagram: bytes, question: bytes) -> bytes | None:
         """NXDOMAIN for an A or AAAA query in the zone. Stub resolvers cause many with their search lists."""
@@ -194,23 +194,23 @@ class Answers:
 
     def answer(
         self, query: Query, tcp: bool, client: bytes = b"", scope: Scope | None = None
-    ) -> bytes | NotOurs | None:
+    ) -> bytes | NotAuthoritative | None:
         """Answer a query, or return NotOurs if it is valid and must be forwarded.
 
         Returns None if the response depends on the client's networks, and neither `scope` nor `get_scope` has them.
         """
         if rcode := query.find_error():
-            return build_reply(query, tcp, rcode=rcode)
+            return build_response(query, tcp, rcode=rcode)
         name, class_in = query.name, query.question.endswith(_OUR_CLASSES)
         # The zone's DS record belongs to its parent zone (RFC 4035 §3.1.4.1).
         if name.endswith(self.wire) and self._has_zone_at_label(name) and (query.rtype != DS or name != self.wire):
             return (
                 self._answer_forward(query, name, tcp, client, scope)
                 if class_in
-                else build_reply(query, tcp, rcode=REFUSED)
+                else build_response(query, tcp, rcode=REFUSED)
             )
         if not class_in:
-            return _NOT_OURS
+            return _NOT_AUTHORITATIVE
         if name.endswith(_REVERSE_ZONES) and query.rtype != DS:
             zone, size, digits = (_REVERSE4, 4, 4) if name.endswith(_REVERSE4) else (_REVERSE6, 16, 32)
             return self._answer_reverse(query, _parse_reverse_labels(name[: -len(zone)], size, digits), size, tcp)
@@ -219,7 +219,7 @@ class Answers:
             return self._answer_forward(
                 query, name[:-1] + self.wire if name[0] else b"", tcp, client, scope, short=True
             )
-        return _NOT_OURS
+        return _NOT_AUTHORITATIVE
 
     def _has_zone_at_label(self, name: bytes) -> bool:
         """Whether the zone's name begins at a label boundary of `name`, and no earlier label is the root."""
@@ -233,19 +233,19 @@ class Answers:
 
     def _answer_forward(
         self, query: Query, name: bytes, tcp: bool, client: bytes, known_scope: Scope | None, *, short: bool = False
-    ) -> bytes | NotOurs | None:
+    ) -> bytes | NotAuthoritative | None:
         assert self._v4 is not None and self._v6 is not None
-        text = text_name(name) if name else None
+        text = decode_name(name) if name else None
         lower = text.lower() if text is not None else ""
         v4, v6 = self._v4.addresses(lower), self._v6.addresses(lower)
         apex = name == self.wire and not short
         if not v4 and not v6 and not apex:
             if short:
-                return NotOurs(NXDOMAIN)
+                return NotAuthoritative(NXDOMAIN)
             if query.rtype == TXT:
                 self._on_probe(name)
             rcode = NOERROR if name in self._ancestors else NXDOMAIN
-            return build_reply(
+            return build_response(
                 query, tcp, rcode=rcode, authoritative=True, authority=[self._build_soa_record(query.name)]
             )
         scope = None
@@ -258,30 +258,30 @@ class Answers:
         answers: list[bytes] = []
         # ANY is answered with a single type of record (RFC 8482 §4.1).
         if query.rtype == A or (query.rtype == ANY and v4):
-            answers = [record(_QNAME_POINTER, A, self._ttl, address.to_bytes(4, "big")) for address in v4]
+            answers = [encode_record(_QNAME_POINTER, A, self._ttl, address.to_bytes(4, "big")) for address in v4]
         elif query.rtype == AAAA or (query.rtype == ANY and v6):
-            answers = [record(_QNAME_POINTER, AAAA, self._ttl, address.to_bytes(16, "big")) for address in v6]
+            answers = [encode_record(_QNAME_POINTER, AAAA, self._ttl, address.to_bytes(16, "big")) for address in v6]
         elif apex and query.rtype in (SOA, ANY):
             answers = [self._build_soa_record(query.name)]
         elif apex and query.rtype == NS:
-            answers = [record(_QNAME_POINTER, NS, self._ttl, self._ns)]
-        cacheable = query.rtype in (A, AAAA) and name == wire_name(lower)
+            answers = [encode_record(_QNAME_POINTER, NS, self._ttl, self._ns)]
+        cacheable = query.rtype in (A, AAAA) and name == encode_name(lower)
         return self._build_and_cache(
             query, answers, tcp, cacheable, [] if answers else [self._build_soa_record(query.name)], scope
         )
 
-    def _answer_reverse(self, query: Query, address: int | None, size: int, tcp: bool) -> bytes | NotOurs:
+    def _answer_reverse(self, query: Query, address: int | None, size: int, tcp: bool) -> bytes | NotAuthoritative:
         if query.rtype not in (PTR, ANY) or address is None:
-            return NotOurs(NXDOMAIN if size == 4 else SERVFAIL)
+            return NotAuthoritative(NXDOMAIN if size == 4 else SERVFAIL)
         table = self._v4 if size == 4 else self._v6
         assert table is not None
         # Registration accepts names that have no wire format, such as those with a label of 64 bytes.
-        target = next(filter(None, (wire_name(name) for name in table.hostnames(address) if name != ".")), None)
+        target = next(filter(None, (encode_name(name) for name in table.hostnames(address) if name != ".")), None)
         if target is None:
-            return NotOurs(SERVFAIL)
-        # `changed` invalidates only this form of the question, not ANY or numbers with leading zeros.
+            return NotAuthoritative(SERVFAIL)
+        # `invalidate` invalidates only this form of the question, not ANY or numbers with leading zeros.
         cacheable = query.rtype == PTR and query.name == reverse_name(address, size)
-        return self._build_and_cache(query, [record(_QNAME_POINTER, PTR, self._ttl, target)], tcp, cacheable, [])
+        return self._build_and_cache(query, [encode_record(_QNAME_POINTER, PTR, self._ttl, target)], tcp, cacheable, [])
 
     def _build_and_cache(
         self,
@@ -309,7 +309,7 @@ class Answers:
                     self._scoped[question] = {scope: cached}
         if len(answers) > 1:
             self._shuffle(answers)
-        return build_reply(query, tcp, authoritative=True, answers=answers, authority=authority)
+        return build_response(query, tcp, authoritative=True, answers=answers, authority=authority)
 
     def _map_headers(self, rcode: int, answers: int, authority: int) -> dict[bytes, bytes]:
         """Map each possible header of a query with one question to the header of its response, both without the ID."""
@@ -317,9 +317,9 @@ class Answers:
         if heads is None:
             heads = self._heads[rcode, answers, authority] = {}
             counts = b"\0\1" + answers.to_bytes(2, "big") + authority.to_bytes(2, "big") + b"\0\0"
-            for bits in product((0, RECURSION_DESIRED), (0, AUTHENTIC), (0, CHECKING_DISABLED)):
+            for bits in product((0, RECURSION_DESIRED), (0, AUTHENTIC_DATA), (0, CHECKING_DISABLED)):
                 flags = sum(bits)
-                answer = reply_flags(flags, rcode, True).to_bytes(2, "big") + counts
+                answer = response_flags(flags, rcode, True).to_bytes(2, "big") + counts
                 heads[flags.to_bytes(2, "big") + _ONE_QUESTION] = answer
         return heads
 
@@ -327,7 +327,7 @@ class Answers:
         """The zone's SOA record, for negative caching. Its owner name points into the QNAME if possible."""
         offset = HEADER.size + len(qname) - len(self.wire)
         owner = (0xC000 | offset).to_bytes(2, "big") if qname.endswith(self.wire) else self.wire
-        return record(owner, SOA, self._ttl, self._soa)
+        return encode_record(owner, SOA, self._ttl, self._soa)
 
 
 def reverse_name(address: int, size: int) -> bytes:

@@ -1,6 +1,6 @@
-"""Writes `mmsg_abi.py`, the declarations of `mmsg.py` in cffi's compiled form, for `script/generate`.
+"""Generates `mmsg_abi.py`, the C declarations for `mmsg.py` in cffi's compiled form. `script/generate` runs it.
 
-A router that reads them from C needs cffi's parser, which costs each start 30 ms.
+Parsing the declarations at run time would need cffi's C parser, which adds 30 ms to each start.
 """
 
 import tempfile
@@ -9,7 +9,7 @@ from pathlib import Path
 from cffi import FFI
 
 TARGET = Path(__file__).with_name("mmsg_abi.py")
-_FIRST_LINE = '"""Declarations of the socket calls of `mmsg.py`, made by `build_mmsg.py`."""\n# ruff: noqa\n'
+_PREAMBLE = '"""Declarations of the socket calls of `mmsg.py`, made by `build_mmsg.py`."""\n# ruff: noqa\n'
 _DECLARATIONS = """
 struct iovec { void *iov_base; size_t iov_len; };
 struct msghdr { void *msg_name; unsigned int msg_namelen; struct iovec *msg_iov; size_t msg_iovlen;
@@ -21,16 +21,16 @@ int sendmmsg(int sockfd, struct mmsghdr *msgvec, unsigned int vlen, int flags);
 """
 
 
-def module() -> str:
+def generate_module() -> str:
     """The text of the module."""
     ffi = FFI()
     ffi.cdef(_DECLARATIONS)
     ffi.set_source("dns.mmsg_abi", None)
     with tempfile.TemporaryDirectory() as directory:
-        made = Path(directory) / "made.py"
-        ffi.emit_python_code(str(made))
-        return _FIRST_LINE + made.read_text()
+        path = Path(directory) / "made.py"
+        ffi.emit_python_code(str(path))
+        return _PREAMBLE + path.read_text()
 
 
 if __name__ == "__main__":
-    TARGET.write_text(module())
+    TARGET.write_text(generate_module())

@@ -1,8 +1,8 @@
-"""One registered name, and the merge of two versions of it.
+"""An entry of the registry, and the merge of two versions of it.
 
-Hostname, origin, container and address identify an entry, compared exactly. Only its origin changes it, and then only
-version and tombstone. The higher (version, tombstone) wins, so all peers agree whatever the order of messages. An
-address is an integer of 32 or 128 bits; a table holds one kind only. Source: docs/protocol/dns.md, "Merge".
+Hostname, origin, container and address identify an entry, and are compared exactly. Only its origin changes an entry,
+and then only version and tombstone. The higher (version, tombstone) wins, so all peers converge whatever the order of
+messages. An address is an integer of 32 or 128 bits; a table holds one family. Source: docs/protocol/dns.md, "Merge".
 """
 
 import hashlib
@@ -29,7 +29,7 @@ class Identity(NamedTuple):
 class Entry(NamedTuple):
     """A name as registered by its origin: fully qualified, with the final dot, in the original spelling.
 
-    `tombstone`: Unix seconds of its removal, 0 if it exists.
+    `tombstone`: the Unix time of its removal in seconds, or 0 while it is live.
     """
 
     hostname: str
@@ -49,44 +49,41 @@ class Entry(NamedTuple):
 
     @property
     def fingerprint(self) -> int:
-        """64 bits that identify the entry's content, whether it is removed or not."""
+        """A 64-bit hash of the entry's identity and version."""
         text = f"{self.hostname} {self.origin} {self.container} {self.address} {self.version}"
         return int.from_bytes(hashlib.blake2b(text.encode("utf-8", "surrogatepass"), digest_size=8).digest(), "big")
 
-    def beats(self, other: "Entry") -> bool:
+    def supersedes(self, other: "Entry") -> bool:
         """Whether this version replaces the other."""
         return self[4:] > other[4:]
 
-    def buried(self, now: int) -> "Entry":
-        """The entry as removed at `now`."""
+    def as_tombstone(self, now: int) -> "Entry":
+        """The tombstone for a removal of this entry at `now`."""
         return self._replace(version=self.version + 1, tombstone=now)
 
 
 def table_order(entry: Entry) -> tuple[str, int, str, int, str]:
-    """The order in status; the first name of an address is its reverse name."""
+    """The sort key for status. Reverse lookups return the first name of an address in this order."""
     return entry.hostname.lower(), entry.origin, entry.container, entry.address, entry.hostname
 
 
-def merged(entries: Iterable[Entry]) -> list[Entry]:
-    """One version of each entry, the one that wins, in the order of messages.
-
-    A message must not contain an entry twice: a Weave Net router that reads one crashes.
-    """
+def merge_entries(entries: Iterable[Entry]) -> list[Entry]:
+    """The winning version of each entry, in wire order. A duplicate in a message would crash a Weave Net router."""
     best: dict[Identity, Entry] = {}
     for entry in entries:
         known = best.setdefault(entry.identity, entry)
-        if entry.beats(known):
+        if entry.supersedes(known):
             best[entry.identity] = entry
     return sorted(best.values())
 
 
-def qualified(name: str) -> str:
+def qualify_name(name: str) -> str:
     """The name with a final dot."""
     return name if name.endswith(".") else name + "."
 
 
 def is_valid_text(text: str) -> bool:
-    """Whether peers accept a hostname or container. Bytes that are not UTF-8 are surrogates, so not printable."""
+    """Whether peers accept a hostname or container ID. Invalid UTF-8 becomes surrogates, which are not printable."""
     return len(text) <= _MAX_TEXT and text.isprintable()
 
 

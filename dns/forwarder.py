@@ -19,10 +19,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from dns.cache import ReplyCache
+from dns.cache import ResponseCache
 from dns.interfaces import Client
 from dns.message import (
-    AUTHENTIC,
+    AUTHENTIC_DATA,
     CHECKING_DISABLED,
     FORMERR,
     NOTIMP,
@@ -34,24 +34,24 @@ from dns.message import (
     TXT,
     MessageError,
     Query,
-    build_reply,
-    opt_record,
+    build_response,
+    encode_opt,
 )
 from dns.resolv_conf import Server
 from dns.shares import Shares
 from dns.timing import TIMING
-from dns.upstream_reply import Reply, failure_reply, parse_reply
-from mesh.base.scheduler import Scheduler, Timer
+from dns.upstream_reply import UpstreamResponse, failure_response, parse_response
+from mesh.base.timers import Scheduler, Timer
 
 MOST_WAITING = 1000
-MOST_TCP, MOST_TCP_PER_CLIENT = 256, 64
-MOST_TRIES = 6
+MAX_TCP, MAX_TCP_PER_CLIENT = 256, 64
+MAX_TRANSMISSIONS = 6
 _FAILURES = (FORMERR, SERVFAIL, NOTIMP, REFUSED)
-_FORWARDED_FLAGS = RECURSION_DESIRED | AUTHENTIC | CHECKING_DISABLED
+_FORWARDED_FLAGS = RECURSION_DESIRED | AUTHENTIC_DATA | CHECKING_DISABLED
 _ID_AND_FLAGS = struct.Struct(">HH")
 _RANDOM_IDS = struct.Struct("256H")
 _COUNTS_EDNS, _COUNTS = b"\0\1\0\0\0\0\0\1", b"\0\1\0\0\0\0\0\0"
-_OPT, _OPT_DO = opt_record(False), opt_record(True)
+_OPT, _OPT_DO = encode_opt(False), encode_opt(True)
 BUCKETS_S = (0.002, 0.01, 0.05, 0.2, 1.0, 5.0)
 
 
@@ -64,7 +64,7 @@ class Upstream(Protocol):
     def release(self, query_id: int) -> None:
         """Close the source port of a query ID."""
 
-    def ask_tcp(self, server: Server, message: bytes, done: Callable[[bytes | None], None]) -> None:
+    def query_over_tcp(self, server: Server, message: bytes, done: Callable[[bytes | None], None]) -> None:
         """Send one query over TCP; `done` is called once, with the response or None."""
 
 
@@ -109,7 +109,7 @@ class Forwarder:
         counts: Counter[str],
         log: logging.Logger,
         charge: Callable[[bytes, int], None],
-        most_waiting: int = MOST_WAITING,
+        max_waiting: int = MOST_WAITING,
     ) -> None:
         self._upstream = upstream
         self._scheduler = scheduler
@@ -120,7 +120,7 @@ class Forwarder:
         self._counts = counts
         self._log = log
         self._charge = charge
-        self._max_waiting = most_waiting
+        self._max_waiting = max_waiting
         self._random_ids: list[int] = []
         self.servers: tuple[Server, ...] = ()
         self._slow_until: dict[Server, float] = {}
@@ -133,7 +133,7 @@ class Forwarder:
         self._by_id: dict[int, _Resolution] = {}
         self._waiters: Shares[_Waiter] = Shares()
         self._tcp: Shares[object] = Shares()
-        self._cache = ReplyCache()
+        self._cache = ResponseCache()
         self._timer: Timer | None = None
         # A histogram of response times: the count for each of BUCKETS_S and above, and their sum.
         self.latency = [0] * (len(BUCKETS_S) + 1)
@@ -162,7 +162,7 @@ class Forwarder:
         """The number of resolutions in progress."""
         return len(self._resolutions)
 
-    def probed(self, name: bytes) -> None:
+    def on_probe(self, name: bytes) -> None:
         """Handle a query that may be our own loop probe. If it is, the server that got the probe forwards to us."""
         server = self._probes.get(name)
         if server is None:
@@ -172,7 +172,7 @@ class Forwarder:
         self._looped_at[server] = self._now()
         for query_id, resolution in list(self._by_id.items()):
             if resolution.outstanding.get(query_id) == server:
-                self.failed(query_id)
+                self.on_unreachable(query_id)
 
     def _send_loop_probes(self, now: float) -> None:
         self._probe_at = now + TIMING.loop_probe_s
@@ -200,7 +200,7 @@ class Forwarder:
 
     # --- queries ---
 
-    def ask(self, query: Query, client: Client, rcode: int) -> None:
+    def resolve(self, query: Query, client: Client, rcode: int) -> None:
         """Answer a client's valid query, at once or later; with `rcode` if there is no upstream server."""
         # Only the name is lower-cased: the bytes of a type, such as HTTPS (65), may be letters.
         dnssec_ok = query.edns is not None and query.edns.dnssec_ok
@@ -209,10 +209,10 @@ class Forwarder:
         cached = self._cache.get(key, now)
         if cached is not None:
             self._counts["cached"] += 1
-            client.send(cached[0].for_client(query, client.tcp, cached[1]))
+            client.send(cached[0].encode_for(query, client.tcp, cached[1]))
             return
         if self._waiters.total >= self._max_waiting and not self._evict_waiter(client):
-            client.send(build_reply(query, client.tcp, rcode=SERVFAIL))
+            client.send(build_response(query, client.tcp, rcode=SERVFAIL))
             return
         resolution = self._resolutions.get(key)
         if resolution is None:
@@ -221,7 +221,7 @@ class Forwarder:
             servers = self._rank_servers(now) if self._slow_until or self._looped_at else self.servers
             if not servers:
                 self._counts["no-upstream"] += 1
-                client.send(build_reply(query, client.tcp, rcode=rcode))
+                client.send(build_response(query, client.tcp, rcode=rcode))
                 return
             resolution = self._resolutions[key] = _Resolution(
                 key, query, servers, now, now + TIMING.retransmit_s, [], {}
@@ -245,7 +245,7 @@ class Forwarder:
         resolution.waiters.remove(waiter)
         if not resolution.waiters:
             self._end_resolution(resolution)
-        victim.send(build_reply(query, victim.tcp, rcode=SERVFAIL))
+        victim.send(build_response(query, victim.tcp, rcode=SERVFAIL))
         return True
 
     def _uses_edns(self, resolution: _Resolution, server: Server) -> bool:
@@ -282,7 +282,7 @@ class Forwarder:
     def _retransmit_query(self, resolution: _Resolution, server: Server | None = None) -> bool:
         """Query `server` again, or else the next one. Returns False if all were queried often enough."""
         count, servers = resolution.transmissions, resolution.servers
-        if count >= MOST_TRIES or (server is None and count >= 2 * len(servers)):
+        if count >= MAX_TRANSMISSIONS or (server is None and count >= 2 * len(servers)):
             return False
         server = server or servers[count % len(servers)]
         # A retransmission keeps its ID and port, since a second pair would double the chance of a spoofed response.
@@ -297,7 +297,7 @@ class Forwarder:
 
     # --- responses ---
 
-    def received(self, query_id: int, datagram: bytes) -> None:
+    def on_datagram(self, query_id: int, datagram: bytes) -> None:
         """Handle a datagram that arrived at the source port of this query ID."""
         resolution = self._by_id.get(query_id)
         if resolution is None:
@@ -316,7 +316,7 @@ class Forwarder:
         else:
             self._handle_response(resolution, server, datagram, now)
 
-    def failed(self, query_id: int) -> None:
+    def on_unreachable(self, query_id: int) -> None:
         """Handle the error that the query with this ID cannot reach its server."""
         resolution = self._by_id.get(query_id)
         if resolution is not None:
@@ -325,7 +325,7 @@ class Forwarder:
 
     def _retry_over_tcp(self, resolution: _Resolution, server: Server, truncated: bytes) -> None:
         client = min((client.address for client, _, _ in resolution.waiters), key=self._tcp.count)
-        if self._tcp.total >= MOST_TCP or self._tcp.count(client) >= MOST_TCP_PER_CLIENT:
+        if self._tcp.total >= MAX_TCP or self._tcp.count(client) >= MAX_TCP_PER_CLIENT:
             self._counts["too-many-tcp"] += 1
             self._handle_response(resolution, server, truncated, self._now())
             return
@@ -344,24 +344,24 @@ class Forwarder:
             self._handle_response(resolution, server, message, self._now())
 
         self._tcp.add(client, on_done)
-        self._upstream.ask_tcp(server, self._encode_query(resolution, server, query_id), on_done)
+        self._upstream.query_over_tcp(server, self._encode_query(resolution, server, query_id), on_done)
 
     def _handle_response(self, resolution: _Resolution, server: Server, message: bytes, now: float) -> None:
         """Deliver a response, unless it is an error and another server may have a better one."""
         try:
-            reply = parse_reply(message, 12 + len(resolution.query.question) * message[5])
+            response = parse_response(message, 12 + len(resolution.query.question) * message[5])
         except MessageError:
             if message[3] & RCODE not in _FAILURES:
                 self._counts["malformed-replies"] += 1
                 self._fail_over(resolution)
                 return
             # Old servers reject a query by returning its header, with counts of records that are not there.
-            reply = failure_reply(message[3] & RCODE)
+            response = failure_response(message[3] & RCODE)
         # Extended RCODEs concern our OPT record, not the client's.
-        if reply.rcode in _FAILURES or reply.rcode > RCODE:
+        if response.rcode in _FAILURES or response.rcode > RCODE:
             self._counts["upstream-failures"] += 1
-            resolution.rcode = SERVFAIL if reply.rcode > RCODE else reply.rcode
-            if reply.rcode in (FORMERR, NOTIMP) and not reply.edns and self._uses_edns(resolution, server):
+            resolution.rcode = SERVFAIL if response.rcode > RCODE else response.rcode
+            if response.rcode in (FORMERR, NOTIMP) and not response.edns and self._uses_edns(resolution, server):
                 resolution.rejected_edns += (server,)
                 if self._retransmit_query(resolution, server):
                     return
@@ -373,7 +373,7 @@ class Forwarder:
         elapsed = now - resolution.started_at
         self.latency[bisect_left(BUCKETS_S, elapsed)] += 1
         self.latency_sum += elapsed
-        self._deliver_response(resolution, reply, now)
+        self._deliver_response(resolution, response, now)
 
     def _fail_over(self, resolution: _Resolution) -> None:
         """After a server failed, query one that was not tried yet, or give up if no response can come any more."""
@@ -381,17 +381,17 @@ class Forwarder:
         if resolution.transmissions < len(resolution.servers) and self._retransmit_query(resolution):
             resolution.retransmit_at = now + TIMING.retransmit_s
         elif not resolution.outstanding and not resolution.tcp_exchanges:
-            self._deliver_response(resolution, failure_reply(resolution.rcode), now)
+            self._deliver_response(resolution, failure_response(resolution.rcode), now)
 
-    def _deliver_response(self, resolution: _Resolution, reply: Reply, now: float) -> None:
+    def _deliver_response(self, resolution: _Resolution, response: UpstreamResponse, now: float) -> None:
         """Cache the result of a resolution and send it to all waiting clients."""
         self._end_resolution(resolution)
-        if reply.ttl and resolution.query.flags & RECURSION_DESIRED:
-            self._cache.put(resolution.key, reply, now, resolution.waiters[0][0].address)
+        if response.ttl and resolution.query.flags & RECURSION_DESIRED:
+            self._cache.put(resolution.key, response, now, resolution.waiters[0][0].address)
         for waiter in resolution.waiters:
             client, query, _ = waiter
             self._waiters.remove(client.address, waiter)
-            client.send(reply.for_client(query, client.tcp))
+            client.send(response.encode_for(query, client.tcp))
         # Waiters refer to their resolution, and the cycle would be left to the garbage collector.
         resolution.waiters.clear()
 
@@ -403,12 +403,12 @@ class Forwarder:
     # --- timers ---
 
     def _on_tick(self) -> None:
-        now = self._now()
+        now, self._timer = self._now(), None
         for resolution in list(self._resolutions.values()):
             if now >= resolution.started_at + self._timeout:
                 self._counts["timeouts"] += 1
                 self._mark_silent_servers(resolution)
-                self._deliver_response(resolution, failure_reply(resolution.rcode), now)
+                self._deliver_response(resolution, failure_response(resolution.rcode), now)
             elif now >= resolution.retransmit_at:
                 self._mark_silent_servers(resolution)
                 resolution.retransmit_at = now + TIMING.retransmit_s

@@ -1,7 +1,7 @@
 """Encodes and decodes names for gossip: one gob struct for each message.
 
-IPv4 names use Weave Net's channel `nameserver`. IPv6 names have a channel of their own, with the same format but for
-the address; Weave Net relays it unread, while in `nameserver` it would take such names for 0.0.0.0.
+IPv4 names use Weave Net's channel `nameserver`. IPv6 names have a channel of their own, whose format differs only in
+the address. Weave Net relays that channel unread; in `nameserver` it would read an IPv6 address as 0.0.0.0.
 Source: docs/protocol/dns.md, "Message".
 """
 
@@ -64,22 +64,22 @@ _ENTRY6 = gob.struct_of(
 _V4 = gob.struct_of("GossipData", _Message, Timestamp=gob.INT, Entries=gob.ListOf(_ENTRY))
 _V6 = gob.struct_of("GossipData6", _Message, Timestamp=gob.INT, Entries=gob.ListOf(_ENTRY6))
 
-# The type definitions of `_V4` with the ids and in the order that Weave Net uses. It reads any, but relays merge only
-# messages with equal bytes.
+# The type definitions of `_V4`, with the IDs and in the order that Weave Net uses. It accepts any, but relays merge
+# only messages with equal bytes.
 _DESCRIPTORS = bytes.fromhex(
     "33ff810301010a476f737369704461746101ff82000102010954696d657374616d700104000107456e747269657301ff86000000"
     "16ff8502010107456e747269657301ff860001ff840000"
     "5eff8303010105456e74727901ff84000106010b436f6e7461696e65724944010c0001064f726967696e0106000104416464720106000108"
     "486f73746e616d65010c00010756657273696f6e0104000109546f6d6273746f6e650104000000"
 )
-# The message's type id, and the delta to its first field.
+# The message's type ID, and the delta to its first field.
 _MESSAGE_ID = b"\xff\x82\1"
 
 
 def encode(family: Family, message: Message) -> bytes:
-    """Encode a message. Its entries must differ in identity (`dns.entries.merged`)."""
+    """Encode a message. Its entries must differ in identity (`dns.entries.merge_entries`)."""
     if family is Family.V4:
-        return seal(message.timestamp, encode_entries(message.entries))
+        return wrap_entries(message.timestamp, encode_entries(message.entries))
     entries = [
         _Entry6(e.container, e.origin, e.address.to_bytes(16, "big"), e.hostname, e.version, e.tombstone)
         for e in message.entries
@@ -88,34 +88,34 @@ def encode(family: Family, message: Message) -> bytes:
 
 
 def encode_entries(entries: Sequence[Entry]) -> bytes:
-    """Encode entries of `nameserver`, to be used in `seal`."""
+    """Encode the entries of a `nameserver` message, to be passed to `wrap_entries`."""
     if not entries:
         return b"\0"
-    return b"\1" + gob.encode_uint(len(entries)) + b"".join(map(_fields, entries)) + b"\0"
+    return b"\1" + gob.encode_uint(len(entries)) + b"".join(map(_encode_entry, entries)) + b"\0"
 
 
-def seal(timestamp: int, entries: bytes) -> bytes:
-    """A message of `nameserver` from encoded entries; `timestamp` is not 0."""
+def wrap_entries(timestamp: int, entries: bytes) -> bytes:
+    """Complete a `nameserver` message from its encoded entries. `timestamp` must not be 0."""
     return _DESCRIPTORS + gob.encode_bytes(_MESSAGE_ID + gob.encode_int(timestamp) + entries)
 
 
-def unseal(data: bytes) -> tuple[int, bytes] | None:
-    """The time of a message and its encoded entries, undecoded; None if it does not have the usual form."""
-    if not data.startswith(_DESCRIPTORS):
+def unwrap_entries(payload: bytes) -> tuple[int, bytes] | None:
+    """Split a message into its timestamp and its encoded entries; None if it does not have the usual form."""
+    if not payload.startswith(_DESCRIPTORS):
         return None
-    cursor = gob.Cursor(data)
+    cursor = gob.Cursor(payload)
     cursor.position = len(_DESCRIPTORS)
     try:
-        if cursor.uint() != cursor.end - cursor.position or not data.startswith(_MESSAGE_ID, cursor.position):
+        if cursor.uint() != cursor.end - cursor.position or not payload.startswith(_MESSAGE_ID, cursor.position):
             return None
         cursor.position += len(_MESSAGE_ID)
-        return cursor.signed(), data[cursor.position :]
+        return cursor.signed(), payload[cursor.position :]
     except gob.GobError:
         return None
 
 
-def _fields(entry: Entry) -> bytes:
-    """The fields of a struct: each has the delta to the previous field that was sent, and its value."""
+def _encode_entry(entry: Entry) -> bytes:
+    """Encode an entry as a gob struct: each nonzero field has the delta to the previous one, then its value."""
     values = (
         gob.encode_string(entry.container) if entry.container else b"",
         gob.encode_uint(entry.origin) if entry.origin else b"",
@@ -125,29 +125,29 @@ def _fields(entry: Entry) -> bytes:
         gob.encode_int(entry.tombstone) if entry.tombstone else b"",
     )
     parts: list[bytes] = []
-    distance = 1
+    delta = 1
     for value in values:
         if value:
-            parts += (_DISTANCE[distance], value)
-            distance = 1
+            parts += (_DELTAS[delta], value)
+            delta = 1
         else:
-            distance += 1
+            delta += 1
     parts.append(b"\0")
     return b"".join(parts)
 
 
-_DISTANCE = [bytes((number,)) for number in range(8)]
+_DELTAS = [bytes((number,)) for number in range(8)]
 
 
-def decode(family: Family, data: bytes) -> Message:
+def decode(family: Family, payload: bytes) -> Message:
     """Decode a message. Raises GobError."""
-    raw = gob.decode(data, _V4 if family is Family.V4 else _V6)
+    record = gob.decode(payload, _V4 if family is Family.V4 else _V6)
     entries = []
-    for e in raw.entries:
+    for e in record.entries:
         address = e.address
         if family is Family.V6:
             if len(address) != 16:
                 raise gob.GobError(f"IPv6 address of {len(address)} bytes")
             address = int.from_bytes(address, "big")
         entries.append(Entry(e.hostname, PeerName(e.origin), e.container, address, e.version, e.tombstone))
-    return Message(raw.timestamp, entries)
+    return Message(record.timestamp, entries)

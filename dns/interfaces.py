@@ -1,4 +1,4 @@
-"""Interfaces of the name service: clients, storage of registered names, sockets towards upstream servers."""
+"""The interfaces that the DNS service uses: the journal of registered names, clients, and their networks."""
 
 from collections.abc import Callable, Sequence
 from typing import Protocol
@@ -11,10 +11,9 @@ EXTERNAL = "weave:extern"
 
 
 class NameJournal(Protocol):
-    """Stores the names registered on this host. Called on a worker thread, one call at a time.
+    """Stores the names registered on this host. It is called on a worker thread, one call at a time.
 
-    A row is (hostname as registered, container, address as text). Errors may be of any class and have a text for
-    people.
+    A row is (hostname as registered, container, address as text). Errors may be of any class, and their text is logged.
     """
 
     def names(self) -> Sequence[tuple[str, str, str]]:
@@ -28,18 +27,18 @@ class NameJournal(Protocol):
 
 
 class Client(Protocol):
-    """The client of one question."""
+    """The client of one query. It is hashable by identity."""
 
     @property
     def tcp(self) -> bool:
-        """Whether the client uses TCP, so that answers may be long."""
+        """Whether the client uses TCP, so that responses may be long."""
 
     @property
     def address(self) -> bytes:
         """The packed address by which its rate and its share of resources are counted."""
 
-    def send(self, reply: bytes) -> None:
-        """Send the answer; no error if the client is gone."""
+    def send(self, response: bytes) -> None:
+        """Send the response; no error if the client is gone."""
 
 
 class ClientNetworks(Protocol):

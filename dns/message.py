@@ -16,7 +16,7 @@ A, NS, SOA, PTR, TXT, AAAA, OPT, DS, IXFR, AXFR, ANY = 1, 2, 6, 12, 16, 28, 41, 
 IN = 1
 # The flags in the third and fourth byte of the header.
 RESPONSE, AUTHORITATIVE, TRUNCATED, RECURSION_DESIRED, RECURSION_AVAILABLE = 0x8000, 0x0400, 0x0200, 0x0100, 0x0080
-AUTHENTIC, CHECKING_DISABLED, OPCODE, RCODE = 0x0020, 0x0010, 0x7800, 0x000F
+AUTHENTIC_DATA, CHECKING_DISABLED, OPCODE, RCODE = 0x0020, 0x0010, 0x7800, 0x000F
 # The UDP payload size that every client accepts, and the one that we advertise with EDNS.
 MIN_SIZE, OUR_SIZE = 512, 1232
 MAX_NAME_BYTES = 255
@@ -48,7 +48,7 @@ class Query:
     Both are empty unless QDCOUNT is 1.
     """
 
-    ident: bytes
+    query_id: bytes
     flags: int
     question: bytes
     name: bytes
@@ -66,7 +66,7 @@ class Query:
             return FORMERR
         return REFUSED if self.rtype in (IXFR, AXFR) else NOERROR
 
-    def limit(self, tcp: bool) -> int:
+    def size_limit(self, tcp: bool) -> int:
         """The size limit of the response in bytes."""
         if tcp:
             return 65535
@@ -87,7 +87,7 @@ def parse_query(datagram: bytes) -> Query | None:
     rtype, position = 0, 12
     try:
         if questions == 1:
-            position = name_end(datagram, position) + 4
+            position = find_name_end(datagram, position) + 4
             question = datagram[12:position]
             name, rtype = question[:-4].lower(), question[-4] << 8 | question[-3]
         else:
@@ -103,7 +103,7 @@ def parse_query(datagram: bytes) -> Query | None:
     return Query(datagram[:2], flags, question, name, rtype, edns)
 
 
-def name_end(message: bytes, start: int) -> int:
+def find_name_end(message: bytes, start: int) -> int:
     """The position after an uncompressed name. Raises MessageError."""
     position = start
     try:
@@ -162,7 +162,7 @@ def encode_labels(labels: Sequence[bytes]) -> bytes:
     return wire
 
 
-def wire_name(name: str) -> bytes | None:
+def encode_name(name: str) -> bytes | None:
     """The wire format of a fully qualified name; None if it has none, for example because of an empty label."""
     if name == ".":
         return b"\0"
@@ -172,7 +172,7 @@ def wire_name(name: str) -> bytes | None:
         return None
 
 
-def text_name(wire: bytes) -> str | None:
+def decode_name(wire: bytes) -> str | None:
     """The fully qualified text of an uncompressed name in wire format; None if a label contains a dot."""
     labels = []
     position = 0
@@ -185,24 +185,24 @@ def text_name(wire: bytes) -> str | None:
     return text.decode("utf-8", "surrogateescape")
 
 
-def record(owner: bytes, rtype: int, ttl: int, rdata: bytes) -> bytes:
+def encode_record(owner: bytes, rtype: int, ttl: int, rdata: bytes) -> bytes:
     """Encode one resource record of class IN."""
     return owner + RECORD.pack(rtype, IN, ttl, len(rdata)) + rdata
 
 
-def reply_flags(flags: int, rcode: int, authoritative: bool) -> int:
+def response_flags(flags: int, rcode: int, authoritative: bool) -> int:
     """The flags of the response to a query with `flags`."""
     # RD and CD have a meaning only in queries, not in other operations.
     copied = flags & OPCODE or flags & (RECURSION_DESIRED | CHECKING_DISABLED)
     return RESPONSE | copied | RECURSION_AVAILABLE | (AUTHORITATIVE if authoritative else 0) | rcode & RCODE
 
 
-def opt_record(dnssec_ok: bool, rcode: int = 0) -> bytes:
+def encode_opt(dnssec_ok: bool, rcode: int = 0) -> bytes:
     """Encode our OPT record, with the upper bits of an extended `rcode`."""
     return _OPT_FIXED.pack(0, OPT, OUR_SIZE, rcode >> 4, 0, _DNSSEC_OK if dnssec_ok else 0, 0)
 
 
-def build_reply(
+def build_response(
     query: Query,
     tcp: bool,
     *,
@@ -212,9 +212,9 @@ def build_reply(
     authority: Sequence[bytes] = (),
 ) -> bytes:
     """Encode a response with as many records as the client accepts, and the TC flag if some are missing (RFC 6891)."""
-    opt = b"" if query.edns is None else opt_record(query.edns.dnssec_ok, rcode)
-    flags = reply_flags(query.flags, rcode, authoritative)
-    room = query.limit(tcp) - HEADER.size - len(query.question) - len(opt)
+    opt = b"" if query.edns is None else encode_opt(query.edns.dnssec_ok, rcode)
+    flags = response_flags(query.flags, rcode, authoritative)
+    room = query.size_limit(tcp) - HEADER.size - len(query.question) - len(opt)
     fitting: list[bytes] = []
     for answer in answers:
         room -= len(answer)
@@ -226,12 +226,12 @@ def build_reply(
         # The authority section is optional here: it only enables negative caching.
         authority = ()
     counts = (1 if query.question else 0, len(fitting), len(authority), 1 if opt else 0)
-    header = query.ident + flags.to_bytes(2, "big") + struct.pack(">HHHH", *counts)
+    header = query.query_id + flags.to_bytes(2, "big") + struct.pack(">HHHH", *counts)
     return b"".join((header, query.question, *fitting, *authority, opt))
 
 
-def error_reply(datagram: bytes) -> bytes:
+def error_response(datagram: bytes) -> bytes:
     """The response to a message of which only the header is usable. Other opcodes may have other formats."""
     flags = int.from_bytes(datagram[2:4], "big")
     rcode = NOTIMP if flags & OPCODE else FORMERR
-    return datagram[:2] + reply_flags(flags, rcode, False).to_bytes(2, "big") + bytes(8)
+    return datagram[:2] + response_flags(flags, rcode, False).to_bytes(2, "big") + bytes(8)

@@ -31,13 +31,14 @@ class _MessageVector:
             self._iovecs[slot] = payloads + slot * size, size
             self.headers[slot].msg_hdr = addresses + slot * address_size, address_size, self._iovecs + slot, 1
         self.offsets = range(0, count * size, size)
+        self.payloads: Any = _ffi.buffer(payloads)
         # Access through cffi's fields costs several times as much as through these views.
-        self.payloads, self.addresses = memoryview(_ffi.buffer(payloads)), memoryview(_ffi.buffer(addresses))
-        self.sizes = _view_field(self._iovecs, "struct iovec", "iov_len", "N")
+        self.payload_view, self.addresses = memoryview(self.payloads), memoryview(_ffi.buffer(addresses))
+        self.sizes = _view_field(self._iovecs, "struct iovec", "iov_len", "L")
         self.transferred = _view_field(self.headers, "struct mmsghdr", "msg_len", "I")
 
 
-def _view_field(array: Any, ctype: str, field: str, code: Literal["I", "N"]) -> memoryview:
+def _view_field(array: Any, ctype: str, field: str, code: Literal["I", "L"]) -> memoryview:
     """A view of one field in all structs of an array; `code` is the field's type in the `struct` module."""
     view = memoryview(_ffi.buffer(array)).cast(code)
     return view[_ffi.offsetof(ctype, field) // view.itemsize :: _ffi.sizeof(ctype) // view.itemsize]
@@ -61,14 +62,14 @@ class Batch:
         count = _libc.recvmmsg(self._descriptor, vector.headers, self._count, _DONTWAIT, _ffi.NULL)
         if count < 0:
             raise OSError(_ffi.errno, "recvmmsg")
-        payloads, sources = vector.payloads.obj, self._split_addresses(vector.addresses)
+        payloads, sources = vector.payloads, self._split_addresses(vector.addresses)
         slots = zip(vector.transferred[:count], vector.offsets, sources)  # noqa: B905
         return [(payloads[start : start + size], source) for size, start, (source,) in slots]
 
     def send(self, datagrams: list[tuple[bytes, bytes]]) -> list[int]:
         """Send datagrams, each to its socket address. Returns the errno of each that failed."""
         vector, address_size, errors = self._out, self._address_size, []
-        payloads, addresses, sizes, offsets = vector.payloads, vector.addresses, vector.sizes, vector.offsets
+        payloads, addresses, sizes, offsets = vector.payload_view, vector.addresses, vector.sizes, vector.offsets
         while datagrams:
             batch = datagrams[: self._count]
             for slot, (payload, address) in enumerate(batch):

@@ -35,24 +35,28 @@ class Addresses(NamedTuple):
         """Whether clients can get different selections of one family. For IPv4 that takes more than one interface."""
         if ipv6 and self.v4:
             return True
-        return len(self.v4) + len([one for one in self.v6 if one & _LOW_32_BITS not in self.v4[:1]]) > 1
+        return len(self.v4) + len([address for address in self.v6 if address & _LOW_32_BITS not in self.v4[:1]]) > 1
 
     def select(self, scope: Scope, static: Collection[int]) -> "Addresses":
         """The addresses for a client. The `static` ones belong to no container and are always included."""
-        near = {one for one in self.v4 if _contains(scope.v4, one)}
-        known = set(self.v4)
-        near6 = {
-            one
-            for one in self.v6
-            if (one & _LOW_32_BITS in near if one & _LOW_32_BITS in known else _contains(scope.v6, one))
+        reachable4 = {address for address in self.v4 if _contains(scope.v4, address)}
+        all4 = set(self.v4)
+        reachable6 = {
+            address
+            for address in self.v6
+            if (
+                address & _LOW_32_BITS in reachable4 if address & _LOW_32_BITS in all4 else _contains(scope.v6, address)
+            )
         }
-        if not near and not near6:
+        if not reachable4 and not reachable6:
             # No IPv4 address is in the client's networks. A client without IPv4 has only the prefix to go by.
-            foreign = {one for one in self.v6 if scope.v4 and _contains(scope.v6, one) and one not in static}
-            return Addresses(self.v4, [one for one in self.v6 if one not in foreign])
+            foreign = {
+                address for address in self.v6 if scope.v4 and _contains(scope.v6, address) and address not in static
+            }
+            return Addresses(self.v4, [address for address in self.v6 if address not in foreign])
         return Addresses(
-            [one for one in self.v4 if one in near or one in static],
-            [one for one in self.v6 if one in near6 or one in static],
+            [address for address in self.v4 if address in reachable4 or address in static],
+            [address for address in self.v6 if address in reachable6 or address in static],
         )
 
 

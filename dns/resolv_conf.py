@@ -1,7 +1,7 @@
 """Reads the upstream servers in a resolv.conf.
 
-Only `nameserver` lines are examined, and no content is an error: options of systemd-resolved once ended Weave Net's
-router. Source: resolv.conf(5).
+Only `nameserver` lines are examined, and no content is an error: Weave Net's router crashed on options that
+systemd-resolved writes. Source: resolv.conf(5).
 """
 
 from collections.abc import Iterable
@@ -13,7 +13,7 @@ _MAX_SERVERS = 16
 
 
 class Server(NamedTuple):
-    """An upstream server; the host is an IP address, of IPv6 perhaps with a scope."""
+    """An upstream server. `host` is an IP address; an IPv6 address may have a scope."""
 
     host: str
     port: int = PORT
@@ -29,18 +29,23 @@ def parse_resolv_conf(text: str, own_host: str) -> list[Server]:
     """At most 16 servers in order, without duplicates and without our own address."""
     hosts: list[str] = []
     for line in text.splitlines():
-        words = line.split()
-        if len(words) >= 2 and words[0] == "nameserver" and _is_address(words[1]) and not _same(words[1], own_host):
-            hosts.append(words[1])
+        fields = line.split()
+        if (
+            len(fields) >= 2
+            and fields[0] == "nameserver"
+            and _is_address(fields[1])
+            and not _is_same_address(fields[1], own_host)
+        ):
+            hosts.append(fields[1])
     return [Server(host) for host in dict.fromkeys(hosts)][:_MAX_SERVERS]
 
 
 def parse_servers(texts: Iterable[str]) -> list[Server]:
-    """Parse the value of `--dns-upstream`: IP, IP:PORT, [IP6]:PORT. Raises ValueError with the error line."""
-    return list(dict.fromkeys(_server(text.strip()) for text in texts if text.strip()))[:_MAX_SERVERS]
+    """Parse the value of `--dns-upstream`: IP, IP:PORT, [IP6]:PORT. Raises ValueError with the error message."""
+    return list(dict.fromkeys(_parse_server(text.strip()) for text in texts if text.strip()))[:_MAX_SERVERS]
 
 
-def _server(text: str) -> Server:
+def _parse_server(text: str) -> Server:
     host, port = text, str(PORT)
     if text.startswith("[") or text.count(":") == 1:
         host, _, port = text.rpartition(":")
@@ -52,9 +57,9 @@ def _server(text: str) -> Server:
     return Server(host, int(port))
 
 
-def _same(one: str, other: str) -> bool:
+def _is_same_address(first: str, second: str) -> bool:
     """Whether two texts are the same address; IPv6 addresses have several spellings."""
-    return one == other or (_is_address(other) and ip_address(one) == ip_address(other))
+    return first == second or (_is_address(second) and ip_address(first) == ip_address(second))
 
 
 def _is_address(text: str) -> bool:

@@ -1,60 +1,69 @@
-"""All known names of the mesh: those registered on this host, and those of other peers.
+"""The table of all names in the mesh for one address family: those registered on this host, and those of other peers.
 
-Only this router changes the entries that it registered; of others it keeps the newest version. Entries of ours that an
-earlier run registered, and that still travel, are removed. Every change of an existing name is reported by lower-cased
-name and by address, so that kept answers can be dropped. Source: docs/protocol/dns.md, "Merge".
+Only this router changes the entries that it registered; of other entries it keeps the newest version. When peers gossip
+an entry of a previous incarnation that we no longer have, we delete it. Every change of a live entry is reported, so
+that cached responses can be invalidated. Source: docs/protocol/dns.md, "Merge".
 """
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from dns.entries import TOMBSTONE_LIFE_S, Entry, Identity, is_below, is_valid_text, merged, qualified, table_order
+from dns.entries import (
+    TOMBSTONE_LIFE_S,
+    Entry,
+    Identity,
+    is_below,
+    is_valid_text,
+    merge_entries,
+    qualify_name,
+    table_order,
+)
 from dns.interfaces import EXTERNAL
 from dns.tombstones import Tombstones
 from mesh.base.names import PeerName
 
 _MASK = (1 << 64) - 1
-# Limit of names from other peers; each takes about a kilobyte.
+# The limit of names from other peers. Each takes about a kilobyte.
 MAX_NAMES = 250_000
 # A higher version could overflow its 64 bits when we increment it, and the table could no longer be encoded.
 _MAX_VERSION = 2**62
-Changed = Callable[[str, int], None]
+OnChange = Callable[[str, int], None]
 _Key = TypeVar("_Key")
 
 
 @dataclass(slots=True)
-class Received:
-    """The result of a received message: `kept` is passed on if it was a broadcast, `news` if it was gossip.
+class MergeResult:
+    """The result of merging a message: `accepted` is relayed if it was a broadcast, and `updates` if it was gossip.
 
-    `ours`: entries of our own to send anew. `strangers`: the number of entries dropped as their origin is not in the
+    `ours`: entries of our own to announce again. `unknown_origins`: the number dropped as their origin is not in the
     mesh.
     """
 
-    kept: list[Entry] = field(default_factory=list)
-    news: list[Entry] = field(default_factory=list)
+    accepted: list[Entry] = field(default_factory=list)
+    updates: list[Entry] = field(default_factory=list)
     ours: list[Entry] = field(default_factory=list)
-    strangers: int = 0
+    unknown_origins: int = 0
 
 
 class NameTable:
     """The entries of one address family. `changed(lower-cased hostname, address)` is called for every change."""
 
-    def __init__(self, ourself: PeerName, domain: str, known: Callable[[PeerName], bool], changed: Changed) -> None:
+    def __init__(self, ourself: PeerName, domain: str, known: Callable[[PeerName], bool], invalidate: OnChange) -> None:
         self._ourself = ourself
-        self.domain = qualified(domain)
+        self.domain = qualify_name(domain)
         self.knows = known
-        self._changed = changed
-        # The names that exist, and their indexes.
+        self._on_change = invalidate
+        # The live entries, and their indexes.
         self._entries: dict[Identity, Entry] = {}
         self._by_name: dict[str, dict[Identity, None]] = {}
         self._by_address: dict[int, dict[Identity, None]] = {}
         self._by_origin: dict[PeerName, dict[Identity, None]] = {}
         self._tombstones = Tombstones()
-        # Number of names from other peers that were refused: too many, or not representable.
+        # The number of names from other peers that were refused because they were too many or invalid.
         self.refused = 0
         self.generation = 0
-        # The sum of the existing names' fingerprints, which does not depend on order.
+        # The sum of the live entries' fingerprints, which does not depend on their order.
         self.digest = 0
 
     def __len__(self) -> int:
@@ -62,13 +71,13 @@ class NameTable:
 
     @property
     def live(self) -> int:
-        """The number of existing names."""
+        """The number of live entries."""
         return len(self._entries)
 
-    # --- look-ups ---
+    # --- lookups ---
 
     def entries(self, *, removed: bool = True) -> list[Entry]:
-        """The entries in table order, with or without `removed` ones."""
+        """The entries in table order; `removed` includes tombstones."""
         return sorted(self if removed else self._entries.values(), key=table_order)
 
     def __iter__(self) -> Iterator[Entry]:
@@ -77,12 +86,16 @@ class NameTable:
         yield from self._tombstones
 
     def own(self) -> list[Entry]:
-        """Our own entries, without removed ones."""
+        """Our own live entries."""
         return [self._entries[identity] for identity in self._by_origin.get(self._ourself, ())]
 
     def own_at(self, address: int) -> list[Entry]:
-        """Our own entries of an address, without removed ones."""
-        return [self._entries[each] for each in self._by_address.get(address, ()) if each.origin == self._ourself]
+        """Our own live entries for an address."""
+        return [
+            self._entries[identity]
+            for identity in self._by_address.get(address, ())
+            if identity.origin == self._ourself
+        ]
 
     def has(self, name: str) -> bool:
         """Whether a lower-cased name has an address."""
@@ -105,73 +118,73 @@ class NameTable:
 
     def add(self, hostname: str, container: str, address: int) -> list[Entry]:
         """Register a name. Returns nothing, and does nothing, if it is not below the domain."""
-        hostname = qualified(hostname)
+        hostname = qualify_name(hostname)
         if not is_below(hostname, self.domain):
             return []
         entry = Entry(hostname, self._ourself, container, address)
-        known = self._get(entry.identity)
+        known = self._find_entry(entry.identity)
         if known is None:
-            self._put(entry)
+            self._store_entry(entry)
             return [entry]
         if not known.live:
             known = known._replace(version=known.version + 1, tombstone=0)
-            self._put(known)
+            self._store_entry(known)
         return [known]
 
     def delete(
         self, now: int, *, hostname: str | None = None, container: str | None = None, address: int | None = None
     ) -> list[Entry]:
         """Remove our entries that match all given selectors. Hostnames match in any case."""
-        wanted = None if hostname is None else qualified(hostname).lower()
-        buried = []
+        lowered = None if hostname is None else qualify_name(hostname).lower()
+        tombstones = []
         for entry in self.own() if address is None else self.own_at(address):
-            if wanted is not None and entry.hostname.lower() != wanted:
+            if lowered is not None and entry.hostname.lower() != lowered:
                 continue
             if container in (None, entry.container):
-                buried.append(entry.buried(now))
-        for entry in buried:
-            self._put(entry)
-        return merged(buried)
+                tombstones.append(entry.as_tombstone(now))
+        for entry in tombstones:
+            self._store_entry(entry)
+        return merge_entries(tombstones)
 
     # --- entries of other peers ---
 
-    def receive(self, entries: Sequence[Entry], now: int) -> Received:
+    def receive(self, entries: Sequence[Entry], now: int) -> MergeResult:
         """Merge the entries of a message. If it has two versions of an entry, the higher one counts."""
-        received = Received()
-        for theirs in merged(entries):
+        received = MergeResult()
+        for theirs in merge_entries(entries):
             if theirs.version > _MAX_VERSION:
                 self.refused += 1
                 continue
             entry = theirs
             if entry.origin == self._ourself:
-                entry = self._answered(theirs, now)
+                entry = self._refute_entry(theirs, now)
                 if entry is not theirs:
                     received.ours.append(entry)
             elif not self.knows(entry.origin):
-                received.strangers += 1
+                received.unknown_origins += 1
                 continue
-            known = self._get(entry.identity)
-            if known is None and not self._takes(entry):
+            known = self._find_entry(entry.identity)
+            if known is None and not self._accepts_entry(entry):
                 self.refused += 1
                 continue
-            received.kept.append(entry)
+            received.accepted.append(entry)
             if known is None and entry.tombstone and now - entry.tombstone > TOMBSTONE_LIFE_S:
-                # The entry was removed so long ago that we forgot it, and its other holders will, too.
+                # The tombstone has expired: we have purged it, and its other holders will, too.
                 continue
-            if known is None or entry.beats(known):
-                self._put(entry)
-                received.news.append(entry)
+            if known is None or entry.supersedes(known):
+                self._store_entry(entry)
+                received.updates.append(entry)
         return received
 
-    def _takes(self, entry: Entry) -> bool:
-        """Whether a new name is accepted: below the limit, and representable."""
+    def _accepts_entry(self, entry: Entry) -> bool:
+        """Whether a new name is accepted: it is valid, and the table is below its limit."""
         return len(self) < MAX_NAMES and is_valid_text(entry.hostname) and is_valid_text(entry.container)
 
-    def _answered(self, theirs: Entry, now: int) -> Entry:
-        """The reply to an entry of our own that came back; the entry itself if none is needed."""
-        known = self._get(theirs.identity)
+    def _refute_entry(self, theirs: Entry, now: int) -> Entry:
+        """The version that refutes a received entry of our own; the entry itself if none is needed."""
+        known = self._find_entry(theirs.identity)
         if known is None:
-            return theirs.buried(now) if theirs.live else theirs
+            return theirs.as_tombstone(now) if theirs.live else theirs
         if theirs.version > known.version or (theirs.version == known.version and theirs.tombstone != known.tombstone):
             return known._replace(version=theirs.version + 1)
         return theirs
@@ -179,7 +192,7 @@ class NameTable:
     # --- removal ---
 
     def peer_gone(self, name: PeerName) -> None:
-        """A peer left the mesh: forget its names. It sends them again if it returns."""
+        """Drop the names of a peer that left the mesh. It sends them again if it returns."""
         before = len(self)
         for identity in list(self._by_origin.get(name, ())):
             self._remove_live(identity)
@@ -187,15 +200,15 @@ class NameTable:
         self.generation += len(self) != before
 
     def purge(self, now: int) -> None:
-        """Forget removed entries that every peer has seen by now."""
+        """Drop the tombstones that every peer has seen by now."""
         before = len(self)
         self._tombstones.drop_before(now - TOMBSTONE_LIFE_S)
         self.generation += len(self) != before
 
-    def _get(self, identity: Identity) -> Entry | None:
+    def _find_entry(self, identity: Identity) -> Entry | None:
         return self._entries.get(identity) or self._tombstones.get(identity)
 
-    def _put(self, entry: Entry) -> None:
+    def _store_entry(self, entry: Entry) -> None:
         identity = entry.identity
         if identity in self._entries:
             self._remove_live(identity)
@@ -213,19 +226,19 @@ class NameTable:
         self._by_address.setdefault(identity.address, {})[identity] = None
         self._by_origin.setdefault(identity.origin, {})[identity] = None
         self.digest = (self.digest + entry.fingerprint) & _MASK
-        self._changed(name, identity.address)
+        self._on_change(name, identity.address)
 
     def _remove_live(self, identity: Identity) -> None:
         name = identity.hostname.lower()
         entry = self._entries.pop(identity)
-        _drop(self._by_name, name, identity)
-        _drop(self._by_address, identity.address, identity)
-        _drop(self._by_origin, identity.origin, identity)
+        _remove_from_index(self._by_name, name, identity)
+        _remove_from_index(self._by_address, identity.address, identity)
+        _remove_from_index(self._by_origin, identity.origin, identity)
         self.digest = (self.digest - entry.fingerprint) & _MASK
-        self._changed(name, identity.address)
+        self._on_change(name, identity.address)
 
 
-def _drop(index: dict[_Key, dict[Identity, None]], key: _Key, identity: Identity) -> None:
+def _remove_from_index(index: dict[_Key, dict[Identity, None]], key: _Key, identity: Identity) -> None:
     """Remove an identity from an index, and the key with its last one."""
     del index[key][identity]
     if not index[key]:

@@ -1,8 +1,8 @@
-"""The DNS server's TCP side: several queries on each connection, within limits.
+"""The DNS server's TCP transport, with pipelining of queries.
 
-Each message has its length in front. The number of connections is limited for one address and in total; at the total,
-the client with the most loses its oldest. A connection is closed after some time without a query, after many queries,
-if its client does not read, and at a message that is no query. Source: RFC 7766.
+Each message is preceded by its length. The number of connections is limited for each client and in total; at the total
+limit, the client with the most loses its oldest. A connection is closed when it is idle, after many queries, if its
+client does not read, and at a message that is no query. Source: RFC 7766.
 """
 
 import asyncio
@@ -10,13 +10,13 @@ from collections import Counter
 from collections.abc import Callable
 from typing import cast
 
-from dns.clients import COST_OTHER, Clients, packed
+from dns.clients import COST_OTHER, Clients, pack_address
 from dns.shares import Shares
+from dns.timing import TIMING
 
-_IDLE_S = 8.0
 _MAX_QUERIES = 128
 _MAX_CONNECTIONS, _MAX_PER_SOURCE = 256, 64
-# Queries of one connection that may wait for answers.
+# The number of queries on one connection that may wait for responses.
 _MAX_WAITING = 16
 _WRITE_BUFFER_BYTES = 128 << 10
 
@@ -24,65 +24,67 @@ _WRITE_BUFFER_BYTES = 128 << 10
 class TcpClient:
     """The client of one query on a connection (`dns.interfaces.Client`)."""
 
-    __slots__ = ("_connection", "_waits", "address")
+    __slots__ = ("_connection", "_unanswered", "address")
     tcp = True
 
     def __init__(self, connection: "_Connection") -> None:
         self._connection = connection
-        self._waits = True
+        self._unanswered = True
         self.address = connection.address
 
-    def send(self, reply: bytes) -> None:
-        if self._waits:
-            self._waits = False
-            self._connection.answered(reply)
+    def send(self, response: bytes) -> None:
+        if self._unanswered:
+            self._unanswered = False
+            self._connection.send_response(response)
 
 
-# Returns False if the message is no query and gets no answer.
-Ask = Callable[[bytes, TcpClient], bool]
+# Handles a message; returns False if it is no query and gets no response.
+MessageHandler = Callable[[bytes, TcpClient], bool]
 
 
 class TcpServer:
     """Creates the protocol object of each accepted connection. `only_client`: as for `dns.udp.UdpServer`."""
 
-    def __init__(self, ask: Ask, clients: Clients, counts: Counter[str], only_client: bytes = b"") -> None:
+    def __init__(
+        self, handle_message: MessageHandler, clients: Clients, counts: Counter[str], only_client: bytes = b""
+    ) -> None:
         self.only_client = only_client
-        self.ask = ask
+        self.handle_message = handle_message
         self.clients = clients
         self.counts = counts
-        self._open: Shares[_Connection] = Shares()
+        self._connections: Shares[_Connection] = Shares()
 
     def __call__(self) -> asyncio.Protocol:
         return _Connection(self)
 
     def close(self) -> None:
         """Close every connection."""
-        for connection in list(self._open):
+        for connection in list(self._connections):
             connection.abort()
 
-    def opened(self, connection: "_Connection") -> bool:
-        """Whether to accept another connection from this client."""
+    def admit_connection(self, connection: "_Connection") -> bool:
+        """Register a new connection; returns False if it must be refused."""
         client = connection.address
         if not self.clients.admit(client, COST_OTHER):
             return False
-        if self._open.count(client) < _MAX_PER_SOURCE and self._open.total >= _MAX_CONNECTIONS:
-            victim = self._open.choose_victim(client)
+        if self._connections.count(client) < _MAX_PER_SOURCE and self._connections.total >= _MAX_CONNECTIONS:
+            victim = self._connections.choose_victim(client)
             if victim is not None:
                 self.counts["connections-evicted"] += 1
                 victim.abort()
-        if self._open.count(client) >= _MAX_PER_SOURCE or self._open.total >= _MAX_CONNECTIONS:
+        if self._connections.count(client) >= _MAX_PER_SOURCE or self._connections.total >= _MAX_CONNECTIONS:
             self.counts["connections-refused"] += 1
             return False
-        self._open.add(client, connection)
+        self._connections.add(client, connection)
         return True
 
-    def closed(self, connection: "_Connection") -> None:
-        """Release the place of a connection that `opened` accepted."""
-        self._open.remove(connection.address, connection)
+    def remove_connection(self, connection: "_Connection") -> None:
+        """Release the slot of a connection that `admit_connection` accepted."""
+        self._connections.remove(connection.address, connection)
 
 
 class _Connection(asyncio.Protocol):
-    """One connection: its unprocessed bytes, remaining number of queries, and time of the last one."""
+    """One client connection."""
 
     def __init__(self, server: TcpServer) -> None:
         self._server = server
@@ -90,114 +92,116 @@ class _Connection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self.address = b""
         self._received = bytearray()
-        self._left = _MAX_QUERIES
+        self._queries_left = _MAX_QUERIES
         self._waiting = 0
-        self._full = False
-        self._ended = False
-        self._last = self._loop.time()
+        self._write_paused = False
+        self._eof = False
+        self._active_at = self._loop.time()
         self._timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's transports do not inherit from asyncio's.
         transport = cast(asyncio.Transport, transport)
         peer = transport.get_extra_info("peername")
-        self.address = (self._server.only_client or packed(str(peer[0]))) if peer else b""
-        if not self.address or not self._server.opened(self):
+        self.address = (self._server.only_client or pack_address(str(peer[0]))) if peer else b""
+        if not self.address or not self._server.admit_connection(self):
             transport.abort()
             return
         self._transport = transport
         transport.set_write_buffer_limits(high=_WRITE_BUFFER_BYTES)
-        self._timer = self._loop.call_later(_IDLE_S, self._check)
+        self._timer = self._loop.call_later(TIMING.tcp_idle_s, self._close_if_idle)
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self._transport is not None:
-            self._server.closed(self)
+            self._server.remove_connection(self)
         self._transport = None
         if self._timer is not None:
             self._timer.cancel()
 
     def data_received(self, data: bytes) -> None:
         self._received += data
-        self._take()
+        self._process_queries()
 
     def eof_received(self) -> bool:
         """The client has sent everything, but may still read."""
-        self._left = 0
-        self._ended = True
+        self._queries_left = 0
+        self._eof = True
         self._received.clear()
         return self._waiting > 0
 
     def pause_writing(self) -> None:
-        self._full = True
-        self._regulate()
+        self._write_paused = True
+        self._update_flow_control()
 
     def resume_writing(self) -> None:
-        self._full = False
-        self._take()
+        self._write_paused = False
+        self._process_queries()
 
     def abort(self) -> None:
         if self._transport is not None:
             self._transport.abort()
-            # The transport reports the loss only in the next turn, but the place is needed now.
+            # The transport reports the loss only in the next turn, but the slot is needed now.
             self.connection_lost(None)
 
-    def answered(self, reply: bytes) -> None:
-        """One query fewer waits for an answer."""
+    def send_response(self, response: bytes) -> None:
+        """Send the response to one of the waiting queries."""
         self._waiting -= 1
-        # uvloop raises an error for a write to a closing transport, which would cost other clients their answers.
+        # uvloop raises an error for a write to a closing transport, which would cost other clients their responses.
         if self._transport is None or self._transport.is_closing():
             return
-        self._last = self._loop.time()
-        self._transport.write(len(reply).to_bytes(2, "big") + reply)
-        if not self._left and not self._waiting:
-            if self._ended:
+        self._active_at = self._loop.time()
+        self._transport.write(len(response).to_bytes(2, "big") + response)
+        if not self._queries_left and not self._waiting:
+            if self._eof:
                 self._transport.close()
             else:
-                # Go on reading and ignore the data: closing with unread data would discard our answers.
+                # Keep reading and ignore the data, since closing with unread data resets the connection.
                 self._transport.write_eof()
         elif self._received:
-            # Later, since this call may happen while a query is processed.
-            self._loop.call_soon(self._take)
+            # Continue later, since this call may happen while a query is processed.
+            self._loop.call_soon(self._process_queries)
         else:
-            self._regulate()
+            self._update_flow_control()
 
     @property
-    def _busy(self) -> bool:
-        return self._full or self._waiting >= _MAX_WAITING
+    def _is_congested(self) -> bool:
+        return self._write_paused or self._waiting >= _MAX_WAITING
 
-    def _take(self) -> None:
-        """Process complete queries as long as the client reads its answers."""
+    def _process_queries(self) -> None:
+        """Process complete queries as long as the client reads its responses."""
         received = self._received
-        while self._left and not self._busy and len(received) >= 2 and self._transport is not None:
+        while self._queries_left and not self._is_congested and len(received) >= 2 and self._transport is not None:
             size = int.from_bytes(received[:2], "big")
             if len(received) < 2 + size:
                 break
             query = bytes(received[2 : 2 + size])
             del received[: 2 + size]
-            self._left -= 1
+            self._queries_left -= 1
             self._waiting += 1
-            self._last = self._loop.time()
+            self._active_at = self._loop.time()
             self._server.counts["tcp-queries"] += 1
-            if not self._server.clients.admit(self.address, COST_OTHER) or not self._server.ask(query, TcpClient(self)):
+            if not self._server.clients.admit(self.address, COST_OTHER) or not self._server.handle_message(
+                query, TcpClient(self)
+            ):
                 self.abort()
                 return
-        if not self._left:
+        if not self._queries_left:
             received.clear()
-        self._regulate()
+        self._update_flow_control()
 
-    def _regulate(self) -> None:
-        """Stop reading while earlier queries wait."""
+    def _update_flow_control(self) -> None:
+        """Apply backpressure: stop reading while earlier queries wait."""
         if self._transport is None or self._transport.is_closing():
             return
-        if self._busy:
+        if self._is_congested:
             self._transport.pause_reading()
         else:
             self._transport.resume_reading()
 
-    def _check(self) -> None:
+    def _close_if_idle(self) -> None:
         # The forwarder's timeout ends every wait, and may be longer than the idle time.
-        rest = _IDLE_S if self._waiting else self._last + _IDLE_S - self._loop.time()
-        if rest > 0:
-            self._timer = self._loop.call_later(rest, self._check)
+        remaining = TIMING.tcp_idle_s + (0 if self._waiting else self._active_at - self._loop.time())
+        if remaining > 0:
+            self._timer = self._loop.call_later(remaining, self._close_if_idle)
         else:
             self.abort()

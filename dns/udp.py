@@ -12,7 +12,7 @@ from collections.abc import Callable
 from ipaddress import ip_address
 from typing import Any
 
-from dns.clients import COST_KEPT, COST_OTHER, Clients, packed
+from dns.clients import COST_FAST_PATH, COST_OTHER, Clients, pack_address
 from dns.message import MAX_QUERY_BYTES, OUR_SIZE, TRUNCATED
 from dns.mmsg import Batch
 
@@ -34,8 +34,8 @@ class UdpClient:
         self._server = server
         self._source = source
 
-    def send(self, reply: bytes) -> None:
-        self._server.send(reply, self._source)
+    def send(self, response: bytes) -> None:
+        self._server.send(response, self._source)
 
 
 class UdpServer:
@@ -79,23 +79,23 @@ class UdpServer:
             self._loop.remove_reader(self._sock.fileno())
             self._sock.close()
 
-    def send(self, reply: bytes, source: Any) -> None:
+    def send(self, response: bytes, source: Any) -> None:
         """Send a response, possibly long after its query, together with the others of this turn of the event loop."""
         if self._closed:
             return
-        if reply[2] & TRUNCATED >> 8:
+        if response[2] & TRUNCATED >> 8:
             self._counts["truncated"] += 1
         if self._wildcard:
             address, ancillary = source
             try:
-                self._sock.sendmsg((reply,), ancillary, 0, address)
+                self._sock.sendmsg((response,), ancillary, 0, address)
             except OSError as error:
                 self._count_send_error(error.errno or 0)
         elif self._outbox is None:
-            self._outbox = [(reply, source)]
+            self._outbox = [(response, source)]
             self._loop.call_soon(self._flush_responses)
         else:
-            self._outbox.append((reply, source))
+            self._outbox.append((response, source))
 
     def _flush_responses(self) -> None:
         outbox, self._outbox = self._outbox, None
@@ -122,12 +122,12 @@ class UdpServer:
         outbox = self._outbox = self._outbox or []
         try:
             for client, queries in by_client.items():
-                if not admit(client, COST_KEPT, len(queries)):
+                if not admit(client, COST_FAST_PATH, len(queries)):
                     continue
                 for query, source in queries:
-                    reply = fast_path(query, client)
-                    if reply is not None:
-                        outbox.append((reply, source))
+                    response = fast_path(query, client)
+                    if response is not None:
+                        outbox.append((response, source))
                     elif admit(client, COST_OTHER):
                         self._slow_path(query, UdpClient(self, client, source))
         finally:
@@ -144,13 +144,13 @@ class UdpServer:
                 self._counts["receive-error"] += 1
                 continue
             self._counts["udp-queries"] += 1
-            client = packed(address[0])
-            if not self._clients.admit(client, COST_KEPT):
+            client = pack_address(address[0])
+            if not self._clients.admit(client, COST_FAST_PATH):
                 continue
             source = address, [_reverse_pktinfo(*message) for message in ancillary]
-            reply = self._fast_path(query, client)
-            if reply is not None:
-                self.send(reply, source)
+            response = self._fast_path(query, client)
+            if response is not None:
+                self.send(response, source)
             elif self._clients.admit(client, COST_OTHER):
                 self._slow_path(query, UdpClient(self, client, source))
 

@@ -77,7 +77,7 @@ class UpstreamSockets:
                 # Treat it like a packet lost in the network.
                 pass
             except OSError:
-                self._loop.call_soon(self.forwarder.failed, query_id)
+                self._loop.call_soon(self.forwarder.on_unreachable, query_id)
 
     def release(self, query_id: int) -> None:
         if self._outbox:
@@ -91,7 +91,7 @@ class UpstreamSockets:
         else:
             self._released.append(entry)
 
-    def ask_tcp(self, server: Server, message: bytes, done: Callable[[bytes | None], None]) -> None:
+    def query_over_tcp(self, server: Server, message: bytes, done: Callable[[bytes | None], None]) -> None:
         task = self._loop.create_task(self._exchange_over_tcp(server, message, done))
         self._tasks.add(task)
         task.add_done_callback(self._on_task_done)
@@ -107,8 +107,7 @@ class UpstreamSockets:
             task.cancel()
         for entry in list(self._by_descriptor.values()):
             self._close_socket(entry)
-        for collection in (self._outbox, self._by_id, *self._pools.values()):
-            collection.clear()
+        self._outbox, self._by_id, self._pools = [], {}, {family: [] for family in self._pools}
         if self._epoll is not None:
             self._loop.remove_reader(self._epoll.fileno())
             self._epoll.close()
@@ -147,9 +146,9 @@ class UpstreamSockets:
         try:
             for entry, datagram in datagrams.items():
                 if entry.query_id is not None and datagram is not None:
-                    self.forwarder.received(entry.query_id, datagram)
+                    self.forwarder.on_datagram(entry.query_id, datagram)
                 elif entry.query_id is not None:
-                    self.forwarder.failed(entry.query_id)
+                    self.forwarder.on_unreachable(entry.query_id)
         finally:
             self._released = None
             for entry in released:
@@ -180,7 +179,7 @@ class UpstreamSockets:
         return sock
 
     async def _exchange_over_tcp(self, server: Server, message: bytes, done: Callable[[bytes | None], None]) -> None:
-        reply: bytes | None = None
+        response: bytes | None = None
         writer: asyncio.StreamWriter | None = None
         try:
             async with asyncio.timeout(self._timeout):
@@ -188,13 +187,13 @@ class UpstreamSockets:
                     reader, writer = await asyncio.open_connection(sock=await self._connect_stream(server))
                 writer.write(len(message).to_bytes(2, "big") + message)
                 size = int.from_bytes(await reader.readexactly(2), "big")
-                reply = await reader.readexactly(size)
+                response = await reader.readexactly(size)
         except (OSError, TimeoutError, asyncio.IncompleteReadError):
-            reply = None
+            response = None
         finally:
             if writer is not None:
                 writer.close()
-            done(reply)
+            done(response)
 
 
 def _resolve_scope(server: Server) -> tuple[int, Any]:
@@ -220,7 +219,7 @@ class ResolvConf:
         self._check_at = 0.0
         self.servers: Sequence[Server] = ()
 
-    def check(self, now: float) -> bool:
+    def reload_if_changed(self, now: float) -> bool:
         """Read the file if it changed and a check is due; returns whether it was read. `now` is a monotonic time."""
         if now < self._check_at:
             return False

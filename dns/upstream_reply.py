@@ -8,7 +8,7 @@ import struct
 from dataclasses import dataclass
 
 from dns.message import (
-    AUTHENTIC,
+    AUTHENTIC_DATA,
     CHECKING_DISABLED,
     HEADER,
     MIN_SIZE,
@@ -24,7 +24,7 @@ from dns.message import (
     TRUNCATED,
     MessageError,
     Query,
-    opt_record,
+    encode_opt,
     skip_name,
 )
 
@@ -38,7 +38,7 @@ _MAX_TTL_S, _MAX_NEGATIVE_TTL_S, _FAILURE_TTL_S = 300, 30, 1
 
 
 @dataclass(slots=True)
-class Reply:
+class UpstreamResponse:
     """An upstream response. `body`: its records without OPT. `rcode` has all 12 bits. `edns`: it had an OPT record.
 
     `ttl_offsets`, `answer_ends` and `additional_start` are offsets in `body`. `ttl`: seconds to cache it, or 0.
@@ -54,17 +54,19 @@ class Reply:
     ttl: int
     edns: bool = False
 
-    def for_client(self, query: Query, tcp: bool, age: int = 0) -> bytes:
+    def encode_for(self, query: Query, tcp: bool, age: int = 0) -> bytes:
         """Encode the response for one client: with its ID and letter case, within its size limit, `age` seconds old."""
-        opt = b"" if query.edns is None else opt_record(query.edns.dnssec_ok, self.rcode)
+        opt = b"" if query.edns is None else encode_opt(query.edns.dnssec_ok, self.rcode)
         flags = self.flags | query.flags & _CLIENT_FLAGS
-        if flags & AUTHENTIC and not (query.flags & AUTHENTIC or (query.edns is not None and query.edns.dnssec_ok)):
+        if flags & AUTHENTIC_DATA and not (
+            query.flags & AUTHENTIC_DATA or (query.edns is not None and query.edns.dnssec_ok)
+        ):
             # Only a client that set AD or DO gets the AD flag (RFC 6840 §5.8).
-            flags &= ~AUTHENTIC
+            flags &= ~AUTHENTIC_DATA
         body = self._decrement_ttls(age) if age else self.body
         answers, authority, additional = self.counts
         overhead = 12 + len(query.question) + len(opt)
-        if overhead + len(body) > MIN_SIZE and len(body) > (room := query.limit(tcp) - overhead):
+        if overhead + len(body) > MIN_SIZE and len(body) > (room := query.size_limit(tcp) - overhead):
             if self.additional_start <= room:
                 # Additional records are optional (RFC 2181 §9).
                 body, additional = body[: self.additional_start], 0
@@ -73,7 +75,7 @@ class Reply:
                 body = body[: self.answer_ends[answers - 1]] if answers else b""
                 authority = additional = 0
                 flags |= TRUNCATED
-        header = _HEADER.pack(query.ident, flags, 1, answers, authority, additional + 1 if opt else additional)
+        header = _HEADER.pack(query.query_id, flags, 1, answers, authority, additional + 1 if opt else additional)
         return header + query.question + body + opt
 
     def _decrement_ttls(self, age: int) -> bytes:
@@ -84,12 +86,12 @@ class Reply:
         return bytes(body)
 
 
-def failure_reply(rcode: int) -> Reply:
+def failure_response(rcode: int) -> UpstreamResponse:
     """The response to a query that no server resolved."""
-    return Reply(RESPONSE | RECURSION_AVAILABLE | rcode, rcode, (0, 0, 0), b"", [], [], 0, _FAILURE_TTL_S)
+    return UpstreamResponse(RESPONSE | RECURSION_AVAILABLE | rcode, rcode, (0, 0, 0), b"", [], [], 0, _FAILURE_TTL_S)
 
 
-def parse_reply(message: bytes, start: int) -> Reply:
+def parse_response(message: bytes, start: int) -> UpstreamResponse:
     """Parse a response whose records begin at `start`, after its question section. Raises MessageError."""
     _, flags, _, answers, authority, additional = HEADER.unpack_from(message)
     ttl_offsets: list[int] = []
@@ -136,4 +138,6 @@ def parse_reply(message: bytes, start: int) -> Reply:
     if flags & TRUNCATED:
         min_ttl = 0
     flags, counts = flags & _PASSED_FLAGS | RESPONSE | RECURSION_AVAILABLE, (answers, authority, additional)
-    return Reply(flags, rcode, counts, message[start:end], ttl_offsets, answer_ends, additional_start, min_ttl, edns)
+    return UpstreamResponse(
+        flags, rcode, counts, message[start:end], ttl_offsets, answer_ends, additional_start, min_ttl, edns
+    )

@@ -3,12 +3,14 @@
 import asyncio
 import json
 import logging
+from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager
-from ipaddress import IPv4Address
+from ipaddress import IPv4Address, ip_address, ip_network
 from random import Random
 from typing import Any
 
+from dns.clients import Clients, Neighbourhood, parse_networks
 from dns.entries import Entry
 from dns.interfaces import ClientNetworks
 from dns.service import NameService, NameSettings
@@ -43,8 +45,8 @@ def entries(shown: Iterable[Mapping[str, Any]] | None) -> list[Entry]:
     return [entry(one) for one in shown or ()]
 
 
-class Air:
-    """A channel that remembers what was said on it (`mesh.base.interfaces.Gossip`)."""
+class FakeChannel:
+    """A channel that records its broadcasts (`mesh.base.interfaces.Gossip`)."""
 
     def __init__(self) -> None:
         self.broadcasts: list[bytes] = []
@@ -56,7 +58,7 @@ class Air:
         self.broadcasts.append(message)
 
     def neighbours(self, message: bytes) -> None:
-        raise AssertionError("the mesh passes news on by itself")
+        raise AssertionError("the mesh relays updates by itself")
 
 
 class Rows:
@@ -93,7 +95,7 @@ class Node:
     ) -> None:
         self.now = float(NOW)
         self.peers = {PeerName(number) for number in range(1, 10)}
-        self.air: dict[str, Air] = {}
+        self.sent: dict[str, FakeChannel] = {}
         self.service = NameService(
             PeerName(name),
             settings or NameSettings(),
@@ -107,16 +109,16 @@ class Node:
         self.users: dict[str, Gossiper] = {}
         self.service.attach(self._open)
 
-    def _open(self, name: str, user: Gossiper) -> Air:
+    def _open(self, name: str, user: Gossiper) -> FakeChannel:
         self.users[name] = user
-        self.air[name] = Air()
-        return self.air[name]
+        self.sent[name] = FakeChannel()
+        return self.sent[name]
 
-    async def said(self, channel: str = "nameserver") -> list[bytes]:
+    async def take_broadcasts(self, channel: str = "nameserver") -> list[bytes]:
         """What was broadcast since the last call."""
         await asyncio.sleep(0)
-        said, self.air[channel].broadcasts = self.air[channel].broadcasts, []
-        return said
+        announced, self.sent[channel].broadcasts = self.sent[channel].broadcasts, []
+        return announced
 
     def names(self) -> list[tuple[str, str]]:
         """Live (hostname, address) pairs, in table order."""
@@ -134,3 +136,22 @@ async def serving(
         yield node
     finally:
         await node.service.stop()
+
+
+class FakeHost:
+    """A host with its clock, which counts the scans of its networks."""
+
+    def __init__(self, *always: str) -> None:
+        self.now = 100.0
+        self.looks = 0
+        self.networks = ["172.17.0.0/16", "fd00::/64"]
+        self.counts: Counter[str] = Counter()
+        self.clients = Clients(self.look, parse_networks(always), lambda: self.now, self.counts)
+
+    def look(self) -> Neighbourhood:
+        self.looks += 1
+        own = frozenset(ip_address(text).packed for text in ("192.0.2.1", "::1"))
+        return Neighbourhood(own, tuple(map(ip_network, self.networks)))
+
+    def admits(self, host: str, cost: int = 1) -> bool:
+        return self.clients.admit(ip_address(host).packed, cost)

@@ -2,18 +2,15 @@
 
 import asyncio
 import socket
-from collections.abc import Callable, Coroutine
 from typing import Any
 
-import dnslib
 import pytest
-import uvloop
 from dnslib import QTYPE, RCODE, DNSRecord
 
 from dns.service import NameSettings
+from tests.dns.messages import LOOPS, Run, make_query, send_query
 from tests.dns.names import Node, cases, serving
 
-Run = Callable[[Coroutine[Any, Any, None]], None]
 RECORDS = [("one.weave.local", "10.32.0.1"), ("MiXed.weave.local", "10.32.0.2"), ("sub.zone.weave.local", "10.32.0.3")]
 RECORDS += [("weave.local", "10.32.0.4"), *(("three.weave.local", f"10.32.1.{n}") for n in (1, 2, 3))]
 RECORDS += [("many.weave.local", f"10.33.0.{n}") for n in range(1, 121)]
@@ -31,46 +28,14 @@ def register(node: Node) -> None:
     node.service.delete(hostname="gone.weave.local")
 
 
-async def ask(node: Node, query: bytes, tcp: bool = False) -> bytes:
-    """One query over the network."""
-    assert node.service.address is not None
-    host, port = node.service.address
-    if tcp:
-        reader, writer = await asyncio.open_connection(host, port)
-        writer.write(len(query).to_bytes(2, "big") + query)
-        reply = await asyncio.wait_for(reader.readexactly(int.from_bytes(await reader.readexactly(2), "big")), 120)
-        writer.close()
-        return reply
-    loop = asyncio.get_running_loop()
-    replies: asyncio.Queue[bytes] = asyncio.Queue()
-
-    class Asking(asyncio.DatagramProtocol):
-        def datagram_received(self, data: bytes, addr: Any) -> None:
-            replies.put_nowait(data)
-
-    transport, _ = await loop.create_datagram_endpoint(Asking, remote_addr=(host, port))
-    transport.sendto(query)
-    try:
-        return await asyncio.wait_for(replies.get(), 120)
-    finally:
-        transport.close()
-
-
-def question(name: str, rtype: str = "A", **edns: Any) -> bytes:
-    query = DNSRecord.question(name, rtype)
-    if edns:
-        query.add_ar(dnslib.EDNS0(**edns))
-    return bytes(query.pack())
-
-
 @pytest.mark.parametrize("case", [pytest.param(case, id=case["name"]) for case in cases("dns_answers.json")])
-async def test_the_reference_s_answers(case: dict[str, Any]) -> None:
+async def test_responses_match_those_recorded_from_weave_net(case: dict[str, Any]) -> None:
     async with serving() as node:
         register(node)
         query = bytes.fromhex(case["query_hex"])
         for _ in range(2):
             # The second time it may come from what was kept of the first.
-            check(case, query, await ask(node, query, case["transport"] == "tcp"))
+            check(case, query, await send_query(node, query, case["transport"] == "tcp"))
 
 
 def check(case: dict[str, Any], query: bytes, raw: bytes) -> None:
@@ -112,21 +77,21 @@ def edns_size(query: bytes) -> int:
     return next((rr.rclass for rr in DNSRecord.parse(query).ar if rr.rtype == QTYPE.OPT), 0)
 
 
-async def test_addresses_come_in_every_order() -> None:
+async def test_addresses_of_a_name_are_shuffled() -> None:
     async with serving() as node:
         register(node)
         first = set()
         for _ in range(60):
-            reply = DNSRecord.parse(await ask(node, question("three.weave.local")))
+            reply = DNSRecord.parse(await send_query(node, make_query("three.weave.local")))
             first.add(str(reply.rr[0].rdata))
         assert first == {"10.32.1.1", "10.32.1.2", "10.32.1.3"}
 
 
-async def test_an_answer_that_was_kept_goes_with_its_name() -> None:
+async def test_cached_response_is_invalidated_when_its_name_changes() -> None:
     async with serving() as node:
 
         async def addresses(name: str) -> list[str]:
-            return sorted(str(rr.rdata) for rr in DNSRecord.parse(await ask(node, question(name))).rr)
+            return sorted(str(rr.rdata) for rr in DNSRecord.parse(await send_query(node, make_query(name))).rr)
 
         for name in ("web.weave.local", "web", "WEB.weave.LOCAL"):
             assert await addresses(name) == []
@@ -140,34 +105,34 @@ async def test_an_answer_that_was_kept_goes_with_its_name() -> None:
             assert await addresses(name) == []
 
 
-async def test_ipv6_names_and_their_addresses() -> None:
+async def test_ipv6_names_resolve_forward_and_in_reverse() -> None:
     async with serving() as node:
         node.service.add("six.weave.local", "c1", "fd00::1")
         node.service.add("both.weave.local", "c1", "fd00::2")
         node.service.add("both.weave.local", "c1", "10.32.0.1")
-        six = DNSRecord.parse(await ask(node, question("six.weave.local", "AAAA")))
+        six = DNSRecord.parse(await send_query(node, make_query("six.weave.local", "AAAA")))
         assert [str(rr.rdata) for rr in six.rr] == ["fd00::1"]
-        none = DNSRecord.parse(await ask(node, question("six.weave.local", "A")))
+        none = DNSRecord.parse(await send_query(node, make_query("six.weave.local", "A")))
         assert (RCODE[none.header.rcode], none.rr) == ("NOERROR", [])
         for rtype, text in (("A", "10.32.0.1"), ("AAAA", "fd00::2")):
-            both = DNSRecord.parse(await ask(node, question("both.weave.local", rtype)))
+            both = DNSRecord.parse(await send_query(node, make_query("both.weave.local", rtype)))
             assert [str(rr.rdata) for rr in both.rr] == [text]
         reverse = "1." + "0." * 27 + "0.0.d.f.ip6.arpa"
-        ptr = DNSRecord.parse(await ask(node, question(reverse, "PTR")))
+        ptr = DNSRecord.parse(await send_query(node, make_query(reverse, "PTR")))
         assert [str(rr.rdata) for rr in ptr.rr] == ["six.weave.local."]
 
 
-async def test_a_negative_answer_names_the_zone_as_it_was_asked() -> None:
+async def test_negative_response_names_the_zone_in_the_case_of_the_query() -> None:
     async with serving() as node:
-        reply = DNSRecord.parse(await ask(node, question("nope.weave.local")))
+        reply = DNSRecord.parse(await send_query(node, make_query("nope.weave.local")))
         (soa,) = reply.auth
         assert (str(soa.rname), soa.ttl, soa.rdata.times[4]) == ("weave.local.", 1, 1)
         assert str(soa.rdata.mname) == "ns.weave.local."
 
 
-async def test_an_edns_version_that_nobody_has_is_refused() -> None:
+async def test_unknown_edns_version_gets_badvers() -> None:
     async with serving() as node:
-        reply = DNSRecord.parse(await ask(node, question("one.weave.local", udp_len=4096, version=1)))
+        reply = DNSRecord.parse(await send_query(node, make_query("one.weave.local", udp_len=4096, version=1)))
         (opt,) = reply.ar
         assert (reply.header.rcode | opt.ttl >> 24 << 4, opt.ttl >> 16 & 255) == (16, 0)
 
@@ -177,7 +142,7 @@ async def several_on_one_connection() -> None:
         register(node)
         assert node.service.address is not None
         reader, writer = await asyncio.open_connection(*node.service.address)
-        query = question("one.weave.local")
+        query = make_query("one.weave.local")
         for _ in range(200):
             writer.write(len(query).to_bytes(2, "big") + query)
         received = await asyncio.wait_for(reader.read(-1), 120)
@@ -206,54 +171,51 @@ async def a_client_that_does_not_read() -> None:
         register(node)
         assert node.service.address is not None
         sock = socket.create_connection(node.service.address)
-        query = question("many.weave.local")
+        query = make_query("many.weave.local")
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         for _ in range(120):
             sock.sendall(len(query).to_bytes(2, "big") + query)
         # Others are served meanwhile.
-        assert DNSRecord.parse(await ask(node, question("one.weave.local"), True)).rr
+        assert DNSRecord.parse(await send_query(node, make_query("one.weave.local"), True)).rr
         sock.close()
 
 
-LOOPS = [pytest.param(asyncio.run, id="asyncio"), pytest.param(uvloop.run, id="uvloop")]
-
-
 @pytest.mark.parametrize("run", LOOPS)
-def test_several_queries_on_one_connection_and_no_more_than_enough(run: Run) -> None:
+def test_tcp_connection_serves_queries_up_to_its_limit(run: Run) -> None:
     run(several_on_one_connection())
 
 
 @pytest.mark.parametrize("run", LOOPS)
-def test_a_host_has_room_for_so_many_connections_only(run: Run) -> None:
+def test_tcp_connections_of_one_client_are_limited(run: Run) -> None:
     run(many_connections())
 
 
 @pytest.mark.parametrize("run", LOOPS)
-def test_who_does_not_read_holds_up_nobody(run: Run) -> None:
+def test_tcp_client_that_does_not_read_does_not_block_others(run: Run) -> None:
     run(a_client_that_does_not_read())
 
 
-async def test_answers_leave_from_the_address_that_was_asked() -> None:
+async def test_wildcard_socket_responds_from_the_queried_address() -> None:
     async with serving(host="0.0.0.0") as node:
         register(node)
         assert node.service.address is not None
         node.service.address = ("127.0.0.7", node.service.address[1])
         for _ in range(2):
-            assert DNSRecord.parse(await ask(node, question("one.weave.local"))).rr
+            assert DNSRecord.parse(await send_query(node, make_query("one.weave.local"))).rr
 
 
 @pytest.mark.parametrize("host", ["::1", "::"])
-async def test_over_ipv6(host: str) -> None:
+async def test_server_on_an_ipv6_address_responds(host: str) -> None:
     async with serving(host=host) as node:
         register(node)
         assert node.service.address is not None
         node.service.address = ("::1", node.service.address[1])
         for name, count in (("one.weave.local", 1), ("none.weave.local", 0), ("many.weave.local", 29)):
             for _ in range(2):
-                assert len(DNSRecord.parse(await ask(node, question(name))).rr) == count
+                assert len(DNSRecord.parse(await send_query(node, make_query(name))).rr) == count
 
 
-async def test_a_run_of_queries_of_many_kinds() -> None:
+async def test_burst_of_mixed_queries_is_answered() -> None:
     """Each gets its own answer, whether on the spot or not."""
     async with serving() as node:
         register(node)
@@ -276,22 +238,22 @@ async def test_a_run_of_queries_of_many_kinds() -> None:
 
 
 @pytest.mark.parametrize("length", [20, 100, 180])
-async def test_a_long_domain(length: int) -> None:
+async def test_names_in_a_long_domain_are_answered(length: int) -> None:
     """What was said of its SOA may be too much for a datagram."""
     domain = ".".join("d" * 40 for _ in range(length // 40 + 1))[:length].rstrip(".") + "."
     async with serving(NameSettings(domain=domain)) as node:
         node.service.add(f"web.{domain}", "c1", "10.32.0.1")
         for name, count in (("web", 1), ("n" * 50, 0)):
             for _ in range(2):
-                raw = await ask(node, question(f"{name}.{domain}"))
+                raw = await send_query(node, make_query(f"{name}.{domain}"))
                 assert len(raw) <= 512
                 assert len(DNSRecord.parse(raw).rr) == count
 
 
-async def test_a_name_ends_where_its_first_empty_label_is() -> None:
+async def test_fast_path_ignores_a_name_with_an_early_root_label() -> None:
     """What follows only looks like a name of ours; the kept answers see that as the whole parser does."""
     async with serving() as node:
         junk = b"\x03sub\0\0\0\0\0\0\0\0\0\x04zone\x05weave\x05local\0\0\1\0\1"
         query = b"\x12\x34\1\0\0\1\0\0\0\0\0\0" + junk
-        assert node.service.answers.quick(query) is None
-        assert (await ask(node, query))[12:].startswith(b"\x03sub\0")
+        assert node.service.zone.try_fast_path(query) is None
+        assert (await send_query(node, query))[12:].startswith(b"\x03sub\0")

@@ -3,7 +3,6 @@
 import asyncio
 import os
 import socket
-from collections import Counter
 from collections.abc import Callable
 from ipaddress import ip_address, ip_network
 from random import Random
@@ -11,34 +10,15 @@ from random import Random
 import pytest
 from dnslib import DNSRecord
 
-from dns.clients import COST_OTHER, QUESTIONS_PER_S, Clients, Neighbourhood, parse_networks
+from dns.clients import COST_OTHER, QUESTIONS_PER_S
 from dns.service import NameSettings
 from mesh.base.names import PeerName
 from mesh.topology.peers import Topology
-from tests.dns.names import serving
-from tests.dns.test_answers import ask, question
+from tests.dns.messages import make_query, send_query
+from tests.dns.names import FakeHost, serving
 from tests.namespaces import namespace, run, within
 from weave_py.daemon.components.dns_clients import mesh_hosts, neighbourhood
 from weave_py.ipam.ranges import Subnet
-
-
-class Place:
-    """A host, its clock, and how often somebody looked around."""
-
-    def __init__(self, *always: str) -> None:
-        self.now = 100.0
-        self.looks = 0
-        self.networks = ["172.17.0.0/16", "fd00::/64"]
-        self.counts: Counter[str] = Counter()
-        self.clients = Clients(self.look, parse_networks(always), lambda: self.now, self.counts)
-
-    def look(self) -> Neighbourhood:
-        self.looks += 1
-        own = frozenset(ip_address(text).packed for text in ("192.0.2.1", "::1"))
-        return Neighbourhood(own, tuple(map(ip_network, self.networks)))
-
-    def admits(self, host: str, cost: int = 1) -> bool:
-        return self.clients.admit(ip_address(host).packed, cost)
 
 
 @pytest.mark.parametrize(
@@ -49,54 +29,56 @@ class Place:
         ("192.0.2.2", False), ("172.18.0.1", False), ("10.1.2.4", False), ("fd00:0:0:1::5", False), ("8.8.8.8", False),
     ],
 )  # fmt: skip
-def test_networks_that_are_served(host: str, served: bool) -> None:
-    place = Place("198.51.100.0/24", "10.1.2.3", " 2001:db8::1/32")
-    assert place.admits(host) == served
-    assert place.counts["refused-clients"] == (not served)
-    assert place.clients.strangers() == [host] * (not served)
+def test_only_the_host_and_served_networks_are_admitted(host: str, served: bool) -> None:
+    fake_host = FakeHost("198.51.100.0/24", "10.1.2.3", " 2001:db8::1/32")
+    assert fake_host.admits(host) == served
+    assert fake_host.counts["refused-clients"] == (not served)
+    assert fake_host.clients.refused_clients() == [host] * (not served)
 
 
-def test_a_new_network_is_found_and_strangers_cost_no_look_each() -> None:
-    place = Place()
-    place.admits("172.17.0.2")
+def test_refused_clients_trigger_at_most_one_scan_a_second() -> None:
+    fake_host = FakeHost()
+    fake_host.admits("172.17.0.2")
     for number in range(1000):
-        place.admits(f"8.8.{number // 250}.{number % 250}")
-    assert place.looks == 1
-    place.networks.append("172.20.0.0/16")
-    place.now += 1.5
-    assert place.admits("172.20.0.2")
-    assert place.looks == 2
-    assert len(place.clients.strangers()) == 8
-    place.networks.clear()
-    place.now += 31
-    assert not place.admits("172.17.0.2"), "what went is forgotten"
+        fake_host.admits(f"8.8.{number // 250}.{number % 250}")
+    assert fake_host.looks == 1
+    fake_host.networks.append("172.20.0.0/16")
+    fake_host.now += 1.5
+    assert fake_host.admits("172.20.0.2")
+    assert fake_host.looks == 2
+    assert len(fake_host.clients.refused_clients()) == 8
+    fake_host.networks.clear()
+    fake_host.now += 31
+    assert not fake_host.admits("172.17.0.2"), "what went is forgotten"
 
 
-def test_a_client_has_a_rate_and_the_host_has_none() -> None:
-    place = Place()
-    assert sum(place.admits("172.17.0.2") for _ in range(QUESTIONS_PER_S + 50)) == QUESTIONS_PER_S
-    assert (place.counts["rate-limited"], place.clients.busy()) == (50, ["172.17.0.2"])
-    assert sum(place.admits("172.17.0.3", COST_OTHER) for _ in range(QUESTIONS_PER_S)) == QUESTIONS_PER_S // COST_OTHER
-    assert all(place.admits("192.0.2.1", COST_OTHER) for _ in range(2 * QUESTIONS_PER_S))
-    place.now += 1
-    assert place.admits("172.17.0.2")
+def test_rate_limit_applies_to_containers_but_not_to_the_host() -> None:
+    fake_host = FakeHost()
+    assert sum(fake_host.admits("172.17.0.2") for _ in range(QUESTIONS_PER_S + 50)) == QUESTIONS_PER_S
+    assert (fake_host.counts["rate-limited"], fake_host.clients.limited_clients()) == (50, ["172.17.0.2"])
+    assert (
+        sum(fake_host.admits("172.17.0.3", COST_OTHER) for _ in range(QUESTIONS_PER_S)) == QUESTIONS_PER_S // COST_OTHER
+    )
+    assert all(fake_host.admits("192.0.2.1", COST_OTHER) for _ in range(2 * QUESTIONS_PER_S))
+    fake_host.now += 1
+    assert fake_host.admits("172.17.0.2")
 
 
 @pytest.mark.parametrize("text", ["example.com", "10.0.0.0/33", "10.0.0.1:53"])
-def test_what_is_no_network_is_refused_in_one_line(text: str) -> None:
+def test_invalid_client_network_is_refused_in_one_line(text: str) -> None:
     with pytest.raises(ValueError, match=rf'^invalid DNS clients "{text}", should be IP\[/PREFIX\]$'):
         NameSettings(clients=("10.1.0.0/16", text))
 
 
-async def test_an_answer_over_udp_is_of_1232_octets_at_most() -> None:
+async def test_udp_response_has_at_most_1232_bytes() -> None:
     async with serving() as node:
         for number in range(200):
             node.service.add("many.weave.local", f"c{number}", f"10.32.1.{number}")
         for size in (1232, 4096, 65535):
-            reply = await ask(node, question("many.weave.local", udp_len=size))
+            reply = await send_query(node, make_query("many.weave.local", udp_len=size))
             assert 1200 < len(reply) <= 1232
             assert DNSRecord.parse(reply).header.tc == 1
-        assert len(DNSRecord.parse(await ask(node, question("many.weave.local"), tcp=True)).rr) == 200
+        assert len(DNSRecord.parse(await send_query(node, make_query("many.weave.local"), tcp=True)).rr) == 200
 
 
 def in_a_host(work: Callable[[], None]) -> None:
@@ -115,7 +97,7 @@ def in_a_host(work: Callable[[], None]) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="makes network namespaces: needs root")
-def test_containers_of_a_host_are_found() -> None:
+def test_scan_finds_the_container_networks_of_a_host() -> None:
     def look() -> None:
         found = neighbourhood("weave", Subnet.parse("10.32.0.0/12"))
         assert {str(network) for network in found.networks} == {
@@ -129,7 +111,7 @@ def test_containers_of_a_host_are_found() -> None:
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="makes network namespaces: needs root")
 @pytest.mark.parametrize("host", ["0.0.0.0", "127.0.0.1"])
-def test_a_stranger_gets_no_answer(host: str) -> None:
+def test_client_outside_the_served_networks_gets_no_response(host: str) -> None:
     async def scenario() -> None:
         # The service is told of no address of the host's: any but the loopback's is a stranger's.
         for clients, served in (((), False), (("192.0.2.0/24",), True)):
@@ -140,16 +122,16 @@ def test_a_stranger_gets_no_answer(host: str) -> None:
                 with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
                     sock.bind(("192.0.2.1", 0))
                     sock.setblocking(False)
-                    sock.sendto(question("web.weave.local"), target)
+                    sock.sendto(make_query("web.weave.local"), target)
                     # Answered in turn: the stranger's question was read before this one's answer came.
-                    await ask(node, question("web.weave.local"))
+                    await send_query(node, make_query("web.weave.local"))
                     if served:
                         assert len(await asyncio.get_running_loop().sock_recv(sock, 2000)) > 12
                     else:
                         with pytest.raises(BlockingIOError):
                             sock.recv(2000)
                 reader, writer = await asyncio.open_connection(*target, local_addr=("192.0.2.1", 0))
-                query = question("web.weave.local")
+                query = make_query("web.weave.local")
                 writer.write(len(query).to_bytes(2, "big") + query)
                 try:
                     assert bool(await reader.read(2000)) == served
@@ -161,7 +143,7 @@ def test_a_stranger_gets_no_answer(host: str) -> None:
     in_a_host(lambda: asyncio.run(scenario()))
 
 
-def test_the_meshs_hosts_are_served() -> None:
+def test_hosts_of_the_mesh_are_served() -> None:
     """On Kubernetes they masquerade their pods, which may ask any node for names."""
     topology = Topology(PeerName(1), "one", 1, rng=Random(1))
     topology.add_link(PeerName(2), "10.99.0.2:6783", outbound=True)

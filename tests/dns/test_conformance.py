@@ -11,10 +11,10 @@ from dnslib import QTYPE, RCODE, DNSRecord
 from dns.entries import Entry
 from dns.gossip_wire import Family, Message, decode, encode
 from dns.message import MAX_QUERY_BYTES, MessageError, parse_query
-from dns.upstream_reply import parse_reply
+from dns.upstream_reply import parse_response
 from mesh.base.names import PeerName
+from tests.dns.messages import make_query, send_query
 from tests.dns.names import NOW, Node, serving
-from tests.dns.test_answers import ask, question
 from tests.steps import count_steps
 from tests.weave_py.daemon.api import test_services as http
 
@@ -40,7 +40,7 @@ def chained(count: int, tail: bytes, start: int) -> bytes:
 
 async def resolve(node: Node, name: str, rtype: str = "A") -> tuple[str, int, list[str]]:
     """Response code, AA flag and answers, which must be the same from the cache and over TCP."""
-    replies = [DNSRecord.parse(await ask(node, question(name, rtype), tcp)) for tcp in (False, False, True)]
+    replies = [DNSRecord.parse(await send_query(node, make_query(name, rtype), tcp)) for tcp in (False, False, True)]
     results = [(RCODE[r.header.rcode], r.header.aa, sorted(str(rr.rdata) for rr in r.rr)) for r in replies]
     assert results[0] == results[1] == results[2]
     return results[0]
@@ -65,8 +65,8 @@ def test_cost_of_a_reply_with_chained_pointers_is_linear(count: int) -> None:
     start = 12 + len(WEB_A)
     records = chained(count, struct.pack(">HHIH", 16, 1, 60, 0), start)
     reply = message((1, count, 0, 2), WEB_A + records + opt() + ADDRESS_RECORD, 0x8180)
-    count_steps(lambda: parse_reply(reply, start), limit=3 * len(reply))
-    assert parse_reply(reply, start).counts == (count, 0, 0)
+    count_steps(lambda: parse_response(reply, start), limit=3 * len(reply))
+    assert parse_response(reply, start).counts == (count, 0, 0)
 
 
 # Query; then response code, number of answers, and whether the reply has an OPT record.
@@ -108,7 +108,7 @@ async def test_unusual_query_gets_its_response_code(case: str, tcp: bool) -> Non
     async with serving() as node:
         node.service.add("web.weave.local", "c1", "10.32.0.1")
         assert await resolve(node, "web.weave.local") == ("NOERROR", 1, ["10.32.0.1"])
-        raw = await ask(node, query, tcp)
+        raw = await send_query(node, query, tcp)
     _, flags, _, count, _, additional = struct.unpack_from(">6H", raw)
     assert (raw[:2], flags & 0xF840) == (query[:2], 0x8000 | query[2] << 8 & 0x7800)
     assert (flags & 15 | (raw[-6] << 4 if additional else 0), count, additional) == (rcode, answers, has_opt)
@@ -138,7 +138,7 @@ async def test_name_that_peers_would_refuse_is_not_registered(label: str) -> Non
     node = Node(1)
     assert not node.service.add(f"{label}.weave.local", "c1", "10.32.0.1")
     assert not node.service.add("web.weave.local", label, "10.32.0.1")
-    assert (node.names(), await node.said()) == ([], [])
+    assert (node.names(), await node.take_broadcasts()) == ([], [])
 
 
 async def test_malformed_names_of_a_peer_do_not_affect_other_names() -> None:
@@ -161,7 +161,7 @@ async def test_own_name_that_returns_with_the_highest_version_can_still_be_sent(
     whole = node.service.gossip()
     assert isinstance(whole, bytes)
     assert [entry.hostname for entry in decode(Family.V4, whole).entries] == ["web.weave.local."]
-    assert all(decode(Family.V4, message).entries for message in await node.said())
+    assert all(decode(Family.V4, message).entries for message in await node.take_broadcasts())
 
 
 @pytest.mark.parametrize("target", ["c1/10.32.0.1?fqdn=%ff.weave.local", "%ff/10.32.0.1?fqdn=a.weave.local"])
@@ -178,7 +178,7 @@ async def test_address_that_is_registered_twice_is_answered_once() -> None:
         for container in ("c1", "c2"):
             node.service.add("web.weave.local", container, "10.32.0.1")
         assert await resolve(node, "web.weave.local") == ("NOERROR", 1, ["10.32.0.1"])
-        assert DNSRecord.parse(await ask(node, question("web.weave.local", "DS"))).auth[0].rtype == QTYPE.SOA
+        assert DNSRecord.parse(await send_query(node, make_query("web.weave.local", "DS"))).auth[0].rtype == QTYPE.SOA
 
 
 @pytest.mark.skipif(shutil.which("dig") is None, reason="no dig: apt-get install bind9-dnsutils")

@@ -10,44 +10,43 @@ import pytest
 from dnslib import DNSRecord
 
 from dns import tcp
-from dns.cache import MOST_REPLIES
+from dns.cache import MAX_RESPONSES
 from dns.clients import QUESTIONS_PER_S
-from dns.forwarder import MOST_TCP_PER_CLIENT, MOST_WAITING
+from dns.forwarder import MAX_TCP_PER_CLIENT, MOST_WAITING
 from dns.service import NameSettings
-from tests.dns.names import serving
-from tests.dns.test_answers import LOOPS, Run, ask, question
-from tests.dns.test_clients import Place
-from tests.dns.test_forwarding import ONE, TWO, Net, answer, texts
-from tests.dns.test_upstream import RealServer
-from tests.weave_py.ipam.test_service import until
+from dns.timing import Timing
+from tests.dns.messages import LOOPS, Run, make_query, make_response, send_query, texts
+from tests.dns.names import FakeHost, serving
+from tests.dns.upstreams import ONE, TWO, ForwarderHarness, LoopbackServer
+from tests.weave_py.ipam.hub import until
 
 GREEDY, OTHER = 1, 2
 RECORD = "a.example.com 60 A 10.1.2.3"
 SOA = "!example.com 60 SOA ns.example.com. h.example.com. 1 2 3 4 9"
 
 
-def answer_last(net: Net, *records: str, **header: Any) -> None:
-    net.receive(answer(DNSRecord.parse(net.sent.pop()[1]), *records, **header))
+def answer_last(net: ForwarderHarness, *records: str, **header: Any) -> None:
+    net.receive(make_response(DNSRecord.parse(net.sent.pop()[1]), *records, **header))
 
 
 @pytest.mark.parametrize("names", [MOST_WAITING, 1], ids=["many names", "the same name"])
 def test_client_is_served_while_another_fills_all_upstream_slots(names: int) -> None:
-    net = Net(ONE)
+    net = ForwarderHarness(ONE)
     net.ask(client=GREEDY)
     first = net.sent[0][1]
     flood = [net.ask(f"n{n}.example.com" if names > 1 else "a.example.com") for n in range(MOST_WAITING)]
     other = net.ask(client=OTHER)
     late = net.ask("late.example.com", client=GREEDY)
     assert (other.replies, late.reply.header.rcode, flood[-1].reply.header.rcode) == ([], 2, 2)
-    net.receive(answer(DNSRecord.parse(net.sent[-1][1] if names > 1 else first), RECORD))
+    net.receive(make_response(DNSRecord.parse(net.sent[-1][1] if names > 1 else first), RECORD))
     assert texts(other.reply) == ["10.1.2.3"]
     net.clock.run(6)
-    assert all(len(asker.replies) == 1 for asker in flood)
+    assert all(len(requester.replies) == 1 for requester in flood)
     assert (net.forwarder.pending, net.ports) == (0, set())
 
 
-def test_eviction_keeps_a_question_that_another_client_waits_for() -> None:
-    net = Net(ONE)
+def test_eviction_keeps_a_resolution_that_another_client_waits_for() -> None:
+    net = ForwarderHarness(ONE)
     evicted, other = net.ask(client=GREEDY), net.ask(client=OTHER)
     for number in range(MOST_WAITING - 2):
         net.ask(f"n{number}.example.com", client=GREEDY)
@@ -57,10 +56,10 @@ def test_eviction_keeps_a_question_that_another_client_waits_for() -> None:
 
 
 def test_client_keeps_its_cached_reply_while_another_fills_the_cache() -> None:
-    net = Net(ONE)
+    net = ForwarderHarness(ONE)
     net.ask(client=OTHER)
     net.answer(RECORD)
-    for number in range(MOST_REPLIES + 5):
+    for number in range(MAX_RESPONSES + 5):
         net.ask(f"n{number}.example.com", client=GREEDY)
         net.answer(SOA, rcode=3)
     assert texts(net.ask(client=OTHER).reply) == ["10.1.2.3"]
@@ -68,29 +67,29 @@ def test_client_keeps_its_cached_reply_while_another_fills_the_cache() -> None:
 
 
 def test_client_cannot_take_all_upstream_connections_and_pays_for_large_replies() -> None:
-    net = Net(ONE)
-    for number in range(2 * MOST_TCP_PER_CLIENT):
+    net = ForwarderHarness(ONE)
+    for number in range(2 * MAX_TCP_PER_CLIENT):
         net.ask(f"n{number}.example.com", client=GREEDY)
         net.answer(tc=1)
-    assert len(net.tcp) == MOST_TCP_PER_CLIENT
+    assert len(net.tcp) == MAX_TCP_PER_CLIENT
     other = net.ask(client=OTHER)
     net.answer(tc=1)
     _, query, done = net.tcp.pop()
-    done(reply := answer(DNSRecord.parse(query), RECORD))
+    done(reply := make_response(DNSRecord.parse(query), RECORD))
     assert (texts(other.reply), net.charged) == (["10.1.2.3"], {other.address: len(reply)})
 
-    place = Place()
+    fake_host = FakeHost()
     admitted = 0
-    while place.admits("172.17.0.2"):
-        place.clients.charge_reply(socket.inet_aton("172.17.0.2"), 65535)
+    while fake_host.admits("172.17.0.2"):
+        fake_host.clients.charge_response(socket.inet_aton("172.17.0.2"), 65535)
         admitted += 1
     assert admitted < QUESTIONS_PER_S // 100
 
 
 @pytest.mark.parametrize("opt", [True, False])
 @pytest.mark.parametrize("rcode", [1, 4])
-def test_rejected_question_does_not_turn_edns_off(rcode: int, opt: bool) -> None:
-    net = Net(ONE)
+def test_rejected_query_does_not_turn_edns_off(rcode: int, opt: bool) -> None:
+    net = ForwarderHarness(ONE)
     rejected = net.ask(rtype="ANY")
     for _ in range(1 if opt else 2):
         net.answer(rcode=rcode, opt=opt)
@@ -100,7 +99,7 @@ def test_rejected_question_does_not_turn_edns_off(rcode: int, opt: bool) -> None
 
 
 def test_server_without_edns_gets_it_for_dnssec_and_after_a_minute() -> None:
-    net = Net(ONE)
+    net = ForwarderHarness(ONE)
     net.ask()
     query = net.sent.pop()[1]
     net.receive(query[:2] + b"\x81\x01" + bytes(8))
@@ -115,7 +114,7 @@ def test_server_without_edns_gets_it_for_dnssec_and_after_a_minute() -> None:
 
 
 def test_unanswered_name_does_not_demote_a_server_that_answers_others() -> None:
-    net = Net(ONE, TWO)
+    net = ForwarderHarness(ONE, TWO)
     net.ask("silent.example.com", client=GREEDY)
     net.clock.run(0.5)
     net.ask(client=OTHER)
@@ -126,8 +125,8 @@ def test_unanswered_name_does_not_demote_a_server_that_answers_others() -> None:
 
 
 def test_type_that_looks_like_a_lower_case_letter_has_its_own_cache_entry() -> None:
-    net = Net(ONE)
-    https = question("a.example.com", "HTTPS")
+    net = ForwarderHarness(ONE)
+    https = make_query("a.example.com", "HTTPS")
     net.ask_raw(https[:-4] + b"\0a\0\1", client=GREEDY)
     net.answer(SOA)
     assert net.ask_raw(https, client=OTHER).replies == []
@@ -135,11 +134,11 @@ def test_type_that_looks_like_a_lower_case_letter_has_its_own_cache_entry() -> N
 
 @pytest.mark.parametrize("silent", [False, True], ids=["SERVFAIL", "timeout"])
 def test_failure_is_cached_for_a_second(silent: bool) -> None:
-    net = Net(ONE)
+    net = ForwarderHarness(ONE)
     first = net.ask()
     net.clock.run(5.1) if silent else net.answer(rcode=2)
     net.sent.clear()
-    assert [asker.reply.header.rcode for asker in (first, *(net.ask() for _ in range(10)))] == [2] * 11
+    assert [requester.reply.header.rcode for requester in (first, *(net.ask() for _ in range(10)))] == [2] * 11
     assert net.sent == []
     net.clock.run(1.1)
     net.ask()
@@ -148,28 +147,28 @@ def test_failure_is_cached_for_a_second(silent: bool) -> None:
 
 @pytest.mark.parametrize(("ad", "flags", "expected"), [(1, "", 1), (0, "do", 1), (0, "", 0)])
 def test_ad_flag_is_forwarded_and_returned_only_to_clients_that_asked(ad: int, flags: str, expected: int) -> None:
-    net = Net(ONE)
-    query = bytearray(question("a.example.com", flags=flags))
+    net = ForwarderHarness(ONE)
+    query = bytearray(make_query("a.example.com", flags=flags))
     query[3] |= ad << 5
-    asker = net.ask_raw(bytes(query))
+    requester = net.ask_raw(bytes(query))
     _, forwarded = net.take()
     assert forwarded.header.ad == ad
-    reply = bytearray(answer(forwarded, RECORD))
+    reply = bytearray(make_response(forwarded, RECORD))
     reply[3] |= 0x20
     net.receive(bytes(reply))
-    assert asker.reply.header.ad == expected
+    assert requester.reply.header.ad == expected
 
 
 def test_extended_response_code_of_a_server_is_a_failure() -> None:
-    net = Net(ONE)
-    asker = net.ask()
-    reply = answer(net.take()[1])
+    net = ForwarderHarness(ONE)
+    requester = net.ask()
+    reply = make_response(net.take()[1])
     net.receive(reply[:-6] + b"\1" + reply[-5:])
-    assert asker.reply.header.rcode == 2
+    assert requester.reply.header.rcode == 2
 
 
 def test_retransmission_keeps_its_id_and_port() -> None:
-    net = Net(ONE)
+    net = ForwarderHarness(ONE)
     net.ask()
     net.clock.run(1.3)
     assert (net.sent[1], len(net.ports)) == (net.sent[0], 1)
@@ -186,7 +185,7 @@ async def read_reply(reader: asyncio.StreamReader) -> DNSRecord:
     return DNSRecord.parse(await reader.readexactly(int.from_bytes(await reader.readexactly(2), "big")))
 
 
-class HoldingServer(RealServer):
+class HoldingServer(LoopbackServer):
     """An upstream server that replies only when `release` is called."""
 
     def __init__(self) -> None:
@@ -204,14 +203,14 @@ class HoldingServer(RealServer):
 
 @pytest.mark.parametrize("run", LOOPS)
 def test_client_connects_while_others_hold_all_connections(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tcp, "_IDLE_S", 600.0)
+    monkeypatch.setattr(tcp, "TIMING", Timing(tcp_idle_s=600.0))
 
     async def scenario() -> None:
         async with serving() as node:
             assert node.service.address is not None
             sources = [(f"127.0.0.{2 + number // 64}", 0) for number in range(256)]
             idle = [await asyncio.open_connection(*node.service.address, local_addr=source) for source in sources]
-            assert DNSRecord.parse(await ask(node, question("none.weave.local"), tcp=True)).header.rcode == 3
+            assert DNSRecord.parse(await send_query(node, make_query("none.weave.local"), tcp=True)).header.rcode == 3
             assert node.service.counts["connections-evicted"] == 1
             for _, writer in idle:
                 writer.close()
@@ -222,12 +221,12 @@ def test_client_connects_while_others_hold_all_connections(run: Run, monkeypatch
 @pytest.mark.parametrize("run", LOOPS)
 def test_pipelined_queries_are_answered_after_a_half_close(run: Run) -> None:
     async def scenario() -> None:
-        upstream = RealServer()
+        upstream = LoopbackServer()
         async with serving(NameSettings(upstream=(await upstream.start(),))) as node:
             assert node.service.address is not None
             reader, writer = await asyncio.open_connection(*node.service.address)
             names = {f"n{number}.example.com." for number in range(100)}
-            writer.write(b"".join(framed(question(name)) for name in names))
+            writer.write(b"".join(framed(make_query(name)) for name in names))
             writer.write_eof()
             assert {str((await read_reply(reader)).q.qname) for _ in names} == names
             assert await reader.read() == b""
@@ -243,11 +242,11 @@ def test_waiting_connection_is_not_idle_and_survives_another_s_reset(run: Run, m
         upstream = HoldingServer()
         async with serving(NameSettings(upstream=(await upstream.start(),), timeout=600)) as node:
             assert node.service.address is not None
-            monkeypatch.setattr(tcp, "_IDLE_S", 0.2)
+            monkeypatch.setattr(tcp, "TIMING", Timing(tcp_idle_s=0.2))
             # The queries are sent before the server accepts, so the idle time cannot end first.
             reset, waiting = (socket.create_connection(node.service.address) for _ in range(2))
-            reset.sendall(framed(question("a.example.com")) * 3)
-            waiting.sendall(framed(question("a.example.com")))
+            reset.sendall(framed(make_query("a.example.com")) * 3)
+            waiting.sendall(framed(make_query("a.example.com")))
             reader, writer = await asyncio.open_connection(sock=waiting)
             silent, silent_writer = await asyncio.open_connection(*node.service.address)
             with contextlib.suppress(ConnectionResetError):
@@ -266,7 +265,7 @@ def test_waiting_connection_is_not_idle_and_survives_another_s_reset(run: Run, m
 
 @pytest.mark.parametrize("junk", [b"", b"\0" * 5, b"\0\0\x80" + bytes(9)], ids=["empty", "short", "response"])
 async def test_message_that_is_no_query_ends_its_connection(junk: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tcp, "_IDLE_S", 600.0)
+    monkeypatch.setattr(tcp, "TIMING", Timing(tcp_idle_s=600.0))
     async with serving() as node:
         assert node.service.address is not None
         reader, writer = await asyncio.open_connection(*node.service.address)

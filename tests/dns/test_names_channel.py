@@ -1,9 +1,11 @@
-"""A clock skew that the channel of names has noticed ends with its cause."""
+"""Clock skew on the gossip channel of names: its limit, and how it is resolved."""
 
 import pytest
 
+from dns.entries import Entry
 from dns.gossip_wire import Family, Message, encode
-from tests.dns.test_table import NOW, OTHER, Scenario, cases
+from tests.dns.names import NOW, cases
+from tests.dns.scenario import OTHER, Scenario
 
 SKEW = 400 * 86400
 
@@ -28,3 +30,11 @@ def test_skew_lasts_while_gossip_shows_it(skewed: Scenario, skew: int) -> None:
         skewed.now += 30
         skewed.channel.on_gossip(encode(Family.V4, Message(skewed.now + skew, [])))
     assert skewed.channel.skews == ({OTHER: SKEW} if skew else {})
+
+
+@pytest.mark.parametrize(("skew", "accepted"), [(900, True), (-900, True), (901, False), (-901, False)])
+def test_message_is_refused_only_above_15_minutes_of_clock_skew(skew: int, accepted: bool) -> None:
+    scenario = Scenario(cases("entry_operations.json")[0])
+    message = encode(Family.V4, Message(NOW + skew, [Entry("a.weave.local.", OTHER, "c1", 1)]))
+    scenario.channel.on_broadcast(OTHER, message)
+    assert scenario.table.has("a.weave.local.") == accepted

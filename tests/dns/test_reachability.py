@@ -14,11 +14,11 @@ from dns.interfaces import EXTERNAL
 from dns.reachability import UNKNOWN, Scope, make_scope
 from dns.service import NameSettings
 from linux.netlink.peer_addresses import MOST_ADDRESSES
+from tests.dns.messages import make_query, send_query
 from tests.dns.names import LOG, Node
-from tests.dns.test_answers import ask, question
-from tests.dns.test_upstream import RealServer
+from tests.dns.upstreams import LoopbackServer
 from tests.namespaces import namespace, run, within
-from tests.weave_py.ipam.test_service import until
+from tests.weave_py.ipam.hub import until
 from weave_py.daemon.components import dns_internal, dns_networks
 from weave_py.daemon.components.dns_internal import InternalNetworks
 from weave_py.daemon.components.dns_networks import ContainerNetworks, scan_scopes
@@ -76,10 +76,10 @@ async def test_answer_has_the_addresses_in_the_client_s_networks(current: bool) 
             cases = [(scope, expected - {removed}) for scope, expected in cases if scope.v4 or not scope.v6]
         for networks.scope, expected in cases:
             for name, edns, tcp in (("db.weave.local", {}, False), ("DB", {"udp_len": 1232}, False), ("db", {}, True)):
-                replies = [await ask(node, question(name, rtype, **edns), tcp) for rtype in ("A", "AAAA")]
+                replies = [await send_query(node, make_query(name, rtype, **edns), tcp) for rtype in ("A", "AAAA")]
                 assert addresses_in(replies[0]) | addresses_in(replies[1]) == expected
                 assert [RCODE[reply[3] & 15] for reply in replies] == ["NOERROR"] * 2
-    assert (node.service.answers.quick(question("db.weave.local")) is not None) == current
+    assert (node.service.zone.try_fast_path(make_query("db.weave.local")) is not None) == current
     await node.service.stop()
 
 
@@ -90,7 +90,7 @@ async def test_ipv4_address_of_one_interface_needs_no_scan() -> None:
     await node.service.start(("127.0.0.1", 0))
     for address in (BLOG, BLOG6):
         node.service.add("db.weave.local", "blog", address)
-    assert addresses_in(await ask(node, question("db.weave.local"))) == {BLOG}
+    assert addresses_in(await send_query(node, make_query("db.weave.local"))) == {BLOG}
     assert networks.requests == 0
     await node.service.stop()
 
@@ -111,7 +111,7 @@ async def test_shared_ipv6_prefix_does_not_lead_to_another_project() -> None:
     ]
     # The second round is answered from memory.
     for networks.scope, expected in cases * 2:
-        reply = await ask(node, question("db", "AAAA"))
+        reply = await send_query(node, make_query("db", "AAAA"))
         assert (RCODE[reply[3] & 15], addresses_in(reply)) == ("NOERROR", expected)
     await node.service.stop()
 
@@ -155,9 +155,9 @@ def host() -> Iterator[str]:
 
 
 @contextlib.asynccontextmanager
-async def name_server() -> AsyncIterator[RealServer]:
+async def name_server() -> AsyncIterator[LoopbackServer]:
     """Serves two containers named `db` on Docker's bridge; yields its upstream server."""
-    upstream, networks = RealServer(), ContainerNetworks("weave", LOG)
+    upstream, networks = LoopbackServer(), ContainerNetworks("weave", LOG)
     node = Node(1, NameSettings(upstream=(await upstream.start(),), clients=("172.17.0.0/16",)), networks=networks)
     await node.service.start((SERVER, 53))
     for address in (SHOP, BLOG):

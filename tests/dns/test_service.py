@@ -9,18 +9,19 @@ from hypothesis import strategies as st
 
 from dns import journal
 from dns.service import NameSettings, listen_address
+from dns.timing import Timing
 from mesh.base.names import PeerName
 from tests.dns.names import NOW, Node, Rows, serving
 from tests.vectors import ROOT
-from tests.weave_py.ipam.test_service import until
+from tests.weave_py.ipam.hub import until
 
 
 async def exchange(*nodes: Node) -> None:
-    """What each says reaches all others, until nobody says anything; then all greet each other."""
+    """Deliver all broadcasts until there are no more, then exchange the full tables."""
     for _ in range(4):
         for channel in ("nameserver", "nameserver6"):
             for node in nodes:
-                for message in await node.said(channel):
+                for message in await node.take_broadcasts(channel):
                     for other in nodes:
                         if other is not node:
                             other.users[channel].on_broadcast(PeerName(1), message)
@@ -32,7 +33,7 @@ async def exchange(*nodes: Node) -> None:
                     other.users[channel].on_gossip(whole)
 
 
-async def test_names_of_both_families_reach_everybody() -> None:
+async def test_names_of_both_families_reach_all_peers() -> None:
     one, two = Node(1), Node(2)
     one.service.add("web.weave.local", "c1", "10.32.0.1")
     one.service.add("web.weave.local", "c1", "fd00::1")
@@ -45,15 +46,15 @@ async def test_names_of_both_families_reach_everybody() -> None:
     assert two.names() == expected[:1]
 
 
-async def test_what_is_said_in_one_turn_is_one_message() -> None:
+async def test_changes_of_one_turn_are_broadcast_as_one_message() -> None:
     node = Node(1)
     for number in range(50):
         node.service.add(f"n{number}.weave.local", "c", "10.32.0.1")
         node.service.delete(hostname=f"n{number % 7}.weave.local")
-    assert len(await node.said()) == 1
+    assert len(await node.take_broadcasts()) == 1
 
 
-async def test_a_peer_takes_its_names_along() -> None:
+async def test_names_are_dropped_when_their_peer_leaves() -> None:
     one, two = Node(1), Node(2)
     two.service.add("db.weave.local", "c2", "10.32.0.2")
     two.service.add("db.weave.local", "c2", "fd00::2")
@@ -78,7 +79,7 @@ async def test_names_survive_a_restart() -> None:
         # A peer that remembers cannot bury them.
         await exchange(after, other)
         assert after.names() == other.names() == [("ext.weave.local.", "192.0.2.1"), ("web.weave.local.", "10.32.0.1")]
-        # The container ended while nobody looked.
+        # The container ended while the router was down.
         assert after.service.reconcile([], ["10.32.0.7"]) == 1
         await exchange(after, other)
         assert after.names() == other.names() == [("ext.weave.local.", "192.0.2.1")]
@@ -86,7 +87,7 @@ async def test_names_survive_a_restart() -> None:
     assert rows.rows == [("ext.weave.local.", "weave:extern", "192.0.2.1")]
 
 
-async def test_without_a_journal_a_restart_buries_what_is_left() -> None:
+async def test_restart_without_a_journal_deletes_the_previous_names() -> None:
     """A restarted peer that lost its memory ends with no name that it no longer has."""
     other = Node(2)
     first = Node(1)
@@ -98,7 +99,7 @@ async def test_without_a_journal_a_restart_buries_what_is_left() -> None:
     assert other.names() == []
 
 
-async def test_a_journal_that_fails_is_said_and_costs_no_more() -> None:
+async def test_journal_failure_is_reported_and_names_still_resolve() -> None:
     rows = Rows()
     rows.broken = True
     async with serving(journal=rows) as node:
@@ -123,7 +124,7 @@ async def test_failed_removal_fails_again_until_it_is_stored() -> None:
 
 
 async def test_failed_writes_are_repeated_without_a_client(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(journal, "_RETRY_S", 0.01)
+    monkeypatch.setattr(journal, "TIMING", Timing(journal_retry_s=0.01))
     rows = Rows()
     rows.rows, rows.broken = [("old.weave.local.", "c1", "10.32.0.1")], True
     async with serving(journal=rows) as node:
@@ -134,7 +135,7 @@ async def test_failed_writes_are_repeated_without_a_client(monkeypatch: pytest.M
         await until(lambda: rows.rows == [("new.weave.local.", "c2", "10.32.0.1")])
 
 
-async def test_what_ended_while_nobody_looked_loses_its_names() -> None:
+async def test_container_that_ended_during_a_restart_loses_its_names() -> None:
     rows = Rows()
     rows.rows = [
         ("a.weave.local.", "c1", "10.32.0.1"),
@@ -144,14 +145,14 @@ async def test_what_ended_while_nobody_looked_loses_its_names() -> None:
         ("e.weave.local.", "c5", "10.32.0.5"),
     ]
     async with serving(journal=rows) as node:
-        # One was registered again, and another is new: that the look at the host missed them means nothing.
+        # One was registered again, and another is new: they stay although the scan of the host missed them.
         node.service.add("e.weave.local", "c5", "10.32.0.5")
         node.service.add("f.weave.local", "c6", "10.32.0.6")
         assert node.service.reconcile(["c1"], ["fd00::4"]) == 1
         assert [name[0] for name, _ in node.names()] == ["a", "c", "d", "e", "f"]
 
 
-async def test_what_is_not_ours_to_name_is_ignored(caplog: pytest.LogCaptureFixture) -> None:
+async def test_name_outside_the_domain_is_ignored(caplog: pytest.LogCaptureFixture) -> None:
     node = Node(1)
     with caplog.at_level("INFO", "dns"):
         assert not node.service.add("web.example.com", "c1", "10.32.0.1")
@@ -162,7 +163,7 @@ async def test_what_is_not_ours_to_name_is_ignored(caplog: pytest.LogCaptureFixt
         node.service.delete(address="bad")
 
 
-async def test_the_report_is_the_reference_s_and_more() -> None:
+async def test_report_has_the_fields_of_weave_net_and_our_own() -> None:
     capture = json.loads((ROOT / "api" / "report.dns-entries.json").read_text())["DNS"]
     async with serving() as node:
         node.peers |= {PeerName(1), PeerName(2)}
@@ -178,7 +179,7 @@ async def test_the_report_is_the_reference_s_and_more() -> None:
         assert (node.service.metrics().own, node.service.metrics().live) == (4, 5)
 
 
-async def test_tombstones_go_in_the_end() -> None:
+async def test_expired_tombstones_are_purged() -> None:
     one, two = Node(1), Node(2)
     one.service.add("web.weave.local", "c1", "10.32.0.1")
     await exchange(one, two)
@@ -203,7 +204,7 @@ steps = st.lists(
 
 @given(steps)
 @settings(max_examples=60, deadline=None)
-async def test_three_of_them_agree_in_the_end(history: list[tuple[int, str, str, str]]) -> None:
+async def test_three_peers_converge(history: list[tuple[int, str, str, str]]) -> None:
     """All agree after lost messages, restarts without memory, and with clocks that differ a little."""
     nodes = [Node(number) for number in (1, 2, 3)]
     for which, op, name, address in history:
@@ -230,7 +231,7 @@ def own_names(node: Node, name: int) -> list[Any]:
     return [(e.hostname, e.address) for e in node.service.entries() if e.origin == name and not e.tombstone]
 
 
-def test_where_to_listen() -> None:
+def test_listen_address_is_parsed_or_refused() -> None:
     assert listen_address("172.17.0.1:53") == ("172.17.0.1", 53)
     assert listen_address(":53") == ("0.0.0.0", 53)
     assert listen_address("[fd00::1]:5353") == ("fd00::1", 5353)
@@ -251,6 +252,6 @@ def test_where_to_listen() -> None:
         ({"upstream": ("dns.example.com",)}, 'invalid DNS upstream "dns.example.com", should be IP'),
     ],
 )
-def test_what_cannot_be_served_is_refused_in_one_line(settings: dict[str, Any], line: str) -> None:
+def test_invalid_settings_are_refused_in_one_line(settings: dict[str, Any], line: str) -> None:
     with pytest.raises(ValueError, match=line):
         NameSettings(**settings)

@@ -50,7 +50,7 @@ def lookup(request: pytest.FixtureRequest, net: str, tmp_path_factory: pytest.Te
 
 
 def within(net: str, *command: str) -> list[str]:
-    """The lines that a command says in the namespace."""
+    """The lines that a command prints in the namespace."""
     return run("ip", "netns", "exec", net, *command, check=False).splitlines()
 
 
@@ -66,12 +66,12 @@ def within(net: str, *command: str) -> list[str]:
         ("a.b.weave.local", ["10.32.0.5"]),
     ],
 )
-def test_names(net: str, lookup: str, asked: str, addresses: list[str]) -> None:
+def test_stub_resolver_resolves_registered_names(net: str, lookup: str, asked: str, addresses: list[str]) -> None:
     assert sorted(within(net, lookup, asked)) == addresses
 
 
 @pytest.mark.parametrize("asked", ["none", "none.weave.local", "none.example.com"])
-def test_names_that_nobody_has(net: str, lookup: str, asked: str) -> None:
+def test_stub_resolver_fails_for_unknown_names(net: str, lookup: str, asked: str) -> None:
     (line,) = within(net, lookup, asked)
     assert not line[0].isdigit()
 
@@ -80,18 +80,18 @@ def test_names_that_nobody_has(net: str, lookup: str, asked: str) -> None:
     ("address", "name"),
     [("10.32.0.1", "web.weave.local"), ("10.32.0.2", "Db.weave.local"), ("fd00::6", "six.weave.local")],
 )
-def test_names_of_addresses(net: str, lookup: str, address: str, name: str) -> None:
+def test_stub_resolver_resolves_addresses_in_reverse(net: str, lookup: str, address: str, name: str) -> None:
     assert within(net, lookup, "-x", address) == [name]
 
 
-def test_more_addresses_than_fit_a_datagram(net: str, lookup: str) -> None:
+def test_stub_resolver_gets_more_addresses_than_fit_a_datagram(net: str, lookup: str) -> None:
     found = set(within(net, lookup, "many"))
     # musl asks by TCP from 1.2.4 on; before, it takes what fits.
     assert found <= set(MANY)
     assert len(found) == 120 or ("musl" in lookup and len(found) >= 29)
 
 
-def test_getent(net: str) -> None:
+def test_getent_resolves_registered_names(net: str) -> None:
     assert within(net, "getent", "hosts", "web") == ["10.32.0.1       web.weave.local"]
     assert within(net, "getent", "hosts", "10.32.0.1") == ["10.32.0.1       web.weave.local"]
     lines = within(net, "getent", "hosts", "db")
@@ -121,18 +121,18 @@ def test_getent(net: str) -> None:
     ],
     ids=" ".join,
 )
-def test_dig(net: str, words: tuple[str, ...], lines: list[str]) -> None:
+def test_dig_prints_the_expected_records(net: str, words: tuple[str, ...], lines: list[str]) -> None:
     if shutil.which("dig") is None:
         pytest.skip("dig is not installed: apt-get install bind9-dnsutils")
-    said = within(net, "dig", "+short", "+time=2", "+tries=2", "@127.0.0.1", *words)
-    assert sorted(said) == sorted(lines)
+    output = within(net, "dig", "+short", "+time=2", "+tries=2", "@127.0.0.1", *words)
+    assert sorted(output) == sorted(lines)
 
 
 @pytest.mark.parametrize("size", [512, 1232, 4096])
-def test_dig_is_told_what_does_not_fit(net: str, size: int) -> None:
+def test_dig_sees_the_tc_flag_when_records_do_not_fit(net: str, size: int) -> None:
     if shutil.which("dig") is None:
         pytest.skip("dig is not installed: apt-get install bind9-dnsutils")
-    said = "\n".join(within(net, "dig", "+ignore", f"+bufsize={size}", "@127.0.0.1", "many.weave.local"))
-    assert "flags: qr aa tc rd ra;" in said
-    assert "EDNS: version: 0, flags:; udp: 1232" in said
-    assert "WARNING: Message parser reports malformed" not in said
+    output = "\n".join(within(net, "dig", "+ignore", f"+bufsize={size}", "@127.0.0.1", "many.weave.local"))
+    assert "flags: qr aa tc rd ra;" in output
+    assert "EDNS: version: 0, flags:; udp: 1232" in output
+    assert "WARNING: Message parser reports malformed" not in output

@@ -4,7 +4,7 @@ import contextlib
 import gc
 import json
 import tracemalloc
-from ipaddress import IPv4Address, IPv6Address
+from ipaddress import IPv6Address
 from random import Random
 from typing import Any
 
@@ -12,80 +12,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dns.entries import MAX_SKEW_S, TOMBSTONE_LIFE_S, Entry, merged
+from dns.entries import MAX_SKEW_S, TOMBSTONE_LIFE_S, Entry, merge_entries
 from dns.gossip_wire import Family, Message, decode, encode
-from dns.names_channel import NameChannel
-from dns.table import NameTable
 from dns.tombstones import Tombstones
 from mesh.base.interfaces import GossipError
-from mesh.base.names import PeerName, parse_peer_name
+from mesh.base.names import PeerName
 from mesh.gob import GobError
-from tests.dns.names import LOG, NOW, Air, cases, entries
+from tests.dns.names import NOW, cases, entries
+from tests.dns.scenario import OTHER, Scenario, address
 from tests.vectors import ROOT
-
-OTHER = parse_peer_name("02:00:00:00:02:00")
 
 # Where ours differs on purpose.
 _CASE_BLIND_DELETE = ("delete_selectors", "B.weave.local.")
-
-
-class Scenario:
-    """One scenario's table and channel, driven as its steps say."""
-
-    def __init__(self, case: dict[str, Any]) -> None:
-        self.known = {parse_peer_name(name) for name in case["known_peers"]}
-        self.now = NOW
-        self.due: list[Any] = []
-        self.changed: set[str] = set()
-        self.table = NameTable(
-            parse_peer_name(case["known_peers"][0]),
-            "weave.local.",
-            self.known.__contains__,
-            lambda name, _: self.changed.add(name),
-        )
-        self.channel = NameChannel(Family.V4, self.table, lambda: self.now, self.due.append, LOG)
-        self.air = Air()
-        self.channel.speak(self.air)
-
-    def said(self) -> list[Message]:
-        """What was broadcast by this step."""
-        for call in self.due:
-            call()
-        self.due.clear()
-        said, self.air.broadcasts = self.air.broadcasts, []
-        return [decode(Family.V4, message) for message in said]
-
-    def do(self, step: dict[str, Any]) -> Any:
-        """One step; what it returns."""
-        op, args = step["op"], step["args"]
-        if op == "add_fqdn":
-            self.channel.say(self.table.add(args[0], args[1], address(args[2])))
-        elif op in ("delete", "container_died"):
-            chosen = ["*", args[0], "*"] if op == "container_died" else args
-            hostname, container, at = (None if arg == "*" else arg for arg in chosen)
-            value = None if at is None else address(at)
-            self.channel.say(self.table.delete(self.now, hostname=hostname, container=container, address=value))
-        elif op == "receive":
-            return self.channel.on_gossip(bytes.fromhex(step["payload_hex"]))
-        elif op == "receive_broadcast":
-            return self.channel.on_broadcast(PeerName(2), bytes.fromhex(step["payload_hex"]))
-        elif op == "advance":
-            self.now += args[0]
-        elif op == "gc_tombstones":
-            self.table.purge(self.now)
-        elif op == "peer_gone":
-            self.channel.peer_gone(parse_peer_name(args[0]))
-        elif op == "lookup":
-            return self.table.addresses(args[0].lower())
-        elif op == "reverse":
-            return next(iter(self.table.hostnames(address(args[0]))), None)
-        else:
-            raise AssertionError(f"unknown step {op}")
-        return None
-
-
-def address(text: str) -> int:
-    return int(IPv4Address(text))
 
 
 def scenarios() -> list[Any]:
@@ -96,14 +34,14 @@ def scenarios() -> list[Any]:
 
 
 @pytest.mark.parametrize("case", scenarios())
-def test_the_reference_s_scenarios(case: dict[str, Any]) -> None:
+def test_table_follows_the_scenarios_recorded_from_weave_net(case: dict[str, Any]) -> None:
     scenario = Scenario(case)
     for step in case["steps"]:
         if (case["name"], step["args"][:1]) == (_CASE_BLIND_DELETE[0], [_CASE_BLIND_DELETE[1]]):
             continue
         result = scenario.do(step)
-        said = [(message.timestamp, message.entries) for message in scenario.said()]
-        assert said == [(b["decoded"]["timestamp"], entries(b["decoded"]["entries"])) for b in step["broadcasts"]]
+        announced = [(message.timestamp, message.entries) for message in scenario.take_broadcasts()]
+        assert announced == [(b["decoded"]["timestamp"], entries(b["decoded"]["entries"])) for b in step["broadcasts"]]
         assert scenario.table.entries() == entries(step["entries_after"])
         if step["op"] == "receive":
             assert shown(result) == expected(step.get("delta"))
@@ -120,7 +58,7 @@ def shown(message: bytes | None) -> tuple[int, list[Entry]] | None:
     if message is None:
         return None
     decoded = decode(Family.V4, message)
-    assert decoded.entries == merged(decoded.entries)
+    assert decoded.entries == merge_entries(decoded.entries)
     return decoded.timestamp, decoded.entries
 
 
@@ -129,20 +67,20 @@ def expected(message: dict[str, Any] | None) -> tuple[int, list[Entry]] | None:
     return None if message is None else (message["timestamp"], sorted(entries(message["entries"])))
 
 
-def test_spellings_of_a_name_are_entries_of_their_own_and_never_twice_there() -> None:
+def test_each_spelling_of_a_name_is_exactly_one_entry() -> None:
     scenario = Scenario(next(case for case in cases("entry_operations.json") if case["name"].startswith("case_v")))
     for _ in range(3):
         for spelling in ("WEB.weave.local", "web.weave.local"):
-            scenario.channel.say(scenario.table.add(spelling, "c1", 1))
+            scenario.channel.announce(scenario.table.add(spelling, "c1", 1))
     assert [e.hostname for e in scenario.table.entries()] == ["WEB.weave.local.", "web.weave.local."]
-    (said,) = scenario.said()
-    assert said.entries == scenario.table.entries()
+    (announced,) = scenario.take_broadcasts()
+    assert announced.entries == scenario.table.entries()
     # One command removes the name, however it was registered.
     assert len(scenario.table.delete(NOW, hostname="Web.Weave.Local")) == 2
     assert scenario.table.addresses("web.weave.local.") == []
 
 
-def test_an_entry_that_comes_twice_in_a_message_counts_once() -> None:
+def test_duplicate_entry_in_a_message_counts_once() -> None:
     case = next(case for case in cases("entry_operations.json") if case["name"] == "duplicate_entry_received")
     scenario = Scenario(case)
     message = shown(scenario.do(case["steps"][0]))
@@ -150,34 +88,34 @@ def test_an_entry_that_comes_twice_in_a_message_counts_once() -> None:
     assert [(e.version, e.tombstone) for e in message[1]] == [(1, NOW)]
 
 
-def test_what_is_known_is_no_news_however_often_it_is_said() -> None:
+def test_repeated_gossip_yields_no_update() -> None:
     scenario = Scenario(cases("entry_operations.json")[0])
     entry = Entry("a.weave.local.", OTHER, "c", 1)
 
-    def hear(seconds: int, *said: Entry) -> tuple[int, list[Entry]] | None:
-        return shown(scenario.channel.on_gossip(encode(Family.V4, Message(NOW + seconds, list(said)))))
+    def receive(seconds: int, *announced: Entry) -> tuple[int, list[Entry]] | None:
+        return shown(scenario.channel.on_gossip(encode(Family.V4, Message(NOW + seconds, list(announced)))))
 
-    assert hear(0, entry) == (NOW, [entry])
+    assert receive(0, entry) == (NOW, [entry])
     for seconds in range(5):
-        assert hear(seconds, entry) is None
+        assert receive(seconds, entry) is None
     scenario.channel.peer_gone(OTHER)
-    assert hear(6, entry) == (NOW, [entry])
-    stranger = entry._replace(origin=PeerName(77))
+    assert receive(6, entry) == (NOW, [entry])
+    unknown = entry._replace(origin=PeerName(77))
     for _ in range(3):
-        assert hear(7, stranger) is None
+        assert receive(7, unknown) is None
     scenario.known.add(PeerName(77))
-    assert hear(8, stranger) == (NOW, [stranger]), "it was a stranger's before"
+    assert receive(8, unknown) == (NOW, [unknown]), "its origin was unknown before"
 
 
-def test_a_tombstone_that_was_forgotten_stays_so() -> None:
+def test_expired_tombstone_is_not_accepted_again() -> None:
     scenario = Scenario(cases("entry_operations.json")[0])
     old = Entry("a.weave.local.", OTHER, "c", 1, 1, NOW - 1801)
-    assert scenario.table.receive([old], NOW).news == []
-    assert scenario.table.receive([old._replace(tombstone=NOW - 1800)], NOW).news != []
+    assert scenario.table.receive([old], NOW).updates == []
+    assert scenario.table.receive([old._replace(tombstone=NOW - 1800)], NOW).updates != []
 
 
 @pytest.mark.parametrize("skew", [MAX_SKEW_S + 1, -MAX_SKEW_S - 1, -(10**9)])
-def test_a_wrong_clock_costs_the_message_and_nothing_else(skew: int) -> None:
+def test_clock_skew_drops_the_message_but_keeps_the_connection(skew: int) -> None:
     scenario = Scenario(cases("entry_operations.json")[0])
     message = encode(Family.V4, Message(NOW + skew, [Entry("a.weave.local.", OTHER, "c", 1)]))
     assert scenario.channel.on_gossip(message) is None
@@ -192,23 +130,23 @@ def test_a_wrong_clock_costs_the_message_and_nothing_else(skew: int) -> None:
 
 
 @pytest.mark.parametrize("case", cases("coalesce.json"))
-def test_messages_that_wait_become_one(case: dict[str, Any]) -> None:
+def test_pending_announcements_are_merged_into_one_message(case: dict[str, Any]) -> None:
     scenario = Scenario(cases("entry_operations.json")[0])
     for message in sorted((case["a"], case["b"]), key=lambda message: int(message["timestamp"])):
         scenario.now = message["timestamp"]
-        scenario.channel.say(entries(message["entries"]))
-    assert scenario.said() == [(case["merged"]["timestamp"], entries(case["merged"]["entries"]))]
+        scenario.channel.announce(entries(message["entries"]))
+    assert scenario.take_broadcasts() == [(case["merged"]["timestamp"], entries(case["merged"]["entries"]))]
 
 
 @pytest.mark.parametrize("vector", json.loads((ROOT / "dns" / "gossip_messages.json").read_text())["gossip"])
-def test_messages_are_the_reference_s_bytes(vector: dict[str, Any]) -> None:
+def test_encoded_messages_equal_the_bytes_of_weave_net(vector: dict[str, Any]) -> None:
     message: Message = decode(Family.V4, bytes.fromhex(vector["payload_hex"]))
     assert tuple(message) == (vector["decoded"]["timestamp"], entries(vector["decoded"]["entries"]))
-    assert encode(Family.V4, Message(message.timestamp, merged(message.entries))).hex() == vector["payload_hex"]
+    assert encode(Family.V4, Message(message.timestamp, merge_entries(message.entries))).hex() == vector["payload_hex"]
 
 
 @given(st.binary(max_size=300))
-def test_any_bytes_cost_at_most_the_connection(data: bytes) -> None:
+def test_arbitrary_bytes_raise_only_gossip_errors(data: bytes) -> None:
     channel = Scenario(cases("entry_operations.json")[0]).channel
     for message in (data, encode(Family.V4, Message(NOW, [])) + data, encode(Family.V4, Message(NOW, []))[:-1] + data):
         with contextlib.suppress(GossipError):
@@ -227,21 +165,21 @@ views = st.builds(
 
 
 @given(st.lists(st.lists(views, max_size=4), max_size=6), st.randoms(use_true_random=False))
-def test_views_meet_in_any_order_to_the_same_end(messages: list[list[Entry]], rng: Random) -> None:
+def test_tables_converge_in_any_order_of_messages(messages: list[list[Entry]], rng: Random) -> None:
     """Merging is commutative, associative and idempotent."""
     orders = [messages, [*messages, *messages], rng.sample(messages, len(messages))]
     tables = []
     for order in orders:
         table = Scenario(cases("entry_operations.json")[0]).table
         for message in order:
-            assert len({e.identity for e in table.receive(message, NOW).news}) <= len(message)
+            assert len({e.identity for e in table.receive(message, NOW).updates}) <= len(message)
         tables.append((table.entries(), table.live, table.digest))
     assert tables[0] == tables[1] == tables[2]
     live = [entry for entry in tables[0][0] if entry.live]
     assert tables[0][1:] == (len(live), sum(entry.fingerprint for entry in live) % 2**64)
 
 
-def test_the_digest_is_of_the_names_that_answer() -> None:
+def test_digest_covers_only_live_entries() -> None:
     scenario = Scenario(cases("entry_operations.json")[0])
     table = scenario.table
     table.add("a.weave.local", "c1", 1)
@@ -257,7 +195,7 @@ def test_the_digest_is_of_the_names_that_answer() -> None:
     assert (table.live, table.digest) == (0, 0)
 
 
-def test_a_removed_name_takes_less_than_one_that_exists() -> None:
+def test_tombstone_takes_less_memory_than_a_live_entry() -> None:
     """It is kept for half an hour, and where containers come and go most names are removed ones."""
     table = Scenario(cases("entry_operations.json")[0]).table
     tracemalloc.start()
@@ -276,8 +214,8 @@ def test_a_removed_name_takes_less_than_one_that_exists() -> None:
     assert table.addresses("name7.weave.local.") == [7] and table.hostnames(7) == ["name7.weave.local."]
 
 
-def test_names_that_come_and_go_take_bounded_memory() -> None:
-    """A bystander hears of 300 names in every cycle, and sends its whole table."""
+def test_churn_of_names_takes_bounded_memory() -> None:
+    """A third peer receives 300 names in every cycle, and sends its whole table."""
     scenario = Scenario(cases("entry_operations.json")[0])
     sizes = []
     tracemalloc.start()
@@ -286,7 +224,7 @@ def test_names_that_come_and_go_take_bounded_memory() -> None:
             scenario.now += TOMBSTONE_LIFE_S // 9
             numbers = range(300 * cycle, 300 * (cycle + 1))
             names = [Entry(f"{number:012x}.weave.local.", OTHER, f"{number:064x}", number) for number in numbers]
-            for entries_ in (names, [name.buried(scenario.now) for name in names]):
+            for entries_ in (names, [name.as_tombstone(scenario.now) for name in names]):
                 scenario.table.receive(entries_, scenario.now)
             scenario.table.purge(scenario.now)
             scenario.changed.clear()
@@ -301,11 +239,11 @@ def test_names_that_come_and_go_take_bounded_memory() -> None:
 
 
 @given(st.lists(st.builds(Entry, st.text(), st.just(OTHER), st.text(), st.integers(0, 2**128 - 1), st.integers(0, 3))))
-def test_tombstones_come_back_as_they_were_put(names: list[Entry]) -> None:
-    removed = {name.identity: name.buried(NOW) for name in names}
+def test_packed_tombstones_round_trip(names: list[Entry]) -> None:
+    removed = {name.identity: name.as_tombstone(NOW) for name in names}
     tombstones = Tombstones()
     for name in names:
-        tombstones.put(name.buried(NOW))
+        tombstones.put(name.as_tombstone(NOW))
     assert (len(tombstones), sorted(tombstones)) == (len(removed), sorted(removed.values()))
     assert {identity: tombstones.get(identity) for identity in removed} == removed
 
@@ -321,7 +259,7 @@ def test_each_part_of_a_large_table_is_sorted() -> None:
 
 
 @given(views)
-def test_both_families_come_back_from_the_wire(view: Entry) -> None:
+def test_messages_of_both_families_round_trip(view: Entry) -> None:
     six = view._replace(address=int(IPv6Address("fd00::1")) + view.address)
     assert decode(Family.V6, encode(Family.V6, Message(NOW, [six]))) == (NOW, [six])
     with pytest.raises(GobError):

@@ -8,7 +8,7 @@ from functools import partial
 from ipaddress import ip_network
 from random import Random
 
-from dns.authoritative import Answers, reverse_name
+from dns.authoritative import Zone, reverse_name
 from dns.forwarder import Forwarder
 from dns.gossip_wire import Family
 from dns.message import MessageError, Query, parse_query
@@ -16,7 +16,7 @@ from dns.names_channel import NameChannel
 from dns.reachability import make_scope
 from dns.resolv_conf import Server
 from dns.table import NameTable
-from dns.upstream_reply import parse_reply
+from dns.upstream_reply import parse_response
 from mesh.base.interfaces import GossipError
 from mesh.base.names import PeerName
 from tests.fuzz.target import Target
@@ -29,13 +29,13 @@ _NOW = 1_700_000_000
 _LOG = logging.getLogger("dns")
 
 
-def _make_zone() -> tuple[Answers, NameTable, NameTable]:
-    answers = Answers("weave.local.", 1, Random(1), lambda name: None)
+def _make_zone() -> tuple[Zone, NameTable, NameTable]:
+    answers = Zone("weave.local.", 1, Random(1), lambda name: None)
     v4, v6 = (
-        NameTable(PeerName(1), "weave.local.", lambda name: name < 99, partial(answers.changed, size=size))
+        NameTable(PeerName(1), "weave.local.", lambda name: name < 99, partial(answers.invalidate, size=size))
         for size in (4, 16)
     )
-    answers.serve(v4, v6)
+    answers.set_tables(v4, v6)
     v4.add("one.weave.local", "c", 0x0A200001)
     v6.add("sub.zone.weave.local", "c", 1)
     for address in (0x0A200002, 0x0A280002):
@@ -70,14 +70,14 @@ def _receive_gossip(data: bytes) -> None:
 def _answer_query(data: bytes) -> None:
     """The fast path agrees with the parser, and every reply fits and parses."""
     answers, _, _ = _make_zone()
-    quick = answers.quick(data)
+    quick = answers.try_fast_path(data)
     query = parse_query(data)
     if query is not None:
         full = answers.answer(query, False)
-        assert {quick, answers.quick(data)} <= {None, full}
+        assert {quick, answers.try_fast_path(data)} <= {None, full}
         if isinstance(full, bytes):
-            assert len(full) <= query.limit(False)
-            parse_reply(full, 12 + len(query.question))
+            assert len(full) <= query.size_limit(False)
+            parse_response(full, 12 + len(query.question))
 
 
 class _Client:
@@ -102,7 +102,7 @@ class _Upstream:
     def release(self, number: int) -> None:
         del self.ports[number]
 
-    def ask_tcp(self, server: Server, message: bytes, done: Callable[[bytes | None], None]) -> None:
+    def query_over_tcp(self, server: Server, message: bytes, done: Callable[[bytes | None], None]) -> None:
         self.connections.append((message, done))
 
 
@@ -114,21 +114,21 @@ def _forward_query(data: bytes) -> None:
         charge=lambda client, size: None,
     )  # fmt: skip
     forwarder.set_servers([Server("192.0.2.1"), Server("192.0.2.2")])
-    forwarder.ask(query, client, 2)
+    forwarder.resolve(query, client, 2)
     reply = data[2:12] + (query.question if data[5:6] == b"\1" else b"") + data[12:]
     for _ in range(4):
         for number in list(upstream.ports):
-            forwarder.received(number, number.to_bytes(2, "big") + reply)
+            forwarder.on_datagram(number, number.to_bytes(2, "big") + reply)
         while upstream.connections:
             message, done = upstream.connections.pop()
             done(message[:2] + reply)
     clock.run(2.5)
-    forwarder.ask(query, client, 2)
+    forwarder.resolve(query, client, 2)
     clock.run(2.5)
     assert (len(client.replies), upstream.ports) == (2, {})
     for answer in client.replies:
         assert len(answer) <= 512
-        parse_reply(answer, 12 + len(query.question))
+        parse_response(answer, 12 + len(query.question))
 
 
 _GOSSIP = json.loads((VECTORS / "dns" / "gossip_messages.json").read_text())["gossip"]

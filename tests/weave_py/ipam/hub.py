@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from random import Random
 
+from lab.net import patience
 from mesh.base.interfaces import GossipError
 from mesh.base.names import PeerName, format_peer_name
 from tests.weave_py.ipam.journals import MemoryJournal
@@ -136,3 +137,14 @@ async def hub(*inits: str) -> AsyncIterator[Hub]:
             journal.gate.set()
         for ipam in list(made.peers.values()):
             await ipam.stop()
+
+
+WAIT = 120
+
+
+async def until(condition: object, seconds: float = WAIT) -> None:
+    """Let the loop run until something is so."""
+    assert callable(condition)
+    async with asyncio.timeout(seconds * patience()):
+        while not condition():
+            await asyncio.sleep(0.001)

@@ -4,8 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.weave_py.ipam.hub import hub
-from tests.weave_py.ipam.test_service import until
+from tests.weave_py.ipam.hub import hub, until
 from weave_py.ipam.interfaces import Unavailable
 
 

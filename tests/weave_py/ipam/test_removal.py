@@ -1,8 +1,7 @@
 """Every peer learns from the ring that another peer was removed."""
 
 from mesh.base.names import PeerName
-from tests.weave_py.ipam.hub import hub
-from tests.weave_py.ipam.test_service import until
+from tests.weave_py.ipam.hub import hub, until
 
 SEED = "seed=::1,::2,::3"
 

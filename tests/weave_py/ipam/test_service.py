@@ -5,21 +5,10 @@ from ipaddress import ip_address
 
 import pytest
 
-from lab.net import patience
-from tests.weave_py.ipam.hub import UNIVERSE, Hub, hub
+from tests.weave_py.ipam.hub import UNIVERSE, WAIT, Hub, hub, until
 from weave_py.ipam.interfaces import Cidr, IpamError, Unavailable
 from weave_py.ipam.ranges import Subnet
 from weave_py.ipam.wire import Kind
-
-WAIT = 120
-
-
-async def until(condition: object, seconds: float = WAIT) -> None:
-    """Let the loop run until something is so."""
-    assert callable(condition)
-    async with asyncio.timeout(seconds * patience()):
-        while not condition():
-            await asyncio.sleep(0.001)
 
 
 async def test_one_peer_alone() -> None:

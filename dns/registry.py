@@ -1,0 +1,209 @@
+"""The registry of DNS names: the tables of both address families, their gossip channels, and the journal.
+
+IPv4 names use Weave Net's channel `nameserver`, IPv6 names a channel of our own. Source: docs/protocol/dns.md.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Collection, Iterable
+from functools import partial
+from ipaddress import IPv4Address, IPv6Address, ip_address
+
+from dns.entries import VALID_TEXT, Entry, is_valid_text, qualify_name
+from dns.gossip_wire import Family
+from dns.interfaces import EXTERNAL, Known, NameJournal
+from dns.journal import JournalWriter, Row
+from dns.names_channel import NameChannel
+from dns.table import NameTable
+from dns.timing import TIMING
+from mesh.base.interfaces import Gossip, Gossiper
+from mesh.base.names import PeerName
+from mesh.base.timers import until_aligned_tick
+
+# Names whose container has this prefix belong to no container, and stay until they are removed.
+_RESERVED_PREFIX = "weave:"
+
+
+class NameRegistry:
+    """The names of this host and of the mesh, and the `Gossiper` of `nameserver`. Use it on the event loop only.
+
+    `known` tells whether a peer is in the mesh, and `clock` returns Unix time in seconds. `on_change` is called with
+    the name, the address and the address's `size` for every change of a live entry.
+    """
+
+    def __init__(
+        self,
+        ourself: PeerName,
+        domain: str,
+        known: Known,
+        clock: Callable[[], float],
+        journal: NameJournal | None,
+        log: logging.Logger,
+        on_change: Callable[..., None],
+    ) -> None:
+        self.domain = qualify_name(domain)
+        self._now: Callable[[], int] = lambda: int(clock())
+        self._log = log
+        self._loop = asyncio.get_running_loop()
+        self._tables = self._v4, self._v6 = [
+            NameTable(ourself, domain, known, partial(on_change, size=size)) for size in (4, 16)
+        ]
+        self._channel4 = NameChannel(Family.V4, self._v4, self._now, self._loop.call_soon, log)
+        self._channel6 = NameChannel(Family.V6, self._v6, self._now, self._loop.call_soon, log)
+        self._channels = {self._v4: self._channel4, self._v6: self._channel6}
+        self._journal = JournalWriter(journal, log)
+        # The rows of the journal that were not registered again since the start.
+        self._inherited: set[Row] = set()
+        # The containers whose names must be removed when they end. The container scan takes them from here.
+        self.watched: set[str] = set()
+        self._purge_timer: asyncio.TimerHandle | None = None
+
+    def attach(self, open_channel: Callable[[str, Gossiper], Gossip]) -> None:
+        """Open our gossip channels (`MeshService.channel`)."""
+        self._channel4.sender = open_channel(Family.V4.value, self)
+        self._channel6.sender = open_channel(Family.V6.value, self._channel6)
+
+    async def restore_names(self) -> None:
+        """Register the stored names. Call it before the mesh starts, or we would delete them when peers gossip them."""
+        for hostname, container, address in await self._journal.load():
+            table, number = self._parse_address(address)
+            self._channels[table].announce(table.add(hostname, container, number))
+            self._inherited.add((hostname, container, address))
+        self._purge_periodically()
+
+    async def stop(self) -> None:
+        """Stop the timer, and wait until all changes are stored."""
+        if self._purge_timer is not None:
+            self._purge_timer.cancel()
+        await self._journal.stop()
+
+    # --- names of this host ---
+
+    def add(self, hostname: str, container: str, address: str, *, check_alive: bool = False) -> bool:
+        """Register a name. Returns False, and ignores it, if it is invalid or outside the domain. Raises ValueError.
+
+        `check_alive`: the name is removed when the container ends, even if no scan finds the container on the bridge.
+        """
+        table, number = self._parse_address(address)
+        if not is_valid_text(qualify_name(hostname)) or not is_valid_text(container):
+            self._log.warning("Ignoring registration %.300r %s %.300r (%s)", hostname, address, container, VALID_TEXT)
+            return False
+        entries = table.add(hostname, container, number)
+        if not entries:
+            self._log.info(
+                "Ignoring registration %s %s %s (not a subdomain of %s)", hostname, address, container, self.domain
+            )
+            return False
+        if check_alive and not container.startswith(_RESERVED_PREFIX):
+            self.watched.add(container)
+        self._publish_entries(table, entries)
+        return True
+
+    def delete(self, *, hostname: str | None = None, container: str | None = None, address: str | None = None) -> int:
+        """Remove our names that match all given selectors; returns their number. Raises ValueError."""
+        only_table, number = (None, None) if address is None else self._parse_address(address)
+        count = 0
+        for table in self._tables if only_table is None else [only_table]:
+            tombstones = table.delete(self._now(), hostname=hostname, container=container, address=number)
+            self._publish_entries(table, tombstones)
+            count += len(tombstones)
+        return count
+
+    def container_died(self, container: str) -> int:
+        """Remove the names of a container that ended; returns their number."""
+        return self.delete(container=container)
+
+    def release_addresses(self, addresses: Iterable[str]) -> None:
+        """Remove the names of addresses whose leases ended, except static names."""
+        for address in addresses:
+            table, number = self._parse_address(address)
+            for container in {entry.container for entry in table.own_at(number)} - {EXTERNAL}:
+                self.delete(container=container, address=address)
+
+    def own_names(self) -> list[Row]:
+        """The names registered on this host: hostname, container, address."""
+        return [
+            (e.hostname, e.container, self._format_address(table, e)) for table in self._tables for e in table.own()
+        ]
+
+    def reconcile(self, containers: Collection[str], addresses: Collection[str]) -> int:
+        """Remove inherited names whose containers ended while the router was down; returns their number.
+
+        The arguments list what is on this host now. Names for `weave:…` and names registered since the start stay.
+        """
+        return sum(
+            self.delete(hostname=hostname, container=container, address=address)
+            for hostname, container, address in list(self._inherited)
+            if not container.startswith(_RESERVED_PREFIX) and container not in containers and address not in addresses
+        )
+
+    def supersede(self, container: str, names: Collection[tuple[str, str]]) -> int:
+        """Remove the inherited names of a container that was restarted while the router was down; returns their number.
+
+        It was restarted if its current `names`, each (hostname, address), have none of the inherited addresses.
+        """
+        hostnames = {hostname for hostname, _ in names}
+        previous = {address for name, ident, address in self._inherited if ident == container and name in hostnames}
+        if not previous.isdisjoint(address for _, address in names):
+            return 0
+        return sum(self.delete(container=container, address=address) for address in previous)
+
+    async def settled(self) -> str | None:
+        """Wait until all changes are stored. Returns the error message if some were not, else None."""
+        return await self._journal.flush()
+
+    def _publish_entries(self, table: NameTable, entries: list[Entry]) -> None:
+        """Broadcast and store changed entries of our own."""
+        self._channels[table].announce(entries)
+        for entry in entries:
+            row = entry.hostname, entry.container, self._format_address(table, entry)
+            self._inherited.discard(row)
+            self._journal.set_row(row, present=entry.live)
+
+    def _parse_address(self, address: str) -> tuple[NameTable, int]:
+        """The table for an address, and the address as a number. Raises ValueError."""
+        try:
+            ip = ip_address(address)
+        except ValueError:
+            raise ValueError(f"invalid IP Address: {address}") from None
+        if isinstance(ip, IPv6Address) and ip.ipv4_mapped is not None:
+            ip = ip.ipv4_mapped
+        return self._v4 if ip.version == 4 else self._v6, int(ip)
+
+    def _format_address(self, table: NameTable, entry: Entry) -> str:
+        return str(IPv6Address(entry.address) if table is self._v6 else IPv4Address(entry.address))
+
+    # --- gossip ---
+
+    def on_unicast(self, sender: PeerName, message: bytes) -> None:
+        """This channel has no unicasts."""
+
+    def on_broadcast(self, source: PeerName, message: bytes) -> bytes | None:
+        return self._channel4.on_broadcast(source, message)
+
+    def on_gossip(self, message: bytes) -> bytes | None:
+        return self._channel4.on_gossip(message)
+
+    def gossip(self) -> bytes | list[bytes] | None:
+        return self._channel4.gossip()
+
+    def peer_gone(self, name: PeerName) -> None:
+        """Drop the names of a peer that left the mesh."""
+        for channel in self._channels.values():
+            channel.peer_gone(name)
+
+    def digest(self) -> tuple[int, int]:
+        """A 64-bit digest of the live entries, and their number. Tombstones are left out: peers purge them apart."""
+        # IPv6 has another weight, since an address of either family may be the same number.
+        return (self._v4.digest + 3 * self._v6.digest) % (1 << 64), self._v4.live + self._v6.live
+
+    def purge(self) -> None:
+        """Drop expired tombstones."""
+        for table in self._tables:
+            table.purge(self._now())
+
+    def _purge_periodically(self) -> None:
+        # All routers purge at the same time, so their tables stay equal and their gossip needs no decoding.
+        wait = until_aligned_tick(TIMING.purge_s, self._now())
+        self._purge_timer = self._loop.call_later(wait, self._purge_periodically)
+        self.purge()
