@@ -9,7 +9,9 @@ from pathlib import Path
 from cffi import FFI
 
 TARGET = Path(__file__).with_name("mmsg_abi.py")
-_PREAMBLE = '"""Declarations of the socket calls of `mmsg.py`, made by `build_mmsg.py`."""\n# ruff: noqa\n'
+_PREAMBLE = (
+    '"""Declarations of the socket calls of `mmsg.py`, made by `build_mmsg.py`."""\n\n# ruff: noqa\n# fmt: off\n'
+)
 _DECLARATIONS = """
 struct iovec { void *iov_base; size_t iov_len; };
 struct msghdr { void *msg_name; unsigned int msg_namelen; struct iovec *msg_iov; size_t msg_iovlen;
