@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable
 
-from mesh.base.scheduler import Scheduler, Timer
+from mesh.base.timers import Scheduler, Timer
 from mesh.session.connection import Connection
 from tests.mesh.sim import Network, Node
 

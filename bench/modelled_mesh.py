@@ -2,7 +2,7 @@
 
 Every router knows every peer, so 10,000 routers would need hundreds of gigabytes. In the model, peers replace lost
 links at once and announce the outcome once. An entry reaches a neighbour by a shortest path, with the waits of
-`mesh.base.config.Timing` at each hop. Real routers announce more often; compare both kinds at a size where both can
+`mesh.base.timing.Timing` at each hop. Real routers announce more often; compare both kinds at a size where both can
 run.
 """
 
@@ -16,7 +16,7 @@ from bench.metered_node import MeteredNode
 from mesh.base.names import UNKNOWN, PeerName
 from mesh.session.connection import Connection
 from mesh.session.messages import Tag, encode_gossip
-from mesh.topology.gossip import RELAY_WAIT, TOPOLOGY_CHANNEL
+from mesh.topology.gossip import TOPOLOGY_CHANNEL
 from mesh.topology.links import Link
 from mesh.topology.peers import Merge
 from mesh.topology.short_ids import SHORT_IDS
@@ -110,7 +110,7 @@ class ModelledMesh:
                     router.topology.establish_link(remote)
                 else:
                     router.topology.delete_link(remote)
-                router.merged(_OWN_CHANGE, set())
+                router.on_merge(_OWN_CHANGE, set())
 
     def _distances(self, start: int) -> Iterator[tuple[int, int]]:
         """Each peer that can be reached, with the number of hops."""
@@ -126,7 +126,7 @@ class ModelledMesh:
     def _announce(self) -> None:
         """Send each neighbour the entries that it lacks."""
         network, timing = self._network, self._network.timing
-        gather_s = min(timing.announce_delay + len(self._links) * timing.announce_delay_per_peer, timing.announce_max)
+        gather_s = timing.announce_delay.for_peers(len(self._links))
         # Notice, request and answer.
         hop_s = 3 * network.base_latency
         for node in self._neighbours.values():
@@ -134,7 +134,7 @@ class ModelledMesh:
             for number, hops in self._distances(node.number):
                 known = node.router.topology.get(PeerName(number))
                 if known is None or number in self._neighbours or known.version < self._versions[number]:
-                    relays = (network.rng.uniform(0, gather_s * RELAY_WAIT) for _ in range(hops - 1))
+                    relays = (network.rng.uniform(0, gather_s * timing.relay_factor) for _ in range(hops - 1))
                     delay = gather_s + (hops - 1) * hop_s + sum(relays)
                     batches[round(delay / _STEP_S)].append(self._entry(number))
             for steps, entries in batches.items():
@@ -154,4 +154,4 @@ class ModelledMesh:
 
 
 def _deliver(node: Node, entries: list[bytes]) -> None:
-    node.router.message(_MODEL, Tag.GOSSIP, encode_gossip(TOPOLOGY_CHANNEL, UNKNOWN, encode_stream(entries)))
+    node.router.on_message(_MODEL, Tag.GOSSIP, encode_gossip(TOPOLOGY_CHANNEL, UNKNOWN, encode_stream(entries)))

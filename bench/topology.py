@@ -186,7 +186,7 @@ def bench_routes(table: Table, peers: Peers, made: Topology) -> None:
 
     def leave() -> None:
         made.merge(encoded(peers.leave()))
-        assert len(made.collect()) == 1
+        assert len(made.remove_unreachable()) == 1
 
     table.line("routes after one left", milliseconds(routes.recalculate, leave), 3, plain, "11-13")
     sources = list(peers.said)[:100]
@@ -203,8 +203,8 @@ def bench_sending(table: Table, peers: Peers, made: Topology) -> None:
     def one_changed() -> None:
         made.merge(encoded(peers.change_one()))
 
-    table.line("collect after a change", milliseconds(made.collect, one_changed))
-    table.line("collect, nothing happened", milliseconds(made.collect, made.collect))
+    table.line("collect after a change", milliseconds(made.remove_unreachable, one_changed))
+    table.line("collect, nothing happened", milliseconds(made.remove_unreachable, made.remove_unreachable))
     chunks: list[bytes] = []
     first = milliseconds(lambda: chunks.extend(made.encode_full(CHUNK)), rounds=1)
     table.line("encode all, first time", first, None, None, "30-34")

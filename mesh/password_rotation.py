@@ -1,16 +1,18 @@
-"""Changes the password of a running mesh: every peer gets the new one, and the old one ends when all have it.
+"""Password rotation in a running mesh: every peer gets the new password, and the old one is retired when all have it.
 
 Peers accept several passwords, so no connection ends: an existing one keeps its keys, a new one uses a password that
 both ends have. Weave Net peers have a single password and keep the old one until they are restarted with the new one. A
 peer that connects with the old password after the change is a full member, but is not sent the new password: only peers
 that are in the mesh at the change, or are named later, receive it.
 
-Only the newest password is sent, and only to peers that have proved one of ours. The messages are unicasts on a channel
-of our own. They use encrypted connections only (`mesh/gossip/channels.py`), but are readable by relays, which are
-members: ASK u8 0, 16 bytes; TELL u8 1, the same 16 bytes, then 4 bytes of proof for each password, the preferred one
-first; ADD u8 2, u8 count, for each password u16 size and octets, then 6 bytes for each peer that has the first of them;
-ONLY u8 3 with the content of ADD: the receiver accepts no other password from then on. After two changes at the same
-time both new passwords are valid.
+Only the newest password is sent, and only to peers that have proved one of ours. After two concurrent rotations both
+new passwords are valid. The messages are unicasts on a channel of their own. They use only encrypted connections
+(`mesh/gossip/channels.py`), but are readable by relays, which are members.
+
+    QUERY     u8 0, a nonce of 16 bytes
+    RESPONSE  u8 1, the nonce, then 4 bytes of proof for each password, the preferred one first
+    ADD       u8 2, u8 count, u16 size and bytes of each password, then 6 bytes for each peer that has the first one
+    ONLY      u8 3, then as in ADD; the receiver accepts no other password from then on
 """
 
 import hashlib
@@ -28,7 +30,7 @@ from mesh.router import Router
 MAX_PASSWORDS = 8
 MAX_PASSWORD_BYTES = 1024
 _NONCE_BYTES, _PROOF_BYTES, _NAME_BYTES = 16, 4, 6
-_ASK, _TELL, _ADD, _ONLY = 0, 1, 2, 3
+_QUERY, _RESPONSE, _ADD, _ONLY = 0, 1, 2, 3
 
 
 class RotationError(Exception):
@@ -36,21 +38,21 @@ class RotationError(Exception):
 
 
 class Change(NamedTuple):
-    """The passwords for a peer, added to its own or replacing them, and the peers that have the first one."""
+    """Passwords that are added to a peer's own or replace them (`exclusive`), and the peers that have the first."""
 
     passwords: tuple[bytes, ...]
     holders: frozenset[PeerName]
-    alone: bool = False
+    exclusive: bool = False
 
 
 def encode_change(change: Change) -> bytes:
     """Encode an ADD or ONLY message."""
-    parts = [bytes((_ONLY if change.alone else _ADD, len(change.passwords)))]
+    parts = [bytes((_ONLY if change.exclusive else _ADD, len(change.passwords)))]
     parts += [struct.pack(">H", len(password)) + password for password in change.passwords]
     return b"".join([*parts, *map(peer_name_to_bytes, sorted(change.holders))])
 
 
-def decode_change(message: bytes, *, alone: bool = False) -> Change:
+def decode_change(message: bytes, *, exclusive: bool = False) -> Change:
     """Decode an ADD or ONLY message without its first byte. Raises ProtocolError."""
     count, position = message[0] if message else 0, 1
     passwords = []
@@ -58,23 +60,23 @@ def decode_change(message: bytes, *, alone: bool = False) -> Change:
         size = int.from_bytes(message[position : position + 2], "big")
         password = message[position + 2 : position + 2 + size]
         if not 0 < size <= MAX_PASSWORD_BYTES or len(password) != size:
-            raise ProtocolError("a change of passwords that is cut or too long")
+            raise ProtocolError("password change is truncated, or has a password that is too long")
         passwords.append(password)
         position += 2 + size
     rest = message[position:]
     if not 0 < count <= MAX_PASSWORDS or len(set(passwords)) != count or len(rest) % _NAME_BYTES:
-        raise ProtocolError("a malformed change of passwords")
+        raise ProtocolError("malformed password change")
     names = (peer_name_from_bytes(rest[at : at + _NAME_BYTES]) for at in range(0, len(rest), _NAME_BYTES))
-    return Change(tuple(passwords), frozenset(names), alone)
+    return Change(tuple(passwords), frozenset(names), exclusive)
 
 
 def proof(password: bytes, nonce: bytes, name: PeerName) -> bytes:
-    """Proves to a peer with the same password that `name` has it; too short to guess the password by."""
+    """A proof, for a peer with the same password, that `name` has it. It is too short to help in guessing it."""
     return hashlib.blake2b(nonce + peer_name_to_bytes(name), digest_size=_PROOF_BYTES, key=password[:64]).digest()
 
 
 class PasswordRotation:
-    """The passwords of one router (`mesh.base.interfaces.Gossiper`). `keep` stores them and may raise OSError.
+    """The passwords of one router (`mesh.base.interfaces.Gossiper`). `store` persists them and may raise OSError.
 
     `members` returns the peers that belong to the mesh even while they are unreachable, with their nicknames.
     """
@@ -84,37 +86,37 @@ class PasswordRotation:
     def __init__(
         self,
         router: Router,
-        keep: Callable[[Sequence[bytes]], None],
+        store: Callable[[Sequence[bytes]], None],
         entropy: Callable[[int], bytes],
         members: Callable[[], Mapping[PeerName, str]] = dict,
     ) -> None:
         self._members = members
         self._router = router
-        self._keep = keep
+        self._store = store
         self._entropy = entropy
         self._gossip: Gossip | None = None
         self._nonce = b""
         # The peers to which our last query could be sent, and those of our passwords that each has proved.
         self._queried: list[PeerName] = []
         self._proved: dict[PeerName, set[bytes]] = {}
-        # Peers that answered without any password, so a relay of an earlier release used an unencrypted connection.
+        # Peers that responded without any password, so a relay of an earlier release used an unencrypted connection.
         self._unencrypted: set[PeerName] = set()
-        # Peers whose answer had more than one password.
+        # Peers whose response had more than one password.
         self._with_several: set[PeerName] = set()
 
     def start(self, gossip: Gossip) -> None:
-        """Use this channel."""
+        """Start to send on this channel."""
         self._gossip = gossip
 
     # --- operators' requests ---
 
     def ask(self) -> None:
-        """Ask all peers which passwords they have; `holders` grows with their answers."""
+        """Query all peers for their passwords; `holders` grows with their responses."""
         self._nonce = self._entropy(_NONCE_BYTES)
         self._proved.clear()
         self._unencrypted.clear()
         self._with_several.clear()
-        self._queried = self._send(self._others(), bytes((_ASK,)) + self._nonce)
+        self._queried = self._send_to_peers(self._other_peers(), bytes((_QUERY,)) + self._nonce)
 
     def rotate(self, password: bytes) -> list[PeerName]:
         """Use a new password and `give` it to all peers. Returns those reached. Raises RotationError, OSError."""
@@ -128,8 +130,8 @@ class PasswordRotation:
         if not 0 < len(password) <= MAX_PASSWORD_BYTES:
             raise RotationError(f"a password has 1 to {MAX_PASSWORD_BYTES} bytes")
         self._check_relays()
-        self._adopt((password, *current), frozenset())
-        return self.give(self._others())
+        self._adopt_passwords((password, *current), frozenset())
+        return self.give(self._other_peers())
 
     def give(self, peers: Iterable[PeerName]) -> list[PeerName]:
         """Send the newest password to those of the peers that have proved a password; `ask` comes first.
@@ -138,10 +140,10 @@ class PasswordRotation:
         """
         self._check_relays()
         change = Change(self._router.passwords[:1], frozenset(self.holders()))
-        return self._send(self._peers_with(self._router.passwords).intersection(peers), encode_change(change))
+        return self._send_to_peers(self._peers_with(self._router.passwords).intersection(peers), encode_change(change))
 
     def finish(self, *, force: bool = False) -> list[PeerName]:
-        """End all passwords but the newest. Raises RotationError, OSError.
+        """Retire all passwords but the newest. Raises RotationError, OSError.
 
         Peers without it are locked out, so without `force` every member must be reachable and have it.
         """
@@ -149,27 +151,27 @@ class PasswordRotation:
         if not force:
             self._check_relays()
             if away := self.away():
-                shown = ", ".join(f"{format_peer_name(name)}({nickname})" for name, nickname in away.items())
+                labels = ", ".join(f"{format_peer_name(name)}({nickname})" for name, nickname in away.items())
                 raise RotationError(
-                    f"unreachable hosts would be locked out: {shown}; start them and run 'weave password give', "
+                    f"unreachable hosts would be locked out: {labels}; start them and run 'weave password give', "
                     "remove them with 'weave rmpeer', or use --force"
                 )
             if lacking:
                 raise RotationError(f"{len(lacking)} peers lack the new password")
         newest, holders = self._router.passwords[:1], frozenset((*self.holders(), self._router.ourself))
         # Peers that have the newest password come first: the route to them may lead over one that is cut off.
-        self._send(holders - {self._router.ourself}, encode_change(Change(newest, holders, alone=True)))
-        self._adopt(newest, holders)
+        self._send_to_peers(holders - {self._router.ourself}, encode_change(Change(newest, holders, exclusive=True)))
+        self._adopt_passwords(newest, holders)
         return lacking
 
     def holders(self) -> set[PeerName]:
-        """Peers that have proved the newest password, by their answer or by their connection to us."""
+        """Peers that have proved the newest password, by their response or by their connection to us."""
         return self._peers_with(self._router.passwords[:1])
 
     def lacking(self) -> list[PeerName]:
         """Peers that have not proved the newest password."""
         holders = self.holders()
-        return sorted(name for name in self._others() if name not in holders)
+        return sorted(name for name in self._other_peers() if name not in holders)
 
     def away(self) -> dict[PeerName, str]:
         """Members that are not in the topology, with their nicknames."""
@@ -177,17 +179,17 @@ class PasswordRotation:
         return {name: nickname for name, nickname in sorted(self._members().items()) if not knows(name)}
 
     def unfinished(self) -> list[PeerName]:
-        """Peers that still accept a password that we have ended: they missed the change or could not store it."""
+        """Peers that still accept a password that we have retired: they missed the change or could not store it."""
         return sorted(self._with_several & self.holders()) if len(self._router.passwords) == 1 else []
 
     def answered(self) -> bool:
-        """Whether every peer that could be queried has answered."""
+        """Whether every peer that could be queried has responded."""
         return all(name in self._proved for name in self._queried)
 
     def _peers_with(self, passwords: Sequence[bytes]) -> set[PeerName]:
-        """Peers that have proved one of the passwords, by their answer or by an encrypted connection to us."""
-        connections = self._router.connections.items()
-        neighbours = {name for name, one in connections if one.session_key is not None and one.password in passwords}
+        """Peers that have proved one of the passwords, by their response or by an encrypted connection to us."""
+        encrypted = (connection for connection in self._router.connections.values() if connection.session_key)
+        neighbours = {connection.name for connection in encrypted if connection.password in passwords}
         return neighbours | {name for name, proved in self._proved.items() if not proved.isdisjoint(passwords)}
 
     def _check_relays(self) -> None:
@@ -202,20 +204,19 @@ class PasswordRotation:
     # --- the channel ---
 
     def on_unicast(self, sender: PeerName, message: bytes) -> None:
-        """Handle a question, an answer or a change.
-
-        A malformed message is counted only: the neighbour may be a mere relay.
-        """
+        """Handle a query, response or change. A malformed one is only counted, since the neighbour may be a relay."""
         kind, body = message[:1], message[1:]
         try:
-            if kind == bytes((_ASK,)) and len(body) == _NONCE_BYTES:
-                self._tell(sender, body)
-            elif kind == bytes((_TELL,)) and body[:_NONCE_BYTES] == self._nonce:
-                self._hear(sender, body[_NONCE_BYTES:])
+            if kind == bytes((_QUERY,)) and len(body) == _NONCE_BYTES:
+                self._answer_query(sender, body)
+            elif kind == bytes((_RESPONSE,)) and body[:_NONCE_BYTES] == self._nonce:
+                self._on_response(sender, body[_NONCE_BYTES:])
             elif kind in (bytes((_ADD,)), bytes((_ONLY,))) and self._router.passwords:
-                change = decode_change(body, alone=kind == bytes((_ONLY,)))
-                before = () if change.alone else self._router.passwords
-                self._adopt(tuple(dict.fromkeys((*change.passwords, *before)))[:MAX_PASSWORDS], change.holders)
+                change = decode_change(body, exclusive=kind == bytes((_ONLY,)))
+                before = () if change.exclusive else self._router.passwords
+                self._adopt_passwords(
+                    tuple(dict.fromkeys((*change.passwords, *before)))[:MAX_PASSWORDS], change.holders
+                )
         except (ProtocolError, OSError):
             # A password that cannot be stored would be lost at a restart, so it is refused; the sender learns that we
             # lack it.
@@ -230,30 +231,30 @@ class PasswordRotation:
     def gossip(self) -> None:
         """Nothing: passwords are sent to chosen peers only."""
 
-    def _tell(self, asker: PeerName, nonce: bytes) -> None:
+    def _answer_query(self, sender: PeerName, nonce: bytes) -> None:
         ourself = self._router.ourself
         proofs = b"".join(proof(password, nonce, ourself) for password in self._router.passwords)
-        self._send([asker], bytes((_TELL,)) + nonce + proofs)
+        self._send_to_peers([sender], bytes((_RESPONSE,)) + nonce + proofs)
 
-    def _hear(self, name: PeerName, proofs: bytes) -> None:
+    def _on_response(self, name: PeerName, proofs: bytes) -> None:
         ours = {proof(password, self._nonce, name): password for password in self._router.passwords}
         end = min(len(proofs), _PROOF_BYTES * MAX_PASSWORDS)
         theirs = (proofs[at : at + _PROOF_BYTES] for at in range(0, end, _PROOF_BYTES))
         if self._router.topology.knows(name):
-            self._proved[name] = {ours[one] for one in theirs if one in ours}
+            self._proved[name] = {ours[digest] for digest in theirs if digest in ours}
             if not proofs:
                 self._unencrypted.add(name)
             if len(proofs) > _PROOF_BYTES:
                 self._with_several.add(name)
 
-    def _adopt(self, passwords: tuple[bytes, ...], holders: frozenset[PeerName]) -> None:
-        self._keep(passwords)
+    def _adopt_passwords(self, passwords: tuple[bytes, ...], holders: frozenset[PeerName]) -> None:
+        self._store(passwords)
         self._router.change_passwords(passwords, holders)
 
-    def _others(self) -> list[PeerName]:
+    def _other_peers(self) -> list[PeerName]:
         return [name for name in self._router.topology.names() if name != self._router.ourself]
 
-    def _send(self, peers: Iterable[PeerName], message: bytes) -> list[PeerName]:
+    def _send_to_peers(self, peers: Iterable[PeerName], message: bytes) -> list[PeerName]:
         reached = []
         for name in sorted(peers):
             try:

@@ -1,47 +1,33 @@
-"""The mesh node: adds peers to the mesh and removes them, and joins the mesh's parts.
+"""One node of the mesh: adds and removes connections, and wires topology, routes, gossip and dialling together.
 
-No I/O and no clock: `mesh/tcp.py` passes in open streams and dialled addresses; the simulator of the tests runs
+The router is sans-IO. `mesh/tcp.py` passes in open streams and the results of dialling; the tests' simulator runs
 hundreds of routers on a virtual clock. Source: docs/protocol/handshake.md, "Adding a connection".
 """
 
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
 from random import Random
-from typing import cast
 
 from mesh import report
-from mesh.base.config import LIMITS, MAX_PROTOCOL_VERSION, TIMING, Limits, MeshConfig, Timing
+from mesh.base import errors
+from mesh.base.config import LIMITS, MAX_PROTOCOL_VERSION, Limits, MeshConfig
 from mesh.base.congestion import Congestion
-from mesh.base.counters import Guard, counters
-from mesh.base.errors import (
-    AddressGoneError,
-    LoweredError,
-    MeshError,
-    ProtocolError,
-    SilenceError,
-    UnreadError,
-    own_words,
-)
-from mesh.base.interfaces import ConnectionParams, Gossiper, Overlay, OverlayError
+from mesh.base.context import Context
+from mesh.base.counters import Guard, zeroed_counters
+from mesh.base.errors import MeshError
+from mesh.base.interfaces import Gossiper, Overlay
 from mesh.base.names import PeerName, peer_label
-from mesh.base.scheduler import counted
-from mesh.base.status import MeshStatus
+from mesh.base.status import MeshStatus, PeerCounts
 from mesh.base.timers import CoalescedCall, Scheduler, Timer, until_aligned_tick
+from mesh.base.timing import TIMING, Timing
 from mesh.gossip.channels import Channel, Channels
 from mesh.gossip.membership import REPLICATION_EXTENSION
-from mesh.peering.admission import (
-    REPLACES_FEATURE,
-    NeverAgainError,
-    SelfConnectionError,
-    check_duplicate,
-    check_identity,
-    check_room,
-)
-from mesh.peering.connection_maker import ConnectionMaker, DirectPeer, Predecessor
-from mesh.peering.name_collisions import NAMESAKE_EXTENSION, Namesakes
-from mesh.peering.pending_handshakes import Strangers
+from mesh.peering import admission
+from mesh.peering.connection_maker import ConnectionMaker, LostConnection
+from mesh.peering.name_collisions import COLLISION_EXTENSION, NameCollisions
+from mesh.peering.pending_handshakes import PendingHandshakes
 from mesh.session.connection import Connection, Wire, address_text
-from mesh.session.features import EXTENSIONS_FEATURE, announces
+from mesh.session.features import EXTENSIONS_FEATURE, has_extension
 from mesh.session.handshake import VERSIONS_FEATURE, Handshake
 from mesh.session.messages import ExtensionTag, Tag
 from mesh.session.rekeying import KEY_EXTENSION, KeyRenewal
@@ -49,20 +35,18 @@ from mesh.topology.gossip import EARLY_ENTRY_EXTENSION, SUMMARY_EXTENSION, Topol
 from mesh.topology.peers import Merge, Topology
 from mesh.topology.routes import Routes
 
-_EXTENSIONS = (SUMMARY_EXTENSION, NAMESAKE_EXTENSION, KEY_EXTENSION, EARLY_ENTRY_EXTENSION, REPLICATION_EXTENSION)
+_EXTENSIONS = (SUMMARY_EXTENSION, COLLISION_EXTENSION, KEY_EXTENSION, EARLY_ENTRY_EXTENSION, REPLICATION_EXTENSION)
 
 
 class _OverlayEvents:
     """Receives the overlay's reports about one connection (`mesh.base.interfaces.ConnectionEvents`)."""
-
-    __slots__ = ("_connection", "_router")
 
     def __init__(self, router: "Router", connection: Connection) -> None:
         self._router = router
         self._connection = connection
 
     def established(self) -> None:
-        self._router.overlay_established(self._connection)
+        self._router.on_established(self._connection)
 
     def failed(self, error: Exception) -> None:
         self._connection.close(error)
@@ -90,57 +74,41 @@ class Router:
         topology: Topology | None = None,
     ) -> None:
         self.config = config
-        # The first is used for sending, all are accepted.
+        # The first password is used for sending; all are accepted.
         self.passwords = config.passwords
-        self._scheduler = scheduler
-        self._rng = rng
+        self._context = context = Context(scheduler, rng, timing, limits, log)
+        self._scheduler, self._rng, self._timing, self._limits, self._log = context
         self._entropy = entropy
-        self._log = log
-        self._timing = timing
-        self._limits = limits
         self.topology = topology or Topology(config.name, config.nickname, uid, rng=rng)
         self.routes = Routes(self.topology)
         self._connections: dict[PeerName, Connection] = {}
-        self._introducing: set[Connection] = set()
-        self._strangers = Strangers(limits)
-        self._congestion = Congestion()
-        self.guards = counters()
-        self.namesakes = Namesakes(
-            peer_label(config.name, config.nickname),
-            config.name,
-            now=scheduler.now,
-            memory=2 * timing.retry_max,
-            guards=self.guards,
-            log=log,
-        )
+        self._handshaking: set[Connection] = set()
+        self._pending_handshakes = PendingHandshakes(limits)
+        self._congestion = Congestion(timing)
+        self.guards = zeroed_counters()
+        self.namesakes = NameCollisions(config, self.guards, context)
         self._overlay: Overlay | None = None
         self.termination_count = 0
         # Called with the peer and the reason when an established link ends.
         self.link_ended: Callable[[PeerName, Exception], None] = lambda name, error: None
-        self._topology_gossip = TopologyGossip(
-            self, self.topology, scheduler=scheduler, rng=rng, timing=timing, limits=limits, log=log
-        )
-        self._channels = Channels(
-            self, self._topology_gossip, scheduler=scheduler, rng=rng, timing=timing, limits=limits, log=log
-        )
-        self.maker = ConnectionMaker(
-            self, self.topology, config, dial, scheduler=scheduler, rng=rng, timing=timing, limits=limits, log=log
-        )
+        self._topology_gossip = TopologyGossip(self, context)
+        self._channels = Channels(self, self._topology_gossip, context)
+        self.maker = ConnectionMaker(self, dial, context)
         self._recalculation = CoalescedCall(
-            scheduler, timing.route_delay, self._recalculate, prompt=timing.prompt_delay
+            scheduler, timing.route_delay.base, self._recalculate_routes, prompt=timing.prompt_delay
         )
-        # Peers whose entry came before those that lead to them, and until when they are kept.
-        self._newcomers: dict[PeerName, float] = {}
-        self._collection = CoalescedCall(scheduler, timing.collect_delay, self.collect)
-        self._periodic: Timer | None = None
-        self._heartbeats: Timer | None = None
+        # Peers whose entry arrived before the entries that link to them, and until when they are kept.
+        self._unlinked_peers: dict[PeerName, float] = {}
+        self._removal = CoalescedCall(scheduler, timing.removal_delay, self._remove_unreachable_peers)
+        self._gossip_timer: Timer | None = None
+        self._heartbeat_timer: Timer | None = None
         self._phase = 0.0
         self._stopped = False
 
     # --- start and stop ---
 
     def attach_overlay(self, overlay: Overlay) -> None:
-        """Set the overlay that carries frames; before `start`."""
+        """Set the overlay that carries frames. Call it before `start`."""
         self._overlay = overlay
 
     @property
@@ -149,14 +117,12 @@ class Router:
         return self._overlay
 
     def start(self, phase: float = 0.0) -> None:
-        """Begin heartbeats, periodic gossip and dialling. Heartbeats are sent at multiples of their interval, counted
-        from the time `phase`.
-        """
+        """Start periodic gossip, dialling, and heartbeats, whose ticks are aligned to the time `phase`."""
         self._phase = phase
         self.routes.recalculate()
-        self._wait_to_beat()
-        self._periodic = self._scheduler.call_later(self._timing.periodic_gossip, self._gossip_periodically)
-        self.maker.evaluate()
+        self._schedule_heartbeats()
+        self._gossip_timer = self._scheduler.call_later(self._timing.periodic_gossip, self._gossip_periodically)
+        self.maker.evaluate_targets()
 
     def stop(self) -> None:
         """Close every connection and cancel all timers."""
@@ -164,10 +130,10 @@ class Router:
         self.maker.stop()
         for connection in list(self.all_connections()):
             connection.close(MeshError("router is stopping"))
-        for coalesced in (self._recalculation, self._collection):
-            coalesced.cancel()
+        self._recalculation.cancel()
+        self._removal.cancel()
         self._topology_gossip.stop()
-        for timer in (self._periodic, self._heartbeats):
+        for timer in (self._gossip_timer, self._heartbeat_timer):
             if timer is not None:
                 timer.cancel()
 
@@ -176,7 +142,7 @@ class Router:
         return self._channels.open(name, user, digest=digest)
 
     def listen(self, listener: Callable[[PeerName, str, bytes], None]) -> None:
-        """`listener(neighbour, channel, message)` is called after a neighbour's own state was merged."""
+        """Have `listener(neighbour, channel, message)` called after a neighbour's own state was merged."""
         self._channels.listener = listener
 
     # --- look-ups ---
@@ -216,10 +182,10 @@ class Router:
     def all_connections(self) -> Iterable[Connection]:
         """Connections in every state, the handshake included."""
         yield from self._connections.values()
-        yield from self._introducing
+        yield from self._handshaking
 
     def congestion_delay(self) -> float:
-        """Seconds by which work that can wait is postponed (`mesh.base.congestion`)."""
+        """Seconds by which deferrable work is postponed (`mesh.base.congestion`)."""
         return self._congestion.delay(self._scheduler.now(), len(self.topology))
 
     def fresh_routes(self) -> Routes:
@@ -229,42 +195,32 @@ class Router:
 
     # --- calls from mesh/tcp.py ---
 
-    def opened(self, wire: Wire, *, local: tuple[str, int], remote: tuple[str, int], attempt: int = 0) -> Connection:
-        """A TCP stream is open. `attempt` is 0 for an accepted one, else the number of the attempt at this target."""
+    def add_stream(
+        self, wire: Wire, *, local: tuple[str, int], remote: tuple[str, int], attempt: int = 0
+    ) -> Connection:
+        """Start the handshake on an open TCP stream. `attempt` numbers the attempts at a target; 0 means inbound."""
         outbound = attempt > 0
-        connection = Connection(
-            self,
-            wire,
-            self._handshake(remote, outbound, attempt),
-            scheduler=self._scheduler,
-            timing=self._timing,
-            limits=self._limits,
-            log=self._log,
-            local=local,
-            remote=remote,
-            outbound=outbound,
-        )
-        self._introducing.add(connection)
+        handshake = self._make_handshake(remote, outbound, attempt)
+        connection = Connection(self, wire, handshake, self._context, local=local, remote=remote, outbound=outbound)
+        self._handshaking.add(connection)
         if not outbound:
             connection.log("connection accepted", logging.DEBUG)
-            longest = self._strangers.add(connection)
-            if longest is not None:
+            if (victim := self._pending_handshakes.add(connection)) is not None:
                 self.guards[Guard.CALLERS_REPLACED] += 1
-                cast(Connection, longest).close(MeshError("dropped for a newer connection"))
+                victim.close(MeshError("dropped for a newer connection"))
         connection.start()
         return connection
 
-    def may_call(self, host: str) -> bool:
-        """Whether another connection from this host is accepted now."""
-        allowed = self._strangers.may_call(host, self._scheduler.now())
+    def may_accept(self, host: str) -> bool:
+        """Whether the rate limit allows another connection from this host now."""
+        allowed = self._pending_handshakes.may_accept(host, self._scheduler.now())
         self.guards[Guard.CALLS_REFUSED] += not allowed
         return allowed
 
     def change_passwords(self, passwords: tuple[bytes, ...], holders: Collection[PeerName]) -> None:
-        """Accept these passwords from now on. Connections of peers that proved none of them end, all others stay and
-        get new session keys.
+        """Accept these passwords from now on. `holders` are the peers that are known to have the first one.
 
-        `holders` are peers that are known to have the first one.
+        Connections of peers that proved none of them are closed; all others stay and are rekeyed.
         """
         self.passwords = passwords
         for connection in list(self._connections.values()):
@@ -279,35 +235,23 @@ class Router:
                     continue
             connection.renew_key()
 
-    def addresses_changed(self, gone: set[str]) -> None:
-        """The host's addresses changed: connections from lost addresses end now and are dialled again."""
+    def on_addresses_changed(self, lost: set[str]) -> None:
+        """Close the connections from addresses that this host has lost, and redial their peers."""
         for connection in list(self.all_connections()):
-            if connection.local[0] in gone:
+            if connection.local[0] in lost:
                 if connection.active:
-                    self.maker.moved(connection)
-                connection.close(AddressGoneError(f"this host no longer has the address {connection.local[0]}"))
-        self.maker.call_moved()
+                    self.maker.on_local_address_lost(connection)
+                connection.close(errors.AddressGoneError(f"this host no longer has the address {connection.local[0]}"))
+        self.maker.redial_lost_peers()
 
-    def dial_failed(self, address: str, error: Exception) -> None:
-        """A dialled address did not answer."""
-        self.maker.unanswered(address, error)
-
-    def connect(self, peers: Iterable[DirectPeer], *, replace: bool = False) -> None:
-        """Make these addresses direct targets."""
-        self.maker.add_direct(peers, replace=replace)
-
-    def forget(self, peers: Iterable[str]) -> None:
-        """Stop dialling these."""
-        self.maker.forget(peers)
-
-    def _handshake(self, remote: tuple[str, int], outbound: bool, attempt: int) -> Handshake:
+    def _make_handshake(self, remote: tuple[str, int], outbound: bool, attempt: int) -> Handshake:
         config = self.config
         passwords = self.passwords
-        replaced = self.maker.predecessor(address_text(remote)) if outbound else Predecessor()
+        replaced = self.maker.lost_connection(address_text(remote)) if outbound else LostConnection()
         if passwords and outbound:
             # Each attempt begins with another of the valid passwords, since the last one may have been refused.
-            turn = (attempt - 1) % len(passwords)
-            passwords = passwords[turn:] + passwords[:turn]
+            first = (attempt - 1) % len(passwords)
+            passwords = passwords[first:] + passwords[:first]
         return Handshake(
             outbound=outbound,
             name=config.name,
@@ -320,39 +264,36 @@ class Router:
                 **self.overlay.features(),
                 EXTENSIONS_FEATURE: " ".join(_EXTENSIONS),
                 VERSIONS_FEATURE: f"{config.min_protocol_version} {MAX_PROTOCOL_VERSION}",
-                **({REPLACES_FEATURE: str(replaced.uid)} if replaced.uid else {}),
+                **({admission.REPLACES_FEATURE: str(replaced.uid)} if replaced.uid else {}),
             },
             passwords=passwords,
             min_version=config.min_protocol_version,
-            max_version=MAX_PROTOCOL_VERSION,
             key_seed=self._entropy(32) if passwords else b"",
-            beats=replaced.beats,
+            uid_bound=replaced.uid_bound,
             optional=config.password_optional,
+            timing=self._timing,
         )
 
     # --- calls from connections (ConnectionOwner) ---
 
-    def introduced(self, connection: Connection) -> None:
-        """A peer introduced itself: admit it to the mesh, or raise the reason for refusal.
-
-        Source: docs/protocol/handshake.md, "Adding a connection".
-        """
+    def on_handshake_complete(self, connection: Connection) -> None:
+        """Admit the peer to the mesh, or raise the reason for refusing it."""
         features = connection.features
         assert features is not None
-        self._strangers.remove(connection)
-        connection.speaks_summaries = announces(features, SUMMARY_EXTENSION)
-        connection.speaks_early_entries = announces(features, EARLY_ENTRY_EXTENSION)
-        if connection.session_key is not None and announces(features, KEY_EXTENSION):
-            connection.renewal = KeyRenewal(
+        self._pending_handshakes.remove(connection)
+        connection.supports_digests = has_extension(features, SUMMARY_EXTENSION)
+        connection.supports_early_entries = has_extension(features, EARLY_ENTRY_EXTENSION)
+        if connection.session_key is not None and has_extension(features, KEY_EXTENSION):
+            connection.rekeying = KeyRenewal(
                 connection.session_key, outbound=connection.outbound, entropy=self._entropy, now=self._scheduler.now()
             )
-        self.maker.identified(connection)
-        check_identity(connection, self.topology.ourself)
+        self.maker.on_identified(connection)
+        admission.check_identity(connection, self.topology.ourself)
         name = connection.name
-        known = self.topology.get(name)
-        if known is None and connection.outbound and not self.maker.is_direct(connection.address):
+        entry = self.topology.get(name)
+        if entry is None and connection.outbound and not self.maker.is_direct(connection.address):
             raise MeshError(f"Found unknown remote name: {connection.label} at {connection.address}")
-        restarted = known is not None and known.uid not in (0, features.uid)
+        restarted = entry is not None and entry.uid not in (0, features.uid)
         reachable = name in self.routes.unicast_all
         self.topology.introduce(name, features.nickname, features.uid, features.short_id)
         if self.topology.lacks_short_id:
@@ -360,114 +301,90 @@ class Router:
         self.topology.hold(name)
         try:
             connection.log(f"connection ready; using protocol version {connection.version}")
-            self._prepare_overlay(connection)
+            admission.prepare_overlay(connection, self.overlay, _OverlayEvents(self, connection), self.config)
             self._check_room(connection)
         except MeshError:
             self.topology.release(name)
             raise
-        self._introducing.discard(connection)
+        self._handshaking.discard(connection)
         self._connections[name] = connection
         connection.activate()
         self.topology.add_link(name, connection.address, connection.outbound)
-        what = " (new peer)" if known is None else " (restarted peer)" if restarted else ""
-        connection.log(f"connection added{what}")
+        remark = " (new peer)" if entry is None else " (restarted peer)" if restarted else ""
+        connection.log(f"connection added{remark}")
+        # A restarted peer has lost its state, even if its previous incarnation still seems reachable.
         if restarted or not reachable:
-            self._channels.greet(connection)
+            self._channels.send_full_state(connection)
         self._recalculation.request()
         self._topology_gossip.announce(name)
-        self.maker.connected(connection)
+        self.maker.on_connected(connection)
         if connection.overlay is not None and connection.active:
             connection.overlay.confirm()
 
-    def _prepare_overlay(self, connection: Connection) -> None:
-        features = connection.features
-        assert features is not None
-        trusted = features.trusted and self.config.trusts(connection.remote[0])
-        params = ConnectionParams(
-            remote=features.name,
-            remote_nickname=features.nickname,
-            connection_uid=connection.uid,
-            session_key=None if trusted else connection.session_key,
-            local_address=connection.local,
-            remote_address=connection.remote,
-            outbound=connection.outbound,
-            features=features.raw,
-        )
-        connection.encrypted_overlay = params.session_key is not None
-        try:
-            connection.overlay = self.overlay.prepare_connection(params, _OverlayEvents(self, connection))
-        except OverlayError as error:
-            raise MeshError(str(error)) from error
-
     def _check_room(self, connection: Connection) -> None:
         existing = self._connections.get(connection.name)
-        if existing is not None and not self.namesakes.is_new_run(existing, connection):
-            check_duplicate(connection, existing, self.topology.ourself)
+        if existing is not None and not self.namesakes.replace_if_restarted(existing, connection):
+            admission.check_duplicate(connection, existing, self.topology.ourself)
         relayed = connection.name in self.routes.unicast_all
-        check_room(connection, len(self._connections), self.config, self._limits, relayed=relayed)
+        admission.check_room(connection, len(self._connections), self.config, self._limits, relayed=relayed)
 
-    def message(self, connection: Connection, tag: int, payload: bytes) -> None:
-        """Handle a message from a peer of the mesh."""
+    def on_message(self, connection: Connection, tag: int, payload: bytes) -> None:
         if Tag.GOSSIP <= tag <= Tag.GOSSIP_BROADCAST:
-            self._channels.received(connection, tag, payload)
+            self._channels.on_message(connection, tag, payload)
         elif tag == Tag.OVERLAY_CONTROL or Tag.SLEEVE_ESTABLISHED <= tag <= Tag.SLEEVE_MTU_VERIFIED:
             if connection.overlay is not None:
                 connection.overlay.control_message(tag, payload)
         elif ExtensionTag.DIGEST <= tag <= ExtensionTag.WANT or tag == ExtensionTag.EARLY_ENTRY:
             self._topology_gossip.on_extension(connection, tag, payload)
-        elif tag == ExtensionTag.NAMESAKE:
-            self.namesakes.heard(payload)
+        elif tag == ExtensionTag.NAME_COLLISION:
+            self.namesakes.on_notice(payload)
         else:
             connection.log(f"ignoring unknown tag {tag}", logging.DEBUG)
 
-    def flush(self, connection: Connection) -> None:
-        """A connection's buffer has room again."""
+    def on_writable(self, connection: Connection) -> None:
         self._topology_gossip.flush(connection)
         self._channels.flush(connection)
 
-    def refused(self, connection: Connection, error: Exception) -> None:
-        """A caller was refused before it gave its name.
-
-        The log line is rate-limited and quotes nothing that the caller sent.
-        """
+    def on_handshake_failed(self, connection: Connection, error: Exception) -> None:
+        """Count and log the failure. The log line is rate-limited and quotes nothing that the remote end sent."""
         text = "connection shutting down due to error during handshake"
         connection.log(f"{text}: {error}", logging.DEBUG)
         if self._stopped:
             return
         self.guards[Guard.CALLERS_REFUSED] += 1
-        if self._strangers.may_be_told(connection.remote[0], self._scheduler.now()):
-            connection.log(f"{text}: {own_words(error)}")
+        if self._pending_handshakes.may_log(connection.remote[0], self._scheduler.now()):
+            connection.log(f"{text}: {errors.unquoted_text(error)}")
 
-    def closed(self, connection: Connection, error: Exception) -> None:
-        """A connection ended: update the topology, and plan the next attempt at its target."""
-        self._introducing.discard(connection)
-        self._strangers.remove(connection)
-        self.guards[Guard.VERSIONS_LOWERED] += isinstance(error, LoweredError)
+    def on_closed(self, connection: Connection, error: Exception) -> None:
+        """Update the topology, and schedule the next attempt at the connection's target."""
+        self._handshaking.discard(connection)
+        self._pending_handshakes.remove(connection)
+        self.guards[Guard.VERSIONS_LOWERED] += isinstance(error, errors.DowngradeError)
         if connection.features is not None and self._connections.get(connection.name) is connection:
             name = connection.name
-            malformed = isinstance(error, ProtocolError) and not isinstance(error, SilenceError)
+            malformed = isinstance(error, errors.ProtocolError) and not isinstance(error, errors.PeerTimeoutError)
             self.guards[Guard.MESSAGES_REFUSED] += malformed
-            self.guards[Guard.SLOW_PEERS] += isinstance(error, UnreadError)
+            self.guards[Guard.SLOW_PEERS] += isinstance(error, errors.SlowPeerError)
             del self._connections[name]
-            self.maker.disconnected(connection)
-            self._channels.forget(connection)
+            self.maker.on_disconnected(connection)
+            self._channels.on_closed(connection)
             self.topology.delete_link(name)
             self.topology.release(name)
             connection.log("connection deleted")
             if connection.established:
                 self.link_ended(name, error)
             if not self._stopped:
-                self.collect()
+                self._remove_unreachable_peers()
                 self._recalculation.request()
                 self._topology_gossip.announce_loss(name)
         if connection.overlay is not None:
             connection.overlay.stop()
-        if not isinstance(error, SelfConnectionError):
+        if not isinstance(error, admission.SelfConnectionError):
             self.termination_count += 1
-        self.maker.ended(connection, error, never_again=isinstance(error, NeverAgainError))
+        self.maker.on_closed(connection, error, permanent=isinstance(error, admission.PermanentError))
 
-    def overlay_established(self, connection: Connection) -> None:
-        """The overlay carries frames on this connection."""
+    def on_established(self, connection: Connection) -> None:
+        """The overlay now carries frames on this connection."""
         if connection.established or not connection.active:
             return
         connection.established = True
@@ -479,84 +396,109 @@ class Router:
         self._topology_gossip.send_early_entry([connection.name])
         self._topology_gossip.announce()
 
-    @property
-    def _patience(self) -> float:
-        """How long an entry may be on its way, in seconds."""
-        return self._timing.newcomer_patience + self._topology_gossip.longest_delay
-
     # --- topology ---
 
-    def merged(self, merge: Merge, echoes: set[PeerName]) -> None:
-        """An update was merged. Routes and dialling follow on a timer, so that many updates cost one recalculation."""
+    def on_merge(self, merge: Merge, stale_entries: set[PeerName]) -> None:
+        """React to a topology update. Routes and dialling follow on timers, so many updates cost one recalculation.
+
+        `stale_entries` are peers that the update brought back with an entry that we had just removed.
+        """
         self.guards[Guard.PEERS_REFUSED] = self.topology.refused
         if merge.our_version_bumped:
-            # Neighbours that still had the entry of our previous run have ignored ours so far.
-            self._topology_gossip.send_early_entry(name for name, one in self._connections.items() if one.established)
+            # Neighbours that still had the entry of our previous incarnation have ignored ours so far.
+            established = (name for name, connection in self._connections.items() if connection.established)
+            self._topology_gossip.send_early_entry(established)
             self._topology_gossip.announce()
-        for name in merge.new.difference(self.routes.unicast_all, echoes):
-            self._newcomers.setdefault(name, self._scheduler.now() + self._patience)
+        for name in merge.new.difference(self.routes.unicast_all, stale_entries):
+            grace = self._timing.unlinked_peer_grace + self._topology_gossip.longest_delay
+            self._unlinked_peers.setdefault(name, self._scheduler.now() + grace)
         if merge.new or merge.our_version_bumped:
             self._recalculation.request()
-            self.maker.changed()
+            self.maker.request_search()
         if merge.short_id_lost:
             self._choose_short_id()
-        self._collection.request()
+        self._removal.request()
 
     def _choose_short_id(self) -> None:
         if self.topology.choose_short_id(self._rng):
             self._topology_gossip.announce(urgent=True)
             self._recalculation.request()
 
-    def collect(self) -> None:
+    def _remove_unreachable_peers(self) -> None:
         """Forget the peers that no chain of links leads to (docs/protocol/topology.md, "Merge")."""
         now = self._scheduler.now()
-        self._newcomers = {name: until for name, until in self._newcomers.items() if until > now}
-        gone = self.topology.collect(self._newcomers)
-        for entry in gone:
+        self._unlinked_peers = {name: until for name, until in self._unlinked_peers.items() if until > now}
+        removed = self.topology.remove_unreachable(self._unlinked_peers)
+        for entry in removed:
             self._log.info("Removed unreachable peer %s", peer_label(entry.name, entry.nickname))
-            self._topology_gossip.collected(entry.name, entry.uid, entry.version)
+            self._topology_gossip.add_tombstone(entry.name, entry.uid, entry.version)
             if self._overlay is not None:
                 self._overlay.peer_gone(entry.name)
-        if self._newcomers:
-            self._collection.request()
-        if gone:
+        if self._unlinked_peers:
+            self._removal.request()
+        if removed:
             self._recalculation.request()
-            self.maker.changed()
+            self.maker.request_search()
             if self.topology.lacks_short_id:
                 self._choose_short_id()
 
-    def _recalculate(self) -> None:
+    def _recalculate_routes(self) -> None:
         self.routes.recalculate()
         # A peer that was reached once is removed without delay when its links end.
-        for name in self._newcomers.keys() & self.routes.unicast_all.keys():
-            del self._newcomers[name]
-        peers = counted(len(self.topology))
-        self._recalculation.delay = self._timing.route_delay + peers * self._timing.route_delay_per_peer
+        for name in self._unlinked_peers.keys() & self.routes.unicast_all.keys():
+            del self._unlinked_peers[name]
+        self._recalculation.delay = self._timing.route_delay.for_peers(len(self.topology))
         if self._overlay is not None:
             self._overlay.routes_changed()
-        self._channels.topology_changed()
+        self._channels.membership.refresh()
 
-    def _beat(self) -> None:
+    def _send_heartbeats(self) -> None:
         """Send the heartbeats of all connections together, with a single timer."""
-        self._wait_to_beat()
+        self._schedule_heartbeats()
         for connection in list(self._connections.values()):
             connection.heartbeat()
         self._channels.send_digests()
 
-    def _wait_to_beat(self) -> None:
+    def _schedule_heartbeats(self) -> None:
         wait = until_aligned_tick(self._timing.heartbeat, self._scheduler.now() - self._phase)
-        self._heartbeats = self._scheduler.call_later(wait, self._beat)
+        self._heartbeat_timer = self._scheduler.call_later(wait, self._send_heartbeats)
 
     def _gossip_periodically(self) -> None:
-        self._periodic = self._scheduler.call_later(self._timing.periodic_gossip, self._gossip_periodically)
-        self._channels.periodic()
+        self._gossip_timer = self._scheduler.call_later(self._timing.periodic_gossip, self._gossip_periodically)
+        self._channels.gossip_periodically()
 
     # --- status ---
 
     def status(self, format_time: Callable[[float], str]) -> MeshStatus:
-        """The status rows. `format_time` turns the scheduler's time into a date."""
-        return report.status(self, format_time)
+        """The full status. `format_time` turns the scheduler's time into a date."""
+        routes = self.fresh_routes()
+        return self.overview(format_time)._replace(
+            peers=tuple(report.peer_rows(self.topology)),
+            unicast_routes=tuple(sorted(routes.unicast.items())),
+            broadcast_routes=tuple((source, routes.broadcast(source)) for source in sorted(routes.cached_broadcasts())),
+            overlay_diagnostics=self.overlay.diagnostics(),
+            counts=None,
+        )
 
     def overview(self, format_time: Callable[[float], str]) -> MeshStatus:
         """The status with the numbers of peers and links in place of their long lists, for frequent requests."""
-        return report.overview(self, format_time)
+        config, connections = self.config, map(self._connections.__getitem__, sorted(self._connections))
+        rows = (report.connection_row(connection, show_encryption=config.encrypted) for connection in connections)
+        return MeshStatus(
+            protocol_min_version=config.min_protocol_version,
+            protocol_max_version=MAX_PROTOCOL_VERSION,
+            encryption=config.encrypted,
+            peer_discovery=config.discovery,
+            name=config.name,
+            nickname=config.nickname,
+            port=config.port,
+            peers=(),
+            unicast_routes=(),
+            broadcast_routes=(),
+            connections=(*rows, *self.maker.rows(format_time)),
+            termination_count=self.termination_count,
+            targets=self.maker.targets,
+            overlay_diagnostics={},
+            trusted_subnets=tuple(str(subnet) for subnet in config.trusted_subnets),
+            counts=PeerCounts(len(self.topology), *self.topology.count_links()),
+        )

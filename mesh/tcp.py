@@ -1,9 +1,7 @@
-"""The mesh on TCP sockets: listening, dialling, name resolution, and the event loop as clock.
+"""The asyncio layer of the mesh: listening, dialling and name resolution. All decisions are in `router.py`.
 
-Decisions are in `router.py`.
-
-Each connection is an asyncio protocol that feeds a `Connection`. Like Weave Net, it is closed by a reset (linger 0):
-unsent bytes are discarded. Source: docs/protocol/handshake.md.
+Each TCP stream is an asyncio protocol that feeds a `Connection`. As in Weave Net, it is closed by a reset (linger 0),
+which discards unsent bytes. Source: docs/protocol/handshake.md.
 """
 
 import asyncio
@@ -14,17 +12,19 @@ import resource
 import socket
 import struct
 import time
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from datetime import UTC, datetime
 from ipaddress import ip_address
 from random import Random
 from typing import Any, cast
 
 from mesh.address_watch import AddressWatch
-from mesh.base.config import LIMITS, TIMING, Limits, MeshConfig, Timing
+from mesh.base.config import LIMITS, Limits, MeshConfig
 from mesh.base.errors import MeshError
 from mesh.base.interfaces import Gossiper, Overlay
+from mesh.base.rate_limit import TokenBucket
 from mesh.base.status import MeshStatus
+from mesh.base.timing import TIMING, Timing
 from mesh.gossip.channels import Channel
 from mesh.peering.connection_maker import DirectPeer
 from mesh.router import Router
@@ -32,26 +32,19 @@ from mesh.session.connection import Connection, address_text
 from mesh.topology.peers import Topology
 
 _LINGER_RESET = struct.pack("ii", 1, 0)
-# Idle seconds before a keep-alive probe. The dialling end must find out soon that a rebooted peer has lost the stream.
-_KEEPALIVE_DIALLED_S, _KEEPALIVE_ACCEPTED_S = 3, 15
-_KEEPALIVE_REPEAT_S = 1
-# Caps the retransmission back-off, so that a stream resumes within a second after a cut (Linux 6.15, linux/tcp.h).
-_TCP_RTO_MAX_MS, _RETRANSMISSION_MAX_MS = 44, 1000
-_LOOK_AGAIN_S = 0.01
-# Connections accepted at once from all sources together; each source has a smaller limit of its own.
-_ACCEPT_BURST = 200
+# The option that caps the retransmission backoff (Linux 6.15, linux/tcp.h).
+_TCP_RTO_MAX_MS = 44
+# The rate limit for accepting from all sources together; each source has a lower limit of its own.
+_ACCEPT_BURST, _ACCEPTS_PER_S = 200, 1000
 _BACKLOG = 1024
-_ACCEPT_INTERVAL_S = 0.001
-_ACCEPT_RETRY_S = 0.05
-_LOG_AGAIN_S = 60.0
-# Callers in the handshake may use one part in this many of the process's file descriptors, and so may our own calls.
+# Pending handshakes may use one in this many of the process's file descriptors, and so may our own dial attempts.
 _DESCRIPTOR_SHARE = 8
 _WRITE_BUFFER_BYTES = 256 << 10
-_GATHERED_BYTES = 32 << 10
+_BATCH_BYTES = 32 << 10
 
 
 class LoopScheduler:
-    """The event loop as the core's clock (`mesh.base.timers.Scheduler`)."""
+    """The event loop as a `mesh.base.timers.Scheduler`."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -63,8 +56,8 @@ class LoopScheduler:
         return self._loop.call_later(delay, call)
 
 
-class _Stream(asyncio.Protocol):
-    """One TCP connection; also the core's `Wire`."""
+class _TcpStream(asyncio.Protocol):
+    """One TCP stream (`mesh.session.connection.Wire`)."""
 
     def __init__(self, service: "MeshService", attempt: int) -> None:
         self._service = service
@@ -73,52 +66,51 @@ class _Stream(asyncio.Protocol):
         self._connection: Connection | None = None
         self._local = ("", 0)
         self._remote = ("", 0)
-        self._given_up = False
-        self._gathered = bytearray()
+        self._abandoned = False
+        self._batch = bytearray()
 
-    def give_up(self) -> bool:
-        """The time to connect is over. Returns False if the connection was made already.
+    def abandon(self) -> bool:
+        """Abandon the attempt after the dial timeout. Returns False if the connection was made already.
 
-        Then it is kept, since the event loop would end it without a call of `connection_lost`.
+        In that case it is kept, since cancelling it would make the event loop end it without `connection_lost`.
         """
-        self._given_up = self._transport is None
-        return self._given_up
+        self._abandoned = self._transport is None
+        return self._abandoned
 
     # --- asyncio's protocol ---
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's transports do not inherit from asyncio's.
         stream = cast(asyncio.Transport, transport)
-        if self._given_up:
+        if self._abandoned:
             stream.abort()
             return
         self._transport = stream
         try:
             self._set_options(stream)
-            self._local = _address(stream.get_extra_info("sockname"))
-            self._remote = _address(stream.get_extra_info("peername"))
+            self._local = _socket_address(stream.get_extra_info("sockname"))
+            self._remote = _socket_address(stream.get_extra_info("peername"))
         except (OSError, TypeError):
             # The peer closed the connection before it was accepted.
             stream.abort()
             return
         stream.set_write_buffer_limits(high=_WRITE_BUFFER_BYTES)
-        self._connection = self._service.router.opened(
+        self._connection = self._service.router.add_stream(
             self, local=self._local, remote=self._remote, attempt=self._attempt
         )
 
     def _set_options(self, transport: asyncio.Transport) -> None:
-        sock = transport.get_extra_info("socket")
+        sock, timing = transport.get_extra_info("socket"), self._service.timing
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_RESET)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        idle_s = _KEEPALIVE_DIALLED_S if self._attempt else _KEEPALIVE_ACCEPTED_S
+        idle_s = timing.keepalive_idle_outbound if self._attempt else timing.keepalive_idle_inbound
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, idle_s)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _KEEPALIVE_REPEAT_S)
-        timeout_ms = round(1000 * self._service.timing.keepalive_timeout)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, timeout_ms)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, timing.keepalive_interval)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(1000 * timing.keepalive_timeout))
         # Older kernels refuse the option, and keep doubling the interval.
         with contextlib.suppress(OSError):
-            sock.setsockopt(socket.IPPROTO_TCP, _TCP_RTO_MAX_MS, _RETRANSMISSION_MAX_MS)
+            sock.setsockopt(socket.IPPROTO_TCP, _TCP_RTO_MAX_MS, round(1000 * timing.max_retransmit))
 
     def data_received(self, data: bytes) -> None:
         if self._connection is not None:
@@ -150,18 +142,18 @@ class _Stream(asyncio.Protocol):
         if self._connection is not None:
             self._connection.resume()
 
-    # --- the core's `Wire` ---
+    # --- `Wire` ---
 
     def send(self, data: bytes) -> None:
-        """The messages of one turn of the event loop leave together, and wake the peer once."""
-        if not self._gathered:
+        """Batch the messages of one iteration of the event loop, so that they wake the peer only once."""
+        if not self._batch:
             self._service.flush_soon(self)
-        self._gathered += data
-        if len(self._gathered) >= _GATHERED_BYTES:
+        self._batch += data
+        if len(self._batch) >= _BATCH_BYTES:
             self.flush()
 
     def flush(self) -> None:
-        data, self._gathered = self._gathered, bytearray()
+        data, self._batch = self._batch, bytearray()
         if data and self._transport is not None and not self._transport.is_closing():
             self._transport.write(data)
 
@@ -171,7 +163,7 @@ class _Stream(asyncio.Protocol):
             self._transport.abort()
 
     def unsent(self) -> int:
-        return 0 if self._transport is None else self._transport.get_write_buffer_size() + len(self._gathered)
+        return 0 if self._transport is None else self._transport.get_write_buffer_size() + len(self._batch)
 
     def tcp_info(self) -> bytes:
         """The kernel's struct tcp_info; empty once the stream is closed."""
@@ -185,7 +177,7 @@ class _Stream(asyncio.Protocol):
 class MeshService:
     """The mesh on real sockets. Create it, create the overlay on its `topology`, attach the overlay, start.
 
-    `short_id`: the one to begin with, which neighbours and the kernel's data path may still use.
+    `short_id` is the initial one, which neighbours and the kernel's data path may still use.
     """
 
     def __init__(
@@ -204,22 +196,21 @@ class MeshService:
         self.timing = timing
         self._loop = asyncio.get_running_loop()
         self._started = self._loop.time()
-        self._listener: asyncio.Server | None = None
-        self._listen_sockets: list[socket.socket] = []
+        self._listener: socket.socket | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._watch: AddressWatch | None = None
-        self._unflushed: list[_Stream] = []
-        limits = _within_descriptors(limits)
-        # Few enough that none of them is dropped for the next ones before it could speak.
-        self._calls_at_once = max(1, limits.unidentified // 8)
-        self._dialling = asyncio.Semaphore(limits.dials)
+        self._unflushed_streams: list[_TcpStream] = []
+        limits = _limit_to_descriptors(limits)
+        # A batch is small enough that none of its connections is evicted by the next ones before it can send.
+        self._accept_batch = max(1, limits.pending_handshakes // 8)
+        self._dial_slots = asyncio.Semaphore(limits.dials)
         self.router = Router(
             config,
             uid=uid,
             scheduler=LoopScheduler(self._loop),
             rng=rng,
             entropy=os.urandom,
-            dial=self._dial,
+            dial=self._start_dial,
             log=log,
             timing=timing,
             limits=limits,
@@ -228,67 +219,69 @@ class MeshService:
 
     @property
     def topology(self) -> Topology:
-        """The known peers."""
         return self.router.topology
 
     def attach_overlay(self, overlay: Overlay) -> None:
-        """Set the overlay that carries frames; before `start`."""
+        """Set the overlay that carries frames. Call it before `start`."""
         self.router.attach_overlay(overlay)
 
     def channel(self, name: str, user: Gossiper) -> Channel:
         """Open a gossip channel."""
         return self.router.open_channel(name, user)
 
-    async def start(self) -> None:
-        """Listen and begin dialling. Raises OSError if the port is taken."""
-        self._listen_sockets = listening_sockets(self._config.host, self._config.port)
-        for sock in self._listen_sockets:
-            self._spawn(self._accept(sock), "accepting connections")
+    async def start(self, *, accept: bool = True) -> None:
+        """Listen and begin dialling. Raises OSError if the port is taken.
+
+        `accept` is False if the caller runs `accept_connections` itself.
+        """
+        self._listener = _open_listener(self._config.host, self._config.port)
+        if accept:
+            self._start_task(self.accept_connections(), "accepting connections")
         self.router.start(phase=self._loop.time() - time.time())
-        self._watch = AddressWatch(self._local_addresses, self.router.addresses_changed)
+        self._watch = AddressWatch(self._local_addresses, self.router.on_addresses_changed, self.timing.address_settle)
 
     def _local_addresses(self) -> set[str]:
         return {connection.local[0] for connection in self.router.all_connections()}
 
     async def stop(self) -> None:
-        """Close everything."""
+        """Close the listener and all connections."""
         if self._watch is not None:
             self._watch.close()
         self.router.stop()
         for task in list(self._tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        for sock in self._listen_sockets:
-            sock.close()
+        if self._listener is not None:
+            self._listener.close()
 
     async def connect(self, peers: Sequence[str], replace: bool = False) -> list[str]:
-        """Make `host[:port]` peers direct targets. Returns one error line for each that cannot be used."""
-        results = await asyncio.gather(*(self._resolve(peer) for peer in peers))
+        """Add `host[:port]` peers as direct peers. Returns one error line for each that cannot be used."""
+        results = await asyncio.gather(*(self._resolve_peer(peer) for peer in peers))
         errors = [result for result in results if isinstance(result, str)]
-        self.router.connect([result for result in results if isinstance(result, DirectPeer)], replace=replace)
+        resolved = [result for result in results if isinstance(result, DirectPeer)]
+        self.router.maker.add_direct_peers(resolved, replace=replace)
         return errors
 
     def forget(self, peers: Sequence[str]) -> None:
-        """Stop dialling these."""
-        self.router.forget(peers)
+        """Stop dialling these direct peers."""
+        self.router.maker.remove_direct_peers(peers)
 
-    def flush_soon(self, stream: _Stream) -> None:
-        """Have a stream send its gathered bytes at the end of this turn."""
-        if not self._unflushed:
-            self._loop.call_soon(self._flush)
-        self._unflushed.append(stream)
+    def flush_soon(self, stream: _TcpStream) -> None:
+        """Have a stream send its batch at the end of this iteration of the event loop."""
+        if not self._unflushed_streams:
+            self._loop.call_soon(self._flush_streams)
+        self._unflushed_streams.append(stream)
 
-    def _flush(self) -> None:
-        streams, self._unflushed = self._unflushed, []
+    def _flush_streams(self) -> None:
+        streams, self._unflushed_streams = self._unflushed_streams, []
         for stream in streams:
             stream.flush()
 
     def tcp_info(self, connection: Connection) -> bytes:
         """The kernel's struct tcp_info of a connection; empty once its stream is closed."""
-        return connection.wire.tcp_info() if isinstance(connection.wire, _Stream) else b""
+        return connection.wire.tcp_info() if isinstance(connection.wire, _TcpStream) else b""
 
     def status(self) -> MeshStatus:
-        """The status rows."""
         return self.router.status(self.format_time)
 
     def overview(self) -> MeshStatus:
@@ -303,16 +296,16 @@ class MeshService:
 
     # --- resolving and dialling ---
 
-    async def _resolve(self, peer: str) -> DirectPeer | str:
+    async def _resolve_peer(self, peer: str) -> DirectPeer | str:
         split = split_peer(peer)
         if isinstance(split, str):
             return split
         host, port = split
-        chosen = port if port is not None else self._config.port
+        dial_port = port if port is not None else self._config.port
         if is_address(host):
-            return DirectPeer(peer, (address_text((str(ip_address(host)), chosen)),), port is not None)
+            return DirectPeer(peer, (address_text((str(ip_address(host)), dial_port)),), port is not None)
         try:
-            found = await asyncio.wait_for(
+            results = await asyncio.wait_for(
                 self._loop.getaddrinfo(host, None, type=socket.SOCK_STREAM), self.timing.resolve_timeout
             )
         except TimeoutError:
@@ -323,100 +316,102 @@ class MeshService:
         except OSError as error:
             text = "no such host" if error.errno == socket.EAI_NONAME else error.strerror
             return f"lookup {host}: {text}"
-        hosts = _preferred(info[4][0] for info in found)
-        return DirectPeer(peer, tuple(address_text((host, chosen)) for host in hosts[:1]), port is not None)
+        # IPv4 is preferred, since Weave Net carries frames over IPv4 only.
+        hosts = sorted((str(result[4][0]) for result in results), key=lambda host: ":" in host)
+        return DirectPeer(peer, tuple(address_text((host, dial_port)) for host in hosts[:1]), port is not None)
 
-    def _dial(self, address: str, attempt: int) -> None:
-        self._spawn(self._connect(address, attempt), f"dialling {address}")
+    def _start_dial(self, address: str, attempt: int) -> None:
+        self._start_task(self._dial_address(address, attempt), f"dialling {address}")
 
-    async def _connect(self, address: str, attempt: int) -> None:
+    async def _dial_address(self, address: str, attempt: int) -> None:
         host, _, port = address.rpartition(":")
         host = host.strip("[]")
         local = (self._config.host, 0) if self._config.host else None
-        stream = _Stream(self, attempt)
+        stream = _TcpStream(self, attempt)
         try:
-            async with self._dialling:
+            async with self._dial_slots:
                 dial = self._loop.create_task(
                     self._loop.create_connection(lambda: stream, host, int(port), local_addr=local)
                 )
                 try:
-                    # A busy router sees the time-out before a connection that was made in time, so it looks again.
-                    for wait in (self.timing.dial_timeout, _LOOK_AGAIN_S):
+                    for wait in (self.timing.dial_timeout, self.timing.dial_recheck):
                         if not dial.done():
                             await asyncio.wait({dial}, timeout=wait)
-                    if not dial.done() and stream.give_up():
+                    if not dial.done() and stream.abandon():
                         raise TimeoutError
                     await dial
                 finally:
                     dial.cancel()
-        except TimeoutError:
-            self.router.dial_failed(address, MeshError(f"dial tcp {_dialled(local)}->{address}: i/o timeout"))
         except (OSError, ValueError) as error:
-            self.router.dial_failed(address, MeshError(f"dial tcp {_dialled(local)}->{address}: {_reason(error)}"))
+            reason = "i/o timeout" if isinstance(error, TimeoutError) else _connect_error_text(error)
+            source = ":0" if local is None else address_text(local)
+            self.router.maker.on_dial_failed(address, MeshError(f"dial tcp {source}->{address}: {reason}"))
 
     # --- accepting ---
 
-    async def _accept(self, sock: socket.socket) -> None:
-        """Accept a burst, then at a steady rate, so that a flood of calls leaves time for everything else."""
-        tokens = float(_ACCEPT_BURST)
-        last = self._loop.time()
-        said = -_LOG_AGAIN_S
+    async def accept_connections(self) -> None:
+        """Accept until cancelled, at a limited rate, so that a flood leaves time for other work. May be restarted."""
+        listener, loop = self._listener, self._loop
+        assert listener is not None, "start comes first"
+        accepts, warnings = (
+            TokenBucket(_ACCEPT_BURST, _ACCEPTS_PER_S),
+            TokenBucket(1, 1 / self.timing.accept_log_interval),
+        )
         while True:
             try:
-                calls = [await self._loop.sock_accept(sock), *_waiting_calls(sock, self._calls_at_once - 1)]
+                batch = [await loop.sock_accept(listener), *_accept_backlog(listener, self._accept_batch - 1)]
             except OSError as error:
                 # No file descriptor is left, or the peer gave up: the listener must survive both.
-                if self._loop.time() - said >= _LOG_AGAIN_S:
+                if warnings.take(loop.time()):
                     self._log.warning("unable to accept a connection: %s", error)
-                    said = self._loop.time()
-                await asyncio.sleep(_ACCEPT_RETRY_S)
+                await asyncio.sleep(self.timing.accept_retry)
                 continue
-            await asyncio.gather(*(self._admit(accepted, _address(caller)[0]) for accepted, caller in calls))
-            now = self._loop.time()
-            tokens = min(_ACCEPT_BURST, tokens + (now - last) / _ACCEPT_INTERVAL_S) - len(calls)
-            last = now
-            if tokens < 0:
-                await asyncio.sleep(-tokens * _ACCEPT_INTERVAL_S)
+            await asyncio.gather(
+                *(self._admit_socket(accepted, _socket_address(remote)[0]) for accepted, remote in batch)
+            )
+            accepts.charge(loop.time(), len(batch))
+            if delay := accepts.delay(loop.time()):
+                await asyncio.sleep(delay)
 
-    async def _admit(self, accepted: socket.socket, host: str) -> None:
-        if not self.router.may_call(host):
+    async def _admit_socket(self, accepted: socket.socket, host: str) -> None:
+        if not self.router.may_accept(host):
             accepted.close()
             return
         try:
-            await self._loop.connect_accepted_socket(lambda: _Stream(self, 0), accepted)
+            await self._loop.connect_accepted_socket(lambda: _TcpStream(self, 0), accepted)
         except OSError:
             accepted.close()
 
-    def _spawn(self, work: Coroutine[None, None, None], what: str) -> None:
-        task = self._loop.create_task(self._watched(work, what))
+    def _start_task(self, coroutine: Coroutine[None, None, None], activity: str) -> None:
+        task = self._loop.create_task(self._log_failure(coroutine, activity))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _watched(self, work: Coroutine[None, None, None], what: str) -> None:
+    async def _log_failure(self, coroutine: Coroutine[None, None, None], activity: str) -> None:
         try:
-            await work
+            await coroutine
         except Exception:
-            self._log.exception("unexpected error while %s", what)
+            self._log.exception("unexpected error while %s", activity)
 
 
-def _waiting_calls(listener: socket.socket, most: int) -> Iterator[tuple[socket.socket, Any]]:
-    """Accept further callers at once: a busy router's turns are long, and with one call in each most would time out."""
+def _accept_backlog(listener: socket.socket, limit: int) -> Iterator[tuple[socket.socket, Any]]:
+    """Accept more connections at once: a busy loop iterates slowly, and at one per iteration most would time out."""
     with contextlib.suppress(OSError):
-        for _ in range(most):
+        for _ in range(limit):
             yield listener.accept()
 
 
-def _within_descriptors(limits: Limits) -> Limits:
-    """Limit callers in the handshake, and our own calls, so that peers, containers and files still get descriptors."""
+def _limit_to_descriptors(limits: Limits) -> Limits:
+    """Limit pending handshakes and dial attempts, so that peers, containers and files still get descriptors."""
     allowed, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if allowed == resource.RLIM_INFINITY:
         return limits
     share = max(8, allowed // _DESCRIPTOR_SHARE)
-    return limits._replace(unidentified=min(limits.unidentified, share), dials=min(limits.dials, share))
+    return limits._replace(pending_handshakes=min(limits.pending_handshakes, share), dials=min(limits.dials, share))
 
 
-def listening_sockets(host: str, port: int) -> list[socket.socket]:
-    """TCP listeners: one dual-stack socket, or one on `host`. Raises OSError."""
+def _open_listener(host: str, port: int) -> socket.socket:
+    """A TCP listener on `host`, or else a dual-stack one. Raises OSError."""
     family = socket.AF_INET if host and ip_address(host).version == 4 else socket.AF_INET6
     if not host and not socket.has_dualstack_ipv6():
         family = socket.AF_INET
@@ -430,7 +425,7 @@ def listening_sockets(host: str, port: int) -> list[socket.socket]:
     except OSError:
         sock.close()
         raise
-    return [sock]
+    return sock
 
 
 def split_peer(peer: str) -> tuple[str, int | None] | str:
@@ -444,8 +439,8 @@ def split_peer(peer: str) -> tuple[str, int | None] | str:
     else:
         if peer.count(":") > 1:
             return f"address {peer}:0: too many colons in address"
-        host, _, port_text = peer.partition(":")
-        if _ and not port_text:
+        host, colon, port_text = peer.partition(":")
+        if colon and not port_text:
             return invalid
     if not host:
         return invalid
@@ -464,13 +459,7 @@ def is_address(host: str) -> bool:
         return False
 
 
-def _preferred(hosts: Iterable[object]) -> list[str]:
-    """Distinct addresses, IPv4 first, since Weave Net carries frames over IPv4 only."""
-    distinct = list(dict.fromkeys(str(host) for host in hosts))
-    return sorted(distinct, key=lambda host: ":" in host)
-
-
-def _address(raw: Sequence[object]) -> tuple[str, int]:
+def _socket_address(raw: Sequence[object]) -> tuple[str, int]:
     """(ip, port) of a socket; an IPv4-mapped IPv6 address becomes IPv4."""
     host, port = str(raw[0]).partition("%")[0], raw[1]
     assert isinstance(port, int)
@@ -479,11 +468,7 @@ def _address(raw: Sequence[object]) -> tuple[str, int]:
     return host, port
 
 
-def _dialled(local: tuple[str, int] | None) -> str:
-    return ":0" if local is None else address_text(local)
-
-
-def _reason(error: Exception) -> str:
+def _connect_error_text(error: Exception) -> str:
     """The operating system's error text, in the format that scripts parse."""
     code = getattr(error, "errno", None)
     text = os.strerror(code).lower() if isinstance(code, int) and code > 0 else str(error)

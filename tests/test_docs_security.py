@@ -12,12 +12,13 @@ from dns.table import MAX_NAMES
 from linux.files import PRIVATE_FILE
 from mesh.base.config import LIMITS
 from mesh.base.text import MAX_TEXT_CHARACTERS
+from mesh.base.timing import TIMING as MESH_TIMING
 from mesh.overlay import mac
 from mesh.overlay.bindings import MAX_IN_ALL
 from mesh.overlay.bindings_wire import MAX_PER_HOST
-from mesh.session.handshake import HEADER_TIMEOUT_S, INTRODUCTION_TIMEOUT_S, MAX_INTRODUCTION_BYTES
+from mesh.session.handshake import MAX_HANDSHAKE_BYTES
 from mesh.session.messages import MAX_MESSAGE_BYTES
-from mesh.session.rekeying import KEY_LIFE_S, KEY_PACKETS
+from mesh.session.rekeying import KEY_PACKETS
 from weave_py import log
 from weave_py.daemon.monitor import routes, service
 from weave_py.docker.requested_cidrs import MAX_ADDRESSES
@@ -37,10 +38,10 @@ PAGE = (ROOT / "docs/security.md").read_text()
 @pytest.mark.parametrize(
     "stated",
     [
-        f"{LIMITS.unidentified} callers in the handshake, {LIMITS.unidentified_source} from one source",
-        f"{LIMITS.call_burst} calls of a source at once, then {LIMITS.call_rate:.0f} a second",
-        f"{HEADER_TIMEOUT_S:.0f} s to the first bytes, "
-        f"{MAX_INTRODUCTION_BYTES >> 10} KiB and {INTRODUCTION_TIMEOUT_S:.0f} s for",
+        f"{LIMITS.pending_handshakes} callers in the handshake, {LIMITS.pending_handshakes_per_source} from one source",
+        f"{LIMITS.accept_burst} calls of a source at once, then {LIMITS.accept_rate:.0f} a second",
+        f"{MESH_TIMING.header_timeout:.0f} s to the first bytes, "
+        f"{MAX_HANDSHAKE_BYTES >> 10} KiB and {MESH_TIMING.handshake_timeout:.0f} s for",
         f"A client gets {clients.QUESTIONS_PER_S:,} answers a second from memory, "
         f"or {clients.QUESTIONS_PER_S // clients.COST_OTHER:,} others",
         f"{gate._MAX_LOCAL} each for root's sockets",
@@ -85,7 +86,7 @@ def test_a_limit_is_stated_as_it_is(stated: str) -> None:
 
 def test_keys_live_as_long_as_stated() -> None:
     assert "after an hour, after 2³² packets" in PAGE
-    assert (KEY_LIFE_S, KEY_PACKETS) == (3600, 2**32)
+    assert (MESH_TIMING.key_lifetime, KEY_PACKETS) == (3600, 2**32)
 
 
 @pytest.mark.parametrize("deployment", ["systemd/weave.service", "weave-daemonset.yaml"])

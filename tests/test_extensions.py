@@ -12,7 +12,7 @@ from mesh.gossip.replication import Replica, Request, Update, Updates
 from mesh.overlay.bindings import BindingTable
 from mesh.overlay.bindings_wire import CHANNEL, BindingCodec
 from mesh.password_rotation import Change, encode_change, proof
-from mesh.peering import name_collisions as namesakes
+from mesh.peering import name_collisions
 from mesh.session.features import EXTENSIONS_FEATURE
 from mesh.session.messages import ExtensionTag
 from mesh.session.rekeying import KeyRenewal
@@ -40,9 +40,9 @@ def notices() -> bytes:
 
 def namesake() -> bytes:
     sent: list[bytes] = []
-    features = SimpleNamespace(raw={EXTENSIONS_FEATURE: namesakes.NAMESAKE_EXTENSION})
+    features = SimpleNamespace(raw={EXTENSIONS_FEATURE: name_collisions.COLLISION_EXTENSION})
     connection = SimpleNamespace(features=features, send=lambda tag, payload: sent.append(bytes((tag,)) + payload))
-    namesakes._tell(cast(Any, connection), "192.168.1.12", refused=True)
+    name_collisions._notify_peer(cast(Any, connection), "192.168.1.12", refused=True)
     return sent[0]
 
 
@@ -52,7 +52,7 @@ def new_key() -> bytes:
     acceptor = KeyRenewal(KEY, outbound=False, entropy=lambda size: b"\2" * size, now=0)
     offer = dialer.offer()
     assert offer is not None
-    answer = acceptor.received(offer, 0).answer
+    answer = acceptor.received(offer, 0).reply
     assert answer is not None
     confirmed = dialer.received(answer, 0)
     assert acceptor.received(b"", 0).key == confirmed.key

@@ -1,25 +1,25 @@
-"""Counters of refused calls and data: `Router.Guards` in the report, `weave_mesh_guards_total` in metrics."""
+"""Refusal counters: `Router.Guards` in the report, `weave_mesh_guards_total` in metrics."""
 
 from collections import Counter
 from enum import StrEnum
 
 
 class Guard(StrEnum):
-    """Something that a caller or peer did and the router refused."""
+    """A reason for which the router refused a connection or a message. The values are the report's keys."""
 
-    # Callers whose connection ended before the handshake was complete.
+    # Inbound connections that ended before the handshake was complete.
     CALLERS_REFUSED = "callers-refused"
-    # Callers that had been silent longest and were dropped for new ones.
+    # Pending handshakes that had been silent longest and were evicted for new ones.
     CALLERS_REPLACED = "callers-replaced"
-    # Calls beyond the rate allowed for one source.
+    # Inbound connections beyond the rate limit of their source.
     CALLS_REFUSED = "calls-refused"
-    # Handshakes whose versions or features were changed on the way.
+    # Handshakes whose versions or features were altered in transit.
     VERSIONS_LOWERED = "versions-lowered"
-    # Connections from a second host with a peer's name.
+    # Name collisions: connections from a second host with a peer's name.
     NAMESAKES_REFUSED = "namesakes-refused"
     # Peers in gossip beyond the limit of known peers.
     PEERS_REFUSED = "peers-refused"
-    # States of nodes that did not fit into the view of the mesh.
+    # States of nodes that did not fit into the mesh monitor.
     VIEWS_REFUSED = "views-refused"
     # Connections of peers that ended because of a malformed message, or one beyond a limit.
     MESSAGES_REFUSED = "messages-refused"
@@ -29,6 +29,5 @@ class Guard(StrEnum):
     CHANGES_REFUSED = "changes-refused"
 
 
-def counters() -> Counter[Guard]:
-    """All of them, at zero."""
+def zeroed_counters() -> Counter[Guard]:
     return Counter(dict.fromkeys(Guard, 0))

@@ -1,4 +1,4 @@
-"""Errors of the mesh. `ProtocolError`: the peer sent wrong bytes, which ends its connection and nothing else."""
+"""Errors of the mesh. Each of them ends one connection and nothing else."""
 
 
 class MeshError(Exception):
@@ -10,33 +10,33 @@ class ProtocolError(MeshError):
 
 
 class QuotingError(ProtocolError):
-    """A ProtocolError whose text quotes the peer; `own_words` gives the text without the quotation."""
+    """A ProtocolError whose text quotes the peer; `unquoted_text` is the text without the quotation."""
 
-    def __init__(self, own_words: str, text: str) -> None:
+    def __init__(self, unquoted_text: str, text: str) -> None:
         super().__init__(text)
-        self.own_words = own_words
+        self.unquoted_text = unquoted_text
 
 
-class SilenceError(ProtocolError):
-    """The peer was silent for too long; mostly a fault of the network."""
+class PeerTimeoutError(ProtocolError):
+    """The peer was silent for too long, which usually is a fault of the network."""
 
 
-class UnreadError(MeshError):
+class SlowPeerError(MeshError):
     """The peer does not read what it is sent."""
 
 
 class AddressGoneError(MeshError):
-    """This host no longer has the address that the connection is from."""
+    """This host no longer has the connection's local address."""
 
 
-class NamesakeError(MeshError):
+class NameCollisionError(MeshError):
     """Another host has the peer's name, or ours."""
 
 
-class LoweredError(ProtocolError):
-    """The versions or features of a handshake were changed on the way between two peers."""
+class DowngradeError(ProtocolError):
+    """The versions or features of a handshake were altered in transit (a downgrade attack)."""
 
 
-def own_words(error: Exception) -> str:
+def unquoted_text(error: Exception) -> str:
     """An error's text without anything that the peer sent."""
-    return error.own_words if isinstance(error, QuotingError) else str(error)
+    return error.unquoted_text if isinstance(error, QuotingError) else str(error)

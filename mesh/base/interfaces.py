@@ -41,7 +41,7 @@ class ConnectionEvents(Protocol):
         """The overlay carries frames to this peer. Further calls have no effect."""
 
     def failed(self, error: Exception) -> None:
-        """The overlay failed for good: the mesh closes the connection with this error."""
+        """The overlay failed permanently: the mesh closes the connection with this error."""
 
     def send_control(self, tag: int, payload: bytes) -> None:
         """Send mesh message `tag` (1, 2, 3 or 7) with `payload` on the TCP connection."""
@@ -57,10 +57,10 @@ class OverlayConnection(Protocol):
         """The connection was added to the mesh: start sending."""
 
     def control_message(self, tag: int, payload: bytes) -> None:
-        """Mesh message 1, 2, 3 or 7 arrived. `payload` is everything behind the tag, unchecked."""
+        """Mesh message 1, 2, 3 or 7 arrived. `payload` is everything after the tag, unchecked."""
 
     def new_key(self, key: bytes) -> None:
-        """Both ends have a new session key: accept frames with it, but do not encrypt with it before `use_key`."""
+        """Rekeying: accept frames with this new session key, but do not encrypt with it before `use_key`."""
 
     def use_key(self) -> None:
         """The peer encrypts its control messages with the new key: encrypt frames with it from now on."""
@@ -98,16 +98,16 @@ class Gossiper(Protocol):
     """A user of a gossip channel. Raising a GossipError closes the connection that brought the message."""
 
     def on_unicast(self, sender: PeerName, message: bytes) -> None:
-        """A message from the peer `sender` to us alone."""
+        """Handle a message that the peer `sender` addressed to us."""
 
     def on_broadcast(self, source: PeerName, message: bytes) -> bytes | None:
-        """Merge a broadcast of `source`. Returns the message to pass on along its tree, or None."""
+        """Merge a broadcast of `source`. Returns the message to relay along its tree, or None."""
 
     def on_gossip(self, message: bytes) -> bytes | None:
         """Merge gossip of a neighbour. Returns the part that was new to us, or None."""
 
     def gossip(self) -> bytes | Sequence[bytes] | None:
-        """The whole state, encoded, for periodic gossip and new neighbours; None if there is none.
+        """The full state, encoded, for periodic gossip and new neighbours; None if there is none.
 
         A large state comes in several messages of at most 10 MiB, each of which can be merged alone.
         """
@@ -118,7 +118,7 @@ class GossipError(Exception):
 
 
 class Gossip(Protocol):
-    """One gossip channel, for its user to send on."""
+    """The sending side of a gossip channel."""
 
     def unicast(self, destination: PeerName, message: bytes) -> None:
         """Send to one peer, over relays if needed. Raises GossipError if there is no route."""
@@ -127,4 +127,4 @@ class Gossip(Protocol):
         """Send to every peer, along our broadcast tree."""
 
     def neighbours(self, message: bytes) -> None:
-        """Send to a random subset of neighbours, which pass on what is new to them."""
+        """Send to a random subset of neighbours, which relay what is new to them."""

@@ -1,7 +1,7 @@
 """Peer names: 48-bit numbers that look like MAC addresses.
 
-On the wire six bytes or an unsigned integer, in text `02:00:00:00:00:0a`. Order is numeric, which is also the order of
-the canonical texts; routes and short ids depend on it. Source: docs/protocol/handshake.md, "Peer names".
+On the wire a name is six bytes or an unsigned integer, and in text `02:00:00:00:00:0a`. Names are ordered numerically,
+as their canonical texts are; routes and short ids depend on that. Source: docs/protocol/handshake.md, "Peer names".
 """
 
 import re
@@ -17,31 +17,31 @@ _GROUP = re.compile(r"[ \t]*([0-9a-fA-F]{1,2})")
 
 
 class InvalidPeerNameError(ValueError):
-    """A text that is no peer name."""
+    """The text is not a peer name."""
 
     def __init__(self, text: str) -> None:
         super().__init__(f'invalid peer name format: "{text}"')
 
 
 def parse_peer_name(text: str) -> PeerName:
-    """Six groups of one or two hex digits, or at most four with one `::` for the missing zeros.
+    """Parse six groups of one or two hex digits, or at most four with one `::` for the missing zeros.
 
     Raises InvalidPeerNameError.
     """
     head, gap, tail = text.partition("::")
     if gap:
-        left, right = _groups(head, text), _groups(tail, text)
+        left, right = _parse_groups(head, text), _parse_groups(tail, text)
         if not 0 < len(left) + len(right) <= 4 or "::" in tail:
             raise InvalidPeerNameError(text)
         groups = left + [0] * (6 - len(left) - len(right)) + right
     else:
-        groups = _groups(text, text)
+        groups = _parse_groups(text, text)
         if len(groups) != 6:
             raise InvalidPeerNameError(text)
     return PeerName(int.from_bytes(bytes(groups), "big"))
 
 
-def _groups(part: str, whole: str) -> list[int]:
+def _parse_groups(part: str, whole: str) -> list[int]:
     if not part:
         return []
     matches = [_GROUP.fullmatch(group) for group in part.split(":")]

@@ -1,7 +1,4 @@
-"""The status of the mesh, as records for `/status`, `/report` and `weave status`.
-
-`weave_py/api/` makes texts and JSON of them.
-"""
+"""The status of the mesh, as records from which `/status`, `/report` and `weave status` are rendered."""
 
 from collections.abc import Mapping
 from typing import NamedTuple
@@ -43,7 +40,7 @@ class ConnectionRow(NamedTuple):
     """One of our connections, or one target without a connection.
 
     `state`: established, pending, connecting, retrying, failed, waiting. `attrs` and `peer` are None for targets.
-    `bytes_in` and `bytes_out` are those of the TCP connection, `key_renewals` how often its session key changed.
+    `bytes_in` and `bytes_out` are those of the TCP connection; `key_renewals` counts its rekeyings.
     """
 
     address: str

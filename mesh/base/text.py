@@ -1,7 +1,7 @@
-"""Makes text that peers sent safe to show, at the moment when it is received.
+"""Sanitises text from peers when it is received, so that it is safe to display and to log.
 
-A nickname may be any bytes. Control characters, marks that change the direction of writing, and bytes that are not
-UTF-8 are escaped; long text is cut.
+A nickname may be any bytes. Control characters, bidirectional marks and bytes that are not UTF-8 are escaped, and long
+text is truncated.
 """
 
 import re
@@ -10,23 +10,23 @@ import re
 MAX_TEXT_CHARACTERS = 255
 # Longest quotation in an error message.
 MAX_QUOTED_CHARACTERS = 80
-_UNSEEN = re.compile("[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+_UNPRINTABLE = re.compile("[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 
 
 def legible(text: str, limit: int = MAX_TEXT_CHARACTERS) -> str:
-    """The text as people can be shown it, at most `limit` characters."""
+    """The text with unsafe characters escaped, truncated to `limit` characters."""
     if len(text) <= limit and text.isprintable():
         return text
-    shown = _UNSEEN.sub(_escaped, text[: limit + 1])
-    return shown if len(shown) <= limit else shown[: limit - 1] + "…"
+    escaped = _UNPRINTABLE.sub(_escape_match, text[: limit + 1])
+    return escaped if len(escaped) <= limit else escaped[: limit - 1] + "…"
 
 
 def quoted(text: str) -> str:
-    """The text, fit for an error message."""
+    """The text, sanitised and short enough for an error message."""
     return legible(text, MAX_QUOTED_CHARACTERS)
 
 
-def _escaped(match: re.Match[str]) -> str:
+def _escape_match(match: re.Match[str]) -> str:
     code = ord(match[0])
     # A byte that is not UTF-8, as `surrogateescape` keeps it.
     return f"\\x{code - 0xDC00:02x}" if 0xDC80 <= code <= 0xDCFF else match[0].encode("unicode_escape").decode()

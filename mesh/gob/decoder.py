@@ -38,7 +38,7 @@ from mesh.gob.types import (
 )
 from mesh.gob.wire import MAX_DEPTH, Cursor, read_bool, read_complex, read_float, read_string
 
-# Remembered plans for descriptors of other encoders, and the largest descriptors to remember, in bytes.
+# The number of cached plans for other encoders' descriptors, and the largest descriptors to cache, in bytes.
 _MAX_PLANS = 256
 _MAX_PLANNED_BYTES = 4096
 
@@ -48,7 +48,7 @@ Types = Mapping[int, Definition]
 
 def _read_interface(cursor: Cursor) -> Any:
     """None, or the value inside an interface; the name of its concrete type is ignored."""
-    name = cursor.octets()
+    name = cursor.read_bytes()
     if not name:
         return None
     if cursor.stream is None:
@@ -61,7 +61,7 @@ _READ: Mapping[int, Read] = {
     INT.wire: Cursor.signed,
     UINT.wire: Cursor.uint,
     FLOAT.wire: read_float,
-    BYTES.wire: Cursor.octets,
+    BYTES.wire: Cursor.read_bytes,
     STRING.wire: read_string,
     COMPLEX.wire: read_complex,
     INTERFACE.wire: _read_interface,
@@ -75,14 +75,14 @@ def _skip_complex(cursor: Cursor) -> None:
 
 _SKIP: Mapping[int, Read] = {
     **dict.fromkeys((BOOL.wire, INT.wire, UINT.wire, FLOAT.wire), Cursor.uint),
-    BYTES.wire: Cursor.skip_octets,
-    STRING.wire: Cursor.skip_octets,
+    BYTES.wire: Cursor.skip_bytes,
+    STRING.wire: Cursor.skip_bytes,
     COMPLEX.wire: _skip_complex,
     INTERFACE.wire: _read_interface,
 }
 
 
-def _builtin_reader(kind: Basic, what: str) -> Read:
+def _builtin_reader(kind: Basic, field_name: str) -> Read:
     if kind.wire != UINT.wire or kind.bits == 64:
         return _READ[kind.wire]
     limit = 1 << kind.bits
@@ -90,13 +90,13 @@ def _builtin_reader(kind: Basic, what: str) -> Read:
     def read(cursor: Cursor) -> int:
         value = cursor.uint()
         if value >= limit:
-            raise GobError(f'value for "{what}" out of range')
+            raise GobError(f'value for "{field_name}" out of range')
         return value
 
     return read
 
 
-def _described(types: Types, wire: int) -> Definition:
+def _find_definition(types: Types, wire: int) -> Definition:
     definition = types.get(wire)
     if definition is None:
         raise GobError("gob: unknown type id or corrupted data")
@@ -111,22 +111,22 @@ class _Skippers:
 
     def __init__(self, types: Types) -> None:
         self._types = types
-        self._made: dict[int, Read] = dict(_SKIP)
+        self._cache: dict[int, Read] = dict(_SKIP)
 
-    def of(self, wire: int) -> Read:
-        skip = self._made.get(wire)
+    def for_type(self, wire: int) -> Read:
+        skip = self._cache.get(wire)
         if skip is None:
-            skip = self._made[wire] = self._make(_described(self._types, wire))
+            skip = self._cache[wire] = self._make_skipper(_find_definition(self._types, wire))
         return skip
 
-    def _make(self, definition: Definition) -> Read:
+    def _make_skipper(self, definition: Definition) -> Read:
         if definition.shape is Shape.STRUCT:
-            return self._struct([wire for _, wire in definition.fields])
+            return self._make_struct_skipper([wire for _, wire in definition.fields])
         if definition.shape > Shape.MAP:
-            return Cursor.skip_octets
-        return self._elements(definition.ids, definition.length if definition.shape is Shape.ARRAY else None)
+            return Cursor.skip_bytes
+        return self._make_list_skipper(definition.ids, definition.length if definition.shape is Shape.ARRAY else None)
 
-    def _struct(self, fields: list[int]) -> Read:
+    def _make_struct_skipper(self, fields: list[int]) -> Read:
         def skip(cursor: Cursor) -> None:
             cursor.enter()
             number = -1
@@ -134,19 +134,19 @@ class _Skippers:
                 number += delta
                 if number >= len(fields):
                     raise GobError("gob: field number out of range")
-                self.of(fields[number])(cursor)
+                self.for_type(fields[number])(cursor)
             cursor.depth -= 1
 
         return skip
 
-    def _elements(self, wires: list[int], length: int | None) -> Read:
+    def _make_list_skipper(self, type_ids: list[int], length: int | None) -> Read:
         def skip(cursor: Cursor) -> None:
             count = cursor.count()
             if length is not None and count != length:
                 raise GobError("gob: array length mismatch")
             cursor.enter()
             if count:
-                skips = [self.of(wire) for wire in wires]
+                skips = [self.for_type(wire) for wire in type_ids]
                 for _ in range(count):
                     for element in skips:
                         element(cursor)
@@ -164,7 +164,7 @@ class _Planner:
     def __init__(self, types: Types) -> None:
         self._types = types
         self._kinds: dict[int, Kind] = {}
-        self._made: dict[tuple[int, int], list[Read]] = {}
+        self._cache: dict[tuple[int, int], list[Read]] = {}
         self._skippers = _Skippers(types)
 
     def kind_of(self, wire: int, depth: int = 0) -> Kind:
@@ -175,14 +175,14 @@ class _Planner:
             return self._kinds[wire]
         if depth > MAX_DEPTH:
             raise GobError("gob: types are nested too deeply")
-        definition = _described(self._types, wire)
+        definition = _find_definition(self._types, wire)
         if definition.shape is Shape.STRUCT:
             # Register the struct before its fields are read: a type may contain itself.
             struct = self._kinds[wire] = Struct(definition.name)
             for name, field_wire in definition.fields:
                 struct.fields.append(StructField(name, name, self.kind_of(field_wire, depth + 1)))
             return struct
-        # A list that contains itself without a struct between fails on this when it is read.
+        # A list that contains itself without a struct in between fails on this placeholder when it is read.
         self._kinds[wire] = INTERFACE
         inner = [self.kind_of(id_, depth + 1) for id_ in definition.ids]
         kind: Kind
@@ -198,64 +198,64 @@ class _Planner:
         self._kinds[wire] = kind
         return kind
 
-    def reader(self, kind: Kind, wire: int, what: str) -> Read:
+    def reader(self, kind: Kind, wire: int, field_name: str) -> Read:
         """The reader function. Raises GobError if the wire's type cannot be read as `kind`."""
         if isinstance(kind, Basic):
             if wire != kind.wire:
-                raise GobError(f"gob: wrong type ({kind.name}) for received field {what}")
-            return _builtin_reader(kind, what)
+                raise GobError(f"gob: wrong type ({kind.name}) for received field {field_name}")
+            return _builtin_reader(kind, field_name)
         if wire in BUILTIN:
-            raise GobError(f"gob: wrong type ({type(kind).__name__.lower()}) for received field {what}")
-        slot = self._made.get((id(kind), wire))
+            raise GobError(f"gob: wrong type ({type(kind).__name__.lower()}) for received field {field_name}")
+        slot = self._cache.get((id(kind), wire))
         if slot is None:
-            slot = self._made[id(kind), wire] = []
-            slot.append(self._compound(kind, wire, what))
+            slot = self._cache[id(kind), wire] = []
+            slot.append(self._make_compound_reader(kind, wire, field_name))
         elif not slot:
             # A recursive type: its reader is looked up when it is complete.
-            under_way = slot
-            return lambda cursor: under_way[0](cursor)
+            incomplete = slot
+            return lambda cursor: incomplete[0](cursor)
         return slot[0]
 
-    def _compound(self, kind: Kind, wire: int, what: str) -> Read:
-        definition = _described(self._types, wire)
+    def _make_compound_reader(self, kind: Kind, wire: int, field_name: str) -> Read:
+        definition = _find_definition(self._types, wire)
         match kind:
             case Struct():
                 if definition.shape is not Shape.STRUCT:
                     raise GobError(f"gob: type mismatch in decoder: want struct type {kind.name}; got non-struct")
-                return self._struct(kind, definition, what)
+                return self._make_struct_reader(kind, definition, field_name)
             case ListOf(element=element, length=length):
                 if definition.shape is not (Shape.SLICE if length is None else Shape.ARRAY):
-                    raise GobError(f"gob: wrong type (list) for received field {what}")
-                return _list_reader(self.reader(element, definition.ids[0], what), length)
+                    raise GobError(f"gob: wrong type (list) for received field {field_name}")
+                return _list_reader(self.reader(element, definition.ids[0], field_name), length)
             case MapOf(key=key, value=value):
                 if definition.shape is not Shape.MAP:
-                    raise GobError(f"gob: wrong type (map) for received field {what}")
-                readers = [self.reader(k, id_, what) for k, id_ in zip((key, value), definition.ids, strict=True)]
+                    raise GobError(f"gob: wrong type (map) for received field {field_name}")
+                readers = [self.reader(k, id_, field_name) for k, id_ in zip((key, value), definition.ids, strict=True)]
                 return _map_reader(*readers)
         if definition.shape <= Shape.MAP:
-            raise GobError(f"gob: wrong type (opaque) for received field {what}")
-        return Cursor.octets
+            raise GobError(f"gob: wrong type (opaque) for received field {field_name}")
+        return Cursor.read_bytes
 
-    def _struct(self, kind: Struct, definition: Definition, what: str) -> Read:
-        wanted = {field.name: field for field in kind.fields}
+    def _make_struct_reader(self, kind: Struct, definition: Definition, field_name: str) -> Read:
+        fields_by_name = {field.name: field for field in kind.fields}
         steps: list[tuple[str | None, Read]] = []
         matched = False
         for name, wire in definition.fields:
-            field = wanted.get(name)
+            field = fields_by_name.get(name)
             if field is not None:
                 matched = True
                 steps.append((field.attribute, self.reader(field.kind, wire, name)))
             else:
-                steps.append((None, self._skipper(wire)))
+                steps.append((None, self._make_field_skipper(wire)))
         if kind.fields and definition.fields and not matched:
-            raise GobError(f"gob: type mismatch: no fields matched compiling decoder for {kind.name or what}")
+            raise GobError(f"gob: type mismatch: no fields matched compiling decoder for {kind.name or field_name}")
         return _struct_reader(steps, kind.factory)
 
-    def _skipper(self, wire: int) -> Read:
+    def _make_field_skipper(self, wire: int) -> Read:
         if wire in BUILTIN:
             return _SKIP[wire]
-        _described(self._types, wire)
-        return lambda cursor: self._skippers.of(wire)(cursor)
+        _find_definition(self._types, wire)
+        return lambda cursor: self._skippers.for_type(wire)(cursor)
 
 
 def _list_reader(element: Read, length: int | None) -> Read:
@@ -314,14 +314,13 @@ _plans: dict[tuple[int, int, bytes], tuple[Kind, Read]] = {}
 
 
 class Decoder:
-    """One gob stream held in memory. `next(kind)` reads the next value; `at_end` says there is none."""
+    """One gob stream held in memory. `next(kind)` reads the next value; `at_end` is true if there is none."""
 
     def __init__(self, data: bytes) -> None:
         self.elements = 0
         self._cursor = Cursor(bytes(data))
         self._types: dict[int, Definition] = {}
-        # The bytes of the type definitions are the key for remembered plans, unless some came inside an interface
-        # value.
+        # The bytes of the type definitions are the key of cached plans, unless some were inside an interface value.
         self._definitions: list[bytes] = []
         self._definitions_size = 0
         self._shareable = True
@@ -329,18 +328,18 @@ class Decoder:
 
     def at_end(self) -> bool:
         """Whether no value follows. Raises GobError on malformed bytes."""
-        return self._peek() is None
+        return self._peek_value() is None
 
     def next(self, kind: Kind) -> Any:
         """The next value as `kind`. Raises GobError if there is none, or if it has another type."""
-        wire, cursor = self._value()
+        wire, cursor = self._next_value()
         if isinstance(kind, Struct) and wire in BUILTIN:
             raise GobError(f"gob: type mismatch in decoder: want struct type {kind.name}; got non-struct")
-        return self._plan(kind, wire)(cursor)
+        return self._find_plan(kind, wire)(cursor)
 
     def next_any(self) -> tuple[Kind, Any]:
         """The next value, and the kind that the stream's own definitions give it; structs become dictionaries."""
-        wire, cursor = self._value()
+        wire, cursor = self._next_value()
         planner = _Planner(self._types)
         kind = planner.kind_of(wire)
         return kind, planner.reader(kind, wire, "value")(cursor)
@@ -352,12 +351,12 @@ class Decoder:
             if wire >= 0:
                 break
             self._shareable = False
-            self._define(-wire, cursor)
-            following = self._message()
-            if following is None:
+            self._define_type(-wire, cursor)
+            next_message = self._next_message()
+            if next_message is None:
                 raise GobError("gob: unexpected end of data")
-            cursor.buffer, cursor.position, cursor.end = following.buffer, following.position, following.end
-        body = Cursor(cursor.octets(), self)
+            cursor.buffer, cursor.position, cursor.end = next_message.buffer, next_message.position, next_message.end
+        body = Cursor(cursor.read_bytes(), self)
         body.depth = cursor.depth
         body.enter()
         planner = _Planner(self._types)
@@ -366,7 +365,7 @@ class Decoder:
             body.uint()
         return planner.reader(kind, wire, "interface")(body)
 
-    def _plan(self, kind: Kind, wire: int) -> Read:
+    def _find_plan(self, kind: Kind, wire: int) -> Read:
         if isinstance(kind, Basic):
             if wire != kind.wire:
                 raise GobError(f"gob: wrong type ({kind.name}) for received value")
@@ -389,19 +388,19 @@ class Decoder:
                 _plans[key] = plan
         return plan
 
-    def _message(self) -> Cursor | None:
-        """The next message; None at the end, which an empty message also is."""
+    def _next_message(self) -> Cursor | None:
+        """The next message; None at the end of the stream, which an empty message also marks."""
         outer = self._cursor
         if outer.position >= outer.end:
             return None
-        body = outer.octets()
+        body = outer.read_bytes()
         return Cursor(body, self) if body else None
 
-    def _peek(self) -> tuple[int, Cursor] | None:
+    def _peek_value(self) -> tuple[int, Cursor] | None:
         """The next value's message, after reading the definitions before it; it is not consumed."""
         while True:
             before = self._cursor.position
-            cursor = self._message()
+            cursor = self._next_message()
             if cursor is None:
                 self._cursor.position = before
                 return None
@@ -409,15 +408,15 @@ class Decoder:
             if wire >= 0:
                 self._cursor.position = before
                 return wire, cursor
-            self._define(-wire, cursor)
+            self._define_type(-wire, cursor)
             self._definitions.append(self._cursor.buffer[before : self._cursor.position])
 
-    def _value(self) -> tuple[int, Cursor]:
-        found = self._peek()
-        if found is None:
+    def _next_value(self) -> tuple[int, Cursor]:
+        value_start = self._peek_value()
+        if value_start is None:
             raise GobError("EOF")
-        self._message()
-        wire, cursor = found
+        self._next_message()
+        wire, cursor = value_start
         definition = self._types.get(wire)
         if wire not in BUILTIN and definition is None:
             raise GobError("gob: unknown type id or corrupted data")
@@ -425,7 +424,7 @@ class Decoder:
             raise GobError("gob: decode: corrupted data: non-zero delta for singleton")
         return wire, cursor
 
-    def _define(self, wire: int, cursor: Cursor) -> None:
+    def _define_type(self, wire: int, cursor: Cursor) -> None:
         """Read a type definition, which has a message of its own."""
         if not FIRST_USER_ID <= wire <= MAX_USER_ID or wire in self._types:
             raise GobError("gob: duplicate type received")

@@ -17,7 +17,7 @@ MAX_DEFINITIONS_BYTES = 64 << 10
 
 
 class Shape(IntEnum):
-    """The field that is set in a wireType, which tells the shape of the type."""
+    """The field that is set in a wireType, which gives the shape of the type."""
 
     ARRAY = 0
     SLICE = 1
@@ -31,7 +31,7 @@ class Shape(IntEnum):
 _COMMON = 0
 _NAME, _ID = 0, 1
 _FIELDS = 1
-# wireType fields behind Common that hold type ids, and the field that holds a length.
+# The wireType fields after Common that hold type ids, and the field that holds a length.
 _IDS = {Shape.ARRAY: (1,), Shape.SLICE: (1,), Shape.MAP: (1, 2)}
 _LENGTH = {Shape.ARRAY: 2}
 
@@ -52,7 +52,7 @@ class Definition:
 def read_definition(cursor: Cursor) -> Definition:
     """The wireType value of a type definition. Raises GobError."""
     definition: Definition | None = None
-    for number in _fields(cursor):
+    for number in _field_numbers(cursor):
         if definition is not None or number > max(Shape):
             raise GobError("gob: malformed type definition")
         definition = Definition(Shape(number))
@@ -62,7 +62,7 @@ def read_definition(cursor: Cursor) -> Definition:
     return definition
 
 
-def _fields(cursor: Cursor) -> Iterator[int]:
+def _field_numbers(cursor: Cursor) -> Iterator[int]:
     """Field numbers of a struct value, up to its end."""
     number = -1
     while delta := cursor.uint():
@@ -74,7 +74,7 @@ def _read_body(cursor: Cursor, definition: Definition) -> None:
     shape = definition.shape
     id_fields = _IDS.get(shape, ())
     ids = dict.fromkeys(id_fields, 0)
-    for number in _fields(cursor):
+    for number in _field_numbers(cursor):
         if number == _COMMON:
             _read_common(cursor, definition)
         elif shape is Shape.STRUCT and number == _FIELDS:
@@ -90,7 +90,7 @@ def _read_body(cursor: Cursor, definition: Definition) -> None:
 
 def _read_common(cursor: Cursor, definition: Definition) -> None:
     """Keep the type's name, for error messages. The id repeats that of the definition and is ignored."""
-    for number in _fields(cursor):
+    for number in _field_numbers(cursor):
         if number == _NAME:
             definition.name = read_string(cursor)
         elif number == _ID:
@@ -100,12 +100,12 @@ def _read_common(cursor: Cursor, definition: Definition) -> None:
 
 
 def _read_field(cursor: Cursor) -> tuple[str, int]:
-    name, wire = "", 0
-    for number in _fields(cursor):
+    name, type_id = "", 0
+    for number in _field_numbers(cursor):
         if number == _NAME:
             name = read_string(cursor)
         elif number == _ID:
-            wire = cursor.signed()
+            type_id = cursor.signed()
         else:
             raise GobError("gob: malformed type definition")
-    return name, wire
+    return name, type_id

@@ -35,7 +35,7 @@ from mesh.gob.wire import (
 )
 
 _FIRST_ID = 65
-# Kinds for which writers and type definitions are remembered.
+# The number of kinds for which writers and type definitions are cached.
 _MAX_WRITERS = 256
 
 Write = Callable[[Any], bytes]
@@ -55,32 +55,32 @@ class _Writers:
     """Makes writer functions for kinds. A kind may contain itself, so its own writer is looked up when it is called."""
 
     def __init__(self) -> None:
-        self._made: dict[int, list[Write]] = {}
+        self._cache: dict[int, list[Write]] = {}
 
-    def of(self, kind: Kind) -> Write:
+    def for_kind(self, kind: Kind) -> Write:
         if isinstance(kind, Basic):
             if kind.wire not in _BASIC:
                 raise NotImplementedError(f"gob: {kind.name} values are not written")
             return _BASIC[kind.wire]
-        slot = self._made.get(id(kind))
+        slot = self._cache.get(id(kind))
         if slot is None:
-            slot = self._made[id(kind)] = []
-            slot.append(self._make(kind))
+            slot = self._cache[id(kind)] = []
+            slot.append(self._make_writer(kind))
         elif not slot:
-            under_way = slot
-            return lambda value: under_way[0](value)
+            incomplete = slot
+            return lambda value: incomplete[0](value)
         return slot[0]
 
-    def _make(self, kind: Kind) -> Write:
+    def _make_writer(self, kind: Kind) -> Write:
         match kind:
             case ListOf(element=element):
-                return _list_writer(self.of(element))
+                return _list_writer(self.for_kind(element))
             case MapOf(key=key, value=value):
-                return _map_writer(self.of(key), self.of(value))
+                return _map_writer(self.for_kind(key), self.for_kind(value))
             case Struct(factory=None):
-                return _mapping_writer([(field, self.of(field.kind)) for field in kind.fields])
+                return _mapping_writer([(field, self.for_kind(field.kind)) for field in kind.fields])
             case Struct():
-                return _struct_writer([(field, self.of(field.kind)) for field in kind.fields])
+                return _struct_writer([(field, self.for_kind(field.kind)) for field in kind.fields])
         return encode_bytes
 
 
@@ -116,7 +116,7 @@ def _mapping_writer(fields: list[tuple[StructField, Write]]) -> Write:
 
 def _struct_writer(fields: list[tuple[StructField, Write]]) -> Write:
     steps = [
-        (number, field.attribute, _omission(field), item, zero_factory(field.kind))
+        (number, field.attribute, _omit_condition(field), item, zero_factory(field.kind))
         for number, (field, item) in enumerate(fields)
     ]
 
@@ -124,10 +124,10 @@ def _struct_writer(fields: list[tuple[StructField, Write]]) -> Write:
         parts = []
         last = -1
         for number, attribute, omitted, item, zero in steps:
-            attained = getattr(value, attribute)
-            if omitted(attained):
+            field_value = getattr(value, attribute)
+            if omitted(field_value):
                 continue
-            parts.append(encode_uint(number - last) + item(zero() if attained is None else attained))
+            parts.append(encode_uint(number - last) + item(zero() if field_value is None else field_value))
             last = number
         return b"".join(parts) + b"\0"
 
@@ -138,7 +138,7 @@ def _is_absent(value: Any) -> bool:
     return value is None
 
 
-def _never(_: Any) -> bool:
+def _never_omit(_: Any) -> bool:
     return False
 
 
@@ -146,19 +146,19 @@ def _is_zero(value: Any) -> bool:
     return not value
 
 
-def _omission(field: StructField) -> Callable[[Any], bool]:
+def _omit_condition(field: StructField) -> Callable[[Any], bool]:
     """The condition under which a struct leaves the field out."""
     match field.kind:
         case Struct():
-            return _is_absent if field.optional else _never
+            return _is_absent if field.optional else _never_omit
         case MapOf():
             return _is_absent if field.optional else _is_zero
         case ListOf(length=int()):
-            return _never
+            return _never_omit
     return _is_zero
 
 
-class _Fresh:
+class _Preamble:
     """The start of a new stream for a kind: its definitions, and the bytes before its first value."""
 
     __slots__ = ("definitions", "ids", "kind", "prefix", "write")
@@ -167,27 +167,27 @@ class _Fresh:
         self.kind = kind
         self.ids: dict[int, tuple[int, Kind]] = {}
         parts: list[bytes] = []
-        wire = _define(kind, self.ids, parts)
+        wire = _define_type(kind, self.ids, parts)
         self.definitions = b"".join(parts)
-        self.prefix = _prefix(kind, wire)
-        self.write = _Writers().of(kind)
+        self.prefix = _value_prefix(kind, wire)
+        self.write = _Writers().for_kind(kind)
 
 
-_fresh: dict[int, _Fresh] = {}
+_preambles: dict[int, _Preamble] = {}
 
 
-def _fresh_of(kind: Kind) -> _Fresh:
-    known = _fresh.get(id(kind))
-    if known is None:
-        known = _Fresh(kind)
-        if len(_fresh) >= _MAX_WRITERS:
-            del _fresh[next(iter(_fresh))]
+def _preamble_of(kind: Kind) -> _Preamble:
+    cached = _preambles.get(id(kind))
+    if cached is None:
+        cached = _Preamble(kind)
+        if len(_preambles) >= _MAX_WRITERS:
+            del _preambles[next(iter(_preambles))]
         # The entry refers to the kind, so Python cannot reuse its id for another object.
-        _fresh[id(kind)] = known
-    return known
+        _preambles[id(kind)] = cached
+    return cached
 
 
-def _prefix(kind: Kind, wire: int) -> bytes:
+def _value_prefix(kind: Kind, wire: int) -> bytes:
     return encode_int(wire) + (b"" if isinstance(kind, Struct) else b"\0")
 
 
@@ -200,15 +200,15 @@ class Encoder:
 
     def add(self, kind: Kind, value: Any) -> "Encoder":
         """Append one value; returns the encoder."""
-        fresh = _fresh_of(kind)
-        prefix = fresh.prefix
+        preamble = _preamble_of(kind)
+        prefix = preamble.prefix
         if not self._ids:
-            self._ids = dict(fresh.ids)
-            if fresh.definitions:
-                self._parts.append(fresh.definitions)
-        elif fresh.ids:
-            prefix = _prefix(kind, _define(kind, self._ids, self._parts))
-        self._parts.append(encode_bytes(prefix + fresh.write(value)))
+            self._ids = dict(preamble.ids)
+            if preamble.definitions:
+                self._parts.append(preamble.definitions)
+        elif preamble.ids:
+            prefix = _value_prefix(kind, _define_type(kind, self._ids, self._parts))
+        self._parts.append(encode_bytes(prefix + preamble.write(value)))
         return self
 
     def done(self) -> bytes:
@@ -218,44 +218,44 @@ class Encoder:
 
 def encode(kind: Kind, value: Any) -> bytes:
     """A stream of one value."""
-    fresh = _fresh_of(kind)
-    return fresh.definitions + encode_bytes(fresh.prefix + fresh.write(value))
+    preamble = _preamble_of(kind)
+    return preamble.definitions + encode_bytes(preamble.prefix + preamble.write(value))
 
 
-def _define(kind: Kind, ids: dict[int, tuple[int, Kind]], parts: list[bytes]) -> int:
+def _define_type(kind: Kind, ids: dict[int, tuple[int, Kind]], parts: list[bytes]) -> int:
     """The kind's type id. Definitions that the stream does not have yet are appended to `parts`."""
     if isinstance(kind, Basic):
         return kind.wire
-    known = ids.get(id(kind))
-    if known is not None:
-        return known[0]
+    cached = ids.get(id(kind))
+    if cached is not None:
+        return cached[0]
     wire = _FIRST_ID + len(ids)
     ids[id(kind)] = (wire, kind)
     match kind:
         case Struct():
-            fields = [(field.name, _define(field.kind, ids, parts)) for field in kind.fields]
-            body = b"\3" + _common(wire, kind.name) + _field_list(fields)
+            fields = [(field.name, _define_type(field.kind, ids, parts)) for field in kind.fields]
+            body = b"\3" + _encode_common(wire, kind.name) + _encode_fields(fields)
         case ListOf(element=element, length=None):
-            body = b"\2" + _common(wire) + b"\1" + encode_int(_define(element, ids, parts))
+            body = b"\2" + _encode_common(wire) + b"\1" + encode_int(_define_type(element, ids, parts))
         case ListOf(element=element, length=length):
             size = b"\1" + encode_int(length) if length else b""
-            body = b"\1" + _common(wire) + b"\1" + encode_int(_define(element, ids, parts)) + size
+            body = b"\1" + _encode_common(wire) + b"\1" + encode_int(_define_type(element, ids, parts)) + size
         case MapOf(key=key, value=value):
-            body = b"\4" + _common(wire) + b"\1" + encode_int(_define(key, ids, parts))
-            body += b"\1" + encode_int(_define(value, ids, parts))
+            body = b"\4" + _encode_common(wire) + b"\1" + encode_int(_define_type(key, ids, parts))
+            body += b"\1" + encode_int(_define_type(value, ids, parts))
         case Opaque(tag=tag):
-            body = bytes((tag + 1,)) + _common(wire)
+            body = bytes((tag + 1,)) + _encode_common(wire)
     parts.append(encode_bytes(encode_int(-wire) + body + b"\0\0"))
     return wire
 
 
-def _common(wire: int, name: str = "") -> bytes:
+def _encode_common(wire: int, name: str = "") -> bytes:
     """The start of every type definition: the type's name, if it has one, and its id."""
     named = b"\1" + encode_string(name) + b"\1" if name else b"\2"
     return b"\1" + named + encode_int(wire) + b"\0"
 
 
-def _field_list(fields: list[tuple[str, int]]) -> bytes:
+def _encode_fields(fields: list[tuple[str, int]]) -> bytes:
     if not fields:
         return b""
     listed = b"".join(b"\1" + encode_string(name) + b"\1" + encode_int(wire) + b"\0" for name, wire in fields)

@@ -1,7 +1,7 @@
 """Kinds describe the values that we want from a gob stream, and map their fields to attributes of named tuples.
 
-A kind is the reader's view (a u16, a list of structs); the stream's own definitions are the sender's.
-`mesh/gob/__init__.py` matches the two by field name. Source: docs/protocol/gob.md.
+A kind is the type that the reader expects (a u16, a list of structs); the stream's own definitions are the sender's.
+The decoder matches the two by field name. Source: docs/protocol/gob.md.
 """
 
 from collections.abc import Callable, Mapping
@@ -26,7 +26,6 @@ class Basic(NamedTuple):
 BOOL = Basic("bool", 1)
 INT = Basic("int", 2)
 UINT = Basic("uint", 3)
-UINT8 = Basic("uint", 3, 8)
 UINT16 = Basic("uint", 3, 16)
 UINT32 = Basic("uint", 3, 32)
 FLOAT = Basic("float", 4)

@@ -55,7 +55,7 @@ class Cursor:
         raw = self.uint()
         return ~(raw >> 1) if raw & 1 else raw >> 1
 
-    def octets(self) -> bytes:
+    def read_bytes(self) -> bytes:
         size = self.uint()
         start = self.position
         if size > self.end - start:
@@ -63,7 +63,7 @@ class Cursor:
         self.position = start + size
         return self.buffer[start : start + size]
 
-    def skip_octets(self) -> None:
+    def skip_bytes(self) -> None:
         size = self.uint()
         if size > self.end - self.position:
             raise GobError("gob: length exceeds the data")
@@ -94,7 +94,7 @@ def read_bool(cursor: Cursor) -> bool:
 
 def read_string(cursor: Cursor) -> str:
     """Text; bytes that are not UTF-8 become surrogates."""
-    return cursor.octets().decode("utf-8", "surrogateescape")
+    return cursor.read_bytes().decode("utf-8", "surrogateescape")
 
 
 def read_float(cursor: Cursor) -> float:

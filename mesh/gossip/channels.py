@@ -1,67 +1,34 @@
-"""Gossip channels: delivers received messages to their users, relays them, and queues our own.
+"""Gossip channels: delivers received messages to their gossipers, relays them, and queues our own.
 
-Every message names its channel. Some channels have a user here (topology, addresses, names); a surrogate relays all
-others unread, so a mesh can carry channels that some routers do not know. Messages to send wait in the connection's
-outbox until the end of the event loop's turn, or as long as the connection is slow.
+Every message names its channel. Some channels have a gossiper here (topology, IPAM, DNS); a surrogate relays all others
+unread, so a mesh can carry channels that some routers do not know. Outgoing messages wait in the connection's outbox
+until the end of the event loop's iteration, or for as long as the connection is slow.
 Source: docs/protocol/gossip.md, "Channels".
 """
 
-import logging
-from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
-from random import Random
-from typing import Protocol
 
-from mesh.base.config import Limits, Timing
+from mesh.base.context import Context
 from mesh.base.counters import Guard
 from mesh.base.errors import MeshError, ProtocolError
 from mesh.base.interfaces import Gossiper, GossipError
 from mesh.base.names import PeerName, format_peer_name
-from mesh.base.timers import CoalescedCall, Scheduler
-from mesh.gossip.membership import CHANNEL as MIXED_CHANNEL
-from mesh.gossip.membership import Membership
+from mesh.base.timers import CoalescedCall
+from mesh.gossip.membership import MIXED_CHANNEL, Membership
 from mesh.gossip.surrogate import Surrogate
 from mesh.session.connection import Connection
 from mesh.session.messages import Tag, decode_gossip, decode_gossip_unicast, encode_gossip, encode_gossip_unicast
-from mesh.session.outbox import Pending
-from mesh.topology.gossip import TopologyGossip
-from mesh.topology.peers import Topology
-from mesh.topology.routes import Routes
+from mesh.session.outbox import PendingGossip
+from mesh.topology.gossip import TOPOLOGY_CHANNEL, TopologyGossip
+from mesh.topology.local_router import LocalRouter
 
-TOPOLOGY_CHANNEL = "topology"
 # Its messages are never sent on an unencrypted connection or accepted from one, whoever their origin and destination.
 PASSWORDS_CHANNEL = "passwords"
 
 
-class Neighbours(Protocol):
-    """The connections and routes that gossip uses."""
-
-    @property
-    def ourself(self) -> PeerName: ...
-
-    @property
-    def topology(self) -> Topology: ...
-
-    @property
-    def connections(self) -> Mapping[PeerName, Connection]: ...
-
-    @property
-    def guards(self) -> Counter[Guard]: ...
-
-    def congestion_delay(self) -> float:
-        """Seconds by which work that can wait is postponed (`mesh.base.congestion`)."""
-
-    def fresh_routes(self) -> Routes:
-        """The routes, recalculated first if a recalculation is due."""
-
-    @property
-    def routes(self) -> Routes:
-        """The routes as they were last calculated."""
-
-
 class Channel:
-    """One channel, for its user to send on (`mesh.base.interfaces.Gossip`)."""
+    """The sending side of one channel (`mesh.base.interfaces.Gossip`)."""
 
     __slots__ = ("_channels", "name")
 
@@ -74,7 +41,7 @@ class Channel:
         return self._channels.membership
 
     def send_state(self, channel: str, peer: PeerName) -> None:
-        """Send another channel's whole state to a peer, or to the next hop towards it."""
+        """Send another channel's full state to a peer, or to the next hop towards it."""
         self._channels.send_state(channel, peer)
 
     def unicast(self, destination: PeerName, message: bytes) -> None:
@@ -84,60 +51,43 @@ class Channel:
         self._channels.broadcast(self.name, message)
 
     def neighbours(self, message: bytes) -> None:
-        self._channels.spread(self.name, message, exclude=None)
+        self._channels.gossip_to_neighbours(self.name, message, exclude=None)
 
 
 class Channels:
     """All gossip channels of this node."""
 
-    def __init__(
-        self,
-        mesh: Neighbours,
-        topology: TopologyGossip,
-        *,
-        scheduler: Scheduler,
-        rng: Random,
-        timing: Timing,
-        limits: Limits,
-        log: logging.Logger,
-    ) -> None:
-        self._mesh = mesh
-        self._topology = topology
-        self._scheduler = scheduler
-        self._rng = rng
-        self._timing = timing
-        self._limits = limits
-        self._log = log
-        # Called with each neighbour's own state: the neighbour's name, the channel, the message. Neighbours that speak
-        # summaries never send their whole topology.
+    def __init__(self, router: LocalRouter, topology_gossip: TopologyGossip, context: Context) -> None:
+        self._router, self._ourself = router, router.config.name
+        self._topology_gossip = topology_gossip
+        self._scheduler, self._rng, self._timing, self._limits, self._log = context
+        # Called with each neighbour's own state: the neighbour's name, the channel, the message. Neighbours that
+        # support digests never send their full topology.
         self.listener: Callable[[PeerName, str, bytes], None] | None = None
-        self._users: dict[str, Gossiper] = {}
-        self._digests: list[str] = []
+        self._gossipers: dict[str, Gossiper] = {}
+        self._digest_channels: list[str] = []
         self._surrogates: dict[str, Surrogate] = {}
         self._waiting: set[Connection] = set()
-        self._flush = CoalescedCall(scheduler, 0.0, self._flush_waiting)
-        broadcast = partial(self.broadcast, MIXED_CHANNEL)
-        self.membership = Membership(
-            mesh.topology, lambda: mesh.connections, mesh.congestion_delay, broadcast, scheduler
-        )
+        self._flush = CoalescedCall(self._scheduler, 0.0, self._flush_waiting)
+        self.membership = Membership(router, partial(self.broadcast, MIXED_CHANNEL), context)
         self.open(MIXED_CHANNEL, self.membership)
 
-    def open(self, name: str, user: Gossiper, *, digest: bool = False) -> Channel:
-        """Register the user of a channel; a channel has one user.
+    def open(self, name: str, gossiper: Gossiper, *, digest: bool = False) -> Channel:
+        """Register the only gossiper of a channel.
 
-        `digest`: its state is only a digest, which goes to the few neighbours that get the topology's.
+        With `digest`, its state is a digest, which is sent to the few neighbours that get the topology's digest.
         """
-        if name in self._users or name == TOPOLOGY_CHANNEL:
-            raise ValueError(f"gossip channel {name!r} has a user already")
-        self._users[name] = user
+        if name in self._gossipers or name == TOPOLOGY_CHANNEL:
+            raise ValueError(f"gossip channel {name!r} is open already")
+        self._gossipers[name] = gossiper
         if digest:
-            self._digests.append(name)
+            self._digest_channels.append(name)
         self._surrogates.pop(name, None)
         return Channel(self, name)
 
     # --- receiving ---
 
-    def received(self, connection: Connection, tag: int, payload: bytes) -> None:
+    def on_message(self, connection: Connection, tag: int, payload: bytes) -> None:
         """Handle a message with tag 4, 5 or 6. Raises MeshError if the connection must end."""
         try:
             if tag == Tag.GOSSIP:
@@ -154,29 +104,29 @@ class Channels:
     def _on_gossip(self, connection: Connection, payload: bytes) -> None:
         name, sender, data = decode_gossip(payload)
         if name == TOPOLOGY_CHANNEL:
-            self._topology.on_gossip(connection, data)
+            self._topology_gossip.on_gossip(connection, data)
         else:
-            news = self._user(name).on_gossip(data)
-            if news is not None:
-                self.spread(name, news, exclude=sender)
-        if self.listener is not None and not (name == TOPOLOGY_CHANNEL and connection.speaks_summaries):
+            update = self._gossiper_of(name).on_gossip(data)
+            if update is not None:
+                self.gossip_to_neighbours(name, update, exclude=sender)
+        if self.listener is not None and not (name == TOPOLOGY_CHANNEL and connection.supports_digests):
             self.listener(connection.name, name, data)
 
     def _on_broadcast(self, connection: Connection, payload: bytes) -> None:
         name, source, data = decode_gossip(payload)
         if name == TOPOLOGY_CHANNEL:
-            self._topology.on_broadcast(connection, source, data)
+            self._topology_gossip.on_broadcast(connection, source, data)
             return
-        news = self._user(name).on_broadcast(source, data)
-        if news is not None:
-            self._relay_broadcast(name, source, news)
+        update = self._gossiper_of(name).on_broadcast(source, data)
+        if update is not None:
+            self._relay_broadcast(name, source, update)
 
     def _on_unicast(self, connection: Connection, payload: bytes) -> None:
         name, origin, destination, data = decode_gossip_unicast(payload)
         if not _may_carry(connection, name):
-            self._mesh.guards[Guard.CHANGES_REFUSED] += 1
+            self._router.guards[Guard.CHANGES_REFUSED] += 1
             return
-        if destination != self._mesh.ourself:
+        if destination != self._ourself:
             try:
                 self._send_unicast(name, destination, payload)
             except GossipError as error:
@@ -184,12 +134,12 @@ class Channels:
             return
         if name == TOPOLOGY_CHANNEL:
             raise GossipError(f"unexpected topology gossip unicast from {format_peer_name(origin)}")
-        self._user(name).on_unicast(origin, data)
+        self._gossiper_of(name).on_unicast(origin, data)
 
-    def _user(self, name: str) -> Gossiper:
-        user = self._users.get(name) or self._surrogates.get(name)
-        if user is not None:
-            return user
+    def _gossiper_of(self, name: str) -> Gossiper:
+        gossiper = self._gossipers.get(name) or self._surrogates.get(name)
+        if gossiper is not None:
+            return gossiper
         if len(self._surrogates) >= self._limits.channels:
             raise GossipError(f"too many unknown gossip channels: {len(self._surrogates)}, refused {name[:64]!r}")
         surrogate = Surrogate(self._scheduler, self._timing.surrogate_memory, self._limits)
@@ -200,77 +150,71 @@ class Channels:
 
     def unicast(self, name: str, destination: PeerName, message: bytes) -> None:
         """Send to one peer. Raises GossipError if there is no route."""
-        self._send_unicast(name, destination, encode_gossip_unicast(name, self._mesh.ourself, destination, message))
+        self._send_unicast(name, destination, encode_gossip_unicast(name, self._ourself, destination, message))
 
     def broadcast(self, name: str, message: bytes) -> None:
         """Send along our own broadcast tree."""
-        self._relay_broadcast(name, self._mesh.ourself, message)
+        self._relay_broadcast(name, self._ourself, message)
 
-    def spread(self, name: str, message: bytes, exclude: PeerName | None) -> None:
+    def gossip_to_neighbours(self, name: str, message: bytes, exclude: PeerName | None) -> None:
         """Send a message to random neighbours, except `exclude`."""
         for connection in self._random_neighbours(exclude):
             connection.outbox.add_gossip(name, message)
-            self._wait(connection)
+            self._flush_soon(connection)
 
-    def periodic(self) -> None:
-        """Send every channel's whole state to random neighbours."""
-        self._topology.periodic()
-        for name, user in self._users.items():
-            if name in self._digests or user.gossip() is None:
+    def gossip_periodically(self) -> None:
+        """Anti-entropy: send every channel's full state to random neighbours."""
+        self._topology_gossip.gossip_periodically()
+        for name, gossiper in self._gossipers.items():
+            if name in self._digest_channels or gossiper.gossip() is None:
                 continue
             for connection in self._random_neighbours(None):
-                connection.outbox.add_whole(name)
-                self._wait(connection)
+                connection.outbox.add_full_state(name)
+                self._flush_soon(connection)
 
     def send_state(self, name: str, peer: PeerName) -> None:
-        """Send a channel's whole state to a peer, or to the next hop towards it. Does nothing without a route."""
-        hop = peer if peer in self._mesh.connections else self._mesh.routes.unicast_all.get(peer)
-        if hop is not None and (connection := self._mesh.connections.get(hop)) is not None:
-            connection.outbox.add_whole(name)
-            self._wait(connection)
-
-    def topology_changed(self) -> None:
-        """Peers may have appeared, restarted or left."""
-        self.membership.refresh()
+        """Send a channel's full state to a peer, or to the next hop towards it. Does nothing without a route."""
+        hop = peer if peer in self._router.connections else self._router.routes.unicast_all.get(peer)
+        if hop is not None and (connection := self._router.connections.get(hop)) is not None:
+            connection.outbox.add_full_state(name)
+            self._flush_soon(connection)
 
     def send_digests(self) -> None:
-        """With the heartbeats: the digests of the topology and of channels, to the same neighbours."""
+        """Send the digests of the topology and of channels to the same neighbours. Called with each heartbeat."""
         self.membership.heartbeat()
-        for connection in self._topology.send_digests():
-            for name in self._digests:
-                connection.outbox.add_whole(name)
+        for connection in self._topology_gossip.send_digests():
+            for name in self._digest_channels:
+                connection.outbox.add_full_state(name)
             self.flush(connection)
 
-    def greet(self, connection: Connection) -> None:
-        """Send every channel's whole state to a new neighbour."""
-        self._topology.greet(connection)
-        for name in self._users:
-            connection.outbox.add_whole(name)
-        self._wait(connection)
+    def send_full_state(self, connection: Connection) -> None:
+        """Send the topology and every channel's full state to a new neighbour."""
+        self._topology_gossip.send_full_state(connection)
+        for name in self._gossipers:
+            connection.outbox.add_full_state(name)
+        self._flush_soon(connection)
 
-    def forget(self, connection: Connection) -> None:
-        """The connection ended: drop its outbox."""
+    def on_closed(self, connection: Connection) -> None:
         self._waiting.discard(connection)
-        self._topology.forget(connection)
+        self._topology_gossip.on_closed(connection)
 
     def flush(self, connection: Connection) -> None:
         """Send the connection's waiting messages, unless its buffer is full."""
         if connection.paused or not connection.active:
             return
         gossip, broadcasts = connection.outbox.take()
-        ourself = self._mesh.ourself
         for name, pending in gossip.items():
-            for message in self._encoded(name, pending):
-                connection.send(Tag.GOSSIP, encode_gossip(name, ourself, message))
+            for message in self._encode_pending(name, pending):
+                connection.send(Tag.GOSSIP, encode_gossip(name, self._ourself, message))
         for (name, source), pending in broadcasts.items():
             for message in pending.messages:
                 connection.send(Tag.GOSSIP_BROADCAST, encode_gossip(name, source, message))
 
-    def _encoded(self, name: str, pending: Pending) -> list[bytes]:
-        if not pending.whole:
+    def _encode_pending(self, name: str, pending: PendingGossip) -> list[bytes]:
+        if not pending.full_state:
             return pending.messages
-        user = self._users.get(name)
-        state = user.gossip() if user is not None else None
+        gossiper = self._gossipers.get(name)
+        state = gossiper.gossip() if gossiper is not None else None
         return [] if state is None else [state] if isinstance(state, bytes) else list(state)
 
     def _flush_waiting(self) -> None:
@@ -278,16 +222,16 @@ class Channels:
         for connection in sorted(waiting, key=lambda connection: connection.address):
             self.flush(connection)
 
-    def _wait(self, connection: Connection) -> None:
+    def _flush_soon(self, connection: Connection) -> None:
         self._waiting.add(connection)
         self._flush.request()
 
     def _send_unicast(self, name: str, destination: PeerName, payload: bytes) -> None:
-        is_neighbour = destination in self._mesh.connections
-        hop = destination if is_neighbour else self._mesh.fresh_routes().unicast_all.get(destination)
+        is_neighbour = destination in self._router.connections
+        hop = destination if is_neighbour else self._router.fresh_routes().unicast_all.get(destination)
         if hop is None:
             raise GossipError(f"unknown relay destination: {format_peer_name(destination)}")
-        connection = self._mesh.connections.get(hop)
+        connection = self._router.connections.get(hop)
         if connection is None:
             raise GossipError(f"unable to find connection to relay peer {format_peer_name(hop)}")
         if not _may_carry(connection, name):
@@ -295,16 +239,16 @@ class Channels:
         connection.send(Tag.GOSSIP_UNICAST, payload)
 
     def _relay_broadcast(self, name: str, source: PeerName, message: bytes) -> None:
-        routes = self._mesh.fresh_routes() if source == self._mesh.ourself else self._mesh.routes
+        routes = self._router.fresh_routes() if source == self._ourself else self._router.routes
         for hop in routes.broadcast_all(source):
-            connection = self._mesh.connections.get(hop)
+            connection = self._router.connections.get(hop)
             if connection is not None:
                 connection.outbox.add_broadcast(name, source, message)
-                self._wait(connection)
+                self._flush_soon(connection)
 
     def _random_neighbours(self, exclude: PeerName | None) -> list[Connection]:
-        names = self._mesh.fresh_routes().random_neighbours(self._rng, exclude)
-        connections = (self._mesh.connections.get(name) for name in names)
+        names = self._router.fresh_routes().random_neighbours(self._rng, exclude)
+        connections = (self._router.connections.get(name) for name in names)
         return [connection for connection in connections if connection is not None]
 
 

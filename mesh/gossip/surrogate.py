@@ -1,7 +1,7 @@
 """Relays gossip of a channel that this router does not use, without reading it.
 
-A message is relayed once: copies within 30 s are dropped. Remembered are digests, limited in age and number, the oldest
-go first. Source: docs/protocol/gossip.md, "Unknown channels".
+A message is relayed once: duplicates within 30 s are dropped. The hashes of messages are remembered, limited in age and
+number; the oldest are evicted first. Source: docs/protocol/gossip.md, "Unknown channels".
 """
 
 from collections import OrderedDict
@@ -24,7 +24,7 @@ class Surrogate:
         self._seen: OrderedDict[bytes, float] = OrderedDict()
 
     def on_unicast(self, sender: PeerName, message: bytes) -> None:
-        """Ignore it: the channel has no user here."""
+        """Ignore the message, since the channel has no gossiper here."""
 
     def on_broadcast(self, source: PeerName, message: bytes) -> bytes | None:
         return message
@@ -35,15 +35,15 @@ class Surrogate:
             return None
         now = self._scheduler.now()
         self._seen[digest] = now
-        self._prune(now)
+        self._expire_digests(now)
         return message
 
     def gossip(self) -> bytes | None:
         return None
 
-    def _prune(self, now: float) -> None:
+    def _expire_digests(self, now: float) -> None:
         while self._seen:
-            digest, seen = next(iter(self._seen.items()))
-            if len(self._seen) <= self._limits.surrogate_messages and now - seen <= self._memory:
+            digest, seen_at = next(iter(self._seen.items()))
+            if len(self._seen) <= self._limits.surrogate_messages and now - seen_at <= self._memory:
                 return
             del self._seen[digest]

@@ -1,33 +1,30 @@
-"""Why a router refuses a peer: it has our name, its connection is a duplicate, or the connection limit is reached.
+"""Admits a peer after its handshake: checks its name, duplicates and the connection limit, and prepares the overlay.
 
 Source: docs/protocol/handshake.md, "Adding a connection".
 """
 
 from mesh.base.config import Limits, MeshConfig
 from mesh.base.errors import MeshError
+from mesh.base.interfaces import ConnectionEvents, ConnectionParams, Overlay, OverlayError
 from mesh.base.names import peer_label
 from mesh.session.connection import Connection
 from mesh.topology.peers import Entry
 
-# The feature that names the connection which a new one replaces: dead for the sender, perhaps not yet for the receiver.
+# The feature that names the connection which a new one replaces. The receiver may not know yet that it is dead.
 REPLACES_FEATURE = "Replaces"
 
 
-class NeverAgainError(MeshError):
-    """The address leads to ourselves, or to a peer with our name: it is not dialled again."""
+class PermanentError(MeshError):
+    """The address leads to ourselves, or to a peer with our name, so it is not dialled again."""
 
 
-class SelfConnectionError(NeverAgainError):
+class SelfConnectionError(PermanentError):
     """The address leads to ourselves."""
 
 
-def duplicates_kept(existing: int, new: int) -> tuple[bool, bool]:
-    """Decide between two connections to one peer by their uids: (existing one stays, new one stays).
-
-    The lower uid wins, so both ends decide alike; with equal uids both connections end. Source:
-    docs/protocol/handshake.md, "Adding a connection".
-    """
-    return existing < new, new < existing
+def break_tie(existing_uid: int, new_uid: int) -> tuple[bool, bool]:
+    """Which of two connections to one peer stay. The lower uid wins, so both ends agree; with equal uids both end."""
+    return existing_uid < new_uid, new_uid < existing_uid
 
 
 def check_identity(connection: Connection, ours: Entry) -> None:
@@ -39,13 +36,13 @@ def check_identity(connection: Connection, ours: Entry) -> None:
     if features.uid == ours.uid:
         raise SelfConnectionError("cannot connect to ourself")
     ourselves = peer_label(ours.name, ours.nickname)
-    raise NeverAgainError(f'local "{ourselves}" and remote "{connection.label}" peer names collision')
+    raise PermanentError(f'local "{ourselves}" and remote "{connection.label}" peer names collision')
 
 
 def check_duplicate(connection: Connection, existing: Connection, ours: Entry) -> None:
     """Close the existing connection to the same peer if it loses. Raises MeshError if the new one does."""
     error = MeshError(f"Multiple connections to {connection.label} added to {peer_label(ours.name, ours.nickname)}")
-    keep_existing, keep_new = duplicates_kept(existing.uid, connection.uid)
+    keep_existing, keep_new = break_tie(existing.uid, connection.uid)
     if connection.features is not None and connection.features.raw.get(REPLACES_FEATURE) == str(existing.uid):
         keep_existing, keep_new = False, True
     if not keep_existing:
@@ -59,8 +56,31 @@ def check_room(connection: Connection, neighbours: int, config: MeshConfig, limi
     if config.conn_limit and neighbours >= config.conn_limit:
         raise MeshError(f"Connection limit reached ({config.conn_limit})")
     degree = config.mesh_degree
-    if degree is None or connection.outbound or not connection.speaks_summaries:
+    if degree is None or connection.outbound or not connection.supports_digests:
         return
-    enough = degree * limits.degree_slack
-    if neighbours >= enough and relayed:
-        raise MeshError(f"Connection limit reached ({enough} of --mesh-degree {degree})")
+    limit = degree * limits.degree_slack
+    if neighbours >= limit and relayed:
+        raise MeshError(f"Connection limit reached ({limit} of --mesh-degree {degree})")
+
+
+def prepare_overlay(connection: Connection, overlay: Overlay, events: ConnectionEvents, config: MeshConfig) -> None:
+    """Give the connection its data path. Raises MeshError."""
+    features = connection.features
+    assert features is not None
+    # Frames stay unencrypted only if both ends have the other in a trusted subnet.
+    trusted = features.trusted and config.trusts(connection.remote[0])
+    params = ConnectionParams(
+        remote=features.name,
+        remote_nickname=features.nickname,
+        connection_uid=connection.uid,
+        session_key=None if trusted else connection.session_key,
+        local_address=connection.local,
+        remote_address=connection.remote,
+        outbound=connection.outbound,
+        features=features.raw,
+    )
+    connection.encrypted_overlay = params.session_key is not None
+    try:
+        connection.overlay = overlay.prepare_connection(params, events)
+    except OverlayError as error:
+        raise MeshError(str(error)) from error

@@ -1,93 +1,123 @@
-"""The peers that this router has no connection to: where they listen, and how many neighbours they have."""
+"""Peer discovery: finds the addresses of unconnected peers in the topology, and chooses those to dial."""
 
 from collections.abc import Collection, Iterator, Mapping
 from functools import lru_cache
 from ipaddress import ip_address
-from random import Random
 
-from mesh.base.config import Limits, MeshConfig
+from mesh.base.context import Context
 from mesh.base.names import PeerName
+from mesh.peering.targets import Target, TargetState
 from mesh.topology.links import Link, links_to
-from mesh.topology.peers import Topology
+from mesh.topology.local_router import LocalRouter
 
-# Room that a peer must have for further neighbours, since others may dial it at the same time.
-_SPARE = 2
-# New neighbours are drawn at random from those with the fewest neighbours: this many candidates for each one needed.
+# The free slots that a peer must have for further neighbours, since others may dial it at the same time.
+_SPARE_SLOTS = 2
+# New neighbours are drawn at random from the peers with the lowest degree: this many candidates for each one needed.
 _CANDIDATES_PER_NEIGHBOUR = 4
 
 
-class Candidates:
-    """Searches the entries of all peers. `connections`: ours, by peer."""
+class Discovery:
+    """Searches the entries of all peers for addresses."""
 
-    def __init__(
-        self, connections: Mapping[PeerName, object], topology: Topology, config: MeshConfig, limits: Limits
-    ) -> None:
-        self._connections = connections
-        self._topology = topology
-        self._config = config
-        self._limits = limits
+    def __init__(self, router: LocalRouter, context: Context) -> None:
+        self._connections, self._topology, self._config = router.connections, router.topology, router.config
+        _, self._rng, self._timing, self._limits, _ = context
+        # With `--mesh-degree`: the peer for which each discovered address was chosen.
+        self.chosen: dict[str, PeerName] = {}
 
-    def addresses(self, absent: set[PeerName]) -> Iterator[tuple[PeerName, str]]:
-        """(peer, address) for each listed link to one of the peers that are not connected."""
-        for entry in self._topology.entries():
-            for link in links_to(entry.links, absent):
-                if link.address:
-                    yield link.remote, self._listening(link)
-
-    def one_address_each(self, names: Collection[PeerName]) -> dict[PeerName, str]:
-        """An address of each of these peers, if possible one at which another router has reached it."""
-        found: dict[PeerName, str] = {}
-        sought = set(names)
-        for entry in self._topology.entries():
-            if not sought:
+    def discover(self, targets: Mapping[str, Target]) -> dict[str, float]:
+        """The addresses to dial, each with the seconds for which to wait for an inbound connection first."""
+        unconnected = self._topology.names() - self._connections.keys() - {self._config.name}
+        if not unconnected:
+            return {}
+        if self._config.mesh_degree is not None:
+            return dict.fromkeys(self._discover_up_to_degree(unconnected, targets), 0.0)
+        addresses: dict[str, float] = {}
+        waits = {name: self._inbound_wait(name) for name in unconnected}
+        for name, address in self._find_addresses(unconnected):
+            addresses[address] = waits[name]
+            if len(addresses) >= self._limits.targets:
                 break
-            for link in links_to(entry.links, sought):
-                if link.address:
-                    found[link.remote] = self._listening(link)
-                    if link.outbound:
-                        sought.remove(link.remote)
-        return found
+        return addresses
 
-    def choose(self, names: Collection[PeerName], count: int, rng: Random) -> list[PeerName]:
-        """Random ones of the peers with the fewest neighbours: degrees even out, and the graph stays random."""
-        if count <= 0:
-            return []
-        # Equal ones in random order, or all routers that start together would call the same few. Every peer has a
-        # neighbour, also if its entry has not come yet.
-        ranked = sorted(names, key=lambda name: max(1, self.degree(name)) + rng.random())
-        fewest = ranked[: _CANDIDATES_PER_NEIGHBOUR * count]
-        return rng.sample(fewest, min(count, len(fewest)))
-
-    def _listening(self, link: Link) -> str:
-        return link.address if link.outbound else with_port(link.address, self._config.port)
-
-    def degree(self, name: PeerName) -> int:
-        entry = self._topology.get(name)
-        return 0 if entry is None else len(entry.links)
+    def missing_neighbours(self) -> int:
+        """With `--mesh-degree`: how many peers to dial now. That is half of the shortfall, since others dial us too."""
+        return ((self._config.mesh_degree or 0) - len(self._connections) + 1) // 2
 
     def has_room(self, name: PeerName) -> bool:
         """Whether a peer with our `--mesh-degree` would accept another neighbour, with a margin for races."""
-        bound = (self._config.mesh_degree or 0) * self._limits.degree_slack
-        return self.degree(name) < bound - _SPARE
+        return self._degree_of(name) < (self._config.mesh_degree or 0) * self._limits.degree_slack - _SPARE_SLOTS
 
-    def dials_first(self, name: PeerName) -> bool:
-        """Whether we dial this peer rather than wait for it: we are newer in the mesh, or our name is lower.
+    def peers_by_host(self, names: set[PeerName]) -> dict[str, PeerName]:
+        return {host_of(address): name for name, address in self._find_addresses(names)}
 
-        The rule holds for at least one of two routers, however far their entries lag behind their links.
+    def _inbound_wait(self, name: PeerName) -> float:
+        """Seconds to wait for this peer to dial us, as both ends learn of each other at about the same time.
+
+        The router with the lower name dials first, unless the other is newer in the mesh. The rule lets at least one
+        of the two dial, however far their entries lag behind their links.
         """
-        return self._topology.ourself.name < name or _is_newer(len(self._connections), self.degree(name))
+        our_degree, their_degree = len(self._connections), self._degree_of(name)
+        if self._config.name < name or _is_newer(our_degree, their_degree):
+            return self._timing.inbound_wait.base if _is_newer(their_degree, our_degree) else 0.0
+        return self._timing.inbound_wait.for_peers(len(self._topology))
 
-    def is_newcomer(self, name: PeerName) -> bool:
-        """Whether this peer is newer in the mesh than we are, so that it is about to dial us."""
-        return _is_newer(self.degree(name), len(self._connections))
+    def _discover_up_to_degree(self, unconnected: set[PeerName], targets: Mapping[str, Target]) -> Collection[str]:
+        """With `--mesh-degree`: one random address for each missing neighbour, kept until it has been tried."""
+        missing = self.missing_neighbours()
+        if missing <= 0:
+            return [target.address for target in targets.values() if target.state is TargetState.ATTEMPTING]
+        with_room = set(filter(self.has_room, unconnected))
+        previous = self._find_one_address_each(with_room.intersection(self.chosen.values()))
+        self.chosen = {address: name for name, address in previous.items() if address in targets}
+        # While a failed address waits for its next attempt, another one takes its place.
+        missing -= sum(targets[address].last_error is None for address in self.chosen)
+        names = self._choose_neighbours(with_room.difference(self.chosen.values()), missing)
+        self.chosen |= {address: name for name, address in self._find_one_address_each(names).items()}
+        return self.chosen
 
-    def hosts(self, names: set[PeerName]) -> dict[str, PeerName]:
-        """These peers by host."""
-        return {host_of(address): name for name, address in self.addresses(names)}
+    def _choose_neighbours(self, names: Collection[PeerName], count: int) -> list[PeerName]:
+        """Draw from the peers with the fewest neighbours, so that degrees even out and the graph stays random."""
+        if count <= 0:
+            return []
+        # Ties are broken at random, or routers that start together would all dial the same few peers. Every peer has
+        # a neighbour, even if its entry has not arrived yet.
+        ranked = sorted(names, key=lambda name: max(1, self._degree_of(name)) + self._rng.random())
+        candidates = ranked[: _CANDIDATES_PER_NEIGHBOUR * count]
+        return self._rng.sample(candidates, min(count, len(candidates)))
+
+    def _find_addresses(self, names: set[PeerName]) -> Iterator[tuple[PeerName, str]]:
+        """(peer, address) for each listed link to one of these peers."""
+        for entry in self._topology.entries():
+            for link in links_to(entry.links, names):
+                if link.address:
+                    yield link.remote, self._listening_address(link)
+
+    def _find_one_address_each(self, names: Collection[PeerName]) -> dict[PeerName, str]:
+        """An address of each of these peers, if possible one at which another router has reached it."""
+        addresses: dict[PeerName, str] = {}
+        remaining = set(names)
+        for entry in self._topology.entries():
+            if not remaining:
+                break
+            for link in links_to(entry.links, remaining):
+                if link.address:
+                    addresses[link.remote] = self._listening_address(link)
+                    if link.outbound:
+                        remaining.remove(link.remote)
+        return addresses
+
+    def _listening_address(self, link: Link) -> str:
+        return link.address if link.outbound else with_port(link.address, self._config.port)
+
+    def _degree_of(self, name: PeerName) -> int:
+        entry = self._topology.get(name)
+        return 0 if entry is None else len(entry.links)
 
 
-def _is_newer(links: int, other_links: int) -> bool:
-    return 2 * links + 2 < other_links
+def _is_newer(degree: int, other_degree: int) -> bool:
+    """Whether a router has so few links, compared with another, that it must have just joined."""
+    return 2 * degree + 2 < other_degree
 
 
 def host_of(address: str) -> str:

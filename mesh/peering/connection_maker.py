@@ -1,537 +1,382 @@
-"""Decides which addresses to dial, and when to try again after a failure: given and discovered peers, back-off, degree.
+"""Decides which addresses to dial, and when: those of direct peers, which the operator gave, and discovered ones.
 
-A target is an address. The name of the peer that answered there is remembered, so a router that already has a
-connection to that peer, in either direction, does not dial it again. Back-off applies to peers that answer and refuse;
-an address that does not answer is dialled every second at first, and at once when another router reaches it. With
-`--mesh-degree` a router dials until it has that many neighbours, then only peers that no relay reaches.
+The name of the peer that answered at an address is remembered, so a router does not dial a peer to which it already has
+a connection in either direction. A silent address is retried at once when another router reaches it. With
+`--mesh-degree` a router dials until it has that many neighbours, and then only peers that no relay reaches.
 Source: docs/protocol/handshake.md, "Connection maker".
 """
 
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
-from enum import Enum, auto
+from collections.abc import Callable, Iterable, Iterator
 from math import inf
-from random import Random
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
-from mesh.base.config import Limits, MeshConfig, Timing
-from mesh.base.errors import AddressGoneError, SilenceError
-from mesh.base.names import PeerName
-from mesh.base.scheduler import counted
+from mesh.base.context import Context
+from mesh.base.errors import AddressGoneError, PeerTimeoutError
 from mesh.base.status import ConnectionRow
-from mesh.base.timers import CoalescedCall, Scheduler, Timer
-from mesh.peering.candidates import Candidates, host_of, with_port
+from mesh.base.timers import CoalescedCall, Timer
+from mesh.peering.candidates import Discovery, host_of, with_port
+from mesh.peering.targets import Target, TargetState
 from mesh.session.connection import Connection
-from mesh.topology.peers import Topology
-from mesh.topology.routes import Routes
+from mesh.topology.local_router import LocalRouter
 
 # A replacing connection gets a lower uid than the old one. Below this bound, its uid would be easy to guess.
-_LEAST_BEATEN_UID = 1 << 40
-
-
-class TargetState(Enum):
-    """The state of a target."""
-
-    WAITING = auto()
-    ATTEMPTING = auto()
-    CONNECTED = auto()
-    SUSPENDED = auto()
-
-
-@dataclass(slots=True)
-class Target:
-    """One address (`ip:port`) that we dial. Times are the scheduler's; `try_after` None means never.
-
-    `interval` is the back-off. Attempts before `told_after` are `quiet`: they are not logged.
-    """
-
-    address: str
-    try_after: float | None
-    interval: float
-    state: TargetState = TargetState.WAITING
-    last_error: str | None = None
-    attempts: int = 0
-    told_after: float = 0.0
-    quiet: bool = False
-    # The peer that answered here last.
-    name: PeerName | None = None
-    # Since when the address has not answered, and since when its connection has existed.
-    silent_since: float | None = None
-    connected_at: float = inf
-    # Whether the first attempt waits for the peer to dial us.
-    awaited: bool = False
+_MIN_UID_BOUND = 1 << 40
 
 
 class DirectPeer(NamedTuple):
     """A peer as the operator gave it, with the addresses that its name resolved to."""
 
-    typed: str
+    given: str
     addresses: tuple[str, ...]
     explicit_port: bool
 
 
-class Predecessor(NamedTuple):
-    """An ended connection that the peer may still hold, and for whose sake it would refuse a new one as a duplicate.
+class LostConnection(NamedTuple):
+    """A closed connection that the peer may still hold, so that it would refuse a new one as a duplicate.
 
-    `beats`: the uid that a new connection must stay below for Weave Net 2.8 to prefer it, or 0.
+    Weave Net 2.8 prefers the new connection only if its uid is below `uid_bound`; 0 means no bound.
     """
 
     uid: int = 0
-    beats: int = 0
-    remembered_until: float = 0.0
-
-
-class MakerMesh(Protocol):
-    """The router, as the connection maker uses it."""
-
-    @property
-    def connections(self) -> Mapping[PeerName, Connection]: ...
-
-    @property
-    def routes(self) -> Routes: ...
-
-    def congestion_delay(self) -> float:
-        """Seconds by which work that can wait is postponed (`mesh.base.congestion`)."""
-
-    def all_connections(self) -> Iterable[Connection]:
-        """Connections in every state, the handshake included."""
-
-
-Dial = Callable[[str, int], None]
+    uid_bound: int = 0
+    expires_at: float = 0.0
 
 
 class ConnectionMaker:
     """Keeps the targets and has them dialled. `dial(address, attempt)` starts one attempt and returns at once."""
 
-    def __init__(
-        self,
-        mesh: MakerMesh,
-        topology: Topology,
-        config: MeshConfig,
-        dial: Dial,
-        *,
-        scheduler: Scheduler,
-        rng: Random,
-        timing: Timing,
-        limits: Limits,
-        log: logging.Logger,
-    ) -> None:
-        self._limits = limits
-        self._mesh = mesh
-        self._topology = topology
-        self._config = config
+    def __init__(self, router: LocalRouter, dial: Callable[[str, int], None], context: Context) -> None:
+        self._router, self._topology, self._config = router, router.topology, router.config
+        self._scheduler, self._rng, self._timing, self._limits, self._log = context
+        scheduler, timing = context.scheduler, context.timing
         self._dial = dial
-        self._scheduler = scheduler
-        self._rng = rng
-        self._timing = timing
-        self._log = log
-        self._candidates = Candidates(mesh.connections, topology, config, limits)
-        self._direct: dict[str, DirectPeer] = {}
+        self._discovery = Discovery(router, context)
+        self._direct_peers: dict[str, DirectPeer] = {}
         self._targets: dict[str, Target] = {}
-        self._wanted: set[str] = set()
-        # Addresses given with a port. A peer that called us from an address need not listen on that port.
-        self._explicit: set[str] = set()
+        # The result of the last search: addresses to dial, with the seconds to wait for an inbound connection first.
+        self._addresses: dict[str, float] = {}
         self._discovered: set[str] = set()
-        # With `--mesh-degree`: the peer for which each discovered address was chosen.
-        self._owners: dict[str, PeerName] = {}
-        # Discovered addresses of peers that will dial us, and the seconds for which we wait for that.
-        self._awaited: dict[str, float] = {}
-        # Addresses of peers that were lost because this host lost an address, and until when they are dialled.
-        self._moved: dict[str, float] = {}
-        self._predecessors: dict[str, Predecessor] = {}
-        self._news = True
+        # Addresses given with a port. A peer that connected to us from such a host may listen on another port.
+        self._with_explicit_port: set[str] = set()
+        # Addresses of peers that were lost because this host lost an address, and until when they are redialled.
+        self._redial_until: dict[str, float] = {}
+        self._lost: dict[str, LostConnection] = {}
+        self._search_needed = True
         self._next_search = 0.0
-        self._evaluation = CoalescedCall(scheduler, timing.maker_delay, self.evaluate, prompt=timing.prompt_delay)
+        self._evaluation = CoalescedCall(
+            scheduler, timing.evaluation_delay.base, self.evaluate_targets, prompt=timing.prompt_delay
+        )
         # Whether due targets wait for a running handshake to complete.
-        self._held_back = False
-        self._continuation = CoalescedCall(scheduler, 2 * timing.prompt_delay, self.evaluate)
-        self._alarm: Timer | None = None
-        self._alarm_at = inf
-        self._waiting = 0
+        self._throttled = False
+        self._continuation = CoalescedCall(scheduler, 2 * timing.prompt_delay, self.evaluate_targets)
+        self._timer: Timer | None = None
+        self._timer_at = inf
+        self._waiting_targets = 0
         self._stopped = False
         # The number of peers at the last evaluation, and when it last grew.
-        self._peers = 1
+        self._peer_count = 1
         self._grew_at = scheduler.now()
 
-    # --- the operator's wishes ---
+    # --- direct peers ---
 
-    def add_direct(self, peers: Iterable[DirectPeer], *, replace: bool) -> None:
+    def add_direct_peers(self, peers: Iterable[DirectPeer], *, replace: bool = False) -> None:
         """Dial these peers; with `replace` no others. A peer that waits for its next attempt is dialled now."""
         if replace:
-            self._direct.clear()
+            self._direct_peers.clear()
         for peer in peers:
-            self._direct[peer.typed] = peer
-            for address in peer.addresses:
-                target = self._targets.get(address)
-                if target is not None and target.state is not TargetState.ATTEMPTING:
-                    self._retry_now(target)
+            self._direct_peers[peer.given] = peer
+            for target in filter(None, map(self._targets.get, peer.addresses)):
+                if target.state is not TargetState.ATTEMPTING:
+                    target.retry_now(self._scheduler.now())
         self._next_search = 0.0
-        self.changed()
+        self.request_search()
+
+    def remove_direct_peers(self, peers: Iterable[str]) -> None:
+        """Stop dialling these peers; existing connections stay."""
+        for peer in peers:
+            self._direct_peers.pop(peer, None)
+        self._next_search = 0.0
+        self.request_search()
 
     @property
     def direct_addresses(self) -> set[str]:
         """The resolved addresses of the direct peers, as `ip:port`."""
-        return {address for peer in self._direct.values() for address in peer.addresses}
-
-    def forget(self, typed: Iterable[str]) -> None:
-        """Stop dialling these peers; existing connections stay."""
-        for name in typed:
-            self._direct.pop(name, None)
-        self._next_search = 0.0
-        self.changed()
+        return {address for peer in self._direct_peers.values() for address in peer.addresses}
 
     @property
     def targets(self) -> tuple[str, ...]:
-        """Direct peers as the operator gave them."""
-        return tuple(self._direct)
+        """The direct peers as the operator gave them."""
+        return tuple(self._direct_peers)
 
     def tried_direct_peers(self) -> int:
-        """The number of direct peers except ourselves and those refused for good (the default quorum counts them)."""
+        """The number of direct peers that the default quorum counts: not ourselves, and none that is never retried."""
         return sum(
             any(target is None or target.try_after is not None for target in map(self._targets.get, peer.addresses))
-            for peer in self._direct.values()
+            for peer in self._direct_peers.values()
         )
 
     def is_direct(self, address: str) -> bool:
-        """Whether an address belongs to a direct peer: only there a peer of unknown name is accepted."""
-        return address in self._moved or any(address in peer.addresses for peer in self._direct.values())
+        """Whether an address belongs to a direct or redialled peer. Only there a peer of unknown name is accepted."""
+        return address in self._redial_until or any(address in peer.addresses for peer in self._direct_peers.values())
 
-    def predecessor(self, address: str) -> Predecessor:
+    # --- lost connections ---
+
+    def lost_connection(self, address: str) -> LostConnection:
         """The last connection to the peer at this address; its uid is 0 if there was none."""
-        return self._predecessors.get(address, Predecessor())
+        return self._lost.get(address, LostConnection())
 
-    def disconnected(self, connection: Connection) -> None:
-        """A connection left the mesh. The peer may not learn of that, since a reset can be lost."""
-        # Choosing a lower uid delays the handshake, which a restarted peer is spared.
-        beats = 0 if connection.ended_by_peer or connection.uid < _LEAST_BEATEN_UID else connection.uid
-        until = self._scheduler.now() + self._timing.moved_memory
-        self._predecessors[self._listening_address(connection)] = Predecessor(connection.uid, beats, until)
+    def on_disconnected(self, connection: Connection) -> None:
+        """Remember a connection that left the mesh. The peer may not learn of that, since a reset can be lost."""
+        # Choosing a lower uid delays the handshake, which is needless if the peer closed the connection itself.
+        bound = 0 if connection.ended_by_peer or connection.uid < _MIN_UID_BOUND else connection.uid
+        expires_at = self._scheduler.now() + self._timing.lost_connection_memory
+        self._lost[self._listening_address(connection)] = LostConnection(connection.uid, bound, expires_at)
 
-    def moved(self, connection: Connection) -> None:
-        """This host lost the address of this connection. The peer does not know our new address, so we must dial."""
+    def on_local_address_lost(self, connection: Connection) -> None:
+        """Plan to redial the peer of this connection, which does not know this host's new address."""
         if connection.outbound or self._config.discovery:
-            self._moved[self._listening_address(connection)] = self._scheduler.now() + self._timing.moved_memory
+            until = self._scheduler.now() + self._timing.lost_connection_memory
+            self._redial_until[self._listening_address(connection)] = until
+
+    def redial_lost_peers(self) -> None:
+        """After an address change, dial the peers that were lost with an old address."""
+        if self._redial_until:
+            self._retry_waiting(self._redial_until)
+            self.request_search()
 
     def _listening_address(self, connection: Connection) -> str:
         return connection.address if connection.outbound else with_port(connection.address, self._config.port)
 
-    def call_moved(self) -> None:
-        """The host's addresses changed: dial the peers that were lost with an old address."""
-        for address in self._moved:
-            target = self._targets.get(address)
-            if target is not None and target.state is TargetState.WAITING and target.try_after is not None:
-                self._retry_now(target)
-        if self._moved:
-            self.changed()
-
     # --- events ---
 
-    def changed(self) -> None:
-        """Topology, connections or targets changed: evaluate soon."""
-        self._news = True
+    def request_search(self) -> None:
+        """Search for addresses soon, because the topology, the connections or the direct peers changed."""
+        self._search_needed = True
         self._evaluate_soon()
 
-    def _evaluate_soon(self) -> None:
-        peers = counted(len(self._topology))
-        self._evaluation.delay = self._timing.maker_delay + peers * self._timing.maker_delay_per_peer
-        self._evaluation.request()
+    def on_identified(self, connection: Connection) -> None:
+        """Remember which peer answered at the address that was dialled."""
+        if (target := self._target_of(connection)) is not None:
+            target.name = connection.name
+            if target.silent_since is not None:
+                # The backoff only spaced the log lines; the peer has not refused us.
+                target.silent_since, target.quiet, target.failures = None, False, 0
 
-    def identified(self, connection: Connection) -> None:
-        """A peer gave its name: remember it for the address that was dialled."""
-        if connection.outbound:
-            target = self._targets.get(connection.address)
-            if target is not None:
-                target.name = connection.name
-                if target.silent_since is not None:
-                    # The back-off grew for the log's sake; the peer has not refused us.
-                    target.silent_since, target.quiet = None, False
-                    target.interval = self._timing.retry_initial
-
-    def connected(self, connection: Connection) -> None:
+    def on_connected(self, connection: Connection) -> None:
         """A connection joined the mesh."""
-        target = self._targets.get(connection.address) if connection.outbound else None
-        self._moved.pop(connection.address, None)
-        self._predecessors.pop(self._listening_address(connection), None)
-        if target is not None:
+        self._redial_until.pop(connection.address, None)
+        self._lost.pop(self._listening_address(connection), None)
+        if (target := self._target_of(connection)) is not None:
             target.state = TargetState.CONNECTED
             target.connected_at = self._scheduler.now()
             target.last_error = None
-            if self._held_back:
+            if self._throttled:
                 self._continuation.request()
-        self.changed()
+        self.request_search()
 
-    def unanswered(self, address: str, error: Exception) -> None:
+    def on_dial_failed(self, address: str, error: Exception) -> None:
         """An address did not answer."""
         target = self._targets.get(address)
         level = logging.DEBUG if target is not None and target.quiet else logging.INFO
         self._log.log(level, "->[%s] error during connection attempt: %s", address, error)
         if target is not None:
             target.last_error = str(error)
-            self._retry_later(target, silent=True)
+            target.retry_silent(self._scheduler.now(), self._timing, self._rng, self._waiting_targets)
         if target is None or target.try_after is None or self._config.mesh_degree is not None:
             self._evaluate_soon()
         else:
-            self._wake(target.try_after)
+            self._evaluate_by(target.try_after)
 
-    def ended(self, connection: Connection, error: Exception, *, never_again: bool) -> None:
-        """A connection ended, in whatever state. With `never_again` the address is not dialled any more."""
-        target = self._targets.get(connection.address) if connection.outbound else None
-        if target is not None:
-            target.last_error = str(error)
-            if never_again:
-                target.state = TargetState.WAITING
+    def on_closed(self, connection: Connection, error: Exception, *, permanent: bool) -> None:
+        """A connection ended, in whatever state. After a `permanent` error its address is not dialled again."""
+        if (target := self._target_of(connection)) is not None:
+            target.state, target.last_error = TargetState.WAITING, str(error)
+            if permanent:
                 target.try_after = None
-            elif isinstance(error, AddressGoneError):
-                target.state = TargetState.WAITING
-                self._retry_now(target)
             else:
-                self._retry_after_end(target, silent=isinstance(error, SilenceError))
-        self.changed()
+                self._schedule_reconnect(target, error)
+        self.request_search()
 
-    def _retry_after_end(self, target: Target, *, silent: bool) -> None:
-        lifetime, target.connected_at = self._scheduler.now() - target.connected_at, inf
-        if target.try_after is not None and lifetime > self._timing.retry_reset:
-            target.state = TargetState.WAITING
-            self._retry_now(target)
-        else:
-            self._retry_later(target, silent=silent)
-
-    def _retry_now(self, target: Target) -> None:
-        target.interval, target.awaited = self._timing.retry_initial, False
-        target.try_after = target.told_after = self._scheduler.now()
-
-    def _retry_later(self, target: Target, *, silent: bool = False) -> None:
-        target.state = TargetState.WAITING
-        if target.try_after is None:
-            return
+    def _schedule_reconnect(self, target: Target, error: Exception) -> None:
         now = self._scheduler.now()
-        if not target.quiet:
-            target.told_after = now + target.interval * self._rng.uniform(0.5, 1.5)
-            target.interval = min(target.interval * self._timing.retry_factor, self._timing.retry_max)
-        target.try_after = target.told_after
-        if silent:
-            if target.silent_since is None:
-                target.silent_since = now
-            pause = self._silent_pause(now - target.silent_since)
-            target.try_after = min(target.try_after, now + pause * self._rng.uniform(0.5, 1.5))
+        if isinstance(error, AddressGoneError):
+            target.retry_now(now)
+            return
+        lifetime, target.connected_at = now - target.connected_at, inf
+        if target.try_after is not None and lifetime > self._timing.retry_reset:
+            target.retry_now(now)
+        elif isinstance(error, PeerTimeoutError):
+            target.retry_silent(now, self._timing, self._rng, self._waiting_targets)
+        else:
+            target.back_off(now, self._timing, self._rng)
 
-    def _silent_pause(self, silence: float) -> float:
-        """Mean seconds between two attempts at an address that has not answered for `silence` seconds."""
-        timing = self._timing
-        pause = min(max(silence * timing.retry_silent_share, timing.retry_silent_min), timing.retry_silent)
-        return max(pause, timing.retry_spacing * self._waiting)
+    def _target_of(self, connection: Connection) -> Target | None:
+        return self._targets.get(connection.address) if connection.outbound else None
 
-    # --- deciding ---
+    def _retry_waiting(self, addresses: Iterable[str]) -> None:
+        for target in filter(None, map(self._targets.get, addresses)):
+            if target.retry_pending:
+                target.retry_now(self._scheduler.now())
 
-    def evaluate(self) -> None:
-        """Update the list of targets, dial those that are due, and set the timer for the next one."""
+    # --- dialling ---
+
+    def evaluate_targets(self) -> None:
+        """Update the targets, dial those that are due, and set the timer for the next one."""
         self._evaluation.cancel()
         if self._stopped:
             return
         now = self._scheduler.now()
-        if len(self._topology) > self._peers:
+        if len(self._topology) > self._peer_count:
             self._grew_at = now
-        self._peers = len(self._topology)
-        wanted = self._look_around()
-        for address in [address for address in self._targets if address not in wanted]:
+        self._peer_count = len(self._topology)
+        self._search_addresses(now)
+        for address in self._targets.keys() - self._addresses.keys():
             if self._targets[address].state is not TargetState.ATTEMPTING:
                 del self._targets[address]
-        for address in sorted(wanted):
-            if address not in self._targets:
-                wait = self._awaited.get(address, 0.0)
-                self._targets[address] = Target(address, now + wait, self._timing.retry_initial, awaited=wait > 0)
-        connected = {connection.address for connection in self._mesh.all_connections()}
-        callers = {one.remote[0] for one in self._mesh.connections.values() if not one.outbound}
-        busy = {target.address for target in self._targets.values() if target.state is TargetState.ATTEMPTING}
-        due: list[Target] = []
-        for target in self._targets.values():
-            if target.address in busy:
-                continue
+        for address in sorted(self._addresses.keys() - self._targets.keys()):
+            wait = self._addresses[address]
+            self._targets[address] = Target(address, now + wait, awaits_inbound=wait > 0)
+        idle = [target for target in self._targets.values() if target.state is not TargetState.ATTEMPTING]
+        due = list(self._update_states(idle, now))
+        if self._config.mesh_degree is None:
+            self._dial_due(due)
+        else:
+            self._dial_up_to_degree(due, now, len(self._targets) - len(idle))
+        self._set_timer(now)
+
+    def _search_addresses(self, now: float) -> None:
+        """Collect the addresses to dial, if they may have changed and the last search is long enough ago."""
+        if self._config.mesh_degree is None:
+            if not self._search_needed:
+                return
+            if now < self._next_search and not self._redial_until:
+                self._evaluation.request(self._next_search - now)
+                return
+        self._search_needed = False
+        self._next_search = now + self._timing.search_interval.for_peers(len(self._topology))
+        self._next_search += self._router.congestion_delay() / 2
+        direct_peers = self._direct_peers.values()
+        self._with_explicit_port = {
+            address for peer in direct_peers if peer.explicit_port for address in peer.addresses
+        }
+        self._redial_until = {address: until for address, until in self._redial_until.items() if until > now}
+        self._lost = {address: lost for address, lost in self._lost.items() if lost.expires_at > now}
+        discovered = self._discovery.discover(self._targets) if self._config.discovery else {}
+        if self._config.mesh_degree is None:
+            # Another router now reaches these addresses, so they may answer us too.
+            self._retry_waiting(discovered.keys() - self._discovered)
+        self._discovered = set(discovered)
+        self._addresses = discovered | dict.fromkeys((*self.direct_addresses, *self._redial_until), 0.0)
+
+    def _update_states(self, targets: list[Target], now: float) -> Iterator[Target]:
+        """Derive the state of each target from the connections, and yield those that are due."""
+        connected = {connection.address for connection in self._router.all_connections()}
+        neighbours = self._router.connections
+        inbound_hosts = {connection.remote[0] for connection in neighbours.values() if not connection.outbound}
+        for target in targets:
             if target.address in connected:
                 target.state = TargetState.CONNECTED
-            elif self._suspended(target, callers):
+            elif target.name in neighbours or (
+                target.address not in self._with_explicit_port and host_of(target.address) in inbound_hosts
+            ):
                 target.state = TargetState.SUSPENDED
                 if target.try_after is not None:
-                    # The peer runs, so the last failure would mislead when this connection ends.
+                    # The peer is running, so the last failure would mislead when this connection ends.
                     target.last_error = None
             else:
                 target.state = TargetState.WAITING
-                if target.awaited and target.try_after is not None and target.try_after <= now:
-                    # The call of an overloaded peer is late. Ours would become a duplicate connection.
-                    target.awaited, target.try_after = False, now + 2 * self._mesh.congestion_delay()
+                if target.awaits_inbound and target.try_after is not None and target.try_after <= now:
+                    # An overloaded peer dials late, and our connection would become a duplicate.
+                    target.awaits_inbound, target.try_after = False, now + 2 * self._router.congestion_delay()
                 if target.try_after is not None and target.try_after <= now:
-                    due.append(target)
-        self._dial_due(due, now, len(busy))
-        self._set_alarm(now)
+                    yield target
 
-    def _look_around(self) -> set[str]:
-        """The addresses that should be dialled."""
-        bounded = self._config.mesh_degree is not None
-        now = self._scheduler.now()
-        if not (self._news or bounded):
-            return self._wanted
-        if now < self._next_search and not (bounded or self._moved):
-            self._evaluation.request(self._next_search - now)
-            return self._wanted
-        self._news = False
-        self._next_search = now + len(self._topology) * self._timing.maker_search_per_peer
-        self._next_search += self._mesh.congestion_delay() / 2
-        self._wanted = self.direct_addresses
-        self._explicit = {address for peer in self._direct.values() if peer.explicit_port for address in peer.addresses}
-        self._moved = {address: until for address, until in self._moved.items() if until > now}
-        self._predecessors = {at: last for at, last in self._predecessors.items() if last.remembered_until > now}
-        self._wanted |= self._moved.keys()
-        if self._config.discovery:
-            discovered = self._discover()
-            if not bounded:
-                # Another router reaches an address that did not answer us: try it now.
-                for address in discovered - self._discovered:
-                    target = self._targets.get(address)
-                    if target is not None and target.state is TargetState.WAITING and target.try_after is not None:
-                        self._retry_now(target)
-            self._discovered = discovered
-            self._wanted |= discovered
-        return self._wanted
+    def _dial_due(self, due: list[Target]) -> None:
+        # Silent addresses have no connection, so they do not count against the limit.
+        handshakes = sum(connection.outbound and not connection.active for connection in self._router.all_connections())
+        free_slots = max(0, self._limits.outbound_handshakes - handshakes)
+        self._throttled = len(due) > free_slots
+        for target in due[:free_slots]:
+            self._dial_target(target)
 
-    def _discover(self) -> set[str]:
-        """Addresses of peers that other routers are connected to and we are not."""
-        self._awaited = {}
-        connections = self._mesh.connections
-        ourself = self._topology.ourself.name
-        absent = self._topology.names() - connections.keys() - {ourself}
-        if not absent:
-            return set()
-        if self._config.mesh_degree is not None:
-            return self._few_discovered(absent)
-        found: set[str] = set()
-        waits = {name: self._time_to_await(name) for name in absent}
-        for name, address in self._candidates.addresses(absent):
-            found.add(address)
-            if address not in self._wanted:
-                self._awaited[address] = waits[name]
-            if len(found) >= self._limits.targets:
-                break
-        return found
-
-    def _time_to_await(self, name: PeerName) -> float:
-        """Seconds to wait for this peer to dial us, as both ends learn of each other at about the same time."""
-        if not self._candidates.dials_first(name):
-            return self._timing.await_call + len(self._topology) * self._timing.await_call_per_peer
-        return self._timing.await_call if self._candidates.is_newcomer(name) else 0.0
-
-    def _few_discovered(self, missing: set[PeerName]) -> set[str]:
-        """With `--mesh-degree`: as many random addresses as neighbours are lacking, kept until they were tried."""
-        lacking = self._lacking()
-        if lacking <= 0:
-            return {target.address for target in self._targets.values() if target.state is TargetState.ATTEMPTING}
-        willing = set(filter(self._candidates.has_room, missing))
-        former = self._candidates.one_address_each(willing.intersection(self._owners.values()))
-        self._owners = {address: name for name, address in former.items() if address in self._targets}
-        # While a failed address waits for its next attempt, another one takes its place.
-        promising = [address for address in self._owners if self._targets[address].last_error is None]
-        chosen = self._candidates.choose(willing.difference(self._owners.values()), lacking - len(promising), self._rng)
-        self._owners |= {address: name for name, address in self._candidates.one_address_each(chosen).items()}
-        return set(self._owners)
-
-    def _lacking(self) -> int:
-        """With `--mesh-degree`: how many peers to dial now. That is half of those lacking, since others dial us too."""
-        return ((self._config.mesh_degree or 0) - len(self._mesh.connections) + 1) // 2
-
-    def _suspended(self, target: Target, callers: set[str]) -> bool:
-        """Whether the peer at this address has a connection to us that it dialled itself."""
-        if target.name is not None and target.name in self._mesh.connections:
-            return True
-        return target.address not in self._explicit and host_of(target.address) in callers
-
-    def _dial_due(self, due: list[Target], now: float, attempting: int) -> None:
-        if self._config.mesh_degree is None:
-            # Addresses that do not answer have no connection here, and delay nobody.
-            greeting = sum(1 for one in self._mesh.all_connections() if one.outbound and not one.active)
-            room = max(0, self._limits.handshakes - greeting)
-            self._held_back = len(due) > room
-            for target in due[:room]:
-                self._attempt(target)
-            return
+    def _dial_up_to_degree(self, due: list[Target], now: float, attempting: int) -> None:
         self._rng.shuffle(due)
-        room = self._lacking() - attempting
-        unnamed = any(target.name is None and target.address not in self._owners for target in due)
-        reached = self._candidates.hosts(set(self._mesh.routes.unicast_all)) if unnamed else {}
-        # While new peers keep appearing, a given peer that no relay reaches may be among the next ones.
-        settled = now - self._grew_at >= self._timing.discovery_wait
-        probes = self._limits.probes - attempting
+        chosen, routes = self._discovery.chosen, self._router.routes.unicast_all
+        missing, probes = self._discovery.missing_neighbours() - attempting, self._limits.probes - attempting
+        unnamed = any(target.name is None and target.address not in chosen for target in due)
+        by_host = self._discovery.peers_by_host(set(routes)) if unnamed else {}
+        # While new peers keep appearing, a direct peer that no relay reaches may be among the next ones.
+        stable = now - self._grew_at >= self._timing.discovery_wait
         for target in due:
-            name = target.name or self._owners.get(target.address) or reached.get(host_of(target.address))
-            reachable = name is not None and name in self._mesh.routes.unicast_all
-            full = reachable and name is not None and not self._candidates.has_room(name)
-            if not full and (room > 0 or (not reachable and probes > 0 and (settled or target.last_error is not None))):
-                self._attempt(target)
-                room -= 1
+            name = target.name or chosen.get(target.address) or by_host.get(host_of(target.address))
+            reachable = name in routes
+            full = reachable and name is not None and not self._discovery.has_room(name)
+            may_probe = not reachable and probes > 0 and (stable or target.last_error is not None)
+            if not full and (missing > 0 or may_probe):
+                self._dial_target(target)
+                missing -= 1
                 probes -= 1
-            elif reachable and (target.address not in self._owners or self.is_direct(target.address)):
+            elif reachable and (target.address not in chosen or self.is_direct(target.address)):
                 # A relay serves this peer, so no further attempt would replace the outdated error.
                 target.last_error = None
 
-    def _attempt(self, target: Target) -> None:
-        limit = self._config.conn_limit
-        if limit and sum(1 for _ in self._mesh.all_connections()) >= limit:
-            target.last_error = f"Connection limit reached ({limit})"
-            target.quiet = False
-            self._retry_later(target)
+    def _dial_target(self, target: Target) -> None:
+        limit, now = self._config.conn_limit, self._scheduler.now()
+        if limit and sum(1 for _ in self._router.all_connections()) >= limit:
+            target.last_error, target.quiet = f"Connection limit reached ({limit})", False
+            target.back_off(now, self._timing, self._rng)
             return
         target.state = TargetState.ATTEMPTING
         target.attempts += 1
-        target.quiet = self._scheduler.now() < target.told_after
-        level = logging.DEBUG if target.quiet else logging.INFO
-        self._log.log(level, "->[%s] attempting connection", target.address)
+        target.quiet = now < target.backoff_until
+        self._log.log(logging.DEBUG if target.quiet else logging.INFO, "->[%s] attempting connection", target.address)
         self._dial(target.address, target.attempts)
 
-    def _set_alarm(self, now: float) -> None:
-        self._cancel_alarm()
-        waiting = [
-            target.try_after
-            for target in self._targets.values()
-            if target.state is TargetState.WAITING and target.try_after is not None
-        ]
-        self._waiting = len(waiting)
-        if waiting:
-            # Targets that are due but held back are evaluated again after a pause.
+    # --- timers ---
+
+    def _evaluate_soon(self) -> None:
+        self._evaluation.delay = self._timing.evaluation_delay.for_peers(len(self._topology))
+        self._evaluation.request()
+
+    def _set_timer(self, now: float) -> None:
+        self._cancel_timer()
+        times = [target.try_after or 0.0 for target in self._targets.values() if target.retry_pending]
+        self._waiting_targets = len(times)
+        if times:
+            # Targets that are due but throttled are evaluated again after a pause.
             pause = self._timing.dial_window if self._config.mesh_degree is None else self._timing.discovery_wait
-            self._wake(min(at if at > now else now + pause for at in waiting))
+            self._evaluate_by(min(at if at > now else now + pause for at in times))
 
-    def _wake(self, at: float) -> None:
-        """Evaluate at this time at the latest. Many targets share one timer."""
-        if at < self._alarm_at:
-            self._cancel_alarm()
-            self._alarm_at = at
+    def _evaluate_by(self, at: float) -> None:
+        """Evaluate at this time at the latest. All targets share one timer."""
+        if at < self._timer_at:
+            self._cancel_timer()
+            self._timer_at = at
             delay = max(at - self._scheduler.now(), self._timing.dial_window)
-            self._alarm = self._scheduler.call_later(delay, self.evaluate)
+            self._timer = self._scheduler.call_later(delay, self.evaluate_targets)
 
-    def _cancel_alarm(self) -> None:
-        self._alarm_at = inf
-        if self._alarm is not None:
-            self._alarm.cancel()
-            self._alarm = None
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer, self._timer_at = None, inf
 
     def stop(self) -> None:
-        """Stop dialling for good, even though the connections that end next request an evaluation."""
+        """Stop dialling permanently, even though the connections that end next request an evaluation."""
         self._stopped = True
         self._evaluation.cancel()
         self._continuation.cancel()
-        self._cancel_alarm()
-
-    # --- status ---
+        self._cancel_timer()
 
     def rows(self, format_time: Callable[[float], str]) -> Iterator[ConnectionRow]:
-        """The rows of targets that are not connected."""
-        for target in sorted(self._targets.values(), key=lambda target: target.address):
+        """The status rows of targets that are not connected."""
+        for address, target in sorted(self._targets.items()):
             error = target.last_error
             if target.state is TargetState.ATTEMPTING:
-                state = "connecting" if error is None else "retrying"
-                yield ConnectionRow(target.address, True, state, error or "", None)
+                yield ConnectionRow(address, True, "connecting" if error is None else "retrying", error or "", None)
             elif target.state is TargetState.WAITING:
                 until = "never" if target.try_after is None else format_time(target.try_after)
                 if error is None:
-                    yield ConnectionRow(target.address, True, "waiting", f"until: {until}", None)
+                    yield ConnectionRow(address, True, "waiting", f"until: {until}", None)
                 else:
-                    yield ConnectionRow(target.address, True, "failed", f"{error}, retry: {until}", None)
+                    yield ConnectionRow(address, True, "failed", f"{error}, retry: {until}", None)

@@ -1,70 +1,57 @@
-"""Limits callers that have not completed the handshake: their number, their rate by source, and log lines about them.
+"""Limits unauthenticated inbound connections: their number, their rate for each source, and log lines about them.
 
-Anybody can open a connection and stay silent. Each source has a share of the places, and the caller that was silent
-longest is dropped for a new one, so peers can always connect. A source is an IPv4 address, or the /64 network of an
-IPv6 address, since one host can use any address of it.
+Anybody can open a connection and stay silent. Each source gets a share of the slots, and the connection that has been
+silent longest is evicted for a new one, so real peers can always connect.
 """
 
 from collections import Counter
-from typing import Protocol
 
 from mesh.base.config import Limits
 from mesh.base.rate_limit import SourceLimiter, source_of
-
-
-class Caller(Protocol):
-    """A connection in the handshake."""
-
-    @property
-    def remote(self) -> tuple[str, int]: ...
-
-    @property
-    def silent(self) -> bool:
-        """Whether the caller has not sent the protocol's header yet."""
-
+from mesh.session.connection import Connection
 
 Allowance = SourceLimiter
 
 
-class Strangers:
-    """Callers in the handshake, in the order of their arrival."""
+class PendingHandshakes:
+    """Inbound connections in the handshake, in the order of their arrival."""
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
-        self._callers: dict[Caller, str] = {}
-        self._count: Counter[str] = Counter()
-        self._calls = SourceLimiter(limits.call_burst, limits.call_rate, limits.sources)
-        self._lines = SourceLimiter(limits.line_burst, limits.line_rate, limits.sources)
+        self._sources: dict[Connection, str] = {}
+        self._per_source: Counter[str] = Counter()
+        self._accepts = SourceLimiter(limits.accept_burst, limits.accept_rate, limits.sources)
+        self._log_lines = SourceLimiter(limits.log_burst, limits.log_rate, limits.sources)
 
-    def may_call(self, host: str, now: float) -> bool:
+    def may_accept(self, host: str, now: float) -> bool:
         """Whether a source may open another connection now."""
-        return self._calls.take(source_of(host), now)
+        return self._accepts.take(source_of(host), now)
 
-    def may_be_told(self, host: str, now: float) -> bool:
+    def may_log(self, host: str, now: float) -> bool:
         """Whether another log line about a source is allowed now."""
-        return self._lines.take(source_of(host), now)
+        return self._log_lines.take(source_of(host), now)
 
-    def add(self, caller: Caller) -> Caller | None:
-        """Add a caller. Returns the caller that must be dropped for it, or None."""
-        source = source_of(caller.remote[0])
-        self._callers[caller] = source
-        self._count[source] += 1
-        if self._count[source] > self._limits.unidentified_source:
-            return self._longest(source)
-        if len(self._callers) > self._limits.unidentified:
-            # Drop one of the source with the most callers, so that its many connections do not displace others.
-            return self._longest(max(self._count, key=lambda name: self._count[name]))
+    def add(self, connection: Connection) -> Connection | None:
+        """Add a connection. Returns the one that must be closed to make room for it, or None."""
+        source = source_of(connection.remote[0])
+        self._sources[connection] = source
+        self._per_source[source] += 1
+        if self._per_source[source] > self._limits.pending_handshakes_per_source:
+            return self._choose_victim(source)
+        if len(self._sources) > self._limits.pending_handshakes:
+            # Evict from the source with the most connections, so that it cannot displace other sources.
+            return self._choose_victim(max(self._per_source, key=lambda name: self._per_source[name]))
         return None
 
-    def remove(self, caller: Caller) -> None:
-        """The caller has introduced itself, or its connection ended."""
-        source = self._callers.pop(caller, None)
+    def remove(self, connection: Connection) -> None:
+        """Free the slot of a connection that completed its handshake or ended."""
+        source = self._sources.pop(connection, None)
         if source is not None:
-            self._count[source] -= 1
-            if not self._count[source]:
-                del self._count[source]
+            self._per_source[source] -= 1
+            if not self._per_source[source]:
+                del self._per_source[source]
 
-    def _longest(self, source: str) -> Caller:
-        """The source's first caller that is silent, else its first."""
-        theirs = [caller for caller, whose in self._callers.items() if whose == source]
-        return next((caller for caller in theirs if caller.silent), theirs[0])
+    def _choose_victim(self, source: str) -> Connection:
+        """The source's oldest silent connection, or else its oldest one."""
+        connections = [connection for connection, key in self._sources.items() if key == source]
+        return next((connection for connection in connections if connection.silent), connections[0])

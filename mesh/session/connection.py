@@ -1,51 +1,55 @@
-"""One mesh connection, from the open TCP stream to its end: handshake, messages, heartbeats, deadlines.
+"""One control connection, from the open TCP stream to its end: handshake, messages, heartbeats and timeouts.
 
-A connection knows no other connection: its owner (`mesh/router.py`) admits peers and handles messages. Bytes come in
-through `receive` and go out through a `Wire`. Every error of a peer ends in `close(error)`.
+Theory of operation. A connection is sans-IO: bytes come in through `receive` and go out through a `Wire`. It knows no
+other connection; its owner (`mesh/router.py`) admits the peer and handles its messages. It only moves forward:
+
+    HANDSHAKE  --peer identified-->  ADMISSION  --`activate`-->  ACTIVE       any state  --`close`-->  CLOSED
+
+- HANDSHAKE: all bytes go to a `Handshake`, under a timeout. It yields the peer's features and a codec for messages.
+- ADMISSION: lasts for one call to the owner, which refuses the peer by raising an error.
+- ACTIVE: the owner calls `heartbeat`, which also detects a silent peer and starts rekeying. `established` is a separate
+  flag, set once the overlay carries frames; gossip does not wait for it.
+
+Every failure ends in `close(error)`, which notifies the owner exactly once. `send` never raises, but may close the
+connection, so callers iterate over copies. While the stream is `paused`, gossip waits in the `outbox`; all other
+messages are still written, and a peer that leaves too many of them unread is disconnected.
 Source: docs/protocol/handshake.md; docs/protocol/gossip.md, "Messages".
 """
 
 import logging
-from collections.abc import Callable
 from enum import Enum, auto
 from typing import Protocol
 
-from mesh.base.config import MAX_PROTOCOL_VERSION, Limits, Timing
-from mesh.base.errors import LoweredError, MeshError, NamesakeError, SilenceError, UnreadError
+from mesh.base.config import MAX_PROTOCOL_VERSION
+from mesh.base.context import Context
+from mesh.base.errors import DowngradeError, MeshError, NameCollisionError, PeerTimeoutError, SlowPeerError
 from mesh.base.interfaces import OverlayConnection
 from mesh.base.names import PeerName, peer_label
-from mesh.base.timers import Scheduler, Timer
+from mesh.base.timers import Timer
 from mesh.session.features import Features
-from mesh.session.handshake import (
-    HEADER_TIMEOUT_S,
-    INTRODUCTION_TIMEOUT_S,
-    FrameCodec,
-    Handshake,
-    HandshakeResult,
-    MessageCodec,
-)
+from mesh.session.handshake import FrameCodec, Handshake, HandshakeResult, MessageCodec
 from mesh.session.messages import ExtensionTag, Tag
 from mesh.session.outbox import Outbox
 from mesh.session.rekeying import KeyRenewal
 
 
 class Wire(Protocol):
-    """The byte stream under a connection. It never blocks: bytes that cannot be sent yet are kept and counted."""
+    """The byte stream under a connection. It never blocks: bytes that cannot be sent yet are buffered."""
 
     def send(self, data: bytes) -> None: ...
 
     def abort(self) -> None:
-        """End the stream at once, unsent bytes discarded."""
+        """End the stream at once, and discard unsent bytes."""
 
     def unsent(self) -> int:
         """Bytes accepted by `send` that have not left yet."""
 
 
-class State(Enum):
-    """The stages of a connection, in order; it never goes back."""
+class ConnectionState(Enum):
+    """The stages of a connection, in order."""
 
-    INTRODUCING = auto()
-    REFUSABLE = auto()
+    HANDSHAKE = auto()
+    ADMISSION = auto()
     ACTIVE = auto()
     CLOSED = auto()
 
@@ -53,19 +57,19 @@ class State(Enum):
 class ConnectionOwner(Protocol):
     """The connection's calls to the router."""
 
-    def introduced(self, connection: "Connection") -> None:
-        """The peer has introduced itself. Raises MeshError to refuse it."""
+    def on_handshake_complete(self, connection: "Connection") -> None:
+        """The peer is identified and authenticated. Raises MeshError to refuse it."""
 
-    def message(self, connection: "Connection", tag: int, payload: bytes) -> None:
-        """A message from the peer. Raises MeshError if the connection must end."""
+    def on_message(self, connection: "Connection", tag: int, payload: bytes) -> None:
+        """A message arrived. Raises MeshError if the connection must end."""
 
-    def refused(self, connection: "Connection", error: Exception) -> None:
-        """A caller is refused before its handshake was complete; `closed` follows."""
+    def on_handshake_failed(self, connection: "Connection", error: Exception) -> None:
+        """An inbound connection ended during the handshake; `on_closed` follows."""
 
-    def closed(self, connection: "Connection", error: Exception) -> None:
+    def on_closed(self, connection: "Connection", error: Exception) -> None:
         """The connection ended with this error; called once."""
 
-    def flush(self, connection: "Connection") -> None:
+    def on_writable(self, connection: "Connection") -> None:
         """The stream can take more bytes."""
 
 
@@ -73,89 +77,53 @@ class Connection:
     """A connection to one peer. `address` is the peer's, as text (`ip:port`, IPv6 in brackets)."""
 
     __slots__ = (
-        "_codec",
-        "_handshake",
-        "_limits",
-        "_log",
-        "_owner",
-        "_scheduler",
-        "_timer",
-        "_timing",
-        "_unproved",
-        "_wire",
-        "address",
-        "bytes_in",
-        "bytes_out",
-        "encrypted_overlay",
-        "ended_by_peer",
-        "error",
-        "established",
-        "features",
-        "last_heard",
-        "local",
-        "opened_at",
-        "outbound",
-        "outbox",
-        "overlay",
-        "password",
-        "paused",
-        "remote",
-        "renewal",
-        "session_key",
-        "speaks_early_entries",
-        "speaks_summaries",
-        "state",
-        "uid",
-        "version",
-    )
+        "_codec", "_handshake", "_limits", "_log", "_owner", "_scheduler", "_timer", "_timing", "_unverified",
+        "address", "bytes_in", "bytes_out", "encrypted_overlay", "ended_by_peer", "error", "established", "features",
+        "last_received_at", "local", "opened_at", "outbound", "outbox", "overlay", "password", "paused", "rekeying",
+        "remote", "session_key", "state", "supports_digests", "supports_early_entries", "uid", "version", "wire",
+    )  # fmt: skip
 
     def __init__(
         self,
         owner: ConnectionOwner,
         wire: Wire,
         handshake: Handshake,
+        context: Context,
         *,
-        scheduler: Scheduler,
-        timing: Timing,
-        limits: Limits,
-        log: logging.Logger,
         local: tuple[str, int],
         remote: tuple[str, int],
         outbound: bool,
     ) -> None:
         self._owner = owner
-        self._wire = wire
+        self.wire = wire
         self._handshake: Handshake | None = handshake
         self._codec: MessageCodec | None = None
-        # The result of a version 1 handshake until the peer's first sealed message proves its password.
-        self._unproved: HandshakeResult | None = None
-        self._scheduler = scheduler
-        self._timing = timing
-        self._limits = limits
-        self._log = log
+        # The result of a version 1 handshake, until the peer's first encrypted message proves its password.
+        self._unverified: HandshakeResult | None = None
+        self._scheduler, _, self._timing, self._limits, self._log = context
         self._timer: Timer | None = None
         self.local = local
         self.remote = remote
         self.outbound = outbound
         self.address = address_text(remote)
-        self.state = State.INTRODUCING
+        self.state = ConnectionState.HANDSHAKE
         self.features: Features | None = None
         self.uid = 0
         self.session_key: bytes | None = None
-        # Renews the session key, if the peer can.
-        self.renewal: KeyRenewal | None = None
+        # None unless the connection is encrypted and the peer supports rekeying.
+        self.rekeying: KeyRenewal | None = None
         # The password that the peer proved.
         self.password = b""
         self.version = 0
         self.established = False
         self.encrypted_overlay = False
         # Whether the peer supports topology digests and notices, and early entries (docs/protocol/extensions.md).
-        self.speaks_summaries = False
-        self.speaks_early_entries = False
+        self.supports_digests = False
+        self.supports_early_entries = False
         self.overlay: OverlayConnection | None = None
-        self.outbox = Outbox(limits)
+        self.outbox = Outbox(self._limits)
         self.paused = False
-        self.opened_at = self.last_heard = scheduler.now()
+        self.opened_at = self.last_received_at = self._scheduler.now()
         # Unless the peer ended the stream, it may still hold the connection after we have closed it.
         self.ended_by_peer = False
         self.error: Exception | None = None
@@ -163,29 +131,24 @@ class Connection:
         self.bytes_out = 0
 
     @property
-    def wire(self) -> Wire:
-        """The stream under it."""
-        return self._wire
-
-    @property
     def name(self) -> PeerName:
-        """The peer's name; only after the introduction."""
-        assert self.features is not None, "a connection has no name before its introduction"
+        """The peer's name, once the handshake is complete."""
+        assert self.features is not None, "the handshake is not complete"
         return self.features.name
 
     @property
     def label(self) -> str:
         """`NAME(NICK)` of the peer, as logs show it."""
-        assert self.features is not None, "a connection has no name before its introduction"
+        assert self.features is not None, "the handshake is not complete"
         return peer_label(self.features.name, self.features.nickname)
 
     @property
     def active(self) -> bool:
         """Whether the connection is part of the mesh."""
-        return self.state is State.ACTIVE
+        return self.state is ConnectionState.ACTIVE
 
     def log(self, text: str, level: int = logging.INFO) -> None:
-        """Log with the prefix that scripts look for."""
+        """Log with the prefix that scripts parse."""
         if self.features is None:
             self._log.log(level, "->[%s] %s", self.address, text)
         else:
@@ -194,48 +157,46 @@ class Connection:
     def start(self) -> None:
         """Begin the handshake."""
         assert self._handshake is not None
-        self._arm(HEADER_TIMEOUT_S, self.timed_out)
-        self._put(self._handshake.start(self._scheduler.now()))
+        self._arm_timeout(self._timing.header_timeout)
+        self._write_bytes(self._handshake.start(self._scheduler.now()))
 
     def receive(self, data: bytes) -> None:
-        """Take bytes from the peer, in portions of any size."""
-        if self.state is State.CLOSED:
+        """Process bytes from the peer, in chunks of any size."""
+        if self.state is ConnectionState.CLOSED:
             return
         self.bytes_in += len(data)
         try:
-            self._receive(data)
+            self._process_bytes(data)
         except MeshError as error:
             self.close(error)
 
     def send(self, tag: int, payload: bytes = b"") -> None:
         """Send one message now. An error ends the connection and is not raised to the caller."""
-        if self._codec is None or self.state is State.CLOSED:
+        if self._codec is None or self.state is ConnectionState.CLOSED:
             return
         try:
-            self._put(self._codec.encode(bytes((tag,)) + payload))
+            self._write_bytes(self._codec.encode(bytes((tag,)) + payload))
         except MeshError as error:
             self.close(error)
 
     def close(self, error: Exception) -> None:
         """End the connection for this reason; a second call changes nothing."""
-        if self.state is State.CLOSED:
+        if self.state is ConnectionState.CLOSED:
             return
-        introduced = self.state is not State.INTRODUCING
-        self.state = State.CLOSED
+        identified = self.state is not ConnectionState.HANDSHAKE
+        self.state = ConnectionState.CLOSED
         self.error = error
-        if introduced or self.outbound:
-            during = "" if introduced else " during handshake"
+        if identified or self.outbound:
+            during = "" if identified else " during handshake"
             self.log(f"connection shutting down due to error{during}: {error}")
         else:
-            self._owner.refused(self, error)
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-        if (introduced and not isinstance(error, NamesakeError)) or self.silent:
-            self._wire.abort()
+            self._owner.on_handshake_failed(self, error)
+        self._cancel_timeout()
+        if (identified and not isinstance(error, NameCollisionError)) or self.silent:
+            self.wire.abort()
         else:
-            self._part()
-        self._owner.closed(self, error)
+            self._close_gracefully()
+        self._owner.on_closed(self, error)
 
     def lost(self, reason: str, *, by_peer: bool = True) -> None:
         """The peer closed the stream, or the network failed."""
@@ -243,11 +204,11 @@ class Connection:
         handshake = self._handshake
         self.close(MeshError(reason) if handshake is None else handshake.closed_early(reason))
 
-    def _part(self) -> None:
-        """Close during the handshake: send what is due first, so that the peer learns the reason."""
+    def _close_gracefully(self) -> None:
+        """Send what is pending and delay the reset, so that the peer learns the reason."""
         if self._handshake is not None:
-            self._wire.send(self._handshake.take_output())
-        self._scheduler.call_later(self._timing.refusal_delay, self._wire.abort)
+            self.wire.send(self._handshake.take_output())
+        self._scheduler.call_later(self._timing.refusal_delay, self.wire.abort)
 
     def pause(self) -> None:
         """The stream's buffer is full: gossip waits in the outbox."""
@@ -256,170 +217,167 @@ class Connection:
     def resume(self) -> None:
         """The stream can take more bytes."""
         self.paused = False
-        if self.state is State.ACTIVE:
-            self._owner.flush(self)
+        if self.state is ConnectionState.ACTIVE:
+            self._owner.on_writable(self)
 
     def activate(self) -> None:
-        """The owner added the connection to the mesh, and has it send heartbeats from now on."""
-        self.state = State.ACTIVE
-        self.last_heard = self._scheduler.now()
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        """Enter the active state, after the owner has added the connection to the mesh."""
+        self.state = ConnectionState.ACTIVE
+        self.last_received_at = self._scheduler.now()
+        self._cancel_timeout()
 
-    def _guarded(self, step: Callable[[], None]) -> None:
-        """Run a step that processes the peer's bytes; a protocol error or time-out closes the connection."""
-        try:
-            step()
-        except MeshError as error:
-            self.close(error)
-
-    def _put(self, data: bytes) -> None:
-        if not data or self.state is State.CLOSED:
+    def _write_bytes(self, data: bytes) -> None:
+        if not data or self.state is ConnectionState.CLOSED:
             return
         self.bytes_out += len(data)
-        self._wire.send(data)
-        if self._wire.unsent() > self._limits.unsent_bytes:
-            raise UnreadError(f"peer does not read: {self._wire.unsent()} bytes wait to be sent")
+        self.wire.send(data)
+        if self.wire.unsent() > self._limits.unsent_bytes:
+            raise SlowPeerError(f"peer does not read: {self.wire.unsent()} bytes wait to be sent")
 
-    def _receive(self, data: bytes) -> None:
+    def _process_bytes(self, data: bytes) -> None:
         if self._codec is None:
-            rest = self._introduce(data)
+            rest = self._feed_handshake(data)
             if rest is None:
                 return
             data = rest
-        while self._messages(data) and not self.closed:
+        while self._dispatch_messages(data) and not self.closed:
             data = b""
 
-    def _messages(self, data: bytes) -> bool:
+    def _dispatch_messages(self, data: bytes) -> bool:
         """Handle the complete messages. Returns whether more may follow that use a new key."""
         codec = self._codec
         assert codec is not None
-        key_came = False
+        rekeyed = False
         for plaintext in codec.feed(data):
-            self.last_heard = self._scheduler.now()
-            if self._unproved is not None:
-                self._prove(self._unproved, plaintext)
+            self.last_received_at = self._scheduler.now()
+            if self._unverified is not None:
+                self._verify_v1_peer(self._unverified, plaintext)
                 if self.closed:
                     return False
             if not plaintext:
                 self._log.debug("->[%s] ignored an empty message", self.address)
             elif plaintext[0] == ExtensionTag.KEY:
-                self._on_key(plaintext[1:])
-                key_came = True
+                self._on_rekey_message(plaintext[1:])
+                rekeyed = True
             elif plaintext[0] != Tag.HEARTBEAT:
-                self._owner.message(self, plaintext[0], plaintext[1:])
+                self._owner.on_message(self, plaintext[0], plaintext[1:])
             if self.closed:
                 return False
-        return key_came
+        return rekeyed
 
     def renew_key(self) -> None:
-        """Start to renew the session key, if this end dialled and the peer supports it."""
-        offer = None if self.renewal is None else self.renewal.offer()
+        """Start rekeying, if this end dialled and the peer supports it."""
+        offer = None if self.rekeying is None else self.rekeying.offer()
         if offer is not None:
             self.send(ExtensionTag.KEY, offer)
 
-    def _on_key(self, message: bytes) -> None:
+    def _on_rekey_message(self, message: bytes) -> None:
         codec, overlay = self._codec, self.overlay
-        if self.renewal is None or overlay is None or not isinstance(codec, FrameCodec):
+        if self.rekeying is None or overlay is None or not isinstance(codec, FrameCodec):
             return
-        step = self.renewal.received(message, self._scheduler.now())
-        if step.answer is not None:
-            self.send(ExtensionTag.KEY, step.answer)
-            codec.seal_by(step.key, dialer=self.outbound)
-        if step.settled:
-            codec.open_by(step.key, dialer=not self.outbound)
+        step = self.rekeying.received(message, self._scheduler.now())
+        if step.reply is not None:
+            self.send(ExtensionTag.KEY, step.reply)
+            codec.set_send_key(step.key, dialer=self.outbound)
+        if step.peer_switched:
+            codec.set_receive_key(step.key, dialer=not self.outbound)
         if not self.encrypted_overlay:
             return
-        if step.answer is not None:
+        if step.reply is not None:
             overlay.new_key(step.key)
-        if step.settled:
+        if step.peer_switched:
             overlay.use_key()
 
     @property
     def closed(self) -> bool:
-        return self.state is State.CLOSED
+        return self.state is ConnectionState.CLOSED
 
     @property
     def silent(self) -> bool:
         """Whether the peer has not sent the protocol's header yet."""
         return self._handshake is not None and not self._handshake.header_received
 
-    def _introduce(self, data: bytes) -> bytes | None:
+    def _feed_handshake(self, data: bytes) -> bytes | None:
         """Feed the handshake; returns the bytes that follow it once it is complete."""
         handshake = self._handshake
         assert handshake is not None
         header_seen = handshake.header_received
-        self._put(handshake.receive(data, self._scheduler.now()))
+        self._write_bytes(handshake.receive(data, self._scheduler.now()))
         if handshake.header_received and not header_seen:
-            self._arm(INTRODUCTION_TIMEOUT_S, self.timed_out)
-        self._watch_dialer(handshake)
+            self._arm_timeout(self._timing.handshake_timeout)
+        self._arm_dialer_wait(handshake)
         result = handshake.result
         if result is None:
             return None
         self._handshake = None
         self._codec = result.codec
         if result.version == 1 and result.session_key is not None:
-            # A version 1 handshake sends features in clear, so they may be forged. Our first heartbeat repeats them
-            # sealed; Weave Net ignores the content of heartbeats.
-            self._unproved = result
+            # A version 1 handshake is in cleartext, so it may be forged. Our first heartbeat repeats our highest
+            # version encrypted; Weave Net ignores the content of heartbeats.
+            self._unverified = result
             self.send(Tag.HEARTBEAT, bytes((MAX_PROTOCOL_VERSION,)))
         else:
-            self._admit(result)
+            self._request_admission(result)
         return None if self.closed else result.leftover
 
-    def _prove(self, result: HandshakeResult, first: bytes) -> None:
-        """The first sealed message of a version 1 peer could be opened: the peer has the password."""
-        self._unproved = None
+    def _verify_v1_peer(self, result: HandshakeResult, first: bytes) -> None:
+        """Admit a version 1 peer whose first message could be decrypted, unless that message reveals a downgrade."""
+        self._unverified = None
         if first[:1] == bytes((Tag.HEARTBEAT,)) and first[1:] and first[1] >= MAX_PROTOCOL_VERSION:
-            raise LoweredError("the handshake was changed on the way to protocol version 1")
-        self._admit(result)
+            raise DowngradeError("the handshake was changed on the way to protocol version 1")
+        self._request_admission(result)
 
-    def _admit(self, result: HandshakeResult) -> None:
+    def _request_admission(self, result: HandshakeResult) -> None:
         self.features = result.features
         self.uid = result.connection_uid
         self.session_key = result.session_key
         self.password = result.password
         self.version = result.version
-        self.state = State.REFUSABLE
-        self._owner.introduced(self)
+        self.state = ConnectionState.ADMISSION
+        self._owner.on_handshake_complete(self)
 
-    def _watch_dialer(self, handshake: Handshake) -> None:
+    def _arm_dialer_wait(self, handshake: Handshake) -> None:
         """With several passwords the dialling side waits briefly for the accepting side's first message.
 
         Source: docs/protocol/handshake.md, "Several passwords".
         """
-        deadline = handshake.deadline
-        if deadline is None:
-            return
-        delay = max(0.0, deadline - self._scheduler.now())
-        self._scheduler.call_later(delay, lambda: self._guarded(self._dialer_waited))
+        if handshake.deadline is not None:
+            self._scheduler.call_later(max(0.0, handshake.deadline - self._scheduler.now()), self._on_dialer_wait_over)
 
-    def _dialer_waited(self) -> None:
-        if self._handshake is not None and not self.closed:
-            self._put(self._handshake.tick(self._scheduler.now()))
-            # Timers may fire slightly early.
-            self._watch_dialer(self._handshake)
+    def _on_dialer_wait_over(self) -> None:
+        if self._handshake is None or self.closed:
+            return
+        try:
+            self._write_bytes(self._handshake.tick(self._scheduler.now()))
+            # The timer may have fired slightly early.
+            self._arm_dialer_wait(self._handshake)
+        except MeshError as error:
+            self.close(error)
 
     def timed_out(self) -> None:
-        """Nothing came from the peer for too long."""
-        what = "failed to receive remote protocol header: " if self.silent else ""
-        self.close(SilenceError(f"{what}read tcp {address_text(self.local)}->{self.address}: i/o timeout"))
+        """Close the connection because the peer was silent for too long."""
+        stage = "failed to receive remote protocol header: " if self.silent else ""
+        self.close(PeerTimeoutError(f"{stage}read tcp {address_text(self.local)}->{self.address}: i/o timeout"))
 
     def heartbeat(self) -> None:
         """Send a heartbeat, or close the connection if the peer was silent for too long."""
-        if self._scheduler.now() - self.last_heard >= self._timing.read_timeout:
+        if self._scheduler.now() - self.last_received_at >= self._timing.read_timeout:
             self.timed_out()
             return
         self.send(Tag.HEARTBEAT)
-        sealed = 0 if self.overlay is None or self.renewal is None else self.overlay.sealed()
-        if self.renewal is not None and self.renewal.due(sealed, self._scheduler.now()):
-            self.renew_key()
+        if self.rekeying is not None:
+            packets = 0 if self.overlay is None else self.overlay.sealed()
+            if self.rekeying.is_due(packets, self._scheduler.now(), self._timing.key_lifetime):
+                self.renew_key()
 
-    def _arm(self, delay: float, call: Callable[[], None]) -> None:
+    def _arm_timeout(self, delay: float) -> None:
+        self._cancel_timeout()
+        self._timer = self._scheduler.call_later(delay, self.timed_out)
+
+    def _cancel_timeout(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = self._scheduler.call_later(delay, call)
+            self._timer = None
 
 
 def address_text(address: tuple[str, int]) -> str:

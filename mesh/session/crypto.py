@@ -1,4 +1,4 @@
-"""Session keys and sealed messages of a control connection: NaCl box and secretbox.
+"""Key exchange and encryption of a control connection: NaCl box (X25519) and secretbox (XSalsa20-Poly1305).
 
 The nonce is a counter per direction that is never sent; TCP's order defines it. No repr or log shows a key. Source:
 docs/protocol/handshake.md, "Session key".
@@ -36,19 +36,21 @@ class KeyPair:
         return hashlib.sha256(shared + password).digest()
 
 
-def _nonce_prefix(sender_is_dialer: bool) -> bytes:
-    return bytes((_TCP | (_DIALER if sender_is_dialer else 0),)) + bytes(15)
-
-
-class Sealer:
-    """Seals the messages of one direction, in order."""
+class _Direction:
+    """The key and the nonces of one direction of a connection."""
 
     __slots__ = ("_key", "_prefix", "_sequence")
 
     def __init__(self, key: bytes, *, sender_is_dialer: bool) -> None:
         self._key = key
-        self._prefix = _nonce_prefix(sender_is_dialer)
+        self._prefix = bytes((_TCP | (_DIALER if sender_is_dialer else 0),)) + bytes(15)
         self._sequence = 0
+
+
+class Sealer(_Direction):
+    """Encrypts the messages of one direction, in order."""
+
+    __slots__ = ()
 
     def seal(self, plaintext: bytes) -> bytes:
         """The sealed message: authentication tag (16 bytes) and ciphertext."""
@@ -58,18 +60,13 @@ class Sealer:
         return sealed
 
 
-class Opener:
-    """Opens the messages of the other direction, in order."""
+class Opener(_Direction):
+    """Decrypts the messages of one direction, in order."""
 
-    __slots__ = ("_key", "_prefix", "_sequence")
-
-    def __init__(self, key: bytes, *, sender_is_dialer: bool) -> None:
-        self._key = key
-        self._prefix = _nonce_prefix(sender_is_dialer)
-        self._sequence = 0
+    __slots__ = ()
 
     def open(self, sealed: bytes) -> bytes:
-        """The plaintext. Raises ProtocolError; a message that does not open leaves the counter as it is."""
+        """The plaintext. Raises ProtocolError; a message that fails authentication leaves the counter unchanged."""
         nonce = self._prefix + _COUNTER.pack(self._sequence)
         try:
             plaintext: bytes = bindings.crypto_secretbox_open(sealed, nonce, self._key)

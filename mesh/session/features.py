@@ -1,4 +1,4 @@
-"""The feature map, the first message of two peers: names, versions and abilities.
+"""The feature map, which is the first message of each peer: its name, identifiers and capabilities.
 
 Unknown keys are kept and ignored, so new features can be added. Source: docs/protocol/handshake.md, "Features".
 """
@@ -15,7 +15,6 @@ from mesh.base.text import legible, quoted
 FLAVOUR = "mac"
 # Names of extensions that a peer supports, separated by spaces (docs/protocol/extensions.md).
 EXTENSIONS_FEATURE = "Extensions"
-MAX_SHORT_ID = 4095
 FEATURE_MAP = gob.MapOf(gob.STRING, gob.STRING)
 # The only keys that version 1 peers exchange.
 V1_KEYS = ("ConnID", "Name", "NickName", "PeerNameFlavour", "UID")
@@ -69,48 +68,42 @@ def parse_features(raw: Mapping[str, str]) -> Features:
             raise ProtocolError(f"field {key} is missing")
     if raw["PeerNameFlavour"] != FLAVOUR:
         theirs = quoted(raw["PeerNameFlavour"])
-        raise _malformed(f"Peer name flavour mismatch (ours: '{FLAVOUR}', theirs: '{theirs}')")
+        raise _malformed_error(f"Peer name flavour mismatch (ours: '{FLAVOUR}', theirs: '{theirs}')")
     try:
         name = parse_peer_name(raw["Name"])
     except InvalidPeerNameError:
-        raise _malformed(str(InvalidPeerNameError(quoted(raw["Name"])))) from None
+        raise _malformed_error(str(InvalidPeerNameError(quoted(raw["Name"])))) from None
     return Features(
         name=name,
         nickname=legible(raw["NickName"]),
-        uid=_unsigned(raw["UID"], 64),
-        conn_id=_unsigned(raw["ConnID"], 64),
-        short_id=_short_id(raw.get("ShortID")),
-        trusted=_boolean(raw.get("Trusted", "false")),
+        uid=_parse_unsigned(raw["UID"], 64),
+        conn_id=_parse_unsigned(raw["ConnID"], 64),
+        short_id=_parse_unsigned(raw["ShortID"], 12) if "ShortID" in raw else None,
+        trusted=_parse_boolean(raw.get("Trusted", "false")),
         raw=dict(raw),
     )
 
 
-def announces(features: Features, extension: str) -> bool:
-    """Whether a peer said that it has an extension."""
+def has_extension(features: Features, extension: str) -> bool:
+    """Whether the peer advertised this extension."""
     return extension in features.raw.get(EXTENSIONS_FEATURE, "").split(" ")
 
 
-def _malformed(text: str) -> QuotingError:
+def _malformed_error(text: str) -> QuotingError:
     return QuotingError("the peer's features are malformed", text)
 
 
-def _unsigned(text: str, bits: int) -> int:
+def _parse_unsigned(text: str, bits: int) -> int:
     if not _DIGITS.fullmatch(text):
-        raise _malformed(f'strconv.ParseUint: parsing "{quoted(text)}": invalid syntax')
+        raise _malformed_error(f'strconv.ParseUint: parsing "{quoted(text)}": invalid syntax')
     # Check the length first: converting a number of a million digits takes seconds.
     value = int(text) if len(text) <= 40 else 1 << bits
     if value >= 1 << bits:
-        raise _malformed(f'strconv.ParseUint: parsing "{quoted(text)}": value out of range')
+        raise _malformed_error(f'strconv.ParseUint: parsing "{quoted(text)}": value out of range')
     return value
 
 
-def _short_id(text: str | None) -> int | None:
-    if text is None:
-        return None
-    return _unsigned(text, 12)
-
-
-def _boolean(text: str) -> bool:
+def _parse_boolean(text: str) -> bool:
     if text not in _TRUE | _FALSE:
-        raise _malformed(f'strconv.ParseBool: parsing "{quoted(text)}": invalid syntax')
+        raise _malformed_error(f'strconv.ParseBool: parsing "{quoted(text)}": invalid syntax')
     return text in _TRUE

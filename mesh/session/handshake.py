@@ -1,37 +1,34 @@
-"""The handshake: header, encryption flag and key, feature map; the result is the codec for the messages that follow.
+"""The handshake: header, encryption flag and key, feature map. Its result includes the codec for later messages.
 
-A state machine without I/O: it takes received bytes, returns bytes to send, and gives one result. In protocol version 2
-everything behind the header is framed messages, in version 1 one continuous gob stream. With several passwords the
-peer's first sealed message is read before ours is sent, since it shows which password the peer has.
+It is a sans-IO state machine that takes received bytes and returns bytes to send. In protocol version 2 everything
+after the header is framed messages; in version 1 it is one continuous gob stream. With several passwords the peer's
+first encrypted message is read before ours is sent, since it shows which password the peer has.
 Source: docs/protocol/handshake.md.
 """
 
 from collections.abc import Mapping, Sequence
 from enum import Enum, auto
+from math import inf
 from typing import NamedTuple, Protocol
 
 from mesh import gob
-from mesh.base.errors import LoweredError, ProtocolError, QuotingError
+from mesh.base.config import MAX_PROTOCOL_VERSION
+from mesh.base.errors import DowngradeError, ProtocolError, QuotingError
 from mesh.base.names import PeerName
+from mesh.base.timing import TIMING, Timing
 from mesh.session.crypto import KEY_SIZE, KeyPair, Opener, Sealer
 from mesh.session.features import FEATURE_MAP, V1_KEYS, Features, build_features, parse_features
 from mesh.session.messages import MAX_MESSAGE_BYTES, ExtensionTag
 
 PROTOCOL = b"weave"
 HEADER_SIZE = len(PROTOCOL) + 2
-HEADER_TIMEOUT_S = 10.0
-INTRODUCTION_TIMEOUT_S = 60.0
-# How long the dialling side waits for the first message, if it needs that before it sends its own.
-DIALER_WAIT_S = 0.5
-# With several passwords it waits no longer than a peer with one needs: this and three times the way there and back.
-PEER_ANSWERS_S = 0.05
-_LENGTH = 4
+_LENGTH_BYTES = 4
 _KEY = bytes((ExtensionTag.KEY,))
-# Largest handshake that is buffered for a caller of unknown name; a feature map has a few hundred bytes.
-MAX_INTRODUCTION_BYTES = 64 << 10
-# Largest first sealed message in version 1. It proves the password and may contain the topology.
+# The largest handshake that is buffered for an unauthenticated peer; a feature map has a few hundred bytes.
+MAX_HANDSHAKE_BYTES = 64 << 10
+# The largest first encrypted message in version 1. It proves the password and may contain the topology.
 MAX_PROOF_BYTES = 1 << 20
-# The feature that repeats the two versions of the header, sealed, so that a change on the way is noticed.
+# The feature that repeats the header's two versions encrypted, so that a downgrade attack is detected.
 VERSIONS_FEATURE = "ProtocolVersions"
 
 
@@ -46,7 +43,7 @@ class MessageCodec(Protocol):
 
 
 class FrameCodec:
-    """Version 2: u32 length and that many bytes, sealed if there is a key."""
+    """Version 2: u32 length and that many bytes, encrypted if there is a key."""
 
     __slots__ = ("_buffer", "_opener", "_sealer")
 
@@ -56,19 +53,19 @@ class FrameCodec:
         self._buffer = bytearray()
 
     def feed(self, data: bytes) -> list[bytes]:
-        """Stops after a message that may change the key; the next call returns the messages behind it."""
+        """Stops after a message that may change the key; the next call returns the messages after it."""
         buffer = self._buffer
         buffer += data
         messages = []
         start = 0
-        while len(buffer) - start >= _LENGTH:
-            size = int.from_bytes(buffer[start : start + _LENGTH], "big")
+        while len(buffer) - start >= _LENGTH_BYTES:
+            size = int.from_bytes(buffer[start : start + _LENGTH_BYTES], "big")
             if size > MAX_MESSAGE_BYTES:
                 raise ProtocolError(f"incoming message exceeds maximum size: {size} > {MAX_MESSAGE_BYTES}")
-            stop = start + _LENGTH + size
+            stop = start + _LENGTH_BYTES + size
             if stop > len(buffer):
                 break
-            body = bytes(memoryview(buffer)[start + _LENGTH : stop])
+            body = bytes(memoryview(buffer)[start + _LENGTH_BYTES : stop])
             messages.append(body if self._opener is None else self._opener.open(body))
             start = stop
             if messages[-1][:1] == _KEY:
@@ -81,13 +78,13 @@ class FrameCodec:
         body = plaintext if self._sealer is None else self._sealer.seal(plaintext)
         if len(body) > MAX_MESSAGE_BYTES:
             raise ProtocolError(f"outgoing message exceeds maximum size: {len(body)} > {MAX_MESSAGE_BYTES}")
-        return len(body).to_bytes(_LENGTH, "big") + body
+        return len(body).to_bytes(_LENGTH_BYTES, "big") + body
 
-    def seal_by(self, key: bytes, *, dialer: bool) -> None:
+    def set_send_key(self, key: bytes, *, dialer: bool) -> None:
         """Encrypt further messages with this key. `dialer`: whether this end dialled."""
         self._sealer = Sealer(key, sender_is_dialer=dialer)
 
-    def open_by(self, key: bytes, *, dialer: bool) -> None:
+    def set_receive_key(self, key: bytes, *, dialer: bool) -> None:
         """Decrypt further messages with this key. `dialer`: whether the peer dialled."""
         self._opener = Opener(key, sender_is_dialer=dialer)
 
@@ -118,7 +115,7 @@ class GobStreamCodec:
 
 
 def take_gob_message(buffer: bytearray, limit: int = MAX_MESSAGE_BYTES) -> bytes | None:
-    """Cut one complete gob message, length included, off the front.
+    """Remove one complete gob message, including its length, from the front of the buffer.
 
     Raises ProtocolError over the limit, in bytes, and on an empty message, which would end the stream.
     """
@@ -142,7 +139,7 @@ def take_gob_message(buffer: bytearray, limit: int = MAX_MESSAGE_BYTES) -> bytes
 
 
 class HandshakeResult(NamedTuple):
-    """A completed handshake. `leftover`: bytes received behind it, for `codec.feed`."""
+    """A completed handshake. `leftover` holds the bytes received after it, for `codec.feed`."""
 
     version: int
     features: Features
@@ -168,9 +165,9 @@ class _Stage(Enum):
 class Handshake:
     """One side of a handshake. `key_seed`: 32 secret random bytes, needed with a password only.
 
-    `beats`: the uid of an earlier connection to this peer that is dead on our side only. The peer keeps the connection
-    with the lower uid, so the peer's half of the new uid is read before ours is chosen. `optional`: peers without a
-    password are accepted unencrypted, so the peer's encryption flag is read before ours is sent.
+    `uid_bound` is the uid of an earlier connection that the peer may still hold. The peer keeps the connection with the
+    lower uid, so its half of the new uid is read before ours is chosen. With `optional`, peers without a password are
+    accepted unencrypted, so the peer's encryption flag is read before ours is sent.
     """
 
     def __init__(
@@ -186,14 +183,16 @@ class Handshake:
         extra: Mapping[str, str],
         passwords: Sequence[bytes] = (),
         min_version: int = 1,
-        max_version: int = 2,
+        max_version: int = MAX_PROTOCOL_VERSION,
         key_seed: bytes = b"",
-        beats: int = 0,
+        uid_bound: int = 0,
         optional: bool = False,
+        timing: Timing = TIMING,
     ) -> None:
+        self._timing = timing
         self._outbound = outbound
         self._conn_id = conn_id
-        self._beats = beats
+        self._uid_bound = uid_bound
         self._features = build_features(
             name=name, nickname=nickname, uid=uid, conn_id=conn_id, short_id=short_id, trusted=trusted, extra=extra
         )
@@ -206,13 +205,12 @@ class Handshake:
         self._buffer = bytearray()
         self._output: list[bytes] = []
         self._definitions = b""
-        self._remote_public = b""
         self._session_keys: tuple[bytes, ...] = ()
         self._session_key: bytes | None = None
         self._codec: FrameCodec | None = None
         self._features_sent = False
-        self._now = self._began = 0.0
-        # Time to the peer and back, from our header to the peer's.
+        self._now = self._started_at = 0.0
+        # The round-trip time, measured from our header to the peer's.
         self._round_trip = 0.0
         self._their_versions = ""
         self.version = 0
@@ -226,14 +224,14 @@ class Handshake:
 
     def start(self, now: float) -> bytes:
         """The first bytes to send."""
-        self._now = self._began = now
+        self._now = self._started_at = now
         return PROTOCOL + bytes((self._min_version, self._max_version))
 
     def receive(self, data: bytes, now: float) -> bytes:
-        """Take bytes of the peer; returns bytes to send. After a ProtocolError the handshake is over."""
+        """Process bytes of the peer; returns bytes to send. After a ProtocolError the handshake is over."""
         self._now = now
         self._buffer += data
-        while self.result is None and self._step():
+        while self.result is None and self._advance_stage():
             pass
         return self.take_output()
 
@@ -246,33 +244,33 @@ class Handshake:
                 self._send_flag()
                 return self.take_output()
             if self._codec is None:
-                self._choose(self._session_keys[0])
+                self._use_key(self._session_keys[0])
             self._send_features()
         return self.take_output()
 
     def closed_early(self, error: str) -> ProtocolError:
-        """The error to report when the peer closed the stream in the middle of the header."""
+        """The error to report when the peer closed the stream during the handshake."""
         if self._stage is not _Stage.HEADER:
             return ProtocolError(error)
         if not self._buffer:
             return ProtocolError(f"failed to receive remote protocol header: {error}")
-        octets = " ".join(str(octet) for octet in self._buffer)
+        quotation = " ".join(str(byte) for byte in self._buffer)
         text = f"received incomplete remote protocol header ({len(self._buffer)} octets instead of {HEADER_SIZE})"
-        return QuotingError(text, f"{text}: [{octets}]; error: {error}")
+        return QuotingError(text, f"{text}: [{quotation}]; error: {error}")
 
     def take_output(self) -> bytes:
         """Bytes to send that an error kept `receive` from returning."""
         output, self._output = b"".join(self._output), []
         return output
 
-    def _take(self, size: int) -> bytes | None:
+    def _take_bytes(self, size: int) -> bytes | None:
         if len(self._buffer) < size:
             return None
         taken = bytes(self._buffer[:size])
         del self._buffer[:size]
         return taken
 
-    def _step(self) -> bool:
+    def _advance_stage(self) -> bool:
         """Advance by one stage; False if more bytes are needed."""
         match self._stage:
             case _Stage.HEADER:
@@ -288,13 +286,13 @@ class Handshake:
         return False
 
     def _on_header(self) -> bool:
-        header = self._take(HEADER_SIZE)
+        header = self._take_bytes(HEADER_SIZE)
         if header is None:
             return False
         if header[: len(PROTOCOL)] != PROTOCOL:
-            octets = " ".join(str(octet) for octet in header[: len(PROTOCOL)])
+            quotation = " ".join(str(byte) for byte in header[: len(PROTOCOL)])
             text = "remote protocol header not recognised"
-            raise QuotingError(text, f"{text}: [{octets}]")
+            raise QuotingError(text, f"{text}: [{quotation}]")
         their_min, their_max = header[len(PROTOCOL) :]
         version = min(self._max_version, their_max)
         if max(self._min_version, their_min) > version:
@@ -303,7 +301,7 @@ class Handshake:
                 f"[{self._min_version},{self._max_version}]"
             )
         self.version = version
-        self._round_trip = self._now - self._began
+        self._round_trip = self._now - self._started_at
         self._their_versions = f"{their_min} {their_max}"
         if version == 1:
             self._stage = _Stage.V1_FEATURES
@@ -313,11 +311,11 @@ class Handshake:
             if not self._optional:
                 self._send_flag()
             elif self._outbound:
-                self.deadline = self._now + DIALER_WAIT_S
+                self.deadline = self._now + self._timing.dialer_wait
         return True
 
     def _send_flag(self) -> None:
-        """Send whether we encrypt, which is final."""
+        """Send whether we encrypt; the choice cannot be changed afterwards."""
         self._optional = False
         self._output.append(b"\1" + self._keys.public if self._keys else b"\0")
         if self._keys is None:
@@ -325,7 +323,7 @@ class Handshake:
             self._send_or_wait()
 
     def _on_flag(self) -> bool:
-        flag = self._take(1)
+        flag = self._take_bytes(1)
         if flag is None:
             return False
         if self._optional:
@@ -345,31 +343,31 @@ class Handshake:
         return True
 
     def _on_key(self) -> bool:
-        public = self._take(KEY_SIZE)
+        public = self._take_bytes(KEY_SIZE)
         if public is None:
             return False
-        self._derive(public)
+        self._derive_keys(public)
         self._stage = _Stage.FEATURES
         if len(self._session_keys) == 1:
-            self._choose(self._session_keys[0])
+            self._use_key(self._session_keys[0])
             self._send_or_wait()
         elif self._outbound:
-            enough = DIALER_WAIT_S if self._beats else PEER_ANSWERS_S + 3 * self._round_trip
-            self.deadline = self._now + min(DIALER_WAIT_S, enough)
+            short_wait = inf if self._uid_bound else self._timing.dialer_short_wait + 3 * self._round_trip
+            self.deadline = self._now + min(self._timing.dialer_wait, short_wait)
         return True
 
-    def _derive(self, public: bytes) -> None:
+    def _derive_keys(self, public: bytes) -> None:
         assert self._keys is not None
         self._session_keys = tuple(self._keys.session_key(public, password) for password in self._passwords)
 
-    def _choose(self, key: bytes) -> None:
+    def _use_key(self, key: bytes) -> None:
         self._session_key = key
         sealer = Sealer(key, sender_is_dialer=self._outbound)
         self._codec = FrameCodec(sealer, Opener(key, sender_is_dialer=not self._outbound))
 
     def _send_or_wait(self) -> None:
-        if self._beats:
-            self.deadline = self._now + DIALER_WAIT_S
+        if self._uid_bound:
+            self.deadline = self._now + self._timing.dialer_wait
         else:
             self._send_features()
 
@@ -379,38 +377,38 @@ class Handshake:
         self._output.append(self._codec.encode(gob.encode(FEATURE_MAP, self._features)))
 
     def _on_features(self) -> bool:
-        if len(self._buffer) < _LENGTH:
+        if len(self._buffer) < _LENGTH_BYTES:
             return False
-        size = int.from_bytes(self._buffer[:_LENGTH], "big")
-        if size > MAX_INTRODUCTION_BYTES:
-            raise ProtocolError(f"incoming message exceeds maximum size: {size} > {MAX_INTRODUCTION_BYTES}")
-        frame = self._take(_LENGTH + size)
+        size = int.from_bytes(self._buffer[:_LENGTH_BYTES], "big")
+        if size > MAX_HANDSHAKE_BYTES:
+            raise ProtocolError(f"incoming message exceeds maximum size: {size} > {MAX_HANDSHAKE_BYTES}")
+        frame = self._take_bytes(_LENGTH_BYTES + size)
         if frame is None:
             return False
-        plaintext = self._open_first(frame)
+        plaintext = self._decrypt_first_message(frame)
         features = parse_features(gob.decode(plaintext, FEATURE_MAP))
         if not self._features_sent:
-            if self._beats:
-                self._conn_id = features.conn_id ^ self._conn_id % self._beats
+            if self._uid_bound:
+                self._conn_id = features.conn_id ^ self._conn_id % self._uid_bound
                 self._features["ConnID"] = str(self._conn_id)
             self._send_features()
         self.deadline = None
         if features.raw.get(VERSIONS_FEATURE, self._their_versions) != self._their_versions:
-            raise LoweredError("the peer's protocol versions were changed on the way")
+            raise DowngradeError("the peer's protocol versions were changed on the way")
         assert self._codec is not None
-        self._finish(features, self._codec)
+        self._complete_handshake(features, self._codec)
         return True
 
-    def _open_first(self, frame: bytes) -> bytes:
-        """Find by the first sealed message which of our passwords the peer has."""
+    def _decrypt_first_message(self, frame: bytes) -> bytes:
+        """Decrypt the first message, which shows which of our passwords the peer has."""
         if self._codec is None:
             for key in self._session_keys:
                 opener = Opener(key, sender_is_dialer=not self._outbound)
                 try:
-                    opener.open(frame[_LENGTH:])
+                    opener.open(frame[_LENGTH_BYTES:])
                 except ProtocolError:
                     continue
-                self._choose(key)
+                self._use_key(key)
                 break
             else:
                 raise ProtocolError("Unable to decrypt TCP msg")
@@ -425,7 +423,7 @@ class Handshake:
         self._output.append(gob.encode(FEATURE_MAP, features))
 
     def _on_v1_features(self) -> bool:
-        message = take_gob_message(self._buffer, MAX_INTRODUCTION_BYTES - len(self._definitions))
+        message = take_gob_message(self._buffer, MAX_HANDSHAKE_BYTES - len(self._definitions))
         if message is None:
             return False
         self._definitions += message
@@ -441,11 +439,11 @@ class Handshake:
             raise ProtocolError("no password specificed, but peer requested an encrypted connection")
         sealer = opener = None
         if public is not None:
-            self._derive(_public_key(public))
+            self._derive_keys(_parse_public_key(public))
             self._session_key = key = self._session_keys[0]
             sealer = Sealer(key, sender_is_dialer=self._outbound)
             opener = Opener(key, sender_is_dialer=not self._outbound)
-        self._finish(features, GobStreamCodec(sealer, opener))
+        self._complete_handshake(features, GobStreamCodec(sealer, opener))
         return True
 
     def _password_used(self) -> bytes:
@@ -454,7 +452,7 @@ class Handshake:
             return b""
         return self._passwords[self._session_keys.index(self._session_key)]
 
-    def _finish(self, features: Features, codec: MessageCodec) -> None:
+    def _complete_handshake(self, features: Features, codec: MessageCodec) -> None:
         self._stage = _Stage.DONE
         self.result = HandshakeResult(
             version=self.version,
@@ -468,7 +466,7 @@ class Handshake:
         self._buffer.clear()
 
 
-def _public_key(text: str) -> bytes:
+def _parse_public_key(text: str) -> bytes:
     try:
         key = bytes.fromhex(text)
     except ValueError as error:

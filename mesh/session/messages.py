@@ -32,7 +32,7 @@ class ExtensionTag(IntEnum):
     DIGEST = 200
     SUMMARY = 201
     WANT = 202
-    NAMESAKE = 203
+    NAME_COLLISION = 203
     KEY = 204
     # 205 is the hold time of earlier releases.
     EARLY_ENTRY = 206
@@ -43,74 +43,74 @@ _BYTES = b"\x0a\x00"
 
 
 @lru_cache(maxsize=256)
-def _channel(name: str) -> bytes:
+def _encode_channel(name: str) -> bytes:
     return gob.encode(gob.STRING, name)
 
 
 @lru_cache(maxsize=4096)
-def _name(name: PeerName) -> bytes:
+def _encode_name(name: PeerName) -> bytes:
     return gob.encode(gob.UINT, name)
 
 
-def _data(data: bytes) -> bytes:
+def _encode_data(data: bytes) -> bytes:
     inner = gob.encode_uint(len(data))
     return gob.encode_uint(len(_BYTES) + len(inner) + len(data)) + _BYTES + inner + data
 
 
 def encode_gossip(channel: str, name: PeerName, data: bytes) -> bytes:
     """Payload of tags 4 and 6: channel, sender (4) or original source (6), data."""
-    return _channel(channel) + _name(name) + _data(data)
+    return _encode_channel(channel) + _encode_name(name) + _encode_data(data)
 
 
 def encode_gossip_unicast(channel: str, origin: PeerName, destination: PeerName, data: bytes) -> bytes:
     """Payload of tag 5."""
-    return _channel(channel) + _name(origin) + _name(destination) + _data(data)
+    return _encode_channel(channel) + _encode_name(origin) + _encode_name(destination) + _encode_data(data)
 
 
 def decode_gossip(payload: bytes) -> tuple[str, PeerName, bytes]:
     """Channel, sender or source, data of tags 4 and 6. Raises GobError."""
-    channel, (name,), data = _decode_usual(payload, 1) or _decode(payload, 1)
+    channel, (name,), data = _decode_cached(payload, 1) or _decode_general(payload, 1)
     return channel, name, data
 
 
 def decode_gossip_unicast(payload: bytes) -> tuple[str, PeerName, PeerName, bytes]:
     """Channel, origin, destination, data of tag 5. Raises GobError."""
-    channel, (origin, destination), data = _decode_usual(payload, 2) or _decode(payload, 2)
+    channel, (origin, destination), data = _decode_cached(payload, 2) or _decode_general(payload, 2)
     return channel, origin, destination, data
 
 
-def _decode(payload: bytes, peers: int) -> tuple[str, list[PeerName], bytes]:
+def _decode_general(payload: bytes, peers: int) -> tuple[str, list[PeerName], bytes]:
     decoder = gob.Decoder(payload)
     channel = decoder.next(gob.STRING)
     return channel, [PeerName(decoder.next(gob.UINT)) for _ in range(peers)], decoder.next(gob.BYTES)
 
 
-def _decode_usual(payload: bytes, peers: int) -> tuple[str, list[PeerName], bytes] | None:
-    """The same if each value of the header is one short message; else None."""
+def _decode_cached(payload: bytes, peers: int) -> tuple[str, list[PeerName], bytes] | None:
+    """The fast path, for a header of which each value is one short message; None for any other."""
     values, position, end = [], 0, len(payload)
     for _ in range(1 + peers):
         if position >= end or payload[position] >= 128:
             return None
         start, position = position, position + 1 + payload[position]
         values.append(payload[start:position])
-    data = _data_at(payload, position) if position < end else None
+    data = _read_data(payload, position) if position < end else None
     try:
-        return None if data is None else (_channel_in(values[0]), list(map(_name_in, values[1:])), data)
+        return None if data is None else (_decode_channel(values[0]), list(map(_decode_name, values[1:])), data)
     except gob.GobError:
         return None
 
 
-def _data_at(payload: bytes, position: int) -> bytes | None:
+def _read_data(payload: bytes, position: int) -> bytes | None:
     """The []byte value that ends the payload; None if it is of another form, or not the last."""
-    size, position = _length_at(payload, position)
+    size, position = _read_length(payload, position)
     if position + size != len(payload) or size <= len(_BYTES) or not payload.startswith(_BYTES, position):
         return None
-    length, position = _length_at(payload, position + len(_BYTES))
+    length, position = _read_length(payload, position + len(_BYTES))
     return payload[position:] if position + length == len(payload) else None
 
 
-def _length_at(payload: bytes, position: int) -> tuple[int, int]:
-    """A length and the position behind it. A malformed integer gives a length that no message has."""
+def _read_length(payload: bytes, position: int) -> tuple[int, int]:
+    """A length and the position after it. A malformed integer gives a length that no message has."""
     first = payload[position]
     if first < 128:
         return first, position + 1
@@ -124,10 +124,10 @@ def _length_at(payload: bytes, position: int) -> tuple[int, int]:
 
 
 @lru_cache(maxsize=256)
-def _channel_in(raw: bytes) -> str:
+def _decode_channel(raw: bytes) -> str:
     return str(gob.decode(raw, gob.STRING))
 
 
 @lru_cache(maxsize=4096)
-def _name_in(raw: bytes) -> PeerName:
+def _decode_name(raw: bytes) -> PeerName:
     return PeerName(gob.decode(raw, gob.UINT))

@@ -1,4 +1,4 @@
-"""Renews a connection's session key every hour, without losing frames. See docs/protocol/extensions.md.
+"""Rekeying: replaces a connection's session key every hour, without losing frames. See docs/protocol/extensions.md.
 
 The dialer sends a public key, the acceptor answers with its own, and the dialer confirms. After its last message, each
 end encrypts with the new key. The new key also depends on the old one, so only the two ends can compute it. Frames can
@@ -13,63 +13,61 @@ from mesh.session.crypto import KEY_SIZE, KeyPair
 
 # The name in the feature `Extensions`.
 KEY_EXTENSION = "new-keys"
-# The longest use of a key, in seconds and in packets of both directions; checked at each heartbeat.
-KEY_LIFE_S = 3600.0
+# A key is replaced after this many packets in both directions, or after `Timing.key_lifetime`.
 KEY_PACKETS = 1 << 32
 
 
-class Step(NamedTuple):
+class RekeyStep(NamedTuple):
     """The result of processing a peer's message.
 
-    `answer`, if any, is the last message encrypted with the old key. `settled`: the peer's next messages use the new
-    key.
+    `reply`, if any, is our last message with the old key. After `peer_switched`, the peer's messages use the new key.
     """
 
     key: bytes
-    answer: bytes | None
-    settled: bool
+    reply: bytes | None
+    peer_switched: bool
 
 
 class KeyRenewal:
-    """One end of a connection. `entropy` returns secret random octets."""
+    """The rekeying state of one end of a connection. `entropy` returns secret random bytes."""
 
-    __slots__ = ("_begun", "_entropy", "_next", "_offer", "_outbound", "count", "key")
+    __slots__ = ("_entropy", "_key_since", "_next_key", "_offered_pair", "_outbound", "count", "key")
 
     def __init__(self, key: bytes, *, outbound: bool, entropy: Callable[[int], bytes], now: float) -> None:
         self.key = key
         self._outbound = outbound
         self._entropy = entropy
-        self._begun = now
+        self._key_since = now
         self.count = 0
         # The dialer's key pair, until the acceptor answers.
-        self._offer: KeyPair | None = None
+        self._offered_pair: KeyPair | None = None
         # The acceptor's new key, until the dialer confirms.
-        self._next = b""
+        self._next_key = b""
 
-    def due(self, packets: int, now: float) -> bool:
-        """Whether the dialer has to renew the key."""
-        return self._outbound and (now - self._begun >= KEY_LIFE_S or packets >= KEY_PACKETS)
+    def is_due(self, packets: int, now: float, lifetime: float) -> bool:
+        """Whether this end is the dialer and has to start rekeying."""
+        return self._outbound and (now - self._key_since >= lifetime or packets >= KEY_PACKETS)
 
     def offer(self) -> bytes | None:
-        """The dialer's first message; None if a renewal is in progress, or if this end is the acceptor."""
-        if self._offer is not None or not self._outbound:
+        """The dialer's first message; None if rekeying is in progress, or if this end is the acceptor."""
+        if self._offered_pair is not None or not self._outbound:
             return None
-        self._offer = KeyPair(self._entropy(KEY_SIZE))
-        return self._offer.public
+        self._offered_pair = KeyPair(self._entropy(KEY_SIZE))
+        return self._offered_pair.public
 
-    def received(self, message: bytes, now: float) -> Step:
+    def received(self, message: bytes, now: float) -> RekeyStep:
         """Process a peer's message. Raises ProtocolError."""
-        if self._outbound and self._offer is not None and len(message) == KEY_SIZE:
-            key, self._offer = self._offer.session_key(message, self.key), None
-            step = Step(key, b"", True)
-        elif not self._outbound and not self._next and len(message) == KEY_SIZE:
+        if self._outbound and self._offered_pair is not None and len(message) == KEY_SIZE:
+            key, self._offered_pair = self._offered_pair.session_key(message, self.key), None
+            step = RekeyStep(key, b"", True)
+        elif not self._outbound and not self._next_key and len(message) == KEY_SIZE:
             pair = KeyPair(self._entropy(KEY_SIZE))
-            self._next = pair.session_key(message, self.key)
-            return Step(self._next, pair.public, False)
-        elif self._next and not message:
-            step, self._next = Step(self._next, None, True), b""
+            self._next_key = pair.session_key(message, self.key)
+            return RekeyStep(self._next_key, pair.public, False)
+        elif self._next_key and not message:
+            step, self._next_key = RekeyStep(self._next_key, None, True), b""
         else:
-            raise ProtocolError("unexpected message about a new session key")
-        self.key, self._begun = step.key, now
+            raise ProtocolError("unexpected rekeying message")
+        self.key, self._key_since = step.key, now
         self.count += 1
         return step

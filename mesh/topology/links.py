@@ -1,4 +1,4 @@
-"""The links that one peer lists in topology gossip, kept as the bytes in which they came.
+"""The links that one peer lists in topology gossip, kept in their wire encoding.
 
 A mesh has up to N² links, and routes need only their names. An address is decoded when it is asked for.
 Source: docs/protocol/topology.md, "Encoding".
@@ -23,7 +23,7 @@ _LINK = re.compile(
 FLAGS = {b"\1\1\1\1": (True, True), b"\1\1": (True, False), b"\2\1": (False, True), b"": (False, False)}
 _PENDING = frozenset(raw for raw, (_, established) in FLAGS.items() if not established)
 # All links to a peer share one object for its name.
-_name = lru_cache(maxsize=LIMITS.peers)(peer_name_from_bytes)
+_intern_name = lru_cache(maxsize=LIMITS.peers)(peer_name_from_bytes)
 
 
 class Link(NamedTuple):
@@ -36,7 +36,7 @@ class Link(NamedTuple):
 
 
 class PackedLinks(Mapping[PeerName, Link]):
-    """Links by their remote ends, made by `packed`. `pending`: the ends of those that are not established."""
+    """Links by their remote ends, made by `pack_links`. `pending`: the ends of those that are not established."""
 
     __slots__ = ("_names", "_offsets", "_raw", "pending")
 
@@ -58,30 +58,30 @@ class PackedLinks(Mapping[PeerName, Link]):
         return name in self._names
 
     def __getitem__(self, name: PeerName) -> Link:
-        """Takes a search: for many links, use `links_to` or `items`."""
+        """This is a linear search; for many links, use `links_to` or `items`."""
         try:
-            return self.at(self._names.index(name))
+            return self.link_at(self._names.index(name))
         except ValueError:
             raise KeyError(name) from None
 
-    def at(self, index: int) -> Link:
-        """The link at this place of the list."""
-        found = _LINK.match(self._raw, self._offsets[index])
-        assert found is not None, "`packed` found it there"
-        return Link(self._names[index], found[4].decode(), *FLAGS[found[5]])
+    def link_at(self, index: int) -> Link:
+        """The link at this index of the list."""
+        match = _LINK.match(self._raw, self._offsets[index])
+        assert match is not None, "pack_links matched a link at this offset"
+        return Link(self._names[index], match[4].decode(), *FLAGS[match[5]])
 
     def items(self) -> ItemsView[PeerName, Link]:
-        return self._decoded().items()
+        return self._decode_all().items()
 
     def values(self) -> ValuesView[Link]:
-        return self._decoded().values()
+        return self._decode_all().values()
 
-    def _decoded(self) -> dict[PeerName, Link]:
+    def _decode_all(self) -> dict[PeerName, Link]:
         rows = zip(self._names, _LINK.findall(self._raw, self._offsets[0]), strict=True)
         return {name: Link(name, row[3].decode(), *FLAGS[row[4]]) for name, row in rows}
 
 
-def packed(raw: bytes, count: int) -> PackedLinks | None:
+def pack_links(raw: bytes, count: int) -> PackedLinks | None:
     """An encoded list of `count` links; None unless these are the bytes that our own encoder would make."""
     head = gob.encode_uint(count)
     rows = _LINK.findall(raw, len(head))
@@ -89,7 +89,7 @@ def packed(raw: bytes, count: int) -> PackedLinks | None:
         return None
     links, raw_names, lengths, addresses, flags = zip(*rows, strict=True) if rows else ((),) * 5
     offsets = array("I", accumulate(map(len, links), initial=len(head)))
-    names = tuple(map(_name, raw_names))
+    names = tuple(map(_intern_name, raw_names))
     if offsets[-1] != len(raw) or b"".join(lengths) != bytes(map(len, addresses)) or len(set(names)) != count:
         return None
     pending: tuple[PeerName, ...] = ()
@@ -110,5 +110,5 @@ def links_to(links: Mapping[PeerName, Link], names: set[PeerName]) -> list[Link]
     if names.isdisjoint(links):
         return []
     if isinstance(links, PackedLinks):
-        return [links.at(index) for index, name in enumerate(links) if name in names]
+        return [links.link_at(index) for index, name in enumerate(links) if name in names]
     return [link for name, link in links.items() if name in names]

@@ -1,7 +1,7 @@
-"""The known peers: their entries, merged from gossip, and our own, which only this router changes.
+"""The link-state database: the entries of other peers, merged from gossip, and our own, which only we change.
 
-Entries are immutable and replaced whole. The version of a (name, UID) never decreases. Peers that cannot be reached
-over listed links are removed. Source: docs/protocol/topology.md.
+Entries are immutable and replaced as a whole. The version of a (name, UID) never decreases. Peers that cannot be
+reached over listed links are removed. Source: docs/protocol/topology.md.
 """
 
 import hashlib
@@ -31,26 +31,17 @@ from mesh.topology.wire import (
 _FINGERPRINT = struct.Struct(">QQQI")
 _MASK = (1 << 64) - 1
 MAX_SHORT_ID = 4095
-# Highest version accepted for an earlier run of this router: beyond it there would be no higher version left for us.
-MAX_FORMER_VERSION = 1 << 63
+# The highest version accepted for a previous incarnation of this router, so that higher ones remain for us.
+MAX_PREVIOUS_VERSION = 1 << 63
 
 
 class Entry:
-    """One peer, as last heard. Immutable, and shared between the topologies of one process."""
+    """The latest known state of one peer. It is immutable, and shared between the topologies of one process."""
 
     __slots__ = (
-        "_fingerprint",
-        "_pair",
-        "_pending",
-        "_summary",
-        "has_short_id",
-        "links",
-        "name",
-        "nickname",
-        "short_id",
-        "uid",
-        "version",
-    )
+        "_fingerprint", "_pair", "_pending", "_summary",
+        "has_short_id", "links", "name", "nickname", "short_id", "uid", "version",
+    )  # fmt: skip
 
     def __init__(
         self,
@@ -74,27 +65,17 @@ class Entry:
         self._fingerprint: int | None = None
         self._pending: tuple[PeerName, ...] | None = None
 
-    def but(
-        self,
-        *,
-        version: int,
-        short_id: int | None = None,
-        links: Mapping[PeerName, Link] | None = None,
+    def with_changes(
+        self, *, version: int, short_id: int | None = None, links: Mapping[PeerName, Link] | None = None
     ) -> "Entry":
         """A copy with another version, short id or links."""
-        return Entry(
-            self.name,
-            self.nickname,
-            self.uid,
-            version,
-            self.short_id if short_id is None else short_id,
-            True if short_id is not None else self.has_short_id,
-            self.links if links is None else links,
-        )
+        short_id, has_short_id = (self.short_id, self.has_short_id) if short_id is None else (short_id, True)
+        links = self.links if links is None else links
+        return Entry(self.name, self.nickname, self.uid, version, short_id, has_short_id, links)
 
     @property
     def pending(self) -> tuple[PeerName, ...]:
-        """The remote ends of the links that the peer does not call established."""
+        """The remote ends of the links that the peer does not list as established."""
         if self._pending is None:
             self._pending = pending_ends(self.links)
         return self._pending
@@ -103,17 +84,17 @@ class Entry:
     def pair(self) -> Pair:
         """The entry's bytes in our own encoding."""
         if self._pair is None:
-            self._pair = encode_pair(self._described(self.links))
+            self._pair = encode_pair(self._describe_with(self.links))
         return self._pair
 
     @property
     def summary(self) -> bytes:
         """The entry's bytes without its links, which identify it."""
         if self._summary is None:
-            self._summary = encode_summary(self._described({})) if self._pair is None else self._pair.summary
+            self._summary = encode_summary(self._describe_with({})) if self._pair is None else self._pair.summary
         return self._summary
 
-    def _described(self, links: Mapping[PeerName, Link]) -> Described:
+    def _describe_with(self, links: Mapping[PeerName, Link]) -> Described:
         return Described(self.name, self.nickname, self.uid, self.version, self.short_id, self.has_short_id, links)
 
     @property
@@ -147,10 +128,7 @@ class Merge(NamedTuple):
 
 
 class Topology:
-    """All known peers. `cache` shares decoded entries between the topologies of a simulation.
-
-    `short_id`: the one to start with; None: any.
-    """
+    """All known peers. `cache` shares decoded entries within a simulation. Our `short_id` is random if it is None."""
 
     def __init__(
         self,
@@ -169,20 +147,20 @@ class Topology:
         self.short_ids = ShortIds()
         self._cache = cache
         self._peers: dict[PeerName, Entry] = {}
-        self._known: dict[bytes, PeerName] = {}
-        self._held: Counter[PeerName] = Counter()
+        self._names_by_summary: dict[bytes, PeerName] = {}
+        self._references: Counter[PeerName] = Counter()
         # Links of all peers together.
         self.all_links = 0
         self.digest = 0
-        # True if no change since the last collection can have made a peer unreachable.
-        self._settled = False
+        # True if no change since the last removal can have made a peer unreachable.
+        self._all_reachable = False
         # Names whose entries changed since the routes were last calculated.
         self.changed: set[PeerName] = set()
         self._name = name
         if short_id is None:
             short_id = self.short_ids.choose(rng)
         assert short_id is not None, "nobody claims one yet"
-        self._put(Entry(name, nickname, uid, 0, short_id, True))
+        self._store_entry(Entry(name, nickname, uid, 0, short_id, True))
 
     # --- look-ups ---
 
@@ -205,7 +183,7 @@ class Topology:
     def knows(self, name: PeerName) -> bool:
         return name in self._peers
 
-    def describes(self, name: PeerName) -> bool:
+    def has_entry(self, name: PeerName) -> bool:
         """Whether more than the peer's name is known."""
         entry = self._peers.get(name)
         return entry is not None and entry.uid != 0
@@ -231,68 +209,67 @@ class Topology:
     # --- our own entry ---
 
     def add_link(self, remote: PeerName, address: str, outbound: bool) -> None:
-        """A connection was added to the mesh; not established yet."""
+        """List a connection that was added to the mesh, and is not established yet."""
         self._change_links({**self.ourself.links, remote: Link(remote, address, outbound, False)})
 
     def establish_link(self, remote: PeerName) -> None:
-        """The overlay works on this connection."""
+        """List the link as established: the overlay works on it."""
         link = self.ourself.links[remote]
         self._change_links({**self.ourself.links, remote: link._replace(established=True)})
 
     def delete_link(self, remote: PeerName) -> None:
-        """A connection ended."""
         self._change_links({name: link for name, link in self.ourself.links.items() if name != remote})
 
     def _change_links(self, links: Mapping[PeerName, Link]) -> None:
-        self._put(self.ourself.but(version=self.ourself.version + 1, links=links))
+        self._store_entry(self.ourself.with_changes(version=self.ourself.version + 1, links=links))
 
     def choose_short_id(self, rng: Random) -> bool:
         """Take a free short id if there is one. Returns whether ours changed."""
         chosen = self.short_ids.choose(rng)
         if chosen is None:
             return False
-        self._put(self.ourself.but(version=self.ourself.version + 1, short_id=chosen))
+        self._store_entry(self.ourself.with_changes(version=self.ourself.version + 1, short_id=chosen))
         return True
 
     # --- other peers ---
 
     def introduce(self, name: PeerName, nickname: str, uid: int, short_id: int | None) -> None:
-        """Record a newly connected peer. An entry learnt by gossip stays, but a new run's short id applies at once.
+        """Record a newly connected peer. An entry from gossip stays, but a new incarnation's short id applies at once.
 
-        The kernel's data path sends and receives by it, and the new run's own entry comes a second later.
+        The kernel's data path sends and receives with that id, and the peer's new entry arrives only a second later.
         """
         known = self._peers.get(name)
         if known is None:
-            self._put(Entry(name, nickname, uid, 0, short_id or 0, short_id is not None))
+            self._store_entry(Entry(name, nickname, uid, 0, short_id or 0, short_id is not None))
         elif short_id is not None and known.uid not in (0, uid) and known.short_id != short_id:
-            self._put(known.but(version=known.version, short_id=short_id))
+            self._store_entry(known.with_changes(version=known.version, short_id=short_id))
 
     def hold(self, name: PeerName) -> None:
-        """A local connection refers to the peer, so it is not removed."""
-        self._held[name] += 1
+        """Protect the peer from removal while a local connection refers to it."""
+        self._references[name] += 1
 
     def release(self, name: PeerName) -> None:
-        self._held[name] -= 1
-        if not self._held[name]:
-            del self._held[name]
-            self._settled = False
+        self._references[name] -= 1
+        if not self._references[name]:
+            del self._references[name]
+            self._all_reachable = False
 
     def merge(self, data: bytes) -> Merge:
         """Merge an update. Raises GobError and changes nothing if it is malformed."""
-        cut = split_pairs(data, self._known)
-        if cut is None:
+        split = split_pairs(data, self._names_by_summary)
+        if split is None:
             peers = decode_stream(data)
-            entries = [_entry(peer) for peer in peers if len(peer.links) <= self._limits.links]
+            entries = [_make_entry(peer) for peer in peers if len(peer.links) <= self._limits.links]
             self.refused += len(peers) - len(entries)
             described = {entry.name for entry in entries}
         else:
             # Twice the limit of known peers: a mesh in which all peers changed their names can still be read.
-            pairs = [pair for pair in cut.unknown if count_links(pair) <= self._limits.links]
+            pairs = [pair for pair in split.unknown if count_links(pair) <= self._limits.links]
             pairs = pairs[: 2 * self._limits.peers]
-            self.refused += len(cut.unknown) - len(pairs)
-            entries = [self._decode(pair) for pair in pairs]
-            described = {*cut.known, *(entry.name for entry in entries)}
-        new, bumped = self._apply(entries)
+            self.refused += len(split.unknown) - len(pairs)
+            entries = [self._decode_entry(pair) for pair in pairs]
+            described = {*split.known, *(entry.name for entry in entries)}
+        new, bumped = self._apply_entries(entries)
         placeholders = self._add_placeholders(entries, new)
         short_id_lost = bool(new or bumped) and self.lacks_short_id
         return Merge(frozenset(new), frozenset(described), bumped, short_id_lost, placeholders)
@@ -302,33 +279,33 @@ class Topology:
 
         Only entries that differ are decoded. Raises GobError.
         """
-        cut = split_pairs(data, self._known)
-        if cut is None:
+        split = split_pairs(data, self._names_by_summary)
+        if split is None:
             return None
-        differing = {decode_pair(pair).name for pair in cut.unknown}
-        if len(differing.union(cut.known)) < sum(1 for entry in self._peers.values() if entry.uid):
+        differing = {decode_pair(pair).name for pair in split.unknown}
+        if len(differing.union(split.known)) < sum(1 for entry in self._peers.values() if entry.uid):
             return None
         return not differing
 
-    def _decode(self, pair: Pair) -> Entry:
+    def _decode_entry(self, pair: Pair) -> Entry:
         if self._cache is not None:
             cached = self._cache.get(pair)
             if cached is not None:
                 return cached
-        entry = _entry(decode_pair(pair))
+        entry = _make_entry(decode_pair(pair))
         if self._cache is not None:
             self._cache[pair] = entry
         return entry
 
-    def _apply(self, entries: list[Entry]) -> tuple[set[PeerName], bool]:
+    def _apply_entries(self, entries: list[Entry]) -> tuple[set[PeerName], bool]:
         new: set[PeerName] = set()
         bumped = False
         for entry in entries:
             if entry.name == self._name:
-                bumped = self._hear_of_ourself(entry) or bumped
-            elif self._is_news(entry) and self._has_room(entry):
+                bumped = self._supersede_previous_entry(entry) or bumped
+            elif self._is_newer(entry) and self._has_room(entry):
                 new.add(entry.name)
-                self._put(entry)
+                self._store_entry(entry)
         return new, bumped
 
     def _add_placeholders(self, entries: list[Entry], new: set[PeerName]) -> frozenset[PeerName]:
@@ -338,7 +315,7 @@ class Topology:
             for remote in set(entry.links).difference(self._peers):
                 placeholder = Entry(remote)
                 if self._has_room(placeholder):
-                    self._put(placeholder)
+                    self._store_entry(placeholder)
                     if entry.name in new:
                         added.append(remote)
         return frozenset(added)
@@ -346,21 +323,21 @@ class Topology:
     def _has_room(self, entry: Entry) -> bool:
         """Whether an entry from gossip may be added, or replace an older one."""
         known = self._peers.get(entry.name)
-        more = len(entry.links) - (0 if known is None else len(known.links))
+        added_links = len(entry.links) - (0 if known is None else len(known.links))
         room = known is not None or len(self._peers) < self._limits.peers
-        room = room and (more <= 0 or self.all_links + more <= self._limits.all_links)
+        room = room and (added_links <= 0 or self.all_links + added_links <= self._limits.all_links)
         self.refused += not room
         return room
 
-    def _hear_of_ourself(self, entry: Entry) -> bool:
-        """Gossip still has an entry of our previous run: take a higher version, since peers ignore lower ones."""
+    def _supersede_previous_entry(self, entry: Entry) -> bool:
+        """Exceed the version of our previous incarnation's entry, since peers ignore lower ones."""
         ours = self.ourself
-        if entry.uid == ours.uid or not ours.version <= entry.version <= MAX_FORMER_VERSION:
+        if entry.uid == ours.uid or not ours.version <= entry.version <= MAX_PREVIOUS_VERSION:
             return False
-        self._put(ours.but(version=entry.version + 1))
+        self._store_entry(ours.with_changes(version=entry.version + 1))
         return True
 
-    def _is_news(self, entry: Entry) -> bool:
+    def _is_newer(self, entry: Entry) -> bool:
         known = self._peers.get(entry.name)
         if known is None:
             return True
@@ -370,30 +347,30 @@ class Topology:
             return entry.uid > known.uid
         return entry.has_short_id and not known.has_short_id
 
-    def _put(self, entry: Entry) -> None:
+    def _store_entry(self, entry: Entry) -> None:
         old = self._peers.get(entry.name)
         if old is not None:
-            self._known.pop(old.summary, None)
+            self._names_by_summary.pop(old.summary, None)
             self.digest -= old.fingerprint
             self.all_links -= len(old.links)
         self.all_links += len(entry.links)
-        self._claim(entry.name, old, entry)
+        self._update_short_id_claim(entry.name, old, entry)
         self._peers[entry.name] = entry
-        self._known[entry.summary] = entry.name
+        self._names_by_summary[entry.summary] = entry.name
         self.digest = (self.digest + entry.fingerprint) & _MASK
         self.changed.add(entry.name)
-        if self._settled and (old is None or not set(entry.links).issuperset(old.links)):
-            self._settled = False
+        if self._all_reachable and (old is None or not set(entry.links).issuperset(old.links)):
+            self._all_reachable = False
 
-    def _drop(self, entry: Entry) -> None:
+    def _remove_entry(self, entry: Entry) -> None:
         del self._peers[entry.name]
-        self._known.pop(entry.summary, None)
+        self._names_by_summary.pop(entry.summary, None)
         self.all_links -= len(entry.links)
         self.digest = (self.digest - entry.fingerprint) & _MASK
-        self._claim(entry.name, entry, None)
+        self._update_short_id_claim(entry.name, entry, None)
         self.changed.add(entry.name)
 
-    def _claim(self, name: PeerName, old: Entry | None, new: Entry | None) -> None:
+    def _update_short_id_claim(self, name: PeerName, old: Entry | None, new: Entry | None) -> None:
         """Update the claims after a change of short id; nothing to do if the entry keeps its own."""
         before = old.short_id if old is not None and old.has_short_id else None
         after = new.short_id if new is not None and new.has_short_id else None
@@ -404,30 +381,30 @@ class Topology:
         if after is not None:
             self.short_ids.add(after, name)
 
-    def collect(self, spared: Collection[PeerName] = ()) -> list[Entry]:
+    def remove_unreachable(self, spared: Collection[PeerName] = ()) -> list[Entry]:
         """Forget every peer that no chain of listed links and no local connection leads to, except the spared ones."""
-        if self._settled:
+        if self._all_reachable:
             return []
-        self._settled = True
-        reached = set(self._breadth_first(self._name, *self._held))
+        self._all_reachable = True
+        reached = set(self._walk_breadth_first(self._name, *self._references))
         unreached = [entry for name, entry in self._peers.items() if name not in reached]
-        gone = [entry for entry in unreached if entry.name not in spared]
-        self._settled = len(gone) == len(unreached)
-        for entry in gone:
-            self._drop(entry)
-        return gone
+        removed = [entry for entry in unreached if entry.name not in spared]
+        self._all_reachable = len(removed) == len(unreached)
+        for entry in removed:
+            self._remove_entry(entry)
+        return removed
 
     # --- encoding ---
 
     def encode(self, names: Iterable[PeerName]) -> bytes:
         """The current entries of these peers as one update; unknown peers are skipped."""
-        return encode_stream(self._messages(names))
+        return encode_stream(self._entry_messages(names))
 
     def encode_chunks(self, names: Iterable[PeerName], limit: int) -> Iterator[bytes]:
-        """The same in updates of about `limit` bytes."""
+        """Like `encode`, in updates of about `limit` bytes."""
         chunk: list[bytes] = []
         size = 0
-        for message in self._messages(names):
+        for message in self._entry_messages(names):
             if chunk and size + len(message) > limit:
                 yield encode_stream(chunk)
                 chunk, size = [], 0
@@ -438,24 +415,24 @@ class Topology:
 
     def encode_full(self, limit: int) -> Iterator[bytes]:
         """All entries, breadth-first from ourselves, so that every chunk leaves its peers reachable at the receiver."""
-        order = dict.fromkeys(self._breadth_first(self._name))
+        order = dict.fromkeys(self._walk_breadth_first(self._name))
         order.update(dict.fromkeys(self._peers))
         return self.encode_chunks(order, limit)
 
-    def _messages(self, names: Iterable[PeerName]) -> Iterator[bytes]:
+    def _entry_messages(self, names: Iterable[PeerName]) -> Iterator[bytes]:
         for name in names:
             entry = self._peers.get(name)
             if entry is not None:
                 yield entry.messages
 
-    def _breadth_first(self, *start: PeerName) -> Iterator[PeerName]:
+    def _walk_breadth_first(self, *start: PeerName) -> Iterator[PeerName]:
         """Known peers by distance from `start`, over links listed by either end."""
         peers = self._peers
         reached = {name for name in start if name in peers}
         level = [peers[name] for name in reached]
         while level:
             yield from (entry.name for entry in level)
-            found: list[Entry] = []
+            next_level: list[Entry] = []
             for entry in level:
                 if len(reached) == len(peers):
                     break
@@ -463,11 +440,11 @@ class Topology:
                     linked = peers.get(remote)
                     if linked is not None:
                         reached.add(remote)
-                        found.append(linked)
-            level = found
+                        next_level.append(linked)
+            level = next_level
 
 
-def _entry(peer: Described) -> Entry:
+def _make_entry(peer: Described) -> Entry:
     entry = Entry(peer.name, peer.nickname, peer.uid, peer.version, peer.short_id, peer.has_short_id, peer.links)
     entry._pair = peer.pair
     return entry

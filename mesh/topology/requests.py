@@ -3,15 +3,15 @@
 Source: docs/protocol/extensions.md, "Topology digests".
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass
 
-from mesh.base.config import Limits, Timing
+from mesh.base.context import Context
 from mesh.base.names import PeerName, peer_name_to_bytes
-from mesh.base.timers import CoalescedCall, Scheduler
+from mesh.base.timers import CoalescedCall
 from mesh.session.connection import Connection
 from mesh.session.messages import ExtensionTag
-from mesh.topology.peers import Topology
+from mesh.topology.local_router import LocalRouter
 
 # The version and UID of an entry, which order the entries of one peer.
 Stamp = tuple[int, int]
@@ -21,7 +21,7 @@ _MAX_SOURCES = 3
 
 
 @dataclass(slots=True)
-class _Request:
+class _PendingRequest:
     """An unanswered request. `sources` are neighbours with a newer entry than ours; the first one was asked."""
 
     stamp: Stamp
@@ -30,25 +30,15 @@ class _Request:
 
 
 class TopologyRequests:
-    """The requests that wait for an answer."""
+    """The requests that wait for a response."""
 
-    def __init__(
-        self,
-        topology: Topology,
-        congestion_delay: Callable[[], float],
-        *,
-        scheduler: Scheduler,
-        timing: Timing,
-        limits: Limits,
-    ) -> None:
-        self._congestion_delay = congestion_delay
-        self._topology = topology
-        self._scheduler = scheduler
-        self._timeout = timing.request_timeout
-        # No mesh has this many peers, so further names are invented.
-        self._capacity = 4 * limits.peers
-        self._pending: dict[PeerName, _Request] = {}
-        self._retry = CoalescedCall(scheduler, timing.request_timeout, self._retry_unanswered)
+    def __init__(self, router: LocalRouter, context: Context) -> None:
+        self._router, self._topology = router, router.topology
+        self._scheduler, self._timeout = context.scheduler, context.timing.request_timeout
+        # No mesh has this many peers, so further names are forged.
+        self._capacity = 4 * context.limits.peers
+        self._pending: dict[PeerName, _PendingRequest] = {}
+        self._retry = CoalescedCall(self._scheduler, self._timeout, self._retry_unanswered)
 
     def request(self, connection: Connection, entries: Iterable[tuple[PeerName, Stamp]]) -> None:
         """Request entries that this neighbour has, except those that were already requested from another."""
@@ -58,9 +48,9 @@ class TopologyRequests:
             pending = self._pending.get(name)
             if pending is None and len(self._pending) >= self._capacity:
                 continue
-            # The versions of different runs are not comparable, and the earlier run's entry may be gone.
+            # Versions of different incarnations are not comparable, and the previous one's entry may be gone.
             if pending is None or stamp > pending.stamp or stamp[1] != pending.stamp[1]:
-                self._pending[name] = _Request(stamp, now, [connection])
+                self._pending[name] = _PendingRequest(stamp, now, [connection])
                 names.append(name)
             elif len(pending.sources) < _MAX_SOURCES and connection not in pending.sources:
                 pending.sources.append(connection)
@@ -83,7 +73,7 @@ class TopologyRequests:
         return entry is not None and entry.uid != 0 and (entry.version, entry.uid) >= self._pending[name].stamp
 
     def _retry_unanswered(self) -> None:
-        now, timeout = self._scheduler.now(), self._timeout + self._congestion_delay()
+        now, timeout = self._scheduler.now(), self._timeout + self._router.congestion_delay()
         batches: dict[Connection, list[PeerName]] = {}
         for name, pending in list(self._pending.items()):
             if now < pending.sent_at + timeout:

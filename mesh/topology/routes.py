@@ -1,13 +1,13 @@
 """Computes routes: the next hop to each peer, and the next hops of each peer's broadcasts. Every router gets the same.
 
-Each peer has a number while it is known, and its links are a row of bits in an integer: a breadth-first search then
-takes a few integer operations per peer. Rows are updated entry by entry. `_place` holds the order of peer names, which
-decides between equal paths. Two kinds of routes: `symmetric` uses links that both ends call established, and carries
-frames; `all` uses every listed link, and carries gossip.
+Each peer has a number while it is known, and its links are a row of bits in an integer, so a breadth-first search takes
+a few integer operations per peer. Rows are updated entry by entry. The order of peer names breaks ties between equal
+paths. There are two kinds of routes: `symmetric` ones use links that both ends list as established, and carry frames;
+`all` use every listed link, and carry gossip.
 
 Equal paths are decided from the destination backwards, so the hop-by-hop path of a unicast frame is a branch of its
-source's broadcast tree. One reverse path forwarding check (`upstream`) therefore serves floods and relayed frames.
-Source: docs/protocol/topology.md, "Routes".
+source's broadcast tree. One reverse path forwarding (RPF) check, `upstream`, therefore serves floods and relayed
+frames. Source: docs/protocol/topology.md, "Routes".
 """
 
 import math
@@ -19,7 +19,7 @@ from mesh.base.names import UNKNOWN, PeerName
 from mesh.topology.peers import Entry, Topology
 
 
-def _bits(row: int) -> Iterator[int]:
+def _set_bits(row: int) -> Iterator[int]:
     """The positions of the bits that are set, ascending."""
     while row:
         low = row & -row
@@ -36,15 +36,15 @@ class Routes:
         self._index: dict[PeerName, int] = {}
         self._free: list[int] = []
         # By number: the peer's position among all names, and (as bits) the peers with lower names.
-        self._place: list[int] = []
-        self._below_us = 0
+        self._name_rank: list[int] = []
+        self._lower_names = 0
         self._listed: list[int] = []
         self._established: list[int] = []
         self._established_to: list[int] = []
-        # Peers that list unknown ones: their rows lack those links, and are made again when peers come.
+        # Peers that list unknown peers. Their rows lack those links, and are rebuilt when peers are added.
         self._incomplete: set[PeerName] = set()
-        # Whether both ends of every link call it established.
-        self._settled = False
+        # Whether both ends of every link list it as established.
+        self._all_established = False
         self.unicast: Mapping[PeerName, PeerName] = {}
         self.unicast_all: Mapping[PeerName, PeerName] = {}
         self._broadcast: dict[PeerName, tuple[PeerName, ...]] = {}
@@ -57,8 +57,8 @@ class Routes:
         self._update_rows()
         ourself = self._topology.ourself.name
         self.unicast = self._next_hops(ourself, symmetric=True)
-        self._settled = self._listed == self._established == self._established_to
-        self.unicast_all = self.unicast if self._settled else self._next_hops(ourself, symmetric=False)
+        self._all_established = self._listed == self._established == self._established_to
+        self.unicast_all = self.unicast if self._all_established else self._next_hops(ourself, symmetric=False)
         self._weights = Counter(self.unicast_all.values())
         del self._weights[UNKNOWN]
         self._broadcast = {}
@@ -70,16 +70,16 @@ class Routes:
         """Our next hops for frames that `source` floods."""
         hops = self._broadcast.get(source)
         if hops is None:
-            hops = self._flood(source, symmetric=True)
-            self._keep(self._broadcast, source, hops)
+            hops = self._broadcast_hops(source, symmetric=True)
+            self._cache_hops(self._broadcast, source, hops)
         return hops
 
     def broadcast_all(self, source: PeerName) -> tuple[PeerName, ...]:
         """Our next hops for gossip that `source` broadcasts."""
         hops = self._broadcast_all.get(source)
         if hops is None:
-            hops = self._flood(source, symmetric=False)
-            self._keep(self._broadcast_all, source, hops)
+            hops = self._broadcast_hops(source, symmetric=False)
+            self._cache_hops(self._broadcast_all, source, hops)
         return hops
 
     def upstream(self, source: PeerName) -> PeerName | None:
@@ -88,8 +88,10 @@ class Routes:
             self._upstream = self._find_parents()
         return self._upstream.get(source)
 
-    def _keep(self, tables: dict[PeerName, tuple[PeerName, ...]], source: PeerName, hops: tuple[PeerName, ...]) -> None:
-        """Keep a computed table, but none of an unknown source: names can be invented without end."""
+    def _cache_hops(
+        self, tables: dict[PeerName, tuple[PeerName, ...]], source: PeerName, hops: tuple[PeerName, ...]
+    ) -> None:
+        """Cache computed hops, unless the source is unknown: there is no limit to forged names."""
         if source in self._index:
             tables[source] = hops
 
@@ -103,16 +105,12 @@ class Routes:
         return self._weights
 
     def fanout(self) -> int:
-        """The number of random neighbours that gossip is sent to, if there are as many."""
+        """The number of random neighbours that gossip is sent to, if there are that many."""
         return int(2 * math.log2(len(self.unicast_all))) if self.unicast_all else 0
 
     def random_neighbours(self, rng: Random, exclude: PeerName | None) -> list[PeerName]:
         """Distinct neighbours, drawn by weight (docs/protocol/gossip.md, "Random neighbours")."""
-        candidates = [name for name in self._weights if name != exclude]
-        return self.draw(rng, candidates, self.fanout())
-
-    def draw(self, rng: Random, candidates: list[PeerName], count: int) -> list[PeerName]:
-        """At most `count` of these neighbours, which all have a weight."""
+        candidates, count = [name for name in self._weights if name != exclude], self.fanout()
         if count >= len(candidates):
             return candidates
         # Weighted draw without replacement: the largest of u^(1/w) (Efraimidis and Spirakis, 2006).
@@ -124,14 +122,14 @@ class Routes:
     def _update_rows(self) -> None:
         topology = self._topology
         changed, topology.changed = topology.changed, set()
-        gone = [name for name in changed if name in self._index and not topology.knows(name)]
-        come = [name for name in changed if name not in self._index and topology.knows(name)]
-        if gone:
-            self._remove(gone)
-        for name in come:
-            self._add(name)
-        if come:
-            self._sort()
+        removed = [name for name in changed if name in self._index and not topology.knows(name)]
+        added = [name for name in changed if name not in self._index and topology.knows(name)]
+        if removed:
+            self._remove_peers(removed)
+        for name in added:
+            self._add_peer(name)
+        if added:
+            self._rank_names()
             changed |= self._incomplete
         self._incomplete -= changed
         for name in changed:
@@ -139,41 +137,41 @@ class Routes:
             if entry is not None:
                 self._set_row(self._index[name], entry)
 
-    def _remove(self, names: list[PeerName]) -> None:
+    def _remove_peers(self, names: list[PeerName]) -> None:
         """Free these peers' numbers, and take them out of all rows."""
-        kept = -1
+        keep_mask = -1
         for name in names:
             number = self._index.pop(name)
             self._free.append(number)
             self._listed[number] = self._established[number] = self._established_to[number] = 0
-            kept ^= 1 << number
-        removed = ~kept
+            keep_mask ^= 1 << number
+        removed_mask = ~keep_mask
         for number, row in enumerate(self._listed):
-            if row & removed:
+            if row & removed_mask:
                 self._incomplete.add(self._names[number])
-                self._listed[number] &= kept
-                self._established[number] &= kept
-        self._established_to = [row & kept for row in self._established_to]
+                self._listed[number] &= keep_mask
+                self._established[number] &= keep_mask
+        self._established_to = [row & keep_mask for row in self._established_to]
 
-    def _add(self, name: PeerName) -> None:
+    def _add_peer(self, name: PeerName) -> None:
         if self._free:
             number = self._free.pop()
             self._names[number] = name
         else:
             number = len(self._names)
             self._names.append(name)
-            self._place.append(0)
+            self._name_rank.append(0)
             for rows in (self._listed, self._established, self._established_to):
                 rows.append(0)
         self._index[name] = number
 
-    def _sort(self) -> None:
+    def _rank_names(self) -> None:
         ourself = self._topology.ourself.name
-        self._below_us = 0
-        for place, (name, number) in enumerate(sorted(self._index.items())):
-            self._place[number] = place
+        self._lower_names = 0
+        for rank, (name, number) in enumerate(sorted(self._index.items())):
+            self._name_rank[number] = rank
             if name < ourself:
-                self._below_us |= 1 << number
+                self._lower_names |= 1 << number
 
     def _set_row(self, number: int, entry: Entry) -> None:
         listed = self._row_of(entry.links)
@@ -182,7 +180,7 @@ class Routes:
         # Equal rows share one integer.
         established = listed ^ self._row_of(entry.pending) if entry.pending else listed
         ours = 1 << number
-        for to in _bits(established ^ self._established[number]):
+        for to in _set_bits(established ^ self._established[number]):
             self._established_to[to] ^= ours
         self._listed[number] = listed
         self._established[number] = established
@@ -190,7 +188,7 @@ class Routes:
     def _row_of(self, names: Iterable[PeerName]) -> int:
         return sum([1 << number for number in map(self._index.get, names) if number is not None])
 
-    def _row(self, number: int, symmetric: bool) -> int:
+    def _links_of(self, number: int, symmetric: bool) -> int:
         if symmetric:
             return self._established[number] & self._established_to[number]
         return self._listed[number]
@@ -204,23 +202,23 @@ class Routes:
         reached = 1 << start
         hops = [UNKNOWN] * len(names)
         level = [start]
-        by_name = self._place.__getitem__
+        by_name = self._name_rank.__getitem__
         order: list[int] = []
         while level:
             level.sort(key=by_name)
             order += level
             if len(order) == len(self._index):
                 break
-            following = 0
+            next_level = 0
             for number in level:
-                new = self._row(number, symmetric) & ~reached
+                new = self._links_of(number, symmetric) & ~reached
                 if new:
                     reached |= new
-                    following |= new
+                    next_level |= new
                     hop = hops[number]
-                    for to in _bits(new):
+                    for to in _set_bits(new):
                         hops[to] = names[to] if number == ourself else hop
-            level = list(_bits(following))
+            level = list(_set_bits(next_level))
         return {names[number]: hops[number] for number in order}
 
     def _find_parents(self) -> dict[PeerName, PeerName]:
@@ -228,24 +226,27 @@ class Routes:
         names, ourself = self._names, self._index.get(self._topology.ourself.name)
         if ourself is None:
             return {}
-        neighbours = self._row(ourself, symmetric=True) & ~(1 << ourself)
+        neighbours = self._links_of(ourself, symmetric=True) & ~(1 << ourself)
         reached = neighbours | 1 << ourself
         # Each level of the queue stays ordered by that neighbour, so the lowest one reaches a peer first.
-        queue = [(number, names[number]) for number in sorted(_bits(neighbours), key=self._place.__getitem__)]
+        queue = [(number, names[number]) for number in sorted(_set_bits(neighbours), key=self._name_rank.__getitem__)]
         for number, parent in queue:
-            new = self._row(number, symmetric=True) & ~reached
+            new = self._links_of(number, symmetric=True) & ~reached
             if new:
                 reached |= new
-                queue += [(each, parent) for each in _bits(new)]
+                queue += [(peer, parent) for peer in _set_bits(new)]
         return {names[number]: parent for number, parent in queue}
 
-    def _flood(self, source: PeerName, *, symmetric: bool) -> tuple[PeerName, ...]:
+    def _broadcast_hops(self, source: PeerName, *, symmetric: bool) -> tuple[PeerName, ...]:
         """The peers not yet reached when the breadth-first search from `source` arrives at us."""
         ourself = self._index.get(self._topology.ourself.name)
         start = self._index.get(source)
         if ourself is None or start is None:
             return ()
-        if not self._row(ourself, symmetric) & ~(self._row(start, symmetric) | 1 << start) and start != ourself:
+        if (
+            not self._links_of(ourself, symmetric) & ~(self._links_of(start, symmetric) | 1 << start)
+            and start != ourself
+        ):
             # The source reaches all our neighbours itself, as in a full mesh.
             return ()
         reached = level = 1 << start
@@ -254,14 +255,16 @@ class Routes:
             # Within a level, peers with lower names are searched before us, the others after us.
             arrived = level & ours
             before = reached
-            if arrived and (symmetric or self._settled):
-                # Links lead both ways: our few neighbours' rows tell the same as those of the whole level.
-                earlier, left = level & self._below_us, _bits(self._row(ourself, symmetric) & ~reached)
-                return tuple(sorted(self._names[each] for each in left if not self._row(each, symmetric) & earlier))
-            for number in _bits(level & self._below_us if arrived else level):
-                reached |= self._row(number, symmetric)
+            if arrived and (symmetric or self._all_established):
+                # Links are symmetric, so the rows of our few neighbours give the same result as the whole level's.
+                earlier, unreached = level & self._lower_names, _set_bits(self._links_of(ourself, symmetric) & ~reached)
+                return tuple(
+                    sorted(self._names[peer] for peer in unreached if not self._links_of(peer, symmetric) & earlier)
+                )
+            for number in _set_bits(level & self._lower_names if arrived else level):
+                reached |= self._links_of(number, symmetric)
             if arrived:
-                hops = self._row(ourself, symmetric) & ~reached
-                return tuple(sorted(self._names[number] for number in _bits(hops)))
+                hops = self._links_of(ourself, symmetric) & ~reached
+                return tuple(sorted(self._names[number] for number in _set_bits(hops)))
             level = reached & ~before
         return ()

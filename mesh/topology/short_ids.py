@@ -16,22 +16,20 @@ _RANDOM_ATTEMPTS = 10
 
 
 def usual(name: PeerName) -> int:
-    """The id with which a router of this name begins, if nothing else is known."""
+    """The id with which a router of this name starts, unless it inherits one."""
     digest = hashlib.blake2b(str(int(name)).encode(), digest_size=8).digest()
     return int.from_bytes(digest, "big") % SHORT_IDS
 
 
 class ShortIds:
-    """The peers that claim each id. `changed` counts how often an id passed from one peer to another."""
+    """The peers that claim each id."""
 
-    __slots__ = ("_freed", "_others", "_owners", "changed")
+    __slots__ = ("_others", "_owners")
 
     def __init__(self) -> None:
         self._owners: dict[int, PeerName] = {}
         # Further claimants of an id, ascending; only for ids claimed more than once.
         self._others: dict[int, list[PeerName]] = {}
-        self._freed: set[int] = set()
-        self.changed = 0
 
     def owner(self, short_id: int) -> PeerName | None:
         """The peer that an id stands for."""
@@ -42,32 +40,26 @@ class ShortIds:
         return list(self._others.get(short_id, ()))
 
     def add(self, short_id: int, name: PeerName) -> None:
-        """A peer claims an id."""
+        """Record that a peer claims an id."""
         owner = self._owners.get(short_id)
         if owner is None:
             self._owners[short_id] = name
-            if short_id in self._freed:
-                self._freed.remove(short_id)
-                self.changed += 1
         elif name < owner:
             self._owners[short_id] = name
             insort(self._others.setdefault(short_id, []), owner)
-            self.changed += 1
         else:
             insort(self._others.setdefault(short_id, []), name)
 
     def remove(self, short_id: int, name: PeerName) -> None:
-        """A peer gives up its claim to an id."""
+        """Withdraw a peer's claim to an id."""
         others = self._others.get(short_id)
         if self._owners[short_id] != name:
             assert others is not None
             others.remove(name)
         elif others:
             self._owners[short_id] = others.pop(0)
-            self.changed += 1
         else:
             del self._owners[short_id]
-            self._freed.add(short_id)
         if others is not None and not others:
             del self._others[short_id]
 

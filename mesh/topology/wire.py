@@ -1,8 +1,8 @@
 """The encoding of topology gossip: one gob stream of (peer summary, connection list) pairs.
 
-Most entries of a large topology have not changed. So pairs are cut out of the stream undecoded, and a known summary
-identifies its entry by its bytes. This needs type definitions in the usual form, which all known routers send; other
-streams go to the general decoder. Source: docs/protocol/topology.md, "Encoding".
+Most entries of a large topology have not changed. So the stream is split into undecoded pairs, and a known summary
+identifies its entry by its bytes. This fast path needs type definitions in the standard layout, which all known routers
+send; other streams go to the general decoder. Source: docs/protocol/topology.md, "Encoding".
 """
 
 from collections.abc import Iterable, Mapping
@@ -13,7 +13,7 @@ from mesh import gob
 from mesh.base.names import NAME_SIZE, PeerName, peer_name_from_bytes, peer_name_to_bytes
 from mesh.base.text import MAX_TEXT_CHARACTERS, legible
 from mesh.gob import GobError
-from mesh.topology.links import FLAGS, Link, packed
+from mesh.topology.links import FLAGS, Link, pack_links
 
 
 class _Summary(NamedTuple):
@@ -65,8 +65,8 @@ class Described:
     pair: Pair | None = field(default=None, compare=False, repr=False)
 
 
-class _Stream(NamedTuple):
-    """A stream cut into messages. `first`: how many bytes of the definitions precede the first value."""
+class _SplitStream(NamedTuple):
+    """A stream split into messages. `first` is the number of bytes of definitions that precede the first value."""
 
     definitions: bytes
     first: int
@@ -74,19 +74,19 @@ class _Stream(NamedTuple):
     in_order: bool
 
 
-def _prefixes() -> tuple[bytes, bytes, bytes]:
+def _own_prefixes() -> tuple[bytes, bytes, bytes]:
     """Our own type definitions, and the bytes before a summary and before a list in our encoding."""
     stream = gob.Encoder().add(_SUMMARY, _Summary(b"\0" * NAME_SIZE)).add(_LINKS, []).done()
-    cut = _cut(stream)
-    summary_id, links_id = (_id(stream, span) for span in cut.values)
-    return cut.definitions, gob.encode_int(summary_id), gob.encode_int(links_id) + b"\0"
+    messages = _split_messages(stream)
+    summary_id, links_id = (_type_id_at(stream, span) for span in messages.values)
+    return messages.definitions, gob.encode_int(summary_id), gob.encode_int(links_id) + b"\0"
 
 
-def _id(stream: bytes, span: tuple[int, int]) -> int:
+def _type_id_at(stream: bytes, span: tuple[int, int]) -> int:
     return gob.Cursor(stream[span[0] : span[1]]).signed()
 
 
-def _cut(stream: bytes, position: int = 0) -> _Stream:
+def _split_messages(stream: bytes, position: int = 0) -> _SplitStream:
     """Find the messages by their lengths; values are returned as positions. Raises GobError."""
     definitions: list[bytes] = []
     values: list[tuple[int, int]] = []
@@ -117,30 +117,30 @@ def _cut(stream: bytes, position: int = 0) -> _Stream:
         else:
             values.append((position, stop))
         position = stop
-    return _Stream(b"".join(definitions), first, values, in_order)
+    return _SplitStream(b"".join(definitions), first, values, in_order)
 
 
-# Cached type definitions of other encoders: how many, and the longest in bytes (the usual ones have 220).
-_MAX_SHAPES = 256
+# The cache for other encoders' type definitions: how many, and the longest in bytes (the standard ones have 220).
+_MAX_CACHED_PREFIXES = 256
 _MAX_DEFINITIONS_BYTES = 2048
-_shapes: dict[tuple[bytes, int, int, int], tuple[bytes, bytes] | None] = {}
+_prefix_cache: dict[tuple[bytes, int, int, int], tuple[bytes, bytes] | None] = {}
 
 
-def _shape(stream: bytes, cut: _Stream) -> tuple[bytes, bytes] | None:
-    """The bytes before summaries and lists under these definitions; None unless the definitions have the usual form."""
-    if len(cut.values) < 2 or not cut.in_order or len(cut.definitions) > _MAX_DEFINITIONS_BYTES:
+def _find_prefixes(stream: bytes, messages: _SplitStream) -> tuple[bytes, bytes] | None:
+    """The bytes before summaries and lists under these definitions; None unless they have the standard layout."""
+    if len(messages.values) < 2 or not messages.in_order or len(messages.definitions) > _MAX_DEFINITIONS_BYTES:
         return None
-    summary_id, links_id = _id(stream, cut.values[0]), _id(stream, cut.values[1])
-    key = cut.definitions, cut.first, summary_id, links_id
-    if key not in _shapes:
-        shape = (gob.encode_int(summary_id), gob.encode_int(links_id) + b"\0") if _usual(*key) else None
-        if len(_shapes) >= _MAX_SHAPES:
-            del _shapes[next(iter(_shapes))]
-        _shapes[key] = shape
-    return _shapes[key]
+    summary_id, links_id = _type_id_at(stream, messages.values[0]), _type_id_at(stream, messages.values[1])
+    key = messages.definitions, messages.first, summary_id, links_id
+    if key not in _prefix_cache:
+        prefixes = (gob.encode_int(summary_id), gob.encode_int(links_id) + b"\0") if _is_standard_layout(*key) else None
+        if len(_prefix_cache) >= _MAX_CACHED_PREFIXES:
+            del _prefix_cache[next(iter(_prefix_cache))]
+        _prefix_cache[key] = prefixes
+    return _prefix_cache[key]
 
 
-def _usual(definitions: bytes, first: int, summary_id: int, links_id: int) -> bool:
+def _is_standard_layout(definitions: bytes, first: int, summary_id: int, links_id: int) -> bool:
     """Whether the two ids stand for the two types, with the fields in our order."""
     summary_probe = gob.encode_bytes(gob.encode_int(summary_id) + b"\0")
     links_probe = gob.encode_bytes(gob.encode_int(links_id) + b"\0\0")
@@ -149,43 +149,45 @@ def _usual(definitions: bytes, first: int, summary_id: int, links_id: int) -> bo
     links, _ = decoder.next_any()
     if not isinstance(links, gob.ListOf) or links.length is not None:
         return False
-    return _fields(summary) == _fields(_SUMMARY) and _fields(links.element) == _fields(_LINKS.element)
+    return _basic_fields(summary) == _basic_fields(_SUMMARY) and _basic_fields(links.element) == _basic_fields(
+        _LINKS.element
+    )
 
 
-def _fields(kind: gob.Kind) -> list[tuple[str, int]] | None:
+def _basic_fields(kind: gob.Kind) -> list[tuple[str, int]] | None:
     if not isinstance(kind, gob.Struct) or not all(isinstance(declared.kind, gob.Basic) for declared in kind.fields):
         return None
     return [(declared.name, declared.kind.wire) for declared in kind.fields if isinstance(declared.kind, gob.Basic)]
 
 
-class Cut(NamedTuple):
+class SplitUpdate(NamedTuple):
     """An undecoded update: the pairs to decode, and the names in the summaries that were known."""
 
     unknown: list[Pair]
     known: list[PeerName]
 
 
-_NOBODY: Mapping[bytes, PeerName] = {}
+_NO_SUMMARIES: Mapping[bytes, PeerName] = {}
 
 
-def split_pairs(stream: bytes, known: Mapping[bytes, PeerName] = _NOBODY) -> Cut | None:
-    """Cut a stream of the usual form into pairs; None if the general decoder is needed. Raises GobError.
+def split_pairs(stream: bytes, known: Mapping[bytes, PeerName] = _NO_SUMMARIES) -> SplitUpdate | None:
+    """Split a stream of the standard layout into pairs; None if the general decoder is needed. Raises GobError.
 
     `known` holds summaries, in our encoding, that need not be decoded again; their links are skipped.
     """
-    # Routers of this project send our own definitions, mostly with a single entry.
-    cut = _cut(stream, len(DESCRIPTORS)) if stream.startswith(DESCRIPTORS) else None
-    if cut is None or cut.definitions:
-        cut = _cut(stream)
-        shape = _shape(stream, cut)
+    # weave_py routers send the same definitions as we do, usually with a single entry.
+    messages = _split_messages(stream, len(DESCRIPTORS)) if stream.startswith(DESCRIPTORS) else None
+    if messages is None or messages.definitions:
+        messages = _split_messages(stream)
+        prefixes = _find_prefixes(stream, messages)
     else:
-        shape = _SUMMARY_PREFIX, _LINKS_PREFIX
-    if shape is None:
+        prefixes = _SUMMARY_PREFIX, _LINKS_PREFIX
+    if prefixes is None:
         return None
-    summary_prefix, links_prefix = shape
+    summary_prefix, links_prefix = prefixes
     summary_size, links_size = len(summary_prefix), len(links_prefix)
-    found = Cut([], [])
-    spans = iter(cut.values)
+    update = SplitUpdate([], [])
+    spans = iter(messages.values)
     for start, stop in spans:
         if not stream.startswith(summary_prefix, start, stop):
             return None
@@ -197,14 +199,14 @@ def split_pairs(stream: bytes, known: Mapping[bytes, PeerName] = _NOBODY) -> Cut
         elif not stream.startswith(links_prefix, start, stop):
             return None
         elif summary in known:
-            found.known.append(known[summary])
+            update.known.append(known[summary])
         else:
-            found.unknown.append(Pair(summary, stream[start + links_size : stop]))
-    return found
+            update.unknown.append(Pair(summary, stream[start + links_size : stop]))
+    return update
 
 
-def _name(raw: bytes) -> PeerName:
-    """The low 48 bits of the name, which are all that people see."""
+def _decode_name(raw: bytes) -> PeerName:
+    """The low 48 bits of the name, which are all that is displayed."""
     return peer_name_from_bytes(raw[-NAME_SIZE:])
 
 
@@ -218,30 +220,32 @@ def decode_stream(stream: bytes) -> list[Described]:
             break
         links: list[_LinkSummary] = decoder.next(_LINKS)
         described = Described(
-            _name(summary.name),
+            _decode_name(summary.name),
             legible(summary.nickname),
             summary.uid,
             summary.version,
             summary.short_id,
             summary.has_short_id,
         )
-        listed = (Link(_name(link.name), legible(link.address), link.outbound, link.established) for link in links)
+        listed = (
+            Link(_decode_name(link.name), legible(link.address), link.outbound, link.established) for link in links
+        )
         described.links = {link.remote: link for link in listed}
         peers.append(described)
     return peers
 
 
 def decode_pair(pair: Pair) -> Described:
-    """Decode one peer of a stream in the usual form. Raises GobError."""
+    """Decode one peer of a stream in the standard layout. Raises GobError."""
     cursor = gob.Cursor(pair.summary)
     described = Described(PeerName(0), "", 0, 0, 0, False)
     number = -1
     while delta := cursor.uint():
         number += delta
         if number == 0:
-            described.name = _name(cursor.octets())
+            described.name = _decode_name(cursor.read_bytes())
         elif number == 1:
-            described.nickname = cursor.octets().decode("utf-8", "surrogateescape")
+            described.nickname = cursor.read_bytes().decode("utf-8", "surrogateescape")
         elif number == 2:
             described.uid = cursor.uint()
         elif number == 3:
@@ -257,7 +261,7 @@ def decode_pair(pair: Pair) -> Described:
     described.links, canonical = _decode_links(pair.links)
     if canonical and len(described.nickname) <= MAX_TEXT_CHARACTERS and pair.summary == encode_summary(described):
         described.pair = pair
-    # The entry is passed on as received; only the text for people is changed.
+    # The entry is relayed as received; only the displayed text is sanitised.
     described.nickname = legible(described.nickname)
     return described
 
@@ -271,7 +275,7 @@ def _decode_links(raw: bytes) -> tuple[Mapping[PeerName, Link], bool]:
     """The links, and whether our encoding of them is the same bytes."""
     cursor = gob.Cursor(raw)
     count = cursor.count()
-    links = packed(raw, count)
+    links = pack_links(raw, count)
     return (_decode_links_slowly(cursor, count), False) if links is None else (links, True)
 
 
@@ -284,16 +288,16 @@ def _decode_links_slowly(cursor: gob.Cursor, count: int) -> dict[PeerName, Link]
         while delta := cursor.uint():
             number += delta
             if number == 0:
-                name = cursor.octets()
+                name = cursor.read_bytes()
             elif number == 1:
-                address = legible(cursor.octets().decode("utf-8", "surrogateescape"))
+                address = legible(cursor.read_bytes().decode("utf-8", "surrogateescape"))
             elif number == 2:
                 outbound = cursor.uint() != 0
             elif number == 3:
                 established = cursor.uint() != 0
             else:
                 raise GobError("gob: field number out of range")
-        remote = _name(name)
+        remote = _decode_name(name)
         links[remote] = Link(remote, address, outbound, established)
     return links
 
@@ -333,7 +337,7 @@ def _encode_link(link: Link) -> bytes:
     return name + flags + b"\0"
 
 
-DESCRIPTORS, _SUMMARY_PREFIX, _LINKS_PREFIX = _prefixes()
+DESCRIPTORS, _SUMMARY_PREFIX, _LINKS_PREFIX = _own_prefixes()
 
 
 def encode_messages(pair: Pair) -> bytes:
@@ -342,6 +346,6 @@ def encode_messages(pair: Pair) -> bytes:
 
 
 def encode_stream(messages: Iterable[bytes]) -> bytes:
-    """A whole stream of encoded peers; nothing for none."""
+    """A complete stream of encoded peers; empty if there are none."""
     body = b"".join(messages)
     return DESCRIPTORS + body if body else b""

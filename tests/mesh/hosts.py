@@ -107,8 +107,8 @@ class Host(Node):
         """Check the frames from and to every peer whose rule changed; other frames fare as they did before."""
         if not self.mesh.checks_every_event or self.mesh.nodes.get(self.number) is not self:
             return
-        former, self._rules = self._rules, {name: self._read_rule(name) for name in self.router.names()}
-        self.mesh.check_frames(name for name, rule in self._rules.items() if former.get(name) != rule)
+        previous, self._rules = self._rules, {name: self._read_rule(name) for name in self.router.names()}
+        self.mesh.check_frames(name for name, rule in self._rules.items() if previous.get(name) != rule)
 
     def _read_rule(self, name: PeerName) -> object:
         router = self.router

@@ -14,12 +14,13 @@ from functools import partial
 from random import Random
 from typing import TypeVar
 
-from mesh.base.config import LIMITS, TIMING, Limits, MeshConfig, Timing
+from mesh.base.config import LIMITS, Limits, MeshConfig
 from mesh.base.errors import MeshError
 from mesh.base.interfaces import AttrValue, ConnectionEvents, ConnectionParams, OverlayError
 from mesh.base.names import PeerName
 from mesh.base.timers import Scheduler
 from mesh.base.timers import Timer as SchedulerTimer
+from mesh.base.timing import TIMING, Timing
 from mesh.peering.connection_maker import DirectPeer
 from mesh.router import Router
 from mesh.session.connection import Connection
@@ -68,12 +69,12 @@ class Clock:
     def run(self, seconds: float, until: Callable[[], bool] | None = None, check: float = 0.25) -> bool:
         """Let time pass; with `until`, at most until that is true (checked every `check` seconds)."""
         end = self._now + seconds
-        look = self._now
+        next_check = self._now
         while self._queue and self._queue[0][0] <= end:
-            if until is not None and self._queue[0][0] >= look:
+            if until is not None and self._queue[0][0] >= next_check:
                 if until():
                     return True
-                look = self._queue[0][0] + check
+                next_check = self._queue[0][0] + check
             when, _, timer = heapq.heappop(self._queue)
             self._now = max(self._now, when)
             if timer.call is not None:
@@ -144,17 +145,17 @@ class SimOverlayConnection:
         self.packets = 0
 
     def confirm(self) -> None:
-        self._overlay.clock.call_later(2 * self._overlay.latency, self._establish)
+        self._overlay.clock.call_later(2 * self._overlay.latency, self._try_establish)
         self.review()
         self._overlay.routes_changed()
 
-    def _establish(self) -> None:
+    def _try_establish(self) -> None:
         if self._stopped:
             return
         if self._overlay.reaches(self._remote):
             self._events.established()
         else:
-            self._overlay.clock.call_later(_HEARTBEAT_S, self._establish)
+            self._overlay.clock.call_later(_HEARTBEAT_S, self._try_establish)
 
     def review(self) -> None:
         """Start or cancel the heartbeat time-out after a change of the network."""
@@ -163,9 +164,9 @@ class SimOverlayConnection:
                 self._timeout.cancel()
             self._timeout = None
         elif self._timeout is None:
-            self._timeout = self._overlay.clock.call_later(_HEARTBEAT_TIMEOUT_S, self._fail)
+            self._timeout = self._overlay.clock.call_later(_HEARTBEAT_TIMEOUT_S, self._on_heartbeat_timeout)
 
-    def _fail(self) -> None:
+    def _on_heartbeat_timeout(self) -> None:
         if not self._stopped:
             self._events.failed(OverlayError("timed out waiting for UDP heartbeat"))
 
@@ -205,12 +206,12 @@ class SimWire:
         if self.open:
             self.network.bytes += len(data)
             self.network.messages += 1
-            self._transmit(partial(self._arrive, data))
+            self._after_latency(partial(self._deliver_bytes, data))
 
     def abort(self) -> None:
         if self.open:
             self.open = False
-            self._transmit(self._reset_other)
+            self._after_latency(self._reset_other)
 
     def unsent(self) -> int:
         return 0
@@ -225,41 +226,41 @@ class SimWire:
         """Retransmit or probe after a change of the network."""
         assert self.other is not None
         if self._stalled is not None:
-            self.network.clock.call_later(self.network.rng.uniform(0, _RETRANSMISSION_S), self._retransmit)
+            self.network.clock.call_later(self.network.rng.uniform(0, _RETRANSMISSION_S), self._retransmit_stalled)
         elif self.connection is not None and not self.other.open:
             idle = self.network.rng.uniform(0, _KEEPALIVE_S[self.connection.outbound])
-            self.network.clock.call_later(idle, partial(self._arrive, b""))
+            self.network.clock.call_later(idle, partial(self._deliver_bytes, b""))
 
-    def _transmit(self, call: Callable[[], None]) -> None:
+    def _after_latency(self, call: Callable[[], None]) -> None:
         clock = self.network.clock
         self._arrival = max(self._arrival, clock.now() + self.network.latency())
         clock.call_at(self._arrival, call)
 
-    def _passes(self) -> bool:
+    def _path_is_open(self) -> bool:
         assert self.other is not None
         return not self.network.is_cut(self.owner, self.other.owner)
 
-    def _arrive(self, data: bytes) -> None:
+    def _deliver_bytes(self, data: bytes) -> None:
         other = self.other
         assert other is not None
         if self._stalled is not None:
             self._stalled.append(data)
-        elif not self._passes():
+        elif not self._path_is_open():
             self._stalled = deque([data])
         elif not other.open:
-            other._transmit(other._reset_other)
+            other._after_latency(other._reset_other)
         elif data:
             other.owner.run(partial(other._receive, data))
 
-    def _retransmit(self) -> None:
-        if self.open and self._stalled is not None and self._passes():
+    def _retransmit_stalled(self) -> None:
+        if self.open and self._stalled is not None and self._path_is_open():
             stalled, self._stalled = self._stalled, None
             for data in stalled:
-                self._arrive(data)
+                self._deliver_bytes(data)
 
     def _reset_other(self) -> None:
         assert self.other is not None
-        if self._passes():
+        if self._path_is_open():
             self.other.ended()
 
     def _receive(self, data: bytes) -> None:
@@ -325,7 +326,7 @@ class Node:
         """The router's routes or links changed."""
 
     def connect(self, others: Iterable["Node"]) -> None:
-        self.router.connect([DirectPeer(o.address, (o.address,), True) for o in others])
+        self.router.maker.add_direct_peers([DirectPeer(o.address, (o.address,), True) for o in others])
 
     def _dial(self, address: str, attempt: int) -> None:
         self.network.clock.call_later(2 * self.network.latency(), partial(self._send_syn, address, attempt, 0))
@@ -346,21 +347,21 @@ class Node:
             self.timers.call_later(network.timing.dial_timeout - sum(_SYN_PAUSES_S), partial(failed, "i/o timeout"))
 
     def _fail_dial(self, address: str, reason: str) -> None:
-        self.router.dial_failed(address, MeshError(f"dial tcp :0->{address}: {reason}"))
+        self.router.maker.on_dial_failed(address, MeshError(f"dial tcp :0->{address}: {reason}"))
 
     def _open_stream(self, other: "Node", address: str, attempt: int) -> None:
         ours, theirs = SimWire(self.network, self), SimWire(self.network, other)
         ours.other, theirs.other = theirs, ours
         port = 1024 + self.network.rng.randrange(60000)
-        local, remote = (_host(self.address), port), (_host(address), 6783)
+        local, remote = (_host_of(self.address), port), (_host_of(address), 6783)
         self.wires = [wire for wire in self.wires if wire.open]
         self.wires.append(ours)
         other.wires.append(theirs)
-        other.run(partial(other._adopt, theirs, remote, local, 0))
-        self.run(partial(self._adopt, ours, local, remote, attempt))
+        other.run(partial(other._add_stream, theirs, remote, local, 0))
+        self.run(partial(self._add_stream, ours, local, remote, attempt))
 
-    def _adopt(self, wire: SimWire, local: tuple[str, int], remote: tuple[str, int], attempt: int) -> None:
-        wire.connection = self.router.opened(wire, local=local, remote=remote, attempt=attempt)
+    def _add_stream(self, wire: SimWire, local: tuple[str, int], remote: tuple[str, int], attempt: int) -> None:
+        wire.connection = self.router.add_stream(wire, local=local, remote=remote, attempt=attempt)
 
     def die(self, *, resets: bool = True) -> None:
         """End at once. The kernel `resets` its streams, unless the host lost its power."""
@@ -382,7 +383,7 @@ def address_of(number: int) -> str:
     return f"10.{number >> 16}.{number >> 8 & 255}.{number & 255}:6783"
 
 
-def _host(address: str) -> str:
+def _host_of(address: str) -> str:
     return address.rpartition(":")[0]
 
 

@@ -17,7 +17,7 @@ FRAMES_WITHIN_S = 5.0
 STATE_WITHIN_S = 8.0
 # A lost update of bindings is repaired by the next periodic digest.
 BINDINGS_WITHIN_S = 40.0
-# Both sides of the time-outs of 60 s.
+# Both sides of the timeouts of 60 s.
 DURATIONS_S = (0.05, 1, 4, 12, 35, 55, 62, 75, 95, 120)
 
 
@@ -89,7 +89,7 @@ def test_larger_mesh_recovers_from_random_faults(shape: Shape, size: int, steps:
 
 @pytest.mark.parametrize("fault", [*ROUTER_FAULTS, *NETWORK_FAULTS], ids=lambda fault: fault.__name__)
 def test_only_link_of_two_routers_recovers_from_fault_of_any_duration(fault: Fault) -> None:
-    """No relay hides the delays of dialling and of half-open connections. Back-off must not add up between faults."""
+    """No relay hides the delays of dialling and of half-open connections. Backoff must not add up between faults."""
     for seed in range(4):
         mesh = Mesh(Shape.CHAIN, 2, seed)
         for seconds in (*DURATIONS_S, *reversed(DURATIONS_S)):
@@ -97,7 +97,7 @@ def test_only_link_of_two_routers_recovers_from_fault_of_any_duration(fault: Fau
             inject(mesh, [fault], seconds)
 
 
-def test_check_finds_copies_without_reverse_path_forwarding(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checker_finds_duplicate_frames_without_reverse_path_forwarding(monkeypatch: pytest.MonkeyPatch) -> None:
     receive = FrameRouter.received
     # Without the sending neighbour, the frame router accepts every frame.
     monkeypatch.setattr(FrameRouter, "received", lambda *arguments: receive(*arguments[:4]))
@@ -132,7 +132,7 @@ def test_suspended_router_keeps_forwarding() -> None:
 
 
 def test_restarted_router_exceeds_version_that_only_a_distant_peer_remembers() -> None:
-    """Its neighbour has removed the previous run's entry, so the greeting does not contain that."""
+    """Its neighbour has removed the previous incarnation's entry, so the full state does not contain that."""
     mesh = Mesh(Shape.CHAIN, 4)
     assert mesh.clock.run(10, mesh.is_complete)
     for _ in range(5):
@@ -145,7 +145,7 @@ def test_restarted_router_exceeds_version_that_only_a_distant_peer_remembers() -
     assert mesh.is_converged()
 
 
-def test_notice_of_vanished_run_does_not_block_request_for_present_one() -> None:
+def test_notice_of_previous_incarnation_does_not_block_request_for_current_one() -> None:
     mesh = Mesh(Shape.CHAIN, 3)
     assert mesh.clock.run(10, mesh.is_complete)
     mesh.clock.run(5)

@@ -19,11 +19,12 @@ from dns.entries import Entry
 from dns.gossip_wire import Family, Message, decode, encode
 from dns.names_channel import NameChannel
 from dns.table import NameTable
-from mesh.base.config import LIMITS, TIMING, MeshConfig
+from mesh.base.config import LIMITS, MeshConfig
 from mesh.base.counters import Guard
 from mesh.base.errors import ProtocolError
 from mesh.base.names import PeerName, peer_name_to_bytes
 from mesh.base.text import MAX_TEXT_CHARACTERS, legible
+from mesh.base.timing import TIMING
 from mesh.password_rotation import PasswordRotation
 from mesh.session import messages
 from mesh.session.messages import ExtensionTag, Tag, encode_gossip, encode_gossip_unicast
@@ -44,7 +45,7 @@ def stream(*peers: Described) -> bytes:
 
 
 @pytest.mark.parametrize("kind", ["links", "shared", "peers"])
-def test_a_message_about_very_many_costs_little(kind: str) -> None:
+def test_huge_topology_update_has_bounded_cost(kind: str) -> None:
     """Two hundred thousand links of one peer, of many peers, and as many peers: seconds would be too much for each."""
     if kind == "links":
         data = stream(described(2, 200_000))
@@ -57,7 +58,7 @@ def test_a_message_about_very_many_costs_little(kind: str) -> None:
     two.connect([one])
     assert network.clock.run(10, network.agree)
     begun = time.process_time()
-    one.router.message(one.router.connections[PeerName(2)], Tag.GOSSIP, encode_gossip("topology", PeerName(2), data))
+    one.router.on_message(one.router.connections[PeerName(2)], Tag.GOSSIP, encode_gossip("topology", PeerName(2), data))
     network.clock.run(5)
     assert time.process_time() - begun < 8
     assert len(one.router.topology) <= LIMITS.peers
@@ -75,7 +76,7 @@ def test_notices_of_too_many_peers_are_refused(tag: ExtensionTag) -> None:
     size = 22 if tag == ExtensionTag.SUMMARY else 6
     payload = (b"\1" if tag == ExtensionTag.SUMMARY else b"") + bytes(size) * 20_000
     with pytest.raises(ProtocolError, match="of 20000 peers"):
-        one.router.message(one.router.connections[PeerName(2)], tag, payload)
+        one.router.on_message(one.router.connections[PeerName(2)], tag, payload)
 
 
 def invented(kind: str, numbers: Iterator[int]) -> tuple[int, bytes]:
@@ -88,14 +89,14 @@ def invented(kind: str, numbers: Iterator[int]) -> tuple[int, bytes]:
         return ExtensionTag.WANT, b"".join(map(peer_name_to_bytes, names))
     if kind == "broadcasts":
         return Tag.GOSSIP_BROADCAST, encode_gossip("digests", names[0], b"")
-    if kind == "news":
+    if kind == "updates":
         return Tag.GOSSIP, encode_gossip(f"c{names[0] % 50}", names[0], names[0].to_bytes(6, "big") * 2000)
     answer = b"\1" + bytes(16)
     return Tag.GOSSIP_UNICAST, encode_gossip_unicast("passwords", names[0], PeerName(1), answer)
 
 
-@pytest.mark.parametrize("kind", ["notices", "wants", "broadcasts", "news", "answers"])
-def test_what_a_member_invents_is_not_kept(kind: str) -> None:
+@pytest.mark.parametrize("kind", ["notices", "wants", "broadcasts", "updates", "answers"])
+def test_messages_with_forged_names_retain_bounded_memory(kind: str) -> None:
     """Thousands of messages leave little behind, however slow the neighbours are."""
     network = Network(1, limits=LIMITS._replace(peers=100, surrogate_messages=20, outbox_bytes=100_000))
     one, two, three = (network.add(number, passwords=(b"secret",)) for number in (1, 2, 3))
@@ -108,17 +109,17 @@ def test_what_a_member_invents_is_not_kept(kind: str) -> None:
     network.clock.run(1)
     numbers = count(1000)
 
-    def say(times: int) -> None:
+    def send_messages(times: int) -> None:
         for _ in range(times):
-            one.router.message(one.router.connections[PeerName(2)], *invented(kind, numbers))
+            one.router.on_message(one.router.connections[PeerName(2)], *invented(kind, numbers))
             network.clock.run(0.0001)
 
     for connection in one.router.connections.values():
         connection.pause()
-    say(100)
+    send_messages(100)
     tracemalloc.start()
-    say(3000)
-    for cache in (messages._channel_in, messages._name_in, messages._name):
+    send_messages(3000)
+    for cache in (messages._decode_channel, messages._decode_name, messages._encode_name):
         cache.cache_clear()
     gc.collect()
     grown, _ = tracemalloc.get_traced_memory()
@@ -126,8 +127,8 @@ def test_what_a_member_invents_is_not_kept(kind: str) -> None:
     assert grown < 100_000
 
 
-def test_a_slow_neighbour_gets_whole_states_instead_of_everybodys_broadcasts() -> None:
-    """A limit for each source would be none: there are thousands."""
+def test_slow_neighbour_gets_full_states_instead_of_queued_broadcasts() -> None:
+    """A limit for each source would not suffice, since there can be thousands of sources."""
     network = Network(1, limits=LIMITS._replace(outbox_bytes=1 << 20))
     nodes = [network.add(number) for number in range(1, 4)]
     nodes[1].connect([nodes[0]])
@@ -138,7 +139,7 @@ def test_a_slow_neighbour_gets_whole_states_instead_of_everybodys_broadcasts() -
     for number in range(500):
         slow.outbox.add_broadcast("names", PeerName(number), bytes(10_000))
     assert sum(pending.size for pending in slow.outbox.broadcasts.values()) <= 1 << 20
-    assert slow.outbox.gossip["names"].whole
+    assert slow.outbox.gossip["names"].full_state
     slow.resume()
     assert not slow.outbox
     assert one.connections[PeerName(3)] is slow
@@ -152,7 +153,7 @@ def test_a_slow_neighbour_gets_whole_states_instead_of_everybodys_broadcasts() -
         (Tag.GOSSIP, encode_gossip("topology", PeerName(2), b"\7garbage")),
     ],
 )
-def test_malformed_messages_cost_a_connection_and_a_counter(tag: int, payload: bytes) -> None:
+def test_malformed_message_closes_connection_and_is_counted(tag: int, payload: bytes) -> None:
     network = Network(1)
     one, two = network.add(1), network.add(2)
     two.connect([one])
@@ -163,7 +164,7 @@ def test_malformed_messages_cost_a_connection_and_a_counter(tag: int, payload: b
     assert network.clock.run(60, network.agree)
 
 
-def test_who_does_not_read_is_let_go(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_peer_that_does_not_read_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     network = Network(1)
     one, two = network.add(1), network.add(2)
     two.connect([one])
@@ -179,7 +180,7 @@ def dialled(node: Node) -> int:
     return sum(row.outbound and row.state != "established" for row in node.router.status(str).connections)
 
 
-def test_links_and_addresses_are_limited_in_all() -> None:
+def test_total_links_and_targets_are_limited() -> None:
     network = Network(1, limits=LIMITS._replace(all_links=5000, targets=300))
     one, two = network.add(1), network.add(2)
     one.router.topology._limits = network.limits
@@ -192,14 +193,14 @@ def test_links_and_addresses_are_limited_in_all() -> None:
         far = {name: Link(name, address, True, True) for name, address in hosts.items()}
         liar = Described(PeerName(number), "x", number, 5, 3, True, far)
         near = replace(described(2), version=number, links=dict(links))
-        one.router.message(link, Tag.GOSSIP, encode_gossip("topology", PeerName(2), stream(near, liar)))
+        one.router.on_message(link, Tag.GOSSIP, encode_gossip("topology", PeerName(2), stream(near, liar)))
     assert sum(one.router.topology.count_links()) <= 5000
     assert one.router.guards[Guard.PEERS_REFUSED] >= 5
     network.clock.run(1)
     assert 200 < dialled(one) <= 300
 
 
-async def test_few_addresses_are_dialled_at_a_time() -> None:
+async def test_concurrent_dial_attempts_are_limited() -> None:
     """Each is a file descriptor for seconds if nobody answers there."""
     with socket.socket() as full, socket.socket() as caller:
         full.bind(("127.0.0.1", 0))
@@ -211,22 +212,22 @@ async def test_few_addresses_are_dialled_at_a_time() -> None:
         )
         before = len(os.listdir("/proc/self/fd"))
         for attempt in range(1, 100):
-            service._dial(f"127.0.0.1:{full.getsockname()[1]}", attempt)
+            service._start_dial(f"127.0.0.1:{full.getsockname()[1]}", attempt)
         await asyncio.sleep(0.2)
         assert 5 <= len(os.listdir("/proc/self/fd")) - before <= 12
         await service.stop()
 
 
 @pytest.mark.parametrize("turns", range(1, 7))
-def test_a_busy_router_keeps_a_connection_that_came_with_the_time_out(turns: int) -> None:
-    """Else the peer sees its end, and this router does not."""
+def test_busy_router_keeps_connection_that_completes_at_dial_timeout(turns: int) -> None:
+    """Otherwise the peer would see the connection end, and this router would not."""
 
     async def dial(listener: socket.socket) -> None:
         config = MeshConfig(PeerName(1), "one", host="127.0.0.1", port=0)
         timing = TIMING._replace(dial_timeout=0.1)
         service = MeshService(config, uid=1, rng=Random(1), log=logging.getLogger("sim"), timing=timing)
         service.attach_overlay(SimOverlay(Clock(), 0.001))
-        service._dial(f"127.0.0.1:{listener.getsockname()[1]}", 1)
+        service._start_dial(f"127.0.0.1:{listener.getsockname()[1]}", 1)
         for _ in range(turns):
             await asyncio.sleep(0)
         time.sleep(0.3)
@@ -254,7 +255,7 @@ def test_a_busy_router_keeps_a_connection_that_came_with_the_time_out(turns: int
         ("n" * 9000, "n" * (MAX_TEXT_CHARACTERS - 1) + "…"),
     ],
 )
-def test_text_of_peers_is_made_legible_where_it_enters(raw: str, shown: str) -> None:
+def test_text_from_peers_is_sanitised_on_receipt(raw: str, shown: str) -> None:
     assert legible(raw) == shown
     network = Network(1)
     one, two = network.add(1), network.add(2)
@@ -262,7 +263,7 @@ def test_text_of_peers_is_made_legible_where_it_enters(raw: str, shown: str) -> 
     two.connect([one])
     network.clock.run(10)
     data = stream(described(2, 1, raw), Described(PeerName(1000), raw, 7, 1, 1, True, {}))
-    one.router.message(one.router.connections[PeerName(2)], Tag.GOSSIP, encode_gossip("topology", PeerName(2), data))
+    one.router.on_message(one.router.connections[PeerName(2)], Tag.GOSSIP, encode_gossip("topology", PeerName(2), data))
     status = one.router.status(str)
     assert {peer.nickname for peer in status.peers if peer.name != PeerName(1)} == {shown}
     repr(status).encode()
@@ -278,7 +279,7 @@ def table() -> NameTable:
 
 
 @pytest.mark.slow
-def test_a_hundred_thousand_names_travel_in_parts() -> None:
+def test_large_dns_table_is_gossiped_in_several_messages() -> None:
     ours, theirs = table(), table()
     ours.receive(names(100_000), 5)
     sender, receiver = (NameChannel(Family.V4, t, lambda: 5, lambda call: None, None) for t in (ours, theirs))  # type: ignore[arg-type]
@@ -290,14 +291,14 @@ def test_a_hundred_thousand_names_travel_in_parts() -> None:
     assert (theirs.live, theirs.digest) == (100_000, ours.digest)
 
 
-def test_names_have_a_limit_and_can_be_read(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gossiped_dns_records_are_limited_and_printable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dns.table.MAX_NAMES", 100)
     full = table()
     received = full.receive(names(150), 5)
-    assert (len(full), full.refused, len(received.kept)) == (100, 50, 100)
+    assert (len(full), full.refused, len(received.accepted)) == (100, 50, 100)
     assert full.add("own.weave.local", "c", 9), "ours always have room"
     odd = table()
     for hostname in ("a\udcff.weave.local.", "a\n.weave.local.", "a" * 300 + ".weave.local."):
         message = decode(Family.V4, encode(Family.V4, Message(5, names(1, hostname=hostname))))
-        assert not odd.receive(message.entries, 5).kept
+        assert not odd.receive(message.entries, 5).accepted
     assert odd.refused == 3

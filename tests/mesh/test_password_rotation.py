@@ -64,7 +64,7 @@ def mesh(count: int, foreign: int = 0) -> Mesh:
     return made
 
 
-def test_three_changes_in_a_row_among_twenty_end_no_connection() -> None:
+def test_repeated_rotation_closes_no_connection() -> None:
     made = mesh(20)
     ended = made.ended()
     for number, password in enumerate((b"first", b"second", b"third"), 1):
@@ -84,7 +84,7 @@ def test_three_changes_in_a_row_among_twenty_end_no_connection() -> None:
     assert made.network.agree()
 
 
-def test_a_weave_net_peer_stays_until_it_has_the_new_one() -> None:
+def test_weave_net_peer_stays_connected_until_restarted_with_new_password() -> None:
     made = mesh(3, foreign=1)
     author = made.rotations[1]
     author.rotate(b"new")
@@ -106,7 +106,7 @@ def test_a_weave_net_peer_stays_until_it_has_the_new_one() -> None:
     assert made.network.agree()
 
 
-def test_who_has_only_the_old_one_is_cut_off_everywhere_in_the_end() -> None:
+def test_finish_locks_out_peer_with_only_old_password() -> None:
     made = mesh(4, foreign=1)
     author = made.rotations[2]
     author.rotate(b"new")
@@ -126,7 +126,7 @@ def test_who_has_only_the_old_one_is_cut_off_everywhere_in_the_end() -> None:
         assert router.termination_count > ended[number]
 
 
-def test_finish_refuses_and_names_an_owner_that_is_away() -> None:
+def test_finish_is_refused_while_a_member_is_unreachable() -> None:
     made = mesh(3)
     made.owners = {PeerName(number): f"host{number}" for number in (1, 2, 3)}
     author = made.rotations[1]
@@ -160,7 +160,7 @@ def test_peer_that_cannot_store_the_finish_is_reported_until_it_has() -> None:
     assert made.passwords() == {(b"new",)}
 
 
-def test_two_changes_at_once_leave_both_valid() -> None:
+def test_concurrent_rotations_leave_both_passwords_valid() -> None:
     made = mesh(5)
     made.rotations[1].rotate(b"one")
     made.rotations[2].rotate(b"two")
@@ -174,13 +174,13 @@ def test_two_changes_at_once_leave_both_valid() -> None:
     assert len(made.passwords()) == 1
 
 
-def test_what_cannot_be_kept_is_not_taken() -> None:
+def test_password_that_cannot_be_stored_is_not_adopted() -> None:
     made = mesh(2)
 
     def full(passwords: object) -> None:
         raise OSError(28, "No space left on device")
 
-    made.rotations[2]._keep = full
+    made.rotations[2]._store = full
     made.rotations[1].rotate(b"new")
     made.network.clock.run(1)
     made.rotations[1].ask()
@@ -190,7 +190,7 @@ def test_what_cannot_be_kept_is_not_taken() -> None:
     assert made.network.nodes[2].router.guards[Guard.CHANGES_REFUSED] == 2
 
 
-def test_what_cannot_be_done_is_said() -> None:
+def test_invalid_rotation_raises_error_with_reason() -> None:
     made = mesh(2)
     author = made.rotations[1]
     with pytest.raises(RotationError, match="is in use"):
@@ -311,7 +311,7 @@ def test_change_of_an_earlier_release_with_all_its_passwords_is_accepted() -> No
     assert made.kept == {3: (NEW, OLD)}
 
 
-def test_a_change_on_the_wire() -> None:
+def test_password_change_survives_encoding() -> None:
     change = Change((b"new", b"old"), frozenset({PeerName(1), PeerName(0xFFFFFFFFFFFF)}))
     encoded = encode_change(change)
     assert decode_change(encoded[1:]) == change

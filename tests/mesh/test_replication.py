@@ -1,4 +1,4 @@
-"""Bindings, the view and the advertisement of groups converge among simulated routers, whatever is lost."""
+"""Bindings, the mesh monitor and the advertisement of groups converge among simulated routers, whatever is lost."""
 
 from random import Random
 
@@ -82,10 +82,10 @@ class Mesh:
         router = self.network.add(number, discovery=False, conn_limit=0).router
         self.hosts.pop(number, None)
         if older:
-            router._handshake = self._without_extension(router._handshake)
+            router._make_handshake = self._without_extension(router._make_handshake)
         else:
             self.hosts[number] = Host(router, self.network.clock)
-        router.message = self._lossy(router.message)
+        router.on_message = self._lossy(router.on_message)
         others = (sum(link) - number for link in self.links if number in link)
         nodes[number].connect(nodes[other] for other in others if other in nodes)
 
@@ -163,7 +163,7 @@ def test_state_converges_after_loss_restarts_and_downgrades(monkeypatch, seed, l
 
 
 @pytest.mark.parametrize("count", [3, 24, 26, 60])
-def test_an_update_that_all_have_missed_is_repaired_at_every_size(monkeypatch, count):
+def test_update_that_all_have_missed_is_repaired_at_every_size(monkeypatch, count):
     mesh = Mesh(monkeypatch, [*chain(count), *star(count)[1:]])
     mesh.change_all()
     assert mesh.run(5, mesh.converged)
@@ -181,7 +181,7 @@ def test_repair_passes_a_relay_that_drops_repeated_gossip(monkeypatch):
     receiver = mesh.hosts[3]
     with monkeypatch.context() as patch:
         for replica in (receiver.bindings, receiver.view):
-            patch.setattr(replica, "_merge", lambda sender, update: None)
+            patch.setattr(replica, "_merge_update", lambda sender, update: None)
         mesh.change_all()
         mesh.run(200)
     assert not mesh.converged()
@@ -189,7 +189,7 @@ def test_repair_passes_a_relay_that_drops_repeated_gossip(monkeypatch):
 
 
 @pytest.mark.parametrize("older", [(), (3,)])
-def test_a_restarted_router_and_its_peers_converge_within_seconds(monkeypatch, older):
+def test_restarted_router_and_its_peers_converge_within_seconds(monkeypatch, older):
     mesh = Mesh(monkeypatch, chain(5), older)
     mesh.change_all()
     mesh.run(16)
@@ -211,7 +211,7 @@ def test_state_ends_with_a_partition_and_returns_after_it(monkeypatch):
     assert mesh.run(5, mesh.converged)
 
 
-def test_the_summary_shows_a_missing_update_but_not_a_change(monkeypatch):
+def test_summary_shows_a_missing_update_but_not_a_change(monkeypatch):
     mesh = Mesh(monkeypatch, chain(2))
     mesh.change_all()
     mesh.run(1)
@@ -226,7 +226,7 @@ def test_the_summary_shows_a_missing_update_but_not_a_change(monkeypatch):
     assert mesh.run(1, mesh.converged)
 
 
-def test_an_idle_mesh_sends_only_digests(monkeypatch):
+def test_idle_mesh_sends_only_digests(monkeypatch):
     mesh = Mesh(monkeypatch, chain(2))
     mesh.change_all()
     mesh.run(20)
@@ -235,7 +235,7 @@ def test_an_idle_mesh_sends_only_digests(monkeypatch):
     assert mesh.messages == 10 * 2 * 2, "a digest for each heartbeat, router and channel"
 
 
-def test_a_pruning_router_learns_that_we_want_all_groups(monkeypatch):
+def test_pruning_router_learns_that_we_want_all_groups(monkeypatch):
     """It is no neighbour of ours, and gets the advertisement after either restart and after any loss."""
     mesh = Mesh(monkeypatch, chain(4), older={1})
     advertisement = (4, b"\1\1")
@@ -254,7 +254,7 @@ def test_a_pruning_router_learns_that_we_want_all_groups(monkeypatch):
     assert mesh.run(61, lambda: advertisement in older.received)
 
 
-def test_the_view_is_exchanged_with_a_router_that_has_no_digests(monkeypatch):
+def test_monitor_state_is_exchanged_with_router_without_digests(monkeypatch):
     """Such a router requests a state after it sees a version that it lacks, and answers for itself only."""
     mesh = Mesh(monkeypatch, chain(2), older={1})
     mesh.change_all()
@@ -273,12 +273,12 @@ def test_the_view_is_exchanged_with_a_router_that_has_no_digests(monkeypatch):
     assert host.entries.others[1].parts == {"a": (1,)}
 
 
-def test_many_requests_get_one_answer_at_once_and_one_later(monkeypatch):
+def test_repeated_requests_get_one_immediate_and_one_deferred_response(monkeypatch):
     mesh = Mesh(monkeypatch, chain(2), older=(2,))
     listener = mesh.listen(2, bindings_wire.CHANNEL)
     mesh.change_all()
     mesh.run(5)
-    answer = mesh.hosts[1].bindings._own_state()
+    answer = mesh.hosts[1].bindings._encode_own_state()
     listener.received.clear()
     for _ in range(500):
         listener.channel.unicast(PeerName(1), b"\1\2")
@@ -288,13 +288,13 @@ def test_many_requests_get_one_answer_at_once_and_one_later(monkeypatch):
     assert listener.received.count((1, answer)) == 2
 
 
-def test_large_answer_is_split(monkeypatch):
+def test_large_response_is_split(monkeypatch):
     mesh = Mesh(monkeypatch, star(6))
     mesh.change_all()
     mesh.run(5)
     monkeypatch.setattr(replication, "_SPLIT_BYTES", 200)
     replica, sent = mesh.hosts[1].bindings, []
-    monkeypatch.setattr(replica, "_send", lambda peer, message: sent.append(message))
+    monkeypatch.setattr(replica, "_send_unicast", lambda peer, message: sent.append(message))
     replica.on_unicast(PeerName(2), b"\1\2")
     assert max(map(len, sent)) <= 200
     assert sum(len(bindings_wire.BindingCodec().decode(1, message).updates) for message in sent) == 6

@@ -1,16 +1,20 @@
 """The whole mesh on virtual time: it forms, recovers, forgets peers, and leaks no connection."""
 
 import itertools
+import struct
+from ipaddress import ip_network
 from random import Random
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from mesh.base.config import TIMING
 from mesh.base.counters import Guard
-from mesh.base.names import PeerName
+from mesh.base.names import PeerName, peer_name_to_bytes
+from mesh.base.timing import TIMING
 from mesh.peering.connection_maker import DirectPeer
+from mesh.session.connection import Connection
+from mesh.session.messages import ExtensionTag
 from tests.effort import effort
 from tests.mesh.sim import Network, Node
 
@@ -44,7 +48,7 @@ def test_three_nodes_become_a_full_mesh() -> None:
     assert not leaks(network)
 
 
-def test_no_discovery_keeps_a_star() -> None:
+def test_star_stays_a_star_without_discovery() -> None:
     network = mesh(4, discovery=False)
     assert network.clock.run(10, network.agree)
     network.clock.run(60)
@@ -53,8 +57,8 @@ def test_no_discovery_keeps_a_star() -> None:
     assert second.routes.unicast[PeerName(4)] == 1
 
 
-def test_a_chain_that_starts_at_once_agrees_within_seconds() -> None:
-    """Peers beyond a neighbour are heard of, removed as unreachable, and come back with the neighbour's next entry."""
+def test_chain_that_starts_at_once_converges_within_seconds() -> None:
+    """Peers beyond a neighbour are learnt, removed as unreachable, and come back with the neighbour's next entry."""
     for seed in range(40):
         network = Network(seed)
         nodes = [network.add(number, discovery=False) for number in range(1, 6)]
@@ -63,7 +67,7 @@ def test_a_chain_that_starts_at_once_agrees_within_seconds() -> None:
         assert network.clock.run(5, network.agree), seed
 
 
-def test_nodes_given_each_other_never_dial_again() -> None:
+def test_mutual_direct_peers_keep_one_connection_without_redialling() -> None:
     network = Network(3)
     one, two = network.add(1), network.add(2)
     one.connect([two])
@@ -76,7 +80,7 @@ def test_nodes_given_each_other_never_dial_again() -> None:
     assert rows == ["established", "established"]
 
 
-def test_ourself_is_tried_once() -> None:
+def test_own_address_is_dialled_only_once() -> None:
     network = Network(1)
     node = network.add(1)
     node.connect([node])
@@ -87,7 +91,7 @@ def test_ourself_is_tried_once() -> None:
     assert node.router.termination_count == 0
 
 
-def test_a_name_collision_is_said_and_left() -> None:
+def test_peer_with_our_name_is_reported_and_not_redialled() -> None:
     network = Network(1)
     one, two = network.add(1), network.add(2)
     impostor = Node(network, 1, 77)
@@ -104,7 +108,7 @@ def test_a_name_collision_is_said_and_left() -> None:
     )
 
 
-def test_two_copies_of_a_machine_are_told_by_whom_both_call() -> None:
+def test_common_neighbour_notifies_both_hosts_of_name_collision() -> None:
     network = Network(1)
     third, first = network.add(1), network.add(2)
     copy = Node(network, 2, 77)
@@ -124,13 +128,13 @@ def test_two_copies_of_a_machine_are_told_by_whom_both_call() -> None:
     ended = third.router.termination_count
     network.clock.run(600)
     assert third.router.termination_count - ended < 12, "one of the two stays connected, the other one backs off"
-    # Whoever gives one of them another name is rid of it.
+    # The report clears once one of the two hosts is gone.
     copy.die()
-    network.clock.run(2 * TIMING.retry_max)
+    network.clock.run(2 * TIMING.retry.maximum)
     assert not third.router.namesakes.found()
 
 
-def test_a_host_that_lost_its_power_is_back_at_once() -> None:
+def test_peer_reconnects_at_once_after_power_loss() -> None:
     """Its dead connection does not stand in the way of the new one, whichever has the lower uid."""
     for seed in range(8):
         network = Network(seed)
@@ -147,7 +151,7 @@ def test_a_host_that_lost_its_power_is_back_at_once() -> None:
         assert not one.router.namesakes.found()
 
 
-def test_a_restarted_node_passes_its_former_self() -> None:
+def test_restarted_router_supersedes_its_previous_entry() -> None:
     network = mesh(4)
     assert network.clock.run(10, network.agree)
     network.nodes[2].die()
@@ -160,7 +164,7 @@ def test_a_restarted_node_passes_its_former_self() -> None:
     )
 
 
-def test_a_newcomer_is_reached_before_its_links_are_announced() -> None:
+def test_new_peer_is_reachable_before_its_links_are_announced() -> None:
     network = Network(1)
     nodes = [network.add(number) for number in range(1, 13)]
     for node in nodes[1:]:
@@ -179,7 +183,7 @@ def test_a_newcomer_is_reached_before_its_links_are_announced() -> None:
     assert all(newcomer.router.fresh_routes().unicast[node.router.ourself] == node.number for node in nodes)
 
 
-def test_a_link_that_the_other_end_denies_is_left() -> None:
+def test_link_that_other_end_does_not_list_is_not_used() -> None:
     network = Network(1)
     one, two, three = (network.add(number) for number in (1, 2, 3))
     for node in (two, three):
@@ -192,7 +196,7 @@ def test_a_link_that_the_other_end_denies_is_left() -> None:
     assert one.router.routes.unicast[PeerName(2)] == 3
 
 
-def test_a_mesh_that_forms_says_little() -> None:
+def test_forming_mesh_sends_bounded_gossip() -> None:
     """On average each router gets the entries of all others three times."""
     network = Network(1)
     first, *others = (network.add(number) for number in range(1, 41))
@@ -203,7 +207,7 @@ def test_a_mesh_that_forms_says_little() -> None:
     assert network.bytes < 3.5 * 40 * 40 * size
 
 
-def test_the_dead_are_forgotten() -> None:
+def test_dead_peers_are_removed() -> None:
     network = mesh(5)
     assert network.clock.run(10, network.agree)
     network.nodes[3].die()
@@ -211,7 +215,7 @@ def test_the_dead_are_forgotten() -> None:
     assert not any(node.router.topology.knows(PeerName(3)) for node in network.nodes.values())
 
 
-def test_a_silent_peer_is_lost_after_a_minute() -> None:
+def test_silent_peer_times_out_after_a_minute() -> None:
     network = mesh(2)
     assert network.clock.run(10, network.agree)
     network.clock.run(30)
@@ -223,8 +227,8 @@ def test_a_silent_peer_is_lost_after_a_minute() -> None:
 
 
 @pytest.mark.parametrize("away", [70, 200, 3600])
-def test_who_was_cut_off_is_back_in_seconds(away: int) -> None:
-    """However long nobody answered, and though every host is a direct peer of only one other."""
+def test_partitioned_peer_reconnects_within_seconds_of_healing(away: int) -> None:
+    """This holds after a silence of any length, and although every host is a direct peer of only one other."""
     network = Network(1)
     nodes = [network.add(number) for number in range(1, 6)]
     for node in nodes[1:]:
@@ -236,29 +240,29 @@ def test_who_was_cut_off_is_back_in_seconds(away: int) -> None:
     network.partition()
     everybody = {node.router.ourself for node in nodes}
     assert network.clock.run(
-        TIMING.retry_silent * 1.5 + 1,
+        TIMING.retry_silent_max * 1.5 + 1,
         lambda: all({*node.router.connections, node.router.ourself} == everybody for node in nodes),
     )
 
 
-def test_many_silent_addresses_are_asked_in_turn(caplog: pytest.LogCaptureFixture) -> None:
+def test_attempts_at_many_silent_addresses_are_spaced(caplog: pytest.LogCaptureFixture) -> None:
     network = Network(1)
     one = network.add(1)
     absent = [f"10.9.{number >> 8}.{number & 255}:6783" for number in range(300)]
-    one.router.connect([DirectPeer(address, (address,), True) for address in absent])
+    one.router.maker.add_direct_peers([DirectPeer(address, (address,), True) for address in absent])
     network.clock.run(600)
     with caplog.at_level("DEBUG", "sim"):
         network.clock.run(600)
     asked = [record.args for record in caplog.records if "attempting" in record.message]
     assert set(asked) == {(address,) for address in absent}
     assert 0.5 < len(asked) / 600 * TIMING.retry_spacing < 1.2
-    # Back-off is for the log, and at its end by now: two lines an attempt.
-    told = [record for record in caplog.records if record.levelname == "INFO"]
-    assert 0 < len(told) < 1.2 * 2 * len(absent) * 600 / TIMING.retry_max
+    # Backoff only spaces the log lines, and is at its maximum by now: two lines for each logged attempt.
+    logged = [record for record in caplog.records if record.levelname == "INFO"]
+    assert 0 < len(logged) < 1.2 * 2 * len(absent) * 600 / TIMING.retry.maximum
 
 
-def test_who_refuses_is_left_alone() -> None:
-    """Back-off as ever for a peer that answers and wants nothing of us."""
+def test_refusing_peer_is_retried_with_backoff() -> None:
+    """Unlike a silent address, a peer that answers and refuses gets exponential backoff."""
     network = Network(1)
     one, two = network.add(1, passwords=(b"a",)), network.add(2, passwords=(b"b",))
     two.connect([one])
@@ -266,7 +270,7 @@ def test_who_refuses_is_left_alone() -> None:
     assert 10 < two.router.termination_count < 25
 
 
-def test_connection_limit() -> None:
+def test_connections_beyond_limit_are_refused() -> None:
     network = Network(1)
     hub = network.add(1, conn_limit=2)
     for number in range(2, 6):
@@ -275,7 +279,7 @@ def test_connection_limit() -> None:
     assert len(hub.router.connections) == 2
 
 
-def test_wrong_password() -> None:
+def test_peer_with_wrong_password_is_refused() -> None:
     network = Network(1)
     one, two = network.add(1, passwords=(b"a",)), network.add(2, passwords=(b"b",))
     two.connect([one])
@@ -284,7 +288,7 @@ def test_wrong_password() -> None:
     assert row.info.startswith("Unable to decrypt TCP msg") or "reset" in row.info
 
 
-def test_missing_password() -> None:
+def test_peer_without_password_is_refused() -> None:
     network = Network(1)
     one, two = network.add(1, passwords=(b"a",)), network.add(2)
     two.connect([one])
@@ -299,7 +303,7 @@ def test_duplicate_connections_leave_one() -> None:
         one, two = network.add(1), network.add(2)
         two_again = "10.0.0.2:6784"
         network.by_address[two_again] = two
-        one.router.connect([DirectPeer("a", (two.address,), True), DirectPeer("b", (two_again,), True)])
+        one.router.maker.add_direct_peers([DirectPeer("a", (two.address,), True), DirectPeer("b", (two_again,), True)])
         two.connect([one])
         network.clock.run(20)
         assert len(one.router.connections) == len(two.router.connections) == 1
@@ -307,7 +311,7 @@ def test_duplicate_connections_leave_one() -> None:
 
 
 class Listener:
-    """A gossip user that keeps what it gets."""
+    """A gossiper that records what it receives."""
 
     def __init__(self) -> None:
         self.unicasts: list[tuple[PeerName, bytes]] = []
@@ -330,15 +334,15 @@ class Listener:
         return None
 
 
-def test_gossip_channels_reach_everybody_over_strangers() -> None:
+def test_routers_relay_channels_that_they_do_not_use() -> None:
     """A chain in which only the ends use the channel: those between relay it without knowing it."""
     network = Network(4)
     nodes = [network.add(number, discovery=False) for number in range(1, 6)]
     for before, node in itertools.pairwise(nodes):
         node.connect([before])
     first, last = Listener(), Listener()
-    channel = nodes[0].router.open_channel("news", first)
-    nodes[-1].router.open_channel("news", last)
+    channel = nodes[0].router.open_channel("test", first)
+    nodes[-1].router.open_channel("test", last)
     assert network.clock.run(20, network.agree)
     network.clock.run(3)
     channel.unicast(PeerName(5), b"to you")
@@ -352,7 +356,7 @@ def test_gossip_channels_reach_everybody_over_strangers() -> None:
 
 @settings(max_examples=effort(12, 4), deadline=None)
 @given(st.integers(0, 1 << 32), st.integers(3, 14), st.booleans())
-def test_after_faults_stop_all_agree(seed: int, count: int, password: bool) -> None:
+def test_topology_converges_after_random_faults(seed: int, count: int, password: bool) -> None:
     """Random deaths, restarts and partitions; then quiet, and within bounded rounds one topology."""
     rng = Random(seed)
     network = mesh(count, seed, passwords=(b"p",) if password else ())
@@ -386,8 +390,8 @@ def test_after_faults_stop_all_agree(seed: int, count: int, password: bool) -> N
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("count", "degree"), [(60, 8)])
-def test_bounded_degree(count: int, degree: int) -> None:
-    """Everybody is given everybody, dials a few and reaches all."""
+def test_mesh_degree_bounds_neighbours_and_keeps_all_peers_reachable(count: int, degree: int) -> None:
+    """Every router has all others as direct peers, dials a few and reaches all."""
     network = Network(7)
     nodes = [network.add(number, mesh_degree=degree) for number in range(1, count + 1)]
     for node in nodes:
@@ -400,7 +404,7 @@ def test_bounded_degree(count: int, degree: int) -> None:
 
 
 @pytest.mark.parametrize("also_discovered", [False, True])
-def test_given_peer_that_is_not_needed_is_not_reported_as_failed(also_discovered: bool) -> None:
+def test_unneeded_direct_peer_is_not_reported_as_failed(also_discovered: bool) -> None:
     """It was away for a while, and has returned behind another neighbour."""
     network = Network(7)
     first, hub, given = (network.add(number, mesh_degree=1) for number in (1, 2, 3))
@@ -411,7 +415,7 @@ def test_given_peer_that_is_not_needed_is_not_reported_as_failed(also_discovered
     network.clock.run(20)
     assert [row.state for row in first.router.maker.rows(str)] in (["failed"], ["retrying"])
     if also_discovered:
-        first.router.maker._owners = dict.fromkeys(first.router.maker._targets, given.router.ourself)
+        first.router.maker._discovery.chosen = dict.fromkeys(first.router.maker._targets, given.router.ourself)
     network.tcp_drops |= {(1, 3), (3, 1)}
     network.add(3, mesh_degree=1).connect([hub])
     network.clock.run(60)
@@ -419,7 +423,7 @@ def test_given_peer_that_is_not_needed_is_not_reported_as_failed(also_discovered
     assert [row.state for row in first.router.maker.rows(str)] == ["waiting"]
 
 
-def test_a_stopped_router_does_not_dial_again() -> None:
+def test_stopped_router_does_not_dial_again() -> None:
     network = mesh(2, 1)
     network.clock.run(60)
     assert network.nodes[2].router.connections
@@ -428,7 +432,7 @@ def test_a_stopped_router_does_not_dial_again() -> None:
     assert not network.nodes[2].router.connections
 
 
-def test_a_failed_dial_is_forgotten_when_the_peer_connects() -> None:
+def test_failed_dial_is_forgotten_when_the_peer_connects() -> None:
     network = mesh(2, 1)
     network.clock.run(10)
     network.nodes[1].die()
@@ -438,3 +442,55 @@ def test_a_failed_dial_is_forgotten_when_the_peer_connects() -> None:
     network.add(1).connect([network.nodes[2]])
     network.clock.run(10)
     assert network.nodes[2].router.connections and not any(target.last_error for target in targets.values())
+
+
+@pytest.mark.parametrize(
+    ("one_trusts", "two_trusts", "encrypted"),
+    [(True, True, False), (True, False, True), (False, True, True), (False, False, True)],
+)
+def test_frames_are_unencrypted_only_if_both_ends_trust_each_other(
+    one_trusts: bool, two_trusts: bool, encrypted: bool
+) -> None:
+    network, subnets = Network(1), {True: (ip_network("10.0.0.0/24"),), False: ()}
+    one = network.add(1, passwords=(b"secret",), trusted_subnets=subnets[one_trusts])
+    two = network.add(2, passwords=(b"secret",), trusted_subnets=subnets[two_trusts])
+    two.connect([one])
+    assert network.clock.run(10, network.agree)
+    for node in (one, two):
+        (connection,) = node.router.connections.values()
+        assert connection.encrypted_overlay == encrypted
+
+
+def test_restarted_peer_gets_full_state_while_its_previous_incarnation_is_still_reachable() -> None:
+    """After a power loss no reset arrives. The state must not wait for periodic gossip, which is 30 s away."""
+    network, sender, receiver = mesh(2), Listener(), Listener()
+    sender.gossip = lambda: b"full state"
+    one = network.nodes[1]
+    one.router.open_channel("test", sender)
+    assert network.clock.run(5, network.agree)
+    network.clock.run(5)
+    network.nodes[2].die(resets=False)
+    restarted = network.add(2)
+    restarted.router.open_channel("test", receiver)
+    restarted.connect([one])
+    assert 2 in one.router.routes.unicast_all
+    network.clock.run(2)
+    assert receiver.gossiped == {b"full state"}
+
+
+@pytest.mark.parametrize(("versions_ahead", "requested"), [(-1, False), (0, False), (1, True)])
+def test_removed_peer_is_requested_again_only_for_notice_of_newer_entry(
+    versions_ahead: int, requested: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    network = mesh(3)
+    assert network.clock.run(5, network.agree)
+    network.clock.run(3)
+    router = network.nodes[1].router
+    last = router.topology.get(PeerName(3))
+    network.nodes[3].die()
+    assert network.clock.run(5, network.agree)
+    tags: list[int] = []
+    monkeypatch.setattr(Connection, "send", lambda connection, tag, payload=b"": tags.append(tag))
+    notice = struct.pack(">?6sQQ", False, peer_name_to_bytes(last.name), last.uid, last.version + versions_ahead)
+    router.on_message(router.connections[PeerName(2)], ExtensionTag.SUMMARY, notice)
+    assert tags == ([ExtensionTag.WANT] if requested else [])

@@ -1,13 +1,16 @@
 """Many routers with a limited number of neighbours: how fast changes spread, on virtual time."""
 
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 
 from bench.modelled_mesh import ModelledMesh
 from bench.scale import agreement
 from mesh.base.config import LIMITS, MeshConfig
-from mesh.peering.candidates import Candidates
+from mesh.base.context import Context
+from mesh.base.timing import TIMING
+from mesh.peering.candidates import Discovery
 from mesh.topology.links import Link
 from mesh.topology.peers import Entry, Topology
 from tests.mesh.sim import Network
@@ -23,7 +26,7 @@ def formed(count: int) -> Network:
     for before, node in enumerate(nodes[1:], 1):
         node.connect([network.rng.choice(nodes[: min(before, 64)])])
     assert network.clock.run(120, network.agree, check=2.0)
-    # A whole round of digests: nothing is left to say.
+    # A whole round of digests: no gossip is pending after it.
     network.clock.run(40)
     assert network.agree()
     return network
@@ -34,7 +37,7 @@ def formed(count: int) -> Network:
     "count",
     [150, pytest.param(1000, marks=[pytest.mark.long, pytest.mark.timeout(1800)])],
 )
-def test_a_newcomer_and_the_death_of_a_tenth_are_known_everywhere(count: int) -> None:
+def test_join_and_loss_of_a_tenth_of_peers_reach_every_router(count: int) -> None:
     network = formed(count)
     degrees = [len(node.router.connections) for node in network.nodes.values()]
     assert min(degrees) >= DEGREE - 2
@@ -47,7 +50,7 @@ def test_a_newcomer_and_the_death_of_a_tenth_are_known_everywhere(count: int) ->
     assert network.clock.run(KNOWN_WITHIN, network.agree)
 
 
-def test_routers_that_meet_at_once_make_few_links_more_than_they_need() -> None:
+def test_routers_that_start_together_make_few_excess_links() -> None:
     network = Network(5)
     first, *others = (network.add(number, mesh_degree=8) for number in range(1, 81))
     for node in others:
@@ -65,9 +68,14 @@ def test_one_of_two_routers_dials_however_stale_their_entries_are(links, listed)
 
     def dials(ourself, other):
         topology = Topology(ourself, "", 1, rng=Random(1))
-        topology._put(Entry(other, uid=2, links={name: Link(name, "", True, True) for name in range(10, 10 + listed)}))
-        candidates = Candidates(dict.fromkeys(range(10, 10 + links)), topology, MeshConfig(ourself, ""), LIMITS)
-        return candidates.dials_first(other)
+        topology._store_entry(
+            Entry(other, uid=2, links={name: Link(name, "", True, True) for name in range(10, 10 + listed)})
+        )
+        router = SimpleNamespace(
+            connections=dict.fromkeys(range(10, 10 + links)), topology=topology, config=MeshConfig(ourself, "")
+        )
+        discovery = Discovery(router, Context(None, None, TIMING, LIMITS, None))
+        return discovery._inbound_wait(other) <= TIMING.inbound_wait.base
 
     assert dials(1, 2)
     assert dials(2, 1) == (links < listed), "only a newcomer dials peers with lower names"

@@ -81,7 +81,7 @@ def test_notice_of_neighbours_own_entry_is_followed(monkeypatch: pytest.MonkeyPa
     assert older.topology.choose_short_id(mesh.rng)
     connection = older.connections[PeerName(2)]
     connection.outbox.notices.add(older.ourself)
-    older.flush(connection)
+    older.on_writable(connection)
     measure(mesh, 1.0, mesh.agree)
 
 

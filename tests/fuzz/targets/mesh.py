@@ -45,7 +45,7 @@ def _gob(data: bytes) -> None:
 def _topology(data: bytes) -> None:
     topology = Topology(PeerName(1), "us", 9, rng=Random(1))
     topology.merge(data)
-    topology.collect()
+    topology.remove_unreachable()
     for _ in topology.encode_full(1 << 20):
         pass
 

@@ -1,6 +1,7 @@
 """The gob codec with samples of real encoders, constructed streams, and garbage."""
 
 import json
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -8,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mesh import gob
+from mesh.session.messages import decode_gossip, decode_gossip_unicast
 from mesh.topology.wire import _LINKS as LINKS
 from mesh.topology.wire import _SUMMARY as SUMMARY
 from mesh.topology.wire import _LinkSummary as LinkSummary
@@ -128,7 +130,7 @@ def topology(data: bytes) -> list[tuple[Summary, list[LinkSummary]]]:
 
 
 @vectors("mesh", "gob-tolerance.json")
-def test_hand_made_streams_are_accepted_as_by_the_reference(vector: dict[str, Any]) -> None:
+def test_constructed_streams_are_accepted_or_refused_as_in_go(vector: dict[str, Any]) -> None:
     data = bytes.fromhex(vector["hex"])
     if vector["accepted"]:
         assert len(topology(data)) == len(vector["peers_decoded"] or [])
@@ -174,3 +176,41 @@ def test_nesting_is_bounded() -> None:
         deep = {"Next": deep, "V": 1}
     with pytest.raises(gob.GobError, match="nested"):
         decode_all(gob.encode(kind, deep))
+
+
+FILES = [(room, file) for room in ("ipam", "dns") for file in ("gossip_messages.json", "recorded_mesh.json")]
+
+
+def streams(document: Any) -> Iterator[bytes]:
+    """The gob streams of a file: payloads as they are, recorded messages without tag and header."""
+    if isinstance(document, list):
+        for item in document:
+            yield from streams(item)
+        return
+    if not isinstance(document, dict):
+        return
+    for key, value in document.items():
+        if not isinstance(value, str):
+            yield from streams(value)
+        elif key == "payload_hex" and value:
+            yield bytes.fromhex(value)
+        elif key == "frame_hex":
+            message = bytes.fromhex(value)
+            if message[0] == 5:
+                yield decode_gossip_unicast(message[1:])[3]
+            elif message[0] in (4, 6):
+                yield decode_gossip(message[1:])[2]
+
+
+@pytest.mark.parametrize(("room", "file"), FILES)
+def test_captured_ipam_and_dns_messages_survive_re_encoding(room: str, file: str) -> None:
+    checked = 0
+    for stream in streams(json.loads((ROOT / room / file).read_text())):
+        # IPAM's unicasts begin with a byte that gives their kind; no gob message is that short.
+        values = decode_all(stream[1:] if stream[0] < 3 else stream)
+        encoder = gob.Encoder()
+        for kind, value in values:
+            encoder.add(kind, value)
+        assert [shown(v) for _, v in decode_all(encoder.done())] == [shown(v) for _, v in values]
+        checked += bool(values)
+    assert checked > 5

@@ -1,4 +1,4 @@
-"""Callers without the password: what they can reach, and that they cannot exhaust resources."""
+"""Unauthenticated peers: what they can reach, and that they cannot exhaust resources."""
 
 import logging
 from random import Random
@@ -8,25 +8,25 @@ import pytest
 from mesh.base.config import LIMITS
 from mesh.base.counters import Guard
 from mesh.base.names import PeerName
-from mesh.peering.pending_handshakes import Strangers
-from mesh.session.connection import Connection, State
+from mesh.peering.pending_handshakes import PendingHandshakes
+from mesh.session.connection import Connection, ConnectionState
 from mesh.session.handshake import Handshake
 from tests.mesh.sim import Network, Node, SimWire
 
 
-class Stranger:
-    """Somebody who has a socket and no password."""
+class RawClient:
+    """An inbound connection whose bytes the test writes itself."""
 
     def __init__(self, network: Network, target: Node, host: str = "10.9.9.9") -> None:
-        self.heard = b""
+        self.received = b""
         self.error = ""
         self.wire = SimWire(network, target)
         self.wire.other = SimWire(network, target)
         self.wire.other.connection = self  # type: ignore[assignment]
-        self.connection: Connection = target.router.opened(self.wire, local=("10.0.0.1", 6783), remote=(host, 4000))
+        self.connection: Connection = target.router.add_stream(self.wire, local=("10.0.0.1", 6783), remote=(host, 4000))
 
     def receive(self, data: bytes) -> None:
-        self.heard += data
+        self.received += data
 
     def lost(self, reason: str) -> None:
         self.error = reason
@@ -50,8 +50,8 @@ def introduction(name: int, version: int = 1, password: bytes = b"guess") -> Han
 
 @pytest.mark.parametrize("name", [2, 77], ids=["as-a-peer", "as-a-new-one"])
 @pytest.mark.parametrize("version", [1, 2])
-def test_without_the_password_nobody_is_admitted(version: int, name: int, caplog: pytest.LogCaptureFixture) -> None:
-    """Also where version 1 is allowed, in which names are said before the password is proved."""
+def test_peer_without_password_is_not_admitted(version: int, name: int, caplog: pytest.LogCaptureFixture) -> None:
+    """This also holds for version 1, in which names are sent before the password is proved."""
     network = Network(3)
     one, two = network.add(1, passwords=(b"secret",)), network.add(2, passwords=(b"secret",))
     two.connect([one])
@@ -60,37 +60,37 @@ def test_without_the_password_nobody_is_admitted(version: int, name: int, caplog
     digest = one.router.topology.digest
     with caplog.at_level("DEBUG", "sim"):
         for _ in range(20):
-            caller, machine = Stranger(network, one), introduction(name, version)
+            caller, machine = RawClient(network, one), introduction(name, version)
             caller.connection.receive(machine.start(0.0))
             network.clock.run(0.1)
-            caller.connection.receive(machine.receive(caller.heard, 0.0))
+            caller.connection.receive(machine.receive(caller.received, 0.0))
             caller.connection.receive(b"\x09\x0a\x00\x06\x00\x01\x02\x03\x04\x05" + bytes(64))
             network.clock.run(0.1)
-            assert caller.connection.state is State.CLOSED
+            assert caller.connection.state is ConnectionState.CLOSED
     assert one.router.connections[PeerName(2)] is link
     assert link.active
     assert one.router.topology.digest == digest
     assert one.router.guards[Guard.CALLERS_REFUSED] == 20
-    told = [record for record in caplog.records if record.levelno > logging.DEBUG]
-    assert 0 < len(told) <= LIMITS.line_burst
-    assert not any("evil" in record.getMessage() or "02" in record.getMessage() for record in told)
+    logged = [record for record in caplog.records if record.levelno > logging.DEBUG]
+    assert 0 < len(logged) <= LIMITS.log_burst
+    assert not any("evil" in record.getMessage() or "02" in record.getMessage() for record in logged)
 
 
-def test_a_peer_that_speaks_version_one_is_admitted_with_its_first_sealed_message() -> None:
+def test_version_1_peer_is_admitted_after_first_encrypted_message() -> None:
     network = Network(3)
     one = network.add(1, passwords=(b"secret",))
-    caller, machine = Stranger(network, one), introduction(5, 1, b"secret")
+    caller, machine = RawClient(network, one), introduction(5, 1, b"secret")
     caller.connection.receive(machine.start(0.0))
     network.clock.run(0.1)
-    caller.connection.receive(machine.receive(caller.heard, 0.0))
+    caller.connection.receive(machine.receive(caller.received, 0.0))
     assert machine.result is not None
     assert not one.router.connections
     caller.connection.receive(machine.result.codec.encode(b"\0"))
     assert list(one.router.connections) == [PeerName(5)]
 
 
-def test_nobody_on_the_way_lowers_the_protocol(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Both allow version 1; one octet of each header is changed, and the two do not meet rather than meet in clear."""
+def test_downgrade_to_version_1_in_transit_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Both allow version 1; one byte of each header is altered, and they refuse to connect with that version."""
     network = Network(4)
     one, two = network.add(1, passwords=(b"secret",)), network.add(2, passwords=(b"secret",))
     send = SimWire.send
@@ -107,8 +107,8 @@ def test_nobody_on_the_way_lowers_the_protocol(monkeypatch: pytest.MonkeyPatch) 
     assert network.clock.run(60, network.agree)
 
 
-def test_a_changed_range_of_versions_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is chosen is the same today; a later version could be kept from being chosen."""
+def test_version_range_altered_in_transit_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The negotiated version is the same today, but such a change could suppress a later version."""
     network = Network(4)
     one, two = network.add(1, passwords=(b"secret",)), network.add(2, passwords=(b"secret",))
     send = SimWire.send
@@ -121,34 +121,38 @@ def test_a_changed_range_of_versions_is_noticed(monkeypatch: pytest.MonkeyPatch)
     assert one.router.guards[Guard.VERSIONS_LOWERED]
 
 
-def test_silent_callers_make_room_for_a_peer() -> None:
+def test_silent_connections_are_evicted_for_real_peer() -> None:
     """Hundreds of silent connections, from one address and from many, cost a new peer nothing."""
-    network = Network(5, limits=LIMITS._replace(unidentified=40, unidentified_source=10))
+    network = Network(5, limits=LIMITS._replace(pending_handshakes=40, pending_handshakes_per_source=10))
     one, two = network.add(1), network.add(2)
-    callers = [Stranger(network, one, f"10.8.{number % 9}.1") for number in range(400)]
+    callers = [RawClient(network, one, f"10.8.{number % 9}.1") for number in range(400)]
     assert len(list(one.router.all_connections())) <= 40
     two.connect([one])
     assert network.clock.run(3, network.agree)
     assert one.router.guards[Guard.CALLERS_REPLACED] >= 360
     network.clock.run(10)
-    assert {caller.connection.state for caller in callers} == {State.CLOSED}, "ten seconds to the header"
+    assert {caller.connection.state for caller in callers} == {ConnectionState.CLOSED}, "ten seconds to the header"
 
 
-def test_who_spoke_stays_longer_than_who_is_silent() -> None:
-    network = Network(5, limits=LIMITS._replace(unidentified_source=3))
+def test_silent_connection_is_evicted_before_one_that_sent_header() -> None:
+    network = Network(5, limits=LIMITS._replace(pending_handshakes_per_source=3))
     one = network.add(1)
-    speaking = Stranger(network, one)
+    speaking = RawClient(network, one)
     speaking.connection.receive(b"weave\x01\x02")
-    silent = [Stranger(network, one) for _ in range(3)]
-    assert speaking.connection.state is State.INTRODUCING
-    assert [caller.connection.state for caller in silent] == [State.CLOSED, State.INTRODUCING, State.INTRODUCING]
+    silent = [RawClient(network, one) for _ in range(3)]
+    assert speaking.connection.state is ConnectionState.HANDSHAKE
+    assert [caller.connection.state for caller in silent] == [
+        ConnectionState.CLOSED,
+        ConnectionState.HANDSHAKE,
+        ConnectionState.HANDSHAKE,
+    ]
 
 
-def test_a_peer_calls_as_often_as_it_likes_within_reason() -> None:
-    strangers = Strangers(LIMITS)
+def test_rate_limit_allows_steady_reconnects_but_no_flood() -> None:
+    handshakes = PendingHandshakes(LIMITS)
     rng = Random(1)
     at = 0.0
     for _ in range(500):
         at += rng.uniform(0.05, 0.15)
-        assert strangers.may_call("10.0.0.1", at)
-    assert not all(strangers.may_call("10.0.0.2", at) for _ in range(200))
+        assert handshakes.may_accept("10.0.0.1", at)
+    assert not all(handshakes.may_accept("10.0.0.2", at) for _ in range(200))

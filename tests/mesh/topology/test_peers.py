@@ -12,12 +12,12 @@ from mesh.gob import GobError
 from mesh.topology.links import Link
 from mesh.topology.peers import Entry, Topology
 from mesh.topology.wire import DESCRIPTORS, Described, encode_messages, encode_pair, encode_stream
-from tests.mesh.peers import named, shown, snapshot, sorted_links, topology
+from tests.mesh.topology.peers import named, shown, snapshot, sorted_links, topology
 from tests.vectors import load, vectors
 
 
 @vectors("mesh", "topology-merge.json")
-def test_merge(vector: dict[str, Any]) -> None:
+def test_merge_gives_weave_nets_result(vector: dict[str, Any]) -> None:
     ourself = vector.get("ourself", "::1")
     made = topology(ourself, vector.get("before", []))
     before = snapshot(made)
@@ -38,7 +38,7 @@ def test_merge(vector: dict[str, Any]) -> None:
         after[ourself]["shortid"] = ours["shortid"]
     assert {peer["name"]: peer for peer in snapshot(made)} == after
     assert (merge.our_version_bumped or merge.short_id_lost) == vector["self_broadcast_scheduled"]
-    made.collect()
+    made.remove_unreachable()
     assert named(made.names()) == sorted(peer["name"] for peer in vector["after_gc"])
 
 
@@ -69,7 +69,7 @@ def fresh() -> Topology:
 
 
 @given(st.lists(PEERS, max_size=5))
-def test_merging_keeps_the_rules(updates: list[list[Described]]) -> None:
+def test_merge_preserves_invariants(updates: list[list[Described]]) -> None:
     made = fresh()
     for update in updates:
         versions = {name: (entry.version, entry.uid) for name in made.names() if (entry := made.get(name))}
@@ -90,7 +90,7 @@ def test_merging_keeps_the_rules(updates: list[list[Described]]) -> None:
 
 
 @given(PEERS)
-def test_a_relayed_topology_is_the_same_topology(update: list[Described]) -> None:
+def test_relayed_topology_equals_original(update: list[Described]) -> None:
     first, second = fresh(), fresh()
     first.merge(stream(update))
     for chunk in first.encode_full(200):
@@ -100,7 +100,7 @@ def test_a_relayed_topology_is_the_same_topology(update: list[Described]) -> Non
 
 
 @given(st.data())
-def test_mutated_updates_cost_only_a_gob_error(data: st.DataObject) -> None:
+def test_mutated_updates_raise_only_gob_errors(data: st.DataObject) -> None:
     sample = bytearray(bytes.fromhex(data.draw(st.sampled_from(load("mesh", "topology.json")[:7]))["hex"]))
     for _ in range(data.draw(st.integers(1, 4)) if sample else 0):
         sample[data.draw(st.integers(0, len(sample) - 1))] = data.draw(st.integers(0, 255))
@@ -113,7 +113,7 @@ def test_mutated_updates_cost_only_a_gob_error(data: st.DataObject) -> None:
 
 
 def content(name: int, uid: int, version: int) -> Described:
-    """What a well-behaved peer says at a version: always the same."""
+    """The entry of a well-behaved peer at a version, which is always the same."""
     rng = Random(f"{name} {uid} {version}")
     links = {PeerName(n): Link(PeerName(n), f"10.0.0.{n}:6783", True, rng.random() < 0.7) for n in range(1, 9)}
     chosen = {remote: links[remote] for remote in rng.sample(sorted(links), rng.randrange(4)) if remote != name}
@@ -125,35 +125,35 @@ def whole(made: Topology) -> bytes:
     return b"".join(made.encode_full(1 << 20))
 
 
-def test_whether_a_neighbour_holds_the_same() -> None:
+def test_comparison_with_neighbours_full_state_detects_differences() -> None:
     ours, theirs = fresh(), Topology(PeerName(5), "", 1, rng=Random(1))
     ours.merge(stream([content(2, 1, 1)]))
     theirs.merge(whole(ours))
     ours.merge(whole(theirs))
     assert ours.matches(whole(theirs)) is True
-    assert ours.matches(ours.encode([PeerName(2)])) is None, "it says nothing of the others"
+    assert ours.matches(ours.encode([PeerName(2)])) is None, "it lacks the other peers"
     assert ours.matches(b"") is None
     behind = whole(theirs)
     ours.merge(stream([content(2, 1, 2)]))
     theirs.merge(stream([content(2, 1, 2)]))
     assert ours.matches(behind) is False
     assert ours.matches(whole(theirs)) is True
-    # Somebody of whom they know and we do not is a difference too.
+    # A peer that only they know is a difference too.
     theirs.merge(stream([content(7, 1, 1)]))
     assert ours.matches(whole(theirs)) is False
     with pytest.raises(GobError):
         ours.matches(whole(theirs)[:-1])
 
 
-SAID = st.lists(
+ENTRIES = st.lists(
     st.builds(content, st.integers(1, 8), st.integers(1, 3), st.integers(0, 4)), max_size=14, unique_by=repr
 )
 
 
-@given(SAID, st.data())
-def test_the_order_and_grouping_of_updates_do_not_matter(said: list[Described], data: st.DataObject) -> None:
+@given(ENTRIES, st.data())
+def test_order_and_grouping_of_updates_do_not_matter(entries: list[Described], data: st.DataObject) -> None:
     outcomes = []
-    for order in (said, data.draw(st.permutations(said))):
+    for order in (entries, data.draw(st.permutations(entries))):
         made = fresh()
         rest = list(order)
         while rest:
@@ -164,8 +164,8 @@ def test_the_order_and_grouping_of_updates_do_not_matter(said: list[Described], 
     assert outcomes[0] == outcomes[1]
 
 
-@given(st.lists(SAID, max_size=4))
-def test_collection_is_what_links_reach(updates: list[list[Described]]) -> None:
+@given(st.lists(ENTRIES, max_size=4))
+def test_removal_keeps_exactly_the_peers_that_links_reach(updates: list[list[Described]]) -> None:
     made = fresh()
     made.introduce(PeerName(2), "two", 1, 5)
     made.hold(PeerName(2))
@@ -182,29 +182,29 @@ def test_collection_is_what_links_reach(updates: list[list[Described]]) -> None:
             reached.update(new)
             frontier.extend(new)
         unreachable = set(made.names()) - reached
-        assert {entry.name for entry in made.collect()} == unreachable
+        assert {entry.name for entry in made.remove_unreachable()} == unreachable
         assert set(made.names()) == reached
-        assert made.collect() == []
+        assert made.remove_unreachable() == []
         for short_id in range(4096):
             owner = made.short_ids.owner(short_id)
             assert owner is None or made.short_id(owner) == short_id
 
 
-@given(st.lists(SAID, min_size=1, max_size=3), st.integers(1, 400))
-def test_chunks_survive_collection_between_them(updates: list[list[Described]], limit: int) -> None:
-    """A receiver that collects after every chunk still knows every peer in the end."""
+@given(st.lists(ENTRIES, min_size=1, max_size=3), st.integers(1, 400))
+def test_full_state_survives_removal_between_chunks(updates: list[list[Described]], limit: int) -> None:
+    """A receiver that removes unreachable peers after every chunk still knows every peer in the end."""
     sender = fresh()
     sender.introduce(PeerName(2), "two", 1, 5)
     sender.add_link(PeerName(2), "10.0.0.2:6783", True)
     for update in updates:
         sender.merge(stream(update))
-    sender.collect()
+    sender.remove_unreachable()
     receiver = Topology(PeerName(100), "them", 98, rng=Random(6))
     receiver.introduce(sender.ourself.name, "us", 99, None)
     receiver.hold(sender.ourself.name)
     for chunk in sender.encode_full(limit):
         receiver.merge(chunk)
-        receiver.collect()
+        receiver.remove_unreachable()
     assert set(receiver.names()) == {*sender.names(), PeerName(100)}
     for name in sender.names():
         ours, theirs = sender.get(name), receiver.get(name)
@@ -221,20 +221,20 @@ def test_chunks_keep_to_their_limit() -> None:
     assert all(len(chunk) <= len(DESCRIPTORS) + max(150, largest) for chunk in chunks)
 
 
-def test_a_former_self_is_outrun_again_and_again() -> None:
+def test_each_entry_of_previous_incarnation_is_superseded() -> None:
     made = fresh()
     for version, expected, bumped in ((3, 4, True), (3, 4, False), (4, 5, True), (1 << 62, (1 << 62) + 1, True)):
-        former = Described(made.ourself.name, "former", 98, version, 1, True)
-        assert made.merge(stream([former])).our_version_bumped == bumped
+        previous = Described(made.ourself.name, "previous", 98, version, 1, True)
+        assert made.merge(stream([previous])).our_version_bumped == bumped
         assert made.ourself.version == expected
         assert made.ourself.uid == 99
         assert made.ourself.nickname == "us"
 
 
 @pytest.mark.parametrize("version", [(1 << 63) + 1, (1 << 64) - 1])
-def test_a_former_self_that_cannot_be_outrun_is_a_lie(version: int) -> None:
+def test_previous_entry_with_version_too_high_to_supersede_is_ignored(version: int) -> None:
     made = fresh()
-    merge = made.merge(stream([Described(made.ourself.name, "former", 98, version, 1, True)]))
+    merge = made.merge(stream([Described(made.ourself.name, "previous", 98, version, 1, True)]))
     assert not merge.our_version_bumped
     assert made.ourself.version == 0
     made.introduce(PeerName(2), "two", 1, 5)
@@ -242,7 +242,7 @@ def test_a_former_self_that_cannot_be_outrun_is_a_lie(version: int) -> None:
     assert made.encode(made.names())
 
 
-def test_entries_of_any_size_are_entries() -> None:
+def test_entries_of_any_size_are_merged() -> None:
     made = fresh()
     huge = (1 << 64) - 1
     made.merge(stream([Described(PeerName((1 << 48) - 1), "x" * 1000, huge, huge, 65535, True)]))
@@ -252,7 +252,7 @@ def test_entries_of_any_size_are_entries() -> None:
     assert 0 <= made.digest <= huge
 
 
-def test_a_placeholder_that_is_described_as_one_is_no_news() -> None:
+def test_gossiped_placeholder_is_not_a_new_entry() -> None:
     made = fresh()
     made.merge(stream([Described(PeerName(2), "two", 1, 1, 0, True, {PeerName(3): Link(PeerName(3), "", True, True)})]))
     merge = made.merge(stream([Described(PeerName(3), "odd", 0, 0, 0, False)]))
@@ -260,10 +260,10 @@ def test_a_placeholder_that_is_described_as_one_is_no_news() -> None:
     assert not merge.new
 
 
-def test_our_links_change_our_version_and_nobodys_short_id() -> None:
+def test_link_changes_raise_our_version_and_keep_our_short_id() -> None:
     made = fresh()
     made.introduce(PeerName(2), "two", 1, 5)
-    versions, changed, digests = [made.ourself.version], made.short_ids.changed, {made.digest}
+    versions, short_id, digests = [made.ourself.version], made.ourself.short_id, {made.digest}
     made.add_link(PeerName(2), "10.0.0.2:6783", True)
     assert made.ourself.links[PeerName(2)] == Link(PeerName(2), "10.0.0.2:6783", True, False)
     versions.append(made.ourself.version)
@@ -277,12 +277,12 @@ def test_our_links_change_our_version_and_nobodys_short_id() -> None:
     versions.append(made.ourself.version)
     digests.add(made.digest)
     assert versions == [0, 1, 2, 3]
-    assert made.short_ids.changed == changed
+    assert made.ourself.short_id == short_id and not made.lacks_short_id
     assert len(digests) == 4
 
 
-def test_an_introduction_changes_no_more_of_a_known_peer_than_a_new_runs_short_id() -> None:
-    """The kernel's data path uses it at once, while the entry of the new run comes later."""
+def test_handshake_of_restarted_peer_changes_only_its_short_id() -> None:
+    """The kernel's data path uses it at once, while the entry of the new incarnation comes later."""
     made = fresh()
     made.merge(stream([Described(PeerName(2), "gossiped", 1, 3, 5, True)]))
     before = made.get(PeerName(2))
@@ -297,7 +297,7 @@ def test_an_introduction_changes_no_more_of_a_known_peer_than_a_new_runs_short_i
     assert made.short_ids.owner(5) is None and made.short_ids.owner(6) == 2
 
 
-def test_a_lost_short_id_is_replaced_when_one_is_free() -> None:
+def test_lost_short_id_is_replaced_when_one_is_free() -> None:
     made = Topology(PeerName(500), "us", 99, rng=Random(5))
     ours = made.ourself.short_id
     merge = made.merge(stream([Described(PeerName(9), "lower", 1, 1, ours, True)]))
@@ -318,12 +318,12 @@ def test_decoded_entries_are_shared_through_the_cache() -> None:
         assert first.get(PeerName(name)) is second.get(PeerName(name))
 
 
-def test_collection_keeps_whom_a_connection_refers_to() -> None:
+def test_removal_spares_peer_with_local_connection() -> None:
     made = fresh()
     made.introduce(PeerName(5), "five", 55, 3)
     made.hold(PeerName(5))
-    assert made.collect() == []
+    assert made.remove_unreachable() == []
     made.release(PeerName(5))
-    assert [entry.name for entry in made.collect()] == [5]
+    assert [entry.name for entry in made.remove_unreachable()] == [5]
     assert made.get(PeerName(5)) is None
     assert isinstance(made.ourself, Entry)

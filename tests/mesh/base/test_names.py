@@ -17,7 +17,7 @@ from tests.vectors import vectors
 
 
 @vectors("mesh", "names-mac.json")
-def test_texts_are_accepted_and_refused_as_by_the_reference(vector: dict[str, Any]) -> None:
+def test_peer_names_are_parsed_as_in_weave_net(vector: dict[str, Any]) -> None:
     if "input" not in vector:
         name = peer_name_from_bytes(bytes.fromhex(vector["input_hex"]))
         assert format_peer_name(name) == vector["canonical"]
@@ -34,5 +34,5 @@ def test_texts_are_accepted_and_refused_as_by_the_reference(vector: dict[str, An
     assert gob.encode(gob.UINT, name).hex() == vector["gob"]
 
 
-def test_label() -> None:
+def test_label_shows_name_and_nickname() -> None:
     assert peer_label(parse_peer_name("::a"), "host1") == "00:00:00:00:00:0a(host1)"

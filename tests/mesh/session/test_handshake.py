@@ -10,9 +10,10 @@ from hypothesis import strategies as st
 from mesh import gob
 from mesh.base.errors import ProtocolError
 from mesh.base.names import PeerName, format_peer_name, parse_peer_name
+from mesh.base.timing import TIMING
 from mesh.session.crypto import KeyPair, Opener, Sealer
 from mesh.session.features import FEATURE_MAP, parse_features
-from mesh.session.handshake import DIALER_WAIT_S, FrameCodec, GobStreamCodec, Handshake
+from mesh.session.handshake import FrameCodec, GobStreamCodec, Handshake
 from mesh.session.messages import (
     MAX_MESSAGE_BYTES,
     decode_gossip,
@@ -20,11 +21,12 @@ from mesh.session.messages import (
     encode_gossip,
     encode_gossip_unicast,
 )
+from tests.mesh.session.handshakes import run, side
 from tests.vectors import load, vectors
 
 
 @vectors("mesh", "messages.json")
-def test_messages_have_the_reference_bytes(vector: dict[str, Any]) -> None:
+def test_encoded_messages_equal_weave_nets_bytes(vector: dict[str, Any]) -> None:
     if vector["name"] == "too-big-receive":
         with pytest.raises(ProtocolError, match=vector["error"]):
             FrameCodec(None, None).feed(bytes.fromhex(vector["hex"]))
@@ -56,14 +58,14 @@ def test_oversize_messages_are_refused_both_ways() -> None:
         codec.feed((MAX_MESSAGE_BYTES + 1).to_bytes(4, "big"))
 
 
-def test_gossip_headers_of_another_shape_are_read_too() -> None:
-    # Non-minimal integers, as the reference accepts them.
+def test_gossip_header_in_nonminimal_encoding_is_decoded() -> None:
+    # Non-minimal integers, as Go accepts them.
     payload = b"\x05\x0c\x00\xff\x01x" + b"\x04\x06\x00\xff\x09" + gob.encode(gob.BYTES, b"d")
     assert decode_gossip(payload) == ("x", PeerName(9), b"d")
 
 
 @vectors("mesh", "features.json")
-def test_features_are_judged_as_by_the_reference(vector: dict[str, Any]) -> None:
+def test_features_are_validated_as_in_weave_net(vector: dict[str, Any]) -> None:
     raw = gob.decode(bytes.fromhex(vector["hex"]), FEATURE_MAP)
     assert raw == vector["features"]
     if vector["error"]:
@@ -82,7 +84,7 @@ def test_features_are_judged_as_by_the_reference(vector: dict[str, Any]) -> None
 
 
 @vectors("mesh", "session-key.json")
-def test_session_keys(vector: dict[str, Any]) -> None:
+def test_session_keys_equal_weave_nets(vector: dict[str, Any]) -> None:
     password = bytes.fromhex(vector["password_hex"])
     for ours, theirs in (("a", "b"), ("b", "a")):
         keys = KeyPair(bytes.fromhex(vector[f"{ours}_private"]))
@@ -90,7 +92,7 @@ def test_session_keys(vector: dict[str, Any]) -> None:
         assert keys.session_key(bytes.fromhex(vector[f"{theirs}_public"]), password).hex() == vector["hex"]
 
 
-def test_sealed_streams() -> None:
+def test_encrypted_streams_equal_weave_nets() -> None:
     for dialer in (True, False):
         sent = [v for v in load("mesh", "crypto-stream.json") if v["sender"] == ("dialer" if dialer else "acceptor")]
         in_order = [v for v in sent if v["seq"] == sent.index(v)]
@@ -103,25 +105,10 @@ def test_sealed_streams() -> None:
             assert opener.feed(bytes.fromhex(vector["hex"])) == [bytes.fromhex(vector["plaintext"])]
 
 
-def test_a_forged_message_does_not_open() -> None:
+def test_forged_message_fails_authentication() -> None:
     sealed = Sealer(bytes(32), sender_is_dialer=True).seal(b"x")
     with pytest.raises(ProtocolError, match="Unable to decrypt TCP msg"):
         Opener(bytes(32), sender_is_dialer=False).open(sealed)
-
-
-def side(outbound: bool, **changes: Any) -> Handshake:
-    settings: dict[str, Any] = {
-        "outbound": outbound,
-        "name": parse_peer_name("::a" if outbound else "::b"),
-        "nickname": "dialer" if outbound else "acceptor",
-        "uid": 1 if outbound else 2,
-        "conn_id": 100 if outbound else 7,
-        "short_id": 5,
-        "trusted": False,
-        "extra": {"Overlays": "sleeve"},
-        "key_seed": bytes((1 + outbound,)) * 32,
-    }
-    return Handshake(**{**settings, **changes})
 
 
 def golden_side(vector: dict[str, Any], who: str) -> Handshake:
@@ -147,7 +134,7 @@ INTRODUCTIONS = [v for v in load("mesh", "intro.json") if "dialer_writes" in v a
 
 @pytest.mark.parametrize("who", ["dialer", "acceptor"])
 @pytest.mark.parametrize("vector", [pytest.param(v, id=v["name"]) for v in INTRODUCTIONS])
-def test_recorded_introductions(vector: dict[str, Any], who: str) -> None:
+def test_handshake_completes_against_recorded_peer(vector: dict[str, Any], who: str) -> None:
     """One side is ours, the other's recorded bytes are fed to it."""
     other = "acceptor" if who == "dialer" else "dialer"
     machine = golden_side(vector, who)
@@ -183,7 +170,7 @@ def test_recorded_introductions(vector: dict[str, Any], who: str) -> None:
 
 
 @pytest.mark.parametrize("vector", [pytest.param(v, id=v["name"]) for v in load("mesh", "intro.json") if "a_min" in v])
-def test_header_exchange(vector: dict[str, Any]) -> None:
+def test_header_exchange_negotiates_version_or_fails(vector: dict[str, Any]) -> None:
     for us, them in (("a", "b"), ("b", "a")):
         machine = side(True, min_version=vector[f"{us}_min"], max_version=vector[f"{us}_max"])
         assert machine.start(0.0).hex() == vector[f"{us}_sends"]
@@ -201,7 +188,7 @@ def test_header_exchange(vector: dict[str, Any]) -> None:
     [v for v in load("mesh", "intro.json") if v["name"].startswith(("header-bad", "v2-bad"))],
     ids=lambda v: v["name"],
 )
-def test_malformed_introductions(vector: dict[str, Any]) -> None:
+def test_malformed_handshake_fails_with_weave_nets_error(vector: dict[str, Any]) -> None:
     machine = side(True)
     prefix = b"weave\x01\x02" if vector["name"] == "v2-bad-flag" else b""
     try:
@@ -212,26 +199,14 @@ def test_malformed_introductions(vector: dict[str, Any]) -> None:
     assert error == vector["error"]
 
 
-def run(dialer: Handshake, acceptor: Handshake, portion: int = 1 << 20) -> None:
-    """Carry bytes between two machines, in portions, until neither has more to say."""
-    waiting = {True: dialer.start(0.0), False: acceptor.start(0.0)}
-    clock = 0.0
-    while waiting[True] or waiting[False] or dialer.deadline is not None:
-        for sender, receiver in ((True, acceptor), (False, dialer)):
-            data, waiting[sender] = waiting[sender][:portion], waiting[sender][portion:]
-            if data and receiver.result is None:
-                waiting[not sender] += receiver.receive(data, clock)
-        if not waiting[True] and not waiting[False] and dialer.deadline is not None:
-            clock = dialer.deadline
-            waiting[True] += dialer.tick(clock)
-
-
 @given(
     st.sampled_from([((), ()), ((b"p",), (b"p",)), ((b"a", b"b"), (b"b",)), ((b"a", b"b"), (b"b", b"a"))]),
     st.sampled_from([1, 2]),
     st.integers(1, 200),
 )
-def test_two_of_ours_meet(passwords: tuple[tuple[bytes, ...], tuple[bytes, ...]], version: int, portion: int) -> None:
+def test_handshake_between_two_routers_completes_in_chunks_of_any_size(
+    passwords: tuple[tuple[bytes, ...], tuple[bytes, ...]], version: int, portion: int
+) -> None:
     if version == 1 and len(passwords[0]) > 1:
         return
     dialer = side(True, passwords=passwords[0], max_version=version)
@@ -245,8 +220,8 @@ def test_two_of_ours_meet(passwords: tuple[tuple[bytes, ...], tuple[bytes, ...]]
     assert ours.codec.feed(theirs.codec.encode(b"hello")) == [b"hello"]
 
 
-def test_two_passwords_towards_one_that_waits_for_nobody() -> None:
-    """A peer with the second password speaks at once, as 2.8 does; we follow."""
+def test_router_with_two_passwords_adopts_that_of_peer_that_sends_first() -> None:
+    """A peer with the second password sends at once, as Weave Net 2.8 does, and we use its password."""
     dialer = side(True, passwords=(b"new", b"old"))
     acceptor = side(False, passwords=(b"old",))
     run(dialer, acceptor)
@@ -254,9 +229,9 @@ def test_two_passwords_towards_one_that_waits_for_nobody() -> None:
     assert acceptor.result is not None
 
 
-@pytest.mark.parametrize(("there_and_back", "waits"), [(0.0, 0.05), (0.05, 0.2), (0.3, DIALER_WAIT_S)])
-def test_two_of_ours_with_two_passwords_do_not_wait_for_each_other(there_and_back: float, waits: float) -> None:
-    """The dialling side speaks when a peer with one password would have spoken."""
+@pytest.mark.parametrize(("there_and_back", "waits"), [(0.0, 0.05), (0.05, 0.2), (0.3, TIMING.dialer_wait)])
+def test_routers_with_two_passwords_each_do_not_deadlock(there_and_back: float, waits: float) -> None:
+    """The dialling side sends once a peer with one password would have sent."""
     dialer = side(True, passwords=(b"a", b"b"))
     acceptor = side(False, passwords=(b"b", b"a"))
     first = dialer.start(0.0)
@@ -274,8 +249,10 @@ def test_two_of_ours_with_two_passwords_do_not_wait_for_each_other(there_and_bac
     [((), False, False), ((b"p",), False, True), ((b"p",), True, True), ((b"q", b"p"), True, True)],
     ids=["plain", "encrypted", "optional", "optional-two-passwords"],
 )
-def test_an_optional_password(other: tuple[bytes, ...], optional: bool, encrypted: bool, optional_dials: bool) -> None:
-    """It meets peers with and without; two such routers encrypt."""
+def test_optional_password_encrypts_only_if_both_ends_have_one(
+    other: tuple[bytes, ...], optional: bool, encrypted: bool, optional_dials: bool
+) -> None:
+    """A router with an optional password connects to peers with and without one; two such routers encrypt."""
     first = side(optional_dials, passwords=(b"p",), optional=True)
     second = side(not optional_dials, passwords=other, optional=optional)
     run(*((first, second) if optional_dials else (second, first)))
@@ -285,7 +262,7 @@ def test_an_optional_password(other: tuple[bytes, ...], optional: bool, encrypte
     assert (first.result.session_key is not None) == encrypted
 
 
-def test_no_password_fits() -> None:
+def test_handshake_without_common_password_fails() -> None:
     dialer = side(True, passwords=(b"a", b"b"))
     acceptor = side(False, passwords=(b"c",))
     with pytest.raises(ProtocolError, match="Unable to decrypt TCP msg"):
@@ -293,7 +270,7 @@ def test_no_password_fits() -> None:
 
 
 @given(st.lists(st.binary(max_size=60), max_size=8), st.booleans(), st.booleans(), st.sampled_from([1, 2]))
-def test_garbage_costs_only_a_protocol_error(
+def test_garbage_in_handshake_raises_only_protocol_errors(
     chunks: list[bytes], good_header: bool, password: bool, version: int
 ) -> None:
     machine = side(False, passwords=(b"p",) if password else (), max_version=version)
@@ -308,7 +285,7 @@ def test_garbage_costs_only_a_protocol_error(
 
 
 @given(st.binary(max_size=300))
-def test_garbage_in_codecs_and_headers(data: bytes) -> None:
+def test_garbage_in_codecs_and_headers_raises_only_protocol_errors(data: bytes) -> None:
     for read in (
         FrameCodec(None, None).feed,
         GobStreamCodec(None, None).feed,
@@ -322,7 +299,7 @@ def test_garbage_in_codecs_and_headers(data: bytes) -> None:
             continue
 
 
-def test_secrets_are_in_no_repr() -> None:
+def test_reprs_contain_no_secrets() -> None:
     dialer = side(True, passwords=(b"topsecret",))
     run(dialer, side(False, passwords=(b"topsecret",)))
     assert dialer.result is not None
@@ -332,6 +309,6 @@ def test_secrets_are_in_no_repr() -> None:
 
 
 @pytest.mark.parametrize("first", [b"weave\x01\x02\x00\x00\x10\x00\x00", b"weave\x01\x01\xfd\x10\x00\x00"])
-def test_a_stranger_makes_us_hold_little(first: bytes) -> None:
+def test_oversized_handshake_of_unauthenticated_peer_is_refused(first: bytes) -> None:
     with pytest.raises(ProtocolError, match="incoming message exceeds maximum size: 1048576 > 65536"):
         side(False).receive(first, 0.0)

@@ -4,14 +4,14 @@ from random import Random
 
 import pytest
 
-from mesh.base.config import TIMING
 from mesh.base.errors import ProtocolError
 from mesh.base.names import PeerName
+from mesh.base.timing import TIMING
 from mesh.session.crypto import Opener, Sealer
 from mesh.session.features import EXTENSIONS_FEATURE
 from mesh.session.handshake import FrameCodec, Handshake
 from mesh.session.messages import ExtensionTag
-from mesh.session.rekeying import KEY_LIFE_S, KEY_PACKETS, KeyRenewal
+from mesh.session.rekeying import KEY_PACKETS, KeyRenewal
 from mesh.topology.gossip import SUMMARY_EXTENSION
 from tests.mesh.sim import Network, SimOverlayConnection
 
@@ -24,24 +24,24 @@ def ends() -> tuple[KeyRenewal, KeyRenewal]:
     return dialer, acceptor
 
 
-def test_both_get_one_new_key() -> None:
+def test_rekeying_gives_both_ends_the_same_new_key() -> None:
     dialer, acceptor = ends()
     assert acceptor.offer() is None, "one end begins"
     offer = dialer.offer()
     assert offer is not None and dialer.offer() is None
     accepted = acceptor.received(offer, 5.0)
-    assert accepted.answer is not None and not accepted.settled
-    confirmed = dialer.received(accepted.answer, 5.0)
-    assert confirmed.answer == b"" and confirmed.settled
+    assert accepted.reply is not None and not accepted.peer_switched
+    confirmed = dialer.received(accepted.reply, 5.0)
+    assert confirmed.reply == b"" and confirmed.peer_switched
     settled = acceptor.received(b"", 5.0)
-    assert settled.settled and settled.answer is None
+    assert settled.peer_switched and settled.reply is None
     assert settled.key == confirmed.key == accepted.key == dialer.key == acceptor.key != OLD
-    assert not dialer.due(0, 5.0 + KEY_LIFE_S - 1) and dialer.due(0, 5.0 + KEY_LIFE_S)
-    assert dialer.due(KEY_PACKETS, 6.0) and not acceptor.due(KEY_PACKETS, 1e9)
+    assert not dialer.is_due(0, 104.0, lifetime=100) and dialer.is_due(0, 105.0, lifetime=100)
+    assert dialer.is_due(KEY_PACKETS, 6.0, lifetime=100) and not acceptor.is_due(KEY_PACKETS, 1e9, lifetime=100)
 
 
 @pytest.mark.parametrize("message", [b"", b"x", bytes(31), bytes(32)])
-def test_messages_that_nobody_waits_for(message: bytes) -> None:
+def test_unexpected_rekeying_message_is_refused(message: bytes) -> None:
     dialer, acceptor = ends()
     with pytest.raises(ProtocolError):
         dialer.received(message, 0.0)
@@ -50,15 +50,15 @@ def test_messages_that_nobody_waits_for(message: bytes) -> None:
         acceptor.received(message, 0.0)
 
 
-def test_what_follows_in_the_same_bytes_has_the_new_key() -> None:
+def test_messages_after_key_change_in_same_chunk_use_new_key() -> None:
     sender = FrameCodec(Sealer(OLD, sender_is_dialer=True), None)
     receiver = FrameCodec(None, Opener(OLD, sender_is_dialer=True))
     last = bytes((ExtensionTag.KEY,))
     stream = sender.encode(b"before") + sender.encode(last)
-    sender.seal_by(NEW, dialer=True)
+    sender.set_send_key(NEW, dialer=True)
     stream += sender.encode(b"after")
     assert receiver.feed(stream) == [b"before", last]
-    receiver.open_by(NEW, dialer=True)
+    receiver.set_receive_key(NEW, dialer=True)
     assert receiver.feed(b"") == [b"after"]
 
 
@@ -67,7 +67,7 @@ def overlays(network: Network) -> list[SimOverlayConnection]:
     return [overlay for overlay in found if isinstance(overlay, SimOverlayConnection)]
 
 
-def test_links_of_a_mesh_renew_their_keys_and_live_on() -> None:
+def test_connections_are_rekeyed_without_closing() -> None:
     network = Network(2)
     nodes = [network.add(number, passwords=(b"secret",)) for number in range(1, 6)]
     for node in nodes[1:]:
@@ -76,7 +76,7 @@ def test_links_of_a_mesh_renew_their_keys_and_live_on() -> None:
     first = {link.session_key for node in nodes for link in node.router.connections.values()}
     assert not any(overlay.keys for overlay in overlays(network))
     ended = [node.router.termination_count for node in nodes]
-    network.clock.run(3 * (KEY_LIFE_S + 2 * TIMING.heartbeat))
+    network.clock.run(3 * (TIMING.key_lifetime + 2 * TIMING.heartbeat))
     made = overlays(network)
     assert len(made) == 20
     assert all(len(overlay.keys) == 3 and overlay.used == overlay.keys[-1] for overlay in made)
@@ -90,26 +90,26 @@ def test_links_of_a_mesh_renew_their_keys_and_live_on() -> None:
     assert all(len(overlay.keys) > 3 for overlay in made), "so many packets have had it"
 
 
-def test_a_new_password_brings_new_keys_and_peers_without_the_extension_keep_theirs(
+def test_password_change_rekeys_only_peers_with_the_extension(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     network = Network(2)
     one, two, three = (network.add(number, passwords=(b"secret",)) for number in (1, 2, 3))
-    introduce = three.router._handshake
+    introduce = three.router._make_handshake
 
     def older(*words: object) -> Handshake:
         made = introduce(*words)  # type: ignore[arg-type]
         made._features[EXTENSIONS_FEATURE] = SUMMARY_EXTENSION
         return made
 
-    monkeypatch.setattr(three.router, "_handshake", older)
+    monkeypatch.setattr(three.router, "_make_handshake", older)
     for node in (two, three):
         node.connect([one])
     assert network.clock.run(20, network.agree)
     ended = [node.router.termination_count for node in (one, two, three)]
     for node in (one, two, three):
         node.router.change_passwords((b"next", b"secret"), ())
-    network.clock.run(2 * KEY_LIFE_S)
+    network.clock.run(2 * TIMING.key_lifetime)
     keys = {
         (node.number, peer): len(link.overlay.keys)
         for node in (one, two, three)

@@ -25,7 +25,7 @@ from mesh.topology.wire import (
     split_pairs,
 )
 from tests.effort import effort
-from tests.mesh.peers import described
+from tests.mesh.topology.peers import described
 from tests.vectors import load, vectors
 
 SAMPLES = [
@@ -37,7 +37,7 @@ SAMPLES = [
 
 
 def fast(data: bytes) -> list[Described]:
-    """What a merge reads that knows nobody yet."""
+    """The peers that a merge into an empty topology decodes."""
     cut = split_pairs(data)
     return decode_stream(data) if cut is None else [decode_pair(pair) for pair in cut.unknown]
 
@@ -52,7 +52,7 @@ def bare(size: int, first: bytes = b"") -> bytes:
 
 
 @vectors("mesh", "topology.json")
-def test_the_references_bytes(vector: dict[str, Any]) -> None:
+def test_weave_nets_bytes_decode_to_expected_peers(vector: dict[str, Any]) -> None:
     data = bytes.fromhex(vector["hex"])
     expected = [described(peer) for peer in vector["peers"]]
     cut = split_pairs(data)
@@ -65,7 +65,7 @@ def test_the_references_bytes(vector: dict[str, Any]) -> None:
 
 
 @vectors("mesh", "topology.json")
-def test_the_references_entries_are_passed_on_as_they_came(vector: dict[str, Any]) -> None:
+def test_weave_nets_entries_are_relayed_unchanged(vector: dict[str, Any]) -> None:
     cut = split_pairs(bytes.fromhex(vector["hex"]))
     for pair in cut.unknown if cut is not None else ():
         peer = decode_pair(pair)
@@ -73,7 +73,7 @@ def test_the_references_entries_are_passed_on_as_they_came(vector: dict[str, Any
 
 
 @vectors("mesh", "gob-tolerance.json")
-def test_tolerance_is_the_references(vector: dict[str, Any]) -> None:
+def test_unusual_streams_are_accepted_or_refused_as_in_weave_net(vector: dict[str, Any]) -> None:
     data = bytes.fromhex(vector["hex"])
     if not vector["accepted"]:
         with pytest.raises(GobError):
@@ -124,7 +124,7 @@ def test_both_decoders_agree_on_mutated_bytes(sample: bytes, mutations: list[tup
 
 @settings(max_examples=effort(200, 60))
 @given(st.binary(max_size=200))
-def test_both_decoders_agree_on_anything_behind_our_descriptors(garbage: bytes) -> None:
+def test_both_decoders_agree_on_any_bytes_after_our_descriptors(garbage: bytes) -> None:
     for data in (garbage, DESCRIPTORS + garbage):
         assert outcome(fast, data) == outcome(decode_stream, data)
 
@@ -154,7 +154,7 @@ def legible_peer(peer: Described) -> Described:
 
 
 @given(st.lists(PEER, max_size=5))
-def test_what_is_encoded_is_decoded(peers: list[Described]) -> None:
+def test_encoded_peers_decode_to_the_same_peers(peers: list[Described]) -> None:
     data = encode(peers)
     shown = [legible_peer(peer) for peer in peers]
     assert decode_stream(data) == shown
@@ -162,13 +162,13 @@ def test_what_is_encoded_is_decoded(peers: list[Described]) -> None:
 
 
 @given(PEER)
-def test_the_bytes_of_an_entry_are_kept_only_where_we_would_write_them(peer: Described) -> None:
-    """What people cannot read still travels on as it came."""
+def test_entry_keeps_received_bytes_only_if_canonical(peer: Described) -> None:
+    """Unprintable text is still relayed as it was received."""
     pair = encode_pair(peer)
     assert decode_pair(pair).pair in (None, pair)
 
 
-def test_bytes_that_we_would_write_differently_are_not_passed_on() -> None:
+def test_noncanonical_bytes_are_not_relayed() -> None:
     peer = Described(PeerName(2), "two", 7, 1, 0, True, {PeerName(3): Link(PeerName(3), "a:1", True, True)})
     pair = encode_pair(peer)
     explicit_zero = pair.summary.replace(b"\2\1\0", b"\1\0\1\1\0")
@@ -179,7 +179,7 @@ def test_bytes_that_we_would_write_differently_are_not_passed_on() -> None:
         assert decode_pair(odd).pair is None
 
 
-def test_known_summaries_are_not_read_again() -> None:
+def test_known_summaries_are_not_decoded_again() -> None:
     peers = [described(peer) for peer in load("mesh", "topology.json")[6]["peers"]]
     known = {encode_pair(peer).summary: peer.name for peer in peers[1:]}
     cut = split_pairs(encode(peers), known)
@@ -188,7 +188,7 @@ def test_known_summaries_are_not_read_again() -> None:
     assert [decode_pair(pair) for pair in cut.unknown] == peers[:1]
 
 
-def test_names_are_48_bits_however_long_they_come() -> None:
+def test_names_of_any_length_are_cut_to_48_bits() -> None:
     summary = topology_wire._Summary(b"\x01\x02" + b"\0" * 5 + b"\x09", "long", 1, 1)
     links = [topology_wire._LinkSummary(b"\xff" * 9, "a:1")]
     data = gob.Encoder().add(topology_wire._SUMMARY, summary).add(topology_wire._LINKS, links).done()
@@ -197,11 +197,11 @@ def test_names_are_48_bits_however_long_they_come() -> None:
         assert list(decoded[0].links) == [(1 << 48) - 1]
 
 
-def test_an_odd_stream_does_not_slow_down_the_next() -> None:
+def test_unusual_stream_does_not_disable_fast_path() -> None:
     """The same descriptors with other values before them must not be remembered as unusual."""
-    topology_wire._shapes.clear()
+    topology_wire._prefix_cache.clear()
     usual = encode([Described(PeerName(2), "two", 5, 1, 0, True)])
-    cut = topology_wire._cut(usual)
+    cut = topology_wire._split_messages(usual)
     only_summary = cut.definitions + gob.encode_bytes(usual[slice(*cut.values[0])])
     swapped = cut.definitions + b"".join(gob.encode_bytes(usual[slice(*span)]) for span in reversed(cut.values))
     assert fast(only_summary) == []
@@ -213,16 +213,16 @@ def test_an_odd_stream_does_not_slow_down_the_next() -> None:
 def messages(peer: Described) -> tuple[list[bytes], bytes, bytes]:
     """One described peer as the definitions, the summary and the links of its stream."""
     usual = encode([peer])
-    cut = topology_wire._cut(usual)
+    cut = topology_wire._split_messages(usual)
     definitions = []
     cursor = gob.Cursor(cut.definitions)
     while cursor.position < cursor.end:
-        definitions.append(gob.encode_bytes(cursor.octets()))
+        definitions.append(gob.encode_bytes(cursor.read_bytes()))
     summary, links = (gob.encode_bytes(usual[slice(*span)]) for span in cut.values)
     return definitions, summary, links
 
 
-def test_descriptors_come_before_what_they_describe() -> None:
+def test_descriptors_must_precede_their_values() -> None:
     (of_summary, *of_links), summary, links = messages(Described(PeerName(2), "two", 5, 1, 0, True))
     as_released = [of_summary, summary, *of_links, links]
     assert [peer.name for peer in fast(b"".join(as_released))] == [2]
@@ -234,7 +234,7 @@ def test_descriptors_come_before_what_they_describe() -> None:
             decode_stream(data)
 
 
-def test_a_summary_without_links_says_nothing_but_has_to_be_one() -> None:
+def test_summary_without_links_is_ignored_but_must_be_valid() -> None:
     definitions, summary, links = messages(Described(PeerName(2), "two", 5, 1, 0, True))
     whole = b"".join([*definitions, summary, links])
     assert [peer.name for peer in fast(whole + summary)] == [2]
@@ -245,7 +245,7 @@ def test_a_summary_without_links_says_nothing_but_has_to_be_one() -> None:
         decode_stream(whole + malformed)
 
 
-def test_lengths_that_add_up_must_also_be_right() -> None:
+def test_wrong_lengths_with_right_sum_are_not_trusted() -> None:
     links = {PeerName(n): Link(PeerName(n), address, True, True) for n, address in ((3, "a"), (4, "bcd"))}
     definitions, summary, right = messages(Described(PeerName(2), "two", 5, 1, 0, True, links))
     wrong = right.replace(b"\1\1a", b"\1\2a").replace(b"\1\3bcd", b"\1\2bcd")
@@ -254,15 +254,15 @@ def test_lengths_that_add_up_must_also_be_right() -> None:
     assert outcome(fast, data) == outcome(decode_stream, data) == "refused"
 
 
-def test_descriptors_of_any_size_are_not_remembered() -> None:
-    topology_wire._shapes.clear()
+def test_oversized_descriptors_are_not_cached() -> None:
+    topology_wire._prefix_cache.clear()
     gob_decoder._plans.clear()
     fields = [gob.StructField(f"F{number}", f"F{number}", gob.UINT) for number in range(2000)]
     bulky = gob.Struct("peerSummary")
     bulky.fields = [gob.StructField("NameByte", "name", gob.BYTES), *fields]
     data = gob.Encoder().add(bulky, {"name": b"\0" * 6}).add(topology_wire._LINKS, []).done()
     assert [peer.name for peer in fast(data)] == [0]
-    assert not topology_wire._shapes
+    assert not topology_wire._prefix_cache
     assert not [key for key in gob_decoder._plans if len(key[2]) > 4096]
 
 
@@ -271,7 +271,7 @@ def test_descriptors_of_any_size_are_not_remembered() -> None:
     [b"\xff", b"\xf8" + b"\xff" * 8, bare(1), bare(3, b"\x04\x00"), b"\x7f", DESCRIPTORS[:-1], DESCRIPTORS + b"\x05"],
     ids=["no length", "huge length", "no type", "a string", "cut short", "cut descriptors", "cut value"],
 )
-def test_what_is_no_stream_is_refused(data: bytes) -> None:
+def test_malformed_stream_is_refused(data: bytes) -> None:
     with pytest.raises(GobError):
         fast(data)
     with pytest.raises(GobError):

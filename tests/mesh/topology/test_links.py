@@ -6,18 +6,18 @@ from random import Random
 import pytest
 
 from bench.topology import Peers, fresh
-from mesh.topology.links import Link, links_to, packed, pending_ends
+from mesh.topology.links import Link, links_to, pack_links, pending_ends
 from mesh.topology.routes import Routes
 from mesh.topology.wire import Described, encode_pair
 
 
 @pytest.mark.parametrize("count", [0, 1, 16, 300])
-def test_like_a_dictionary(count):
+def test_packed_links_behave_like_a_dictionary(count):
     rng = Random(count)
-    # Names of the octets that also frame a link.
+    # Names made of the bytes that also frame a link.
     names = {int.from_bytes(bytes(rng.choices((0, 1, 2, 6), k=6))) for _ in range(count)}
     links = {name: Link(name, f"10.0.0.{name % 250}:6783", rng.random() < 0.5, rng.random() < 0.5) for name in names}
-    found = packed(encode_pair(Described(1, "", 1, 1, 0, False, links)).links, len(links))
+    found = pack_links(encode_pair(Described(1, "", 1, 1, 0, False, links)).links, len(links))
     assert list(found.items()) == list(links.items()) == [(name, found[name]) for name in found]
     assert pending_ends(found) == pending_ends(links)
     some = {7, *list(names)[::3]}
@@ -25,7 +25,7 @@ def test_like_a_dictionary(count):
     assert 7 not in found and found.get(7) is None
 
 
-def test_memory_of_a_known_peer():
+def test_entry_with_packed_links_uses_little_memory():
     peers = Peers(500, 16, Random(1))
     peers.encode()
     topology = fresh(peers)

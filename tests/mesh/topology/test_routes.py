@@ -13,7 +13,7 @@ from mesh.topology.links import Link
 from mesh.topology.peers import Entry, Topology
 from mesh.topology.routes import Routes
 from mesh.topology.wire import Described, encode_messages, encode_pair, encode_stream
-from tests.mesh.peers import topology
+from tests.mesh.topology.peers import topology
 from tests.vectors import vectors
 
 
@@ -22,7 +22,7 @@ def table(routes: Any) -> dict[str, str]:
 
 
 @vectors("mesh", "routes.json")
-def test_tables(vector: dict[str, Any]) -> None:
+def test_tables_equal_weave_nets(vector: dict[str, Any]) -> None:
     for expected in vector["routes"]:
         routes = Routes(topology(expected["self"], vector["peers"]))
         routes.recalculate()
@@ -79,10 +79,10 @@ def test_tables_follow_changes(graphs: list[dict[int, dict[int, bool]]]) -> None
         for peer, listed in graph.items():
             current[peer] = {remote: up for remote, up in listed.items() if remote != peer}
             links = {PeerName(r): Link(PeerName(r), "", True, up) for r, up in current[peer].items()}
-            made._put(Entry(PeerName(peer), "", 7, version, links=links))
+            made._store_entry(Entry(PeerName(peer), "", 7, version, links=links))
             for remote in current[peer]:
                 if not made.knows(PeerName(remote)):
-                    made._put(Entry(PeerName(remote)))
+                    made._store_entry(Entry(PeerName(remote)))
         routes.recalculate()
         for symmetric, unicast, broadcast in (
             (True, routes.unicast, routes.broadcast),
@@ -105,7 +105,7 @@ def test_floods_and_unicast_paths_pass_the_reverse_path_check(seed: int) -> None
         made = Topology(name, "", 7, rng=rng)
         for peer in names:
             links = {other: Link(other, "", True, True) for one, other in pairs if one == peer != other}
-            made._put(Entry(peer, "", 7, 1, links=links))
+            made._store_entry(Entry(peer, "", 7, 1, links=links))
         routers[name] = Routes(made)
         routers[name].recalculate()
 
@@ -119,7 +119,7 @@ def test_floods_and_unicast_paths_pass_the_reverse_path_check(seed: int) -> None
                 assert routers[at].upstream(source) == previous
 
 
-def said(rng: Random, name: int, version: int, everybody: int) -> Described:
+def random_entry(rng: Random, name: int, version: int, everybody: int) -> Described:
     remotes = [remote for remote in rng.sample(range(1, everybody + 1), rng.randrange(5)) if remote != name]
     links = {PeerName(r): Link(PeerName(r), f"10.0.0.{r}:6783", True, rng.random() < 0.8) for r in remotes}
     return Described(PeerName(name), f"n{name}", 7, version, name, True, links)
@@ -127,13 +127,15 @@ def said(rng: Random, name: int, version: int, everybody: int) -> Described:
 
 @settings(max_examples=40)
 @given(st.integers(0, 1 << 32))
-def test_tables_follow_gossip_and_collection(seed: int) -> None:
+def test_tables_follow_gossip_and_removal_of_peers(seed: int) -> None:
     """Peers come, go and come back with other numbers; a search that starts from nothing agrees at every step."""
     rng = Random(seed)
     made = Topology(PeerName(8), "us", 9, rng=rng)
     routes = Routes(made)
     for version in range(1, 12):
-        peers = [said(rng, name, version, 14) for name in rng.sample(range(1, 15), rng.randrange(1, 6)) if name != 8]
+        peers = [
+            random_entry(rng, name, version, 14) for name in rng.sample(range(1, 15), rng.randrange(1, 6)) if name != 8
+        ]
         made.merge(encode_stream(encode_messages(encode_pair(peer)) for peer in peers))
         ends = set(made.ourself.links)
         for remote in rng.sample(sorted(made.names()), min(2, len(made))):
@@ -144,7 +146,7 @@ def test_tables_follow_gossip_and_collection(seed: int) -> None:
                 if rng.random() < 0.8:
                     made.establish_link(remote)
         if rng.random() < 0.7:
-            made.collect()
+            made.remove_unreachable()
         if rng.random() < 0.7:
             routes.recalculate()
             assert_plain_tables(made, routes)
@@ -172,7 +174,7 @@ def assert_plain_tables(made: Topology, routes: Routes) -> None:
 
 @settings(max_examples=25)
 @given(st.integers(0, 1 << 32))
-def test_a_broadcast_reaches_everybody_once(seed: int) -> None:
+def test_broadcast_reaches_every_peer_once(seed: int) -> None:
     """All nodes calculate for themselves; together they are one tree for each source."""
     rng = Random(seed)
     names = [PeerName(name) for name in rng.sample(range(1, 1000), 12)]
@@ -186,7 +188,7 @@ def test_a_broadcast_reaches_everybody_once(seed: int) -> None:
         made = Topology(ourself, "us", 9, rng=rng)
         for name in names:
             links = {remote: Link(remote, "", True, True) for remote in ends[name]}
-            made._put(Entry(name, "", 7, 1, links=links))
+            made._store_entry(Entry(name, "", 7, 1, links=links))
         nodes[ourself] = Routes(made)
         nodes[ourself].recalculate()
     for source in names:
@@ -228,7 +230,7 @@ def test_fanout_grows_with_the_logarithm(spokes: list[int], fanout: int) -> None
     assert routes.random_neighbours(Random(1), None) == [PeerName(n) for n in range(1, len(spokes) + 1)][:fanout]
 
 
-def test_the_excluded_neighbour_is_never_drawn() -> None:
+def test_excluded_neighbour_is_never_drawn() -> None:
     routes = star([0] * 20)
     for seed in range(50):
         chosen = routes.random_neighbours(Random(seed), PeerName(3))
@@ -236,7 +238,7 @@ def test_the_excluded_neighbour_is_never_drawn() -> None:
         assert PeerName(3) not in chosen
 
 
-def test_neighbours_are_drawn_by_how_many_they_lead_to() -> None:
+def test_neighbours_are_drawn_by_number_of_peers_behind_them() -> None:
     """Fan-out 9 of 12: how often each is left out, against drawing one by one with the remaining weights."""
     routes = star([7, 3, 1] + [0] * 9)
     weights = dict(routes.weights)

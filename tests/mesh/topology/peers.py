@@ -59,7 +59,7 @@ def topology(ourself: str, peers: list[dict[str, Any]]) -> Topology:
     """A topology that knows exactly these peers, `ourself` among them."""
     made = Topology(parse_peer_name(ourself), "", 1, rng=Random(1))
     for peer in peers:
-        made._put(entry(peer))
+        made._store_entry(entry(peer))
     return made
 
 

@@ -27,7 +27,7 @@ def record(*setups: float) -> Congestion:
         ((30.0,) * 4 + (0.01,) * 4, 100, 0.0),
     ],
 )
-def test_delay_follows_most_of_the_recent_links(setups: tuple[float, ...], peers: int, delay: float) -> None:
+def test_delay_follows_median_of_recent_setup_times(setups: tuple[float, ...], peers: int, delay: float) -> None:
     assert record(*setups).delay(100.0, peers) == pytest.approx(delay)
 
 
@@ -82,7 +82,7 @@ def test_newer_entry_of_a_neighbour_is_requested_only_after_a_digest() -> None:
     relay.topology.merge(owner.topology.encode([owner.ourself]))
     connection = relay.connections[reader.ourself]
     connection.outbox.notices.add(owner.ourself)
-    relay.flush(connection)
+    relay.on_writable(connection)
     mesh.clock.run(1)
     assert reader.topology.digest != owner.topology.digest
     reader._topology_gossip.send_digests()

@@ -1,4 +1,4 @@
-"""A busy router accepts many callers in few turns of its event loop."""
+"""A busy router accepts many connections in few iterations of its event loop."""
 
 import asyncio
 import contextlib
@@ -13,7 +13,7 @@ from tests.mesh.sim import Clock, SimOverlay
 CALLERS = 50
 
 
-async def test_waiting_callers_are_accepted_together():
+async def test_backlog_is_accepted_in_batches():
     config = MeshConfig(name=1, nickname="one", host="127.0.0.1", port=0)
     service = MeshService(config, uid=1, rng=Random(1), log=logging.getLogger("test"))
     service.attach_overlay(SimOverlay(Clock(), 0.0))
@@ -21,7 +21,7 @@ async def test_waiting_callers_are_accepted_together():
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(service.stop)
         for _ in range(CALLERS):
-            stack.enter_context(socket.create_connection(service._listen_sockets[0].getsockname()))
+            stack.enter_context(socket.create_connection(service._listener.getsockname()))
         for _ in range(CALLERS):
             await asyncio.sleep(0)
         assert len(list(service.router.all_connections())) == CALLERS

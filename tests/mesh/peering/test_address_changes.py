@@ -2,10 +2,10 @@
 
 import pytest
 
-from mesh.address_watch import is_ours
+from mesh.address_watch import is_local_address
 from mesh.base.names import PeerName
+from tests.mesh.session.handshakes import run, side
 from tests.mesh.sim import Network, Node
-from tests.mesh.test_introduction import run, side
 
 
 def move(network: Network, node: Node, address: str) -> None:
@@ -18,12 +18,12 @@ def move(network: Network, node: Node, address: str) -> None:
     del network.by_address[old]
     node.address = address
     network.by_address[address] = node
-    node.router.addresses_changed({old.rpartition(":")[0]})
+    node.router.on_addresses_changed({old.rpartition(":")[0]})
 
 
 @pytest.mark.parametrize("dialled", [True, False], ids=["it-had-called", "it-was-called"])
 @pytest.mark.parametrize("passwords", [(), (b"a",), (b"a", b"b")], ids=len)
-def test_who_gets_another_address_is_back_in_three_seconds(passwords: tuple[bytes, ...], dialled: bool) -> None:
+def test_router_with_new_address_reconnects_within_three_seconds(passwords: tuple[bytes, ...], dialled: bool) -> None:
     for seed in range(12):
         network = Network(seed)
         stays, moves = network.add(1, passwords=passwords), network.add(2, passwords=passwords)
@@ -39,31 +39,29 @@ def test_who_gets_another_address_is_back_in_three_seconds(passwords: tuple[byte
         assert stays.router.termination_count == ended + 1, "one interruption, and no second one"
 
 
-def test_an_address_that_others_use_costs_nothing() -> None:
+def test_loss_of_unused_address_closes_no_connection() -> None:
     network = Network(1)
     one, two = network.add(1), network.add(2)
     two.connect([one])
     assert network.clock.run(10, network.agree)
     link = one.router.connections[PeerName(2)]
-    one.router.addresses_changed({"10.9.9.9"})
+    one.router.on_addresses_changed({"10.9.9.9"})
     assert link.active
 
 
 @pytest.mark.parametrize("passwords", [(), (b"p",)], ids=["plain", "encrypted"])
-@pytest.mark.parametrize("beats", [1, 50, 1 << 63])
-def test_a_new_connection_beats_the_dead_one_also_at_a_peer_that_knows_no_extensions(
-    passwords: tuple[bytes, ...], beats: int
-) -> None:
+@pytest.mark.parametrize("uid_bound", [1, 50, 1 << 63])
+def test_replacing_connection_gets_lower_uid_than_lost_one(passwords: tuple[bytes, ...], uid_bound: int) -> None:
     """The peer keeps the connection with the lower uid."""
-    dialer = side(True, passwords=passwords, beats=beats, conn_id=0xFEDCBA9876543210)
+    dialer = side(True, passwords=passwords, uid_bound=uid_bound, conn_id=0xFEDCBA9876543210)
     acceptor = side(False, passwords=passwords, conn_id=0x123456789ABCDEF0)
     run(dialer, acceptor)
     assert dialer.result is not None
     assert acceptor.result is not None
-    assert dialer.result.connection_uid == acceptor.result.connection_uid < beats
+    assert dialer.result.connection_uid == acceptor.result.connection_uid < uid_bound
 
 
-def test_which_addresses_this_host_has() -> None:
-    assert is_ours("127.0.0.1")
-    assert not is_ours("192.0.2.1")
-    assert not is_ours("2001:db8::1")
+def test_only_addresses_of_this_host_are_local() -> None:
+    assert is_local_address("127.0.0.1")
+    assert not is_local_address("192.0.2.1")
+    assert not is_local_address("2001:db8::1")

@@ -9,7 +9,7 @@ from mesh.topology.routes import Routes
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_entries_that_come_before_those_that_lead_to_them(seed):
+def test_incremental_routes_equal_fresh_ones_for_entries_in_any_order(seed):
     rng = Random(seed)
     peers = Peers(30, 4, rng)
     topology = fresh(peers)
@@ -19,7 +19,7 @@ def test_entries_that_come_before_those_that_lead_to_them(seed):
         if rng.random() < 0.5:
             routes.recalculate()
         # A newcomer is spared, but not the peers that only it lists.
-        topology.collect(set(filter(topology.describes, peers.said)))
+        topology.remove_unreachable(set(filter(topology.has_entry, peers.said)))
         routes.recalculate()
     whole = fresh(peers)
     whole.merge(encoded(list(peers.said.values())))

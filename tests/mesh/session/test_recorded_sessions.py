@@ -8,7 +8,7 @@ import pytest
 
 from mesh.base.config import MeshConfig
 from mesh.base.names import parse_peer_name
-from mesh.peering.admission import duplicates_kept
+from mesh.peering.admission import break_tie
 from mesh.peering.connection_maker import DirectPeer
 from mesh.router import Router
 from mesh.session.messages import Tag, decode_gossip, encode_gossip
@@ -37,7 +37,7 @@ class Listening:
 
 @pytest.mark.parametrize("ours", ["dialer", "acceptor"])
 @vectors("mesh", "session-plain.json")
-def test_a_real_router_finds_in_us_what_it_expects(vector: dict[str, Any], ours: str) -> None:
+def test_recorded_weave_net_session_is_accepted_to_its_end(vector: dict[str, Any], ours: str) -> None:
     """Everything that one side of a real session sent is understood, and the connection stays to its end."""
     theirs = "acceptor" if ours == "dialer" else "dialer"
     clock, rng = Clock(), Random(1)
@@ -52,9 +52,9 @@ def test_a_real_router_finds_in_us_what_it_expects(vector: dict[str, Any], ours:
     if ours == "dialer":
         # A direct target: there, an unknown peer may answer.
 
-        router.connect([DirectPeer("peer", ("192.168.77.1:6783",), True)])
+        router.maker.add_direct_peers([DirectPeer("peer", ("192.168.77.1:6783",), True)])
     local, remote = ("192.168.77.2", 40000), ("192.168.77.1", 6783)
-    connection = router.opened(wire, local=local, remote=remote, attempt=1 if ours == "dialer" else 0)
+    connection = router.add_stream(wire, local=local, remote=remote, attempt=1 if ours == "dialer" else 0)
     played = 0
     for message in vector["messages"]:
         if message["dir"] != theirs:
@@ -88,8 +88,8 @@ def test_gossip_headers_re_encode_to_the_recorded_bytes(vector: dict[str, Any]) 
 
 
 @vectors("mesh", "tiebreak.json")
-def test_of_two_connections_the_lower_uid_stays(vector: dict[str, Any]) -> None:
-    keep_existing, keep_new = duplicates_kept(int(vector["existing_uid"]), int(vector["new_uid"]))
+def test_duplicate_connection_with_lower_uid_wins(vector: dict[str, Any]) -> None:
+    keep_existing, keep_new = break_tie(int(vector["existing_uid"]), int(vector["new_uid"]))
     expected = {
         "new kept, existing closed": (False, True),
         "new closed, existing kept": (True, False),

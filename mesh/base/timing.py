@@ -1,0 +1,115 @@
+"""Every interval, timeout and backoff of the mesh, with its reason. All times are in seconds."""
+
+from typing import NamedTuple
+
+from mesh.base.timers import Backoff, ScaledWait
+
+
+class Timing(NamedTuple):
+    """The mesh's intervals. Waits that routes depend on must stay short, so they stop growing at 400 peers."""
+
+    # --- TCP ---
+    # The kernel retransmits a SYN after 1 and 3 s, and then only after 7 s, so a new attempt is quicker.
+    dial_timeout: float = 3.5
+    # A busy router sees that timeout before a connect that completed in time, so it checks again after this wait.
+    dial_recheck: float = 0.01
+    resolve_timeout: float = 10.0
+    # The pause after a failed accept, and the minimum time between two log lines about such failures.
+    accept_retry: float = 0.05
+    accept_log_interval: float = 60.0
+    # The idle time before a keep-alive probe. The dialer must notice soon that a rebooted peer has lost the stream.
+    keepalive_idle_outbound: int = 3
+    keepalive_idle_inbound: int = 15
+    keepalive_interval: int = 1
+    # The kernel ends a stream after this time without an acknowledgement.
+    keepalive_timeout: float = 90.0
+    # The cap on TCP's retransmission backoff, so that a stream resumes soon after an outage.
+    max_retransmit: float = 1.0
+    # The wait after an address change on the host, so that an address that is replaced at once ends no connection.
+    address_settle: float = 0.25
+
+    # --- one connection ---
+    # The time limits for the peer's protocol header, and for the rest of the handshake.
+    header_timeout: float = 10.0
+    handshake_timeout: float = 60.0
+    # How long the dialer waits for the acceptor's first message, if its own depends on that.
+    dialer_wait: float = 0.5
+    # With several passwords it waits only as long as a peer with one password needs: this, and three round trips.
+    dialer_short_wait: float = 0.05
+    # The wait between refusing a peer and resetting its connection, so that it can read the reason.
+    refusal_delay: float = 0.1
+    # The interval of heartbeats and digests, and the silence after which a connection is closed.
+    heartbeat: float = 30.0
+    read_timeout: float = 60.0
+    # The age at which a session key is replaced (rekeying). It is checked at each heartbeat.
+    key_lifetime: float = 3600.0
+
+    # --- dialling ---
+    # Changes are batched for this long before targets are evaluated.
+    evaluation_delay: ScaledWait = ScaledWait(0.1, 0.005, 2.1)
+    # The minimum time between two searches for addresses, each of which reads all entries.
+    search_interval: ScaledWait = ScaledWait(0.0, 0.005)
+    # Of two routers that learn of each other by gossip, one dials, and the other waits this long for it.
+    inbound_wait: ScaledWait = ScaledWait(1.5, 0.1)
+    # Targets that are due within this time are dialled together.
+    dial_window: float = 0.25
+    # With `--mesh-degree`: the time without new peers after which a direct peer that no relay reaches is dialled.
+    discovery_wait: float = 2.0
+    # How long to remember a connection that the peer may still hold, and to redial it if this host lost its address.
+    lost_connection_memory: float = 600.0
+    # The backoff for a peer that answers and refuses. For a silent address it only spaces the log lines.
+    retry: Backoff = Backoff(2.0, 360.0, 1.5, jitter=(0.5, 1.5))
+    # A connection that lived this long resets the backoff: it is retried at once when it ends.
+    retry_reset: float = 5.0
+    # The mean time between attempts at a silent address is this share of the silence so far, within these bounds. An
+    # attempt is a few small packets, and all silent addresses together are dialled at most once per `retry_spacing`.
+    retry_silent_share: float = 1 / 150
+    retry_silent_min: float = 1.0
+    retry_silent_max: float = 5.0
+    retry_spacing: float = 0.05
+    # A name collision counts as resolved after this time without a recurrence. It exceeds the longest retry delay.
+    collision_memory: float = 720.0
+
+    # --- topology and gossip ---
+    # How often a router gossips its full state. Counted from its own start, so that routers do not all send at once.
+    periodic_gossip: float = 30.0
+    # Link changes are batched for this long: a joining node causes many, and every announcement reaches all peers.
+    announce_delay: ScaledWait = ScaledWait(0.05, 0.01, 1.0)
+    # Multiples of that delay: the longest wait while links keep changing, and the waits of relayed and early entries.
+    max_announce_factor: float = 10.0
+    relay_factor: float = 0.25
+    early_entry_factor: float = 0.1
+    # The time without a topology change, beyond that delay, after which digests verify convergence.
+    verify_delay: float = 1.5
+    # Changes are batched for this long before routes are recalculated.
+    route_delay: ScaledWait = ScaledWait(0.1, 0.005, 2.1)
+    # The batching delay after a quiet second: containers have no connectivity until routes follow a replaced router.
+    prompt_delay: float = 0.01
+    # The wait after an update before unreachable peers are removed.
+    removal_delay: float = 1.0
+    # How long to keep a new peer that no link leads to, since the entries that list its links may come later.
+    unlinked_peer_grace: float = 5.0
+    # How long to wait for an entry from one neighbour before requesting it from another.
+    request_timeout: float = 1.0
+    # How long a removed peer's last entry is refused, since slower neighbours still send it.
+    tombstone_lifetime: float = 10.0
+    # How long duplicates of a message on an unknown channel are dropped.
+    surrogate_memory: float = 30.0
+
+    # --- overload ---
+    # How long the setup times of links are remembered, and the setup time that round trips alone explain.
+    congestion_memory: float = 15.0
+    normal_setup: float = 0.2
+    # The limit for postponing work. It grows with the mesh, as the cost of an announcement does.
+    max_congestion_delay: ScaledWait = ScaledWait(0.0, 0.1, 10.0)
+
+    # --- replication ---
+    # The time in which a broadcast or a topology change normally reaches all routers.
+    convergence_time: ScaledWait = ScaledWait(0.5, 0.03, 12.5)
+    # The wait before a digest after a repair, so that the messages of one response cause only one.
+    digest_delay: float = 0.1
+    # How long a notice keeps the mesh mixed: three heartbeats and a margin.
+    mixed_lifetime: float = 100.0
+
+
+TIMING = Timing()

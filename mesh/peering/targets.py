@@ -1,0 +1,73 @@
+"""A target is an address that this router dials. This module keeps its state and decides when to retry it.
+
+Exponential backoff applies to peers that answer and refuse. A silent address is retried every second at first, and
+backoff only spaces the log lines about it.
+"""
+
+from dataclasses import dataclass
+from enum import Enum, auto
+from math import inf
+from random import Random
+
+from mesh.base.names import PeerName
+from mesh.base.timing import Timing
+
+
+class TargetState(Enum):
+    """A target is suspended while its peer is connected to us in another way."""
+
+    WAITING = auto()
+    ATTEMPTING = auto()
+    CONNECTED = auto()
+    SUSPENDED = auto()
+
+
+@dataclass(slots=True)
+class Target:
+    """One address (`ip:port`). Times are the scheduler's; `try_after` is None if it is never retried."""
+
+    address: str
+    try_after: float | None
+    # Whether the first attempt is waiting for the peer to dial us instead.
+    awaits_inbound: bool = False
+    state: TargetState = TargetState.WAITING
+    last_error: str | None = None
+    attempts: int = 0
+    # Attempts before `backoff_until` are quiet: they are not logged, and do not count as `failures`.
+    failures: int = 0
+    backoff_until: float = 0.0
+    quiet: bool = False
+    # The peer that last answered at this address.
+    name: PeerName | None = None
+    silent_since: float | None = None
+    connected_at: float = inf
+
+    @property
+    def retry_pending(self) -> bool:
+        return self.state is TargetState.WAITING and self.try_after is not None
+
+    def retry_now(self, now: float) -> None:
+        """Reset the backoff, and make the target due."""
+        self.failures, self.awaits_inbound = 0, False
+        self.try_after = self.backoff_until = now
+
+    def back_off(self, now: float, timing: Timing, rng: Random) -> None:
+        """Schedule the next attempt after a failure."""
+        self.state = TargetState.WAITING
+        if self.try_after is None:
+            return
+        if not self.quiet:
+            self.failures += 1
+            self.backoff_until = now + timing.retry.delay(self.failures, rng)
+        self.try_after = self.backoff_until
+
+    def retry_silent(self, now: float, timing: Timing, rng: Random, waiting_targets: int) -> None:
+        """Schedule the next attempt after one that got no answer."""
+        self.back_off(now, timing, rng)
+        if self.try_after is None:
+            return
+        if self.silent_since is None:
+            self.silent_since = now
+        pause = max((now - self.silent_since) * timing.retry_silent_share, timing.retry_silent_min)
+        pause = max(min(pause, timing.retry_silent_max), timing.retry_spacing * waiting_targets)
+        self.try_after = min(self.try_after, now + pause * rng.uniform(*timing.retry.jitter))

@@ -1,0 +1,32 @@
+"""The interface through which gossip and dialling use their router, which is in a higher layer."""
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from typing import Protocol
+
+from mesh.base.config import MeshConfig
+from mesh.base.counters import Guard
+from mesh.base.names import PeerName
+from mesh.session.connection import Connection
+from mesh.topology.peers import Merge, Topology
+from mesh.topology.routes import Routes
+
+
+class LocalRouter(Protocol):
+    """The members are documented in `mesh.router.Router`."""
+
+    config: MeshConfig
+    topology: Topology
+    routes: Routes
+    guards: Counter[Guard]
+
+    @property
+    def connections(self) -> Mapping[PeerName, Connection]: ...
+
+    def all_connections(self) -> Iterable[Connection]: ...
+
+    def fresh_routes(self) -> Routes: ...
+
+    def congestion_delay(self) -> float: ...
+
+    def on_merge(self, merge: Merge, stale_entries: set[PeerName]) -> None: ...
