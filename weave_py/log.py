@@ -1,8 +1,8 @@
 """Writes the log to stderr in the format that scripts parse: `INFO: 2006/01/02 15:04:05.000000 message`.
 
 Control characters in arguments (nicknames, addresses, errors) are escaped, so that peers and users cannot forge lines
-or control a terminal; texts of this program may have several lines. Lines have a maximum length, repeated lines about
-one source a maximum rate, and a log file of our own is rotated.
+or control a terminal; weave_py's own messages may have several lines. Lines have a maximum length, repeated lines about
+one source are rate limited, and a log file that `weave launch` has opened is rotated.
 """
 
 import contextlib
@@ -17,8 +17,8 @@ from functools import lru_cache
 from pathlib import Path
 
 from linux.files import make_private, open_private
+from mesh.base.rate_limit import SourceLimiter
 from mesh.base.text import legible
-from mesh.peering.pending_handshakes import Allowance
 
 _LEVELS = {"debug": 10, "info": 20, "warning": 30, "warn": 30, "error": 40, "fatal": 50, "panic": 50}
 # Names the file behind standard output and error, if it is to be rotated.
@@ -26,24 +26,24 @@ FILE_VARIABLE = "WEAVE_LOG_FILE"
 MAX_LINE_CHARACTERS = 4096
 _MAX_FILE_BYTES = 16 << 20
 _KEPT_FILES = 4
-# Limit for lines of one kind about one source: hundreds at once are normal in a large mesh, then two a second.
-_BURST, _RATE_PER_S, _SOURCES = 300.0, 2.0, 4096
+# The rate limit for lines of one kind about one source. Hundreds at once are normal in a large mesh.
+_BURST, _RATE_PER_S, _MAX_SOURCES = 300.0, 2.0, 4096
 _ADDRESS = re.compile(r"\[?([0-9a-f.:]*[.:][0-9a-f.:]*)\]?:[0-9]+")
 # The length of the longest escape sequence of one character.
 _ESCAPE_CHARACTERS = 6
 
 
 def printable(text: str) -> str:
-    """The whole text, with control characters, direction marks and bytes that are not UTF-8 escaped."""
+    """Return the whole text, with control characters, direction marks and bytes that are not UTF-8 escaped."""
     return legible(text, _ESCAPE_CHARACTERS * len(text))
 
 
-def _argument(value: object) -> object:
+def _escape_argument(value: object) -> object:
     return value if isinstance(value, int | float) else printable(str(value))
 
 
 @lru_cache(maxsize=1)
-def _date(seconds: int) -> str:
+def _format_date(seconds: int) -> str:
     return time.strftime("%Y/%m/%d %H:%M:%S", time.localtime(seconds))
 
 
@@ -52,40 +52,40 @@ class Formatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         seconds, microseconds = divmod(round(record.created * 1e6), 10**6)
-        at = f"{_date(seconds)}.{microseconds:06d}"
+        timestamp = f"{_format_date(seconds)}.{microseconds:06d}"
         level = "FATA" if record.levelno >= logging.CRITICAL else record.levelname[:4]
         message = str(record.msg)
         if record.args and not isinstance(record.args, Mapping):
-            message %= tuple(map(_argument, record.args))
+            message %= tuple(map(_escape_argument, record.args))
         elif record.args:
             message = record.getMessage()
         if len(message) > MAX_LINE_CHARACTERS:
             message = f"{message[:MAX_LINE_CHARACTERS]}… ({len(message) - MAX_LINE_CHARACTERS} more characters)"
-        line = f"{level}: {at} {message}"
+        line = f"{level}: {timestamp} {message}"
         return f"{line}\n{self.formatException(record.exc_info)}" if record.exc_info else line
 
 
-class Flood(logging.Filter):
-    """Drops lines of one kind about one source that come too fast, and later logs their number."""
+class RateLimitFilter(logging.Filter):
+    """Suppresses lines of one kind about one source that exceed the rate limit, and later logs their number."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._allowance = Allowance(_BURST, _RATE_PER_S, _SOURCES)
-        self._left_out: dict[str, int] = {}
+        self._limiter = SourceLimiter(_BURST, _RATE_PER_S, _MAX_SOURCES)
+        self._suppressed: dict[str, int] = {}
         self.count = 0
 
     def filter(self, record: logging.LogRecord) -> bool:
         if record.levelno <= logging.DEBUG:
             return True
-        found = _ADDRESS.match(str(record.args[0])) if isinstance(record.args, tuple) and record.args else None
-        kind = f"{str(record.msg)[:80]} {found[1] if found else ''}"
-        if not self._allowance.take(kind, time.monotonic()):
+        address = _ADDRESS.match(str(record.args[0])) if isinstance(record.args, tuple) and record.args else None
+        kind = f"{str(record.msg)[:80]} {address[1] if address else ''}"
+        if not self._limiter.take(kind, time.monotonic()):
             self.count += 1
-            if len(self._left_out) < _SOURCES:
-                self._left_out[kind] = self._left_out.get(kind, 0) + 1
+            if len(self._suppressed) < _MAX_SOURCES:
+                self._suppressed[kind] = self._suppressed.get(kind, 0) + 1
             return False
-        if self._left_out and kind in self._left_out:
-            record.msg = f"{record.msg} (and {self._left_out.pop(kind)} similar lines, not shown)"
+        if self._suppressed and kind in self._suppressed:
+            record.msg = f"{record.msg} (and {self._suppressed.pop(kind)} similar lines, not shown)"
         return True
 
 
@@ -102,13 +102,13 @@ class LogFile:
 
     def reopen(self) -> None:
         """Open a new file with the same name, after the old one was renamed."""
-        opened = open_private(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+        descriptor = open_private(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
         for standard in (1, 2):
-            os.dup2(opened, standard)
-        os.close(opened)
+            os.dup2(descriptor, standard)
+        os.close(descriptor)
 
     def rotate_if_full(self) -> None:
-        """Begin a new file if this one is large; the old ones are kept as `.1` and so on."""
+        """Begin a new file if this one is large. The old ones are kept as `.1` and so on."""
         if os.fstat(2).st_size < self._size:
             return
         # A file that cannot be renamed, for example a mounted one, is not rotated.
@@ -120,8 +120,8 @@ class LogFile:
             self.reopen()
 
 
-class _Output(logging.StreamHandler):  # type: ignore[type-arg]
-    """Writes to standard error, and rotates it if it is a file of ours."""
+class _StderrHandler(logging.StreamHandler):  # type: ignore[type-arg]
+    """Writes to standard error, and rotates it if it is our log file."""
 
     def __init__(self, file: LogFile | None) -> None:
         super().__init__(sys.stderr)
@@ -133,17 +133,17 @@ class _Output(logging.StreamHandler):  # type: ignore[type-arg]
             self._file.rotate_if_full()
 
 
-def _open_anew(file: LogFile | None) -> None:
-    """Handle SIGHUP, which log rotation sends. Without a file of ours it is ignored."""
-    said = "=== received SIGHUP ==="
+def _on_sighup(file: LogFile | None) -> None:
+    """Handle SIGHUP, which logrotate sends. Without a log file of ours it is only logged."""
+    message = "=== received SIGHUP ==="
     if file is not None:
         try:
             file.reopen()
-            said += " the log was opened anew"
+            message += " the log was reopened"
         except OSError as error:
-            said += f" the log stays where it is: {error.strerror}"
+            message += f" the log cannot be reopened: {error.strerror}"
     # Not through the logger, since the signal may interrupt it.
-    record = logging.LogRecord("weave", logging.INFO, "", 0, said, None, None)
+    record = logging.LogRecord("weave", logging.INFO, "", 0, message, None, None)
     os.write(2, f"{Formatter().format(record)}\n".encode())
 
 
@@ -151,10 +151,10 @@ def set_up(level: str) -> logging.Logger:
     """Set up the program's logger, which writes to stderr."""
     path = os.environ.get(FILE_VARIABLE)
     file = LogFile(Path(path)) if path else None
-    handler = _Output(file)
+    handler = _StderrHandler(file)
     handler.setFormatter(Formatter())
-    handler.addFilter(Flood())
-    signal.signal(signal.SIGHUP, lambda number, frame: _open_anew(file))
+    handler.addFilter(RateLimitFilter())
+    signal.signal(signal.SIGHUP, lambda number, frame: _on_sighup(file))
     logger = logging.getLogger("weave")
     logger.handlers[:] = [handler]
     logger.propagate = False
@@ -165,19 +165,19 @@ def set_up(level: str) -> logging.Logger:
     return logger
 
 
-def left_out(logger: logging.Logger) -> int:
-    """How many lines a logger has left out because too many of their kind came."""
-    filters = (each for handler in logger.handlers for each in handler.filters)
-    return sum(each.count for each in filters if isinstance(each, Flood))
+def count_suppressed(logger: logging.Logger) -> int:
+    """Return how many lines the logger's rate limit has suppressed."""
+    filters = (log_filter for handler in logger.handlers for log_filter in handler.filters)
+    return sum(log_filter.count for log_filter in filters if isinstance(log_filter, RateLimitFilter))
 
 
 def options_line(given: Mapping[str, str]) -> str:
-    """The line `Command line options: map[...]`, sorted; secrets were replaced before."""
+    """Return the line `Command line options: map[...]`, sorted. The caller has replaced secrets."""
     return "Command line options: map[" + " ".join(f"{name}:{value}" for name, value in sorted(given.items())) + "]"
 
 
-class _Prefix(logging.Filter):
-    """Adds the name of the part that logs, unless the line begins with it."""
+class _PrefixFilter(logging.Filter):
+    """Prepends the name of the subsystem that logs, unless the line begins with one."""
 
     def __init__(self, prefix: str) -> None:
         super().__init__()
@@ -190,7 +190,7 @@ class _Prefix(logging.Filter):
 
 
 def prefixed(log: logging.Logger, prefix: str) -> logging.Logger:
-    """A logger whose lines begin with a part's name, such as `[allocator 00:00:00:00:00:01]`."""
+    """Return a logger whose lines begin with a subsystem's name, such as `[allocator 00:00:00:00:00:01]`."""
     child = log.getChild(prefix)
-    child.filters = [_Prefix(prefix)]
+    child.filters = [_PrefixFilter(prefix)]
     return child

@@ -1,6 +1,6 @@
-"""Notifications to systemd, if it asked for them: ready, stopping, alive.
+"""Notifications to systemd (ready, stopping, watchdog) and socket activation.
 
-Socket units hand over sockets that listen already. Source: sd_notify(3), sd_watchdog_enabled(3), sd_listen_fds(3).
+Source: sd_notify(3), sd_watchdog_enabled(3), sd_listen_fds(3).
 """
 
 import asyncio
@@ -10,8 +10,8 @@ import socket
 
 _FIRST_DESCRIPTOR = 3
 READY, STOPPING, ALIVE = "READY=1", "STOPPING=1", "WATCHDOG=1"
-# Longest wait until systemd reads a notification. Signs of life do not wait.
-_PATIENCE_S = 5.0
+# The longest wait until systemd reads a notification. Watchdog keep-alives never wait.
+_SEND_TIMEOUT_S = 5.0
 
 
 def notify(state: str) -> None:
@@ -20,19 +20,19 @@ def notify(state: str) -> None:
     if path:
         address = "\0" + path[1:] if path.startswith("@") else path
         with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
-            sock.settimeout(0.0 if state == ALIVE else _PATIENCE_S)
+            sock.settimeout(0.0 if state == ALIVE else _SEND_TIMEOUT_S)
             sock.sendto(state.encode(), address)
 
 
 def watchdog_interval() -> float | None:
-    """Seconds between two signs of life, half of systemd's time limit; None if it has no limit."""
+    """Return the seconds between two keep-alives, half of the watchdog's timeout; None if there is no watchdog."""
     limit = os.environ.get("WATCHDOG_USEC", "")
-    meant = os.environ.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
-    return int(limit) / 2e6 if meant and limit.isdecimal() and int(limit) else None
+    is_for_us = os.environ.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
+    return int(limit) / 2e6 if is_for_us and limit.isdecimal() and int(limit) else None
 
 
-async def show_life() -> None:
-    """Send signs of life from the event loop, so that they stop if it hangs. Returns at once if none are needed."""
+async def feed_watchdog() -> None:
+    """Send keep-alives from the event loop, so that they stop if it hangs. Returns at once without a watchdog."""
     interval = watchdog_interval()
     while interval is not None:
         notify(ALIVE)
@@ -40,20 +40,20 @@ async def show_life() -> None:
 
 
 def sockets_are_passed() -> bool:
-    """Whether a socket unit started this process, or belongs to its service."""
+    """Return whether systemd has passed sockets to this process."""
     return os.environ.get("LISTEN_PID") == str(os.getpid())
 
 
-def passed_sockets() -> dict[str, socket.socket]:
-    """Unix sockets that a socket unit opened for this process, by path. Call this only once."""
+def take_passed_sockets() -> dict[str, socket.socket]:
+    """Return the unix sockets that a socket unit opened for this process, by path. Call this only once."""
     passed, count = sockets_are_passed(), os.environ.pop("LISTEN_FDS", "")
     os.environ.pop("LISTEN_PID", None)
     if not passed or not count.isdecimal():
         return {}
-    found = {}
+    listeners = {}
     for descriptor in range(_FIRST_DESCRIPTOR, _FIRST_DESCRIPTOR + int(count)):
         listener = socket.socket(fileno=descriptor)
         listener.set_inheritable(False)
         if listener.family == socket.AF_UNIX:
-            found[str(listener.getsockname())] = listener
-    return found
+            listeners[str(listener.getsockname())] = listener
+    return listeners

@@ -33,7 +33,7 @@ _CORE = (
 )
 _START = (
     "tests/weave_py/cli/test_launch.py::test_launch_stop_and_reset",
-    "tests/weave_py/daemon/test_task_failures.py",
+    "tests/weave_py/daemon/test_supervisor.py",
     "tests/weave_py/docker/test_networks.py",
 )
 _WITH_ENGINE = ("engine", "compose", "options_engine", "unit")

@@ -12,7 +12,16 @@ import pytest
 
 from tests.weave_py.status import captures
 from weave_py.config.settings import parse
-from weave_py.log import FILE_VARIABLE, MAX_LINE_CHARACTERS, Flood, Formatter, left_out, options_line, printable, set_up
+from weave_py.log import (
+    FILE_VARIABLE,
+    MAX_LINE_CHARACTERS,
+    Formatter,
+    RateLimitFilter,
+    count_suppressed,
+    options_line,
+    printable,
+    set_up,
+)
 
 LEVELS = {"DEBU": logging.DEBUG, "INFO": logging.INFO, "WARN": logging.WARNING, "ERRO": logging.ERROR}
 
@@ -22,8 +31,8 @@ def record(level: int, text: str, *arguments: object) -> logging.LogRecord:
 
 
 @pytest.mark.parametrize("name", captures.names("log.*.txt"))
-def test_lines(name: str) -> None:
-    """Every captured entry comes out of its level, its moment and its message."""
+def test_formatted_lines_equal_those_of_weave_net(name: str) -> None:
+    """Every captured line is reproduced from its level, time and message."""
     entries = re.findall(r"(?m)^((\w{4}): (\S+ \S+) (.*(?:\n(?!\w{4}: ).+)*))", captures.text(name))
     assert entries
     for entry, level, moment, text in entries:
@@ -36,7 +45,7 @@ STARTS = [name for name in captures.names("log.*.txt") if "options: map[" in cap
 
 
 @pytest.mark.parametrize("name", STARTS)
-def test_options(name: str) -> None:
+def test_options_line_equals_that_of_weave_net(name: str) -> None:
     """The flags of a captured start make the captured line, secrets left out."""
     found = re.search(r"Command line options: map\[(.*)\]", captures.text(name))
     assert found is not None
@@ -45,14 +54,14 @@ def test_options(name: str) -> None:
     assert options_line(given) == found[0]
 
 
-def test_what_others_chose_forges_no_line() -> None:
+def test_control_characters_in_arguments_cannot_forge_a_line() -> None:
     line = Formatter().format(record(logging.INFO, "peer %s left after %d s", "x\nFATA: \x1b[2J\u2028", 5))
     assert line.endswith(r" peer x\nFATA: \x1b[2J\u2028 left after 5 s")
     own = Formatter().format(record(logging.INFO, "=== received SIGINT/SIGTERM ===\n*** exiting"))
     assert own.endswith(" === received SIGINT/SIGTERM ===\n*** exiting")
 
 
-def test_tracebacks_follow(capsys: pytest.CaptureFixture[str]) -> None:
+def test_traceback_follows_its_line(capsys: pytest.CaptureFixture[str]) -> None:
     log = set_up("warning")
     log.info("not shown")
     try:
@@ -65,20 +74,20 @@ def test_tracebacks_follow(capsys: pytest.CaptureFixture[str]) -> None:
     assert shown[-1] == "ValueError: why"
 
 
-def test_a_line_has_its_length() -> None:
+def test_overlong_line_is_truncated() -> None:
     line = Formatter().format(record(logging.INFO, "->[%s] %s", "10.0.0.1:1", "x" * 65536))
     assert len(line) < MAX_LINE_CHARACTERS + 100
 
 
-def test_a_flood_about_one_source_leaves_lines_about_others() -> None:
+def test_rate_limit_for_one_source_spares_other_sources() -> None:
     """Other ports of an address are the same source, other lines about it another kind."""
-    flood = Flood()
+    flood = RateLimitFilter()
     passed = [flood.filter(record(logging.INFO, "->[%s] %s", f"10.0.0.1:{port}", "refused")) for port in range(5000)]
     assert 300 <= sum(passed) < 400
     logger = logging.Logger("flooded")
     logger.addHandler(handler := logging.NullHandler())
     handler.addFilter(flood)
-    assert left_out(logger) == 5000 - sum(passed)
+    assert count_suppressed(logger) == 5000 - sum(passed)
     assert flood.filter(record(logging.INFO, "->[%s] %s", "10.0.0.2:1", "refused"))
     assert flood.filter(record(logging.INFO, "->[%s|%s] %s", "10.0.0.1:1", "peer", "added"))
 
@@ -102,8 +111,7 @@ log.info("after the move")
 """
 
 
-def test_the_file_is_rotated_and_opened_anew(tmp_path: Path) -> None:
-    """By size, and when log rotation moved it and sent SIGHUP, which ends nothing."""
+def test_log_file_is_rotated_when_full_and_reopened_on_sighup(tmp_path: Path) -> None:
     path = tmp_path / "weaver.log"
     path.with_name("weaver.log.1").touch(0o644)
     with path.open("ab") as log:
@@ -113,7 +121,7 @@ def test_the_file_is_rotated_and_opened_anew(tmp_path: Path) -> None:
         )  # fmt: skip
     assert done.returncode == 0
     assert path.read_text().splitlines()[-1].endswith("after the move")
-    assert "the log was opened anew" in path.read_text()
+    assert "the log was reopened" in path.read_text()
     assert path.with_name("weaver.log.moved").read_text().endswith("a word of others\n")
     assert path.with_name("weaver.log.1").stat().st_size >= 20000
     lines = "".join(file.read_text() for file in tmp_path.iterdir())

@@ -25,7 +25,7 @@ _CHUNK_BYTES = 1 << 16
 _MAX_DESCRIPTORS = 4
 
 Respond = Callable[[Request], Awaitable[Answer]]
-HandOn = Callable[[socket.socket], Awaitable[None]]
+HandOn = Callable[[socket.socket], Awaitable[object]]
 
 
 class CniServer:
@@ -38,23 +38,19 @@ class CniServer:
         self._log = log
         self._slots = asyncio.Semaphore(_MAX_CALLS)
         self._tasks: set[asyncio.Task[None]] = set()
-        self._accepting: asyncio.Task[None] | None = None
-
-    def start(self) -> None:
-        """Begin to accept connections."""
-        self._listener.setblocking(False)
-        self._accepting = asyncio.get_running_loop().create_task(self._accept())
+        listener.setblocking(False)
 
     async def stop(self) -> None:
-        """Accept no more connections and cancel current calls."""
-        tasks = [*self._tasks, *([] if self._accepting is None else [self._accepting])]
+        """Cancel the current calls and close the listener, after `accept_connections` was cancelled."""
+        tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
         if tasks:
             await asyncio.wait(tasks)
         self._listener.close()
 
-    async def _accept(self) -> None:
+    async def accept_connections(self) -> None:
+        """Accept and serve connections until cancelled."""
         loop = asyncio.get_running_loop()
         while True:
             while len(self._tasks) >= _MAX_CONNECTIONS:

@@ -1,1 +1,1 @@
-"""The router process: assembles the packages mesh, overlay, sleeve, fastdp, ipam, dns and host."""
+"""The router process: `process` prepares the host, `assemble` lists the components, and `daemon` runs them."""

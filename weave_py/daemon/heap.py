@@ -8,34 +8,35 @@ import asyncio
 import ctypes
 import time
 
-from mesh.base.scheduler import until_beat
+from mesh.base.timers import until_aligned_tick
+from weave_py.daemon.component import Component
+from weave_py.daemon.timing import TIMING
 
-# A router that has used less processor time than this since the last trim has freed nothing worth returning.
-_BUSY_S = 0.05
-# Seconds between two trims, and after a minute with so much processor time: each gossip of a large table leaves holes.
-_INTERVAL_S, _BUSY_INTERVAL_S, _BUSY_MINUTE_S = 60, 5, 0.2
+# CPU seconds. With less since the last trim, nothing worth returning was freed; with more in a minute, it was busy.
+_IDLE_CPU_S, _BUSY_CPU_S = 0.05, 0.2
 
 
-class Heap:
-    """The heap of this process."""
+class Heap(Component):
+    """Trims the heap of this process at intervals."""
+
+    name = "heap"
 
     def __init__(self) -> None:
         # Only glibc has it; musl returns free pages by itself.
-        self._trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
-        self._used_s = 0.0
+        self._malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
+        self._cpu_at_trim_s = 0.0
 
-    async def follow(self) -> None:
-        """Trim at intervals, until cancelled."""
-        interval = _INTERVAL_S
+    async def run(self) -> None:
+        interval = TIMING.heap_trim
         while True:
             before = time.process_time()
-            for _ in range(_INTERVAL_S // interval):
-                await asyncio.sleep(until_beat(interval, time.time()))
+            for _ in range(TIMING.heap_trim // interval):
+                await asyncio.sleep(until_aligned_tick(interval, time.time()))
                 self.trim()
-            interval = _BUSY_INTERVAL_S if time.process_time() - before >= _BUSY_MINUTE_S else _INTERVAL_S
+            interval = TIMING.heap_trim_busy if time.process_time() - before >= _BUSY_CPU_S else TIMING.heap_trim
 
     def trim(self) -> None:
-        """Return its free pages, unless the process was idle."""
-        if self._trim is not None and time.process_time() - self._used_s >= _BUSY_S:
-            self._trim(ctypes.c_size_t(0))
-            self._used_s = time.process_time()
+        """Return the free pages to the kernel, unless the process was idle."""
+        if self._malloc_trim is not None and time.process_time() - self._cpu_at_trim_s >= _IDLE_CPU_S:
+            self._malloc_trim(ctypes.c_size_t(0))
+            self._cpu_at_trim_s = time.process_time()

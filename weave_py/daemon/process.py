@@ -1,26 +1,36 @@
-"""Starts the router's process: opens Docker's sockets, the state file, the bridge and the TAP, then runs `daemon`."""
+"""Runs the router's process: opens Docker's sockets, the state file, the bridge and the TAP, then runs the daemon.
 
+What a killed router left behind does not prevent a start.
+"""
+
+import asyncio
 import contextlib
+import faulthandler
 import gc
 import logging
 import os
+import signal
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from importlib import import_module
+from typing import TYPE_CHECKING, NoReturn
 
 import uvloop
 
 from fastdp.kernel import Programs
 from linux import netns
 from linux.errors import HostError
-from mesh.base.names import PeerName, peer_label
+from mesh.base.names import peer_label
 from mesh.tcp import split_peer
 from weave_py import __version__
 from weave_py.config.settings import Settings
-from weave_py.daemon import takeover
-from weave_py.daemon.components.exposure import plan_of
-from weave_py.daemon.daemon import Beside, Daemon, StartError
+from weave_py.daemon.assemble import ClusterAccess, Prepared, assemble, plan_rules
+from weave_py.daemon.component import Component
 from weave_py.daemon.datapaths import encryption
-from weave_py.daemon.datapaths.setup import HostDatapath, preload, prepare
+from weave_py.daemon.datapaths import setup as datapath_setup
+from weave_py.daemon.errors import StartError
+from weave_py.daemon.supervisor import Supervisor
+from weave_py.daemon.takeover import await_port
 from weave_py.host.firewall.rules import Rules
 from weave_py.log import options_line
 from weave_py.store.startup import choose_name, choose_peers, leave_former_range, open_store
@@ -33,109 +43,106 @@ if TYPE_CHECKING:
 _OBJECTS_PER_COLLECTION = 5000
 
 
-def run(
+def run_router(
     settings: Settings,
     log: logging.Logger,
-    beside: Beside | None = None,
+    create_cluster: Callable[[ClusterAccess], Component] | None = None,
     store: Store | None = None,
     preloaded: Programs | None = None,
 ) -> int:
-    """Run a router until it stops; returns its exit code. Errors are logged, none is raised.
+    """Run a router, and exit the process when it stops. If it cannot start, log the reason and return the exit code.
 
-    `beside`: a task to run as long as the router. `store`: its state, if the caller has opened it already.
-    `preloaded`: the result of `load`.
+    `store` is its state, if the caller has opened that already. `preloaded` is the result of `preload`.
     """
     gc.set_threshold(_OBJECTS_PER_COLLECTION)
     log.info("%s", options_line(dict(settings.given)))
     log.info("weave  %s", __version__)
-    for peer in settings.peers:
-        problem = split_peer(peer)
-        if isinstance(problem, str):
-            log.critical("%s", problem)
-            return 1
     try:
-        plugin = _listen_for_docker(settings)
+        for problem in map(split_peer, settings.peers):
+            if isinstance(problem, str):
+                raise StartError(problem)
+        docker_listeners = _listen_for_docker(settings)
         store = store or open_store(settings, log)
         name = choose_name(settings, store, log)
         leave_former_range(settings, store, log)
-        ports = _prepare_host(settings, name, log, preloaded)
+        host = datapath_setup.prepare(settings, name, log, preloaded)
+        log.info("Bridge type is bridge")
+        if settings.passwords:
+            log.info("Communication between peers via untrusted networks is encrypted.")
+        else:
+            log.info("Communication between peers is unencrypted.")
         log.info("Our name is %s", peer_label(name, settings.nickname))
         if settings.missing:
             log.warning("not available in this version, going on without: %s", ", ".join(settings.missing))
         for remark in settings.remarks:
             log.warning("%s", remark)
         peers = choose_peers(settings, store, log)
-        takeover.await_port(settings.host, settings.port)
+        await_port(settings.host, settings.port)
+        uvloop.run(_run_daemon(settings, Prepared(name, store, peers, host, docker_listeners, create_cluster), log))
     except (HostError, StoreError, StartError) as error:
         log.critical("%s", error)
-        return 1
-    try:
-        uvloop.run(_main(Daemon(settings, log, peers, store, beside, plugin), name, ports))
-    except StartError as error:
-        log.critical("%s", error)
-        return 1
     except Exception:
         log.critical("unexpected error", exc_info=True)
-        return 1
-    return 0
+    return 1
 
 
-def load(settings: Settings) -> Programs | None:
-    """Load the modules and the kernel's programs that these settings need, before the former router ends."""
-    from importlib import import_module
+async def _run_daemon(settings: Settings, prepared: Prepared, log: logging.Logger) -> NoReturn:
+    loop, stopping = asyncio.get_running_loop(), asyncio.Event()
+    supervisor = Supervisor(stopping.set, log)
+    supervisor.observe_loop(loop)
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, stopping.set)
+    loop.add_signal_handler(signal.SIGQUIT, _dump_tasks)
+    # This handler also works while the event loop hangs, and then calls the one above.
+    faulthandler.register(signal.SIGQUIT, all_threads=True, chain=True)
+    async with assemble(settings, prepared, supervisor, log).running():
+        await stopping.wait()
+        if not supervisor.fatal_failures:
+            log.info("=== received SIGINT/SIGTERM ===\n*** exiting")
+    # Everything is closed. A normal exit would wait for name look-ups in threads, as long as the resolver is silent.
+    logging.shutdown()
+    sys.stderr.flush()
+    os._exit(1 if supervisor.fatal_failures else 0)
 
-    wanted = ["sleeve.native", "shutil"]
+
+def _dump_tasks() -> None:
+    """Print what every task waits for to stderr, after the threads' stacks."""
+    for task in asyncio.all_tasks():
+        task.print_stack(file=sys.stderr)
+
+
+def preload(settings: Settings) -> Programs | None:
+    """Load the modules and eBPF programs that these settings need, while the previous router still forwards."""
+    modules = ["sleeve.native", "shutil"]
     if settings.names is not None:
-        wanted += ["dns.service", "weave_py.daemon.api.names", "weave_py.daemon.components.dns_networks"]
+        modules.append("weave_py.daemon.components.dns")
     if settings.socket_path:
-        wanted += ["weave_py.daemon.components.pods", "weave_py.daemon.components.policy_controller"]
+        modules.append("weave_py.daemon.components.pods")
     if settings.docker is not None:
-        wanted.append("weave_py.daemon.components.docker")
-    for name in wanted:
+        modules += ["weave_py.daemon.components.docker", "weave_py.daemon.components.dns_internal"]
+    for name in modules:
         # Without a C compiler there is no `sleeve.native`.
         with contextlib.suppress(ImportError):
             import_module(name)
     # Whatever fails here fails again at the start, and is reported there.
     with contextlib.suppress(HostError, OSError):
-        netns.apart(lambda: _rehearse(settings))
-    return preload(settings)
+        netns.apart(lambda: _load_kernel_modules(settings))
+    return datapath_setup.preload(settings)
 
 
-def _rehearse(settings: Settings) -> None:
+def _load_kernel_modules(settings: Settings) -> None:
     """Make the kernel load its modules for packet rules and IPsec by using them, in an empty namespace."""
     encryption.remove()
-    Rules(plan_of(settings)._replace(tracking=True)).apply()
+    Rules(plan_rules(settings)._replace(tracking=True)).apply()
 
 
 def _listen_for_docker(settings: Settings) -> "Listeners | None":
-    """Open the plugin's sockets first: an engine that starts now waits for them, and else would not start containers.
-
-    Raises StartError.
-    """
+    """Open the plugin's sockets first, so that an engine that starts now waits and does not fail its containers."""
     if settings.docker is None:
         return None
-    from weave_py.daemon.components.docker import listen
+    from weave_py.daemon.components.docker import open_listeners
 
     try:
-        return listen(settings.docker.sockets)
+        return open_listeners(settings.docker.sockets)
     except OSError as error:
         raise StartError(f"unable to listen for Docker's engine: {error}") from error
-
-
-async def _main(daemon: Daemon, name: PeerName, ports: HostDatapath) -> None:
-    await daemon.run(name, ports)
-    # Everything is closed. Exit at once: a normal exit would wait for a name look-up in a thread, as long as the
-    # resolver is silent.
-    logging.shutdown()
-    sys.stderr.flush()
-    os._exit(0)
-
-
-def _prepare_host(settings: Settings, name: PeerName, log: logging.Logger, preloaded: Programs | None) -> HostDatapath:
-    ports = prepare(settings, name, log, preloaded)
-    log.info("Bridge type is bridge")
-    if settings.passwords:
-        log.info("Communication between peers via untrusted networks is encrypted.")
-    else:
-        log.info("Communication between peers is unencrypted.")
-    return ports

@@ -1,9 +1,9 @@
-"""Takes over from an earlier router: waits for its end, and removes what Weave Net 2.8 left on the host.
+"""Takes over from the previous router: waits for it to exit, and removes the packet rules of Weave Net 2.8.
 
-A new router waits with everything loaded, so that containers are disconnected only until it has its connections. 2.8's
-packet rules are removed when ours are in force; with network policy they enforce it until weave-npc's rules replace
-them. Links are taken over where they are made (`weave_py.host.bridge.device`, `weave_py.host.vxlan.external`), state
-where it is opened.
+A new router waits with everything loaded, so that containers are disconnected only until it has its connections. Weave
+Net's rules are removed once ours are in force. With network policy, they enforce it until weave-npc's rules replace
+them. Devices are taken over where they are created (`weave_py.host.bridge.device`, `weave_py.host.vxlan.external`), and
+state where it is opened.
 """
 
 import asyncio
@@ -25,93 +25,95 @@ from linux.errors import HostError
 from linux.netlink.links import ports
 from linux.nft import readback
 from linux.nft.wire import NftError
-from weave_py.config.settings import Settings
+from weave_py.daemon.component import Component
+from weave_py.daemon.timing import TIMING
 from weave_py.host.bridge.device import JOINT
 from weave_py.host.containers.discovery import Attached
 from weave_py.host.firewall.iptables import old_chains, pass_joined, remove_old
 from weave_py.host.firewall.rules import POLICY_TABLE, TABLE
 
-# Work that can wait does so this long after the start: until there are connections, containers are cut off.
-CONNECTIONS_FIRST_S = 0.3
-_RETRY_S = 1.0
-_WAIT_LIMIT_S = 60.0
-_LOCK_POLL_S = 0.01
-_ENDED_POLL_S = 0.005
-_PORT_LIMIT_S = 1.0
 
-
-class _Held(Protocol):
+class _Lease(Protocol):
     @property
     def cidrs(self) -> tuple[str, ...]: ...
 
 
-async def follow(settings: Settings, log: logging.Logger, pause: float = _RETRY_S) -> None:
-    """Remove 2.8's rules as soon as ours are in force, then end; at once if there are none."""
-    deadline, said = time.monotonic() + _WAIT_LIMIT_S, ""
-    while True:
-        try:
-            if await asyncio.to_thread(_step, settings, log):
-                return
-        except (HostError, NftError, OSError) as error:
-            if str(error) != said:
-                log.error("unable to remove Weave Net's packet rules: %s; trying again", error)
-            said = str(error)
-        if time.monotonic() > deadline:
-            deadline, pause = math.inf, 10 * pause
-            log.warning(
-                "Weave Net's packet rules are still in force: they are removed when weave-npc has written its own; "
-                "until then new pods may be cut off"
-            )
-        await asyncio.sleep(pause)
+class OldRulesCleanup(Component):
+    """Removes Weave Net's packet rules as soon as ours are in force."""
+
+    name = "old-rules"
+
+    def __init__(self, bridge: str, expect_npc: bool, log: logging.Logger) -> None:
+        self._bridge = bridge
+        self._required_tables = {TABLE, POLICY_TABLE} if expect_npc else {TABLE}
+        self._log = log
+
+    async def run(self) -> None:
+        await asyncio.sleep(TIMING.cleanup_deferral)
+        deadline, pause, logged = time.monotonic() + TIMING.takeover_timeout, TIMING.old_rules_retry, ""
+        while True:
+            try:
+                if await asyncio.to_thread(self._remove_rules):
+                    return
+            except (HostError, NftError, OSError) as error:
+                if str(error) != logged:
+                    self._log.error("unable to remove Weave Net's packet rules: %s; trying again", error)
+                logged = str(error)
+            if time.monotonic() > deadline:
+                deadline, pause = math.inf, 10 * pause
+                self._log.warning(
+                    "Weave Net's packet rules are still in force: they are removed when weave-npc has written its own; "
+                    "until then new pods may be cut off"
+                )
+            await asyncio.sleep(pause)
+
+    def _remove_rules(self) -> bool:
+        """Make one attempt, and return whether no old rule is left."""
+        if not old_chains():
+            return True
+        if not self._required_tables <= set(readback.tables()):
+            return False
+        removed = remove_old(self._bridge)
+        if any(port.name.startswith(JOINT[0]) for port in ports(self._bridge)):
+            # Docker's containers on our bridge still need one of the rules that were removed.
+            pass_joined(self._bridge)
+        self._log.info("Removed Weave Net's packet rules: %s", ", ".join(removed))
+        return not old_chains()
 
 
-def _step(settings: Settings, log: logging.Logger) -> bool:
-    """Try to remove them; returns whether nothing is left."""
-    if not old_chains():
-        return True
-    if not {TABLE, *((POLICY_TABLE,) if settings.expect_npc else ())} <= set(readback.tables()):
-        return False
-    removed = remove_old(settings.bridge)
-    if any(port.name.startswith(JOINT[0]) for port in ports(settings.bridge)):
-        # Docker's containers on our bridge still need the rule that was removed with them.
-        pass_joined(settings.bridge)
-    log.info("Removed Weave Net's packet rules: %s", ", ".join(removed))
-    return not old_chains()
+def list_lease_mismatches(owned: Mapping[str, _Lease], attached: Iterable[Attached]) -> list[str]:
+    """Describe each address that is only in the stored leases, or only on this host.
 
-
-def differences(owned: Mapping[str, _Held], found: Iterable[Attached]) -> list[str]:
-    """Where stored addresses and this host disagree, a line for each.
-
-    Holders have other names here than at the runtime, so only addresses are compared.
+    Only addresses are compared, because a scan and the runtime have different names for a container.
     """
-    kept = {str(ip_interface(cidr).ip): ident for ident, held in owned.items() for cidr in held.cidrs}
-    there = {str(ip_interface(cidr).ip): one.ident for one in found for cidr in one.cidrs if ":" not in cidr}
-    more = [f"{address} is in use here by {ident}, but had no holder" for address, ident in there.items()]
-    less = [f"{address} belongs to {ident}, which is not on this host" for address, ident in kept.items()]
-    return sorted(line for line in (*more, *less) if line.partition(" ")[0] not in kept.keys() & there.keys())
+    leased = {ip_interface(cidr).ip: ident for ident, lease in owned.items() for cidr in lease.cidrs}
+    in_use = {ip_interface(cidr).ip: user.ident for user in attached for cidr in user.cidrs if ":" not in cidr}
+    return sorted(
+        [f"{ip} is in use here by {ident}, but had no holder" for ip, ident in in_use.items() if ip not in leased]
+        + [f"{ip} belongs to {ident}, which is not on this host" for ip, ident in leased.items() if ip not in in_use]
+    )
 
 
-def replace_router(prefix: str, log: logging.Logger, *, end: bool, patience: float = _WAIT_LIMIT_S) -> None:
-    """Wait until no router of this project holds the state at this prefix; with `end` tell it to stop.
-
-    Raises HostError.
-    """
+def await_previous_router(
+    prefix: str, log: logging.Logger, *, terminate: bool, timeout: float = TIMING.takeover_timeout
+) -> None:
+    """Wait until no weave_py router holds the state at this prefix. Raises HostError."""
     path = f"{prefix}data.lock"
-    deadline, told = time.monotonic() + patience, False
-    while (holder := _holder(path)) is not None:
+    deadline, logged = time.monotonic() + timeout, False
+    while (holder := _find_lock_holder(path)) is not None:
         if time.monotonic() > deadline:
             raise HostError(f"the router that holds {path} (pid {holder or '?'}) does not stop: stop it first")
-        if not told:
+        if not logged:
             log.info("Waiting for the router that holds %s to end", path)
-            told = True
-            if end and _is_router(holder):
+            logged = True
+            if terminate and _is_router(holder):
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(int(holder), signal.SIGTERM)
-        time.sleep(_ENDED_POLL_S)
+        time.sleep(TIMING.takeover_poll)
 
 
-def _holder(path: str) -> str | None:
-    """The process that holds a lock, by the pid in its file; None if it is free."""
+def _find_lock_holder(path: str) -> str | None:
+    """Return the pid in a lock file, or None if the lock is free."""
     with contextlib.suppress(FileNotFoundError), open(path, encoding="ascii", errors="replace") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -121,10 +123,7 @@ def _holder(path: str) -> str | None:
 
 
 def _is_router(pid: str) -> bool:
-    """Whether this pid is a router.
-
-    Pids of routers in containers are not those of this host and may belong to any process.
-    """
+    """The pid of a router in a container belongs to another namespace, and may be any process here."""
     try:
         return pid.isdecimal() and b"weave" in Path(f"/proc/{pid}/cmdline").read_bytes()
     except OSError:
@@ -132,10 +131,10 @@ def _is_router(pid: str) -> bool:
 
 
 @contextlib.contextmanager
-def old_router_ended(path: str, log: logging.Logger, patience: float = _WAIT_LIMIT_S) -> Iterator[None]:
-    """Lock 2.8's state file, if it exists, so that no router of 2.8 starts; wait for one that runs.
+def lock_weave_net_state(path: str, log: logging.Logger, timeout: float = TIMING.takeover_timeout) -> Iterator[None]:
+    """Lock Weave Net's state file, if it exists, so that no Weave Net router starts. Raises HostError.
 
-    A router of 2.8 holds this lock as long as it runs. Raises HostError after `patience` seconds.
+    A Weave Net router holds this lock as long as it runs, so this also waits for one to exit.
     """
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -145,7 +144,7 @@ def old_router_ended(path: str, log: logging.Logger, patience: float = _WAIT_LIM
     except OSError as error:
         raise HostError(f"unable to open {path}: {error.strerror}") from error
     try:
-        _lock(descriptor, path, log, patience)
+        _acquire_shared_lock(descriptor, path, log, timeout)
         yield
     finally:
         os.close(descriptor)
@@ -156,7 +155,7 @@ def await_port(host: str, port: int) -> None:
 
     Errors are left to the code that binds the port.
     """
-    deadline = time.monotonic() + _PORT_LIMIT_S
+    deadline = time.monotonic() + TIMING.port_release_timeout
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     while time.monotonic() < deadline:
         try:
@@ -166,11 +165,11 @@ def await_port(host: str, port: int) -> None:
         except OSError as error:
             if error.errno != errno.EADDRINUSE:
                 return
-        time.sleep(_ENDED_POLL_S)
+        time.sleep(TIMING.takeover_poll)
 
 
-def _lock(descriptor: int, path: str, log: logging.Logger, patience: float) -> None:
-    deadline, said = time.monotonic() + patience, False
+def _acquire_shared_lock(descriptor: int, path: str, log: logging.Logger, timeout: float) -> None:
+    deadline, logged = time.monotonic() + timeout, False
     while True:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -178,7 +177,7 @@ def _lock(descriptor: int, path: str, log: logging.Logger, patience: float) -> N
         except BlockingIOError:
             if time.monotonic() > deadline:
                 raise HostError(f"a Weave Net router still holds {path}: stop that one first") from None
-        if not said:
+        if not logged:
             log.info("Waiting for the Weave Net router that holds %s to end", path)
-            said = True
-        time.sleep(_LOCK_POLL_S)
+            logged = True
+        time.sleep(TIMING.takeover_poll)

@@ -9,7 +9,7 @@ import contextlib
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from ipaddress import IPv6Network, ip_address, ip_network
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from weave_py.docker.engine import Engine, EngineError
 from weave_py.docker.errors import PluginError
@@ -18,6 +18,9 @@ from weave_py.docker.options import MULTICAST, NetworkOptions, parse_options, sh
 from weave_py.docker.plugin import DRIVERS, MESH_DRIVER
 from weave_py.docker.reservations import AUXILIARY, GATEWAY, Reservation, Reservations
 from weave_py.ipam.interfaces import IpamError
+
+if TYPE_CHECKING:
+    from weave_py.docker.report_types import DockerNetworksReport
 
 NETWORK = "weave"
 # An operator who removes the network has this long to create it with other options.
@@ -59,7 +62,7 @@ class NetworkKeeper:
         """A network may have been created or removed."""
         self._changed.set()
 
-    def report(self) -> dict[str, Any]:
+    def report(self) -> "DockerNetworksReport":
         """What `weave doctor` needs: why the network is missing, whether it lacks IPv6, misconfigured networks."""
         own = self._find_default()
         lacks_ipv6 = own is not None and own.get("Driver") in DRIVERS and not own.get("EnableIPv6")

@@ -7,10 +7,10 @@ from weave_py.doctor.finding import Finding, error
 
 
 def find_failed_tasks(host: Host) -> Iterator[Finding]:
-    """Tasks that ended with an exception; the router does not start them again."""
+    """Report the tasks that ended with an exception, whether or not the router has restarted them."""
     for problem in host.said.get("Problems") or ():
         yield error(
             f"in the router, {problem}",
-            "restart the router, and report this bug with the traceback in its log",
+            "report this bug with the traceback in the router's log; restart the router if a feature has stopped",
             key=problem.partition(" ended with ")[0],
         )

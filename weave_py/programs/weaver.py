@@ -1,4 +1,4 @@
-"""The entry point `weaver`: flags, then the router."""
+"""The entry point `weaver`: parses the flags, then runs the router."""
 
 import gc
 import os
@@ -6,20 +6,20 @@ import sys
 
 
 def main() -> None:
-    """Run the router until it is told to stop."""
-    # Imports create no garbage, and searching for it would take a tenth of the start.
+    """Run the router until it receives SIGTERM or SIGINT."""
+    # Imports create no garbage, and collecting would take a tenth of the start-up time.
     gc.disable()
-    sys.exit(_main(sys.argv[1:]))
+    sys.exit(_run_command(sys.argv[1:]))
 
 
-def _advise(error: Exception) -> None:
+def _print_advice(error: Exception) -> None:
     from weave_py.cli.help import advice
 
     if text := advice(str(error)):
         print(text, file=sys.stderr)
 
 
-def _main(arguments: list[str]) -> int:
+def _run_command(arguments: list[str]) -> int:
     from weave_py import __version__
     from weave_py.config.hide_argv import hide_argument
     from weave_py.config.settings import EXIT_USAGE, FlagError, SettingsError, check, parse
@@ -29,7 +29,7 @@ def _main(arguments: list[str]) -> int:
         values, given, peers = parse(arguments)
     except FlagError as error:
         print(f"{error}\nSee 'weave --help'.", file=sys.stderr)
-        _advise(error)
+        _print_advice(error)
         return EXIT_USAGE
     if values["help"]:
         from weave_py.cli.help import weaver_help
@@ -46,7 +46,7 @@ def _main(arguments: list[str]) -> int:
         settings = check(values, given, peers)
     except SettingsError as error:
         log.critical("%s", error)
-        _advise(error)
+        _print_advice(error)
         return 1
     log = set_up(settings.log_level)
     # Imported late, so that --help and errors in flags are shown at once.
@@ -65,20 +65,20 @@ def _main(arguments: list[str]) -> int:
             return 1
         return 0
     if os.environ.pop("WEAVE_REPLACE", ""):
-        # Load everything first: from here on, containers of other hosts are out of reach until connections exist.
-        from weave_py.daemon.takeover import old_router_ended, replace_router
+        # Load everything first: once the previous router stops, other hosts are unreachable until peers reconnect.
+        from weave_py.daemon.takeover import await_previous_router, lock_weave_net_state
         from weave_py.store.store import default_prefix
 
-        preloaded = process.load(settings)
+        preloaded = process.preload(settings)
         prefix = settings.db_prefix or default_prefix()
         try:
-            replace_router(prefix, log, end=True)
-            with old_router_ended(f"{prefix}data.db", log):
-                return process.run(settings, log, preloaded=preloaded)
+            await_previous_router(prefix, log, terminate=True)
+            with lock_weave_net_state(f"{prefix}data.db", log):
+                return process.run_router(settings, log, preloaded=preloaded)
         except HostError as error:
             log.critical("%s", error)
             return 1
-    return process.run(settings, log)
+    return process.run_router(settings, log)
 
 
 if __name__ == "__main__":

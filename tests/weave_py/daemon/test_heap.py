@@ -28,22 +28,22 @@ print(before - resident())
 """
 
 
-def test_holes_between_kept_objects_are_returned():
+def test_trim_returns_holes_between_live_objects():
     assert int(subprocess.check_output([sys.executable, "-c", _PROGRAM])) > 15_000_000
 
 
-async def test_a_busy_minute_is_followed_by_one_of_frequent_trims(monkeypatch):
+async def test_heap_is_trimmed_frequently_after_a_busy_minute(monkeypatch):
     waits = []
 
-    def until_beat(interval, now):
+    def until_aligned_tick(interval, now):
         waits.append(interval)
         if len(waits) == 15:
             raise asyncio.CancelledError
         return 0
 
-    monkeypatch.setattr(heap, "until_beat", until_beat)
+    monkeypatch.setattr(heap, "until_aligned_tick", until_aligned_tick)
     # Only the second minute takes processor time.
     monkeypatch.setattr(heap, "time", SimpleNamespace(time=int, process_time=lambda: float(len(waits) >= 2)))
     with pytest.raises(asyncio.CancelledError):
-        await heap.Heap().follow()
+        await heap.Heap().run()
     assert waits == [60, 60, *[5] * 12, 60]

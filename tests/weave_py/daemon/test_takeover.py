@@ -5,6 +5,7 @@ import fcntl
 import logging
 import socket
 import threading
+from dataclasses import replace
 from ipaddress import IPv4Interface
 from pathlib import Path
 
@@ -15,8 +16,8 @@ from linux.nft.ruleset import Transaction
 from tests.namespaces import namespace, run, within
 from tests.vectors import ROOT
 from tests.weave_py.host.iptables import iptables, restore, works
-from weave_py.config.settings import Settings, check, parse
-from weave_py.daemon.takeover import await_port, differences, follow, old_router_ended
+from weave_py.daemon import takeover
+from weave_py.daemon.takeover import OldRulesCleanup, await_port, list_lease_mismatches, lock_weave_net_state
 from weave_py.host.bridge.device import ensure_bridge, join_bridges
 from weave_py.host.containers.discovery import Attached
 from weave_py.host.firewall.iptables import old_chains
@@ -28,18 +29,18 @@ CAPTURE = ROOT / "api/iptables.kube-expect-npc-no-masq-local.txt"
 UNENCRYPTED = ("!", "-p", "esp", "-m", "policy", "--dir", "out", "--pol", "none", "-m", "mark", "--mark")
 
 
-def settings(*words: str) -> Settings:
-    values, given, peers = parse([*words, "--name", "0a::1"])
-    return check(values, given, peers, {})
+@pytest.fixture(autouse=True)
+def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(takeover, "TIMING", replace(takeover.TIMING, cleanup_deferral=0, old_rules_retry=0.02))
 
 
 @pytest.mark.parametrize("program", ["iptables-nft", "iptables-legacy"])
-def test_rules_go_once_ours_are_in_force(program: str, caplog: pytest.LogCaptureFixture) -> None:
-    """Not before network policy has its own, and with those that a router with encryption wrote."""
+def test_old_rules_are_removed_once_ours_are_in_force(program: str, caplog: pytest.LogCaptureFixture) -> None:
+    """That includes the rules for IPsec, and waits for the table of network policy."""
     caplog.set_level(logging.INFO)
 
     async def take_over() -> None:
-        task = asyncio.create_task(follow(settings("--expect-npc"), LOG, 0.02))
+        task = asyncio.create_task(OldRulesCleanup("weave", True, LOG).run())
         await asyncio.sleep(0.3)
         assert not task.done(), "our rules are not there"
         Rules(Plan("weave", exposed={IPv4Interface("10.32.0.1/12"): True}, expect_npc=True)).apply()
@@ -66,7 +67,7 @@ def test_rules_go_once_ours_are_in_force(program: str, caplog: pytest.LogCapture
     assert "Removed Weave Net's packet rules: chain ip" in caplog.text or "(legacy)" in caplog.text
 
 
-def test_a_joined_bridge_stays_joined() -> None:
+def test_joined_bridge_keeps_its_rule_when_old_rules_are_removed() -> None:
     """The rule for Docker's containers on our bridge is written again."""
     with namespace() as host:
         works(host, "iptables")
@@ -76,46 +77,49 @@ def test_a_joined_bridge_stays_joined() -> None:
         within(host, lambda: ensure_bridge("weave", "0a:00:00:00:00:01", 1376))
         within(host, lambda: join_bridges("weave", "docker0"))
         within(host, Rules(Plan("weave")).apply)
-        within(host, lambda: asyncio.run(asyncio.wait_for(_with_table(), 120)))
+        within(host, lambda: asyncio.run(asyncio.wait_for(clean_up_with_our_rules(), 120)))
         assert iptables(host, "iptables", "-t", "nat", "-S").splitlines()[-1] == "-A POSTROUTING -o weave -j ACCEPT"
         assert within(host, old_chains) == []
 
 
-async def _with_table() -> None:
+async def clean_up_with_our_rules() -> None:
     Rules(Plan("weave", exposed={IPv4Interface("10.32.0.1/12"): True})).apply()
-    await follow(settings(), LOG, 0.02)
+    await OldRulesCleanup("weave", False, LOG).run()
 
 
-def test_differences() -> None:
-    """By address: the name of a holder is another one for us than for whoever asked for it."""
+def test_lease_mismatches_are_found_by_address() -> None:
+    """A scan and the runtime have different names for a container."""
 
-    def found(ident: str, *cidrs: str) -> Attached:
+    def attached(ident: str, *cidrs: str) -> Attached:
         return Attached(ident, "vethwepl1", "/run/netns/x", None, "eth0", "", cidrs)
 
     owned = {"1a2b3c": Held(True, ("10.32.0.1/12",)), "gone": Held(True, ("10.32.0.9/12",))}
-    seen = [found("netns:1", "10.32.0.1/12", "fd00::1/64"), found("netns:2", "10.32.0.7/12")]
-    assert differences(owned, seen) == [
+    seen = [attached("netns:1", "10.32.0.1/12", "fd00::1/64"), attached("netns:2", "10.32.0.7/12")]
+    assert list_lease_mismatches(owned, seen) == [
         "10.32.0.7 is in use here by netns:2, but had no holder",
         "10.32.0.9 belongs to gone, which is not on this host",
     ]
 
 
-def test_a_running_router_is_waited_for(tmp_path: Path) -> None:
+def test_state_lock_waits_for_a_running_weave_net_router(tmp_path: Path) -> None:
     path = tmp_path / "weave-netdata.db"
-    with old_router_ended(str(path), LOG):
+    with lock_weave_net_state(str(path), LOG):
         pass
     path.write_bytes(b"x")
     with path.open("rb") as old:
         fcntl.flock(old, fcntl.LOCK_EX)
-        with pytest.raises(HostError, match="a Weave Net router still holds"), old_router_ended(str(path), LOG, 0.1):
+        with (
+            pytest.raises(HostError, match="a Weave Net router still holds"),
+            lock_weave_net_state(str(path), LOG, 0.1),
+        ):
             pass
         threading.Timer(0.5, lambda: fcntl.flock(old, fcntl.LOCK_UN)).start()
-        with old_router_ended(str(path), LOG), path.open("rb") as other, pytest.raises(BlockingIOError):
+        with lock_weave_net_state(str(path), LOG), path.open("rb") as other, pytest.raises(BlockingIOError):
             fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
-def test_the_port_of_a_router_that_ends_is_waited_for() -> None:
-    """It gives up the lock on its state first: a router that is quicker finds the port in use."""
+def test_start_waits_for_the_port_of_an_exiting_router() -> None:
+    """An exiting router releases its state first, so a fast successor finds the port in use."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as held:
         held.bind(("127.0.0.1", 0))
         port = held.getsockname()[1]

@@ -12,8 +12,8 @@ import uvloop
 from tests.weave_py.docker.engine import Remembered
 from tests.weave_py.docker.stand_in import running, stand_in, until
 from tests.weave_py.docker.test_plugin import LOG, plugin
-from weave_py.config.settings import check, parse
-from weave_py.daemon.components.docker import DockerHost, Listeners, Networks
+from weave_py.config.settings import DockerSettings
+from weave_py.daemon.components.docker import DockerPlugin, Listeners, Networks
 from weave_py.docker import networks
 from weave_py.docker.networks import NetworkKeeper
 from weave_py.docker.options import MTU, MULTICAST, NetworkOptions
@@ -22,6 +22,7 @@ from weave_py.doctor import docker as doctor
 from weave_py.doctor.check import Host
 from weave_py.http.listeners import unix_listener
 from weave_py.http.request_policy import Gate
+from weave_py.ipam.inet6 import FamiliesWish
 from weave_py.store.store import Store
 
 PREFIX = IPv6Network("fd12::/64")
@@ -164,8 +165,12 @@ def test_stop_leaves_the_socket_of_systemd_and_removes_its_own(tmp_path, new_loo
     passed, own = str(tmp_path / "passed.sock"), str(tmp_path / "own.sock")
 
     async def serve_and_stop(store):
-        host = DockerHost(check(*parse(["--plugin", "--docker-api", ""]), {}), store, None, None, LOG)
-        await host.start(Listeners({path: unix_listener(path) for path in (passed, own)}, frozenset({passed})), Gate())
+        listeners = Listeners({path: unix_listener(path) for path in (passed, own)}, frozenset({passed}))
+        host = DockerPlugin(
+            DockerSettings("", "none", ()), listeners, Gate(), store, LOG,
+            bridge="weave", proc="/proc", ipam=None, dns=None, family_config=FamiliesWish(),
+        )  # fmt: skip
+        await host.start()
         reader, writer = await asyncio.open_unix_connection(passed)
         writer.write(b"POST /Plugin.Activate HTTP/1.1\r\nHost: \r\nConnection: close\r\nContent-Length: 0\r\n\r\n")
         assert "NetworkDriver" in json.loads((await reader.read()).partition(b"\r\n\r\n")[2])["Implements"]

@@ -9,7 +9,7 @@ import pytest
 
 from tests.clusters import cluster
 
-# Who uses them, imports them then.
+# These are imported only when they are used.
 LATE = {"aiohttp", "dnslib", "email", "http.client", "prometheus_client", "pycparser", "pyroute2", "rich", "unittest"}
 
 
@@ -19,29 +19,28 @@ def imported(program: str, modules: set[str]) -> set[str]:
     return modules & set(subprocess.run(command, capture_output=True, text=True, check=True).stdout.split())
 
 
-def test_imports_of_a_router() -> None:
-    assert imported("import weave_py.programs.weaver, weave_py.daemon.daemon, weave_py.store.startup", LATE) == set()
+def test_router_imports_no_large_library() -> None:
+    assert imported("import weave_py.programs.weaver, weave_py.daemon.process, weave_py.store.startup", LATE) == set()
 
 
-def test_imports_of_a_router_that_looks_for_faults() -> None:
-    """It does so for as long as it runs."""
-    assert imported("import weave_py.daemon.daemon, weave_py.doctor.checks", LATE) == set()
+def test_doctor_checks_import_no_large_library() -> None:
+    """The router repeats them for as long as it runs."""
+    assert imported("import weave_py.daemon.process, weave_py.doctor.checks", LATE) == set()
 
 
-def test_imports_of_a_router_with_names() -> None:
-    """It needs no parser of C, and none of the larger libraries."""
-    assert imported("import dns.service, weave_py.daemon.api.names", {*LATE, "cffi"}) == set()
+def test_dns_imports_neither_cffi_nor_a_large_library() -> None:
+    assert imported("import weave_py.daemon.components.dns", {*LATE, "cffi"}) == set()
 
 
-def test_imports_of_a_command() -> None:
+def test_status_command_imports_no_slow_module() -> None:
     """`weave status` is over before a larger library is read."""
     program = "from weave_py.cli import main, status\nmain.run(['status'])"
     assert imported(program, {*LATE, "asyncio", "dataclasses", "json", "logging", "urllib.parse"}) == set()
 
 
 @pytest.mark.parametrize("fast", [False, True])
-def test_a_router_makes_its_devices_and_finds_them_again(fast: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Neither needs a library for it: while that was read, the containers of a replaced router would be cut off."""
+def test_start_and_restart_import_no_large_library(fast: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The containers of a replaced router would be cut off during such an import."""
     monkeypatch.setitem(os.environ, "PYTHONPROFILEIMPORTTIME", "1")
     with cluster(fastdp=fast) as made:
         begun = 0

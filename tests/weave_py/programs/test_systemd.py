@@ -48,7 +48,7 @@ def command(given: dict[str, str]) -> list[str]:
     ]
 
 
-def test_the_unit_starts_what_the_router_understands() -> None:
+def test_unit_has_flags_that_the_router_accepts() -> None:
     program, *words = command(environment())
     assert Path(program).name == "weaver"
     settings = check(*parse(words), environment={})
@@ -58,7 +58,7 @@ def test_the_unit_starts_what_the_router_understands() -> None:
     assert (values("Type"), values("KillMode"), values("Restart")) == (["notify"], ["mixed"], ["always"])
 
 
-def test_systemd_itself_has_no_complaint(tmp_path: Path) -> None:
+def test_unit_passes_systemd_analyze(tmp_path: Path) -> None:
     if shutil.which("systemd-analyze") is None:
         pytest.skip("systemd-analyze is not installed: apt-get install systemd")
     unit = tmp_path / "weave.service"
@@ -77,8 +77,8 @@ def notices(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.
         yield sock
 
 
-def test_with_the_rights_of_the_unit(notices: socket.socket, tmp_path: Path) -> None:
-    """The router starts, gives signs of life, and finds containers, with no more than the unit leaves it."""
+def test_router_works_with_the_capabilities_of_the_unit(notices: socket.socket, tmp_path: Path) -> None:
+    """The router starts, feeds the watchdog, and finds containers, with no more than the unit leaves it."""
     if shutil.which("setpriv") is None:
         pytest.skip("setpriv is not installed: apt-get install util-linux")
     (rights,) = values("CapabilityBoundingSet")
@@ -92,8 +92,8 @@ def test_with_the_rights_of_the_unit(notices: socket.socket, tmp_path: Path) -> 
             [*inside, "-P", "-m", "weave_py.programs.weaver", *flags], env={**os.environ, "WATCHDOG_USEC": "200000"}
         ) as router:
             try:
-                told = [notices.recv(100) for _ in range(4)]
-                assert sorted(set(told)) == [b"READY=1", b"WATCHDOG=1"]
+                received = [notices.recv(100) for _ in range(4)]
+                assert sorted(set(received)) == [b"READY=1", b"WATCHDOG=1"]
                 within(host, lambda: attach(container, [ip_interface("10.32.0.9/12")]))
                 found = subprocess.run([*inside, "-c", script], capture_output=True, text=True, timeout=300, check=True)
                 assert found.stdout.split() == ["weave:expose", container]
@@ -102,7 +102,7 @@ def test_with_the_rights_of_the_unit(notices: socket.socket, tmp_path: Path) -> 
         assert router.returncode == 0
 
 
-def test_nobody_reads(notices: socket.socket) -> None:
+def test_notification_to_a_full_queue_does_not_block(notices: socket.socket) -> None:
     """A full queue must not stop the router."""
     began = time.monotonic()
     for _ in range(2000):
@@ -111,7 +111,7 @@ def test_nobody_reads(notices: socket.socket) -> None:
     assert notices.recv(100) == b"WATCHDOG=1"
 
 
-def test_nobody_listens(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_notification_without_a_listener_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("NOTIFY_SOCKET", raising=False)
     notify("READY=1")
     monkeypatch.setenv("NOTIFY_SOCKET", "/nonexistent/socket")
@@ -129,7 +129,7 @@ def test_nobody_listens(monkeypatch: pytest.MonkeyPatch) -> None:
         ("60000000", "self", 30.0),
     ],
 )
-def test_how_often_a_sign_of_life_is_due(
+def test_watchdog_interval_follows_the_environment(
     monkeypatch: pytest.MonkeyPatch, limit: str | None, process: str | None, interval: float | None
 ) -> None:
     for name, value in (("WATCHDOG_USEC", limit), ("WATCHDOG_PID", process)):
@@ -139,7 +139,7 @@ def test_how_often_a_sign_of_life_is_due(
     assert watchdog_interval() == interval
 
 
-def test_an_abstract_socket(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_notification_reaches_an_abstract_socket(monkeypatch: pytest.MonkeyPatch) -> None:
     name = f"\0weave-test-{os.getpid()}"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
         sock.bind(name)

@@ -27,7 +27,7 @@ def program(*arguments: str, **environment: str) -> subprocess.CompletedProcess[
     return subprocess.run(command, capture_output=True, text=True, timeout=300, env=env, check=False)
 
 
-def test_weaver_refuses_in_the_reference_form() -> None:
+def test_bad_flags_are_refused_as_by_weave_net() -> None:
     done = program("--nosuchflag")
     assert done.returncode == 125
     assert done.stderr == "flag provided but not defined: --nosuchflag\nSee 'weave --help'.\n"
@@ -49,7 +49,7 @@ def test_weaver_refuses_in_the_reference_form() -> None:
     assert done.stderr.endswith("See 'weave --help'.\nDid you mean '--trusted-subnets'?\n")
 
 
-def test_another_package_of_the_same_name(tmp_path: Path) -> None:
+def test_router_works_beside_another_package_named_dns(tmp_path: Path) -> None:
     """As dnspython, installed into the same environment."""
     (tmp_path / "dns").mkdir()
     for name in ("__init__", "message"):
@@ -94,16 +94,16 @@ def place() -> Iterator[str]:
         yield name
 
 
-def test_start_and_stop(place: str, tmp_path: Path) -> None:
+def test_router_logs_notifies_and_handles_signals(place: str, tmp_path: Path) -> None:
     """The log's lines in the reference's order, readiness to systemd, stacks on SIGQUIT, the end on SIGTERM."""
-    # In the way of every module of this name, were the current directory looked at.
+    # This would shadow a module if the current directory were on the import path.
     (tmp_path / "mesh.py").write_text("raise SystemExit('imported from the current directory')")
     flags = ("--http-addr", "127.0.0.1:6784", "--status-addr", "127.0.0.1:6782", "--password", "hunter2x")
     router = Started(place, tmp_path, *flags, "--ipalloc-range", "10.32.0.0/12", "no.such.host.invalid")
     try:
         assert router.notices.recv(100) == b"READY=1"
         assert "hunter2x" not in Path(f"/proc/{router.process.pid}/cmdline").read_text()
-        wait_until("the unknown name is said", lambda: "lookup no.such.host.invalid" in router.log, START)
+        wait_until("the unknown name is logged", lambda: "lookup no.such.host.invalid" in router.log, START)
         router.process.send_signal(signal.SIGQUIT)
         wait_until("the stacks are printed", lambda: "Current thread" in router.log and "<Task" in router.log, START)
         assert router.process.poll() is None
@@ -154,7 +154,7 @@ def silent_resolver(place: str) -> Iterator[str]:
         shutil.rmtree(directory)
 
 
-def test_a_silent_resolver_delays_neither_start_nor_stop(silent_resolver: str, tmp_path: Path) -> None:
+def test_silent_resolver_delays_neither_start_nor_stop(silent_resolver: str, tmp_path: Path) -> None:
     router = Started(silent_resolver, tmp_path, "slow.example.org")
     try:
         assert router.notices.recv(100) == b"READY=1"
@@ -167,7 +167,7 @@ def test_a_silent_resolver_delays_neither_start_nor_stop(silent_resolver: str, t
     assert "lookup" not in router.log
 
 
-def test_killed_at_any_moment(place: str, tmp_path: Path) -> None:
+def test_router_starts_after_a_kill_at_any_moment(place: str, tmp_path: Path) -> None:
     """Whatever a killed router has made by then, the next one starts."""
     for number, moment in enumerate((0.05, 0.15, 0.25, 0.3, 0.35, 0.4, 0.5)):
         directory = tmp_path / str(number)

@@ -1,1 +1,1 @@
-"""The components of the daemon: one module for each feature."""
+"""The daemon's components, one module for each feature, and the modules that only they use."""

@@ -1,48 +1,79 @@
-"""The gossip channel on which routers of this project exchange digests; runs `agreement` on the event loop.
+"""Anti-entropy: weave_py routers exchange digests of their replicated state, report differences, and repair them.
 
-    agreement = AgreementGossip(hold=..., peers=..., uid=uid)
-    agreement.start(service.channel(agreement.CHANNEL, agreement))
-    service.router.listen(agreement.neighbour_said)
-    ...
-    agreement.document()        # for the report, `/status/agree` and `weave doctor`
-    agreement.stop()
-
-Messages have about a hundred bytes. Weave Net 2.8 relays them and stores none.
-Source: docs/protocol/extensions.md, "Digests".
+`weave_py.status.agreement` makes the decisions; this module gives it a gossip channel and a timer. Messages have about
+a hundred bytes. Weave Net 2.8 relays them and stores none. Source: docs/protocol/extensions.md, "Digests".
 """
 
 import asyncio
 import contextlib
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING
 
 from dns.gossip_wire import CHANNEL_V4, CHANNEL_V6
 from mesh.base.interfaces import GossipError
 from mesh.base.names import PeerName
-from mesh.base.scheduler import tick_interval, until_beat
+from mesh.base.timers import tick_interval, until_aligned_tick
 from mesh.gossip.channels import Channel
+from mesh.router import Router
+from mesh.topology.gossip import TOPOLOGY_CHANNEL
+from weave_py.daemon.component import Component, Detail, OpenChannel
+from weave_py.daemon.timing import TIMING
 from weave_py.ipam.service import CHANNEL as IPAM_CHANNEL
 from weave_py.status.agreement import CHANNEL, Agreement, Digest, Record, decode, decode_unicast, encode, encode_unicast
 
+if TYPE_CHECKING:
+    from weave_py.status.report_types import AgreementReport, Report
+
+# Returns the digest of the state in a neighbour's gossip message, or None if the message has no such state.
 Reader = Callable[[bytes], Digest | None]
-_LEAST_STEP_S = 2.0
-# Seconds between two comparisons after a change.
-_ALERT_TICK_S, _PEERS_PER_ALERT_TICK_S = 1.0, 25
+# After a change, digests are compared every second, and one second less often for each so many peers.
+_PEERS_PER_ALERT_SECOND = 25
 # The channels whose whole state repairs a subject.
-_CHANNELS = {"ring": (IPAM_CHANNEL,), "names": (CHANNEL_V4, CHANNEL_V6)}
+_REPAIR_CHANNELS = {"ring": (IPAM_CHANNEL,), "names": (CHANNEL_V4, CHANNEL_V6)}
+
+
+class AntiEntropy(Component):
+    """Compares the `digests` of all components. `digest_ring` is None without IPAM."""
+
+    _channel: Channel
+
+    def __init__(self, router: Router, digests: Callable[[], Mapping[str, Digest]], digest_ring: Reader | None) -> None:
+        self._topology = topology = router.topology
+        readers: dict[str, tuple[str, Reader]] = {TOPOLOGY_CHANNEL: ("topology", self._digest_topology)}
+        if digest_ring is not None:
+            readers[IPAM_CHANNEL] = "ring", digest_ring
+        self.gossip = AgreementGossip(hold=digests, peers=self._list_peers, uid=topology.ourself.uid, readers=readers)
+        router.listen(self.gossip.neighbour_said)
+
+    def open_channels(self, open_channel: OpenChannel) -> None:
+        self._channel = open_channel(CHANNEL, self.gossip)
+
+    async def start(self) -> None:
+        self.gossip.start(self._channel)
+
+    async def stop(self) -> None:
+        self.gossip.stop()
+
+    def report(self, detail: Detail) -> "Report":
+        return {"Agreement": self.gossip.document()}
+
+    def _digest_topology(self, message: bytes) -> Digest | None:
+        matches, digest = self._topology.matches(message), self._topology.digest
+        return None if matches is None else Digest(digest if matches else ~digest % (1 << 64), len(self._topology))
+
+    def _list_peers(self) -> Iterable[tuple[PeerName, str]]:
+        ourself = self._topology.ourself
+        return ((entry.name, entry.nickname) for entry in self._topology.entries() if entry is not ourself)
 
 
 class AgreementGossip:
-    """The user of the gossip channel for digests (`mesh.base.interfaces.Gossiper`).
+    """The receiver of the gossip channel for digests (`mesh.base.interfaces.Gossiper`).
 
-    `hold` returns our digests by subject; unused subjects are missing. `peers` returns name and nickname of all other
-    peers in the topology. `uid` is the mesh's. `readers`: for a channel, the subject and a function that makes a digest
-    of a neighbour's message (`{"IPallocation": ("ring", lambda message: neighbour_ring(message, universe))}`); None if
-    the message has none.
+    `hold` returns our digests by subject, without unused subjects. `peers` returns the name and nickname of every other
+    peer in the topology. `uid` identifies our incarnation. `readers` has a subject and a `Reader` for each channel
+    whose ordinary gossip shows a neighbour's state.
     """
-
-    CHANNEL = CHANNEL
 
     def __init__(
         self,
@@ -53,17 +84,17 @@ class AgreementGossip:
         readers: Mapping[str, tuple[str, Reader]] | None = None,
         tick: float | None = None,
     ) -> None:
-        self._hold = hold
+        self._read_digests = hold
         self._peers = peers
         self._uid = uid
         self._readers = readers or {}
         self._tick = tick
         self._agreement = Agreement()
-        # The time of day minus the monotonic time, which changes only when the clock is set.
+        # The wall clock minus the monotonic clock. It changes only when the wall clock is stepped.
         self._offset_s = time.time() - time.monotonic()
-        # The number of other peers, and our digests when they were counted: that of the topology changes with them.
-        self._others = 0
-        self._held: Mapping[str, Digest] | None = None
+        # The number of other peers, and our digests when they were counted; the topology's digest changes with them.
+        self._peer_count = 0
+        self._counted_digests: Mapping[str, Digest] | None = None
         self._channel: Channel | None = None
         self._timer: asyncio.TimerHandle | None = None
         self.unknown_records = 0
@@ -71,7 +102,7 @@ class AgreementGossip:
     # --- start and stop ---
 
     def start(self, channel: Channel) -> None:
-        """Use this channel."""
+        """Begin to send on this channel."""
         self._channel = channel
         self._turn()
         channel.membership.subscribe(self)
@@ -82,24 +113,24 @@ class AgreementGossip:
         if self._timer is not None:
             self._timer.cancel()
 
-    def _now(self) -> float:
-        """The time of day; notices that the clock was set."""
+    def _read_clock(self) -> float:
+        """Return the wall clock's time, and notice if it was stepped."""
         now = time.time()
         step_s = now - time.monotonic() - self._offset_s
-        if abs(step_s) >= _LEAST_STEP_S:
+        if abs(step_s) >= TIMING.min_clock_step:
             self._offset_s += step_s
             self._agreement.clock_stepped(step_s)
         return now
 
-    def _plan_turn(self, *, soon: bool) -> None:
+    def _schedule_comparison(self, *, soon: bool) -> None:
         """Set the timer, unless it is set to an earlier time."""
         if self._channel is None:
             return
-        interval = tick_interval(self._others)
+        interval = tick_interval(self._peer_count)
         if soon:
-            interval = min(interval, _ALERT_TICK_S + self._others // _PEERS_PER_ALERT_TICK_S)
+            interval = min(interval, 1.0 + self._peer_count // _PEERS_PER_ALERT_SECOND)
         loop = asyncio.get_running_loop()
-        when = loop.time() + until_beat(self._tick or interval, time.time())
+        when = loop.time() + until_aligned_tick(self._tick or interval, time.time())
         if self._timer is not None:
             if self._timer.when() <= when:
                 return
@@ -108,27 +139,27 @@ class AgreementGossip:
 
     def _turn(self) -> None:
         assert self._channel is not None, "stop cancels the timer"
-        now, agreement = self._now(), self._agreement
+        now, agreement = self._read_clock(), self._agreement
         self._timer = None
-        self._plan_turn(soon=False)
-        holding = self._hold()
-        if holding != self._held or len(agreement) > self._others:
+        self._schedule_comparison(soon=False)
+        digests = self._read_digests()
+        if digests != self._counted_digests or len(agreement) > self._peer_count:
             names = [name for name, _ in self._peers()]
-            self._held, self._others = dict(holding), len(names)
+            self._counted_digests, self._peer_count = dict(digests), len(names)
             agreement.keep(names)
-        agreement.hold(holding, now)
+        agreement.hold(digests, now)
         record = agreement.record(self._uid, now)
         if agreement.due(now):
             self._channel.broadcast(encode(record))
         for name in agreement.choose_queries(now):
-            self._send(name, encode_unicast(record))
+            self._send_unicast(name, encode_unicast(record))
         if (repair := agreement.choose_repair()) is not None:
             name, subjects = repair
-            for channel in (channel for subject in sorted(subjects) for channel in _CHANNELS[subject]):
+            for channel in (channel for subject in sorted(subjects) for channel in _REPAIR_CHANNELS[subject]):
                 self._channel.send_state(channel, name)
-        self._plan_turn(soon=agreement.is_alert(now))
+        self._schedule_comparison(soon=agreement.is_alert(now))
 
-    def _send(self, name: PeerName, message: bytes) -> None:
+    def _send_unicast(self, name: PeerName, message: bytes) -> None:
         # Without a route, a later query tries again.
         with contextlib.suppress(GossipError):
             if self._channel is not None:
@@ -136,66 +167,65 @@ class AgreementGossip:
 
     def on_peers(self, appeared: Collection[PeerName], ended: Collection[PeerName]) -> None:
         """Compare soon after peers have come or gone (`mesh.gossip.membership.Subscriber`)."""
-        self._plan_turn(soon=True)
+        self._schedule_comparison(soon=True)
 
     def on_heartbeat(self) -> None:
-        """This user has its own timer."""
+        """Do nothing: this channel has its own timer."""
 
     # --- gossip ---
 
     def on_unicast(self, sender: PeerName, message: bytes) -> None:
-        """Take the record in a peer's query or reply, and answer a query."""
-        found = decode_unicast(message)
-        if found is None:
+        """Store the record in a peer's query or response, and answer a query."""
+        decoded = decode_unicast(message)
+        if decoded is None:
             self.unknown_records += 1
             return
-        (record, echo), now = found, self._now()
-        self._agreement.hold(self._hold(), now)
-        self._receive(sender, record, echo)
+        (record, echo), now = decoded, self._read_clock()
+        self._agreement.hold(self._read_digests(), now)
+        self._store_record(sender, record, echo)
         if not echo:
-            self._send(sender, encode_unicast(self._agreement.record(self._uid, now), record.clock or 1))
+            self._send_unicast(sender, encode_unicast(self._agreement.record(self._uid, now), record.clock or 1))
 
     def on_broadcast(self, source: PeerName, message: bytes) -> bytes:
-        """Take a peer's record. Records of a later format are relayed, too."""
+        """Store a peer's record. Records of a later format are relayed, too."""
         record = decode(message)
         if record is None:
             self.unknown_records += 1
         else:
-            self._receive(source, record, 0)
+            self._store_record(source, record, 0)
         return message
 
-    def _receive(self, name: PeerName, record: Record, echo: int) -> None:
-        now = self._now()
+    def _store_record(self, name: PeerName, record: Record, echo: int) -> None:
+        now = self._read_clock()
         self._agreement.heard(name, record, now, echo)
         if self._agreement.is_alert(now):
-            self._plan_turn(soon=True)
+            self._schedule_comparison(soon=True)
 
     def on_gossip(self, message: bytes) -> None:
         """This channel has no gossip between neighbours."""
 
     def gossip(self) -> None:
-        """None: each router broadcasts its own record."""
+        """Return nothing: each router broadcasts its own record."""
 
     def neighbour_said(self, name: PeerName, channel: str, message: bytes) -> None:
-        """Gossip of a neighbour on any channel, after its user has merged it."""
+        """Compare the state in a neighbour's gossip on another channel, after that channel has merged it."""
         if channel not in self._readers:
             return
         subject, reader = self._readers[channel]
-        now = self._now()
+        now = self._read_clock()
         if self._agreement.glance_due(name, subject, now):
-            found = reader(message)
-            if found is not None:
-                self._agreement.hold(self._hold(), now)
-                self._agreement.glanced(name, subject, found, now)
+            digest = reader(message)
+            if digest is not None:
+                self._agreement.hold(self._read_digests(), now)
+                self._agreement.glanced(name, subject, digest, now)
 
     # --- output ---
 
     def differing(self) -> int:
-        """The number of peers that have differed for longer than a change takes."""
-        return self._agreement.differing(self._now())
+        """Count the peers that have differed for longer than convergence takes."""
+        return self._agreement.differing(self._read_clock())
 
-    def document(self) -> dict[str, Any]:
-        """The report's object `Agreement`."""
-        now = self._now()
-        self._agreement.hold(self._hold(), now)
-        return self._agreement.document(self._peers(), now)
+    def document(self) -> "AgreementReport":
+        now = self._read_clock()
+        self._agreement.hold(self._read_digests(), now)
+        return self._agreement.report(self._peers(), now)

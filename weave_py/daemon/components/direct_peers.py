@@ -1,95 +1,101 @@
-"""The peers that the operator gave to `weave launch`, `connect` and `forget`; stored for `--resume`.
+"""The direct peers: those that the operator gave to `weave launch` or `weave connect`. They are stored for `--resume`.
 
-A name that cannot be resolved does not prevent the start, since the host may just have booted. It is tried again, and
-status shows it as a failed target with the reason.
+A name that cannot be resolved does not prevent the start, since the host may just have booted. It is retried with
+backoff, and status shows it as a failed target with the reason.
 """
 
 import asyncio
+import itertools
 import logging
 from collections.abc import Sequence
 
 from mesh.base.status import ConnectionRow, MeshStatus
 from mesh.tcp import MeshService, is_address, split_peer
+from weave_py.config.settings import SettingsError, tidy_peers
+from weave_py.daemon.component import Component
+from weave_py.daemon.timing import TIMING
 from weave_py.store.store import Store, StoreError
 
-_AGAIN_S, _AGAIN_AT_LEAST_S = 5.0, 60.0
 
+class DirectPeers(Component):
+    """The direct peers, including those that the mesh does not know yet because they are unresolved."""
 
-class DirectPeers:
-    """The operator's peers."""
+    name = "direct-peers"
 
     def __init__(self, peers: Sequence[str], service: MeshService, store: Store, log: logging.Logger) -> None:
         self._service = service
         self._store = store
         self._log = log
-        # Why each is not dialled; empty before the first attempt.
+        # The error of each peer's last look-up; empty before the first.
         self._unresolved = dict.fromkeys(peers, "")
-        self._next = asyncio.get_running_loop().time()
+        self._next_attempt = asyncio.get_running_loop().time()
         # The next attempt to store the list, while the last one has failed.
         self._retry: asyncio.TimerHandle | None = None
 
-    def unresolved(self) -> int:
-        """The number of peers without an address."""
+    def count_unresolved(self) -> int:
         return len(self._unresolved)
 
-    def list_addresses(self) -> list[str]:
-        """The peers as `ip:port`, or as they were given until they are resolved."""
-        return [*self._service.router.maker.direct_addresses, *self._unresolved]
+    def list_ips(self) -> set[str]:
+        """Return the peers' IP addresses, including those that are not dialled yet."""
+        return set(filter(None, map(_parse_ip, [*self._service.router.maker.direct_addresses, *self._unresolved])))
 
-    async def call(self) -> None:
-        """Dial the peers that were given by address as soon as the mesh starts. Names take longer."""
-        splits = {peer: split_peer(peer) for peer in self._unresolved}
-        known = [peer for peer, split in splits.items() if not isinstance(split, str) and is_address(split[0])]
-        for peer in known:
+    async def start(self) -> None:
+        """Have the peers that were given by address dialled as soon as the mesh starts."""
+        numeric = list(filter(_parse_ip, self._unresolved))
+        for peer in numeric:
             del self._unresolved[peer]
-        await self._service.connect(known)
+        await self._service.connect(numeric)
 
-    async def follow(self) -> None:
-        """Resolve and dial the other peers given at the start, until all are resolved."""
-        self._remember()
-        loop, delay = asyncio.get_running_loop(), _AGAIN_S
-        while self._unresolved:
-            tried = list(self._unresolved)
-            results = await asyncio.gather(*(self._service.connect([peer]) for peer in tried))
-            self._next = loop.time() + delay
-            for peer, errors in zip(tried, results, strict=True):
+    async def run(self) -> None:
+        """Resolve and dial the other peers. That happens only now, so that a slow resolver does not delay the start."""
+        self._store_peers()
+        for attempt in itertools.count(1):
+            peers, delay = list(self._unresolved), TIMING.resolve_retry.delay(attempt)
+            results = await asyncio.gather(*(self._service.connect([peer]) for peer in peers))
+            self._next_attempt = asyncio.get_running_loop().time() + delay
+            for peer, errors in zip(peers, results, strict=True):
                 if not errors:
                     self._unresolved.pop(peer, None)
                 elif peer in self._unresolved:
                     self._unresolved[peer] = errors[0]
                     self._log.error("%s; trying again in %.0f s", errors[0], delay)
-            await asyncio.sleep(delay if self._unresolved else 0)
-            delay = min(2 * delay, _AGAIN_AT_LEAST_S)
+            if not self._unresolved:
+                return
+            await asyncio.sleep(delay)
 
     async def connect(self, peers: Sequence[str], replace: bool) -> list[str]:
-        """Make peers direct targets; returns a line for each that cannot be used."""
+        """Add direct peers, or `replace` all. Returns an error for each that cannot be used."""
+        try:
+            peers = tidy_peers(peers)
+        except SettingsError as error:
+            return [str(error)]
         if replace:
             self._unresolved.clear()
         errors = await self._service.connect(peers, replace)
-        self._remember()
+        self._store_peers()
         return errors
 
     def forget(self, peers: Sequence[str]) -> None:
-        """Stop dialling these."""
+        """Stop dialling these peers."""
         for peer in peers:
             self._unresolved.pop(peer, None)
         self._service.forget(peers)
-        self._remember()
+        self._store_peers()
 
     def status(self) -> MeshStatus:
-        """The mesh's status, with the unresolved peers added."""
-        return self._with_unresolved(self._service.status())
+        """Return the mesh's status, with the unresolved peers added."""
+        return self._add_unresolved(self._service.status())
 
     def overview(self) -> MeshStatus:
-        """The status with the numbers of peers and links in place of their lists."""
-        return self._with_unresolved(self._service.overview())
+        """Return the status with the numbers of peers and links in place of their lists."""
+        return self._add_unresolved(self._service.overview())
 
-    def _with_unresolved(self, status: MeshStatus) -> MeshStatus:
+    def _add_unresolved(self, status: MeshStatus) -> MeshStatus:
         if not self._unresolved:
             return status
-        until = self._service.format_time(self._next)
+        retry_time = self._service.format_time(self._next_attempt)
         rows = [
-            ConnectionRow(peer, True, "failed", f"{reason}, retry: {until}", None)
+            ConnectionRow(peer, True, "failed", f"{reason}, retry: {retry_time}", None)
             if reason
             else ConnectionRow(peer, True, "connecting", "", None)
             for peer, reason in self._unresolved.items()
@@ -97,15 +103,20 @@ class DirectPeers:
         targets = dict.fromkeys([*status.targets, *self._unresolved])
         return status._replace(connections=(*status.connections, *rows), targets=tuple(targets))
 
-    def _remember(self) -> None:
-        """Store the list for `--resume`. A failed write is logged once and repeated until it succeeds."""
+    def _store_peers(self) -> None:
+        """Store the list for `--resume`. A failed write is logged once and retried until it succeeds."""
         peers = dict.fromkeys([*self._service.router.maker.targets, *self._unresolved])
-        earlier, self._retry = self._retry, None
-        if earlier is not None:
-            earlier.cancel()
+        previous_retry, self._retry = self._retry, None
+        if previous_retry is not None:
+            previous_retry.cancel()
         try:
             self._store.set_direct_peers(list(peers))
         except StoreError as error:
-            if earlier is None:
+            if previous_retry is None:
                 self._log.error("%s; the list of peers is not stored, trying again", error)
-            self._retry = asyncio.get_running_loop().call_later(_AGAIN_S, self._remember)
+            self._retry = asyncio.get_running_loop().call_later(TIMING.store_retry, self._store_peers)
+
+
+def _parse_ip(peer: str) -> str | None:
+    split = split_peer(peer)
+    return split[0] if not isinstance(split, str) and is_address(split[0]) else None

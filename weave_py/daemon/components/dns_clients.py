@@ -1,12 +1,12 @@
 """Finds the networks whose DNS queries this host answers: its own, and those of containers on any of its bridges.
 
-The mesh's other hosts are served, too: on Kubernetes they ask for their pods, whose addresses they masquerade. A bridge
-that also has a network card, for example, is connected to other machines and is not served, unless it is the overlay's.
-`--dns-clients` adds networks.
+The mesh's other hosts are served, too: on Kubernetes they send the queries of their pods, which they masquerade. A
+bridge that also has a network card, for example, is connected to other machines and is not served, unless it is the
+overlay's. `--dns-clients` adds networks.
 """
 
 import contextlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from ipaddress import ip_address, ip_interface, ip_network
 
 from dns.clients import Neighbourhood, Network
@@ -20,30 +20,27 @@ _INNER_PORTS = ("veth", "tun", "dummy")
 
 
 def mesh_hosts(topology: Topology) -> frozenset[Network]:
-    """The addresses at which the mesh's hosts are connected. They come from peers, so they may be any text."""
-    found = set()
+    """Return the addresses at which the mesh's hosts are connected. Peers supply them, so they may be any text."""
+    networks = set()
     for host in {host_of(link.address) for entry in topology.entries() for link in entry.links.values()}:
         with contextlib.suppress(ValueError):
-            found.add(ip_network(ip_address(host.partition("%")[0])))
-    return frozenset(found)
+            networks.add(ip_network(ip_address(host.partition("%")[0])))
+    return frozenset(networks)
 
 
 def neighbourhood(bridge: str, universe: Subnet | None, hosts: Iterable[Network] = ()) -> Neighbourhood:
-    """This host's addresses and networks now.
-
-    `universe`: the overlay's range, which contains other hosts' containers; `hosts`: the mesh's.
-    """
+    """Return this host's addresses and its clients' networks, including the overlay's range and the mesh's `hosts`."""
     with Rtnetlink() as host:
         own = frozenset(ip_interface(text).packed for text in host.addresses())
-        inner = [ip_interface(text) for index in _inner_bridges(host.links(), bridge) for text in host.addresses(index)]
+        bridges = _list_inner_bridges(tuple(host.links()), bridge)
+        inner = [ip_interface(text) for index in bridges for text in host.addresses(index)]
     networks: list[Network] = [*hosts, *(address.network for address in inner)]
     if universe is not None:
         networks.append(ip_network(str(universe)))
     return Neighbourhood(own, tuple(networks))
 
 
-def _inner_bridges(found: Iterable[Link], overlay: str) -> list[int]:
-    """The indices of bridges that have only containers, and of the overlay's."""
-    found = tuple(found)
-    outer = {link.master for link in found if link.kind not in _INNER_PORTS}
-    return [link.index for link in found if link.kind == "bridge" and (link.name == overlay or link.index not in outer)]
+def _list_inner_bridges(links: Sequence[Link], overlay: str) -> list[int]:
+    """Return the indices of the bridges that have only containers, and of the overlay's."""
+    outer = {link.master for link in links if link.kind not in _INNER_PORTS}
+    return [link.index for link in links if link.kind == "bridge" and (link.name == overlay or link.index not in outer)]

@@ -1,4 +1,4 @@
-"""Serves the mesh's names to Docker containers on internal networks, which have no route to the name server.
+"""Serves DNS to Docker containers on internal networks, which have no route to the DNS server.
 
 As Docker's own resolver does, the router listens inside such a container's network namespace;
 `weave_py.host.containers.dns_redirect` sends the queries there. No packet leaves the container, and other domains are
@@ -22,6 +22,8 @@ from linux import netns
 from linux.errors import HostError
 from linux.netlink.rtnetlink import Rtnetlink
 from linux.nft.wire import NftError
+from weave_py.daemon.timing import TIMING
+from weave_py.daemon.waiting import wait_for_event, watch_readable
 from weave_py.docker.engine import Engine, EngineError
 from weave_py.host.changes import notifications
 from weave_py.host.containers import dns_redirect
@@ -32,9 +34,7 @@ if TYPE_CHECKING:
     from dns.service import NameService
 
 _DNS_PORT = 53
-_CHECK_INTERVAL_S = 5.0
-# While the engine starts its containers after a restart, its API does not answer.
-_ENGINE_LIMIT_S = 0.5
+_CHECK_INTERVAL_S = TIMING.dns_internal_check
 _PORT_PREFIX = port_name("").encode()
 _ERRORS = (HostError, NftError, OSError)
 _Result = TypeVar("_Result")
@@ -63,10 +63,10 @@ class _Container:
 
 
 class InternalNetworks:
-    """Follows the ports of Docker's containers on `bridge`. `engine` is the path of the engine's socket."""
+    """Watches the ports of Docker's containers on `bridge`. `engine` is the path of the engine's socket."""
 
-    def __init__(self, names: "NameService", bridge: str, proc: str, engine: str, log: logging.Logger) -> None:
-        self._names = names
+    def __init__(self, dns: "NameService", bridge: str, proc: str, engine: str, log: logging.Logger) -> None:
+        self._dns = dns
         self._bridge = bridge
         self._proc = proc
         self._engine = engine
@@ -79,20 +79,15 @@ class InternalNetworks:
         self._changed = asyncio.Event()
 
     async def run(self) -> None:
-        """Runs until cancelled. The rules stay in the containers; the next router replaces them."""
-        loop = asyncio.get_running_loop()
-        with notifications() as changes:
-            loop.add_reader(changes.fileno(), self._read_notification, changes)
+        """Run until cancelled. The redirect rules stay in the containers; the next router replaces them."""
+        with notifications() as changes, watch_readable(changes.fileno(), partial(self._read_notification, changes)):
             try:
                 while True:
                     if self._changed.is_set() or self._has_candidates or self._server != self._find_server():
                         self._changed.clear()
-                        await self._reconcile()
-                    with contextlib.suppress(TimeoutError):
-                        async with asyncio.timeout(_CHECK_INTERVAL_S):
-                            await self._changed.wait()
+                        await self._reconcile_containers()
+                    await wait_for_event(self._changed, _CHECK_INTERVAL_S)
             finally:
-                loop.remove_reader(changes.fileno())
                 for container in self._containers.values():
                     container.stop_listening()
 
@@ -105,13 +100,13 @@ class InternalNetworks:
             self._changed.set()
 
     def _find_server(self) -> IPv4Address | None:
-        """The address that `weave dns-args` prints, if containers can use it."""
-        host, port = self._names.address or ("0.0.0.0", 0)
+        """Return the address that `weave dns-args` prints, if containers can use it."""
+        host, port = self._dns.address or ("0.0.0.0", 0)
         address = ip_address(host)
         usable = port == _DNS_PORT and not address.is_unspecified and not address.is_loopback
         return address if usable and isinstance(address, IPv4Address) else None
 
-    async def _reconcile(self) -> None:
+    async def _reconcile_containers(self) -> None:
         previous, self._server = self._server, self._find_server()
         # If this pass fails, the next interval repeats it.
         self._has_candidates = True
@@ -120,7 +115,7 @@ class InternalNetworks:
             for number, container in list(self._containers.items()):
                 if number not in candidates or previous != self._server or not container.exists():
                     del self._containers[number]
-                    await self._update_container(container, previous, wanted=False)
+                    await self._update_container(container, previous, internal=False)
             if new := {number: port for number, port in candidates.items() if number not in self._containers}:
                 self._containers |= await asyncio.to_thread(self._locate_containers, new)
         except _ERRORS as error:
@@ -129,57 +124,57 @@ class InternalNetworks:
         self._has_candidates = bool(candidates)
         # The newest container is about to start its program, so it comes first.
         for container in reversed(self._containers.values()):
-            await self._update_container(container, self._server, wanted=True)
+            await self._update_container(container, self._server, internal=True)
 
     async def _find_candidates(self) -> dict[int, DockerPort]:
-        """One port of each namespace whose ports all belong to internal networks."""
+        """Return one port of each namespace whose ports all belong to internal networks."""
         ports = await asyncio.to_thread(_list_ports)
-        networks = {port.network for each in ports.values() for port in each}
+        networks = {port.network for namespace_ports in ports.values() for port in namespace_ports}
         self._internal = {network: self._internal[network] for network in networks & self._internal.keys()}
         if unknown := networks - self._internal.keys():
             # A network that stays unknown counts as internal, and the container's routes decide.
             with contextlib.suppress(EngineError, TimeoutError):
-                async with asyncio.timeout(_ENGINE_LIMIT_S):
+                async with asyncio.timeout(TIMING.dns_engine_timeout):
                     engine = Engine(self._engine)
                     await engine.connect()
                     for network in unknown:
                         self._internal[network] = bool((await engine.network(network)).get("Internal"))
         return {
-            number: each[0]
-            for number, each in ports.items()
-            if all(self._internal.get(port.network, True) for port in each)
+            number: namespace_ports[0]
+            for number, namespace_ports in ports.items()
+            if all(self._internal.get(port.network, True) for port in namespace_ports)
         }
 
     def _locate_containers(self, ports: dict[int, DockerPort]) -> dict[int, _Container]:
         numbers = {port_name(port.endpoint): number for number, port in ports.items()}
-        found = {}
-        for one in containers(self._bridge, self._proc, lambda link: link.name in numbers):
-            number = numbers[one.port]
+        located = {}
+        for attached in containers(self._bridge, self._proc, lambda link: link.name in numbers):
+            number = numbers[attached.port]
             with contextlib.suppress(OSError, ValueError):
                 client = IPv4Address(ports[number].address)
-                found[number] = _Container(one.namespace, os.stat(one.namespace).st_ino, client)
-        return found
+                located[number] = _Container(attached.namespace, os.stat(attached.namespace).st_ino, client)
+        return located
 
-    async def _update_container(self, container: _Container, server: IPv4Address | None, *, wanted: bool) -> None:
-        """Listen in the container if that is `wanted` and it has no route to the server; otherwise stop."""
+    async def _update_container(self, container: _Container, server: IPv4Address | None, *, internal: bool) -> None:
+        """Listen in the container if it is `internal` and has no route to the server; otherwise stop."""
         if server is None:
             return
         try:
-            if wanted and not await _run_inside(container, partial(dns_redirect.has_route, server)):
+            if internal and not await _run_inside(container, partial(dns_redirect.has_route, server)):
                 if container.close is None:
                     sockets = await _run_inside(container, partial(_open_redirected, server))
-                    container.close = await self._names.serve_isolated(*sockets, container.client)
+                    container.close = await self._dns.serve_isolated(*sockets, container.client)
             elif container.close is not None:
                 container.stop_listening()
                 await _run_inside(container, partial(dns_redirect.remove_redirect, server))
         except _ERRORS as error:
             if container.exists() and str(error) != container.error:
-                self._log.warning("unable to serve names to %s on an internal network: %s", container.client, error)
+                self._log.warning("unable to serve DNS to %s on an internal network: %s", container.client, error)
             container.error = str(error)
 
 
 def _list_ports() -> dict[int, list[DockerPort]]:
-    """The plugin's ports, by the number of their container's namespace."""
+    """Return the plugin's ports, by the number of their container's namespace."""
     ports: dict[int, list[DockerPort]] = {}
     with Rtnetlink() as host:
         for link in host.links():

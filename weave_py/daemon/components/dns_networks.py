@@ -1,33 +1,35 @@
 """Finds the mesh networks of the local container that sent a DNS query, by any of its addresses.
 
-A container of Docker queries from its address on Docker's bridge, which the next container gets moments after it ends.
-So every change of this host's interfaces outdates the last scan, and a query whose answer depends on the client waits
-for the next one. Scans run only on demand, in a thread.
+A Docker container sends queries from its address on Docker's bridge, which the next container gets moments after it
+ends. So every change of this host's interfaces invalidates the last scan, and a query whose response depends on the
+client waits for the next one. Scans run only on demand, in a thread.
 """
 
 import asyncio
 import logging
+import socket
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 
 from dns.reachability import UNKNOWN, Scope, make_scope
 from linux.netlink.peer_addresses import list_peer_addresses
+from weave_py.daemon.timing import TIMING
+from weave_py.daemon.waiting import watch_readable
 from weave_py.host.changes import notifications
 
-# This host is not notified when an address changes inside a container.
-_REFRESH_S = 5.0
 # Past these limits a query is answered from the previous scan.
-_LONGEST_WAIT_S = 1.0
-_MOST_WAITING = 1000
+_LONGEST_WAIT_S = TIMING.dns_scope_timeout
+_MAX_WAITING_QUERIES = 1000
 
 
 def scan_scopes(bridge: str) -> dict[bytes, Scope]:
-    """The scope of each container on the bridge, by each of its packed addresses. Raises OSError."""
+    """Return the scope of each container on the bridge, by each of its packed addresses. Raises OSError."""
     scopes: dict[bytes, Scope] = {}
     holders: Counter[bytes] = Counter()
     for addresses in list_peer_addresses(bridge):
-        scope = make_scope(one.cidr.network for one in addresses if one.on_bridge)
-        own = {one.cidr.packed: scope for one in addresses}
+        scope = make_scope(address.cidr.network for address in addresses if address.on_bridge)
+        own = {address.cidr.packed: scope for address in addresses}
         scopes |= own
         holders.update(own.keys())
     # An address that two containers have identifies neither.
@@ -45,22 +47,22 @@ class ContainerNetworks:
         # Whether the last scan is complete and up to date, and whether an interface changed since it began.
         self._current = self._changed = False
         self._refresh_at = 0.0
-        self._wanted = asyncio.Event()
+        self._scan_due = asyncio.Event()
         self._waiting: dict[Callable[[Scope], None], tuple[bytes, asyncio.TimerHandle]] = {}
 
     def get_scope(self, client: bytes) -> Scope | None:
         if not self._current:
             return None
         if self._loop.time() >= self._refresh_at:
-            self._wanted.set()
+            self._scan_due.set()
         return self._scopes.get(client, UNKNOWN)
 
     def request_scope(self, client: bytes, done: Callable[[Scope], None]) -> None:
-        if len(self._waiting) >= _MOST_WAITING:
+        if len(self._waiting) >= _MAX_WAITING_QUERIES:
             done(self._scopes.get(client, UNKNOWN))
             return
         self._waiting[done] = client, self._loop.call_later(_LONGEST_WAIT_S, self._release_query, done)
-        self._wanted.set()
+        self._scan_due.set()
 
     def _release_query(self, done: Callable[[Scope], None]) -> None:
         if done in self._waiting:
@@ -71,13 +73,11 @@ class ContainerNetworks:
     async def run(self) -> None:
         """Scan whenever a query needs it, until cancelled."""
         while True:
-            await self._wanted.wait()
-            with notifications() as changes:
-                self._loop.add_reader(changes.fileno(), self._outdate_scan, changes.fileno())
+            await self._scan_due.wait()
+            with notifications() as changes, watch_readable(changes.fileno(), partial(self._invalidate_scan, changes)):
                 try:
                     await self._scan_until_change()
                 finally:
-                    self._loop.remove_reader(changes.fileno())
                     self._current = False
 
     async def _scan_until_change(self) -> None:
@@ -89,19 +89,19 @@ class ContainerNetworks:
                 self._scopes = await asyncio.to_thread(scan_scopes, self._bridge)
             except OSError as error:
                 self._scopes = {}
-                self._log.warning("unable to read containers' networks, so answers have all addresses: %s", error)
+                self._log.warning("unable to read containers' networks, so responses have all addresses: %s", error)
             self._current = not self._changed
-            self._refresh_at = self._loop.time() + _REFRESH_S
-            self._wanted.clear()
+            self._refresh_at = self._loop.time() + TIMING.dns_scope_refresh
+            self._scan_due.clear()
             for done in list(self._waiting) if self._current else waiting:
                 self._release_query(done)
-            # A container that keeps toggling its link gets at most a third of a core.
+            # Rate limit: a container that keeps toggling its link gets at most a third of a CPU.
             await asyncio.sleep(2 * (self._loop.time() - began))
             if not self._waiting:
-                await self._wanted.wait()
-        self._wanted.set()
+                await self._scan_due.wait()
+        self._scan_due.set()
 
-    def _outdate_scan(self, descriptor: int) -> None:
+    def _invalidate_scan(self, changes: socket.socket) -> None:
         """The first notification is enough, so further ones are not read."""
-        self._loop.remove_reader(descriptor)
+        self._loop.remove_reader(changes.fileno())
         self._changed, self._current = True, False

@@ -1,4 +1,4 @@
-"""Docker on this host: the network plugin's sockets, the network `weave`, and the follower of Docker's containers.
+"""Docker on this host: the network plugin's sockets, the network `weave`, and the watcher of Docker's containers.
 
 The router does not need the engine, but the engine needs the plugin as soon as it starts its containers. So the sockets
 listen before the rest of the router starts, and the engine's calls wait until then.
@@ -10,14 +10,15 @@ import json
 import logging
 import os
 import socket
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Mapping
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dns.service import NameService
 from linux.errors import HostError
-from weave_py.config.settings import Settings
+from weave_py.config.settings import DockerSettings
+from weave_py.daemon.component import Component, Detail
+from weave_py.daemon.timing import TIMING
 from weave_py.docker.attacher import Attacher
 from weave_py.docker.endpoint import KernelEndpoints
 from weave_py.docker.engine import Engine, EngineError, NotThereError, TooLargeError
@@ -31,28 +32,29 @@ from weave_py.http.listeners import unix_listener
 from weave_py.http.messages import JSON, Request, Response
 from weave_py.http.request_policy import Gate
 from weave_py.http.server import Connection, HttpServer
-from weave_py.ipam.inet6 import Families
+from weave_py.ipam.inet6 import Families, FamiliesWish
 from weave_py.ipam.service import Ipam
 from weave_py.store.store import Store
-from weave_py.systemd import passed_sockets
+from weave_py.systemd import take_passed_sockets
 
-_OPTIONS = "docker options "
-# The previous router may have created a pair that the engine is about to move into its container.
-_ABANDONED_AFTER_S = 5.0
-_RESTARTING = ("always", "unless-stopped")
+if TYPE_CHECKING:
+    from weave_py.docker.report_types import DockerNetworksReport
+    from weave_py.status.report_types import PluginReport, Report
 
-
-@dataclass(frozen=True, slots=True)
-class Listeners:
-    """The plugin's sockets by path. `passed`: paths of sockets that systemd opened, and keeps open."""
-
-    sockets: Mapping[str, socket.socket] = field(default_factory=dict)
-    passed: frozenset[str] = frozenset()
+_OPTIONS_KEY = "docker options "
+_RESTARTING_POLICIES = ("always", "unless-stopped")
 
 
-def listen(paths: Iterable[str]) -> Listeners:
+class Listeners(NamedTuple):
+    """The plugin's sockets by path. `passed` has the paths of those that systemd opened, and keeps open."""
+
+    sockets: Mapping[str, socket.socket]
+    passed: frozenset[str]
+
+
+def open_listeners(paths: Iterable[str]) -> Listeners:
     """Open the sockets for the engine and for Swarm, which only root can use. Raises OSError."""
-    passed = passed_sockets()
+    passed = take_passed_sockets()
     sockets = {path: passed.get(path) or unix_listener(path) for path in (*paths, SWARM_SOCKET)}
     return Listeners(sockets, frozenset(passed))
 
@@ -63,58 +65,67 @@ class Networks:
     The state file has all options as JSON. Earlier releases read and wrote only those for multicast and hairpin mode.
     """
 
-    def __init__(self, store: Store, host: "DockerHost") -> None:
+    def __init__(self, store: Store, host: "DockerPlugin") -> None:
         self._store = store
         self._host = host
 
     async def options(self, network: str) -> NetworkOptions:
-        known = await asyncio.to_thread(self._load, network)
-        if known is not None:
-            return known
-        # A network made under Weave Net 2.8: only the engine knows its options.
-        given = await self._host.options_of(network)
-        if given is None:
+        stored = await asyncio.to_thread(self._load_options, network)
+        if stored is not None:
+            return stored
+        # The network was created under Weave Net 2.8, so only the engine knows its options.
+        engine_options = await self._host.options_of(network)
+        if engine_options is None:
             return NetworkOptions()
-        found, _ = parse_options(given)
-        options = NetworkOptions(found.multicast, found.hairpin)
+        parsed, _ = parse_options(engine_options)
+        options = NetworkOptions(parsed.multicast, parsed.hairpin)
         await self.remember(network, options)
         return options
 
     async def remember(self, network: str, options: NetworkOptions) -> None:
         await asyncio.to_thread(self._store.set_docker_network, network, options.multicast, options.hairpin)
-        await asyncio.to_thread(self._store.set_flag, _OPTIONS + network, json.dumps(options._asdict()))
+        await asyncio.to_thread(self._store.set_flag, _OPTIONS_KEY + network, json.dumps(options._asdict()))
 
     async def forget(self, network: str) -> None:
-        await asyncio.to_thread(self._store.remove_flag, _OPTIONS + network)
+        await asyncio.to_thread(self._store.remove_flag, _OPTIONS_KEY + network)
         await asyncio.to_thread(self._store.remove_docker_network, network)
 
-    def _load(self, network: str) -> NetworkOptions | None:
-        if (text := self._store.flag(_OPTIONS + network)) is not None:
+    def _load_options(self, network: str) -> NetworkOptions | None:
+        if (text := self._store.flag(_OPTIONS_KEY + network)) is not None:
             stored = json.loads(text)
             return NetworkOptions(**{name: stored[name] for name in NetworkOptions._fields if name in stored})
         multicast = self._store.docker_network(network)
         return None if multicast is None else NetworkOptions(multicast, self._store.docker_hairpin(network))
 
 
-class DockerHost:
-    """Docker on this host. `names` and `ipam` are None if the router has no such service."""
+class DockerPlugin(Component):
+    """Docker's network plugin. `ipam` and `dns` are None if they are switched off."""
+
+    name = "docker"
 
     def __init__(
         self,
-        settings: Settings,
+        config: DockerSettings,
+        listeners: Listeners,
+        policy: Gate[Connection],
         store: Store,
-        ipam: Ipam | None,
-        names: NameService | None,
         log: logging.Logger,
-        families: Callable[[], Families] = Families,
+        *,
+        bridge: str,
+        proc: str,
+        ipam: Ipam | None,
+        dns: NameService | None,
+        family_config: FamiliesWish,
     ) -> None:
-        docker = settings.docker
-        assert docker is not None, "made only for Docker"
+        def families() -> Families:
+            return Families() if ipam is None else family_config.over(ipam.universe, ipam.seeds)
+
+        self._listeners = listeners
         self._log = log
-        self._endpoints = KernelEndpoints(settings.bridge, settings.proc_path)
+        self._endpoints = KernelEndpoints(bridge, proc)
         networks = Networks(store, self)
         self._plugin = Plugin(ipam, self._endpoints, networks, log, families=families)
-        self._keeper = None
+        self._keeper = attacher = None
         if ipam is not None and self._plugin.ipam is not None:
             self._keeper = NetworkKeeper(
                 str(ipam.default_subnet),
@@ -122,50 +133,45 @@ class DockerHost:
                 networks,
                 log,
                 prefix=lambda: families().prefix,
-                prefix_pending=settings.ip_families.automatic,
+                prefix_pending=family_config.automatic,
             )
-        attacher = None
-        if ipam is not None and docker.attach != "none":
-            attacher = Attacher(
-                ipam,
-                settings.bridge,
-                log,
-                attach_all=docker.attach == "all",
-                families=lambda: settings.ip_families.over(ipam.universe, ipam.seeds),
-            )
-        self._follower = Follower(
-            docker.engine,
-            names,
+        if ipam is not None and config.attach != "none":
+            attacher = Attacher(ipam, bridge, log, attach_all=config.attach == "all", families=families)
+        self._watcher = Follower(
+            config.engine,
+            dns,
             ipam,
             log,
-            connected=[self._start_failed, self._remove_abandoned, *([self._keeper.run] if self._keeper else [])],
+            connected=[
+                self._start_failed_containers,
+                self._remove_abandoned_ports,
+                *([self._keeper.run] if self._keeper else []),
+            ],
             started=None if attacher is None else attacher.started,
             networks_changed=self._keeper.notify if self._keeper else lambda: None,
         )
-        self._servers: tuple[HttpServer, ...] = ()
-        self._following: asyncio.Task[None] | None = None
-        self._listeners = Listeners()
+        self._servers = (
+            HttpServer(self._answer_call, policy),
+            HttpServer(partial(self._answer_call, swarm=True), policy),
+        )
 
-    async def start(self, listeners: Listeners, gate: Gate[Connection]) -> None:
-        """Answer waiting and new calls on the plugin's sockets, and follow the engine."""
-        loop = asyncio.get_running_loop()
-        self._listeners = listeners
-        self._servers = (HttpServer(self._answer, gate), HttpServer(partial(self._answer, swarm=True), gate))
-        for path, listener in listeners.sockets.items():
+    async def start(self) -> None:
+        """Answer waiting and new calls on the plugin's sockets."""
+        for path, listener in self._listeners.sockets.items():
             server = self._servers[path == SWARM_SOCKET]
             # From Python 3.13 on, a server of `create_unix_server` removes its socket at the end, even systemd's.
-            server.add(await loop.create_server(server, sock=listener))
-        if self._follower.path:
-            self._following = loop.create_task(self._follower.run())
+            server.add(await asyncio.get_running_loop().create_server(server, sock=listener))
+        self._log.info("Listening for Docker's engine on %s", ", ".join(self._listeners.sockets))
+
+    async def run(self) -> None:
+        if self._watcher.path:
+            await self._watcher.run()
 
     async def stop(self) -> None:
         """Stop listening, and remove the sockets, so that an engine that starts now fails at once instead of waiting.
 
         With systemd the engine waits, because its connection starts the router.
         """
-        if self._following is not None:
-            self._following.cancel()
-            await asyncio.wait([self._following])
         for server in self._servers:
             await server.cleanup()
         await self._plugin.stop()
@@ -173,18 +179,18 @@ class DockerHost:
             with contextlib.suppress(OSError):
                 os.unlink(path)
 
-    async def _answer(self, request: Request, connection: Connection, *, swarm: bool = False) -> Response:
+    async def _answer_call(self, request: Request, connection: Connection, *, swarm: bool = False) -> Response:
         try:
             status, document = await self._plugin.answer(request.path.removeprefix("/"), request.body, swarm=swarm)
         except Exception:
-            # The outermost level of a call: an unexpected error must not end the server.
+            # An unexpected error of one call must not end the server.
             self._log.exception("unexpected error while answering Docker's %s", request.path)
             status, document = 500, {"Err": "internal error; see the router's log"}
         return Response(json.dumps(document), status, JSON)
 
     async def options_of(self, network: str) -> Mapping[str, Any] | None:
-        """The options of a network, read from the engine; None while its API does not answer. Raises PluginError."""
-        engine = self._follower.engine
+        """Read a network's options from the engine; None while its API does not answer. Raises PluginError."""
+        engine = self._watcher.engine
         if engine is None:
             return None
         try:
@@ -192,21 +198,21 @@ class DockerHost:
         except EngineError as error:
             raise PluginError(str(error)) from error
 
-    # --- after the engine answered ---
+    # --- after connecting to the engine ---
 
-    async def _remove_abandoned(self, engine: Engine) -> None:
+    async def _remove_abandoned_ports(self, engine: Engine) -> None:
         """Remove the interfaces of containers that ended while no router ran, or whose engine was killed."""
         try:
             ports = set(await asyncio.to_thread(self._endpoints.find_detached))
             while ports:
-                await asyncio.sleep(_ABANDONED_AFTER_S)
+                await asyncio.sleep(TIMING.docker_port_grace)
                 for port in await asyncio.to_thread(self._endpoints.remove_abandoned, ports):
                     self._log.info("Removed %s, whose Docker container has ended", port)
                 ports &= set(await asyncio.to_thread(self._endpoints.find_detached))
         except (HostError, OSError) as error:
-            self._log.warning("unable to remove the interfaces of Docker's former containers: %s", error)
+            self._log.warning("unable to remove the interfaces of ended Docker containers: %s", error)
 
-    async def _start_failed(self, engine: Engine) -> None:
+    async def _start_failed_containers(self, engine: Engine) -> None:
         """Start the containers that the engine could not restart while the plugin was missing."""
         for ident in await engine.stopped():
             try:
@@ -215,7 +221,9 @@ class DockerHost:
                 continue
             policy = ((container.get("HostConfig") or {}).get("RestartPolicy") or {}).get("Name")
             error = str((container.get("State") or {}).get("Error") or "")
-            if policy in _RESTARTING and any(f'"{name}"' in error or f"{name}.sock" in error for name in DRIVERS):
+            if policy in _RESTARTING_POLICIES and any(
+                f'"{name}"' in error or f"{name}.sock" in error for name in DRIVERS
+            ):
                 name = str(container.get("Name") or "").removeprefix("/")
                 self._log.info("Starting Docker's container %s, which failed without the network plugin", name)
                 try:
@@ -223,16 +231,17 @@ class DockerHost:
                 except EngineError as problem:
                     self._log.warning("unable to start Docker's container %s: %s", name, problem)
 
-    def report(self) -> dict[str, Any]:
-        """The report's object `Plugin`: the drivers' names, the number of calls, and problems of networks."""
+    def report(self, detail: Detail) -> "Report":
         calls: dict[str, dict[str, int]] = {}
         for (call, outcome), count in sorted(self._plugin.calls.items()):
             calls.setdefault(call, {})[outcome] = count
-        return {
+        networks: DockerNetworksReport = self._keeper.report() if self._keeper and self._watcher.engine else {}
+        plugin: PluginReport = {
             "DriverName": GLOBAL_DRIVER,
             "MeshDriverName": MESH_DRIVER,
-            "EngineSocket": self._follower.path,
-            "EngineAnswers": self._follower.engine is not None,
+            "EngineSocket": self._watcher.path,
+            "EngineAnswers": self._watcher.engine is not None,
             "Calls": calls,
-            **(self._keeper.report() if self._keeper and self._follower.engine else {}),
+            **networks,
         }
+        return {"Plugin": plugin}

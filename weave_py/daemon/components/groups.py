@@ -1,30 +1,35 @@
 """Advertises to routers of a41a6b5 that this host wants the frames of all multicast groups.
 
-Those routers send a group only to hosts that have joined it, and remember a host's list across its restarts. We flood
-every group to every host. In a mixed mesh, each peer gets the advertisement when its run or ours appears, and all get
-it every 30 s. Source: docs/protocol/extensions.md, "Groups".
+Those routers do IGMP/MLD snooping: they send a group only to hosts that have joined it, and remember a host's list
+across its restarts. We flood every group to every host. In a mixed mesh, each peer gets the advertisement when it or we
+start a new incarnation, and all get it every 30 s. Source: docs/protocol/extensions.md, "Groups".
 """
+
+from typing import TYPE_CHECKING
 
 from mesh.base.names import PeerName, format_peer_name
 from mesh.gossip.replication import Advertiser
 from mesh.router import Router
+from weave_py.daemon.component import Component, Detail
+
+if TYPE_CHECKING:
+    from weave_py.status.report_types import Report
 
 CHANNEL = "groups"
 # Format 1 with the flag "all groups".
 ALL_GROUPS = b"\1\1"
 
 
-class GroupGossip:
-    """The user of the channel (`mesh.base.interfaces.Gossiper`)."""
+class GroupGossip(Component):
+    """The component is also the receiver of its channel (`mesh.base.interfaces.Gossiper`)."""
 
     def __init__(self, router: Router) -> None:
         self._router = router
         Advertiser(router.open_channel(CHANNEL, self), whole=lambda: ALL_GROUPS, beacon=lambda: ALL_GROUPS)
 
-    def document(self) -> dict[str, object]:
-        """The report's object `Multicast`: this host and all others receive every group."""
+    def report(self, detail: Detail) -> "Report":
         others = self._router.topology.names() - {self._router.ourself}
-        return {"Groups": None, "Unpruned": sorted(map(format_peer_name, others))}
+        return {"Multicast": {"Groups": None, "Unpruned": sorted(map(format_peer_name, others))}}
 
     def on_unicast(self, sender: PeerName, message: bytes) -> None:
         """The groups of other hosts are not needed."""
@@ -37,4 +42,4 @@ class GroupGossip:
         """This channel has no gossip between neighbours."""
 
     def gossip(self) -> None:
-        """None: each host advertises its own groups."""
+        """Return nothing: each host advertises its own groups."""

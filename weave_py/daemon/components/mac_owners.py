@@ -1,11 +1,10 @@
-"""Which hosts have a MAC address, by the bindings of the mesh. Times are seconds of a monotonic clock."""
+"""Finds the hosts that have a MAC address, from the mesh's bindings. Times are seconds of a monotonic clock."""
 
 from collections.abc import Iterable, Mapping
 
 from mesh.base.names import PeerName
+from weave_py.daemon.timing import TIMING
 
-# A bridge remembers a MAC address for 300 s after its last frame.
-_REMEMBERED_S = 330.0
 _MAX_WITHDRAWN = 1 << 16
 
 
@@ -16,10 +15,10 @@ class MacOwners:
         self._bindings: dict[bytes, tuple[tuple[PeerName, bytes], ...]] = {}
         # For each MAC address, the number of IP addresses that each host has bound to it.
         self._hosts: dict[bytes, Mapping[PeerName, int]] = {}
-        # When its last binding was withdrawn, the oldest first.
+        # When each MAC address's last binding was withdrawn, the oldest first.
         self._withdrawn: dict[bytes, float] = {}
         self._local_duplicates: frozenset[bytes] = frozenset()
-        # Since when several interfaces have had it.
+        # Since when each MAC address has been a duplicate.
         self._duplicates: dict[bytes, float] = {}
 
     def update(self, address: bytes, bindings: Iterable[tuple[PeerName, bytes]], now: float) -> None:
@@ -46,16 +45,16 @@ class MacOwners:
             self._check_duplicate(mac, now)
 
     def find_hosts(self, mac: bytes) -> list[PeerName]:
-        """The hosts that advertise a MAC address."""
+        """Return the hosts that advertise a MAC address."""
         return sorted(self._hosts.get(mac, ()))
 
     def was_withdrawn(self, mac: bytes, now: float) -> bool:
-        """Whether a MAC address was given up so recently that bridges may still remember it."""
-        at = self._withdrawn.get(mac)
-        return at is not None and now - at < _REMEMBERED_S
+        """Return whether a MAC address was withdrawn so recently that it may still be in a bridge's FDB."""
+        withdrawn_at = self._withdrawn.get(mac)
+        return withdrawn_at is not None and now - withdrawn_at < TIMING.fdb_memory
 
     def list_duplicates(self, before: float) -> list[bytes]:
-        """The MAC addresses that several interfaces have had since this time or longer."""
+        """Return the MAC addresses that several interfaces have had since this time or longer."""
         return [mac for mac, since in self._duplicates.items() if since <= before]
 
     def _check_duplicate(self, mac: bytes, now: float) -> None:

@@ -1,25 +1,28 @@
-"""Connects the CNI service with the router, on the unix socket that also serves the HTTP API.
+"""Serves the CNI plugin, on a unix socket that also serves the HTTP API.
 
 Addresses come from the ring. A pod's gateway is this host's own address on the bridge, which is exposed when the first
 pod needs it.
 """
 
 import asyncio
+import contextlib
 import logging
-import os
-import socket
 from collections.abc import Callable
+from functools import partial
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from weave_py.cni.errors import TRY_AGAIN_LATER, CniError
-from weave_py.cni.interfaces import Policy
 from weave_py.cni.server import CniServer
 from weave_py.cni.service import CniService
 from weave_py.cni.spool import DIRECTORY, Spool
+from weave_py.daemon.component import Component, Detail, Tasks
 from weave_py.daemon.components.anti_spoofing import SourceGuard
-from weave_py.daemon.components.exposure import ExposeError, Exposure
+from weave_py.daemon.components.exposure import Exposure
+from weave_py.daemon.components.policy_controller import PolicyClient
+from weave_py.daemon.errors import ExposeError, StartError
+from weave_py.daemon.timing import TIMING
 from weave_py.host.bridge.expose import on_bridge
 from weave_py.host.containers.discovery import EXPOSED
 from weave_py.http.listeners import unix_listener
@@ -27,103 +30,92 @@ from weave_py.http.server import HttpServer
 from weave_py.ipam.interfaces import IpamError
 from weave_py.ipam.service import Ipam
 
-# Seconds for allocating the host's own address.
-_ADDRESS_LIMIT_S = 60.0
+if TYPE_CHECKING:
+    from weave_py.status.report_types import Report
 
 
-class Pods:
-    """Serves `path`. `store`: where releases are stored, beside the router's state."""
+class Pods(Component):
+    """Listens on `path`. Pending releases are spooled in `state_directory`."""
 
     def __init__(
         self,
         path: str,
-        store: str,
-        bridge: str,
+        state_directory: Path,
         ipam: Ipam | None,
         exposure: Exposure,
         log: logging.Logger,
-        policy: Policy | None = None,
-        find_mac_owner: Callable[[bytes], str] | None = None,
+        *,
+        expect_npc: bool,
+        find_mac_owner: Callable[[bytes], str],
+        create_http_server: Callable[[], HttpServer],
     ) -> None:
         self._path = path
-        self._bridge = bridge
         self._ipam = ipam
         self._exposure = exposure
         self._log = log
-        self._one = asyncio.Lock()
-        spool = Spool(Path(os.path.abspath(store)).parent / DIRECTORY)
-        self._guard = SourceGuard(bridge, log, find_mac_owner, lambda: exposure.families())
+        self._create_http_server = create_http_server
+        self._gateway_lock = asyncio.Lock()
+        self.filters = SourceGuard(exposure.bridge, log, find_mac_owner, exposure.families)
+        spool, policy = Spool(state_directory / DIRECTORY), PolicyClient() if expect_npc else None
         self._service = CniService(
-            bridge, ipam, self._gateway, spool, log, self._guard, policy, lambda: exposure.families()
+            exposure.bridge, ipam, self._choose_gateway, spool, log, self.filters, policy, exposure.families
         )
-        self.restore_guards = self._guard.restore
-        self._server: CniServer | None = None
-        self._http: HttpServer | None = None
-        self._following: asyncio.Task[None] | None = None
+        self._servers: tuple[CniServer, HttpServer] | None = None
 
-    async def start(self, http: HttpServer) -> None:
-        """Guard existing pods, and listen for the plugin and the HTTP API. Raises OSError."""
-        await self._guard.cover()
-        loop = asyncio.get_running_loop()
-        self._http = http
-        listener = unix_listener(self._path)
-        self._server = CniServer(listener, self._service.answer, self._hand_on, self._log)
-        self._server.start()
-        self._following = loop.create_task(self._service.follow())
+    async def start(self) -> None:
+        """Attach anti-spoofing filters to existing pods, and listen."""
+        try:
+            await self.filters.cover()
+            listener = unix_listener(self._path)
+        except OSError as error:
+            raise StartError(f"unable to listen for HTTP control messages on {self._path}: {error}") from error
+        http = self._create_http_server()
+        serve_http = partial(asyncio.get_running_loop().connect_accepted_socket, http)
+        self._servers = CniServer(listener, self._service.answer, serve_http, self._log), http
+        self._log.info("Listening for HTTP control messages and CNI on %s", self._path)
+
+    def list_tasks(self) -> Tasks:
+        assert self._servers is not None, "tasks begin after the start"
+        return {"cni-listener": self._servers[0].accept_connections, "cni-releases": self._service.follow}
 
     async def stop(self) -> None:
-        """Accept no more calls, and carry out the releases that were answered."""
-        if self._following is not None:
-            self._following.cancel()
-        if self._server is not None:
-            # The socket's file stays: it tells the plugin that a router ran here and will return.
-            await self._server.stop()
-        await self._service.stop()
-        if self._http is not None:
-            await self._http.cleanup()
+        """Complete the releases that were acknowledged. The socket's file stays: it shows that a router will return."""
+        if self._servers is not None:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(TIMING.cni_stop_timeout):
+                    await self._servers[0].stop()
+                    await self._service.stop()
+                    await self._servers[1].cleanup()
 
-    def report(self) -> dict[str, Any]:
-        """The report's object `CNI`: the socket, calls by verb and result, and dropped packets of pods."""
+    def report(self, detail: Detail) -> "Report":
         calls: dict[str, dict[str, int]] = {}
         for (verb, outcome), count in self._service.calls.items():
             calls.setdefault(verb, {})[outcome] = count
-        return {"Socket": self._path, "Calls": calls, "Guards": self._guard.report()}
+        return {"CNI": {"Socket": self._path, "Calls": calls, "Guards": self.filters.report()}}
 
-    async def _hand_on(self, connection: socket.socket) -> None:
-        assert self._http is not None, "set up before anybody is listened to"
-        await asyncio.get_running_loop().connect_accepted_socket(self._http, connection)
+    async def _choose_gateway(self, bridge: str, network: IPv4Network) -> IPv4Address:
+        """Return this host's address for a pod, preferably one in the pod's network. Raises CniError."""
+        if bridge != self._exposure.bridge:
+            addresses = await asyncio.to_thread(on_bridge, bridge)
+        else:
+            async with self._gateway_lock:
+                addresses = await self._ensure_exposed()
+        if not addresses:
+            raise CniError(f'bridge "{bridge}" has no address to be the gateway: give it one, or set ipam.gateway')
+        return next((address.ip for address in addresses if address.ip in network), addresses[0].ip)
 
-    async def _gateway(self, bridge: str, network: IPv4Network) -> IPv4Address:
-        """This host's address for a pod: preferably one in the pod's network. Raises CniError."""
-        if bridge != self._bridge:
-            found = await asyncio.to_thread(on_bridge, bridge)
-            return _nearest(found, network, bridge)
-        async with self._one:
-            await self._follow_families()
-            return _nearest(self._exposure.exposed() or (await self._expose(),), network, bridge)
-
-    async def _follow_families(self) -> None:
-        """Add the bridge's IPv6 addresses now: the first pod may start as soon as the ring determines the prefix."""
+    async def _ensure_exposed(self) -> tuple[IPv4Interface, ...]:
         try:
-            await self._exposure.follow_families()
-        except ExposeError as error:
-            raise CniError(str(error)) from error
-
-    async def _expose(self) -> IPv4Interface:
-        assert self._ipam is not None, "without addresses there is no pod"
-        try:
-            cidrs = self._ipam.lookup(EXPOSED)
-            cidr = cidrs[0] if cidrs else await self._ipam.allocate(EXPOSED, timeout=_ADDRESS_LIMIT_S)
-            await self._exposure.expose(str(cidr), masquerade=True)
+            # The first pod may start as soon as the ring determines the IPv6 prefix, so this cannot wait for a poll.
+            await self._exposure.sync_ipv6()
+            if self._exposure.exposed:
+                return self._exposure.exposed
+            assert self._ipam is not None, "without IPAM there is no pod"
+            leases = self._ipam.lookup(EXPOSED)
+            cidr = str(leases[0] if leases else await self._ipam.allocate(EXPOSED, timeout=TIMING.gateway_timeout))
+            await self._exposure.expose(cidr, masquerade=True)
         except IpamError as error:
             raise CniError(f"unable to allocate IP address for bridge: {error}", TRY_AGAIN_LATER) from error
         except ExposeError as error:
             raise CniError(str(error)) from error
-        return IPv4Interface(str(cidr))
-
-
-def _nearest(addresses: tuple[IPv4Interface, ...], network: IPv4Network, bridge: str) -> IPv4Address:
-    inside = [each.ip for each in addresses if each.ip in network]
-    if not addresses:
-        raise CniError(f'bridge "{bridge}" has no address to be the gateway: give it one, or set ipam.gateway')
-    return inside[0] if inside else addresses[0].ip
+        return (IPv4Interface(cidr),)

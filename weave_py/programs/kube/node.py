@@ -1,9 +1,9 @@
-"""Connects this node's router with its cluster: finds peers at the start, and follows the nodes while it runs.
+"""Connects this node's router with its Kubernetes cluster: finds peers at the start, then watches the nodes.
 
-At the start it determines whether the stored state is valid, who the other nodes are, and their number. A node with a
-ring makes one short attempt, since its ranges may have been taken over; if that fails, it starts with its stored peers
-and `Membership` queries the API server in the background. A node without a ring waits, since it would create a second
-ring.
+At the start it determines whether the stored state is valid, and which and how many other nodes exist. A node with a
+ring makes one short attempt, since its ranges may have been taken over. If that fails, it starts with its stored peers,
+and `Membership` queries the API server in the background. A node without a ring waits, since it would otherwise create
+a second ring.
 """
 
 import asyncio
@@ -17,7 +17,10 @@ from typing import TYPE_CHECKING
 
 from linux.netlink.links import own_addresses
 from mesh.base.names import InvalidPeerNameError, PeerName, format_peer_name, parse_peer_name
-from weave_py.daemon.components.exposure import ExposeError
+from weave_py.daemon.assemble import ClusterAccess
+from weave_py.daemon.component import Component, Detail, Tasks
+from weave_py.daemon.errors import ExposeError
+from weave_py.daemon.timing import TIMING
 from weave_py.host.containers.discovery import EXPOSED
 from weave_py.ipam.interfaces import IpamError
 from weave_py.kube.backoff import delay
@@ -28,188 +31,179 @@ from weave_py.kube.membership import Membership
 from weave_py.kube.peers import is_heard, name_of, peer_addresses, trim_node
 from weave_py.kube.reclaim import Registry
 from weave_py.kube.registry import Listed
-from weave_py.kube.resource import NODES, Object
+from weave_py.kube.resource import NODES
 from weave_py.programs.kube.environment import KubeEnvironment
 from weave_py.programs.kube.names import follow_pods
 from weave_py.store.store import Store
 
 if TYPE_CHECKING:
-    from weave_py.daemon.daemon import Daemon
+    from weave_py.status.report_types import Report
 
-_RETRY_S = 5.0
-# Seconds for the API server at the start: for one attempt with a ring, and for all attempts without.
-_API_LIMIT_WITH_RING_S, _API_LIMIT_S = 2.0, 120.0
-# Set once the cluster listed our peer. If it is missing from the list after that, another node removed it.
-_FLAG, _LISTED = "peer-reclaim", "ok"
+# Stored once the cluster has listed our peer. If it is missing from the list after that, another node removed it.
+_LISTED_KEY, _LISTED = "peer-reclaim", "ok"
 
 
 class Node:
-    """This node with the peer `name`. `config`: the API server, or None if it is not needed."""
+    """This node, whose peer is called `name`. `config` locates the API server, and is None if that is not needed."""
 
-    def __init__(self, told: KubeEnvironment, config: Config | None, name: PeerName, log: logging.Logger) -> None:
-        self._told = told
+    def __init__(
+        self, environment: KubeEnvironment, config: Config | None, name: PeerName, log: logging.Logger
+    ) -> None:
+        self._environment = environment
         self._config = config
-        self._own = Listed(format_peer_name(name), told.node)
+        self._own_entry = Listed(format_peer_name(name), environment.node)
         self._log = log
         self._rng = Random()
         # Why the API server could not be used; empty if unknown.
-        self._refusal = ""
-
-    # --- at the start ---
+        self._api_error = ""
 
     async def join(self, store: Store) -> tuple[list[str], int]:
-        """The addresses to dial, and the number of nodes for the first ring. Raises KubeError, StoreError."""
-        # Use the cluster's peers, not those of the last run.
+        """Return the addresses to dial, and the number of nodes for the first ring. Raises KubeError, StoreError."""
+        # Without the restart marker, the router uses the cluster's peers and not the stored ones.
         store.set_running(False)
-        here = await asyncio.to_thread(own_addresses)
+        local_ips = await asyncio.to_thread(own_addresses)
         if self._config is None:
-            given = list(self._told.peers or ())
-            return given, len(set(given) - here) + 1
-        self._refusal = "it does not answer"
+            peers = list(self._environment.peers or ())
+            return peers, len(set(peers) - local_ips) + 1
+        self._api_error = "it does not answer"
         async with Client(self._config) as api:
-            query = partial(self._query_cluster, Registry(api, self._own, log=self._log), api, store, here)
+            query = partial(self._query_cluster, Registry(api, self._own_entry, log=self._log), api, store, local_ips)
             if store.ring() is not None:
                 try:
-                    return await asyncio.wait_for(query(), _API_LIMIT_WITH_RING_S)
+                    return await asyncio.wait_for(query(), TIMING.kube_api_timeout_with_ring)
                 except (TimeoutError, KubeError) as error:
-                    self._refusal = str(error) or self._refusal
+                    self._api_error = str(error) or self._api_error
             # The attempt may have discarded the ring.
             if store.ring() is None:
                 return await self._retry_query(query)
-        known = self._told.peers if self._told.peers is not None else store.direct_peers()
+        peers = list(store.direct_peers() if self._environment.peers is None else self._environment.peers)
         text = "The API server cannot be used (%s): continuing with the stored peers: %s"
-        self._log.error(text, self._refusal, " ".join(known))
-        return list(known), 1
+        self._log.error(text, self._api_error, " ".join(peers))
+        return peers, 1
 
     async def _retry_query(self, query: Callable[[], Awaitable[tuple[list[str], int]]]) -> tuple[list[str], int]:
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_API_LIMIT_S):
+            async with asyncio.timeout(TIMING.kube_api_timeout):
                 for failures in itertools.count(1):
                     try:
                         return await query()
                     except KubeError as error:
-                        self._refusal = str(error)
+                        self._api_error = str(error)
                         if failures == 1:
                             self._log.error("Failed to get peers: %s; trying again", error)
                     await asyncio.sleep(delay(failures, self._rng))
-        raise KubeError(f"Failed to get peers: {self._refusal}")
+        raise KubeError(f"Failed to get peers: {self._api_error}")
 
     async def _query_cluster(
-        self, registry: Registry, api: Client, store: Store, here: frozenset[str]
+        self, registry: Registry, api: Client, store: Store, local_ips: frozenset[str]
     ) -> tuple[list[str], int]:
-        if store.ring() is not None and store.flag(_FLAG) == _LISTED and await registry.lacks_us():
-            self._forget(store)
+        if store.ring() is not None and store.flag(_LISTED_KEY) == _LISTED and await registry.lacks_us():
+            self._discard_ring(store)
         nodes = [trim_node(node) for node in await api.list_all(NODES)]
-        peers = self._told.peers
+        peers = self._environment.peers
         if peers is None:
-            peers = tuple(peer_addresses(nodes, self._told.node, here))
+            peers = tuple(peer_addresses(nodes, self._environment.node, local_ips))
         count = await registry.consensus(nodes) if store.ring() is None else len(peers) + 1
-        if any(name_of(node) == self._told.node for node in nodes):
-            store.set_flag(_FLAG, _LISTED)
+        if any(name_of(node) == self._environment.node for node in nodes):
+            store.set_flag(_LISTED_KEY, _LISTED)
         return list(peers), count
 
-    def _forget(self, store: Store) -> None:
-        """Another node took over our ranges while we were away, so forget ring and addresses."""
+    def _discard_ring(self, store: Store) -> None:
+        """Discard ring and leases, because another node took over our ranges while we were away."""
         copy = store.forget_addresses("removed")
         self._log.warning("Peer not in list; removing persisted data; a copy of the state is %s", copy)
 
-    # --- while the router runs ---
+    def create_component(self, access: ClusterAccess) -> Component:
+        """Return the component that keeps the running router in step with the cluster."""
+        return ClusterMember(self._environment, self._config, self._own_entry, access, self._log)
 
-    async def follow(self, daemon: "Daemon") -> None:
-        """Follow the cluster until cancelled; errors do not end it."""
-        steps = [self._expose]
+
+class ClusterMember(Component):
+    """The node's tasks in the router. It is also the router, as `weave_py.kube.membership` uses it."""
+
+    def __init__(
+        self,
+        environment: KubeEnvironment,
+        config: Config | None,
+        own_entry: Listed,
+        access: ClusterAccess,
+        log: logging.Logger,
+    ) -> None:
+        assert access.ipam is not None, "IPALLOC_RANGE has a default"
+        self._environment = environment
+        self._config = config
+        self._own_entry = own_entry
+        self._access = access
+        self._ipam = access.ipam
+        self._log = log
+        self._membership: Membership | None = None
+
+    def list_tasks(self) -> Tasks:
+        tasks: dict[str, Callable[[], Awaitable[None]]] = {"kube-expose": self._expose_host}
         if self._config is not None:
-            steps.append(self._be_member)
-            if self._told.names:
-                steps.append(self._name_pods)
-        await asyncio.gather(*(self._go_on(step, daemon) for step in steps))
+            tasks["kube-nodes"] = partial(self._watch_nodes, self._config)
+            if self._environment.names and self._access.dns is not None:
+                node, universe = self._environment.node, str(self._ipam.universe)
+                tasks["kube-pod-names"] = partial(
+                    follow_pods, self._config, node, self._access.dns, universe, self._log
+                )
+        return tasks
 
-    async def _go_on(self, step: Callable[["Daemon"], Awaitable[None]], daemon: "Daemon") -> None:
-        while True:
-            try:
-                await step(daemon)
-                return
-            except Exception:
-                self._log.exception("unexpected error beside the router; trying again")
-            await asyncio.sleep(_RETRY_S)
+    def report(self, detail: Detail) -> "Report":
+        return {} if self._membership is None else {"Cluster": {"Problem": self._membership.trouble}}
 
-    async def _be_member(self, daemon: "Daemon") -> None:
-        assert self._config is not None, "asked only with an API server"
-        async with Client(self._config) as api:
-            router = MemberRouter(daemon, self._log)
-            registry = Registry(api, self._own, reachable=router.reachable, log=self._log)
-            here = await asyncio.to_thread(own_addresses)
-            member = Membership(api, registry, router, here, follow_nodes=self._told.peers is None, log=self._log)
-            router.others = lambda: [node for node in member.nodes.objects.values() if _other(node, self._told.node)]
-            daemon.cluster_trouble = lambda: member.trouble
-            await member.run()
+    async def _watch_nodes(self, config: Config) -> None:
+        async with Client(config) as api:
+            registry = Registry(api, self._own_entry, reachable=self._is_reachable, log=self._log)
+            local_ips, discover = await asyncio.to_thread(own_addresses), self._environment.peers is None
+            self._membership = Membership(api, registry, self, local_ips, follow_nodes=discover, log=self._log)
+            await self._membership.run()
 
-    async def _name_pods(self, daemon: "Daemon") -> None:
-        assert self._config is not None, "asked only with an API server"
-        service, ipam = daemon.parts.services.names, daemon.parts.services.ipam
-        assert service is not None and ipam is not None, "the environment asks for both"
-        await follow_pods(self._config, self._told.node, service, str(ipam.universe), self._log)
-
-    async def _expose(self, daemon: "Daemon") -> None:
+    async def _expose_host(self) -> None:
         """Give this host an address in the overlay, the gateway of its pods, as soon as there is a ring."""
-        ipam = daemon.parts.services.ipam
-        assert ipam is not None, "IPALLOC_RANGE has a default"
+        ipam = self._ipam
         while True:
             try:
-                for wish in self._told.expose:
-                    if wish.address is not None:
-                        cidr = ipam.cidr(str(wish.address))
+                for request in self._environment.expose:
+                    if request.address is not None:
+                        cidr = ipam.cidr(str(request.address))
                         await ipam.claim(EXPOSED, cidr, no_error_on_unknown=True)
                     else:
-                        cidr = await ipam.allocate(EXPOSED, ipam.subnet(wish.subnet) if wish.subnet else None)
-                    await daemon.exposure.expose(str(cidr), masquerade=True)
+                        cidr = await ipam.allocate(EXPOSED, ipam.subnet(request.subnet) if request.subnet else None)
+                    await self._access.exposure.expose(str(cidr), masquerade=True)
                     self._log.info("This host is %s in the overlay", cidr)
                 return
             except (IpamError, ExposeError) as error:
                 self._log.error("unable to expose this host: %s; trying again", error)
-            await asyncio.sleep(_RETRY_S)
+            await asyncio.sleep(TIMING.kube_expose_retry)
 
+    def _is_reachable(self, peer: str) -> bool:
+        try:
+            return self._access.router.knows(parse_peer_name(peer))
+        except InvalidPeerNameError:
+            return False
 
-class MemberRouter:
-    """The router as `weave_py.kube.membership` uses it. `others`: whether other nodes are alive."""
-
-    def __init__(self, daemon: "Daemon", log: logging.Logger) -> None:
-        self._daemon = daemon
-        self._log = log
-        self.others: Callable[[], Sequence[Object]] = lambda: ()
+    # --- calls from `Membership` ---
 
     async def connect(self, addresses: Sequence[str], replace: bool) -> None:
-        for line in await self._daemon.connect(list(addresses), replace):
+        for line in await self._access.peers.connect(addresses, replace):
             self._log.error("%s", line)
 
     async def remove_peer(self, peer: str) -> None:
-        ipam = self._daemon.parts.services.ipam
-        if ipam is None or not ipam.ready:
+        if not self.has_ring():
             # Without a ring the router would take over nothing, but the peer would be removed from the list.
             raise KubeError("there is no ring yet")
         try:
-            count = await ipam.take_over(peer)
+            count = await self._ipam.take_over(peer)
         except IpamError as error:
             raise KubeError(str(error)) from error
         self._log.info("[kube] %d IPs taken over from %s", count, peer)
 
     def trouble(self) -> str:
-        """Why pods have no connectivity. Without other nodes a lone router is no problem."""
-        if not self.has_ring() or self.others():
-            return self._daemon.ready.obstacle()
-        return ""
+        """Return why pods have no connectivity. A lone router is no problem if no other node is alive."""
+        nodes = () if self._membership is None else self._membership.nodes.objects.values()
+        has_others = any(name_of(node) != self._environment.node and is_heard(node) for node in nodes)
+        return self._access.readiness.obstacle() if has_others or not self.has_ring() else ""
 
     def has_ring(self) -> bool:
-        ipam = self._daemon.parts.services.ipam
-        return ipam is not None and ipam.ready
-
-    def reachable(self, peer: str) -> bool:
-        """Whether a peer with this name is in the mesh."""
-        try:
-            return self._daemon.parts.service.router.knows(parse_peer_name(peer))
-        except InvalidPeerNameError:
-            return False
-
-
-def _other(node: Object, own: str) -> bool:
-    return name_of(node) != own and is_heard(node)
+        return self._ipam.ready

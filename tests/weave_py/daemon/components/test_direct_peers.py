@@ -1,28 +1,31 @@
-"""The list of given peers reaches the disk, also after a failed write."""
+"""The list of direct peers reaches the disk, also after a failed write."""
 
+import asyncio
 import logging
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from tests.weave_py.ipam.test_service import until
 from weave_py.daemon.components import direct_peers
 from weave_py.store.store import StoreError
 
 
-async def test_failed_write_is_repeated(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
-    monkeypatch.setattr(direct_peers, "_AGAIN_S", 0.01)
-    failures, stored = [StoreError("no space left on the disk")] * 2, list[str]()
+async def test_failed_write_of_peers_is_retried_and_logged_once(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(direct_peers, "TIMING", replace(direct_peers.TIMING, store_retry=0.01))
+    failures, stored = [StoreError("no space left on the disk")] * 2, asyncio.Queue[list[str]]()
 
     def write(peers: list[str]) -> None:
         if failures:
             raise failures.pop()
-        stored[:] = peers
+        stored.put_nowait(peers)
 
     maker = SimpleNamespace(targets=["kept", "forgotten"])
     service: Any = SimpleNamespace(router=SimpleNamespace(maker=maker), forget=lambda peers: maker.targets.pop())
     store: Any = SimpleNamespace(set_direct_peers=write)
     direct_peers.DirectPeers([], service, store, logging.getLogger("peers")).forget(["forgotten"])
-    await until(lambda: stored == ["kept"], 10)
+    assert await asyncio.wait_for(stored.get(), 60) == ["kept"]
     assert len(caplog.messages) == 1

@@ -18,7 +18,9 @@ from lab.router import wait_until
 from tests.namespaces import namespace, run, within
 from tests.vectors import ROOT
 from tests.weave_py.host.views import addresses, ruleset
-from weave_py.daemon.components.exposure import ExposeError, Exposure
+from weave_py.daemon.component import Detail
+from weave_py.daemon.components.exposure import Exposure
+from weave_py.daemon.errors import ExposeError
 from weave_py.host.bridge.device import ensure_bridge
 from weave_py.host.bridge.expose import add_address
 from weave_py.host.firewall.rules import Plan
@@ -72,7 +74,7 @@ class Place:
         return done.returncode, done.stdout, done.stderr
 
     def exposed(self) -> dict[str, bool]:
-        """What the router says that it exposes, and whether with NAT."""
+        """The exposed addresses in the report, each with whether it has NAT."""
         report = json.loads(self.weave("report")[1])
         return {row["Address"]: row["Masquerade"] for row in report["Exposure"]["Addresses"]}
 
@@ -85,7 +87,7 @@ def place(tmp_path: Path) -> Iterator[Place]:
         made.kill()
 
 
-def test_exposed_over_death_and_reboot(place: Place) -> None:
+def test_exposed_address_survives_crash_and_reboot(place: Place) -> None:
     place.start()
     assert place.weave("expose", "10.32.0.1/12") == (0, "10.32.0.1\n", "")
     assert place.weave("expose", "192.168.200.1/24", "--without-masquerade") == (0, "192.168.200.1\n", "")
@@ -108,7 +110,7 @@ def test_exposed_over_death_and_reboot(place: Place) -> None:
     assert "masquerade" not in ruleset(place.host)
 
 
-def test_what_weave_net_exposed_is_taken_over(place: Place) -> None:
+def test_address_exposed_by_weave_net_is_inherited(place: Place) -> None:
     within(place.host, lambda: ensure_bridge("weave", "00:00:00:00:00:01", 1400))
     within(place.host, lambda: add_address("weave", IPv4Interface("10.32.0.1/12")))
     place.start()
@@ -123,12 +125,12 @@ def test_flushed_rules_are_restored(place: Place) -> None:
     assert "masquerade" in before
     run("ip", "netns", "exec", place.host, "nft", "flush", "ruleset")
     wait_until("the rules are back", lambda: ruleset(place.host) == before, RESTORED)
-    said = "Reloading after iptables flush"
-    assert said in (ROOT / "api/log.iptables-flush-recovery.txt").read_text()
-    wait_until("it is said", lambda: said in place.log, START)
+    message = "Reloading after iptables flush"
+    assert message in (ROOT / "api/log.iptables-flush-recovery.txt").read_text()
+    wait_until("it is logged", lambda: message in place.log, START)
 
 
-def test_neighbours_do_not_control_the_router(place: Place) -> None:
+def test_control_port_is_closed_to_other_hosts(place: Place) -> None:
     """Where the kernel routes 127.0.0.1 from outside, they reach what listens there, but not the control port."""
 
     def connects(port: int) -> bool:
@@ -153,7 +155,7 @@ def test_neighbours_do_not_control_the_router(place: Place) -> None:
         assert within(place.host, lambda: connects(6784))
 
 
-def test_the_bridge_of_docker_may_come_later(place: Place) -> None:
+def test_docker_bridge_that_appears_later_gets_rules(place: Place) -> None:
     place.start("--docker-bridge", "docker0")
     assert "docker0" not in ruleset(place.host)
     run("ip", "-n", place.host, "link", "add", "docker0", "type", "bridge")
@@ -165,8 +167,8 @@ def test_the_bridge_of_docker_may_come_later(place: Place) -> None:
     assert mac in run("ip", "-n", place.host, "link", "show", "docker0")
 
 
-def test_an_address_for_names_is_no_exposure(tmp_path: Path) -> None:
-    """Names are served on it over a restart and a loss of the state; exposed and hidden again, it stays for them."""
+def test_dns_address_persists_without_being_exposed(tmp_path: Path) -> None:
+    """It survives a restart, a loss of the state, and being exposed and hidden again."""
 
     async def life(steps: str) -> None:
         if "lose" in steps:
@@ -174,10 +176,10 @@ def test_an_address_for_names_is_no_exposure(tmp_path: Path) -> None:
                 path.unlink()
         store = Store(str(tmp_path / "weave"))
         exposure = Exposure(Plan("weave"), store, logging.getLogger("test"))
-        await exposure.start()
+        await exposure.load()
         if "serve" in steps:
-            await exposure.serve_names("10.32.0.9/12")
-            await exposure.serve_names("10.32.0.1/12")
+            await exposure.set_dns_address("10.32.0.9/12")
+            await exposure.set_dns_address("10.32.0.1/12")
         if "expose" in steps:
             await exposure.expose("10.32.0.1/12", masquerade=True)
             assert "drop" not in ruleset(host)
@@ -186,16 +188,16 @@ def test_an_address_for_names_is_no_exposure(tmp_path: Path) -> None:
             with pytest.raises(ExposeError, match="is not exposed: names are served there") as raised:
                 await exposure.hide("10.32.0.1/12")
             assert raised.value.status == 404
-        assert exposure.report()["NamesAddress"] == "10.32.0.1/12"
-        assert exposure.report()["Addresses"] == []
+        assert exposure.report(Detail.FULL)["Exposure"]["NamesAddress"] == "10.32.0.1/12"
+        assert exposure.report(Detail.FULL)["Exposure"]["Addresses"] == []
         assert addresses(host, "weave") == {"10.32.0.1/12"}
         assert "10.32.0.0/12 is not exposed" in ruleset(host)
         if "withdraw" in steps:
-            await exposure.withdraw_names()
-            assert exposure.report()["NamesAddress"] == ""
+            await exposure.remove_dns_address()
+            assert exposure.report(Detail.FULL)["Exposure"]["NamesAddress"] == ""
             assert addresses(host, "weave") == set()
             assert "is not exposed" not in ruleset(host)
-            await exposure.serve_names("10.32.0.1/12")
+            await exposure.set_dns_address("10.32.0.1/12")
         store.close()
 
     with namespace() as host:
@@ -218,7 +220,9 @@ def test_an_address_for_names_is_no_exposure(tmp_path: Path) -> None:
         ("DELETE /expose/10.32.0.200/12", 204, ""),
     ],
 )
-def test_bad_requests_as_captured(place: Place, request_line: str, status: int, text: str) -> None:
+def test_bad_expose_request_gets_the_response_of_weave_net(
+    place: Place, request_line: str, status: int, text: str
+) -> None:
     place.start()
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
         sock.settimeout(START)

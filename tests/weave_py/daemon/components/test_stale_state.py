@@ -46,7 +46,9 @@ LEASES = {
 
 
 @pytest.mark.parametrize(("owned", "found", "expected"), LEASES.values(), ids=LEASES)
-def test_stale_leases(owned: dict[str, Owned], found: list[Attached], expected: list[str]) -> None:
+def test_lease_is_stale_only_if_the_bridge_contradicts_it(
+    owned: dict[str, Owned], found: list[Attached], expected: list[str]
+) -> None:
     stale = find_stale_leases(owned, found, Subnet.parse("10.32.0.0/12"), identifiers)
     assert [holder for holder, _ in stale] == expected
 
@@ -65,6 +67,8 @@ def test_stale_leases(owned: dict[str, Owned], found: list[Attached], expected: 
         ("web", "192.0.2.1", None, False),
     ],
 )
-def test_stale_names(container: str, address: str, holder: str | None, is_stale: bool) -> None:
+def test_record_is_stale_only_if_another_container_has_its_address(
+    container: str, address: str, holder: str | None, is_stale: bool
+) -> None:
     name, owned = ("www.weave.local.", container, address), {} if holder is None else {holder: lease(ONE)}
     assert find_stale_names([name], owned, [attached("web", ONE, SIX)], identifiers) == [name] * is_stale

@@ -2,6 +2,7 @@
 
 import logging
 import shutil
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
@@ -18,11 +19,10 @@ from weave_py.programs.kube import node as module
 
 
 @pytest.mark.skipif(not shutil.which("openssl"), reason="openssl is not installed: apt-get install openssl")
-async def test_a_certificate_that_is_refused_is_the_reason(
+async def test_refused_certificate_is_reported_as_the_reason(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(module, "_API_LIMIT_WITH_RING_S", 1.0)
-    monkeypatch.setattr(module, "_API_LIMIT_S", 1.0)
+    monkeypatch.setattr(module, "TIMING", replace(module.TIMING, kube_api_timeout_with_ring=1.0, kube_api_timeout=1.0))
     monkeypatch.setattr(module, "Random", lambda: Random(1))
     _, context = self_signed(tmp_path)
     other, _ = signed_by(tmp_path, "plain")
@@ -30,9 +30,9 @@ async def test_a_certificate_that_is_refused_is_the_reason(
     store: Any = SimpleNamespace(
         set_running=lambda running: None, ring=lambda: ring or None, flag=lambda name: None, direct_peers=lambda: ["h2"]
     )
-    told: Any = SimpleNamespace(node="n1", peers=None)
+    environment: Any = SimpleNamespace(node="n1", peers=None)
     async with ApiServer(tls=context) as server:
-        node = module.Node(told, Config(server.url, ca_file=other), PeerName(1), logging.getLogger("node"))
+        node = module.Node(environment, Config(server.url, ca_file=other), PeerName(1), logging.getLogger("node"))
         with pytest.raises(KubeError, match="certificate verify failed"):
             await node.join(store)
         ring.append(object())
@@ -42,12 +42,12 @@ async def test_a_certificate_that_is_refused_is_the_reason(
 
 
 async def test_node_with_a_ring_does_not_retry_before_it_starts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "_API_LIMIT_WITH_RING_S", 10.0)
+    monkeypatch.setattr(module, "TIMING", replace(module.TIMING, kube_api_timeout_with_ring=10.0))
     store: Any = SimpleNamespace(
         set_running=lambda running: None, ring=lambda: b"ring", flag=lambda name: None, direct_peers=lambda: ["h2"]
     )
-    told: Any = SimpleNamespace(node="n1", peers=None)
+    environment: Any = SimpleNamespace(node="n1", peers=None)
     async with ApiServer() as server:
         server.fail(503, times=1)
-        node = module.Node(told, Config(server.url), PeerName(1), logging.getLogger("node"))
+        node = module.Node(environment, Config(server.url), PeerName(1), logging.getLogger("node"))
         assert await node.join(store) == (["h2"], 1)

@@ -1,0 +1,286 @@
+"""Constructs the router's components, gives each what it uses, and lists them in start order.
+
+Optional components are imported late, so that a router without them starts faster and needs less memory.
+"""
+
+import logging
+import random
+import secrets
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+from mesh.base.config import MeshConfig
+from mesh.base.names import PeerName
+from mesh.router import Router
+from mesh.tcp import MeshService
+from mesh.topology.short_ids import usual
+from weave_py.config.passwords import PasswordError
+from weave_py.config.settings import Settings, SettingsError
+from weave_py.daemon.api.readiness import Readiness
+from weave_py.daemon.api.ready import Ready
+from weave_py.daemon.component import Component, Detail
+from weave_py.daemon.components.agreement import AntiEntropy
+from weave_py.daemon.components.bindings import Bindings
+from weave_py.daemon.components.bridge_watch import BridgeWatch
+from weave_py.daemon.components.containers import LocalContainers
+from weave_py.daemon.components.direct_peers import DirectPeers
+from weave_py.daemon.components.doctor import Doctor
+from weave_py.daemon.components.exposure import Exposure
+from weave_py.daemon.components.forwarding import Forwarding
+from weave_py.daemon.components.groups import GroupGossip
+from weave_py.daemon.components.http import ApiBackend, HttpApi
+from weave_py.daemon.components.ipam import IpamComponent, WithoutIpam
+from weave_py.daemon.components.lifecycle import Lifecycle
+from weave_py.daemon.components.mesh import MeshComponent, explain_bind_error
+from weave_py.daemon.components.monitor import MonitorComponent
+from weave_py.daemon.components.passwords import Passwords
+from weave_py.daemon.daemon import Daemon, merge_reports
+from weave_py.daemon.datapaths.assembly import DataPaths, UdpBindError, build_datapaths
+from weave_py.daemon.datapaths.setup import HostDatapath, fit
+from weave_py.daemon.errors import StartError
+from weave_py.daemon.heap import Heap
+from weave_py.daemon.limits import list_host_names, raise_descriptor_limit
+from weave_py.daemon.monitor.collect import MonitorSources
+from weave_py.daemon.monitor.journal import Journal
+from weave_py.daemon.monitor.policy import PolicyPoller
+from weave_py.daemon.monitor.service import MeshMonitor
+from weave_py.daemon.supervisor import Supervisor
+from weave_py.daemon.takeover import OldRulesCleanup
+from weave_py.doctor.check import Host
+from weave_py.host.firewall.rules import Plan
+from weave_py.host.firewall.underlay_bridges import find_underlay
+from weave_py.http.listeners import port_to_close
+from weave_py.http.request_policy import Gate
+from weave_py.http.server import Connection
+from weave_py.ipam.interfaces import IpamError
+from weave_py.ipam.service import Ipam
+from weave_py.store.events import Events
+from weave_py.store.passwords import KeptPasswords
+from weave_py.store.store import Store
+
+if TYPE_CHECKING:
+    from dns.service import NameService
+    from weave_py.daemon.components.dns import DnsComponent
+    from weave_py.daemon.components.docker import Listeners
+
+
+class ClusterAccess(NamedTuple):
+    """The parts of the router that an orchestrator's component uses. `weave-kube` has one."""
+
+    router: Router
+    peers: DirectPeers
+    exposure: Exposure
+    readiness: Ready
+    ipam: Ipam | None
+    dns: "NameService | None"
+
+
+class Prepared(NamedTuple):
+    """What the process has opened and decided before its event loop runs."""
+
+    name: PeerName
+    store: Store
+    peers: Sequence[str]
+    host: HostDatapath
+    docker_listeners: "Listeners | None"
+    create_cluster: Callable[[ClusterAccess], Component] | None
+
+
+def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log: logging.Logger) -> Daemon:
+    """Return the daemon for these settings, not yet started. Raises StartError."""
+    store, bridge = prepared.store, settings.bridge
+    # The mesh derives its limits from the number of descriptors, so this comes first.
+    policy: Gate[Connection] = Gate(
+        list_host_names(settings.http_names),
+        root_only=settings.http_users == "root",
+        descriptors=raise_descriptor_limit(),
+    )
+    try:
+        passwords = KeptPasswords(store.path, settings.passwords)
+        service = _create_mesh(settings, prepared, passwords.current(), log)
+        datapaths = build_datapaths(settings, prepared.host, service, log)
+        peers = DirectPeers(prepared.peers, service, store, log)
+        underlay = partial(find_underlay, bridge, settings.peer_bridges, settings.host)
+        exposure = Exposure(plan_rules(settings), store, log, settings.docker_bridge, peers.list_ips, underlay)
+        ipam = _create_ipam(settings, service.router, store, exposure, peers, datapaths, log)
+    except UdpBindError as error:
+        raise explain_bind_error("udp", settings.host, settings.port, error) from error
+    except (PasswordError, SettingsError, IpamError) as error:
+        raise StartError(str(error)) from error
+
+    router = service.router
+    daemon = Daemon(router.open_channel, supervisor)
+    datapaths.on_peer_gone = daemon.on_peer_gone
+    mesh = MeshComponent(service, peers, datapaths, supervisor.start_tasks, log)
+    dns = _create_dns(settings, router, store, exposure, ipam, log)
+    allocator, names = None if ipam is None else ipam.service, None if dns is None else dns.service
+    bindings = Bindings(bridge, router, log)
+    anti_entropy = AntiEntropy(router, daemon.digests, None if ipam is None else ipam.digest_gossip)
+    prefix, root = store.path.removesuffix("data.sqlite"), Path(settings.host_root or "/")
+    host = Host(bridge=bridge, port=settings.port, control=settings.http_address, prefix=prefix, files=root)
+    doctor = Doctor(host, router, daemon.report, (anti_entropy.gossip.differing, bindings.list_duplicates), log)
+    poller = PolicyPoller(expected=settings.expect_npc)
+    sources = MonitorSources(
+        service, datapaths, allocator, names, exposure.families, doctor.watch.report, bridge, poller
+    )
+    readiness = Ready(
+        Readiness(settings.ready_patience),
+        peers.status,
+        lambda: allocator is None or allocator.ready,
+        daemon.list_failures,
+    )
+    api = HttpApi(
+        ApiBackend(peers, partial(merge_reports, (mesh, ipam, dns), Detail.OVERVIEW), daemon.report, daemon.metrics),
+        daemon.add_routes,
+        readiness,
+        policy,
+        log,
+        status_address=settings.status_address,
+        metrics_address=settings.metrics_address,
+        control_address=settings.http_address,
+    )
+    pods = docker = None
+    if settings.socket_path:
+        from weave_py.daemon.components.pods import Pods
+
+        pods = Pods(
+            settings.socket_path,
+            Path(store.path).absolute().parent,
+            allocator,
+            exposure,
+            log,
+            expect_npc=settings.expect_npc,
+            find_mac_owner=bindings.find_mac_owner,
+            create_http_server=api.create_control_server,
+        )
+        datapaths.restorers.append(pods.filters.restore)
+    if settings.docker is not None and prepared.docker_listeners is not None:
+        from weave_py.daemon.components.docker import DockerPlugin
+
+        docker = DockerPlugin(
+            settings.docker,
+            prepared.docker_listeners,
+            policy,
+            store,
+            log,
+            bridge=bridge,
+            proc=settings.proc_path,
+            ipam=allocator,
+            dns=names,
+            family_config=settings.ip_families,
+        )
+    cluster = ClusterAccess(router, peers, exposure, readiness, allocator, names)
+
+    # They stop in reverse order, so IPAM's last gossip still finds the mesh.
+    daemon.add(
+        Forwarding(
+            datapaths, partial(prepared.host.bypass, bridge), partial(fit, settings, prepared.host.mtu, log), log
+        ),
+        exposure,
+        peers,
+        mesh,
+        ipam or WithoutIpam(datapaths.drop_peer),
+        dns,
+        LocalContainers(bridge, settings.proc_path, store, ipam, names, log),
+        bindings,
+        GroupGossip(router),
+        anti_entropy,
+        Passwords(router, passwords, datapaths.set_passwords, dict if ipam is None else ipam.list_owners),
+        BridgeWatch(datapaths.bridge_shape, exposure, datapaths.restorers, log),
+        OldRulesCleanup(bridge, settings.expect_npc, log),
+        MonitorComponent(MeshMonitor(sources, Journal(Events(store.file) if settings.events else None, log), log)),
+        doctor,
+        Heap(),
+        supervisor,
+        None if prepared.create_cluster is None else prepared.create_cluster(cluster),
+        pods,
+        docker,
+        # The control API's first response means that the router is ready, so nothing that can fail follows it.
+        api,
+        Lifecycle(store, settings.remarks, lambda: bool(supervisor.fatal_failures), log),
+    )
+    return daemon
+
+
+def plan_rules(settings: Settings) -> Plan:
+    """Return the packet rules that follow from the flags alone."""
+    return Plan(
+        settings.bridge,
+        control_port=port_to_close(settings.http_address),
+        mesh_port=settings.port,
+        expect_npc=settings.expect_npc,
+        no_masq_local=settings.no_masq_local,
+        vxlan_port=settings.port + 1 if settings.fastdp else None,
+    )
+
+
+def _create_mesh(
+    settings: Settings, prepared: Prepared, passwords: tuple[bytes, ...], log: logging.Logger
+) -> MeshService:
+    config = MeshConfig(
+        name=prepared.name,
+        nickname=settings.nickname,
+        passwords=passwords,
+        password_optional=settings.password_optional,
+        host=settings.host,
+        port=settings.port,
+        conn_limit=settings.conn_limit,
+        min_protocol_version=settings.min_protocol_version,
+        discovery=settings.discovery,
+        trusted_subnets=settings.trusted_subnets,
+        mesh_degree=settings.mesh_degree,
+    )
+    uid, rng = secrets.randbits(64) or 1, random.Random(secrets.randbits(256))
+    short_id = usual(prepared.name) if prepared.host.former is None else prepared.host.former
+    return MeshService(config, uid=uid, rng=rng, log=log, short_id=short_id)
+
+
+def _create_ipam(
+    settings: Settings,
+    router: Router,
+    store: Store,
+    exposure: Exposure,
+    peers: DirectPeers,
+    datapaths: DataPaths,
+    log: logging.Logger,
+) -> IpamComponent | None:
+    if settings.ipalloc_range is None:
+        return None
+    return IpamComponent(
+        router,
+        store,
+        exposure,
+        log,
+        universe=settings.ipalloc_range,
+        default_subnet=settings.ipalloc_default_subnet,
+        init=settings.ipalloc_init,
+        reclaim_after=settings.ipalloc_reclaim,
+        family_config=settings.ip_families,
+        no_masq_local=settings.no_masq_local,
+        count_unresolved=peers.count_unresolved,
+        on_peer_removed=datapaths.drop_peer,
+    )
+
+
+def _create_dns(
+    settings: Settings,
+    router: Router,
+    store: Store,
+    exposure: Exposure,
+    ipam: IpamComponent | None,
+    log: logging.Logger,
+) -> "DnsComponent | None":
+    if settings.names is None:
+        return None
+    from weave_py.daemon.components.dns import DnsComponent
+
+    address, proc, engine = (
+        settings.dns_address,
+        settings.proc_path,
+        settings.docker.engine if settings.docker else None,
+    )
+    return DnsComponent(
+        settings.names, router, store, exposure, ipam, log, address=address, proc=proc, docker_engine=engine
+    )

@@ -1,0 +1,116 @@
+"""The HTTP API's listeners for status, metrics and control, and the routes that concern the router as a whole."""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+from weave_py.daemon.api import ready, server
+from weave_py.daemon.component import Component, Detail
+from weave_py.daemon.components.direct_peers import DirectPeers
+from weave_py.daemon.errors import StartError
+from weave_py.daemon.timing import TIMING
+from weave_py.http.listeners import is_local
+from weave_py.http.messages import Routes
+from weave_py.http.request_policy import Gate
+from weave_py.http.server import Connection, HttpServer
+from weave_py.status.metrics import Family
+
+if TYPE_CHECKING:
+    from weave_py.status.report_types import Report
+
+
+class _AddRoutes(Protocol):
+    def __call__(self, routes: Routes, *, read_only: bool) -> None: ...
+
+
+class ApiBackend(NamedTuple):
+    """The router, as the API uses it (`weave_py.daemon.api.server.Control`)."""
+
+    peers: DirectPeers
+    build_overview: Callable[[], "Report"]
+    build_report: Callable[[Detail], "Report"]
+    list_metrics: Callable[[], Iterable[Family]]
+
+    def overview(self) -> "Report":
+        return self.build_overview()
+
+    def report(self, *, lists: bool = True) -> "Report":
+        return self.build_report(Detail.FULL if lists else Detail.COUNTERS)
+
+    def metrics(self) -> bytes:
+        # Imported late: prometheus_client is slow to load, and few routers are scraped.
+        from weave_py.status.exposition import render_metrics
+
+        return render_metrics(self.report(lists=False), self.list_metrics())
+
+    async def connect(self, peers: list[str], replace: bool) -> list[str]:
+        return await self.peers.connect(peers, replace)
+
+    def forget(self, peers: list[str]) -> None:
+        self.peers.forget(peers)
+
+
+class HttpApi(Component):
+    """Listens on the addresses that are not empty. `add_routes` adds the routes of all components to a listener."""
+
+    def __init__(
+        self,
+        backend: ApiBackend,
+        add_routes: _AddRoutes,
+        readiness: ready.Ready,
+        policy: Gate[Connection],
+        log: logging.Logger,
+        *,
+        status_address: str,
+        metrics_address: str,
+        control_address: str,
+    ) -> None:
+        self._api = server.Api(backend)
+        self._add_component_routes = add_routes
+        self._readiness = readiness
+        self._policy = policy
+        self._log = log
+        self._status_address = status_address
+        self._metrics_address = metrics_address
+        self._control_address = control_address
+        self._servers: list[HttpServer] = []
+
+    async def start(self) -> None:
+        await self._open_listener(self._status_address, self._build_routes(read_only=True), "status+metrics requests")
+        await self._open_listener(self._metrics_address, self._api.metrics_only(), "metrics requests")
+        # Last, because `weave launch` and scripts take the first response here to mean that every socket listens.
+        address = self._control_address
+        await self._open_listener(address, self._build_routes(read_only=False), "HTTP control messages")
+        if address and not is_local(address):
+            self._log.warning("everybody who reaches %s can control this router: it has no password", address)
+
+    async def stop(self) -> None:
+        for listener in self._servers:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(listener.cleanup(), TIMING.http_stop_timeout)
+
+    def add_status_routes(self, routes: Routes) -> None:
+        ready.add_routes(routes, self._readiness)
+
+    def report(self, detail: Detail) -> "Report":
+        return {"HTTP": {**self._policy.report(), "Address": self._control_address}}
+
+    def create_control_server(self) -> HttpServer:
+        """Return a server of the control API for connections that the caller accepts."""
+        return server.serve(self._build_routes(read_only=False), self._policy, self._log)
+
+    def _build_routes(self, *, read_only: bool) -> Routes:
+        routes = self._api.routes(read_only=read_only)
+        self._add_component_routes(routes, read_only=read_only)
+        return routes
+
+    async def _open_listener(self, address: str, routes: Routes, purpose: str) -> None:
+        if not address:
+            return
+        try:
+            self._servers.append(await server.listen(routes, address, self._log, self._policy))
+        except (OSError, ValueError) as error:
+            raise StartError(f"unable to listen for {purpose} on {address}: {error}") from error
+        self._log.info("Listening for %s on %s", purpose, address)

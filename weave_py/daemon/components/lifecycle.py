@@ -1,0 +1,63 @@
+"""Announces that the router runs, to systemd and to its own next start, and reports on the process."""
+
+import asyncio
+import logging
+import os
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+
+from weave_py import systemd
+from weave_py.daemon.component import Component, Detail
+from weave_py.log import count_suppressed
+from weave_py.store.store import Store, StoreError
+
+if TYPE_CHECKING:
+    from weave_py.status.report_types import Report
+
+
+class Lifecycle(Component):
+    """It starts when every socket listens. `has_failed` returns whether the router stops because of a fault."""
+
+    name = "watchdog"
+
+    def __init__(
+        self, store: Store, remarks: Sequence[str], has_failed: Callable[[], bool], log: logging.Logger
+    ) -> None:
+        self._store = store
+        self._remarks = remarks
+        self._has_failed = has_failed
+        self._log = log
+        self._started = False
+
+    async def start(self) -> None:
+        await asyncio.to_thread(self._set_restart_marker, True)
+        self._started = True
+        systemd.notify(systemd.READY)
+
+    async def run(self) -> None:
+        await systemd.feed_watchdog()
+
+    async def stop(self) -> None:
+        if self._started:
+            systemd.notify(systemd.STOPPING)
+            self._set_restart_marker(self._has_failed())
+
+    def report(self, detail: Detail) -> "Report":
+        store = self._store
+        return {
+            "State": {
+                "Path": os.path.abspath(store.path),
+                "Imported": store.imported,
+                "Lost": store.lost,
+                "WeaveNetWrote": store.weave_net_wrote,
+            },
+            "Log": {"LeftOut": count_suppressed(self._log)},
+            "Remarks": list(self._remarks),
+        }
+
+    def _set_restart_marker(self, present: bool) -> None:
+        """A start that finds the marker follows a crash, and uses the stored peers."""
+        try:
+            self._store.set_running(present)
+        except StoreError as error:
+            self._log.error("%s; the restart marker is unchanged", error)

@@ -1,0 +1,27 @@
+"""The mesh monitor as a component. `weave_py.daemon.monitor` implements it."""
+
+from weave_py.daemon.component import Component, Tasks
+from weave_py.daemon.monitor import routes as monitor_routes
+from weave_py.daemon.monitor.service import MeshMonitor
+from weave_py.http.messages import Routes
+from weave_py.status.agreement import Digest
+
+
+class MonitorComponent(Component):
+    """The monitor opens its gossip channel in its first task, so that it does not delay the router's start."""
+
+    def __init__(self, monitor: MeshMonitor) -> None:
+        self._monitor = monitor
+
+    def list_tasks(self) -> Tasks:
+        return self._monitor.tasks()
+
+    def add_routes(self, routes: Routes) -> None:
+        monitor_routes.add_routes(routes, self._monitor, read_only=False)
+
+    def add_status_routes(self, routes: Routes) -> None:
+        monitor_routes.add_routes(routes, self._monitor, read_only=True)
+
+    def digests(self) -> dict[str, Digest]:
+        replica = self._monitor.replica
+        return {} if replica is None else {"view": Digest(*replica.summary())}
