@@ -204,7 +204,9 @@ class Controller:
         self._admitted.changed = True
         if self.model.release(namespace, name, uid):
             self._schedule_commit()
-            await self.commit()
+            # A commit of an incomplete model would replace the previous process's table and stop filtering.
+            if self._all_listed.is_set():
+                await self.commit()
 
     # --- commits ---
 

@@ -9,6 +9,7 @@ from typing import Any, cast
 
 import pytest
 
+from weave_py.npc.admitted import Admitted, PodInterfaces
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Change, Plan
 from weave_py.npc.controller import Controller
@@ -70,3 +71,20 @@ async def test_crashed_commit_ends_the_controller_although_its_caller_was_cancel
     with pytest.raises(ExceptionGroup) as raised:
         await asyncio.wait_for(running, 60)
     assert [str(error) for error in raised.value.exceptions] == ["injected fault"]
+
+
+async def test_release_before_the_policies_are_listed_leaves_the_previous_table_in_force(table: MemoryTable) -> None:
+    admitted = Admitted(None)
+    admitted.pods["shop", "db"] = PodInterfaces("1", {"eth0": (ADDRESS,)})
+    controller = make_controller(table, admitted=admitted)
+    running = await start(controller)
+    try:
+        controller.mark_listed(POD)
+        await controller.release("shop", "db", "1", "eth0")
+        assert (table.writes, controller.ready) == (0, False)
+        for kind in KINDS:
+            controller.mark_listed(kind)
+        assert await controller.commit()
+        assert (table.writes, controller.ready, admitted.pods) == (1, True, {})
+    finally:
+        running.cancel()
