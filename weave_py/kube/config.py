@@ -81,10 +81,11 @@ class Credentials:
         path = self._config.ca_file
         if path is None or not self._config.url.startswith("https:"):
             return True
-        if self._is_stale(self._ca_bundle_read_at):
+        if self._context is None or self._is_stale(self._ca_bundle_read_at):
             self._ca_bundle_read_at = self._clock()
             try:
-                ca_bundle = path.read_bytes()
+                if not (ca_bundle := path.read_bytes()):
+                    raise ValueError("the file is empty")
                 if ca_bundle != self._ca_bundle:
                     self._context = _create_tls_context(ca_bundle.decode())
                     self._ca_bundle = ca_bundle

@@ -13,7 +13,7 @@ from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.kube.certificate import self_signed, signed_by
 from weave_py.kube.backoff import delay
 from weave_py.kube.client import JSON_PATCH, MERGE, Client
-from weave_py.kube.config import Config, in_cluster
+from weave_py.kube.config import Config, Credentials, in_cluster
 from weave_py.kube.errors import ApiError, ConfigError, KubeError
 from weave_py.kube.lines import LineSplitter
 from weave_py.kube.resource import CONFIG_MAPS, NETWORK_POLICIES, NODES, PODS
@@ -187,3 +187,17 @@ def test_a_server_is_left_alone_as_long_as_it_wants() -> None:
     rng = Random(1)
     assert 7 <= delay(1, rng, 7.0) <= 8
     assert delay(1, rng, 86400.0) <= 121
+
+
+@pytest.mark.parametrize("content", ["", "not a certificate"])
+def test_unusable_ca_bundle_is_a_config_error_on_every_attempt_until_it_is_repaired(
+    tmp_path: Path, content: str
+) -> None:
+    bundle = tmp_path / "bundle.crt"
+    bundle.write_text(content)
+    credentials = Credentials(Config("https://127.0.0.1:1", ca_file=bundle), lambda: 0.0)
+    for _ in range(2):
+        with pytest.raises(ConfigError, match="cannot be used"):
+            credentials.tls_context()
+    bundle.write_bytes(self_signed(tmp_path)[0].read_bytes())
+    assert isinstance(credentials.tls_context(), ssl.SSLContext)
