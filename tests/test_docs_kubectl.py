@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.weave_py.kube.api_server import serving
-from tests.weave_py.kube.test_kubectl import KUBECTL
+from tests.weave_py.kube.kubectl import KUBECTL
 
 ROOT = Path(__file__).parents[1]
 # These need running pods, an editor, or protobuf, which the stand-in does not speak.

@@ -14,7 +14,6 @@ import json
 import socket
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping, Sequence
-from types import TracebackType
 from typing import Any, Self
 
 import aiohttp
@@ -60,12 +59,7 @@ class Client:
         )
         return self
 
-    async def __aexit__(
-        self, error_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        await self.close()
-
-    async def close(self) -> None:
+    async def __aexit__(self, *exc_info: object) -> None:
         if self._session is not None:
             await self._session.close()
 
@@ -92,7 +86,7 @@ class Client:
         parameters = {**(query or {}), "limit": str(limit)} | ({"continue": token} if token else {})
         page = await self._request_object("GET", resource.path(namespace), query=parameters)
         if not isinstance(page.get("items", []), list | None) or not isinstance(page.get("metadata"), dict):
-            raise KubeError(f"{resource.path(namespace)} answers with no list")
+            raise KubeError(f"{resource.path(namespace)} did not return a list")
         return page
 
     async def list_all(
@@ -184,7 +178,7 @@ class Client:
             async with self._send_request(method, path, body, query or {}, None, content_type) as response:
                 parsed = json.loads(await _read_body(response, _MAX_RESPONSE_BYTES))
         if not isinstance(parsed, dict):
-            raise KubeError(f"{path} answers with no object")
+            raise KubeError(f"{path} did not return an object")
         return parsed
 
     @contextlib.asynccontextmanager
@@ -228,11 +222,11 @@ def _translate_errors(path: str) -> Iterator[None]:
     except KubeError:
         raise
     except TimeoutError as error:
-        raise LimitError(f"{path}: no answer in time") from error
+        raise LimitError(f"{path}: the request timed out") from error
     except (aiohttp.ClientError, OSError) as error:
         raise KubeError(f"{path}: {error or type(error).__name__}") from error
     except ValueError as error:
-        raise KubeError(f"{path}: the answer is no JSON: {error}") from error
+        raise KubeError(f"{path}: the response is not valid JSON: {error}") from error
 
 
 async def _read_body(response: aiohttp.ClientResponse, limit: int) -> bytes:
@@ -241,7 +235,7 @@ async def _read_body(response: aiohttp.ClientResponse, limit: int) -> bytes:
         chunks.append(chunk)
         limit -= len(chunk)
         if limit < 0:
-            raise LimitError("an answer is too large")
+            raise LimitError("the response is too large")
     return b"".join(chunks)
 
 

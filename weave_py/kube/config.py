@@ -33,7 +33,9 @@ def in_cluster(environ: Mapping[str, str] = os.environ, directory: Path = SERVIC
     """The configuration in a pod's environment and mounts. Raises ConfigError outside of a pod."""
     host, port = environ.get("KUBERNETES_SERVICE_HOST"), environ.get("KUBERNETES_SERVICE_PORT")
     if not host or not port:
-        raise ConfigError("no KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT: this is no pod of a cluster")
+        raise ConfigError(
+            "no KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT: this program is not running in a Kubernetes pod"
+        )
     token, ca_bundle = directory / "token", directory / "ca.crt"
     for path in (token, ca_bundle):
         if not path.is_file():
@@ -91,7 +93,7 @@ class Credentials:
                     self._ca_bundle = ca_bundle
             except (OSError, ValueError, ssl.SSLError) as error:
                 if self._context is None:
-                    raise ConfigError(f"the authorities in {path} cannot be used: {error}") from error
+                    raise ConfigError(f"the CA bundle {path} cannot be used: {error}") from error
         assert self._context is not None
         return self._context
 

@@ -111,7 +111,7 @@ class Membership:
 
     async def _reclaim_addresses(self) -> None:
         """Take over the addresses of departed nodes, at the start and after each deletion, until none is left."""
-        await self._retry_operation("listing this node's peer", self._register_peer)
+        await self._retry_operation("registering this node's peer", self._register_peer)
         while True:
             self._departed.clear()
             incomplete = not await self._retry_operation("removing peers of nodes that are gone", self._reclaim_once)

@@ -180,7 +180,7 @@ class Reflector:
             if not version or not isinstance(version, str):
                 raise ValueError
         except (ValueError, KeyError, TypeError) as error:
-            raise KubeError(f"a line of a watch is no event: {raw[:80]!r}") from error
+            raise KubeError(f"a watch returned an invalid event: {raw[:80]!r}") from error
         self._resource_version = version
         self._has_bookmarks = self._has_bookmarks or event_type == "BOOKMARK"
         self._record_success()
@@ -192,7 +192,7 @@ class Reflector:
     def on_watch_closed(self, now: float) -> None:
         """Handle the normal end of a watch. A very short watch without events counts as a failure."""
         if not self._watch_had_events and now - self._watch_opened_at < TIMING.min_watch_duration:
-            self._record_failure("watches end at once")
+            self._record_failure("watches are closed immediately")
         else:
             self._record_success()
 

@@ -36,13 +36,12 @@ async def watch(
     namespace: str = "",
     query: Mapping[str, str] | None = None,
     reflector: Reflector | None = None,
-    rng: Random | None = None,
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
     log: logging.Logger = _LOG,
 ) -> AsyncGenerator[Event, None]:
     """List and watch a resource. `query` may have label and field selectors. Pass a `reflector` to inspect it."""
-    reflector = reflector or Reflector(trim, rng or Random())
+    reflector = reflector or Reflector(trim, Random())
     while True:
         action = reflector.next_action()
         if isinstance(action, Pause):
@@ -61,7 +60,7 @@ async def watch(
         except KubeError as error:
             reflector.on_error(error)
             level = logging.WARNING if reflector.failures == 1 else logging.DEBUG
-            log.log(level, "[kube] following %s: %s", resource.plural, error)
+            log.log(level, "[kube] watching %s: %s", resource.plural, error)
 
 
 async def _run_watch(

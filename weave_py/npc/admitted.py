@@ -11,7 +11,7 @@ import os
 from dataclasses import dataclass, field
 from pathlib import Path
 
-PodKey = tuple[str, str]
+from weave_py.npc.model.objects import PodKey
 
 
 @dataclass(slots=True)
@@ -67,6 +67,6 @@ class Admitted:
 def _parse_row(row: dict[str, object]) -> PodInterfaces:
     addresses = row["addresses"]
     if not isinstance(addresses, dict):
-        raise ValueError("addresses are given by interface")
+        raise ValueError("addresses must be a map by interface")
     parsed = {str(interface): tuple(map(bytes.fromhex, texts)) for interface, texts in addresses.items()}
     return PodInterfaces(str(row["uid"]), parsed)

@@ -13,7 +13,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from functools import partial
@@ -40,12 +40,12 @@ _MAX_COMMIT_TIMES = 2000
 
 @dataclass(slots=True)
 class Statistics:
-    """Statistics. `durations` are those of commits, `latency` runs from an event to its commit; both in seconds."""
+    """`durations` are those of recent commits, and `latency` runs from an event to its commit; both in seconds."""
 
     commits: int = 0
     durations: deque[float] = field(default_factory=partial(deque, maxlen=_MAX_COMMIT_TIMES))
     latency: deque[float] = field(default_factory=partial(deque, maxlen=_MAX_COMMIT_TIMES))
-    failures: dict[str, int] = field(default_factory=dict)
+    failures: Counter[str] = field(default_factory=Counter)
     flows_cut: int = 0
     repairs: int = 0
     handler_errors: int = 0
@@ -78,6 +78,8 @@ class Controller:
         self.degraded: dict[str, str] = {}
         self.warnings: dict[str, str] = {}
         self.cleared = False
+        # Whether every kind has been listed once, and the resulting rules are in the kernel.
+        self.synced = False
         self._log = log
         self._options = options
         self._keep_established = keep_established
@@ -93,7 +95,6 @@ class Controller:
         self._to_review: set[bytes] = set()
         self._table_lock = asyncio.Lock()
         self._first_event_at: float | None = None
-        self._written = False
         self._needs_rebuild = True
         self._failed_commits = 0
         self._last_commit_at = 0.0
@@ -103,12 +104,7 @@ class Controller:
     @property
     def ready(self) -> bool:
         """Whether all rules are in force."""
-        return self._written and not self.degraded
-
-    @property
-    def synced(self) -> bool:
-        """Whether every kind has been listed once, and the resulting rules are in the kernel."""
-        return self._written
+        return self.synced and not self.degraded
 
     def apply(self, kind: Kind[Any, Any], trimmed: object) -> None:
         """Handle an added or modified object."""
@@ -243,7 +239,7 @@ class Controller:
         async with self._table_lock:
             if self.cleared:
                 return True
-            if not self._written:
+            if not self.synced:
                 self._restore_admitted()
             first_event_at, self._first_event_at = self._first_event_at, None
             self._changed.clear()
@@ -279,7 +275,7 @@ class Controller:
             self.warnings["admitted"] = text
         else:
             if self.warnings.pop("admitted", ""):
-                self._log.info("the pods that have started are stored again")
+                self._log.info("the pods that have started can be stored again")
 
     def _restore_admitted(self) -> None:
         """Restore the pods that the previous process admitted, if they still exist."""
@@ -294,18 +290,18 @@ class Controller:
             await asyncio.to_thread(write) if change.size() > _INLINE_COMMIT_MAX else write()
         except NftError as error:
             self._count_failure(error)
-            self._log.warning("%s; the whole table is written anew", error)
+            self._log.warning("%s; rewriting the whole table", error)
             return False
         return True
 
     async def _write_table(self) -> None:
         plan = self.planner.plan
-        adopted = not self._written and not await asyncio.to_thread(self.table.audit, plan)
+        adopted = not self.synced and not await asyncio.to_thread(self.table.audit, plan)
         if adopted:
-            self._log.info("the table of an earlier run is correct, and stays")
+            self._log.info("the table of the previous process is correct and is kept")
         else:
             await asyncio.to_thread(self.table.replace, plan)
-        self._needs_rebuild, self._written = False, True
+        self._needs_rebuild, self.synced = False, True
         self.degraded.pop("kernel", None)
         for name, text in self.table.refused.items():
             self._log.error("refused by the kernel, its pods stay isolated: %s: %s", name, text)
@@ -323,8 +319,7 @@ class Controller:
         self._log.error("%s; the old rules stay, next attempt in %.0f s", error, delay)
 
     def _count_failure(self, error: Exception) -> None:
-        reason = str(getattr(error, "errno", 0) or "other")
-        self.statistics.failures[reason] = self.statistics.failures.get(reason, 0) + 1
+        self.statistics.failures[str(getattr(error, "errno", 0) or "other")] += 1
 
     def _count_commit(self, seconds: float, full: bool) -> None:
         self.statistics.commits += 1
@@ -359,22 +354,21 @@ class Controller:
 
     async def audit(self, *, repair: bool = True) -> list[str]:
         """Return the differences between the kernel's table and the plan. With `repair`, rewrite a differing table."""
-        if not self._written or self.cleared:
+        if not self.synced or self.cleared:
             return []
         async with self._table_lock:
+            if self._needs_rebuild:
+                return []
             try:
-                differences = (
-                    [] if self._needs_rebuild else await asyncio.to_thread(self.table.audit, self.planner.plan)
-                )
+                differences = await asyncio.to_thread(self.table.audit, self.planner.plan)
             except (NftError, OSError) as error:
                 self._count_failure(error)
                 self._log.error("unable to audit the table: %s", error)
                 return [str(error)]
         if differences and repair:
             self.statistics.repairs += 1
-            self._log.error(
-                "another program changed the rules of network policy: %s; restored", "; ".join(differences[:5])
-            )
+            summary = "; ".join(differences[:5])
+            self._log.error("another program changed the rules of network policy: %s; restored", summary)
             self.rebuild()
             await self.commit()
         return differences

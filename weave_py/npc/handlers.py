@@ -11,7 +11,7 @@ from weave_py.kube.errors import KubeError
 from weave_py.npc.controller import Controller
 from weave_py.npc.explain.explanation import explain_query, format_lines
 from weave_py.npc.explain.query import QueryError, parse_queries
-from weave_py.npc.explain.simulate import SimulatedPacket, trace_packet
+from weave_py.npc.explain.simulate import plan_accepts
 from weave_py.npc.kernel import flows
 from weave_py.npc.kernel.drops import DroppedConnection
 from weave_py.npc.model.objects import Pod, pack_address
@@ -187,7 +187,7 @@ class RequestHandlers:
             return f"the kernel's rules differ from the policies: {'; '.join(differences[:3]) or 'not written yet'}"
         if verdict.exemption is Exemption.OWN_NODE:
             return "the rules do not apply between a node and its own pods"
-        passes = trace_packet(self._controller.planner.plan, SimulatedPacket(connection)).accepted
+        passes = plan_accepts(self._controller.planner.plan, connection)
         if passes == verdict.allowed:
             return f"the loaded rules agree: {'accept' if passes else 'drop'}"
         if passes:

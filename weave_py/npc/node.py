@@ -65,7 +65,7 @@ class NodeMonitor:
             return ""
         repaired, problem = await asyncio.to_thread(bridge.ensure, self.options.bridge)
         if repaired:
-            self._log.info("packets between ports of bridge %s pass the rules now", self.options.bridge)
+            self._log.info("packets between ports of bridge %s are now filtered", self.options.bridge)
         self._set_degraded("bridge", problem)
         return problem
 
@@ -84,7 +84,7 @@ class NodeMonitor:
         if text:
             self._controller.degraded[reason] = text
         elif self._controller.degraded.pop(reason, None):
-            self._log.info("%s: right again", reason)
+            self._log.info("%s: recovered", reason)
 
     # --- drops ---
 

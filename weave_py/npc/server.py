@@ -86,5 +86,5 @@ class ControlServer:
         except (RequestError, json.JSONDecodeError, UnicodeDecodeError) as error:
             yield {"error": str(error)}
         except Exception as error:
-            self._log.exception("unable to answer %.200r", line)
+            self._log.exception("unable to handle the request %.200r", line)
             yield {"error": f"{type(error).__name__}: {error}"}

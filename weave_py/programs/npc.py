@@ -198,7 +198,7 @@ class NpcDaemon:
     async def start(self) -> None:
         """Listen, and check the node. Raises OSError."""
         if self._table.exists():
-            self._log.info("the rules of an earlier run stay in force until the cluster has been listed")
+            self._log.info("the rules of the previous process stay in force until the cluster has been listed")
         await self._node.check_node()
         await self._server.start()
         if self._settings.metrics:

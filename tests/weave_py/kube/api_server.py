@@ -108,7 +108,7 @@ class ApiServer:
     _runner: web.AppRunner | None = None
     _held: asyncio.Event = field(default_factory=asyncio.Event)
 
-    # --- what a test says ---
+    # --- controls for tests ---
 
     def allow(self, token: str, user: str = "admin", rules: Sequence[Object] | None = None) -> None:
         """`rules`: those of a Role or ClusterRole, with a key `namespace` where they hold in one alone."""
@@ -160,7 +160,7 @@ class ApiServer:
 
     def spoil_watches(self, line: bytes) -> None:
         """Send this line on all watches; it need not be an event."""
-        self._watches.order(lambda watch: watch.say(line))
+        self._watches.order(lambda watch: watch.send_line(line))
 
     def expire_watches(self) -> None:
         """End all watches with an event of type ERROR, code 410."""
@@ -175,7 +175,7 @@ class ApiServer:
     async def __aenter__(self) -> Self:
         self._watches.begin(asyncio.get_running_loop())
         application = web.Application(client_max_size=64 << 20)
-        application.router.add_route("*", "/{path:.*}", self._handle)
+        application.router.add_route("*", "/{path:.*}", self._handle_request)
         self._runner = web.AppRunner(application, access_log=None, shutdown_timeout=0.1, handler_cancellation=True)
         await self._runner.setup()
         sock = self.sock or socket.create_server(self.bind)
@@ -196,32 +196,32 @@ class ApiServer:
 
     # --- requests ---
 
-    async def _handle(self, request: web.Request) -> web.StreamResponse:
+    async def _handle_request(self, request: web.Request) -> web.StreamResponse:
         raw = await request.read()
         try:
             body = json.loads(raw) if raw else None
         except ValueError:
             body = raw.decode("utf-8", "replace")
         try:
-            target = self._target(request.path)
-            verb = self._verb(request, target)
-            self._note(request, target, verb, body)
-            await self._faulty(request)
-            user = self._authenticated(request)
+            target = self._parse_target(request.path)
+            verb = self._request_verb(request, target)
+            self._record_request(request, target, verb, body)
+            await self._inject_fault(request)
+            user = self._authenticate_user(request)
             if target is None:
-                return self._unowned(request.path)
-            self._authorised(user, verb, target)
+                return self._serve_non_resource(request.path)
+            self._check_rbac(user, verb, target)
             if verb in ("create", "update") and not isinstance(body, dict):
-                raise _unreadable()
+                raise _unsupported_media_type()
             if verb == "watch":
-                return await self._watch(request, target)
-            code, document = self._answer(request, target, verb, body)
+                return await self._serve_watch(request, target)
+            code, document = self._run_verb(request, target, verb, body)
             return web.json_response(document, status=code)
         except StatusError as failure:
             headers = {"Retry-After": str(failure.retry_after)} if failure.retry_after is not None else {}
             return web.json_response(failure.status(), status=failure.code, headers=headers)
 
-    def _target(self, path: str) -> _Target | None:
+    def _parse_target(self, path: str) -> _Target | None:
         if match := _NAMESPACES.match(path):
             name, part = match["name"] or "", match["part"] or ""
             return _Target(self.objects.resource("namespaces"), "", name, part)
@@ -232,7 +232,7 @@ class ApiServer:
         return None
 
     @staticmethod
-    def _verb(request: web.Request, target: _Target | None) -> str:
+    def _request_verb(request: web.Request, target: _Target | None) -> str:
         if target is None:
             return ""
         if request.method != "GET":
@@ -241,7 +241,7 @@ class ApiServer:
             return "watch"
         return "get" if target.name else "list"
 
-    def _note(self, request: web.Request, target: _Target | None, verb: str, body: Any) -> None:
+    def _record_request(self, request: web.Request, target: _Target | None, verb: str, body: Any) -> None:
         asked: dict[str, str] = {}
         if target is not None:
             whole = f"{target.resource.plural}/{target.part}" if target.part else target.resource.plural
@@ -250,7 +250,7 @@ class ApiServer:
         query, headers = dict(request.query), dict(request.headers)
         self.requests.append(Asked(request.method, request.path, query, headers, body, verb, **asked))
 
-    async def _faulty(self, request: web.Request) -> None:
+    async def _inject_fault(self, request: web.Request) -> None:
         for fault in self._faults:
             if fault.method in ("", request.method) and re.search(fault.path, request.path_qs):
                 break
@@ -273,7 +273,7 @@ class ApiServer:
         # The end of the connection cancels this.
         await asyncio.Event().wait()
 
-    def _authenticated(self, request: web.Request) -> _User:
+    def _authenticate_user(self, request: web.Request) -> _User:
         if not self._users:
             return _User("admin", None)
         scheme, _, token = request.headers.get("Authorization", "").partition(" ")
@@ -283,15 +283,15 @@ class ApiServer:
             raise resources.unauthorized()
         return self._users[token]
 
-    def _authorised(self, user: _User, verb: str, target: _Target) -> None:
+    def _check_rbac(self, user: _User, verb: str, target: _Target) -> None:
         if user.rules is None:
             return
         whole = f"{target.resource.plural}/{target.part}" if target.part else target.resource.plural
         for rule in user.rules:
             fits = (
-                _in(target.resource.group, rule.get("apiGroups"))
-                and _in(whole, rule.get("resources"))
-                and _in(verb, rule.get("verbs"))
+                _is_covered(target.resource.group, rule.get("apiGroups"))
+                and _is_covered(whole, rule.get("resources"))
+                and _is_covered(verb, rule.get("verbs"))
                 and (not rule.get("resourceNames") or target.name in rule["resourceNames"])
                 and rule.get("namespace", target.namespace) == target.namespace
             )
@@ -300,12 +300,12 @@ class ApiServer:
         self.refused.append(f"{verb} {whole}")
         raise resources.forbidden(user.name, verb, target.resource, target.part, target.name, target.namespace)
 
-    def _answer(self, request: web.Request, target: _Target, verb: str, body: Any) -> tuple[int, Object]:
+    def _run_verb(self, request: web.Request, target: _Target, verb: str, body: Any) -> tuple[int, Object]:
         resource, namespace, name = target.resource, target.namespace, target.name
         match verb:
             case "list":
-                limit, token = self._pagination(request)
-                return 200, self.objects.page(resource, namespace, _selector(request), limit, token)
+                limit, token = self._parse_pagination(request)
+                return 200, self.objects.page(resource, namespace, _parse_selector(request), limit, token)
             case "get":
                 return 200, self.objects.read(resource, namespace, name)
             case "create":
@@ -314,7 +314,7 @@ class ApiServer:
                 return 200, self.objects.update(resource, namespace, name, body, target.part)
             case "patch":
                 if request.content_type not in (patches.MERGE, patches.STRATEGIC, patches.JSON):
-                    raise _unreadable()
+                    raise _unsupported_media_type()
                 patched = self.objects.patch(resource, namespace, name, body, request.content_type, target.part)
                 return 200, patched
             case "delete":
@@ -322,7 +322,7 @@ class ApiServer:
                 return 200, self.objects.delete(resource, namespace, name, None if grace is None else int(grace))
         raise StatusError(405, "MethodNotAllowed", "the server does not allow this method on the requested resource")
 
-    def _pagination(self, request: web.Request) -> tuple[int, str]:
+    def _parse_pagination(self, request: web.Request) -> tuple[int, str]:
         """The effective limit and the continue token of a list, as in Kubernetes 1.34. Raises StatusError."""
         token, version = request.query.get("continue", ""), request.query.get("resourceVersion", "")
         if request.query.get("resourceVersionMatch") and (token or not version):
@@ -344,9 +344,9 @@ class ApiServer:
             raise resources.future_version(asked, current)
         return asked or None
 
-    async def _watch(self, request: web.Request, target: _Target) -> web.StreamResponse:
+    async def _serve_watch(self, request: web.Request, target: _Target) -> web.StreamResponse:
         version = self._known_version(request)
-        selects = _selector(request)
+        selects = _parse_selector(request)
         if target.name:
             selects = patches.field_selector(f"metadata.name={target.name}")
         bookmarks = request.query.get("allowWatchBookmarks") in ("1", "true")
@@ -369,7 +369,7 @@ class ApiServer:
                 request.transport.abort()
         return response
 
-    def _unowned(self, path: str) -> web.Response:
+    def _serve_non_resource(self, path: str) -> web.Response:
         """What is no resource: versions, health, and discovery for kubectl."""
         known = self.objects.resources.values()
         match path.strip("/").split("/"):
@@ -385,17 +385,17 @@ class ApiServer:
                 groups = []
                 for group in sorted({r.group for r in known} - {""}):
                     version = next(r.version for r in known if r.group == group)
-                    said = {"groupVersion": f"{group}/{version}", "version": version}
-                    groups.append({"name": group, "versions": [said], "preferredVersion": said})
+                    group_version = {"groupVersion": f"{group}/{version}", "version": version}
+                    groups.append({"name": group, "versions": [group_version], "preferredVersion": group_version})
                 return web.json_response({"kind": "APIGroupList", "apiVersion": "v1", "groups": groups})
             case ["api", "v1"] | ["apis", _, _]:
                 served = [r for r in known if r.root == path.rstrip("/")]
                 if served:
-                    return web.json_response(_discovery(served))
+                    return web.json_response(_discovery_document(served))
         raise StatusError(404, "NotFound", "the server could not find the requested resource", {})
 
 
-def _discovery(served: Sequence[Resource]) -> Object:
+def _discovery_document(served: Sequence[Resource]) -> Object:
     listed: list[Object] = []
     for resource in sorted(served, key=lambda r: r.plural):
         verbs = ["create", "delete", "get", "list", "patch", "update", "watch"]
@@ -411,15 +411,15 @@ def _discovery(served: Sequence[Resource]) -> Object:
     return head | {"resources": listed}
 
 
-def _unreadable() -> StatusError:
+def _unsupported_media_type() -> StatusError:
     return StatusError(415, "UnsupportedMediaType", "the body of the request was in an unknown format")
 
 
-def _in(value: str, allowed: Iterable[str] | None) -> bool:
+def _is_covered(value: str, allowed: Iterable[str] | None) -> bool:
     return allowed is not None and (value in allowed or "*" in allowed)
 
 
-def _selector(request: web.Request) -> Selector:
+def _parse_selector(request: web.Request) -> Selector:
     labels = patches.label_selector(request.query.get("labelSelector", ""))
     fields = patches.field_selector(request.query.get("fieldSelector", ""))
     return lambda found: labels(found) and fields(found)

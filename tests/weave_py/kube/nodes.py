@@ -31,47 +31,47 @@ class Direct(Client):
         self._objects = objects
         self._rng = rng
 
-    async def _turns(self) -> None:
+    async def _yield_randomly(self) -> None:
         for _ in range(self._rng.randint(0, 4)):
             await asyncio.sleep(0)
 
     async def get(self, resource: Resource, name: str, namespace: str = "") -> Object:
-        await self._turns()
+        await self._yield_randomly()
         try:
             return self._objects.get(resource.plural, name, namespace)
         except StatusError as error:
-            raise _refused(error) from error
+            raise _as_api_error(error) from error
         finally:
-            await self._turns()
+            await self._yield_randomly()
 
     async def list_all(
         self, resource: Resource, namespace: str = "", *, query: Mapping[str, str] | None = None
     ) -> Sequence[Object]:
-        await self._turns()
+        await self._yield_randomly()
         found = self._objects.all(resource.plural)
-        await self._turns()
+        await self._yield_randomly()
         return found
 
     async def create(self, resource: Resource, document: Object, namespace: str = "", *, manager: str = "") -> Object:
-        await self._turns()
+        await self._yield_randomly()
         try:
             return self._objects.create(self._objects.resource(resource.plural), namespace, document)
         except StatusError as error:
-            raise _refused(error) from error
+            raise _as_api_error(error) from error
         finally:
-            await self._turns()
+            await self._yield_randomly()
 
     async def update(self, resource: Resource, document: Object, *, manager: str = "") -> Object:
-        await self._turns()
+        await self._yield_randomly()
         meta = document["metadata"]
         kind = self._objects.resource(resource.plural)
         try:
             return self._objects.update(kind, meta["namespace"], meta["name"], document)
         except StatusError as error:
-            raise _refused(error) from error
+            raise _as_api_error(error) from error
         finally:
-            await self._turns()
+            await self._yield_randomly()
 
 
-def _refused(error: StatusError) -> ApiError:
+def _as_api_error(error: StatusError) -> ApiError:
     return ApiError(error.code, error.reason, str(error))

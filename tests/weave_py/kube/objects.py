@@ -35,7 +35,7 @@ class Change:
     after: Object | None
 
     def event(self, selects: Selector, resource: Resource) -> Object | None:
-        """What a watcher with that selector is told, if anything."""
+        """The event that a watcher with this selector receives, if any."""
         was = self.before is not None and selects(self.before)
         now = self.after is not None and selects(self.after)
         if now:
@@ -71,7 +71,7 @@ class Objects:
         for name in ("default", "kube-system"):
             self.create(self.resource("namespaces"), "", {"metadata": {"name": name}})
 
-    # --- what a test says and asks; `plural` is `pods`, `networkpolicies`, … ---
+    # --- access for tests; `plural` is `pods`, `networkpolicies`, … ---
 
     def resource(self, plural: str) -> Resource:
         return next(r for r in self.resources.values() if r.plural == plural)
@@ -102,9 +102,9 @@ class Objects:
         """At once, grace or not. Raises StatusError 404."""
         resource = self.resource(plural)
         with self.lock:
-            before = self._existing(resource, namespace, name)
+            before = self._get_existing(resource, namespace, name)
             del self._stored[resource][namespace, name]
-            self._changed(resource, before, None)
+            self._record_change(resource, before, None)
 
     def all(self, plural: str) -> list[Object]:
         with self.lock:
@@ -133,7 +133,7 @@ class Objects:
 
     def read(self, resource: Resource, namespace: str, name: str) -> Object:
         with self.lock:
-            return typed(copy.deepcopy(self._existing(resource, namespace, name)), resource)
+            return typed(copy.deepcopy(self._get_existing(resource, namespace, name)), resource)
 
     def create(self, resource: Resource, namespace: str, document: Object, *, status: bool = False) -> Object:
         fresh = copy.deepcopy(document)
@@ -142,7 +142,7 @@ class Objects:
             if "generateName" in meta and not meta.get("name"):
                 meta["name"] = f"{meta['generateName']}{uuid.uuid4().hex[:5]}"
             name = meta.get("name", "")
-            _check(resource, name, fresh, namespace)
+            _validate_object(resource, name, fresh, namespace)
             if namespace and ("", namespace) not in self._stored[self.resource("namespaces")]:
                 raise resources.not_found(self.resource("namespaces"), namespace)
             if (namespace, name) in self._stored[resource]:
@@ -154,12 +154,12 @@ class Objects:
             meta["creationTimestamp"] = meta.get("creationTimestamp") or self._now()
             if resource.status and not status:
                 fresh.pop("status", None)
-            return self._store(resource, (namespace, name), None, fresh)
+            return self._store_object(resource, (namespace, name), None, fresh)
 
     def update(self, resource: Resource, namespace: str, name: str, document: Object, part: str = "") -> Object:
         """Replace all but the status (`part` ""), the status alone ("status"), or all of it ("*")."""
         with self.lock:
-            before = self._existing(resource, namespace, name)
+            before = self._get_existing(resource, namespace, name)
             meta = document.get("metadata", {})
             if meta.get("name", name) != name:
                 raise resources.bad_request("the name of the object does not match the name on the URL")
@@ -176,30 +176,36 @@ class Objects:
                 fresh |= {"status": before["status"]} if "status" in before else {}
             kept = {k: held[k] for k in ("namespace", "uid", "creationTimestamp", "resourceVersion") if k in held}
             fresh["metadata"] = fresh.get("metadata", {}) | kept
-            _check(resource, name, fresh, namespace)
-            return self._store(resource, (namespace, name), before, fresh)
+            _validate_object(resource, name, fresh, namespace)
+            return self._store_object(resource, (namespace, name), before, fresh)
 
     def patch(
         self, resource: Resource, namespace: str, name: str, patch: Any, content_type: str, part: str = ""
     ) -> Object:
         with self.lock:
-            before = self._existing(resource, namespace, name)
+            before = self._get_existing(resource, namespace, name)
             return self.update(resource, namespace, name, patched(before, patch, content_type), part)
 
     def delete(self, resource: Resource, namespace: str, name: str, grace: int | None = None) -> Object:
         """As a client asks: a pod on a node only begins to end, unless `grace` is 0; the test removes it."""
         with self.lock:
-            before = self._existing(resource, namespace, name)
+            before = self._get_existing(resource, namespace, name)
             if resource.plural == "pods" and before.get("spec", {}).get("nodeName") and grace != 0:
                 fresh = copy.deepcopy(before)
                 fresh["metadata"] |= {"deletionTimestamp": self._now(), "deletionGracePeriodSeconds": grace or 30}
-                return self._store(resource, (namespace, name), before, fresh)
+                return self._store_object(resource, (namespace, name), before, fresh)
             self.remove(resource.plural, name, namespace)
             if resource.plural == "namespaces":
-                self._empty(name)
+                self._empty_namespace(name)
                 return typed(before | {"status": {"phase": "Terminating"}}, resource)
-            said = resources.details(resource, name) | {"uid": before["metadata"]["uid"]}
-            return {"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "details": said}
+            status_details = resources.details(resource, name) | {"uid": before["metadata"]["uid"]}
+            return {
+                "kind": "Status",
+                "apiVersion": "v1",
+                "metadata": {},
+                "status": "Success",
+                "details": status_details,
+            }
 
     def page(self, resource: Resource, namespace: str, selects: Selector, limit: int, token: str) -> Object:
         """A list, or so much of it; the pages of one list show one moment. Raises StatusError 410."""
@@ -211,23 +217,23 @@ class Objects:
                 except ValueError:
                     raise resources.bad_request("invalid continue token") from None
             elif limit:
-                self._snapshots[resource, version] = self._matching(resource, "", lambda found: True)
+                self._snapshots[resource, version] = self._list_matching(resource, "", lambda found: True)
                 while len(self._snapshots) > _SNAPSHOTS:
                     del self._snapshots[next(iter(self._snapshots))]
             if limit or token:
                 if (resource, version) not in self._snapshots:
-                    raise resources.expired(_token(self._version, start))
+                    raise resources.expired(_continue_token(self._version, start))
                 whole = [
                     found
                     for found in self._snapshots[resource, version]
                     if namespace in ("", found["metadata"].get("namespace", "")) and selects(found)
                 ]
             else:
-                whole = self._matching(resource, namespace, selects)
+                whole = self._list_matching(resource, namespace, selects)
             end = start + limit if limit else len(whole)
             meta: Object = {"resourceVersion": str(version)}
             if end < len(whole):
-                meta |= {"continue": _token(version, end), "remainingItemCount": len(whole) - end}
+                meta |= {"continue": _continue_token(version, end), "remainingItemCount": len(whole) - end}
             kind = {"kind": f"{resource.kind}List", "apiVersion": resource.api_version}
             return kind | {"metadata": meta, "items": whole[start:end]}
 
@@ -241,48 +247,48 @@ class Objects:
 
     # --- inside ---
 
-    def _existing(self, resource: Resource, namespace: str, name: str) -> Object:
+    def _get_existing(self, resource: Resource, namespace: str, name: str) -> Object:
         found = self._stored[resource].get((namespace, name))
         if found is None:
             raise resources.not_found(resource, name)
         return found
 
-    def _matching(self, resource: Resource, namespace: str, selects: Selector) -> list[Object]:
+    def _list_matching(self, resource: Resource, namespace: str, selects: Selector) -> list[Object]:
         items = sorted(self._stored[resource].items())
         return [found for (where, _), found in items if namespace in ("", where) and selects(found)]
 
-    def _store(self, resource: Resource, key: Key, before: Object | None, fresh: Object) -> Object:
+    def _store_object(self, resource: Resource, key: Key, before: Object | None, fresh: Object) -> Object:
         """What does not change an object makes no version."""
         for name in ("kind", "apiVersion"):
             fresh.pop(name, None)
-        _fill(resource, fresh)
+        _apply_defaults(resource, fresh)
         if before is None or fresh != before:
             self._version += next(self._steps)
             fresh["metadata"]["resourceVersion"] = str(self._version)
             self._stored[resource][key] = fresh
-            self._told(resource, Change(self._version, before, fresh))
+            self._publish_change(resource, Change(self._version, before, fresh))
         return typed(copy.deepcopy(fresh), resource)
 
-    def _changed(self, resource: Resource, before: Object | None, after: Object | None) -> None:
+    def _record_change(self, resource: Resource, before: Object | None, after: Object | None) -> None:
         self._version += next(self._steps)
-        self._told(resource, Change(self._version, before, after))
+        self._publish_change(resource, Change(self._version, before, after))
 
-    def _told(self, resource: Resource, change: Change) -> None:
+    def _publish_change(self, resource: Resource, change: Change) -> None:
         self._history[resource].append(change)
         for listener in tuple(self._listeners):
             listener()
 
-    def _empty(self, namespace: str) -> None:
+    def _empty_namespace(self, namespace: str) -> None:
         for resource, stored in self._stored.items():
             for where, name in [key for key in stored if key[0] == namespace]:
                 self.remove(resource.plural, name, where)
 
 
-def _token(version: int, start: int) -> str:
+def _continue_token(version: int, start: int) -> str:
     return base64.urlsafe_b64encode(json.dumps([version, start]).encode()).decode()
 
 
-def _check(resource: Resource, name: str, fresh: Object, namespace: str) -> None:
+def _validate_object(resource: Resource, name: str, fresh: Object, namespace: str) -> None:
     if not name:
         message = "Required value: name or generateName is required"
         raise resources.invalid(resource, name, "metadata.name", message)
@@ -291,7 +297,7 @@ def _check(resource: Resource, name: str, fresh: Object, namespace: str) -> None
             "the namespace of the provided object does not match the namespace sent on the request"
         )
     if resource.kind == "NetworkPolicy":
-        for path, cidr in _blocks(fresh.get("spec", {})):
+        for path, cidr in _list_ip_blocks(fresh.get("spec", {})):
             try:
                 ipaddress.ip_network(cidr)
             except ValueError:
@@ -299,7 +305,7 @@ def _check(resource: Resource, name: str, fresh: Object, namespace: str) -> None
                 raise resources.invalid(resource, name, path, wrong) from None
 
 
-def _blocks(spec: Object) -> Iterable[tuple[str, str]]:
+def _list_ip_blocks(spec: Object) -> Iterable[tuple[str, str]]:
     for direction, peers in (("ingress", "from"), ("egress", "to")):
         for n, rule in enumerate(spec.get(direction) or []):
             for m, peer in enumerate(rule.get(peers) or []):
@@ -307,7 +313,7 @@ def _blocks(spec: Object) -> Iterable[tuple[str, str]]:
                     yield f"spec.{direction}[{n}].{peers}[{m}].ipBlock.cidr", peer["ipBlock"].get("cidr", "")
 
 
-def _fill(resource: Resource, fresh: Object) -> None:
+def _apply_defaults(resource: Resource, fresh: Object) -> None:
     """The defaults that clients may count on."""
     if resource.kind == "Namespace":
         labels = fresh["metadata"].setdefault("labels", {})

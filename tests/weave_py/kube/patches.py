@@ -23,18 +23,18 @@ def patched(current: Object, patch: Any, content_type: str) -> Object:
     fresh = copy.deepcopy(current)
     if content_type == JSON:
         for operation in patch:
-            _apply(fresh, operation)
+            _apply_operation(fresh, operation)
         return fresh
-    return _merged(fresh, patch, strategic=content_type == STRATEGIC)
+    return _merge_patch(fresh, patch, strategic=content_type == STRATEGIC)
 
 
-def _merged(current: Object, patch: Object, *, strategic: bool) -> Object:
+def _merge_patch(current: Object, patch: Object, *, strategic: bool) -> Object:
     for key, value in patch.items():
         if value is None:
             current.pop(key, None)
         elif isinstance(value, dict):
             inner = current.get(key)
-            current[key] = _merged(inner if isinstance(inner, dict) else {}, value, strategic=strategic)
+            current[key] = _merge_patch(inner if isinstance(inner, dict) else {}, value, strategic=strategic)
         elif strategic and isinstance(value, list) and key in _MERGE_KEYS:
             current[key] = _merged_list(current.get(key) or [], value, _MERGE_KEYS[key])
         else:
@@ -50,13 +50,13 @@ def _merged_list(current: list[Object], patch: list[Object], key: str) -> list[O
             if index is not None:
                 del fresh[index]
         elif index is None:
-            fresh.append(_merged({}, item, strategic=True))
+            fresh.append(_merge_patch({}, item, strategic=True))
         else:
-            fresh[index] = _merged(dict(fresh[index]), item, strategic=True)
+            fresh[index] = _merge_patch(dict(fresh[index]), item, strategic=True)
     return fresh
 
 
-def _apply(document: Object, operation: Object) -> None:
+def _apply_operation(document: Object, operation: Object) -> None:
     parts = [part.replace("~1", "/").replace("~0", "~") for part in operation["path"].split("/")[1:]]
     holder: Any = document
     try:
@@ -121,12 +121,12 @@ def field_selector(text: str) -> Selector:
         terms.append((path.split("."), unequal == "!=", value.removeprefix("=")))
 
     def selects(found: Object) -> bool:
-        return all((_field(found, path) == value) != negated for path, negated, value in terms)
+        return all((_read_field(found, path) == value) != negated for path, negated, value in terms)
 
     return selects
 
 
-def _field(found: Any, path: list[str]) -> str:
+def _read_field(found: Any, path: list[str]) -> str:
     for part in path:
         found = found.get(part) if isinstance(found, dict) else None
     return "" if found is None else str(found)

@@ -86,7 +86,7 @@ class StatusError(Exception):
 
 
 def details(resource: Resource, name: str = "") -> Object:
-    """Whom a Status speaks of."""
+    """The `details` of a Status: the object that it refers to."""
     named = {"name": name} if name else {}
     grouped = {"group": resource.group} if resource.group else {}
     return named | grouped | {"kind": resource.plural}
@@ -137,8 +137,8 @@ def bad_version(text: str) -> StatusError:
 def future_version(asked: int, current: int) -> StatusError:
     cause = {"reason": "ResourceVersionTooLarge", "message": "Too large resource version"}
     message = f"Timeout: Too large resource version: {asked}, current: {current}"
-    said = {"causes": [cause], "retryAfterSeconds": 1}
-    return StatusError(504, "Timeout", message, said, retry_after=1)
+    status_details = {"causes": [cause], "retryAfterSeconds": 1}
+    return StatusError(504, "Timeout", message, status_details, retry_after=1)
 
 
 def unauthorized() -> StatusError:

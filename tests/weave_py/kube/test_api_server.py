@@ -34,22 +34,22 @@ class Replay:
     async def ask(self, number: str) -> tuple[Any, int, Any]:
         """The recorded response, and ours."""
         exchange = recorded(number)
-        request = self._renamed(exchange["request"])
+        request = self._translate_request(exchange["request"])
         body = None if request["body"] is None else json.dumps(request["body"])
         url = f"{self._url}{request['path']}"
         async with self._session.request(request["method"], url, data=body, headers=request["headers"]) as answer:
             text = await answer.text()
         ours = json.loads(text) if text.startswith("{") else text
-        self._learn(exchange["response"]["body"], ours)
+        self._learn_identifiers(exchange["response"]["body"], ours)
         return exchange["response"], answer.status, ours
 
-    def _renamed(self, request: Any) -> Any:
+    def _translate_request(self, request: Any) -> Any:
         text = json.dumps(request)
         for theirs, ours in self._ours.items():
             text = text.replace(theirs, ours)
         return json.loads(text)
 
-    def _learn(self, theirs: Any, ours: Any) -> None:
+    def _learn_identifiers(self, theirs: Any, ours: Any) -> None:
         if not isinstance(theirs, dict) or not isinstance(ours, dict):
             return
         for key, value in theirs.items():
@@ -58,11 +58,11 @@ class Replay:
             elif key in ("uid", "continue") and key in ours:
                 self._ours[value] = ours[key]
             else:
-                self._learn(value, ours.get(key))
+                self._learn_identifiers(value, ours.get(key))
 
 
 def within(ours: Any, theirs: Any, path: str = "") -> None:
-    """All we say, they said; numbers that name a moment or an object aside."""
+    """Everything in our response is in the recorded one, except for versions, times and UIDs."""
     if isinstance(ours, dict):
         assert isinstance(theirs, dict), path
         for key, value in ours.items():
@@ -84,7 +84,7 @@ def stripped(document: Any) -> Any:
     return [stripped(item) for item in document] if isinstance(document, list) else document
 
 
-async def test_what_was_recorded_is_said_again() -> None:
+async def test_responses_match_those_recorded_from_a_real_server() -> None:
     """Order matters: requests refer to what those before them made."""
     async with ApiServer() as server, aiohttp.ClientSession() as session:
         for node in recorded("06")["response"]["body"]["items"]:
@@ -114,7 +114,7 @@ def _without_uid(status: Object) -> Object:
     return status | {"details": {k: v for k, v in status.get("details", {}).items() if k != "uid"}}
 
 
-async def test_refusals_are_said_in_their_words() -> None:
+async def test_errors_match_the_recorded_status_objects() -> None:
     async with ApiServer() as server, aiohttp.ClientSession() as session:
         server.allow("good", "system:serviceaccount:recns:default", [])
         for number, token in (("29", "bad"), ("30", ""), ("31", "good")):
@@ -143,7 +143,7 @@ async def lines(session: aiohttp.ClientSession, url: str) -> list[Any]:
         return [json.loads(line) for line in (await answer.read()).splitlines()]
 
 
-async def test_watches_end_as_they_did() -> None:
+async def test_watches_end_like_the_recorded_ones() -> None:
     async with ApiServer(initial_events=False) as server, aiohttp.ClientSession() as session:
         path = "/api/v1/pods?watch=1&sendInitialEvents=true&allowWatchBookmarks=true&resourceVersionMatch=NotOlderThan"
         assert await lines(session, server.url + path) == [line for _, line in recorded("09")["lines"]]
@@ -157,7 +157,7 @@ async def test_watches_end_as_they_did() -> None:
         assert await lines(session, server.url + path) == []
 
 
-async def test_a_watch_tells_what_happens_to_what_it_selects() -> None:
+async def test_watch_with_a_selector_reports_only_matching_objects() -> None:
     async with ApiServer() as server, aiohttp.ClientSession() as session:
         put = server.objects.put
         put("pods", {"metadata": {"name": "a", "namespace": "x", "labels": {"app": "web"}}})
@@ -168,15 +168,15 @@ async def test_a_watch_tells_what_happens_to_what_it_selects() -> None:
         put("pods", {"metadata": {"name": "a", "namespace": "x", "labels": {}}})
         server.objects.remove("pods", "b", "x")
         path = f"/api/v1/namespaces/x/pods?watch=true&labelSelector=app%3Dweb&resourceVersion={begin}&timeoutSeconds=0"
-        told = await lines(session, server.url + path)
-        said = [(event["type"], event["object"]["metadata"]["name"]) for event in told]
-        assert said == [("ADDED", "b"), ("MODIFIED", "b"), ("DELETED", "a"), ("DELETED", "b")]
-        versions = [int(event["object"]["metadata"]["resourceVersion"]) for event in told]
+        events = await lines(session, server.url + path)
+        summary = [(event["type"], event["object"]["metadata"]["name"]) for event in events]
+        assert summary == [("ADDED", "b"), ("MODIFIED", "b"), ("DELETED", "a"), ("DELETED", "b")]
+        versions = [int(event["object"]["metadata"]["resourceVersion"]) for event in events]
         assert versions == sorted(versions) and versions[-1] == server.objects.version
         # Without a version: first what there is.
         put("pods", {"metadata": {"name": "c", "namespace": "x"}})
-        told = await lines(session, f"{server.url}/api/v1/pods?watch=true&timeoutSeconds=0")
-        assert [(event["type"], event["object"]["metadata"]["name"]) for event in told] == [
+        events = await lines(session, f"{server.url}/api/v1/pods?watch=true&timeoutSeconds=0")
+        assert [(event["type"], event["object"]["metadata"]["name"]) for event in events] == [
             ("ADDED", "a"),
             ("ADDED", "c"),
         ]
@@ -192,7 +192,7 @@ async def test_initial_events_end_with_a_bookmark() -> None:
         assert mark["object"]["metadata"]["annotations"] == {"k8s.io/initial-events-end": "true"}
 
 
-async def test_pages_show_one_moment_until_it_is_forgotten() -> None:
+async def test_pages_show_one_snapshot_until_it_is_compacted() -> None:
     async with ApiServer() as server, aiohttp.ClientSession() as session:
         for name in "abc":
             server.objects.put("nodes", {"metadata": {"name": name}})
@@ -234,7 +234,7 @@ async def test_limit_and_resource_version_combine_as_in_kubernetes_1_34(query: s
             assert (answer.status, len((await answer.json()).get("items", []))) == (status, count)
 
 
-async def test_rules_hold() -> None:
+async def test_rbac_rules_are_enforced() -> None:
     rules: list[Object] = [
         {"apiGroups": [""], "resources": ["nodes"], "verbs": ["get", "list"]},
         {"apiGroups": [""], "resources": ["configmaps"], "resourceNames": ["weave-net"], "verbs": ["get"],
@@ -262,7 +262,7 @@ async def test_rules_hold() -> None:
         ]
 
 
-async def test_faults() -> None:
+async def test_injected_faults_affect_matching_requests() -> None:
     async with ApiServer() as server, aiohttp.ClientSession() as session:
         server.fail(429, path="/nodes", retry=7)
         async with session.get(f"{server.url}/api/v1/pods") as answer:
@@ -283,7 +283,7 @@ async def test_faults() -> None:
                 await answer.read()
 
 
-def test_it_serves_from_a_thread() -> None:
+def test_server_answers_from_its_own_thread() -> None:
     with serving() as server:
         server.objects.put("nodes", {"metadata": {"name": "n"}})
         assert server.objects.get("nodes", "n")["kind"] == "Node"

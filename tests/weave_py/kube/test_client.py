@@ -28,27 +28,27 @@ def service_account(directory: Path, token: str = "first") -> Path:
     return directory
 
 
-def test_paths() -> None:
+def test_resource_paths_follow_the_api_conventions() -> None:
     assert PODS.path() == "/api/v1/pods"
     assert NODES.path("ignored", "n", "status") == "/api/v1/nodes/n/status"
     assert NETWORK_POLICIES.path("a/b", "c") == "/apis/networking.k8s.io/v1/namespaces/a%2Fb/networkpolicies/c"
 
 
-def test_in_a_pod(tmp_path: Path) -> None:
+def test_in_cluster_config_uses_the_service_account(tmp_path: Path) -> None:
     service_account(tmp_path)
     environ = {"KUBERNETES_SERVICE_HOST": "10.96.0.1", "KUBERNETES_SERVICE_PORT": "443"}
     assert in_cluster(environ, tmp_path) == Config(
         "https://10.96.0.1:443", token_file=tmp_path / "token", ca_file=tmp_path / "ca.crt"
     )
     assert in_cluster(environ | {"KUBERNETES_SERVICE_HOST": "fd00::1"}, tmp_path).url == "https://[fd00::1]:443"
-    with pytest.raises(ConfigError, match="no pod"):
+    with pytest.raises(ConfigError, match="not running in a Kubernetes pod"):
         in_cluster({}, tmp_path)
     (tmp_path / "token").unlink()
     with pytest.raises(ConfigError, match="no service account"):
         in_cluster(environ, tmp_path)
 
 
-async def test_a_rotated_token_is_read_again(tmp_path: Path) -> None:
+async def test_rotated_token_is_reloaded(tmp_path: Path) -> None:
     """In time, and at once when the server refuses the old one."""
     clock = [0.0]
     config = Config("", token_file=service_account(tmp_path) / "token")
@@ -78,7 +78,7 @@ async def test_a_rotated_token_is_read_again(tmp_path: Path) -> None:
             assert (caught.value.status, caught.value.reason) == (401, "Unauthorized")
 
 
-async def test_objects() -> None:
+async def test_objects_can_be_created_patched_and_deleted() -> None:
     async with ApiServer() as server, Client(Config(server.url), agent="test/1") as client:
         made = await client.create(CONFIG_MAPS, MAP, "kube-system", manager="m")
         assert server.requests[-1].query == {"fieldManager": "m"}
@@ -100,7 +100,7 @@ async def test_objects() -> None:
             await client.get(CONFIG_MAPS, "weave-net", "kube-system")
 
 
-async def test_what_is_no_answer() -> None:
+async def test_malformed_response_raises_kube_error() -> None:
     async with ApiServer() as server, Client(Config(server.url)) as client:
         # The transport itself asks once more where nothing can have happened.
         server.drop(times=2)
@@ -111,7 +111,7 @@ async def test_what_is_no_answer() -> None:
             await client.list(NODES)
         assert caught.value.retry_after == 7
         # `ok`, which is no JSON.
-        with pytest.raises(KubeError, match="no JSON"):
+        with pytest.raises(KubeError, match="not valid JSON"):
             await client._request_object("GET", "/healthz")
         url = server.url
     async with Client(Config(url)) as client:
@@ -119,16 +119,16 @@ async def test_what_is_no_answer() -> None:
             await client.list(NODES)
 
 
-async def test_a_server_that_does_not_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_request_to_a_silent_server_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("weave_py.kube.client.TIMING", replace(TIMING, request_timeout=0.2))
     async with ApiServer() as server, Client(Config(server.url)) as client:
         server.hang()
-        with pytest.raises(KubeError, match="no answer in time"):
+        with pytest.raises(KubeError, match="the request timed out"):
             await client.list(NODES)
 
 
 @pytest.mark.skipif(not shutil.which("openssl"), reason="openssl is not installed: apt-get install openssl")
-async def test_the_server_is_known_by_the_cluster_authority(tmp_path: Path) -> None:
+async def test_server_certificate_is_verified_with_the_cluster_ca(tmp_path: Path) -> None:
     certificate, context = self_signed(tmp_path)
     async with ApiServer(tls=context) as server:
         async with Client(Config(server.url, ca_file=certificate)) as client:
@@ -144,7 +144,7 @@ async def test_the_server_is_known_by_the_cluster_authority(tmp_path: Path) -> N
 
 @pytest.mark.skipif(not shutil.which("openssl"), reason="openssl is not installed: apt-get install openssl")
 @pytest.mark.parametrize("authority", ["plain", "intermediate"])
-async def test_authorities_as_clusters_have_them(
+async def test_typical_cluster_cas_are_accepted_despite_strict_defaults(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, authority: str
 ) -> None:
     certificate, context = signed_by(tmp_path, authority)
@@ -162,13 +162,13 @@ async def test_authorities_as_clusters_have_them(
             assert (await client.list(NODES))["items"] == []
         # Another authority of the same name is still none.
         (tmp_path / "other").mkdir()
-        stranger, _ = signed_by(tmp_path / "other", authority)
-        async with Client(Config(server.url, ca_file=stranger)) as client:
+        other_ca, _ = signed_by(tmp_path / "other", authority)
+        async with Client(Config(server.url, ca_file=other_ca)) as client:
             with pytest.raises(KubeError, match="certificate verify failed"):
                 await client.list(NODES)
 
 
-def test_lines_of_all_sizes() -> None:
+def test_lines_of_any_size_are_split_correctly() -> None:
     rng = Random(5)
     for _ in range(200):
         lines = [bytes(rng.choices(b"ab", k=rng.randint(1, 9))) for _ in range(rng.randint(1, 9))]
@@ -183,7 +183,7 @@ def test_lines_of_all_sizes() -> None:
         [cutter.feed(b"12345") for _ in range(2)]
 
 
-def test_a_server_is_left_alone_as_long_as_it_wants() -> None:
+def test_backoff_honours_retry_after() -> None:
     rng = Random(1)
     assert 7 <= delay(1, rng, 7.0) <= 8
     assert delay(1, rng, 86400.0) <= 121
@@ -201,3 +201,10 @@ def test_unusable_ca_bundle_is_a_config_error_on_every_attempt_until_it_is_repai
             credentials.tls_context()
     bundle.write_bytes(self_signed(tmp_path)[0].read_bytes())
     assert isinstance(credentials.tls_context(), ssl.SSLContext)
+
+
+def test_line_may_reach_the_limit_but_not_exceed_it() -> None:
+    splitter = LineSplitter(4)
+    assert [splitter.feed(chunk) for chunk in (b"ab", b"cd", b"\nefgh")] == [[], [], [b"abcd"]]
+    with pytest.raises(KubeError, match="more than 4 bytes"):
+        splitter.feed(b"i")

@@ -55,7 +55,7 @@ def pass_time(world: World, rounds: int) -> None:
 
 
 @pytest.mark.parametrize("founded", [True, False])
-async def test_two_that_join_a_single_node_and_meet_each_other_first(founded: bool) -> None:
+async def test_two_joining_nodes_that_meet_first_create_no_second_ring(founded: bool) -> None:
     """The first node began a ring alone, as it should; the others wait for it, and counting alone they would not."""
     nodes = Nodes(1)
     nodes.register(1)
@@ -75,7 +75,7 @@ async def test_two_that_join_a_single_node_and_meet_each_other_first(founded: bo
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 8, 4, 5][: effort(6, 3)])
-async def test_nodes_that_start_together(size: int) -> None:
+async def test_nodes_that_start_together_create_one_ring(size: int) -> None:
     """Of any size, and torn apart at random: at most one part begins a ring, and in the end it is everybody's."""
     for seed in range(3):
         nodes = Nodes(100 * size + seed)
@@ -91,7 +91,7 @@ async def test_nodes_that_start_together(size: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(effort(5, 2)))
-async def test_a_cluster_that_grows(seed: int) -> None:
+async def test_growing_cluster_keeps_one_ring(seed: int) -> None:
     """Some nodes come at once, and meet each other before those who have a ring; then the next ones."""
     nodes = Nodes(seed)
     nodes.register(1)

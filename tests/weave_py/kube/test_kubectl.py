@@ -2,9 +2,7 @@
 
 import json
 import os
-import shutil
 import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -13,8 +11,8 @@ import pytest
 
 from lab.router import wait_until
 from tests.weave_py.kube.api_server import ApiServer, serving
+from tests.weave_py.kube.kubectl import KUBECTL
 
-KUBECTL = shutil.which("kubectl", path=f"{Path(sys.executable).parent}:{os.environ.get('PATH', '')}")
 Kubectl = Callable[..., str]
 CONFIG_MAP = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "weave-net", "namespace": "kube-system"}}
 POLICY = {
@@ -47,7 +45,7 @@ def kubectl(server: ApiServer, tmp_path: Path) -> Kubectl:
     return run
 
 
-def test_apply_get_patch_delete(server: ApiServer, kubectl: Kubectl) -> None:
+def test_kubectl_applies_gets_patches_and_deletes_objects(server: ApiServer, kubectl: Kubectl) -> None:
     both = {"apiVersion": "v1", "kind": "List", "items": [CONFIG_MAP, POLICY]}
     apply = ("apply", "--validate=false", "-f", "-")
     made = ["configmap/weave-net created", "networkpolicy.networking.k8s.io/np created"]
@@ -67,7 +65,7 @@ def test_apply_get_patch_delete(server: ApiServer, kubectl: Kubectl) -> None:
     )
 
 
-def test_wait_sees_a_change_that_comes_later(server: ApiServer, kubectl: Kubectl) -> None:
+def test_kubectl_wait_sees_a_later_change(server: ApiServer, kubectl: Kubectl) -> None:
     server.objects.put("nodes", {"metadata": {"name": "n1"}})
     condition = {"type": "NetworkUnavailable", "status": "False"}
     patch = ("patch", "node", "n1", "--subresource=status", "-p", json.dumps({"status": {"conditions": [condition]}}))
@@ -78,7 +76,7 @@ def test_wait_sees_a_change_that_comes_later(server: ApiServer, kubectl: Kubectl
         assert met.result() == "node/n1 condition met"
 
 
-def test_a_list_in_pages(server: ApiServer, kubectl: Kubectl) -> None:
+def test_kubectl_lists_in_pages(server: ApiServer, kubectl: Kubectl) -> None:
     for number in range(7):
         server.objects.put("nodes", {"metadata": {"name": f"n{number}"}})
     listed = kubectl("get", "nodes", "--chunk-size=3", "-o", "name").splitlines()

@@ -2,60 +2,20 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import AsyncIterator
 from random import Random
 
 import pytest
 
-from lab.net import patience
 from tests.weave_py.kube.api_server import ApiServer
+from tests.weave_py.kube.members import OTHER, OWN, Router, put, until
 from tests.weave_py.kube.nodes import node
 from tests.weave_py.kube.resources import StatusError
 from weave_py.kube.client import Client
 from weave_py.kube.config import Config
-from weave_py.kube.errors import KubeError
 from weave_py.kube.membership import Membership
 from weave_py.kube.peers import CONDITION, condition_of
 from weave_py.kube.reclaim import Registry
-from weave_py.kube.registry import Listed
-
-OWN, OTHER = Listed("00:00:00:00:00:01", "n1"), Listed("00:00:00:00:00:02", "n2")
-
-
-@dataclass
-class Router:
-    """What the router was told, in order."""
-
-    told: list[object] = field(default_factory=list)
-    why: str = ""
-    ring: bool = True
-    refuses: int = 0
-
-    async def connect(self, addresses: Sequence[str], replace: bool) -> None:
-        self.told.append((tuple(addresses), replace))
-
-    async def remove_peer(self, peer: str) -> None:
-        if self.refuses:
-            self.refuses -= 1
-            raise KubeError("the router does not want to")
-        self.told.append(peer)
-
-    def trouble(self) -> str:
-        return self.why
-
-    def has_ring(self) -> bool:
-        return self.ring
-
-
-def put(server: ApiServer, number: int) -> None:
-    server.objects.put("nodes", node(f"n{number}", ("InternalIP", f"10.0.0.{number}")))
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(30 * patience()):
-        while not condition():
-            await asyncio.sleep(0.01)
 
 
 @contextlib.asynccontextmanager
@@ -78,7 +38,7 @@ async def member(server: ApiServer, router: Router, *, fast: float = 200.0) -> A
             await asyncio.wait([running])
 
 
-async def test_nodes_come_and_go() -> None:
+async def test_new_node_is_dialled_and_deleted_node_is_reclaimed() -> None:
     async with ApiServer() as server:
         put(server, 1)
         put(server, 2)
@@ -86,15 +46,15 @@ async def test_nodes_come_and_go() -> None:
         async with member(server, router):
             async with Client(Config(server.url)) as client:
                 await Registry(client, OTHER).add()
-            await until(lambda: server.watching == 1 and router.told == [(("10.0.0.2",), False)])
+            await until(lambda: server.watching == 1 and router.calls == [(("10.0.0.2",), False)])
             put(server, 3)
-            await until(lambda: router.told[-1] == (("10.0.0.3",), False))
+            await until(lambda: router.calls[-1] == (("10.0.0.3",), False))
             server.objects.remove("nodes", "n2")
-            await until(lambda: len(router.told) >= 4)
-            assert router.told[2:] == [OTHER.peer, (("10.0.0.3",), True)]
+            await until(lambda: len(router.calls) >= 4)
+            assert router.calls[2:] == [OTHER.peer, (("10.0.0.3",), True)]
 
 
-async def test_a_node_that_went_while_nobody_watched() -> None:
+async def test_node_deleted_while_unwatched_is_reclaimed() -> None:
     """Its deletion is no event: a new list shows it."""
     async with ApiServer() as server:
         for number in (1, 2, 3):
@@ -111,21 +71,21 @@ async def test_a_node_that_went_while_nobody_watched() -> None:
             server.objects.compact()
             await until(lambda: server.hanging == 1)
             server.release()
-            await until(lambda: OTHER.peer in router.told and (("10.0.0.3",), True) in router.told)
+            await until(lambda: OTHER.peer in router.calls and (("10.0.0.3",), True) in router.calls)
 
 
-async def test_an_address_that_changed_is_dialled_and_the_old_one_is_not() -> None:
+async def test_changed_node_address_replaces_the_old_target() -> None:
     async with ApiServer() as server:
         put(server, 1)
         put(server, 2)
         router = Router()
         async with member(server, router):
-            await until(lambda: bool(router.told) and server.watching == 1)
+            await until(lambda: bool(router.calls) and server.watching == 1)
             server.objects.put("nodes", node("n2", ("InternalIP", "10.0.0.22")))
-            await until(lambda: router.told[-1] == (("10.0.0.22",), True))
+            await until(lambda: router.calls[-1] == (("10.0.0.22",), True))
 
 
-async def test_trouble_with_the_api_server_and_the_router_passes() -> None:
+async def test_reclaim_is_retried_after_api_and_router_errors() -> None:
     """At the start everything fails a few times; in the end all is done."""
     async with ApiServer() as server:
         put(server, 1)
@@ -136,11 +96,11 @@ async def test_trouble_with_the_api_server_and_the_router_passes() -> None:
         server.fail(403, "Forbidden", method="PATCH", times=3)
         router = Router(refuses=2)
         async with member(server, router):
-            await until(lambda: router.told == [OTHER.peer])
+            await until(lambda: router.calls == [OTHER.peer])
             await until(lambda: condition_of(server.objects.get("nodes", "n1"), CONDITION) is not None)
 
 
-async def test_the_condition_follows_the_router() -> None:
+async def test_node_condition_follows_the_routers_health() -> None:
     async with ApiServer() as server:
         put(server, 1)
 
@@ -150,11 +110,11 @@ async def test_the_condition_follows_the_router() -> None:
         router = Router()
         async with member(server, router):
             await until(lambda: status() == "False")
-            router.why = "no peer answers"
+            router.problem = "no peer answers"
             await until(lambda: status() == "True")
             condition = condition_of(server.objects.get("nodes", "n1"), CONDITION)
             assert condition is not None and condition["message"] == "no peer answers"
-            router.why = ""
+            router.problem = ""
             await until(lambda: status() == "False")
             # A node that registers anew has lost it.
             server.objects.remove("nodes", "n1")
@@ -162,7 +122,7 @@ async def test_the_condition_follows_the_router() -> None:
             await until(lambda: status() == "False")
 
 
-async def test_a_ring_is_recorded_once_there_is_one() -> None:
+async def test_ring_is_recorded_once_it_exists() -> None:
     async with ApiServer() as server:
         put(server, 1)
         router = Router(ring=False)
@@ -178,7 +138,7 @@ async def test_a_ring_is_recorded_once_there_is_one() -> None:
             await until(lambda: '"Founded":true' in recorded())
 
 
-async def test_under_a_name_that_no_node_has_it_is_not_listed(caplog: pytest.LogCaptureFixture) -> None:
+async def test_peer_with_an_unknown_node_name_is_not_registered(caplog: pytest.LogCaptureFixture) -> None:
     """Others would take it for gone, and take its addresses over while it is restarted."""
     async with ApiServer() as server:
         put(server, 2)
@@ -194,3 +154,14 @@ async def test_under_a_name_that_no_node_has_it_is_not_listed(caplog: pytest.Log
             assert "the cluster has no node n1" in made.trouble
             put(server, 1)
             await until(lambda: OWN.peer in annotations() and not made.trouble)
+
+
+async def test_unexpected_error_of_one_task_ends_the_membership() -> None:
+    class BrokenRouter(Router):
+        def has_ring(self) -> bool:
+            raise RuntimeError("injected fault")
+
+    async with ApiServer() as server, Client(Config(server.url)) as client:
+        with pytest.raises(ExceptionGroup) as raised:
+            await asyncio.wait_for(Membership(client, Registry(client, OWN), BrokenRouter(), ()).run(), 60)
+    assert [str(error) for error in raised.value.exceptions] == ["injected fault"]

@@ -12,29 +12,29 @@ from weave_py.kube.resource import Object
 
 
 def saying(status: str, reason: str) -> Object:
-    said = node("n")
-    said["status"]["conditions"].append({"type": CONDITION, "status": status, "reason": reason})
-    return said
+    document = node("n")
+    document["status"]["conditions"].append({"type": CONDITION, "status": status, "reason": reason})
+    return document
 
 
-def test_up_at_once_down_after_a_minute_and_up_again() -> None:
+def test_condition_is_up_at_once_and_down_after_a_minute_of_failure() -> None:
     status = NodeStatus()
     assert status.due(0.0, None) is None
-    said = []
+    written = []
     for second in range(0, 400, 5):
         status.record_health(second, "" if second < 100 or second >= 300 else "no peer answers")
         condition = status.due(second, None)
         if condition is not None:
-            said.append((second, condition.unavailable, condition.text))
+            written.append((second, condition.unavailable, condition.text))
             status.record_written(second, condition)
-    assert said == [
+    assert written == [
         (0, False, "Weave pod has set this"),
         (160, True, "no peer answers"),
         (300, False, "Weave pod has set this"),
     ]
 
 
-def test_short_trouble_is_not_told() -> None:
+def test_short_failure_does_not_change_the_condition() -> None:
     status = NodeStatus()
     status.record_health(0.0, "")
     status.record_written(0.0, Condition(False, ""))
@@ -44,7 +44,7 @@ def test_short_trouble_is_not_told() -> None:
         assert condition is None or not condition.unavailable
 
 
-def test_what_another_wrote_is_written_again_though_not_all_the_time() -> None:
+def test_overwritten_condition_is_restored_at_a_limited_rate() -> None:
     status = NodeStatus()
     status.record_health(0.0, "")
     condition = status.due(0.0, saying("False", UP))
@@ -56,7 +56,7 @@ def test_what_another_wrote_is_written_again_though_not_all_the_time() -> None:
     assert status.due(90.0, node("n")) == condition
 
 
-def test_trouble_from_the_start_is_told() -> None:
+def test_failure_from_the_start_sets_the_condition() -> None:
     status = NodeStatus()
     rng = Random(1)
     for second in range(60):
@@ -67,7 +67,7 @@ def test_trouble_from_the_start_is_told() -> None:
     assert condition is not None and condition.reason == DOWN and condition.text == "trouble"
 
 
-async def test_the_condition_that_is_patched() -> None:
+async def test_patch_writes_the_condition_to_the_node_status() -> None:
     """Only ours is changed; field by field as 2.8 sets it."""
     async with ApiServer() as server, Client(Config(server.url)) as client:
         server.objects.put("nodes", node("n", ready="True"))

@@ -23,12 +23,12 @@ IN, EX = "InternalIP", "ExternalIP"
         ([], ""),
     ],
 )
-def test_where_a_node_is_dialled(addresses: list[tuple[str, str]], dialled: str) -> None:
+def test_dial_address_prefers_ipv4_and_internal_ip(addresses: list[tuple[str, str]], dialled: str) -> None:
     assert address_of(node("n", *addresses)) == dialled
     assert address_of(trim_node(node("n", *addresses))) == dialled
 
 
-def test_we_are_not_dialled() -> None:
+def test_own_node_is_not_dialled() -> None:
     nodes = [
         node("by-name", (IN, "10.0.0.1")),
         node("by-address", (IN, "10.0.0.2")),
@@ -42,7 +42,7 @@ def test_we_are_not_dialled() -> None:
     assert peer_addresses(nodes, "by-name", {"10.0.0.2", "192.0.2.3", "127.0.0.1"}) == ["10.0.0.4"]
 
 
-def test_heartbeats_change_nothing_that_is_kept() -> None:
+def test_kubelet_heartbeat_does_not_change_the_trimmed_node() -> None:
     before = node("n", (IN, "10.0.0.1"), ready="True")
     after = node("n", (IN, "10.0.0.1"), ready="True")
     after["status"]["conditions"][0]["lastHeartbeatTime"] = "later"
@@ -54,7 +54,7 @@ def cluster(*numbers: int) -> list[Object]:
     return [node(f"n{number}", (IN, f"10.0.0.{number}")) for number in numbers]
 
 
-def test_what_the_router_is_told() -> None:
+def test_targets_are_added_at_once_and_replaced_when_allowed() -> None:
     """Those who come are added; when one goes, the whole list replaces what there was."""
     targets = DialTargets("n1", ())
     assert targets.update(cluster(1, 2), dropping=True) == (["10.0.0.2"], False)
@@ -66,7 +66,7 @@ def test_what_the_router_is_told() -> None:
     assert targets.update(cluster(1), dropping=True) == ([], True)
 
 
-def test_a_list_without_us_drops_nobody() -> None:
+def test_node_list_without_our_node_removes_no_target() -> None:
     targets = DialTargets("n1", ())
     targets.update(cluster(1, 2, 3), dropping=True)
     assert targets.update([], dropping=True) is None

@@ -70,7 +70,7 @@ async def test_each_departed_peer_is_removed_once(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(40))
-async def test_crashes_leave_no_lock_and_nobody_unremoved(seed: int) -> None:
+async def test_crashes_leave_no_lock_and_no_departed_peer(seed: int) -> None:
     """Routers end at any request and start again; one holder of a lock never comes back, its node goes as well."""
     race = Race(1000 + seed, alive=3, gone=2)
     await asyncio.gather(*(race.registry(gone).add() for gone in race.gone))
@@ -90,7 +90,7 @@ async def test_crashes_leave_no_lock_and_nobody_unremoved(seed: int) -> None:
     assert all(race.removals[peer] >= 1 for peer, _ in race.gone)
 
 
-async def test_thirty_nodes_start_at_once() -> None:
+async def test_thirty_nodes_that_start_at_once_are_all_registered() -> None:
     """All are listed in the end, and the object was made once."""
     race = Race(7, alive=30, gone=0)
     await asyncio.gather(*(race.until_done(own) for own in race.alive))

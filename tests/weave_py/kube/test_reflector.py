@@ -1,4 +1,4 @@
-"""Following a resource, without a network: requests and reported differences."""
+"""The sans-IO reflector: its requests, and the differences that it reports."""
 
 import contextlib
 import json
@@ -14,7 +14,7 @@ from weave_py.kube.errors import ApiError, KubeError, LimitError
 from weave_py.kube.reflector import Applied, Deleted, Event, ListRequest, Pause, Reflector, Synced, WatchRequest
 from weave_py.kube.resource import Object
 
-WORDS = ["metadata", "name", "namespace", "resourceVersion", "uid", "type", "object", "code", "reason", "message"]
+FIELD_NAMES = ["metadata", "name", "namespace", "resourceVersion", "uid", "type", "object", "code", "reason", "message"]
 
 
 def item(name: str, version: int, value: str = "", uid: str = "") -> Object:
@@ -34,7 +34,7 @@ def line(kind: str, found: Object) -> bytes:
     return json.dumps({"type": kind, "object": found}).encode()
 
 
-def told(events: Any) -> list[str]:
+def summarise(events: Any) -> list[str]:
     """`+name=value`, `-name=value`, `.` for Synced."""
 
     def short(event: Event) -> str:
@@ -54,11 +54,11 @@ def reflector() -> Reflector:
     return Reflector(trim, Random(1))
 
 
-def test_pages_then_a_watch_from_their_version(reflector: Reflector) -> None:
+def test_paged_list_is_followed_by_a_watch_from_its_version(reflector: Reflector) -> None:
     assert reflector.next_action() == ListRequest(500, "")
-    assert told(reflector.on_page(page(7, item("a", 1, "x"), item("n", 2, "no"), token="t"))) == ["+a=x"]
+    assert summarise(reflector.on_page(page(7, item("a", 1, "x"), item("n", 2, "no"), token="t"))) == ["+a=x"]
     assert reflector.next_action() == ListRequest(500, "t")
-    assert told(reflector.on_page(page(7, item("b", 3)))) == ["+b=", "."]
+    assert summarise(reflector.on_page(page(7, item("b", 3)))) == ["+b=", "."]
     step = reflector.next_action()
     assert isinstance(step, WatchRequest)
     seconds = int(step.query["timeoutSeconds"])
@@ -69,13 +69,13 @@ def test_pages_then_a_watch_from_their_version(reflector: Reflector) -> None:
 def test_page_beyond_a_limit_is_requested_again_with_fewer_objects(reflector: Reflector) -> None:
     list(reflector.on_page(page(7, item("a", 1, "x"), token="t")))
     for limit in (125, 31, 30, 30):
-        reflector.on_error(LimitError("an answer is too large"))
+        reflector.on_error(LimitError("the response is too large"))
         assert isinstance(reflector.next_action(), Pause)
         assert reflector.next_action() == ListRequest(limit, "t")
-    assert told(reflector.on_page(page(7, item("b", 2, "y")))) == ["+b=y", "."]
+    assert summarise(reflector.on_page(page(7, item("b", 2, "y")))) == ["+b=y", "."]
 
 
-def test_watches_are_not_all_as_long(reflector: Reflector) -> None:
+def test_watch_timeouts_have_jitter(reflector: Reflector) -> None:
     list(reflector.on_page(page(7)))
     lengths = {
         step.query["timeoutSeconds"] for _ in range(50) if isinstance(step := reflector.next_action(), WatchRequest)
@@ -83,7 +83,7 @@ def test_watches_are_not_all_as_long(reflector: Reflector) -> None:
     assert len(lengths) > 20
 
 
-def test_events_of_a_watch(reflector: Reflector) -> None:
+def test_watch_reports_only_changes_of_the_trimmed_objects(reflector: Reflector) -> None:
     list(reflector.on_page(page(7, item("a", 1, "x"))))
     reflector.on_watch_opened(0.0)
     script = [
@@ -97,30 +97,30 @@ def test_events_of_a_watch(reflector: Reflector) -> None:
         (line("DELETED", item("a", 22, "w")), []),
     ]
     for raw, expected in script:
-        assert told(reflector.on_watch_line(raw)) == expected
+        assert summarise(reflector.on_watch_line(raw)) == expected
     reflector.on_watch_closed(400.0)
     step = reflector.next_action()
     assert isinstance(step, WatchRequest) and step.query["resourceVersion"] == "22"
 
 
-def test_a_bookmark_alone_moves_where_the_next_watch_begins(reflector: Reflector) -> None:
+def test_bookmark_advances_the_resource_version(reflector: Reflector) -> None:
     """As a real server wrote it: with fields that are no object's."""
     list(reflector.on_page(page(7)))
     recorded = json.loads((ROOT / "kube-api" / "43-watch-pods-from-rv.json").read_text())["lines"][-1][1]
     assert recorded["type"] == "BOOKMARK"
     reflector.on_watch_opened(0.0)
-    assert told(reflector.on_watch_line(json.dumps(recorded).encode())) == []
+    assert summarise(reflector.on_watch_line(json.dumps(recorded).encode())) == []
     step = reflector.next_action()
     assert isinstance(step, WatchRequest) and step.query["resourceVersion"] == "482"
 
 
-def test_a_recorded_watch_leaves_what_it_left() -> None:
-    """Thirty events of three pods that came and went: who is told of, and in which order."""
+def test_recorded_watch_reports_each_pods_life_in_order() -> None:
+    """The recording has thirty events of three pods that were created and deleted."""
     kept = Reflector(lambda pod: {"name": pod["metadata"]["name"], "value": pod["status"]["phase"]}, Random(1))
     list(kept.on_page(page(419)))
     kept.on_watch_opened(0.0)
     recorded = json.loads((ROOT / "kube-api" / "43-watch-pods-from-rv.json").read_text())["lines"]
-    events = [name for _, event in recorded for name in told(kept.on_watch_line(json.dumps(event).encode()))]
+    events = [name for _, event in recorded for name in summarise(kept.on_watch_line(json.dumps(event).encode()))]
     for pod in ("p0", "p1", "p2"):
         assert [name for name in events if pod in name][:2] == [f"+{pod}=Pending", f"+{pod}=Running"]
         assert [name for name in events if pod in name][-1].startswith(f"-{pod}")
@@ -135,38 +135,38 @@ def gone_in_watch(reflector: Reflector) -> None:
     reflector.on_error(caught.value)
 
 
-def test_an_expired_watch_leads_to_a_list_that_tells_differences(reflector: Reflector) -> None:
-    """Those that are gone first: their addresses may be others' by now. Nothing is told twice."""
+def test_expired_watch_causes_a_relist_that_reports_differences(reflector: Reflector) -> None:
+    """Deletions come first, since their addresses may be in use again. Nothing is reported twice."""
     list(reflector.on_page(page(7, item("a", 1, "x"), item("b", 2, "y"), item("c", 3, "z"), item("d", 4, "v", "old"))))
     reflector.on_watch_opened(0.0)
     gone_in_watch(reflector)
     assert isinstance(reflector.next_action(), Pause)
     assert reflector.next_action() == ListRequest(500, "")
     fresh = page(30, item("b", 2, "y"), item("c", 9, "new"), token="t")
-    assert told(reflector.on_page(fresh)) == []
+    assert summarise(reflector.on_page(fresh)) == []
     rest = page(30, item("d", 20, "v", "new"), item("e", 21, "w"))
-    assert told(reflector.on_page(rest)) == ["-d=v", "-a=x", "+c=new", "+d=v", "+e=w", "."]
+    assert summarise(reflector.on_page(rest)) == ["-d=v", "-a=x", "+c=new", "+d=v", "+e=w", "."]
     assert {name for _, name in reflector.objects} == {"b", "c", "d", "e"}
 
 
-def test_a_page_that_expired_begins_the_list_anew_with_larger_pages(reflector: Reflector) -> None:
-    assert told(reflector.on_page(page(7, item("a", 1, "x"), token="t"))) == ["+a=x"]
+def test_expired_continue_token_restarts_the_list_with_larger_pages(reflector: Reflector) -> None:
+    assert summarise(reflector.on_page(page(7, item("a", 1, "x"), token="t"))) == ["+a=x"]
     reflector.on_error(ApiError(410, "Expired", "too old"))
     assert isinstance(reflector.next_action(), Pause)
     assert reflector.next_action() == ListRequest(2000, "")
-    assert told(reflector.on_page(page(9, item("b", 8, "y")))) == ["+b=y", "-a=x", "."]
+    assert summarise(reflector.on_page(page(9, item("b", 8, "y")))) == ["+b=y", "-a=x", "."]
     list(reflector.on_watch_line(line("BOOKMARK", item("", 9))))
     reflector.on_error(ApiError(410, "Expired", "too old"))
     reflector.next_action()
     assert reflector.next_action() == ListRequest(500, "")
 
 
-def test_a_list_goes_on_after_trouble_where_it_was(reflector: Reflector) -> None:
+def test_list_resumes_after_a_transport_error(reflector: Reflector) -> None:
     list(reflector.on_page(page(7, item("a", 1, "x"), token="t")))
     reflector.on_error(KubeError("reset"))
     assert isinstance(reflector.next_action(), Pause)
     assert reflector.next_action() == ListRequest(500, "t")
-    assert told(reflector.on_page(page(7, item("b", 2, "y")))) == ["+b=y", "."]
+    assert summarise(reflector.on_page(page(7, item("b", 2, "y")))) == ["+b=y", "."]
 
 
 @pytest.mark.parametrize(
@@ -182,10 +182,10 @@ def test_a_list_goes_on_after_trouble_where_it_was(reflector: Reflector) -> None
         (ApiError(400, "BadRequest", "what?"), 1),
     ],
 )
-def test_after_which_failure_of_a_watch_a_list_is_made(
+def test_kind_of_watch_failure_decides_when_to_relist(
     reflector: Reflector, error: KubeError, lists_after: int | None
 ) -> None:
-    """At once where the watch can't go on, never where we are to wait, else when three in a row failed."""
+    """At once if the watch cannot resume, never if the server asks us to wait, otherwise after three failures."""
     list(reflector.on_page(page(7)))
     reflector.on_watch_opened(0.0)
     list(reflector.on_watch_line(line("ADDED", item("a", 8))))
@@ -197,7 +197,7 @@ def test_after_which_failure_of_a_watch_a_list_is_made(
         assert isinstance(reflector.next_action(), ListRequest) == (lists_after is not None and failures >= lists_after)
 
 
-def test_waits_grow_to_a_limit_and_differ(reflector: Reflector) -> None:
+def test_backoff_grows_to_its_maximum_with_jitter(reflector: Reflector) -> None:
     waits = []
     for _ in range(12):
         reflector.on_error(KubeError("down"))
@@ -208,8 +208,8 @@ def test_waits_grow_to_a_limit_and_differ(reflector: Reflector) -> None:
     assert all(15.0 <= wait <= 30.0 for wait in waits[5:]) and len(set(waits)) == 12
 
 
-def test_an_open_watch_is_no_trouble_though_nothing_happens(reflector: Reflector) -> None:
-    """Where nobody sends bookmarks it may say nothing for minutes; the wait after its failure is the longer one."""
+def test_open_watch_is_healthy_without_events(reflector: Reflector) -> None:
+    """Without bookmarks a watch may be silent for minutes. Opening it does not reset the backoff."""
     list(reflector.on_page(page(7)))
     for failures in (1, 2):
         reflector.on_error(KubeError("down"))
@@ -219,8 +219,8 @@ def test_an_open_watch_is_no_trouble_though_nothing_happens(reflector: Reflector
         assert not reflector.last_error
 
 
-def test_who_has_sent_bookmarks_sends_more(reflector: Reflector) -> None:
-    """Where none came, or they ended, silence means nothing."""
+def test_idle_timeout_applies_only_after_a_bookmark(reflector: Reflector) -> None:
+    """Without bookmarks, or after they have stopped once, silence is normal."""
     list(reflector.on_page(page(7)))
     reflector.on_watch_opened(0.0)
     list(reflector.on_watch_line(line("ADDED", item("a", 8, "x"))))
@@ -247,14 +247,14 @@ def test_watches_that_end_at_once_count_as_failures(reflector: Reflector) -> Non
 @pytest.mark.parametrize(
     "raw", [b"{", b"[]", b"null", b'{"type":"ADDED"}', b'{"type":"ADDED","object":{"metadata":{}}}', b"\xff"]
 )
-def test_what_is_no_event_ends_the_watch(reflector: Reflector, raw: bytes) -> None:
+def test_invalid_event_ends_the_watch(reflector: Reflector, raw: bytes) -> None:
     list(reflector.on_page(page(7, item("a", 1, "x"))))
     with pytest.raises(KubeError):
         list(reflector.on_watch_line(raw))
     assert len(reflector.objects) == 1
 
 
-def test_what_is_no_list() -> None:
+def test_invalid_list_raises_kube_error() -> None:
     with pytest.raises(KubeError):
         list(Reflector(trim, Random(1)).on_page({"metadata": {}, "items": []}))
     with pytest.raises(KubeError):
@@ -263,15 +263,17 @@ def test_what_is_no_list() -> None:
 
 VALUES = st.recursive(
     st.none() | st.booleans() | st.integers() | st.text(max_size=5),
-    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.sampled_from(WORDS) | st.text(max_size=3), inner),
+    lambda inner: (
+        st.lists(inner, max_size=3) | st.dictionaries(st.sampled_from(FIELD_NAMES) | st.text(max_size=3), inner)
+    ),
     max_leaves=12,
 )
 
 
 @settings(max_examples=400, deadline=None)
 @given(VALUES, VALUES, st.sampled_from(["ADDED", "DELETED", "ERROR", "BOOKMARK", "x"]), st.booleans())
-def test_no_answer_makes_it_fall(found: Any, more: Any, kind: str, whole: bool) -> None:
-    """Whatever comes is events, or is refused."""
+def test_arbitrary_responses_raise_only_kube_error(found: Any, more: Any, kind: str, whole: bool) -> None:
+    """Any input yields events or raises KubeError."""
     kept = Reflector(lambda found: {"name": "", "value": ""}, Random(1))
     list(kept.on_page(page(7, item("a", 1))))
     raw = {"type": kind, "object": {"metadata": found, **more} if isinstance(more, dict) and whole else found}
@@ -283,3 +285,22 @@ def test_no_answer_makes_it_fall(found: Any, more: Any, kind: str, whole: bool) 
         list(kept.on_page({"metadata": {"resourceVersion": "8"}, "items": [raw["object"], more]}))
     kept.on_error(KubeError("x"))
     assert isinstance(kept.next_action(), Pause)
+
+
+def test_short_watch_is_no_failure_after_an_event_or_a_full_second(reflector: Reflector) -> None:
+    list(reflector.on_page(page(7)))
+    reflector.on_watch_opened(10.0)
+    reflector.on_watch_closed(11.0)
+    assert reflector.failures == 0
+    reflector.on_watch_opened(20.0)
+    list(reflector.on_watch_line(line("ADDED", item("a", 8))))
+    reflector.on_watch_closed(20.1)
+    assert reflector.failures == 0
+
+
+def test_object_deleted_during_a_restarted_relist_is_not_reported_as_changed(reflector: Reflector) -> None:
+    list(reflector.on_page(page(7, item("a", 1, "x"))))
+    gone_in_watch(reflector)
+    assert summarise(reflector.on_page(page(9, item("a", 8, "y"), token="t"))) == []
+    reflector.on_error(ApiError(410, "Expired", "too old"))
+    assert summarise(reflector.on_page(page(12))) == ["-a=y", "."]

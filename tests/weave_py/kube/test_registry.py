@@ -37,16 +37,16 @@ def recorded() -> Iterator[tuple[str, str, Any]]:
 
 
 def asked(server: ApiServer) -> list[tuple[str, str, Any]]:
-    said = []
+    summary = []
     for request in server.requests:
         if request.method == "PUT":
             assert request.query == {"fieldManager": "kube-peers.weave.works"}
         annotations = request.body["metadata"]["annotations"] if request.method == "PUT" else None
-        said.append((request.method, request.path, annotations))
-    return said
+        summary.append((request.method, request.path, annotations))
+    return summary
 
 
-async def test_requests_are_those_of_2_8() -> None:
+async def test_requests_equal_those_of_weave_net() -> None:
     """Three peers list themselves, one node goes, its peer is removed: request by request, byte by byte.
 
     2.8's last two requests are its list of peers and its list of nodes to dial; we follow a watch for that.
@@ -76,7 +76,7 @@ def document(annotations: dict[str, str] | None = None) -> Object:
     return {"metadata": {"name": "weave-net", **({} if annotations is None else {"annotations": annotations})}}
 
 
-def test_the_lock_is_named_as_2_8_names_it() -> None:
+def test_lock_has_the_same_name_as_in_weave_net() -> None:
     assert registry.lock_name("00:00:00:00:00:0b") == "kube-peers.weave.works/00_00_00_00_00_0b"
     locked = registry.with_lock(document(), B.peer, A.peer)
     assert registry.lock_holder(locked, B.peer) == A.peer and registry.lock_holder(locked, D.peer) == ""
@@ -84,25 +84,25 @@ def test_the_lock_is_named_as_2_8_names_it() -> None:
     assert registry.without_locks_of(locked, A.peer)["metadata"]["annotations"] == {}
 
 
-def test_what_others_wrote_stays() -> None:
+def test_edits_preserve_foreign_annotations() -> None:
     annotations = {"kube-peers.weave.works/peers": '{"Peers":[]}', "theirs": "x"}
     before = document(annotations) | {"data": {"k": "v"}}
     after = registry.with_peer(before, A)
     assert after is not None and after["data"] == {"k": "v"} and after["metadata"]["annotations"]["theirs"] == "x"
     assert annotations["kube-peers.weave.works/peers"] == '{"Peers":[]}'
     assert registry.with_peer(after, A) is None
-    # Once it was told another name for its node, by mistake.
+    # It was once started with a wrong node name.
     corrected = registry.with_peer(after, A._replace(node="node-z"))
     assert corrected is not None and registry.listed_peers(corrected) == [A._replace(node="node-z")]
 
 
 @pytest.mark.parametrize("text", ["{", "[]", '{"Peers":[{}]}', '{"Peers":1}'])
-def test_a_list_that_cannot_be_read_is_not_begun_anew(text: str) -> None:
+def test_unreadable_peer_list_is_not_replaced(text: str) -> None:
     with pytest.raises(KubeError, match="cannot be read"):
         registry.with_peer(document({"kube-peers.weave.works/peers": text}), A)
 
 
-def test_whose_nodes_are_gone() -> None:
+def test_peer_is_departed_if_its_node_is_deleted_or_has_another_peer() -> None:
     """Also a peer that was on our node under another name; never ourselves."""
     listed: Object | None = document()
     for entry in (A, B, D, Listed("old", "node-a")):
@@ -113,7 +113,7 @@ def test_whose_nodes_are_gone() -> None:
     assert [peer for peer, _ in registry.departed(listed, A, set())] == [B.peer, D.peer, "old"]
 
 
-async def test_whether_somebody_removed_us() -> None:
+async def test_own_removal_is_detected_only_if_other_peers_are_listed() -> None:
     """As 2.8's check; but an object that is new, or empty, is no reason to discard what we own."""
     async with ApiServer() as server, Client(Config(server.url)) as client:
         ours = Registry(client, A)
@@ -125,32 +125,34 @@ async def test_whether_somebody_removed_us() -> None:
         assert not await ours.lacks_us()
 
 
-def cluster(*numbers: int, unheard: int = 0) -> list[Object]:
-    heard = [node(f"n{number}", ready="False") for number in numbers]
-    return heard + [node(f"u{number}", ready="Unknown") for number in range(unheard)]
+def cluster(*numbers: int, silent: int = 0) -> list[Object]:
+    alive = [node(f"n{number}", ready="False") for number in numbers]
+    return alive + [node(f"u{number}", ready="Unknown") for number in range(silent)]
 
 
 @pytest.mark.parametrize(
-    ("said", "nodes", "expected"),
+    ("record", "nodes", "expected"),
     [
         (RingRecord(3, False), cluster(1, 2, 3), 3),  # a first ring: half and one more
         (RingRecord(1, False), cluster(1), 1),
         (RingRecord(1, False), cluster(1, 2, 3), 4),  # whoever was first needs nobody: a second ring takes all three
         (RingRecord(3, True), cluster(1, 2, 3), 4),
-        (RingRecord(3, True), cluster(1, 2, unheard=1), 2),
+        (RingRecord(3, True), cluster(1, 2, silent=1), 2),
         (RingRecord(3, True), cluster(1), 1),
         (None, cluster(1, 2, 3, 4), 6),  # nodes of 2.8 are here: not fewer than they count
         (RingRecord(2, False), [*cluster(1, 2), node("w", windows=True)], 2),
         (RingRecord(1, False), [], 1),
     ],
 )
-def test_how_many_it_takes_to_begin_a_ring(said: RingRecord | None, nodes: list[Object], expected: int) -> None:
-    held = document() if said is None else registry.with_ring(document(), said)
-    assert registry.ring(held) == said
+def test_consensus_size_depends_on_the_ring_record_and_live_nodes(
+    record: RingRecord | None, nodes: list[Object], expected: int
+) -> None:
+    held = document() if record is None else registry.with_ring(document(), record)
+    assert registry.ring(held) == record
     assert registry.consensus(held, nodes) == expected
 
 
-async def test_the_first_who_asks_records_how_many_there_are() -> None:
+async def test_first_peer_records_the_node_count() -> None:
     """The first node of a cluster begins a ring alone; two that come later, and meet first, do not."""
     async with ApiServer() as server, Client(Config(server.url)) as client:
         first = Registry(client, A)
@@ -168,14 +170,14 @@ async def test_the_first_who_asks_records_how_many_there_are() -> None:
         assert annotations["weave-py/ring"] == '{"Nodes":1,"Founded":true}'
 
 
-async def test_nothing_is_recorded_where_2_8_was_first() -> None:
+async def test_node_count_is_not_recorded_if_weave_net_was_first() -> None:
     async with ApiServer() as server, Client(Config(server.url)) as client:
         await Registry(client, B).add()
         assert await Registry(client, A).consensus(cluster(1, 2, 3)) == 4
         assert all(request.method != "PUT" for request in server.requests[3:])
 
 
-async def test_nobody_is_removed_where_our_own_node_is_not_known() -> None:
+async def test_no_peer_is_removed_if_our_node_is_unknown() -> None:
     """HOSTNAME is not the node's name: then everybody would seem to be gone."""
 
     async def remove(peer: str) -> None:
@@ -188,7 +190,7 @@ async def test_nobody_is_removed_where_our_own_node_is_not_known() -> None:
         assert not await Registry(client, A).reclaim(remove)
 
 
-async def test_a_peer_that_is_still_connected_keeps_what_it_owns() -> None:
+async def test_connected_peer_keeps_its_addresses() -> None:
     """Its Node object was deleted by hand; the machine runs."""
     removed = []
 

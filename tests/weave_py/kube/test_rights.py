@@ -6,7 +6,7 @@ from pathlib import Path
 import yaml
 
 from tests.weave_py.kube.api_server import ApiServer
-from tests.weave_py.kube.test_membership import OTHER, OWN, Router, put, until
+from tests.weave_py.kube.members import OTHER, OWN, Router, put, until
 from weave_py.kube.client import Client
 from weave_py.kube.config import Config
 from weave_py.kube.membership import Membership
@@ -27,7 +27,7 @@ def granted() -> list[Object]:
     return rules
 
 
-async def test_a_node_lives_by_the_rights_of_the_manifest() -> None:
+async def test_rbac_rules_of_the_manifest_suffice_for_a_node() -> None:
     """From its first start to the removal of a departed peer, and what weave-npc follows."""
     async with ApiServer() as server, Client(Config(server.url, token="t")) as client:
         server.allow("t", "system:serviceaccount:kube-system:weave-net", granted())
@@ -41,7 +41,7 @@ async def test_a_node_lives_by_the_rights_of_the_manifest() -> None:
         running = asyncio.create_task(Membership(client, registry, router, ()).run())
         await until(lambda: server.watching == 1)
         server.objects.remove("nodes", "n2")
-        await until(lambda: OTHER.peer in router.told)
+        await until(lambda: OTHER.peer in router.calls)
         await until(lambda: any(asked.resource == "nodes/status" for asked in server.requests))
         running.cancel()
         await asyncio.wait([running])

@@ -25,35 +25,35 @@ def trim(node: Object) -> Object:
 
 @dataclass
 class Model:
-    """What somebody who listens knows, and what was wrong about what was told."""
+    """A consumer of the events: it builds its own copy of the objects, and checks each event."""
 
     reflector: Reflector = field(default_factory=lambda: Reflector(trim, Random(3)))
     known: dict[str, Object] = field(default_factory=dict)
     clears: int = 0
-    news: asyncio.Event = field(default_factory=asyncio.Event)
+    updated: asyncio.Event = field(default_factory=asyncio.Event)
 
     async def listen(self, client: Client) -> None:
         async def soon(seconds: float) -> None:
             await asyncio.sleep(seconds / 100)
 
         events = watch(client, NODES, trim, reflector=self.reflector, sleep=soon)
-        async with contextlib.aclosing(events) as told:
-            async for event in told:
+        async with contextlib.aclosing(events) as stream:
+            async for event in stream:
                 match event:
                     case Applied(node):
-                        assert self.known.get(node["name"]) != node, "told twice"
+                        assert self.known.get(node["name"]) != node, "reported twice"
                         self.known[node["name"]] = node
                     case Deleted(node):
                         assert self.known.pop(node["name"]) == node
                         self.clears += not self.known
-                self.news.set()
+                self.updated.set()
 
-    async def until(self, is_set_on: Callable[[], bool], seconds: float = 20.0) -> None:
+    async def until(self, condition: Callable[[], bool], seconds: float = 20.0) -> None:
         async with asyncio.timeout(seconds * patience()):
-            while not is_set_on():
-                self.news.clear()
+            while not condition():
+                self.updated.clear()
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self.news.wait(), 0.05)
+                    await asyncio.wait_for(self.updated.wait(), 0.05)
 
 
 @contextlib.asynccontextmanager
@@ -76,7 +76,7 @@ def put(server: ApiServer, name: str, label: str = "") -> None:
     server.objects.put("nodes", {"metadata": {"name": name, "labels": {"l": label}}})
 
 
-async def test_changes_arrive() -> None:
+async def test_changes_arrive_without_a_relist() -> None:
     async with followed() as (server, model):
         assert set(model.known) == {"a", "b", "c"}
         put(server, "d")
@@ -105,8 +105,8 @@ def befall(server: ApiServer, trouble: Trouble) -> None:
 
 
 @pytest.mark.parametrize("name", INTERRUPTIONS)
-async def test_a_watch_goes_on_where_it_was(name: str) -> None:
-    """No new list, nothing missed, nothing told twice."""
+async def test_interrupted_watch_resumes_at_its_version(name: str) -> None:
+    """There is no relist, and no event is missed or repeated."""
     async with followed() as (server, model):
         begun = model.reflector.watches
         befall(server, INTERRUPTIONS[name])
@@ -132,7 +132,7 @@ EXPIRIES: dict[str, Trouble] = {
 
 
 @pytest.mark.parametrize("name", EXPIRIES)
-async def test_a_new_list_tells_differences(name: str) -> None:
+async def test_relist_reports_only_differences(name: str) -> None:
     async with followed() as (server, model):
         server.hang(path="watch=", times=1)
         befall(server, EXPIRIES[name])
@@ -147,20 +147,20 @@ async def test_a_new_list_tells_differences(name: str) -> None:
         assert model.reflector.lists >= 2 and model.clears == 0
 
 
-async def test_a_silent_watch_is_noticed() -> None:
-    """A server that neither speaks nor ends the stream in time: nothing else tells us that it is gone."""
+async def test_silent_watch_times_out() -> None:
+    """If the server neither sends nor ends the stream, only the timeout reveals that it is gone."""
     async with ApiServer() as server, Client(Config(server.url)) as client:
         begun = asyncio.get_running_loop().time()
         lines = client.stream(NODES, "", {"watch": "true"}, limit=0.3)
         assert await anext(lines) == []
         server.stall_watches()
         put(server, "a")
-        with pytest.raises(KubeError, match="no answer in time"):
+        with pytest.raises(KubeError, match="the request timed out"):
             await anext(lines)
         assert asyncio.get_running_loop().time() - begun < 10
 
 
-async def test_bookmarks_that_end_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_watch_is_reopened_when_bookmarks_stop(monkeypatch: pytest.MonkeyPatch) -> None:
     """The server is connected and mute, long before the watch should be over."""
     monkeypatch.setattr("weave_py.kube.reflector.TIMING", replace(TIMING, bookmark_timeout=0.5))
     async with followed() as (server, model):
@@ -174,7 +174,7 @@ async def test_bookmarks_that_end_are_noticed(monkeypatch: pytest.MonkeyPatch) -
         assert (model.reflector.lists, model.reflector.watches, model.reflector.idle_timeout) == (1, 2, None)
 
 
-async def test_random_trouble_ends_in_agreement() -> None:
+async def test_cache_converges_after_random_faults() -> None:
     """Two hundred changes between faults of all kinds; in the end both know the same."""
     rng = Random(11)
     async with followed() as (server, model):
@@ -246,7 +246,7 @@ async def test_list_restarts_when_its_continue_token_expires(count_nodes: Callab
         assert await counting == 699
 
 
-async def test_pages_of_a_long_list() -> None:
+async def test_long_list_is_read_completely() -> None:
     async with ApiServer() as server, Client(Config(server.url)) as client:
         for number in range(1203):
             server.objects.put("nodes", {"metadata": {"name": f"n{number}"}})

@@ -30,7 +30,7 @@ class Watch:
         self.wake = asyncio.Event()
 
     def start(self, version: int | None, *, marked: bool) -> None:
-        """After a version, or with all there is; `marked`: then a bookmark that says that was all."""
+        """Start after a version, or with all objects. With `marked`, a bookmark ends the initial events."""
         if version is not None and not marked:
             self._sent = version
         else:
@@ -38,7 +38,7 @@ class Watch:
                 page = self.objects.page(self._resource, "", self._selects, 0, "")
                 self._sent = self.objects.version
             for found in page["items"]:
-                self._say({"type": "ADDED", "object": typed(found, self._resource)})
+                self._send_event({"type": "ADDED", "object": typed(found, self._resource)})
             if marked:
                 self.bookmark({"k8s.io/initial-events-end": "true"})
         self._begun = True
@@ -54,24 +54,24 @@ class Watch:
         self._broken = True
         self.wake.set()
 
-    def say(self, line: bytes) -> None:
+    def send_line(self, line: bytes) -> None:
         self._lines.append(line)
         self.wake.set()
 
     def fail(self, failure: StatusError) -> None:
-        self._say({"type": "ERROR", "object": failure.status()})
+        self._send_event({"type": "ERROR", "object": failure.status()})
         self.end()
 
     def bookmark(self, annotations: dict[str, str] | None = None) -> None:
-        """Everything up to now has been said, and that is which version."""
+        """Send a bookmark with the version up to which all events have been sent."""
         if not self._bookmarks:
             return
         if self._begun:
-            self._follow()
+            self._on_change()
         meta: Object = {"resourceVersion": str(self._sent), "creationTimestamp": None}
         if annotations:
             meta["annotations"] = annotations
-        self._say({"type": "BOOKMARK", "object": typed({"metadata": meta}, self._resource)})
+        self._send_event({"type": "BOOKMARK", "object": typed({"metadata": meta}, self._resource)})
 
     async def run(self, write: Callable[[bytes], Awaitable[None]], seconds: float) -> bool:
         """Write for at most that long. Whether the stream ended as it should."""
@@ -82,7 +82,7 @@ class Watch:
             if self._broken:
                 return False
             if not self.ending and not self._stalled:
-                self._follow()
+                self._on_change()
             while self._lines and not self._stalled:
                 await write(self._lines.popleft())
             if self._stalled:
@@ -93,10 +93,10 @@ class Watch:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self.wake.wait(), until - loop.time())
 
-    def _say(self, event: Object) -> None:
-        self.say(json.dumps(event, separators=(",", ":")).encode() + b"\n")
+    def _send_event(self, event: Object) -> None:
+        self.send_line(json.dumps(event, separators=(",", ":")).encode() + b"\n")
 
-    def _follow(self) -> None:
+    def _on_change(self) -> None:
         try:
             changes, self._sent = self.objects.since(self._resource, self._sent)
         except StatusError as failure:
@@ -105,7 +105,7 @@ class Watch:
         for change in changes:
             event = change.event(self._selects, self._resource)
             if event is not None:
-                self._say(event)
+                self._send_event(event)
 
 
 class Watches:

@@ -47,7 +47,7 @@ class Cluster:
 
     def steps(self, case: Document) -> Iterator[list[Document]]:
         """The probes of the start and then of each step, once its changes are made."""
-        # Blocks are of one family, and what the table says of them holds for that one.
+        # An ipBlock has one address family, so its cases hold only for that family.
         both = "ipBlock" not in json.dumps(case)
         yield in_both_families(case["probes"]) if both else case["probes"]
         for step in case.get("steps", ()):

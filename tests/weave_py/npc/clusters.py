@@ -160,7 +160,7 @@ PAIRS = tuple(
 
 @dataclass
 class World:
-    """The objects as they are, and a model that was told every change of them."""
+    """The current objects, and a model that received each of their changes."""
 
     model: Model = field(default_factory=Model)
     objects: dict[tuple[str, str, str], Document] = field(default_factory=dict)
@@ -169,7 +169,7 @@ class World:
 
     def __post_init__(self) -> None:
         for name, address in NODES.items():
-            self._node(name, address)
+            self._set_node(name, address)
         for name in NAMESPACES:
             self.change(("namespace", name, {}))
 
@@ -187,26 +187,26 @@ class World:
         """One of `changes`."""
         kind = change[0]
         if kind == "pod":
-            self._pod(change[1], change[2])
+            self._put_pod(change[1], change[2])
         elif kind == "policy":
             namespace, name = change[1]
-            self._apply("NetworkPolicy", namespace, name, {"spec": change[2]})
+            self._apply_object("NetworkPolicy", namespace, name, {"spec": change[2]})
         elif kind == "namespace":
             labelled = {**change[2], "kubernetes.io/metadata.name": change[1]}
-            self._apply("Namespace", "", change[1], {}, labels=labelled)
+            self._apply_object("Namespace", "", change[1], {}, labels=labelled)
         elif kind == "delete":
             if change[1] == "Pod":
                 self.admitted.pop(change[2], None)
-            self._delete(change[1], *change[2])
+            self._delete_object(change[1], *change[2])
         elif kind == "node":
-            self._node("n3", change[1])
+            self._set_node("n3", change[1])
         elif kind == "forget namespace":
-            self._delete("Namespace", "", change[1])
+            self._delete_object("Namespace", "", change[1])
         else:
-            self._settle(change[1], change[2] if kind == "admit" else ())
+            self._admit_pod(change[1], change[2] if kind == "admit" else ())
 
-    def again(self, order: list[int]) -> Model:
-        """A new model of the same objects, told in another order."""
+    def rebuild_model(self, order: list[int]) -> Model:
+        """A new model of the same objects, applied in another order."""
         model = Model()
         objects = list(self.objects.items())
         for (kind, _, _), document in [objects[number % len(objects)] for number in order] + objects:
@@ -215,7 +215,7 @@ class World:
             model.admit(*key, "", [ip_address(each).packed for each in admitted])
         return model
 
-    def _pod(self, key: tuple[str, str], wanted: Document) -> None:
+    def _put_pod(self, key: tuple[str, str], wanted: Document) -> None:
         known = self.objects.get(("Pod", *key))
         if known is None or wanted["again"]:
             self.created += 1
@@ -226,19 +226,21 @@ class World:
         spec = {"nodeName": wanted["node"], "hostNetwork": wanted["host"]}
         spec["containers"] = [{"ports": [port]} for port in wanted["ports"]]
         status = {"phase": wanted["phase"], "podIPs": [{"ip": each} for each in wanted["address"] or ()]}
-        self._apply("Pod", *key, {"spec": spec, "status": status}, labels=wanted["labels"], number=number)
+        self._apply_object("Pod", *key, {"spec": spec, "status": status}, labels=wanted["labels"], number=number)
 
-    def _node(self, name: str, address: str | None) -> None:
+    def _set_node(self, name: str, address: str | None) -> None:
         if address is None:
-            self._delete("Node", "", name)
+            self._delete_object("Node", "", name)
         else:
-            self._apply("Node", "", name, {"status": {"addresses": [{"type": "InternalIP", "address": address}]}})
+            self._apply_object(
+                "Node", "", name, {"status": {"addresses": [{"type": "InternalIP", "address": address}]}}
+            )
 
-    def _settle(self, key: tuple[str, str], admitted: tuple[str, ...]) -> None:
+    def _admit_pod(self, key: tuple[str, str], admitted: tuple[str, ...]) -> None:
         if self.model.admit(*key, "", [ip_address(each).packed for each in admitted]):
             self.admitted[key] = admitted
 
-    def _apply(
+    def _apply_object(
         self, kind: str, namespace: str, name: str, document: Document, labels: Document | None = None, number: int = 0
     ) -> None:
         metadata = {"namespace": namespace, "name": name, "labels": labels or {}}
@@ -247,6 +249,6 @@ class World:
         self.objects[kind, namespace, name] = whole
         apply_object(self.model, kind, whole)
 
-    def _delete(self, kind: str, namespace: str, name: str) -> None:
+    def _delete_object(self, kind: str, namespace: str, name: str) -> None:
         self.objects.pop((kind, namespace, name), None)
         delete_object(self.model, kind, name, namespace)

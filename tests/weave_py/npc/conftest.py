@@ -23,7 +23,7 @@ def place() -> Iterator[Site]:
 
 @pytest.fixture
 def api(place: Site) -> Iterator[tuple[ApiServer, str]]:
-    """An API server outside and its URL; its one policy lets the friend in to the server, and not the stranger."""
+    """An external API server and its URL. Its one policy lets only the allowed client reach the server."""
     with cluster(place) as made:
         made[0].objects.put("networkpolicies", policy("front", {"matchLabels": {"app": "front"}}))
         yield made

@@ -21,7 +21,7 @@ from tests.weave_py.npc.site import Probe, Site
 
 Document = dict[str, Any]
 # The server of the table, a pod that its policy lets in, and one that it does not.
-SERVER, FRIEND, STRANGER = "10.32.1.3", "10.32.1.1", "10.32.3.1"
+SERVER, ALLOWED_CLIENT, STRANGER = "10.32.1.3", "10.32.1.1", "10.32.3.1"
 _START = 30.0
 
 
@@ -76,12 +76,12 @@ class Daemon:
         assert self._process is not None
         return self._process.pid
 
-    def ask(self, question: Document, timeout: float = 20.0) -> Document:
-        """Send a question to its socket."""
+    def ask(self, request: Document, timeout: float = 20.0) -> Document:
+        """Send a request to its control socket."""
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
             sock.settimeout(timeout * patience())
             sock.connect(self.socket)
-            sock.sendall(json.dumps(question).encode() + b"\n")
+            sock.sendall(json.dumps(request).encode() + b"\n")
             with sock.makefile("rb") as lines:
                 answer: Document = json.loads(lines.readline())
                 return answer
@@ -154,9 +154,9 @@ def reaches(place: Site, source: str, destination: str = SERVER, port: int = POR
 
 def judged(place: Site) -> tuple[bool, bool]:
     """Whether the allowed pod and the denied one reach the server."""
-    return reaches(place, FRIEND), reaches(place, STRANGER)
+    return reaches(place, ALLOWED_CLIENT), reaches(place, STRANGER)
 
 
 def nft(place: Site, command: str, node: str = "n1") -> str:
-    """What `nft` says in a node's host."""
+    """Run `nft` on a node and return its output."""
     return run("ip", "netns", "exec", place.hosts[node], "nft", command)

@@ -3,7 +3,7 @@
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Chain, Change, Count, ElementSet, InSet, Jump, Plan, RangeSet, Set, VerdictMap
 from weave_py.npc.compiler.planner import Planner
-from weave_py.npc.explain.simulate import SimulatedPacket, trace_packet
+from weave_py.npc.explain.simulate import plan_accepts
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.verdict import Connection
 
@@ -26,20 +26,20 @@ class Nodes:
 
     def passes(self, connection: Connection) -> bool:
         """Whether a packet passes the nodes of both its ends. Packets from a node to itself are not filtered."""
-        source, destination = self._place(connection.source), self._place(connection.destination)
+        source, destination = self._find_node(connection.source), self._find_node(connection.destination)
         if self.model.node_of(connection.source) and self.model.owner(connection.destination) is None:
-            # Whoever it is that policy does not know, the sender may be its own node.
+            # The unknown destination may be a container on the sending node.
             return True
         here = [name for name in dict.fromkeys((source, destination)) if name in self.kernels]
         for name in here:
             own = self.model.nodes.get(name, frozenset())
             if connection.source in own or connection.destination in own:
                 continue
-            if not trace_packet(self.kernels[name], SimulatedPacket(connection)).accepted:
+            if not plan_accepts(self.kernels[name], connection):
                 return False
         return True
 
-    def _place(self, address: bytes) -> str:
+    def _find_node(self, address: bytes) -> str:
         """The node of an address; an unknown address is a container on one of them."""
         pod = self.model.owner(address)
         return self.model.node_of(address) or next(iter(self.kernels)) if pod is None else pod.node
@@ -77,7 +77,6 @@ def apply(plan: Plan, change: Change) -> None:
         from_there -= removed
     for objects, names in (
         (plan.chains, change.gone_chains),
-        (plan.maps, change.gone_maps),
         (plan.sets, change.gone_sets),
     ):
         for name in names:
@@ -111,7 +110,7 @@ def assert_whole(plan: Plan) -> None:
             chains |= {each.chain for each in rule.actions if isinstance(each, Jump)}
             counters |= {each.counter for each in rule.actions if isinstance(each, Count)}
     assert chains == plan.chains.keys()
-    # A set that no rule looks into is the other family's half of one that is.
+    # A set that no rule refers to is the other family's twin of a set that is used.
     assert plan.sets.keys() >= sets
     assert {_other_family(name) for name in plan.sets.keys() - sets} <= sets
     assert counters == plan.counters

@@ -72,16 +72,20 @@ def traffic(allowed: str, denied: list[tuple[str, str]], server: tuple[str, str]
     `denied` and `server`: namespaces with their addresses; `allowed`: a namespace.
     """
     seen, over = Traffic(), threading.Event()
-    listener = inside(f"/run/netns/{server[0]}", lambda: _listener(server[1], port))
-    catcher = inside(f"/run/netns/{server[0]}", lambda: _catcher(server[1], port))
+    listener = inside(f"/run/netns/{server[0]}", lambda: _listen_tcp(server[1], port))
+    catcher = inside(f"/run/netns/{server[0]}", lambda: _bind_udp(server[1], port))
     jobs = [
-        threading.Thread(target=_serve, args=(listener, over)),
-        threading.Thread(target=_catch, args=(catcher, {address for _, address in denied}, seen, over)),
-        threading.Thread(target=inside, args=(f"/run/netns/{allowed}", lambda: _hold(server[1], port, seen, over))),
-        threading.Thread(target=inside, args=(f"/run/netns/{allowed}", lambda: _open(server[1], port, seen, over))),
+        threading.Thread(target=_serve_echo, args=(listener, over)),
+        threading.Thread(target=_count_leaks, args=(catcher, {address for _, address in denied}, seen, over)),
+        threading.Thread(
+            target=inside, args=(f"/run/netns/{allowed}", lambda: _hold_connection(server[1], port, seen, over))
+        ),
+        threading.Thread(
+            target=inside, args=(f"/run/netns/{allowed}", lambda: _open_connections(server[1], port, seen, over))
+        ),
     ]
     for namespace, address in denied:
-        work = partial(_attempt, address, server[1], port, seen, over)
+        work = partial(_send_denied, address, server[1], port, seen, over)
         jobs.append(threading.Thread(target=inside, args=(f"/run/netns/{namespace}", work)))
     for job in jobs:
         job.start()
@@ -95,20 +99,20 @@ def traffic(allowed: str, denied: list[tuple[str, str]], server: tuple[str, str]
         catcher.close()
 
 
-def _listener(address: str, port: int) -> socket.socket:
+def _listen_tcp(address: str, port: int) -> socket.socket:
     sock = socket.create_server((address, port), backlog=1000)
     sock.settimeout(0.2)
     return sock
 
 
-def _catcher(address: str, port: int) -> socket.socket:
+def _bind_udp(address: str, port: int) -> socket.socket:
     sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     sock.bind((address, port))
     sock.settimeout(0.2)
     return sock
 
 
-def _serve(listener: socket.socket, over: threading.Event) -> None:
+def _serve_echo(listener: socket.socket, over: threading.Event) -> None:
     open_ones: list[socket.socket] = []
     listener.setblocking(False)
     while not over.is_set():
@@ -130,14 +134,14 @@ def _serve(listener: socket.socket, over: threading.Event) -> None:
         connection.close()
 
 
-def _catch(catcher: socket.socket, denied: set[str], seen: Traffic, over: threading.Event) -> None:
+def _count_leaks(catcher: socket.socket, denied: set[str], seen: Traffic, over: threading.Event) -> None:
     while not over.is_set():
         with contextlib.suppress(TimeoutError):
             _, (source, _port) = catcher.recvfrom(100)
             seen.leaked += source in denied
 
 
-def _hold(address: str, port: int, seen: Traffic, over: threading.Event) -> None:
+def _hold_connection(address: str, port: int, seen: Traffic, over: threading.Event) -> None:
     """One connection that must not break."""
     try:
         with socket.create_connection((address, port), timeout=20) as sock:
@@ -155,7 +159,7 @@ def _hold(address: str, port: int, seen: Traffic, over: threading.Event) -> None
             seen.faults.append(f"the held connection: {error}")
 
 
-def _open(address: str, port: int, seen: Traffic, over: threading.Event) -> None:
+def _open_connections(address: str, port: int, seen: Traffic, over: threading.Event) -> None:
     """New connections, one after another, none of which may fail or need a repeated SYN."""
     while not over.is_set():
         try:
@@ -170,7 +174,7 @@ def _open(address: str, port: int, seen: Traffic, over: threading.Event) -> None
         time.sleep(_PAUSE)
 
 
-def _attempt(source: str, address: str, port: int, seen: Traffic, over: threading.Event) -> None:
+def _send_denied(source: str, address: str, port: int, seen: Traffic, over: threading.Event) -> None:
     """Datagrams of many connections, each from another port."""
     while not over.is_set():
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:

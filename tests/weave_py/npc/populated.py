@@ -22,18 +22,18 @@ def populated() -> Iterator[Site]:
 
 def foreign() -> list[str]:
     """Addresses that are outside."""
-    ends = {end for probe in _probes() for end in (probe["src"], probe["dst"])}
+    ends = {end for probe in _all_probes() for end in (probe["src"], probe["dst"])}
     return sorted(end.removeprefix("ext:") for end in {*ends, OUTSIDE6} if end.startswith("ext:"))
 
 
 def populate(made: Site) -> None:
     """Every pod, whether a case has it or not."""
-    for document in _documents():
+    for document in _all_documents():
         if not document["hostNetwork"] and document["ips"][0] not in made.pods:
             made.add_pod(document["node"], document["ips"])
 
 
-def _documents() -> Iterator[Document]:
+def _all_documents() -> Iterator[Document]:
     for fixture in FIXTURES.values():
         yield from fixture["pods"]
     for case in CASES:
@@ -44,7 +44,7 @@ def _documents() -> Iterator[Document]:
                     yield change["object"]
 
 
-def _probes() -> Iterator[Document]:
+def _all_probes() -> Iterator[Document]:
     for case in CASES:
         for part in (case, *case.get("steps", ())):
             yield from part["probes"]

@@ -92,20 +92,20 @@ class Site:
         for number, (node, addresses) in enumerate(self.nodes.items(), 1):
             host = self.underlay.host(number)
             self.hosts[node] = host.namespace
-            _sysctl(host.namespace)
+            _set_sysctls(host.namespace)
             own = [one for one in addresses if one not in _GATEWAYS]
-            _batch(host.namespace, [f"addr add {one}/{_whole(one)} dev lo" for one in own])
-        _sysctl(self.outside)
-        _batch(self.outside, [f"addr add {one}/{_whole(one)} dev lo" for one in foreign])
+            _run_ip_batch(host.namespace, [f"addr add {one}/{_host_prefix_length(one)} dev lo" for one in own])
+        _set_sysctls(self.outside)
+        _run_ip_batch(self.outside, [f"addr add {one}/{_host_prefix_length(one)} dev lo" for one in foreign])
         for number, (node, addresses) in enumerate(self.nodes.items(), 1):
             # Everything that is nobody's on a host is outside, and a host is known by its address on the underlay.
             via4, via6 = outside.address, outside.address6
-            _batch(self.hosts[node], [f"route replace 0.0.0.0/0 via {via4}", f"route replace ::/0 via {via6}"])
+            _run_ip_batch(self.hosts[node], [f"route replace 0.0.0.0/0 via {via4}", f"route replace ::/0 via {via6}"])
             here = self.underlay.host(number)
             ways = [f"route replace {one} via {here.address6 if ':' in one else here.address}" for one in addresses]
             others = [self.outside, *(name for other, name in self.hosts.items() if other != node)]
             for namespace in others:
-                _batch(namespace, ways)
+                _run_ip_batch(namespace, ways)
 
     def make_bridges(self) -> None:
         """Create bridges without a router, connected by a cable."""
@@ -122,8 +122,9 @@ class Site:
         """Give the bridges the nodes' addresses."""
         for node, addresses in self.nodes.items():
             own = [one for one in addresses if one in _GATEWAYS]
-            _batch(
-                self.hosts[node], [f"addr add {one}/{_whole(one)} dev {BRIDGE}{' nodad' * (':' in one)}" for one in own]
+            _run_ip_batch(
+                self.hosts[node],
+                [f"addr add {one}/{_host_prefix_length(one)} dev {BRIDGE}{' nodad' * (':' in one)}" for one in own],
             )
 
     def add_pod(self, node: str, addresses: Sequence[str]) -> None:
@@ -131,7 +132,7 @@ class Site:
         host, number = self.hosts[node], len(set(self.pods.values())) + 1
         name, port = f"{self.underlay.prefix}-c{number}", f"vethwepl{number}"
         run("ip", "netns", "add", name)
-        _sysctl(name)
+        _set_sysctls(name)
         run(
             "ip",
             "-n",
@@ -155,15 +156,15 @@ class Site:
         row += [
             f"route add {'::' if ':' in one else '0.0.0.0'}/0 via {one}" for one in self.nodes[node] if one in _GATEWAYS
         ]
-        _batch(name, row)
+        _run_ip_batch(name, row)
         here = self.underlay.host(list(self.nodes).index(node) + 1)
         for one in addresses:
             self.pods[one] = name
             self.ports[one] = port
             via = here.address6 if ":" in one else here.address
-            _batch(host, [f"route replace {one} dev {BRIDGE}"])
+            _run_ip_batch(host, [f"route replace {one} dev {BRIDGE}"])
             for namespace in (self.outside, *(other for other in self.hosts.values() if other != host)):
-                _batch(namespace, [f"route replace {one} via {via}"])
+                _run_ip_batch(namespace, [f"route replace {one} via {via}"])
 
     def remove(self) -> None:
         self.underlay.remove()
@@ -206,7 +207,7 @@ class _SentProbe:
         if probe.protocol == "SCTP":
             self._packet = sctp_init(probe.port)
         elif probe.protocol == "ICMP":
-            self._packet = _echo(probe)
+            self._packet = _echo_request(probe)
         self.send_packet()
 
     def send_packet(self) -> None:
@@ -252,7 +253,7 @@ def _open_socket(probe: Probe) -> socket.socket:
         level, option = (socket.IPPROTO_IPV6, _IPV6_RECVERR) if six else (socket.IPPROTO_IP, _IP_RECVERR)
         sock.setsockopt(level, option, 1)
     if six and probe.protocol == "ICMP":
-        # Only echo replies: neighbour discovery comes by the same way, whatever policy says.
+        # Only echo replies: neighbour discovery arrives on the same socket, regardless of policy.
         blocked = [0xFFFFFFFF] * 8
         blocked[_ECHO_REPLY6 // 32] ^= 1 << _ECHO_REPLY6 % 32
         sock.setsockopt(_ICMP6, _ICMP6_FILTER, struct.pack("=8I", *blocked))
@@ -280,7 +281,7 @@ def _crc32c(content: bytes) -> int:
     return value ^ 0xFFFFFFFF
 
 
-def _echo(probe: Probe) -> bytes:
+def _echo_request(probe: Probe) -> bytes:
     """An echo request. Of IPv6 the kernel computes the checksum, which covers the addresses."""
     kind = _ECHO_REQUEST6 if ":" in probe.destination else _ECHO_REQUEST
     packet = struct.pack(">BBHHH", kind, 0, 0, int.from_bytes(os.urandom(2), "big"), 1) + b"probe..."
@@ -289,15 +290,15 @@ def _echo(probe: Probe) -> bytes:
     return packet[:2] + struct.pack(">H", ~(total + (total >> 16)) & 0xFFFF) + packet[4:]
 
 
-def _whole(address: str) -> int:
+def _host_prefix_length(address: str) -> int:
     return 128 if ":" in address else 32
 
 
-def _sysctl(namespace: str) -> None:
+def _set_sysctls(namespace: str) -> None:
     run(*command_inside(namespace, "sysctl", "-q", "-w", *_SYSCTLS))
 
 
-def _batch(namespace: str, lines: Sequence[str]) -> None:
+def _run_ip_batch(namespace: str, lines: Sequence[str]) -> None:
     run("ip", "-n", namespace, "-batch", "-", stdin="\n".join(lines) + "\n")
 
 

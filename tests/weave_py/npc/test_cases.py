@@ -13,7 +13,7 @@ each_case = pytest.mark.parametrize("case", [pytest.param(case, id=case["name"])
 
 
 @each_case
-def test_the_evaluator(case: dict[str, Any]) -> None:
+def test_model_gives_the_expected_verdicts(case: dict[str, Any]) -> None:
     cluster = Cluster(case, Model())
     for probes in cluster.steps(case):
         for probe in probes:
@@ -22,7 +22,7 @@ def test_the_evaluator(case: dict[str, Any]) -> None:
 
 
 @each_case
-def test_the_plans_of_both_nodes(case: dict[str, Any]) -> None:
+def test_plans_of_both_nodes_give_the_expected_verdicts(case: dict[str, Any]) -> None:
     cluster = Cluster(case, Model())
     nodes = Nodes(cluster.model, "n1", "n2")
     for probes in cluster.steps(case):

@@ -9,7 +9,6 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator
 from ipaddress import ip_address
 from typing import Any
 
@@ -21,7 +20,8 @@ from linux.netns import inside
 from linux.nft import audit
 from linux.nft.wire import Channel
 from tests.weave_py.npc.cases import CASES, PORT, Cluster, policy
-from tests.weave_py.npc.nodes_kernel import Node, Traffic, traffic
+from tests.weave_py.npc.churn import ALLOWED, DENIED, SERVER, assert_undisturbed, big_plan, load
+from tests.weave_py.npc.nodes_kernel import Node
 from tests.weave_py.npc.site import Site
 from weave_py.npc.compiler import nft_rules as rules
 from weave_py.npc.compiler.plan import STAND_IN, TABLE
@@ -29,8 +29,6 @@ from weave_py.npc.kernel import flows
 from weave_py.npc.model.cluster import Model
 
 Document = dict[str, Any]
-SERVER, ALLOWED = "10.32.1.3", "10.32.1.1"
-DENIED = ("10.32.3.1", "10.32.2.1")
 
 
 def begin(place: Site) -> tuple[Cluster, Model, list[Node]]:
@@ -61,21 +59,7 @@ def one_change(cluster: Cluster, number: int) -> None:
         cluster.delete("NetworkPolicy", "shop", name)
 
 
-@contextlib.contextmanager
-def load(place: Site) -> Iterator[Traffic]:
-    """Traffic all the while, and for as long as it takes to have been much."""
-    denied = [(place.pods[address], address) for address in DENIED]
-    with traffic(place.pods[ALLOWED], denied, (place.pods[SERVER], SERVER), PORT) as seen:
-        yield seen
-        wait_until("there was much traffic", lambda: min(seen.echoed, seen.opened, seen.tried) > 100, 20)
-
-
-def settled(seen: Traffic) -> None:
-    assert seen.faults == []
-    assert seen.leaked == 0
-
-
-def test_a_hundred_changes(place: Site) -> None:
+def test_hundred_changes_neither_leak_nor_break_connections(place: Site) -> None:
     cluster, model, nodes = begin(place)
     try:
         with load(place) as seen:
@@ -87,7 +71,7 @@ def test_a_hundred_changes(place: Site) -> None:
                     if number % 10 == 9:
                         node.rewrite()
                 time.sleep(0.02)
-        settled(seen)
+        assert_undisturbed(seen)
         for node in nodes:
             node.check()
     finally:
@@ -96,7 +80,7 @@ def test_a_hundred_changes(place: Site) -> None:
 
 
 @pytest.mark.parametrize("anew", [True, False], ids=["written anew", "changed"])
-def test_nobody_falls_between_two_tables(place: Site, anew: bool) -> None:
+def test_table_replacement_leaves_no_gap(place: Site, anew: bool) -> None:
     """Many packets are under way at each instant at which rules change."""
     cluster, model, nodes = begin(place)
     over = threading.Event()
@@ -144,28 +128,12 @@ def _flood(place: Site, address: str, over: threading.Event) -> None:
 _WRITER = """
 import sys
 from weave_py.npc.kernel.table import Table
-from tests.weave_py.npc.test_churn import big_plan
+from tests.weave_py.npc.churn import big_plan
 table = Table()
 print("ready", flush=True)
 while True:
     table.replace(big_plan())
 """
-
-
-def big_plan(sets: int = 20) -> Any:
-    """The table of this test, with much else in it, so that a kill meets it half written."""
-    from weave_py.npc.compiler.plan import ElementSet, Key
-    from weave_py.npc.compiler.planner import Planner
-
-    case = next(case for case in CASES if case["name"] == "default-deny-ingress")
-    model = Model()
-    Cluster(case, model).apply("NetworkPolicy", policy("front", {"matchLabels": {"app": "front"}}))
-    planner = Planner(model, "n1")
-    planner.update(model.take_dirty())
-    for number in range(sets):
-        elements = {(10 << 24 | number << 16 | each).to_bytes(4, "big") for each in range(1000)}
-        planner.plan.sets[f"p4-{number}"] = ElementSet(f"p4-{number}", Key.ADDRESS4, elements)
-    return planner.plan
 
 
 def whole_tables() -> list[str]:
@@ -180,7 +148,7 @@ def whole_tables() -> list[str]:
 
 
 @pytest.mark.slow
-def test_whoever_writes_is_killed(place: Site) -> None:
+def test_killed_writer_leaves_rules_in_force(place: Site) -> None:
     """A whole table is there whenever its writer dies: the old one, the new one, or the stand-in between them."""
     _, _, nodes = begin(place)
     rng = random.Random(7)
@@ -195,13 +163,13 @@ def test_whoever_writes_is_killed(place: Site) -> None:
                     writer.wait()
                 found = place.on_host("n1", whole_tables)
                 assert TABLE in found or STAND_IN in found, found
-        settled(seen)
+        assert_undisturbed(seen)
     finally:
         for node in nodes:
             node.close()
 
 
-def test_the_table_is_deleted_by_hand_and_comes_back(place: Site) -> None:
+def test_deleted_table_is_detected_and_restored(place: Site) -> None:
     """Without it everybody passes, which the load sees; with it nobody does who should not, at once."""
     _, _, nodes = begin(place)
     try:
@@ -215,13 +183,13 @@ def test_the_table_is_deleted_by_hand_and_comes_back(place: Site) -> None:
             time.sleep(0.2)
             seen.leaked = 0
             time.sleep(0.5)
-        settled(seen)
+        assert_undisturbed(seen)
     finally:
         for node in nodes:
             node.close()
 
 
-def test_a_revoked_stream_ends_whoever_speaks(place: Site) -> None:
+def test_revoked_stream_ends_whichever_side_sends(place: Site) -> None:
     """The server is the one who sends: what it repeats must not become a connection that nobody judges."""
     cluster, model, nodes = begin(place)
     # The one who called is not isolated, so that nothing else stops what is sent to it.
@@ -238,9 +206,9 @@ def test_a_revoked_stream_ends_whoever_speaks(place: Site) -> None:
             dirty = model.take_dirty()
             for node in nodes:
                 node.follow(dirty)
-            # Connections that are known pass, until they are looked at.
+            # Established connections pass until they are reviewed.
             assert passes(stream, client) > 0
-            # What servers of earlier tests said last, to whom had gone, may be known as connections of their own.
+            # Late packets from the servers of earlier tests may have conntrack entries of their own.
             port = client.getsockname()[1]
             known = [
                 one
@@ -257,7 +225,7 @@ def test_a_revoked_stream_ends_whoever_speaks(place: Site) -> None:
 
 
 def passes(stream: socket.socket, client: socket.socket) -> int:
-    """Octets that arrive in a second while as much is sent as there is room for."""
+    """The bytes that arrive within a second while the sender keeps its buffer full."""
     arrived, over = 0, time.monotonic() + 1.0
     client.settimeout(0.05)
     while time.monotonic() < over:

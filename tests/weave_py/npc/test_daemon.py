@@ -1,5 +1,5 @@
 """weave-npc as a process: it follows the cluster, keeps the rules whatever happens to it or to the API server, repairs
-what others change, says what is wrong, and lets no pod start before its rules are in force."""
+what others change, reports problems, and lets no pod start before its rules are in force."""
 
 import os
 import signal
@@ -16,14 +16,14 @@ from lab.net import run
 from lab.router import wait_until
 from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.npc.cases import api_pod, policy
-from tests.weave_py.npc.daemons import FRIEND, SERVER, STRANGER, Daemon, judged, nft, reaches
+from tests.weave_py.npc.churn import assert_undisturbed, load
+from tests.weave_py.npc.daemons import ALLOWED_CLIENT, SERVER, STRANGER, Daemon, judged, nft, reaches
 from tests.weave_py.npc.site import Site
-from tests.weave_py.npc.test_churn import load, settled
 
 Document = dict[str, Any]
 
 
-def test_it_follows_the_cluster(place: Site, api: tuple[ApiServer, str], both: list[Daemon]) -> None:
+def test_rules_follow_changes_in_the_cluster(place: Site, api: tuple[ApiServer, str], both: list[Daemon]) -> None:
     server, _ = api
     assert judged(place) == (True, False)
     server.objects.put("networkpolicies", policy("front", {"matchLabels": {"app": "nobody"}}))
@@ -35,7 +35,7 @@ def test_it_follows_the_cluster(place: Site, api: tuple[ApiServer, str], both: l
     assert status["objects"]["pods"] == 9
 
 
-def test_a_drop_is_told_with_names(place: Site, both: list[Daemon]) -> None:
+def test_drop_is_logged_with_pod_and_policy_names(place: Site, both: list[Daemon]) -> None:
     assert not reaches(place, STRANGER)
     words = "blocked by Weave NPC. (ingress shop/db, policies: shop/front)"
     wait_until("the drop is in the log", lambda: words in both[0].log, 10)
@@ -56,7 +56,7 @@ def test_a_drop_is_told_with_names(place: Site, both: list[Daemon]) -> None:
     assert both[0].ask({"ask": "explain", "source": "no/one", "destination": "shop/db", "port": "1"})["error"]
 
 
-def test_the_api_server_goes_and_comes(place: Site, api: tuple[ApiServer, str], both: list[Daemon]) -> None:
+def test_rules_survive_an_api_server_outage(place: Site, api: tuple[ApiServer, str], both: list[Daemon]) -> None:
     server, _ = api
     for daemon in both:
         daemon.stop(signal.SIGKILL)
@@ -64,7 +64,7 @@ def test_the_api_server_goes_and_comes(place: Site, api: tuple[ApiServer, str], 
     # Nobody who follows, nobody to ask: the rules that are there go on judging, and a new process keeps them.
     for daemon in both:
         daemon.start(wait=False)
-    wait_until("it answers", lambda: _answers(both[0]), 20)
+    wait_until("it answers", lambda: _is_answering(both[0]), 20)
     assert judged(place) == (True, False)
     status = both[0].status()
     assert not status["ready"] and status["awaited"]
@@ -76,14 +76,16 @@ def test_the_api_server_goes_and_comes(place: Site, api: tuple[ApiServer, str], 
     assert judged(place) == (True, False)
 
 
-def _answers(daemon: Daemon) -> bool:
+def _is_answering(daemon: Daemon) -> bool:
     try:
         return bool(daemon.status())
     except OSError:
         return False
 
 
-def test_watches_break_in_every_way(place: Site, api: tuple[ApiServer, str], both: list[Daemon]) -> None:
+def test_changes_arrive_after_every_kind_of_watch_failure(
+    place: Site, api: tuple[ApiServer, str], both: list[Daemon]
+) -> None:
     server, _ = api
     allowed = True
     for trouble in (
@@ -100,10 +102,10 @@ def test_watches_break_in_every_way(place: Site, api: tuple[ApiServer, str], bot
 
 
 def _is_judged(place: Site, allowed: bool) -> bool:
-    return reaches(place, FRIEND) == allowed
+    return reaches(place, ALLOWED_CLIENT) == allowed
 
 
-def test_others_change_the_table(place: Site, both: list[Daemon]) -> None:
+def test_foreign_edits_of_the_table_are_repaired(place: Site, both: list[Daemon]) -> None:
     for command in ("delete table inet weave_npc", "flush chain inet weave_npc ingress", "flush ruleset"):
         nft(place, command)
         wait_until("it is repaired", lambda: both[0].ask({"ask": "check"})["answer"] == [] and not judged(place)[1], 10)
@@ -112,21 +114,21 @@ def test_others_change_the_table(place: Site, both: list[Daemon]) -> None:
     assert "another program changed the rules of network policy" in both[0].log
 
 
-def test_a_bridge_whose_packets_pass_no_rule_is_put_right(place: Site, both: list[Daemon]) -> None:
+def test_bridge_that_bypasses_the_rules_is_repaired(place: Site, both: list[Daemon]) -> None:
     sysctl = ("sysctl", "-qw", "net.bridge.bridge-nf-call-iptables=0")
     run("ip", "netns", "exec", place.hosts["n1"], *sysctl)
     run("ip", "-n", place.hosts["n1"], "link", "set", "weave", "type", "bridge", "nf_call_iptables", "0")
     assert reaches(place, STRANGER), "the bridge passes what it should not, or this test shows nothing"
     wait_until("it is put right", lambda: not reaches(place, STRANGER), 30)
-    assert "pass the rules now" in both[0].log
-    # Before a pod starts, it is looked at in any case.
+    assert "are now filtered" in both[0].log
+    # The bridge is always checked before a pod starts.
     run("ip", "-n", place.hosts["n1"], "link", "set", "weave", "type", "bridge", "nf_call_iptables", "0")
     assert both[0].ask({"wait": [SERVER], "namespace": "shop", "name": "db", "uid": ""}) == {"ok": True}
     assert not reaches(place, STRANGER)
 
 
 @pytest.mark.slow
-def test_killed_and_started_under_load(place: Site, both: list[Daemon]) -> None:
+def test_restart_under_load_neither_leaks_nor_breaks_connections(place: Site, both: list[Daemon]) -> None:
     """The table goes on judging, and is adopted by the next process."""
     with load(place) as seen:
         for daemon in both:
@@ -134,23 +136,23 @@ def test_killed_and_started_under_load(place: Site, both: list[Daemon]) -> None:
                 daemon.stop(signal.SIGKILL)
                 time.sleep(0.3)
                 daemon.start()
-    settled(seen)
-    assert "the table of an earlier run is correct, and stays" in both[0].log
+    assert_undisturbed(seen)
+    assert "the table of the previous process is correct and is kept" in both[0].log
 
 
-def test_a_pod_waits_for_its_rules(place: Site, api: tuple[ApiServer, str], both: list[Daemon]) -> None:
+def test_starting_pod_waits_for_its_rules(place: Site, api: tuple[ApiServer, str], both: list[Daemon]) -> None:
     server, _ = api
-    question = {"wait": ["10.32.1.30"], "namespace": "shop", "name": "late", "uid": ""}
-    refused = both[0].ask(question)
+    request = {"wait": ["10.32.1.30"], "namespace": "shop", "name": "late", "uid": ""}
+    refused = both[0].ask(request)
     assert not refused["ok"] and "there is no known pod shop/late" in refused["reason"]
     document = {"namespace": "shop", "name": "late", "labels": {"app": "db"}, "ips": [], "node": "n1", "ports": []}
     server.objects.put("pods", api_pod({**document, "hostNetwork": False, "phase": "Pending"}, "2026-02-01T00:00:00Z"))
-    assert both[0].ask(question) == {"ok": True}
+    assert both[0].ask(request) == {"ok": True}
     # Its address is in no status yet, and isolated all the same.
     assert not reaches(place, STRANGER, "10.32.1.30")
-    assert reaches(place, FRIEND, "10.32.1.30")
+    assert reaches(place, ALLOWED_CLIENT, "10.32.1.30")
     # A second interface is another address of the same pod.
-    second = {**question, "wait": ["10.32.3.9"], "interface": "net1"}
+    second = {**request, "wait": ["10.32.3.9"], "interface": "net1"}
     gone = {"release": True, "namespace": "shop", "name": "late", "uid": ""}
     assert both[0].ask(second) == {"ok": True}
     [pod] = [one for one in both[0].ask({"ask": "pods"})["answer"] if one["pod"] == "shop/late"]
@@ -184,7 +186,7 @@ def test_a_revoked_connection_is_cut(place: Site, api: tuple[ApiServer, str], bo
     assert both[0].status()["flowsCut"] > 0
 
 
-def test_kube_proxy_changes_its_mode(place: Site, both: list[Daemon]) -> None:
+def test_rules_move_to_another_hook_when_kube_proxy_changes_its_mode(place: Site, both: list[Daemon]) -> None:
     """In its IPVS mode there is a device of that name, of whatever kind here."""
     host = place.hosts["n1"]
     run("ip", "-n", host, "link", "add", "kube-ipvs0", "type", "veth", "peer", "name", "other")
@@ -198,7 +200,7 @@ def test_kube_proxy_changes_its_mode(place: Site, both: list[Daemon]) -> None:
     assert judged(place) == (True, False)
 
 
-def test_without_policy_there_are_no_rules(
+def test_disabled_controller_removes_its_rules(
     place: Site, api: tuple[ApiServer, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     nft(place, "add table inet weave_npc")
@@ -212,13 +214,15 @@ def test_without_policy_there_are_no_rules(
         daemon.stop()
 
 
-def test_under_a_name_that_no_node_has_it_is_not_ready(place: Site, api: tuple[ApiServer, str], tmp_path: Path) -> None:
+def test_controller_with_an_unknown_node_name_is_not_ready(
+    place: Site, api: tuple[ApiServer, str], tmp_path: Path
+) -> None:
     """Nothing would be filtered: no pod runs on such a node. Once there is one of that name all is well."""
     server, url = api
     daemon = Daemon(place, "n1", url, tmp_path, ["--node-name", "N1"])
     daemon.start(wait=False)
     try:
-        wait_until("it knows the cluster", lambda: _answers(daemon) and not daemon.status()["awaited"], 20)
+        wait_until("it knows the cluster", lambda: _is_answering(daemon) and not daemon.status()["awaited"], 20)
         assert "the cluster has no node N1: " in daemon.status()["degraded"]["node"]
         code, text = daemon.fetch("/readyz")
         assert code == 503 and "the cluster has no node N1: " in text
@@ -230,7 +234,7 @@ def test_under_a_name_that_no_node_has_it_is_not_ready(place: Site, api: tuple[A
         nft(place, "delete table inet weave_npc")
 
 
-def test_cleared_by_hand_it_stays_so_and_says_so(place: Site, both: list[Daemon]) -> None:
+def test_cleared_table_stays_cleared_and_is_reported(place: Site, both: list[Daemon]) -> None:
     assert both[0].ask({"ask": "clear"}) == {"answer": True}
     assert "weave_npc" not in nft(place, "list tables")
     assert not both[0].ready()
@@ -238,7 +242,7 @@ def test_cleared_by_hand_it_stays_so_and_says_so(place: Site, both: list[Daemon]
     assert both[0].fetch("/readyz")[0] == 503
 
 
-def test_the_command_line(place: Site, both: list[Daemon]) -> None:
+def test_weave_npc_commands_show_the_controllers_state(place: Site, both: list[Daemon]) -> None:
     def weave(*words: str) -> tuple[int, str]:
         environment = {**os.environ, "WEAVE_NPC_SOCKET": both[0].socket}
         command = [sys.executable, "-m", "weave_py.cli", "npc", *words]

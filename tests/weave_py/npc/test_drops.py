@@ -47,12 +47,12 @@ PACKETS = [
 
 
 @pytest.mark.parametrize(("packet", "expected"), [row[1:] for row in PACKETS], ids=[row[0] for row in PACKETS])
-def test_the_first_bytes_of_a_packet(packet: bytes, expected: PacketHeaders | None) -> None:
+def test_headers_are_parsed_from_the_first_bytes(packet: bytes, expected: PacketHeaders | None) -> None:
     assert parse_headers(packet) == expected
 
 
 @given(st.binary(max_size=120), st.sampled_from((b"", b"\x45", b"\x60" + bytes(5), b"\x4f")))
-def test_no_bytes_are_too_strange(packet: bytes, start: bytes) -> None:
+def test_arbitrary_bytes_do_not_crash_the_parser(packet: bytes, start: bytes) -> None:
     parse_headers(start + packet)
 
 
@@ -60,7 +60,7 @@ def drops() -> DropLog:
     return DropLog(lambda direction, address: Endpoint(str(ip_address(address)), (direction.name,)))
 
 
-def test_a_connection_that_tries_again_is_told_once_a_minute() -> None:
+def test_retrying_connection_is_reported_once_a_minute() -> None:
     seen = drops()
     first = seen.record("wnpc:i:x", four(6, SYN), 100.0)
     assert first is not None and str(first) == (
@@ -75,7 +75,7 @@ def test_a_connection_that_tries_again_is_told_once_a_minute() -> None:
     assert len(seen.between(A, B)) == 3 and not seen.between(B, A)
 
 
-def test_what_opens_no_connection_is_not_counted() -> None:
+def test_packet_that_opens_no_connection_is_not_counted() -> None:
     seen = drops()
     for packet in (four(6, RESET), four(6, SYN_ACK), four(1, b"\x08\0"), b"\0"):
         seen.record("wnpc:i:x", packet, 1.0)
@@ -85,9 +85,25 @@ def test_what_opens_no_connection_is_not_counted() -> None:
         assert seen.record(prefix, four(6, SYN), 1.0) is None
 
 
-def test_ports_are_bounded() -> None:
+def test_port_labels_are_limited_to_200() -> None:
     seen = drops()
     for port in range(1, 400):
         seen.record("wnpc:i:x", four(17, (9).to_bytes(2, "big") + port.to_bytes(2, "big")), 1.0)
     assert len(seen.blocked) == 201
     assert seen.blocked["udp", OTHER] == 199
+
+
+def test_connection_is_reported_again_exactly_after_a_minute() -> None:
+    log = drops()
+    reported = [log.record("wnpc:i:x", four(6, SYN), now) is not None for now in (0.0, 59.9, 60.0, 119.9)]
+    assert reported == [True, False, True, False]
+
+
+def test_oldest_connection_is_forgotten_above_ten_thousand() -> None:
+    log = drops()
+
+    def is_reported(port: int) -> bool:
+        return log.record("wnpc:i:x", four(17, bytes(2) + port.to_bytes(2, "big")), 0.0) is not None
+
+    assert all(map(is_reported, range(1, 10_001)))
+    assert [is_reported(port) for port in (1, 10_001, 2, 1)] == [False, True, False, True]

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from tests.weave_py.npc.cases import CASES, Cluster
 from tests.weave_py.npc.clusters import World, changes, connections
 from tests.weave_py.npc.models import apply_object
-from weave_py.npc.explain.explanation import Explanation, explain, explain_query, format_lines
-from weave_py.npc.explain.query import End, Query, QueryError
+from weave_py.npc.explain.explanation import Explanation, explain_query, format_lines
+from weave_py.npc.explain.query import End, Query, QueryError, parse_queries
 from weave_py.npc.explain.suggest_fix import Proposal
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.verdict import Connection, judge
@@ -34,6 +34,10 @@ def shop(*policies: dict[str, Any]) -> Model:
     model = Model()
     Cluster({"fixture": "base", "policies": policies}, model)
     return model
+
+
+def explain(model: Model, source: str, destination: str, port: str, **options: Any) -> list[Explanation]:
+    return [explain_query(model, query, **options) for query in parse_queries(model, source, destination, port)]
 
 
 def explain_lines(model: Model, source: str, destination: str, port: str, *, proposals: bool = False) -> list[str]:
@@ -68,7 +72,7 @@ def test_a_denial_has_a_reason_for_every_rule() -> None:
     assert explain_lines(model, "blog/cart", "shop/db", "sql")[2:] == [
         "  ingress to shop/db (10.32.1.3): isolated by shop/bad, shop/deny, shop/p",
         "    shop/bad: cannot be used and allows nothing: "
-        "spec.ingress[0].ports[0].protocol: 'GRE' is none of TCP, UDP, SCTP",
+        "spec.ingress[0].ports[0].protocol: 'GRE' is not one of TCP, UDP, SCTP",
         "    shop/deny: allows no ingress at all",
         "    shop/p#0: peer: namespace shop wanted, pod is in blog",
         "    shop/p#0: peer: namespace label team=retail wanted, namespace blog has team=media",
@@ -88,7 +92,7 @@ def test_a_denial_has_a_reason_for_every_rule() -> None:
         ("shop/front", "224.0.0.251", "multicast is allowed"),
     ],
 )
-def test_what_is_exempt(source: str, destination: str, exempt: str) -> None:
+def test_exempt_connection_names_its_exemption(source: str, destination: str, exempt: str) -> None:
     model = shop(ingress("deny", {}))
     assert f"  exempt: {exempt}" in explain_lines(model, source, destination, "53/udp")
 
@@ -99,10 +103,10 @@ def test_what_is_exempt(source: str, destination: str, exempt: str) -> None:
         ("shop/none", "shop/db", "80", "no pod shop/none is known"),
         ("shop/front", "node:n9", "80", "no node n9 with an address is known"),
         ("front", "shop/db", "80", "'front' is neither NAMESPACE/POD, an address, nor node:NAME"),
-        ("shop/front", "shop/db", "80/gre", "'gre' is none of tcp, udp, sctp, icmp"),
-        ("shop/front", "shop/db", "0", "0 is no port"),
-        ("shop/front", "10.9.9.9", "http", "10.9.9.9 is no pod, so it has no port called 'http'"),
-        ("10.9.9.9", "2001:db8::1", "80", "10.9.9.9 and 2001:db8::1 have no address of one family"),
+        ("shop/front", "shop/db", "80/gre", "'gre' is not one of tcp, udp, sctp, icmp"),
+        ("shop/front", "shop/db", "0", "0 is not a valid port"),
+        ("shop/front", "10.9.9.9", "http", "10.9.9.9 is not a pod, so it has no port named 'http'"),
+        ("10.9.9.9", "2001:db8::1", "80", "10.9.9.9 and 2001:db8::1 have no address family in common"),
         (
             "shop/front",
             "shop/db",
@@ -111,13 +115,13 @@ def test_what_is_exempt(source: str, destination: str, exempt: str) -> None:
         ),
     ],
 )
-def test_what_is_not_known(source: str, destination: str, port: str, error: str) -> None:
+def test_invalid_query_names_the_argument(source: str, destination: str, port: str, error: str) -> None:
     with pytest.raises(QueryError) as raised:
         explain(shop(), source, destination, port)
     assert str(raised.value) == error
 
 
-def test_an_address_of_nobody_is_closed_on_demand() -> None:
+def test_unknown_address_in_a_closed_network_is_denied() -> None:
     closed = (ip_network("10.32.0.0/12"),)
     (found,) = explain(shop(), "shop/cart", "10.32.9.9", "80", closed=closed)
     assert format_lines(found.document())[:2] == [
@@ -138,7 +142,7 @@ def test_pods_on_the_hosts_network_and_finished_ones_are_noted() -> None:
     assert job[-1] == "  note: ops/job has finished: policies ignore it"
 
 
-def test_what_the_kernel_says_is_added_by_the_caller() -> None:
+def test_kernel_state_added_by_the_caller_is_rendered() -> None:
     (first, _) = explain(shop(), "shop/cart", "shop/db", "80")
     document = first.document() | {"programmed": "agrees", "flows": ["tcp established"], "drops": ["at 15:00"]}
     assert format_lines(document)[-3:] == ["  on this node: agrees", "  flow: tcp established", "  dropped: at 15:00"]
@@ -158,7 +162,7 @@ def test_a_proposal_adds_the_port_where_only_that_is_missing() -> None:
 
 
 @pytest.mark.parametrize("case", [pytest.param(case, id=case["name"]) for case in CASES])
-def test_explanations_of_the_cases(case: dict[str, Any]) -> None:
+def test_explanations_of_the_cases_match_their_verdicts(case: dict[str, Any]) -> None:
     cluster = Cluster(case, Model())
     for probes in cluster.steps(case):
         for probe in probes:
@@ -170,7 +174,9 @@ def test_explanations_of_the_cases(case: dict[str, Any]) -> None:
 @pytest.mark.timeout(600)
 @settings(max_examples=60, deadline=None)
 @given(st.lists(changes, min_size=3, max_size=20), st.lists(connections(), min_size=5, max_size=15))
-def test_explanations_of_random_clusters(history: list[tuple[Any, ...]], probes: list[Connection]) -> None:
+def test_explanations_of_random_clusters_match_their_verdicts(
+    history: list[tuple[Any, ...]], probes: list[Connection]
+) -> None:
     world = World()
     world.populate()
     for change in history:
@@ -209,7 +215,7 @@ def check_proposals(world: World, found: Explanation) -> None:
     proposals = [each.proposal for each in (found.egress, found.ingress) if not each.side.allowed]
     if found.allowed or None in proposals:
         return
-    model = world.again([])
+    model = world.rebuild_model([])
     for proposal in proposals:
         assert proposal is not None
         apply_object(model, "NetworkPolicy", amended(world, proposal))

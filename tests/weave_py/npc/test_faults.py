@@ -1,5 +1,7 @@
-"""What goes wrong around weave-npc while it runs: the API server is away or says nothing, sets are large, and others
-delete its table while it writes. It goes on judging, comes back to what is meant by itself, and says what happened."""
+"""Faults around a running weave-npc: an unreachable or silent API server, large sets, and a table that others delete.
+
+It must keep filtering, converge to the desired state without help, and report what happened.
+"""
 
 import re
 import signal
@@ -17,7 +19,7 @@ from lab.router import wait_until
 from tests.disks import fill, small_disk
 from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.npc.cases import api_pod, policy
-from tests.weave_py.npc.daemons import FRIEND, SERVER, STRANGER, Daemon, judged, nft, reaches
+from tests.weave_py.npc.daemons import ALLOWED_CLIENT, SERVER, STRANGER, Daemon, judged, nft, reaches
 from tests.weave_py.npc.site import Probe, Site
 
 Document = dict[str, Any]
@@ -72,7 +74,9 @@ def cut_off(place: Site, node: str, url: str, verdict: str) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(OUTAGE + 300)
-def test_the_api_server_is_away_for_ten_minutes(place: Site, api: tuple[ApiServer, str], both: list[Daemon]) -> None:
+def test_rules_stay_in_force_during_a_ten_minute_api_outage(
+    place: Site, api: tuple[ApiServer, str], both: list[Daemon]
+) -> None:
     """For one node packets to it vanish, for the other one it refuses; the rules from before judge all the time."""
     server, url = api
     assert judged(place) == (True, False)
@@ -81,7 +85,7 @@ def test_the_api_server_is_away_for_ten_minutes(place: Site, api: tuple[ApiServe
     away, probes = time.monotonic(), 0
     try:
         server.reset_watches()
-        # None of this is heard of before the end.
+        # weave-npc receives none of this until the outage ends.
         server.objects.put("networkpolicies", policy("front", {"matchLabels": {"app": "nobody"}}))
         server.objects.put("networkpolicies", policy("ops", {}, {"matchLabels": {"app": "cart"}}))
         while time.monotonic() < away + OUTAGE:
@@ -97,14 +101,14 @@ def test_the_api_server_is_away_for_ten_minutes(place: Site, api: tuple[ApiServe
             assert metric(daemon, 'weavenpc_watch_age_seconds{resource="networkpolicies"}') > OUTAGE - 30
             assert metric(daemon, "weavenpc_ready") == 0
             assert metric(daemon, 'weavenpc_degraded{reason="api"}') == 1
-            assert "[kube] following networkpolicies: " in daemon.log
+            assert "[kube] watching networkpolicies: " in daemon.log
     finally:
         for node in ("n1", "n2"):
             nft(place, "delete table inet away", node)
     assert probes > OUTAGE / 10
     for daemon in both:
         wait_until("it is ready again", daemon.ready, 90)
-    # And stays so, though the watches of most kinds have nothing to say.
+    # It stays ready although most watches have no events.
     time.sleep(75)
     assert all(daemon.ready() for daemon in both)
     assert judged(place) == (False, False)
@@ -125,36 +129,42 @@ def impatient(place: Site, api: tuple[ApiServer, str], tmp_path: Any) -> Iterato
         nft(place, "delete table inet weave_npc")
 
 
-def test_a_watch_says_nothing_more(place: Site, api: tuple[ApiServer, str], impatient: Daemon) -> None:
-    """No word and no end: it is given up when it should have been over, and the next one goes on from there."""
+def test_stalled_watch_is_abandoned_and_resumed(place: Site, api: tuple[ApiServer, str], impatient: Daemon) -> None:
+    """The watch is abandoned after its timeout, and the next one resumes at the same resourceVersion."""
     server, _ = api
     server.stall_watches()
     server.objects.put("networkpolicies", policy("front", {"matchLabels": {"app": "nobody"}}))
     assert judged(place) == (True, False)
-    wait_until("the change is in force", lambda: not reaches(place, FRIEND), 30)
+    wait_until("the change is in force", lambda: not reaches(place, ALLOWED_CLIENT), 30)
     assert not reaches(place, STRANGER)
-    assert "[kube] following networkpolicies: /apis/networking.k8s.io/v1/networkpolicies: no answer in time" in (
+    assert "[kube] watching networkpolicies: /apis/networking.k8s.io/v1/networkpolicies: the request timed out" in (
         impatient.log
     )
     wait_until("all is well", impatient.ready, 30)
 
 
 @pytest.mark.slow
-def test_no_watch_says_anything(place: Site, api: tuple[ApiServer, str], impatient: Daemon) -> None:
-    """Those that follow are stuck, too: it is said, and what the cluster is comes from a list."""
+def test_repeatedly_stalled_watches_are_reported_and_relisted(
+    place: Site, api: tuple[ApiServer, str], impatient: Daemon
+) -> None:
+    """The next watches hang too. The outage is reported, and a relist recovers the cluster's state."""
     server, _ = api
     server.hang(path="networkpolicies.*watch=", times=2)
     server.stall_watches()
     server.objects.put("networkpolicies", policy("front", {"matchLabels": {"app": "nobody"}}))
 
-    def said() -> str:
+    def api_problem() -> str:
         return str(impatient.status()["degraded"].get("api", ""))
 
-    # Other kinds are told of first, as it happens, and are well again sooner.
-    wait_until("it is said", lambda: bool(re.search("changes of .*NetworkPolicy.* are not received: .+", said())), 30)
+    # Other kinds may be reported first, and recover sooner.
+    wait_until(
+        "the outage is reported",
+        lambda: bool(re.search("changes of .*NetworkPolicy.* are not received: .+", api_problem())),
+        30,
+    )
     assert impatient.fetch("/readyz")[0] == 503
     assert metric(impatient, 'weavenpc_watch_age_seconds{resource="networkpolicies"}') > 3
-    wait_until("the change is in force", lambda: not reaches(place, FRIEND), 60)
+    wait_until("the change is in force", lambda: not reaches(place, ALLOWED_CLIENT), 60)
     wait_until("all is well", impatient.ready, 30)
 
 
@@ -179,7 +189,9 @@ def relabel(server: ApiServer, labels: Document) -> None:
 
 
 @pytest.mark.slow
-def test_a_namespace_of_ten_thousand_pods(place: Site, api: tuple[ApiServer, str], both: list[Daemon]) -> None:
+def test_relabelled_namespace_of_ten_thousand_pods_is_applied_incrementally(
+    place: Site, api: tuple[ApiServer, str], both: list[Daemon]
+) -> None:
     """They come one by one, leave the set at once as their namespace changes, and come back at once."""
     server, _ = api
     relabel(server, {"open": "yes"})
@@ -192,19 +204,21 @@ def test_a_namespace_of_ten_thousand_pods(place: Site, api: tuple[ApiServer, str
         wait_until("it follows", lambda inside=inside: reaches(place, STRANGER) == inside, 20)  # type: ignore[misc]
         wait_until("the kernel agrees", lambda: agree(both[0]), 20)
         assert (metric(both[0], 'weavenpc_objects{kind="elements"}') > MANY) == inside
-        assert reaches(place, FRIEND)
+        assert reaches(place, ALLOWED_CLIENT)
     status = both[0].status()
     assert status["ready"] and status["repairs"] == 0
-    assert "written anew" not in both[0].log and "another program" not in both[0].log
+    assert "rewriting the whole table" not in both[0].log and "another program" not in both[0].log
     # A new process meets all of it at once, and finds it as it is.
     both[0].stop(signal.SIGKILL)
     both[0].start()
-    assert "the table of an earlier run is correct, and stays" in both[0].log
+    assert "the table of the previous process is correct and is kept" in both[0].log
     assert judged(place) == (True, True)
 
 
 @pytest.mark.slow
-def test_a_block_with_ten_thousand_exceptions(place: Site, api: tuple[ApiServer, str], both: list[Daemon]) -> None:
+def test_ip_block_with_ten_thousand_exceptions_is_enforced(
+    place: Site, api: tuple[ApiServer, str], both: list[Daemon]
+) -> None:
     server, _ = api
     # Every second address, so that nothing becomes one.
     exceptions = [f"203.{number // 32768}.{number // 128 % 256}.{number % 128 * 2}/32" for number in range(MANY)]
@@ -230,7 +244,7 @@ def test_a_block_with_ten_thousand_exceptions(place: Site, api: tuple[ApiServer,
 
 
 @pytest.mark.slow
-def test_the_table_is_deleted_again_and_again_while_it_is_written(
+def test_table_converges_after_repeated_deletion_during_writes(
     place: Site, api: tuple[ApiServer, str], both: list[Daemon]
 ) -> None:
     """Changes of ten thousand elements, and somebody who deletes what they are for."""
@@ -266,7 +280,7 @@ def test_the_table_is_deleted_again_and_again_while_it_is_written(
     assert not both[0].status()["degraded"]
     assert "another program changed the rules of network policy: " in both[0].log
     # A change that met no table.
-    assert "the whole table is written anew" in both[0].log
+    assert "rewriting the whole table" in both[0].log
     assert metric(both[0], 'weavenpc_sync_failures_total{reason="2"}') > 0
 
 
@@ -278,8 +292,8 @@ def late(server: ApiServer, name: str) -> Document:
     return {"wait": ["10.32.1.30"], "namespace": "shop", "name": name, "uid": ""}
 
 
-def test_the_disk_is_full(place: Site, api: tuple[ApiServer, str], tmp_path: Path) -> None:
-    """Rules are in force all the same, for a pod that starts, too; that this is not kept is said, and made good."""
+def test_full_disk_does_not_delay_rules(place: Site, api: tuple[ApiServer, str], tmp_path: Path) -> None:
+    """Rules are still committed, also for a starting pod. The failed write is reported and retried."""
     server, url = api
     with small_disk(tmp_path / "small") as disk:
         daemon = Impatient(place, "n1", url, tmp_path, ["--socket", f"{disk}/npc.sock"])
@@ -290,9 +304,9 @@ def test_the_disk_is_full(place: Site, api: tuple[ApiServer, str], tmp_path: Pat
             fill(disk / "ballast")
             assert daemon.ask(late(server, "late")) == {"ok": True}
             assert not reaches(place, STRANGER, "10.32.1.30")
-            assert reaches(place, FRIEND, "10.32.1.30")
+            assert reaches(place, ALLOWED_CLIENT, "10.32.1.30")
             server.objects.put("networkpolicies", policy("front", {"matchLabels": {"app": "nobody"}}))
-            wait_until("the change is in force", lambda: not reaches(place, FRIEND), 10)
+            wait_until("the change is in force", lambda: not reaches(place, ALLOWED_CLIENT), 10)
             status = daemon.status()
             assert status["ready"] and "No space left on device" in status["warnings"]["admitted"]
             assert daemon.log.count("unable to store which pods have started: ") == 1
@@ -308,12 +322,12 @@ def test_the_disk_is_full(place: Site, api: tuple[ApiServer, str], tmp_path: Pat
             nft(place, "delete table inet weave_npc")
 
 
-def test_a_pod_that_cannot_be_asked_for(place: Site, api: tuple[ApiServer, str], both: list[Daemon]) -> None:
-    """It starts before its event came, and the API server refuses: who starts it is told, and so is the log."""
+def test_pod_that_cannot_be_fetched_does_not_start(place: Site, api: tuple[ApiServer, str], both: list[Daemon]) -> None:
+    """The pod starts before its event arrives, and fetching it fails. The caller and the log get the reason."""
     server, _ = api
     server.fail(500, path="pods/unheard", times=1)
-    question = {"wait": ["10.32.1.31"], "namespace": "shop", "name": "unheard", "uid": ""}
-    answer = both[0].ask(question)
+    request = {"wait": ["10.32.1.31"], "namespace": "shop", "name": "unheard", "uid": ""}
+    answer = both[0].ask(request)
     assert not answer["ok"] and "network policy of shop/unheard is not in force" in answer["reason"]
     assert "unable to prepare the starting pod shop/unheard: " in both[0].log
     assert "Traceback" not in both[0].log

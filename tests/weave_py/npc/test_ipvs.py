@@ -22,8 +22,8 @@ from linux.netns import inside
 from tests.weave_py.npc.cases import CASES, Cluster, policy
 from tests.weave_py.npc.nodes_kernel import Node
 from tests.weave_py.npc.populated import populated
+from tests.weave_py.npc.probing import count_received
 from tests.weave_py.npc.site import BRIDGE, Probe, Site
-from tests.weave_py.npc.test_cases_kernel import heard
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Hook
 from weave_py.npc.kernel.bridge import IPVS_DEVICE
@@ -34,7 +34,7 @@ SERVICE, NODE_PORT = "10.96.0.10", 30080
 # All of this node, which translates for its own pods.
 SERVER, FRIEND, NEIGHBOUR = "10.32.1.3", "10.32.1.1", "10.32.3.1"
 NODE, GATEWAY = "192.0.2.11", "10.32.0.1"
-CLIENT, STRANGER = "203.0.113.9", "203.0.113.8"
+CLIENT, DENIED_CLIENT = "203.0.113.9", "203.0.113.8"
 # What kube-proxy masquerades: who is led back to himself.
 _LOOP = f"""
 table ip proxy {{
@@ -132,29 +132,31 @@ ROWS = [
     (NODE, SERVICE, 80, True),
     # Clients outside come by a port of the node, untranslated (externalTrafficPolicy Local).
     (CLIENT, NODE, NODE_PORT, True),
-    (STRANGER, NODE, NODE_PORT, False),
+    (DENIED_CLIENT, NODE, NODE_PORT, False),
 ]
 
 
-def test_policy_is_about_who_is_behind_a_service(place: Site, node: Node) -> None:
+def test_policy_applies_to_the_endpoints_of_an_ipvs_service(place: Site, node: Node) -> None:
     assert arrived(place, ROWS) == sources([row for row in ROWS if row[-1]])
 
 
-def test_without_the_table_everybody_is_served(place: Site) -> None:
+def test_without_the_table_every_client_is_served(place: Site) -> None:
     """Or the test above shows nothing."""
     assert arrived(place, [(here, there, port, True) for here, there, port, _ in ROWS]) == sources(ROWS)
 
 
 @pytest.mark.parametrize(("target", "port"), [(SERVICE, 80), (SERVER, 4242)])
-def test_a_pod_that_forges_the_address_of_its_node(place: Site, node: Node, target: str, port: int) -> None:
+def test_pod_that_spoofs_its_nodes_address_is_dropped(place: Site, node: Node, target: str, port: int) -> None:
     host, attacker, victim = place.hosts["n1"], place.pods[NEIGHBOUR], place.pods[SERVER]
     run("ip", "-n", attacker, "addr", "add", f"{NODE}/32", "dev", "lo")
     try:
-        assert heard(victim, partial(call, attacker, NEIGHBOUR, target, port)) == 0
-        assert heard(victim, partial(call, attacker, NODE, target, port)) == 0
-        assert heard(victim, partial(call, host, NODE, target, port)) > 0
+        assert count_received(victim, partial(call, attacker, NEIGHBOUR, target, port)) == 0
+        assert count_received(victim, partial(call, attacker, NODE, target, port)) == 0
+        assert count_received(victim, partial(call, host, NODE, target, port)) > 0
         run("ip", "netns", "exec", host, "nft", "delete chain inet weave_npc forged")
-        assert heard(victim, partial(call, attacker, NODE, target, port)) > 0, "he does not come so far in any case"
+        assert count_received(victim, partial(call, attacker, NODE, target, port)) > 0, (
+            "he does not come so far in any case"
+        )
     finally:
         run("ip", "-n", attacker, "addr", "del", f"{NODE}/32", "dev", "lo")
 

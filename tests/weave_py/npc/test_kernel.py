@@ -74,7 +74,7 @@ def table(place: str) -> Iterator[Table]:
         made.close()
 
 
-def test_a_table_outlives_whoever_wrote_it(place: str) -> None:
+def test_table_outlives_its_writer(place: str) -> None:
     with table(place) as first:
         assert not within(place, first.exists)
         within(place, lambda: first.replace(small()))
@@ -85,7 +85,7 @@ def test_a_table_outlives_whoever_wrote_it(place: str) -> None:
         assert not within(place, second.remove)
 
 
-def test_a_stand_in_that_was_left_is_found_and_goes(place: str) -> None:
+def test_leftover_stand_in_is_detected_and_removed(place: str) -> None:
     """Whoever wrote the table anew was killed before it ended."""
 
     def leave() -> None:
@@ -103,7 +103,7 @@ def test_a_stand_in_that_was_left_is_found_and_goes(place: str) -> None:
         assert within(place, tables) == ()
 
 
-def test_what_the_kernel_refuses_is_left_out_and_named(place: str) -> None:
+def test_refused_objects_are_left_out_and_named(place: str) -> None:
     plan = small()
     plan.chains["pi-x"] = Chain("pi-x", (Rule((InSet((Field.SOURCE4,), "nowhere"),), (Accept(),)),))
     with table(place) as made:
@@ -132,7 +132,7 @@ def send(source: str, destination: str) -> None:
         sock.sendto(b"x", (destination, 99))
 
 
-def test_drops_are_told_counted_and_survive_a_rewrite(place: str) -> None:
+def test_drops_are_logged_and_their_counters_survive_a_rewrite(place: str) -> None:
     log = within(place, PacketLog)
     with table(place) as made:
         within(place, lambda: made.replace(small(Hook.POSTROUTING)))
@@ -141,11 +141,11 @@ def test_drops_are_told_counted_and_survive_a_rewrite(place: str) -> None:
                 within(place, lambda: send("127.0.0.6", "127.0.0.9"))
         within(place, lambda: send("127.0.0.7", "127.0.0.9"))
         drops = DropLog(lambda direction, address: Endpoint("shop/db", ("shop/p",)))
-        deadline, told = time.monotonic() + 60, []
+        deadline, reported = time.monotonic() + 60, []
         while sum(drops.blocked.values()) < 3 and time.monotonic() < deadline:
-            told += [drop for each in log.read() if (drop := drops.record(each.prefix, each.packet, time.time()))]
+            reported += [drop for each in log.read() if (drop := drops.record(each.prefix, each.packet, time.time()))]
         assert drops.blocked == {("udp", "99"): 3}
-        [drop] = told
+        [drop] = reported
         assert (drop.direction, drop.isolated, drop.policies) == (Direction.INGRESS, "shop/db", ("shop/p",))
         assert str(drop).endswith(":99 blocked by Weave NPC. (ingress shop/db, policies: shop/p)")
         assert made.counters()["ci-x"][0] == 3
@@ -154,7 +154,7 @@ def test_drops_are_told_counted_and_survive_a_rewrite(place: str) -> None:
         log.close()
 
 
-def test_one_program_listens_to_the_log(place: str) -> None:
+def test_nflog_group_accepts_only_one_listener(place: str) -> None:
     log = within(place, PacketLog)
     with pytest.raises(NftError) as raised:
         within(place, PacketLog)
@@ -163,7 +163,7 @@ def test_one_program_listens_to_the_log(place: str) -> None:
     within(place, PacketLog).close()
 
 
-def test_known_connections_of_an_address_end(place: str) -> None:
+def test_conntrack_entries_of_an_address_are_deleted(place: str) -> None:
     with table(place) as made:
         within(place, lambda: made.replace(small(Hook.POSTROUTING)))
         within(place, lambda: send("127.0.0.7", "127.0.0.9"))
@@ -176,7 +176,7 @@ def test_known_connections_of_an_address_end(place: str) -> None:
         assert len(within(place, lambda: flows.known({packed("127.0.0.7")}))) == 1
 
 
-def test_packets_of_a_bridge_pass_the_rules_once_asked(place: str) -> None:
+def test_bridged_packets_traverse_the_rules_once_enabled(place: str) -> None:
     assert within(place, lambda: bridge.ensure("weave")) == (False, "")
     within(place, lambda: ensure_bridge("weave", "0a:00:00:00:00:01", 1400))
     assert within(place, lambda: bridge.ensure("weave")) == (True, "")

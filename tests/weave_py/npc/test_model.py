@@ -1,4 +1,4 @@
-"""The model: owners of addresses, reports of the node about its pods, lists after a gap, trimmed objects."""
+"""The model: owners of addresses, the node's reports about its pods, and parsed pods."""
 
 from ipaddress import ip_address
 from typing import Any
@@ -28,7 +28,7 @@ def owner(model: Model, address: bytes = ADDRESS) -> str | None:
     return None if found is None else found.name
 
 
-def test_of_two_pods_with_an_address_the_younger_has_it_until_it_goes() -> None:
+def test_newer_of_two_pods_owns_a_shared_address_until_it_is_deleted() -> None:
     model = Model()
     apply_object(model, "Pod", a_pod("b"))
     apply_object(model, "Pod", a_pod("a"))
@@ -40,7 +40,7 @@ def test_of_two_pods_with_an_address_the_younger_has_it_until_it_goes() -> None:
     assert model.take_dirty().pods == {("shop", "a"), ("shop", "b")}
 
 
-def test_what_the_node_admitted_goes_before_age_and_status() -> None:
+def test_admission_overrides_age_and_status() -> None:
     model = Model()
     apply_object(model, "Pod", a_pod("b"))
     apply_object(model, "Pod", a_pod("a", ""))
@@ -52,7 +52,7 @@ def test_what_the_node_admitted_goes_before_age_and_status() -> None:
     assert owner(model, OTHER) is None
 
 
-def test_a_pod_that_is_not_known_is_not_admitted() -> None:
+def test_unknown_pod_is_not_admitted() -> None:
     model = Model()
     assert not model.admit("shop", "a", "", [ADDRESS])
     apply_object(model, "Pod", a_pod("a"))
@@ -60,7 +60,7 @@ def test_a_pod_that_is_not_known_is_not_admitted() -> None:
     assert owner(model) == "a"
 
 
-def test_a_pod_of_the_same_name_begins_anew_and_late_words_are_ignored() -> None:
+def test_recreated_pod_ignores_late_events_of_its_predecessor() -> None:
     model = Model()
     apply_object(model, "Pod", a_pod("a", uid="old", created="1"))
     model.admit("shop", "a", "old", [OTHER])
@@ -82,7 +82,7 @@ def test_finished_pods_and_those_on_the_hosts_network_have_no_address(change: di
     assert owner(model) is None
 
 
-def test_the_same_object_again_touches_nothing() -> None:
+def test_unchanged_object_marks_nothing_dirty() -> None:
     model = Model()
     policy = {"metadata": {"namespace": "shop", "name": "p"}, "spec": {"podSelector": {}}}
     space = {"metadata": {"name": "shop", "labels": {"a": "b"}}}

@@ -18,8 +18,8 @@ from tests.weave_py.npc import cases
 from tests.weave_py.npc.cases import CASES, FIXTURES
 from tests.weave_py.npc.nodes_kernel import Node
 from tests.weave_py.npc.populated import foreign, populate
+from tests.weave_py.npc.probing import run_case
 from tests.weave_py.npc.site import Site
-from tests.weave_py.npc.test_cases_kernel import run_case
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.model.cluster import Model
 
@@ -37,7 +37,7 @@ def place(request: pytest.FixtureRequest) -> Iterator[Site]:
         made.await_links(mesh_links(2))
         made.await_routes()
         # A fast path is proved first; until then frames go over sleeve.
-        wait_until("the path is the wanted one", lambda: _paths(made) == {request.param}, 60)
+        wait_until("the path is the wanted one", lambda: _data_paths(made) == {request.param}, 60)
         nodes = {name: node["ips"] for name, node in FIXTURES["base"]["nodes"].items()}
         site = Site(made.underlay, nodes, mtu=_MTU)
         site.make(foreign())
@@ -46,24 +46,24 @@ def place(request: pytest.FixtureRequest) -> Iterator[Site]:
         yield site
 
 
-def _paths(made: Cluster) -> set[str]:
+def _data_paths(made: Cluster) -> set[str]:
     """What carries the routers' connections."""
     rows = (router.report()["Router"]["Connections"] or [] for router in made.routers.values())
     return {row["Attrs"]["name"] for listed in rows for row in listed if row["State"] == "established"}
 
 
-def _cases() -> list[Any]:
+def _marked_cases() -> list[Any]:
     quick = [any(word in case["name"] for word in _QUICK) for case in CASES]
     rows = zip(CASES, quick, strict=True)
     return [pytest.param(case, id=case["name"], marks=() if soon else pytest.mark.long) for case, soon in rows]
 
 
-@pytest.mark.parametrize("case", _cases())
-def test_a_case(place: Site, case: Document) -> None:
+@pytest.mark.parametrize("case", _marked_cases())
+def test_cases_give_the_expected_verdicts_over_real_routers(place: Site, case: Document) -> None:
     run_case(place, case, Options())
 
 
-def test_a_group_that_policy_denies_arrives_nowhere(place: Site) -> None:
+def test_denied_multicast_group_reaches_no_node(place: Site) -> None:
     """Both groups have members on both nodes. The sender may send to one of them."""
     allowed, denied = "239.7.7.7", "239.7.7.8"
     spec = {"podSelector": {}, "policyTypes": ["Egress"], "egress": [{"to": [{"ipBlock": {"cidr": f"{allowed}/32"}}]}]}
@@ -79,22 +79,22 @@ def test_a_group_that_policy_denies_arrives_nowhere(place: Site) -> None:
             node = Node(place, name, model, Options(multicast=False))
             stack.callback(node.close)
             node.start(dirty)
-        ears = {
-            group: [stack.enter_context(_member(place, address, group)) for address in members.values()]
+        receivers = {
+            group: [stack.enter_context(_join_group(place, address, group)) for address in members.values()]
             for group in (denied, allowed)
         }
         sender = stack.enter_context(socket_in(place.pods[_SENDER], socket.SOCK_DGRAM))
 
-        def heard(group: str) -> int:
-            for each in ears:
+        def count_received(group: str) -> int:
+            for each in receivers:
                 sender.sendto(b"to all", (each, 5012))
-            return len(select.select(ears[group], [], [], 0.1)[0])
+            return len(select.select(receivers[group], [], [], 0.1)[0])
 
-        wait_until("the allowed group arrives on both nodes", lambda: heard(allowed) == 2, 30)
-        assert [heard(denied) for _ in range(5)] == [0] * 5
+        wait_until("the allowed group arrives on both nodes", lambda: count_received(allowed) == 2, 30)
+        assert [count_received(denied) for _ in range(5)] == [0] * 5
 
 
-def _member(place: Site, address: str, group: str) -> socket.socket:
+def _join_group(place: Site, address: str, group: str) -> socket.socket:
     sock = socket_in(place.pods[address], socket.SOCK_DGRAM)
     sock.bind((group, 5012))
     sock.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, socket.inet_aton(group) + socket.inet_aton(address))

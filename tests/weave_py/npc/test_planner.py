@@ -58,7 +58,7 @@ def test_a_pod_that_joins_a_class_costs_one_map_element_a_family() -> None:
     assert change.size() == 4
 
 
-def test_a_peer_elsewhere_costs_one_element_and_a_stranger_nothing() -> None:
+def test_remote_peer_costs_one_element_and_an_unselected_pod_nothing() -> None:
     shop = Shop(policy("p", app("front")))
     change = shop.pod("front-2", "10.32.1.9", app="front", node="n2")
     assert [len(added) for added in change.added.values()] == [1] and change.size() == 1
@@ -74,7 +74,7 @@ def test_a_policy_whose_rules_change_changes_its_chain_alone() -> None:
     assert change.review == {ip_address(each).packed for each in ("10.32.1.3", "fd00:32:1::3")}
 
 
-def test_policies_that_isolate_nobody_here_leave_no_trace() -> None:
+def test_policy_that_selects_no_local_pod_adds_nothing_to_the_plan() -> None:
     away = policy("p", app("front"), target={"matchLabels": {"app": "cart"}})
     shop = Shop(away)
     assert shop.nodes.kernels["n1"] == Shop().nodes.kernels["n1"]
@@ -100,22 +100,22 @@ def test_a_pod_is_isolated_when_it_is_admitted_before_its_status_has_an_address(
     change = shop.change()
     assert change.review == {ip_address("10.32.1.9").packed}
     assert shop.passes("10.32.1.1", "10.32.1.9") and not shop.passes("10.32.2.1", "10.32.1.9")
-    # The status says the same later: nothing to do.
+    # The status later reports the same address, which changes nothing.
     assert not shop.pod("db-2", "10.32.1.9")
     shop.model.release("shop", "db-2", "")
     shop.change()
     assert shop.passes("10.32.2.1", "10.32.1.9")
 
 
-def test_a_bad_policy_isolates_and_the_others_go_on() -> None:
+def test_invalid_policy_isolates_its_pods_and_leaves_other_policies_working() -> None:
     bad = policy("bad", {"ipBlock": {"cidr": "nonsense"}}, target={"matchLabels": {"app": "front"}})
     shop = Shop(bad, policy("p", app("front")))
     assert not shop.passes("10.32.1.3", "10.32.1.1")
     assert shop.passes("10.32.1.1", "10.32.1.3") and not shop.passes("10.32.2.1", "10.32.1.3")
-    assert shop.model.policies["shop", "bad"].error.endswith("'nonsense' is no network")
+    assert shop.model.policies["shop", "bad"].error.endswith("'nonsense' is not a valid CIDR")
 
 
-def test_changes_that_undo_each_other_are_none() -> None:
+def test_changes_that_cancel_out_leave_the_plan_unchanged() -> None:
     shop = Shop(policy("p", app("front")))
     delete_object(shop.model, "NetworkPolicy", "p", "shop")
     apply_object(shop.model, "NetworkPolicy", policy("p", app("front")))
@@ -125,8 +125,8 @@ def test_changes_that_undo_each_other_are_none() -> None:
     assert shop.change().unmapped.keys() == {"in4", "in6"}
 
 
-def test_names_that_would_be_equal_are_not(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever finds two selectors of one hash gains nothing by it."""
+def test_hash_collision_gives_distinct_names(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A policy author gains nothing from finding two selectors with the same hash."""
 
     class Same:
         def __init__(self, text: bytes, digest_size: int) -> None:
@@ -147,14 +147,14 @@ def test_names_that_would_be_equal_are_not(monkeypatch: pytest.MonkeyPatch) -> N
     assert shop.passes("10.32.1.2", "10.32.1.1") and not shop.passes("10.32.1.3", "10.32.1.1")
 
 
-def test_multicast_is_judged_where_it_is_not_allowed() -> None:
+def test_multicast_is_filtered_unless_it_is_exempt() -> None:
     alone = {"podSelector": {}, "policyTypes": ["Egress"]}
     deny = {"metadata": {"namespace": "shop", "name": "p"}, "spec": alone}
     assert Shop(deny).passes("10.32.1.1", "224.0.0.251")
     assert not Shop(deny, options=Options(multicast=False)).passes("10.32.1.1", "224.0.0.251")
 
 
-def test_the_chains_behind_services_of_ipvs_do_not_believe_sources() -> None:
+def test_postrouting_hook_adds_an_anti_spoofing_chain() -> None:
     chains = Shop(options=Options(Hook.POSTROUTING)).nodes.kernels["n1"].chains
     assert {(name, chain.base.hook.value, chain.base.priority) for name, chain in chains.items() if chain.base} == {
         ("egress", "postrouting", 94),

@@ -24,7 +24,7 @@ probes = st.lists(connections(), min_size=5, max_size=15).map(lambda drawn: [*PA
 @pytest.mark.timeout(600)
 @settings(max_examples=effort(40, 6), deadline=None)
 @given(histories, probes, st.lists(st.integers(0, 99), max_size=10), options)
-def test_a_plan_that_followed_is_the_plan_made_anew(
+def test_incremental_plan_equals_a_new_plan_and_agrees_with_the_model(
     history: list[list[tuple[Any, ...]]], probes: list[Connection], order: list[int], options: Options
 ) -> None:
     world = World()
@@ -36,7 +36,7 @@ def test_a_plan_that_followed_is_the_plan_made_anew(
         for change in batch:
             world.change(change)
         made = nodes.update()
-        model = world.again(order)
+        model = world.rebuild_model(order)
         dirty = model.take_dirty()
         for name, planner in nodes.planners.items():
             fresh = Planner(model, name, options)

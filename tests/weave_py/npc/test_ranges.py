@@ -23,7 +23,7 @@ blocks = st.lists(st.tuples(networks(), st.lists(networks(), max_size=3).map(tup
 
 
 @given(blocks)
-def test_spans_hold_what_a_block_holds_and_no_exception_of_it(
+def test_merged_blocks_contain_exactly_the_cidrs_without_their_exceptions(
     listed: list[tuple[Network, tuple[Network, ...]]],
 ) -> None:
     found = merge_ip_blocks(listed)

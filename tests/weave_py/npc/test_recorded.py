@@ -60,7 +60,7 @@ def test_incremental_plan_equals_a_new_one_after_each_recorded_pod_event() -> No
     assert max(isolated) > 0 and isolated[-1] == 0
 
 
-def test_a_recorded_policy_lets_pass_what_it_says() -> None:
+def test_recorded_policy_allows_only_its_blocks_and_ports() -> None:
     model = Model()
     policy = recorded("np-create")["response"]["body"]
     policy["spec"]["podSelector"] = {}

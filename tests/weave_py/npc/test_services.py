@@ -18,7 +18,7 @@ from weave_py.npc.compiler.plan import Hook
 from weave_py.npc.model.cluster import Model
 
 SERVICE = "10.96.0.10"
-SERVER, FRIEND, STRANGER = "10.32.1.3", "10.32.1.1", "10.32.3.1"
+SERVER, ALLOWED_CLIENT, DENIED_CLIENT = "10.32.1.3", "10.32.1.1", "10.32.3.1"
 CLIENT = "203.0.113.9"
 NODE_PORT = 30080
 
@@ -59,7 +59,7 @@ def place(request: pytest.FixtureRequest) -> Iterator[Site]:
 
 
 @pytest.mark.parametrize("hook", [Hook.FORWARD, Hook.POSTROUTING])
-def test_policy_is_about_who_is_behind_a_service(place: Site, hook: Hook) -> None:
+def test_policy_applies_to_the_endpoints_of_a_service(place: Site, hook: Hook) -> None:
     case = next(case for case in CASES if case["name"] == "default-deny-ingress")
     model = Model()
     cluster = Cluster(case, model)
@@ -70,8 +70,8 @@ def test_policy_is_about_who_is_behind_a_service(place: Site, hook: Hook) -> Non
     node = Node(place, "n1", model, Options(hook=hook))
     node.start(model.take_dirty())
     rows = [
-        (FRIEND, SERVICE, 80, True),
-        (STRANGER, SERVICE, 80, False),
+        (ALLOWED_CLIENT, SERVICE, 80, True),
+        (DENIED_CLIENT, SERVICE, 80, False),
         # By the service to himself: it is his own address that comes back.
         (SERVER, SERVICE, 80, True),
         # The node, as the kubelet does; and as a client of the service.

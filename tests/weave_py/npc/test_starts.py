@@ -22,7 +22,7 @@ from tests.weave_py.npc.site import Site
 
 Document = dict[str, Any]
 # By IP version: who may call, who may not, and the pod that has all addresses.
-FRIEND, STRANGER = {4: "10.32.1.1", 6: "fd00:32:1::1"}, {4: "10.32.3.1", 6: "fd00:32:3::1"}
+ALLOWED_CLIENT, DENIED_CLIENT = {4: "10.32.1.1", 6: "fd00:32:1::1"}, {4: "10.32.3.1", 6: "fd00:32:3::1"}
 HOME = {4: "10.32.2.2", 6: "fd00:32:2::2"}
 PORT = 80
 _ANSWER = 1.0
@@ -55,22 +55,22 @@ def answered(sock: socket.socket) -> bool:
 def start(daemon: Daemon, sock: socket.socket, name: str, address: str) -> float:
     """Ask as the CNI plugin does; seconds until the answer."""
     began = time.monotonic()
-    question = {"wait": [address], "namespace": "blog", "name": name, "uid": ""}
-    sock.sendall(json.dumps(question).encode() + b"\n")
+    request = {"wait": [address], "namespace": "blog", "name": name, "uid": ""}
+    sock.sendall(json.dumps(request).encode() + b"\n")
     answer = json.loads(sock.recv(4096))
     assert answer == {"ok": True}, answer
     return time.monotonic() - began
 
 
 def run_starts(place: Site, count: int, version: int, *, denied: bool, at_once: int) -> tuple[int, int, list[float]]:
-    """Start pods; how many calls of the friend and of the stranger were answered; seconds that each waited."""
+    """Start pods; returns the answered calls of the allowed and the denied client, and each pod's wait."""
     spec: Document = {"podSelector": {}, "policyTypes": ["Ingress"]}
     peers = [{"namespaceSelector": {"matchLabels": {"team": "retail"}}}]
     spec["ingress"] = [{"from": peers, "ports": [{"port": PORT}]}]
     names = {f"start-{number}": address for number, address in enumerate(addresses(count, version))}
     waited: list[float] = []
-    friend, stranger = FRIEND[version], STRANGER[version]
-    calls: dict[str, list[socket.socket]] = {friend: [], stranger: []}
+    allowed_client, denied_client = ALLOWED_CLIENT[version], DENIED_CLIENT[version]
+    calls: dict[str, list[socket.socket]] = {allowed_client: [], denied_client: []}
     home, host = place.pods[HOME[version]], place.hosts["n1"]
     own = [f"{one}/{16 if version == 4 else 32} dev eth0" for one in names.values()]
     run("ip", "-n", home, "-batch", "-", stdin="".join(f"addr add {one} nodad\n" for one in own))
@@ -115,27 +115,27 @@ def run_starts(place: Site, count: int, version: int, *, denied: bool, at_once: 
             thread.start()
         for thread in threads:
             thread.join()
-        # The error is told once.
-        counts = {friend: 0, stranger: 0}
+        # Reading SO_ERROR clears it, so each answer is counted once.
+        counts = {allowed_client: 0, denied_client: 0}
         deadline = time.monotonic() + 10 * _ANSWER
-        while time.monotonic() < deadline and counts[friend] < count:
-            counts[friend] += sum(map(answered, calls[friend]))
+        while time.monotonic() < deadline and counts[allowed_client] < count:
+            counts[allowed_client] += sum(map(answered, calls[allowed_client]))
             time.sleep(0.1)
         time.sleep(_ANSWER)
-        counts[stranger] += sum(map(answered, calls[stranger]))
-        for sock in calls[friend] + calls[stranger]:
+        counts[denied_client] += sum(map(answered, calls[denied_client]))
+        for sock in calls[allowed_client] + calls[denied_client]:
             sock.close()
     run("ip", "-n", home, "-batch", "-", stdin="".join(f"addr del {one}\n" for one in own))
-    return counts[friend], counts[stranger], waited
+    return counts[allowed_client], counts[denied_client], waited
 
 
 @pytest.mark.parametrize(
     ("count", "version"), [(60, 4), (300, 6), pytest.param(1000, 4, marks=[pytest.mark.long, pytest.mark.timeout(300)])]
 )
 @pytest.mark.parametrize("denied", [True, False], ids=["isolated", "not isolated"])
-def test_the_first_packet_of_a_pod_is_judged(place: Site, count: int, version: int, denied: bool) -> None:
-    friend, stranger, waited = run_starts(place, count, version, denied=denied, at_once=20)
+def test_first_packet_of_a_starting_pod_is_filtered(place: Site, count: int, version: int, denied: bool) -> None:
+    allowed_client, denied_client, waited = run_starts(place, count, version, denied=denied, at_once=20)
     print(f"{count} starts, 20 at once: waited {statistics.median(waited) * 1e3:.1f} ms, "
           f"most {max(waited) * 1e3:.1f} ms")  # fmt: skip
     assert len(waited) == count
-    assert (friend, stranger) == (count, 0 if denied else count)
+    assert (allowed_client, denied_client) == (count, 0 if denied else count)

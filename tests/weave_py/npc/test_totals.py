@@ -5,7 +5,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from weave_py.npc.totals import Totals
 
 
-def test_total_is_the_sum_of_the_rises() -> None:
+def test_total_is_the_sum_of_the_increases() -> None:
     totals, found = Totals(), []
     for readings in ([5], [5, 2], [3], [4], [], [1]):
         family = CounterMetricFamily("frames", "", labels=["peer"])

@@ -16,7 +16,7 @@ CLOSED = (ip_network("10.32.0.0/12"), ip_network("fd00:32::/32"))
 
 
 @pytest.mark.parametrize("options", [Options(), Options(closed=CLOSED), Options(Hook.POSTROUTING, closed=CLOSED)])
-def test_a_container_that_is_no_pod(place: Site, options: Options) -> None:
+def test_address_of_no_pod_is_dropped_in_a_closed_network(place: Site, options: Options) -> None:
     model = Model()
     cluster = Cluster({"fixture": "base", "policies": []}, model)
     nodes = [Node(place, name, model, options) for name in place.hosts]
@@ -25,9 +25,9 @@ def test_a_container_that_is_no_pod(place: Site, options: Options) -> None:
         return Probe(place.namespace_of(source), source, destination, "TCP", 80)
 
     # It lives on n1; the second one asks from n2.
-    askers = [("10.32.1.1", "10.32.3.1"), ("10.32.1.2", "10.32.3.1"), ("fd00:32:1::1", "fd00:32:3::1")]
+    pairs = [("10.32.1.1", "10.32.3.1"), ("10.32.1.2", "10.32.3.1"), ("fd00:32:1::1", "fd00:32:3::1")]
     always = [("192.0.2.11", "10.32.3.1"), ("10.32.3.1", "10.32.1.1"), ("10.32.3.1", "10.32.1.2")]
-    probes = [reach(*ends) for ends in (*askers, *always)]
+    probes = [reach(*ends) for ends in (*pairs, *always)]
     try:
         dirty = model.take_dirty()
         for node in nodes:
@@ -45,7 +45,7 @@ def test_a_container_that_is_no_pod(place: Site, options: Options) -> None:
             node.close()
 
 
-def test_the_flag() -> None:
+def test_unknown_flag_selects_the_closed_networks() -> None:
     environment = {"HOSTNAME": "n1", "IPALLOC_RANGE": "10.40.0.0/13"}
     assert parse([], environment).closed == ()
     assert parse(["--unknown=drop"], environment).closed == (ip_network("10.40.0.0/13"),)

@@ -11,7 +11,8 @@ from linux.nft.elements import Key, KeyType, Member
 from linux.nft.ruleset import Hook, Transaction
 from weave_py.npc.compiler import plan
 from weave_py.npc.compiler.plan import Change, Plan, RangeSet, Rule
-from weave_py.npc.model.traffic import PortRange
+from weave_py.npc.model.traffic import ALL_PORTS, PortRange
+from weave_py.npc.model.verdict import ICMP6
 
 _COMMENT = "network policy of weave; rewritten by weave-npc"
 _KEYS: dict[str, Key] = {
@@ -35,8 +36,6 @@ _HOOKS = {
 }
 _PORTS: KeyType = (Key.PROTOCOL, Key.PORT)
 _PORT_FIELDS = (nf.Field.PROTOCOL, nf.Field.DESTINATION_PORT)
-_ICMPV6 = 58
-_LAST_PORT = 65535
 
 CounterValues = Mapping[str, tuple[int, int]]
 
@@ -118,7 +117,7 @@ def _delete_objects(change: Change) -> Transaction:
         transaction.flush_chain(name)
     for name in change.gone_chains:
         transaction.delete_chain(name)
-    for name in change.gone_maps | change.gone_sets:
+    for name in change.gone_sets:
         transaction.delete_set(name)
     for name in change.gone_counters:
         transaction.delete_counter(name)
@@ -174,7 +173,7 @@ def _translate_match(transaction: Transaction, match: plan.Match) -> nf.Expressi
         case plan.Icmp6Types(ranges):
             types = [Member(bytes((first,)), bytes((last,))) for first, last in ranges]
             anonymous_set = transaction.add_anonymous(Key.ICMPV6_TYPE, types, interval=True)
-            return nf.protocol(_ICMPV6) + nf.within((nf.Field.ICMPV6_TYPE,), anonymous_set)
+            return nf.protocol(ICMP6) + nf.within((nf.Field.ICMPV6_TYPE,), anonymous_set)
         case plan.ToNetwork(network):
             return nf.ip_destination(network)
         case plan.InSet(fields, name, negate):
@@ -186,7 +185,7 @@ def _translate_match(transaction: Transaction, match: plan.Match) -> nf.Expressi
 def _translate_ports(transaction: Transaction, ranges: tuple[PortRange, ...]) -> nf.Expression:
     """One port or one whole protocol needs no set; several ports use a hash set, and ranges an interval set."""
     first = ranges[0]
-    if len(ranges) == 1 and (first.first, first.last) == (0, _LAST_PORT):
+    if len(ranges) == 1 and (first.first, first.last) == ALL_PORTS:
         return nf.protocol(first.protocol)
     interval = any(ports.first != ports.last for ports in ranges)
     members = [Member(_port_key(ports, ports.first), _port_key(ports, ports.last)) for ports in ranges]

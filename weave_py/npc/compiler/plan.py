@@ -268,7 +268,6 @@ class Change:
     mapped: dict[str, dict[bytes, str]] = field(default_factory=dict)
     removed: dict[str, set[bytes]] = field(default_factory=dict)
     gone_chains: set[str] = field(default_factory=set)
-    gone_maps: set[str] = field(default_factory=set)
     gone_sets: set[str] = field(default_factory=set)
     gone_counters: set[str] = field(default_factory=set)
     review: set[bytes] = field(default_factory=set)

@@ -108,9 +108,7 @@ class PodSets:
 
     def ensure_set(self, identity: SetIdentity, size: int) -> str:
         """Return the name of the set for addresses of `size` bytes. The set is created and filled if needed."""
-        shared = self._shared.get(identity)
-        if shared is None:
-            shared = self._create_set(identity)
+        shared = self._shared.get(identity) or self._create_set(identity)
         return shared.names[size]
 
     def hold(self, user: SetUser, needed: set[SetIdentity]) -> None:

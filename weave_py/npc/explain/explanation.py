@@ -10,7 +10,7 @@ from ipaddress import ip_address
 from json import dumps
 from typing import Any
 
-from weave_py.npc.explain.query import End, Query, parse_queries
+from weave_py.npc.explain.query import End, Query
 from weave_py.npc.explain.reasons import explain_mismatch, format_port
 from weave_py.npc.explain.suggest_fix import Proposal, propose
 from weave_py.npc.model.cluster import Model
@@ -91,26 +91,6 @@ class Explanation:
             "ingress": self.ingress.document(),
             "notes": list(self.query.notes),
         }
-
-
-def explain(
-    model: Model,
-    source: str,
-    destination: str,
-    port: str,
-    *,
-    multicast: bool = True,
-    closed: tuple[Network, ...] = (),
-    proposals: bool = False,
-) -> tuple[Explanation, ...]:
-    """Explain a connection such as `shop/front`, `shop/db`, `5432/tcp`, once for each address family.
-
-    Raises UnknownError.
-    """
-    queries = parse_queries(model, source, destination, port)
-    return tuple(
-        explain_query(model, query, multicast=multicast, closed=closed, proposals=proposals) for query in queries
-    )
 
 
 def explain_query(

@@ -60,7 +60,7 @@ def parse_queries(model: Model, source: str, destination: str, port: str) -> tup
     destinations, destination_notes = _resolve_ends(model, destination)
     sizes = [size for size in (4, 16) if size in sources and size in destinations]
     if not sizes:
-        raise QueryError(f"{source} and {destination} have no address of one family")
+        raise QueryError(f"{source} and {destination} have no address family in common")
     return tuple(
         Query(
             sources[size],
@@ -89,8 +89,7 @@ def _resolve_addresses(model: Model, argument: str) -> tuple[list[bytes], list[s
         if not model.nodes.get(node):
             raise QueryError(f"no node {node} with an address is known")
         return sorted(model.nodes[node]), []
-    address = pack_address(argument)
-    if address is not None:
+    if address := pack_address(argument):
         return [address], []
     namespace, slash, name = argument.partition("/")
     if not slash:
@@ -123,17 +122,17 @@ def _make_connection(source: End, destination: End, port: str) -> Connection:
     try:
         transport = Protocol[protocol.upper() or "TCP"]
     except KeyError:
-        raise QueryError(f"{protocol!r} is none of tcp, udp, sctp, icmp") from None
+        raise QueryError(f"{protocol!r} is not one of tcp, udp, sctp, icmp") from None
     return Connection(source.address, destination.address, transport, _resolve_port(destination, port_text, transport))
 
 
 def _resolve_port(destination: End, port_text: str, protocol: Protocol) -> int:
     if port_text.isdecimal():
         if not 1 <= int(port_text) <= ALL_PORTS[1]:
-            raise QueryError(f"{port_text} is no port")
+            raise QueryError(f"{port_text} is not a valid port")
         return int(port_text)
     if destination.pod is None:
-        raise QueryError(f"{destination.argument} is no pod, so it has no port called {port_text!r}")
+        raise QueryError(f"{destination.argument} is not a pod, so it has no port named {port_text!r}")
     number = destination.pod.port_number(NamedPort(port_text, protocol))
     if number is None:
         declared = ", ".join(str(named) for named, _ in destination.pod.ports) or "none"

@@ -32,7 +32,7 @@ def _explain_peer(model: Model, peer: Peer, address: bytes, pod: Pod | None) -> 
         excepted = next(network for network in peer.exceptions if ip in network)
         return f"{ip} is in the exception {excepted} of {peer.network}"
     if pod is None:
-        return f"{ip} is no pod, {peer} wanted"
+        return f"{ip} is not a pod, {peer} wanted"
     return _explain_namespace(model, peer, pod) or _explain_labels(peer.pods, pod.labels, "label", "pod")
 
 
@@ -73,7 +73,7 @@ def _explain_ports(model: Model, rule: PolicyRule, connection: Connection) -> It
 
 def _explain_named_port(named: NamedPort, requested: str, destination: Pod | None) -> str:
     if destination is None:
-        return f"named port {named}: the destination is no pod, so it names none"
+        return f"named port {named}: the destination is not a pod, so it has no named ports"
     number = destination.port_number(named)
     if number is None:
         return f"named port {named} is not declared by {destination}"

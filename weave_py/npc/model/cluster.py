@@ -222,9 +222,7 @@ class Model:
 
     def is_peer(self, peer: PodPeer, pod: Pod) -> bool:
         """Whether a policy peer selects a pod. No namespace selector matches an unknown namespace."""
-        if not self.in_namespaces(peer, pod.namespace):
-            return False
-        return peer.pods.matches(pod.labels)
+        return self.in_namespaces(peer, pod.namespace) and peer.pods.matches(pod.labels)
 
     def in_namespaces(self, peer: PodPeer, namespace: str) -> bool:
         """Whether the peer's namespace selector includes this namespace."""

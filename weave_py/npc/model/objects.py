@@ -93,10 +93,7 @@ def pack_address(text: str) -> bytes | None:
 
 def _parse_pod_addresses(status: Document) -> Iterator[bytes]:
     texts = [entry.get("ip") for entry in status.get("podIPs") or ()] or [status.get("podIP")]
-    for text in texts:
-        address = pack_address(text or "")
-        if address is not None:
-            yield address
+    return filter(None, (pack_address(text or "") for text in texts))
 
 
 def _parse_named_ports(spec: Document) -> Iterator[tuple[NamedPort, int]]:

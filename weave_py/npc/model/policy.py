@@ -128,7 +128,7 @@ def _parse_or_fail_closed(parser: Callable[[], T], strictest: T, errors: list[st
     except PolicyError as error:
         errors.append(str(error))
     except (TypeError, AttributeError, KeyError, ValueError) as error:
-        errors.append(f"not as the API describes a NetworkPolicy: {error}")
+        errors.append(f"malformed NetworkPolicy: {error}")
     return strictest
 
 
@@ -139,7 +139,7 @@ def _parse_policy_types(spec: Mapping[str, Any]) -> tuple[Direction, ...]:
         return tuple(Direction) if spec.get("egress") else (Direction.INGRESS,)
     known = {section[0]: direction for direction, section in _SECTIONS.items()}
     if unknown := [name for name in policy_types if name not in known]:
-        raise PolicyError(f"spec.policyTypes: {unknown[0]!r} is none of {', '.join(known)}")
+        raise PolicyError(f"spec.policyTypes: {unknown[0]!r} is not one of {', '.join(known)}")
     return tuple(direction for name, direction in known.items() if name in policy_types)
 
 
@@ -169,7 +169,7 @@ def _parse_peer(document: Mapping[str, Any], namespace: str, path: str) -> Peer:
     block, pods, namespaces = (document.get(name) for name in ("ipBlock", "podSelector", "namespaceSelector"))
     if block is not None:
         if pods is not None or namespaces is not None:
-            raise PolicyError(f"{path}: ipBlock beside a selector")
+            raise PolicyError(f"{path}: ipBlock cannot be combined with a selector")
         return _parse_ip_block(block, f"{path}.ipBlock")
     if pods is None and namespaces is None:
         raise PolicyError(f"{path}: neither ipBlock, podSelector nor namespaceSelector")
@@ -184,18 +184,18 @@ def _parse_ip_block(document: Mapping[str, Any], path: str) -> IpBlockPeer:
     exceptions = tuple(_parse_cidr(text, f"{path}.except") for text in document.get("except") or ())
     for excepted in exceptions:
         if excepted.version != network.version:
-            raise PolicyError(f"{path}.except: {excepted} is of another family than {network}")
+            raise PolicyError(f"{path}.except: {excepted} is not of the same address family as {network}")
     return IpBlockPeer(network, exceptions)
 
 
 def _parse_cidr(text: object, path: str) -> Network:
     """Parse a CIDR; host bits are ignored."""
     if not isinstance(text, str):
-        raise PolicyError(f"{path}: {text!r} is no network")
+        raise PolicyError(f"{path}: {text!r} is not a valid CIDR")
     try:
         return ip_network(text, strict=False)
     except ValueError as error:
-        raise PolicyError(f"{path}: {text!r} is no network") from error
+        raise PolicyError(f"{path}: {text!r} is not a valid CIDR") from error
 
 
 def _parse_port(document: Mapping[str, Any], path: str) -> PortRange | NamedPort:
@@ -203,16 +203,16 @@ def _parse_port(document: Mapping[str, Any], path: str) -> PortRange | NamedPort
     try:
         protocol = Protocol[protocol_name or "TCP"]
     except KeyError:
-        raise PolicyError(f"{path}.protocol: {protocol_name!r} is none of TCP, UDP, SCTP") from None
+        raise PolicyError(f"{path}.protocol: {protocol_name!r} is not one of TCP, UDP, SCTP") from None
     if port is None:
         if end is not None:
             raise PolicyError(f"{path}: endPort {end} without port")
         return PortRange(protocol, *ALL_PORTS)
     if isinstance(port, str):
         if end is not None:
-            raise PolicyError(f"{path}: endPort {end} beside the named port {port}")
+            raise PolicyError(f"{path}: endPort {end} cannot be combined with the named port {port}")
         return NamedPort(port, protocol)
     last = port if end is None else end
     if not (isinstance(port, int) and isinstance(last, int) and 1 <= port <= last <= ALL_PORTS[1]):
-        raise PolicyError(f"{path}: {port} to {last} is no range of ports")
+        raise PolicyError(f"{path}: {port} to {last} is not a valid port range")
     return PortRange(protocol, port, last)

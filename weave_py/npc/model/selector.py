@@ -75,10 +75,10 @@ EVERYTHING = Selector(())
 def parse(document: object, path: str) -> Selector:
     """Parse a LabelSelector of the API. Raises PolicyError, whose text begins with `path`."""
     if not isinstance(document, Mapping):
-        raise PolicyError(f"{path} is no selector: {document!r}")
+        raise PolicyError(f"{path} is not a label selector: {document!r}")
     labels = document.get("matchLabels") or {}
     if not isinstance(labels, Mapping):
-        raise PolicyError(f"{path}.matchLabels is no map: {labels!r}")
+        raise PolicyError(f"{path}.matchLabels is not a map: {labels!r}")
     requirements = {_make_requirement(str(key), "In", (str(value),)) for key, value in labels.items()}
     for expression in document.get("matchExpressions") or ():
         requirements.add(_parse_expression(expression, f"{path}.matchExpressions"))
@@ -88,9 +88,9 @@ def parse(document: object, path: str) -> Selector:
 def _parse_expression(document: Mapping[str, Any], path: str) -> Requirement:
     operator, values = document.get("operator"), document.get("values") or ()
     if operator not in _OPERATORS:
-        raise PolicyError(f"{path}: operator {operator!r} is none of {', '.join(_OPERATORS)}")
+        raise PolicyError(f"{path}: operator {operator!r} is not one of {', '.join(_OPERATORS)}")
     if not document.get("key"):
-        raise PolicyError(f"{path}: a condition without a key")
+        raise PolicyError(f"{path}: a requirement has no key")
     if (operator in ("In", "NotIn")) != bool(values):
         raise PolicyError(f"{path}: {operator} of {document['key']} with {'' if values else 'no '}values")
     return _make_requirement(str(document["key"]), str(operator), values)

@@ -120,4 +120,4 @@ def _apply_change(service: NameService, registers: bool, record: PodRecord, log:
             service.delete(hostname=record.hostname, container=record.holder, address=record.address)
     except ValueError as error:
         # A pod's name may be too long for a DNS label.
-        log.info("no name for a pod: %s", error)
+        log.info("unable to register a pod's DNS name: %s", error)

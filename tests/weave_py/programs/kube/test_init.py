@@ -15,20 +15,20 @@ from weave_py.programs.kube.init import install_plugin, load_modules, open_setti
 LOG = logging.getLogger("test")
 
 
-def test_where_plugins_go(tmp_path: Path) -> None:
-    told = {"HOST_ROOT": str(tmp_path)}
+def test_plugin_directory_is_the_configured_or_first_existing_one(tmp_path: Path) -> None:
+    environment = {"HOST_ROOT": str(tmp_path)}
     with pytest.raises(
         HostError, match=f"Failed to install the Weave CNI plugin: there is neither {tmp_path}/opt/cni/bin"
     ):
-        plugin_directory(told)
+        plugin_directory(environment)
     (tmp_path / "home/kubernetes/bin").mkdir(parents=True)
-    assert plugin_directory(told) == tmp_path / "home/kubernetes/bin"
+    assert plugin_directory(environment) == tmp_path / "home/kubernetes/bin"
     (tmp_path / "opt/cni/bin").mkdir(parents=True)
-    assert plugin_directory(told) == tmp_path / "opt/cni/bin"
-    assert plugin_directory({**told, "WEAVE_CNI_PLUGIN_DIR": "/elsewhere"}) == Path("/elsewhere")
+    assert plugin_directory(environment) == tmp_path / "opt/cni/bin"
+    assert plugin_directory({**environment, "WEAVE_CNI_PLUGIN_DIR": "/elsewhere"}) == Path("/elsewhere")
 
 
-def test_the_plugin_is_installed(tmp_path: Path) -> None:
+def test_plugin_and_configuration_are_installed(tmp_path: Path) -> None:
     """Beside whatever else the node has there, and its configuration is ours from the first start."""
     (tmp_path / "opt/cni/bin").mkdir(parents=True)
     install_plugin({"HOST_ROOT": str(tmp_path), "HAIRPIN_MODE": "false"}, LOG)
@@ -38,7 +38,7 @@ def test_the_plugin_is_installed(tmp_path: Path) -> None:
     assert written["plugins"][0]["hairpinMode"] is False
 
 
-def test_a_runtime_that_looks_elsewhere(tmp_path: Path) -> None:
+def test_plugin_is_also_installed_for_a_runtime_with_other_directories(tmp_path: Path) -> None:
     """Debian's containerd: the node would be ready, and no pod start. Its root is mounted besides the usual places."""
     usual, node = tmp_path / "host", tmp_path / "node"
     for directory in (usual / "opt/cni/bin", node / "etc/containerd", node / "usr/lib"):
@@ -49,11 +49,11 @@ def test_a_runtime_that_looks_elsewhere(tmp_path: Path) -> None:
     assert os.access(node / "usr/lib/cni/weave-net", os.X_OK) and os.access(usual / "opt/cni/bin/weave-net", os.X_OK)
 
 
-def test_modules_that_are_not_there_are_no_error() -> None:
+def test_missing_kernel_modules_are_not_an_error() -> None:
     load_modules(LOG)
 
 
-def test_settings_become_writable() -> None:
+def test_read_only_proc_sys_is_remounted_writable() -> None:
     """As in a container that is not privileged: /proc/sys is mounted once more, read-only."""
     program = (
         "mount --bind /proc/sys /proc/sys && mount -o remount,bind,ro,nosuid,nodev,noexec /proc/sys && "

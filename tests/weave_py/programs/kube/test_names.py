@@ -30,7 +30,7 @@ def kept(document: dict[str, Any]) -> dict[str, Any]:
 WEB = PodRecord("web.shop.weave.local.", "pod:uid-web", "10.32.0.5")
 
 
-def test_over_a_pods_life() -> None:
+def test_record_follows_a_pods_address_until_its_deletion() -> None:
     made = names()
     assert list(made.on_applied(kept(pod()))) == [(True, WEB)]
     assert list(made.on_applied(kept(pod()))) == []
@@ -40,7 +40,7 @@ def test_over_a_pods_life() -> None:
     assert list(made.on_deleted(kept(pod()))) == []
 
 
-def test_both_addresses_have_the_name() -> None:
+def test_dual_stack_pod_gets_a_record_for_each_address() -> None:
     made, both = names(), pod()
     both["status"]["podIPs"] = [{"ip": "10.32.0.5"}, {"ip": "fd12:3456:789a::a20:5"}]
     six = WEB._replace(address="fd12:3456:789a::a20:5")
@@ -49,7 +49,7 @@ def test_both_addresses_have_the_name() -> None:
 
 
 @pytest.mark.parametrize("other", [pod(address=""), pod(host=True), pod(phase="Succeeded"), pod(phase="Failed")])
-def test_pods_without_an_address_of_their_own(other: dict[str, Any]) -> None:
+def test_pod_without_its_own_address_is_ignored(other: dict[str, Any]) -> None:
     assert trim_pod(other) is None
 
 
@@ -59,7 +59,7 @@ def test_pods_outside_the_overlay_have_no_name() -> None:
         assert list(made.on_applied(kept(pod(address=address)))) == []
 
 
-def test_only_what_matters_is_kept() -> None:
+def test_trimmed_pod_has_only_identity_and_addresses() -> None:
     assert kept(pod()) == {
         "metadata": {"name": "web", "namespace": "shop", "uid": "uid-web"},
         "status": {"addresses": ["10.32.0.5"]},
@@ -76,5 +76,5 @@ def test_new_sandbox_with_the_same_address_is_registered_again() -> None:
 def test_stored_name_of_a_deleted_pod_is_stale_although_its_address_is_in_use() -> None:
     made = names()
     list(made.on_applied(kept(pod())))
-    former = PodRecord("job.shop.weave.local.", "pod:uid-job", WEB.address)
-    assert made.find_stale([WEB, former, ("www.weave.local.", "weave:extern", WEB.address)]) == [former]
+    stale = PodRecord("job.shop.weave.local.", "pod:uid-job", WEB.address)
+    assert made.find_stale([WEB, stale, ("www.weave.local.", "weave:extern", WEB.address)]) == [stale]

@@ -1,0 +1,48 @@
+"""A router that records what `Membership` asks of it, and the nodes of a small cluster."""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+
+from lab.net import patience
+from tests.weave_py.kube.api_server import ApiServer
+from tests.weave_py.kube.nodes import node
+from weave_py.kube.errors import KubeError
+from weave_py.kube.registry import Listed
+
+OWN, OTHER = Listed("00:00:00:00:00:01", "n1"), Listed("00:00:00:00:00:02", "n2")
+
+
+@dataclass
+class Router:
+    """Records the calls that it receives, in order."""
+
+    calls: list[object] = field(default_factory=list)
+    problem: str = ""
+    ring: bool = True
+    refuses: int = 0
+
+    async def connect(self, addresses: Sequence[str], replace: bool) -> None:
+        self.calls.append((tuple(addresses), replace))
+
+    async def remove_peer(self, peer: str) -> None:
+        if self.refuses:
+            self.refuses -= 1
+            raise KubeError("the router does not want to")
+        self.calls.append(peer)
+
+    def trouble(self) -> str:
+        return self.problem
+
+    def has_ring(self) -> bool:
+        return self.ring
+
+
+def put(server: ApiServer, number: int) -> None:
+    server.objects.put("nodes", node(f"n{number}", ("InternalIP", f"10.0.0.{number}")))
+
+
+async def until(condition: Callable[[], bool]) -> None:
+    async with asyncio.timeout(30 * patience()):
+        while not condition():
+            await asyncio.sleep(0.01)
