@@ -137,9 +137,9 @@ class Router:
             if timer is not None:
                 timer.cancel()
 
-    def open_channel(self, name: str, user: Gossiper, *, digest: bool = False) -> Channel:
-        """Register the user of a gossip channel (`Channels.open`)."""
-        return self._channels.open(name, user, digest=digest)
+    def open_channel(self, name: str, gossiper: Gossiper, *, digest: bool = False) -> Channel:
+        """Register the gossiper of a gossip channel (`Channels.open`)."""
+        return self._channels.open(name, gossiper, digest=digest)
 
     def listen(self, listener: Callable[[PeerName, str, bytes], None]) -> None:
         """Have `listener(neighbour, channel, message)` called after a neighbour's own state was merged."""
@@ -295,7 +295,7 @@ class Router:
             raise MeshError(f"Found unknown remote name: {connection.label} at {connection.address}")
         restarted = entry is not None and entry.uid not in (0, features.uid)
         reachable = name in self.routes.unicast_all
-        self.topology.introduce(name, features.nickname, features.uid, features.short_id)
+        self.topology.add_neighbour(name, features.nickname, features.uid, features.short_id)
         if self.topology.lacks_short_id:
             self._choose_short_id()
         self.topology.hold(name)
@@ -456,7 +456,7 @@ class Router:
         """Send the heartbeats of all connections together, with a single timer."""
         self._schedule_heartbeats()
         for connection in list(self._connections.values()):
-            connection.heartbeat()
+            connection.send_heartbeat()
         self._channels.send_digests()
 
     def _schedule_heartbeats(self) -> None:

@@ -118,7 +118,7 @@ class _TcpStream(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         if self._connection is not None:
-            self._connection.lost("EOF")
+            self._connection.on_stream_lost("EOF")
         self.flush()
         return False
 
@@ -126,13 +126,13 @@ class _TcpStream(asyncio.Protocol):
         if self._connection is None:
             return
         if isinstance(exc, TimeoutError):
-            self._connection.timed_out()
+            self._connection.on_timeout()
             return
         path = f"{address_text(self._local)}->{address_text(self._remote)}"
         if isinstance(exc, ConnectionResetError | BrokenPipeError) or exc is None:
-            self._connection.lost(f"read tcp {path}: read: connection reset by peer")
+            self._connection.on_stream_lost(f"read tcp {path}: read: connection reset by peer")
         else:
-            self._connection.lost(f"read tcp {path}: {exc}", by_peer=False)
+            self._connection.on_stream_lost(f"read tcp {path}: {exc}", by_peer=False)
 
     def pause_writing(self) -> None:
         if self._connection is not None:
@@ -225,9 +225,9 @@ class MeshService:
         """Set the overlay that carries frames. Call it before `start`."""
         self.router.attach_overlay(overlay)
 
-    def channel(self, name: str, user: Gossiper) -> Channel:
+    def channel(self, name: str, gossiper: Gossiper) -> Channel:
         """Open a gossip channel."""
-        return self.router.open_channel(name, user)
+        return self.router.open_channel(name, gossiper)
 
     async def start(self, *, accept: bool = True) -> None:
         """Listen and begin dialling. Raises OSError if the port is taken.

@@ -41,12 +41,12 @@ def parse_peer_name(text: str) -> PeerName:
     return PeerName(int.from_bytes(bytes(groups), "big"))
 
 
-def _parse_groups(part: str, whole: str) -> list[int]:
+def _parse_groups(part: str, text: str) -> list[int]:
     if not part:
         return []
     matches = [_GROUP.fullmatch(group) for group in part.split(":")]
     if None in matches:
-        raise InvalidPeerNameError(whole)
+        raise InvalidPeerNameError(text)
     return [int(match[1], 16) for match in matches if match is not None]
 
 

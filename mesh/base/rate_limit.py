@@ -9,7 +9,7 @@ _HOST_BITS = 64
 def source_of(host: str) -> str:
     """The key under which a remote host is limited: its IPv4 address, or the address of its IPv6 /64 network.
 
-    One host can use every address of its /64, so a limit for each IPv6 address would be none.
+    One host can use every address of its /64, so a limit for each IPv6 address would be easy to evade.
     """
     if ":" not in host:
         return host

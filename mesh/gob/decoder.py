@@ -14,7 +14,7 @@ from mesh.gob.descriptors import (
     MAX_TYPES,
     MAX_USER_ID,
     Definition,
-    Shape,
+    TypeShape,
     read_definition,
 )
 from mesh.gob.types import (
@@ -120,11 +120,13 @@ class _Skippers:
         return skip
 
     def _make_skipper(self, definition: Definition) -> Read:
-        if definition.shape is Shape.STRUCT:
+        if definition.shape is TypeShape.STRUCT:
             return self._make_struct_skipper([wire for _, wire in definition.fields])
-        if definition.shape > Shape.MAP:
+        if definition.shape > TypeShape.MAP:
             return Cursor.skip_bytes
-        return self._make_list_skipper(definition.ids, definition.length if definition.shape is Shape.ARRAY else None)
+        return self._make_list_skipper(
+            definition.ids, definition.length if definition.shape is TypeShape.ARRAY else None
+        )
 
     def _make_struct_skipper(self, fields: list[int]) -> Read:
         def skip(cursor: Cursor) -> None:
@@ -176,7 +178,7 @@ class _Planner:
         if depth > MAX_DEPTH:
             raise GobError("gob: types are nested too deeply")
         definition = _find_definition(self._types, wire)
-        if definition.shape is Shape.STRUCT:
+        if definition.shape is TypeShape.STRUCT:
             # Register the struct before its fields are read: a type may contain itself.
             struct = self._kinds[wire] = Struct(definition.name)
             for name, field_wire in definition.fields:
@@ -187,11 +189,11 @@ class _Planner:
         inner = [self.kind_of(id_, depth + 1) for id_ in definition.ids]
         kind: Kind
         match definition.shape:
-            case Shape.ARRAY:
+            case TypeShape.ARRAY:
                 kind = ListOf(inner[0], definition.length)
-            case Shape.SLICE:
+            case TypeShape.SLICE:
                 kind = ListOf(inner[0])
-            case Shape.MAP:
+            case TypeShape.MAP:
                 kind = MapOf(inner[0], inner[1])
             case shape:
                 kind = Opaque(shape)
@@ -220,19 +222,19 @@ class _Planner:
         definition = _find_definition(self._types, wire)
         match kind:
             case Struct():
-                if definition.shape is not Shape.STRUCT:
+                if definition.shape is not TypeShape.STRUCT:
                     raise GobError(f"gob: type mismatch in decoder: want struct type {kind.name}; got non-struct")
                 return self._make_struct_reader(kind, definition, field_name)
             case ListOf(element=element, length=length):
-                if definition.shape is not (Shape.SLICE if length is None else Shape.ARRAY):
+                if definition.shape is not (TypeShape.SLICE if length is None else TypeShape.ARRAY):
                     raise GobError(f"gob: wrong type (list) for received field {field_name}")
                 return _list_reader(self.reader(element, definition.ids[0], field_name), length)
             case MapOf(key=key, value=value):
-                if definition.shape is not Shape.MAP:
+                if definition.shape is not TypeShape.MAP:
                     raise GobError(f"gob: wrong type (map) for received field {field_name}")
                 readers = [self.reader(k, id_, field_name) for k, id_ in zip((key, value), definition.ids, strict=True)]
                 return _map_reader(*readers)
-        if definition.shape <= Shape.MAP:
+        if definition.shape <= TypeShape.MAP:
             raise GobError(f"gob: wrong type (opaque) for received field {field_name}")
         return Cursor.read_bytes
 
@@ -420,7 +422,7 @@ class Decoder:
         definition = self._types.get(wire)
         if wire not in BUILTIN and definition is None:
             raise GobError("gob: unknown type id or corrupted data")
-        if (definition is None or definition.shape is not Shape.STRUCT) and cursor.uint() != 0:
+        if (definition is None or definition.shape is not TypeShape.STRUCT) and cursor.uint() != 0:
             raise GobError("gob: decode: corrupted data: non-zero delta for singleton")
         return wire, cursor
 

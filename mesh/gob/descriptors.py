@@ -16,7 +16,7 @@ MAX_TYPES = 512
 MAX_DEFINITIONS_BYTES = 64 << 10
 
 
-class Shape(IntEnum):
+class TypeShape(IntEnum):
     """The field that is set in a wireType, which gives the shape of the type."""
 
     ARRAY = 0
@@ -32,8 +32,8 @@ _COMMON = 0
 _NAME, _ID = 0, 1
 _FIELDS = 1
 # The wireType fields after Common that hold type ids, and the field that holds a length.
-_IDS = {Shape.ARRAY: (1,), Shape.SLICE: (1,), Shape.MAP: (1, 2)}
-_LENGTH = {Shape.ARRAY: 2}
+_IDS = {TypeShape.ARRAY: (1,), TypeShape.SLICE: (1,), TypeShape.MAP: (1, 2)}
+_LENGTH = {TypeShape.ARRAY: 2}
 
 
 class Definition:
@@ -41,7 +41,7 @@ class Definition:
 
     __slots__ = ("fields", "ids", "length", "name", "shape")
 
-    def __init__(self, shape: Shape) -> None:
+    def __init__(self, shape: TypeShape) -> None:
         self.shape = shape
         self.name = ""
         self.ids: list[int] = []
@@ -53,9 +53,9 @@ def read_definition(cursor: Cursor) -> Definition:
     """The wireType value of a type definition. Raises GobError."""
     definition: Definition | None = None
     for number in _field_numbers(cursor):
-        if definition is not None or number > max(Shape):
+        if definition is not None or number > max(TypeShape):
             raise GobError("gob: malformed type definition")
-        definition = Definition(Shape(number))
+        definition = Definition(TypeShape(number))
         _read_body(cursor, definition)
     if definition is None:
         raise GobError("gob: empty type definition")
@@ -77,7 +77,7 @@ def _read_body(cursor: Cursor, definition: Definition) -> None:
     for number in _field_numbers(cursor):
         if number == _COMMON:
             _read_common(cursor, definition)
-        elif shape is Shape.STRUCT and number == _FIELDS:
+        elif shape is TypeShape.STRUCT and number == _FIELDS:
             definition.fields = [_read_field(cursor) for _ in range(cursor.count())]
         elif number in ids:
             ids[number] = cursor.signed()

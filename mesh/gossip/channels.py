@@ -15,7 +15,7 @@ from mesh.base.errors import MeshError, ProtocolError
 from mesh.base.interfaces import Gossiper, GossipError
 from mesh.base.names import PeerName, format_peer_name
 from mesh.base.timers import CoalescedCall
-from mesh.gossip.membership import MIXED_CHANNEL, Membership
+from mesh.gossip.membership import MIXED_CHANNEL, MeshMembership
 from mesh.gossip.surrogate import Surrogate
 from mesh.session.connection import Connection
 from mesh.session.messages import Tag, decode_gossip, decode_gossip_unicast, encode_gossip, encode_gossip_unicast
@@ -37,7 +37,7 @@ class Channel:
         self.name = name
 
     @property
-    def membership(self) -> Membership:
+    def membership(self) -> MeshMembership:
         return self._channels.membership
 
     def send_state(self, channel: str, peer: PeerName) -> None:
@@ -69,7 +69,7 @@ class Channels:
         self._surrogates: dict[str, Surrogate] = {}
         self._waiting: set[Connection] = set()
         self._flush = CoalescedCall(self._scheduler, 0.0, self._flush_waiting)
-        self.membership = Membership(router, partial(self.broadcast, MIXED_CHANNEL), context)
+        self.membership = MeshMembership(router, partial(self.broadcast, MIXED_CHANNEL), context)
         self.open(MIXED_CHANNEL, self.membership)
 
     def open(self, name: str, gossiper: Gossiper, *, digest: bool = False) -> Channel:
@@ -181,7 +181,7 @@ class Channels:
 
     def send_digests(self) -> None:
         """Send the digests of the topology and of channels to the same neighbours. Called with each heartbeat."""
-        self.membership.heartbeat()
+        self.membership.on_heartbeat()
         for connection in self._topology_gossip.send_digests():
             for name in self._digest_channels:
                 connection.outbox.add_full_state(name)

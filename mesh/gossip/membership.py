@@ -21,7 +21,7 @@ _NOTICE = b"\1"
 
 
 class Subscriber(Protocol):
-    """Receives the events of `Membership`."""
+    """Receives the events of `MeshMembership`."""
 
     def on_peers(self, appeared: Collection[PeerName], ended: Collection[PeerName]) -> None:
         """Incarnations appeared or ended; a restarted peer is in both. Also called when the mesh becomes mixed."""
@@ -30,7 +30,7 @@ class Subscriber(Protocol):
         """Called every 30 s."""
 
 
-class Membership:
+class MeshMembership:
     """The gossiper of the channel `mixed` (`mesh.base.interfaces.Gossiper`). `broadcast` sends on that channel."""
 
     def __init__(self, router: LocalRouter, broadcast: Callable[[bytes], None], context: Context) -> None:
@@ -85,7 +85,7 @@ class Membership:
         if appeared and self._subscribers:
             self._notice.request(self.convergence_time)
 
-    def heartbeat(self) -> None:
+    def on_heartbeat(self) -> None:
         """Run the subscribers' periodic work."""
         if self._subscribers:
             self.refresh()

@@ -8,7 +8,7 @@ its incarnation, so no tombstones are needed. Copies are eventually consistent:
    otherwise it notes the version as missing.
 2. Anti-entropy: routers gossip a digest of their versions every 30 s, after peers appear, and after a repair.
 3. A router that sees a different digest, or misses a version, sends its versions in a request. The response has the
-   full state of each origin that is newer there. A peer gets one response in each `Membership.convergence_time`.
+   full state of each origin that is newer there. A peer gets one response in each `MeshMembership.convergence_time`.
 4. In a mixed mesh (`mesh.gossip.membership`) digests may not get through. There each origin also advertises its own
    state (`Advertiser`). For origins that do not, a router polls new peers, and all peers in turn.
 
@@ -136,11 +136,11 @@ class Advertiser:
 
     def _push_state(self) -> None:
         appeared, self._appeared = self._appeared, {}
-        if (whole := self._make_full_state()) is not None:
+        if (state := self._make_full_state()) is not None:
             for name in appeared:
                 # A peer without a route gets the next beacon.
                 with contextlib.suppress(GossipError):
-                    self._channel.unicast(name, whole)
+                    self._channel.unicast(name, state)
 
 
 class Replica(Generic[Content]):

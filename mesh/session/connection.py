@@ -7,8 +7,8 @@ other connection; its owner (`mesh/router.py`) admits the peer and handles its m
 
 - HANDSHAKE: all bytes go to a `Handshake`, under a timeout. It yields the peer's features and a codec for messages.
 - ADMISSION: lasts for one call to the owner, which refuses the peer by raising an error.
-- ACTIVE: the owner calls `heartbeat`, which also detects a silent peer and starts rekeying. `established` is a separate
-  flag, set once the overlay carries frames; gossip does not wait for it.
+- ACTIVE: the owner calls `send_heartbeat`, which also detects a silent peer and starts rekeying. `established` is a
+  separate flag, set once the overlay carries frames; gossip does not wait for it.
 
 Every failure ends in `close(error)`, which notifies the owner exactly once. `send` never raises, but may close the
 connection, so callers iterate over copies. While the stream is `paused`, gossip waits in the `outbox`; all other
@@ -198,7 +198,7 @@ class Connection:
             self._close_gracefully()
         self._owner.on_closed(self, error)
 
-    def lost(self, reason: str, *, by_peer: bool = True) -> None:
+    def on_stream_lost(self, reason: str, *, by_peer: bool = True) -> None:
         """The peer closed the stream, or the network failed."""
         self.ended_by_peer = by_peer
         handshake = self._handshake
@@ -354,15 +354,15 @@ class Connection:
         except MeshError as error:
             self.close(error)
 
-    def timed_out(self) -> None:
+    def on_timeout(self) -> None:
         """Close the connection because the peer was silent for too long."""
         stage = "failed to receive remote protocol header: " if self.silent else ""
         self.close(PeerTimeoutError(f"{stage}read tcp {address_text(self.local)}->{self.address}: i/o timeout"))
 
-    def heartbeat(self) -> None:
+    def send_heartbeat(self) -> None:
         """Send a heartbeat, or close the connection if the peer was silent for too long."""
         if self._scheduler.now() - self.last_received_at >= self._timing.read_timeout:
-            self.timed_out()
+            self.on_timeout()
             return
         self.send(Tag.HEARTBEAT)
         if self.rekeying is not None:
@@ -372,7 +372,7 @@ class Connection:
 
     def _arm_timeout(self, delay: float) -> None:
         self._cancel_timeout()
-        self._timer = self._scheduler.call_later(delay, self.timed_out)
+        self._timer = self._scheduler.call_later(delay, self.on_timeout)
 
     def _cancel_timeout(self) -> None:
         if self._timer is not None:

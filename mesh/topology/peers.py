@@ -17,7 +17,7 @@ from mesh.topology.links import Link, pending_ends
 from mesh.topology.short_ids import ShortIds
 from mesh.topology.wire import (
     Described,
-    Pair,
+    EncodedEntry,
     count_links,
     decode_pair,
     decode_stream,
@@ -60,7 +60,7 @@ class Entry:
         self.short_id = short_id
         self.has_short_id = has_short_id
         self.links: Mapping[PeerName, Link] = {} if links is None else links
-        self._pair: Pair | None = None
+        self._pair: EncodedEntry | None = None
         self._summary: bytes | None = None
         self._fingerprint: int | None = None
         self._pending: tuple[PeerName, ...] | None = None
@@ -81,7 +81,7 @@ class Entry:
         return self._pending
 
     @property
-    def pair(self) -> Pair:
+    def pair(self) -> EncodedEntry:
         """The entry's bytes in our own encoding."""
         if self._pair is None:
             self._pair = encode_pair(self._describe_with(self.links))
@@ -137,7 +137,7 @@ class Topology:
         uid: int,
         *,
         rng: Random,
-        cache: MutableMapping[Pair, Entry] | None = None,
+        cache: MutableMapping[EncodedEntry, Entry] | None = None,
         short_id: int | None = None,
         limits: Limits = LIMITS,
     ) -> None:
@@ -233,7 +233,7 @@ class Topology:
 
     # --- other peers ---
 
-    def introduce(self, name: PeerName, nickname: str, uid: int, short_id: int | None) -> None:
+    def add_neighbour(self, name: PeerName, nickname: str, uid: int, short_id: int | None) -> None:
         """Record a newly connected peer. An entry from gossip stays, but a new incarnation's short id applies at once.
 
         The kernel's data path sends and receives with that id, and the peer's new entry arrives only a second later.
@@ -287,7 +287,7 @@ class Topology:
             return None
         return not differing
 
-    def _decode_entry(self, pair: Pair) -> Entry:
+    def _decode_entry(self, pair: EncodedEntry) -> Entry:
         if self._cache is not None:
             cached = self._cache.get(pair)
             if cached is not None:

@@ -44,7 +44,7 @@ _LINKS = gob.ListOf(
 )  # fmt: skip
 
 
-class Pair(NamedTuple):
+class EncodedEntry(NamedTuple):
     """The bytes of one described peer: summary struct, and list of links (count first)."""
 
     summary: bytes
@@ -62,7 +62,7 @@ class Described:
     short_id: int
     has_short_id: bool
     links: Mapping[PeerName, Link] = field(default_factory=dict)
-    pair: Pair | None = field(default=None, compare=False, repr=False)
+    pair: EncodedEntry | None = field(default=None, compare=False, repr=False)
 
 
 class _SplitStream(NamedTuple):
@@ -163,7 +163,7 @@ def _basic_fields(kind: gob.Kind) -> list[tuple[str, int]] | None:
 class SplitUpdate(NamedTuple):
     """An undecoded update: the pairs to decode, and the names in the summaries that were known."""
 
-    unknown: list[Pair]
+    unknown: list[EncodedEntry]
     known: list[PeerName]
 
 
@@ -195,13 +195,13 @@ def split_pairs(stream: bytes, known: Mapping[bytes, PeerName] = _NO_SUMMARIES) 
         start, stop = next(spans, (-1, -1))
         if start < 0:
             # A summary without links changes nothing, but must be valid.
-            decode_pair(Pair(summary, b"\0"))
+            decode_pair(EncodedEntry(summary, b"\0"))
         elif not stream.startswith(links_prefix, start, stop):
             return None
         elif summary in known:
             update.known.append(known[summary])
         else:
-            update.unknown.append(Pair(summary, stream[start + links_size : stop]))
+            update.unknown.append(EncodedEntry(summary, stream[start + links_size : stop]))
     return update
 
 
@@ -235,7 +235,7 @@ def decode_stream(stream: bytes) -> list[Described]:
     return peers
 
 
-def decode_pair(pair: Pair) -> Described:
+def decode_pair(pair: EncodedEntry) -> Described:
     """Decode one peer of a stream in the standard layout. Raises GobError."""
     cursor = gob.Cursor(pair.summary)
     described = Described(PeerName(0), "", 0, 0, 0, False)
@@ -266,7 +266,7 @@ def decode_pair(pair: Pair) -> Described:
     return described
 
 
-def count_links(pair: Pair) -> int:
+def count_links(pair: EncodedEntry) -> int:
     """The number of links of an undecoded peer. Raises GobError."""
     return gob.Cursor(pair.links).count()
 
@@ -322,10 +322,10 @@ def encode_summary(peer: Described) -> bytes:
     return summary + b"\0"
 
 
-def encode_pair(peer: Described) -> Pair:
+def encode_pair(peer: Described) -> EncodedEntry:
     """Encode one peer."""
     links = gob.encode_uint(len(peer.links)) + b"".join(map(_encode_link, peer.links.values()))
-    return Pair(encode_summary(peer), links)
+    return EncodedEntry(encode_summary(peer), links)
 
 
 def _encode_link(link: Link) -> bytes:
@@ -340,7 +340,7 @@ def _encode_link(link: Link) -> bytes:
 DESCRIPTORS, _SUMMARY_PREFIX, _LINKS_PREFIX = _own_prefixes()
 
 
-def encode_messages(pair: Pair) -> bytes:
+def encode_messages(pair: EncodedEntry) -> bytes:
     """A pair as the two gob messages that follow our type definitions."""
     return gob.encode_bytes(_SUMMARY_PREFIX + pair.summary) + gob.encode_bytes(_LINKS_PREFIX + pair.links)
 

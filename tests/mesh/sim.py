@@ -25,7 +25,7 @@ from mesh.peering.connection_maker import DirectPeer
 from mesh.router import Router
 from mesh.session.connection import Connection
 from mesh.topology.peers import Entry, Topology
-from mesh.topology.wire import Pair
+from mesh.topology.wire import EncodedEntry
 
 # What the kernel does with the options of mesh/tcp.py, in seconds: the pauses between SYNs, the longest pause between
 # retransmissions, and the idle time before the keep-alive probe of a dialled and an accepted stream.
@@ -269,7 +269,7 @@ class SimWire:
 
     def _report_reset(self) -> None:
         if self.connection is not None:
-            self.owner.work(partial(self.connection.lost, "read tcp: connection reset by peer"))
+            self.owner.work(partial(self.connection.on_stream_lost, "read tcp: connection reset by peer"))
 
 
 class Node:
@@ -400,7 +400,7 @@ class Network:
         self.limits = limits
         self.nodes: dict[int, Node] = {}
         self.by_address: dict[str, Node] = {}
-        self.cache: dict[Pair, Entry] | None = {}
+        self.cache: dict[EncodedEntry, Entry] | None = {}
         self.groups: dict[int, int] = {}
         # Directions, as (sender, receiver), in which TCP segments or UDP datagrams are dropped.
         self.tcp_drops: set[tuple[int, int]] = set()

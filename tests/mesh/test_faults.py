@@ -168,7 +168,7 @@ def test_peer_with_half_open_connection_accepts_its_successor(reset: bool) -> No
             wire.ended()
         else:
             wire.open = False
-            wire.connection.timed_out()
+            wire.connection.on_timeout()
         mesh.clock.run(0.5)
         assert mesh.is_complete(), seed
         assert mesh.host(2).router.termination_count == 1

@@ -28,7 +28,7 @@ class RawClient:
     def receive(self, data: bytes) -> None:
         self.received += data
 
-    def lost(self, reason: str) -> None:
+    def on_stream_lost(self, reason: str) -> None:
         self.error = reason
 
 

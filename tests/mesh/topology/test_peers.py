@@ -167,10 +167,10 @@ def test_order_and_grouping_of_updates_do_not_matter(entries: list[Described], d
 @given(st.lists(ENTRIES, max_size=4))
 def test_removal_keeps_exactly_the_peers_that_links_reach(updates: list[list[Described]]) -> None:
     made = fresh()
-    made.introduce(PeerName(2), "two", 1, 5)
+    made.add_neighbour(PeerName(2), "two", 1, 5)
     made.hold(PeerName(2))
     made.add_link(PeerName(2), "10.0.0.2:6783", True)
-    made.introduce(PeerName(7), "held only", 1, 6)
+    made.add_neighbour(PeerName(7), "held only", 1, 6)
     made.hold(PeerName(7))
     for update in updates:
         made.merge(stream(update))
@@ -194,13 +194,13 @@ def test_removal_keeps_exactly_the_peers_that_links_reach(updates: list[list[Des
 def test_full_state_survives_removal_between_chunks(updates: list[list[Described]], limit: int) -> None:
     """A receiver that removes unreachable peers after every chunk still knows every peer in the end."""
     sender = fresh()
-    sender.introduce(PeerName(2), "two", 1, 5)
+    sender.add_neighbour(PeerName(2), "two", 1, 5)
     sender.add_link(PeerName(2), "10.0.0.2:6783", True)
     for update in updates:
         sender.merge(stream(update))
     sender.remove_unreachable()
     receiver = Topology(PeerName(100), "them", 98, rng=Random(6))
-    receiver.introduce(sender.ourself.name, "us", 99, None)
+    receiver.add_neighbour(sender.ourself.name, "us", 99, None)
     receiver.hold(sender.ourself.name)
     for chunk in sender.encode_full(limit):
         receiver.merge(chunk)
@@ -237,7 +237,7 @@ def test_previous_entry_with_version_too_high_to_supersede_is_ignored(version: i
     merge = made.merge(stream([Described(made.ourself.name, "previous", 98, version, 1, True)]))
     assert not merge.our_version_bumped
     assert made.ourself.version == 0
-    made.introduce(PeerName(2), "two", 1, 5)
+    made.add_neighbour(PeerName(2), "two", 1, 5)
     made.add_link(PeerName(2), "10.0.0.2:6783", True)
     assert made.encode(made.names())
 
@@ -262,7 +262,7 @@ def test_gossiped_placeholder_is_not_a_new_entry() -> None:
 
 def test_link_changes_raise_our_version_and_keep_our_short_id() -> None:
     made = fresh()
-    made.introduce(PeerName(2), "two", 1, 5)
+    made.add_neighbour(PeerName(2), "two", 1, 5)
     versions, short_id, digests = [made.ourself.version], made.ourself.short_id, {made.digest}
     made.add_link(PeerName(2), "10.0.0.2:6783", True)
     assert made.ourself.links[PeerName(2)] == Link(PeerName(2), "10.0.0.2:6783", True, False)
@@ -288,9 +288,9 @@ def test_handshake_of_restarted_peer_changes_only_its_short_id() -> None:
     before = made.get(PeerName(2))
     assert before is not None
     for uid, short_id in ((1, 6), (2, None), (2, 5)):
-        made.introduce(PeerName(2), "restarted", uid, short_id)
+        made.add_neighbour(PeerName(2), "restarted", uid, short_id)
         assert made.get(PeerName(2)) is before
-    made.introduce(PeerName(2), "restarted", 2, 6)
+    made.add_neighbour(PeerName(2), "restarted", 2, 6)
     after = made.get(PeerName(2))
     assert after is not None and made.short_id(PeerName(2)) == 6
     assert (after.nickname, after.uid, after.version) == (before.nickname, before.uid, before.version)
@@ -320,7 +320,7 @@ def test_decoded_entries_are_shared_through_the_cache() -> None:
 
 def test_removal_spares_peer_with_local_connection() -> None:
     made = fresh()
-    made.introduce(PeerName(5), "five", 55, 3)
+    made.add_neighbour(PeerName(5), "five", 55, 3)
     made.hold(PeerName(5))
     assert made.remove_unreachable() == []
     made.release(PeerName(5))

@@ -211,7 +211,7 @@ def star(spokes: list[int]) -> Routes:
     """Neighbours 1, 2, ... of node 100; behind neighbour i hang `spokes[i - 1]` more peers."""
     made = Topology(PeerName(100), "us", 9, rng=Random(1))
     for number, behind in enumerate(spokes, 1):
-        made.introduce(PeerName(number), "", 7, None)
+        made.add_neighbour(PeerName(number), "", 7, None)
         made.add_link(PeerName(number), "", True)
         links = {PeerName(r): Link(PeerName(r), "", True, True) for r in range(1000 * number, 1000 * number + behind)}
         update = Described(PeerName(number), "", 7, 1, 0, False, links)
