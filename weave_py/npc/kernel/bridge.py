@@ -4,13 +4,13 @@ Without them frames that stay on the bridge pass no chain, and policies have no 
 not for the host, and checked regularly.
 """
 
-from ipaddress import ip_address
+from ipaddress import ip_interface
 from pathlib import Path
 
 from pyroute2 import IPRoute
 from pyroute2.netlink.exceptions import NetlinkError
 
-from linux.netlink.messages import complete_listing
+from linux.netlink.rtnetlink import Rtnetlink
 
 IPVS_DEVICE = "kube-ipvs0"
 _BR_NETFILTER = Path("/proc/sys/net/bridge")
@@ -63,8 +63,8 @@ def ipvs() -> bool:
 
 def addresses() -> frozenset[bytes]:
     """All addresses of this node in network byte order."""
-    with IPRoute() as ip:
-        return frozenset(ip_address(one.get_attr("IFA_ADDRESS")).packed for one in complete_listing(ip.get_addr))
+    with Rtnetlink() as host:
+        return frozenset(ip_interface(cidr).packed for cidr in host.addresses())
 
 
 def _is_set(ip: IPRoute, index: int) -> bool:
