@@ -1,5 +1,25 @@
-"""Errors of this host, in one line for people."""
+"""The error type for faults of this host, and the conversion of the kernel's errors into it."""
+
+import contextlib
+import os
+from collections.abc import Iterator
 
 
 class HostError(Exception):
-    """Something on this host is wrong; the text says what, which value, and what to do."""
+    """A fault of this host. The message is one line: what is wrong, which value, and what to do."""
+
+
+def describe_error(error: Exception) -> str:
+    """Return the strerror(3) text of an error, or its own message if it has no error number."""
+    code = getattr(error, "errno", None)
+    return os.strerror(code) if code else str(error)
+
+
+@contextlib.contextmanager
+def as_host_error(message: str, *other_types: type[Exception]) -> Iterator[None]:
+    """Turn an OSError, or an error of one of the other types, into a HostError `message: reason`."""
+    caught: tuple[type[Exception], ...] = (OSError, *other_types)
+    try:
+        yield
+    except caught as error:
+        raise HostError(f"{message}: {describe_error(error)}") from error

@@ -1,4 +1,4 @@
-"""Creates files that only their owner can open, and replaces files so that the change survives a power failure.
+"""Creates files that only their owner can open, and replaces files atomically and durably.
 
 Read permission is enough to lock a file, so a file that others can read also lets them block its owner.
 Source: fcntl(2), "Advisory record locking"; fsync(2).
@@ -45,7 +45,7 @@ def write_atomically(path: Path, content: bytes, mode: int = PRIVATE_FILE) -> No
 
 
 def write_new(path: str | Path, content: bytes, mode: int = PRIVATE_FILE) -> None:
-    """Write a temporary file to the disk, in place of any that an interrupted run left. Raises OSError."""
+    """Write and fsync a temporary file, replacing one that an interrupted process left behind. Raises OSError."""
     Path(path).unlink(missing_ok=True)
     with open(path, "xb", opener=open_private) as file:
         file.write(content)
@@ -55,13 +55,13 @@ def write_new(path: str | Path, content: bytes, mode: int = PRIVATE_FILE) -> Non
 
 
 def rename_durably(old: str | Path, new: str | Path) -> None:
-    """Rename within a directory, replacing `new`, and write the directory to the disk. Raises OSError."""
+    """Rename a file within its directory, replacing `new`, and fsync the directory. Raises OSError."""
     os.rename(old, new)
     sync(Path(new).parent)
 
 
 def sync(path: str | Path) -> None:
-    """Write a file's content, or a directory's entries, to the disk. Raises OSError."""
+    """Flush a file's content, or a directory's entries, to the disk. Raises OSError."""
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)

@@ -1,7 +1,7 @@
-"""Network namespaces: finds a container's by name, id or pid, holds it open, and runs code in it.
+"""Network namespaces: finds a container's by name, ID or PID, holds it open, and runs code in it.
 
-Only a thread enters a namespace, never the process. A namespace is held by descriptor, since the pid of a process that
-ended may be used again. Source: setns(2), namespaces(7).
+Only a helper thread enters a namespace, never the whole process. A namespace is held by a file descriptor, because the
+PID of a process that has exited may be reused. Source: setns(2), namespaces(7).
 """
 
 import contextlib
@@ -19,18 +19,16 @@ from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 from linux.errors import HostError
+from linux.timing import TIMING
 
-_RUNTIME_LIMIT_S = 5.0
-_LOCK_LIMIT_S = 20.0
-_LOCK_POLL_S = 0.02
 _RUN = Path("/run")
 _PID_FILES = (
     "containerd/io.containerd.runtime.v2.task/*/{}*/init.pid",
     "docker/containerd/daemon/io.containerd.runtime.v2.task/*/{}*/init.pid",
     "containers/storage/overlay-containers/{}*/userdata/pidfile",
 )
-# Without `container` Docker also searches images, volumes and services, which takes seconds.
-_INSPECT = (
+# Without `container`, Docker also searches images, volumes and services, which takes seconds.
+_INSPECT_COMMANDS = (
     (("docker", "container", "inspect"), ("State", "Pid")),
     (("podman", "container", "inspect"), ("State", "Pid")),
     (("crictl", "inspect"), ("info", "pid")),
@@ -44,7 +42,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 class Namespace(NamedTuple):
-    """A container's network namespace, held open. `identity` names its interface on the host."""
+    """An open network namespace of a container. The name of its port on the host is derived from `identity`."""
 
     descriptor: int
     identity: str
@@ -52,30 +50,28 @@ class Namespace(NamedTuple):
 
 @contextlib.contextmanager
 def opened(target: str | int) -> Iterator[Namespace]:
-    """Open a namespace: by pid, name or path, or by a container's id or name if a runtime is present.
+    """Open a namespace by PID, name or path, or by a container's ID or name if its runtime is present.
 
-    Raises HostError.
-
-    An open descriptor of a namespace is accepted, too, for namespaces without a path here.
+    A namespace that has no path here can be given as an open descriptor. Raises HostError.
     """
     if isinstance(target, int):
-        _check(target, "the container")
+        _check_namespace(target, "the container")
         yield Namespace(target, str(os.fstat(target).st_ino))
         return
-    path, identity = _resolve(target)
+    path, identity = _resolve_target(target)
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except OSError as error:
         raise HostError(f"unable to open the network namespace of {target!r}: {error.strerror}") from error
     try:
-        _check(descriptor, repr(target))
+        _check_namespace(descriptor, repr(target))
         yield Namespace(descriptor, identity)
     finally:
         os.close(descriptor)
 
 
-def _resolve(target: str, run: Path = _RUN) -> tuple[str, str]:
-    """The path and the identity of a target."""
+def _resolve_target(target: str, run: Path = _RUN) -> tuple[str, str]:
+    """Return the path and the identity of a target."""
     if target.isdecimal() and Path("/proc", target).exists():
         return f"/proc/{target}/ns/net", target
     if target.startswith("/"):
@@ -83,7 +79,7 @@ def _resolve(target: str, run: Path = _RUN) -> tuple[str, str]:
         return target, process[1] if process else Path(target).name
     if "/" not in target and (run / "netns" / target).exists():
         return str(run / "netns" / target), target
-    pid = _recorded_pid(target, run) or _inspected_pid(target)
+    pid = _read_pid_file(target, run) or _query_runtimes(target)
     if pid is None:
         raise HostError(
             f"no container, namespace or process {target!r}: give a pid, a name from 'ip netns', a path, "
@@ -92,49 +88,51 @@ def _resolve(target: str, run: Path = _RUN) -> tuple[str, str]:
     return f"/proc/{pid}/ns/net", str(pid)
 
 
-def _check(descriptor: int, target: str) -> None:
-    theirs = os.fstat(descriptor)
+def _check_namespace(descriptor: int, target: str) -> None:
+    target_stat = os.fstat(descriptor)
     for host in ("/proc/1/ns/net", f"/proc/self/task/{threading.get_native_id()}/ns/net"):
         try:
-            ours = os.stat(host)
+            host_stat = os.stat(host)
         except OSError:
-            # We may not be permitted to look at process 1.
+            # We may not be permitted to inspect PID 1.
             continue
-        if ours.st_dev != theirs.st_dev:
+        if host_stat.st_dev != target_stat.st_dev:
             raise HostError(f"{target} is no network namespace")
-        if ours.st_ino == theirs.st_ino:
+        if host_stat.st_ino == target_stat.st_ino:
             raise HostError(f"{target} runs in the host's own network namespace; attaching to it is refused")
 
 
-def _recorded_pid(container: str, run: Path) -> int | None:
-    """The pid that a runtime stored for a container's id, whole or its first digits. Raises HostError."""
+def _read_pid_file(container: str, run: Path) -> int | None:
+    """Read the PID file that a runtime keeps for a container, given its ID or a prefix of it. Raises HostError."""
     if not _CONTAINER_ID.fullmatch(container):
         return None
-    found = {path.parent: path for pattern in _PID_FILES for path in run.glob(pattern.format(container))}
-    if len(found) > 1:
+    pid_files = {path.parent: path for pattern in _PID_FILES for path in run.glob(pattern.format(container))}
+    if len(pid_files) > 1:
         raise HostError(f"several containers begin with {container!r}: give more digits")
-    for path in found.values():
+    for path in pid_files.values():
         with contextlib.suppress(OSError, ValueError):
             return int(path.read_text())
     return None
 
 
-def _inspected_pid(container: str) -> int | None:
-    """The pid of a running container, from whichever runtime's program knows it; all are asked at the same time."""
+def _query_runtimes(container: str) -> int | None:
+    """Ask the commands of all installed runtimes, concurrently, for the PID of a running container."""
     import shutil
 
-    here = [(command, keys) for command, keys in _INSPECT if shutil.which(command[0]) is not None]
-    if container.startswith("-") or not here:
+    installed = [(command, keys) for command, keys in _INSPECT_COMMANDS if shutil.which(command[0]) is not None]
+    if container.startswith("-") or not installed:
         return None
-    with ThreadPoolExecutor(len(here)) as threads:
-        return next(filter(None, threads.map(lambda runtime: _ask(runtime[0], runtime[1], container), here)), None)
+    with ThreadPoolExecutor(len(installed)) as threads:
+        return next(filter(None, threads.map(lambda runtime: _run_inspect(container, *runtime), installed)), None)
 
 
-def _ask(command: Sequence[str], keys: Sequence[str], container: str) -> int | None:
-    """The pid from a runtime's program; None if it knows no such running container."""
+def _run_inspect(container: str, command: Sequence[str], keys: Sequence[str]) -> int | None:
+    """Return the PID that a runtime's command reports; None if it knows no such running container."""
     try:
-        answer = subprocess.run((*command, container), capture_output=True, timeout=_RUNTIME_LIMIT_S, check=True)
-        document = json.loads(answer.stdout)
+        result = subprocess.run(
+            (*command, container), capture_output=True, timeout=TIMING.inspect_timeout_s, check=True
+        )
+        document = json.loads(result.stdout)
     except (OSError, subprocess.SubprocessError, ValueError):
         return None
     inspected = document[0] if isinstance(document, list) and document else document
@@ -144,9 +142,9 @@ def _ask(command: Sequence[str], keys: Sequence[str], container: str) -> int | N
 
 
 @contextlib.contextmanager
-def locked(namespace: Namespace) -> Iterator[None]:
-    """Lock a namespace against other attaches and detaches. Raises HostError if the lock stays taken."""
-    deadline = time.monotonic() + _LOCK_LIMIT_S
+def lock_namespace(namespace: Namespace) -> Iterator[None]:
+    """Lock a namespace against other attaches and detaches. Raises HostError after a timeout."""
+    deadline = time.monotonic() + TIMING.namespace_lock_timeout_s
     while True:
         try:
             fcntl.flock(namespace.descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -154,34 +152,32 @@ def locked(namespace: Namespace) -> Iterator[None]:
         except BlockingIOError:
             if time.monotonic() > deadline:
                 raise HostError("another attach or detach of this container is still running") from None
-            time.sleep(_LOCK_POLL_S)
+            time.sleep(TIMING.namespace_lock_poll_s)
     try:
         yield
     finally:
         fcntl.flock(namespace.descriptor, fcntl.LOCK_UN)
 
 
-def inside(place: str | int, work: Callable[[], T]) -> T:
-    """Run `work` in a thread of the namespace at a path or descriptor; returns or raises what `work` does.
+def inside(namespace: str | int, work: Callable[[], T]) -> T:
+    """Call `work` in a thread that has entered the network or UTS namespace with this path or descriptor.
 
-    Raises HostError.
-
-    The namespace may be of type network or UTS (host name).
+    Returns or raises what `work` does. Raises HostError if the namespace cannot be entered.
     """
-    return _in_thread(lambda: _enter(place), work)
+    return _run_in_thread(lambda: _enter_namespace(namespace), work)
 
 
 def apart(work: Callable[[], T]) -> T:
-    """Run `work` in a new, empty network namespace, which ends with it. Raises HostError."""
+    """Call `work` in a new, empty network namespace, which is destroyed afterwards. Raises HostError."""
 
-    def leave() -> None:
+    def unshare_network() -> None:
         if _libc.unshare(_CLONE_NEWNET) != 0:
             raise HostError(f"unable to make a network namespace: {os.strerror(ctypes.get_errno())}")
 
-    return _in_thread(leave, work)
+    return _run_in_thread(unshare_network, work)
 
 
-def _in_thread(enter: Callable[[], None], work: Callable[[], T]) -> T:
+def _run_in_thread(enter: Callable[[], None], work: Callable[[], T]) -> T:
     results: list[T] = []
     errors: list[BaseException] = []
 
@@ -200,14 +196,14 @@ def _in_thread(enter: Callable[[], None], work: Callable[[], T]) -> T:
     return results[0]
 
 
-def _enter(place: str | int) -> None:
+def _enter_namespace(namespace: str | int) -> None:
     try:
-        descriptor = os.open(place, os.O_RDONLY | os.O_CLOEXEC) if isinstance(place, str) else os.dup(place)
+        descriptor = os.open(namespace, os.O_RDONLY | os.O_CLOEXEC) if isinstance(namespace, str) else os.dup(namespace)
     except OSError as error:
-        raise HostError(f"unable to open network namespace {place}: {error.strerror}") from error
+        raise HostError(f"unable to open network namespace {namespace}: {error.strerror}") from error
     try:
         if _libc.setns(descriptor, 0) != 0:
             reason = os.strerror(ctypes.get_errno())
-            raise HostError(f"unable to enter namespace {place}: {reason}")
+            raise HostError(f"unable to enter namespace {namespace}: {reason}")
     finally:
         os.close(descriptor)

@@ -1,1 +1,1 @@
-"""BPF programs and maps: a loader for compiled objects, the bpf(2) system call, and attachment to interfaces."""
+"""eBPF without libbpf: reads compiled objects, loads them with bpf(2), and attaches their programs."""

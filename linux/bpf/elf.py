@@ -1,8 +1,8 @@
-"""Reads programs, maps and licence from a compiled BPF object.
+"""Reads the programs, maps and licence from a compiled eBPF object, and links its programs. Sans-IO.
 
 It supports what clang produces: sections, symbols and relocations. A map is a symbol in the section `maps` with five
-numbers (type, sizes of key and value, entries, flags). A program is a section of its own; the functions that it calls
-are in `.text` and are appended to it. No I/O. Source: elf(5); LLVM, "BPF ELF relocations"; Linux,
+numbers (type, key size, value size, entries, flags). Each program is a section of its own. The functions that it calls
+(BPF-to-BPF calls) are in `.text`, which is appended to the program. Source: elf(5); LLVM, "BPF ELF relocations"; Linux,
 Documentation/bpf/btf.rst.
 """
 
@@ -19,20 +19,20 @@ _SYMBOL = struct.Struct("<IBBHQQ")
 _RELOCATION = struct.Struct("<QQ")
 _MAP = struct.Struct("<5I")
 _PROGBITS, _SYMTAB, _REL, _NOBITS = 1, 2, 9, 8
-_EXECUTABLE = 4
-_LOAD_64 = 0x18
-_MAP_REFERENCE = 1
-_CALL, _CALL_OF_OURS = 0x85, 1
-_FUNCTION = 2
-_CALLED, _TYPES = ".text", ".BTF"
+_SHF_EXECINSTR = 4
+_LD_IMM64 = 0x18
+_PSEUDO_MAP_FD = 1
+_CALL, _PSEUDO_CALL = 0x85, 1
+_STT_FUNC = 2
+_TEXT_SECTION, _BTF_SECTION = ".text", ".BTF"
 
 
 class ObjectError(Exception):
-    """The object is damaged or of an unsupported form."""
+    """The object is damaged, or uses a feature that is not supported."""
 
 
 class MapSpec(NamedTuple):
-    """A map as the object declares it. Sizes in bytes."""
+    """A map as the object declares it. Sizes are in bytes."""
 
     name: str
     kind: int
@@ -43,9 +43,9 @@ class MapSpec(NamedTuple):
 
 
 class Program(NamedTuple):
-    """A program's instructions, 8 bytes each. `references`: (instruction, name of the map).
+    """A program's instructions, 8 bytes each. `references` has the index of each instruction that loads a map.
 
-    `functions`: (first instruction, type) of the program itself and of the functions it calls, if the object has types.
+    `functions` has the first instruction and the BTF type ID of the program and its callees, if the object has BTF.
     """
 
     name: str
@@ -53,19 +53,19 @@ class Program(NamedTuple):
     references: tuple[tuple[int, str], ...]
     functions: tuple[tuple[int, int], ...] = ()
 
-    def linked(self, descriptors: dict[str, int]) -> bytes:
-        """The instructions with the descriptors of the maps inserted."""
+    def link_maps(self, descriptors: dict[str, int]) -> bytes:
+        """Return the instructions with the file descriptors of the maps filled in."""
         code = bytearray(self.instructions)
         for index, name in self.references:
-            at = index * 8
-            # This source register marks the number as a map's descriptor.
-            code[at + 1] = (code[at + 1] & 0x0F) | _MAP_REFERENCE << 4
-            struct.pack_into("<i", code, at + 4, descriptors[name])
+            offset = index * 8
+            # This value of the source register marks the immediate as a map's descriptor.
+            code[offset + 1] = (code[offset + 1] & 0x0F) | _PSEUDO_MAP_FD << 4
+            struct.pack_into("<i", code, offset + 4, descriptors[name])
         return bytes(code)
 
 
 class Object(NamedTuple):
-    """The content of an object. `types`: its type information in the kernel's format, or empty."""
+    """The contents of an object. `types` is its BTF data, or empty."""
 
     programs: dict[str, Program]
     maps: dict[str, MapSpec]
@@ -90,7 +90,7 @@ class _Symbol(NamedTuple):
 
 
 class _Code(NamedTuple):
-    """The instructions of a section, with references to maps, calls, and the start of each function by name."""
+    """The instructions of a section, with its references to maps, its calls, and the start of each function."""
 
     instructions: bytes
     references: tuple[tuple[int, str], ...]
@@ -98,97 +98,102 @@ class _Code(NamedTuple):
     functions: dict[str, int]
 
 
-def parse(data: bytes) -> Object:
-    """Parse an object. Raises ObjectError."""
+def parse(image: bytes) -> Object:
+    """Parse an ELF object. Raises ObjectError."""
     try:
-        return _parse(data)
+        return _parse_object(image)
     except (struct.error, IndexError, KeyError, ValueError) as error:
         raise ObjectError(f"the object is damaged: {error}") from error
 
 
-def _parse(data: bytes) -> Object:
-    if data[:6] != _MAGIC:
-        raise ObjectError("this is no 64-bit little-endian ELF object")
-    sections = _sections(data)
+def _parse_object(image: bytes) -> Object:
+    if image[:6] != _MAGIC:
+        raise ObjectError("this is not a 64-bit little-endian ELF object")
+    sections = _parse_sections(image)
     table = next((section for section in sections if section.kind == _SYMTAB), None)
     if table is None:
         raise ObjectError("the object has no symbols")
-    symbols = _symbols(table, sections[table.link].content)
+    symbols = _parse_symbols(table, sections[table.link].content)
     maps: dict[str, MapSpec] = {}
-    for one in symbols:
-        if one.section < len(sections) and sections[one.section].name == "maps" and one.name:
-            maps[one.name] = MapSpec(one.name, *_MAP.unpack_from(sections[one.section].content, one.offset))
+    for symbol in symbols:
+        if symbol.section < len(sections) and sections[symbol.section].name == "maps" and symbol.name:
+            maps[symbol.name] = MapSpec(symbol.name, *_MAP.unpack_from(sections[symbol.section].content, symbol.offset))
     code = {
-        section.name: _code(number, sections, symbols, maps)
+        section.name: _parse_code(number, sections, symbols, maps)
         for number, section in enumerate(sections)
-        if section.kind == _PROGBITS and section.flags & _EXECUTABLE and section.content
+        if section.kind == _PROGBITS and section.flags & _SHF_EXECINSTR and section.content
     }
-    called = code.pop(_CALLED, None)
+    callees = code.pop(_TEXT_SECTION, None)
     contents = {section.name: section.content for section in sections}
-    types = contents.get(_TYPES, b"")
-    numbers = btf.functions(types) if types else {}
-    programs = {name: _program(name, one, called, numbers) for name, one in code.items()}
+    types = contents.get(_BTF_SECTION, b"")
+    type_ids = btf.parse_function_types(types) if types else {}
+    programs = {name: _link_program(name, own, callees, type_ids) for name, own in code.items()}
     return Object(programs, maps, contents.get("license", b"").rstrip(b"\0").decode(), types)
 
 
-def _sections(data: bytes) -> list[_Section]:
-    header = _HEADER.unpack_from(data)
-    machine, offset, size, count, names = header[2], header[6], header[11], header[12], header[13]
+def _parse_sections(image: bytes) -> list[_Section]:
+    header = _HEADER.unpack_from(image)
+    machine, offset, size, count, names_index = header[2], header[6], header[11], header[12], header[13]
     if machine != _MACHINE_BPF:
         raise ObjectError(f"the object is for machine {machine}, not for BPF")
-    rows = [_SECTION.unpack_from(data, offset + size * number) for number in range(count)]
-    texts = data[rows[names][4] : rows[names][4] + rows[names][5]]
+    headers = [_SECTION.unpack_from(image, offset + size * number) for number in range(count)]
+    strings = image[headers[names_index][4] : headers[names_index][4] + headers[names_index][5]]
     return [
         _Section(
-            _text(texts, row[0]),
-            row[1],
-            row[2],
-            b"" if row[1] == _NOBITS else data[row[4] : row[4] + row[5]],
-            row[6],
-            row[7],
+            _read_string(strings, fields[0]),
+            fields[1],
+            fields[2],
+            b"" if fields[1] == _NOBITS else image[fields[4] : fields[4] + fields[5]],
+            fields[6],
+            fields[7],
         )
-        for row in rows
+        for fields in headers
     ]
 
 
-def _symbols(table: _Section, texts: bytes) -> list[_Symbol]:
-    rows = _SYMBOL.iter_unpack(table.content)
-    return [_Symbol(_text(texts, row[0]), row[3], row[4], row[1] & 0xF == _FUNCTION) for row in rows]
+def _parse_symbols(table: _Section, strings: bytes) -> list[_Symbol]:
+    records = _SYMBOL.iter_unpack(table.content)
+    return [
+        _Symbol(_read_string(strings, record[0]), record[3], record[4], record[1] & 0xF == _STT_FUNC)
+        for record in records
+    ]
 
 
-def _text(texts: bytes, at: int) -> str:
-    return texts[at : texts.index(b"\0", at)].decode()
+def _read_string(strings: bytes, offset: int) -> str:
+    return strings[offset : strings.index(b"\0", offset)].decode()
 
 
-def _code(number: int, sections: list[_Section], symbols: list[_Symbol], maps: dict[str, MapSpec]) -> _Code:
+def _parse_code(number: int, sections: list[_Section], symbols: list[_Symbol], maps: dict[str, MapSpec]) -> _Code:
     section = sections[number]
     relocations = next((other for other in sections if other.kind == _REL and other.info == number), None)
     references, calls = [], []
     for offset, info in _RELOCATION.iter_unpack(b"" if relocations is None else relocations.content):
         symbol = symbols[info >> 32]
-        if symbol.name in maps and section.content[offset] == _LOAD_64:
+        if symbol.name in maps and section.content[offset] == _LD_IMM64:
             references.append((offset // 8, symbol.name))
-        elif symbol.function and section.content[offset] == _CALL and sections[symbol.section].name == _CALLED:
+        elif symbol.function and section.content[offset] == _CALL and sections[symbol.section].name == _TEXT_SECTION:
             calls.append((offset // 8, symbol.name))
         else:
-            what = symbol.name or "something without a name"
-            raise ObjectError(f"program {section.name} refers to {what}, which is no map and no function of {_CALLED}")
-    functions = {one.name: one.offset // 8 for one in symbols if one.function and one.section == number}
+            target = symbol.name or "something without a name"
+            raise ObjectError(
+                f"program {section.name} refers to {target}, which is no map and no function of {_TEXT_SECTION}"
+            )
+    functions = {symbol.name: symbol.offset // 8 for symbol in symbols if symbol.function and symbol.section == number}
     return _Code(section.content, tuple(references), tuple(calls), functions)
 
 
-def _program(name: str, own: _Code, called: _Code | None, types: dict[str, int]) -> Program:
-    """A program followed by the functions that it calls."""
+def _link_program(name: str, own: _Code, callees: _Code | None, types: dict[str, int]) -> Program:
+    """Append the functions that a program calls to it, and relocate the calls."""
     parts = [(0, own)]
-    if own.calls and called is not None:
-        parts.append((len(own.instructions) // 8, called))
+    if own.calls and callees is not None:
+        parts.append((len(own.instructions) // 8, callees))
     code = bytearray(b"".join(part.instructions for _, part in parts))
-    places = {function: start + at for start, part in parts for function, at in part.functions.items()}
+    starts = {function: start + index for start, part in parts for function, index in part.functions.items()}
     for start, part in parts:
-        for at, function in part.calls:
-            # A call contains the distance to the function from the next instruction.
-            code[(start + at) * 8 + 1] = code[(start + at) * 8 + 1] & 0x0F | _CALL_OF_OURS << 4
-            struct.pack_into("<i", code, (start + at) * 8 + 4, places[function] - (start + at) - 1)
-    references = tuple((start + at, wanted) for start, part in parts for at, wanted in part.references)
-    typed = sorted((place, types[function]) for function, place in places.items()) if types else ()
+        for index, function in part.calls:
+            # The immediate of a call is the distance from the next instruction to the function.
+            code[(start + index) * 8 + 1] = code[(start + index) * 8 + 1] & 0x0F | _PSEUDO_CALL << 4
+            struct.pack_into("<i", code, (start + index) * 8 + 4, starts[function] - (start + index) - 1)
+    references = tuple((start + index, map_name) for start, part in parts for index, map_name in part.references)
+    typed = sorted((first, types[function]) for function, first in starts.items()) if types else ()
     return Program(name, bytes(code), references, tuple(typed))

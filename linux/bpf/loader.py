@@ -1,7 +1,7 @@
-"""Loads an object into the kernel: its maps, new or existing ones, then its programs.
+"""Loads an eBPF object into the kernel: first its maps, then its programs.
 
-Existing maps are used if they fit, so that forwarding continues while a newer program replaces the old one. With type
-information an object is verified faster, but not every kernel accepts it. Source: bpf(2).
+Existing maps are reused if their parameters match, so that forwarding continues while a newer program replaces the old
+one. An object with BTF data is verified faster, but not every kernel accepts it. Source: bpf(2).
 """
 
 import os
@@ -14,20 +14,20 @@ from linux.bpf.syscall import (
     FunctionTypes,
     Map,
     MapInfo,
+    load_btf,
     load_program,
-    load_types,
-    map_by_id,
+    open_map,
     program_by_id,
     program_info,
 )
 
 SCHED_CLS = 3
 # r0 = 0; exit
-_NOTHING = bytes.fromhex("b7000000000000009500000000000000")
+_EMPTY_PROGRAM = bytes.fromhex("b7000000000000009500000000000000")
 
 
 class Loaded(NamedTuple):
-    """Descriptors of the loaded programs by name of the section, and of their maps by name."""
+    """The descriptors of the loaded programs by section name, and their maps by name."""
 
     programs: Mapping[str, int]
     maps: Mapping[str, Map]
@@ -35,7 +35,7 @@ class Loaded(NamedTuple):
 
 def check(kind: int = SCHED_CLS) -> None:
     """Check that the kernel lets this process load programs. Raises BpfError."""
-    os.close(load_program(kind, "check", _NOTHING, "GPL"))
+    os.close(load_program(kind, "check", _EMPTY_PROGRAM, "GPL"))
 
 
 def load(
@@ -45,33 +45,31 @@ def load(
     only: Container[str] | None = None,
     plain: Callable[[], Object] | None = None,
 ) -> Loaded:
-    """Load all maps, and the programs with these names, by default all.
+    """Load all maps, and the programs named in `only`, by default all. Maps in `existing` are reused if they match.
 
-    Existing maps in `existing` are used if they fit.
-
-    `plain`: an object with the same maps and programs, to load if the kernel refuses the programs of `content`. Raises
-    BpfError.
+    `plain` returns a fallback object with the same maps and programs, which is loaded if the kernel refuses the
+    programs of `content`. Raises BpfError.
     """
-    maps = {name: _map(spec, (existing or {}).get(name)) for name, spec in content.maps.items()}
+    maps = {name: _ensure_map(spec, (existing or {}).get(name)) for name, spec in content.maps.items()}
     try:
-        programs = _programs(content, kind, maps, only)
+        programs = _load_programs(content, kind, maps, only)
     except BpfError:
         if plain is None:
             raise
-        programs = _programs(plain(), kind, maps, only)
+        programs = _load_programs(plain(), kind, maps, only)
     return Loaded(programs, maps)
 
 
-def _programs(content: Object, kind: int, maps: Mapping[str, Map], only: Container[str] | None) -> dict[str, int]:
-    descriptors = {name: made.descriptor for name, made in maps.items()}
-    types = load_types(content.types) if content.types else None
+def _load_programs(content: Object, kind: int, maps: Mapping[str, Map], only: Container[str] | None) -> dict[str, int]:
+    descriptors = {name: bpf_map.descriptor for name, bpf_map in maps.items()}
+    types = load_btf(content.types) if content.types else None
     programs: dict[str, int] = {}
     try:
         for name, program in content.programs.items():
             if only is None or name in only:
-                known = None if types is None else FunctionTypes(types, program.functions)
-                code = program.linked(descriptors)
-                programs[name] = load_program(kind, name, code, content.licence, known)
+                function_types = None if types is None else FunctionTypes(types, program.functions)
+                code = program.link_maps(descriptors)
+                programs[name] = load_program(kind, name, code, content.licence, function_types)
     except BpfError:
         for descriptor in programs.values():
             os.close(descriptor)
@@ -82,24 +80,24 @@ def _programs(content: Object, kind: int, maps: Mapping[str, Map], only: Contain
     return programs
 
 
-def _map(spec: MapSpec, existing: Map | None) -> Map:
-    wanted = MapInfo(spec.kind, spec.key_size, spec.value_size, spec.max_entries, spec.flags, spec.name[:15])
-    if existing is not None and existing.info == wanted:
+def _ensure_map(spec: MapSpec, existing: Map | None) -> Map:
+    parameters = MapInfo(spec.kind, spec.key_size, spec.value_size, spec.max_entries, spec.flags, spec.name[:15])
+    if existing is not None and existing.info == parameters:
         return existing
     try:
-        return Map.create(wanted)
+        return Map.create(parameters)
     except BpfError as error:
         raise BpfError(error.errno, f"map {spec.name}: {error.strerror}") from error
 
 
 def maps_of(programs: Iterable[int]) -> dict[str, Map]:
-    """The maps of loaded programs, given by their ids; deleted ones are skipped. Raises BpfError."""
-    found: dict[str, Map] = {}
-    for number in programs:
-        descriptor = program_by_id(number)
-        for identity in program_info(descriptor).map_ids:
-            one = map_by_id(identity)
-            if found.setdefault(one.info.name, one) is not one:
-                one.close()
+    """Open the maps of loaded programs, given by their IDs, and return them by name. Raises BpfError."""
+    maps: dict[str, Map] = {}
+    for program_id in programs:
+        descriptor = program_by_id(program_id)
+        for map_id in program_info(descriptor).map_ids:
+            bpf_map = open_map(map_id)
+            if maps.setdefault(bpf_map.info.name, bpf_map) is not bpf_map:
+                bpf_map.close()
         os.close(descriptor)
-    return found
+    return maps

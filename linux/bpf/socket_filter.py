@@ -1,4 +1,4 @@
-"""Classic BPF: lets a socket receive only what a small program accepts. Source: <linux/filter.h>, socket(7)."""
+"""Classic BPF socket filters: a socket receives only what a small program accepts. Source: linux/filter.h."""
 
 import ctypes
 import socket

@@ -1,6 +1,6 @@
-"""The bpf(2) system call: creates maps, loads programs, and finds those of other processes.
+"""The bpf(2) system call: creates eBPF maps, loads programs, and opens those of other processes by ID.
 
-Only this module encodes its attributes. The kernel closes descriptors on exec. Source: bpf(2), <linux/bpf.h>.
+Only this module encodes `union bpf_attr`. All descriptors are close-on-exec. Source: bpf(2), linux/bpf.h.
 """
 
 import ctypes
@@ -11,7 +11,7 @@ from enum import IntEnum
 from typing import NamedTuple
 
 _MACHINE = os.uname().machine
-_NUMBER = {"x86_64": 321, "aarch64": 280}.get(_MACHINE)
+_SYS_BPF = {"x86_64": 321, "aarch64": 280}.get(_MACHINE)
 _LOG_SIZE = 1 << 18
 _NAME_SIZE = 15
 _U32 = struct.Struct("=I")
@@ -25,11 +25,11 @@ _INFO_BY_FD = struct.Struct("=IIQ")
 _MAP_INFO = struct.Struct("=IIIIII16s")
 _PROG_INFO = struct.Struct("=II8sIIQQQIIQ16s")
 _MAX_MAPS = 64
-_VERIFIED = 216
+_VERIFIED_INSNS_OFFSET = 216
 
 
 class MapType(IntEnum):
-    """Types of maps."""
+    """The map types that we use."""
 
     HASH = 1
     ARRAY = 2
@@ -54,11 +54,11 @@ class _Command(IntEnum):
 
 
 class BpfError(OSError):
-    """The kernel refused a call. For a program the text ends with the verifier's last lines."""
+    """The kernel refused a call. For a program, the message ends with the last lines of the verifier's log."""
 
 
 class MapInfo(NamedTuple):
-    """The parameters of a map. Sizes in bytes."""
+    """The parameters of a map. Sizes are in bytes."""
 
     kind: int
     key_size: int
@@ -69,7 +69,7 @@ class MapInfo(NamedTuple):
 
 
 class ProgramInfo(NamedTuple):
-    """A loaded program. `tag` identifies its instructions, `map_ids` are the maps that it uses."""
+    """A loaded program. `tag` is a hash of its instructions, and `map_ids` are the maps that it uses."""
 
     name: str
     tag: bytes
@@ -81,33 +81,33 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def _call(command: _Command, attributes: "ctypes.Array[ctypes.c_char] | bytes") -> int:
-    if _NUMBER is None:
+    if _SYS_BPF is None:
         raise BpfError(errno.ENOSYS, f"no bpf(2) known for {_MACHINE}")
     buffer = (
         ctypes.create_string_buffer(bytes(attributes), len(attributes)) if isinstance(attributes, bytes) else attributes
     )
-    result = int(_libc.syscall(_NUMBER, int(command), buffer, len(buffer)))
+    result = int(_libc.syscall(_SYS_BPF, int(command), buffer, len(buffer)))
     if result < 0:
         code = ctypes.get_errno()
         raise BpfError(code, os.strerror(code))
     return result
 
 
-def _name(text: str) -> bytes:
+def _encode_name(text: str) -> bytes:
     return text.encode()[:_NAME_SIZE]
 
 
 class Map:
-    """A map, by its descriptor. Keys and values are bytes; errors are BpfError."""
+    """An open eBPF map. Keys and values are bytes, and errors are raised as BpfError."""
 
     __slots__ = ("_key", "_value", "descriptor", "info")
 
     def __init__(self, descriptor: int) -> None:
         self.descriptor = descriptor
-        self.info = _map_info(descriptor)
+        self.info = _get_map_info(descriptor)
         size = self.info.value_size
         if self.info.kind == MapType.PERCPU_ARRAY:
-            size = (size + 7) // 8 * 8 * possible_cpus()
+            size = (size + 7) // 8 * 8 * count_possible_cpus()
         self._key = ctypes.create_string_buffer(max(self.info.key_size, 1))
         self._value = ctypes.create_string_buffer(size)
 
@@ -115,35 +115,35 @@ class Map:
     def create(cls, info: MapInfo) -> "Map":
         """Create a map. Raises BpfError."""
         attributes = _MAP_CREATE.pack(
-            info.kind, info.key_size, info.value_size, info.max_entries, info.flags, 0, 0, _name(info.name)
+            info.kind, info.key_size, info.value_size, info.max_entries, info.flags, 0, 0, _encode_name(info.name)
         )
         return cls(_call(_Command.MAP_CREATE, attributes))
 
     def get(self, key: bytes) -> bytes | None:
-        """A value; None if the key is missing. For a per-CPU map the values of all CPUs, one after another."""
+        """Look up a key; None if it is missing. A per-CPU map returns the values of all CPUs, concatenated."""
         self._key.raw = key.ljust(len(self._key), b"\0")
-        return self._take(_Command.LOOKUP)
+        return self._read_value(_Command.LOOKUP)
 
     def values(self) -> list[bytes]:
-        """All values of an array, in order."""
+        """Return all values of an array, in order."""
         size, count = self.info.value_size, self.info.max_entries
         keys, values = ctypes.create_string_buffer(4 * count), ctypes.create_string_buffer(size * count)
-        places = (ctypes.addressof(buffer) for buffer in (self._key, keys, values))
+        pointers = (ctypes.addressof(buffer) for buffer in (self._key, keys, values))
         try:
-            _call(_Command.LOOKUP_BATCH, _BATCH.pack(0, *places, count, self.descriptor, 0, 0))
+            _call(_Command.LOOKUP_BATCH, _BATCH.pack(0, *pointers, count, self.descriptor, 0, 0))
         except BpfError as error:
             if error.errno != errno.EINVAL:
                 raise
-            # Before Linux 5.6 there is a call for each.
+            # Kernels before 5.6 have no batch lookup.
             return [self.get(_U32.pack(number)) or bytes(size) for number in range(count)]
         content = values.raw
         return [content[start : start + size] for start in range(0, size * count, size)]
 
     def pop(self) -> bytes | None:
         """Remove and return the oldest value of a queue; None if it is empty."""
-        return self._take(_Command.LOOKUP_AND_DELETE)
+        return self._read_value(_Command.LOOKUP_AND_DELETE)
 
-    def _take(self, command: _Command) -> bytes | None:
+    def _read_value(self, command: _Command) -> bytes | None:
         key = 0 if self.info.key_size == 0 else ctypes.addressof(self._key)
         try:
             _call(command, _ELEMENT.pack(self.descriptor, key, ctypes.addressof(self._value), 0))
@@ -161,7 +161,7 @@ class Map:
         _call(_Command.UPDATE, attributes)
 
     def delete(self, key: bytes) -> None:
-        """Remove a key; no error if it is missing."""
+        """Delete a key, if it exists."""
         self._key.raw = key
         try:
             _call(_Command.DELETE, _ELEMENT.pack(self.descriptor, ctypes.addressof(self._key), 0, 0))
@@ -170,114 +170,118 @@ class Map:
                 raise
 
     def all_keys(self) -> list[bytes]:
-        """All keys; those that change meanwhile may be missing."""
+        """Return all keys; those that change meanwhile may be missing."""
         return self.first_keys(self.info.max_entries)
 
     def first_keys(self, limit: int) -> list[bytes]:
-        """At most `limit` keys."""
-        found: list[bytes] = []
-        following = ctypes.create_string_buffer(self.info.key_size)
+        """Return at most `limit` keys."""
+        keys: list[bytes] = []
+        next_key = ctypes.create_string_buffer(self.info.key_size)
         current = 0
-        while len(found) < limit:
+        while len(keys) < limit:
             try:
-                _call(_Command.NEXT_KEY, _ELEMENT.pack(self.descriptor, current, ctypes.addressof(following), 0))
+                _call(_Command.NEXT_KEY, _ELEMENT.pack(self.descriptor, current, ctypes.addressof(next_key), 0))
             except BpfError as error:
                 if error.errno == errno.ENOENT:
                     break
                 raise
-            found.append(following.raw)
-            self._key.raw = following.raw
+            keys.append(next_key.raw)
+            self._key.raw = next_key.raw
             current = ctypes.addressof(self._key)
-        return found
+        return keys
 
     def close(self) -> None:
         """Close the descriptor. The map exists as long as a program uses it."""
         os.close(self.descriptor)
 
 
-def _map_info(descriptor: int) -> MapInfo:
-    kind, _, key_size, value_size, max_entries, flags, name = _MAP_INFO.unpack_from(_info(descriptor, 88))
+def _get_map_info(descriptor: int) -> MapInfo:
+    kind, _, key_size, value_size, max_entries, flags, name = _MAP_INFO.unpack_from(_get_object_info(descriptor, 88))
     return MapInfo(kind, key_size, value_size, max_entries, flags, name.rstrip(b"\0").decode())
 
 
-def _info(descriptor: int, size: int, content: bytes = b"") -> bytes:
+def _get_object_info(descriptor: int, size: int, content: bytes = b"") -> bytes:
     buffer = ctypes.create_string_buffer(content, size)
     _call(_Command.INFO_BY_FD, _INFO_BY_FD.pack(descriptor, size, ctypes.addressof(buffer)))
     return buffer.raw
 
 
-def map_by_id(number: int) -> Map:
-    """A loaded map by its id. Raises BpfError."""
-    return Map(_call(_Command.MAP_FD_BY_ID, _U32.pack(number) + bytes(8)))
+def open_map(map_id: int) -> Map:
+    """Open an existing map. Raises BpfError."""
+    return Map(_call(_Command.MAP_FD_BY_ID, _U32.pack(map_id) + bytes(8)))
 
 
-def program_by_id(number: int) -> int:
-    """The descriptor of a loaded program. Raises BpfError."""
-    return _call(_Command.PROG_FD_BY_ID, _U32.pack(number) + bytes(8))
+def program_by_id(program_id: int) -> int:
+    """Open a loaded program, and return its descriptor. Raises BpfError."""
+    return _call(_Command.PROG_FD_BY_ID, _U32.pack(program_id) + bytes(8))
 
 
 def program_info(descriptor: int) -> ProgramInfo:
-    """The parameters of a loaded program. Raises BpfError."""
+    """Return the parameters of a loaded program. Raises BpfError."""
     ids = (ctypes.c_uint32 * _MAX_MAPS)()
-    wish = _PROG_INFO.pack(0, 0, bytes(8), 0, 0, 0, 0, 0, 0, _MAX_MAPS, ctypes.addressof(ids), bytes(16))
-    fields = _PROG_INFO.unpack_from(_info(descriptor, 128, wish))
+    request = _PROG_INFO.pack(0, 0, bytes(8), 0, 0, 0, 0, 0, 0, _MAX_MAPS, ctypes.addressof(ids), bytes(16))
+    fields = _PROG_INFO.unpack_from(_get_object_info(descriptor, 128, request))
     map_ids = tuple(ids[: min(fields[9], _MAX_MAPS)])
     return ProgramInfo(fields[11].rstrip(b"\0").decode(), fields[2], map_ids, fields[1])
 
 
-def verified_instructions(descriptor: int) -> int:
-    """The number of instructions that the verifier examined; 0 before Linux 5.16, which does not tell."""
-    return int(_U32.unpack_from(_info(descriptor, _VERIFIED + _U32.size), _VERIFIED)[0])
+def count_verified_instructions(descriptor: int) -> int:
+    """Return the number of instructions that the verifier examined; 0 before Linux 5.16, which does not report it."""
+    return int(
+        _U32.unpack_from(_get_object_info(descriptor, _VERIFIED_INSNS_OFFSET + _U32.size), _VERIFIED_INSNS_OFFSET)[0]
+    )
 
 
 class FunctionTypes(NamedTuple):
-    """Types of a program's functions: a descriptor of BTF data, and (first instruction, type) of each one."""
+    """The descriptor of loaded BTF data, and the first instruction and the type ID of each function of a program."""
 
     descriptor: int
     functions: tuple[tuple[int, int], ...]
 
 
-def load_types(data: bytes) -> int:
-    """Load type information (BTF); returns its descriptor. Raises BpfError."""
-    buffer = ctypes.create_string_buffer(data, len(data))
-    return _call(_Command.BTF_LOAD, _BTF_LOAD.pack(ctypes.addressof(buffer), 0, len(data), 0, 0))
+def load_btf(btf: bytes) -> int:
+    """Load BTF data, and return its descriptor. Raises BpfError."""
+    buffer = ctypes.create_string_buffer(btf, len(btf))
+    return _call(_Command.BTF_LOAD, _BTF_LOAD.pack(ctypes.addressof(buffer), 0, len(btf), 0, 0))
 
 
 def load_program(kind: int, name: str, instructions: bytes, licence: str, types: FunctionTypes | None = None) -> int:
     """Load a program (`kind` is BPF_PROG_TYPE_*); returns its descriptor. Raises BpfError."""
     code = ctypes.create_string_buffer(instructions, len(instructions))
-    rows = b"" if types is None else b"".join(_FUNCTION.pack(*row) for row in types.functions)
-    functions = ctypes.create_string_buffer(rows, len(rows))
-    text = ctypes.create_string_buffer(licence.encode())
+    func_info = b"" if types is None else b"".join(_FUNCTION.pack(*function) for function in types.functions)
+    functions = ctypes.create_string_buffer(func_info, len(func_info))
+    licence_buffer = ctypes.create_string_buffer(licence.encode())
     log = ctypes.create_string_buffer(_LOG_SIZE)
 
-    known = (0, 0, 0, 0)
+    btf_fields = (0, 0, 0, 0)
     if types is not None and types.functions:
-        known = (types.descriptor, _FUNCTION.size, ctypes.addressof(functions), len(types.functions))
+        btf_fields = (types.descriptor, _FUNCTION.size, ctypes.addressof(functions), len(types.functions))
 
-    def attributes(level: int) -> bytes:
-        size, where = (_LOG_SIZE, ctypes.addressof(log)) if level else (0, 0)
+    def encode_attributes(level: int) -> bytes:
+        size, log_address = (_LOG_SIZE, ctypes.addressof(log)) if level else (0, 0)
         return _PROG_LOAD.pack(
-            kind, len(instructions) // 8, ctypes.addressof(code), ctypes.addressof(text), level, size, where, 0, 0,
-            _name(name), 0, 0, *known,
+            kind, len(instructions) // 8, ctypes.addressof(code), ctypes.addressof(licence_buffer), level, size,
+            log_address, 0, 0, _encode_name(name), 0, 0, *btf_fields,
         )  # fmt: skip
 
     try:
-        return _call(_Command.PROG_LOAD, attributes(0))
+        return _call(_Command.PROG_LOAD, encode_attributes(0))
     except BpfError as error:
         if error.errno == errno.EPERM:
             raise BpfError(
                 error.errno, f"program {name}: {error.strerror}; it takes CAP_BPF and CAP_NET_ADMIN"
             ) from error
-        first = error
+        first_error = error
     try:
-        return _call(_Command.PROG_LOAD, attributes(1))
+        return _call(_Command.PROG_LOAD, encode_attributes(1))
     except BpfError:
-        words = log.value.decode(errors="replace").strip().splitlines()[-12:]
-        raise BpfError(first.errno, f"program {name}: {first.strerror}; the verifier: {' | '.join(words)}") from first
+        log_tail = log.value.decode(errors="replace").strip().splitlines()[-12:]
+        raise BpfError(
+            first_error.errno, f"program {name}: {first_error.strerror}; the verifier: {' | '.join(log_tail)}"
+        ) from first_error
 
 
-def possible_cpus() -> int:
-    """The number of values that a per-CPU map has for each key."""
+def count_possible_cpus() -> int:
+    """Return the number of values that a per-CPU map has for each key."""
     with open("/sys/devices/system/cpu/possible") as file:
         return int(file.read().strip().rpartition("-")[2].rpartition(",")[2]) + 1

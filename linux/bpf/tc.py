@@ -1,136 +1,114 @@
-"""Attaches programs to an interface by clsact: `ingress` for arriving packets, `egress` for leaving ones.
+"""Attaches eBPF programs to an interface as tc filters, in the directions `ingress` and `egress` of a clsact qdisc.
 
-A program is replaced in one step, so no packet passes without. It stays when its owner ends and is found again by its
-id. Each direction has places for two programs; the first may pass a packet on to the second. This is written without a
-netlink library, since importing one takes longer than the rest of a router's start.
-Source: tc-bpf(8), <linux/pkt_cls.h>, rtnetlink(7).
+A filter is replaced atomically, so no packet passes unfiltered. It outlives the process that attached it, and the next
+process finds its program by ID. We use two priorities in each direction; the first program may pass a packet on to the
+second. Errors are raised as OSError. Source: tc-bpf(8), linux/pkt_cls.h, rtnetlink(7).
 """
 
 import contextlib
-import os
 import socket
 import struct
-import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from linux.netlink.codec import (
+    NLM_F_CREATE,
+    NLM_F_EXCL,
+    NLM_F_REPLACE,
+    attribute,
+    decode_string,
+    decode_u32,
+    parse_attributes,
+    string,
+    u32,
+)
+from linux.netlink.rtnetlink import Rtnetlink
+from linux.netlink.rtnetlink.events import RTM_DELQDISC, RTM_DELTFILTER
 
 PARENTS = {"ingress": 0xFFFFFFF2, "egress": 0xFFFFFFF3}
-_CLSACT, _CLSACT_HANDLE = 0xFFFFFFF1, 0xFFFF0000
 FIRST, SECOND = 1, 2
-_EVERY_PROTOCOL = 0x0003
-_SET_LINK, _NEW_DISCIPLINE, _NEW_FILTER, _DEL_FILTER, _GET_FILTER, _ERROR, _DONE = 19, 36, 44, 45, 46, 2, 3
-_GET_LINK, _DEL_DISCIPLINE = 18, 37
-_REQUEST, _ACK, _DUMP, _REPLACE, _EXCL, _CREATE = 0x1, 0x4, 0x300, 0x100, 0x200, 0x400
-_HEADER = struct.Struct("=IHHII")
-_MESSAGE = struct.Struct("=B3xiIII")
-_LINK = struct.Struct("=BxHiII")
-_ATTRIBUTE = struct.Struct("=HH")
-_U32 = struct.Struct("=I")
-_UP = 0x1
-_KIND, _OPTIONS = 1, 2
-_CLASS, _DESCRIPTOR, _NAME, _FLAGS, _PROGRAM = 3, 6, 7, 8, 11
+_TC_H_CLSACT, _CLSACT_HANDLE = 0xFFFFFFF1, 0xFFFF0000
+_ETH_P_ALL = 0x0003
+_RTM_NEWQDISC, _RTM_NEWTFILTER, _RTM_GETTFILTER = 36, 44, 46
+# Family, index, handle, parent, and a filter's priority (upper half) and protocol.
+_TCMSG = struct.Struct("=B3xiIII")
+_TCA_KIND, _TCA_OPTIONS = 1, 2
+_TCA_BPF_CLASSID, _TCA_BPF_FD, _TCA_BPF_NAME, _TCA_BPF_FLAGS, _TCA_BPF_ID = 3, 6, 7, 8, 11
 _DIRECT_ACTION = 1
-_TYPE_MASK = 0x3FFF
-_TIMEOUT_S = 5
 
 
 class AttachError(OSError):
-    """The kernel does not accept a program on an interface."""
+    """The kernel refused to attach a program to an interface."""
+
+
+class BpfFilter(NamedTuple):
+    """An attached program. `name` is what `tc filter show` prints."""
+
+    priority: int
+    program_id: int
+    name: str
 
 
 def attach(index: int, programs: Mapping[str, int], place: int = FIRST, name: str = "") -> None:
-    """Run these programs (by direction: descriptors) on an interface, replacing those at this place.
+    """Attach programs (descriptors by direction), replacing those with this priority. Raises AttachError.
 
-    Raises AttachError.
-
-    `name`: shown by `tc filter show`, by default the direction.
+    `name` is the name of the filters, by default their direction.
     """
     try:
-        body = _MESSAGE.pack(0, index, _CLSACT_HANDLE, _CLSACT, 0) + _attribute(_KIND, b"clsact\0")
-        with contextlib.suppress(FileExistsError):
-            _ask(_NEW_DISCIPLINE, _ACK | _CREATE | _EXCL, body)
-        for direction, descriptor in programs.items():
-            info = place << 16 | socket.htons(_EVERY_PROTOCOL)
-            options = _attribute(_CLASS, _U32.pack(1)) + _attribute(_DESCRIPTOR, _U32.pack(descriptor))
-            options += _attribute(_NAME, (name or direction).encode() + b"\0")
-            options += _attribute(_FLAGS, _U32.pack(_DIRECT_ACTION))
-            body = _MESSAGE.pack(0, index, 1, PARENTS[direction], info)
-            body += _attribute(_KIND, b"bpf\0") + _attribute(_OPTIONS, options)
-            _ask(_NEW_FILTER, _ACK | _CREATE | _REPLACE, body)
+        with Rtnetlink() as netlink:
+            qdisc = _TCMSG.pack(0, index, _CLSACT_HANDLE, _TC_H_CLSACT, 0) + string(_TCA_KIND, "clsact")
+            with contextlib.suppress(FileExistsError):
+                netlink.execute(_RTM_NEWQDISC, qdisc, NLM_F_CREATE | NLM_F_EXCL)
+            for direction, descriptor in programs.items():
+                options = u32(_TCA_BPF_CLASSID, 1) + u32(_TCA_BPF_FD, descriptor)
+                options += string(_TCA_BPF_NAME, name or direction) + u32(_TCA_BPF_FLAGS, _DIRECT_ACTION)
+                payload = _TCMSG.pack(0, index, 1, PARENTS[direction], place << 16 | socket.htons(_ETH_P_ALL))
+                payload += string(_TCA_KIND, "bpf") + attribute(_TCA_OPTIONS, options)
+                netlink.execute(_RTM_NEWTFILTER, payload, NLM_F_CREATE | NLM_F_REPLACE)
     except OSError as error:
         raise AttachError(error.errno, error.strerror) from error
 
 
+def list_filters(index: int, direction: str) -> list[BpfFilter]:
+    with Rtnetlink() as netlink:
+        replies = netlink.dump(_RTM_GETTFILTER, _TCMSG.pack(0, index, 0, PARENTS[direction], 0))
+    filters = []
+    for reply in replies:
+        attributes = parse_attributes(reply, _TCMSG.size)
+        is_bpf = decode_string(attributes.get(_TCA_KIND, b"")) == "bpf"
+        options = parse_attributes(attributes.get(_TCA_OPTIONS, b"")) if is_bpf else {}
+        if _TCA_BPF_ID in options:
+            name = decode_string(options.get(_TCA_BPF_NAME, b""))
+            filters.append(BpfFilter(_TCMSG.unpack_from(reply)[4] >> 16, decode_u32(options[_TCA_BPF_ID]), name))
+    return filters
+
+
 def attached(index: int) -> list[int]:
-    """The ids of the programs on an interface. Raises OSError."""
-    return [number for parent in PARENTS.values() for _, number in _programs(index, parent)]
+    """Return the IDs of the programs on an interface."""
+    return [entry.program_id for direction in PARENTS for entry in list_filters(index, direction)]
 
 
-def program_at(index: int, direction: str, place: int) -> int | None:
-    """The id of the program at this place; None if there is none. Raises OSError."""
-    return next((number for where, number in _programs(index, PARENTS[direction]) if where == place), None)
+def program_at(index: int, direction: str, priority: int) -> int | None:
+    """Return the ID of the program with this priority; None if there is none."""
+    return next((entry.program_id for entry in list_filters(index, direction) if entry.priority == priority), None)
 
 
-def detach(index: int, direction: str, place: int) -> None:
-    """Remove the program at this place. Raises OSError."""
-    _ask(_DEL_FILTER, _ACK, _MESSAGE.pack(0, index, 0, PARENTS[direction], place << 16))
+def detach(index: int, direction: str, priority: int) -> None:
+    with Rtnetlink() as netlink:
+        netlink.execute(RTM_DELTFILTER, _TCMSG.pack(0, index, 0, PARENTS[direction], priority << 16))
 
 
 def remove_discipline(index: int) -> None:
-    """Remove the clsact or ingress discipline of an interface, with all its filters. Raises OSError."""
-    _ask(_DEL_DISCIPLINE, _ACK, _MESSAGE.pack(0, index, 0, _CLSACT, 0))
+    """Delete the clsact or ingress qdisc of an interface, with all its filters."""
+    with Rtnetlink() as netlink:
+        netlink.execute(RTM_DELQDISC, _TCMSG.pack(0, index, 0, _TC_H_CLSACT, 0))
 
 
 def is_up(index: int) -> bool:
-    """Whether the interface is set up. Raises OSError."""
-    _, message = _ask(_GET_LINK, _ACK, _LINK.pack(0, 0, index, 0, 0))[0]
-    return bool(_LINK.unpack_from(message)[3] & _UP)
+    with Rtnetlink() as netlink:
+        return (link := netlink.link_at(index)) is not None and link.up
 
 
 def set_up(index: int) -> None:
-    """Set the interface up, after its programs were attached. Raises OSError."""
-    _ask(_SET_LINK, _ACK, _LINK.pack(0, 0, index, _UP, _UP))
-
-
-def _programs(index: int, parent: int) -> Iterator[tuple[int, int]]:
-    """(place, id) of each program."""
-    for kind, message in _ask(_GET_FILTER, _DUMP, _MESSAGE.pack(0, index, 0, parent, 0)):
-        attributes = _attributes(message[_MESSAGE.size :])
-        if kind == _NEW_FILTER and attributes.get(_KIND, b"").rstrip(b"\0") == b"bpf":
-            number = _attributes(attributes.get(_OPTIONS, b"")).get(_PROGRAM)
-            if number is not None:
-                yield _MESSAGE.unpack_from(message)[4] >> 16, int.from_bytes(number, sys.byteorder)
-
-
-def _ask(kind: int, flags: int, body: bytes) -> list[tuple[int, bytes]]:
-    """Send a request; yields (kind, message) of each answer."""
-    found: list[tuple[int, bytes]] = []
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as sock:
-        sock.settimeout(_TIMEOUT_S)
-        sock.bind((0, 0))
-        sock.send(_HEADER.pack(_HEADER.size + len(body), kind, flags | _REQUEST, 1, 0) + body)
-        while True:
-            data = sock.recv(1 << 16)
-            while data:
-                length, answer, *_ = _HEADER.unpack_from(data)
-                message, data = data[_HEADER.size : length], data[(length + 3) & ~3 :]
-                # The last message of a listing carries its error as well.
-                if answer in (_ERROR, _DONE):
-                    code = -int(struct.unpack_from("=i", message)[0])
-                    if code > 0:
-                        raise OSError(code, os.strerror(code))
-                    return found
-                found.append((answer, message))
-
-
-def _attribute(kind: int, payload: bytes) -> bytes:
-    size = _ATTRIBUTE.size + len(payload)
-    return _ATTRIBUTE.pack(size, kind) + payload + bytes(-size % 4)
-
-
-def _attributes(data: bytes) -> dict[int, bytes]:
-    found: dict[int, bytes] = {}
-    while len(data) >= _ATTRIBUTE.size:
-        length, kind = _ATTRIBUTE.unpack_from(data)
-        found[kind & _TYPE_MASK] = data[_ATTRIBUTE.size : length]
-        data = data[(max(length, _ATTRIBUTE.size) + 3) & ~3 :]
-    return found
+    with Rtnetlink() as netlink:
+        netlink.set_up(index)

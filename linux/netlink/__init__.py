@@ -1,1 +1,1 @@
-"""Netlink protocols: rtnetlink, XFRM, conntrack and sock_diag."""
+"""Netlink: one `codec` and one `session`, and on top of them rtnetlink, XFRM, conntrack and sock_diag."""

@@ -1,65 +1,102 @@
-"""Deletes connection tracking entries of the mesh's UDP port when the router stops.
+"""Lists and deletes the entries of the kernel's connection tracking (conntrack).
 
-NAT rules apply only to new connections, so an old entry would hide rules that are added before the next router starts.
+Source: linux/netfilter/nfnetlink_conntrack.h.
 """
 
 import contextlib
 import socket
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import NamedTuple
 
-if TYPE_CHECKING:
-    from pyroute2.netlink.nfnetlink.nfctsocket import NFCTAttrTuple
+from linux.netlink.codec import (
+    NETLINK_NETFILTER,
+    NFGENMSG_SIZE,
+    attribute,
+    decode_be,
+    encode_nfgenmsg,
+    nested,
+    parse_attributes,
+)
+from linux.netlink.session import Session
 
-_COUNT = Path("/proc/sys/net/netfilter/nf_conntrack_count")
-_FAMILIES = {socket.AF_INET: "CTA_IP_V4", socket.AF_INET6: "CTA_IP_V6"}
+_COUNT_SYSCTL = Path("/proc/sys/net/netfilter/nf_conntrack_count")
+_CT_GET, _CT_DELETE = 0x101, 0x102
+_CTA_TUPLE_ORIG, _CTA_TUPLE_REPLY, _CTA_ID = 1, 2, 12
+_CTA_TUPLE_IP, _CTA_TUPLE_PROTO = 1, 2
+_CTA_PROTO_NUM, _CTA_PROTO_SRC_PORT, _CTA_PROTO_DST_PORT = 1, 2, 3
+# The attributes that hold the source and the destination address, by family.
+_CTA_IP: dict[int, tuple[int, int]] = {socket.AF_INET: (1, 2), socket.AF_INET6: (3, 4)}
+
+
+class FiveTuple(NamedTuple):
+    """One direction of a connection. Addresses are packed; the ports are 0 if the protocol has none."""
+
+    source: bytes
+    destination: bytes
+    source_port: int
+    destination_port: int
+    protocol: int
+
+
+class ConntrackEntry(NamedTuple):
+    """A tracked connection: the tuple of its first packet, that of replies, and the payload that selects it."""
+
+    original: FiveTuple
+    reply: FiveTuple
+    selector: bytes
+
+
+class Conntrack(Session):
+    """A conntrack session in the namespace of the thread that creates it. Errors are raised as OSError."""
+
+    def __init__(self) -> None:
+        super().__init__(NETLINK_NETFILTER)
+
+    def list_entries(self, keep: Callable[[bytes], bool] | None = None) -> Iterator[ConntrackEntry]:
+        """Yield the IP connections. `keep` can reject a raw message, which is much cheaper than parsing it."""
+        for payload in self.dump(_CT_GET, encode_nfgenmsg(socket.AF_UNSPEC), keep):
+            family, attributes = payload[0], parse_attributes(payload, NFGENMSG_SIZE)
+            if family in _CTA_IP and _CTA_TUPLE_REPLY in attributes:
+                original, reply = attributes[_CTA_TUPLE_ORIG], attributes[_CTA_TUPLE_REPLY]
+                selector = encode_nfgenmsg(family) + nested(_CTA_TUPLE_ORIG, original)
+                selector += attribute(_CTA_ID, attributes[_CTA_ID]) if _CTA_ID in attributes else b""
+                yield ConntrackEntry(_parse_tuple(family, original), _parse_tuple(family, reply), selector)
+
+    def delete_entry(self, entry: ConntrackEntry) -> bool:
+        """Delete an entry; return whether it still existed."""
+        try:
+            self.execute(_CT_DELETE, entry.selector)
+        except FileNotFoundError:
+            return False
+        return True
 
 
 def active() -> bool:
-    """Whether the kernel tracks any connection in this namespace."""
+    """Return whether the kernel tracks any connection in this namespace."""
     try:
-        return int(_COUNT.read_text()) > 0
+        return int(_COUNT_SYSCTL.read_text()) > 0
     except (OSError, ValueError):
         return False
 
 
 def forget_udp(port: int) -> int:
-    """Delete all tracked UDP connections to a port; returns their number.
+    """Delete the entries of all UDP flows to a port; return their number, or 0 without conntrack or permission.
 
-    0 if nothing is tracked, or without permission to look.
+    This is done for the mesh's port when the router stops. NAT rules apply only to new connections, so an old entry
+    would hide rules that are added before the next router starts.
     """
-    # Imported late: a router that starts checks only whether there is anything to delete.
-    from pyroute2 import NFCTSocket
-    from pyroute2.netlink.exceptions import NetlinkError
-
-    count = 0
-    with contextlib.suppress(NetlinkError, OSError), NFCTSocket() as tracker:
-        for connection in list(tracker.dump()):
-            flow = _flow(connection)
-            if flow is None or (flow.proto, flow.dport) != (socket.IPPROTO_UDP, port):
-                continue
-            # The entry may have expired.
-            with contextlib.suppress(NetlinkError):
-                tracker.entry("del", tuple_orig=flow)
-                count += 1
-    return count
+    deleted = 0
+    with contextlib.suppress(OSError), Conntrack() as conntrack:
+        for entry in conntrack.list_entries():
+            if (entry.original.protocol, entry.original.destination_port) == (socket.IPPROTO_UDP, port):
+                deleted += conntrack.delete_entry(entry)
+    return deleted
 
 
-def _flow(connection: object) -> "NFCTAttrTuple | None":
-    """Addresses and ports of the first packet."""
-    from pyroute2.netlink.nfnetlink.nfctsocket import NFCTAttrTuple
-
-    origin = connection.get_attr("CTA_TUPLE_ORIG")  # type: ignore[attr-defined]
-    family = connection["nfgen_family"]  # type: ignore[index]
-    if origin is None or family not in _FAMILIES:
-        return None
-    address, transport = origin.get_attr("CTA_TUPLE_IP"), origin.get_attr("CTA_TUPLE_PROTO")
-    prefix = _FAMILIES[family]
-    return NFCTAttrTuple(
-        family=family,
-        saddr=address.get_attr(f"{prefix}_SRC"),
-        daddr=address.get_attr(f"{prefix}_DST"),
-        proto=transport.get_attr("CTA_PROTO_NUM"),
-        sport=transport.get_attr("CTA_PROTO_SRC_PORT"),
-        dport=transport.get_attr("CTA_PROTO_DST_PORT"),
-    )
+def _parse_tuple(family: int, payload: bytes) -> FiveTuple:
+    attributes = parse_attributes(payload)
+    addresses, transport = parse_attributes(attributes[_CTA_TUPLE_IP]), parse_attributes(attributes[_CTA_TUPLE_PROTO])
+    source, destination = _CTA_IP[family]
+    ports = decode_be(transport.get(_CTA_PROTO_SRC_PORT)), decode_be(transport.get(_CTA_PROTO_DST_PORT))
+    return FiveTuple(addresses[source], addresses[destination], *ports, transport[_CTA_PROTO_NUM][0])

@@ -1,51 +1,47 @@
-"""Looks up network interfaces, their addresses, and ports of a bridge. Source: rtnetlink(7)."""
+"""Single look-ups of interfaces and addresses in the calling thread's namespace, each in a session of its own."""
 
 from linux.netlink.rtnetlink import Link, Rtnetlink
 
 
 def links() -> tuple[Link, ...]:
-    """All interfaces of the calling thread's namespace; repeated if they change during the listing."""
-    with Rtnetlink() as host:
-        return host.links()
+    with Rtnetlink() as netlink:
+        return netlink.links()
 
 
 def by_name(name: str) -> Link | None:
-    """The interface with this name."""
-    with Rtnetlink() as host:
-        return host.link(name)
-
-
-def exists(name: str) -> bool:
-    """Whether an interface with this name exists."""
-    return by_name(name) is not None
+    with Rtnetlink() as netlink:
+        return netlink.link(name)
 
 
 def by_index(index: int) -> Link | None:
-    """The interface with this index."""
-    with Rtnetlink() as host:
-        return host.link_at(index)
+    with Rtnetlink() as netlink:
+        return netlink.link_at(index)
+
+
+def exists(name: str) -> bool:
+    return by_name(name) is not None
 
 
 def addresses(index: int) -> list[str]:
-    """The addresses of an interface, `ip/prefix`, without link-local ones."""
-    with Rtnetlink() as host:
-        return host.addresses(index)
+    """Return the addresses of an interface as `ip/prefix`, except link-local ones."""
+    with Rtnetlink() as netlink:
+        return netlink.addresses(index)
 
 
 def own_addresses() -> frozenset[str]:
-    """All addresses of this host, without prefix length."""
-    with Rtnetlink() as host:
-        return frozenset(text.partition("/")[0] for text in host.addresses())
+    """Return all addresses of this host, without prefix lengths."""
+    with Rtnetlink() as netlink:
+        return frozenset(cidr.partition("/")[0] for cidr in netlink.addresses())
 
 
 def ports(bridge: str) -> tuple[Link, ...]:
-    """The ports of a bridge; none if there is no such bridge."""
-    found = links()
-    master = next((link.index for link in found if link.name == bridge), None)
-    return () if master is None else tuple(link for link in found if link.master == master)
+    """Return the ports of a bridge; none if it does not exist."""
+    all_links = links()
+    master = next((link.index for link in all_links if link.name == bridge), None)
+    return () if master is None else tuple(link for link in all_links if link.master == master)
 
 
 def namespace_number(descriptor: int) -> int | None:
-    """The number that our namespace has for another one; None if it has none."""
-    with Rtnetlink() as host:
-        return host.namespace_number(descriptor)
+    """Return the nsid of the namespace with this file descriptor; None if it has not been assigned one."""
+    with Rtnetlink() as netlink:
+        return netlink.namespace_number(descriptor)

@@ -1,28 +1,24 @@
-"""Reads routes: whether this host already uses an address range, and the routes of a container.
-
-Source: rtnetlink(7).
-"""
+"""Checks whether an IPv4 range overlaps with this host's routes, and suggests a remedy."""
 
 import re
 import socket
 from ipaddress import IPv4Interface, IPv4Network
 from typing import NamedTuple
 
-from linux.netlink.rtnetlink import KernelRoute, Route, Rtnetlink
+from linux.netlink.rtnetlink import Rtnetlink
+from linux.netlink.rtnetlink.route import REJECT_TYPES, RouteEntry
 
-# Types of routes that lead nowhere.
-_DEAD_ENDS = {6: "blackhole", 7: "unreachable", 8: "prohibit", 9: "throw"}
-# Docker names the bridge of a network by the network's identifier.
+# Docker names the bridge of a network after the network's ID.
 _DOCKER_NETWORK = re.compile(r" dev br-([0-9a-f]{12})$")
-# Routes to larger networks are ignored: VPNs set halves of a default route (0.0.0.0/1, 128.0.0.0/1).
+# Routes to larger networks are ignored, because VPNs install halves of a default route (0.0.0.0/1, 128.0.0.0/1).
 _MIN_PREFIX_BITS = 8
 _SUGGESTIONS = tuple(map(IPv4Interface, ("10.32.0.0/12", "172.30.0.0/16", "10.200.0.0/16", "192.168.192.0/18")))
 
 
 class Overlap(NamedTuple):
-    """A network or address for which this host already has routes. `network`: that of the first one.
+    """A requested network or address for which this host already has routes. `network` is that of the first route.
 
-    `routes`: all of them as `ip route` shows them. Another network may have left one for each of its hosts.
+    `routes` are all of them, as `ip route` shows them; another overlay may have left one for each of its hosts.
     """
 
     wanted: IPv4Interface
@@ -31,72 +27,66 @@ class Overlap(NamedTuple):
     suggestion: str = ""
 
     def __str__(self) -> str:
-        """The text of Weave Net."""
+        """Return the message that Weave Net prints."""
         kind = "Network" if _is_network(self.wanted) else "Address"
         return f"{kind} {self.wanted} overlaps with existing route {self.network} on host"
 
     @property
     def remedy(self) -> str:
-        """What to do about it, for people."""
+        """Advice for the operator."""
         example = f", as in --ipalloc-range={self.suggestion}" if self.suggestion else ""
-        which = "the route" if len(self.routes) == 1 else f"these {len(self.routes)} routes"
-        return f"choose another range on all hosts{example}, or, if nobody needs {which}: {self.removal}"
+        routes = "the route" if len(self.routes) == 1 else f"these {len(self.routes)} routes"
+        return f"choose another range on all hosts{example}, or, if nobody needs {routes}: {self.removal}"
 
     @property
     def removal(self) -> str:
-        """The command that removes the routes, or the networks of Docker that need them."""
-        return " && ".join(dict.fromkeys(map(_removal, self.routes)))
+        """The command that removes the routes, or the Docker networks that they belong to."""
+        return " && ".join(dict.fromkeys(map(_format_removal, self.routes)))
 
 
-def overlap(wanted: IPv4Interface, bridge: str) -> Overlap | None:
-    """The routes that a network collides with or, if it has host bits, an address; None without any.
+def overlap(cidr: IPv4Interface, bridge: str) -> Overlap | None:
+    """Find the routes that collide with a network or, if `cidr` has host bits, with an address.
 
-    Ignored are routes by the bridge, which are the overlay's own, and the default route.
+    The default route is ignored, and so are routes through the bridge, which are the overlay's own.
     """
-    routes = _foreign_routes(bridge)
-    found = [(network, text) for network, text in routes if _collides(wanted, network)]
-    if not found:
+    routes = _list_foreign_routes(bridge)
+    colliding = [(network, text) for network, text in routes if _collides_with(cidr, network)]
+    if not colliding:
         return None
-    free = (each for each in _SUGGESTIONS if not any(_collides(each, used) for used, _ in routes))
-    return Overlap(wanted, found[0][0], tuple(text for _, text in found), str(next(free, "")))
+    free = (candidate for candidate in _SUGGESTIONS if not any(_collides_with(candidate, used) for used, _ in routes))
+    return Overlap(cidr, colliding[0][0], tuple(text for _, text in colliding), str(next(free, "")))
 
 
-def _removal(route: str) -> str:
+def _format_removal(route: str) -> str:
     docker = _DOCKER_NETWORK.search(route)
     return f"docker network rm {docker[1]}" if docker else f"ip route del {route}"
 
 
-def _is_network(wanted: IPv4Interface) -> bool:
-    return wanted.ip == wanted.network.network_address
+def _is_network(cidr: IPv4Interface) -> bool:
+    return cidr.ip == cidr.network.network_address
 
 
-def _collides(wanted: IPv4Interface, network: IPv4Network) -> bool:
-    return wanted.network.overlaps(network) if _is_network(wanted) else wanted.ip in network
+def _collides_with(cidr: IPv4Interface, network: IPv4Network) -> bool:
+    return cidr.network.overlaps(network) if _is_network(cidr) else cidr.ip in network
 
 
-def _foreign_routes(bridge: str) -> list[tuple[IPv4Network, str]]:
-    """The networks that this host has other routes to, with the routes as `ip route` shows them."""
+def _list_foreign_routes(bridge: str) -> list[tuple[IPv4Network, str]]:
+    """Return destination and text of each route that does not use the bridge."""
     with Rtnetlink() as host:
         link = host.link(bridge)
         return [
-            (IPv4Network(route.way.destination), _text(route))
-            for route in host.routes()
-            if route.way.destination.prefixlen >= _MIN_PREFIX_BITS
-            # A route that leads nowhere has no interface.
-            and (link is None or route.index != link.index)
+            (IPv4Network(entry.way.destination), _format_route(entry))
+            for entry in host.routes()
+            if entry.way.destination.prefixlen >= _MIN_PREFIX_BITS
+            # A blackhole or unreachable route has no interface.
+            and (link is None or entry.index != link.index)
         ]
 
 
-def _text(route: KernelRoute) -> str:
-    words = [_DEAD_ENDS.get(route.kind, ""), str(route.way.destination)]
-    if route.way.gateway is not None:
-        words += ["via", str(route.way.gateway)]
-    if route.index is not None and not words[0]:
-        words += ["dev", socket.if_indextoname(route.index)]
-    return " ".join(filter(None, words))
-
-
-def routes_by(host: Rtnetlink, index: int) -> set[Route]:
-    """The routes through an interface, of both families and all tables."""
-    every = (*host.routes(socket.AF_INET, all_tables=True), *host.routes(socket.AF_INET6, all_tables=True))
-    return {route.way for route in every if route.index == index}
+def _format_route(entry: RouteEntry) -> str:
+    fields = [REJECT_TYPES.get(entry.kind, ""), str(entry.way.destination)]
+    if entry.way.gateway is not None:
+        fields += ["via", str(entry.way.gateway)]
+    if entry.index is not None and entry.kind not in REJECT_TYPES:
+        fields += ["dev", socket.if_indextoname(entry.index)]
+    return " ".join(filter(None, fields))

@@ -1,8 +1,6 @@
-"""Netlink messages for the kernel's IPsec (XFRM): security associations and policies of ESP in transport mode.
+"""The kernel's IPsec framework (XFRM): security associations (SAs) and policies for ESP in transport mode.
 
-Structures are in host byte order, except addresses, ports and SPIs. Each request is acknowledged before the next,
-within microseconds unless the kernel loads a module. A channel acts on the network namespace in which it was made.
-Source: linux/xfrm.h.
+Structures are in host byte order, except for addresses, ports and SPIs. Source: linux/xfrm.h.
 """
 
 import contextlib
@@ -13,43 +11,38 @@ import struct
 from collections.abc import Iterator
 from enum import IntEnum
 from ipaddress import IPv4Address, ip_address
-from types import TracebackType
 from typing import NamedTuple
 
-from linux.netlink.messages import ACK, DONE, DUMP, ERRNO, ERROR, each_message, opened, request
+from linux.netlink.codec import NLM_F_CREATE, NLM_F_EXCL, attribute, decode_be, parse_attributes
+from linux.netlink.session import Session
+from linux.timing import TIMING
 
 _NETLINK_XFRM = 6
 _NEWSA, _DELSA, _GETSA, _NEWPOLICY, _DELPOLICY, _GETPOLICY, _ALLOCSPI = range(0x10, 0x17)
 _UPDPOLICY, _UPDSA = 0x19, 0x1A
-_EXCLUSIVE, _CREATE = 0x200, 0x400
-_TEMPLATE, _AEAD, _MARK, _REPLAY = 5, 18, 21, 23
-_ESP = socket.IPPROTO_ESP
-_UDP = socket.IPPROTO_UDP
-_TRANSPORT, _ESN = 0, 128
-_WINDOW_PACKETS = 256
-_ALGORITHM = b"rfc4106(gcm(aes))"
-_CHECK_BITS = 128
-_FOREVER = struct.pack("=4Q4Q", *(4 * [2**64 - 1]), 0, 0, 0, 0)
-# Smaller numbers are reserved.
-_SPI_MIN, _SPI_MAX = 0x100, 0xFFFFFFFF
+_XFRMA_TMPL, _XFRMA_ALG_AEAD, _XFRMA_MARK, _XFRMA_REPLAY_ESN_VAL = 5, 18, 21, 23
+_ESP, _UDP = socket.IPPROTO_ESP, socket.IPPROTO_UDP
+_MODE_TRANSPORT, _STATE_ESN = 0, 128
+_REPLAY_WINDOW_PACKETS = 256
+_ALGORITHM, _ICV_BITS = b"rfc4106(gcm(aes))", 128
+_UNLIMITED_LIFETIME = struct.pack("=4Q4Q", *(4 * [2**64 - 1]), 0, 0, 0, 0)
+# SPIs below 256 are reserved.
+_SPI_RANGE = struct.pack("=II", 0x100, 0xFFFFFFFF)
+_ANY_ALGORITHMS = (0xFFFFFFFF,) * 3
 
-_ATTRIBUTE = struct.Struct("=HH")
 # daddr, saddr, dport, mask, sport, mask, family, prefix lengths, protocol, interface, user.
 _SELECTOR = struct.Struct("=16s16s8sHBBB3xiI")
 _PORTS = struct.Struct(">HHHH")
 _ID = struct.Struct("=16s4sB3x")
-# selector, id, saddr, limits, octets, packets, times, statistics, sequence, reqid, family, mode, window, flags.
+# selector, id, saddr, limits, bytes, packets, times, statistics, sequence, reqid, family, mode, window, flags.
 _STATE = struct.Struct(f"={_SELECTOR.size}s{_ID.size}s16s64s4Q5IHBBB7x")
 _STATE_ID = struct.Struct("=16s4sHBx")
-_SPI_RANGE = struct.Struct("=II")
 _POLICY = struct.Struct(f"={_SELECTOR.size}s64s32xIIBBBB4x")
 _POLICY_ID = struct.Struct(f"={_SELECTOR.size}sIB3x")
-_TEMPLATE_BODY = struct.Struct("=16s4sB3xH2x16sIBBBxIII")
-_MARK_BODY = struct.Struct("=II")
-_AEAD_HEAD = struct.Struct("=64sII")
-_REPLAY_BODY = struct.Struct("=6I32x")
-_TIMEOUT_S = 30.0
-_RECEIVE = 1 << 16
+_TEMPLATE = struct.Struct("=16s4sB3xH2x16sIBBBxIII")
+_MARK = struct.Struct("=II")
+_AEAD_HEADER = struct.Struct("=64sII")
+_REPLAY_STATE = struct.Struct("=6I32x")
 
 
 class XfrmError(Exception):
@@ -61,14 +54,14 @@ class XfrmError(Exception):
 
 
 class Direction(IntEnum):
-    """The packets that a policy applies to."""
+    """The direction of the packets that a policy applies to."""
 
     IN = 0
     OUT = 1
 
 
 class State(NamedTuple):
-    """A security association: packets from `source` to `target` with this SPI. `reqid` identifies its owner."""
+    """The SA for packets from `source` to `target` with this SPI, and its counters. `reqid` identifies its owner."""
 
     source: str
     target: str
@@ -81,9 +74,9 @@ class State(NamedTuple):
 
 
 class Policy(NamedTuple):
-    """UDP packets from `source` to `target` need the association with this SPI or, if it is 0, any with this `reqid`.
+    """UDP packets from `source` to `target` need the SA with this SPI or, if the SPI is 0, any SA with this `reqid`.
 
-    `port` is the target's, 0 for any. `mark`: value and mask, used by Weave Net 2.8's policies.
+    `port` is the destination port, 0 for any. `mark` is a value and a mask, which Weave Net 2.8's policies use.
     """
 
     direction: Direction
@@ -95,226 +88,145 @@ class Policy(NamedTuple):
     mark: tuple[int, int] = (0, 0)
 
 
-class Xfrm:
-    """A netlink channel for IPsec. Raises XfrmError, also if the kernel has no IPsec."""
+class Xfrm(Session):
+    """An XFRM session in the namespace of the creating thread. Raises XfrmError, also if the kernel has no IPsec."""
 
     def __init__(self) -> None:
-        try:
-            self._sock = opened(_NETLINK_XFRM, _TIMEOUT_S)
-        except OSError as error:
-            raise XfrmError("no IPsec in this kernel", error.errno or 0) from error
-        self._sequence = 0
-
-    def __enter__(self) -> "Xfrm":
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()
-
-    def close(self) -> None:
-        self._sock.close()
+        with _as_xfrm_error("no IPsec in this kernel"):
+            super().__init__(_NETLINK_XFRM, TIMING.xfrm_timeout_s)
 
     # --- security associations ---
 
     def allocate(self, source: str, target: str, reqid: int) -> int:
-        """A free SPI for packets from `source` to `target`. Its association expires after 30 s without `update`."""
-        state = _state(State(source, target, 0, reqid), flags=0)
-        answer = self._ask(_ALLOCSPI, 0, state + _SPI_RANGE.pack(_SPI_MIN, _SPI_MAX), "allocate an SPI")
-        return _read_state(answer).spi
+        """Allocate an SPI for packets from `source` to `target`. Its SA expires after 30 s without `update`."""
+        with _as_xfrm_error("unable to allocate an SPI"):
+            return _parse_state(self.query(_ALLOCSPI, _encode_state(State(source, target, 0, reqid)) + _SPI_RANGE)).spi
 
     def update(self, state: State, key: bytes) -> None:
-        """Give an allocated association its key."""
-        self._send(_UPDSA, 0, _keyed(state, key), f"update the association {state.spi:08x}")
+        """Set the key of an allocated SA."""
+        with _as_xfrm_error(f"unable to update the association {state.spi:08x}"):
+            self.execute(_UPDSA, _encode_keyed_state(state, key))
 
     def add(self, state: State, key: bytes) -> None:
-        """Add an association. Fails if one with the same target and SPI exists."""
-        self._send(_NEWSA, _CREATE | _EXCLUSIVE, _keyed(state, key), f"add the association {state.spi:08x}")
+        """Add an SA. Fails if one with the same target and SPI exists."""
+        with _as_xfrm_error(f"unable to add the association {state.spi:08x}"):
+            self.execute(_NEWSA, _encode_keyed_state(state, key), NLM_F_CREATE | NLM_F_EXCL)
 
     def remove(self, state: State) -> None:
-        """Delete an association; no error if it does not exist."""
-        packed = _STATE_ID.pack(_address(state.target), _spi(state.spi), _family(state.target), _ESP)
-        with _absent_is_good():
-            self._send(_DELSA, 0, packed, f"delete the association {state.spi:08x}")
+        """Delete an SA, if it exists."""
+        with _as_xfrm_error(f"unable to delete the association {state.spi:08x}", missing_ok=True):
+            self.execute(_DELSA, _encode_state_id(state))
 
     def find(self, state: State) -> State | None:
-        """The association with its counters; None if it does not exist."""
-        packed = _STATE_ID.pack(_address(state.target), _spi(state.spi), _family(state.target), _ESP)
-        with _absent_is_good():
-            return _read_state(self._ask(_GETSA, 0, packed, f"read the association {state.spi:08x}"))
+        """Return an SA with its current counters; None if it does not exist."""
+        with _as_xfrm_error(f"unable to read the association {state.spi:08x}", missing_ok=True):
+            return _parse_state(self.query(_GETSA, _encode_state_id(state)))
         return None
 
     def states(self) -> list[State]:
-        """All ESP associations."""
-        found = [body for body in self._dump(_GETSA, "the associations") if _protocol(body) == _ESP]
-        return [_read_state(body) for body in found]
+        """Return all SAs for ESP."""
+        with _as_xfrm_error("unable to read the associations"):
+            replies = self.dump(_GETSA, b"")
+        return [_parse_state(reply) for reply in replies if _ID.unpack_from(reply, _SELECTOR.size)[2] == _ESP]
 
     # --- policies ---
 
     def set(self, policy: Policy) -> None:
-        """Set a policy, replacing one for the same packets."""
-        packed = _POLICY.pack(_selector(policy), _FOREVER, 0, 0, policy.direction, 0, 0, 0)
-        what = f"set a policy for {policy.source} to {policy.target}"
-        self._send(_UPDPOLICY, 0, packed + _attribute(_TEMPLATE, _template(policy)), what)
+        """Add a policy, replacing one with the same selector."""
+        payload = _POLICY.pack(_encode_selector(policy), _UNLIMITED_LIFETIME, 0, 0, policy.direction, 0, 0, 0)
+        with _as_xfrm_error(f"unable to set a policy for {policy.source} to {policy.target}"):
+            self.execute(_UPDPOLICY, payload + attribute(_XFRMA_TMPL, _encode_template(policy)))
 
     def unset(self, policy: Policy) -> None:
-        """Delete a policy; no error if it does not exist."""
-        marked = _attribute(_MARK, _MARK_BODY.pack(*policy.mark)) if any(policy.mark) else b""
-        packed = _POLICY_ID.pack(_selector(policy), 0, policy.direction)
-        with _absent_is_good():
-            self._send(_DELPOLICY, 0, packed + marked, f"delete a policy for {policy.source} to {policy.target}")
+        """Delete a policy, if it exists."""
+        mark = attribute(_XFRMA_MARK, _MARK.pack(*policy.mark)) if any(policy.mark) else b""
+        with _as_xfrm_error(f"unable to delete a policy for {policy.source} to {policy.target}", missing_ok=True):
+            self.execute(_DELPOLICY, _POLICY_ID.pack(_encode_selector(policy), 0, policy.direction) + mark)
 
     def policies(self) -> list[Policy]:
-        """All policies that demand ESP for UDP between two hosts."""
-        found = (_read_policy(body) for body in self._dump(_GETPOLICY, "the policies"))
-        return [policy for policy in found if policy is not None]
-
-    # --- messages ---
-
-    def _request(self, kind: int, flags: int, content: bytes) -> None:
-        self._sequence += 1
-        self._sock.send(request(kind, flags, self._sequence, content))
-
-    def _send(self, kind: int, flags: int, content: bytes, what: str) -> None:
-        self._request(kind, flags | ACK, content)
-        for _kind, _content in self._answers(what):
-            return
-
-    def _ask(self, kind: int, flags: int, content: bytes, what: str) -> bytes:
-        self._request(kind, flags, content)
-        for _kind, answer in self._answers(what):
-            return answer
-        raise XfrmError(f"unable to {what}", errno.EIO)
-
-    def _dump(self, kind: int, what: str) -> list[bytes]:
-        self._request(kind, DUMP, b"")
-        found = []
-        for answer_kind, content in self._answers(f"read {what}"):
-            if answer_kind == DONE:
-                break
-            found.append(content)
-        return found
-
-    def _answers(self, what: str) -> Iterator[tuple[int, bytes]]:
-        """Yield the answers to the last request; raises the kernel's error."""
-        while True:
-            try:
-                datagram = self._sock.recv(_RECEIVE)
-            except OSError as error:
-                raise XfrmError(f"unable to {what}", error.errno or errno.ETIMEDOUT) from error
-            for kind, _flags, sequence, content in each_message(datagram):
-                if sequence != self._sequence:
-                    continue
-                if kind == ERROR and (number := -ERRNO.unpack_from(content)[0]):
-                    raise XfrmError(f"unable to {what}", number)
-                yield kind, content
+        """Return all policies that require ESP for UDP between two hosts."""
+        with _as_xfrm_error("unable to read the policies"):
+            return [policy for policy in map(_parse_policy, self.dump(_GETPOLICY, b"")) if policy is not None]
 
 
 @contextlib.contextmanager
-def _absent_is_good() -> Iterator[None]:
+def _as_xfrm_error(message: str, *, missing_ok: bool = False) -> Iterator[None]:
     try:
         yield
-    except XfrmError as error:
-        if error.errno not in (errno.ESRCH, errno.ENOENT):
-            raise
+    except OSError as error:
+        if not (missing_ok and error.errno in (errno.ESRCH, errno.ENOENT)):
+            raise XfrmError(message, error.errno or errno.ETIMEDOUT) from error
 
 
 # --- structures ---
 
 
-def _attribute(kind: int, content: bytes) -> bytes:
-    size = _ATTRIBUTE.size + len(content)
-    return _ATTRIBUTE.pack(size, kind) + content + bytes(-size % 4)
+def _encode_address(address: str) -> bytes:
+    return ip_address(address).packed.ljust(16, b"\0")
 
 
-def _attributes(content: bytes) -> dict[int, bytes]:
-    found, position = {}, 0
-    while position + _ATTRIBUTE.size <= len(content):
-        size, kind = _ATTRIBUTE.unpack_from(content, position)
-        if size < _ATTRIBUTE.size:
-            break
-        found[kind] = content[position + _ATTRIBUTE.size : position + size]
-        position += size + (-size % 4)
-    return found
-
-
-def _address(text: str) -> bytes:
-    return ip_address(text).packed.ljust(16, b"\0")
-
-
-def _text(packed: bytes, family: int) -> str:
+def _decode_address(packed: bytes, family: int) -> str:
     return str(IPv4Address(packed[:4]) if family == socket.AF_INET else ip_address(packed))
 
 
-def _family(text: str) -> int:
-    return socket.AF_INET6 if ":" in text else socket.AF_INET
+def _get_family(address: str) -> int:
+    return socket.AF_INET6 if ":" in address else socket.AF_INET
 
 
-def _spi(number: int) -> bytes:
-    return number.to_bytes(4, "big")
+def _encode_state_id(state: State) -> bytes:
+    return _STATE_ID.pack(_encode_address(state.target), state.spi.to_bytes(4, "big"), _get_family(state.target), _ESP)
 
 
-def _state(state: State, *, flags: int) -> bytes:
-    family = _family(state.target)
-    anything = _SELECTOR.pack(bytes(16), bytes(16), bytes(8), family, 0, 0, 0, 0, 0)
-    number = _ID.pack(_address(state.target), _spi(state.spi), _ESP)
+def _encode_state(state: State, flags: int = 0) -> bytes:
+    family, source = _get_family(state.target), _encode_address(state.source)
+    any_packet = _SELECTOR.pack(bytes(16), bytes(16), bytes(8), family, 0, 0, 0, 0, 0)
+    xfrm_id = _ID.pack(_encode_address(state.target), state.spi.to_bytes(4, "big"), _ESP)
     counters = (0,) * 8
     return _STATE.pack(
-        anything, number, _address(state.source), _FOREVER, *counters, state.reqid, family, _TRANSPORT, 0, flags
+        any_packet, xfrm_id, source, _UNLIMITED_LIFETIME, *counters, state.reqid, family, _MODE_TRANSPORT, 0, flags
     )
 
 
-def _keyed(state: State, key: bytes) -> bytes:
-    aead = _AEAD_HEAD.pack(_ALGORITHM, 8 * len(key), _CHECK_BITS) + key
-    replay = _REPLAY_BODY.pack(_WINDOW_PACKETS // 32, 0, 0, 0, 0, _WINDOW_PACKETS)
-    return _state(state, flags=_ESN) + _attribute(_AEAD, aead) + _attribute(_REPLAY, replay)
+def _encode_keyed_state(state: State, key: bytes) -> bytes:
+    aead = attribute(_XFRMA_ALG_AEAD, _AEAD_HEADER.pack(_ALGORITHM, 8 * len(key), _ICV_BITS) + key)
+    replay = _REPLAY_STATE.pack(_REPLAY_WINDOW_PACKETS // 32, 0, 0, 0, 0, _REPLAY_WINDOW_PACKETS)
+    return _encode_state(state, _STATE_ESN) + aead + attribute(_XFRMA_REPLAY_ESN_VAL, replay)
 
 
-def _protocol(body: bytes) -> int:
-    return int(_ID.unpack_from(body, _SELECTOR.size)[2])
-
-
-def _read_state(body: bytes) -> State:
-    fields = _STATE.unpack_from(body)
+def _parse_state(payload: bytes) -> State:
+    fields = _STATE.unpack_from(payload)
     target, spi, _ = _ID.unpack(fields[1])
-    octets, packets = fields[4:6]
+    byte_count, packets = fields[4:6]
     _window, replayed, failed, _sequence, reqid, family = fields[8:14]
-    return State(
-        _text(fields[2], family), _text(target, family), int.from_bytes(spi, "big"), reqid, octets, packets, replayed,
-        failed,
-    )  # fmt: skip
+    addresses = _decode_address(fields[2], family), _decode_address(target, family)
+    return State(*addresses, decode_be(spi), reqid, byte_count, packets, replayed, failed)
 
 
-def _selector(policy: Policy) -> bytes:
-    family = _family(policy.target)
-    length = 128 if family == socket.AF_INET6 else 32
+def _encode_selector(policy: Policy) -> bytes:
+    family = _get_family(policy.target)
+    prefixlen = 128 if family == socket.AF_INET6 else 32
     ports = _PORTS.pack(policy.port, 0xFFFF if policy.port else 0, 0, 0)
-    ends = _address(policy.target), _address(policy.source)
-    return _SELECTOR.pack(*ends, ports, family, length, length, _UDP, 0, 0)
+    addresses = _encode_address(policy.target), _encode_address(policy.source)
+    return _SELECTOR.pack(*addresses, ports, family, prefixlen, prefixlen, _UDP, 0, 0)
 
 
-def _template(policy: Policy) -> bytes:
-    ends = (_address(policy.target), _address(policy.source))
-    number = _spi(policy.spi)
-    every = 0xFFFFFFFF
-    return _TEMPLATE_BODY.pack(
-        ends[0], number, _ESP, _family(policy.target), ends[1], policy.reqid, _TRANSPORT, 0, 0, every, every, every
-    )
+def _encode_template(policy: Policy) -> bytes:
+    target, source = _encode_address(policy.target), _encode_address(policy.source)
+    spi, family = policy.spi.to_bytes(4, "big"), _get_family(policy.target)
+    return _TEMPLATE.pack(target, spi, _ESP, family, source, policy.reqid, _MODE_TRANSPORT, 0, 0, *_ANY_ALGORITHMS)
 
 
-def _read_policy(body: bytes) -> Policy | None:
-    selector, _lifetime, _priority, _index, direction, action, _flags, _share = _POLICY.unpack_from(body)
+def _parse_policy(payload: bytes) -> Policy | None:
+    selector, _lifetime, _priority, _index, direction, action, _flags, _share = _POLICY.unpack_from(payload)
     target, source, ports, family, target_length, source_length, protocol, _, _ = _SELECTOR.unpack(selector)
     if protocol != _UDP or min(target_length, source_length) < 32 or direction not in tuple(Direction):
         return None
-    found = _attributes(body[_POLICY.size :])
-    if action or _TEMPLATE not in found:
+    attributes = parse_attributes(payload, _POLICY.size)
+    if action or _XFRMA_TMPL not in attributes:
         return None
-    _, spi, template_protocol, _, _, reqid, *_ = _TEMPLATE_BODY.unpack_from(found[_TEMPLATE])
+    _, spi, template_protocol, _, _, reqid, *_ = _TEMPLATE.unpack_from(attributes[_XFRMA_TMPL])
     if template_protocol != _ESP:
         return None
-    mark = _MARK_BODY.unpack_from(found[_MARK]) if _MARK in found else (0, 0)
-    ends = _text(source, family), _text(target, family)
-    port, number = _PORTS.unpack(ports)[0], int.from_bytes(spi, "big")
-    return Policy(Direction(direction), *ends, port, number, reqid, (mark[0], mark[1]))
+    mark, mask = _MARK.unpack_from(attributes.get(_XFRMA_MARK, bytes(_MARK.size)))
+    addresses = _decode_address(source, family), _decode_address(target, family)
+    return Policy(Direction(direction), *addresses, _PORTS.unpack(ports)[0], decode_be(spi), reqid, (mark, mask))

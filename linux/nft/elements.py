@@ -1,8 +1,8 @@
-"""Keys of sets and maps, and their encoding in a transaction.
+"""Encodes the keys and elements of sets and maps. Sans-IO.
 
-A key is one value, or several joined ones (a concatenation), each padded to four bytes. In a set of intervals a single
-value's interval is two elements: its start, and the value after its end. An interval of a concatenation is one element
-with two keys. Source: linux/netfilter/nf_tables.h, libnftnl (user data).
+A key is one value, or a concatenation of several, each padded to four bytes. In an interval set, an interval of single
+values takes two elements: its start, and the value after its end. An interval of concatenations is one element with two
+keys. Source: linux/netfilter/nf_tables.h, libnftnl (user data).
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -10,40 +10,40 @@ from enum import Enum
 from ipaddress import ip_address, ip_network
 from typing import NamedTuple
 
-from linux.nft.expressions import Verdict, interface_key, verdict_data
-from linux.nft.wire import attribute, nested, u32
+from linux.netlink.codec import attribute, be32, nested
+from linux.nft.expressions import Verdict, encode_ifname, encode_verdict_data
 
 INTERVAL_END = 1
-# Largest list of elements: netlink's lengths have 16 bits, and the list is not alone in its message.
-_LIST_MAX = 60_000
+# The largest list of elements in bytes: an attribute's length has 16 bits, and the list is not alone in its message.
+_MAX_LIST_BYTES = 60_000
 _TYPE_BITS = 6
 _COMMENT = 0
-_COMMENT_MAX = 127
+_MAX_COMMENT_BYTES = 127
 
 
-class _Key(NamedTuple):
-    """nft's number for a set's key type, and its size in bytes."""
+class _DataType(NamedTuple):
+    """nft's number for a data type, and its size in bytes."""
 
     number: int
     size: int
 
 
 class Key(Enum):
-    """The types of a key's parts. Networks and ranges require a set made with `interval`."""
+    """The data types of a key's parts. Networks and ranges need a set that was created with `interval`."""
 
-    IPV4 = _Key(7, 4)
-    IPV6 = _Key(8, 16)
-    ICMPV6_TYPE = _Key(29, 1)
-    PROTOCOL = _Key(12, 1)
-    PORT = _Key(13, 2)
-    INTERFACE = _Key(41, 16)
+    IPV4 = _DataType(7, 4)
+    IPV6 = _DataType(8, 16)
+    ICMPV6_TYPE = _DataType(29, 1)
+    PROTOCOL = _DataType(12, 1)
+    PORT = _DataType(13, 2)
+    INTERFACE = _DataType(41, 16)
 
 
 KeyType = Key | tuple[Key, ...]
 
 
 class Member(NamedTuple):
-    """An element: its key, the last key if it is an interval, the target if the set is a verdict map."""
+    """A set element: its key, the last key if it is an interval, and the verdict if the set is a verdict map."""
 
     key: bytes
     last: bytes = b""
@@ -51,98 +51,98 @@ class Member(NamedTuple):
     comment: str = ""
 
 
-def parts(kind: KeyType) -> tuple[Key, ...]:
-    """The parts of a key, one or many."""
-    return kind if isinstance(kind, tuple) else (kind,)
+def split_key_type(key_type: KeyType) -> tuple[Key, ...]:
+    return key_type if isinstance(key_type, tuple) else (key_type,)
 
 
-def sizes(kind: KeyType) -> tuple[int, ...]:
-    """The number of bytes of each part; a single value is not padded."""
-    row = parts(kind)
-    return (row[0].value.size,) if len(row) == 1 else tuple((key.value.size + 3) & ~3 for key in row)
+def get_part_sizes(key_type: KeyType) -> tuple[int, ...]:
+    """Return the size of each part in bytes; only the parts of a concatenation are padded."""
+    key_parts = split_key_type(key_type)
+    return (key_parts[0].value.size,) if len(key_parts) == 1 else tuple((key.value.size + 3) & ~3 for key in key_parts)
 
 
-def type_number(kind: KeyType) -> int:
-    """nft's number of a key type; the first part of a concatenation is the highest."""
+def get_type_number(key_type: KeyType) -> int:
+    """Return nft's number for a key type; the first part of a concatenation has the highest bits."""
     number = 0
-    for key in parts(kind):
+    for key in split_key_type(key_type):
         number = number << _TYPE_BITS | key.value.number
     return number
 
 
-def key_bytes(kind: KeyType, *values: str) -> bytes:
-    """The key in the kernel's encoding. Raises ValueError if the text does not fit the type."""
-    row = parts(kind)
-    if len(row) == 1:
-        return _part(row[0], values[0])
-    return b"".join(_pad(_part(key, value)) for key, value in zip(row, values, strict=True))
+def encode_key(key_type: KeyType, *values: str) -> bytes:
+    """Encode a key that is given as text. Raises ValueError if the text does not fit the type."""
+    key_parts = split_key_type(key_type)
+    if len(key_parts) == 1:
+        return _encode_part(key_parts[0], values[0])
+    return b"".join(_pad_part(_encode_part(key, value)) for key, value in zip(key_parts, values, strict=True))
 
 
-def network(kind: Key, value: str) -> Member:
-    """A network, or an address, as an interval. Raises ValueError."""
+def parse_interval(key_type: Key, value: str) -> Member:
+    """Convert a network or an address to an interval. Raises ValueError."""
     net = ip_network(value)
-    if len(net.network_address.packed) != kind.value.size:
-        raise ValueError(f"{value} is not of the family of the set")
+    if len(net.network_address.packed) != key_type.value.size:
+        raise ValueError(f"{value} does not have the address family of the set")
     return Member(net.network_address.packed, net.broadcast_address.packed)
 
 
-def encoded(members: Iterable[Member], kind: KeyType, *, interval: bool) -> Iterator[bytes]:
-    """The elements of members in a set of this kind."""
-    several = len(parts(kind)) > 1
+def encode_members(members: Iterable[Member], key_type: KeyType, *, interval: bool) -> Iterator[bytes]:
+    """Yield the encoded elements that represent these members in a set."""
+    is_concatenation = len(split_key_type(key_type)) > 1
     for member in members:
         if not interval:
-            yield item(member)
-        elif several:
-            yield item(member, end=member.last or member.key)
+            yield _encode_element(member)
+        elif is_concatenation:
+            yield _encode_element(member, end=member.last or member.key)
         else:
-            yield item(member)
-            behind = int.from_bytes(member.last or member.key, "big") + 1
-            # There is no value behind the last one, so the interval has no end.
-            if not behind >> 8 * len(member.key):
-                yield nested(1, nested(1, attribute(1, behind.to_bytes(len(member.key), "big"))), u32(3, INTERVAL_END))
+            yield _encode_element(member)
+            after_end = int.from_bytes(member.last or member.key, "big") + 1
+            # An interval that includes the highest value has no end element.
+            if not after_end >> 8 * len(member.key):
+                yield nested(
+                    1, nested(1, attribute(1, after_end.to_bytes(len(member.key), "big"))), be32(3, INTERVAL_END)
+                )
 
 
-def item(member: Member, end: bytes = b"") -> bytes:
-    """Encode one element."""
-    row = [nested(1, attribute(1, member.key))]
+def _encode_element(member: Member, end: bytes = b"") -> bytes:
+    attributes = [nested(1, attribute(1, member.key))]
     if member.verdict is not None:
-        row.append(nested(2, verdict_data(member.verdict)))
+        attributes.append(nested(2, encode_verdict_data(member.verdict)))
     if member.comment:
-        row.append(userdata(6, member.comment))
+        attributes.append(encode_comment(6, member.comment))
     if end:
-        row.append(nested(10, attribute(1, end)))
-    return nested(1, *row)
+        attributes.append(nested(10, attribute(1, end)))
+    return nested(1, *attributes)
 
 
-def lists(items: Iterable[bytes]) -> Iterator[Sequence[bytes]]:
-    """Divide elements into lists that fit a message."""
-    row: list[bytes] = []
+def chunk_elements(elements: Iterable[bytes]) -> Iterator[Sequence[bytes]]:
+    """Split encoded elements into lists that each fit into a message."""
+    chunk: list[bytes] = []
     size = 0
-    for one in items:
-        if size + len(one) > _LIST_MAX:
-            yield row
-            row, size = [], 0
-        row.append(one)
-        size += len(one)
-    if row:
-        yield row
+    for element in elements:
+        if size + len(element) > _MAX_LIST_BYTES:
+            yield chunk
+            chunk, size = [], 0
+        chunk.append(element)
+        size += len(element)
+    if chunk:
+        yield chunk
 
 
-def userdata(kind: int, comment: str, tag: int = _COMMENT) -> bytes:
-    """A comment in nft's encoding, cut to the length that nft permits."""
+def encode_comment(kind: int, comment: str, tag: int = _COMMENT) -> bytes:
+    """Encode a comment as nft's user data, truncated to the length that nft permits."""
     if not comment:
         return b""
-    encoded_text = comment.encode()[:_COMMENT_MAX].decode(errors="ignore").encode() + b"\0"
+    encoded_text = comment.encode()[:_MAX_COMMENT_BYTES].decode(errors="ignore").encode() + b"\0"
     return attribute(kind, bytes((tag, len(encoded_text))) + encoded_text)
 
 
-def _part(key: Key, value: str) -> bytes:
+def _encode_part(key: Key, value: str) -> bytes:
     if key is Key.INTERFACE:
-        return interface_key(value)
+        return encode_ifname(value)
     if key in (Key.IPV4, Key.IPV6):
         return ip_address(value).packed
     return int(value).to_bytes(key.value.size, "big")
 
 
-def _pad(value: bytes) -> bytes:
+def _pad_part(value: bytes) -> bytes:
     return value + bytes(-len(value) % 4)

@@ -1,7 +1,7 @@
-"""Encodes matches and actions of rules as nf_tables expressions.
+"""Encodes the matches and statements of rules as nf_tables expressions. Sans-IO.
 
-Each function returns the bytes of one or more expressions. A rule is a sequence of them and ends at the first that does
-not match. Loaded values are in register 1; several values for one look-up follow each other from there.
+Each function returns the bytes of one or more expressions. A rule is a sequence of them, and its evaluation ends at the
+first that does not match. Values are loaded into register 1; the parts of a concatenation follow each other from there.
 Source: linux/netfilter/nf_tables.h.
 """
 
@@ -12,7 +12,7 @@ from enum import Enum, IntEnum, IntFlag
 from ipaddress import IPv4Network, IPv6Network, ip_network
 from typing import NamedTuple
 
-from linux.nft.wire import attribute, nested, string, u32
+from linux.netlink.codec import attribute, be16, be32, be64, nested, string
 
 Expression = bytes
 
@@ -32,12 +32,12 @@ _ESTABLISHED_OR_RELATED = 0x2 | 0x4
 _FIB_ADDRESS_TYPE, _FIB_OF_SOURCE, _FIB_OF_DESTINATION = 3, 1, 2
 _LOCAL_ADDRESS, _UNREACHABLE = 2, 7
 _TCP_RESET = 1
-# struct xt_conntrack_mtinfo3: fields to compare, whether inverted, states; the rest means "any".
+# struct xt_conntrack_mtinfo3: the fields to compare, which are inverted, and the states; the rest means "any".
 _XT_CONNTRACK = struct.Struct("=146xHHH16x")
 _XT_CONNTRACK_REVISION, _XT_CONNTRACK_STATE = 3, 1
 _LOOKUP_INVERTED = 1
 _VERDICT_REGISTER = 0
-# A register has 16 bytes; each quarter can be addressed by a number of its own.
+# A register has 16 bytes, and each 4-byte quarter also has a register number of its own.
 _REGISTER_SIZE, _FIRST_QUARTER = 16, 8
 _COUNTER_OBJECT = 1
 _CT_STATE = 0
@@ -51,7 +51,7 @@ class Protocol(IntEnum):
 
 
 class State(IntFlag):
-    """Connection tracking's state of a packet."""
+    """The conntrack state of a packet."""
 
     INVALID = 0x1
     ESTABLISHED = 0x2
@@ -60,7 +60,7 @@ class State(IntFlag):
 
 
 class Verdict(NamedTuple):
-    """The result for a packet: nft's number, and a chain for some."""
+    """A verdict: its code in nf_tables, and the target chain for `jump` and `goto`."""
 
     code: int
     chain: str = ""
@@ -70,12 +70,12 @@ ACCEPT, DROP, RETURN = Verdict(1), Verdict(0), Verdict(-5)
 
 
 def to(chain: str) -> Verdict:
-    """Continue in another chain and do not return (`goto`)."""
+    """Return the verdict `goto`: continue in another chain and do not come back."""
     return Verdict(-4, chain)
 
 
-class _Field(NamedTuple):
-    """Base and offset in the packet, or a key of meta data; size in bytes; IP version, 0 for both."""
+class _FieldLocation(NamedTuple):
+    """A payload base and offset, or base 0 and a meta key; the size in bytes; the IP version, 0 for both."""
 
     base: int
     offset: int
@@ -84,20 +84,20 @@ class _Field(NamedTuple):
 
 
 class Field(Enum):
-    """Fields of a packet that can be looked up, alone or together."""
+    """Packet fields that can be looked up in a set, alone or as a concatenation."""
 
-    SOURCE4 = _Field(_NETWORK_HEADER, 12, 4, 4)
-    SOURCE6 = _Field(_NETWORK_HEADER, 8, 16, 6)
-    DESTINATION4 = _Field(_NETWORK_HEADER, 16, 4, 4)
-    DESTINATION6 = _Field(_NETWORK_HEADER, 24, 16, 6)
-    PROTOCOL = _Field(0, _META_L4PROTO, 1)
-    SOURCE_PORT = _Field(_TRANSPORT_HEADER, 0, 2)
-    DESTINATION_PORT = _Field(_TRANSPORT_HEADER, 2, 2)
-    ICMPV6_TYPE = _Field(_TRANSPORT_HEADER, 0, 1)
+    SOURCE4 = _FieldLocation(_NETWORK_HEADER, 12, 4, 4)
+    SOURCE6 = _FieldLocation(_NETWORK_HEADER, 8, 16, 6)
+    DESTINATION4 = _FieldLocation(_NETWORK_HEADER, 16, 4, 4)
+    DESTINATION6 = _FieldLocation(_NETWORK_HEADER, 24, 16, 6)
+    PROTOCOL = _FieldLocation(0, _META_L4PROTO, 1)
+    SOURCE_PORT = _FieldLocation(_TRANSPORT_HEADER, 0, 2)
+    DESTINATION_PORT = _FieldLocation(_TRANSPORT_HEADER, 2, 2)
+    ICMPV6_TYPE = _FieldLocation(_TRANSPORT_HEADER, 0, 1)
 
 
 class Anonymous(NamedTuple):
-    """A set for one rule. Its number is valid within its transaction."""
+    """An anonymous set, which belongs to one rule. Its number is valid within its transaction."""
 
     number: int
 
@@ -105,8 +105,8 @@ class Anonymous(NamedTuple):
 ANONYMOUS_NAME = "__set%d"
 
 
-def interface_key(name: str) -> bytes:
-    """An interface's name in the kernel's encoding."""
+def encode_ifname(name: str) -> bytes:
+    """Encode an interface name as the kernel compares it."""
     return name.encode(errors="surrogateescape").ljust(_IFNAMSIZ, b"\0")
 
 
@@ -115,252 +115,262 @@ def interface_key(name: str) -> bytes:
 
 def in_interface(name: str, *, negate: bool = False) -> Expression:
     """Packets that arrived on this interface."""
-    return _load_meta(_META_IIFNAME) + _compare(interface_key(name), negate)
+    return _load_meta(_META_IIFNAME) + _compare_register(encode_ifname(name), negate)
 
 
 def out_interface(name: str, *, negate: bool = False) -> Expression:
     """Packets that leave by this interface."""
-    return _load_meta(_META_OIFNAME) + _compare(interface_key(name), negate)
+    return _load_meta(_META_OIFNAME) + _compare_register(encode_ifname(name), negate)
 
 
 def in_interface_kind(kind: str) -> Expression:
-    """Packets that arrived on an interface of this kind, such as `bridge` (Linux 5.2)."""
-    return _load_meta(_META_IIFKIND) + _compare(interface_key(kind), negate=False)
+    """Packets that arrived on an interface of this kind, such as `bridge` (since Linux 5.2)."""
+    return _load_meta(_META_IIFKIND) + _compare_register(encode_ifname(kind), negate=False)
 
 
 def out_interface_kind(kind: str) -> Expression:
     """Packets that leave by an interface of this kind."""
-    return _load_meta(_META_OIFKIND) + _compare(interface_key(kind), negate=False)
+    return _load_meta(_META_OIFKIND) + _compare_register(encode_ifname(kind), negate=False)
 
 
 def mark(value: int, mask: int = 0xFFFFFFFF, *, negate: bool = False) -> Expression:
     """Packets whose mark, under the mask, equals `value`."""
-    masked = b"" if mask == 0xFFFFFFFF else _bitwise(_native(mask))
-    return _load_meta(_META_MARK) + masked + _compare(_native(value), negate)
+    masked = b"" if mask == 0xFFFFFFFF else _mask_register(_pack_native(mask))
+    return _load_meta(_META_MARK) + masked + _compare_register(_pack_native(value), negate)
 
 
 def ip_source(network: str, *, negate: bool = False) -> Expression:
     """Packets from an address or network, IPv4 or IPv6. Negated: packets of the same IP version from elsewhere."""
-    return _address(network, _SOURCE, negate)
+    return _match_address(network, _SOURCE, negate)
 
 
 def ip_destination(network: str, *, negate: bool = False, bare: bool = False) -> Expression:
-    """Packets to an address or network. `bare`: for a table that contains only this IP version."""
-    return _address(network, _DESTINATION, negate, bare)
+    """Packets to an address or network. `bare` omits the check of the IP version, for a table of one family."""
+    return _match_address(network, _DESTINATION, negate, bare)
 
 
 def from_this_host(*, negate: bool = False) -> Expression:
     """Packets whose source is an address of this host."""
-    looked_up = _expression("fib", u32(1, _REGISTER), u32(2, _FIB_ADDRESS_TYPE), u32(3, _FIB_OF_SOURCE))
-    return looked_up + _compare(_native(_LOCAL_ADDRESS), negate)
+    load = _encode_expression("fib", be32(1, _REGISTER), be32(2, _FIB_ADDRESS_TYPE), be32(3, _FIB_OF_SOURCE))
+    return load + _compare_register(_pack_native(_LOCAL_ADDRESS), negate)
 
 
 def no_route() -> Expression:
     """Packets to an address that this host has no route to."""
-    looked_up = _expression("fib", u32(1, _REGISTER), u32(2, _FIB_ADDRESS_TYPE), u32(3, _FIB_OF_DESTINATION))
-    return looked_up + _compare(_native(_UNREACHABLE))
+    load = _encode_expression("fib", be32(1, _REGISTER), be32(2, _FIB_ADDRESS_TYPE), be32(3, _FIB_OF_DESTINATION))
+    return load + _compare_register(_pack_native(_UNREACHABLE))
 
 
-def iptables_known_connection() -> Expression:
-    """Packets of established and related connections, in the form of iptables.
+def xt_established_or_related() -> Expression:
+    """Packets of established and related connections, as the xtables match that iptables-nft writes.
 
-    A native `ct` expression in a chain of iptables would keep it from showing or changing the whole table.
+    A native `ct` expression in one of its chains would keep iptables from listing or changing the whole table.
     """
-    wanted = _XT_CONNTRACK.pack(_XT_CONNTRACK_STATE, 0, _ESTABLISHED_OR_RELATED)
-    return _expression("match", string(1, "conntrack"), u32(2, _XT_CONNTRACK_REVISION), attribute(3, wanted))
+    match_data = _XT_CONNTRACK.pack(_XT_CONNTRACK_STATE, 0, _ESTABLISHED_OR_RELATED)
+    return _encode_expression(
+        "match", string(1, "conntrack"), be32(2, _XT_CONNTRACK_REVISION), attribute(3, match_data)
+    )
 
 
 def source_port(protocol: Protocol, port: int) -> Expression:
     """TCP or UDP packets from this port."""
-    return _port(protocol, 0, port)
+    return _match_port(protocol, 0, port)
 
 
 def destination_port(protocol: Protocol, port: int) -> Expression:
     """TCP or UDP packets to this port."""
-    return _port(protocol, 2, port)
+    return _match_port(protocol, 2, port)
 
 
 def destination_in(name: str, version: int, *, negate: bool = False) -> Expression:
     """Packets of this IP version to an address in the table's set `name`."""
-    return _family(version) + _payload(_NETWORK_HEADER, *_DESTINATION[version]) + _lookup(name, negate)
+    return _match_family(version) + _load_payload(_NETWORK_HEADER, *_DESTINATION[version]) + _match_set(name, negate)
 
 
-def state(wanted: State) -> Expression:
-    """Packets in one of these states."""
-    loaded = _expression("ct", u32(1, _REGISTER), u32(2, _CT_STATE))
-    return loaded + _bitwise(_native(wanted)) + _compare(bytes(4), negate=True)
+def state(states: State) -> Expression:
+    """Packets in one of these conntrack states."""
+    load = _encode_expression("ct", be32(1, _REGISTER), be32(2, _CT_STATE))
+    return load + _mask_register(_pack_native(states)) + _compare_register(bytes(4), negate=True)
 
 
 def protocol(number: int) -> Expression:
-    """Packets of this IP protocol, which may follow extension headers."""
-    return _load_meta(_META_L4PROTO) + _compare(bytes((number,)))
+    """Packets of this IP protocol, also after IPv6 extension headers."""
+    return _load_meta(_META_L4PROTO) + _compare_register(bytes((number,)))
 
 
 def port(number: int) -> Expression:
-    """Packets to this port; the rule must have selected a protocol with ports before."""
-    return _payload(_TRANSPORT_HEADER, 2, 2) + _compare(number.to_bytes(2, "big"))
+    """Packets to this port. The rule must already have matched a protocol with ports."""
+    return _load_payload(_TRANSPORT_HEADER, 2, 2) + _compare_register(number.to_bytes(2, "big"))
 
 
 def icmpv6(kind: int) -> Expression:
     """ICMPv6 messages of this type."""
-    return protocol(_ICMPV6) + _payload(_TRANSPORT_HEADER, 0, 1) + _compare(bytes((kind,)))
+    return protocol(_ICMPV6) + _load_payload(_TRANSPORT_HEADER, 0, 1) + _compare_register(bytes((kind,)))
 
 
 def came_in_clear() -> Expression:
     """Arriving packets that IPsec did not decrypt."""
-    return _load_meta(_META_SECPATH) + _compare(bytes(1))
+    return _load_meta(_META_SECPATH) + _compare_register(bytes(1))
 
 
 def goes_in_clear() -> Expression:
     """Outgoing packets that IPsec will not encrypt."""
-    return _expression("rt", u32(1, _REGISTER), u32(2, _RT_XFRM)) + _compare(bytes(1))
+    return _encode_expression("rt", be32(1, _REGISTER), be32(2, _RT_XFRM)) + _compare_register(bytes(1))
 
 
 def within(fields: Sequence[Field], members: str | Anonymous, *, negate: bool = False) -> Expression:
-    """Packets whose fields, together, are in a set. Packets of another IP version do not match."""
-    return _row(fields) + _lookup(members, negate)
+    """Packets whose concatenated fields are in a set. Packets of another IP version do not match."""
+    return _load_fields(fields) + _match_set(members, negate)
 
 
 def verdict_by(fields: Sequence[Field], name: str) -> Expression:
-    """Apply the result in a verdict map for these fields; packets without an entry continue."""
-    where = (string(1, name), u32(2, _REGISTER), u32(3, _VERDICT_REGISTER))
-    return _row(fields) + _expression("lookup", *where)
+    """Look up these fields in a verdict map and apply the verdict; packets without an entry continue."""
+    options = (string(1, name), be32(2, _REGISTER), be32(3, _VERDICT_REGISTER))
+    return _load_fields(fields) + _encode_expression("lookup", *options)
 
 
-# --- actions ---
+# --- statements ---
 
 
 def accept() -> Expression:
     """Accept the packet in this base chain."""
-    return _verdict(ACCEPT)
+    return _encode_verdict(ACCEPT)
 
 
 def drop() -> Expression:
     """Drop the packet."""
-    return _verdict(DROP)
+    return _encode_verdict(DROP)
 
 
 def reset() -> Expression:
-    """Refuse a TCP packet with a reset; the rule must have selected TCP before."""
-    return protocol(Protocol.TCP) + _expression("reject", u32(1, _TCP_RESET), attribute(2, bytes(1)))
+    """Reject a TCP packet with a reset; other packets do not match."""
+    return protocol(Protocol.TCP) + _encode_expression("reject", be32(1, _TCP_RESET), attribute(2, bytes(1)))
 
 
 def jump(chain: str) -> Expression:
     """Continue in another chain of the table, then return here."""
-    return _verdict(Verdict(-3, chain))
+    return _encode_verdict(Verdict(-3, chain))
 
 
-def leave() -> Expression:
-    """Return to the calling chain; in a base chain apply its policy (`return`)."""
-    return _verdict(RETURN)
+def return_to_caller() -> Expression:
+    """Return to the calling chain; in a base chain, apply its policy."""
+    return _encode_verdict(RETURN)
 
 
 def counter() -> Expression:
     """Count packets and bytes that reach this expression."""
-    return _expression("counter")
+    return _encode_expression("counter")
 
 
 def count(name: str) -> Expression:
     """Count packets and bytes in a named counter of the table."""
-    return _expression("objref", u32(1, _COUNTER_OBJECT), string(2, name))
+    return _encode_expression("objref", be32(1, _COUNTER_OBJECT), string(2, name))
 
 
 def limit(per_second: int, burst: int) -> Expression:
-    """Match packets up to this rate."""
-    rate = (attribute(1, per_second.to_bytes(8, "big")), attribute(2, (1).to_bytes(8, "big")))
-    return _expression("limit", *rate, u32(3, burst))
+    """Match packets up to this rate (a token bucket)."""
+    return _encode_expression("limit", be64(1, per_second), be64(2, 1), be32(3, burst))
 
 
 def log(prefix: str, group: int, snaplen: int) -> Expression:
-    """Send the first bytes of the packet to a group of nfnetlink_log."""
-    return _expression("log", attribute(1, group.to_bytes(2, "big")), string(2, prefix), u32(3, snaplen))
+    """Send the first `snaplen` bytes of the packet to an NFLOG group."""
+    return _encode_expression("log", be16(1, group), string(2, prefix), be32(3, snaplen))
 
 
 def notrack() -> Expression:
     """Exclude the packet from connection tracking; only in chains with a priority of -300 (`raw`) or lower."""
-    return _expression("notrack")
+    return _encode_expression("notrack")
 
 
 def masquerade() -> Expression:
-    """Use the address of the outgoing interface as source; only in chains of type nat."""
-    return _expression("masq")
+    """Source-NAT the packet to the address of the output interface; only in chains of type nat."""
+    return _encode_expression("masq")
+
+
+def redirect(port: int) -> Expression:
+    """Destination-NAT the packet to this port of the local host; only in chains of type nat."""
+    load = _encode_expression("immediate", be32(1, _REGISTER), nested(2, be16(1, port)))
+    return load + _encode_expression("redir", be32(1, _REGISTER))
 
 
 # --- encoding ---
 
 
-def _expression(name: str, *attributes: bytes) -> Expression:
+def _encode_expression(name: str, *attributes: bytes) -> Expression:
     return nested(1, string(1, name), nested(2, *attributes))
 
 
-def _native(value: int) -> bytes:
-    """A number in host byte order, which the kernel uses for its own ones, such as marks and interfaces."""
+def _pack_native(value: int) -> bytes:
+    """Encode a number in host byte order, in which the kernel keeps marks, states and address types."""
     return value.to_bytes(4, sys.byteorder)
 
 
 def _load_meta(key: int, register: int = _REGISTER) -> Expression:
-    return _expression("meta", u32(1, register), u32(2, key))
+    return _encode_expression("meta", be32(1, register), be32(2, key))
 
 
-def _compare(value: bytes, negate: bool = False) -> Expression:
+def _compare_register(value: bytes, negate: bool = False) -> Expression:
     operation = _NOT_EQUAL if negate else _EQUAL
-    return _expression("cmp", u32(1, _REGISTER), u32(2, operation), nested(3, attribute(1, value)))
+    return _encode_expression("cmp", be32(1, _REGISTER), be32(2, operation), nested(3, attribute(1, value)))
 
 
-def _payload(base: int, offset: int, size: int, register: int = _REGISTER) -> Expression:
-    return _expression("payload", u32(1, register), u32(2, base), u32(3, offset), u32(4, size))
+def _load_payload(base: int, offset: int, size: int, register: int = _REGISTER) -> Expression:
+    return _encode_expression("payload", be32(1, register), be32(2, base), be32(3, offset), be32(4, size))
 
 
-def _row(fields: Sequence[Field]) -> Expression:
-    """Load fields one after another; before them check their IP version."""
+def _load_fields(fields: Sequence[Field]) -> Expression:
+    """Load fields into consecutive registers, after checking the packet's IP version."""
     version = next((field.value.version for field in fields if field.value.version), 0)
-    row, position = [_family(version)] if version else [], 0
+    expressions, position = [_match_family(version)] if version else [], 0
     for field in fields:
-        what = field.value
+        location = field.value
         register = _FIRST_QUARTER + position // 4 if position % _REGISTER_SIZE else 1 + position // _REGISTER_SIZE
-        if what.base:
-            row.append(_payload(what.base, what.offset, what.size, register))
+        if location.base:
+            expressions.append(_load_payload(location.base, location.offset, location.size, register))
         else:
-            row.append(_load_meta(what.offset, register))
-        position += what.size + -what.size % 4
-    return b"".join(row)
+            expressions.append(_load_meta(location.offset, register))
+        position += location.size + -location.size % 4
+    return b"".join(expressions)
 
 
-def _bitwise(mask: bytes) -> Expression:
+def _mask_register(mask: bytes) -> Expression:
     zero = nested(5, attribute(1, bytes(len(mask))))
     masked = nested(4, attribute(1, mask))
-    return _expression("bitwise", u32(1, _REGISTER), u32(2, _REGISTER), u32(3, len(mask)), masked, zero)
+    return _encode_expression("bitwise", be32(1, _REGISTER), be32(2, _REGISTER), be32(3, len(mask)), masked, zero)
 
 
-def _lookup(members: str | Anonymous, negate: bool) -> Expression:
-    inverted = (u32(5, _LOOKUP_INVERTED),) if negate else ()
+def _match_set(members: str | Anonymous, negate: bool) -> Expression:
+    inverted = (be32(5, _LOOKUP_INVERTED),) if negate else ()
     if isinstance(members, Anonymous):
-        return _expression("lookup", string(1, ANONYMOUS_NAME), u32(2, _REGISTER), u32(4, members.number), *inverted)
-    return _expression("lookup", string(1, members), u32(2, _REGISTER), *inverted)
+        return _encode_expression(
+            "lookup", string(1, ANONYMOUS_NAME), be32(2, _REGISTER), be32(4, members.number), *inverted
+        )
+    return _encode_expression("lookup", string(1, members), be32(2, _REGISTER), *inverted)
 
 
-def _family(version: int) -> Expression:
-    return _load_meta(_META_NFPROTO) + _compare(bytes((_NFPROTO[version],)))
+def _match_family(version: int) -> Expression:
+    return _load_meta(_META_NFPROTO) + _compare_register(bytes((_NFPROTO[version],)))
 
 
-def _address(network: str, field: dict[int, tuple[int, int]], negate: bool, bare: bool = False) -> Expression:
+def _match_address(network: str, field: dict[int, tuple[int, int]], negate: bool, bare: bool = False) -> Expression:
     net: IPv4Network | IPv6Network = ip_network(network, strict=False)
     offset, size = field[net.version]
-    loaded = (b"" if bare else _family(net.version)) + _payload(_NETWORK_HEADER, offset, size)
-    masked = b"" if net.prefixlen == net.max_prefixlen else _bitwise(net.netmask.packed)
-    return loaded + masked + _compare(net.network_address.packed, negate)
+    loaded = (b"" if bare else _match_family(net.version)) + _load_payload(_NETWORK_HEADER, offset, size)
+    masked = b"" if net.prefixlen == net.max_prefixlen else _mask_register(net.netmask.packed)
+    return loaded + masked + _compare_register(net.network_address.packed, negate)
 
 
-def _port(protocol: Protocol, offset: int, number: int) -> Expression:
-    transport = _load_meta(_META_L4PROTO) + _compare(bytes((protocol,)))
-    return transport + _payload(_TRANSPORT_HEADER, offset, 2) + _compare(number.to_bytes(2, "big"))
+def _match_port(transport: Protocol, offset: int, number: int) -> Expression:
+    return (
+        protocol(transport) + _load_payload(_TRANSPORT_HEADER, offset, 2) + _compare_register(number.to_bytes(2, "big"))
+    )
 
 
-def verdict_data(verdict: Verdict) -> bytes:
-    """Encode a verdict for a rule or an element."""
+def encode_verdict_data(verdict: Verdict) -> bytes:
+    """Encode a verdict for a rule or a map element."""
     chain = (string(2, verdict.chain),) if verdict.chain else ()
-    return nested(2, u32(1, verdict.code), *chain)
+    return nested(2, be32(1, verdict.code), *chain)
 
 
-def _verdict(verdict: Verdict) -> Expression:
-    return _expression("immediate", u32(1, _VERDICT_REGISTER), nested(2, verdict_data(verdict)))
+def _encode_verdict(verdict: Verdict) -> Expression:
+    return _encode_expression("immediate", be32(1, _VERDICT_REGISTER), nested(2, encode_verdict_data(verdict)))

@@ -1,23 +1,23 @@
-"""Waits until the kernel has finished with packets that it was processing.
+"""Waits for an RCU grace period, after which the kernel has finished with the packets that it was processing.
 
-A packet is matched by the rules at the time of its arrival, but against the current content of sets. So an element that
-old rules may still look up is removed only after this wait. Source: membarrier(2); linux/kernel/sched/membarrier.c (the
-global command returns when every processor has left its RCU sections, in which packets are processed).
+A packet is evaluated with the rules that were current when it arrived, but against the latest contents of sets. So an
+element that old rules may still look up is deleted only after this wait. Source: membarrier(2), whose global command
+returns once every CPU has left its RCU read-side sections (kernel/sched/membarrier.c); packets are processed in those.
 """
 
 import ctypes
 import os
 import time
 
-_NUMBERS = {"x86_64": 324, "aarch64": 283}
-_GLOBAL = 1
-# The time to wait if the kernel has no membarrier: much more than a packet takes.
-_UNKNOWN_GRACE_S = 0.05
+from linux.timing import TIMING
+
+_SYS_MEMBARRIER = {"x86_64": 324, "aarch64": 283}
+_MEMBARRIER_CMD_GLOBAL = 1
 _libc = ctypes.CDLL(None)
 
 
 def wait_for_packets() -> None:
-    """Return when all packets have passed that the kernel is processing now. Blocks for about 10 ms."""
-    number = _NUMBERS.get(os.uname().machine)
-    if number is None or _libc.syscall(number, _GLOBAL, 0, 0) != 0:
-        time.sleep(_UNKNOWN_GRACE_S)
+    """Block until the kernel has finished with the packets that it is processing now, which takes about 10 ms."""
+    number = _SYS_MEMBARRIER.get(os.uname().machine)
+    if number is None or _libc.syscall(number, _MEMBARRIER_CMD_GLOBAL, 0, 0) != 0:
+        time.sleep(TIMING.fallback_grace_period_s)

@@ -1,6 +1,6 @@
-"""Reads tables from the kernel: chains, rules, elements, counters.
+"""Reads tables, chains, rules, set elements and counters from the kernel.
 
-A missing table, chain or set reads as empty. Source: linux/netfilter/nf_tables.h.
+A missing table, chain or set reads as empty. Errors are raised as NftError. Source: linux/netfilter/nf_tables.h.
 """
 
 import errno
@@ -8,28 +8,32 @@ import struct
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
+from linux.netlink.codec import Attributes, decode_be, decode_string, parse_attributes, split_attributes, string
+from linux.nft.elements import INTERVAL_END
 from linux.nft.ruleset import Family, Hook, Policy
-from linux.nft.wire import Attributes, Channel, NftError, attributes, dump, string, text
+from linux.nft.wire import Channel, NftError, dump
 
-_GETTABLE, _GETCHAIN, _GETRULE, _GETELEMENT, _GETOBJ = 1, 4, 7, 13, 19
-_COMMENT = 0
+GETTABLE, GETCHAIN, GETRULE, GETSET, GETELEMENT, GETOBJ = 1, 4, 7, 10, 13, 19
+_USERDATA_COMMENT = 0
 _VERDICTS = {0: "drop", 1: "accept", -5: "return"}
-# The destination port: base (transport header), offset and size; and the positions of its range in struct xt_tcp,
-# xt_udp.
+# The `payload` expression that loads the destination port: base (transport header), offset and size.
 _DESTINATION_PORT = [2, 2, 2]
-# Base (network header) and offset of the IPv4 source address; of a network only the first bytes may be compared.
-_SOURCE = [1, 12]
-_PORTS = struct.Struct("=4xHH")
+# Base (network header) and offset of the IPv4 source address. For a network, only its first bytes may be loaded.
+_SOURCE_ADDRESS = [1, 12]
+# The range of destination ports in struct xt_tcp and struct xt_udp.
+_XT_PORT_RANGE = struct.Struct("=4xHH")
+# The meta keys iifname and oifname.
 _DIRECTIONS = {6: "in ", 7: "out "}
-_INTERVAL_END = 1
+
+ParsedExpression = tuple[str, Attributes]
 
 
 class Rule(NamedTuple):
-    """One rule. `expressions`: their names in order; `packets` and `octets`: values of its first counter.
+    """A summary of a rule. `expressions` are their names in order; `packets` and `octets` are from its first counter.
 
-    `interfaces`: conditions on them, as `in x`, `out x`, `not out x`. `verdict`: accept, drop, return, the chain of a
-    jump, or empty. `port`: the single destination port that the rule matches, or 0. `source`: whether it compares
-    the IPv4 source address. `sets`: what it looks up in which set: `in `, `out ` (interfaces), `port`.
+    `interfaces`: its conditions on interfaces, as `in x`, `out x` or `not out x`. `verdict`: accept, drop, return, the
+    target of a jump, or empty. `port`: the single destination port that it matches, or 0. `source`: whether it compares
+    the IPv4 source address. `sets`: what it looks up (`in `, `out ` or `port`), and in which set.
     """
 
     chain: str
@@ -46,7 +50,7 @@ class Rule(NamedTuple):
 
 
 class BaseChain(NamedTuple):
-    """A chain at a hook, in whatever table."""
+    """A chain that is attached to a hook, in any table."""
 
     family: Family
     table: str
@@ -56,160 +60,159 @@ class BaseChain(NamedTuple):
 
 
 class Element(NamedTuple):
-    """One element of a set, encoded. `interval_end`: it is the first value behind an interval."""
+    """A set element with its encoded key. `interval_end`: the key is the first value after an interval."""
 
     key: bytes
     interval_end: bool
 
 
 def tables(family: Family = Family.INET, channel: Channel | None = None) -> tuple[str, ...]:
-    """The names of all tables of a family, in the namespace of `channel` or of the calling thread."""
-    ask = dump if channel is None else channel.dump
-    return tuple(text(found[1]) for found in ask(_GETTABLE, family, b"", "the tables"))
+    """Return the names of a family's tables, in the namespace of `channel` or of the calling thread."""
+    dump_objects = dump if channel is None else channel.dump
+    return tuple(decode_string(table[1]) for table in dump_objects(GETTABLE, family, b"", "the tables"))
 
 
 def chains(table: str, family: Family = Family.INET) -> tuple[str, ...]:
-    """The chains of a table."""
-    found = dump(_GETCHAIN, family, string(1, table), f"the chains of table {family.name.lower()} {table}")
-    return tuple(text(chain[3]) for chain in found if text(chain[1]) == table)
+    """Return the names of a table's chains."""
+    replies = dump(GETCHAIN, family, string(1, table), f"the chains of table {family.name.lower()} {table}")
+    return tuple(decode_string(chain[3]) for chain in replies if decode_string(chain[1]) == table)
 
 
 def base_chains(hook: Hook) -> tuple[BaseChain, ...]:
-    """All chains at a hook, in all tables that IP packets pass."""
+    """Return the chains at a hook, from all tables that IP packets pass."""
     return tuple(
-        BaseChain(family, text(chain[1]), text(chain[3]), hook, Policy(int.from_bytes(chain[5], "big")))
+        BaseChain(family, decode_string(chain[1]), decode_string(chain[3]), hook, Policy(decode_be(chain[5])))
         for family in Family
-        for chain in dump(_GETCHAIN, family, b"", f"the chains of family {family.name.lower()}")
-        if _hook(chain) == hook
+        for chain in dump(GETCHAIN, family, b"", f"the chains of family {family.name.lower()}")
+        if 4 in chain and decode_be(parse_attributes(chain[4])[1]) == hook
     )
 
 
-def _hook(chain: Attributes) -> int | None:
-    """The number of the chain's hook; None for a chain without one."""
-    return int.from_bytes(dict(attributes(chain[4]))[1], "big") if 4 in chain else None
-
-
 def rules(table: str, chain: str, family: Family = Family.INET) -> tuple[Rule, ...]:
-    """The rules of a chain, in order."""
-    what = f"the rules of chain {family.name.lower()} {table} {chain}"
-    found = _present(_GETRULE, string(1, table) + string(2, chain), what, family)
-    return tuple(_rule(rule) for rule in found if text(rule[1]) == table and text(rule[2]) == chain)
+    """Return the rules of a chain, in order."""
+    description = f"the rules of chain {family.name.lower()} {table} {chain}"
+    replies = _dump_if_exists(GETRULE, family, string(1, table) + string(2, chain), description)
+    return tuple(
+        _parse_rule(rule) for rule in replies if (decode_string(rule[1]), decode_string(rule[2])) == (table, chain)
+    )
 
 
-def elements(table: str, name: str, family: Family = Family.INET) -> tuple[Element, ...]:
-    """The elements of a set, in the kernel's order."""
-    what = f"the elements of set {family.name.lower()} {table} {name}"
-    found = _present(_GETELEMENT, string(1, table) + string(2, name), what, family)
-    lists = [part[3] for part in found if 3 in part]
-    return tuple(_element(dict(attributes(item))) for part in lists for _, item in attributes(part))
+def list_elements(table: str, name: str, family: Family = Family.INET) -> tuple[Element, ...]:
+    """Return the elements of a set, in the kernel's order."""
+    description = f"the elements of set {family.name.lower()} {table} {name}"
+    replies = _dump_if_exists(GETELEMENT, family, string(1, table) + string(2, name), description)
+    return tuple(_parse_element(item) for reply in replies for _, item in split_attributes(reply.get(3, b"")))
 
 
 def counters(channel: Channel, table: str) -> dict[str, tuple[int, int]]:
-    """Packets and bytes of each named counter."""
+    """Return packets and bytes of each named counter."""
+    replies = _dump_if_exists(GETOBJ, Family.INET, string(1, table), f"the counters of table inet {table}", channel)
+    own = (counter for counter in replies if decode_string(counter[1]) == table)
+    return {decode_string(counter[2]): _parse_counter(parse_attributes(counter.get(4, b""))) for counter in own}
+
+
+def parse_expressions(rule: Attributes) -> list[ParsedExpression]:
+    """Return the name and the attributes of each expression of a rule."""
+    items = (parse_attributes(item) for _, item in split_attributes(rule.get(4, b"")))
+    return [(decode_string(item[1]), parse_attributes(item.get(2, b""))) for item in items]
+
+
+def _dump_if_exists(
+    kind: int, family: Family, body: bytes, description: str, channel: Channel | None = None
+) -> list[Attributes]:
     try:
-        found = channel.dump(_GETOBJ, Family.INET, string(1, table), f"the counters of table inet {table}")
-    except NftError as error:
-        if error.errno == errno.ENOENT:
-            return {}
-        raise
-    figures = {text(one[2]): dict(attributes(one.get(4, b""))) for one in found if text(one[1]) == table}
-    return {name: (_number(figure.get(2)), _number(figure.get(1))) for name, figure in figures.items()}
-
-
-def _number(value: bytes | None) -> int:
-    return int.from_bytes(value or b"", "big")
-
-
-def _present(kind: int, body: bytes, what: str, family: Family) -> list[Attributes]:
-    try:
-        return dump(kind, family, body, what)
+        return (dump if channel is None else channel.dump)(kind, family, body, description)
     except NftError as error:
         if error.errno == errno.ENOENT:
             return []
         raise
 
 
-def _rule(found: Attributes) -> Rule:
-    parts = [dict(attributes(item)) for _, item in attributes(found.get(4, b""))]
-    expressions = [(text(part[1]), dict(attributes(part.get(2, b"")))) for part in parts]
-    counted = next((content for name, content in expressions if name == "counter"), {})
+def _parse_rule(rule: Attributes) -> Rule:
+    expressions = parse_expressions(rule)
+    packets, byte_count = _parse_counter(next((options for name, options in expressions if name == "counter"), {}))
     return Rule(
-        chain=text(found[2]),
-        handle=int.from_bytes(found[3], "big"),
+        chain=decode_string(rule[2]),
+        handle=decode_be(rule[3]),
         expressions=tuple(name for name, _ in expressions),
-        comment=_comment(found.get(7, b"")) or _iptables_comment(expressions),
-        packets=int.from_bytes(counted.get(2, b""), "big"),
-        octets=int.from_bytes(counted.get(1, b""), "big"),
-        interfaces=tuple(_interfaces(expressions)),
-        verdict=next((_verdict(content) for name, content in expressions if name == "immediate"), ""),
-        port=_port(expressions),
-        source=any(name == "payload" and _header(content)[:2] == _SOURCE for name, content in expressions),
-        sets=tuple(_sets(expressions)),
+        comment=_parse_comment(rule.get(7, b"")) or _find_iptables_comment(expressions),
+        packets=packets,
+        octets=byte_count,
+        interfaces=tuple(_find_interfaces(expressions)),
+        verdict=next((_parse_verdict(options) for name, options in expressions if name == "immediate"), ""),
+        port=_find_port(expressions),
+        source=any(name == "payload" and _parse_load(options)[:2] == _SOURCE_ADDRESS for name, options in expressions),
+        sets=tuple(_find_lookups(expressions)),
     )
 
 
-def _verdict(immediate: Attributes) -> str:
-    verdict = dict(attributes(dict(attributes(immediate[2])).get(2, b"")))
+def _parse_counter(counter: Attributes) -> tuple[int, int]:
+    return decode_be(counter.get(2)), decode_be(counter.get(1))
+
+
+def _parse_verdict(immediate: Attributes) -> str:
+    verdict = parse_attributes(parse_attributes(immediate[2]).get(2, b""))
     code = int.from_bytes(verdict.get(1, b""), "big", signed=True)
-    return text(verdict[2]) if 2 in verdict else _VERDICTS.get(code, "")
+    return decode_string(verdict[2]) if 2 in verdict else _VERDICTS.get(code, "")
 
 
-def _interfaces(expressions: Iterable[tuple[str, Attributes]]) -> Iterator[str]:
-    """Interface names in comparisons that follow the loading of an interface."""
+def _parse_load(payload: Attributes) -> list[int]:
+    """Return base, offset and size of what a `payload` expression loads."""
+    return [decode_be(payload.get(kind)) for kind in (2, 3, 4)]
+
+
+def _find_interfaces(expressions: Iterable[ParsedExpression]) -> Iterator[str]:
+    """Yield the comparisons that follow the load of an interface name."""
     loaded = ""
-    for name, content in expressions:
+    for name, options in expressions:
         if name == "cmp" and loaded:
-            negated = "" if content[2] == bytes(4) else "not "
-            yield negated + loaded + text(dict(attributes(content[3]))[1])
-        loaded = _DIRECTIONS.get(int.from_bytes(content.get(2, b""), "big"), "") if name == "meta" else ""
+            negation = "not " if decode_be(options[2]) else ""
+            yield negation + loaded + decode_string(parse_attributes(options[3])[1])
+        loaded = _DIRECTIONS.get(decode_be(options.get(2)), "") if name == "meta" else ""
 
 
-def _sets(expressions: Iterable[tuple[str, Attributes]]) -> Iterator[tuple[str, str]]:
-    """Lookups that follow the loading of an interface or port; not those for what a set lacks."""
+def _find_lookups(expressions: Iterable[ParsedExpression]) -> Iterator[tuple[str, str]]:
+    """Yield the set lookups that follow the load of an interface name or a port, except inverted ones."""
     loaded = ""
-    for name, content in expressions:
-        if name == "lookup" and loaded and not _number(content.get(5)):
-            yield loaded, text(content[1])
+    for name, options in expressions:
+        if name == "lookup" and loaded and not decode_be(options.get(5)):
+            yield loaded, decode_string(options[1])
         if name == "meta":
-            loaded = _DIRECTIONS.get(_number(content.get(2)), "")
+            loaded = _DIRECTIONS.get(decode_be(options.get(2)), "")
         else:
-            loaded = "port" if name == "payload" and _header(content) == _DESTINATION_PORT else ""
+            loaded = "port" if name == "payload" and _parse_load(options) == _DESTINATION_PORT else ""
 
 
-def _header(content: Attributes) -> list[int]:
-    """Base, offset and size of what is loaded of a packet."""
-    return [_number(content.get(key)) for key in (2, 3, 4)]
-
-
-def _port(expressions: Iterable[tuple[str, Attributes]]) -> int:
-    """The destination port: as nft writes it (two bytes of the transport header), or as iptables-nft does (a match)."""
+def _find_port(expressions: Iterable[ParsedExpression]) -> int:
+    """Return the destination port, which nft compares in the transport header and iptables-nft in an xtables match."""
     loaded = False
-    for name, content in expressions:
-        if name == "match" and text(content[1]) in ("tcp", "udp"):
-            least, most = _PORTS.unpack_from(content[3])
-            return least if least == most else 0
+    for name, options in expressions:
+        if name == "match" and decode_string(options[1]) in ("tcp", "udp"):
+            first, last = _XT_PORT_RANGE.unpack_from(options[3])
+            return first if first == last else 0
         if name == "cmp" and loaded:
-            return int.from_bytes(dict(attributes(content[3]))[1], "big")
-        loaded = name == "payload" and _header(content) == _DESTINATION_PORT
+            return decode_be(parse_attributes(options[3])[1])
+        loaded = name == "payload" and _parse_load(options) == _DESTINATION_PORT
     return 0
 
 
-def _iptables_comment(expressions: Iterable[tuple[str, Attributes]]) -> str:
-    """The comment that iptables-nft stores in a match which accepts all packets."""
-    return next((text(part[3]) for name, part in expressions if name == "match" and text(part[1]) == "comment"), "")
+def _find_iptables_comment(expressions: Iterable[ParsedExpression]) -> str:
+    """Return the comment that iptables-nft stores as the xtables match `comment`."""
+    matches = (options for name, options in expressions if name == "match")
+    return next((decode_string(match[3]) for match in matches if decode_string(match[1]) == "comment"), "")
 
 
-def _comment(userdata: bytes) -> str:
-    """The comment in the user data that nft stores with a rule."""
+def _parse_comment(userdata: bytes) -> str:
+    """Return the comment in the user data that nft stores with a rule."""
     position = 0
     while position + 2 <= len(userdata):
         kind, size = userdata[position], userdata[position + 1]
-        if kind == _COMMENT:
-            return text(userdata[position + 2 : position + 2 + size])
+        if kind == _USERDATA_COMMENT:
+            return decode_string(userdata[position + 2 : position + 2 + size])
         position += 2 + size
     return ""
 
 
-def _element(found: Attributes) -> Element:
-    key = dict(attributes(found[1]))[1]
-    return Element(key, bool(int.from_bytes(found.get(3, b""), "big") & _INTERVAL_END))
+def _parse_element(encoded: bytes) -> Element:
+    element = parse_attributes(encoded)
+    return Element(parse_attributes(element[1])[1], bool(decode_be(element.get(3)) & INTERVAL_END))

@@ -47,10 +47,10 @@ def test_every_kind_of_target_leads_to_the_namespace() -> None:
                 assert found.identity == identity
 
 
-def test_a_name_of_digits_is_a_name_where_no_such_process_is(tmp_path: Path) -> None:
+def test_numeric_target_without_a_process_is_a_namespace_name(tmp_path: Path) -> None:
     (tmp_path / "netns").mkdir()
     (tmp_path / "netns/99999999").touch()
-    assert netns._resolve("99999999", tmp_path) == (f"{tmp_path}/netns/99999999", "99999999")
+    assert netns._resolve_target("99999999", tmp_path) == (f"{tmp_path}/netns/99999999", "99999999")
 
 
 @pytest.mark.parametrize(
@@ -61,20 +61,20 @@ def test_a_name_of_digits_is_a_name_where_no_such_process_is(tmp_path: Path) -> 
         "containers/storage/overlay-containers/{}/userdata/pidfile",
     ],
 )
-def test_a_runtime_wrote_down_the_pid(tmp_path: Path, place: str) -> None:
+def test_container_id_is_resolved_from_the_runtime_pid_file(tmp_path: Path, place: str) -> None:
     first, second = "ab12" * 16, "ab12ab13" + "0" * 56
     for container, pid in ((first, "41"), (second, "42\n")):
         file = tmp_path / place.format(container)
         file.parent.mkdir(parents=True)
         file.write_text(pid)
-    assert netns._resolve(second[:12], tmp_path) == ("/proc/42/ns/net", "42")
-    assert netns._resolve(first, tmp_path) == ("/proc/41/ns/net", "41")
+    assert netns._resolve_target(second[:12], tmp_path) == ("/proc/42/ns/net", "42")
+    assert netns._resolve_target(first, tmp_path) == ("/proc/41/ns/net", "41")
     with pytest.raises(HostError, match="several containers begin with 'ab12ab1'"):
-        netns._resolve("ab12ab1", tmp_path)
+        netns._resolve_target("ab12ab1", tmp_path)
 
 
-def test_runtimes_are_asked_for_containers_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Anything else that has the name would take Docker seconds to look for."""
+def test_runtime_inspect_is_restricted_to_containers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Docker would take seconds to search other objects with that name."""
     (tmp_path / "docker").write_text(
         '#!/bin/sh\n[ "$*" = "container inspect web" ] || exec sleep 60\necho \'[{"State": {"Pid": 41}}]\'\n'
     )
@@ -82,7 +82,7 @@ def test_runtimes_are_asked_for_containers_alone(tmp_path: Path, monkeypatch: py
     for program in ("docker", "podman"):
         (tmp_path / program).chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:/bin")
-    assert netns._resolve("web", tmp_path) == ("/proc/41/ns/net", "41")
+    assert netns._resolve_target("web", tmp_path) == ("/proc/41/ns/net", "41")
 
 
 @pytest.mark.parametrize(
@@ -97,7 +97,7 @@ def test_runtimes_are_asked_for_containers_alone(tmp_path: Path, monkeypatch: py
         ("4194305", "no container"),
     ],
 )
-def test_what_is_no_target(target: str, refusal: str) -> None:
+def test_invalid_target_is_refused(target: str, refusal: str) -> None:
     with pytest.raises(HostError, match=refusal), netns.opened(target):
         pass
 
@@ -108,7 +108,7 @@ def test_the_host_itself_is_refused() -> None:
         pass
 
 
-def test_the_thread_comes_back_with_result_or_error() -> None:
+def test_work_in_a_namespace_returns_its_result_or_error() -> None:
     with namespace() as container:
         before = inode("/proc/thread-self/ns/net")
         assert within(container, lambda: inode("/proc/thread-self/ns/net")) == inode(f"/run/netns/{container}")
@@ -121,15 +121,15 @@ def test_the_thread_comes_back_with_result_or_error() -> None:
         netns.inside("/etc/hostname", lambda: None)
 
 
-def test_a_lock_is_for_one_at_a_time() -> None:
+def test_namespace_lock_is_exclusive() -> None:
     with namespace() as container, netns.opened(container) as first, netns.opened(container) as second:
         order: list[str] = []
 
         def other() -> None:
-            with netns.locked(second):
+            with netns.lock_namespace(second):
                 order.append("second")
 
-        with netns.locked(first):
+        with netns.lock_namespace(first):
             thread = threading.Thread(target=other)
             thread.start()
             thread.join(0.1)
@@ -138,7 +138,7 @@ def test_a_lock_is_for_one_at_a_time() -> None:
         assert order == ["first", "second"]
 
 
-def test_work_apart_has_a_namespace_of_its_own():
+def test_work_in_a_new_namespace_is_isolated():
     before = os.readlink("/proc/thread-self/ns/net")
     assert netns.apart(lambda: os.readlink("/proc/thread-self/ns/net")) != before
     assert os.readlink("/proc/thread-self/ns/net") == before

@@ -9,17 +9,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from linux import netns
-from linux.errors import HostError
-from linux.netlink.addresses import Address
-from linux.netlink.iproute import IPRoute
+from linux.errors import HostError, describe_error
+from linux.netlink.iproute import limit_rate
 from linux.netlink.links import by_index, by_name, exists, namespace_number, ports
-from linux.netlink.routes import routes_by
-from linux.netlink.rtnetlink import Link, Route, Rtnetlink
-from linux.netlink.shaping import limit_rate
+from linux.netlink.rtnetlink import Address, Link, Route, Rtnetlink
 from weave_py.cni.errors import INVALID_CONFIGURATION, INVALID_VARIABLE, TRY_AGAIN_LATER, CniError
 from weave_py.cni.options import Limit
 from weave_py.cni.result import Interface
-from weave_py.host.bridge.device import error_text
 from weave_py.host.containers.attach import attach, check_mtu, detach
 from weave_py.host.containers.pod_port import FIRST_INTERFACE, PodPort, pod_port
 
@@ -115,8 +111,8 @@ def disconnect(descriptor: int | None, bridge: str, container: str, interface: s
         except HostError as error:
             notes.append(f'error removing interface "{interface}": {error}')
     for port in find_ports(bridge, container, interface):
-        with contextlib.suppress(OSError), IPRoute() as ip:
-            ip.link("del", index=port.index)
+        with contextlib.suppress(OSError), Rtnetlink() as host:
+            host.delete_link(port.index)
     return had, notes
 
 
@@ -159,12 +155,12 @@ def inspect(descriptor: int, bridge: str, interface: str) -> Found | None:
     """The state of an interface; None if it does not exist. Raises CniError."""
 
     def look() -> tuple[Link, list[str], set[Route], bool] | None:
-        with Rtnetlink() as there, IPRoute() as ip:
+        with Rtnetlink() as there:
             link = there.link(interface)
             if link is None:
                 return None
-            up = ip.get_links(link.index)[0].get_attr("IFLA_OPERSTATE") == "UP"
-            return link, there.addresses(link.index), routes_by(there, link.index), up
+            up = there.is_operational(link.index)
+            return link, there.addresses(link.index), there.list_interface_routes(link.index), up
 
     try:
         found = netns.inside(descriptor, look)
@@ -176,7 +172,7 @@ def inspect(descriptor: int, bridge: str, interface: str) -> Found | None:
     except HostError as error:
         raise CniError(str(error)) from error
     except OSError as error:
-        raise CniError(error_text(error)) from error
+        raise CniError(describe_error(error)) from error
     plugged = (
         port is not None
         and master is not None

@@ -1,1 +1,4 @@
-"""Network devices, packet rules and namespaces of this host: bridge, TAP, containers' veths."""
+"""This host's side of the overlay: bridge, TAP and VXLAN devices, containers' veths, and firewall rules.
+
+Unless a function is given a namespace, it acts in the network namespace of the calling thread. MTUs are in bytes.
+"""

@@ -1,8 +1,9 @@
-"""Determines the peer name of this host like Weave Net 2.8, so that a host keeps its name.
+"""Derives this host's peer name in the same way as Weave Net 2.8, so that a host keeps its name when it migrates.
 
-The first that exists: the given name; the MAC address of the bridge; the name stored by an old release (made from the
-UUID alone); a hash of the machine's ids. A changed name would orphan the host's addresses. The hash therefore uses the
-files' bytes unchanged, newline included; an empty file counts as empty, and an unreadable one is an error.
+The name is the first of these that exists: the configured name, the MAC address of the bridge, the name that an old
+release stored (derived from the UUID alone), a hash of the machine's IDs. A changed name would orphan the host's
+addresses. So the hash uses the files' bytes unchanged, including the newline; an empty file is used as it is, and an
+unreadable one is an error.
 """
 
 import hashlib
@@ -24,7 +25,7 @@ class SystemIds(NamedTuple):
 
 
 def hashed_name(ids: SystemIds) -> str:
-    """The peer name made from the machine's ids, as text. Raises HostError if both are blank."""
+    """Hash the machine's IDs into a peer name. Raises HostError if both are blank."""
     if not ids.machine_id and not ids.product_uuid:
         raise HostError("All system IDs are blank")
     digest = bytearray(hashlib.sha256(_SALT + ids.machine_id + ids.product_uuid).digest()[:6])
@@ -33,7 +34,7 @@ def hashed_name(ids: SystemIds) -> str:
 
 
 def choose_name(ids: SystemIds, *, bridge_mac: str | None = None, remembered: str | None = None) -> str:
-    """The peer name if none was given. Raises HostError if nothing identifies this machine."""
+    """Choose the peer name if none was configured. Raises HostError if nothing identifies this machine."""
     if bridge_mac is not None:
         return bridge_mac
     if remembered is not None and ids.product_uuid and remembered == hashed_name(SystemIds(b"", ids.product_uuid)):
@@ -42,19 +43,19 @@ def choose_name(ids: SystemIds, *, bridge_mac: str | None = None, remembered: st
 
 
 def read_ids(host_root: str = "", sys_root: str = "/sys") -> SystemIds:
-    """Read this machine's ids; `host_root` is the host's root directory. Raises HostError for an unreadable file."""
+    """Read this machine's IDs; `host_root` is the host's root directory. Raises HostError for an unreadable file."""
     root, system = Path(host_root or "/"), Path(sys_root)
-    machine_id = _first(root / "etc/machine-id", root / "var/lib/dbus/machine-id")
-    return SystemIds(machine_id, _first(system / "class/dmi/id/product_uuid", system / "hypervisor/uuid"))
+    machine_id = _read_first_existing(root / "etc/machine-id", root / "var/lib/dbus/machine-id")
+    return SystemIds(machine_id, _read_first_existing(system / "class/dmi/id/product_uuid", system / "hypervisor/uuid"))
 
 
 def system_name(host_root: str = "", sys_root: str = "/sys") -> str:
-    """The peer name from this machine's ids alone. Raises HostError."""
+    """Derive the peer name from this machine's IDs alone. Raises HostError."""
     return hashed_name(read_ids(host_root, sys_root))
 
 
-def _first(*paths: Path) -> bytes:
-    """The content of the first file that exists."""
+def _read_first_existing(*paths: Path) -> bytes:
+    """Return the content of the first file that exists."""
     for path in paths:
         try:
             return path.read_bytes()

@@ -1,7 +1,7 @@
-"""Removes all links and packet rules of ours and of Weave Net 2.8 from a host.
+"""Removes all interfaces and firewall rules of weave_py and of Weave Net 2.8 from a host.
 
-Containers lose their interfaces. The multicast rules in their namespaces are removed first, while the namespaces can
-still be found by way of the ports.
+Containers lose their interfaces. The multicast filters in their namespaces are removed first, while the ports still
+lead to those namespaces.
 """
 
 import contextlib
@@ -9,51 +9,42 @@ import errno
 from functools import partial
 
 from linux import netns
-from linux.errors import HostError
-from linux.netlink.iproute import IPRoute
-from linux.netlink.links import by_name, links
-from linux.netlink.rtnetlink import Link
+from linux.errors import HostError, as_host_error
+from linux.netlink.rtnetlink import Link, Rtnetlink
 from linux.nft.wire import NftError
-from weave_py.host.bridge.device import DATAPATH, error_text
-from weave_py.host.containers import multicast_filter as multicast
+from weave_py.host.bridge.device import DATAPATH
+from weave_py.host.containers import multicast_filter
 from weave_py.host.containers.discovery import containers
 from weave_py.host.firewall import rules
 from weave_py.host.firewall.iptables import remove_old
-from weave_py.host.vxlan import external as vxlan
-from weave_py.host.vxlan import per_peer as peer_vxlan
+from weave_py.host.vxlan import external, per_peer
 
 _PREFIX = "vethwe"
 
 
 def reset(bridge: str) -> list[str]:
-    """Remove links and rules; returns their names. Raises HostError."""
-    removed: list[str] = []
+    """Remove the interfaces and rules, and return their names. Raises HostError."""
     for container in containers(bridge):
-        # The container may end meanwhile, and its rules with it.
+        # The container may exit meanwhile, and its rules then disappear with it.
         with contextlib.suppress(HostError, NftError, OSError):
-            netns.inside(container.namespace, partial(multicast.limit, container.interface, ()))
+            netns.inside(container.namespace, partial(multicast_filter.limit, container.interface, ()))
+    with as_host_error("unable to remove everything", NftError), Rtnetlink() as host:
+        master = host.link(bridge)
+        index = None if master is None else master.index
+        removed = [link.name for link in host.links() if _is_ours(link, bridge, index) and _delete_link(host, link)]
+        return removed + rules.remove_rules() + remove_old(bridge)
+
+
+def _is_ours(link: Link, bridge: str, bridge_index: int | None) -> bool:
+    has_our_name = link.name == bridge or link.name.startswith(_PREFIX)
+    is_vxlan = external.is_on_bridge(link, bridge_index) or per_peer.is_per_peer_vxlan(link)
+    return has_our_name or is_vxlan or (link.name, link.kind) == (DATAPATH, "openvswitch")
+
+
+def _delete_link(host: Rtnetlink, link: Link) -> bool:
+    """Delete a link; return False if it is gone already, like the second end of a veth pair."""
     try:
-        with IPRoute() as ip:
-            master = by_name(bridge)
-            index = None if master is None else master.index
-            removed += [link.name for link in links() if _is_ours(link, bridge, index) and _deleted(ip, link)]
-        removed += rules.remove()
-        removed += remove_old(bridge)
-    except (NftError, OSError) as error:
-        raise HostError(f"unable to remove everything: {error_text(error)}") from error
-    return removed
-
-
-def _is_ours(link: Link, bridge: str, index: int | None) -> bool:
-    named = link.name == bridge or link.name.startswith(_PREFIX)
-    device = vxlan.is_ours(link, index) or peer_vxlan.is_ours(link)
-    return named or device or (link.name, link.kind) == (DATAPATH, "openvswitch")
-
-
-def _deleted(ip: IPRoute, link: Link) -> bool:
-    """Delete a link; False if it was already gone, like the second end of a veth pair."""
-    try:
-        ip.link("del", index=link.index)
+        host.delete_link(link.index)
     except OSError as error:
         if error.errno != errno.ENODEV:
             raise

@@ -10,12 +10,12 @@ from pyroute2 import IPRoute
 from linux.bpf import syscall, tc
 from linux.bpf.elf import Object, Program, parse
 from linux.bpf.loader import load, maps_of
-from linux.bpf.syscall import BpfError, Map, MapInfo, MapType, verified_instructions
+from linux.bpf.syscall import BpfError, Map, MapInfo, MapType, count_verified_instructions
 from tests.linux.bpf.test_object import OBJECT, PLAIN
 from tests.namespaces import namespace, within
 
 
-def test_a_hash() -> None:
+def test_hash_map_stores_lists_and_deletes_keys() -> None:
     one = Map.create(MapInfo(MapType.HASH, 4, 8, 3, 0, "some"))
     keys = [struct.pack("=I", number) for number in range(3)]
     for number, key in enumerate(keys):
@@ -31,7 +31,7 @@ def test_a_hash() -> None:
     one.close()
 
 
-def test_an_array_is_read_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_array_is_read_with_and_without_batch_lookup(monkeypatch: pytest.MonkeyPatch) -> None:
     one = Map.create(MapInfo(MapType.ARRAY, 4, 12, 300, 0, "some"))
     one.set(struct.pack("=I", 7), b"seventh one.")
     wanted = [bytes(12)] * 7 + [b"seventh one."] + [bytes(12)] * 292
@@ -56,20 +56,20 @@ def test_a_queue_is_emptied_in_order() -> None:
     queue.close()
 
 
-def test_the_verifier_says_why() -> None:
+def test_refused_program_reports_the_verifier_log() -> None:
     # exit without a result: r0 was never written.
     program = Program("bad", bytes([0x95, 0, 0, 0, 0, 0, 0, 0]), ())
     with pytest.raises(BpfError, match=r"program bad: .*the verifier: .*R0 !read_ok"):
         load(Object({"bad": program}, {}, "GPL"))
 
 
-def test_a_flood_is_verified_once_and_not_for_each_hop() -> None:
-    # Walking through all rounds takes 400,000 instructions a program; the kernel says how many since 5.16.
+def test_flood_function_is_verified_once_with_btf() -> None:
+    # Verifying every iteration takes 400,000 instructions per program; Linux reports the count since 5.16.
     programs = load(parse(OBJECT.read_bytes()), only=tuple(tc.PARENTS)).programs
-    assert all(verified_instructions(program) < 50_000 for program in programs.values())
+    assert all(count_verified_instructions(program) < 50_000 for program in programs.values())
 
 
-def test_where_types_are_refused_the_plain_object_is_loaded() -> None:
+def test_plain_object_is_loaded_if_btf_is_refused() -> None:
     content = parse(OBJECT.read_bytes())
     refused = content._replace(types=b"\x9f\xeb" + bytes(22))
     with pytest.raises(BpfError):
@@ -78,12 +78,12 @@ def test_where_types_are_refused_the_plain_object_is_loaded() -> None:
     assert set(loaded.programs) == {"refuse", "egress"} and set(loaded.maps) == set(content.maps)
 
 
-def _ends(programs: Mapping[str, int]) -> dict[str, int]:
-    """Those for the two ends of an interface."""
+def select_interface_programs(programs: Mapping[str, int]) -> dict[str, int]:
+    """The programs for the ingress and the egress of an interface."""
     return {name: programs[name] for name in tc.PARENTS}
 
 
-def test_programs_are_found_again_and_keep_their_maps() -> None:
+def test_attached_programs_are_found_again_with_their_maps() -> None:
     content = parse(OBJECT.read_bytes())
 
     def inside() -> None:
@@ -92,14 +92,14 @@ def test_programs_are_found_again_and_keep_their_maps() -> None:
             index = int(ip.link_lookup(ifname="one")[0])
             assert tc.attached(index) == []
             first = load(content)
-            tc.attach(index, _ends(first.programs))
+            tc.attach(index, select_interface_programs(first.programs))
             numbers = tc.attached(index)
             assert len(numbers) == 2
             first.maps["sources"].set(b"7" * 16, struct.pack("=I", 1))
             found = maps_of(numbers)
             assert set(found) == set(content.maps)
             second = load(content, existing=found)
-            tc.attach(index, _ends(second.programs))
+            tc.attach(index, select_interface_programs(second.programs))
             assert len(tc.attached(index)) == 2 and set(tc.attached(index)).isdisjoint(numbers)
             assert second.maps["sources"].all_keys() == [b"7" * 16]
 

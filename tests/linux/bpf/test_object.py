@@ -21,12 +21,12 @@ CLANG = "14"
 def clang_version() -> str:
     if shutil.which("clang") is None:
         return ""
-    said = subprocess.run(["clang", "--version"], capture_output=True, text=True, check=True, timeout=300).stdout
-    found = re.search(r"clang version (\d+)", said)
-    return found[1] if found else ""
+    output = subprocess.run(["clang", "--version"], capture_output=True, text=True, check=True, timeout=300).stdout
+    match = re.search(r"clang version (\d+)", output)
+    return match[1] if match else ""
 
 
-def test_the_object_is_what_the_source_makes(tmp_path: Path) -> None:
+def test_committed_object_equals_the_compiled_source(tmp_path: Path) -> None:
     version = clang_version()
     if version != CLANG:
         pytest.skip(f"no clang {CLANG}, which made the objects: apt-get install clang llvm (Debian 12)")
@@ -36,11 +36,11 @@ def test_the_object_is_what_the_source_makes(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("path", [OBJECT, PLAIN], ids=["with types", "plain"])
-def test_what_is_in_it(path: Path) -> None:
-    found = parse(path.read_bytes())
-    assert set(found.programs) == {"egress", "ingress", "ingress_bypass", "bypass", "refuse"}
-    assert found.licence == "Dual MIT/GPL"
-    sizes = {name: (spec.key_size, spec.value_size) for name, spec in found.maps.items()}
+def test_object_contains_the_expected_programs_and_maps(path: Path) -> None:
+    match = parse(path.read_bytes())
+    assert set(match.programs) == {"egress", "ingress", "ingress_bypass", "bypass", "refuse"}
+    assert match.licence == "Dual MIT/GPL"
+    sizes = {name: (spec.key_size, spec.value_size) for name, spec in match.maps.items()}
     assert sizes == {
         "config": (4, len(Config(0, 0, 0, 0, 0).pack())),
         "router": (4, ROUTER.size),
@@ -53,25 +53,25 @@ def test_what_is_in_it(path: Path) -> None:
         "cpus": (4, CPU_SIZE),
     }
     assert len(Tree((1,), False).pack()) == TREE_SIZE
-    assert all(name in found.maps for program in found.programs.values() for _, name in program.references)
+    assert all(name in match.maps for program in match.programs.values() for _, name in program.references)
 
 
-def test_what_a_program_calls_is_put_behind_it() -> None:
-    found = parse(OBJECT.read_bytes())
+def test_called_functions_are_appended_to_the_program() -> None:
+    match = parse(OBJECT.read_bytes())
     assert not parse(PLAIN.read_bytes()).types
-    assert found.types and len(found.programs["refuse"].functions) == 1
-    egress = found.programs["egress"]
+    assert match.types and len(match.programs["refuse"].functions) == 1
+    egress = match.programs["egress"]
     (first, _), (copy, _) = egress.functions
     calls = [
         at + 1 + int.from_bytes(egress.instructions[at * 8 + 4 : at * 8 + 8], "little", signed=True)
         for at in range(len(egress.instructions) // 8)
-        # A call whose source register says that it is of a function in the same program.
+        # A call whose source register marks it as a BPF-to-BPF call.
         if egress.instructions[at * 8 : at * 8 + 2] == b"\x85\x10"
     ]
     assert first == 0 and calls == [copy]
 
 
-def test_both_sides_count_the_same() -> None:
+def test_c_and_python_definitions_agree() -> None:
     text = SOURCE.read_text()
     names = re.search(r"enum count \{(.*?)COUNTS", text, re.S)
     assert names is not None
@@ -92,7 +92,7 @@ def test_both_sides_count_the_same() -> None:
     ],
     ids=["nothing", "no sections", "cut short", "other machine", "no maps", "cut at the end"],
 )
-def test_damage_is_refused(change: object) -> None:
+def test_damaged_object_is_refused(change: object) -> None:
     assert callable(change)
     with pytest.raises(ObjectError):
         parse(change(OBJECT.read_bytes()))

@@ -1,4 +1,4 @@
-"""Entries of connection tracking are deleted."""
+"""Conntrack entries are deleted."""
 
 import socket
 from ipaddress import IPv4Interface
@@ -9,7 +9,7 @@ from weave_py.host.bridge.device import ensure_bridge
 from weave_py.host.firewall.rules import Plan, Rules
 
 
-def test_what_is_known_of_the_mesh_is_forgotten() -> None:
+def test_udp_conntrack_entries_of_one_port_are_deleted() -> None:
     def talk() -> None:
         for port in (6783, 6783, 9):
             with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:

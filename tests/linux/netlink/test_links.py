@@ -8,8 +8,8 @@ from linux.netlink.links import ports
 from tests.namespaces import namespace, run, within
 
 
-def test_ports_are_listed_whoever_comes_and_goes() -> None:
-    """The kernel cuts a listing short where something changes meanwhile; those that stay are always in it."""
+def test_port_dump_is_complete_while_other_links_change() -> None:
+    """A concurrent change interrupts a dump; the ports that remain must be in every result."""
     staying = {f"port{number}" for number in range(40)}
     over = threading.Event()
 

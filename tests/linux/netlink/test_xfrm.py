@@ -1,4 +1,4 @@
-"""IPsec associations and policies, as `ip xfrm` shows them. Needs a kernel with ESP: `script/test-guest`."""
+"""IPsec security associations and policies, as `ip xfrm` shows them. Needs a kernel with ESP: `script/test-guest`."""
 
 import pytest
 
@@ -14,7 +14,7 @@ KEY = bytes(range(esp.KEY_BYTES))
 
 
 @pytest.mark.parametrize("version", [4, 6])
-def test_associations(version: int) -> None:
+def test_security_associations_appear_in_ip_xfrm_and_are_removed(version: int) -> None:
     here, there = ENDS[version]
 
     def work() -> None:
@@ -40,7 +40,7 @@ def test_associations(version: int) -> None:
 
 
 @pytest.mark.parametrize("version", [4, 6])
-def test_policies(version: int) -> None:
+def test_policies_appear_in_ip_xfrm_and_are_removed(version: int) -> None:
     here, there = ENDS[version]
     mine = Policy(Direction.OUT, here, there, 6784, 0xC1234567, REQID)
     arriving = Policy(Direction.IN, there, here, 6784, 0, REQID)
@@ -65,7 +65,7 @@ def test_policies(version: int) -> None:
         assert run("ip", "-n", name, "xfrm", "policy") == ""
 
 
-def test_a_policy_of_2_8_is_read() -> None:
+def test_weave_net_policy_with_a_mark_is_parsed_and_removed() -> None:
     def work() -> list[Policy]:
         with Xfrm() as xfrm:
             return xfrm.policies()

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from linux.nft import readback
-from linux.nft.elements import Key, Member, network
+from linux.nft.elements import Key, Member, parse_interval
 from linux.nft.expressions import (
     Expression,
     Protocol,
@@ -21,33 +21,33 @@ from linux.nft.expressions import (
     ip_destination,
     ip_source,
     jump,
-    leave,
     mark,
     masquerade,
     out_interface,
+    return_to_caller,
     source_port,
 )
 from linux.nft.ruleset import ChainType, Family, Hook, Policy, Transaction
-from linux.nft.wire import NftError, attribute, attributes
+from linux.nft.wire import NftError
 from tests.namespaces import namespace, run, within
 
 
 @pytest.fixture
-def place() -> Iterator[str]:
+def host() -> Iterator[str]:
     with namespace() as name:
         yield name
 
 
-def listing(place: str) -> str:
-    return run("ip", "netns", "exec", place, "nft", "list", "ruleset")
+def listing(host: str) -> str:
+    return run("ip", "netns", "exec", host, "nft", "list", "ruleset")
 
 
-def change(place: str, work: Callable[[Transaction], None], table: str = "weave") -> None:
+def change(host: str, work: Callable[[Transaction], None], table: str = "weave") -> None:
     def commit() -> None:
         with Transaction(table) as transaction:
             work(transaction)
 
-    within(place, commit)
+    within(host, commit)
 
 
 RULES = [
@@ -69,7 +69,7 @@ RULES = [
     ((source_port(Protocol.UDP, 6783), accept()), "udp sport 6783 accept"),
     ((source_port(Protocol.TCP, 80), drop()), "tcp sport 80 drop"),
     ((jump("other"),), "jump other"),
-    ((in_interface("x"), leave()), 'iifname "x" return'),
+    ((in_interface("x"), return_to_caller()), 'iifname "x" return'),
     ((counter(), drop()), "counter packets 0 bytes 0 drop"),
     ((destination_in("four", 4, negate=True), accept()), "ip daddr != @four accept"),
     ((destination_in("six", 6), accept()), "ip6 daddr @six accept"),
@@ -78,7 +78,9 @@ RULES = [
 
 
 @pytest.mark.parametrize(("expressions", "printed"), RULES, ids=[printed for _, printed in RULES])
-def test_a_rule_is_what_nft_prints(place: str, expressions: tuple[Expression, ...], printed: str) -> None:
+def test_encoded_rule_is_printed_by_nft_as_intended(
+    host: str, expressions: tuple[Expression, ...], printed: str
+) -> None:
     def work(transaction: Transaction) -> None:
         transaction.ensure_table()
         transaction.add_set("four", Key.IPV4)
@@ -88,12 +90,12 @@ def test_a_rule_is_what_nft_prints(place: str, expressions: tuple[Expression, ..
         transaction.add_chain("input", Hook.INPUT)
         transaction.add_rule("input", *expressions)
 
-    change(place, work)
+    change(host, work)
     # nft prints the family that an address rule checks only where it is not implied.
-    assert re.sub(r"meta nfproto ipv[46] ", "", listing(place)).split("\n").count(f"\t\t{printed}") == 1
+    assert re.sub(r"meta nfproto ipv[46] ", "", listing(host)).split("\n").count(f"\t\t{printed}") == 1
 
 
-def test_nat_policy_comment_and_order(place: str) -> None:
+def test_chain_type_policy_comment_and_rule_order_reach_the_kernel(host: str) -> None:
     def work(transaction: Transaction) -> None:
         transaction.replace_table()
         transaction.add_chain("post", Hook.POSTROUTING, 100, kind=ChainType.NAT)
@@ -102,25 +104,25 @@ def test_nat_policy_comment_and_order(place: str) -> None:
         transaction.add_rule("forward", out_interface("weave"), accept(), comment="second")
         transaction.add_rule("forward", in_interface("weave"), accept(), comment="first", first=True)
 
-    change(place, work)
-    printed = listing(place)
+    change(host, work)
+    printed = listing(host)
     assert "type nat hook postrouting priority srcnat; policy accept;" in printed
     assert "ip saddr 10.2.0.0/16 ip daddr != 10.2.0.0/16 masquerade" in printed
     assert "hook forward priority filter - 10; policy drop;" in printed
     assert printed.index('comment "first"') < printed.index('comment "second"')
 
 
-def test_a_table_is_deleted_whether_it_is_there_or_not(place: str) -> None:
+def test_table_deletion_is_idempotent(host: str) -> None:
     for _ in range(2):
-        change(place, lambda transaction: transaction.delete_table())
-        assert listing(place) == ""
-    change(place, lambda transaction: transaction.ensure_table())
-    change(place, lambda transaction: transaction.ensure_table(), table="foreign")
-    change(place, lambda transaction: transaction.delete_table())
-    assert within(place, readback.tables) == ("foreign",)
+        change(host, lambda transaction: transaction.delete_table())
+        assert listing(host) == ""
+    change(host, lambda transaction: transaction.ensure_table())
+    change(host, lambda transaction: transaction.ensure_table(), table="foreign")
+    change(host, lambda transaction: transaction.delete_table())
+    assert within(host, readback.tables) == ("foreign",)
 
 
-def test_chains_of_any_family_read_back(place: str) -> None:
+def test_chains_of_any_family_read_back(host: str) -> None:
     def work() -> None:
         for family in (Family.INET, Family.IP):
             with Transaction("filter", family) as transaction:
@@ -131,48 +133,48 @@ def test_chains_of_any_family_read_back(place: str) -> None:
                 ten = (ip_destination("10.0.0.0/8", bare=True), destination_port(Protocol.UDP, 53))
                 transaction.add_rule("FORWARD", *ten, accept(), comment="ten")
 
-    within(place, work)
-    found = within(place, lambda: readback.base_chains(Hook.FORWARD))
+    within(host, work)
+    found = within(host, lambda: readback.base_chains(Hook.FORWARD))
     assert [(one.family, one.table, one.name, one.policy) for one in found] == [
         (family, "filter", "FORWARD", Policy.DROP) for family in (Family.INET, Family.IP)
     ]
-    assert within(place, lambda: readback.base_chains(Hook.INPUT)) == ()
-    first, second = within(place, lambda: readback.rules("filter", "FORWARD", Family.IP))
+    assert within(host, lambda: readback.base_chains(Hook.INPUT)) == ()
+    first, second = within(host, lambda: readback.rules("filter", "FORWARD", Family.IP))
     assert (first.interfaces, first.verdict, first.comment) == (("out a", "not in b"), "mine", "")
     assert first.port == 0
     assert (second.interfaces, second.verdict, second.comment, second.port) == ((), "accept", "ten", 53)
-    assert within(place, lambda: readback.rules("filter", "FORWARD", Family.IP6)) == ()
+    assert within(host, lambda: readback.rules("filter", "FORWARD", Family.IP6)) == ()
 
 
-def test_rules_read_back_and_go_by_handle(place: str) -> None:
+def test_rules_are_read_back_and_deleted_by_handle(host: str) -> None:
     def work(transaction: Transaction) -> None:
         transaction.ensure_table()
         transaction.add_chain("out", Hook.OUTPUT)
         transaction.add_rule("out", counter(), comment="everything")
         transaction.add_rule("out", out_interface("none"), drop())
 
-    change(place, work)
-    run("ip", "netns", "exec", place, "ping", "-c", "2", "-i", "0.01", "127.0.0.1")
-    counted, dropped = within(place, lambda: readback.rules("weave", "out"))
+    change(host, work)
+    run("ip", "netns", "exec", host, "ping", "-c", "2", "-i", "0.01", "127.0.0.1")
+    counted, dropped = within(host, lambda: readback.rules("weave", "out"))
     assert (counted.expressions, counted.comment) == (("counter",), "everything")
     assert (counted.packets, counted.octets) == (4, 4 * 84)
     assert dropped.expressions == ("meta", "cmp", "immediate")
-    change(place, lambda transaction: transaction.delete_rule("out", counted.handle))
-    assert [rule.handle for rule in within(place, lambda: readback.rules("weave", "out"))] == [dropped.handle]
-    change(place, lambda transaction: transaction.flush_chain("out"))
-    assert within(place, lambda: readback.rules("weave", "out")) == ()
-    change(place, lambda transaction: transaction.delete_chain("out"))
-    assert within(place, lambda: readback.chains("weave")) == ()
+    change(host, lambda transaction: transaction.delete_rule("out", counted.handle))
+    assert [rule.handle for rule in within(host, lambda: readback.rules("weave", "out"))] == [dropped.handle]
+    change(host, lambda transaction: transaction.flush_chain("out"))
+    assert within(host, lambda: readback.rules("weave", "out")) == ()
+    change(host, lambda transaction: transaction.delete_chain("out"))
+    assert within(host, lambda: readback.chains("weave")) == ()
 
 
-def test_what_is_not_there_reads_as_empty(place: str) -> None:
-    assert within(place, readback.tables) == ()
-    assert within(place, lambda: readback.chains("weave")) == ()
-    assert within(place, lambda: readback.rules("weave", "input")) == ()
-    assert within(place, lambda: readback.elements("weave", "members")) == ()
+def test_missing_objects_read_as_empty(host: str) -> None:
+    assert within(host, readback.tables) == ()
+    assert within(host, lambda: readback.chains("weave")) == ()
+    assert within(host, lambda: readback.rules("weave", "input")) == ()
+    assert within(host, lambda: readback.list_elements("weave", "members")) == ()
 
 
-def test_elements_of_sets(place: str) -> None:
+def test_set_elements_are_added_read_back_and_flushed(host: str) -> None:
     def work(transaction: Transaction) -> None:
         transaction.ensure_table()
         for name, key, values in (
@@ -185,19 +187,19 @@ def test_elements_of_sets(place: str) -> None:
             transaction.add_elements(name, key, values)
 
     for _ in range(2):
-        change(place, work)
-    printed = listing(place)
+        change(host, work)
+    printed = listing(host)
     for expected in ("{ 10.0.0.1, 10.0.0.2 }", "{ fd00::1 }", "{ 53, 6784 }"):
         assert f"elements = {expected}" in printed
-    change(place, lambda transaction: transaction.delete_members("four", Key.IPV4, [Member(b"\x0a\0\0\1")]))
-    assert [element.key for element in within(place, lambda: readback.elements("weave", "four"))] == [b"\x0a\0\0\2"]
-    change(place, lambda transaction: transaction.flush_set("four"))
-    assert within(place, lambda: readback.elements("weave", "four")) == ()
-    change(place, lambda transaction: transaction.delete_set("four"))
-    assert "set four" not in listing(place)
+    change(host, lambda transaction: transaction.delete_members("four", Key.IPV4, [Member(b"\x0a\0\0\1")]))
+    assert [element.key for element in within(host, lambda: readback.list_elements("weave", "four"))] == [b"\x0a\0\0\2"]
+    change(host, lambda transaction: transaction.flush_set("four"))
+    assert within(host, lambda: readback.list_elements("weave", "four")) == ()
+    change(host, lambda transaction: transaction.delete_set("four"))
+    assert "set four" not in listing(host)
 
 
-def test_networks_of_an_interval_set(place: str) -> None:
+def test_interval_set_holds_networks(host: str) -> None:
     networks = ["10.0.0.0/24", "10.0.1.0/24", "10.32.0.0/12", "192.168.1.7/32", "255.255.255.0/24"]
 
     def work(transaction: Transaction) -> None:
@@ -205,19 +207,19 @@ def test_networks_of_an_interval_set(place: str) -> None:
         transaction.add_set("ranges", Key.IPV4, interval=True)
         transaction.add_elements("ranges", Key.IPV4, networks, interval=True)
 
-    change(place, work)
-    printed = listing(place)
+    change(host, work)
+    printed = listing(host)
     for text in ("10.0.0.0/24", "10.0.1.0/24", "10.32.0.0/12", "192.168.1.7", "255.255.255.0/24"):
         assert text in printed
-    gone = [network(Key.IPV4, text) for text in ("10.0.0.0/24", "255.255.255.0/24")]
-    change(place, lambda transaction: transaction.delete_members("ranges", Key.IPV4, gone, interval=True))
-    printed = listing(place)
+    gone = [parse_interval(Key.IPV4, text) for text in ("10.0.0.0/24", "255.255.255.0/24")]
+    change(host, lambda transaction: transaction.delete_members("ranges", Key.IPV4, gone, interval=True))
+    printed = listing(host)
     assert "10.0.0.0" not in printed
     assert "10.0.1.0/24" in printed
     assert "255.255.255.0" not in printed
 
 
-def test_many_elements_are_one_transaction(place: str) -> None:
+def test_many_elements_are_one_transaction(host: str) -> None:
     addresses = [f"10.{number >> 8}.{number & 255}.1" for number in range(5000)]
 
     def work(transaction: Transaction) -> None:
@@ -225,11 +227,11 @@ def test_many_elements_are_one_transaction(place: str) -> None:
         transaction.add_set("many", Key.IPV4)
         transaction.add_elements("many", Key.IPV4, addresses)
 
-    change(place, work)
-    assert len(within(place, lambda: readback.elements("weave", "many"))) == 5000
+    change(host, work)
+    assert len(within(host, lambda: readback.list_elements("weave", "many"))) == 5000
 
 
-def test_a_refused_transaction_names_the_object_and_changes_nothing(place: str) -> None:
+def test_a_refused_transaction_names_the_object_and_changes_nothing(host: str) -> None:
     def work(transaction: Transaction) -> None:
         transaction.ensure_table()
         transaction.add_chain("input", Hook.INPUT)
@@ -237,25 +239,18 @@ def test_a_refused_transaction_names_the_object_and_changes_nothing(place: str) 
         transaction.add_rule("input", in_interface("x"), drop())
 
     with pytest.raises(NftError, match="a rule of chain inet weave nosuch: No such file") as raised:
-        change(place, work)
+        change(host, work)
     assert raised.value.errno == errno.ENOENT
-    assert listing(place) == ""
+    assert listing(host) == ""
     with pytest.raises(NftError, match="elements of set inet weave none"):
-        change(place, lambda transaction: transaction.add_elements("none", Key.IPV4, ["10.0.0.1"]))
+        change(host, lambda transaction: transaction.add_elements("none", Key.IPV4, ["10.0.0.1"]))
 
 
-def test_an_exception_in_the_block_sends_nothing(place: str) -> None:
+def test_an_exception_in_the_block_sends_nothing(host: str) -> None:
     def work(transaction: Transaction) -> None:
         transaction.ensure_table()
         raise KeyError("stop")
 
     with pytest.raises(KeyError):
-        change(place, work)
-    assert listing(place) == ""
-
-
-def test_attributes_are_bounded_both_ways() -> None:
-    with pytest.raises(NftError, match="too long"):
-        attribute(1, bytes(65536))
-    with pytest.raises(NftError, match="cut"):
-        list(attributes(b"\x40\0\1\0abcd"))
+        change(host, work)
+    assert listing(host) == ""

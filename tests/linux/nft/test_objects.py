@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator, Sequence
 import pytest
 
 from linux.nft import audit
-from linux.nft.elements import Key, KeyType, Member, key_bytes
-from linux.nft.events import Changed, Events
+from linux.nft.elements import Key, KeyType, Member, encode_key
+from linux.nft.events import Events, TableChange
 from linux.nft.expressions import (
     Field,
     State,
@@ -41,33 +41,33 @@ PORT_FIELDS = (Field.PROTOCOL, Field.DESTINATION_PORT)
 
 
 @pytest.fixture
-def place() -> Iterator[str]:
+def host() -> Iterator[str]:
     with namespace() as name:
         yield name
 
 
-def listing(place: str) -> str:
-    return run("ip", "netns", "exec", place, "nft", "list", "ruleset")
+def listing(host: str) -> str:
+    return run("ip", "netns", "exec", host, "nft", "list", "ruleset")
 
 
-def change(place: str, work: Callable[[Transaction], object]) -> None:
+def change(host: str, work: Callable[[Transaction], object]) -> None:
     def commit() -> None:
         with Transaction(TABLE) as transaction:
             work(transaction)
 
-    namespaces.within(place, commit)
+    namespaces.within(host, commit)
 
 
 def key(kind: KeyType, *values: str) -> Member:
-    return Member(key_bytes(kind, *values))
+    return Member(encode_key(kind, *values))
 
 
 def ports(protocol: int, first: int, last: int) -> Member:
-    return Member(key_bytes(PORTS, str(protocol), str(first)), key_bytes(PORTS, str(protocol), str(last)))
+    return Member(encode_key(PORTS, str(protocol), str(first)), encode_key(PORTS, str(protocol), str(last)))
 
 
-def everything(change: Transaction) -> None:
-    """One of each thing that a table of network policy is made of."""
+def add_policy_objects(change: Transaction) -> None:
+    """Add one object of each kind that a network policy table contains."""
     change.replace_table(comment="who and what")
     change.add_counter("drops-1", comment="of a class")
     change.add_chain("class", comment="shop/p")
@@ -86,7 +86,7 @@ def everything(change: Transaction) -> None:
     change.add_set("pairs", (Key.IPV6, Key.IPV6))
     change.add_members("pairs", (Key.IPV6, Key.IPV6), [key((Key.IPV6, Key.IPV6), "fd00::1", "fd00::1")])
     change.add_verdict_map("in4", Key.IPV4)
-    change.add_members("in4", Key.IPV4, [Member(key_bytes(Key.IPV4, "10.32.0.9"), verdict=to("class"), comment="a/b")])
+    change.add_members("in4", Key.IPV4, [Member(encode_key(Key.IPV4, "10.32.0.9"), verdict=to("class"), comment="a/b")])
     few = change.add_anonymous(PORTS, [ports(6, 80, 90), ports(17, 53, 53), ports(132, 0, 65535)], interval=True)
     change.add_rule("class", within((Field.SOURCE4,), "peers"), within(PORT_FIELDS, few), accept(), comment="shop/p#0")
     change.add_rule("class", within((Field.SOURCE6, Field.DESTINATION6), "pairs"), accept())
@@ -128,26 +128,26 @@ PRINTED = [
 ]
 
 
-def test_nft_prints_what_was_meant(place: str) -> None:
-    change(place, everything)
-    printed = re.sub(r"\s+", " ", listing(place)).replace("meta nfproto ipv4 ", "").replace("meta nfproto ipv6 ", "")
+def test_policy_objects_are_printed_by_nft_as_intended(host: str) -> None:
+    change(host, add_policy_objects)
+    printed = re.sub(r"\s+", " ", listing(host)).replace("meta nfproto ipv4 ", "").replace("meta nfproto ipv6 ", "")
     assert [line for line in PRINTED if line not in printed] == [], printed
 
 
-def found_different(place: str) -> list[str]:
+def find_differences(host: str) -> list[str]:
     def compare() -> list[str]:
         wanted = Transaction(TABLE)
-        everything(wanted)
+        add_policy_objects(wanted)
         with Channel() as channel:
             return audit.differences(audit.intended(wanted.messages), audit.read(channel, TABLE))
 
-    return namespaces.within(place, compare)
+    return namespaces.within(host, compare)
 
 
-def test_a_table_reads_back_as_it_was_meant(place: str) -> None:
-    assert found_different(place) == ["the table is gone"]
-    change(place, everything)
-    assert found_different(place) == []
+def test_audit_of_an_unchanged_table_finds_no_difference(host: str) -> None:
+    assert find_differences(host) == ["the table is gone"]
+    change(host, add_policy_objects)
+    assert find_differences(host) == []
 
 
 FOREIGN = [
@@ -167,34 +167,34 @@ FOREIGN = [
 
 
 @pytest.mark.parametrize(("command", "expected"), FOREIGN, ids=[command for command, _ in FOREIGN])
-def test_what_somebody_changed_is_named(place: str, command: str, expected: list[str]) -> None:
-    change(place, everything)
-    run("ip", "netns", "exec", place, "nft", command)
-    assert found_different(place) == expected
+def test_audit_names_a_foreign_change(host: str, command: str, expected: list[str]) -> None:
+    change(host, add_policy_objects)
+    run("ip", "netns", "exec", host, "nft", command)
+    assert find_differences(host) == expected
 
 
-def test_others_changes_are_told_and_ours_are_not(place: str) -> None:
-    def heard(events: Events) -> set[Changed]:
+def test_monitor_reports_foreign_changes_and_ignores_our_own(host: str) -> None:
+    def read_changes(events: Events) -> set[TableChange]:
         return set(events.read()) if select.select([events], [], [], 5)[0] else set()
 
     def work() -> None:
         channel = Channel()
         events = Events(channel.port)
         made = Transaction(TABLE)
-        everything(made)
+        add_policy_objects(made)
         channel.commit(made.messages)
         assert list(events.read()) == []
-        run("ip", "netns", "exec", place, "nft", "add table ip other")
-        assert heard(events) == {Changed("other")}
-        run("ip", "netns", "exec", place, "nft", "flush ruleset")
-        assert Changed(TABLE) in heard(events)
+        run("ip", "netns", "exec", host, "nft", "add table ip other")
+        assert read_changes(events) == {TableChange("other")}
+        run("ip", "netns", "exec", host, "nft", "flush ruleset")
+        assert TableChange(TABLE) in read_changes(events)
         events.close()
         channel.close()
 
-    namespaces.within(place, work)
+    namespaces.within(host, work)
 
 
-def test_a_channel_serves_after_a_refusal(place: str) -> None:
+def test_channel_is_usable_after_a_refused_transaction(host: str) -> None:
     def work() -> None:
         with Channel() as channel:
             refused = Transaction(TABLE)
@@ -203,15 +203,15 @@ def test_a_channel_serves_after_a_refusal(place: str) -> None:
             with pytest.raises(NftError, match="a rule of chain inet weave_npc none0: No such file"):
                 channel.commit(refused.messages)
             made = Transaction(TABLE)
-            everything(made)
+            add_policy_objects(made)
             channel.commit(made.messages)
             channel.commit(made.messages)
 
-    namespaces.within(place, work)
-    assert found_different(place) == []
+    namespaces.within(host, work)
+    assert find_differences(host) == []
 
 
-def test_ten_thousand_elements_of_each_kind(place: str) -> None:
+def test_ten_thousand_elements_of_each_kind_are_written_and_read_back(host: str) -> None:
     def work(change: Transaction) -> None:
         change.replace_table()
         addresses = [f"10.{number >> 8}.{number & 255}.1" for number in range(10_000)]
@@ -222,17 +222,17 @@ def test_ten_thousand_elements_of_each_kind(place: str) -> None:
         change.add_set("blocks", Key.IPV4, interval=True)
         change.add_elements("blocks", Key.IPV4, [f"{one}/32" for one in addresses], interval=True)
 
-    change(place, work)
+    change(host, work)
 
     def counts() -> dict[str, int]:
         with Channel() as channel:
             return {name: len(rows) for name, rows in audit.read(channel, TABLE).entries.items()}
 
-    assert namespaces.within(place, counts) == {"many": 10_000, "named": 10_000, "blocks": 20_000}
+    assert namespaces.within(host, counts) == {"many": 10_000, "named": 10_000, "blocks": 20_000}
 
 
-def test_a_change_of_the_interface_rule_is_seen(place: str) -> None:
-    """Names of interfaces are compared as a whole, not by what they have in common."""
+def test_audit_detects_a_changed_interface_name(host: str) -> None:
+    """Interface names are compared in full, not by prefix."""
 
     def work(change: Transaction) -> None:
         change.replace_table()
@@ -249,13 +249,13 @@ def test_a_change_of_the_interface_rule_is_seen(place: str) -> None:
         with Channel() as channel:
             return audit.differences(audit.intended(wanted.messages), audit.read(channel, TABLE))
 
-    change(place, work)
-    assert namespaces.within(place, lambda: compare("weave")) == []
-    assert namespaces.within(place, lambda: compare("weave2")) == ["rules of chain ingress"]
+    change(host, work)
+    assert namespaces.within(host, lambda: compare("weave")) == []
+    assert namespaces.within(host, lambda: compare("weave2")) == ["rules of chain ingress"]
 
 
-def test_a_table_is_read_and_written_while_others_write(place: str) -> None:
-    """Transactions of others make dumps begin again and may come in between; neither is an error."""
+def test_table_is_read_and_written_during_concurrent_transactions(host: str) -> None:
+    """Foreign transactions interrupt dumps and compete with commits; neither is an error."""
     over = threading.Event()
 
     def disturb() -> None:
@@ -269,7 +269,7 @@ def test_a_table_is_read_and_written_while_others_write(place: str) -> None:
 
     def work() -> None:
         made = Transaction(TABLE)
-        everything(made)
+        add_policy_objects(made)
         meant = audit.intended(made.messages)
         others = [threading.Thread(target=disturb) for _ in range(2)]
         for other in others:
@@ -284,30 +284,28 @@ def test_a_table_is_read_and_written_while_others_write(place: str) -> None:
             for other in others:
                 other.join()
 
-    namespaces.within(place, work)
+    namespaces.within(host, work)
 
 
 @pytest.mark.parametrize("number", [errno.EBUSY, errno.ENOBUFS, errno.EINTR])
-def test_what_is_in_the_way_for_a_moment_costs_nothing(
-    place: str, number: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    really, refusals = Channel._commit, [number] * 3
+def test_commit_retries_transient_errors_a_few_times(host: str, number: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    really, refusals = Channel._send_batch, [number] * 3
 
     def busy(self: Channel, messages: Sequence[Message]) -> None:
         if refusals:
             raise NftError("unable to change table weave_npc", refusals.pop())
         really(self, messages)
 
-    monkeypatch.setattr(Channel, "_commit", busy)
+    monkeypatch.setattr(Channel, "_send_batch", busy)
 
     def judge(transaction: Transaction) -> None:
         transaction.replace_table()
         transaction.add_chain("once")
         transaction.add_rule("once", accept())
 
-    change(place, judge)
-    assert not refusals and listing(place).count("accept") == 1
+    change(host, judge)
+    assert not refusals and listing(host).count("accept") == 1
     refusals.extend([number] * 9)
     with pytest.raises(NftError, match="unable to change table weave_npc"):
-        change(place, lambda transaction: transaction.add_chain("never"))
-    assert "never" not in listing(place)
+        change(host, lambda transaction: transaction.add_chain("never"))
+    assert "never" not in listing(host)

@@ -12,12 +12,12 @@ from weave_py.host.firewall import forward_chain
 NFT = ("ip", "netns", "exec")
 
 
-def test_every_change_is_seen_once() -> None:
+def test_every_change_is_reported_once() -> None:
     with namespace() as host:
         works(host, NATIVE)
         changes = within(host, lambda: HostChanges(routes=True))
         try:
-            assert within(host, changes.any), "the first look has to read"
+            assert within(host, changes.any), "the first poll must report a change"
             assert not within(host, changes.any)
             for command in (
                 "ip link add left type bridge",
@@ -41,7 +41,7 @@ def test_every_change_is_seen_once() -> None:
 
 
 def test_legacy_rules_may_always_have_changed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The kernel tells nobody of them."""
+    """The kernel has neither notifications nor a generation ID for them."""
     names = tmp_path / "ip_tables_names"
     names.write_text("filter\n")
     monkeypatch.setattr(forward_chain, "LEGACY_TABLES", names)

@@ -1,4 +1,4 @@
-"""The way back to Weave Net: our devices and rules are removed, containers keep their interfaces."""
+"""Rollback to Weave Net: our devices and rules are removed, containers keep their interfaces."""
 
 from ipaddress import IPv4Interface, IPv6Interface
 
@@ -19,7 +19,7 @@ def checksums(place: str, interface: str) -> str:
     return run("ip", "netns", "exec", place, "ethtool", "-k", interface).partition("tx-checksumming: ")[2].split()[0]
 
 
-def test_what_is_ours_goes_and_containers_stay() -> None:
+def test_rollback_removes_our_devices_and_rules_and_keeps_containers() -> None:
     with namespace() as host, namespace() as container:
         within(host, lambda: ensure_bridge("weave", NAME, 1376))
         within(host, lambda: ensure_vxlan("weave", 6784, 1376, floods=True))
@@ -27,13 +27,13 @@ def test_what_is_ours_goes_and_containers_stay() -> None:
         within(host, lambda: attach(container, [IPv4Interface("10.32.0.2/12"), IPv6Interface("fd12::a20:2/108")]))
         exposed = {IPv4Interface("10.32.0.1/12"): True}
         within(host, Rules(Plan("weave", exposed=exposed, exposed6={IPv6Interface("fd12::a20:1/108"): True})).apply)
-        within(host, _policy)
+        within(host, add_policy_table)
         face = run("ip", "-n", container, "-br", "addr", "show", "ethwe")
         assert (checksums(host, "weave"), checksums(container, "ethwe")) == ("on", "on")
-        said = within(host, lambda: hand_back("weave"))
-        assert said[:3] == ["removed vxlan-6784", "removed table inet weave", "removed table inet weave_npc"]
-        assert said[3] == f"checksums of container {container} are computed in software"
-        assert said[4].endswith("start Weave Net with --no-fastdp (WEAVE_NO_FASTDP=1)") and len(said) == 5
+        lines = within(host, lambda: hand_back("weave"))
+        assert lines[:3] == ["removed vxlan-6784", "removed table inet weave", "removed table inet weave_npc"]
+        assert lines[3] == f"checksums of container {container} are computed in software"
+        assert lines[4].endswith("start Weave Net with --no-fastdp (WEAVE_NO_FASTDP=1)") and len(lines) == 5
         assert within(host, readback.tables) == ()
         assert (checksums(host, "weave"), checksums(container, "ethwe")) == ("off", "off")
         assert run("ip", "-n", container, "-br", "addr", "show", "ethwe") == face
@@ -42,8 +42,8 @@ def test_what_is_ours_goes_and_containers_stay() -> None:
         assert within(host, lambda: hand_back("weave"))[0].startswith("checksums of container")
 
 
-def test_containers_that_come_meanwhile_are_completed_too() -> None:
-    """The first ones are looked at while the router still carries frames, and not again after its end."""
+def test_rollback_disables_offload_in_containers_attached_meanwhile() -> None:
+    """The first containers are handled while the router still forwards, and not again after it exits."""
     with namespace() as host, namespace() as early, namespace() as late:
         within(host, lambda: ensure_bridge("weave", NAME, 1376))
         within(host, lambda: attach(early, [IPv4Interface("10.32.0.2/12")]))
@@ -53,16 +53,16 @@ def test_containers_that_come_meanwhile_are_completed_too() -> None:
         assert within(host, lambda: hand_back("weave", before=before)) == list(before.lines)
         assert checksums(early, "ethwe") == "on"
         within(host, lambda: attach(late, [IPv4Interface("10.32.0.3/12")]))
-        said = within(host, lambda: hand_back("weave", before=before))
-        assert len(said) == len(before.lines) + 1
+        lines = within(host, lambda: hand_back("weave", before=before))
+        assert len(lines) == len(before.lines) + 1
         assert (checksums(early, "ethwe"), checksums(late, "ethwe")) == ("off", "off")
 
 
-def _policy() -> None:
+def add_policy_table() -> None:
     with Transaction("weave_npc") as change:
         change.ensure_table()
 
 
-def test_a_host_without_a_bridge() -> None:
+def test_host_without_a_bridge_yields_nothing() -> None:
     with namespace() as host:
         assert within(host, lambda: hand_back("weave")) == []

@@ -22,7 +22,7 @@ UUID = b"4C4C4544-0042-3510-8054-B4C04F4D3332\n"
         (b"\n", b"", "f6:c1:1a:32:5a:7b"),
     ],
 )
-def test_names_are_those_of_the_reference(machine_id: bytes, uuid: bytes, name: str) -> None:
+def test_peer_names_equal_those_of_weave_net(machine_id: bytes, uuid: bytes, name: str) -> None:
     assert hashed_name(SystemIds(machine_id, uuid)) == name
 
 
@@ -32,12 +32,12 @@ def put(root: Path, path: str, content: bytes) -> None:
     file.write_bytes(content)
 
 
-def test_no_ids_is_said(tmp_path: Path) -> None:
+def test_blank_ids_are_an_error(tmp_path: Path) -> None:
     with pytest.raises(HostError, match="All system IDs are blank"):
         system_name(str(tmp_path), str(tmp_path))
 
 
-def test_second_places(tmp_path: Path) -> None:
+def test_ids_are_read_from_the_fallback_files(tmp_path: Path) -> None:
     put(tmp_path, "var/lib/dbus/machine-id", b"m\n")
     put(tmp_path, "sys/hypervisor/uuid", b"h\n")
     assert read_ids(str(tmp_path), str(tmp_path / "sys")) == SystemIds(b"m\n", b"h\n")
@@ -69,5 +69,5 @@ def test_an_unreadable_id_is_an_error(tmp_path: Path) -> None:
     ],
     ids=["the bridge's MAC", "the old style remembered", "another remembered", "nothing remembered"],
 )
-def test_the_order_of_names(bridge_mac: str | None, remembered: str | None, name: str) -> None:
+def test_peer_name_sources_are_tried_in_order(bridge_mac: str | None, remembered: str | None, name: str) -> None:
     assert choose_name(SystemIds(MACHINE_ID, UUID), bridge_mac=bridge_mac, remembered=remembered) == name

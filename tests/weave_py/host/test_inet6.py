@@ -1,4 +1,4 @@
-"""IPv6 on interfaces of containers, and a host that forwards it without losing its own way out."""
+"""IPv6 on interfaces of containers, and a host that forwards it without losing its default route."""
 
 import re
 import subprocess
@@ -48,7 +48,7 @@ def test_addresses_work_at_once_wherever_ipv6_was_off(host: str) -> None:
         assert "tentative" not in run("ip", "-n", one, "addr")
 
 
-def test_neighbours_learn_who_has_an_address_now(host: str) -> None:
+def test_neighbours_learn_the_new_owner_of_an_address(host: str) -> None:
     moving = [ip_interface("fd00::5/64")]
     with namespace() as one, namespace() as two, namespace() as other:
         within(host, lambda: attach(other, [ip_interface("fd00::9/64")]))
@@ -83,30 +83,30 @@ def test_the_learnt_default_route_survives_forwarding(host: str, tmp_path: Path)
             assert within(host, has_default6)
             assert within(host, forward) == ["near"]
             assert expiry(host) > 0
-            # Advertisements are still heard: the route is renewed.
+            # Advertisements are still accepted, so the route is renewed.
             wait_until("it counts down", lambda: expiry(host) < 29, 30)
             wait_until("it is renewed", lambda: expiry(host) >= 29, 30)
-            # Whoever forwards already decides himself what he listens to.
+            # A host that already forwards keeps its own `accept_ra` settings.
             assert within(host, forward) == []
         finally:
             daemon.terminate()
             daemon.wait()
 
 
-def test_a_prefix_that_the_host_uses_already(host: str) -> None:
+def test_prefix_with_an_existing_route_is_an_overlap(host: str) -> None:
     run("ip", "-n", host, "link", "add", "lan", "type", "bridge")
     run("ip", "-n", host, "link", "set", "lan", "up")
     run("ip", "-n", host, "addr", "add", "fd12:1::1/64", "dev", "lan", "nodad")
     run("ip", "-n", host, "addr", "add", "fd12:2::1/64", "dev", "weave", "nodad")
     run("ip", "-n", host, "route", "add", "default", "via", "fd12:1::2")
-    said = within(host, lambda: overlap6(IPv6Network("fd12:1::/48"), "weave"))
-    assert said.startswith("Network fd12:1::/48 overlaps with existing route fd12:1::/64 dev lan on host: choose")
+    message = within(host, lambda: overlap6(IPv6Network("fd12:1::/48"), "weave"))
+    assert message.startswith("Network fd12:1::/48 overlaps with existing route fd12:1::/64 dev lan on host: choose")
     for free in ("fd12:2::/64", "fd12:3::/64"):
         assert within(host, lambda free=free: overlap6(IPv6Network(free), "weave")) == ""
 
 
 def test_the_rules_of_an_exposed_host_are_those_of_ipv4(host: str) -> None:
-    # As ip6tables makes it: what it drops, no accept elsewhere lets pass.
+    # The chain that ip6tables creates; an accept in another table does not overrule its drop.
     chain = "add chain ip6 filter FORWARD { type filter hook forward priority 0; policy drop; }"
     run("ip", "netns", "exec", host, "nft", f"add table ip6 filter; {chain}")
     plan = Plan(

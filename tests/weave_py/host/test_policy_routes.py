@@ -26,16 +26,16 @@ def host() -> Iterator[str]:
 
 
 def found(host: str, report: dict[str, object] | None = None) -> list[Finding]:
-    def look() -> list[Finding]:
+    def run_checks() -> list[Finding]:
         off = [] if report is None else routing.forwarding_off(Host(report))
         return [*routing.detours(Host()), *off]
 
-    return within(host, look)
+    return within(host, run_checks)
 
 
 @pytest.mark.parametrize("by_command", [True, False])
 @pytest.mark.parametrize("route", ["default dev vpn0", "unreachable default"])
-def test_a_detour_is_found_and_led_back(host: str, route: str, by_command: bool) -> None:
+def test_diverting_ipv4_rule_is_found_and_corrected(host: str, route: str, by_command: bool) -> None:
     assert found(host) == []
     run("ip", "-n", host, "route", "add", *route.split(), "table", "52")
     run("ip", "-n", host, "rule", "add", "lookup", "52", "priority", "5270")
@@ -52,7 +52,7 @@ def test_a_detour_is_found_and_led_back(host: str, route: str, by_command: bool)
 
 @pytest.mark.parametrize("by_command", [True, False])
 @pytest.mark.parametrize("route", ["default dev vpn0", "unreachable default"])
-def test_the_same_of_ipv6(host: str, route: str, by_command: bool) -> None:
+def test_diverting_ipv6_rule_is_found_and_corrected(host: str, route: str, by_command: bool) -> None:
     within(host, lambda: add_address("weave", IPv6Interface("fd12::1/64")))
     run("ip", "-n", host, "-6", "route", "add", *route.split(), "table", "52")
     assert found(host) == []
@@ -68,8 +68,8 @@ def test_the_same_of_ipv6(host: str, route: str, by_command: bool) -> None:
     assert found(host) == []
 
 
-def test_the_hosts_own_addresses_come_first(host: str) -> None:
-    """Also where Cilium moved their rule behind others."""
+def test_added_rule_follows_the_rule_for_the_local_table(host: str) -> None:
+    """This also holds where Cilium has moved that rule after others."""
     for rule in ("add lookup local priority 100", "del lookup local priority 0", "add fwmark 2 lookup 9 priority 9"):
         run("ip", "-n", host, "rule", *rule.split())
     run("ip", "-n", host, "route", "add", "default", "dev", "vpn0", "table", "52")
@@ -81,7 +81,7 @@ def test_the_hosts_own_addresses_come_first(host: str) -> None:
 
 
 @pytest.mark.parametrize("setting", ["net.ipv4.ip_forward", "net.ipv4.conf.weave.forwarding"])
-def test_a_host_that_forwards_nothing(host: str, setting: str) -> None:
+def test_disabled_forwarding_is_reported(host: str, setting: str) -> None:
     run("ip", "netns", "exec", host, "sysctl", "-qw", "net.ipv4.ip_forward=1", f"{setting}=0")
     assert found(host, {"Exposure": {"Addresses": []}, "CNI": {"Calls": {}}}) == []
     for report in ({"Exposure": {"Addresses": [{"Address": "10.32.0.1/12"}]}}, PODS):

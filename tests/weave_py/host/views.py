@@ -35,7 +35,7 @@ def setting(name: str, path: str) -> str:
 
 
 def watching(name: str) -> socket.socket:
-    """What hears the ARP of a container."""
+    """Open a packet socket that captures a container's ARP packets."""
 
     def watch() -> socket.socket:
         sock = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(0x0806))

@@ -1,33 +1,32 @@
-"""The bridge `weave`: creates it, or corrects an existing one.
+"""Creates the bridge `weave`, or corrects an existing one.
 
-The MTU is 65521, the most that a TAP port accepts (Weave Net had 65535). It is always set explicitly, else the bridge
-would take the MTU of its smallest port.
+Its MTU is at most 65521, the most that a TAP port accepts (Weave Net used 65535). It is always set explicitly, because
+the bridge would otherwise adopt the MTU of its smallest port.
 """
 
 import contextlib
-import os
+import socket
 from concurrent.futures import ThreadPoolExecutor
 from enum import Enum
 
-from linux.errors import HostError
-from linux.netlink.iproute import IPRoute
+from linux.errors import HostError, as_host_error
 from linux.netlink.links import by_name
 from linux.netlink.rtnetlink import Link, Rtnetlink
 from linux.sysctl import tune_neighbours
+from weave_py.host.timing import TIMING
 
 MAX_TAP_MTU = 65521
 MIN_MTU = 576
 DATAPATH = "datapath"
-# Weave Net 2.8's capture port on the bridge, and the dummy device by which it raises the MTU.
-_OLD_PAIR, _OLD_SPACER = "vethwe-bridge", "vethwedu"
-# Prefixes of the veth pair of `weave attach-bridge`: its port on our bridge, and that on the other one.
+# Weave Net 2.8's capture port on the bridge, and the dummy device with which it raises the MTU.
+_WEAVE_NET_DEVICES = ("vethwe-bridge", "vethwedu")
+# The name prefixes of the veth pair of `weave attach-bridge`: its port on our bridge, and that on the other one.
 JOINT = ("vethwebl", "vethwebg")
-_NAME_SIZE = 15
-_DELETED_POLL_S = 0.001
+_MAX_NAME_LENGTH = 15
 
 
 class BridgeType(Enum):
-    """Kinds of bridge, with the names that `weave bridge-type` prints."""
+    """The kinds of bridge, with the names that `weave bridge-type` prints."""
 
     NONE = "none"
     BRIDGE = "bridge"
@@ -35,8 +34,8 @@ class BridgeType(Enum):
     BRIDGED_FASTDP = "bridged_fastdp"
 
 
-def classify(bridge_kind: str | None, datapath_kind: str | None) -> BridgeType:
-    """The type, from the kinds of the two devices (None if missing). Raises HostError for a mixture."""
+def classify_devices(bridge_kind: str | None, datapath_kind: str | None) -> BridgeType:
+    """Derive the type from the kinds of the two devices (None if missing). Raises HostError on a mismatch."""
     match bridge_kind, datapath_kind:
         case None, None:
             return BridgeType.NONE
@@ -50,19 +49,18 @@ def classify(bridge_kind: str | None, datapath_kind: str | None) -> BridgeType:
 
 
 def bridge_type(bridge: str, datapath: str = DATAPATH) -> BridgeType:
-    """The type of this host's bridge. Raises HostError for a mixture."""
-    found = [by_name(name) for name in (bridge, datapath)]
-    return classify(*(None if link is None else link.kind for link in found))
+    """Return the type of this host's bridge. Raises HostError if its devices are inconsistent."""
+    return classify_devices(*(None if link is None else link.kind for link in map(by_name, (bridge, datapath))))
 
 
 def bridge_mac(bridge: str) -> str | None:
-    """The MAC address of an existing bridge, as text; None if there is none."""
+    """Return the bridge's MAC address as text; None if it does not exist."""
     link = by_name(bridge)
     return None if link is None else link.mac
 
 
 def ensure_bridge(name: str, mac: str, mtu: int) -> None:
-    """Create or correct the bridge: up, with this MAC address and MTU (octets). Raises HostError."""
+    """Create or correct the bridge: up, with this MAC address and MTU. Raises HostError."""
     if not MIN_MTU <= mtu <= MAX_TAP_MTU:
         raise HostError(f"MTU {mtu} is out of range: choose one from {MIN_MTU} to {MAX_TAP_MTU}")
     if bridge_type(name) is BridgeType.FASTDP:
@@ -70,110 +68,87 @@ def ensure_bridge(name: str, mac: str, mtu: int) -> None:
             'Existing bridge type "fastdp" is different than requested "bridge". '
             "Please do 'weave reset' and try again"
         )
-    try:
-        with Rtnetlink() as host:
-            _unplug_old(host)
+    with as_host_error(f"unable to make bridge {name}"), Rtnetlink() as host:
+        _disconnect_weave_net(host)
+        link = host.link(name)
+        if link is None:
+            host.add_bridge(name, mac)
             link = host.link(name)
-            if link is None:
-                host.add_bridge(name, mac)
-                link = host.link(name)
-            if link is None:
-                raise HostError(f"bridge {name} was removed meanwhile")
-            # Set the address even if it is right: otherwise it would follow the ports.
-            host.set_mac(link.index, mac)
-            host.forward_at_once(link.index)
-            _fix_mtu(host, link, mtu)
-            tune_neighbours(name)
-            host.set_up(link.index)
-    except OSError as error:
-        raise HostError(f"unable to make bridge {name}: {error_text(error)}") from error
+        if link is None:
+            raise HostError(f"bridge {name} was removed meanwhile")
+        # The address is set even if it is correct, because it would otherwise change with the ports.
+        host.set_mac(link.index, mac)
+        host.disable_stp_and_snooping(link.index)
+        _pin_mtu(host, link, mtu)
+        tune_neighbours(name)
+        host.set_up(link.index)
 
 
-def _fix_mtu(host: Rtnetlink, link: Link, mtu: int) -> None:
-    """Set the MTU by a real change: only then the kernel stops deriving it from the ports."""
+def _pin_mtu(host: Rtnetlink, link: Link, mtu: int) -> None:
+    """Set the MTU with an actual change, because only then does the kernel stop deriving it from the ports."""
     if link.mtu == mtu:
         host.set_mtu(link.index, mtu - 1)
     host.set_mtu(link.index, mtu)
 
 
-def _unplug_old(host: Rtnetlink) -> None:
-    """Disconnect a 2.8 router's capture pair or datapath: with it and our port every frame would arrive twice.
+def _disconnect_weave_net(host: Rtnetlink) -> None:
+    """Disconnect a 2.8 router's capture pair or datapath; beside our port, it would deliver every frame twice.
 
-    The datapath remains, empty, since 2.8 would otherwise refuse the bridge if it came back. Its VXLAN ports are
-    removed because they hold the UDP ports that we need.
+    The empty datapath remains, since 2.8 would otherwise refuse the bridge after a rollback. Its VXLAN ports are
+    deleted because they hold the UDP ports that we need.
     """
-    found = host.links()
-    datapath = next((link for link in found if link.name == DATAPATH), None)
-    for link in found:
-        vxlan = link.kind == "vxlan" and datapath is not None and link.master == datapath.index
-        if vxlan or link.name in (_OLD_PAIR, _OLD_SPACER):
-            _delete_quickly(host, link.index)
+    links = host.links()
+    datapath = next((link for link in links if link.name == DATAPATH), None)
+    for link in links:
+        is_datapath_vxlan = link.kind == "vxlan" and datapath is not None and link.master == datapath.index
+        if is_datapath_vxlan or link.name in _WEAVE_NET_DEVICES:
+            _delete_in_background(host, link.index)
 
 
-def _delete_quickly(host: Rtnetlink, index: int) -> None:
+def _delete_in_background(host: Rtnetlink, index: int) -> None:
     """Delete a link, and return as soon as its name and UDP port are free.
 
-    The request itself takes some 30 ms more, until no processor can refer to the link; containers would wait as long.
+    The request itself then waits some 30 ms for RCU grace periods, and containers would be cut off for as long.
     """
 
-    def delete() -> None:
-        with Rtnetlink() as own:
-            own.delete_link(index)
+    def delete_link() -> None:
+        with Rtnetlink() as session:
+            session.delete_link(index)
 
     thread = ThreadPoolExecutor(1)
-    deletion = thread.submit(delete)
+    deletion = thread.submit(delete_link)
     thread.shutdown(wait=False)
     while host.link_at(index) is not None:
         with contextlib.suppress(TimeoutError):
-            deletion.result(_DELETED_POLL_S)
+            deletion.result(TIMING.link_deletion_poll_s)
             return
 
 
-def bridge_mtu(bridge: str) -> int:
-    """The bridge's MTU. Raises HostError if there is no bridge."""
-    link = by_name(bridge)
-    if link is None:
-        raise HostError(f"bridge {bridge} does not exist: is the router running?")
-    return link.mtu
-
-
 def pin_mac(bridge: str) -> None:
-    """Fix a bridge's MAC address, which otherwise changes with its ports. Raises HostError."""
-    try:
-        with Rtnetlink() as host:
-            link = host.link(bridge)
-            if link is not None and link.kind == "bridge":
-                host.set_mac(link.index, link.mac)
-    except OSError as error:
-        raise HostError(f"unable to keep the MAC of {bridge}: {error_text(error)}") from error
+    """Pin a bridge's MAC address, which otherwise changes with its ports. Raises HostError."""
+    with as_host_error(f"unable to keep the MAC of {bridge}"), Rtnetlink() as host:
+        link = host.link(bridge)
+        if link is not None and link.kind == "bridge":
+            host.set_mac(link.index, link.mac)
 
 
 def join_bridges(bridge: str, other: str) -> None:
-    """Connect another bridge with ours by a veth pair, so that its containers are on the same layer 2.
-
-    Raises HostError.
-    """
-    ours, theirs = (f"{prefix}{other}"[:_NAME_SIZE] for prefix in JOINT)
-    try:
-        with IPRoute() as ip:
-            mine, foreign = by_name(bridge), by_name(other)
-            for name, link in ((bridge, mine), (other, foreign)):
-                if link is None or link.kind != "bridge":
-                    raise HostError(f"{name} is no bridge of this host")
-            assert mine is not None and foreign is not None, "looked at above"
-            if by_name(ours) is None:
-                mtu = min(mine.mtu, foreign.mtu)
-                ip.link("add", ifname=ours, kind="veth", mtu=mtu, peer={"ifname": theirs, "mtu": mtu})
-            for name, master in ((ours, mine), (theirs, foreign)):
-                index = ip.link_lookup(ifname=name)[0]
-                ip.link("set", index=index, master=master.index, state="up")
-            # The bridge would otherwise take the MTU of its smallest port.
-            ip.link("set", index=mine.index, mtu=mine.mtu)
-    except OSError as error:
-        raise HostError(f"unable to join {bridge} and {other}: {error_text(error)}") from error
+    """Connect another bridge to ours with a veth pair, so that both form one layer 2 network. Raises HostError."""
+    our_port, their_port = (f"{prefix}{other}"[:_MAX_NAME_LENGTH] for prefix in JOINT)
+    with as_host_error(f"unable to join {bridge} and {other}"), Rtnetlink() as host:
+        ours, theirs = _require_bridge(host, bridge), _require_bridge(host, other)
+        if host.link(our_port) is None:
+            host.add_veth(our_port, min(ours.mtu, theirs.mtu), their_port)
+        for name, master in ((our_port, ours), (their_port, theirs)):
+            index = socket.if_nametoindex(name)
+            host.set_master(index, master.index)
+            host.set_up(index)
+        # The bridge would otherwise adopt the MTU of its smallest port.
+        host.set_mtu(ours.index, ours.mtu)
 
 
-def error_text(error: Exception) -> str:
-    """The kernel's text for an error."""
-    code = getattr(error, "code", None) or getattr(error, "errno", None)
-    return os.strerror(code) if isinstance(code, int) else str(error)
+def _require_bridge(host: Rtnetlink, name: str) -> Link:
+    link = host.link(name)
+    if link is None or link.kind != "bridge":
+        raise HostError(f"{name} is no bridge of this host")
+    return link

@@ -1,11 +1,11 @@
-"""The bridge's TAP port, through which sleeve reads and writes frames.
+"""The TAP devices: the bridge port through which sleeve reads and writes frames, and the fast data path's control port.
 
-The device exists as long as the process that holds its descriptor: a killed router leaves nothing behind, and a second
-one finds the name taken. Ports of data paths are isolated from each other, so the bridge forwards nothing from one to
-another.
-Source: Linux, tuntap.rst.
+A TAP device exists as long as its descriptor is open, so a killed router leaves nothing behind, and a second router
+finds the name taken. The ports of the data paths are isolated, so the bridge never forwards from one to another.
+Source: Linux, Documentation/networking/tuntap.rst.
 """
 
+import contextlib
 import errno
 import fcntl
 import os
@@ -13,44 +13,39 @@ import socket
 import struct
 from collections.abc import Callable
 
-from linux.errors import HostError
+from linux.errors import HostError, as_host_error, describe_error
 from linux.netlink.rtnetlink import Rtnetlink
-from linux.sysctl import refuse_advertisements, silence
-from weave_py.host.bridge.device import error_text
+from linux.sysctl import disable_ipv6, refuse_advertisements
 
 TAP_NAME = "vethwe-sleeve"
 CONTROL_NAME = "vethwe-ctl"
-_TUNSETIFF = 0x400454CA
-_TUNSETOFFLOAD = 0x400454D0
-_TUNSETIFINDEX = 0x400454DA
+_TUNSETIFF, _TUNSETOFFLOAD, _TUNSETIFINDEX = 0x400454CA, 0x400454D0, 0x400454DA
 _IFF_TAP, _IFF_NO_PI, _IFF_VNET_HDR, _IFF_TUN_EXCL = 0x0002, 0x1000, 0x4000, 0x8000
 _IFREQ = struct.Struct("16sH22x")
 _TX_QUEUE_FRAMES = 1000
 
 
 def open_tap(bridge: str, mtu: int, name: str = TAP_NAME, *, unknown: bool = True) -> int:
-    """Create a TAP port on the bridge, up, with this MTU (octets); returns its non-blocking descriptor.
+    """Create a TAP port on the bridge and set it up; return its non-blocking descriptor. Raises HostError.
 
-    Raises HostError.
-
-    Frames have a virtio-net header of 10 octets. No offload is enabled, so the kernel delivers complete frames.
-    `unknown`: whether the bridge floods frames for unknown addresses to this port.
+    Frames have a virtio-net header of 10 bytes. No offload is enabled, so the kernel segments and checksums them first.
+    `unknown` is whether the bridge floods unknown unicast to this port.
     """
-    return _open(name, _IFF_VNET_HDR, lambda: join(bridge, mtu, name, unknown=unknown))
+    return _open_device(name, _IFF_VNET_HDR, lambda: join(bridge, mtu, name, unknown=unknown))
 
 
 def open_control(mtu: int, name: str = CONTROL_NAME) -> int:
-    """A TAP, up and on no bridge, on which the kernel's programs pass frames to the router; its descriptor.
+    """Create the TAP device on which eBPF programs pass frames to the router; return its descriptor.
 
-    Raises HostError.
+    The device is up, and on no bridge. Raises HostError.
     """
-    return _open(name, 0, lambda: configure_control(mtu, name))
+    return _open_device(name, 0, lambda: configure_control(mtu, name))
 
 
 def recreate(descriptor: int, name: str, index: int) -> None:
     """Create a deleted TAP device again, down and without offloads. Raises HostError.
 
-    Descriptor and interface index stay the same, so the threads and BPF maps that hold them need no update.
+    Descriptor and interface index stay the same, so the threads and eBPF maps that hold them need no update.
     """
     flags = _IFF_TAP | _IFF_NO_PI | _IFF_TUN_EXCL | (0 if name == CONTROL_NAME else _IFF_VNET_HDR)
     try:
@@ -58,16 +53,17 @@ def recreate(descriptor: int, name: str, index: int) -> None:
         fcntl.ioctl(descriptor, _TUNSETIFF, _IFREQ.pack(name.encode(), flags))
     except OSError as error:
         taken = error.errno == errno.EBUSY
-        reason = f"another interface has its name or its index {index}" if taken else error_text(error)
+        reason = f"another interface has its name or its index {index}" if taken else describe_error(error)
         raise HostError(f"{name} is gone and cannot be created: {reason}") from error
 
 
-def _open(name: str, flags: int, settle: Callable[[], None]) -> int:
+def _open_device(name: str, flags: int, configure: Callable[[], None]) -> int:
     try:
         descriptor = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
     except OSError as error:
         raise HostError(f"unable to open /dev/net/tun: {error.strerror}; load the tun module") from error
-    try:
+    with contextlib.ExitStack() as rollback, as_host_error(f"unable to make {name}"):
+        rollback.callback(os.close, descriptor)
         try:
             fcntl.ioctl(descriptor, _TUNSETIFF, _IFREQ.pack(name.encode(), _IFF_TAP | _IFF_NO_PI | flags))
         except OSError as error:
@@ -75,44 +71,40 @@ def _open(name: str, flags: int, settle: Callable[[], None]) -> int:
                 raise HostError(f"{name} is in use: another router runs here") from error
             raise
         fcntl.ioctl(descriptor, _TUNSETOFFLOAD, 0)
-        settle()
-    except BaseException as error:
-        os.close(descriptor)
-        if isinstance(error, OSError):
-            raise HostError(f"unable to make {name}: {error_text(error)}") from error
-        raise
+        configure()
+        rollback.pop_all()
     return descriptor
 
 
 def configure_control(mtu: int, name: str = CONTROL_NAME) -> None:
     """Configure the device of `open_control`, and set it up. Raises OSError."""
     with Rtnetlink() as host:
-        silence(name)
+        disable_ipv6(name)
         refuse_advertisements(name)
         index = socket.if_nametoindex(name)
         host.set_mtu(index, mtu)
-        host.set_queue(index, _TX_QUEUE_FRAMES)
+        host.set_txqueuelen(index, _TX_QUEUE_FRAMES)
         host.set_up(index)
 
 
 def join(bridge: str, mtu: int, name: str = TAP_NAME, *, unknown: bool) -> None:
-    """Add an existing device to the bridge with the flags that `open_tap` sets."""
+    """Configure the device of `open_tap`, add it to the bridge, and set it up. Raises HostError, OSError."""
     with Rtnetlink() as host:
         port, master = host.link(name), host.link(bridge)
         if master is None:
             raise HostError(f"bridge {bridge} does not exist")
         if port is None:
             raise HostError(f"{name} is gone")
-        silence(name)
+        disable_ipv6(name)
         refuse_advertisements(name)
         host.set_mtu(port.index, mtu)
-        host.set_queue(port.index, _TX_QUEUE_FRAMES)
+        host.set_txqueuelen(port.index, _TX_QUEUE_FRAMES)
         host.set_master(port.index, master.index)
-        host.set_port(port.index, **port_flags(unknown=unknown))
+        host.set_port_flags(port.index, **make_port_flags(unknown=unknown))
         host.set_up(port.index)
 
 
-def port_flags(*, unknown: bool = True, floods: bool = True) -> dict[str, bool]:
-    """The flags of a data path's bridge port. It gets unknown unicast if `unknown`, and other floods if `floods`."""
+def make_port_flags(*, unknown: bool = True, floods: bool = True) -> dict[str, bool]:
+    """Return the flags of a data path's port, which gets unknown unicast if `unknown`, and other floods if `floods`."""
     flooding = {"unicast_flood": unknown, "mcast_flood": floods, "bcast_flood": floods}
     return {"isolated": True, "hairpin": False, "learning": True, **flooding}

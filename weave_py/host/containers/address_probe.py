@@ -1,7 +1,7 @@
-"""Finds out which MAC addresses answer ARP or neighbour discovery for an IP address.
+"""Duplicate address detection: finds the MAC addresses that answer ARP or neighbour discovery for an IP address.
 
-A probe changes no neighbour's entry for the address, and the bridge needs no IP address for it: the ARP probe has the
-sender 0.0.0.0, and the neighbour solicitation a link-local address made of the bridge's MAC address.
+A probe changes no neighbour's cache entry, and the bridge needs no IP address for it: an ARP probe has the sender
+0.0.0.0, and a neighbour solicitation has a link-local source that is derived from the bridge's MAC address.
 Source: RFC 5227, section 2.1.1; RFC 4861, sections 4.3 and 4.4.
 """
 
@@ -13,73 +13,75 @@ import time
 from collections.abc import Collection, Iterator
 from ipaddress import IPv6Address
 
-from weave_py.host.inet6 import ADVERTISEMENT, ICMPV6, resolution
+from weave_py.host.inet6 import ADVERTISEMENT, ICMPV6, build_solicitation
 
 _ETH_P_ARP, _ETH_P_IPV6 = 0x0806, 0x86DD
 _ARP_REQUEST, _ARP_REPLY = b"\0\1\x08\0\6\4\0\1", b"\0\1\x08\0\6\4\0\2"
-# So many answers fit into a socket's buffer.
-_BATCH = 64
+# This many replies fit into a socket's buffer.
+_PROBES_PER_READ = 64
 
 # A packed IP address, and a MAC address that answered for it.
-Answer = tuple[bytes, bytes]
+ProbeReply = tuple[bytes, bytes]
 
 
 def find_owners(
-    bridge: str, probes: Collection[tuple[str, bytes]], wait_s: float, enough: Collection[Answer] = ()
-) -> set[Answer]:
-    """Send a probe for each (interface, packed address), and collect answers for `wait_s`, or until `enough` have come.
+    bridge: str, probes: Collection[tuple[str, bytes]], wait_s: float, enough: Collection[ProbeReply] = ()
+) -> set[ProbeReply]:
+    """Send a probe for each interface and packed address; collect replies for `wait_s`, or until `enough` have come.
 
     The interface is the bridge, to reach the whole network, or one of its ports. Blocks. Raises OSError.
     """
-    found: set[Answer] = set()
+    replies: set[ProbeReply] = set()
     with contextlib.ExitStack() as stack:
-        protocols = {_protocol(address) for _, address in probes}
-        sockets = {protocol: stack.enter_context(_listen(bridge, protocol)) for protocol in protocols}
+        protocols = {_get_ethertype(address) for _, address in probes}
+        sockets = {protocol: stack.enter_context(_open_packet_socket(bridge, protocol)) for protocol in protocols}
         for number, (interface, address) in enumerate(probes, 1):
-            sock = sockets[_protocol(address)]
-            # The port may be down, or gone.
+            sock = sockets[_get_ethertype(address)]
+            # The port may be down or deleted.
             with contextlib.suppress(OSError):
-                sock.sendto(_probe(sock.getsockname()[4], address), (interface, _protocol(address)))
-            if number % _BATCH == 0:
-                found.update(_read_answers(sockets.values(), 0.0))
-        end = time.monotonic() + wait_s
-        while sockets and not (enough and found.issuperset(enough)) and (left := end - time.monotonic()) > 0:
-            found.update(_read_answers(sockets.values(), left))
-    return found
+                sock.sendto(_build_probe(sock.getsockname()[4], address), (interface, _get_ethertype(address)))
+            if number % _PROBES_PER_READ == 0:
+                replies.update(_read_replies(sockets.values(), 0.0))
+        deadline = time.monotonic() + wait_s
+        while (
+            sockets and not (enough and replies.issuperset(enough)) and (remaining_s := deadline - time.monotonic()) > 0
+        ):
+            replies.update(_read_replies(sockets.values(), remaining_s))
+    return replies
 
 
-def _protocol(address: bytes) -> int:
+def _get_ethertype(address: bytes) -> int:
     return _ETH_P_ARP if len(address) == 4 else _ETH_P_IPV6
 
 
 @contextlib.contextmanager
-def _listen(bridge: str, protocol: int) -> Iterator[socket.socket]:
+def _open_packet_socket(bridge: str, protocol: int) -> Iterator[socket.socket]:
     sock = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)
     try:
         sock.bind((bridge, protocol))
         yield sock
     finally:
-        # Closing a packet socket takes an RCU grace period.
+        # Closing a packet socket takes an RCU grace period, so a thread does it.
         _thread.start_new_thread(sock.close, ())
 
 
-def _probe(source: bytes, address: bytes) -> bytes:
+def _build_probe(source: bytes, address: bytes) -> bytes:
     if len(address) == 4:
         destination, packet = b"\xff" * 6, _ARP_REQUEST + source + bytes(4 + 6) + address
     else:
-        destination, packet = resolution(source, IPv6Address(address))
-    return destination + source + _protocol(address).to_bytes(2, "big") + packet
+        destination, packet = build_solicitation(source, IPv6Address(address))
+    return destination + source + _get_ethertype(address).to_bytes(2, "big") + packet
 
 
-def _read_answers(sockets: Collection[socket.socket], wait_s: float) -> Iterator[Answer]:
+def _read_replies(sockets: Collection[socket.socket], wait_s: float) -> Iterator[ProbeReply]:
     poll = select.poll()
     for sock in sockets:
         poll.register(sock, select.POLLIN)
     poll.poll(wait_s * 1000)
     for sock in sockets:
         with contextlib.suppress(BlockingIOError):
-            # Bounded, since all IPv6 packets to the host arrive here, too.
-            for _ in range(4 * _BATCH):
+            # The loop is bounded, because all other IPv6 packets to this host arrive here as well.
+            for _ in range(4 * _PROBES_PER_READ):
                 frame, (_, protocol, kind, _, _) = sock.recvfrom(128)
                 if kind != socket.PACKET_HOST:
                     continue

@@ -1,10 +1,12 @@
-"""Lists the containers on the bridge: finds, for each port, the network namespace at its other end.
+"""Discovers the containers on the bridge, by finding the network namespace at the other end of each port.
 
-No list of our own is needed, and containers are found that an earlier router or Weave Net 2.8 attached. A container is
-identified by the first that exists: the pod in the port's alias, the id that a runtime gave it (in the control group of
-its processes), the name of its namespace, the number of its namespace. Source: rtnetlink(7), cgroups(7).
+So no list of our own is needed, and containers that a previous router or Weave Net 2.8 attached are found as well. A
+container is identified by the first of these that exists: the pod in the port's alias, the ID that a runtime gave it
+(in the cgroup of its processes), the name of its namespace, the inode of its namespace. Source: rtnetlink(7),
+cgroups(7).
 """
 
+import contextlib
 import os
 import re
 import threading
@@ -15,23 +17,23 @@ from typing import NamedTuple
 
 from linux import netns
 from linux.errors import HostError
-from linux.netlink.links import addresses, by_index, by_name, links, namespace_number
+from linux.netlink.links import addresses, by_name, links, namespace_number
 from linux.netlink.rtnetlink import Link, Rtnetlink
 from weave_py.host.containers.pod_port import pod_port
 
 EXPOSED = "weave:expose"
-# The prefix of port names, ours and Weave Net's.
-_PORT = "vethwepl"
+# The name prefix of containers' ports, both ours and Weave Net's.
+_PORT_PREFIX = "vethwepl"
 _NETNS_DIRECTORY = Path("/run/netns")
-_CONTAINER = re.compile(r"(?:^|[/:-])([0-9a-f]{64})(?:\.scope)?(?:/|$)")
-_MADE_BY_RUNTIME = re.compile(r"cni-[0-9a-f-]{36}|[0-9a-f]{12,64}")
+_CGROUP_CONTAINER_ID = re.compile(r"(?:^|[/:-])([0-9a-f]{64})(?:\.scope)?(?:/|$)")
+_GENERATED_NAME = re.compile(r"cni-[0-9a-f-]{36}|[0-9a-f]{12,64}")
 
 
 class Attached(NamedTuple):
     """A container on the bridge, or this host itself (then `port` is the bridge).
 
-    `namespace`: a path to it, `pid`: a process in it if one is visible; cidrs are `ip/prefix`. Path and MAC address are
-    empty for a pod whose namespace is not visible. `bridged`: the interface is a port of a bridge in the container.
+    `namespace` is a path, `pid` a visible process in it, and `cidrs` are `ip/prefix`. Path and MAC address are empty
+    for a pod whose namespace is not visible. `bridged`: the interface is a port of a bridge inside the container.
     """
 
     ident: str
@@ -45,181 +47,179 @@ class Attached(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Place:
-    """A network namespace: a path to it, its number, its name if it has one, and its processes."""
+class _NamespaceEntry:
+    """A network namespace: a path to it, its inode, its name if it has one, and its processes."""
 
     path: str
-    number: int
+    inode: int
     name: str = ""
     pids: list[int] = field(default_factory=list)
 
 
 def scan(bridge: str, proc: str = "/proc") -> list[Attached]:
-    """This host first, if it has the bridge, then the containers by name of the port.
+    """Return this host, if it has the bridge, then the containers by port name. Takes milliseconds for 100 processes.
 
-    Takes milliseconds for 100 processes.
-
-    `proc`: where the host's processes are visible. A namespace is found if it has a name or a visible process.
+    `proc` is where the host's processes are visible. A namespace is found if it has a name or a visible process.
     """
     link = by_name(bridge)
-    found = _with_pods(bridge, containers(bridge, proc))
+    attached = _add_invisible_pods(bridge, containers(bridge, proc))
     if link is None:
-        return found
-    ours = Attached(EXPOSED, bridge, f"{proc}/self/ns/net", None, bridge, link.mac, tuple(addresses(link.index)))
-    return [ours, *found]
+        return attached
+    host = Attached(EXPOSED, bridge, f"{proc}/self/ns/net", None, bridge, link.mac, tuple(addresses(link.index)))
+    return [host, *attached]
 
 
 def is_container_port(link: Link) -> bool:
-    """Whether a link was made for a container, whatever bridge it is on."""
-    return link.kind == "veth" and link.name.startswith(_PORT) and link.peer_namespace is not None
+    """Return whether a link was created for a container, whichever bridge it is on."""
+    return link.kind == "veth" and link.name.startswith(_PORT_PREFIX) and link.peer_namespace is not None
 
 
-def _ports(bridge: str) -> list[Link]:
-    """Ports of the bridge, and ports removed from it whose containers still exist."""
-    found = links()
-    master = next((link.index for link in found if link.name == bridge), None)
-    return [
-        link
-        for link in found
-        if (link.master is not None and link.master == master) or (link.master is None and is_container_port(link))
-    ]
+def _list_ports(bridge: str) -> list[Link]:
+    """Return the ports of the bridge, and containers' ports that were taken off it."""
+    all_links = links()
+    master = next((link.index for link in all_links if link.name == bridge), -1)
+    return [link for link in all_links if link.master == master or (link.master is None and is_container_port(link))]
 
 
-def _with_pods(bridge: str, found: list[Attached]) -> list[Attached]:
-    """Add pods whose namespace is not visible from here, from their ports' aliases."""
-    known = {one.port for one in found}
-    for port in _ports(bridge):
-        who = pod_port(port.alias)
-        if who is not None and port.name not in known:
-            found.append(Attached(who.ident, port.name, "", None, who.interface, "", (who.cidr,)))
-    return sorted(found, key=lambda one: one.port)
+def _add_invisible_pods(bridge: str, attached: list[Attached]) -> list[Attached]:
+    """Add the pods whose namespace is not visible from here, from the aliases of their ports."""
+    discovered = {container.port for container in attached}
+    for port in _list_ports(bridge):
+        pod = pod_port(port.alias)
+        if pod is not None and port.name not in discovered:
+            attached.append(Attached(pod.ident, port.name, "", None, pod.interface, "", (pod.cidr,)))
+    return sorted(attached, key=lambda container: container.port)
 
 
 def containers(bridge: str, proc: str = "/proc", behind: Callable[[Link], bool] = lambda port: True) -> list[Attached]:
-    """The containers on the bridge, by name of the port; only those behind certain ports, if `behind` chooses some."""
-    wanted: dict[int, list[Link]] = {}
-    for port in _ports(bridge):
+    """Return the containers on the bridge, ordered by port name. `behind` can select the ports to examine."""
+    ports_by_nsid: dict[int, list[Link]] = {}
+    for port in _list_ports(bridge):
         if port.peer_namespace is not None and behind(port):
-            wanted.setdefault(port.peer_namespace, []).append(port)
-    found: list[Attached] = []
-    for place in _places(proc) if wanted else ():
-        # The process may have ended, and its namespace with it.
-        try:
-            found += _look(place, wanted, proc)
-        except (HostError, OSError):
-            continue
-    return sorted(found, key=lambda one: one.port)
+            ports_by_nsid.setdefault(port.peer_namespace, []).append(port)
+    attached: list[Attached] = []
+    for namespace in _list_namespaces(proc) if ports_by_nsid else ():
+        # The process may have exited, and its namespace may be gone with it.
+        with contextlib.suppress(HostError, OSError):
+            attached += _scan_namespace(namespace, ports_by_nsid, proc)
+    return sorted(attached, key=lambda container: container.port)
 
 
-def unseen(bridge: str, found: Iterable[Attached]) -> list[str]:
-    """Ports of the bridge for whose namespace no container was found."""
-    known = {one.port for one in found}
-    return [port.name for port in _ports(bridge) if port.peer_namespace is not None and port.name not in known]
+def unseen(bridge: str, attached: Iterable[Attached]) -> list[str]:
+    """Return the ports that lead to a namespace for which no container was discovered."""
+    known = {container.port for container in attached}
+    return [port.name for port in _list_ports(bridge) if port.peer_namespace is not None and port.name not in known]
 
 
-def disable_hairpin(found: Iterable[Attached]) -> None:
+def disable_hairpin(attached: Iterable[Attached]) -> None:
     """Turn hairpin mode off for containers that have bridged their interface. Raises OSError.
 
     Their own floods would return, and their bridge would learn the senders' MAC addresses on the wrong port. Pods keep
-    the mode of their CNI configuration: they need it for services.
+    the mode of their CNI configuration, because they need it for services.
     """
-    ports = [one.port for one in found if one.bridged]
-    if ports:
+    names = [container.port for container in attached if container.bridged]
+    if names:
         with Rtnetlink() as host:
-            for port in map(host.link, ports):
+            for port in map(host.link, names):
                 if port is not None and port.master is not None and pod_port(port.alias) is None:
                     host.set_hairpin(port.index, False)
 
 
 def ident_of(target: str, proc: str = "/proc") -> str:
-    """The router's identifier of a container, given as for `attach`. Raises HostError."""
-    return _ident(_place_of(target, proc), proc)
+    """Return the router's identifier for a container, which is given as for `attach`. Raises HostError."""
+    return _identify_container(_find_namespace(target, proc), proc)
 
 
 def identifiers(proc: str = "/proc") -> dict[str, set[str]]:
-    """All that `ident_of` may have returned for each existing network namespace, by its path; ours included.
+    """Return all that `ident_of` may have returned for each network namespace, including ours, by its path.
 
-    Reads the control group of every process in other namespaces, so it is slower than `scan`.
+    This reads the cgroup of every process in other namespaces, so it is slower than `scan`.
     """
-    found = {f"{proc}/self/ns/net": {f"netns:{_number('/proc/thread-self/ns/net')}"}}
-    for place in _places(proc):
-        names = {place.name, f"netns:{place.number}", *(_runtime_id(pid, proc) for pid in place.pids)}
-        found[place.path] = names - {""}
-    return found
+    by_path = {f"{proc}/self/ns/net": {f"netns:{_read_inode('/proc/thread-self/ns/net')}"}}
+    for namespace in _list_namespaces(proc):
+        container_ids = (_read_container_id(pid, proc) for pid in namespace.pids)
+        by_path[namespace.path] = {namespace.name, f"netns:{namespace.inode}", *container_ids} - {""}
+    return by_path
 
 
-def pids_of(target: str, proc: str = "/proc") -> list[int]:
-    """The visible processes in a container's network namespace. Raises HostError."""
-    return _place_of(target, proc).pids
+def list_pids(target: str, proc: str = "/proc") -> list[int]:
+    """Return the visible processes in a container's network namespace. Raises HostError."""
+    return _find_namespace(target, proc).pids
 
 
-def _place_of(target: str, proc: str) -> _Place:
+def _find_namespace(target: str, proc: str) -> _NamespaceEntry:
     with netns.opened(target) as container:
-        number = os.fstat(container.descriptor).st_ino
-    return next((one for one in _places(proc) if one.number == number), _Place(target, number))
+        inode = os.fstat(container.descriptor).st_ino
+    return next(
+        (namespace for namespace in _list_namespaces(proc) if namespace.inode == inode), _NamespaceEntry(target, inode)
+    )
 
 
-def _look(place: _Place, wanted: dict[int, list[Link]], proc: str) -> list[Attached]:
-    """The containers behind the wanted ports in one namespace; these ports are removed from `wanted`."""
-    with Path(place.path).open("rb") as namespace:
-        number = namespace_number(namespace.fileno())
-        if number is None or number not in wanted:
+def _scan_namespace(namespace: _NamespaceEntry, ports_by_nsid: dict[int, list[Link]], proc: str) -> list[Attached]:
+    """Return the containers in one namespace, and remove their ports from `ports_by_nsid`."""
+    with Path(namespace.path).open("rb") as file:
+        nsid = namespace_number(file.fileno())
+        if nsid is None or nsid not in ports_by_nsid:
             return []
-        mine = wanted.pop(number)
-        ends = netns.inside(namespace.fileno(), lambda: [end for port in mine for end in _ends(port)])
-    ident, pid = _ident(place, proc), min(place.pids, default=None)
-    found = []
-    for port, link, cidrs, bridged in ends:
-        who = pod_port(port.alias)
-        name = ident if who is None else who.ident
-        found.append(Attached(name, port.name, place.path, pid, link.name, link.mac, tuple(cidrs), bridged))
-    return found
+        ports = ports_by_nsid.pop(nsid)
+        peers = netns.inside(file.fileno(), lambda: list(_read_veth_peers(ports)))
+    ident, pid = _identify_container(namespace, proc), min(namespace.pids, default=None)
+    attached = []
+    for port, link, cidrs, bridged in peers:
+        pod = pod_port(port.alias)
+        name = ident if pod is None else pod.ident
+        attached.append(Attached(name, port.name, namespace.path, pid, link.name, link.mac, tuple(cidrs), bridged))
+    return attached
 
 
-def _ends(port: Link) -> Iterator[tuple[Link, Link, list[str], bool]]:
-    """In the container: find the other end of a port."""
-    link = by_index(port.peer) if port.peer is not None else None
-    if link is not None:
-        master = None if link.master is None else by_index(link.master)
-        yield port, link, addresses(link.index), master is not None and master.kind in ("bridge", "openvswitch")
+def _read_veth_peers(ports: Iterable[Link]) -> Iterator[tuple[Link, Link, list[str], bool]]:
+    """In the container: yield each port with its peer, the peer's addresses, and whether the peer is bridged."""
+    with Rtnetlink() as guest:
+        for port in ports:
+            if port.peer is not None and (link := guest.link_at(port.peer)):
+                master = None if link.master is None else guest.link_at(link.master)
+                bridged = master is not None and master.kind in ("bridge", "openvswitch")
+                yield port, link, guest.addresses(link.index), bridged
 
 
-def _runtime_id(pid: int, proc: str) -> str:
-    """The container id in a process's control group; empty if there is none."""
+def _read_container_id(pid: int, proc: str) -> str:
+    """Return the container ID in a process's cgroup, or an empty string."""
     try:
-        found = _CONTAINER.search(Path(proc, str(pid), "cgroup").read_text(encoding="utf-8", errors="replace"))
+        match = _CGROUP_CONTAINER_ID.search(
+            Path(proc, str(pid), "cgroup").read_text(encoding="utf-8", errors="replace")
+        )
     except OSError:
         return ""
-    return found[1] if found else ""
+    return match[1] if match else ""
 
 
-def _ident(place: _Place, proc: str) -> str:
-    for pid in sorted(place.pids):
-        if found := _runtime_id(pid, proc):
-            return found
-    # Names made up by a runtime say no more than the number and are not stable.
-    named = place.name and not _MADE_BY_RUNTIME.fullmatch(place.name)
-    return place.name if named else f"netns:{place.number}"
+def _identify_container(namespace: _NamespaceEntry, proc: str) -> str:
+    for pid in sorted(namespace.pids):
+        if container_id := _read_container_id(pid, proc):
+            return container_id
+    # A name that a runtime has generated says no more than the inode, and is not stable.
+    has_chosen_name = namespace.name and not _GENERATED_NAME.fullmatch(namespace.name)
+    return namespace.name if has_chosen_name else f"netns:{namespace.inode}"
 
 
-def _places(proc: str) -> list[_Place]:
-    """Every network namespace but our own, those with names first."""
-    own = _number(f"/proc/self/task/{threading.get_native_id()}/ns/net")
-    found: dict[int, _Place] = {}
+def _list_namespaces(proc: str) -> list[_NamespaceEntry]:
+    """Return every network namespace but our own, those with names first."""
+    own = _read_inode(f"/proc/self/task/{threading.get_native_id()}/ns/net")
+    by_inode: dict[int, _NamespaceEntry] = {}
     for named in sorted(_NETNS_DIRECTORY.iterdir()) if _NETNS_DIRECTORY.is_dir() else []:
-        number = _number(str(named))
-        if number is not None and number != own:
+        inode = _read_inode(str(named))
+        if inode is not None and inode != own:
             name = os.fsencode(named.name).decode(errors="backslashreplace")
-            found.setdefault(number, _Place(str(named), number, name))
+            by_inode.setdefault(inode, _NamespaceEntry(str(named), inode, name))
     for pid in sorted(int(name) for name in os.listdir(proc) if name.isdecimal()):
         path = f"{proc}/{pid}/ns/net"
-        number = _number(path)
-        if number is not None and number != own:
-            found.setdefault(number, _Place(path, number)).pids.append(pid)
-    return list(found.values())
+        inode = _read_inode(path)
+        if inode is not None and inode != own:
+            by_inode.setdefault(inode, _NamespaceEntry(path, inode)).pids.append(pid)
+    return list(by_inode.values())
 
 
-def _number(path: str) -> int | None:
+def _read_inode(path: str) -> int | None:
     try:
         return os.stat(path).st_ino
     except OSError:

@@ -1,4 +1,4 @@
-"""Stores a Docker endpoint's network, identifier and address in the alias of its port on the bridge.
+"""Stores a Docker endpoint's network, ID and address in the alias of its port on the bridge.
 
 The kernel keeps the alias as long as the port exists. So the addresses of Docker's containers are known without a
 separate list, even after the engine or the router was killed. `ip link` shows the alias.
@@ -6,7 +6,7 @@ separate list, even after the engine or the router was killed. `ip link` shows t
 
 from typing import NamedTuple
 
-_FIRST = "weave-docker"
+_ALIAS_PREFIX = "weave-docker"
 
 
 class DockerPort(NamedTuple):
@@ -17,8 +17,8 @@ class DockerPort(NamedTuple):
     cidr: str
 
     def alias(self) -> str:
-        """The alias of the port."""
-        return f"{_FIRST} {self.network} {self.endpoint} {self.cidr}"
+        """Encode the endpoint as an interface alias."""
+        return f"{_ALIAS_PREFIX} {self.network} {self.endpoint} {self.cidr}"
 
     @property
     def address(self) -> str:
@@ -28,15 +28,15 @@ class DockerPort(NamedTuple):
 
 def docker_port(alias: str) -> DockerPort | None:
     """Decode an alias; None if the port does not belong to Docker."""
-    words = alias.split(" ")
-    return DockerPort(*words[1:]) if len(words) == 4 and words[0] == _FIRST else None
+    fields = alias.split(" ")
+    return DockerPort(*fields[1:]) if len(fields) == 4 and fields[0] == _ALIAS_PREFIX else None
 
 
 def port_name(endpoint: str) -> str:
-    """The name of an endpoint's port on the bridge; the same as in Weave Net 2.8."""
+    """Return the name of an endpoint's port on the bridge, which is the same as in Weave Net 2.8."""
     return f"vethwl{endpoint[:9]}"
 
 
 def guest_name(endpoint: str) -> str:
-    """The name of the container's interface, until the engine moves and renames it."""
+    """Return the name that the container's interface has until the engine moves and renames it."""
     return f"vethwg{endpoint[:9]}"

@@ -1,7 +1,7 @@
 """Reads a container's host name and writes its /etc/hosts.
 
-The host name is that of the container's UTS namespace. The path to the file is opened step by step without following
-symbolic links, since the container controls them.
+The host name is that of the container's UTS namespace. The path to the file is opened one component at a time without
+following symbolic links, because the container controls them.
 """
 
 import contextlib
@@ -14,7 +14,7 @@ from pathlib import Path
 
 from linux import netns
 from linux.errors import HostError
-from weave_py.host.containers.discovery import pids_of
+from weave_py.host.containers.discovery import list_pids
 
 _BEGIN, _END = "# created by Weave - BEGIN", "# created by Weave - END"
 _DEFAULTS = (
@@ -25,54 +25,54 @@ _DEFAULTS = (
     "ff02::1         ip6-allnodes",
     "ff02::2         ip6-allrouters",
 )
-_UNKNOWN = "(none)"
+_NO_DOMAIN = "(none)"
 
 
 def full_name(target: str) -> str:
-    """A container's host name with its domain; empty if it has the host's name, no domain or no text.
+    """Return a container's FQDN. Raises HostError.
 
-    Raises HostError.
+    The result is empty if the container shares the host's name, has no domain, or has a name that is not printable.
     """
-    ours = os.stat(f"/proc/self/task/{threading.get_native_id()}/ns/uts").st_ino
-    for pid in pids_of(target):
-        # The process may have ended.
+    own_inode = os.stat(f"/proc/self/task/{threading.get_native_id()}/ns/uts").st_ino
+    for pid in list_pids(target):
+        # The process may have exited.
         with contextlib.suppress(OSError, HostError):
-            if os.stat(f"/proc/{pid}/ns/uts").st_ino != ours:
-                name, domain = netns.inside(f"/proc/{pid}/ns/uts", _names)
-                full = name if "." in name else f"{name}.{domain}" if domain != _UNKNOWN else ""
+            if os.stat(f"/proc/{pid}/ns/uts").st_ino != own_inode:
+                name, domain = netns.inside(f"/proc/{pid}/ns/uts", _read_uts_names)
+                fqdn = name if "." in name else f"{name}.{domain}" if domain != _NO_DOMAIN else ""
                 # The container may have set any bytes, even line breaks.
-                return full if full.isprintable() else ""
+                return fqdn if fqdn.isprintable() else ""
     return ""
 
 
-def _names() -> tuple[str, str]:
-    """Host name and domain of the calling thread's UTS namespace."""
-    name, domain = (Path("/proc/sys/kernel", what).read_bytes().strip() for what in ("hostname", "domainname"))
+def _read_uts_names() -> tuple[str, str]:
+    """Return the host name and the domain of the calling thread's UTS namespace."""
+    name, domain = (Path("/proc/sys/kernel", sysctl).read_bytes().strip() for sysctl in ("hostname", "domainname"))
     return name.decode(errors="surrogateescape"), domain.decode(errors="surrogateescape")
 
 
-def rewrite(target: str, fqdn: str, addresses: Sequence[str], further: Sequence[str]) -> None:
-    """Write a container's /etc/hosts anew: its name at these addresses, and `further` lines.
+def rewrite(target: str, fqdn: str, addresses: Sequence[str], extra_lines: Sequence[str]) -> None:
+    """Replace a container's /etc/hosts with one that maps its name to these addresses and has `extra_lines`.
 
     Raises HostError, also if no process of the container is visible.
     """
     lines = [_BEGIN]
     if fqdn:
-        lines += ["# container hostname", *(f"{one:<15} {fqdn} {fqdn.partition('.')[0]}" for one in addresses)]
-    if further:
-        lines += ["# static names added with --add-host", *further]
+        lines += ["# container hostname", *(f"{address:<15} {fqdn} {fqdn.partition('.')[0]}" for address in addresses)]
+    if extra_lines:
+        lines += ["# static names added with --add-host", *extra_lines]
     text = "\n".join([*lines, "# default localhost entries", *_DEFAULTS, _END, ""])
-    pids = pids_of(target)
+    pids = list_pids(target)
     if not pids:
         raise HostError(f"no process of {target} is seen: its /etc/hosts cannot be found")
     try:
-        _write(f"/proc/{pids[0]}/root", text.encode(errors="surrogateescape"))
+        _write_hosts_file(f"/proc/{pids[0]}/root", text.encode(errors="surrogateescape"))
     except OSError as error:
         raise HostError(f"unable to write /etc/hosts of {target}: {error.strerror}") from error
 
 
 def entry(text: str) -> str:
-    """The line for a `name:address`. Raises HostError."""
+    """Convert `name:address` to a line of /etc/hosts. Raises HostError."""
     name, _, address = text.partition(":")
     try:
         return f"{ip_address(address)!s:<15} {name}"
@@ -80,18 +80,18 @@ def entry(text: str) -> str:
         raise HostError(f"--add-host {text}: give a name and an address, as in db:10.32.0.9") from None
 
 
-def _write(root: str, content: bytes) -> None:
-    follow_none = os.O_NOFOLLOW | os.O_CLOEXEC
-    with contextlib.ExitStack() as opened:
+def _write_hosts_file(root: str, content: bytes) -> None:
+    no_follow = os.O_NOFOLLOW | os.O_CLOEXEC
+    with contextlib.ExitStack() as stack:
 
-        def keep(descriptor: int) -> int:
-            opened.callback(os.close, descriptor)
+        def close_later(descriptor: int) -> int:
+            stack.callback(os.close, descriptor)
             return descriptor
 
-        top = keep(os.open(root, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC))
-        etc = keep(os.open("etc", os.O_PATH | os.O_DIRECTORY | follow_none, dir_fd=top))
-        hosts = keep(os.open("hosts", os.O_WRONLY | os.O_CREAT | os.O_NONBLOCK | follow_none, 0o644, dir_fd=etc))
+        root_directory = close_later(os.open(root, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC))
+        etc = close_later(os.open("etc", os.O_PATH | os.O_DIRECTORY | no_follow, dir_fd=root_directory))
+        hosts = close_later(os.open("hosts", os.O_WRONLY | os.O_CREAT | os.O_NONBLOCK | no_follow, 0o644, dir_fd=etc))
         if not stat.S_ISREG(os.fstat(hosts).st_mode):
-            raise OSError(0, "it is no file")
+            raise OSError(0, "it is not a regular file")
         os.ftruncate(hosts, 0)
         os.write(hosts, content)

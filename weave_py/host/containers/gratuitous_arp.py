@@ -1,4 +1,4 @@
-"""Tells all neighbours the MAC address of new addresses, so that they do not use an old one.
+"""Sends a gratuitous ARP or an unsolicited neighbour advertisement, so that neighbours drop a stale MAC address.
 
 Source: RFC 5227, section 3 (ARP); RFC 4861, section 7.2.6 (IPv6).
 """
@@ -8,41 +8,39 @@ import socket
 from collections.abc import Iterable
 from ipaddress import IPv4Interface
 
-from linux.netlink.addresses import Address
-from weave_py.host.inet6 import ALL_NODES_MAC, advertisement
+from linux.netlink.rtnetlink import Address
+from weave_py.host.inet6 import ALL_NODES_MAC, build_advertisement
 
 _ETH_P_ARP, _ETH_P_IPV6 = 0x0806, 0x86DD
 _BROADCAST = b"\xff" * 6
 
 
 def announce(interface: str, mac: str, addresses: Iterable[Address]) -> None:
-    """Send an ARP request or a neighbour advertisement for each address. Acts in the namespace of the calling thread.
-
-    Raises OSError.
-    """
-    hardware = bytes.fromhex(mac.replace(":", ""))
-    _send(interface, (_frame(hardware, address) for address in addresses))
+    """Announce the addresses of an interface. Raises OSError."""
+    packed_mac = bytes.fromhex(mac.replace(":", ""))
+    _send_frames(interface, (_build_announcement(packed_mac, address) for address in addresses))
 
 
 def announce_for(bridge: str, bindings: Iterable[tuple[bytes, Address]]) -> None:
-    """Announce (MAC address, IP address) of containers from their bridge. Raises OSError."""
-    _send(bridge, (_frame(hardware, address) for hardware, address in bindings))
+    """Announce pairs of MAC and IP address from the bridge, on behalf of containers. Raises OSError."""
+    _send_frames(bridge, (_build_announcement(packed_mac, address) for packed_mac, address in bindings))
 
 
-def _send(interface: str, frames: Iterable[tuple[int, bytes]]) -> None:
-    # Protocol 0: the socket only sends.
+def _send_frames(interface: str, frames: Iterable[tuple[int, bytes]]) -> None:
+    # With protocol 0, the socket receives nothing.
     sock = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)
     try:
         for protocol, frame in frames:
             sock.sendto(frame, (interface, protocol))
     finally:
-        # Closing a packet socket takes an RCU grace period, so a thread does it. `Thread.start` waits until it runs.
+        # Closing a packet socket takes an RCU grace period, so a thread does it. `Thread.start` would wait for it to
+        # run.
         _thread.start_new_thread(sock.close, ())
 
 
-def _frame(hardware: bytes, address: Address) -> tuple[int, bytes]:
+def _build_announcement(packed_mac: bytes, address: Address) -> tuple[int, bytes]:
     if isinstance(address, IPv4Interface):
-        request = b"\0\1\x08\0\6\4\0\1" + hardware + address.ip.packed + _BROADCAST + address.ip.packed
-        return _ETH_P_ARP, _BROADCAST + hardware + _ETH_P_ARP.to_bytes(2, "big") + request
-    head = ALL_NODES_MAC + hardware + _ETH_P_IPV6.to_bytes(2, "big")
-    return _ETH_P_IPV6, head + advertisement(hardware, address.ip)
+        request = b"\0\1\x08\0\6\4\0\1" + packed_mac + address.ip.packed + _BROADCAST + address.ip.packed
+        return _ETH_P_ARP, _BROADCAST + packed_mac + _ETH_P_ARP.to_bytes(2, "big") + request
+    header = ALL_NODES_MAC + packed_mac + _ETH_P_IPV6.to_bytes(2, "big")
+    return _ETH_P_IPV6, header + build_advertisement(packed_mac, address.ip)

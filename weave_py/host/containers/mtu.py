@@ -1,8 +1,8 @@
 """Lowers the MTU of containers that were attached with a larger one, and reads the underlay's MTU.
 
-A bridge silently drops frames that are too long for a port. A container that keeps the MTU of an earlier run would hang
-as soon as it sends long packets. A container gets its MTU in `weave_py/host/containers/attach.py`, by default that of
-the bridge, which `weave_py/daemon/datapaths/setup.py` sets.
+A bridge silently drops frames that are too long for a port. A container that keeps the MTU of a previous router would
+hang as soon as it sends large packets. A container gets its MTU in `weave_py/host/containers/attach.py`, by default
+that of the bridge, which `weave_py/daemon/datapaths/setup.py` sets.
 """
 
 import contextlib
@@ -18,48 +18,50 @@ from linux.netlink.links import ports
 from linux.netlink.rtnetlink import Rtnetlink
 from weave_py.host.containers.discovery import containers
 
-# An interface with this MTU is the loopback: the address is one of this host's.
+# An interface with this MTU is the loopback, so the address is one of this host's.
 _LOOPBACK_MTU = 65536
 
 
 class Underlay(NamedTuple):
-    """An interface that leads to peers: its MTU in bytes, and whether they are reached by IPv6."""
+    """An interface that leads to peers: its MTU, and whether they are reached over IPv6."""
 
     mtu: int
     v6: bool
 
 
 def fit_containers(bridge: str, mtu: int, proc: str = "/proc") -> list[str]:
-    """Lower the MTU (octets) of all containers on the bridge that have a larger one; returns their names."""
+    """Lower the MTU of all containers on the bridge that have a larger one; return their identifiers."""
     changed = []
-    large = [port for port in ports(bridge) if port.peer_namespace is not None and port.mtu > mtu]
-    for container in containers(bridge, proc) if large else ():
-        # The container may end meanwhile.
+    oversized = [port for port in ports(bridge) if port.peer_namespace is not None and port.mtu > mtu]
+    for container in containers(bridge, proc) if oversized else ():
+        # The container may exit meanwhile.
         with contextlib.suppress(HostError, OSError):
-            if netns.inside(container.namespace, partial(_lower, container.interface, mtu)):
+            if netns.inside(container.namespace, partial(_lower_mtu, container.interface, mtu)):
                 changed.append(container.ident)
     with Rtnetlink() as host:
-        for port in large:
+        for port in oversized:
             with contextlib.suppress(OSError):
                 host.set_mtu(port.index, mtu)
     return changed
 
 
-def _lower(interface: str, mtu: int) -> bool:
-    """In the container: lower the interface's MTU."""
-    with Rtnetlink() as there:
-        link = there.link(interface)
+def _lower_mtu(interface: str, mtu: int) -> bool:
+    """In the container: lower the interface's MTU, and return whether it was larger."""
+    with Rtnetlink() as guest:
+        link = guest.link(interface)
         if link is None or link.mtu <= mtu:
             return False
-        there.set_mtu(link.index, mtu)
+        guest.set_mtu(link.index, mtu)
         return True
 
 
 def find_underlays(peers: Iterable[str] = ()) -> list[Underlay]:
-    """The interfaces that lead to the peers given by address; if there are none, that of the default route, if any."""
+    """Return the interfaces that lead to the peers given by address; without any, that of the default route."""
     with Rtnetlink() as host:
         addresses = [address for address in map(_parse_address, peers) if address is not None]
-        to_peers = [_read_underlay(host, host.interface_to(address), address.version == 6) for address in addresses]
+        to_peers = [
+            _read_underlay(host, host.find_output_interface(address), address.version == 6) for address in addresses
+        ]
         if any(to_peers):
             return [underlay for underlay in to_peers if underlay is not None]
         for family in (socket.AF_INET, socket.AF_INET6):
@@ -77,7 +79,7 @@ def _read_underlay(host: Rtnetlink, index: int | None, v6: bool) -> Underlay | N
 
 
 def _parse_address(peer: str) -> IPv4Address | IPv6Address | None:
-    """The address in `host` or `host:port`; None for a name, since the router's start does not wait for DNS."""
+    """Parse `host` or `host:port`; return None for a name, because the router's start does not wait for DNS."""
     for text in (peer, peer.rpartition(":")[0]):
         with contextlib.suppress(ValueError):
             return ip_address(text.strip("[]"))

@@ -1,16 +1,16 @@
-"""The alias of a pod's port on the bridge, which names network, container, interface and address.
+"""Stores a pod's network, container ID, interface and address in the alias of its port on the bridge.
 
-The kernel keeps it as long as the port exists. So a port's pod is known without a list of our own, even if the
-container's processes are not visible. `ip link` shows it.
+The kernel keeps the alias as long as the port exists. So a port's pod is known without a separate list, even if the
+container's processes are not visible. `ip link` shows the alias.
 """
 
 import hashlib
 from typing import NamedTuple
 from urllib.parse import quote, unquote
 
-_FIRST = "weave-cni"
-# Octets of the network's name: the kernel's limit less container id, interface, address and blanks.
-_LONGEST_NETWORK = 120
+_ALIAS_PREFIX = "weave-cni"
+# The bytes left for the network's name: the kernel's limit, less container ID, interface, address and spaces.
+_MAX_NETWORK_BYTES = 120
 # The interface's name unless the runtime asks for another.
 FIRST_INTERFACE = "eth0"
 
@@ -24,30 +24,30 @@ class PodPort(NamedTuple):
     cidr: str
 
     def alias(self) -> str:
-        """The text of the alias."""
+        """Encode the pod as an interface alias. A network name that is too long is replaced by its digest."""
         network = quote(self.network, safe="") or "-"
-        if len(network) > _LONGEST_NETWORK:
+        if len(network) > _MAX_NETWORK_BYTES:
             network = hashlib.sha256(network.encode()).hexdigest()
-        return f"{_FIRST} {network} {self.container} {self.interface} {self.cidr}"
+        return f"{_ALIAS_PREFIX} {network} {self.container} {self.interface} {self.cidr}"
 
     def is_of(self, network: str) -> bool:
-        """Whether the pod belongs to a network; a digest replaces names that are too long."""
+        """Return whether the pod belongs to a network, comparing the names as the alias stores them."""
         return PodPort(network, "", "", "").alias().split(" ")[1] == self.alias().split(" ")[1]
 
     @property
     def ident(self) -> str:
-        """The identifier that holds the address."""
+        """The identifier that owns the address in IPAM."""
         return owner(self.container, self.interface)
 
 
 def pod_port(alias: str) -> PodPort | None:
     """Parse an alias; None if it names no pod."""
-    words = alias.split(" ")
-    if len(words) != 5 or words[0] != _FIRST:
+    fields = alias.split(" ")
+    if len(fields) != 5 or fields[0] != _ALIAS_PREFIX:
         return None
-    return PodPort(unquote(words[1]) if words[1] != "-" else "", *words[2:])
+    return PodPort(unquote(fields[1]) if fields[1] != "-" else "", *fields[2:])
 
 
 def owner(container: str, interface: str) -> str:
-    """The identifier that holds an address: the container's id, and the interface unless it is eth0."""
+    """Return the identifier that owns an address in IPAM: the container's ID, and the interface unless it is eth0."""
     return container if interface == FIRST_INTERFACE else f"{container}@{interface}"

@@ -1,7 +1,7 @@
-"""Reads other programs' nftables chains that drop what no rule accepts, and tells whether ours would pass.
+"""Inspects other programs' nftables chains that have the policy drop, and estimates whether our packets pass them.
 
-Administrators write such chains into /etc/nftables.conf. Conditions that are not understood count as fulfilled only if
-the rule also names the bridge, the port or a source address. Acts on the calling thread's namespace.
+Administrators write such chains into /etc/nftables.conf. A condition that is not understood counts as matching only if
+the rule also names the bridge, the port or a source address.
 """
 
 from collections.abc import Iterator
@@ -10,79 +10,83 @@ from linux.nft import readback
 from linux.nft.readback import BaseChain, Rule
 from linux.nft.ruleset import Family, Hook, Policy
 
-_ENDS = ("", "accept", "drop", "return")
+_NON_JUMP_VERDICTS = ("", "accept", "drop", "return")
 
 
 def dropping(hook: Hook) -> Iterator[BaseChain]:
-    """Chains at a hook that drop IPv4 packets by default. Not iptables' own, which are treated elsewhere."""
+    """Yield the chains at a hook that drop IPv4 packets by default, except that of iptables (see `forward_chain`)."""
     for chain in readback.base_chains(hook):
-        usual = chain.family is Family.IP and chain.table == "filter" and chain.name == hook.name
-        if chain.policy is Policy.DROP and chain.family is not Family.IP6 and not usual:
+        is_iptables = chain.family is Family.IP and chain.table == "filter" and chain.name == hook.name
+        if chain.policy is Policy.DROP and chain.family is not Family.IP6 and not is_iptables:
             yield chain
 
 
 def title(chain: BaseChain) -> str:
-    """As `nft` names it: family, table, chain."""
+    """Name a chain as `nft` does: family, table, chain."""
     return f"{chain.family.name.lower()} {chain.table} {chain.name}"
 
 
 def passes(chain: BaseChain, bridge: str, port: int = 0) -> bool:
-    """Whether a rule accepts packets that come in by the bridge; with `port`, at least those to this port."""
-    return any(_accepts(chain, rule, bridge, port) for rule in _rules(chain))
+    """Return whether a rule accepts packets from the bridge; with `port`, at least those to this port."""
+    return any(_accepts_from_bridge(chain, rule, bridge, port) for rule in _walk_rules(chain))
 
 
 def admits(chain: BaseChain, bridge: str, port: int) -> bool:
-    """Whether a rule accepts packets from other hosts, which do not come in by the bridge, to this port."""
-    for rule in _rules(chain):
+    """Return whether a rule accepts packets to this port from other hosts, which do not arrive on the bridge."""
+    for rule in _walk_rules(chain):
         if f"in {bridge}" in rule.interfaces:
             continue
-        if rule.verdict != "drop" and (_to_port(chain, rule, port) or (rule.source and not _has_port(rule))):
+        if rule.verdict != "drop" and (_matches_port(chain, rule, port) or (rule.source and not _has_port(rule))):
             return True
         if rule.verdict == "accept" and rule.interfaces and not _has_port(rule):
             return True
     return False
 
 
-def _rules(chain: BaseChain) -> Iterator[Rule]:
-    """The rules of a chain and of those that it jumps to."""
-    ahead, seen = [chain.name], set()
-    while ahead:
-        name = ahead.pop()
-        if name not in seen:
-            seen.add(name)
+def _walk_rules(chain: BaseChain) -> Iterator[Rule]:
+    """Yield the rules of a chain and of the chains that it jumps to."""
+    pending, visited = [chain.name], set()
+    while pending:
+        name = pending.pop()
+        if name not in visited:
+            visited.add(name)
             for rule in readback.rules(chain.table, name, chain.family):
                 yield rule
-                if rule.verdict not in _ENDS:
-                    ahead.append(rule.verdict)
+                if rule.verdict not in _NON_JUMP_VERDICTS:
+                    pending.append(rule.verdict)
 
 
-def _accepts(chain: BaseChain, rule: Rule, bridge: str, port: int) -> bool:
+def _accepts_from_bridge(chain: BaseChain, rule: Rule, bridge: str, port: int) -> bool:
     if rule.verdict in ("drop", "return"):
         return False
-    named = f"in {bridge}" in rule.interfaces or _holds(chain, rule, "in ", bridge.encode())
-    if named:
-        return not _has_port(rule) or _to_port(chain, rule, port)
-    elsewhere = bool(rule.interfaces) or any(what == "in " for what, _ in rule.sets)
-    return not elsewhere and bool(port) and (_to_port(chain, rule, port) or (rule.source and not _has_port(rule)))
+    names_bridge = f"in {bridge}" in rule.interfaces or _set_contains(chain, rule, "in ", bridge.encode())
+    if names_bridge:
+        return not _has_port(rule) or _matches_port(chain, rule, port)
+    names_other_interface = bool(rule.interfaces) or any(field == "in " for field, _ in rule.sets)
+    return (
+        not names_other_interface
+        and bool(port)
+        and (_matches_port(chain, rule, port) or (rule.source and not _has_port(rule)))
+    )
 
 
 def _has_port(rule: Rule) -> bool:
-    return bool(rule.port) or any(what == "port" for what, _ in rule.sets)
+    return bool(rule.port) or any(field == "port" for field, _ in rule.sets)
 
 
-def _to_port(chain: BaseChain, rule: Rule, port: int) -> bool:
-    return rule.port == port != 0 or _holds(chain, rule, "port", port.to_bytes(2, "big"))
+def _matches_port(chain: BaseChain, rule: Rule, port: int) -> bool:
+    return rule.port == port != 0 or _set_contains(chain, rule, "port", port.to_bytes(2, "big"))
 
 
-def _holds(chain: BaseChain, rule: Rule, what: str, value: bytes) -> bool:
-    """Whether a set, in which the rule looks this up, has the value."""
+def _set_contains(chain: BaseChain, rule: Rule, field: str, value: bytes) -> bool:
+    """Return whether a set in which the rule looks up this field contains the value."""
     for kind, name in rule.sets:
-        if kind == what:
-            held = readback.elements(chain.table, name, chain.family)
-            if any(element.interval_end for element in held):
-                before = [element for element in held if element.key <= value]
-                if before and not max(before, key=lambda element: (element.key, not element.interval_end)).interval_end:
+        if kind == field:
+            elements = readback.list_elements(chain.table, name, chain.family)
+            if any(element.interval_end for element in elements):
+                lower = [element for element in elements if element.key <= value]
+                if lower and not max(lower, key=lambda element: (element.key, not element.interval_end)).interval_end:
                     return True
-            elif any(element.key.rstrip(b"\0") == value.rstrip(b"\0") for element in held):
+            elif any(element.key.rstrip(b"\0") == value.rstrip(b"\0") for element in elements):
                 return True
     return False

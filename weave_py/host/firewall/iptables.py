@@ -1,6 +1,6 @@
-"""Removes Weave Net 2.8's chains, rules and ipsets from iptables, nft and legacy.
+"""Removes Weave Net 2.8's chains, rules and ipsets from iptables.
 
-2.8 used the host's iptables, which may have changed its kind since, so both are searched.
+2.8 used the host's iptables, whose backend may have changed since, so both iptables-nft and legacy tables are searched.
 """
 
 import re
@@ -11,94 +11,103 @@ from itertools import pairwise
 from linux.errors import HostError
 from linux.nft import readback
 from linux.nft.ruleset import Family, Transaction
-from weave_py.host.firewall.forward_chain import LEGACY_TABLES, MARK, legacy_iptables, quoted, run_iptables
+from weave_py.host.firewall.forward_chain import (
+    COMMENT_PREFIX,
+    LEGACY_TABLES,
+    WAIT_FOR_LOCK,
+    find_legacy_iptables,
+    quote_arguments,
+    run_iptables,
+)
 from weave_py.host.firewall.programs import find_program
 
 _TABLES = ("mangle", "nat", "filter")
-_CONTROL_PORT = "Block non-local access to Weave Net control port"
-# Ports in 2.8's rules for Docker's containers: DNS, the mesh, the HTTP API.
+_CONTROL_PORT_COMMENT = "Block non-local access to Weave Net control port"
+# The ports in 2.8's rules for Docker's containers: DNS, the mesh and the HTTP API.
 _DOCKER_PORTS = (53, 6783, 6784)
-_DOCKER_WORDS = tuple(map(str, _DOCKER_PORTS))
-_OLD = re.compile(r"WEAVE(-.*)?")
+_DOCKER_PORT_ARGUMENTS = tuple(map(str, _DOCKER_PORTS))
+_WEAVE_NET_CHAIN = re.compile(r"WEAVE(-.*)?")
 # 2.8's rule that drops packets with its IPsec mark if they would leave unencrypted.
 _UNENCRYPTED = ["-A", "OUTPUT", "!", "-p", "esp", "-m", "policy", "--dir", "out", "--pol", "none", "-m", "mark"]
 _UNENCRYPTED += ["--mark", "0x20000/0x20000", "-j", "DROP"]
-_UNENCRYPTED_SHAPE = ("meta", "cmp", "match", "meta", "bitwise", "cmp", "counter", "immediate")
-_ENCRYPTION = "WEAVE-IPSEC-IN"
-_OLD_SETS = re.compile(r"weave-.*|weaver-no-masq-local")
+_UNENCRYPTED_EXPRESSIONS = ("meta", "cmp", "match", "meta", "bitwise", "cmp", "counter", "immediate")
+_IPSEC_CHAIN = "WEAVE-IPSEC-IN"
+_WEAVE_NET_IPSET = re.compile(r"weave-.*|weaver-no-masq-local")
 
 
 def old_chains() -> list[str]:
-    """2.8's chains, as `table chain`. Raises HostError, NftError."""
-    found = [(table, chain) for table in _TABLES for chain in readback.chains(table, Family.IP)]
-    found += [(table, chain) for _, table, chain in legacy_chains()]
-    return [f"{table} {chain}" for table, chain in found if _OLD.fullmatch(chain)]
+    """Return 2.8's chains, as `table chain`. Raises HostError, NftError."""
+    chains = [(table, chain) for table in _TABLES for chain in readback.chains(table, Family.IP)]
+    chains += [(table, chain) for _, table, chain in legacy_chains()]
+    return [f"{table} {chain}" for table, chain in chains if _WEAVE_NET_CHAIN.fullmatch(chain)]
 
 
 def legacy_chains() -> Iterator[tuple[str, str, str]]:
-    """(program, table, chain) of all chains that somebody added to legacy tables. Raises HostError."""
-    for program, table in _legacy_tables():
-        for words in map(str.split, run_iptables(program, "-w", "5", "-t", table, "-S").splitlines()):
-            if words[0] == "-N":
-                yield program, table, words[1]
+    """Yield program, table and name of each user-defined chain in the legacy tables. Raises HostError."""
+    for program, table in _list_legacy_tables():
+        for arguments in map(str.split, run_iptables(program, *WAIT_FOR_LOCK, "-t", table, "-S").splitlines()):
+            if arguments[0] == "-N":
+                yield program, table, arguments[1]
 
 
 def remove_old(bridge: str) -> list[str]:
-    """Remove 2.8's chains and rules; returns the removed ones. Raises HostError, NftError."""
-    removed = [f"chain ip {table} {chain}" for table in _TABLES for chain in _remove_native(table, bridge)]
-    for program, table in _legacy_tables():
+    """Delete 2.8's chains, rules and ipsets, and return their names. Raises HostError, NftError."""
+    removed = [f"chain ip {table} {chain}" for table in _TABLES for chain in _remove_nft(table, bridge)]
+    for program, table in _list_legacy_tables():
         removed += [f"chain {table} {chain} (legacy)" for chain in _remove_legacy(program, table, bridge)]
-    return removed + _remove_sets()
+    return removed + _remove_ipsets()
 
 
-def _legacy_tables() -> Iterator[tuple[str, str]]:
-    """The legacy tables in use, each with the program for it."""
-    program = legacy_iptables()
+def _list_legacy_tables() -> Iterator[tuple[str, str]]:
+    """Yield the program and the name of each legacy table that is in use."""
+    program = find_legacy_iptables()
     if program is not None and LEGACY_TABLES.exists():
-        there = LEGACY_TABLES.read_text().split()
-        yield from ((program, table) for table in _TABLES if table in there)
+        loaded = LEGACY_TABLES.read_text().split()
+        yield from ((program, table) for table in _TABLES if table in loaded)
 
 
 def pass_joined(bridge: str) -> None:
-    """Exempt packets that leave by our bridge from Docker's masquerading. No change if that was done before.
+    """Exempt packets that leave through our bridge from Docker's masquerading, unless that was done before.
 
-    The rule is in Docker's own chain, since an accept in our table would not keep that chain from translating. Without
-    the program that Docker uses there is no such chain. `remove_old` removes the rule. Raises HostError.
+    The rule is in the chain that Docker uses, because an accept in our table would not keep that chain from
+    translating. Without the program iptables, there is no such chain. `remove_old` deletes the rule. Raises HostError.
     """
     program = find_program("iptables")
     if program is None:
         return
-    rule = ("POSTROUTING", "-o", bridge, "-j", "ACCEPT")
-    if ["-A", *rule] not in map(shlex.split, run_iptables(program, "-w", "5", "-t", "nat", "-S", rule[0]).splitlines()):
-        run_iptables(program, "-w", "5", "-t", "nat", "-I", *rule)
+    nat, rule = (*WAIT_FOR_LOCK, "-t", "nat"), ("POSTROUTING", "-o", bridge, "-j", "ACCEPT")
+    if ["-A", *rule] not in map(shlex.split, run_iptables(program, *nat, "-S", rule[0]).splitlines()):
+        run_iptables(program, *nat, "-I", *rule)
 
 
-def _remove_native(table: str, bridge: str) -> list[str]:
+def _remove_nft(table: str, bridge: str) -> list[str]:
     chains = readback.chains(table, Family.IP)
-    old = [chain for chain in chains if _OLD.fullmatch(chain)]
-    rules = [rule for chain in chains if chain not in old for rule in readback.rules(table, chain, Family.IP)]
-    encrypted = _ENCRYPTION in old
-    stale = [rule for rule in rules if _is_old(rule, bridge) or (encrypted and _drops_unencrypted(rule))]
+    weave_net_chains = [chain for chain in chains if _WEAVE_NET_CHAIN.fullmatch(chain)]
+    rules = [
+        rule for chain in chains if chain not in weave_net_chains for rule in readback.rules(table, chain, Family.IP)
+    ]
+    encrypted = _IPSEC_CHAIN in weave_net_chains
+    stale = [rule for rule in rules if _is_weave_net_rule(rule, bridge) or (encrypted and _drops_unencrypted(rule))]
     with Transaction(table, Family.IP) as change:
         for rule in stale:
             change.delete_rule(rule.chain, rule.handle)
-        for chain in old:
+        for chain in weave_net_chains:
             change.flush_chain(chain)
-        for chain in old:
+        for chain in weave_net_chains:
             change.delete_chain(chain)
-    return old + [f"{rule.chain}, a rule" for rule in stale]
+    return weave_net_chains + [f"{rule.chain}, a rule" for rule in stale]
 
 
 def _drops_unencrypted(rule: readback.Rule) -> bool:
-    return (rule.chain, rule.verdict, rule.expressions) == ("OUTPUT", "drop", _UNENCRYPTED_SHAPE)
+    return (rule.chain, rule.verdict, rule.expressions) == ("OUTPUT", "drop", _UNENCRYPTED_EXPRESSIONS)
 
 
-def _is_old(rule: readback.Rule, bridge: str) -> bool:
-    """Whether a rule in another program's chain is 2.8's: a jump to 2.8's chains, or one that 2.8 adds there."""
+def _is_weave_net_rule(rule: readback.Rule, bridge: str) -> bool:
+    """Return whether a rule in another program's chain is 2.8's: a jump to one of its chains, or one that it adds."""
     enters, leaves = f"out {bridge}", f"in {bridge}"
-    if rule.comment.startswith(MARK):
+    if rule.comment.startswith(COMMENT_PREFIX):
         return False
-    if _OLD.fullmatch(rule.verdict) or rule.comment == _CONTROL_PORT:
+    if _WEAVE_NET_CHAIN.fullmatch(rule.verdict) or rule.comment == _CONTROL_PORT_COMMENT:
         return True
     if rule.chain == "POSTROUTING":
         return (rule.interfaces, rule.verdict) == ((enters,), "accept")
@@ -112,45 +121,58 @@ def _is_old(rule: readback.Rule, bridge: str) -> bool:
 
 
 def _remove_legacy(program: str, table: str, bridge: str) -> list[str]:
-    lines = [shlex.split(line) for line in run_iptables(program, "-w", "5", "-t", table, "-S").splitlines()]
-    old = [words[1] for words in lines if words[0] == "-N" and _OLD.fullmatch(words[1])]
-    stale = list(_stale(lines, old, bridge))
-    if not old and not stale:
+    lines = [shlex.split(line) for line in run_iptables(program, *WAIT_FOR_LOCK, "-t", table, "-S").splitlines()]
+    weave_net_chains = [
+        arguments[1] for arguments in lines if arguments[0] == "-N" and _WEAVE_NET_CHAIN.fullmatch(arguments[1])
+    ]
+    stale = list(_select_weave_net_rules(lines, weave_net_chains, bridge))
+    if not weave_net_chains and not stale:
         return []
-    script = [f"*{table}", *(quoted(["-D", *words[1:]]) for words in stale)]
-    script += [f"-F {chain}" for chain in old] + [f"-X {chain}" for chain in old]
-    run_iptables(f"{program}-restore", "-w", "5", "--noflush", stdin="\n".join([*script, "COMMIT", ""]))
-    return old + [f"{words[1]}, a rule" for words in stale]
+    script = [f"*{table}", *(quote_arguments(["-D", *arguments[1:]]) for arguments in stale)]
+    script += [f"-F {chain}" for chain in weave_net_chains] + [f"-X {chain}" for chain in weave_net_chains]
+    run_iptables(f"{program}-restore", *WAIT_FOR_LOCK, "--noflush", stdin="\n".join([*script, "COMMIT", ""]))
+    return weave_net_chains + [f"{arguments[1]}, a rule" for arguments in stale]
 
 
-def _stale(lines: Sequence[Sequence[str]], old: Sequence[str], bridge: str) -> Iterator[Sequence[str]]:
-    """The rules of 2.8's in the output of `iptables -S`."""
+def _select_weave_net_rules(
+    lines: Sequence[Sequence[str]], weave_net_chains: Sequence[str], bridge: str
+) -> Iterator[Sequence[str]]:
+    """Select 2.8's rules from the output of `iptables -S`."""
     forward, enters, leaves = ["-A", "FORWARD"], ["-o", bridge], ["-i", bridge]
     accept = ["-j", "ACCEPT"]
-    known = ["-m", "conntrack", "--ctstate", "RELATED,ESTABLISHED"]
+    established = ["-m", "conntrack", "--ctstate", "RELATED,ESTABLISHED"]
     log = ["-m", "state", "--state", "NEW", "-j", "NFLOG", "--nflog-group", "86"]
-    theirs = (
+    weave_net_rules = (
         [*forward, *leaves, *enters, *accept],
         [*forward, *leaves, "!", *enters, *accept],
-        [*forward, *enters, *known, *accept],
+        [*forward, *enters, *established, *accept],
         [*forward, *enters, *log],
         [*forward, *enters, "-j", "DROP"],
         ["-A", "POSTROUTING", *enters, *accept],
-        *([_UNENCRYPTED] if _ENCRYPTION in old else []),
+        *([_UNENCRYPTED] if _IPSEC_CHAIN in weave_net_chains else []),
     )
-    for words in lines:
-        if words[0] == "-A" and words[1] not in old:
-            values = dict(pairwise(words))
-            docker = words[1] == "INPUT" and values.get("-i") == "docker0" and values.get("--dport") in _DOCKER_WORDS
-            if words in theirs or values.get("-j") in old or values.get("--comment") == _CONTROL_PORT or docker:
-                yield words
+    for arguments in lines:
+        if arguments[0] == "-A" and arguments[1] not in weave_net_chains:
+            values = dict(pairwise(arguments))
+            docker = (
+                arguments[1] == "INPUT"
+                and values.get("-i") == "docker0"
+                and values.get("--dport") in _DOCKER_PORT_ARGUMENTS
+            )
+            if (
+                arguments in weave_net_rules
+                or values.get("-j") in weave_net_chains
+                or values.get("--comment") == _CONTROL_PORT_COMMENT
+                or docker
+            ):
+                yield arguments
 
 
-def _remove_sets() -> list[str]:
+def _remove_ipsets() -> list[str]:
     program = find_program("ipset")
     if program is None:
         return []
-    names = [name for name in run_iptables(program, "list", "-n").split() if _OLD_SETS.fullmatch(name)]
+    names = [name for name in run_iptables(program, "list", "-n").split() if _WEAVE_NET_IPSET.fullmatch(name)]
     removed = []
     for name in names:
         try:

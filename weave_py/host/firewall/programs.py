@@ -6,7 +6,7 @@ _SYSTEM_PATH = "/usr/sbin:/sbin:/usr/bin:/bin"
 
 
 def find_program(name: str) -> str | None:
-    """The path of a program in PATH or in the system's directories, which a service's PATH may lack."""
+    """Find a program in PATH, or in the system directories that a service's PATH may lack."""
     # Imported late: shutil loads three compression libraries, and most routers run no program.
     import shutil
 

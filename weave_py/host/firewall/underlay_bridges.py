@@ -1,8 +1,8 @@
 """Finds the bridges through which peers reach this host. The mesh's ports are closed to all other bridges.
 
-The packet rules close the ports to every interface of kind `bridge`, so a new bridge of a container runtime is closed
-from its first packet. This module only finds the exceptions. If it is late, a peer has to wait, but no container gets
-in. A container cannot make its bridge an exception, since every condition needs CAP_NET_ADMIN in the host's namespace.
+The firewall rules close the ports to every interface of kind `bridge`, so a new bridge of a container runtime is closed
+from its first packet on. This module only finds the exceptions, so it fails closed: if it is late, a peer has to wait.
+A container cannot make its bridge an exception, since every condition needs CAP_NET_ADMIN in the host's namespace.
 """
 
 import re
@@ -16,9 +16,9 @@ from linux.netlink.rtnetlink import Link, Rtnetlink
 
 _CONTAINER_KINDS = ("veth", "netkit")
 _TAP_KIND, _DUMMY_KIND = "tun", "dummy"
-# If this host is itself a container, its network card is a veth, which runtimes give such a name.
+# If this host is itself a container, its uplink is a veth, to which runtimes give such a name.
 _UPLINK_NAME = re.compile(r"(eth|host)\d+")
-# The names that Docker, podman and CNI plugins give their bridges. A tap does not open these.
+# The names that Docker, podman and CNI plugins give their bridges. A TAP port does not open these.
 _RUNTIME_NAME = re.compile(r"docker(\d+|_gwbridge)|br-[0-9a-f]{12}|(cni-)?podman\d+|cni\d+")
 # Unassigned addresses, to which only a default route leads. Listing all routes would be slow on a BGP router.
 _ANY_DESTINATIONS = (IPv4Address("192.88.99.1"), IPv6Address("2000::"))
@@ -35,7 +35,7 @@ class Reason(StrEnum):
 
 
 class OpenBridge(NamedTuple):
-    """A bridge to which the mesh's ports are open. `has_containers`: containers are connected to it, too."""
+    """A bridge to which the mesh's ports are open. `has_containers`: containers are attached to it as well."""
 
     name: str
     reason: Reason
@@ -57,12 +57,12 @@ class Underlay(NamedTuple):
 
 
 def find_underlay(overlay: str, declared: Sequence[str], listen_address: str, peers: Collection[str]) -> Underlay:
-    """Find the exceptions in the calling thread's namespace. Raises OSError.
+    """Find the exceptions. Raises OSError.
 
     `overlay`: our own bridge, which is never one. `declared`: bridges that are open, even before they exist.
-    `listen_address`: the router's only address, or empty. `peers`: the IP addresses of the direct peers.
+    `listen_address`: the only address on which the router listens, or empty. `peers`: the addresses of direct peers.
     """
-    found = [OpenBridge(name, Reason.DECLARED) for name in declared]
+    open_bridges = [OpenBridge(name, Reason.DECLARED) for name in declared]
     with Rtnetlink() as host:
         links = host.links()
         ports = defaultdict(list)
@@ -79,9 +79,11 @@ def find_underlay(overlay: str, declared: Sequence[str], listen_address: str, pe
             if reason is None:
                 closed[bridge.index] = bridge.name
             else:
-                found.append(OpenBridge(bridge.name, reason, any(map(_leads_to_container, ports[bridge.index]))))
+                open_bridges.append(OpenBridge(bridge.name, reason, any(map(_leads_to_container, ports[bridge.index]))))
         routes = ((_find_interface(host, ip_address(peer)), peer) for peer in (sorted(peers) if closed else ()))
-        return Underlay(tuple(found), tuple(BridgedPeer(closed[at], peer) for at, peer in routes if at in closed))
+        return Underlay(
+            tuple(open_bridges), tuple(BridgedPeer(closed[index], peer) for index, peer in routes if index in closed)
+        )
 
 
 def _classify_bridge(bridge: Link, ports: Iterable[Link], has_default_route: bool) -> Reason | None:
@@ -100,9 +102,9 @@ def _leads_to_container(port: Link) -> bool:
 
 
 def _find_interface(host: Rtnetlink, address: IPv4Address | IPv6Address) -> int:
-    """The index of the interface that leads to an address; 0 without a route, or if the kernel lacks IPv6."""
+    """Return the index of the interface that leads to an address; 0 without a route, or if the kernel lacks IPv6."""
     try:
-        return host.interface_to(address) or 0
+        return host.find_output_interface(address) or 0
     except OSError:
         if address.version == 4:
             raise

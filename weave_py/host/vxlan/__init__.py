@@ -1,1 +1,1 @@
-"""The VXLAN devices of the kernel's data paths."""
+"""The VXLAN devices of the fast data path."""

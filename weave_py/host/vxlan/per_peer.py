@@ -1,87 +1,78 @@
-"""VXLAN devices for one peer each: the fast data path of a kernel that accepts no BPF program.
+"""Per-peer VXLAN devices, which form the fast data path on a kernel that does not accept our eBPF programs.
 
-A device receives one network identifier, that of frames from the peer to us, and sends to one host with another one. On
-the bridge it is an isolated port, behind which the bridge learns addresses. Its alias holds its parameters. It stays
-when the router ends, so that the kernel goes on forwarding. Source: docs/protocol/vxlan.md, "VNI".
+A device receives one VNI, that of frames from the peer to us, and sends to one VTEP with another VNI. It is an isolated
+port of the bridge, on which the bridge learns addresses. Its alias holds its parameters. It outlives the router, so
+that the kernel keeps forwarding. Source: docs/protocol/vxlan.md, "VNI".
 """
 
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from linux.errors import HostError
-from linux.netlink.iproute import IPRoute
-from linux.netlink.links import by_name, links
-from linux.netlink.rtnetlink import Link
-from weave_py.host.bridge.device import error_text
+from linux.errors import HostError, as_host_error
+from linux.netlink.links import links
+from linux.netlink.rtnetlink import Link, Rtnetlink
 from weave_py.host.bridge.tap import TAP_NAME
-from weave_py.host.vxlan import plain as plain_vxlan
+from weave_py.host.vxlan import plain
 
 PREFIX = "vxlan-p"
-_LABEL = "weave "
+_ALIAS_PREFIX = "weave "
 
 
-class Found(NamedTuple):
-    """An existing device: its index, the parameters in its alias, whether it is on the bridge."""
+class PerPeerDevice(NamedTuple):
+    """An existing device: its index, the parameters in its alias, and whether it is on the bridge."""
 
     index: int  # type: ignore[assignment]  # a tuple's method, unused
     label: str
     joined: bool
 
 
-def is_ours(link: Link) -> bool:
-    """Whether a link is such a device."""
-    return link.kind == plain_vxlan.KIND and link.name.startswith(PREFIX) and link.alias.startswith(_LABEL)
+def is_per_peer_vxlan(link: Link) -> bool:
+    return link.kind == plain.KIND and link.name.startswith(PREFIX) and link.alias.startswith(_ALIAS_PREFIX)
 
 
-def devices(bridge: str) -> Mapping[str, Found]:
-    """All existing devices by name. Raises HostError."""
-    try:
-        master = by_name(bridge)
-        return {
-            link.name: Found(
-                link.index, link.alias.removeprefix(_LABEL), master is not None and link.master == master.index
-            )
-            for link in links()
-            if is_ours(link)
-        }
-    except OSError as error:
-        raise HostError(f"unable to list VXLAN devices: {error_text(error)}") from error
+def devices(bridge: str) -> Mapping[str, PerPeerDevice]:
+    """Return all existing devices by name. Raises HostError."""
+    with as_host_error("unable to list VXLAN devices"):
+        all_links = links()
+    master = next((link.index for link in all_links if link.name == bridge), -1)
+    return {
+        link.name: PerPeerDevice(link.index, link.alias.removeprefix(_ALIAS_PREFIX), link.master == master)
+        for link in filter(is_per_peer_vxlan, all_links)
+    }
 
 
 def make(name: str, label: str, ends: tuple[str, str], port: int, vnis: tuple[int, int], mtu: int) -> int:
-    """Create a device, up, on no bridge; returns its index. Raises HostError.
+    """Create a device that is up and on no bridge; return its index. Raises HostError.
 
-    `ends`: our address and the peer's; `vnis`: the identifiers of received and of sent frames.
+    `ends` are our address and the peer's; `vnis` are those of received and of sent frames.
     """
-    local, remote = ends
-    taken, sent = vnis
-    whole = plain_vxlan.Ends(local, port, taken, remote, port, sent)
-    return plain_vxlan.make(name, _LABEL + label, whole, mtu, up=True)
+    (local, remote), (local_vni, remote_vni) = ends, vnis
+    tunnel = plain.TunnelEndpoints(local, port, local_vni, remote, port, remote_vni)
+    return plain.create_device(name, _ALIAS_PREFIX + label, tunnel, mtu, up=True)
 
 
 def join(bridge: str, name: str) -> None:
-    """Add a device to the bridge, and forget the addresses learned behind sleeve's port. Raises HostError."""
-    try:
-        with IPRoute() as ip:
-            master, device, sleeve = by_name(bridge), by_name(name), by_name(TAP_NAME)
-            if master is None or device is None:
-                raise HostError(f"{name} or {bridge} is gone")
-            ip.link("set", index=device.index, master=master.index)
-            ip.brport("set", index=device.index, isolated=1, mode=0, learning=1)
-            if sleeve is not None:
-                ip.brport("set", index=sleeve.index, flush=None)
-    except OSError as error:
-        raise HostError(f"unable to put {name} on {bridge}: {error_text(error)}") from error
+    """Add a device to the bridge, and flush the FDB entries of sleeve's port. Raises HostError."""
+    with as_host_error(f"unable to put {name} on {bridge}"), Rtnetlink() as host:
+        master, device, sleeve = host.link(bridge), host.link(name), host.link(TAP_NAME)
+        if master is None or device is None:
+            raise HostError(f"{name} or {bridge} is gone")
+        host.set_master(device.index, master.index)
+        host.set_port_flags(device.index, isolated=True, hairpin=False, learning=True)
+        if sleeve is not None:
+            host.flush_fdb(sleeve.index)
 
 
 def leave(name: str) -> None:
-    """Remove a device from the bridge, with the addresses learned behind it. Raises HostError."""
-    plain_vxlan.change(name, lambda ip, index: ip.link("set", index=index, master=0))
+    """Take a device off the bridge, if it exists; that also deletes its FDB entries. Raises HostError."""
+    with as_host_error(f"unable to change {name}"), Rtnetlink() as host:
+        if device := host.link(name):
+            host.set_master(device.index, 0)
 
 
 def remove_all(bridge: str) -> list[str]:
-    """Remove all devices; returns their names. Raises HostError."""
-    found = list(devices(bridge))
-    for name in found:
-        plain_vxlan.remove(name)
-    return found
+    """Delete all devices, and return their names. Raises HostError."""
+    names = list(devices(bridge))
+    for name in names:
+        plain.remove(name)
+    return names

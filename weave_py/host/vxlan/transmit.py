@@ -1,8 +1,8 @@
-"""Transmit devices: VXLAN devices by which the kernel's data path sends to one next hop each.
+"""Transmit devices: the VXLAN devices through which the eBPF data path sends, one for each next hop.
 
-Such a device is on no bridge. A BPF program gives it frames, which it sends to one host's UDP port with one network
-identifier. A VXLAN device also listens, here on a port of its own; the caller attaches a program that drops everything
-that arrives, and only then sets the device up. Its alias holds its parameters. It stays when the router ends.
+Such a device is on no bridge. An eBPF program redirects frames to it, and it sends them to one VTEP with one VNI.
+Every VXLAN device also listens, here on a spare UDP port; so the caller attaches a program that drops all that arrives,
+and only then sets the device up. Its alias holds its parameters. It outlives the router.
 Source: docs/protocol/vxlan.md, "VNI".
 """
 
@@ -10,18 +10,18 @@ import socket
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from linux.errors import HostError
+from linux.errors import as_host_error
 from linux.netlink.links import links
-from weave_py.host.bridge.device import error_text
-from weave_py.host.vxlan import plain as plain_vxlan
+from linux.netlink.rtnetlink import Link
+from weave_py.host.vxlan import plain
 
-# Weave Net's own reset removes devices with this prefix, too.
+# Weave Net's own reset also deletes the devices with this prefix.
 PREFIX = "vethwe-w"
-_LABEL = "weave"
+_ALIAS_PREFIX = "weave"
 
 
 class Found(NamedTuple):
-    """An existing device: the number in its name, its index, its UDP port, the parameters in its alias.
+    """An existing device: the number in its name, its index, its local UDP port, and the parameters in its alias.
 
     A device without parameters is incomplete.
     """
@@ -33,7 +33,7 @@ class Found(NamedTuple):
 
 
 class Aim(NamedTuple):
-    """Where a device sends: our address, the remote host and UDP port, the network identifier."""
+    """The tunnel of a device: our address, the remote VTEP's address and UDP port, and the VNI."""
 
     local: str
     remote: str
@@ -42,50 +42,45 @@ class Aim(NamedTuple):
 
 
 def devices() -> Sequence[Found]:
-    """All existing devices. Raises HostError."""
-    try:
+    """Return all existing devices. Raises HostError."""
+    with as_host_error("unable to list transmit devices"):
         return [
-            _found(int(number), link.index, link.alias)
+            _parse_device(int(number), link)
             for link in links()
-            if (link.kind, link.name[: len(PREFIX)]) == (plain_vxlan.KIND, PREFIX)
-            and (number := link.name.removeprefix(PREFIX)).isdecimal()
+            if link.kind == plain.KIND and link.name.startswith(PREFIX)
+            if (number := link.name.removeprefix(PREFIX)).isdecimal()
         ]
-    except OSError as error:
-        raise HostError(f"unable to list transmit devices: {error_text(error)}") from error
 
 
-def _found(number: int, index: int, alias: str) -> Found:
-    mark, _, rest = alias.partition(" ")
+def _parse_device(number: int, link: Link) -> Found:
+    prefix, _, rest = link.alias.partition(" ")
     port, _, label = rest.partition(" ")
-    whole = mark == _LABEL and port.isdecimal()
-    return Found(number, index, int(port) if whole else 0, label if whole else "")
+    complete = prefix == _ALIAS_PREFIX and port.isdecimal()
+    return Found(number, link.index, int(port) if complete else 0, label if complete else "")
 
 
-def make(number: int, label: str, aim: Aim, listens: int, mtu: int) -> int:
-    """Create a device, down, replacing one with this number. Returns its index. Raises HostError."""
-    # The VNI for reception is unused but must be unique on a port.
-    ends = plain_vxlan.Ends(aim.local, listens, number + 1, aim.remote, aim.port, aim.vni)
-    return plain_vxlan.make(f"{PREFIX}{number}", f"{_LABEL} {listens} {label}", ends, mtu, up=False)
+def make(number: int, label: str, target: Aim, local_port: int, mtu: int) -> int:
+    """Create a device that is down, replacing one with this number; return its index. Raises HostError."""
+    # The receiving VNI is unused, but must be unique on a UDP port.
+    tunnel = plain.TunnelEndpoints(target.local, local_port, number + 1, target.remote, target.port, target.vni)
+    return plain.create_device(f"{PREFIX}{number}", f"{_ALIAS_PREFIX} {local_port} {label}", tunnel, mtu, up=False)
 
 
 def free_port() -> int:
-    """A free UDP port. Raises HostError."""
-    try:
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-            sock.bind(("", 0))
-            return int(sock.getsockname()[1])
-    except OSError as error:
-        raise HostError(f"no free UDP port: {error.strerror}") from error
+    """Find a free UDP port. Raises HostError."""
+    with as_host_error("no free UDP port"), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        sock.bind(("", 0))
+        return int(sock.getsockname()[1])
 
 
 def remove(number: int) -> None:
-    """Remove a device if it exists. Raises HostError."""
-    plain_vxlan.remove(f"{PREFIX}{number}")
+    """Delete a device, if it exists. Raises HostError."""
+    plain.remove(f"{PREFIX}{number}")
 
 
 def remove_all() -> list[str]:
-    """Remove all devices; returns their names. Raises HostError."""
-    found = devices()
-    for device in found:
-        remove(device.number)
-    return [f"{PREFIX}{device.number}" for device in found]
+    """Delete all devices, and return their names. Raises HostError."""
+    names = [f"{PREFIX}{device.number}" for device in devices()]
+    for name in names:
+        plain.remove(name)
+    return names

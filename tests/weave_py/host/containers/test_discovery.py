@@ -14,7 +14,7 @@ from tests.namespaces import namespace, run, within
 from weave_py.host.bridge.device import ensure_bridge
 from weave_py.host.bridge.expose import add_address
 from weave_py.host.containers.attach import attach
-from weave_py.host.containers.discovery import EXPOSED, _runtime_id, ident_of, scan
+from weave_py.host.containers.discovery import EXPOSED, _read_container_id, ident_of, scan
 from weave_py.host.containers.etc_hosts import full_name
 
 MAC = "0a:00:00:00:00:01"
@@ -28,7 +28,7 @@ def host() -> Iterator[str]:
         yield name
 
 
-def test_this_host_and_a_named_namespace(host: str) -> None:
+def test_scan_lists_this_host_and_a_named_namespace(host: str) -> None:
     with namespace() as container:
         made = within(host, lambda: attach(container, [ONE]))
         add_address_of_host = ip_interface("10.32.0.1/12")
@@ -41,12 +41,12 @@ def test_this_host_and_a_named_namespace(host: str) -> None:
         assert ident_of(container) == container
 
 
-def test_a_host_without_a_bridge() -> None:
+def test_host_without_a_bridge_yields_nothing() -> None:
     with namespace() as host:
         assert within(host, lambda: scan("weave")) == []
 
 
-def test_a_namespace_without_a_name(host: str) -> None:
+def test_unnamed_namespace_is_identified_by_its_inode(host: str) -> None:
     with subprocess.Popen(["unshare", "--net", "sleep", "60"]) as process:
         try:
             inode = wait_for_own_namespace(process.pid)
@@ -60,7 +60,7 @@ def test_a_namespace_without_a_name(host: str) -> None:
 
 
 def wait_for_own_namespace(pid: int) -> int:
-    """The number of the namespace that a child has made by now."""
+    """Wait until a child has created its namespace, and return the inode."""
     ours = Path("/proc/self/ns/net").stat().st_ino
     while (inode := Path(f"/proc/{pid}/ns/net").stat().st_ino) == ours:
         pass
@@ -79,7 +79,7 @@ GROUPS = [
 
 
 @pytest.mark.parametrize("group", GROUPS)
-def test_a_container_is_known_by_its_control_group(host: str, tmp_path: Path, group: str) -> None:
+def test_container_is_identified_by_its_cgroup(host: str, tmp_path: Path, group: str) -> None:
     with namespace() as container:
         within(host, lambda: attach(container, [ONE]))
         process = tmp_path / "77"
@@ -90,7 +90,7 @@ def test_a_container_is_known_by_its_control_group(host: str, tmp_path: Path, gr
         assert (found.ident, found.pid) == (CONTAINER, 77)
 
 
-def test_names_that_a_runtime_made_up_are_none(host: str) -> None:
+def test_namespace_name_generated_by_a_runtime_is_ignored(host: str) -> None:
     name = "cni-01234567-89ab-cdef-0123-456789abcdef"
     run("ip", "netns", "add", name)
     try:
@@ -101,7 +101,7 @@ def test_names_that_a_runtime_made_up_are_none(host: str) -> None:
         run("ip", "netns", "del", name)
 
 
-def test_a_container_that_is_none() -> None:
+def test_unknown_container_is_refused() -> None:
     with pytest.raises(HostError, match="no container, namespace or process"):
         ident_of("nobody")
 
@@ -123,11 +123,11 @@ def weave_ps(host: str) -> "subprocess.CompletedProcess[bytes]":
 def test_control_group_that_is_not_utf8_keeps_the_container_id(tmp_path: Path) -> None:
     (tmp_path / "7").mkdir()
     (tmp_path / "7/cgroup").write_bytes(b"0::/docker/" + b"a" * 64 + b"/\xff\n")
-    assert _runtime_id(7, str(tmp_path)) == "a" * 64
+    assert _read_container_id(7, str(tmp_path)) == "a" * 64
 
 
 @pytest.mark.parametrize(("name", "expected"), [(b"a.b", "a.b"), (b"a\xff.b", ""), (b"a\n1.2.3.4 b", "")])
-def test_host_name_that_is_no_text_counts_as_absent(name: bytes, expected: str) -> None:
+def test_unprintable_host_name_counts_as_absent(name: bytes, expected: str) -> None:
     script = f"import socket, sys; socket.sethostname({name!r}); print(flush=True); sys.stdin.read()"
     command = ["unshare", "--net", "--uts", sys.executable, "-c", script]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:

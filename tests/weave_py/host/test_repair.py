@@ -12,10 +12,10 @@ from tests.namespaces import namespace, run, within
 from tests.weave_py.host.views import addresses, links
 from weave_py.host.bridge.device import ensure_bridge
 from weave_py.host.bridge.expose import add_address
-from weave_py.host.bridge.repair import BridgeEvents, BridgeGuard, Shape
 from weave_py.host.bridge.tap import open_tap
 from weave_py.host.containers.attach import attach
 from weave_py.host.containers.discovery import EXPOSED, scan
+from weave_py.host.repair import BridgeEvents, BridgeGuard, Shape
 from weave_py.host.vxlan.external import ensure_vxlan
 
 SHAPE = Shape("weave", "02:00:00:00:00:01", 1400, floods=6784)
@@ -24,7 +24,7 @@ OURS = IPv4Interface("10.32.0.1/12")
 
 @pytest.fixture
 def host() -> Iterator[str]:
-    """A bridge with an address, sleeve's port, the kernel's port."""
+    """A bridge with an address, sleeve's port and a VXLAN port."""
     with namespace() as name:
         within(name, lambda: ensure_bridge(SHAPE.bridge, SHAPE.mac, SHAPE.mtu))
         tap = within(name, lambda: open_tap(SHAPE.bridge, SHAPE.mtu, unknown=False))
@@ -34,7 +34,7 @@ def host() -> Iterator[str]:
         os.close(tap)
 
 
-def looked(host: str, guard: BridgeGuard) -> list[str]:
+def run_repair(host: str, guard: BridgeGuard) -> list[str]:
     return within(host, lambda: guard.check([OURS]))
 
 
@@ -58,7 +58,7 @@ def _port_flags(port: dict[str, Any]) -> list[object]:
 
 
 @pytest.mark.parametrize(
-    ("command", "said"),
+    ("command", "faults"),
     [
         ("addr flush dev weave", ["address 10.32.0.1/12 was gone"]),
         ("link set weave down", ["the bridge was down"]),
@@ -82,17 +82,17 @@ def _port_flags(port: dict[str, Any]) -> list[object]:
         ),
     ],
 )
-def test_what_others_do_is_put_right(host: str, command: str, said: list[str]) -> None:
+def test_foreign_change_to_the_bridge_is_repaired(host: str, command: str, faults: list[str]) -> None:
     guard, before = BridgeGuard(SHAPE), shape(host)
-    assert looked(host, guard) == []
+    assert run_repair(host, guard) == []
     run("ip", "-n", host, *command.split())
     assert shape(host) != before
-    assert looked(host, guard) == said
+    assert run_repair(host, guard) == faults
     assert shape(host) == before
-    assert looked(host, guard) == []
+    assert run_repair(host, guard) == []
 
 
-def test_a_container_off_the_bridge_lives_and_comes_back(host: str) -> None:
+def test_container_taken_off_the_bridge_is_listed_and_reattached(host: str) -> None:
     guard = BridgeGuard(SHAPE)
     with namespace() as container:
         made = within(host, lambda: attach(container, [IPv4Interface("10.32.0.9/12")]))
@@ -100,12 +100,12 @@ def test_a_container_off_the_bridge_lives_and_comes_back(host: str) -> None:
         assert held == [(EXPOSED, (str(OURS),)), (container, ("10.32.0.9/12",))]
         run("ip", "-n", host, "link", "set", made.host_interface, "nomaster")
         assert [(one.ident, one.cidrs) for one in within(host, lambda: scan("weave"))] == held
-        assert looked(host, guard) == [f"{made.host_interface} was off the bridge"]
+        assert run_repair(host, guard) == [f"{made.host_interface} was off the bridge"]
         run("ip", "netns", "exec", container, "ping", "-c1", "-W5", "10.32.0.1")
-        # Another bridge was meant.
+        # A port on another bridge was moved on purpose.
         run("ip", "-n", host, "link", "add", "other", "type", "bridge")
         run("ip", "-n", host, "link", "set", made.host_interface, "master", "other")
-        assert looked(host, guard) == []
+        assert run_repair(host, guard) == []
         run("ip", "-n", host, "link", "set", made.host_interface, "nomaster")
         run("ip", "-n", host, "link", "del", "weave")
         assert [(one.ident, one.cidrs) for one in within(host, lambda: scan("weave"))] == held[1:]
@@ -119,7 +119,7 @@ def test_a_port_returns_with_its_hairpin_mode(host: str, hairpin: bool) -> None:
         assert not events.read(), "a new container starts no check"
         run("ip", "-n", host, "link", "set", port, "nomaster")
         assert events.read()
-        assert looked(host, guard) == [f"{port} was off the bridge"]
+        assert run_repair(host, guard) == [f"{port} was off the bridge"]
         assert links(host)[port]["linkinfo"]["info_slave_data"]["hairpin"] is hairpin
 
 
@@ -128,10 +128,10 @@ def test_a_port_that_is_being_attached_is_left_alone(host: str) -> None:
     with namespace() as container, closing(within(host, lambda: BridgeEvents(SHAPE, guard.history))) as events:
         run("ip", "-n", host, "link", "add", "vethwepl7", "type", "veth", "peer", "ethwe", "netns", container)
         events.read()
-        assert looked(host, guard) == []
+        assert run_repair(host, guard) == []
 
 
-def test_the_kernel_tells_of_it(host: str) -> None:
+def test_damage_to_the_bridge_is_noticed_by_notification(host: str) -> None:
     events = within(host, lambda: BridgeEvents(SHAPE))
     try:
         for harmless in ("link add x type bridge", "addr add 10.1.1.1/24 dev x", "addr flush dev x", "link del x"):

@@ -29,7 +29,7 @@ def host() -> Iterator[str]:
         yield name
 
 
-def test_an_exposed_host_is_as_the_captured_one(host: str) -> None:
+def test_exposed_host_equals_the_weave_net_capture(host: str) -> None:
     rules = Rules(Plan("weave"))
     for _ in range(2):
         within(host, lambda: expose(rules, ONE, True))
@@ -46,7 +46,7 @@ def test_an_exposed_host_is_as_the_captured_one(host: str) -> None:
     assert rules.plan.exposed == {}
 
 
-def test_hiding_one_of_a_network_leaves_the_other(host: str) -> None:
+def test_hiding_one_address_keeps_the_other_in_its_subnet(host: str) -> None:
     rules = Rules(Plan("weave"))
     for address in (ONE, SECOND, OTHER):
         within(host, lambda address=address: expose(rules, address, True))  # type: ignore[misc]
@@ -57,7 +57,7 @@ def test_hiding_one_of_a_network_leaves_the_other(host: str) -> None:
     assert "10.32.0.0/12" not in ruleset(host)
 
 
-def test_exposing_is_announced(host: str) -> None:
+def test_exposed_address_is_announced_by_gratuitous_arp(host: str) -> None:
     with namespace() as container:
         within(host, lambda: attach(container, [ip_interface("10.32.0.9/12")]))
 
@@ -84,7 +84,7 @@ def test_without_a_bridge_nothing_is_exposed() -> None:
         ("10.50.0.0/16", None),
     ],
 )
-def test_routes_in_the_way(host: str, wanted: str, problem: str | None) -> None:
+def test_overlapping_route_is_reported(host: str, wanted: str, problem: str | None) -> None:
     run("ip", "-n", host, "link", "set", "lo", "up")
     run("ip", "-n", host, "route", "add", "10.40.0.0/16", "dev", "lo")
     run("ip", "-n", host, "route", "add", "default", "dev", "lo")
@@ -93,8 +93,8 @@ def test_routes_in_the_way(host: str, wanted: str, problem: str | None) -> None:
     assert (None if found is None else str(found)) == problem
 
 
-def test_a_blackhole_is_in_the_way_with_and_without_a_bridge(host: str) -> None:
-    """As Calico leaves them; the remedy is a command that removes the route."""
+def test_blackhole_route_overlaps_with_and_without_a_bridge(host: str) -> None:
+    """Calico leaves such routes behind; the remedy is a command that removes the route."""
     run("ip", "-n", host, "route", "add", "blackhole", "10.42.139.128/26")
     for bridge in ("weave", "none"):
         found = within(host, lambda bridge=bridge: overlap(IPv4Interface("10.32.0.0/12"), bridge))  # type: ignore[misc]
@@ -104,8 +104,8 @@ def test_a_blackhole_is_in_the_way_with_and_without_a_bridge(host: str) -> None:
     assert within(host, lambda: overlap(IPv4Interface("10.32.0.0/12"), "weave")) is None
 
 
-def test_a_default_route_in_halves_is_one(host: str) -> None:
-    """As VPNs set it to win over the host's own."""
+def test_split_default_route_is_not_an_overlap(host: str) -> None:
+    """VPNs install two /1 routes to override the host's default route."""
     for half in ("0.0.0.0/1", "128.0.0.0/1"):
         run("ip", "-n", host, "route", "add", half, "dev", "weave")
     assert within(host, lambda: overlap(IPv4Interface("10.32.0.0/12"), "lo")) is None

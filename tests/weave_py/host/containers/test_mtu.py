@@ -6,7 +6,7 @@ from weave_py.host.bridge.device import ensure_bridge
 from weave_py.host.containers.mtu import find_underlays, fit_containers
 
 
-def test_a_container_of_a_larger_bridge_is_fitted() -> None:
+def test_container_mtu_is_lowered_to_that_of_the_bridge() -> None:
     with namespace() as host, namespace() as container:
         within(host, lambda: ensure_bridge("weave", "02:00:00:00:00:01", 9000))
         run(
@@ -35,7 +35,7 @@ def test_a_container_of_a_larger_bridge_is_fitted() -> None:
         assert within(host, lambda: fit_containers("weave", 1376)) == []
 
 
-def test_the_underlay() -> None:
+def test_underlay_mtu_is_found_by_peer_or_default_route() -> None:
     with namespace() as host:
         assert within(host, find_underlays) == []
         run(

@@ -17,9 +17,8 @@ from weave_py.host.bridge.device import (
     MAX_TAP_MTU,
     BridgeType,
     bridge_mac,
-    bridge_mtu,
     bridge_type,
-    classify,
+    classify_devices,
     ensure_bridge,
 )
 from weave_py.host.bridge.tap import TAP_NAME, open_tap
@@ -42,16 +41,18 @@ _LINKS = 1
         ("bridge", "veth", None),
     ],
 )
-def test_types(bridge: str | None, datapath: str | None, kind: BridgeType | None) -> None:
+def test_bridge_type_follows_from_the_device_kinds(
+    bridge: str | None, datapath: str | None, kind: BridgeType | None
+) -> None:
     if kind is None:
         with pytest.raises(HostError) as raised:
-            classify(bridge, datapath)
+            classify_devices(bridge, datapath)
         assert str(raised.value) == "Inconsistent bridge state detected. Please do 'weave reset' and try again"
     else:
-        assert classify(bridge, datapath) is kind
+        assert classify_devices(bridge, datapath) is kind
 
 
-def test_bridge_is_made_once_and_put_right() -> None:
+def test_bridge_is_created_once_and_then_corrected() -> None:
     with namespace() as host:
         assert within(host, lambda: bridge_type("weave")) is BridgeType.NONE
         assert within(host, lambda: bridge_mac("weave")) is None
@@ -68,25 +69,24 @@ def test_bridge_is_made_once_and_put_right() -> None:
         flags = made["linkinfo"]["info_data"]
         assert (flags["stp_state"], flags["forward_delay"], flags["mcast_snooping"]) == (0, 0, 0)
         assert within(host, lambda: bridge_mac("weave")) == MAC
-        assert within(host, lambda: bridge_mtu("weave")) == 9000
 
 
-def test_the_address_is_there_from_the_first_moment() -> None:
-    """Else systemd-udevd gives the bridge another one (MACAddressPolicy in systemd.link(5))."""
+def test_bridge_has_its_mac_address_from_creation() -> None:
+    """Otherwise systemd-udevd gives the bridge another one (MACAddressPolicy in systemd.link(5))."""
 
-    def first_news() -> bytes:
-        with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as news:
-            news.bind((0, _LINKS))
+    def read_first_notification() -> bytes:
+        with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as monitor:
+            monitor.bind((0, _LINKS))
             ensure_bridge("weave", MAC, MAX_TAP_MTU)
-            return news.recv(1 << 16)
+            return monitor.recv(1 << 16)
 
     with namespace() as host:
-        said = within(host, first_news)
-    assert b"weave\0" in said
-    assert bytes.fromhex(MAC.replace(":", "")) in said
+        notification = within(host, read_first_notification)
+    assert b"weave\0" in notification
+    assert bytes.fromhex(MAC.replace(":", "")) in notification
 
 
-def test_settings_are_those_of_the_reference() -> None:
+def test_bridge_sysctls_equal_those_of_weave_net() -> None:
     captured = [line.split() for line in (ROOT / "api/sysctl.host1.txt").read_text().splitlines()]
     values = {words[0].replace("/weave/", "/"): words[1] for words in captured if words[0].startswith("neigh/weave/")}
     with namespace() as host:
@@ -105,7 +105,7 @@ def test_a_port_with_a_small_mtu_does_not_shrink_the_bridge(mtu: int) -> None:
         assert links(host)["weave"]["mtu"] == mtu
 
 
-def test_an_old_capture_pair_goes() -> None:
+def test_weave_net_capture_pair_is_deleted() -> None:
     with namespace() as host:
         run("ip", "-n", host, "link", "add", "weave", "mtu", "65535", "type", "bridge")
         run("ip", "-n", host, "link", "add", "vethwe-bridge", "type", "veth", "peer", "name", "vethwe-pcap")
@@ -114,28 +114,26 @@ def test_an_old_capture_pair_goes() -> None:
         assert set(links(host)) == {"lo", "weave"}
 
 
-def test_a_bridge_that_is_none_is_refused() -> None:
+def test_other_device_with_the_bridge_name_is_refused() -> None:
     with namespace() as host:
         run("ip", "-n", host, "link", "add", "weave", "type", "veth", "peer", "name", "other")
         with pytest.raises(HostError, match="Inconsistent bridge state"):
             within(host, lambda: ensure_bridge("weave", MAC, 1400))
 
 
-def test_mtu_out_of_range() -> None:
+def test_mtu_out_of_range_is_refused() -> None:
     with pytest.raises(HostError, match="MTU 65535 is out of range: choose one from 576 to 65521"):
         ensure_bridge("weave", MAC, 65535)
 
 
-def test_no_bridge() -> None:
+def test_tap_port_without_a_bridge_is_refused() -> None:
     with namespace() as host:
-        with pytest.raises(HostError, match="bridge weave does not exist: is the router running"):
-            within(host, lambda: bridge_mtu("weave"))
         with pytest.raises(HostError, match="bridge weave does not exist"):
             within(host, lambda: open_tap("weave", 1400))
         assert set(links(host)) == {"lo"}
 
 
-def test_tap_port() -> None:
+def test_tap_port_joins_the_bridge_with_its_flags() -> None:
     with namespace() as host:
         within(host, lambda: ensure_bridge("weave", MAC, MAX_TAP_MTU))
         tap = within(host, lambda: open_tap("weave", MAX_TAP_MTU))
@@ -152,8 +150,8 @@ def test_tap_port() -> None:
         assert TAP_NAME not in links(host)
 
 
-def test_frames_cross_the_tap_whole() -> None:
-    """What containers hand over with offloads on arrives with its checksum done and cut to the MTU."""
+def test_offloaded_frames_reach_the_tap_segmented_and_checksummed() -> None:
+    """Containers keep GSO and checksum offload on, so the kernel must finish their frames."""
     with namespace() as host:
         within(host, lambda: ensure_bridge("weave", MAC, 1400))
         tap = within(host, lambda: open_tap("weave", 1400))
@@ -198,7 +196,7 @@ def test_a_killed_router_leaves_no_tap() -> None:
                 ["ip", "netns", "exec", host, sys.executable, "-c", script],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
-                cwd=Path(__file__).parents[3],
+                cwd=Path(__file__).parents[4],
             )
             with child:
                 assert child.stdout is not None

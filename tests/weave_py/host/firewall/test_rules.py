@@ -1,4 +1,4 @@
-"""The host's packet rules: their effect, accepts in other programs' FORWARD chains, restoration."""
+"""The host's firewall rules: their effect, accepts in other programs' FORWARD chains, restoration."""
 
 import socket
 import subprocess
@@ -19,7 +19,7 @@ from weave_py.host.bridge.device import ensure_bridge
 from weave_py.host.bridge.expose import expose, hide
 from weave_py.host.containers.attach import attach
 from weave_py.host.firewall.iptables import pass_joined, remove_old
-from weave_py.host.firewall.rules import DockerBridge, Plan, Rules, remove
+from weave_py.host.firewall.rules import DockerBridge, Plan, Rules, remove_rules
 
 MAC = "0a:00:00:00:00:01"
 ONE, OTHER = IPv4Interface("10.32.0.2/12"), IPv4Interface("10.33.7.1/24")
@@ -46,8 +46,8 @@ def applied(place: str, plan: Plan) -> Rules:
     return rules
 
 
-def test_nat_is_that_of_the_reference(host: str) -> None:
-    """The captured NAT rules of an exposed host, in nftables' words."""
+def test_nat_rules_equal_those_of_weave_net(host: str) -> None:
+    """The captured NAT rules of an exposed host, in nftables syntax."""
     captured = (ROOT / "api/iptables.host1-exposed-no-npc.txt").read_text()
     applied(host, Plan("weave", exposed={ONE: True}))
     words = {
@@ -63,7 +63,7 @@ def test_nat_is_that_of_the_reference(host: str) -> None:
     assert listed(host, "postrouting") == list(words.values())
 
 
-def test_what_is_hidden_leaves_no_rule(host: str) -> None:
+def test_hidden_address_leaves_no_rule(host: str) -> None:
     rules = applied(host, Plan("weave", control_port=6784))
     before = ruleset(host)
     assert "hook postrouting" not in before, "no connection is tracked before something is exposed"
@@ -94,12 +94,12 @@ def test_the_control_port_is_for_this_host_only(host: str) -> None:
     assert listed(host, "input") == ["ip daddr 127.0.0.1 tcp dport 6784 fib saddr type != local drop"]
 
 
-def test_containers_of_docker_stay_outside(host: str) -> None:
+def test_docker_bridge_cannot_reach_the_overlay(host: str) -> None:
     applied(host, Plan("weave", docker=DockerBridge("docker0", "172.17.0.1")))
     assert listed(host, "forward") == ['iifname "docker0" oifname "weave" drop']
 
 
-def test_an_address_for_names_only(host: str) -> None:
+def test_dns_only_address_accepts_only_dns_queries(host: str) -> None:
     rules = applied(host, Plan("weave", dns_only=ONE, exposed={OTHER: True}))
     assert listed(host, "input") == [
         'iifname "weave" ip daddr 10.32.0.2 tcp dport 53 accept',
@@ -115,7 +115,7 @@ def test_an_address_for_names_only(host: str) -> None:
     assert "drop" not in ruleset(host)
 
 
-def test_vxlan_is_no_connection(host: str) -> None:
+def test_vxlan_is_exempt_from_conntrack(host: str) -> None:
     rules = applied(host, Plan("weave", vxlan_port=6784, exposed={ONE: True}))
     assert "notrack" not in ruleset(host) and not within(host, conntrack.active)
     within(host, lambda: rules.change(tracking=True))
@@ -124,7 +124,7 @@ def test_vxlan_is_no_connection(host: str) -> None:
     run("ip", "-n", host, "link", "set", "lo", "up")
 
     def tracked(port: int) -> int:
-        """Connections that there are more after a packet to a port."""
+        """Return how many conntrack entries a packet to this port adds."""
         count = Path("/proc/sys/net/netfilter/nf_conntrack_count")
         before = int(count.read_text())
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
@@ -139,7 +139,7 @@ def flush(place: str) -> None:
     run("ip", "netns", "exec", place, "nft", "flush", "ruleset")
 
 
-def test_flushed_rules_come_back(host: str) -> None:
+def test_flushed_rules_are_restored(host: str) -> None:
     rules = applied(host, Plan("weave", control_port=6784, exposed={ONE: True}))
     before = ruleset(host)
     assert within(host, rules.check) == ()
@@ -174,14 +174,14 @@ def accepted(place: str, program: str) -> list[str]:
     return [line.partition(" -m comment")[0].removesuffix(" -j ACCEPT") for line in lines]
 
 
-def test_a_foreign_chain_lets_pass_what_the_reference_let_pass(host: str, program: str) -> None:
+def test_foreign_forward_chain_gets_the_accepts_of_weave_net(host: str, program: str) -> None:
     iptables(host, program, "-P", "FORWARD", "DROP")
     iptables(host, program, "-A", "FORWARD", "-i", "docker0", "-j", "ACCEPT")
     untouched = iptables(host, program, "-S")
     rules = applied(host, Plan("weave", exposed={ONE: True}))
     assert accepted(host, program) == [*FORWARD, "-A FORWARD -i docker0"]
     assert within(host, rules.check) == ()
-    # iptables goes on working with what we wrote.
+    # iptables can still handle the chain with our rules in it.
     iptables(host, program, "-I", "FORWARD", "-j", "ACCEPT")
     assert within(host, rules.check) == (), "rules before ours are their owner's affair"
     iptables(host, program, "-D", "FORWARD", "-j", "ACCEPT")
@@ -190,11 +190,11 @@ def test_a_foreign_chain_lets_pass_what_the_reference_let_pass(host: str, progra
     iptables(host, program, "-F", "FORWARD")
     assert within(host, rules.check) == ("chain ip filter FORWARD",)
     assert accepted(host, program) == [FORWARD[0], FORWARD[2], FORWARD[3]]
-    within(host, remove)
+    within(host, remove_rules)
     assert iptables(host, program, "-S") == untouched.replace("-A FORWARD -i docker0 -j ACCEPT\n", "")
 
 
-def test_somebody_rewrites_the_chain_meanwhile(host: str, program: str) -> None:
+def test_accepts_are_restored_after_a_foreign_rewrite(host: str, program: str) -> None:
     script = f"for i in $(seq 20); do {program} -w 5 -I FORWARD -i docker0 -j ACCEPT; {program} -w 5 -F FORWARD; done"
     rules = applied(host, Plan("weave"))
     with subprocess.Popen(["ip", "netns", "exec", host, "sh", "-c", script]) as other:
@@ -231,7 +231,7 @@ def test_other_dropping_chains_are_named(host: str) -> None:
     assert line.startswith(f"chain inet theirs through drops containers' packets: {remedy}")
 
 
-def test_old_sets_are_removed(host: str) -> None:
+def test_weave_net_ipsets_are_removed(host: str) -> None:
     needs("ipset")
     for name in ("weaver-no-masq-local", "weave-abc", "theirs"):
         run("ip", "netns", "exec", host, "ipset", "create", name, "hash:net")
@@ -239,8 +239,8 @@ def test_old_sets_are_removed(host: str) -> None:
     assert run("ip", "netns", "exec", host, "ipset", "list", "-n") == "theirs\n"
 
 
-def test_what_leaves_by_a_joined_bridge_keeps_its_sender(host: str) -> None:
-    """First in the chain where Docker translates; once, and gone with all the rest."""
+def test_packets_to_a_joined_bridge_are_not_masqueraded(host: str) -> None:
+    """The rule is first in Docker's NAT chain, is added once, and is removed with the others."""
     works(host, "iptables")
     docker = ("POSTROUTING", "-s", "172.17.0.0/16", "!", "-o", "docker0", "-j", "MASQUERADE")
     iptables(host, "iptables", "-t", "nat", "-A", *docker)
@@ -252,16 +252,16 @@ def test_what_leaves_by_a_joined_bridge_keeps_its_sender(host: str) -> None:
     assert iptables(host, "iptables", "-t", "nat", "-S", "POSTROUTING").splitlines()[1:] == rules[2:]
 
 
-# --- what they do ---
+# --- effect on packets ---
 
 
 @pytest.mark.parametrize("policy", ["ACCEPT", "DROP"])
 def test_containers_reach_out_through_an_exposed_host(host: str, program: str, policy: str) -> None:
-    """A container behind the bridge pings a stranger who knows no route back: NAT, and FORWARD lets it pass."""
-    with namespace() as container, namespace() as stranger:
+    """A container behind the bridge pings an outside host that has no route back, through NAT and FORWARD."""
+    with namespace() as container, namespace() as outside_host:
         iptables(host, program, "-P", "FORWARD", policy)
-        run("ip", "-n", host, "link", "add", "out", "type", "veth", "peer", "name", "eth0", "netns", stranger)
-        for place, link, address in ((host, "out", "192.0.2.1/24"), (stranger, "eth0", "192.0.2.9/24")):
+        run("ip", "-n", host, "link", "add", "out", "type", "veth", "peer", "name", "eth0", "netns", outside_host)
+        for place, link, address in ((host, "out", "192.0.2.1/24"), (outside_host, "eth0", "192.0.2.9/24")):
             run("ip", "-n", place, "addr", "add", address, "dev", link)
             run("ip", "-n", place, "link", "set", link, "up")
         run("ip", "netns", "exec", host, "sysctl", "-qw", "net.ipv4.ip_forward=1")
@@ -275,8 +275,8 @@ def test_containers_reach_out_through_an_exposed_host(host: str, program: str, p
         assert "1 received" not in run("ip", "netns", "exec", container, "ping", "-c1", "-W1", "192.0.2.9", check=False)
 
 
-def test_the_old_rules_are_recognised(host: str, program: str) -> None:
-    """What a 2.8 router wrote is removed with its chains; a user's own rules about the bridge stay."""
+def test_weave_net_rules_are_removed_and_user_rules_stay(host: str, program: str) -> None:
+    """The rules of a 2.8 router are removed with its chains; a user's own rules about the bridge stay."""
     iptables(host, program, "-A", "FORWARD", "-i", "weave", "-j", "ACCEPT", "-m", "comment", "--comment", "mine")
     iptables(host, program, "-t", "nat", "-A", "POSTROUTING", "-o", "eth9", "-j", "MASQUERADE")
     iptables(host, program, "-A", "INPUT", "-i", "docker0", "-p", "tcp", "--dport", "80", "-j", "ACCEPT")

@@ -1,4 +1,4 @@
-"""Filters as administrators write them into /etc/nftables.conf: what passes, and commands that let it pass."""
+"""Filters as administrators write them into /etc/nftables.conf: what they accept, and commands that open them."""
 
 from collections.abc import Iterator
 
@@ -69,7 +69,7 @@ def found(host: str) -> list[Finding]:
         ("jump lan", True, True),
     ],
 )
-def test_what_passes(host: str, more: str, names: bool, routers: bool) -> None:
+def test_foreign_rule_is_judged_by_the_traffic_it_accepts(host: str, more: str, names: bool, routers: bool) -> None:
     write(host, more, lan="udp dport 53 accept; tcp dport 6783 accept;" if more == "jump lan" else "")
     (chain,) = within(host, lambda: [*foreign_filters.dropping(Hook.INPUT)])
     assert foreign_filters.title(chain) == "inet filter input"
@@ -78,7 +78,7 @@ def test_what_passes(host: str, more: str, names: bool, routers: bool) -> None:
 
 
 @pytest.mark.parametrize("by_command", [True, False])
-def test_the_doctor_has_a_command_for_each(host: str, by_command: bool) -> None:
+def test_doctor_remedies_open_a_foreign_filter(host: str, by_command: bool) -> None:
     assert found(host) == []
     write(host)
     names, routers = found(host)
@@ -94,7 +94,7 @@ def test_the_doctor_has_a_command_for_each(host: str, by_command: bool) -> None:
 
 
 @pytest.mark.parametrize("by_command", [True, False])
-def test_forwarded_packets(host: str, by_command: bool) -> None:
+def test_foreign_forward_chain_that_drops_is_reported(host: str, by_command: bool) -> None:
     chain = "add table inet filter; add chain inet filter forward { type filter hook forward priority 0; policy drop; }"
     run("ip", "netns", "exec", host, "nft", chain)
     (finding,) = within(host, lambda: [*firewall.foreign_chains(Host())])

@@ -14,7 +14,7 @@ from tests.namespaces import namespace, run, within
 from weave_py.host.bridge.device import ensure_bridge
 from weave_py.host.bridge.expose import expose
 from weave_py.host.containers.attach import attach
-from weave_py.host.firewall.rules import Plan, Rules, remove
+from weave_py.host.firewall.rules import Plan, Rules, remove_rules
 from weave_py.host.firewall.underlay_bridges import BridgedPeer, OpenBridge, Reason, Underlay, find_underlay
 
 ONE = IPv4Interface("10.32.0.2/12")
@@ -54,34 +54,36 @@ def site() -> Iterator[Site]:
         yield Site(host, container, other, rules)
 
 
-def passing(site: Site, target: str, address: str, kind: socket.SocketKind, ports: tuple[int, ...]) -> set[int]:
-    """The ports at which something of the container arrives; the last one's tells that all are through."""
+def find_reachable_ports(
+    site: Site, target: str, address: str, kind: socket.SocketKind, ports: tuple[int, ...]
+) -> set[int]:
+    """Return the ports that the container reaches; a packet at the last port shows that all have been processed."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
-    ears = {port: socket_in(target, kind, family) for port in ports}
-    for port, ear in ears.items():
-        ear.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        ear.bind(("", port))
-        ear.setblocking(False)
+    listeners = {port: socket_in(target, kind, family) for port in ports}
+    for port, listener in listeners.items():
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.bind(("", port))
+        listener.setblocking(False)
         if kind is socket.SOCK_STREAM:
-            ear.listen()
-    callers = [socket_in(site.container, kind, family) for _ in ports]
-    for caller, port in zip(callers, ports, strict=True):
+            listener.listen()
+    clients = [socket_in(site.container, kind, family) for _ in ports]
+    for caller, port in zip(clients, ports, strict=True):
         caller.setblocking(False)
         caller.connect_ex((address, port))
         if kind is socket.SOCK_DGRAM:
             caller.send(b"frame")
-    heard: set[int] = set()
+    reached: set[int] = set()
     end = time.monotonic() + 10
-    while ports[-1] not in heard and time.monotonic() < end:
-        for port, ear in ears.items():
+    while ports[-1] not in reached and time.monotonic() < end:
+        for port, listener in listeners.items():
             try:
-                _ = ear.accept()[0].close() if kind is socket.SOCK_STREAM else ear.recv(99)
-                heard.add(port)
+                _ = listener.accept()[0].close() if kind is socket.SOCK_STREAM else listener.recv(99)
+                reached.add(port)
             except BlockingIOError:
                 time.sleep(0.01)
-    for sock in (*callers, *ears.values()):
+    for sock in (*clients, *listeners.values()):
         sock.close()
-    return heard
+    return reached
 
 
 @pytest.mark.parametrize("version", [0, 1], ids=["IPv4", "IPv6"])
@@ -89,37 +91,37 @@ def test_containers_reach_no_port_of_the_mesh(site: Site, version: int) -> None:
     before = within(site.host, site.rules.dropped)
     for target, addresses in ((site.host, HERE), (site.other, THERE)):
         address = addresses[version]
-        assert passing(site, target, address, socket.SOCK_DGRAM, (6783, 6784, OPEN)) == {OPEN}
-        assert passing(site, target, address, socket.SOCK_STREAM, (6783, OPEN)) == {OPEN}
+        assert find_reachable_ports(site, target, address, socket.SOCK_DGRAM, (6783, 6784, OPEN)) == {OPEN}
+        assert find_reachable_ports(site, target, address, socket.SOCK_STREAM, (6783, OPEN)) == {OPEN}
     assert within(site.host, site.rules.dropped) - before >= 6
 
 
-def test_a_service_does_not_lead_there(site: Site) -> None:
-    """What is translated to a port of the mesh on its way, as a Kubernetes service does it, is dropped, too."""
+def test_dnat_to_a_mesh_port_is_dropped(site: Site) -> None:
+    """A Kubernetes service could translate a packet's destination to one of the mesh's ports."""
     script = "add table ip svc; add chain ip svc pre { type nat hook prerouting priority dstnat ; }; "
     script += f"add rule ip svc pre udp dport 80 dnat to {THERE[0]}:6784; "
     script += f"add rule ip svc pre udp dport 81 dnat to {THERE[0]}:{OPEN}"
     run("ip", "netns", "exec", site.host, "nft", script)
     try:
-        ears = {port: socket_in(site.other, socket.SOCK_DGRAM) for port in (6784, OPEN)}
-        for port, ear in ears.items():
-            ear.bind(("", port))
-            ear.settimeout(10)
+        listeners = {port: socket_in(site.other, socket.SOCK_DGRAM) for port in (6784, OPEN)}
+        for port, listener in listeners.items():
+            listener.bind(("", port))
+            listener.settimeout(10)
         with socket_in(site.container, socket.SOCK_DGRAM) as caller:
             for port in (80, 81):
                 caller.sendto(b"frame", ("198.51.100.1", port))
-        assert ears[OPEN].recv(99) == b"frame"
-        ears[6784].setblocking(False)
+        assert listeners[OPEN].recv(99) == b"frame"
+        listeners[6784].setblocking(False)
         with pytest.raises(BlockingIOError):
-            ears[6784].recv(99)
+            listeners[6784].recv(99)
     finally:
         run("ip", "netns", "exec", site.host, "nft", "delete", "table", "ip", "svc")
 
 
-def test_containers_have_these_ports_among_themselves(site: Site) -> None:
+def test_mesh_port_numbers_stay_open_between_containers(site: Site) -> None:
     with namespace() as container:
         within(site.host, lambda: attach(container, [IPv4Interface("10.32.0.10/12")]))
-        assert passing(site, container, "10.32.0.10", socket.SOCK_STREAM, (6783,)) == {6783}
+        assert find_reachable_ports(site, container, "10.32.0.10", socket.SOCK_STREAM, (6783,)) == {6783}
 
 
 def ip(place: str, *commands: str) -> None:
@@ -147,13 +149,13 @@ def bridged(site: Site, bridge: str, number: int = 1) -> Iterator[Site]:
 
 def reachable(site: Site, target: str, address: str) -> bool:
     """Whether the container reaches the mesh's ports; it reaches either all of them or none."""
-    datagrams = passing(site, target, address, socket.SOCK_DGRAM, (6783, 6784, OPEN))
-    streams = passing(site, target, address, socket.SOCK_STREAM, (6783, OPEN))
+    datagrams = find_reachable_ports(site, target, address, socket.SOCK_DGRAM, (6783, 6784, OPEN))
+    streams = find_reachable_ports(site, target, address, socket.SOCK_STREAM, (6783, OPEN))
     assert (datagrams, streams) in (({OPEN}, {OPEN}), ({6783, 6784, OPEN}, {6783, OPEN}))
     return 6783 in streams
 
 
-def follow_underlay(site: Site, declared: tuple[str, ...] = (), peers: tuple[str, ...] = ()) -> None:
+def apply_underlay(site: Site, declared: tuple[str, ...] = (), peers: tuple[str, ...] = ()) -> None:
     within(site.host, lambda: site.rules.change(underlay=find_underlay("weave", declared, "", peers)))
 
 
@@ -164,7 +166,7 @@ def test_new_bridge_is_closed_without_a_change_of_the_rules(site: Site, bridge: 
             assert not reachable(new, site.host, address)
         for address in THERE:
             assert not reachable(new, site.other, address)
-        follow_underlay(site)
+        apply_underlay(site)
         assert site.rules.plan.underlay == Underlay()
 
 
@@ -177,7 +179,7 @@ def test_containers_of_other_bridges_reach_each_other_but_not_the_overlay(site: 
 
 def test_declared_bridge_is_open_and_protected_from_the_others(site: Site) -> None:
     with bridged(site, "lxcbr0") as peer, bridged(site, "docker0", 2) as container:
-        follow_underlay(site, declared=("lxcbr0",))
+        apply_underlay(site, declared=("lxcbr0",))
         for version in (0, 1):
             assert reachable(peer, site.host, HERE[version]) and reachable(peer, site.other, THERE[version])
         assert not reachable(container, site.host, HERE[0])
@@ -186,10 +188,10 @@ def test_declared_bridge_is_open_and_protected_from_the_others(site: Site) -> No
 
 def test_direct_peer_in_a_container_is_admitted_by_its_address(site: Site) -> None:
     with bridged(site, "lxcbr0") as peer, bridged(site, "docker0", 2) as container:
-        follow_underlay(site, peers=("172.30.1.3", *THERE, "10.32.0.9"))
+        apply_underlay(site, peers=("172.30.1.3", *THERE, "10.32.0.9"))
         assert site.rules.plan.underlay == Underlay(peers=(BridgedPeer("lxcbr0", "172.30.1.3"),))
         assert not reachable(peer, site.host, HERE[0])
-        follow_underlay(site, peers=("172.30.1.2", "fd30:1::2"))
+        apply_underlay(site, peers=("172.30.1.2", "fd30:1::2"))
         for version in (0, 1):
             assert reachable(peer, site.host, HERE[version]) and reachable(peer, site.other, THERE[version])
         assert not reachable(container, peer.container, "172.30.1.2")
@@ -249,5 +251,5 @@ def test_rules_of_an_earlier_release_are_replaced_and_all_are_removed() -> None:
         assert within(upgraded, rules.dropped) == 7
         run("ip", "netns", "exec", upgraded, "nft", "flush chain inet weave from_bridges")
         assert within(upgraded, rules.check) == ("chain inet weave from_bridges",)
-        within(upgraded, remove)
+        within(upgraded, remove_rules)
         assert "weave" not in run("ip", "netns", "exec", upgraded, "nft", "list", "ruleset")

@@ -1,4 +1,4 @@
-"""The bridge forgets learned addresses on request."""
+"""Learned FDB entries are deleted on request."""
 
 import logging
 
@@ -10,7 +10,7 @@ from weave_py.host.bridge.fdb import LearnedAddresses
 MAC = "0a:01:02:03:04:05"
 
 
-def test_an_address_behind_sleeves_port() -> None:
+def test_fdb_entry_on_the_sleeve_port_is_deleted() -> None:
     with namespace() as host:
         run("ip", "-n", host, "link", "add", "weave", "up", "type", "bridge", "forward_delay", "0")
         for port in ("vethwe-sleeve", "other"):

@@ -11,15 +11,14 @@ from pathlib import Path
 import pytest
 
 from linux.errors import HostError
-from linux.netlink.addresses import Address
 from linux.netlink.links import ports
-from linux.netlink.rtnetlink import Route
+from linux.netlink.rtnetlink import Address, Route
 from linux.nft import readback
 from linux.nft.ruleset import Hook, Transaction
 from tests.namespaces import namespace, run, within
 from tests.weave_py.host.views import addresses, links, port_flags, ruleset, setting, watching
 from weave_py.host.bridge.device import ensure_bridge
-from weave_py.host.containers.attach import Attachment, attach, detach, host_names
+from weave_py.host.containers.attach import Attachment, attach, derive_veth_names, detach
 from weave_py.host.containers.discovery import containers
 from weave_py.host.reset import reset
 
@@ -56,7 +55,7 @@ def pair() -> Iterator[Pair]:
         yield Pair(host, container)
 
 
-def test_what_a_container_gets(pair: Pair) -> None:
+def test_attach_configures_interface_addresses_and_routes(pair: Pair) -> None:
     made = pair.attach(ONE, SIX)
     assert (made.interface, set(made.addresses), set(made.added)) == ("ethwe",) + ({"10.32.0.5/12", "fd00::5/64"},) * 2
     port, inner = links(pair.host)[made.host_interface], links(pair.container)["ethwe"]
@@ -80,7 +79,7 @@ def test_what_a_container_gets(pair: Pair) -> None:
     assert setting(pair.container, "ipv6/conf/lo/accept_ra") != "0"
 
 
-def test_by_descriptor_with_routes_and_an_alias(pair: Pair) -> None:
+def test_attach_by_descriptor_applies_routes_and_alias(pair: Pair) -> None:
     routes = [
         Route(IPv4Network("192.0.2.1/32")),
         Route(IPv4Network("0.0.0.0/0"), IPv4Address("192.0.2.1")),
@@ -106,8 +105,8 @@ def test_by_descriptor_with_routes_and_an_alias(pair: Pair) -> None:
 _READ_ONLY = "mount --bind /proc/sys /proc/sys && mount -o remount,ro,bind /proc/sys && exec "
 
 
-def test_where_settings_cannot_be_written(pair: Pair) -> None:
-    """As a container has them that is not privileged: neighbours are tuned, advertisements are dropped by a rule."""
+def test_attach_with_read_only_sysctls_uses_netlink_and_a_rule(pair: Pair) -> None:
+    """An unprivileged container has a read-only /proc/sys; ND timers are still tuned, and RAs dropped."""
     address = "ipaddress.ip_interface('10.32.0.5/12')"
     script = f"import ipaddress; from weave_py.host.containers.attach import *; attach({pair.container!r}, [{address}])"
     command = ["unshare", "--mount", "sh", "-c", f'{_READ_ONLY} "$0" -c "$1"', sys.executable, script]
@@ -131,7 +130,7 @@ def test_attach_twice_changes_nothing(pair: Pair) -> None:
     )
 
 
-def test_options(pair: Pair) -> None:
+def test_attach_options_take_effect(pair: Pair) -> None:
     made = pair.attach(ONE, multicast_route=False, mtu=1300, hairpin=False, identity="4711")
     assert made.host_interface == "vethwepl4711"
     assert links(pair.container)["ethwe"]["mtu"] == links(pair.host)["vethwepl4711"]["mtu"] == 1300
@@ -141,7 +140,7 @@ def test_options(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize("mtu", [67, MTU + 1])
-def test_mtu_out_of_range(pair: Pair, mtu: int) -> None:
+def test_mtu_out_of_range_is_refused(pair: Pair, mtu: int) -> None:
     with pytest.raises(HostError, match=f"MTU {mtu} is out of range: bridge weave takes 68 to {MTU}"):
         pair.attach(ONE, mtu=mtu)
     assert pair.is_clean()
@@ -160,7 +159,7 @@ def test_multicast_rules_follow_the_subnets(pair: Pair) -> None:
     assert accepted[1] not in pair.rules()
 
 
-def test_multicast_is_heard_from_the_own_subnet_only(pair: Pair) -> None:
+def test_multicast_is_received_only_from_the_own_subnet(pair: Pair) -> None:
     with namespace() as sender:
         pair.attach(ip_interface("10.32.0.5/24"))
         within(pair.host, lambda: attach(sender, [ip_interface("10.32.0.6/24"), ip_interface("10.33.0.6/24")]))
@@ -194,7 +193,7 @@ def test_containers_reach_each_other_and_themselves(pair: Pair) -> None:
             run("ip", "netns", "exec", pair.container, "ping", "-c", "1", "-W", "3", there)
 
 
-def test_gratuitous_arp_for_each_address(pair: Pair) -> None:
+def test_attach_sends_a_gratuitous_arp_for_each_address(pair: Pair) -> None:
     with namespace() as watcher:
         within(pair.host, lambda: attach(watcher, [ip_interface("10.32.0.9/12")]))
 
@@ -215,7 +214,7 @@ def test_detach_leaves_nothing(pair: Pair) -> None:
     assert pair.detach() == ()
 
 
-def test_detach_of_the_last_address_by_name(pair: Pair) -> None:
+def test_detach_of_the_last_address_deletes_the_interface(pair: Pair) -> None:
     pair.attach(ONE)
     assert pair.detach(OTHER) == ()
     assert "ethwe" in links(pair.container)
@@ -223,21 +222,21 @@ def test_detach_of_the_last_address_by_name(pair: Pair) -> None:
     assert pair.is_clean()
 
 
-def test_a_second_address_of_the_subnet_stays(pair: Pair) -> None:
+def test_detach_of_the_primary_address_keeps_the_secondary(pair: Pair) -> None:
     second = ip_interface("10.32.0.6/12")
     pair.attach(ONE, second)
     assert pair.detach(ONE) == ("10.32.0.5/12",)
     assert addresses(pair.container, "ethwe") == {"10.32.0.6/12"}
 
 
-def test_detach_when_the_pair_is_gone(pair: Pair) -> None:
+def test_detach_without_the_veth_removes_the_multicast_filter(pair: Pair) -> None:
     made = pair.attach(ONE)
     run("ip", "-n", pair.host, "link", "del", made.host_interface)
     assert pair.detach() == ()
     assert pair.is_clean()
 
 
-def test_two_interfaces_of_one_container(pair: Pair) -> None:
+def test_two_interfaces_of_one_container_are_independent(pair: Pair) -> None:
     first = pair.attach(ONE)
     second = pair.attach(OTHER, interface="eth7")
     assert first.host_interface != second.host_interface
@@ -273,8 +272,8 @@ def test_equal_identities_do_not_take_each_others_interface(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize("moved", [False, True], ids=["killed before the move", "killed before the renaming"])
-def test_an_unfinished_attach_is_started_anew(pair: Pair, moved: bool) -> None:
-    port, guest = host_names("77")
+def test_unfinished_attach_is_started_again(pair: Pair, moved: bool) -> None:
+    port, guest = derive_veth_names("77")
     run("ip", "-n", pair.host, "link", "add", port, "type", "veth", "peer", "name", guest)
     if moved:
         run("ip", "-n", pair.host, "link", "set", guest, "netns", pair.container)
@@ -283,7 +282,7 @@ def test_an_unfinished_attach_is_started_anew(pair: Pair, moved: bool) -> None:
     assert set(links(pair.container)) == {"lo", "ethwe"}
 
 
-def test_a_port_that_lost_its_bridge_is_plugged_in_again(pair: Pair) -> None:
+def test_attach_reconnects_a_port_that_left_the_bridge(pair: Pair) -> None:
     made = pair.attach(ONE)
     run("ip", "-n", pair.host, "link", "del", "weave")
     within(pair.host, lambda: ensure_bridge("weave", MAC, MTU))
@@ -306,7 +305,7 @@ def test_a_failed_attach_leaves_nothing(pair: Pair) -> None:
     assert pair.is_clean()
 
 
-def test_a_failed_further_attach_takes_back_its_own_addresses_only(pair: Pair) -> None:
+def test_failed_second_attach_rolls_back_only_its_own_addresses(pair: Pair) -> None:
     pair.attach(ONE)
     before = pair.rules()
     with pytest.raises(HostError, match="unable to attach"):
@@ -315,13 +314,13 @@ def test_a_failed_further_attach_takes_back_its_own_addresses_only(pair: Pair) -
     assert pair.rules() == before
 
 
-def test_no_bridge_no_attach(pair: Pair) -> None:
+def test_attach_without_a_bridge_is_refused(pair: Pair) -> None:
     with pytest.raises(HostError, match="bridge other does not exist: is the router running"):
         pair.attach(ONE, bridge="other")
     assert pair.is_clean()
 
 
-def test_attaches_at_the_same_time(pair: Pair) -> None:
+def test_concurrent_attaches_of_one_container_are_serialised(pair: Pair) -> None:
     wanted = [ip_interface(f"10.32.0.{number}/12") for number in range(1, 9)]
     with ThreadPoolExecutor(len(wanted)) as pool:
         made = list(pool.map(pair.attach, wanted))
@@ -335,15 +334,15 @@ def ports_of(pair: Pair) -> list[str]:
 
 
 def test_interface_names_fit_and_differ() -> None:
-    assert host_names("4194303") == ("vethwepl4194303", "vethwepg4194303")
-    names = {host_names(f"container-{number}")[0] for number in range(100)}
+    assert derive_veth_names("4194303") == ("vethwepl4194303", "vethwepg4194303")
+    names = {derive_veth_names(f"container-{number}")[0] for number in range(100)}
     assert len(names) == 100
     assert all(len(name) <= 15 for name in names)
 
 
-def test_who_is_containers(pair: Pair) -> None:
+def test_containers_with_equal_indices_are_distinguished_by_namespace(pair: Pair) -> None:
     with namespace() as foreign_host, namespace() as foreign_container:
-        # Twins by every index: only the namespaces differ.
+        # All interface indices are equal; only the namespaces differ.
         within(foreign_host, lambda: ensure_bridge("weave", MAC, MTU))
         within(foreign_host, lambda: attach(foreign_container, [OTHER]))
         made = pair.attach(ONE, SIX)

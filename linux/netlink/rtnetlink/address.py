@@ -1,0 +1,113 @@
+"""Lists, adds and deletes the IP addresses of interfaces, as `ip address` does."""
+
+import errno
+import socket
+import struct
+from collections.abc import Collection, Iterable, Iterator
+from ipaddress import IPv4Interface, IPv6Interface, ip_interface
+from typing import NamedTuple
+
+from linux.netlink.codec import NLM_F_CREATE, NLM_F_EXCL, attribute, decode_u32, parse_attributes, u32
+from linux.netlink.session import NETLINK_GET_STRICT_CHK, Session
+
+Address = IPv4Interface | IPv6Interface
+_RTM_NEWADDR, RTM_DELADDR, _RTM_GETADDR = 20, 21, 22
+# Family, prefix length, flags, scope, index.
+IFADDRMSG = struct.Struct("=BBBBi")
+_IFA_ADDRESS, _IFA_LOCAL, IFA_LABEL, _IFA_BROADCAST, _IFA_FLAGS, _IFA_TARGET_NETNSID = 1, 2, 3, 4, 8, 10
+_IFA_F_NODAD, _IFA_F_TENTATIVE, _IFA_F_STABLE_PRIVACY = 0x02, 0x40, 0x800
+RT_SCOPE_LINK = 253
+FAMILY_BY_VERSION = {4: socket.AF_INET, 6: socket.AF_INET6}
+
+
+class AddressEntry(NamedTuple):
+    """An address as the kernel lists it."""
+
+    ifindex: int
+    packed: bytes
+    prefixlen: int
+    scope: int
+    flags: int
+
+    @property
+    def cidr(self) -> Address:
+        return ip_interface((self.packed, self.prefixlen))
+
+
+class AddressRequests(Session):
+    """Requests for addresses. With an `nsid`, another namespace is listed without entering it."""
+
+    def addresses(self, index: int | None = None) -> list[str]:
+        """Return as `ip/prefix` the addresses of an interface except link-local ones, or all of the namespace."""
+        return [
+            str(entry.cidr)
+            for entry in _parse_addresses(self.dump(_RTM_GETADDR, IFADDRMSG.pack(0, 0, 0, 0, 0)))
+            if index is None or (entry.ifindex == index and entry.scope != RT_SCOPE_LINK)
+        ]
+
+    def list_usable_addresses(self, index: int, nsid: int | None) -> tuple[bytes, ...]:
+        """Return the packed addresses for which an interface answers ARP or ND, except link-local ones."""
+        entries = self.dump_addresses(index, nsid)
+        return tuple(
+            entry.packed for entry in entries if entry.scope < RT_SCOPE_LINK and ~entry.flags & _IFA_F_TENTATIVE
+        )
+
+    def list_generated_addresses(self, index: int, nsid: int | None) -> list[bytes]:
+        """Return the link-local addresses with the stable-privacy flag (RFC 7217), which only the kernel can set."""
+        entries = self.dump_addresses(index, nsid)
+        return [
+            entry.packed for entry in entries if entry.scope == RT_SCOPE_LINK and entry.flags & _IFA_F_STABLE_PRIVACY
+        ]
+
+    def dump_addresses(self, index: int, nsid: int | None) -> Iterator[AddressEntry]:
+        """List the addresses of an interface, or of all interfaces if `index` is 0."""
+        payload = IFADDRMSG.pack(0, 0, 0, 0, index) + (b"" if nsid is None else u32(_IFA_TARGET_NETNSID, nsid))
+        # Without strict checking, the kernel ignores the index and the nsid in a dump request.
+        self.set_option(NETLINK_GET_STRICT_CHK, 1)
+        try:
+            return _parse_addresses(self.dump(_RTM_GETADDR, payload))
+        finally:
+            self.set_option(NETLINK_GET_STRICT_CHK, 0)
+
+    def add_address(self, index: int, address: Address) -> bool:
+        """Add an address, without duplicate address detection; return whether it is new."""
+        payload = _encode_address(index, address)
+        if address.version == 6:
+            payload += u32(_IFA_FLAGS, _IFA_F_NODAD)
+        elif address.network.prefixlen < 31:
+            payload += attribute(_IFA_BROADCAST, address.network.broadcast_address.packed)
+        try:
+            self.execute(_RTM_NEWADDR, payload, NLM_F_CREATE | NLM_F_EXCL)
+        except FileExistsError:
+            return False
+        return True
+
+    def delete_addresses(self, index: int, cidrs: Collection[str]) -> None:
+        """Delete addresses, given as `ip/prefix`; a missing one is not an error.
+
+        The kernel deletes the secondary addresses of a subnet together with its primary one, so they are added again.
+        """
+        remaining = [cidr for cidr in self.addresses(index) if cidr not in cidrs]
+        for cidr in cidrs:
+            try:
+                self.execute(RTM_DELADDR, _encode_address(index, ip_interface(cidr)))
+            except OSError as error:
+                if error.errno != errno.EADDRNOTAVAIL:
+                    raise
+        for cidr in remaining:
+            self.add_address(index, ip_interface(cidr))
+
+
+def _encode_address(index: int, address: Address) -> bytes:
+    header = IFADDRMSG.pack(FAMILY_BY_VERSION[address.version], address.network.prefixlen, 0, 0, index)
+    return header + attribute(_IFA_LOCAL, address.ip.packed) + attribute(_IFA_ADDRESS, address.ip.packed)
+
+
+def _parse_addresses(replies: Iterable[bytes]) -> Iterator[AddressEntry]:
+    for reply in replies:
+        family, prefixlen, flags, scope, index = IFADDRMSG.unpack_from(reply)
+        attributes = parse_attributes(reply, IFADDRMSG.size)
+        # On a point-to-point link, IFA_ADDRESS is the address of the other end.
+        packed = attributes.get(_IFA_LOCAL) or attributes.get(_IFA_ADDRESS)
+        if packed and family in (socket.AF_INET, socket.AF_INET6):
+            yield AddressEntry(index, packed, prefixlen, scope, flags | decode_u32(attributes.get(_IFA_FLAGS, b"")))

@@ -1,0 +1,72 @@
+"""Subscribes to rtnetlink notifications and decodes them, as `ip monitor` does."""
+
+import socket
+from typing import NamedTuple
+
+from linux.netlink.codec import decode_string, decode_u32, parse_attributes
+from linux.netlink.rtnetlink.address import IFA_LABEL, IFADDRMSG, RTM_DELADDR
+from linux.netlink.rtnetlink.bridge import parse_port_flags
+from linux.netlink.rtnetlink.link import IFF_UP, IFINFOMSG, IFLA_IFNAME, IFLA_MTU, RTM_DELLINK, RTM_NEWLINK
+from linux.netlink.session import Notification, Session
+
+RTNLGRP_LINK, RTNLGRP_TC, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR = 1, 4, 5, 9
+# The groups for the routes and policy routing rules of both families.
+ROUTE_GROUPS = (7, 8, 11, 19)
+RTM_DELQDISC, RTM_DELTFILTER = 37, 45
+# When an interface is created, the mask of changed flags has all bits set.
+_ALL_FLAGS = 0xFFFFFFFF
+
+
+class LinkEvent(NamedTuple):
+    """A notification about an interface. `toggled` means that it was just set up or down.
+
+    A bridge sends its own notifications about its ports (`from_bridge`). Only those have `port_flags`, and in those
+    `removed` means that the port has left the bridge.
+    """
+
+    ifindex: int
+    name: str
+    mtu: int | None
+    up: bool
+    toggled: bool
+    created: bool
+    removed: bool
+    from_bridge: bool
+    port_flags: dict[str, bool]
+
+
+def watch_interfaces(*other_groups: int) -> Session:
+    """Open a session that is notified of all changes to interfaces and addresses, and of the other groups."""
+    session = Session(socket.NETLINK_ROUTE)
+    session.subscribe(RTNLGRP_LINK, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR, *other_groups)
+    return session
+
+
+def parse_ifindex(event: Notification) -> int:
+    """Return the interface index in a link or address notification; both have it at the same offset."""
+    return int(IFADDRMSG.unpack_from(event.payload)[4])
+
+
+def parse_deleted_address(event: Notification) -> str | None:
+    """Return the name of the interface that lost an IPv4 address; None for any other notification."""
+    label = parse_attributes(event.payload, IFADDRMSG.size).get(IFA_LABEL) if event.kind == RTM_DELADDR else None
+    return None if label is None else decode_string(label)
+
+
+def parse_link_event(event: Notification) -> LinkEvent | None:
+    """Decode a notification about an interface; None for any other notification."""
+    if event.kind not in (RTM_NEWLINK, RTM_DELLINK):
+        return None
+    family, _, index, flags, changed = IFINFOMSG.unpack_from(event.payload)
+    attributes = parse_attributes(event.payload, IFINFOMSG.size)
+    return LinkEvent(
+        ifindex=index,
+        name=decode_string(attributes.get(IFLA_IFNAME, b"")),
+        mtu=decode_u32(attributes[IFLA_MTU]) if IFLA_MTU in attributes else None,
+        up=bool(flags & IFF_UP),
+        toggled=bool(changed & IFF_UP),
+        created=changed == _ALL_FLAGS,
+        removed=event.kind == RTM_DELLINK,
+        from_bridge=family == socket.AF_BRIDGE,
+        port_flags=parse_port_flags(attributes) if family == socket.AF_BRIDGE else {},
+    )
