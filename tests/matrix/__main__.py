@@ -195,12 +195,12 @@ ROWS = (
     Row(
         "iptables-nft",
         partial(program, "iptables-nft", "--version"),
-        ("tests/weave_py/host/test_rules.py", "-k", "not legacy"),
+        ("tests/weave_py/host/firewall/test_rules.py", "-k", "not legacy"),
     ),
     Row(
         "iptables-legacy",
         partial(program, "iptables-legacy", "--version"),
-        ("tests/weave_py/host/test_rules.py", "-k", "legacy"),
+        ("tests/weave_py/host/firewall/test_rules.py", "-k", "legacy"),
     ),
     *(
         Row(f"python-{version}", partial(python_version, version), (*_CORE, *_START), partial(environment, version))
