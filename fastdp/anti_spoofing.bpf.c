@@ -1,13 +1,18 @@
-// The anti-spoofing filter of a pod's port: drops frames whose MAC or IP address does not belong to the pod.
+// The anti-spoofing filter of a pod's port: an eBPF program that drops frames whose source is not one of the pod's.
 //
-// Network policy selects by source address, which a pod that sends raw packets could forge. The program is the first one on
-// the host's end of the pod's veth, with two maps for each port. It checks IPv4, ARP, IPv6 and neighbour discovery. 0.0.0.0
-// and :: are allowed, since hosts without an address send from them (DHCP, duplicate address detection, groups).
-// Accepted frames continue to the port's next program, or to the bridge.
+// Theory of operation
 //
-// Receivers cannot be trusted to ignore neighbour discovery in fragments (RFC 6980): connection tracking on the bridge
-// reassembles a packet and passes it on without its fragment header. So an IPv6 packet passes only if the filter sees its
-// whole header chain (RFC 7112, RFC 7113), and a first fragment only if that chain does not end in neighbour discovery.
+// Network policy selects by source address, which a pod with raw sockets could forge. This program is the first tc filter
+// at the ingress of the host's end of the pod's veth. It checks the source MAC, then the source addresses in IPv4, ARP,
+// IPv6 and neighbour discovery (ND). Accepted frames continue to the port's next program, or to the bridge.
+//
+// Each port has two maps. `guard` holds the MAC and the first addresses, so that most frames need only a comparison.
+// `prefixes` is an LPM trie of all further permitted sources. 0.0.0.0 and :: always pass, since hosts without an address
+// send from them (DHCP, duplicate address detection, IGMP and MLD).
+//
+// Receivers cannot be trusted to ignore ND in fragments (RFC 6980): connection tracking on the bridge reassembles a packet
+// and passes it on without its fragment header. An IPv6 packet therefore passes only if the filter sees its whole header
+// chain (RFC 7112, RFC 7113), and a first fragment only if that chain does not end in ND.
 #include <linux/bpf.h>
 #include <linux/pkt_cls.h>
 
@@ -17,10 +22,10 @@
 static void *(*map_lookup)(void *, const void *) = (void *)BPF_FUNC_map_lookup_elem;
 static long (*load_bytes)(const void *, __u32, void *, __u32) = (void *)BPF_FUNC_skb_load_bytes;
 
-#define ADDRESSES 8
+#define MAX_ADDRESSES 8
 #define ETHERNET 14
 #define IPV6_HEADER 40
-#define EXTENSIONS 8
+#define MAX_EXTENSIONS 8
 #define FRAGMENT_UNIT 8
 #define FRAGMENT_OFFSET 0xfff8
 #define MORE_FRAGMENTS 1
@@ -33,19 +38,23 @@ enum ethertype {
     VLAN = NET16(0x8100), QINQ = NET16(0x88a8), OLD_QINQ = NET16(0x9100),
 };
 enum next {
-    HOP_BY_HOP = 0, ROUTING = 43, FRAGMENT = 44, AUTHENTICATION = 51, ICMPV6 = 58, TARGET_OPTIONS = 60,
+    HOP_BY_HOP = 0, ROUTING = 43, FRAGMENT = 44, AUTHENTICATION = 51, ICMPV6 = 58, DEST_OPTIONS = 60,
     MOBILITY = 135, HIP = 139, SHIM6 = 140,
 };
 enum icmpv6 { ROUTER_SOLICITATION = 133, ROUTER_ADVERTISEMENT, SOLICITATION, ADVERTISEMENT, REDIRECT };
 enum option { SOURCE_LINK = 1, TARGET_LINK = 2, NONCE = 14 };
-// Names of the counters, in this order, are in fastdp/anti_spoofing.py.
+// fastdp/anti_spoofing.py has the names of these counters, in the same order.
 enum kind { MAC, IPV4_SOURCE, ARP_SENDER, IPV6_SOURCE, NEIGHBOUR, KINDS };
 
 struct map { __u32 type, key_size, value_size, max_entries, flags; };
 struct address6 { __u32 word[4]; };
-// The pod's MAC, and its first addresses in network order, 0 where unused. `any`: everything passes. Then the number of
-// dropped frames, by kind, and a time that only the router reads. Routers of other releases read this layout.
-struct guard { __u8 mac[6]; __u16 any; __u32 v4[ADDRESSES]; struct address6 v6[ADDRESSES]; __u64 dropped[7], started; };
+// The pod's MAC and first addresses (network order, 0 if unused), whether any source may pass, the drop counters, and a
+// time that only the router reads. Routers of other releases read this layout.
+struct guard {
+    __u8 mac[6]; __u16 any_source;
+    __u32 v4[MAX_ADDRESSES]; struct address6 v6[MAX_ADDRESSES];
+    __u64 dropped[7], started;
+};
 // A further permitted source. Its family is the size of its address, and counts towards the prefix length.
 struct prefix { __u32 bits, family; struct address6 address; };
 
@@ -54,13 +63,13 @@ struct map SECTION("maps") prefixes = { BPF_MAP_TYPE_LPM_TRIE, sizeof(struct pre
 
 char licence[] SECTION("license") = "Dual MIT/GPL";
 
-INLINE int drop(struct guard *own, enum kind why)
+INLINE int drop(struct guard *filter, enum kind counter)
 {
-    __sync_fetch_and_add(&own->dropped[why], 1);
+    __sync_fetch_and_add(&filter->dropped[counter], 1);
     return TC_ACT_SHOT;
 }
 
-INLINE int has_prefix(__u32 family, __u32 first, __u32 second, __u32 third, __u32 fourth)
+INLINE int permits_prefix(__u32 family, __u32 first, __u32 second, __u32 third, __u32 fourth)
 {
     struct prefix key;
     key.bits = 32 + 8 * family;
@@ -69,141 +78,143 @@ INLINE int has_prefix(__u32 family, __u32 first, __u32 second, __u32 third, __u3
     return map_lookup(&prefixes, &key) != 0;
 }
 
-INLINE int has_mac(const struct guard *own, const __u8 *mac)
+INLINE int permits_mac(const struct guard *filter, const __u8 *mac)
 {
-    const __u16 *one = (const void *)own->mac, *other = (const void *)mac;
-    if (!((one[0] ^ other[0]) | (one[1] ^ other[1]) | (one[2] ^ other[2])))
+    const __u16 *left = (const void *)filter->mac, *right = (const void *)mac;
+    if (!((left[0] ^ right[0]) | (left[1] ^ right[1]) | (left[2] ^ right[2])))
         return 1;
-    return has_prefix(6, other[0] | (__u32)other[1] << 16, other[2], 0, 0);
+    return permits_prefix(6, right[0] | (__u32)right[1] << 16, right[2], 0, 0);
 }
 
-INLINE int has4(const struct guard *own, __u32 address)
+INLINE int permits_ipv4(const struct guard *filter, __u32 address)
 {
-    return address == own->v4[0] || !address || has_prefix(4, address, 0, 0, 0);
+    return address == filter->v4[0] || !address || permits_prefix(4, address, 0, 0, 0);
 }
 
-INLINE __u32 differ6(const struct address6 *one, const struct address6 *other)
+INLINE __u32 ipv6_differs(const struct address6 *left, const struct address6 *right)
 {
-    return (one->word[0] ^ other->word[0]) | (one->word[1] ^ other->word[1]) | (one->word[2] ^ other->word[2]) |
-           (one->word[3] ^ other->word[3]);
+    return (left->word[0] ^ right->word[0]) | (left->word[1] ^ right->word[1]) | (left->word[2] ^ right->word[2]) |
+           (left->word[3] ^ right->word[3]);
 }
 
-INLINE int has6(const struct guard *own, const struct address6 *address)
+INLINE int permits_ipv6(const struct guard *filter, const struct address6 *address)
 {
     const __u32 *word = address->word;
-    return !differ6(address, &own->v6[0]) || !differ6(address, &own->v6[1]) || !(word[0] | word[1] | word[2] | word[3]) ||
-           has_prefix(16, word[0], word[1], word[2], word[3]);
+    return !ipv6_differs(address, &filter->v6[0]) || !ipv6_differs(address, &filter->v6[1]) ||
+           !(word[0] | word[1] | word[2] | word[3]) || permits_prefix(16, word[0], word[1], word[2], word[3]);
 }
 
-// Whether a neighbour discovery message from `at` to `end` names only the pod's own addresses and has one option at
-// most.
-INLINE int honest(const struct __sk_buff *skb, const struct guard *own, __u8 type, __u32 at, __u32 end)
+// Returns whether the ND message from `offset` to `end` names only the pod's addresses and has at most one option.
+INLINE int check_nd(const struct __sk_buff *skb, const struct guard *filter, __u8 type, __u32 offset, __u32 end)
 {
     struct { __u8 type, size, mac[6]; } option;
     struct address6 target;
-    __u32 fixed = type == ROUTER_SOLICITATION ? 8 : 24;
+    __u32 fixed_size = type == ROUTER_SOLICITATION ? 8 : 24;
     if (type == ROUTER_ADVERTISEMENT || type == REDIRECT)
         return 0;
-    if (type == ADVERTISEMENT && (load_bytes(skb, at + 8, &target, sizeof(target)) || !has6(own, &target)))
+    if (type == ADVERTISEMENT && (load_bytes(skb, offset + 8, &target, sizeof(target)) || !permits_ipv6(filter, &target)))
         return 0;
-    if (end == at + fixed)
+    if (end == offset + fixed_size)
         return 1;
-    if (end != at + fixed + sizeof(option) || load_bytes(skb, at + fixed, &option, sizeof(option)) || option.size != 1)
+    if (end != offset + fixed_size + sizeof(option) ||
+        load_bytes(skb, offset + fixed_size, &option, sizeof(option)) || option.size != 1)
         return 0;
-    return option.type == NONCE || has_mac(own, option.mac);
+    return option.type == NONCE || permits_mac(filter, option.mac);
 }
 
 INLINE int is_extension(__u8 next)
 {
-    // One table instead of eight branches, each of which the verifier would follow in every round of the caller's loop.
-    __u64 low = 1ULL << HOP_BY_HOP | 1ULL << ROUTING | 1ULL << FRAGMENT | 1ULL << AUTHENTICATION | 1ULL << TARGET_OPTIONS;
+    // A bitmap replaces eight branches, each of which the verifier would follow in every iteration of the caller's loop.
+    __u64 low = 1ULL << HOP_BY_HOP | 1ULL << ROUTING | 1ULL << FRAGMENT | 1ULL << AUTHENTICATION | 1ULL << DEST_OPTIONS;
     __u64 high = 1ULL << (MOBILITY - 128) | 1ULL << (HIP - 128) | 1ULL << (SHIM6 - 128);
     return !(next & 64) && ((next & 128 ? high : low) >> (next & 63) & 1);
 }
 
-// How far an IPv6 header chain was read. `next` begins at `at`; the byte that named it is at `named`. `fragmented`: the
-// offset behind the fragment header, 0 without one. `more`: further fragments follow.
-struct chain { __u32 next, at, named, fragmented, more; };
+// The state of parsing an IPv6 header chain. Header `next` begins at `offset`, and the byte that named it is at `named_at`.
+// `fragment_end` is the offset after the fragment header, or 0 without one. `more_fragments` is that header's M flag.
+struct chain { __u32 next, offset, named_at, fragment_end, more_fragments; };
 
-// Whether the upper-layer header of a packet that ends at `end` may pass.
-INLINE int check_upper_layer(const struct __sk_buff *skb, const struct guard *own, const volatile struct chain *chain, __u32 end)
+// Returns whether the upper-layer header of a packet that ends at `end` may pass.
+INLINE int check_upper_layer(const struct __sk_buff *skb, const struct guard *filter, const volatile struct chain *chain,
+                             __u32 end)
 {
-    __u32 at = chain->at, next = chain->next;
+    __u32 offset = chain->offset, next = chain->next;
     __u8 type;
-    if (chain->more) {
-        if (at + FRAGMENT_UNIT > end)
+    if (chain->more_fragments) {
+        if (offset + FRAGMENT_UNIT > end)
             return 0;
         // An overlapping fragment could rewrite all but the first eight bytes, so those must decide.
-        if ((next == ICMPV6 ? at : chain->named) >= chain->fragmented + FRAGMENT_UNIT)
+        if ((next == ICMPV6 ? offset : chain->named_at) >= chain->fragment_end + FRAGMENT_UNIT)
             return 0;
     }
     if (next != ICMPV6)
         return 1;
-    if (at >= end || load_bytes(skb, at, &type, 1))
+    if (offset >= end || load_bytes(skb, offset, &type, 1))
         return 0;
     if (type < ROUTER_SOLICITATION || type > REDIRECT)
         return 1;
-    return !chain->fragmented && honest(skb, own, type, at, end);
+    return !chain->fragment_end && check_nd(skb, filter, type, offset, end);
 }
 
-// Whether what follows the IPv6 header may pass. Bytes behind `end` are padding, which receivers remove.
-INLINE int check_chain(const struct __sk_buff *skb, const struct guard *own, __u8 first, __u32 size)
+// Returns whether the headers after the IPv6 header may pass. Bytes after `end` are padding, which receivers remove.
+INLINE int check_chain(const struct __sk_buff *skb, const struct guard *filter, __u8 first, __u32 size)
 {
     // Volatile keeps the values on the stack, where the verifier merges the paths through the loop.
     volatile struct chain chain;
-    chain.next = first, chain.at = ETHERNET + IPV6_HEADER, chain.named = 0, chain.fragmented = 0, chain.more = 0;
-    // Jumbograms and super-frames of more than 64 KiB state no size.
+    chain.next = first, chain.offset = ETHERNET + IPV6_HEADER;
+    chain.named_at = 0, chain.fragment_end = 0, chain.more_fragments = 0;
+    // Jumbograms and GSO frames of more than 64 KiB have a payload length of 0.
     __u32 end = size ? ETHERNET + IPV6_HEADER + size : skb->len;
 #pragma nounroll
     for (int i = 0; is_extension(chain.next); i++) {
         struct { __u8 next, size; __u16 fragment; } header;
-        __u32 at = chain.at, next = chain.next;
-        if (i == EXTENSIONS || at + 8 > end || load_bytes(skb, at, &header, sizeof(header)))
+        __u32 offset = chain.offset, next = chain.next;
+        if (i == MAX_EXTENSIONS || offset + 8 > end || load_bytes(skb, offset, &header, sizeof(header)))
             return 0;
-        chain.next = header.next, chain.named = at;
+        chain.next = header.next, chain.named_at = offset;
         if (next == FRAGMENT) {
-            if (chain.fragmented || !size)
+            if (chain.fragment_end || !size)
                 return 0;
             // A later fragment has no headers; it is reassembled only with a first one that has passed.
             if (NET16(header.fragment) & FRAGMENT_OFFSET)
                 return 1;
-            chain.at = chain.fragmented = at + 8;
-            chain.more = NET16(header.fragment) & MORE_FRAGMENTS;
+            chain.offset = chain.fragment_end = offset + 8;
+            chain.more_fragments = NET16(header.fragment) & MORE_FRAGMENTS;
         } else {
-            chain.at = at + 8 + ((__u32)header.size << (next == AUTHENTICATION ? 2 : 3));
+            chain.offset = offset + 8 + ((__u32)header.size << (next == AUTHENTICATION ? 2 : 3));
         }
     }
-    return check_upper_layer(skb, own, &chain, end);
+    return check_upper_layer(skb, filter, &chain, end);
 }
 
-INLINE int check4(const struct __sk_buff *skb, struct guard *own, const __u8 *frame, const __u8 *end)
+INLINE int check_ipv4(const struct __sk_buff *skb, struct guard *filter, const __u8 *frame, const __u8 *end)
 {
     __u32 source;
     if (frame + ETHERNET + 20 <= end)
         source = *(const __u32 *)(frame + ETHERNET + 12);
     else if (load_bytes(skb, ETHERNET + 12, &source, sizeof(source)))
-        return drop(own, IPV4_SOURCE);
-    return has4(own, source) ? TC_ACT_UNSPEC : drop(own, IPV4_SOURCE);
+        return drop(filter, IPV4_SOURCE);
+    return permits_ipv4(filter, source) ? TC_ACT_UNSPEC : drop(filter, IPV4_SOURCE);
 }
 
-INLINE int check_arp(const struct __sk_buff *skb, struct guard *own)
+INLINE int check_arp(const struct __sk_buff *skb, struct guard *filter)
 {
     struct { __u16 hardware, protocol; __u8 sizes[2]; __u16 operation; __u8 mac[6]; __u16 ip[2]; } sender;
-    if (load_bytes(skb, ETHERNET, &sender, sizeof(sender)) || !has_mac(own, sender.mac) ||
-        !has4(own, sender.ip[0] | (__u32)sender.ip[1] << 16))
-        return drop(own, ARP_SENDER);
+    if (load_bytes(skb, ETHERNET, &sender, sizeof(sender)) || !permits_mac(filter, sender.mac) ||
+        !permits_ipv4(filter, sender.ip[0] | (__u32)sender.ip[1] << 16))
+        return drop(filter, ARP_SENDER);
     return TC_ACT_UNSPEC;
 }
 
-INLINE int check6(const struct __sk_buff *skb, struct guard *own)
+INLINE int check_ipv6(const struct __sk_buff *skb, struct guard *filter)
 {
     struct { __u32 flow; __u16 size; __u8 next, hops; struct address6 source; } header;
-    if (load_bytes(skb, ETHERNET, &header, sizeof(header)) || !has6(own, &header.source))
-        return drop(own, IPV6_SOURCE);
-    return check_chain(skb, own, header.next, NET16(header.size)) ? TC_ACT_UNSPEC : drop(own, NEIGHBOUR);
+    if (load_bytes(skb, ETHERNET, &header, sizeof(header)) || !permits_ipv6(filter, &header.source))
+        return drop(filter, IPV6_SOURCE);
+    return check_chain(skb, filter, header.next, NET16(header.size)) ? TC_ACT_UNSPEC : drop(filter, NEIGHBOUR);
 }
 
-// Whether an IEEE 802.3 frame wraps an EtherType in SNAP (RFC 1042, IEEE 802.1H), which some virtual machines unwrap.
+// Returns whether an IEEE 802.3 frame wraps an EtherType in SNAP (RFC 1042, IEEE 802.1H), which some VMs unwrap.
 INLINE int wraps_ethertype(const struct __sk_buff *skb)
 {
     __u8 snap[6];
@@ -214,27 +225,27 @@ INLINE int wraps_ethertype(const struct __sk_buff *skb)
 SECTION("source") int frame_of_pod(struct __sk_buff *skb)
 {
     __u32 zero = 0;
-    struct guard *own = map_lookup(&guard, &zero);
-    if (!own || own->any)
+    struct guard *filter = map_lookup(&guard, &zero);
+    if (!filter || filter->any_source)
         return TC_ACT_UNSPEC;
     const __u8 *frame = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
-    if (frame + ETHERNET > end || !has_mac(own, frame + 6))
-        return drop(own, MAC);
+    if (frame + ETHERNET > end || !permits_mac(filter, frame + 6))
+        return drop(filter, MAC);
     switch (*(const __u16 *)(frame + 12)) {
     case IPV4:
-        return check4(skb, own, frame, end);
+        return check_ipv4(skb, filter, frame, end);
     case ARP:
-        return check_arp(skb, own);
+        return check_arp(skb, filter);
     case IPV6:
-        return check6(skb, own);
+        return check_ipv6(skb, filter);
     case VLAN:
     case QINQ:
     case OLD_QINQ:
         // The kernel has removed the outermost VLAN tag. A second one would hide the addresses.
-        return drop(own, MAC);
+        return drop(filter, MAC);
     default:
         if (NET16(*(const __u16 *)(frame + 12)) <= MAX_LLC_LENGTH && wraps_ethertype(skb))
-            return drop(own, MAC);
+            return drop(filter, MAC);
         return TC_ACT_UNSPEC;
     }
 }
