@@ -1,1 +1,1 @@
-"""The data path in the kernel: VXLAN devices, BPF programs that forward frames, and IPsec."""
+"""The kernel data path: VXLAN devices, eBPF programs that forward frames, IPsec, and the anti-spoofing filter."""

@@ -1,4 +1,4 @@
-"""The anti-spoofing filter of a pod's port: a BPF program that drops frames whose MAC or IP address is not the pod's.
+"""Manages the anti-spoofing filter of a pod's port: an eBPF program that drops frames with a foreign source address.
 
 Each port has its own program and maps. They last as long as the port, independent of routers and of the rest of the
 fast data path. Source: anti_spoofing.bpf.c, tc-bpf(8).
@@ -20,7 +20,7 @@ from linux.bpf.loader import Loaded, load, maps_of
 from linux.bpf.syscall import Map, ProgramInfo, program_by_id, program_info
 
 PROGRAM, _MAP, _PREFIXES = "source", "guard", "prefixes"
-# Kinds of dropped frames, in the order of `enum kind`: a foreign MAC, then a foreign address in each protocol.
+# The kinds of dropped frames, in the order of `enum kind`: a foreign MAC, then a foreign address in each protocol.
 KINDS = ("mac", "ipv4", "arp", "ipv6", "neighbour-discovery")
 _MAX_ADDRESSES, _COUNTERS = 8, 7
 # How many addresses of `struct guard` the program compares, by IP version. It looks up the others as prefixes.
@@ -46,9 +46,9 @@ class Origin(IntFlag):
 
 
 class Guard(NamedTuple):
-    """The pod's MAC and first addresses, whether it may use `any_source`, and the counters of drops.
+    """The pod's MAC and first addresses, whether it may use `any_source`, and the drop counters (`struct guard`).
 
-    `started`: when the pod was connected, in nanoseconds of the monotonic clock; 0 once its MAC address is final.
+    `started` is when the pod was connected, in nanoseconds of the monotonic clock; 0 once its MAC address is final.
     """
 
     mac: bytes
@@ -58,25 +58,24 @@ class Guard(NamedTuple):
     started: int = 0
 
     def pack(self) -> bytes:
-        """The bytes of `struct guard` in anti_spoofing.bpf.c."""
-        of = {4: b"", 6: b""}
+        packed = {4: b"", 6: b""}
         for address in self.addresses:
-            of[address.version] += address.packed
+            packed[address.version] += address.packed
         counts = [self.dropped.get(kind, 0) for kind in KINDS]
         unused = bytes(_COUNTERS - len(KINDS))
-        return _VALUE.pack(self.mac, self.any_source, of[4], of[6], *counts, *unused, self.started)
+        return _VALUE.pack(self.mac, self.any_source, packed[4], packed[6], *counts, *unused, self.started)
 
     @classmethod
     def unpack(cls, value: bytes) -> "Guard":
-        mac, any_source, four, six, *counts, started = _VALUE.unpack(value)
-        addresses: list[Address] = [IPv4Address(four[at : at + 4]) for at in range(0, len(four), 4)]
-        addresses += [IPv6Address(six[at : at + 16]) for at in range(0, len(six), 16)]
-        kept = tuple(address for address in addresses if int(address))
-        return cls(mac, kept, bool(any_source), dict(zip(KINDS, counts, strict=False)), started)
+        mac, any_source, ipv4, ipv6, *counts, started = _VALUE.unpack(value)
+        addresses: list[Address] = [IPv4Address(ipv4[offset : offset + 4]) for offset in range(0, len(ipv4), 4)]
+        addresses += [IPv6Address(ipv6[offset : offset + 16]) for offset in range(0, len(ipv6), 16)]
+        used = tuple(address for address in addresses if int(address))
+        return cls(mac, used, bool(any_source), dict(zip(KINDS, counts, strict=False)), started)
 
 
 def link_local(mac: bytes) -> IPv6Address:
-    """The link-local address that an interface derives from its MAC. Source: RFC 4291, appendix A."""
+    """Return the link-local address that an interface derives from its MAC (EUI-64, RFC 4291, appendix A)."""
     return IPv6Address(_LINK_LOCAL + bytes((mac[0] ^ 2,)) + mac[1:3] + b"\xff\xfe" + mac[3:])
 
 
@@ -90,7 +89,7 @@ class Port:
         self._maps = maps
 
     def read(self) -> Guard:
-        """The first permitted sources and the counters."""
+        """Return the first permitted sources and the counters."""
         return Guard.unpack(self._maps[_MAP].get(_KEY) or bytes(_VALUE.size))
 
     def write(self, value: Guard) -> None:
@@ -102,43 +101,43 @@ class Port:
         self.write(self.read()._replace(any_source=True))
 
     def permit(self, origin: Origin, sources: Iterable[Source]) -> None:
-        """Replace the further sources of one origin. A MAC address brings its link-local address."""
-        wanted = set()
+        """Replace the further sources of one origin. A MAC address includes its link-local address."""
+        desired = set()
         for source in sources:
             if isinstance(source, bytes):
-                wanted |= {_prefix_key(source), _prefix_key(link_local(source).packed)}
+                desired |= {_pack_prefix(source), _pack_prefix(link_local(source).packed)}
             else:
-                wanted.add(_prefix_key(source.network_address.packed, source.prefixlen))
+                desired.add(_pack_prefix(source.network_address.packed, source.prefixlen))
         prefixes = self._maps.get(_PREFIXES)
         if prefixes is None:
             return
-        have = {key: (prefixes.get(key) or b"\0")[0] for key in prefixes.all_keys()}
-        for key in have.keys() | wanted:
-            origins = have.get(key, 0) & ~int(origin) | (origin if key in wanted else 0)
+        current = {key: (prefixes.get(key) or b"\0")[0] for key in prefixes.all_keys()}
+        for key in current.keys() | desired:
+            origins = current.get(key, 0) & ~int(origin) | (origin if key in desired else 0)
             if not origins:
                 prefixes.delete(key)
-            elif origins != have.get(key):
+            elif origins != current.get(key):
                 prefixes.set(key, bytes((origins,)))
 
     def select_permitted(self, sources: Iterable[bytes]) -> list[bytes]:
-        """Those of the packed MAC and IP addresses from which the pod may send."""
-        have, prefixes = self.read(), self._maps.get(_PREFIXES)
-        own = {have.mac, *(address.packed for address in have.addresses)}
+        """Return those of the packed MAC and IP addresses from which the pod may send."""
+        state, prefixes = self.read(), self._maps.get(_PREFIXES)
+        own = {state.mac, *(address.packed for address in state.addresses)}
         return [
             source
             for source in sources
-            if have.any_source or source in own or (prefixes is not None and prefixes.get(_prefix_key(source)))
+            if state.any_source or source in own or (prefixes is not None and prefixes.get(_pack_prefix(source)))
         ]
 
     def restore(self, index: int) -> bool:
-        """Attach this release's program if the port has none, or that of another release; returns whether it did.
+        """Attach this release's program if the port has none, or that of another release. Return whether it did.
 
         The permitted sources and the counters are kept, and no frame passes unchecked meanwhile. Raises OSError.
         """
-        found = _find_program(index)
-        if found is not None and found.tag == _current_tag():
+        program = _find_program(index)
+        if program is not None and program.tag == _read_current_tag():
             return False
-        loaded = load(_content(), existing=self._maps)
+        loaded = load(_read_object(), existing=self._maps)
         self._maps = loaded.maps
         try:
             tc.attach(index, {"ingress": loaded.programs[PROGRAM]}, tc.FIRST, PROGRAM)
@@ -148,40 +147,40 @@ class Port:
 
     def close(self) -> None:
         """Close the descriptors; the filter stays active."""
-        for held in self._maps.values():
-            held.close()
+        for bpf_map in self._maps.values():
+            bpf_map.close()
 
 
 def find(index: int) -> Port | None:
-    """The filter of a port, given by the interface's index; None if it has none. Raises OSError."""
-    found = _find_program(index)
-    return None if found is None else Port(maps_of([found.id]))
+    """Return the filter of the port with this ifindex, or None if it has none. Raises OSError."""
+    program = _find_program(index)
+    return None if program is None else Port(maps_of([program.id]))
 
 
 def _find_program(index: int) -> ProgramInfo | None:
-    number = tc.program_at(index, "ingress", tc.FIRST)
-    found = None if number is None else _describe_program(number)
-    return found if found is not None and found.name == PROGRAM else None
+    program_id = tc.program_at(index, "ingress", tc.FIRST)
+    program = None if program_id is None else _describe_program(program_id)
+    return program if program is not None and program.name == PROGRAM else None
 
 
 def prepare() -> Loaded:
-    """Load a filter that has no port yet. Most of a filter's time goes into this. Raises OSError."""
-    return load(_content())
+    """Load a filter that has no port yet. This is the slow part of setting up a filter. Raises OSError."""
+    return load(_read_object())
 
 
 def put(index: int, mac: bytes, addresses: Sequence[Address], prepared: Loaded | None = None) -> Port:
-    """Set a port's filter: the prepared one, which is then used up, or a new one. Raises OSError."""
+    """Attach a filter to a port: the `prepared` one, which is then used up, or a new one. Raises OSError."""
     loaded = prepared or prepare()
-    port, every = Port(loaded.maps), (*addresses, link_local(mac))
-    first = [
+    port, permitted = Port(loaded.maps), (*addresses, link_local(mac))
+    compared = [
         address
         for version, count in _COMPARED.items()
-        for address in [each for each in every if each.version == version][:count]
+        for address in [candidate for candidate in permitted if candidate.version == version][:count]
     ]
     try:
-        port.write(Guard(mac, tuple(first)))
-        if len(first) < len(every):
-            port.permit(Origin.OWN, [ip_network(address) for address in every if address not in first])
+        port.write(Guard(mac, tuple(compared)))
+        if len(compared) < len(permitted):
+            port.permit(Origin.OWN, [ip_network(address) for address in permitted if address not in compared])
         tc.attach(index, {"ingress": loaded.programs[PROGRAM]}, tc.FIRST, PROGRAM)
     except OSError:
         port.close()
@@ -191,19 +190,19 @@ def put(index: int, mac: bytes, addresses: Sequence[Address], prepared: Loaded |
     return port
 
 
-def _prefix_key(address: bytes, bits: int | None = None) -> bytes:
-    """The bytes of `struct prefix` in anti_spoofing.bpf.c, by default for one address."""
+def _pack_prefix(address: bytes, bits: int | None = None) -> bytes:
+    """Encode `struct prefix` of anti_spoofing.bpf.c, by default for a single address."""
     return _PREFIX.pack(_FAMILY_BITS + (8 * len(address) if bits is None else bits), len(address), address)
 
 
 @cache
-def _content() -> Object:
+def _read_object() -> Object:
     return parse(Path(__file__).with_name("anti_spoofing.bpf.o").read_bytes())
 
 
 @cache
-def _current_tag() -> bytes:
-    """The kernel's digest of this release's program. Raises OSError."""
+def _read_current_tag() -> bytes:
+    """Return the kernel's digest of this release's program. Raises OSError."""
     loaded = prepare()
     try:
         return program_info(loaded.programs[PROGRAM]).tag
@@ -212,14 +211,14 @@ def _current_tag() -> bytes:
         Port(loaded.maps).close()
 
 
-def _describe_program(number: int) -> ProgramInfo:
-    descriptor = program_by_id(number)
+def _describe_program(program_id: int) -> ProgramInfo:
+    descriptor = program_by_id(program_id)
     try:
         return program_info(descriptor)
     finally:
         os.close(descriptor)
 
 
-def program_name(number: int) -> str:
-    """The name of a loaded program. Raises OSError."""
-    return _describe_program(number).name
+def program_name(program_id: int) -> str:
+    """Return the name of a loaded program. Raises OSError."""
+    return _describe_program(program_id).name

@@ -1,280 +1,251 @@
-"""The data path `fastdp`: one forwarder for each connection.
+"""The data path `fastdp` with eBPF programs: the control plane of fastdp.bpf.c.
 
-The kernel forwards frames by its table. This module handles heartbeats, frames that the kernel passes up for a
-decision, and the few frames that do not come from the local bridge. Source: docs/protocol/vxlan.md.
+The kernel forwards frames by its maps. This module creates a forwarder for each connection, handles the kernel's
+upcalls, and reads the MAC addresses that the kernel has learned. Source: docs/protocol/vxlan.md.
 """
 
 import asyncio
 import logging
 import os
-from collections import Counter
 from collections.abc import Mapping, Sequence
 
-from fastdp.codec import DEFAULT_MTU, ends, parse_probe_reply, vni
-from fastdp.diagnostics import describe_ebpf_path
-from fastdp.forwarder import DIRECT_FEATURE, HEALTH, HEALTH_FEATURE, FastForwarder, is_ours, port_of
-from fastdp.ipsec import Ipsec, IpsecError, Pair, Security, Session
-from fastdp.kernel import Kernel, KernelError
+from fastdp.codec import parse_probe_reply, split_vni, vni
+from fastdp.diagnostics import describe_path, describe_programs
+from fastdp.forwarder import (
+    BATCH_FRAMES,
+    HEALTH_FEATURE,
+    MAX_FRAME_BYTES,
+    PER_PEER_FEATURE,
+    FastForwarder,
+    VxlanDataPath,
+    is_weave_py,
+)
+from fastdp.ipsec import EncryptionPlan, EspSession, Ipsec, IpsecError, Selector
+from fastdp.kernel import AttachedPrograms, KernelError
 from fastdp.maps import (
     MAX_HOPS,
-    NO_SHORT,
+    NO_SHORT_ID,
     UPCALL,
     Kind,
-    Reason,
+    LinkCounters,
     Route,
-    Traffic,
+    UpcallReason,
+    format_host,
     host,
-    host_text,
     unpack_address,
     unpack_upcall,
 )
 from fastdp.probes import KernelProbes
 from fastdp.table import KernelTable
-from fastdp.transmit_devices import Transmitters, Tunnels
+from fastdp.timing import TIMING
+from fastdp.transmit_devices import TransmitBackend, TransmitPool
 from mesh.base.interfaces import ConnectionParams, OverlayError
 from mesh.base.names import PeerName
 from mesh.overlay.interfaces import Forwarder, ForwarderEvents, KernelSink, Topology
 
-_LEARN_INTERVAL_S = 0.25
-_BATCH_FRAMES = 64
-_MAX_FRAME = 65536 + 64
 
+class FastDataPath(VxlanDataPath):
+    """All links that the eBPF programs serve (`mesh.overlay.interfaces.DataPath`)."""
 
-class FastDataPath:
-    """All fast links (`mesh.overlay.interfaces.DataPath`). `port` is our mesh port; `mtu` that of the bridge, in
-    octets.
-
-    `security` says which links to encrypt, and whether the kernel can.
-    """
-
-    name = "fastdp"
+    _sink: KernelSink
 
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
         topology: Topology,
-        kernel: Kernel,
+        kernel: AttachedPrograms,
         *,
         port: int,
-        mtu: int = DEFAULT_MTU,
-        security: Security,
+        mtu: int,
+        encryption: EncryptionPlan,
+        tx_backend: TransmitBackend,
         log: logging.Logger,
-        transmitters: Transmitters,
     ) -> None:
-        self.loop = loop
-        self.ourself = topology.ourself
+        super().__init__(loop, topology.ourself, port, mtu, log)
         self.kernel = kernel
-        self.log = log
-        self.mtu = mtu
-        self._port = port
-        self._links: dict[PeerName, FastForwarder] = {}
-        self._sink: KernelSink | None = None
-        self._timer: asyncio.TimerHandle | None = None
-        self._lost = 0
-        self.counts: Counter[str] = Counter()
-        self.ipsec, self._no_ipsec = self._begin_ipsec(security)
-        self.tunnels = Tunnels(loop, transmitters, kernel.seal, self._rewire, log)
-        self.table = KernelTable(
+        self._lost_events = 0
+        self._encryption = encryption
+        self._ipsec, self._ipsec_problem = self._start_ipsec()
+        self.tx_devices = TransmitPool(
+            loop, tx_backend, kernel.activate_tx_device, lambda: self.table.on_tx_devices_changed(), log
+        )
+        self.table: KernelTable = KernelTable(
             kernel.maps,
             topology,
-            _neighbour,
+            _resolve_link,
             clock=loop.time,
             later=loop.call_later,
-            keep=lambda hop: not security.wanted or self._may_serve(host_text(hop), security),
-            wired=self._wired,
-            tunnels=self.tunnels.indices,
+            may_inherit=self._may_inherit,
+            find_tx_ifindex=self._find_tx_ifindex,
+            list_tx_ifindexes=self.tx_devices.list_ifindexes,
         )
-        self.table.start(kernel.sleeve, kernel.ctl_index, kernel.port)
-        self.probes = KernelProbes(loop, self.ourself, kernel, self.table, self.links, mtu)
+        self.table.write_config(kernel.sleeve_ifindex, kernel.control_ifindex, kernel.vxlan_ifindex)
+        self._probes = KernelProbes(loop, self.ourself, kernel, self.table, self.links, mtu)
 
-    def _begin_ipsec(self, security: Security) -> tuple[Ipsec | None, str]:
-        """Set up encryption, or note why it is impossible."""
-        if not security.wanted or security.problem:
-            return None, security.problem
+    def _start_ipsec(self) -> tuple[Ipsec | None, str]:
+        """Set up encryption if it is required. Return it, or None and the reason why it is impossible."""
+        if not self._encryption.required or self._encryption.problem:
+            return None, self._encryption.problem
         try:
-            served = [host_text(address) for address in self.kernel.maps["sources"].all_keys()]
-            return Ipsec(served, self.loop.call_later, self.log, lambda remote: self.table.admits(host(remote))), ""
+            served = [format_host(address) for address in self.kernel.maps["sources"].all_keys()]
+            return Ipsec(served, self.loop.call_later, self.log, lambda peer: self.table.is_admitted(host(peer))), ""
         except IpsecError as error:
             self.log.warning("encrypted links are carried over sleeve only: %s", error)
             return None, str(error)
 
-    def _may_serve(self, remote: str, security: Security) -> bool:
-        """Whether the kernel may keep serving this host as the previous router told it to."""
-        return security.trusted(remote) or (self.ipsec is not None and self.ipsec.protects(remote))
+    def _may_inherit(self, next_hop: bytes) -> bool:
+        """Return whether the previous router's entries for a host may stay: they must not bypass encryption."""
+        remote = format_host(next_hop)
+        encrypted = self._ipsec is not None and self._ipsec.protects(remote)
+        return encrypted or not self._encryption.required or self._encryption.is_trusted(remote)
 
-    def _wired(self, forwarder: Forwarder, number: int) -> int:
-        """The index of a link's transmit device for a network identifier; 0 if it has none."""
-        tunnel = forwarder.tunnel(number) if isinstance(forwarder, FastForwarder) else None
-        return 0 if tunnel is None else self.tunnels.index(tunnel)
+    def _find_tx_ifindex(self, forwarder: Forwarder, vni: int) -> int:
+        tunnel = forwarder.describe_tunnel(vni) if isinstance(forwarder, FastForwarder) else None
+        return 0 if tunnel is None else self.tx_devices.find_ifindex(tunnel)
 
-    def _rewire(self) -> None:
-        self.table.rewire()
-
-    def _follow_tunnels(self) -> None:
-        """Give every neighbour on an unencrypted fast link a transmit device."""
-        ourself = self.short(self.ourself)
-        ends = ((ourself, self.short(link.peer), link) for link in self._links.values() if link.link.established)
-        wanted = (link.tunnel(vni(one, other)) for one, other, link in ends if one is not None and other is not None)
-        self.tunnels.follow([tunnel for tunnel in wanted if tunnel is not None], self.table.tunnels_used())
-
-    def attach(self, sink: KernelSink) -> None:
-        """Set the receiver of frames that come up from the kernel, and begin to listen."""
-        self._sink = sink
-        self.loop.add_reader(self.kernel.ctl, self.read_upcalls)
-        self._lost = self.kernel.counts()["event-lost"]
-        self.table.outdated, self.table.relearn = sink.rewrite_tables, sink.learned
-        # The kernel reports an address only once, and may have done so to an earlier router.
-        self._read_addresses("locals")
-        self._learn()
-        self.probes.start()
-
-    def set_passwords(self, passwords: Sequence[bytes]) -> None:
-        """The router accepts these passwords from now on."""
-        self.probes.set_passwords(passwords)
-
-    def drop_peer(self, name: PeerName) -> None:
-        """A peer was removed from the mesh: forward nothing to it once its router is away."""
-        self.table.retention.revoke(name)
-        self.table.outdated()
+    # --- the interface of a data path ---
 
     def features(self) -> Mapping[str, str]:
-        """The features to announce, apart from `Overlays`."""
-        return {HEALTH_FEATURE: HEALTH}
+        return {HEALTH_FEATURE: "1"}
 
-    def now(self) -> float:
-        return self.loop.time()
-
-    def short(self, name: PeerName) -> int | None:
-        """The short id of a peer; None if it owns none."""
-        return self.table.short(name)
-
-    def port_of(self, params: ConnectionParams) -> int:
-        return port_of(params, self._port)
-
-    def carries(self, link: FastForwarder, source: PeerName, destination: PeerName) -> bool:
-        return not link.route.direct or (source == self.ourself and destination == link.peer)
-
-    def traffic(self, link: int) -> Traffic:
-        return self.kernel.traffic(link)
+    def attach(self, sink: KernelSink) -> None:
+        self._sink = sink
+        self.loop.add_reader(self.kernel.control_fd, self.read_upcalls)
+        self._lost_events = self.kernel.read_counts()["event-lost"]
+        self.table.on_outdated, self.table.on_relearned = sink.rewrite_tables, sink.learned
+        # The kernel reports an address only once, and may have reported it to the previous router.
+        self._learn_map("locals")
+        self._poll_kernel()
+        self._probes.run_round()
 
     def prepare(self, params: ConnectionParams, events: ForwarderEvents) -> FastForwarder:
         local, remote = params.local_address[0], params.remote_address[0]
-        if ":" in remote and not is_ours(params):
+        if ":" in remote and not is_weave_py(params):
             raise OverlayError("the underlay is IPv6")
-        if params.session_key is not None and self.ipsec is None:
-            raise OverlayError(f"encrypted without ESP: {self._no_ipsec}")
+        if params.session_key is not None and self._ipsec is None:
+            raise OverlayError(f"encrypted without ESP: {self._ipsec_problem}")
         if len(self._links) >= MAX_HOPS:
             raise OverlayError(f"{MAX_HOPS} links are carried by the kernel already")
         try:
-            device = self.kernel.device(self.port_of(params))
-            direct = params.features.get(DIRECT_FEATURE) == "1"
-            route = Route(Kind.FAST, host(remote), host(local), device, direct=direct)
-            return FastForwarder(self, params, events, route, self._session(params))
+            device = self.kernel.ensure_device(self.choose_port(params))
+            per_peer = params.features.get(PER_PEER_FEATURE) == "1"
+            route = Route(Kind.FAST, host(remote), host(local), device, per_peer=per_peer)
+            return FastForwarder(self, params, events, route, self._create_session(params))
         except (KernelError, IpsecError, OSError, ValueError) as error:
             raise OverlayError(str(error)) from error
 
-    def _session(self, params: ConnectionParams) -> Session | None:
-        """The encryption of a connection; None if it is unencrypted. Raises IpsecError."""
-        port = self.port_of(params)
-        if self.ipsec is not None:
-            self.ipsec.listen(port)
-        if self.ipsec is None or params.session_key is None:
+    def _create_session(self, params: ConnectionParams) -> EspSession | None:
+        """Return the encryption of a connection, or None if it is unencrypted. Raises IpsecError."""
+        if self._ipsec is None:
             return None
-        pair = Pair(params.local_address[0], params.remote_address[0], port)
-        return self.ipsec.session(pair, params.session_key, self.ourself, params.remote)
+        port, key = self.choose_port(params), params.session_key
+        self._ipsec.protect_port(port)
+        selector = Selector(params.local_address[0], params.remote_address[0], port)
+        return None if key is None else EspSession(self._ipsec, selector, key, key, self.ourself, params.remote)
 
     def report(self) -> Mapping[str, object]:
-        return {"Fastdp": describe_ebpf_path(self)}
+        section = describe_path(self, "programs", "", self.kernel.ports, self.kernel.adopted)
+        describe_programs(section, self, self.kernel, self.table, self.tx_devices, encrypted=self._ipsec is not None)
+        return {"Fastdp": section}
 
-    @property
-    def revision(self) -> object:
-        return [link.reason for link in self._links.values()]
+    def set_passwords(self, passwords: Sequence[bytes]) -> None:
+        self._probes.set_passwords(passwords)
 
-    def links(self) -> Sequence[FastForwarder]:
-        """All confirmed links, for status."""
-        return list(self._links.values())
+    def drop_peer(self, name: PeerName) -> None:
+        self.table.retention.revoke(name)
+        self.table.on_outdated()
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self.loop.remove_reader(self.kernel.control_fd)
+        self._probes.stop()
+        self.tx_devices.close()
+        self.kernel.close()
+
+    # --- calls from forwarders ---
+
+    def short_id(self, name: PeerName) -> int | None:
+        return self.table.short_id(name)
 
     def register(self, forwarder: FastForwarder) -> int:
-        """A link begins. Returns the index of its counters in the kernel."""
         self._links[forwarder.peer] = forwarder
-        return self.table.admit(forwarder.route.hop, forwarder.peer)
+        return self.table.admit_source(forwarder.route.next_hop, forwarder.peer)
 
     def unregister(self, forwarder: FastForwarder) -> None:
         if self._links.get(forwarder.peer) is forwarder:
             del self._links[forwarder.peer]
-        self.table.leave(forwarder.route.hop)
+        self.table.release_source(forwarder.route.next_hop)
 
-    def close(self) -> None:
-        """Close our sockets; the kernel continues to forward."""
-        if self._timer is not None:
-            self._timer.cancel()
-        self.loop.remove_reader(self.kernel.ctl)
-        self.probes.stop()
-        self.tunnels.close()
-        self.kernel.close()
+    def read_link_counters(self, index: int) -> LinkCounters:
+        return self.kernel.read_link_counters(index)
 
     # --- frames and events from the kernel ---
 
     def read_upcalls(self) -> None:
         """Handle a batch of the frames that the kernel has passed up."""
-        for _ in range(_BATCH_FRAMES):
+        for _ in range(BATCH_FRAMES):
             try:
-                data = os.read(self.kernel.ctl, _MAX_FRAME)
+                upcall = os.read(self.kernel.control_fd, MAX_FRAME_BYTES)
             except OSError:
                 return
-            if len(data) > UPCALL:
-                self._came_up(data)
+            if len(upcall) > UPCALL:
+                self._handle_upcall(*unpack_upcall(upcall), upcall[UPCALL:])
 
-    def _came_up(self, data: bytes) -> None:
-        assert self._sink is not None, "attach comes before the first packet"
-        reason, vni, remote = unpack_upcall(data)
-        frame = data[UPCALL:]
-        source, destination = (self.table.owners.get(short) for short in ends(vni))
-        if reason == Reason.HEARTBEAT and (reply := parse_probe_reply(frame)) is not None:
-            self.probes.handle_reply(ends(vni)[0], remote, *reply)
+    def _handle_upcall(self, reason: int, vni: int, sender: bytes, frame: bytes) -> None:
+        source_id, destination_id = split_vni(vni)
+        source, destination = self.table.owners.get(source_id), self.table.owners.get(destination_id)
+        if reason == UpcallReason.HEARTBEAT and (reply := parse_probe_reply(frame)) is not None:
+            self._probes.on_reply(source_id, sender, *reply)
         elif source is None:
             self.counts["unknown-peer"] += 1
-        elif reason == Reason.HEARTBEAT:
+        elif reason == UpcallReason.HEARTBEAT:
             link = self._links.get(source)
-            if link is None or link.route.hop != remote or not link.heard(frame):
+            if link is None or link.route.next_hop != sender or not link.on_heartbeat(frame):
                 self.counts["foreign-heartbeat"] += 1
-        elif reason == Reason.RELAY and destination is not None:
+        elif reason == UpcallReason.RELAY and destination is not None:
             self._sink.received(source, destination, frame)
-        elif reason in (Reason.FLOOD_SLEEVE, Reason.FLOOD_ALL):
-            self._sink.flooded(source, frame, served=reason == Reason.FLOOD_SLEEVE)
+        elif reason in (UpcallReason.FLOOD_SLEEVE, UpcallReason.FLOOD_ALL):
+            self._sink.flooded(source, frame, served=reason == UpcallReason.FLOOD_SLEEVE)
 
-    def _learn(self) -> None:
-        """Read the addresses that the kernel learned; if events were lost, compare with the whole table."""
-        self._timer = self.loop.call_later(_LEARN_INTERVAL_S, self._learn)
-        for port in self.kernel.lost():
-            self._renew(port)
-        self._follow_tunnels()
-        if not self._read_learned():
-            return  # The queue overflows only when others fill it.
-        lost = self.kernel.counts()["event-lost"]
-        if lost != self._lost:
-            self._lost = lost
-            for name in ("locals", "remotes"):
-                self._read_addresses(name)
+    def _poll_kernel(self) -> None:
+        """Repair devices, and read the MAC addresses that the kernel has learned."""
+        self._timer = self.loop.call_later(TIMING.kernel_poll, self._poll_kernel)
+        for port in self.kernel.list_lost_ports():
+            self._recreate_device(port)
+        self._reconcile_tx_devices()
+        learned = list(self.kernel.pop_learned_macs())
+        for mac, short_id in learned:
+            self._learn_mac(mac, short_id)
+        # The queue can only have overflowed if it was not empty. After an overflow, only the maps are complete.
+        if learned and (lost_events := self.kernel.read_counts()["event-lost"]) != self._lost_events:
+            self._lost_events = lost_events
+            self._learn_map("locals")
+            self._learn_map("remotes")
 
-    def _read_addresses(self, name: str) -> None:
-        """Learn all addresses in one of the kernel's maps."""
+    def _learn_map(self, name: str) -> None:
         for key in self.kernel.maps[name].all_keys():
-            value = self.kernel.maps[name].get(key)
-            if value is not None:
-                self._learned(key[:6], unpack_address(value)[1])
+            if (value := self.kernel.maps[name].get(key)) is not None:
+                self._learn_mac(key[:6], unpack_address(value)[1])
 
-    def _read_learned(self) -> bool:
-        """Read the addresses that the kernel learned since the last call. Returns whether there were any."""
-        learned = list(self.kernel.learned())
-        for mac, short in learned:
-            self._learned(mac, short)
-        return bool(learned)
+    def _learn_mac(self, mac: bytes, short_id: int) -> None:
+        peer = self.ourself if short_id == NO_SHORT_ID else self.table.owners.get(short_id)
+        if peer is not None:
+            self._sink.learned(mac, peer)
 
-    def _renew(self, port: int) -> None:
-        """Replace a device that was removed by another program."""
+    def _reconcile_tx_devices(self) -> None:
+        """Give every neighbour on an established, unencrypted link a transmit device."""
+        own_id, tunnels = self.short_id(self.ourself), []
+        for link in self._links.values():
+            if link.link.established and own_id is not None and (peer_id := self.short_id(link.peer)) is not None:
+                tunnels.append(link.describe_tunnel(vni(own_id, peer_id)))
+        self.tx_devices.reconcile(list(filter(None, tunnels)), self.table.list_used_tx_ifindexes())
+
+    def _recreate_device(self, port: int) -> None:
+        """Replace a VXLAN device that another program has removed."""
+        kernel = self.kernel
         try:
-            device, index = self.kernel.renew(port)
+            old_ifindex, new_ifindex = kernel.recreate_device(port)
         except KernelError as error:
             self.counts["device-error"] += 1
             if self.counts["device-error"] == 1:
@@ -282,17 +253,11 @@ class FastDataPath:
             return
         self.log.warning("the VXLAN device of UDP port %d was removed by another program, and is made again", port)
         for link in self._links.values():
-            if link.route.device == device:
-                link.route = link.route._replace(device=index)
-        self.table.start(self.kernel.sleeve, self.kernel.ctl_index, self.kernel.port)
-        self.table.moved(device, index)
-
-    def _learned(self, mac: bytes, short: int) -> None:
-        assert self._sink is not None, "called after attach"
-        peer = self.ourself if short == NO_SHORT else self.table.owners.get(short)
-        if peer is not None:
-            self._sink.learned(mac, peer)
+            if link.route.device == old_ifindex:
+                link.route = link.route._replace(device=new_ifindex)
+        self.table.write_config(kernel.sleeve_ifindex, kernel.control_ifindex, kernel.vxlan_ifindex)
+        self.table.replace_device(old_ifindex, new_ifindex)
 
 
-def _neighbour(forwarder: Forwarder) -> tuple[PeerName, Route] | None:
+def _resolve_link(forwarder: Forwarder) -> tuple[PeerName, Route] | None:
     return (forwarder.peer, forwarder.route) if isinstance(forwarder, FastForwarder) else None

@@ -1,29 +1,32 @@
-"""The report's `Fastdp`: links with their health, peers by short id, learned addresses, counters of dropped frames."""
+"""Builds the report's `Fastdp`: links and their health, peers by short id, learned MAC addresses, drop counters."""
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
-from fastdp.forwarder import FastForwarder
-from fastdp.ipsec import IpsecError, dropped_in_clear
-from fastdp.kernel import interface
-from fastdp.maps import DROPS, NO_SHORT, host_text, unpack_address
-from fastdp.transmit_devices import MAX_DEVICES
+from fastdp.forwarder import FastForwarder, VxlanDataPath
+from fastdp.ipsec import IpsecError, count_cleartext_drops
+from fastdp.kernel import AttachedPrograms, interface_name
+from fastdp.maps import DROPS, NO_SHORT_ID, format_host, unpack_address
+from fastdp.table import KernelTable
+from fastdp.transmit_devices import MAX_DEVICES, TransmitPool
 from linux.netlink.xfrm import State
 from mesh.base.names import format_peer_name
 
 if TYPE_CHECKING:
-    from fastdp.datapath import FastDataPath
-    from fastdp.per_peer import DirectDataPath
-_SHOWN_ADDRESSES = 1000
+    from fastdp.report_types import EspReport, FastdpLink, FastdpMac, FastdpReport, SecurityAssociation
+
+_MAX_MACS_PER_MAP = 1000
 
 
-def describe_per_peer_path(path: "DirectDataPath") -> dict[str, Any]:
+def describe_path(path: VxlanDataPath, mode: str, problem: str, ports: list[int], adopted: bool) -> "FastdpReport":
+    """Return the fields that both VXLAN data paths have. Those of the eBPF programs are empty."""
     return {
-        "Mode": "a device per peer",
-        "Problem": path.problem,
-        "Ports": path.ports,
+        "Mode": mode,
+        "Problem": problem,
+        "Ports": ports,
         "MTU": path.mtu,
-        "Adopted": path.adopted,
-        "Links": [_link(link) for link in path.links()] or None,
+        "Adopted": adopted,
+        "Links": [_describe_link(link) for link in path.links()] or None,
         "Peers": None,
         "MACs": None,
         "Transmit": None,
@@ -33,62 +36,60 @@ def describe_per_peer_path(path: "DirectDataPath") -> dict[str, Any]:
     }
 
 
-def describe_ebpf_path(path: "FastDataPath") -> dict[str, Any]:
-    kernel = path.kernel
-    counts = kernel.counts()
-    return {
-        "Mode": "programs",
-        "Problem": "",
-        "Ports": kernel.ports,
-        "MTU": path.mtu,
-        "Adopted": kernel.adopted,
-        "Links": [_link(link) for link in path.links()] or None,
-        "Peers": [
-            {
-                "ShortID": short,
-                "Name": "" if owner is None else format_peer_name(owner),
-                "Path": route.kind.name.lower(),
-                "Hop": host_text(route.hop) if any(route.hop) else "",
-                "Device": interface(route.wired) if route.wired else "",
-                "Retained": route.retained,
-            }
-            for short, owner, route in path.table.shown()
-        ]
-        or None,
-        "MACs": _addresses(path) or None,
-        "Transmit": {"Devices": len(path.tunnels.indices()), "Limit": MAX_DEVICES, "Problem": path.tunnels.problem},
-        "Bypass": kernel.passing() or None,
-        "Counts": {name: number for name, number in sorted((counts + path.counts).items()) if number},
-        "Drops": {name: counts[name] for name in DROPS} | (dropped_in_clear() if path.ipsec is not None else {}),
-    }
+def describe_programs(
+    report: "FastdpReport",
+    path: VxlanDataPath,
+    kernel: AttachedPrograms,
+    table: KernelTable,
+    pool: TransmitPool,
+    *,
+    encrypted: bool,
+) -> None:
+    """Fill in the fields of the eBPF programs."""
+    counts = kernel.read_counts()
+    report["Peers"] = [
+        {
+            "ShortID": short_id,
+            "Name": "" if owner is None else format_peer_name(owner),
+            "Path": route.kind.name.lower(),
+            "Hop": format_host(route.next_hop) if any(route.next_hop) else "",
+            "Device": interface_name(route.tx_ifindex) if route.tx_ifindex else "",
+            "Retained": route.retained,
+        }
+        for short_id, owner, route in table.list_entries()
+    ] or None
+    report["MACs"] = list(_describe_macs(path, kernel, table)) or None
+    report["Transmit"] = {"Devices": len(pool.list_ifindexes()), "Limit": MAX_DEVICES, "Problem": pool.problem}
+    report["Bypass"] = kernel.list_bypass_ports() or None
+    report["Counts"] = dict(sorted((counts + path.counts).items()))
+    report["Drops"] = {name: counts[name] for name in DROPS} | (count_cleartext_drops() if encrypted else {})
 
 
-def _link(link: FastForwarder) -> dict[str, Any]:
+def _describe_link(link: FastForwarder) -> "FastdpLink":
     return {
         "Peer": format_peer_name(link.peer),
-        "Address": host_text(link.route.hop),
+        "Address": format_host(link.route.next_hop),
         "Established": link.link.established,
-        "Reason": link.link.trouble,
+        "Reason": link.reason,
         "PathMTU": link.link.path_mtu or 0,
-        "Needs": link.link.needs,
-        "Changes": link.link.changes,
-        "ESP": _esp(link),
-        "Counts": dict(sorted(link.traffic().items())),
+        "Needs": link.link.required_mtu,
+        "Changes": link.link.health_changes,
+        "ESP": _describe_esp(link),
+        "Counts": dict(sorted(link.read_counts().items())),
     }
 
 
-def _esp(link: FastForwarder) -> dict[str, Any] | None:
-    """The security associations of an encrypted link, with the kernel's counters."""
+def _describe_esp(link: FastForwarder) -> "EspReport | None":
     if link.esp is None:
         return None
     try:
-        inward, outward = link.esp.found()
+        inbound, outbound = link.esp.read_associations()
     except IpsecError as error:
         return {"Problem": str(error)}
-    return {"In": _association(inward), "Out": _association(outward)}
+    return {"In": _describe_association(inbound), "Out": _describe_association(outbound)}
 
 
-def _association(state: State | None) -> dict[str, Any] | None:
+def _describe_association(state: State | None) -> "SecurityAssociation | None":
     if state is None:
         return None
     return {
@@ -100,23 +101,16 @@ def _association(state: State | None) -> dict[str, Any] | None:
     }
 
 
-def _addresses(path: "FastDataPath") -> list[dict[str, Any]]:
-    found = []
-    now = path.now()
+def _describe_macs(path: VxlanDataPath, kernel: AttachedPrograms, table: KernelTable) -> Iterator["FastdpMac"]:
+    now = path.loop.time()
     for name in ("locals", "remotes"):
-        one = path.kernel.maps[name]
-        for key in one.first_keys(_SHOWN_ADDRESSES):
-            value = one.get(key)
-            if value is None:
-                continue
-            seen, short = unpack_address(value)
-            peer = path.ourself if name == "locals" else path.table.owners.get(short)
-            found.append(
-                {
+        for key in kernel.maps[name].first_keys(_MAX_MACS_PER_MAP):
+            if (value := kernel.maps[name].get(key)) is not None:
+                last_seen, short_id = unpack_address(value)
+                peer = path.ourself if name == "locals" else table.owners.get(short_id)
+                yield {
                     "Mac": key[:6].hex(":"),
                     "Name": "" if peer is None else format_peer_name(peer),
-                    "ShortID": None if short == NO_SHORT else short,
-                    "Age": round(max(0.0, now - seen), 1),
+                    "ShortID": None if short_id == NO_SHORT_ID else short_id,
+                    "Age": round(max(0.0, now - last_seen), 1),
                 }
-            )
-    return found

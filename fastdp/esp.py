@@ -1,7 +1,7 @@
-"""Keys of encrypted links: derivation, the message that agrees on them, and the length that ESP adds to a packet.
+"""The sans-IO part of IPsec: key derivation, the key exchange message, and the overhead of ESP.
 
-Each side chooses a nonce and derives the key of what it receives, then sends nonce and SPI to the peer in one control
-message. AES-256-GCM (RFC 4106) with extended sequence numbers, transport mode. No sockets, no randomness.
+Each end chooses a nonce, derives the key for what it receives, and sends nonce and SPI to the peer in one control
+message. The cipher is AES-256-GCM (RFC 4106) with extended sequence numbers, in transport mode.
 Source: docs/protocol/vxlan.md, "ESP"; HKDF: RFC 5869.
 """
 
@@ -17,41 +17,41 @@ _HASH = hashlib.sha256
 # Nonce, SPI, padding.
 _BODY = struct.Struct(">32sI28x")
 _NAME = struct.Struct(">Q")
-# Lengths: SPI and sequence number, IV, check value, two octets of trailer; the payload is padded to a multiple of 4.
-_HEADER, _IV, _CHECK, _TRAILER, _BLOCK = 8, 8, 16, 2, 4
-# The most octets that ESP adds to a packet.
-MAX_OVERHEAD_BYTES = _HEADER + _IV + _BLOCK - 1 + _TRAILER + _CHECK
+# Bytes of SPI and sequence number, IV, integrity check value and trailer. The payload is padded to a multiple of 4.
+_HEADER, _IV, _ICV, _TRAILER, _BLOCK = 8, 8, 16, 2, 4
+# The most bytes that ESP adds to a packet.
+MAX_OVERHEAD_BYTES = _HEADER + _IV + _BLOCK - 1 + _TRAILER + _ICV
 _UDP_AND_VXLAN = 8 + 8 + 14
 
 
 class BodyError(Exception):
-    """A peer's message about its key is malformed."""
+    """A peer's key exchange message is malformed."""
 
 
-def key(session_key: bytes, nonce: bytes, receiver: PeerName) -> bytes:
-    """Key and salt, 36 octets, for packets sent to `receiver`."""
+def derive_key(session_key: bytes, nonce: bytes, receiver: PeerName) -> bytes:
+    """Return key and salt, 36 bytes, for packets sent to `receiver`."""
     extracted = hmac.digest(nonce, session_key, _HASH)
-    block, made = b"", b""
-    for number in range(1, -(-KEY_BYTES // len(extracted)) + 1):
-        block = hmac.digest(extracted, block + _NAME.pack(receiver) + bytes((number,)), _HASH)
-        made += block
-    return made[:KEY_BYTES]
+    block, output = b"", b""
+    for counter in range(1, -(-KEY_BYTES // len(extracted)) + 1):
+        block = hmac.digest(extracted, block + _NAME.pack(receiver) + bytes((counter,)), _HASH)
+        output += block
+    return output[:KEY_BYTES]
 
 
-def body(nonce: bytes, spi: int) -> bytes:
-    """The control message that tells our nonce and SPI."""
+def pack_body(nonce: bytes, spi: int) -> bytes:
+    """Return the control message that announces our nonce and SPI."""
     return _BODY.pack(nonce, spi)
 
 
 def unpack_body(payload: bytes) -> tuple[bytes, int]:
-    """(nonce, SPI). Raises BodyError."""
+    """Return nonce and SPI. Raises BodyError."""
     if len(payload) != _BODY.size:
-        raise BodyError(f"the peer's key message has {len(payload)} octets instead of {_BODY.size}")
+        raise BodyError(f"the peer's key message has {len(payload)} bytes instead of {_BODY.size}")
     nonce, spi = _BODY.unpack(payload)
     return nonce, spi
 
 
-def overhead(mtu: int) -> int:
-    """The octets that ESP adds to the packet of the longest frame; `mtu` is that of the frame's content."""
+def packet_overhead(mtu: int) -> int:
+    """Return the bytes that ESP adds to the packet of the longest frame on a bridge with this MTU."""
     padding = -(mtu + _UDP_AND_VXLAN + _TRAILER) % _BLOCK
-    return _HEADER + _IV + padding + _TRAILER + _CHECK
+    return _HEADER + _IV + padding + _TRAILER + _ICV

@@ -1,5 +1,6 @@
-"""The fast data path on one connection: its state machine, heartbeats, and frames that do not come from the bridge.
+"""fastdp on one connection: the I/O around `FastLink`, and the base class of the two VXLAN data paths.
 
+The kernel sends the bridge's frames by itself. A forwarder sends heartbeats, and the few frames that come from Python.
 Source: docs/protocol/vxlan.md, "Heartbeats".
 """
 
@@ -7,85 +8,106 @@ import asyncio
 import contextlib
 import errno
 import logging
+from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Mapping
-from typing import Protocol
+from collections.abc import Mapping, Sequence
 
 from fastdp import udp
-from fastdp.codec import Cause, Control, heartbeat, packet
-from fastdp.esp import BodyError, overhead
-from fastdp.ipsec import IpsecError, Session
+from fastdp.codec import ControlTag, encode_heartbeat, encode_packet
+from fastdp.esp import BodyError, packet_overhead
+from fastdp.ipsec import EspSession, IpsecError
 from fastdp.kernel import KernelError
 from fastdp.link import FastLink
-from fastdp.maps import Route, Traffic, host_text
+from fastdp.maps import LinkCounters, Route, format_host
 from fastdp.transmit_devices import Tunnel
 from mesh.base.interfaces import AttrValue, ConnectionParams, OverlayError
 from mesh.base.names import PeerName, peer_label
-from mesh.base.timers import Alarm
+from mesh.base.timers import LinkTimer
 from mesh.overlay.interfaces import ForwarderEvents, LinkTraffic
 
+# The handshake feature of a peer that understands HEALTH messages, which every weave_py router does.
 HEALTH_FEATURE = "FastdpHealth"
-# The feature of a peer that accepts from a neighbour only frames which that neighbour captured for it.
-DIRECT_FEATURE = "FastdpDirect"
-HEALTH = "1"
+# The feature of a peer with per-peer VXLAN: from a neighbour it accepts only frames that the neighbour captured for it.
+PER_PEER_FEATURE = "FastdpDirect"
+# The most frames to read in one turn of the event loop, and the buffer for one of them.
+BATCH_FRAMES, MAX_FRAME_BYTES = 64, 65536 + 64
 
 
-class LinkPath(Protocol):
-    """The data path, as its links use it."""
+class VxlanDataPath(ABC):
+    """What the eBPF and the per-peer data path share. `port` is our mesh port, and `mtu` the bridge's, in bytes."""
 
-    ourself: PeerName
-    loop: asyncio.AbstractEventLoop
-    log: logging.Logger
-    mtu: int
+    name = "fastdp"
 
-    def now(self) -> float: ...
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, ourself: PeerName, port: int, mtu: int, log: logging.Logger
+    ) -> None:
+        self.loop = loop
+        self.ourself = ourself
+        self.mtu = mtu
+        self.log = log
+        self.counts: Counter[str] = Counter()
+        self._mesh_port = port
+        self._links: dict[PeerName, FastForwarder] = {}
+        self._timer: asyncio.TimerHandle | None = None
 
-    def short(self, name: PeerName) -> int | None: ...
+    @property
+    def revision(self) -> object:
+        return [link.reason for link in self._links.values()]
 
-    def port_of(self, params: ConnectionParams) -> int: ...
+    def links(self) -> Sequence["FastForwarder"]:
+        return list(self._links.values())
 
-    def carries(self, link: "FastForwarder", source: PeerName, destination: PeerName) -> bool:
-        """Whether a link may carry frames that `source` captured for `destination`."""
+    def choose_port(self, params: ConnectionParams) -> int:
+        """Return the UDP port of a connection: one above the mesh port of the end that accepted it."""
+        return (params.remote_address[1] if params.outbound else self._mesh_port) + 1
 
+    @abstractmethod
+    def short_id(self, name: PeerName) -> int | None:
+        """Return the short id of a peer, or None if it owns none."""
+
+    @abstractmethod
     def register(self, forwarder: "FastForwarder") -> int:
-        """A link begins. Returns the index of its counters. Raises KernelError."""
+        """Add a link, and return the index of its counters. Raises KernelError."""
 
+    @abstractmethod
     def unregister(self, forwarder: "FastForwarder") -> None: ...
 
-    def traffic(self, link: int) -> Traffic:
-        """The kernel's counters with this index."""
+    @abstractmethod
+    def read_link_counters(self, index: int) -> LinkCounters: ...
 
 
 class FastForwarder:
-    """The fast data path on one connection (`mesh.overlay.interfaces.Forwarder`, `LinkEffects`); `esp` if encrypted."""
+    """fastdp on one connection (`mesh.overlay.interfaces.Forwarder`, `FastLinkEffects`). `esp` is set if encrypted."""
 
     def __init__(
         self,
-        path: LinkPath,
+        path: VxlanDataPath,
         params: ConnectionParams,
         events: ForwarderEvents,
         route: Route,
-        esp: Session | None = None,
+        esp: EspSession | None = None,
     ) -> None:
         self._path = path
         self._events = events
         self.peer = params.remote
         self.route = route
-        self.port = port = path.port_of(params)
-        self._v6 = ":" in params.remote_address[0]
-        self._target = f"[{params.remote_address[0]}]:{port}" if self._v6 else f"{params.remote_address[0]}:{port}"
+        self.port = port = path.choose_port(params)
+        remote = params.remote_address[0]
+        self._v6 = ":" in remote
+        self._endpoint = f"[{remote}]:{port}" if self._v6 else f"{remote}:{port}"
         self._label = peer_label(params.remote, params.remote_nickname)
         self._uid = params.connection_uid
         self.esp = esp
-        self._more = 0 if esp is None else overhead(path.mtu)
-        added = None if esp is None else self._more
+        self.cipher = "" if esp is None else "IPsec"
+        self._esp_overhead = None if esp is None else packet_overhead(path.mtu)
         self.link = FastLink(
-            self, params.connection_uid, path.mtu, ours=is_ours(params), port=port, v6=self._v6, esp=added
-        )
+            self, self._uid, path.mtu, weave_py=is_weave_py(params), port=port, v6=self._v6,
+            esp_overhead=self._esp_overhead,
+        )  # fmt: skip
         self.counts: Counter[str] = Counter()
-        self._before = Traffic()
-        self._socket = udp.connected(params.local_address[0], params.remote_address[0], port)
-        self._alarm = Alarm(path.loop, self.link)
+        self._counters_at_start = LinkCounters()
+        self._socket = udp.connect_socket(params.local_address[0], remote, port)
+        self._timer = LinkTimer(path.loop, self.link)
         self._stopped = False
 
     # --- calls from the data path selection ---
@@ -94,40 +116,35 @@ class FastForwarder:
         if self._stopped or self.link.confirmed:
             return
         try:
-            key = None if self.esp is None else self.esp.open()
+            key_message = None if self.esp is None else self.esp.open()
             self.route = self.route._replace(link=self._path.register(self))
         except (KernelError, IpsecError) as error:
             self._events.failed(OverlayError(str(error)))
             return
-        self._before = self._path.traffic(self.route.link)
-        self.link.confirm(self._path.now())
-        if key is not None:
-            self._events.send_control(Control.INIT_SA_REMOTE, key)
-        self._alarm.arm()
+        self._counters_at_start = self._path.read_link_counters(self.route.link)
+        self.link.confirm(self._path.loop.time())
+        if key_message is not None:
+            self._events.send_control(ControlTag.INIT_SA_REMOTE, key_message)
+        self._timer.arm()
 
     def control_message(self, tag: int, payload: bytes) -> None:
         if self._stopped:
             return
-        if tag == Control.INIT_SA_REMOTE:
-            self._accept_key(payload)
-        else:
-            self.link.control(tag, payload, self._path.now())
-        self._alarm.arm()
-
-    def _accept_key(self, payload: bytes) -> None:
-        if self.esp is None:
-            return
-        try:
-            self.esp.accept(payload)
-        except (BodyError, IpsecError) as error:
-            self._events.failed(OverlayError(str(error)))
-        else:
-            self.link.keyed(self._path.now())
+        if tag != ControlTag.INIT_SA_REMOTE:
+            self.link.on_control(tag, payload, self._path.loop.time())
+        elif self.esp is not None:
+            try:
+                self.esp.install_outbound_key(payload)
+            except (BodyError, IpsecError) as error:
+                self._events.failed(OverlayError(str(error)))
+            else:
+                self.link.on_key_installed(self._path.loop.time())
+        self._timer.arm()
 
     def new_key(self, key: bytes) -> None:
         if self.esp is not None and not self._stopped:
             self.esp.key = key
-            self.renew_key()
+            self.rekey()
 
     def use_key(self) -> None:
         if self.esp is not None:
@@ -137,7 +154,7 @@ class FastForwarder:
         if self.esp is None or self._stopped:
             return 0
         try:
-            return sum(state.packets for state in self.esp.found() if state is not None)
+            return sum(state.packets for state in self.esp.read_associations() if state is not None)
         except IpsecError:
             return 0
 
@@ -146,7 +163,7 @@ class FastForwarder:
             return
         self._stopped = True
         self.link.stop()
-        self._alarm.stop()
+        self._timer.stop()
         self._socket.close()
         if self.link.confirmed:
             self._path.unregister(self)
@@ -154,114 +171,102 @@ class FastForwarder:
             self.esp.close()
 
     def accepts(self, source: PeerName, destination: PeerName) -> bool:
-        known = self._path.short(source) is not None and self._path.short(destination) is not None
-        return known and self._path.carries(self, source, destination)
+        if self.route.per_peer and (source, destination) != (self._path.ourself, self.peer):
+            return False
+        return self._path.short_id(source) is not None and self._path.short_id(destination) is not None
 
     def send(self, source: PeerName, destination: PeerName, frame: bytes, broadcast: bool) -> None:
-        """Send a frame that did not reach the kernel's programs by way of the bridge."""
-        origin, target = self._path.short(source), self._path.short(destination)
-        if self._stopped or origin is None or target is None:
+        source_id, destination_id = self._path.short_id(source), self._path.short_id(destination)
+        flooded_unicast = broadcast and not frame[0] & 1
+        if self._stopped or source_id is None or destination_id is None:
             self.counts["no-short-id"] += 1
-        elif self._send(packet(origin, target, frame), flooded=broadcast and not frame[0] & 1) is None:
+        elif self._send_packet(encode_packet(source_id, destination_id, frame), flooded_unicast) is None:
             self.counts["frames-out"] += 1
             self.counts["bytes-out"] += len(frame)
         else:
             self.counts["over-path-mtu"] += 1
 
-    def tunnel(self, number: int) -> Tunnel | None:
-        """The transmit device that this link needs for a network identifier; None if it cannot have one."""
-        if self._v6 or self.esp is not None:
-            return None
-        return Tunnel(host_text(self.route.local), host_text(self.route.hop), self.port, number)
-
     def attrs(self) -> Mapping[str, AttrValue]:
-        attrs: dict[str, AttrValue] = {"name": "fastdp", "mtu": self._path.mtu}
+        attrs: dict[str, AttrValue] = {"name": self._path.name, "mtu": self._path.mtu}
         return attrs if self.esp is None else {**attrs, "encrypted": True}
 
     @property
     def reason(self) -> str:
-        return self.link.trouble
-
-    @property
-    def cipher(self) -> str:
-        return "" if self.esp is None else "IPsec"
+        return self.link.reason
 
     def read_traffic(self) -> LinkTraffic:
-        counts = self.traffic()
+        counts = self.read_counts()
         # Every VXLAN packet carries one frame.
         frames = counts["frames-in"], counts["frames-out"]
         return LinkTraffic(counts["bytes-in"], counts["bytes-out"], *frames, *frames)
 
-    def traffic(self) -> Counter[str]:
-        """Frames and bytes since the link began, and errors. Links to one address are counted together."""
-        carried = self._path.traffic(self.route.link).since(self._before)
-        return self.counts + Counter({name.replace("_", "-"): number for name, number in carried._asdict().items()})
+    # --- calls from the data path ---
 
-    def bar(self, cause: Cause) -> None:
-        """Forbid the use of this link for a reason, or allow it again with None."""
-        self.link.bar(cause)
+    def read_counts(self) -> Counter[str]:
+        """Return frames, bytes and errors since the link began. Links to the same address are counted together."""
+        counters = self._path.read_link_counters(self.route.link).since(self._counters_at_start)
+        return self.counts + Counter({name.replace("_", "-"): count for name, count in counters._asdict().items()})
+
+    def describe_tunnel(self, vni: int) -> Tunnel | None:
+        """Return the parameters of this link's transmit device for a VNI, or None if the link cannot have one."""
+        if self._v6 or self.esp is not None:
+            return None
+        return Tunnel(format_host(self.route.local), format_host(self.route.next_hop), self.port, vni)
+
+    def on_heartbeat(self, frame: bytes) -> bool:
+        """Handle a special frame from the peer. Return whether it was a heartbeat of this connection."""
+        valid = not self._stopped and self.link.on_heartbeat(frame, self._path.loop.time())
+        self._timer.arm()
+        return valid
+
+    def on_probe_reply(self) -> None:
+        if not self._stopped:
+            self.link.on_probe_reply(self._path.loop.time())
+            self._timer.arm()
 
     # --- effects of the link's state machine ---
 
-    def beat(self, heard: bool | None) -> int | None:
-        ourself, peer = self._path.short(self._path.ourself), self._path.short(self.peer)
-        if ourself is None or peer is None:
+    def send_heartbeat(self, receiving: bool | None) -> int | None:
+        own_id, peer_id = self._path.short_id(self._path.ourself), self._path.short_id(self.peer)
+        if own_id is None or peer_id is None:
             self.counts["no-short-id"] += 1
             return None
-        return self._send(packet(ourself, peer, heartbeat(self._uid, self._path.mtu, heard)))
+        return self._send_packet(encode_packet(own_id, peer_id, encode_heartbeat(self._uid, self._path.mtu, receiving)))
 
     def send_control(self, tag: int, payload: bytes) -> None:
         self._events.send_control(tag, payload)
 
-    def established(self) -> None:
+    def on_established(self) -> None:
         self._events.established()
 
-    def healthy(self, health: bool) -> None:
-        if health:
-            self._log("works again")
-        else:
-            self._log("on hold: %s", self.link.trouble)
-        self._events.healthy(health)
+    def on_health_changed(self, healthy: bool) -> None:
+        self._log_event("works again" if healthy else f"on hold: {self.link.reason}")
+        self._events.healthy(healthy)
 
-    def fits_again(self) -> None:
-        """Make the kernel forget a small path MTU, which it would otherwise use for ten minutes."""
-        if self._path_mtu() < self.link.needs:
+    def on_mtu_recovered(self) -> None:
+        """Flush the kernel's cached path MTU, which it would otherwise use for ten minutes."""
+        if self._read_path_mtu() < self.link.required_mtu:
             with contextlib.suppress(OSError):
-                udp.FLUSH[self._v6].write_text("1")
+                udp.ROUTE_FLUSH[self._v6].write_text("1")
 
-    def renew_key(self) -> None:
+    def rekey(self) -> None:
         if self.esp is None:
             return
         try:
-            self._events.send_control(Control.INIT_SA_REMOTE, self.esp.renew())
+            self._events.send_control(ControlTag.INIT_SA_REMOTE, self.esp.create_inbound_key())
         except IpsecError as error:
-            self._log("%s", error)
-
-    def heard(self, frame: bytes) -> bool:
-        """Handle a special frame from the peer; returns whether it was a heartbeat of this connection."""
-        valid = not self._stopped and self.link.heartbeat(frame, self._path.now())
-        self._alarm.arm()
-        return valid
-
-    def probe_answered(self) -> None:
-        """The peer's kernel has returned a probe."""
-        if not self._stopped:
-            self.link.probe_answered(self._path.now())
-            self._alarm.arm()
+            self._log_event(str(error))
 
     # --- socket ---
 
-    def _send(self, data: bytes, *, flooded: bool = False) -> int | None:
-        """Send a packet. Returns the path MTU if that is too small, else None; other errors are counted.
-
-        `flooded`: it is a copy of a flooded unicast frame.
-        """
+    def _send_packet(self, packet: bytes, flooded_unicast: bool = False) -> int | None:
+        """Send a packet. Return the path MTU if that is too small, else None. Other errors are only counted."""
         for attempt in range(2):
             try:
-                self._socket.sendmsg([data], [udp.FLOOD_TTL[self._v6]] if flooded else [])
+                self._socket.sendmsg([packet], [udp.FLOOD_MARK[self._v6]] if flooded_unicast else [])
             except OSError as error:
                 if error.errno == errno.EMSGSIZE:
-                    return self._path_mtu()
+                    return self._read_path_mtu()
                 # The first error may belong to an earlier packet.
                 if attempt:
                     self.counts[errno.errorcode.get(error.errno or 0, "send-error")] += 1
@@ -269,19 +274,14 @@ class FastForwarder:
                 break
         return None
 
-    def _path_mtu(self) -> int:
-        """The path MTU in octets of IP packet. The kernel's value does not include what ESP adds."""
-        return udp.path_mtu(self._socket) + self._more
+    def _read_path_mtu(self) -> int:
+        """Return the path MTU in bytes of the outer IP packet. The kernel's value excludes what ESP adds."""
+        return udp.read_path_mtu(self._socket) + (self._esp_overhead or 0)
 
-    def _log(self, text: str, *values: object) -> None:
-        self._path.log.info("fastdp ->[%s|%s]: " + text, self._target, self._label, *values)
-
-
-def is_ours(params: ConnectionParams) -> bool:
-    """Whether the peer runs this project."""
-    return params.features.get(HEALTH_FEATURE) == HEALTH
+    def _log_event(self, text: str) -> None:
+        self._path.log.info("fastdp ->[%s|%s]: %s", self._endpoint, self._label, text)
 
 
-def port_of(params: ConnectionParams, own: int) -> int:
-    """The UDP port of a connection: one above the mesh port of the side that accepted it; `own` is our mesh port."""
-    return (params.remote_address[1] if params.outbound else own) + 1
+def is_weave_py(params: ConnectionParams) -> bool:
+    """Return whether the peer runs weave_py rather than Weave Net."""
+    return params.features.get(HEALTH_FEATURE) == "1"

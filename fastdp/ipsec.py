@@ -1,9 +1,9 @@
-"""Encrypts links in the kernel: security associations, policies, and packet rules that drop unencrypted frames.
+"""Encrypts links with IPsec in the kernel (XFRM): security associations, policies, and rules that drop cleartext.
 
-For each pair of hosts and UDP port, a policy in each direction demands ESP before the first packet: outgoing packets
+For each pair of hosts and UDP port, a policy in each direction demands ESP before the first packet. Outgoing packets
 are dropped until the peer's key is known. The policies select by port, so unlike Weave Net 2.8's they need no mark and
-do not depend on packet rules. The rules, in table `inet weave_esp`, in turn work without the policies. Associations of
-an ended link stay until the kernel's forwarding table has dropped the peer. Source: docs/protocol/vxlan.md, "ESP".
+do not depend on packet rules. The rules, in table `inet weave_esp`, in turn work without the policies. The associations
+of an ended link stay until the kernel's table has dropped the peer. Source: docs/protocol/vxlan.md, "ESP".
 """
 
 import contextlib
@@ -15,7 +15,7 @@ from ipaddress import ip_address
 from typing import NamedTuple
 
 from fastdp import esp
-from fastdp.retention import GRACE_S
+from fastdp.timing import TIMING
 from linux.netlink.xfrm import Direction, Policy, State, Xfrm, XfrmError
 from linux.nft import readback
 from linux.nft.elements import Key
@@ -29,125 +29,165 @@ TABLE = "weave_esp"
 REQID = 0x77656176
 # The mark of Weave Net 2.8's policies: value and mask.
 OLD_MARK = (0x20000, 0x20000)
-# How long associations of an ended link are kept at least, and the interval at which that is checked again.
-_KEPT_S = GRACE_S + 1.0
-# Seconds between two checks that policies and associations exist.
-_LOOK_S = 10.0
+# How long the associations of an ended link are kept at least, and the interval at which that is checked again.
+_LINGER_S = TIMING.grace + 1.0
 _PORTS, _PEERS = "ports", {4: "peers", 6: "peers6"}
 _KEYS = {4: Key.IPV4, 6: Key.IPV6}
-_ENDS = {Hook.INPUT: {4: Field.SOURCE4, 6: Field.SOURCE6}, Hook.OUTPUT: {4: Field.DESTINATION4, 6: Field.DESTINATION6}}
+_PEER_FIELDS = {
+    Hook.INPUT: {4: Field.SOURCE4, 6: Field.SOURCE6},
+    Hook.OUTPUT: {4: Field.DESTINATION4, 6: Field.DESTINATION6},
+}
 _NOBODY = PeerName(0)
-_CLEAR = {Hook.INPUT: came_in_clear(), Hook.OUTPUT: goes_in_clear()}
+_IS_CLEARTEXT = {Hook.INPUT: came_in_clear(), Hook.OUTPUT: goes_in_clear()}
 
 
 class IpsecError(Exception):
-    """The kernel cannot encrypt; the text is one line for people."""
+    """The kernel cannot encrypt. The message is one line for people."""
 
 
-class Pair(NamedTuple):
-    """Selects packets: from one host to a UDP port of another."""
+class Selector(NamedTuple):
+    """A traffic selector: the packets between two hosts to one UDP port."""
 
     local: str
     remote: str
     port: int
 
-    def inward(self) -> Policy:
-        """The policy for arriving packets: any of our associations."""
+    def inbound(self) -> Policy:
+        """Return the policy for incoming packets, which accepts any of our associations."""
         return Policy(Direction.IN, self.remote, self.local, self.port, 0, REQID)
 
-    def outward(self, spi: int) -> Policy:
-        """The policy for outgoing packets: this association, or with 0 any of ours.
-
-        Without an association packets are dropped.
-        """
+    def outbound(self, spi: int) -> Policy:
+        """Return the policy for outgoing packets: they use this association (0: any of ours), or are dropped."""
         return Policy(Direction.OUT, self.local, self.remote, self.port, spi, REQID)
 
     def policies(self, spi: int) -> tuple[Policy, Policy]:
-        return self.inward(), self.outward(spi)
+        return self.inbound(), self.outbound(spi)
 
 
 @dataclass(slots=True, eq=False)
-class Session:
-    """The associations of one connection, latest last, and the operations that its link needs.
+class EspSession:
+    """The security associations of one connection; the latest inbound one is last. All methods raise IpsecError.
 
-    Own keys are derived from `key`, the session key. `peer_key` is the session key from which the peer derives the keys
-    that it announces; the two differ for a moment while the session key is renewed. All methods raise IpsecError.
+    Our keys are derived from `key`, the session key, and the peer's from `peer_key`. The two differ for a moment during
+    rekeying.
     """
 
     ipsec: "Ipsec"
-    pair: Pair
+    selector: Selector
     key: bytes = b""
     peer_key: bytes = b""
     ourself: PeerName = _NOBODY
     peer: PeerName = _NOBODY
-    inward: list[State] = field(default_factory=list)
-    outward: State | None = None
+    inbound: list[State] = field(default_factory=list)
+    outbound: State | None = None
     ended: bool = False
 
     def open(self) -> bytes:
-        """Block unencrypted packets from now on, and all packets until `accept`. Returns the message to the peer."""
-        self.ipsec.open(self)
-        return self.renew()
+        """Block cleartext, and hold back packets until the peer's key is known. Return the message for the peer."""
+        self.ipsec.add_session(self)
+        return self.create_inbound_key()
 
-    def renew(self) -> bytes:
-        """Make a new key for packets sent to us. Returns the message to the peer."""
-        return self.ipsec.announce(self)
+    def create_inbound_key(self) -> bytes:
+        """Create a key for incoming packets, and return the message for the peer. The current key stays valid."""
+        xfrm, selector, nonce = self.ipsec.xfrm, self.selector, secrets.token_bytes(esp.NONCE_BYTES)
+        with _translate_errors():
+            xfrm.set(selector.inbound())
+            spi = xfrm.allocate(selector.remote, selector.local, REQID)
+            state = State(selector.remote, selector.local, spi, REQID)
+            self.inbound.append(state)
+            xfrm.update(state, esp.derive_key(self.key, nonce, self.ourself))
+            self._prune_inbound()
+        return esp.pack_body(nonce, spi)
 
-    def accept(self, payload: bytes) -> None:
-        """Use the key in the peer's message. Also raises esp.BodyError."""
-        self.ipsec.accept(self, payload)
+    def _prune_inbound(self) -> None:
+        """Keep the latest association and one older one: the last that received packets, or else the first.
+
+        The peer may not know the newer ones, since its control connection can be interrupted together with the link.
+        """
+        *older, latest = self.inbound
+        if len(older) > 1:
+            used = [state for state in older if self._has_received(state)]
+            survivor = used[-1] if used else older[0]
+            for state in older:
+                if state is not survivor:
+                    self.ipsec.xfrm.remove(state)
+            self.inbound = [survivor, latest]
+
+    def _has_received(self, state: State) -> bool:
+        current = self.ipsec.xfrm.find(state)
+        return current is not None and current.packets > 0
+
+    def install_outbound_key(self, payload: bytes) -> None:
+        """Use the key in the peer's message for outgoing packets. Also raises esp.BodyError."""
+        nonce, spi = esp.unpack_body(payload)
+        state, previous = State(self.selector.local, self.selector.remote, spi, REQID), self.outbound
+        with _translate_errors():
+            self.ipsec.xfrm.add(state, esp.derive_key(self.peer_key, nonce, self.peer))
+            self.outbound = state
+            self.ipsec.set_outbound_spi(self.selector, spi)
+            if previous is not None:
+                self.ipsec.xfrm.remove(previous)
 
     def use_key(self) -> None:
-        """The peer has the session's new key, too; what it sealed by the one before comes for a while still."""
+        """Finish rekeying: the peer has the new session key too. Packets under the old one arrive for a while."""
         self.peer_key = self.key
-        self.ipsec.retire_keys(self)
+        self.ipsec.after_linger(self._remove_old_inbound)
+
+    def _remove_old_inbound(self) -> None:
+        *older, latest = self.inbound
+        if self._has_received(latest) and not self.ended:
+            for state in older:
+                self.ipsec.xfrm.remove(state)
+            self.inbound = [latest]
 
     def close(self) -> None:
-        """The link has ended."""
-        self.ipsec.close(self)
+        self.ipsec.end_session(self)
 
-    def found(self) -> tuple[State | None, State | None]:
-        """The associations with their counters, inbound and outbound; None where one is missing."""
-        return self.ipsec.found(self)
+    def read_associations(self) -> tuple[State | None, State | None]:
+        """Return the inbound and the outbound association with their counters, or None for one that is missing."""
+        states = (self.inbound[-1] if self.inbound else None, self.outbound)
+        with _translate_errors():
+            inbound, outbound = (None if state is None else self.ipsec.xfrm.find(state) for state in states)
+        return inbound, outbound
 
 
 @dataclass(slots=True)
-class _Held:
-    """The reason to keep a pair's policies: sessions, current or recently ended, and the SPI for outgoing packets."""
+class _SelectorState:
+    """The current and recently ended sessions that need a selector's policies, and the SPI for outgoing packets."""
 
-    sessions: list[Session] = field(default_factory=list)
+    sessions: list[EspSession] = field(default_factory=list)
     spi: int = 0
 
 
 def problem() -> str:
-    """Why the kernel cannot encrypt; empty if it can. Loads the kernel modules, so that no link waits for them."""
+    """Return why the kernel cannot encrypt, or "". This loads the kernel modules, so that no link waits for them."""
     probe = State("127.0.0.1", "127.0.0.1", 0, REQID)
     try:
         with Xfrm() as xfrm:
-            made = State(probe.source, probe.target, xfrm.allocate(probe.source, probe.target, REQID), REQID)
+            state = State(probe.source, probe.target, xfrm.allocate(probe.source, probe.target, REQID), REQID)
             try:
-                xfrm.update(made, bytes(esp.KEY_BYTES))
+                xfrm.update(state, bytes(esp.KEY_BYTES))
             finally:
-                xfrm.remove(made)
+                xfrm.remove(state)
             xfrm.policies()
     except (XfrmError, OSError) as error:
         return str(error)
     return ""
 
 
-class Security(NamedTuple):
-    """Whether to encrypt links, except to `trusted` addresses. `problem`: why the kernel cannot."""
+class EncryptionPlan(NamedTuple):
+    """Whether links must be encrypted, except those to trusted addresses. `problem` is why the kernel cannot do it."""
 
-    wanted: bool
+    required: bool
     problem: str = ""
-    trusted: Callable[[str], bool] = lambda address: False
+    is_trusted: Callable[[str], bool] = lambda address: False
 
 
 class Ipsec:
     """All encrypted links of this host. `later` calls a function after some seconds. Raises IpsecError.
 
-    `served`: hosts that the kernel still forwards to; what the previous router set up for them is kept for as long.
-    `is_served`: whether that is still so for a host.
+    `served` lists the hosts that the kernel still forwards to. What the previous router set up for them is kept for as
+    long as `is_served` returns True.
     """
 
     def __init__(
@@ -160,237 +200,178 @@ class Ipsec:
         self._is_served = is_served
         self._later = later
         self._log = log
-        self._pairs: dict[Pair, _Held] = {}
+        self._selectors: dict[Selector, _SelectorState] = {}
         self._ports: set[int] = set()
-        with _errors():
-            self._xfrm = Xfrm()
-            _remove_old(self._xfrm)
-            self._adopt(frozenset(served))
+        with _translate_errors():
+            self.xfrm = Xfrm()
+            _remove_weave_net_state(self.xfrm)
+            self._adopt_state(frozenset(served))
             self._write_rules()
-        later(_LOOK_S, self._look)
+        later(TIMING.ipsec_check, self._restore_state)
 
-    def _look(self) -> None:
-        """Restore what was removed by other programs.
-
-        A silent link may have lost associations, and calls `announce` itself.
-        """
-        self._later(_LOOK_S, self._look)
+    def _restore_state(self) -> None:
+        """Restore policies and rules that other programs removed. A link that lost its associations rekeys itself."""
+        self._later(TIMING.ipsec_check, self._restore_state)
         try:
-            with _errors():
-                there = frozenset(self._xfrm.policies())
-                gone = [
-                    one for pair, held in self._pairs.items() for one in pair.policies(held.spi) if one not in there
-                ]
-                for policy in gone:
-                    self._xfrm.set(policy)
+            with _translate_errors():
+                installed = frozenset(self.xfrm.policies())
+                missing = [policy for policy in self._list_policies() if policy not in installed]
+                for policy in missing:
+                    self.xfrm.set(policy)
                 flushed = TABLE not in readback.tables()
                 if flushed:
                     self._write_rules()
         except IpsecError as error:
             self._log.error("unable to check the encryption: %s", error)
         else:
-            if gone or flushed:
+            if missing or flushed:
                 self._log.warning("another program removed IPsec policies or table inet %s: restored", TABLE)
 
-    def _adopt(self, served: frozenset[str]) -> None:
-        """Keep what the previous router left while the kernel still forwards by it, and remove the rest."""
-        mine = [policy for policy in self._xfrm.policies() if policy.reqid == REQID]
-        for policy in mine:
-            if policy.direction is Direction.OUT and policy.target in served:
-                pair = Pair(policy.source, policy.target, policy.port)
-                outward = State(pair.local, pair.remote, policy.spi, REQID) if policy.spi else None
-                self._pairs[pair] = _Held([Session(self, pair, outward=outward)], policy.spi)
-        kept = {policy for pair, held in self._pairs.items() for policy in pair.policies(held.spi)}
-        for policy in mine:
-            if policy not in kept:
-                self._xfrm.unset(policy)
-        for state in self._xfrm.states():
-            if state.reqid == REQID and not self._takes(state):
-                self._xfrm.remove(state)
-        for pair, held in self._pairs.items():
-            self._xfrm.set(pair.inward())
-            self._retire(held.sessions[0])
+    def _list_policies(self) -> list[Policy]:
+        return [policy for selector, entry in self._selectors.items() for policy in selector.policies(entry.spi)]
 
-    def _takes(self, state: State) -> bool:
-        """Whether an association belongs to a session that is kept."""
-        for pair, held in self._pairs.items():
-            if (state.source, state.target) == (pair.remote, pair.local):
-                held.sessions[0].inward.append(state)
+    def _adopt_state(self, served: frozenset[str]) -> None:
+        """Keep the previous router's state for the hosts that the kernel still forwards to, and remove the rest."""
+        own_policies = [policy for policy in self.xfrm.policies() if policy.reqid == REQID]
+        for policy in own_policies:
+            if policy.direction is Direction.OUT and policy.target in served:
+                selector = Selector(policy.source, policy.target, policy.port)
+                outbound = State(selector.local, selector.remote, policy.spi, REQID) if policy.spi else None
+                self._selectors[selector] = _SelectorState([EspSession(self, selector, outbound=outbound)], policy.spi)
+        needed = set(self._list_policies())
+        for policy in own_policies:
+            if policy not in needed:
+                self.xfrm.unset(policy)
+        for state in self.xfrm.states():
+            if state.reqid == REQID and not self._adopt_association(state):
+                self.xfrm.remove(state)
+        for selector, entry in self._selectors.items():
+            self.xfrm.set(selector.inbound())
+            self._retire_session(entry.sessions[0])
+
+    def _adopt_association(self, state: State) -> bool:
+        """Assign an inherited association to its session. Return False if it belongs to none."""
+        for selector, entry in self._selectors.items():
+            if (state.source, state.target) == (selector.remote, selector.local):
+                entry.sessions[0].inbound.append(state)
                 return True
-            if (state.source, state.target, state.spi) == (pair.local, pair.remote, held.spi):
+            if (state.source, state.target, state.spi) == (selector.local, selector.remote, entry.spi):
                 return True
         return False
 
     # --- links ---
 
     def protects(self, remote: str) -> bool:
-        """Whether unencrypted packets to and from this host are blocked."""
-        return any(pair.remote == remote for pair in self._pairs)
+        """Return whether cleartext to and from this host is blocked."""
+        return any(selector.remote == remote for selector in self._selectors)
 
-    def listen(self, port: int) -> None:
-        """Frames use this UDP port, too."""
+    def protect_port(self, port: int) -> None:
+        """Block cleartext on this UDP port too."""
         if port not in self._ports:
             self._ports.add(port)
-            with _errors():
+            with _translate_errors():
                 self._write_rules()
 
-    def session(self, pair: Pair, key: bytes, ourself: PeerName, peer: PeerName) -> Session:
-        """The encryption of one connection, from its session key and both peers' names."""
-        return Session(self, pair, key, key, ourself, peer)
-
-    def open(self, session: Session) -> None:
-        """Block unencrypted packets from now on. Outgoing packets wait for a key unless an earlier session left one."""
-        pair = session.pair
-        held = self._pairs.get(pair)
-        if held is not None:
-            held.sessions.append(session)
+    def add_session(self, session: EspSession) -> None:
+        """Block cleartext from now on. Outgoing packets wait for a key, unless an earlier session left one."""
+        selector = session.selector
+        entry = self._selectors.get(selector)
+        if entry is not None:
+            entry.sessions.append(session)
             return
-        self._pairs[pair] = _Held([session])
-        with _errors():
+        self._selectors[selector] = _SelectorState([session])
+        with _translate_errors():
             self._write_rules()
-            self._xfrm.set(pair.outward(0))
+            self.xfrm.set(selector.outbound(0))
 
-    def announce(self, session: Session) -> bytes:
-        """Make a new key for packets sent to us and return the message to the peer.
+    def set_outbound_spi(self, selector: Selector, spi: int) -> None:
+        """Send a selector's packets through this association. Raises XfrmError, OSError."""
+        entry = self._selectors[selector]
+        self.xfrm.set(selector.outbound(spi))
+        entry.spi = spi
 
-        The peer's present key stays valid until then.
-        """
-        pair, nonce = session.pair, secrets.token_bytes(esp.NONCE_BYTES)
-        with _errors():
-            self._xfrm.set(pair.inward())
-            spi = self._xfrm.allocate(pair.remote, pair.local, REQID)
-            state = State(pair.remote, pair.local, spi, REQID)
-            session.inward.append(state)
-            self._xfrm.update(state, esp.key(session.key, nonce, session.ourself))
-            self._forget(session)
-        return esp.body(nonce, spi)
-
-    def _forget(self, session: Session) -> None:
-        """Remove all but the last association and, of those before, the last that received packets, else the first.
-
-        The peer may not know the newer ones, since its control connection can be interrupted together with the link.
-        """
-        *before, last = session.inward
-        if len(before) > 1:
-            found = [(state, self._xfrm.find(state)) for state in before]
-            used = [state for state, now in found if now is not None and now.packets]
-            kept = used[-1] if used else before[0]
-            for state in before:
-                if state is not kept:
-                    self._xfrm.remove(state)
-            session.inward = [kept, last]
-
-    def retire_keys(self, session: Session) -> None:
-        """Forget all associations but the last one, later, if something has come by it."""
-
-        def forget() -> None:
-            with self._logged():
-                *before, last = session.inward
-                used = self._xfrm.find(last)
-                if not session.ended and used is not None and used.packets:
-                    for state in before:
-                        self._xfrm.remove(state)
-                    session.inward = [last]
-
-        self._later(_KEPT_S, forget)
-
-    def accept(self, session: Session, payload: bytes) -> None:
-        """Use the key in the peer's message for outgoing packets. Also raises esp.BodyError."""
-        pair, held = session.pair, self._pairs[session.pair]
-        nonce, spi = esp.unpack_body(payload)
-        state, before = State(pair.local, pair.remote, spi, REQID), session.outward
-        with _errors():
-            self._xfrm.add(state, esp.key(session.peer_key, nonce, session.peer))
-            session.outward = state
-            self._xfrm.set(pair.outward(spi))
-            held.spi = spi
-            if before is not None:
-                self._xfrm.remove(before)
-
-    def close(self, session: Session) -> None:
-        """The link has ended. Its associations are kept while the kernel may forward by them."""
-        held = self._pairs.get(session.pair)
-        if held is not None and session in held.sessions:
-            self._retire(session)
-            with self._logged():
-                self._choose(session.pair, held)
-
-    def found(self, session: Session) -> tuple[State | None, State | None]:
-        """The associations with their counters, inbound and outbound; None where one is missing."""
-        ends = (session.inward[-1] if session.inward else None, session.outward)
-        with _errors():
-            inward, outward = (None if end is None else self._xfrm.find(end) for end in ends)
-        return inward, outward
+    def end_session(self, session: EspSession) -> None:
+        """Record that a link has ended. Its associations stay while the kernel may still forward through them."""
+        entry = self._selectors.get(session.selector)
+        if entry is not None and session in entry.sessions:
+            self._retire_session(session)
+            self._run_logged(lambda: self._choose_outbound(session.selector, entry))
 
     # --- removal ---
 
-    def _retire(self, session: Session) -> None:
-        session.ended = True
-        self._later(_KEPT_S, lambda: self._end(session))
+    def after_linger(self, remove: Callable[[], None]) -> None:
+        """Call a function that removes state, once no packet can be in flight under it."""
+        self._later(_LINGER_S, lambda: self._run_logged(remove))
 
-    def _end(self, session: Session) -> None:
-        sessions = self._pairs[session.pair].sessions
-        # The peer's kernel uses the last session, or the one before if its router ended during a key exchange.
-        if session in sessions[-2:] and all(one.ended for one in sessions) and self._is_served(session.pair.remote):
-            self._retire(session)
-            return
-        with self._logged():
-            self._remove(session)
-
-    @contextlib.contextmanager
-    def _logged(self) -> Iterator[None]:
+    def _run_logged(self, remove: Callable[[], None]) -> None:
         try:
-            with _errors():
-                yield
+            with _translate_errors():
+                remove()
         except IpsecError as error:
             self._log.error("unable to remove the state of an encrypted link: %s", error)
 
-    def _remove(self, session: Session) -> None:
-        pair, held = session.pair, self._pairs[session.pair]
-        held.sessions.remove(session)
-        if not held.sessions:
-            del self._pairs[pair]
-            for policy in pair.policies(held.spi):
-                self._xfrm.unset(policy)
+    def _retire_session(self, session: EspSession) -> None:
+        session.ended = True
+        self.after_linger(lambda: self._expire_session(session))
+
+    def _expire_session(self, session: EspSession) -> None:
+        sessions = self._selectors[session.selector].sessions
+        # The peer's kernel uses the last session, or the one before if its router ended during a key exchange.
+        if (
+            session in sessions[-2:]
+            and all(other.ended for other in sessions)
+            and self._is_served(session.selector.remote)
+        ):
+            self._retire_session(session)
+        else:
+            self._remove_session(session)
+
+    def _remove_session(self, session: EspSession) -> None:
+        selector, entry = session.selector, self._selectors[session.selector]
+        entry.sessions.remove(session)
+        if not entry.sessions:
+            del self._selectors[selector]
+            for policy in selector.policies(entry.spi):
+                self.xfrm.unset(policy)
             self._write_rules()
         else:
-            self._choose(pair, held)
-        for state in (*session.inward, *([session.outward] if session.outward else ())):
-            self._xfrm.remove(state)
+            self._choose_outbound(selector, entry)
+        for state in (*session.inbound, *([session.outbound] if session.outbound else ())):
+            self.xfrm.remove(state)
 
-    def _choose(self, pair: Pair, held: _Held) -> None:
+    def _choose_outbound(self, selector: Selector, entry: _SelectorState) -> None:
         """Choose the association for outgoing packets: that of a current session, as the peer may lack others."""
-        usable = [one for one in held.sessions if one.outward is not None]
-        living = [one for one in usable if not one.ended] or usable
-        spis = [one.outward.spi for one in living if one.outward is not None]
-        if held.spi not in spis:
-            held.spi = spis[-1] if spis else 0
-            self._xfrm.set(pair.outward(held.spi))
+        usable = [session for session in entry.sessions if session.outbound is not None]
+        current = [session for session in usable if not session.ended] or usable
+        spis = [session.outbound.spi for session in current if session.outbound is not None]
+        if entry.spi not in spis:
+            entry.spi = spis[-1] if spis else 0
+            self.xfrm.set(selector.outbound(entry.spi))
 
     # --- packet rules ---
 
     def _write_rules(self) -> None:
-        with Transaction(TABLE) as change:
-            change.replace_table()
-            change.add_set(_PORTS, Key.PORT)
-            ports = self._ports | {pair.port for pair in self._pairs}
-            change.add_elements(_PORTS, Key.PORT, sorted(map(str, ports)))
-            remotes = sorted({pair.remote for pair in self._pairs})
+        with Transaction(TABLE) as transaction:
+            transaction.replace_table()
+            transaction.add_set(_PORTS, Key.PORT)
+            ports = self._ports | {selector.port for selector in self._selectors}
+            transaction.add_elements(_PORTS, Key.PORT, sorted(map(str, ports)))
+            remotes = sorted({selector.remote for selector in self._selectors})
             for version, name in _PEERS.items():
-                change.add_set(name, _KEYS[version])
-                here = [remote for remote in remotes if ip_address(remote).version == version]
-                change.add_elements(name, _KEYS[version], here)
-            for hook, ends in _ENDS.items():
+                transaction.add_set(name, _KEYS[version])
+                addresses = [remote for remote in remotes if ip_address(remote).version == version]
+                transaction.add_elements(name, _KEYS[version], addresses)
+            for hook, fields in _PEER_FIELDS.items():
                 chain = hook.name.lower()
-                change.add_chain(chain, hook)
-                for version, end in ends.items():
-                    udp = (protocol(Protocol.UDP), _CLEAR[hook], within((Field.DESTINATION_PORT,), _PORTS))
-                    peers = within((end,), _PEERS[version])
-                    change.add_rule(chain, *udp, peers, counter(), drop(), comment=f"in clear, IPv{version}")
+                transaction.add_chain(chain, hook)
+                for version, address_field in fields.items():
+                    udp = (protocol(Protocol.UDP), _IS_CLEARTEXT[hook], within((Field.DESTINATION_PORT,), _PORTS))
+                    peers = within((address_field,), _PEERS[version])
+                    transaction.add_rule(chain, *udp, peers, counter(), drop(), comment=f"in clear, IPv{version}")
 
 
-def dropped_in_clear() -> dict[str, int]:
-    """Unencrypted packets dropped since the rules were last written."""
+def count_cleartext_drops() -> dict[str, int]:
+    """Return the numbers of cleartext packets that were dropped since the rules were last written."""
     try:
         return {
             f"clear-{where}": sum(rule.packets for rule in readback.rules(TABLE, hook.name.lower()))
@@ -401,11 +382,8 @@ def dropped_in_clear() -> dict[str, int]:
 
 
 def clean() -> list[str]:
-    """Remove everything that a router of ours or of 2.8 left in the kernel. Returns its description.
-
-    Raises IpsecError.
-    """
-    with _errors():
+    """Remove all IPsec state of weave_py and of Weave Net 2.8, and describe what was removed. Raises IpsecError."""
+    with _translate_errors():
         removed = []
         if TABLE in readback.tables():
             with Transaction(TABLE) as change:
@@ -416,26 +394,25 @@ def clean() -> list[str]:
         except XfrmError:
             return removed
         with xfrm:
-            number = _remove_old(xfrm)
+            weave_net_count = _remove_weave_net_state(xfrm)
             policies = [policy for policy in xfrm.policies() if policy.reqid == REQID]
             states = [state for state in xfrm.states() if state.reqid == REQID]
             for policy in policies:
                 xfrm.unset(policy)
             for state in states:
                 xfrm.remove(state)
-        if number + len(policies) + len(states):
+        if weave_net_count + len(policies) + len(states):
             removed.append("IPsec associations and policies")
         return removed
 
 
-def _remove_old(xfrm: Xfrm) -> int:
-    """Remove what Weave Net 2.8 left: policies by their mark, and associations between the same hosts.
-
-    Returns the number.
-    """
+def _remove_weave_net_state(xfrm: Xfrm) -> int:
+    """Remove Weave Net 2.8's policies, found by their mark, and the associations of their hosts. Return the count."""
     old = [policy for policy in xfrm.policies() if policy.mark == OLD_MARK]
-    ends = {frozenset((policy.source, policy.target)) for policy in old}
-    states = [state for state in xfrm.states() if not state.reqid and frozenset((state.source, state.target)) in ends]
+    host_pairs = {frozenset((policy.source, policy.target)) for policy in old}
+    states = [
+        state for state in xfrm.states() if not state.reqid and frozenset((state.source, state.target)) in host_pairs
+    ]
     for policy in old:
         xfrm.unset(policy)
     for state in states:
@@ -444,7 +421,7 @@ def _remove_old(xfrm: Xfrm) -> int:
 
 
 @contextlib.contextmanager
-def _errors() -> Iterator[None]:
+def _translate_errors() -> Iterator[None]:
     try:
         yield
     except (XfrmError, NftError, OSError) as error:

@@ -1,4 +1,4 @@
-"""Loads our programs and maps into the kernel and attaches them to VXLAN devices, or takes over existing ones.
+"""Loads the eBPF programs and maps and attaches them to VXLAN devices with tc, or adopts those that exist.
 
 The programs on all devices share one set of maps. Source: bpf(2), tc-bpf(8).
 """
@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from fastdp.anti_spoofing import program_name
-from fastdp.maps import KEY, Config, Traffic, unpack_counts, unpack_learned
+from fastdp.maps import KEY, Config, LinkCounters, unpack_counts, unpack_learned
 from linux.bpf import tc
 from linux.bpf.elf import Object, ObjectError, parse
 from linux.bpf.loader import Loaded, check, load, maps_of
@@ -24,11 +24,11 @@ _REFUSE, _BYPASS, _INGRESS_BYPASS = "refuse", "bypass", "ingress_bypass"
 
 
 class KernelError(Exception):
-    """The kernel does not support the data path; the text is one line for people."""
+    """The kernel does not support the data path. The message is one line for people."""
 
 
-def interface(index: int) -> str:
-    """The name of an interface; empty if it does not exist."""
+def interface_name(index: int) -> str:
+    """Return the name of an interface, or "" if it does not exist."""
     try:
         return socket.if_indextoname(index)
     except OSError:
@@ -36,29 +36,30 @@ def interface(index: int) -> str:
 
 
 def present(index: int) -> bool:
-    """Whether the interface exists."""
-    return bool(interface(index))
+    """Return whether an interface exists."""
+    return bool(interface_name(index))
 
 
-def _find_missing(index: int, programs: Mapping[str, int], place: int) -> list[str]:
-    """The directions in which an interface does not run these programs, given by descriptors. Raises OSError."""
-    return [way for way, program in programs.items() if tc.program_at(index, way, place) != program_info(program).id]
+def _find_missing_programs(index: int, programs: Mapping[str, int], position: int) -> list[str]:
+    """Return the directions in which an interface does not run these programs. Raises OSError."""
+    return [
+        direction
+        for direction, program in programs.items()
+        if tc.program_at(index, direction, position) != program_info(program).id
+    ]
 
 
-def _content(name: str) -> Object:
+def _read_object(name: str) -> Object:
     return parse(Path(__file__).with_name(name).read_bytes())
 
 
 def load_programs(only: Container[str], existing: Mapping[str, Map]) -> Loaded:
-    """Load our programs of these names, with existing maps if they fit. Raises BpfError, ObjectError."""
-    return load(_content(_OBJECT), existing=existing, only=only, plain=lambda: _content(_PLAIN_OBJECT))
+    """Load the programs with these names, reusing the existing maps that fit. Raises BpfError, ObjectError."""
+    return load(_read_object(_OBJECT), existing=existing, only=only, plain=lambda: _read_object(_PLAIN_OBJECT))
 
 
 class Programs:
-    """The data path's programs, verified by the kernel but not attached. Raises BpfError, ObjectError.
-
-    `existing`: maps of an earlier router, which are used if they fit.
-    """
+    """The programs, verified but not attached, with the `existing` maps that fit. Raises BpfError, ObjectError."""
 
     def __init__(self, existing: Mapping[str, Map]) -> None:
         self.forwarding, self.maps = load_programs((*tc.PARENTS, _REFUSE), existing)
@@ -68,130 +69,133 @@ class Programs:
 
     def close(self) -> None:
         """Close our descriptors; attached programs keep running."""
-        for descriptor in (*self.forwarding.values(), *(one.descriptor for one in self.maps.values())):
+        for descriptor in (*self.forwarding.values(), *(bpf_map.descriptor for bpf_map in self.maps.values())):
             os.close(descriptor)
 
 
-class Kernel:
-    """Our programs and maps. `device(port)` makes the VXLAN device of a UDP port and gives its index; `ctl` is a TAP.
+class AttachedPrograms:
+    """The programs and maps at work. `create_device(port)` returns the ifindex of a UDP port's VXLAN device.
 
-    `preloaded`: programs with new maps, used unless the device has an earlier router's. Raises KernelError.
+    `preloaded` programs have new maps, and are used unless the device has the previous router's. Raises KernelError.
     """
 
     def __init__(
         self,
-        device: Callable[[int], int],
+        create_device: Callable[[int], int],
         port: int,
-        ctl: int,
+        control_fd: int,
         sleeve_name: str,
-        ctl_name: str,
+        control_name: str,
         preloaded: Programs | None = None,
     ) -> None:
-        self._device = device
-        self.ctl = ctl
+        self._create_device = create_device
+        self.control_fd = control_fd
         self._devices: dict[int, int] = {}
         # Why the removed device of a UDP port could not be replaced.
         self._failures: dict[int, str] = {}
         # Only one thread at a time changes the programs on devices.
-        self._turn = threading.Lock()
-        with self._errors():
+        self._lock = threading.Lock()
+        with self._translate_errors():
             # Check first: if loading is impossible, an existing data path must stay unchanged.
             check()
-            index = device(port)
+            index = create_device(port)
             self.adopted = bool(tc.attached(index))
-            former = maps_of(tc.attached(index))
-            self.loaded = Programs(former) if former or preloaded is None else preloaded
+            inherited_maps = maps_of(tc.attached(index))
+            self.loaded = Programs(inherited_maps) if inherited_maps or preloaded is None else preloaded
             self._programs: Mapping[str, int] = {name: self.loaded.forwarding[name] for name in tc.PARENTS}
             self._refuse = self.loaded.forwarding[_REFUSE]
             self._bypass: int | None = None
-            self._passing: set[int] = set()
-            self._sealed: set[int] = set()
+            self._bypass_ports: set[int] = set()
+            self._tx_devices: set[int] = set()
             self.maps = self.loaded.maps
-            self.port = index
-            self.sleeve, self.ctl_index = (socket.if_nametoindex(name) for name in (sleeve_name, ctl_name))
+            # The device of the router's own UDP port, which is the bridge's flooding port.
+            self.vxlan_ifindex = index
+            self.sleeve_ifindex, self.control_ifindex = (
+                socket.if_nametoindex(name) for name in (sleeve_name, control_name)
+            )
             config = Config.unpack(self.maps["config"].get(KEY.pack(0)))
             # The short id of the previous router; None if there was none.
-            self.former = config.ourself if self.adopted and config.port else None
-            self._attach(index)
+            self.previous_short_id = config.ourself if self.adopted and config.vxlan_ifindex else None
+            self._attach_programs(index)
             self._devices[port] = index
 
-    def _attach(self, device: int) -> None:
-        """Attach the data path in the second place, and empty the first one.
+    def _attach_programs(self, device: int) -> None:
+        """Attach the programs as the second tc filter, and remove the first.
 
-        Earlier releases have their data path or ARP suppression in the first place, and replace ours on a rollback.
+        Earlier releases put their data path or ARP suppression first, and replace ours after a rollback.
         """
         tc.attach(device, self._programs, tc.SECOND)
         for direction in tc.PARENTS:
             if tc.program_at(device, direction, tc.FIRST) is not None:
                 tc.detach(device, direction, tc.FIRST)
 
-    def device(self, port: int) -> int:
-        """The index of a UDP port's VXLAN device, which has our programs. Raises KernelError."""
+    def ensure_device(self, port: int) -> int:
+        """Return the ifindex of a UDP port's VXLAN device, with the programs attached. Raises KernelError."""
         if port not in self._devices:
             # pyroute2 uses an event loop, which cannot run inside ours. This takes milliseconds, once for each port.
             with ThreadPoolExecutor(1) as thread:
-                self._devices[port] = thread.submit(self._add, port).result()
+                self._devices[port] = thread.submit(self._add_device, port).result()
         return self._devices[port]
 
-    def lost(self) -> list[int]:
-        """UDP ports whose devices were removed by other programs."""
+    def list_lost_ports(self) -> list[int]:
+        """Return the UDP ports whose devices were removed by other programs."""
         return [port for port, index in self._devices.items() if not present(index)]
 
-    def renew(self, port: int) -> tuple[int, int]:
-        """Replace a removed device. Returns the indices of both. Raises KernelError."""
-        former = self._devices.pop(port)
+    def recreate_device(self, port: int) -> tuple[int, int]:
+        """Replace a removed device. Return the old and the new ifindex. Raises KernelError."""
+        old_index = self._devices.pop(port)
         try:
-            index = self.device(port)
+            index = self.ensure_device(port)
         except KernelError as error:
-            self._devices[port] = former
+            self._devices[port] = old_index
             self._failures[port] = str(error)
             raise
         self._failures.pop(port, None)
-        if former == self.port:
-            self.port = index
-        return former, index
+        if old_index == self.vxlan_ifindex:
+            self.vxlan_ifindex = index
+        return old_index, index
 
-    def _add(self, port: int) -> int:
-        with self._turn, self._errors():
-            index = self._device(port)
-            self._attach(index)
+    def _add_device(self, port: int) -> int:
+        with self._lock, self._translate_errors():
+            index = self._create_device(port)
+            self._attach_programs(index)
             return index
 
-    def seal(self, index: int) -> None:
-        """Set a device up that accepts no incoming packets. Raises KernelError."""
-        with self._errors():
+    def activate_tx_device(self, index: int) -> None:
+        """Make a transmit device drop all incoming packets, and set it up. Raises KernelError."""
+        with self._translate_errors():
             tc.attach(index, {"ingress": self._refuse})
             try:
                 tc.set_up(index)
             except OSError as error:
                 raise KernelError(f"it cannot be set up: {error.strerror}") from error
-            self._sealed.add(index)
+            self._tx_devices.add(index)
 
     def check_devices(self) -> tuple[()]:
-        """Raises KernelError if `renew` has failed to replace a VXLAN device."""
+        """Raise KernelError if `recreate_device` has failed. As a restorer, it repairs nothing."""
         for port, reason in tuple(self._failures.items()):
             raise KernelError(f"the VXLAN device of UDP port {port} is gone: {reason}")
         return ()
 
     def restore_programs(self) -> Iterator[str]:
-        """Attach the programs that other programs removed or replaced; yields a phrase for each repair.
+        """Reattach the programs that other software removed or replaced, and yield a phrase for each repair.
 
-        Raises KernelError, after all interfaces were tried. Not to be called on the event loop's thread.
+        Raises KernelError after all interfaces were tried. Do not call it on the event loop's thread.
         """
         repairs, failures = [], []
-        with self._turn:
-            wanted = [(index, self._programs, tc.SECOND) for index in tuple(self._devices.values())]
-            wanted += [(index, {"ingress": self._refuse}, tc.FIRST) for index in tuple(self._sealed)]
+        with self._lock:
+            expected = [(index, self._programs, tc.SECOND) for index in tuple(self._devices.values())]
+            expected += [(index, {"ingress": self._refuse}, tc.FIRST) for index in tuple(self._tx_devices)]
             if self._bypass is not None:
-                wanted += [(index, {"ingress": self._bypass}, tc.SECOND) for index in tuple(self._passing)]
-            for index, programs, place in wanted:
-                name = interface(index)
+                expected += [(index, {"ingress": self._bypass}, tc.SECOND) for index in tuple(self._bypass_ports)]
+            for index, programs, position in expected:
+                name = interface_name(index)
                 if not name:
-                    self._sealed.discard(index)
-                    self._passing.discard(index)
+                    self._tx_devices.discard(index)
+                    self._bypass_ports.discard(index)
                     continue
                 try:
-                    repairs += [f"{name} {fault}" for fault in self._restore_interface(index, programs, place)]
+                    repairs += [f"{name} {fault}" for fault in self._restore_interface(index, programs, position)]
                 except OSError as error:
                     if present(index):
                         failures.append(f"{name} lacks its BPF program: {error.strerror}")
@@ -199,77 +203,74 @@ class Kernel:
         if failures:
             raise KernelError("; ".join(failures))
 
-    def _restore_interface(self, index: int, programs: Mapping[str, int], place: int) -> Iterator[str]:
-        if missing := _find_missing(index, programs, place):
+    def _restore_interface(self, index: int, programs: Mapping[str, int], position: int) -> Iterator[str]:
+        if missing := _find_missing_programs(index, programs, position):
             with contextlib.suppress(tc.AttachError):
-                tc.attach(index, programs, place)
-            if _find_missing(index, programs, place):
-                # A foreign discipline or filter has taken the place. A container's port is not ours to clear.
-                if index not in self._passing:
+                tc.attach(index, programs, position)
+            if _find_missing_programs(index, programs, position):
+                # A foreign qdisc or filter is in the way. We may remove it from our devices, but not from a
+                # container's.
+                if index not in self._bypass_ports:
                     tc.remove_discipline(index)
-                tc.attach(index, programs, place)
+                tc.attach(index, programs, position)
             yield f"had lost its BPF program for {' and '.join(missing)}"
-        if index in self._sealed and not tc.is_up(index):
+        if index in self._tx_devices and not tc.is_up(index):
             tc.set_up(index)
             yield "was down"
 
-    def bypass(self, index: int) -> None:
-        """Let the container at a bridge port, given by its index, bypass the bridge. Raises KernelError.
+    def enable_bypass(self, index: int) -> None:
+        """Let the container at the bridge port with this ifindex bypass the bridge. Raises KernelError.
 
-        Needs Linux 5.10 or later. Not to be called on the event loop's thread.
+        It needs Linux 5.10 or later. Do not call it on the event loop's thread.
         """
-        with self._turn, self._errors():
+        with self._lock, self._translate_errors():
             if self._bypass is None:
                 programs = load_programs((_BYPASS, _INGRESS_BYPASS), self.maps).programs
                 os.close(self._programs["ingress"])
                 self._programs = {**self._programs, "ingress": programs[_INGRESS_BYPASS]}
                 self._bypass = programs[_BYPASS]
                 for device in self._devices.values():
-                    self._attach(device)
+                    self._attach_programs(device)
             tc.attach(index, {"ingress": self._bypass}, tc.SECOND)
-            # The first place belongs to the port's guard; earlier releases had this program there.
-            there = tc.program_at(index, "ingress", tc.FIRST)
-            if there is not None and program_name(there) == _BYPASS:
+            # The first filter is the port's anti-spoofing filter. Earlier releases put this program there.
+            first_program = tc.program_at(index, "ingress", tc.FIRST)
+            if first_program is not None and program_name(first_program) == _BYPASS:
                 tc.detach(index, "ingress", tc.FIRST)
-            self._passing.add(index)
+            self._bypass_ports.add(index)
 
-    def passing(self) -> list[str]:
-        """The bridge ports whose containers bypass the bridge."""
-        return sorted(filter(None, map(interface, tuple(self._passing))))
+    def list_bypass_ports(self) -> list[str]:
+        """Return the bridge ports whose containers bypass the bridge."""
+        return sorted(filter(None, map(interface_name, tuple(self._bypass_ports))))
 
     @property
     def ports(self) -> list[int]:
         """The UDP ports that we listen on."""
         return sorted(self._devices)
 
-    def counts(self) -> Counter[str]:
-        """The programs' counters by name."""
-        return unpack_counts(self._cpus())
+    def read_counts(self) -> Counter[str]:
+        return unpack_counts(self._read_cpus())
 
-    def traffic(self, link: int) -> Traffic:
-        """Traffic of a link since its counters, given by their index, were created."""
-        return Traffic.unpack(self._cpus(), link)
+    def read_link_counters(self, link: int) -> LinkCounters:
+        """Return the traffic that was counted under a link's index."""
+        return LinkCounters.unpack(self._read_cpus(), link)
 
-    def _cpus(self) -> bytes:
+    def _read_cpus(self) -> bytes:
         return self.maps["cpus"].get(KEY.pack(0)) or b""
 
-    def learned(self) -> Iterator[tuple[bytes, int]]:
-        """Addresses that the programs learned since the last call, and the short ids of their peers."""
-        while True:
-            value = self.maps["events"].pop()
-            if value is None:
-                return
-            yield unpack_learned(value)
+    def pop_learned_macs(self) -> Iterator[tuple[bytes, int]]:
+        """Yield the MAC addresses that the programs learned since the last call, with their peers' short ids."""
+        while (event := self.maps["events"].pop()) is not None:
+            yield unpack_learned(event)
 
     def close(self) -> None:
         """Close our descriptors; the programs keep running."""
         self.loaded.close()
         if self._bypass is not None:
             os.close(self._bypass)
-        os.close(self.ctl)
+        os.close(self.control_fd)
 
     @contextlib.contextmanager
-    def _errors(self) -> Iterator[None]:
+    def _translate_errors(self) -> Iterator[None]:
         try:
             yield
         except tc.AttachError as error:

@@ -1,269 +1,261 @@
-"""The state machine of one fast link: heartbeats, their acknowledgement, and whether the link may carry frames.
+"""The sans-IO state machine of one fastdp link: heartbeats decide whether the link may carry frames.
 
-A link is established when the peer has acknowledged one of our heartbeats and we have received one of its own.
+    state        event                                                                  next state
+    new          `confirm`: the mesh has added the connection                           keying with ESP, else probing
+    keying       `on_key_installed`: the kernel has the peer's key                      probing
+    probing      a heartbeat has arrived, and the peer has acknowledged one of ours     established
+    established  a fault begins                                                         on hold
+    on hold      the last fault ends                                                    established
 
-Between routers of this project a heartbeat is sent every two seconds. After twelve seconds without any a link is
-silent; two in a row end that. Each side tells the other whether it receives heartbeats, so both stop using a path that
-works in one direction only. They tell it over the control connection, which still passes then, and in heartbeats, since
-the connection may be delayed for as long as the fault lasted. After three missing heartbeats a router requests one
-every second, so a path with some loss stays in use. With Weave Net 2.8 its times apply: a heartbeat every ten seconds,
-silence after a minute, and the first heartbeat ends it. A heartbeat is as long as the longest frame and may not be
-fragmented, so it detects a path MTU that is too small. No sockets and no clock. Source: docs/protocol/vxlan.md,
-"Heartbeats".
+Faults are independent of each other, and can also put a link on hold while it is keying or probing:
+
+    fault            begins when                                      ends when
+    not receiving    no heartbeat arrives within the hold time        two arrive in a row (from Weave Net: one)
+    one-way path     the peer reports that it receives none           the peer reports that it does
+    path MTU         the kernel refuses a heartbeat as too long       the kernel takes two in a row
+    must relay       either end would have to relay without eBPF      it no longer has to
+
+An answered kernel probe ends the first two as well. A heartbeat is as long as the longest frame and may not be
+fragmented, which is how it detects a path MTU that is too small.
+
+weave_py routers report to each other whether they receive heartbeats, so that both leave a path that works in one
+direction only. They report it over the control connection, which still works then, and in heartbeats, because TCP's
+backoff may delay that connection for as long again as a fault lasted. Source: docs/protocol/vxlan.md, "Heartbeats".
 """
 
 from typing import Protocol
 
-from fastdp.codec import IPV6_MORE_BYTES, OVERHEAD_BYTES, Cause, Control, is_heartbeat, said_heard
+from fastdp.codec import IPV6_MORE_BYTES, OVERHEAD_BYTES, ControlTag, HoldCause, is_heartbeat, parse_reception
+from fastdp.timing import TIMING
 from mesh.base.timers import HoldTimer
 
-FAST_HEARTBEAT_S = 0.5
-SLOW_HEARTBEAT_S = 10.0
-TIMEOUT_S = 60.0
-OUR_HEARTBEAT_S = 2.0
-OUR_TIMEOUT_S = 12.0
-# Two heartbeats within this time end a silence between our routers. As long without a refusal by size ends that
-# problem.
-_CLOSE_S = 2.5 * OUR_HEARTBEAT_S
-_HEARTBEATS_TO_RECOVER = 2
-_ASK_S = 1.0
-_OVERDUE_S = 1.5 * OUR_HEARTBEAT_S
+# Two heartbeats at most this far apart count as being in a row.
+_CONSECUTIVE_S = 2.5 * TIMING.heartbeat
+_OVERDUE_S = 1.5 * TIMING.heartbeat
+_HEARTBEATS_TO_END_MTU_FAULT = 2
 
 
-class LinkEffects(Protocol):
+class FastLinkEffects(Protocol):
     """The actions that a link requests."""
 
-    def beat(self, heard: bool | None) -> int | None:
-        """Send a heartbeat.
-
-        Returns the path MTU (octets of IP packet) if the kernel refused it as too long, else None.
-
-        `heard`: what the heartbeat says about the peer's.
-        """
+    def send_heartbeat(self, receiving: bool | None) -> int | None:
+        """Send a heartbeat that reports `receiving`. Return the path MTU if the kernel refused it as too long."""
 
     def send_control(self, tag: int, payload: bytes) -> None: ...
 
-    def established(self) -> None: ...
+    def on_established(self) -> None: ...
 
-    def healthy(self, health: bool) -> None: ...
+    def on_health_changed(self, healthy: bool) -> None: ...
 
-    def fits_again(self) -> None:
-        """Long heartbeats pass again after they were refused for their size."""
+    def on_mtu_recovered(self) -> None: ...
 
-    def renew_key(self) -> None:
-        """Nothing passes on an encrypted link: its keys may have been removed from the kernel."""
+    def rekey(self) -> None:
+        """Replace the keys of a silent encrypted link, since another program may have removed them from the kernel."""
 
 
 class FastLink:
-    """The state of one link. `ours`: the peer understands HEALTH. `mtu` is that of a frame's content, in octets.
+    """The state of one link. `mtu` is the bridge's, in bytes. Only a `weave_py` peer understands HEALTH messages.
 
-    `esp`: octets that encryption adds to a heartbeat, None without encryption. With encryption nothing is sent before
-    `keyed`.
+    `esp_overhead` is the number of bytes that encryption adds to a heartbeat, or None without encryption.
     """
 
     def __init__(
         self,
-        effects: LinkEffects,
+        effects: FastLinkEffects,
         connection_uid: int,
         mtu: int,
         *,
-        ours: bool,
+        weave_py: bool,
         port: int,
         v6: bool = False,
-        esp: int | None = None,
+        esp_overhead: int | None = None,
     ) -> None:
         self._effects = effects
         self._uid = connection_uid
-        # The path MTU that is required, in octets of IP packet.
-        self.needs = mtu + OVERHEAD_BYTES + (IPV6_MORE_BYTES if v6 else 0) + (esp or 0)
-        self._ours = ours
-        self._where = f"on UDP port {port}" if esp is None else "by ESP, IP protocol 50"
-        self._keyed = esp is None
-        self._encrypted = esp is not None
-        self._renewed = 0.0
-        self._beat_at: float | None = None
-        hold_s = OUR_TIMEOUT_S if ours else TIMEOUT_S
-        self._hold = HoldTimer(hold_s, hold_s / 4)
-        self._ask_at: float | None = None
-        self._beaten = 0.0
-        self._acknowledged_by_peer = False
-        self._receiving = True
-        self._heard = True
-        self._barred = self._barred_there = Cause.NOTHING
-        self._healthy = True
-        self._last_beat: float | None = None
+        self._weave_py = weave_py
+        self._encrypted = esp_overhead is not None
+        self._transport = "by ESP, IP protocol 50" if self._encrypted else f"on UDP port {port}"
+        self._keyed = not self._encrypted
+        hold_time = TIMING.hold_time if weave_py else TIMING.weave_net_hold_time
+        self._hold_timer = HoldTimer(hold_time, hold_time / 4)
+        self._next_heartbeat_at: float | None = None
+        self._next_request_at: float | None = None
+        self._last_sent_at = self._rekeyed_at = 0.0
+        self._last_received_at: float | None = None
         # When a heartbeat of the peer last confirmed that it receives ours.
-        self._said_heard: float | None = None
-        self._passed = 0
+        self._peer_confirmed_at: float | None = None
+        self._acknowledged_by_peer = False
+        self._receiving = self._peer_receiving = self._healthy = True
+        self._hold_cause = self._peer_hold_cause = HoldCause.NONE
+        self._fitting_heartbeats = 0
+        # Both count the bytes of the outer IP packet. `path_mtu` is None unless it is too small.
+        self.required_mtu = mtu + OVERHEAD_BYTES + (IPV6_MORE_BYTES if v6 else 0) + (esp_overhead or 0)
         self.path_mtu: int | None = None
-        self.confirmed = False
-        self.established = False
-        self.changes = 0
+        self.confirmed = self.established = False
+        self.health_changes = 0
 
     @property
-    def trouble(self) -> str:
+    def reason(self) -> str:
         """Why the link carries no frames; empty if it may."""
         if self.path_mtu is not None:
-            return f"path MTU {self.path_mtu} < {self.needs}"
-        if self._barred:
+            return f"path MTU {self.path_mtu} < {self.required_mtu}"
+        if self._hold_cause:
             return "frames have to be relayed here, which this kernel does not do without BPF"
-        if self._barred_there:
+        if self._peer_hold_cause:
             return "the peer has to relay frames, which its kernel does not do without BPF"
         if not self._keyed:
             return "encrypted, and the peer has sent no key for ESP"
-        if not self._receiving:
-            return f"nothing is received {self._where}: is it blocked, or the path MTU < {self.needs}?"
-        if not self._heard:
-            return f"the peer receives nothing {self._where}: is it blocked, or the path MTU < {self.needs}?"
-        if not self.established:
-            return f"no answer yet {self._where}"
-        return ""
+        if not (self._receiving and self._peer_receiving):
+            symptom = "the peer receives nothing" if self._receiving else "nothing is received"
+            return f"{symptom} {self._transport}: is it blocked, or the path MTU < {self.required_mtu}?"
+        return "" if self.established else f"no answer yet {self._transport}"
+
+    def is_overdue(self, now: float) -> bool:
+        """Return whether an established link to a weave_py router has missed a heartbeat."""
+        return self._weave_py and self.established and now - (self._last_received_at or 0.0) > _OVERDUE_S
 
     # --- events ---
 
     def confirm(self, now: float) -> None:
-        """The mesh added the connection."""
+        """Start the link, because the mesh has added its connection."""
         self.confirmed = True
-        self._hold.restart(now)
-        self._renewed = now
+        self._hold_timer.restart(now)
+        self._rekeyed_at = now
         if self._keyed:
-            self._beat(now)
+            self._send_heartbeat(now)
 
-    def keyed(self, now: float) -> None:
-        """The kernel has the peer's key, or a new one."""
+    def on_key_installed(self, now: float) -> None:
+        """The kernel has the peer's first key, or a new one."""
         self._keyed = True
-        self._beat(now)
+        self._send_heartbeat(now)
 
-    def heartbeat(self, frame: bytes, now: float) -> bool:
-        """Handle a special frame from the peer; returns whether it was a heartbeat of this connection."""
+    def on_heartbeat(self, frame: bytes, now: float) -> bool:
+        """Handle a special frame from the peer. Return whether it was a heartbeat of this connection."""
         if not self.confirmed or not is_heartbeat(frame, self._uid):
             return False
-        first = self._last_beat is None
+        first = self._last_received_at is None
         if first:
-            self._effects.send_control(Control.HEARTBEAT_ACK, b"")
-        close = self._last_beat is not None and now - self._last_beat <= _CLOSE_S
-        self._last_beat = now
-        self._hold.restart(now)
-        self._ask_at = now + OUR_TIMEOUT_S / 2 if self._ours else None
-        if self._ours:
-            self._hear(said_heard(frame), now)
-        if not self._receiving and (close or not self._ours):
-            self._receive(True, now)
+            self._effects.send_control(ControlTag.HEARTBEAT_ACK, b"")
+        consecutive = self._last_received_at is not None and now - self._last_received_at <= _CONSECUTIVE_S
+        self._last_received_at = now
+        self._hold_timer.restart(now)
+        self._next_request_at = now + TIMING.hold_time / 2 if self._weave_py else None
+        if self._weave_py and (peer_receiving := parse_reception(frame)) is not None:
+            self._set_peer_receiving(peer_receiving, now)
+        if not self._receiving and (consecutive or not self._weave_py):
+            self._set_receiving(True, now)
         if first and self._keyed and not self._acknowledged_by_peer:
             # The peer may have dropped our earlier heartbeats, since it did not know the connection yet.
-            self._beat_at = now
-        self._establish(now)
+            self._next_heartbeat_at = now
+        self._establish_if_ready(now)
         return True
 
-    def is_overdue(self, now: float) -> bool:
-        """Whether an established link to a weave_py router has missed a heartbeat."""
-        return self._ours and self.established and now - (self._last_beat or 0.0) > _OVERDUE_S
-
-    def probe_answered(self, now: float) -> None:
+    def on_probe_reply(self, now: float) -> None:
         """The peer's kernel returned a probe: frames of the full MTU pass both ways, even if its router is stopped."""
-        self._hold.restart(now)
-        self._hear(True, now)
+        self._hold_timer.restart(now)
+        self._set_peer_receiving(True, now)
         if not self._receiving:
-            self._receive(True, now)
+            self._set_receiving(True, now)
 
-    def _establish(self, now: float) -> None:
-        if self._acknowledged_by_peer and self._last_beat is not None and not self.established:
-            self.established = True
-            self._beat_at = now + self._interval
-            self._effects.established()
-
-    def _hear(self, said: bool | None, now: float) -> None:
-        if said is not None:
-            self._said_heard = now if said else None
-            self._heard = said
-            self._judge()
-
-    def control(self, tag: int, payload: bytes, now: float) -> None:
-        """Handle a private control message; unknown ones are ignored."""
-        if tag == Control.HEARTBEAT_ACK:
+    def on_control(self, tag: int, payload: bytes, now: float) -> None:
+        """Handle a private control message. Unknown ones are ignored."""
+        if tag == ControlTag.HEARTBEAT_ACK:
             self._acknowledged_by_peer = self._keyed
-            self._establish(now)
-        elif tag == Control.HEALTH and payload and self._ours:
-            self._barred_there = Cause.RELAYS if payload[1:2] == bytes((Cause.RELAYS,)) else Cause.NOTHING
-            # A heartbeat's statement is newer than a message that may have been delayed.
-            lately = self._said_heard is not None and now - self._said_heard <= _CLOSE_S
-            self._heard = bool(payload[0]) or bool(self._barred_there) or lately
-            self._judge()
-            if self._beat_at is not None:
-                # A peer that receives our heartbeats and says so again requests one.
-                soon = max(now, self._beaten + FAST_HEARTBEAT_S) if self._heard else now + OUR_HEARTBEAT_S
-                self._beat_at = min(self._beat_at, soon)
+            self._establish_if_ready(now)
+        elif tag == ControlTag.HEALTH and payload and self._weave_py:
+            must_relay = payload[1:2] == bytes((HoldCause.MUST_RELAY,))
+            self._peer_hold_cause = HoldCause.MUST_RELAY if must_relay else HoldCause.NONE
+            # A recent heartbeat overrules this message, which may have been delayed.
+            confirmed = self._peer_confirmed_at is not None and now - self._peer_confirmed_at <= _CONSECUTIVE_S
+            self._peer_receiving = bool(payload[0]) or must_relay or confirmed
+            self._update_health()
+            if self._next_heartbeat_at is not None:
+                # A repeated report that the peer receives our heartbeats is a request for one.
+                earliest = max(now, self._last_sent_at + TIMING.fast_heartbeat)
+                due = earliest if self._peer_receiving else now + TIMING.heartbeat
+                self._next_heartbeat_at = min(self._next_heartbeat_at, due)
 
-    def bar(self, cause: Cause) -> None:
-        """Forbid the use of a working link for a reason, or allow it again with None. The peer is told."""
-        if cause != self._barred:
-            self._barred = cause
-            self._tell()
+    def set_hold_cause(self, cause: HoldCause) -> None:
+        """Put a working link on hold, or release it with HoldCause.NONE. The peer is informed."""
+        if cause != self._hold_cause:
+            self._hold_cause = cause
+            self._advertise_health()
 
     def next_timer(self) -> float | None:
-        """The time for the next `tick`, None for never."""
-        return min((at for at in (self._beat_at, self._hold.at, self._ask_at) if at is not None), default=None)
+        """Return the time for the next `tick`, or None if no timer runs."""
+        deadlines = self._next_heartbeat_at, self._hold_timer.at, self._next_request_at
+        return min((deadline for deadline in deadlines if deadline is not None), default=None)
 
     def tick(self, now: float) -> None:
-        """Time has passed."""
-        if self._hold.expire(now):
-            # The next heartbeat sets this time again.
-            self._ask_at = None
-            self._receive(False, now)
-        if self._ask_at is not None and now >= self._ask_at:
-            self._ask_at = now + _ASK_S
-            self._tell()
-        if self._beat_at is not None and now >= self._beat_at:
-            self._beat(now)
+        """Run the timers that are due."""
+        if self._hold_timer.expire(now):
+            # The next heartbeat that arrives sets this timer again.
+            self._next_request_at = None
+            self._set_receiving(False, now)
+        if self._next_request_at is not None and now >= self._next_request_at:
+            self._next_request_at = now + TIMING.heartbeat_request
+            self._advertise_health()
+        if self._next_heartbeat_at is not None and now >= self._next_heartbeat_at:
+            self._send_heartbeat(now)
 
     def stop(self) -> None:
-        """Stop all timers."""
-        self._beat_at = self._ask_at = None
-        self._hold.stop()
+        self._next_heartbeat_at = self._next_request_at = None
+        self._hold_timer.stop()
 
-    # --- reactions ---
+    # --- transitions ---
 
     @property
-    def _interval(self) -> float:
+    def _heartbeat_interval(self) -> float:
         if not self.established and self._receiving:
-            return FAST_HEARTBEAT_S
-        # An unhealthy link is probed more often than 2.8 does, so that it recovers soon.
-        return OUR_HEARTBEAT_S if self._ours or not self._healthy else SLOW_HEARTBEAT_S
+            return TIMING.fast_heartbeat
+        # A link on hold is probed more often than Weave Net does it, so that it recovers soon.
+        return TIMING.heartbeat if self._weave_py or not self._healthy else TIMING.weave_net_heartbeat
 
-    def _beat(self, now: float) -> None:
-        self._beaten = now
-        limit = self._effects.beat(self._receiving if self._ours else None)
-        if limit is not None and limit < self.needs:
-            self._passed = 0
-            self.path_mtu = limit
+    def _establish_if_ready(self, now: float) -> None:
+        if self._acknowledged_by_peer and self._last_received_at is not None and not self.established:
+            self.established = True
+            self._next_heartbeat_at = now + self._heartbeat_interval
+            self._effects.on_established()
+
+    def _send_heartbeat(self, now: float) -> None:
+        self._last_sent_at = now
+        path_mtu = self._effects.send_heartbeat(self._receiving if self._weave_py else None)
+        if path_mtu is not None and path_mtu < self.required_mtu:
+            self._fitting_heartbeats = 0
+            self.path_mtu = path_mtu
         elif self.path_mtu is not None:
-            self._passed += 1
-            if self._passed >= _HEARTBEATS_TO_RECOVER:
+            self._fitting_heartbeats += 1
+            if self._fitting_heartbeats >= _HEARTBEATS_TO_END_MTU_FAULT:
                 self.path_mtu = None
-                self._effects.fits_again()
-        self._judge()
-        self._beat_at = now + self._interval
-        silent = not (self._receiving and self._heard)
-        if self._encrypted and self._ours and silent and now - self._renewed >= OUR_TIMEOUT_S:
-            self._renewed = now
-            self._effects.renew_key()
+                self._effects.on_mtu_recovered()
+        self._update_health()
+        self._next_heartbeat_at = now + self._heartbeat_interval
+        silent = not (self._receiving and self._peer_receiving)
+        if self._encrypted and self._weave_py and silent and now - self._rekeyed_at >= TIMING.hold_time:
+            self._rekeyed_at = now
+            self._effects.rekey()
 
-    def _receive(self, receiving: bool, now: float) -> None:
+    def _set_receiving(self, receiving: bool, now: float) -> None:
         self._receiving = receiving
-        self._tell()
-        if self._ours and self._beat_at is not None:
-            self._beat_at = now
+        self._advertise_health()
+        if self._weave_py and self._next_heartbeat_at is not None:
+            self._next_heartbeat_at = now
 
-    def _tell(self) -> None:
-        if self._ours:
-            healthy = self._receiving and not self._barred
-            self._effects.send_control(Control.HEALTH, bytes((healthy, *([self._barred] if self._barred else []))))
-        self._judge()
+    def _set_peer_receiving(self, receiving: bool, now: float) -> None:
+        self._peer_confirmed_at = now if receiving else None
+        self._peer_receiving = receiving
+        self._update_health()
 
-    def _judge(self) -> None:
-        barred = self._barred or self._barred_there
-        healthy = self._receiving and self._heard and self.path_mtu is None and not barred
+    def _advertise_health(self) -> None:
+        if self._weave_py:
+            payload = (False, self._hold_cause) if self._hold_cause else (self._receiving,)
+            self._effects.send_control(ControlTag.HEALTH, bytes(payload))
+        self._update_health()
+
+    def _update_health(self) -> None:
+        held = self._hold_cause or self._peer_hold_cause
+        healthy = self._receiving and self._peer_receiving and self.path_mtu is None and not held
         if healthy != self._healthy:
             self._healthy = healthy
-            self.changes += 1
-            self._effects.healthy(healthy)
+            self.health_changes += 1
+            self._effects.on_health_changed(healthy)

@@ -1,7 +1,6 @@
-"""Encodes and decodes the contents of the kernel's maps, which fastdp.bpf.c declares in the same order.
+"""Encodes and decodes the values of the eBPF maps, which fastdp.bpf.c declares in the same order.
 
-Numbers are in host byte order. Addresses of hosts have 16 octets: an IPv6 address, or an IPv4 address as a number and
-zeros.
+Numbers are in host byte order. A host's address has 16 bytes: IPv6, or IPv4 as a number followed by zeros.
 """
 
 import struct
@@ -10,12 +9,12 @@ from enum import IntEnum
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import NamedTuple
 
-NO_SHORT = 0xFFFF
+NO_SHORT_ID = 0xFFFF
 MAX_HOPS = 256
-# Links with counters of their own; all others share those of link 0.
+# The number of links with counters of their own. All further links share those of link 0.
 MAX_LINKS = 512
 NO_LINK = 0x7FFF
-# A flag in the same field of `struct peer`.
+# A flag in `upstream` of `struct peer`.
 _RETAINED = 0x8000
 KEY = struct.Struct("=I")
 _CONFIG = struct.Struct("=5I12x")
@@ -26,10 +25,10 @@ _IPV6, _NO_CHECKSUM, _NO_FRAGMENTS = 1, 2, 4
 _TREE = struct.Struct("=HH")
 _ADDRESS = struct.Struct("=QH2xI")
 _LEARNED = struct.Struct("=6sH")
-# `struct router`: when it last ran, in nanoseconds; a hash of its passwords; its name.
+# `struct router`: when the daemon last ran, in nanoseconds; a hash of its passwords; its name.
 ROUTER = struct.Struct("=Q8s6s2x")
 _TRAFFIC = struct.Struct("=4Q")
-# The value of each CPU: counters, two runs of frames, then the traffic of every link.
+# `struct cpu`: the counters, two flow caches, then the traffic of every link.
 _COUNTS = struct.Struct("=32Q")
 _LINKS = _COUNTS.size + 2 * 56
 _UPCALL = struct.Struct(">B3xI16s")
@@ -44,7 +43,7 @@ COUNTS = (
     "bad-source", "unknown-peer", "from-ourself", "hairpin", "local-full", "event-lost", "no-key",
     "refused", "bypassed", "duplicate", "reverse-path", "ttl-expired",
 )  # fmt: skip
-# The counters of frames that were dropped for a reason that operators should know.
+# The counters of drops that operators should know about.
 DROPS = (
     "malformed", "reflected", "no-route", "bad-source", "unknown-peer", "from-ourself", "hairpin", "no-key", "refused",
     "reverse-path", "ttl-expired",
@@ -59,8 +58,8 @@ class Kind(IntEnum):
     SLEEVE = 2
 
 
-class Reason(IntEnum):
-    """Why the kernel passed a frame up."""
+class UpcallReason(IntEnum):
+    """Why the kernel passed a frame up to the daemon."""
 
     HEARTBEAT = 1
     RELAY = 2
@@ -69,62 +68,69 @@ class Reason(IntEnum):
 
 
 class Config(NamedTuple):
-    """Our short id, that of the previous run, and interfaces by index."""
+    """Our short id, that of the previous incarnation, and the interfaces that the programs redirect to."""
 
     ourself: int
-    former: int
-    sleeve: int
-    ctl: int
-    port: int
+    previous: int
+    sleeve_ifindex: int
+    control_ifindex: int
+    vxlan_ifindex: int
 
     def pack(self) -> bytes:
-        return _CONFIG.pack(self.ourself, self.former, self.sleeve, self.ctl, self.port)
+        return _CONFIG.pack(*self)
 
     @classmethod
     def unpack(cls, value: bytes | None) -> "Config":
-        """From the map's value; None is a map without one."""
+        """Decode the map's value. A missing one gives zeros."""
         return cls(*_CONFIG.unpack(bytes(_CONFIG.size) if value is None else value))
 
 
 class Route(NamedTuple):
-    """How to reach a peer: next hop's address and ours, indices of the VXLAN device and of the link's counters.
-
-    `direct`: the next hop accepts only frames that we captured for it. `wired`: the index of the transmit device for
-    frames that we capture for this peer, or 0. `near`: the peer is its own next hop. `upstream`: the link to our
-    parent in the peer's broadcast tree; NO_LINK if no fast link leads there, 0 for the same as `link`.
-    `retained`: the peer's router is away (`fastdp.retention`).
-    """
+    """The kernel's route to a peer (`struct peer`)."""
 
     kind: Kind
-    hop: bytes = bytes(16)
+    next_hop: bytes = bytes(16)
     local: bytes = bytes(16)
-    device: int = 0
-    link: int = 0
-    direct: bool = False
-    wired: int = 0
-    near: bool = False
+    device: int = 0  # the ifindex of the external VXLAN device
+    link: int = 0  # the index of the link's traffic counters
+    per_peer: bool = False  # the next hop uses per-peer VXLAN, and accepts only frames that we captured for it
+    tx_ifindex: int = 0  # the transmit device for frames that we capture for this peer, or 0
+    is_neighbour: bool = False  # the peer is its own next hop
+    # The link to our parent in the peer's tree, for RPF; NO_LINK if it is not on fastdp. Earlier releases left 0, which
+    # stands for `link`.
     upstream: int = 0
-    retained: bool = False
+    retained: bool = False  # the peer's router is away (`fastdp.retention`)
 
     def pack(self, *, leaf: bool = False) -> bytes:
-        """The entry's bytes. `leaf`: no next hop gets the floods of this peer from us."""
-        flags = _NO_FRAGMENTS | (_NO_CHECKSUM if _is_v4(self.hop) else _IPV6)
-        kinds = self.kind, self.direct, leaf, self.near
+        """Encode the entry. `leaf` means that we pass this peer's floods on to no next hop."""
+        flags = _NO_FRAGMENTS | (_NO_CHECKSUM if _is_v4(self.next_hop) else _IPV6)
+        kinds = self.kind, self.per_peer, leaf, self.is_neighbour
         upstream = self.upstream | _RETAINED * self.retained
-        return _PEER.pack(self.hop, self.local, self.device, flags, self.wired, *kinds, self.link, upstream)
+        return _PEER.pack(self.next_hop, self.local, self.device, flags, self.tx_ifindex, *kinds, self.link, upstream)
 
     @classmethod
     def unpack(cls, value: bytes) -> "Route":
-        hop, local, device, _, wired, kind, direct, _, near, link, upstream = _PEER.unpack(value)
+        next_hop, local, device, _, tx_ifindex, kind, per_peer, _, is_neighbour, link, upstream = _PEER.unpack(value)
         retained = bool(upstream & _RETAINED)
-        return cls(Kind(kind), hop, local, device, link, bool(direct), wired, bool(near), upstream & NO_LINK, retained)
+        return cls(
+            Kind(kind),
+            next_hop,
+            local,
+            device,
+            link,
+            bool(per_peer),
+            tx_ifindex,
+            bool(is_neighbour),
+            upstream & NO_LINK,
+            retained,
+        )
 
 
 NO_ROUTE = Route(Kind.NONE)
 
 
 class Tree(NamedTuple):
-    """Next hops for the floods of one source, as short ids. `sleeve`: there are others, which use sleeve."""
+    """The next hops for the floods of one source, as short ids. `sleeve` is set if further ones use sleeve."""
 
     hops: tuple[int, ...]
     sleeve: bool
@@ -139,7 +145,7 @@ class Tree(NamedTuple):
         return cls(struct.unpack_from(f"={count}H", value, _TREE.size), bool(sleeve))
 
 
-class Traffic(NamedTuple):
+class LinkCounters(NamedTuple):
     """Frames and bytes of a link in each direction."""
 
     frames_out: int = 0
@@ -148,54 +154,48 @@ class Traffic(NamedTuple):
     bytes_in: int = 0
 
     @classmethod
-    def unpack(cls, values: bytes, link: int) -> "Traffic":
-        """The sum over all CPUs for a link; `values` holds the value of each CPU."""
-        every = range(_LINKS + link * _TRAFFIC.size, len(values), CPU_SIZE)
-        return cls(*map(sum, zip(*(_TRAFFIC.unpack_from(values, at) for at in every), strict=True)))
+    def unpack(cls, values: bytes, link: int) -> "LinkCounters":
+        """Return a link's counters, summed over the per-CPU `values`."""
+        offsets = range(_LINKS + link * _TRAFFIC.size, len(values), CPU_SIZE)
+        return cls(*map(sum, zip(*(_TRAFFIC.unpack_from(values, offset) for offset in offsets), strict=True)))
 
-    def since(self, before: "Traffic") -> "Traffic":
-        return Traffic(
-            self.frames_out - before.frames_out,
-            self.bytes_out - before.bytes_out,
-            self.frames_in - before.frames_in,
-            self.bytes_in - before.bytes_in,
-        )
+    def since(self, earlier: "LinkCounters") -> "LinkCounters":
+        return LinkCounters(*(now - then for now, then in zip(self, earlier, strict=True)))
 
 
 def unpack_counts(values: bytes) -> Counter[str]:
-    """The counters, summed over all CPUs; `values` holds the value of each CPU."""
-    every = [_COUNTS.unpack_from(values, at) for at in range(0, len(values), CPU_SIZE)]
-    return Counter(dict(zip(COUNTS, map(sum, zip(*every, strict=True)), strict=False)))
+    """Return the programs' counters, summed over the per-CPU `values`."""
+    per_cpu = [_COUNTS.unpack_from(values, offset) for offset in range(0, len(values), CPU_SIZE)]
+    return Counter(dict(zip(COUNTS, map(sum, zip(*per_cpu, strict=True)), strict=False)))
 
 
 def mac_key(mac: bytes) -> bytes:
     return mac + b"\0\0"
 
 
-def pack_address(seen: float, short: int) -> bytes:
-    """`seen` in seconds of the monotonic clock."""
-    return _ADDRESS.pack(int(seen * 1e9), short, 0)
+def pack_address(last_seen: float, short_id: int) -> bytes:
+    """Encode an FDB entry. `last_seen` is in seconds of the monotonic clock."""
+    return _ADDRESS.pack(int(last_seen * 1e9), short_id, 0)
 
 
 def unpack_address(value: bytes) -> tuple[float, int]:
-    seen, short, _ = _ADDRESS.unpack(value)
-    return seen / 1e9, short
+    last_seen, short_id, _ = _ADDRESS.unpack(value)
+    return last_seen / 1e9, short_id
 
 
 def unpack_learned(value: bytes) -> tuple[bytes, int]:
-    """(address, short id of its peer; NO_SHORT for ourselves)."""
-    mac, short = _LEARNED.unpack(value)
-    return mac, short
+    """Return a learned MAC address and the short id of its peer, which is NO_SHORT_ID for ourselves."""
+    mac, short_id = _LEARNED.unpack(value)
+    return mac, short_id
 
 
 def host(text: str) -> bytes:
-    """The octets of a host's address, from text without scope. Raises ValueError."""
+    """Pack a host's address, given without a scope. Raises ValueError."""
     address = ip_address(text)
     return _HOST_V4.pack(int(address)) if isinstance(address, IPv4Address) else address.packed
 
 
-def host_text(address: bytes) -> str:
-    """The text of a host's address."""
+def format_host(address: bytes) -> str:
     return str(IPv4Address(_HOST_V4.unpack(address)[0]) if _is_v4(address) else IPv6Address(address))
 
 
@@ -203,7 +203,7 @@ def _is_v4(address: bytes) -> bool:
     return not any(address[4:])
 
 
-def unpack_upcall(data: bytes) -> tuple[int, int, bytes]:
-    """The header of a frame that the kernel passed up: (reason, VNI, sender's address)."""
-    reason, vni, remote = _UPCALL.unpack_from(data)
+def unpack_upcall(upcall: bytes) -> tuple[int, int, bytes]:
+    """Return the reason, the VNI and the sender's address of a frame that the kernel passed up."""
+    reason, vni, remote = _UPCALL.unpack_from(upcall)
     return reason, vni, remote

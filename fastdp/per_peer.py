@@ -1,364 +1,320 @@
-"""The data path `fastdp` for kernels that accept no BPF program: a plain VXLAN device for each directly connected peer.
+"""Per-peer VXLAN: the data path `fastdp` for kernels that accept no eBPF program, with one device for each neighbour.
 
-The bridge learns, floods and forwards. A device accepts only frames that its peer captured and that are for this host,
-which we announce (feature `FastdpDirect`); all other frames use sleeve, and so does a peer whose floods we must relay.
-Devices stay when the router ends, and while frames arrive after a connection has ended. These devices do not check
-the sender: anybody who knows the network identifier can send. Source: docs/protocol/vxlan.md, "VNI".
+The bridge learns, floods and forwards. A device accepts only frames that its peer captured for this host, which the
+feature `FastdpDirect` announces. All other frames use sleeve, and so does a peer whose floods we must relay. Devices
+outlive the router, and outlive a connection while frames arrive. They do not check the sender's address, so anybody who
+knows the VNI can send to them. Source: docs/protocol/vxlan.md, "VNI".
 """
 
 import asyncio
 import contextlib
 import logging
 import socket
-from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import NamedTuple, Protocol
 
-from fastdp.codec import DEFAULT_MTU, Cause, vni
-from fastdp.diagnostics import describe_per_peer_path
-from fastdp.forwarder import DIRECT_FEATURE, HEALTH, HEALTH_FEATURE, FastForwarder, is_ours, port_of
+from fastdp.codec import HoldCause, vni
+from fastdp.diagnostics import describe_path
+from fastdp.forwarder import (
+    BATCH_FRAMES,
+    HEALTH_FEATURE,
+    MAX_FRAME_BYTES,
+    PER_PEER_FEATURE,
+    FastForwarder,
+    VxlanDataPath,
+    is_weave_py,
+)
 from fastdp.kernel import KernelError, present
-from fastdp.maps import Kind, Route, Traffic, host, host_text
-from fastdp.retention import GRACE_S
+from fastdp.maps import Kind, LinkCounters, Route, format_host, host
+from fastdp.timing import TIMING
 from linux.bpf import socket_filter
+from linux.interface_counters import read_interface_counters
 from mesh.base.interfaces import ConnectionParams, OverlayError
 from mesh.base.names import PeerName
 from mesh.overlay.interfaces import Forwarder, ForwarderEvents, KernelSink, PeerRoute, Topology
 
-_ALL_PROTOCOLS = 3
-_SOL_PACKET, _IGNORE_OUTGOING = 263, 23
-_MAX_FRAME = 65536 + 64
-_BATCH_FRAMES = 64
-_CHECK_S = 1.0
-_STATISTICS = Path("/proc/self/net/dev")
-# Socket filter for frames whose first twelve octets are zero: LD W ABS 0, JEQ, and so on (<linux/filter.h>).
-_FILTER = (
+_ETH_P_ALL = 3
+_SOL_PACKET, _PACKET_IGNORE_OUTGOING = 263, 23
+# A classic BPF filter for frames whose MAC addresses are both zero: LD W ABS 0, JEQ, and so on (<linux/filter.h>).
+_HEARTBEAT_FILTER = (
     (0x20, 0, 0, 0), (0x15, 0, 5, 0), (0x20, 0, 0, 4), (0x15, 0, 3, 0), (0x20, 0, 0, 8), (0x15, 0, 1, 0),
-    (0x06, 0, 0, _MAX_FRAME), (0x06, 0, 0, 0),
+    (0x06, 0, 0, MAX_FRAME_BYTES), (0x06, 0, 0, 0),
 )  # fmt: skip
 
 
-class Ends(NamedTuple):
-    """The two ends of a device: short ids and addresses of ourselves and the peer, and the UDP port."""
+class TunnelEnds(NamedTuple):
+    """The two VTEPs of a device: their short ids, their addresses, and the UDP port."""
 
-    ourself: int
-    peer: int
+    own_id: int
+    peer_id: int
     local: str
     remote: str
     port: int
 
     @property
     def name(self) -> str:
-        return f"{self.peer:x}"
+        return f"{self.peer_id:x}"
 
-    def text(self) -> str:
-        return f"{self.ourself} {self.peer} {self.local} {self.remote} {self.port}"
+    def format_alias(self) -> str:
+        return " ".join(map(str, self))
 
     @classmethod
-    def parse(cls, text: str) -> "Ends":
-        """Read the ends from a device's alias. Raises ValueError."""
-        ourself, peer, local, remote, port = text.split()
-        return cls(int(ourself), int(peer), local, remote, int(port))
+    def parse(cls, alias: str) -> "TunnelEnds":
+        """Parse a device's alias. Raises ValueError."""
+        own_id, peer_id, local, remote, port = alias.split()
+        return cls(int(own_id), int(peer_id), local, remote, int(port))
 
 
-class Devices(Protocol):
-    """The plain VXLAN devices of this host, identified by a short name. All methods raise KernelError."""
+class PerPeerBackend(Protocol):
+    """The per-peer VXLAN devices of this host, identified by `TunnelEnds.name`. All methods raise KernelError."""
 
-    def found(self) -> Sequence[tuple[str, int, bool]]:
-        """The existing devices: (ends, index, whether it is on the bridge)."""
+    def list_devices(self) -> Sequence[tuple[TunnelEnds, int, bool]]:
+        """Return the ends and the ifindex of each device, and whether it is on the bridge."""
 
-    def make(self, ends: Ends, vnis: tuple[int, int]) -> int:
-        """Make a device, up and off the bridge, replacing one with the same name. `vnis`: in, out.
+    def create_device(self, ends: TunnelEnds, vnis: tuple[int, int]) -> int:
+        """Create or replace a device, up but off the bridge, with these VNIs (in, out). Return its ifindex."""
 
-        Returns its index.
-        """
+    def join_bridge(self, name: str) -> None: ...
 
-    def join(self, name: str) -> None:
-        """Add the device to the bridge."""
+    def leave_bridge(self, name: str) -> None: ...
 
-    def leave(self, name: str) -> None: ...
-
-    def remove(self, name: str) -> None: ...
+    def remove_device(self, name: str) -> None: ...
 
 
 @dataclass(slots=True)
-class _Device:
-    """A device. `until`: when to remove it if its link has ended, in the clock's seconds.
-
-    `peer`: None for an inherited device. `frames`: the number that it had received at the last check without a link.
-    """
-
-    ends: Ends
-    index: int
+class _PeerDevice:
+    ends: TunnelEnds
+    ifindex: int
     joined: bool
-    until: float | None
-    ear: socket.socket | None = None
+    # When to remove the device, on the event loop's clock. None while it has a link.
+    expires_at: float | None
+    heartbeat_socket: socket.socket | None = None
+    # None for an inherited device.
     peer: PeerName | None = None
-    frames: int = 0
-    removed: bool = False
+    # The number of frames received, at the last check without a link.
+    frames_in: int = 0
+    peer_removed: bool = False
 
 
-class DirectDataPath:
-    """All links of a router whose kernel accepts no BPF program (`mesh.overlay.interfaces.DataPath`,
-    `ForwardingTable`).
+class DirectDataPath(VxlanDataPath):
+    """All links on per-peer VXLAN (`mesh.overlay.interfaces.DataPath`, and its own `KernelForwardingTable`).
 
-    `port` is our mesh port, `mtu` that of the bridge in octets, `problem` the reason why there is no program.
+    `problem` is the reason why this host runs no eBPF programs.
     """
 
-    name = "fastdp"
+    _sink: KernelSink
 
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
         topology: Topology,
-        devices: Devices,
+        backend: PerPeerBackend,
         *,
         port: int,
-        mtu: int = DEFAULT_MTU,
+        mtu: int,
         problem: str,
         log: logging.Logger,
     ) -> None:
-        self.loop = loop
-        self.ourself = topology.ourself
-        self.log = log
-        self.mtu = mtu
-        self.problem = problem
+        super().__init__(loop, topology.ourself, port, mtu, log)
         self.table = self
-        self.counts: Counter[str] = Counter()
+        self._problem = problem
         self._topology = topology
-        self.interfaces = devices
-        self._port = port
-        self._links: dict[PeerName, FastForwarder] = {}
-        self._chosen: set[PeerName] = set()
-        self._sink: KernelSink | None = None
-        self._devices: dict[int, _Device] = {}
-        for text, index, joined in devices.found():
-            with contextlib.suppress(ValueError):
-                ends = Ends.parse(text)
-                self._devices[ends.peer] = _Device(ends, index, joined, loop.time() + GRACE_S)
-        self.adopted = bool(self._devices)
-        self._timer: asyncio.TimerHandle | None = loop.call_later(_CHECK_S, self._check)
-
-    def attach(self, sink: KernelSink) -> None:
-        """Set the receiver of learned addresses."""
-        self._sink = sink
+        self._backend = backend
+        self._devices = {
+            ends.peer_id: _PeerDevice(ends, ifindex, joined, loop.time() + TIMING.grace)
+            for ends, ifindex, joined in backend.list_devices()
+        }
+        self._adopted = bool(self._devices)
 
     def features(self) -> Mapping[str, str]:
-        return {HEALTH_FEATURE: HEALTH, DIRECT_FEATURE: "1"}
+        return {HEALTH_FEATURE: "1", PER_PEER_FEATURE: "1"}
 
-    def now(self) -> float:
-        return self.loop.time()
-
-    def short(self, name: PeerName) -> int | None:
-        return self._topology.short_id(name)
-
-    def carries(self, link: FastForwarder, source: PeerName, destination: PeerName) -> bool:
-        return source == self.ourself and destination == link.peer
-
-    def serves(self, source: PeerName, hop: PeerName) -> bool:
-        """Whether the bridge sends the floods of a source to this neighbour."""
-        short = self.short(hop)
-        device = None if short is None else self._devices.get(short)
-        return source == self.ourself and device is not None and device.joined
-
-    def traffic(self, link: int) -> Traffic:
-        """The traffic of a device, given by its index; a frame of several segments counts once."""
-        with contextlib.suppress(OSError):
-            name = socket.if_indextoname(link)
-            for line in _STATISTICS.read_text().splitlines():
-                found, _, numbers = line.partition(":")
-                if found.strip() == name:
-                    figures = [int(number) for number in numbers.split()]
-                    return Traffic(figures[9], figures[8], figures[1], figures[0])
-        return Traffic()
+    def attach(self, sink: KernelSink) -> None:
+        self._sink = sink
+        self._timer = self.loop.call_later(TIMING.per_peer_check, self._check_devices)
 
     def prepare(self, params: ConnectionParams, events: ForwarderEvents) -> FastForwarder:
         local, remote = params.local_address[0], params.remote_address[0]
-        if not is_ours(params):
-            raise OverlayError(f"{self.problem}, and peers of Weave Net send what takes it")
+        if not is_weave_py(params):
+            raise OverlayError(f"{self._problem}, and peers of Weave Net send what takes it")
         if params.session_key is not None:
-            raise OverlayError(f"the connection is encrypted, and {self.problem}")
+            raise OverlayError(f"the connection is encrypted, and {self._problem}")
         try:
-            return FastForwarder(self, params, events, Route(Kind.FAST, host(remote), host(local), direct=True))
+            return FastForwarder(self, params, events, Route(Kind.FAST, host(remote), host(local), per_peer=True))
         except (OSError, ValueError) as error:
             raise OverlayError(str(error)) from error
 
-    def port_of(self, params: ConnectionParams) -> int:
-        return port_of(params, self._port)
-
     def report(self) -> Mapping[str, object]:
-        return {"Fastdp": describe_per_peer_path(self)}
-
-    @property
-    def revision(self) -> object:
-        return [link.reason for link in self._links.values()]
-
-    def links(self) -> Sequence[FastForwarder]:
-        return list(self._links.values())
-
-    @property
-    def ports(self) -> list[int]:
-        """The UDP ports that we listen on."""
-        return sorted({device.ends.port for device in self._devices.values()})
-
-    # --- devices ---
-
-    def register(self, forwarder: FastForwarder) -> int:
-        """A link begins; its device is made now. Returns the index of its counters. Raises KernelError."""
-        device = self._device(forwarder)
-        device.removed = False
-        self._links[forwarder.peer] = forwarder
-        return device.index
-
-    def _device(self, forwarder: FastForwarder) -> _Device:
-        """The device of a link, made again if its ends have changed. Raises KernelError."""
-        ourself, peer = self.short(self.ourself), self.short(forwarder.peer)
-        if ourself is None or peer is None:
-            raise KernelError("there is no short id")
-        ends = Ends(ourself, peer, host_text(forwarder.route.local), host_text(forwarder.route.hop), forwarder.port)
-        device = self._devices.get(peer)
-        if device is None or device.ends != ends:
-            if device is not None:
-                self._forget(device)
-            index = self.interfaces.make(ends, (vni(peer, ourself), vni(ourself, peer)))
-            device = self._devices[peer] = _Device(ends, index, joined=False, until=None)
-        device.until, device.peer = None, forwarder.peer
-        if device.ear is None:
-            device.ear = _ear(device.index)
-            self.loop.add_reader(device.ear, self._readable, device.ear, forwarder.peer)
-        return device
-
-    def unregister(self, forwarder: FastForwarder) -> None:
-        if self._links.get(forwarder.peer) is not forwarder:
-            return
-        del self._links[forwarder.peer]
-        self._chosen.discard(forwarder.peer)
-        peer = self.short(forwarder.peer)
-        device = None if peer is None else self._devices.get(peer)
-        if device is not None:
-            device.until = self.now() + GRACE_S
+        ports = sorted({device.ends.port for device in self._devices.values()})
+        return {"Fastdp": describe_path(self, "a device per peer", self._problem, ports, self._adopted)}
 
     def set_passwords(self, passwords: Sequence[bytes]) -> None:
-        """Nothing to do: these devices serve no encrypted connection."""
+        """Do nothing: these devices serve no encrypted connection."""
 
     def drop_peer(self, name: PeerName) -> None:
-        """A peer was removed from the mesh: its device ends with its link."""
         for device in self._devices.values():
-            device.removed |= device.peer == name
-
-    def _is_abandoned(self, device: _Device) -> bool:
-        """Whether a device has no link, and its peer is removed or has sent nothing for the grace time."""
-        if device.until is None:
-            return False
-        frames, before = self.traffic(device.index).frames_in, device.frames
-        # A peer that is reached by a relay needs no device.
-        if frames > before and device.peer is not None and self._topology.unicast(device.peer) is None:
-            device.until = self.now() + GRACE_S
-        device.frames = frames
-        return device.removed or device.until <= self.now()
-
-    def _check(self) -> None:
-        """Remove devices whose links ended long ago; replace those that were removed by other programs."""
-        self._timer = self.loop.call_later(_CHECK_S, self._check)
-        for device in list(self._devices.values()):
-            if self._is_abandoned(device):
-                self._forget(device)
-            elif not present(device.index):
-                self._forget(device)
-                link = next((one for one in self.links() if self.short(one.peer) == device.ends.peer), None)
-                with self._counted():
-                    if link is not None:
-                        made = self._device(link)
-                        if device.joined:
-                            self.interfaces.join(made.ends.name)
-                        made.joined = device.joined
-
-    def _forget(self, device: _Device) -> None:
-        self._devices.pop(device.ends.peer, None)
-        if device.ear is not None:
-            self.loop.remove_reader(device.ear)
-            device.ear.close()
-        with self._counted():
-            self.interfaces.remove(device.ends.name)
+            device.peer_removed |= device.peer == name
 
     def close(self) -> None:
-        """Close our sockets; the kernel continues to forward."""
         if self._timer is not None:
             self._timer.cancel()
         for device in self._devices.values():
-            if device.ear is not None:
-                self.loop.remove_reader(device.ear)
-                device.ear.close()
+            self._close_socket(device)
+
+    # --- calls from forwarders ---
+
+    def short_id(self, name: PeerName) -> int | None:
+        return self._topology.short_id(name)
+
+    def register(self, forwarder: FastForwarder) -> int:
+        device = self._ensure_device(forwarder)
+        device.peer_removed = False
+        self._links[forwarder.peer] = forwarder
+        return device.ifindex
+
+    def unregister(self, forwarder: FastForwarder) -> None:
+        if self._links.get(forwarder.peer) is forwarder:
+            del self._links[forwarder.peer]
+            if (device := self._find_device(forwarder.peer)) is not None:
+                device.expires_at = self.loop.time() + TIMING.grace
+
+    def read_link_counters(self, index: int) -> LinkCounters:
+        """Return the counters of the device with this ifindex. A GSO frame counts once."""
+        with contextlib.suppress(OSError):
+            if counters := read_interface_counters(socket.if_indextoname(index)):
+                return LinkCounters(counters.tx_packets, counters.tx_bytes, counters.rx_packets, counters.rx_bytes)
+        return LinkCounters()
+
+    # --- devices ---
+
+    def _find_device(self, peer: PeerName) -> _PeerDevice | None:
+        peer_id = self.short_id(peer)
+        return None if peer_id is None else self._devices.get(peer_id)
+
+    def _ensure_device(self, link: FastForwarder) -> _PeerDevice:
+        """Return the device of a link, recreated if its ends have changed. Raises KernelError."""
+        own_id, peer_id = self.short_id(self.ourself), self.short_id(link.peer)
+        if own_id is None or peer_id is None:
+            raise KernelError("there is no short id")
+        ends = TunnelEnds(own_id, peer_id, format_host(link.route.local), format_host(link.route.next_hop), link.port)
+        device = self._devices.get(peer_id)
+        if device is None or device.ends != ends:
+            if device is not None:
+                self._remove_device(device)
+            ifindex = self._backend.create_device(ends, (vni(peer_id, own_id), vni(own_id, peer_id)))
+            device = self._devices[peer_id] = _PeerDevice(ends, ifindex, joined=False, expires_at=None)
+        device.expires_at, device.peer = None, link.peer
+        if device.heartbeat_socket is None:
+            device.heartbeat_socket = _open_heartbeat_socket(device.ifindex)
+            self.loop.add_reader(device.heartbeat_socket, self._read_heartbeats, device.heartbeat_socket, link.peer)
+        return device
+
+    def _is_abandoned(self, device: _PeerDevice) -> bool:
+        """Return whether a device has no link, and its peer was removed or has sent nothing for the grace period."""
+        if device.expires_at is None:
+            return False
+        frames_in = self.read_link_counters(device.ifindex).frames_in
+        # A peer that is reached through a relay needs no device.
+        if frames_in > device.frames_in and device.peer is not None and self._topology.unicast(device.peer) is None:
+            device.expires_at = self.loop.time() + TIMING.grace
+        device.frames_in = frames_in
+        return device.peer_removed or device.expires_at <= self.loop.time()
+
+    def _check_devices(self) -> None:
+        """Remove abandoned devices, and replace those that other programs have removed."""
+        self._timer = self.loop.call_later(TIMING.per_peer_check, self._check_devices)
+        for device in list(self._devices.values()):
+            if self._is_abandoned(device):
+                self._remove_device(device)
+            elif not present(device.ifindex):
+                self._remove_device(device)
+                link = next((link for link in self.links() if self.short_id(link.peer) == device.ends.peer_id), None)
+                with self._count_errors():
+                    if link is not None:
+                        replacement = self._ensure_device(link)
+                        if device.joined:
+                            self._backend.join_bridge(replacement.ends.name)
+                        replacement.joined = device.joined
+
+    def _remove_device(self, device: _PeerDevice) -> None:
+        self._devices.pop(device.ends.peer_id, None)
+        self._close_socket(device)
+        with self._count_errors():
+            self._backend.remove_device(device.ends.name)
+
+    def _close_socket(self, device: _PeerDevice) -> None:
+        if device.heartbeat_socket is not None:
+            self.loop.remove_reader(device.heartbeat_socket)
+            device.heartbeat_socket.close()
 
     @contextlib.contextmanager
-    def _counted(self) -> Iterator[None]:
+    def _count_errors(self) -> Iterator[None]:
         try:
             yield
         except KernelError as error:
             self.counts["device-error"] += 1
             self.log.warning("fastdp: %s", error)
 
-    def _readable(self, ear: socket.socket, peer: PeerName) -> None:
-        for _ in range(_BATCH_FRAMES):
+    def _read_heartbeats(self, sock: socket.socket, peer: PeerName) -> None:
+        for _ in range(BATCH_FRAMES):
             try:
-                frame = ear.recv(_MAX_FRAME)
+                frame = sock.recv(MAX_FRAME_BYTES)
             except OSError:
                 return
             link = self._links.get(peer)
-            if link is None or not link.heard(frame):
+            if link is None or not link.on_heartbeat(frame):
                 self.counts["foreign-heartbeat"] += 1
 
     # --- forwarding table ---
 
     def address(self, mac: bytes, owner: PeerName | None) -> None:
-        """Nothing to do: the bridge learns addresses itself."""
+        """Do nothing: the bridge learns addresses in its own FDB."""
 
     def seen(self, mac: bytes) -> float:
         return 0.0
 
     def flood(self, source: PeerName, hops: Mapping[PeerName, Forwarder]) -> None:
-        """Nothing to do: the bridge floods to its devices."""
+        """Do nothing: the bridge floods to all its ports."""
+
+    def serves(self, source: PeerName, hop: PeerName) -> bool:
+        device = self._find_device(hop)
+        return source == self.ourself and device is not None and device.joined
 
     def routes(self, peers: Sequence[PeerRoute]) -> Collection[PeerName]:
-        for peer, link in list(self._links.items()):
-            link.bar(Cause.RELAYS if self._topology.broadcast(peer) else Cause.NOTHING)
-        carried = {name: forwarder for name, forwarder, _ in peers if forwarder is not None}
+        for link in self.links():
+            link.link.set_hold_cause(HoldCause.MUST_RELAY if self._topology.broadcast(link.peer) else HoldCause.NONE)
+        forwarders = {name: forwarder for name, forwarder, _ in peers if forwarder is not None}
         for device in list(self._devices.values()):
-            self._place(device, carried)
+            self._update_bridge_port(device, forwarders)
         return {peer.name for peer in peers if self.serves(self.ourself, peer.name)}
 
-    def _place(self, device: _Device, carried: Mapping[PeerName, Forwarder]) -> None:
-        """Put a device on the bridge if its link carries the peer's frames. Without a link it stays as it is."""
-        peer = next((name for name in carried if self.short(name) == device.ends.peer), None)
+    def _update_bridge_port(self, device: _PeerDevice, forwarders: Mapping[PeerName, Forwarder]) -> None:
+        """Keep a device on the bridge exactly while its link carries the peer's frames. Without a route it stays."""
+        peer = next((name for name in forwarders if self.short_id(name) == device.ends.peer_id), None)
         if peer is None:
             return
-        with self._counted():
-            wanted = carried[peer] is self._links.get(peer)
-            if wanted:
-                device = self._device(self._links[peer])
-            if wanted and not device.joined:
-                assert self._sink is not None, "attach comes before routes"
-                self.interfaces.join(device.ends.name)
-                # The bridge learns the peer's addresses now. An entry in our table would cause a second copy.
+        with self._count_errors():
+            selected = forwarders[peer] is self._links.get(peer)
+            if selected:
+                device = self._ensure_device(self._links[peer])
+            if selected and not device.joined:
+                self._backend.join_bridge(device.ends.name)
+                # The bridge learns the peer's addresses now. An entry in our MAC table would cause a second copy.
                 self._sink.forget(peer)
-            elif not wanted and device.joined:
-                self.interfaces.leave(device.ends.name)
-            device.joined = wanted
+            elif not selected and device.joined:
+                self._backend.leave_bridge(device.ends.name)
+            device.joined = selected
 
 
-def _ear(index: int) -> socket.socket:
-    """A socket that receives frames with zeros as addresses from a device; the bridge drops them.
-
-    Raises KernelError.
-    """
+def _open_heartbeat_socket(ifindex: int) -> socket.socket:
+    """Open a packet socket for the heartbeats on a device, which the bridge would drop. Raises KernelError."""
     try:
-        ear = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)
-        socket_filter.attach(ear, _FILTER)
+        sock = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)
+        socket_filter.attach(sock, _HEARTBEAT_FILTER)
         with contextlib.suppress(OSError):
-            ear.setsockopt(_SOL_PACKET, _IGNORE_OUTGOING, 1)
-        ear.bind((socket.if_indextoname(index), _ALL_PROTOCOLS))
-        return ear
+            sock.setsockopt(_SOL_PACKET, _PACKET_IGNORE_OUTGOING, 1)
+        sock.bind((socket.if_indextoname(ifindex), _ETH_P_ALL))
+        return sock
     except OSError as error:
-        raise KernelError(f"heartbeats cannot be heard: {error.strerror}") from error
+        raise KernelError(f"unable to receive heartbeats: {error.strerror}") from error

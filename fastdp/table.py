@@ -1,21 +1,21 @@
-"""Writes our forwarding decisions into the kernel's maps (`mesh.overlay.interfaces.ForwardingTable`).
+"""Writes forwarding decisions into the eBPF maps (`mesh.overlay.interfaces.KernelForwardingTable`). Sans-IO.
 
-Only changes are written. The entry of a peer whose router is away is retained, with its flood tree, its place in other
-trees and its MAC addresses, for as long as `fastdp.retention` allows. The same holds for the entries that a new router
-finds in the maps. Source: docs/protocol/vxlan.md; docs/protocol/topology.md, "Routes".
+Only changes are written. The entry of a peer whose router is away is retained for as long as `fastdp.retention` allows,
+with its flood tree, its place in other trees, and its MAC addresses. So are the entries that a new router inherits.
+Source: docs/protocol/vxlan.md; docs/protocol/topology.md, "Routes".
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Protocol
 
-from fastdp.codec import SHORT_MASK, vni
+from fastdp.codec import SHORT_ID_MASK, vni
 from fastdp.maps import (
     KEY,
     MAX_HOPS,
     MAX_LINKS,
     NO_LINK,
     NO_ROUTE,
-    NO_SHORT,
+    NO_SHORT_ID,
     Config,
     Kind,
     Route,
@@ -24,12 +24,11 @@ from fastdp.maps import (
     pack_address,
     unpack_address,
 )
-from fastdp.retention import GRACE_S, Retained, Retention
+from fastdp.retention import RetainedEntry, Retention
+from fastdp.timing import TIMING
 from mesh.base.names import PeerName
 from mesh.overlay.interfaces import Forwarder, PeerRoute, Topology
 
-# Changes of routes with shorter pauses between them belong to one change of the topology.
-_QUIET_S = 3.0
 # The entry of a source whose floods have no next hop.
 _LEAF = Tree((), sleeve=False)
 
@@ -49,174 +48,168 @@ class KernelMap(Protocol):
 
 
 class KernelTable:
-    """The maps of one node. `fast(forwarder)` is a fast link's peer and route, None for any other link.
+    """The maps of one host. `clock` is monotonic, and `later` calls a function after some seconds.
 
-    `wired(forwarder, VNI)` is the index of a link's transmit device for this identifier, or 0; `tunnels`: the indices
-    of all transmit devices. `clock` is monotonic, in seconds; `later` calls a function after some seconds.
-
-    `outdated` is called when `routes` must be called again; `relearn` with each address in the kernel's table whose
-    peer has come back.
+    `resolve_link` returns the peer and route of a fastdp link, and None for any other. `may_inherit` decides whether
+    the previous router's entries for a next hop stay. `find_tx_ifindex` returns a link's transmit device for a VNI, or
+    0.
     """
 
     def __init__(
         self,
         maps: Mapping[str, KernelMap],
         topology: Topology,
-        fast: Callable[[Forwarder], tuple[PeerName, Route] | None],
+        resolve_link: Callable[[Forwarder], tuple[PeerName, Route] | None],
         *,
         clock: Callable[[], float],
         later: Callable[[float, Callable[[], None]], object],
-        keep: Callable[[bytes], bool] = lambda hop: True,
-        wired: Callable[[Forwarder, int], int] = lambda forwarder, number: 0,
-        tunnels: Callable[[], Collection[int]] = tuple,
+        may_inherit: Callable[[bytes], bool] = lambda hop: True,
+        find_tx_ifindex: Callable[[Forwarder, int], int] = lambda forwarder, vni: 0,
+        list_tx_ifindexes: Callable[[], Collection[int]] = tuple,
     ) -> None:
         self._maps = maps
         self._topology = topology
-        self._fast = fast
+        self._resolve_link = resolve_link
         self._clock = clock
         self._later = later
-        self._wired = wired
-        self._tunnels = tunnels
-        self._short: dict[PeerName, int] = {}
+        self._find_tx_ifindex = find_tx_ifindex
+        self._list_tx_ifindexes = list_tx_ifindexes
+        self._short_ids: dict[PeerName, int] = {}
         self.owners: dict[int, PeerName] = {}
-        self._behind: dict[bytes, PeerName] = {}
-        # For each address: the number of links to it, and the index of their counters.
-        self._sources: dict[bytes, int] = {}
-        self._counters: dict[bytes, int] = {}
-        # Addresses of next hops whose links have ended but that are still served, and until when.
-        self._held: dict[bytes, float] = {}
+        self._mac_owners: dict[bytes, PeerName] = {}
+        # For each permitted sender's address: the number of links to it, and the index of their counters.
+        self._link_counts: dict[bytes, int] = {}
+        self._counter_indexes: dict[bytes, int] = {}
+        # The addresses of next hops that are still accepted although their links have ended, and until when.
+        self._held_until: dict[bytes, float] = {}
         self._addresses: dict[PeerName, bytes] = {}
         # Addresses of the links that have ended since routes were written.
         self._ended: set[bytes] = set()
         self.retention = Retention()
         # Routes and trees from before the latest change of the topology, and when routes were last written.
         self._settled: tuple[dict[int, Route], dict[int, Tree]] = {}, {}
-        self._written = self._settled_at = clock()
-        # Short ids of peers with addresses that only the kernel knows.
+        self._written_at = self._settled_at = clock()
+        # The short ids of peers with MAC addresses that only the kernel knows.
         self._unlearned: set[int] = set()
-        self.outdated: Callable[[], None] = lambda: None
-        self.relearn: Callable[[bytes, PeerName], None] = lambda mac, owner: None
-        self._adopt(keep)
+        # Called when `routes` must be called again, and for each MAC in the kernel's table whose peer has come back.
+        self.on_outdated: Callable[[], None] = lambda: None
+        self.on_relearned: Callable[[bytes, PeerName], None] = lambda mac, owner: None
+        self._adopt_entries(may_inherit)
 
-    def _adopt(self, keep: Callable[[bytes], bool]) -> None:
-        """Take over the valid entries of the previous router, except those of next hops that are not in `keep`."""
+    def _adopt_entries(self, may_inherit: Callable[[bytes], bool]) -> None:
+        """Adopt the entries of the previous router, except those of next hops that `may_inherit` rejects."""
         self._config = Config.unpack(self._maps["config"].get(KEY.pack(0)))
         self._routes: dict[int, Route] = {}
         # A router writes the configuration first: without one, the maps are new.
-        for short, value in enumerate(self._maps["peers"].values() if self._config.port else ()):
+        for short_id, value in enumerate(self._maps["peers"].values() if self._config.vxlan_ifindex else ()):
             if value != bytes(len(value)):
-                route = self._routes[short] = Route.unpack(value)
-                if route.kind is Kind.FAST and not keep(route.hop):
-                    del self._routes[short]
-                    self._maps["peers"].set(KEY.pack(short), NO_ROUTE.pack())
+                route = self._routes[short_id] = Route.unpack(value)
+                if route.kind is Kind.FAST and not may_inherit(route.next_hop):
+                    del self._routes[short_id]
+                    self._maps["peers"].set(KEY.pack(short_id), NO_ROUTE.pack())
         self._trees = {}
         for key in self._maps["trees"].all_keys():
             tree = self._maps["trees"].get(key)
             # Earlier releases stored the trees of multicast groups under numbers that are no short ids.
-            if KEY.unpack(key)[0] > SHORT_MASK:
+            if KEY.unpack(key)[0] > SHORT_ID_MASK:
                 self._maps["trees"].delete(key)
             elif tree is not None:
                 self._trees[KEY.unpack(key)[0]] = Tree.unpack(tree)
         self._unlearned = set(self._routes)
-        for short, route in self._routes.items():
+        for short_id, route in self._routes.items():
             if route.kind is Kind.FAST:
-                self.retention.entries[short] = Retained(None, _trees_with(short, self._trees))
-        self._unwire(lambda route: route.wired not in self._tunnels())
-        found = []
+                self.retention.entries[short_id] = RetainedEntry(None, _find_trees_with(short_id, self._trees))
+        self._clear_tx_devices(lambda route: route.tx_ifindex not in self._list_tx_ifindexes())
         for address in self._maps["sources"].all_keys():
-            if keep(address):
-                found.append(address)
+            if may_inherit(address):
+                self._link_counts[address] = 0
+                self._counter_indexes[address] = KEY.unpack(self._maps["sources"].get(address) or KEY.pack(0))[0]
+                self._hold_source(address)
             else:
                 self._maps["sources"].delete(address)
-        self._sources = dict.fromkeys(found, 0)
-        for address in found:
-            number = KEY.unpack(self._maps["sources"].get(address) or KEY.pack(0))[0]
-            self._counters[address] = number
-            self._hold(address)
 
-    def short(self, name: PeerName) -> int | None:
-        """The short id of a peer; None if it owns none."""
-        # The table does not have a newly introduced peer yet.
-        known = self._short.get(name)
-        return self._topology.short_id(name) if known is None else known
+    def short_id(self, name: PeerName) -> int | None:
+        """Return the short id of a peer, or None if it owns none."""
+        # A peer that has just joined is not in the table yet.
+        return self._short_ids[name] if name in self._short_ids else self._topology.short_id(name)
 
     def serves(self, source: PeerName, hop: PeerName) -> bool:
-        """Whether the kernel sends the floods of a source to this neighbour."""
-        tree, short = self._trees.get(self._short.get(source, NO_SHORT)), self._short.get(hop)
-        return tree is not None and short in tree.hops and self._routes.get(short, NO_ROUTE).kind is Kind.FAST
+        tree, short_id = self._trees.get(self._short_ids.get(source, NO_SHORT_ID)), self._short_ids.get(hop)
+        return tree is not None and short_id in tree.hops and self._routes.get(short_id, NO_ROUTE).kind is Kind.FAST
 
     # --- permitted senders ---
 
-    def admit(self, address: bytes, peer: PeerName) -> int:
-        """Accept packets from this host. Returns the index of its traffic counters."""
+    def admit_source(self, address: bytes, peer: PeerName) -> int:
+        """Accept packets from a host. Return the index of its traffic counters."""
         self._addresses[peer] = address
-        number = self._sources.get(address)
-        self._sources[address] = (number or 0) + 1
-        if number is None:
-            taken = set(self._counters.values())
-            self._counters[address] = next((free for free in range(1, MAX_LINKS) if free not in taken), 0)
-            self._maps["sources"].set(address, KEY.pack(self._counters[address]))
-        return self._counters[address]
+        link_count = self._link_counts.get(address)
+        self._link_counts[address] = (link_count or 0) + 1
+        if link_count is None:
+            taken = set(self._counter_indexes.values())
+            self._counter_indexes[address] = next((free for free in range(1, MAX_LINKS) if free not in taken), 0)
+            self._maps["sources"].set(address, KEY.pack(self._counter_indexes[address]))
+        return self._counter_indexes[address]
 
-    def leave(self, address: bytes) -> None:
-        """A link to this address has ended; its packets are accepted for a while."""
-        self._sources[address] -= 1
+    def release_source(self, address: bytes) -> None:
+        """Record that a link to this address has ended. Its packets are accepted for the grace period."""
+        self._link_counts[address] -= 1
         self._ended.add(address)
-        if not self._sources[address]:
-            self._hold(address)
+        if not self._link_counts[address]:
+            self._hold_source(address)
 
-    def admits(self, address: bytes) -> bool:
-        """Whether the kernel exchanges packets with this host."""
-        return address in self._sources
+    def is_admitted(self, address: bytes) -> bool:
+        """Return whether the kernel exchanges packets with a host."""
+        return address in self._link_counts
 
-    def _hold(self, address: bytes) -> None:
-        self._held[address] = self._clock() + GRACE_S
-        self._later(GRACE_S + 0.01, self._expire)
+    def _hold_source(self, address: bytes) -> None:
+        self._held_until[address] = self._clock() + TIMING.grace
+        self._later(TIMING.grace + 0.01, self._expire_sources)
 
-    def _expire(self) -> None:
-        """Refuse the packets of hosts that have had no link for the grace time, unless a retained entry needs them."""
-        now, needed = self._clock(), {route.hop for route in self.retained().values()}
-        for address in [address for address, until in self._held.items() if until <= now and address not in needed]:
-            del self._held[address]
-            if not self._sources[address]:
-                del self._sources[address], self._counters[address]
+    def _expire_sources(self) -> None:
+        """Refuse hosts that have had no link for the grace period, unless a retained entry needs them."""
+        now, needed = self._clock(), {route.next_hop for route in self.list_retained().values()}
+        for address in [
+            address for address, until in self._held_until.items() if until <= now and address not in needed
+        ]:
+            del self._held_until[address]
+            if not self._link_counts[address]:
+                del self._link_counts[address], self._counter_indexes[address]
                 self._maps["sources"].delete(address)
                 self._addresses = {peer: other for peer, other in self._addresses.items() if other != address}
 
     # --- forwarding table ---
 
-    def start(self, sleeve: int, ctl: int, port: int) -> None:
-        """Write the configuration with the indices of these interfaces."""
-        former = self._config.ourself
+    def write_config(self, sleeve_ifindex: int, control_ifindex: int, vxlan_ifindex: int) -> None:
+        previous = self._config.ourself
         ourself = self._topology.short_id(self._topology.ourself)
-        self._configure(Config(former if ourself is None else ourself, former, sleeve, ctl, port))
+        own_id = previous if ourself is None else ourself
+        self._set_config(Config(own_id, previous, sleeve_ifindex, control_ifindex, vxlan_ifindex))
 
-    def moved(self, device: int, index: int) -> None:
-        """A VXLAN device was replaced: update all entries, also of peers without a link."""
+    def replace_device(self, device: int, new_device: int) -> None:
+        """Update all entries, also of peers without a link, after a VXLAN device was recreated."""
         self._settled = {}, {}
-        for short, route in self._routes.items():
+        for short_id, route in self._routes.items():
             if route.device == device:
-                self._routes[short] = route._replace(device=index)
-                self._write_route(short, self._routes[short])
+                self._routes[short_id] = route._replace(device=new_device)
+                self._write_route(short_id, self._routes[short_id])
 
-    def rewire(self) -> None:
-        """Transmit devices were added or removed."""
-        present = self._tunnels()
-        self._unwire(lambda route: route.wired not in present)
-        self.outdated()
+    def on_tx_devices_changed(self) -> None:
+        ifindexes = self._list_tx_ifindexes()
+        self._clear_tx_devices(lambda route: route.tx_ifindex not in ifindexes)
+        self.on_outdated()
 
-    def tunnels_used(self) -> Collection[int]:
-        """The indices of the transmit devices that entries refer to."""
-        return {route.wired for route in self._routes.values()}
+    def list_used_tx_ifindexes(self) -> Collection[int]:
+        """Return the transmit devices that entries refer to."""
+        return {route.tx_ifindex for route in self._routes.values()}
 
-    def _unwire(self, which: Callable[[Route], bool]) -> None:
+    def _clear_tx_devices(self, matches: Callable[[Route], bool]) -> None:
         """Remove the transmit device from the matching routes."""
-        for short, route in self._routes.items():
-            if route.wired and which(route):
-                self._routes[short] = route._replace(wired=0)
-                self._write_route(short, self._routes[short])
+        for short_id, route in self._routes.items():
+            if route.tx_ifindex and matches(route):
+                self._routes[short_id] = route._replace(tx_ifindex=0)
+                self._write_route(short_id, self._routes[short_id])
 
-    def _configure(self, config: Config) -> None:
+    def _set_config(self, config: Config) -> None:
         if config != self._config:
             self._config = config
             self._maps["config"].set(KEY.pack(0), config.pack())
@@ -224,186 +217,212 @@ class KernelTable:
     def routes(self, peers: Sequence[PeerRoute]) -> Collection[PeerName]:
         self._remember_settled()
         previous_owners = self.owners
-        self._follow_short_ids([peer.name for peer in peers])
-        wanted: dict[int, Route] = {}
+        self._update_short_ids([peer.name for peer in peers])
+        desired: dict[int, Route] = {}
         for name, forwarder, upstream in peers:
-            short = self._short.get(name)
-            if short is not None and forwarder is not None and name != self._topology.ourself:
-                wanted[short] = self._route(name, short, forwarder)._replace(upstream=self._link_to(upstream))
-                if short not in self._routes:
+            short_id = self._short_ids.get(name)
+            if short_id is not None and forwarder is not None and name != self._topology.ourself:
+                desired[short_id] = self._build_route(name, short_id, forwarder)._replace(
+                    upstream=self._find_link_index(upstream)
+                )
+                if short_id not in self._routes:
                     self.retention.readmit(name)
-        wanted |= self._retain(wanted, previous_owners)
-        for short in self._routes.keys() - wanted.keys():
-            self._write_route(short, NO_ROUTE)
-        for short, route in wanted.items():
-            if route != self._routes.get(short):
-                self._write_route(short, route)
-        self._routes = wanted
+        desired |= self._retain_routes(desired, previous_owners)
+        for short_id in self._routes.keys() - desired.keys():
+            self._write_route(short_id, NO_ROUTE)
+        for short_id, route in desired.items():
+            if route != self._routes.get(short_id):
+                self._write_route(short_id, route)
+        self._routes = desired
         self._ended.clear()
-        for short in [short for short in self._trees if short not in self.owners and short not in self._routes]:
-            self._uproot(short)
-        self._expire()
+        for short_id in [
+            short_id for short_id in self._trees if short_id not in self.owners and short_id not in self._routes
+        ]:
+            self._delete_tree(short_id)
+        self._expire_sources()
         self._reconcile_addresses()
-        return {self.owners[short] for short, route in self.retained().items() if route.near and short in self.owners}
+        return {
+            self.owners[short_id]
+            for short_id, route in self.list_retained().items()
+            if route.is_neighbour and short_id in self.owners
+        }
 
-    def _link_to(self, neighbour: PeerName | None) -> int:
+    def _find_link_index(self, neighbour: PeerName | None) -> int:
         address = None if neighbour is None else self._addresses.get(neighbour)
-        return NO_LINK if address is None else self._counters[address] or NO_LINK
+        return NO_LINK if address is None else self._counter_indexes[address] or NO_LINK
 
-    def _route(self, name: PeerName, short: int, forwarder: Forwarder) -> Route:
-        """The entry for a peer that is reached over a link."""
-        neighbour = self._fast(forwarder)
-        if neighbour is None:
+    def _build_route(self, name: PeerName, short_id: int, forwarder: Forwarder) -> Route:
+        """Return the entry for a peer that is reached over a link."""
+        resolved = self._resolve_link(forwarder)
+        if resolved is None:
             return Route(Kind.SLEEVE)
-        hop, route = neighbour
+        hop, route = resolved
         if hop == name:
-            return route._replace(wired=self._wired(forwarder, vni(self._config.ourself, short)), near=True)
-        return Route(Kind.SLEEVE) if route.direct else route
+            return route._replace(
+                tx_ifindex=self._find_tx_ifindex(forwarder, vni(self._config.ourself, short_id)), is_neighbour=True
+            )
+        return Route(Kind.SLEEVE) if route.per_peer else route
 
-    def _follow_short_ids(self, names: Sequence[PeerName]) -> None:
+    def _update_short_ids(self, names: Sequence[PeerName]) -> None:
         """Update the owners of short ids; if several peers claim one, the lowest name owns it."""
         owners: dict[int, PeerName] = {}
         for name in sorted(names):
-            short = self._topology.short_id(name)
-            if short is not None:
-                owners.setdefault(short, name)
+            short_id = self._topology.short_id(name)
+            if short_id is not None:
+                owners.setdefault(short_id, name)
         self.owners = owners
-        before, self._short = self._short, {name: short for short, name in owners.items()}
-        ourself = self._short.get(self._topology.ourself)
+        before, self._short_ids = self._short_ids, {name: short_id for short_id, name in owners.items()}
+        ourself = self._short_ids.get(self._topology.ourself)
         if ourself is not None and ourself != self._config.ourself:
-            config = self._config
-            self._unwire(lambda route: True)  # These devices send with the old short id.
+            self._clear_tx_devices(lambda route: True)  # These devices send with the old short id.
             self._settled = {}, {}
-            self._configure(Config(ourself, config.ourself, config.sleeve, config.ctl, config.port))
+            self._set_config(self._config._replace(ourself=ourself, previous=self._config.ourself))
         # An unknown peer keeps its addresses, since it may be served for a while.
-        changed = {name for name in names if self._short.get(name) != before.get(name)}
+        changed = {name for name in names if self._short_ids.get(name) != before.get(name)}
         if changed:
-            for mac, name in self._behind.items():
+            for mac, name in self._mac_owners.items():
                 if name in changed and name != self._topology.ourself:
                     self._write_remote(mac, name)
 
     def flood(self, source: PeerName, hops: Mapping[PeerName, Forwarder]) -> None:
-        short = self._short.get(source)
-        if short is None or short in self.retention.entries:
+        short_id = self._short_ids.get(source)
+        if short_id is None or short_id in self.retention.entries:
             return
-        ours = source == self._topology.ourself
+        own_flood = source == self._topology.ourself
         served = []
         for hop, forwarder in hops.items():
-            neighbour = self._fast(forwarder)
-            if neighbour is not None and hop in self._short and (ours or not neighbour[1].direct):
-                served.append(self._short[hop])
-        served += [hop for hop, entry in self.retention.entries.items() if short in entry.trees and hop not in served]
+            resolved = self._resolve_link(forwarder)
+            if resolved is not None and hop in self._short_ids and (own_flood or not resolved[1].per_peer):
+                served.append(self._short_ids[hop])
+        served += [
+            hop for hop, entry in self.retention.entries.items() if short_id in entry.trees and hop not in served
+        ]
         del served[MAX_HOPS:]
-        self._plant(short, Tree(tuple(served), not {self._short.get(hop) for hop in hops} <= set(served)))
+        self._write_tree(short_id, Tree(tuple(served), not {self._short_ids.get(hop) for hop in hops} <= set(served)))
 
-    def _plant(self, short: int, tree: Tree) -> None:
-        former = self._trees.get(short)
-        if former != tree:
-            self._trees[short] = tree
-            self._maps["trees"].set(KEY.pack(short), tree.pack())
-            self._follow_leaf(short, former)
+    def _write_tree(self, short_id: int, tree: Tree) -> None:
+        previous = self._trees.get(short_id)
+        if previous != tree:
+            self._trees[short_id] = tree
+            self._maps["trees"].set(KEY.pack(short_id), tree.pack())
+            self._update_leaf_flag(short_id, previous)
 
-    def _uproot(self, short: int) -> None:
-        former = self._trees.pop(short, None)
-        if former is not None:
-            self._maps["trees"].delete(KEY.pack(short))
-            self._follow_leaf(short, former)
+    def _delete_tree(self, short_id: int) -> None:
+        previous = self._trees.pop(short_id, None)
+        if previous is not None:
+            self._maps["trees"].delete(KEY.pack(short_id))
+            self._update_leaf_flag(short_id, previous)
 
-    def _follow_leaf(self, short: int, former: Tree | None) -> None:
-        """A peer's flood tree became empty or is no longer: update its `leaf` flag."""
-        if short in self._routes and (former == _LEAF) != (self._trees.get(short) == _LEAF):
-            self._write_route(short, self._routes[short])
+    def _update_leaf_flag(self, short_id: int, previous: Tree | None) -> None:
+        """Update a peer's `leaf` flag if its flood tree has become empty, or has ceased to be."""
+        if short_id in self._routes and (previous == _LEAF) != (self._trees.get(short_id) == _LEAF):
+            self._write_route(short_id, self._routes[short_id])
 
-    def _write_route(self, short: int, route: Route) -> None:
-        self._maps["peers"].set(KEY.pack(short), route.pack(leaf=self._trees.get(short) == _LEAF))
+    def _write_route(self, short_id: int, route: Route) -> None:
+        self._maps["peers"].set(KEY.pack(short_id), route.pack(leaf=self._trees.get(short_id) == _LEAF))
 
     # --- peers whose routers are away ---
 
-    def retained(self) -> dict[int, Route]:
-        """The retained entries by short id."""
-        return {short: self._routes[short] for short in self.retention.entries}
+    def list_retained(self) -> dict[int, Route]:
+        """Return the retained entries by short id."""
+        return {short_id: self._routes[short_id] for short_id in self.retention.entries}
 
     def _remember_settled(self) -> None:
         """Copy the table before a change of the topology begins.
 
-        Routers learn of a peer's loss link by link, and in different orders. Their last routes to it do not fit
-        together, while those from before do.
+        Routers learn of a peer's loss link by link, and in different orders. Their last routes to it are inconsistent
+        with each other, while those from before the change are consistent.
         """
         now = self._clock()
-        if now - self._written > _QUIET_S or now - self._settled_at > GRACE_S:
+        if now - self._written_at > TIMING.topology_quiet or now - self._settled_at > TIMING.grace:
             self._settled, self._settled_at = (dict(self._routes), dict(self._trees)), now
-        self._written = now
+        self._written_at = now
 
-    def _retain(self, wanted: Mapping[int, Route], names: Mapping[int, PeerName]) -> dict[int, Route]:
-        """The entries to keep instead of the `wanted` ones. `names`: the owners of short ids until now."""
-        entries, kept = self.retention.entries, self.retained()
-        for short, route in self._routes.items():
-            if short not in entries and (last := self._last_route(short, route, wanted.get(short))) is not None:
-                entries[short] = Retained(names.get(short), _trees_with(short, self._trees))
-                kept[short] = last
+    def _retain_routes(self, desired: Mapping[int, Route], previous_owners: Mapping[int, PeerName]) -> dict[int, Route]:
+        """Return the entries to retain instead of the `desired` ones. `previous_owners` has the short ids' owners."""
+        entries, retained_routes = self.retention.entries, self.list_retained()
+        for short_id, route in self._routes.items():
+            if (
+                short_id not in entries
+                and (last := self._find_last_route(short_id, route, desired.get(short_id))) is not None
+            ):
+                entries[short_id] = RetainedEntry(
+                    previous_owners.get(short_id), _find_trees_with(short_id, self._trees)
+                )
+                retained_routes[short_id] = last
         # Neighbours come first, since the entries behind a retained one wait for it.
-        for short, entry in sorted(entries.items(), key=lambda item: not kept[item[0]].near):
-            entry.has_detour = short in wanted
-            if self.retention.is_over(entry) or self._is_replaced(short, entry, kept, wanted.get(short)):
-                if self.retention.is_revoked(entry) and kept[short].near and kept[short].hop in self._held:
-                    self._held[kept[short].hop] = self._clock()
-                del entries[short], kept[short]
-                self._unlearned.add(short)
-            elif entry.has_detour and not kept[short].near:
+        for short_id, entry in sorted(entries.items(), key=lambda item: not retained_routes[item[0]].is_neighbour):
+            entry.has_detour = short_id in desired
+            if self.retention.is_expired(entry) or self._is_replaced(
+                short_id, entry, retained_routes, desired.get(short_id)
+            ):
+                if (
+                    self.retention.is_revoked(entry)
+                    and retained_routes[short_id].is_neighbour
+                    and retained_routes[short_id].next_hop in self._held_until
+                ):
+                    self._held_until[retained_routes[short_id].next_hop] = self._clock()
+                del entries[short_id], retained_routes[short_id]
+                self._unlearned.add(short_id)
+            elif entry.has_detour and not retained_routes[short_id].is_neighbour:
                 # Sleeve accepts this peer's floods from its parent in the topology, so the kernel needs the same.
-                kept[short] = kept[short]._replace(upstream=wanted[short].upstream)
-        return {short: route._replace(retained=True) for short, route in kept.items()}
+                retained_routes[short_id] = retained_routes[short_id]._replace(upstream=desired[short_id].upstream)
+        return {short_id: route._replace(retained=True) for short_id, route in retained_routes.items()}
 
-    def _last_route(self, short: int, route: Route, wanted: Route | None) -> Route | None:
-        """The route to retain if a peer has lost its link or its route; None if the kernel had no working one."""
-        if route.near:
-            return route._replace(upstream=0) if wanted is None or route.hop in self._ended else None
-        if wanted is not None:
+    def _find_last_route(self, short_id: int, route: Route, desired: Route | None) -> Route | None:
+        """Return the route to retain for a peer that has lost its link or route, or None if it had no working one."""
+        if route.is_neighbour:
+            return route._replace(upstream=0) if desired is None or route.next_hop in self._ended else None
+        if desired is not None:
             return None
         routes, trees = self._settled
-        settled = routes.get(short, NO_ROUTE)
-        if settled.kind is Kind.FAST and self.admits(settled.hop) and not settled.near:
-            self._plant(short, trees.get(short, _LEAF))
+        settled = routes.get(short_id, NO_ROUTE)
+        if settled.kind is Kind.FAST and self.is_admitted(settled.next_hop) and not settled.is_neighbour:
+            self._write_tree(short_id, trees.get(short_id, _LEAF))
             return settled
         return route if route.kind is Kind.FAST else None
 
-    def _is_replaced(self, short: int, entry: Retained, kept: Mapping[int, Route], wanted: Route | None) -> bool:
-        """Whether a retained entry gives way to the topology's at once."""
-        owner = self.owners.get(short)
+    def _is_replaced(
+        self, short_id: int, entry: RetainedEntry, retained_routes: Mapping[int, Route], desired: Route | None
+    ) -> bool:
+        """Return whether a retained entry gives way to the topology's route at once."""
+        owner = self.owners.get(short_id)
         if owner is not None and entry.name not in (None, owner):
             return True
-        if wanted is None or owner is None:
+        if desired is None or owner is None:
             return False
-        if not kept[short].near:
-            hop = kept[short].hop
-            return wanted.kind is Kind.FAST or not any(route.near and route.hop == hop for route in kept.values())
-        # Sleeve is established first, so a neighbour with a fast link is worth a short wait.
-        has_fast_link = owner in self._addresses and self._sources[self._addresses[owner]] > 0
-        return wanted.near or (self._topology.unicast(owner) == owner and not has_fast_link)
+        if not retained_routes[short_id].is_neighbour:
+            hop = retained_routes[short_id].next_hop
+            return desired.kind is Kind.FAST or not any(
+                route.is_neighbour and route.next_hop == hop for route in retained_routes.values()
+            )
+        # Sleeve is established first, so a neighbour with a fastdp link is worth a short wait.
+        has_fast_link = owner in self._addresses and self._link_counts[self._addresses[owner]] > 0
+        return desired.is_neighbour or (self._topology.unicast(owner) == owner and not has_fast_link)
 
     # --- MAC addresses ---
 
     def address(self, mac: bytes, owner: PeerName | None) -> None:
         if owner is None:
-            previous = self._behind.pop(mac, None)
-            if previous in self._short and not self._topology.knows(previous):
-                # Whether its peer is retained is decided with the next routes.
-                self._unlearned.add(self._short[previous])
+            previous = self._mac_owners.pop(mac, None)
+            if previous in self._short_ids and not self._topology.knows(previous):
+                # The next call of `routes` decides whether its peer is retained.
+                self._unlearned.add(self._short_ids[previous])
             else:
                 for name in ("remotes", "locals"):
                     self._maps[name].delete(mac_key(mac))
             return
-        self._behind[mac] = owner
+        self._mac_owners[mac] = owner
         if owner == self._topology.ourself:
-            self._maps["locals"].set(mac_key(mac), pack_address(self._clock(), NO_SHORT))
+            self._maps["locals"].set(mac_key(mac), pack_address(self._clock(), NO_SHORT_ID))
             self._maps["remotes"].delete(mac_key(mac))
         else:
             self._write_remote(mac, owner)
             self._maps["locals"].delete(mac_key(mac))
 
     def _write_remote(self, mac: bytes, owner: PeerName) -> None:
-        short = self._short.get(owner, NO_SHORT)
-        self._maps["remotes"].set(mac_key(mac), pack_address(self._clock(), short))
+        short_id = self._short_ids.get(owner, NO_SHORT_ID)
+        self._maps["remotes"].set(mac_key(mac), pack_address(self._clock(), short_id))
 
     def _reconcile_addresses(self) -> None:
         """Hand over the addresses of peers that are back, and delete those of peers that are gone."""
@@ -412,10 +431,10 @@ class KernelTable:
         remotes = self._maps["remotes"]
         for key in remotes.all_keys() if decided else ():
             value = remotes.get(key)
-            short = NO_SHORT if value is None else unpack_address(value)[1]
-            if short in decided and short in self._routes:
-                self.relearn(key[:6], self.owners[short])
-            elif short in decided and key[:6] not in self._behind:
+            short_id = NO_SHORT_ID if value is None else unpack_address(value)[1]
+            if short_id in decided and short_id in self._routes:
+                self.on_relearned(key[:6], self.owners[short_id])
+            elif short_id in decided and key[:6] not in self._mac_owners:
                 remotes.delete(key)
 
     def seen(self, mac: bytes) -> float:
@@ -427,12 +446,12 @@ class KernelTable:
 
     # --- status ---
 
-    def shown(self) -> list[tuple[int, PeerName | None, Route]]:
-        """(short id, its owner, route) of every peer in the table."""
-        names = {short: entry.name for short, entry in self.retention.entries.items()} | self.owners
-        return [(short, names.get(short), route) for short, route in sorted(self._routes.items())]
+    def list_entries(self) -> list[tuple[int, PeerName | None, Route]]:
+        """Return short id, owner and route of every peer in the table."""
+        names = {short_id: entry.name for short_id, entry in self.retention.entries.items()} | self.owners
+        return [(short_id, names.get(short_id), route) for short_id, route in sorted(self._routes.items())]
 
 
-def _trees_with(hop: int, trees: Mapping[int, Tree]) -> frozenset[int]:
-    """The sources whose floods go to this next hop."""
+def _find_trees_with(hop: int, trees: Mapping[int, Tree]) -> frozenset[int]:
+    """Return the sources whose floods go to this next hop."""
     return frozenset(source for source, tree in trees.items() if hop in tree.hops)

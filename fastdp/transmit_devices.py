@@ -1,10 +1,9 @@
-"""Transmit devices: a plain VXLAN device for each of the nearest neighbours, which makes sending to it cheaper.
+"""Transmit devices: a plain VXLAN device for each of the first neighbours, which makes sending to it cheaper.
 
-The program of the bridge's VXLAN device can address these frames, too. But a tunnel key set by a program makes the
-kernel look up a route for every packet, while a plain device caches its own. Neighbour and network identifier of a
-device are fixed, so a change needs another device: the old one is first taken out of use and removed later, and
-meanwhile the program addresses the frames. Devices are made and removed one at a time in a thread, since netlink takes
-milliseconds. They stay when the router ends.
+The eBPF program can set the outer header of these frames too, but its tunnel key costs a route look-up for every
+packet, while a plain device caches its route. A device's remote VTEP and VNI are fixed, so a change needs a new device.
+The old one is first taken out of use and removed later; meanwhile the program sets the header. Devices are created and
+removed one at a time in a thread, since netlink takes milliseconds. They outlive the router.
 """
 
 import asyncio
@@ -15,176 +14,162 @@ from functools import partial
 from typing import NamedTuple, Protocol
 
 from fastdp.kernel import KernelError, present
+from fastdp.timing import TIMING
 
-# Further neighbours get none, since each device is an interface that tools list and takes some kilobytes.
+# Further neighbours get no device, since each one shows up in every list of interfaces and takes some kilobytes.
 MAX_DEVICES = 64
-_RETRY_S, _RETRY_LOST_S = 30.0, 1.0
-# How long the previous router's devices are kept, though unused: its neighbours may connect over sleeve first.
-_SPARE_S = 30.0
 
 
 class Tunnel(NamedTuple):
-    """The parameters of a device: our address, the neighbour's address and UDP port, the network identifier."""
+    """The parameters of a device: our address, the neighbour's address and UDP port, and the VNI."""
 
     local: str
     remote: str
     port: int
     vni: int
 
-    def text(self) -> str:
+    def format_alias(self) -> str:
         return f"{self.local} {self.remote} {self.port} {self.vni}"
 
     @classmethod
-    def parse(cls, text: str) -> "Tunnel":
-        """Read the parameters from a device's alias. Raises ValueError."""
-        local, remote, port, vni = text.split()
+    def parse(cls, alias: str) -> "Tunnel":
+        """Parse a device's alias. Raises ValueError."""
+        local, remote, port, vni = alias.split()
         return cls(local, remote, int(port), int(vni))
 
 
-class _Made(NamedTuple):
-    """An existing device."""
-
+class _TransmitDevice(NamedTuple):
     tunnel: Tunnel
     number: int
-    index: int  # type: ignore[assignment]  # a tuple's method, unused
+    ifindex: int
 
 
-class Transmitters(Protocol):
+class TransmitBackend(Protocol):
     """The transmit devices of this host, identified by numbers. All methods raise KernelError."""
 
-    def found(self) -> Sequence[tuple[int, int, str]]:
-        """The existing devices: (number, index, parameters). Without parameters a device is incomplete."""
+    def list_devices(self) -> Sequence[tuple[int, int, str]]:
+        """Return number, ifindex and alias of each device. A device without an alias is incomplete."""
 
-    def make(self, number: int, tunnel: Tunnel) -> int:
-        """Make a device, which is down, replacing one with this number. Returns its index."""
+    def create_device(self, number: int, tunnel: Tunnel) -> int:
+        """Create or replace the device with this number, and leave it down. Return its ifindex."""
 
-    def remove(self, number: int) -> None: ...
+    def remove_device(self, number: int) -> None: ...
 
 
-class Tunnels:
-    """All transmit devices. `seal` makes a device, given by its index, refuse incoming packets, and sets it up.
-
-    `changed` is called when a device was added or removed.
-    """
+class TransmitPool:
+    """All transmit devices. `activate` sets one up, given its ifindex. `on_changed` follows each addition and loss."""
 
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        devices: Transmitters,
-        seal: Callable[[int], None],
-        changed: Callable[[], None],
+        backend: TransmitBackend,
+        activate: Callable[[int], None],
+        on_changed: Callable[[], None],
         log: logging.Logger,
     ) -> None:
         self._loop = loop
-        self._devices = devices
-        self._seal = seal
-        self._changed = changed
+        self._backend = backend
+        self._activate = activate
+        self._on_changed = on_changed
         self._log = log
-        self._made: dict[Tunnel, _Made] = {}
+        self._devices: dict[Tunnel, _TransmitDevice] = {}
         self._unused: set[Tunnel] = set()
-        self._job: asyncio.Future[_Made | None] | None = None
-        self._retry = 0.0
+        self._job: asyncio.Future[_TransmitDevice | None] | None = None
+        self._retry_at = 0.0
         self.problem = ""
         # Devices that other programs removed, and that are not replaced yet.
         self._lost: set[Tunnel] = set()
-        # pyroute2 uses an event loop, which cannot run inside ours.
         self._thread = ThreadPoolExecutor(1)
-        self._thread.submit(self._adopt).result()
-        self._adopted = set(self._made)
-        self._spare_until = loop.time() + _SPARE_S
+        self._thread.submit(self._adopt_devices).result()
+        self._adopted = set(self._devices)
+        self._spare_until = loop.time() + TIMING.inherited_tx_device
 
-    def index(self, tunnel: Tunnel) -> int:
-        """The index of a device with these parameters; 0 if there is none."""
-        made = self._made.get(tunnel)
-        return 0 if made is None else made.index
+    def find_ifindex(self, tunnel: Tunnel) -> int:
+        """Return the ifindex of the device with these parameters, or 0 if there is none."""
+        device = self._devices.get(tunnel)
+        return 0 if device is None else device.ifindex
 
-    def indices(self) -> Collection[int]:
-        """The indices of all devices."""
-        return {made.index for made in self._made.values()}
+    def list_ifindexes(self) -> Collection[int]:
+        return {device.ifindex for device in self._devices.values()}
 
-    def follow(self, wanted: Collection[Tunnel], used: Collection[int]) -> None:
-        """Do the next step towards having the `wanted` devices.
-
-        `used` are the indices of those that frames still go to.
-
-        To be called repeatedly.
-        """
-        lost = [tunnel for tunnel, made in self._made.items() if not present(made.index)]
+    def reconcile(self, desired: Collection[Tunnel], in_use: Collection[int]) -> None:
+        """Take one step towards the `desired` devices. `in_use` has the ifindexes that routes still refer to."""
+        lost = [tunnel for tunnel, device in self._devices.items() if not present(device.ifindex)]
         for tunnel in lost:
-            del self._made[tunnel]
-        self._lost = {tunnel for tunnel in (*self._lost, *lost) if tunnel in wanted and tunnel not in self._made}
+            del self._devices[tunnel]
+        self._lost = {tunnel for tunnel in (*self._lost, *lost) if tunnel in desired and tunnel not in self._devices}
         if lost:
-            self._changed()
+            self._on_changed()
         if self._job is not None:
             return
-        unused = {tunnel for tunnel, made in self._made.items() if tunnel not in wanted and made.index not in used}
-        spared = self._adopted if self._loop.time() < self._spare_until and len(self._made) < MAX_DEVICES else set()
-        over = next(iter((unused & self._unused) - spared), None)
-        missing = next((tunnel for tunnel in wanted if tunnel not in self._made), None)
+        unused = {
+            tunnel for tunnel, device in self._devices.items() if tunnel not in desired and device.ifindex not in in_use
+        }
+        spared = self._adopted if self._loop.time() < self._spare_until and len(self._devices) < MAX_DEVICES else set()
+        obsolete = next(iter((unused & self._unused) - spared), None)
+        missing = next((tunnel for tunnel in desired if tunnel not in self._devices), None)
         self._unused = unused
-        if over is not None:
-            self._begin(partial(self._devices.remove, self._made.pop(over).number))
-        elif missing is not None and len(self._made) < MAX_DEVICES and self._loop.time() >= self._retry:
-            taken = {made.number for made in self._made.values()}
-            self._begin(partial(self._make, missing, next(free for free in range(MAX_DEVICES) if free not in taken)))
+        if obsolete is not None:
+            self._start_job(partial(self._backend.remove_device, self._devices.pop(obsolete).number))
+        elif missing is not None and len(self._devices) < MAX_DEVICES and self._loop.time() >= self._retry_at:
+            taken = {device.number for device in self._devices.values()}
+            self._start_job(
+                partial(self._create_device, missing, next(free for free in range(MAX_DEVICES) if free not in taken))
+            )
 
     def check_devices(self) -> tuple[()]:
-        """Raises KernelError while a device that another program removed is not replaced."""
+        """Raise KernelError while a device that another program removed is not replaced."""
         for tunnel in self._lost:
-            if tunnel not in self._made:
+            if tunnel not in self._devices:
                 raise KernelError(f"the transmit device for {tunnel.remote} is gone: {self.problem or 'being created'}")
         return ()
 
     def close(self) -> None:
-        """Stop the thread; the devices stay."""
-        self._changed = _nothing
+        """Stop the thread. The devices stay."""
+        self._on_changed = lambda: None
         self._thread.shutdown()
 
     # --- in the thread ---
 
-    def _adopt(self) -> None:
-        """Take over the devices of the previous router."""
+    def _adopt_devices(self) -> None:
+        """Adopt the devices of the previous router."""
         try:
-            for number, index, text in self._devices.found():
+            for number, ifindex, alias in self._backend.list_devices():
                 try:
-                    tunnel = Tunnel.parse(text)
-                    self._seal(index)
-                    self._made[tunnel] = _Made(tunnel, number, index)
+                    tunnel = Tunnel.parse(alias)
+                    self._activate(ifindex)
+                    self._devices[tunnel] = _TransmitDevice(tunnel, number, ifindex)
                 except (KernelError, ValueError):
-                    self._devices.remove(number)
+                    self._backend.remove_device(number)
         except KernelError as error:
             self.problem = str(error)
 
-    def _make(self, tunnel: Tunnel, number: int) -> _Made:
-        index = self._devices.make(number, tunnel)
+    def _create_device(self, tunnel: Tunnel, number: int) -> _TransmitDevice:
+        ifindex = self._backend.create_device(number, tunnel)
         try:
-            self._seal(index)
+            self._activate(ifindex)
         except KernelError:
-            self._devices.remove(number)
+            self._backend.remove_device(number)
             raise
-        return _Made(tunnel, number, index)
+        return _TransmitDevice(tunnel, number, ifindex)
 
-    # --- tasks ---
+    # --- jobs ---
 
-    def _begin(self, work: Callable[[], _Made | None]) -> None:
+    def _start_job(self, work: Callable[[], _TransmitDevice | None]) -> None:
         self._job = self._loop.run_in_executor(self._thread, work)
-        self._job.add_done_callback(self._done)
+        self._job.add_done_callback(self._on_job_done)
 
-    def _done(self, job: asyncio.Future[_Made | None]) -> None:
+    def _on_job_done(self, job: asyncio.Future[_TransmitDevice | None]) -> None:
         self._job = None
         try:
-            made = job.result()
+            device = job.result()
         except KernelError as error:
-            self._retry = self._loop.time() + (_RETRY_LOST_S if self._lost else _RETRY_S)
+            self._retry_at = self._loop.time() + (TIMING.lost_tx_device_retry if self._lost else TIMING.tx_device_retry)
             if str(error) != self.problem:
                 self._log.warning("fastdp: a neighbour has no transmit device: %s", error)
             self.problem = str(error)
             return
-        if made is not None:
+        if device is not None:
             self.problem = ""
-            self._made[made.tunnel] = made
-            self._changed()
-
-
-def _nothing() -> None:
-    """Ignore changes after `close`."""
+            self._devices[device.tunnel] = device
+            self._on_changed()

@@ -1,7 +1,7 @@
 """The data path `sleeve`: one forwarder for each connection.
 
 This module chooses the send path of a frame, answers frames that are too big, and connects the link's state machine to
-clock and log. Packing, encryption and sockets are in `sleeve.path.PacketPath`. Source: docs/protocol/sleeve.md.
+the clock and the log. Packing, encryption and sockets are in `sleeve.path.PacketPath`. Source: docs/protocol/sleeve.md.
 """
 
 import asyncio
@@ -10,11 +10,11 @@ import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from math import inf
+from typing import TYPE_CHECKING
 
 from mesh.base.interfaces import AttrValue, ConnectionParams, OverlayError
 from mesh.base.names import PeerName, format_peer_name, peer_label
-from mesh.base.scheduler import until_beat
-from mesh.base.timers import Alarm
+from mesh.base.timers import LinkTimer, until_aligned_tick
 from mesh.overlay.frames import ETHERNET_HEADER, frames_of, ipv4_header, is_ipv6, is_special
 from mesh.overlay.icmp import IPV6_MIN_MTU, frag_needed, packet_too_big
 from mesh.overlay.interfaces import ForwarderEvents, ForwardingTable, FrameSink, LinkTraffic, Topology
@@ -25,15 +25,18 @@ from sleeve.path import Channel, PacketPath
 from sleeve.pmtu import MIN_MTU, PathMtu
 from sleeve.udp import interface_mtu, path_mtu
 
-# The feature that names another cipher than secretbox. It is used if both ends announce it.
+if TYPE_CHECKING:
+    from sleeve.report_types import SleeveLinkReport, SleeveReport
+
+# The handshake feature that names a cipher other than secretbox. The cipher is used if both ends announce it.
 CIPHER_FEATURE = "SleeveCipher"
-# The previous key is accepted for this time. A peer that has not confirmed the new key by then is gone.
+# After rekeying, the previous key is accepted for this time. A peer that has not confirmed the new key by then is gone.
 _OLD_KEY_S = 60.0
-# The next round of heartbeats has come within this time, also if its timer is late.
-_NEXT_BEAT_S = 1.5 * SLOW_HEARTBEAT_S
+# The next round of heartbeats comes within this time, even if its timer is late.
+_NEXT_ROUND_S = 1.5 * SLOW_HEARTBEAT_S
 # Each round checks the path MTU of all links in use, and of this many idle ones, which take turns.
 _IDLE_CHECKS = 4
-# Oversize frames wait this long for a check of a reduced path MTU, and at most so many of them.
+# Oversize frames wait this long for a check of a reduced path MTU, and at most this many of them wait.
 _OVERSIZE_WAIT_S, _OVERSIZE_FRAMES = 1.0, 64
 # After such a check, further oversize frames are refused without another one for this time.
 _OVERSIZE_CHECK_S = 0.02
@@ -67,11 +70,11 @@ class SleeveForwarder:
         self.link = SleeveLink(self, params.remote, params.connection_uid, self.mtu, remote)
         if remote is not None:
             self._channel.aim(remote)
-        self._alarm = Alarm(path.loop, self.link, self._settle, _NEXT_BEAT_S)
-        # The path's limits, as the channel knows them.
+        self._link_timer = LinkTimer(path.loop, self.link, self._apply_link_state, _NEXT_ROUND_S)
+        # The path's limits, as last passed to the channel.
         self._limits: tuple[int, int, bool] | None = None
         self._stopped = False
-        self._old_key: asyncio.TimerHandle | None = None
+        self._old_key_timer: asyncio.TimerHandle | None = None
         self._sealed_before = 0
         # The channel's `bytes-out` at the last round, plus the special frames since then.
         self._bytes_accounted = 0
@@ -106,22 +109,22 @@ class SleeveForwarder:
         self._channel.listen()
         self._path.register(self)
         self.link.confirm(self._path.now())
-        self._alarm.arm()
+        self._link_timer.arm()
 
     def control_message(self, tag: int, payload: bytes) -> None:
         if self._stopped:
             return
         self.link.control(tag, payload, self._path.now())
-        self._settle()
+        self._apply_link_state()
 
     def selected(self) -> None:
-        # The cause that ended another data path may be a smaller path MTU.
+        # Another data path may have failed because the path MTU has shrunk.
         if self.link.established and not self._stopped:
             self.check_mtu(self._path.now())
 
     def new_key(self, key: bytes) -> None:
-        if self._old_key is not None:
-            self._old_key.cancel()
+        if self._old_key_timer is not None:
+            self._old_key_timer.cancel()
         if not self._stopped:
             self._channel.new_key(key)
 
@@ -129,7 +132,7 @@ class SleeveForwarder:
         if not self._stopped:
             self._channel.use_key()
             self._sealed_before += self.sealed()
-            self._old_key = self._path.loop.call_later(_OLD_KEY_S, self._channel.forget_key)
+            self._old_key_timer = self._path.loop.call_later(_OLD_KEY_S, self._channel.forget_key)
 
     def sealed(self) -> int:
         counts = self._channel.counts
@@ -139,13 +142,13 @@ class SleeveForwarder:
         if self._stopped:
             return
         self._stopped = True
-        if self._old_key is not None:
-            self._old_key.cancel()
+        if self._old_key_timer is not None:
+            self._old_key_timer.cancel()
         if self._oversize_timer is not None:
             self._oversize_timer.cancel()
         self._oversize.clear()
         self.link.stop()
-        self._alarm.stop()
+        self._link_timer.stop()
         self._path.unregister(self)
         self._channel.close()
 
@@ -170,15 +173,15 @@ class SleeveForwarder:
                 channel.note("awaiting-contact")
             return
         if is_special(frame):
-            # The peer would take such a frame for a control frame of ours.
+            # The peer would mistake such a frame for one of our heartbeats or probes.
             channel.note("foreign-special")
             return
         if len(frame) <= self.mtu.mtu + ETHERNET_HEADER:
             self._send_fitting(source, destination, frame)
             return
-        for each in frames_of(frame):
-            self._send_any_size(source, destination, each, broadcast, may_wait=True)
-        self._settle()
+        for single in frames_of(frame):
+            self._send_any_size(source, destination, single, broadcast, may_wait=True)
+        self._apply_link_state()
 
     # --- frames that may exceed the path MTU ---
 
@@ -205,13 +208,13 @@ class SleeveForwarder:
                 channel.note("too-big")
         elif header is None:
             if refused:
-                self._answer(source, destination, packet_too_big(frame, max(mtu, IPV6_MIN_MTU)))
+                self._send_icmp_error(source, destination, packet_too_big(frame, max(mtu, IPV6_MIN_MTU)))
             # The kernel fragments datagrams to the size that it knows, which a reduced path may not carry.
             pieces = fragment6(frame, mtu) if v6 and (self.mtu.reduced or mtu < IPV6_MIN_MTU) else []
             for piece in pieces or (frame,):
                 channel.send(source, destination, piece, df=False)
         elif refused:
-            self._answer(source, destination, frag_needed(frame, mtu))
+            self._send_icmp_error(source, destination, frag_needed(frame, mtu))
         elif self.link.fragments_pass:
             channel.send(source, destination, frame, df=False)
         else:
@@ -220,7 +223,7 @@ class SleeveForwarder:
             self.link.fragmented(self._path.now())
 
     def _await_check(self) -> bool:
-        """Check a reduced path MTU before a frame is refused; returns whether the frame has to wait for the result.
+        """Check a reduced path MTU before a frame is refused. Return whether the frame has to wait for the result.
 
         A sender caches an ICMP error for ten minutes, so none may report the size of a path that has healed.
         """
@@ -242,17 +245,17 @@ class SleeveForwarder:
         for source, destination, frame, broadcast in waiting:
             self._send_any_size(source, destination, frame, broadcast, may_wait=False)
 
-    def _answer(self, source: PeerName, destination: PeerName, answer: bytes | None) -> None:
+    def _send_icmp_error(self, source: PeerName, destination: PeerName, icmp_error: bytes | None) -> None:
         """Return an ICMP error to the frame's source, as if its destination had sent it."""
-        if answer is None:
+        if icmp_error is None:
             return
         self._channel.note("too-big")
         ourself = self._path.ourself
         if source == ourself:
-            self._path.sink.received(destination, source, answer)
+            self._path.sink.received(destination, source, icmp_error)
         else:
-            # Under the destination's name it could fail a reverse path check. Our name is our bridge's MAC address.
-            self._path.sink.received(ourself, source, answer[:6] + ourself.to_bytes(6, "big") + answer[12:])
+            # From the destination, it could fail an RPF check. Our peer name is also our bridge's MAC address.
+            self._path.sink.received(ourself, source, icmp_error[:6] + ourself.to_bytes(6, "big") + icmp_error[12:])
 
     # --- effects of the link's state machine ---
 
@@ -265,13 +268,13 @@ class SleeveForwarder:
         self._events.send_control(tag, payload)
 
     def established(self) -> None:
-        self._path.changes += 1
+        self._path.revision += 1
         self._events.established()
 
     def healthy(self, health: bool) -> None:
-        self._path.changes += 1
+        self._path.revision += 1
         if health:
-            self._log("works again")
+            self._log_event("works again")
         self._events.healthy(health)
 
     def kernel_mtus(self) -> tuple[int, int] | None:
@@ -286,7 +289,7 @@ class SleeveForwarder:
         return None
 
     def mtu_verified(self, mtu: int) -> None:
-        self._log("Effective MTU verified at %d", mtu)
+        self._log_event("Effective MTU verified at %d", mtu)
 
     def moved(self, remote: Address) -> None:
         self._channel.aim(remote)
@@ -296,10 +299,10 @@ class SleeveForwarder:
 
     # --- calls from the data path's round ---
 
-    def beat(self, now: float) -> bool:
-        """Send a heartbeat. Returns whether the frames since the last round may have filled a large datagram."""
+    def send_round_heartbeat(self, now: float) -> bool:
+        """Send a heartbeat. Return whether the frames since the last round may have filled a large datagram."""
         self.link.heartbeat_round(now)
-        self._alarm.arm()
+        self._link_timer.arm()
         sent = self._channel.counts.get("bytes-out", 0)
         in_use, self._bytes_accounted = sent - self._bytes_accounted > MIN_MTU, sent
         return in_use
@@ -307,7 +310,7 @@ class SleeveForwarder:
     def check_mtu(self, now: float) -> None:
         """Confirm the path MTU, and probe for a larger one."""
         self.link.check_mtu(now)
-        self._settle()
+        self._apply_link_state()
 
     # --- events of the channel ---
 
@@ -316,37 +319,37 @@ class SleeveForwarder:
             self._channel.note("foreign-special")
             return
         self.link.special(frame, sender, self._path.now())
-        self._settle()
+        self._apply_link_state()
 
     def too_big(self, path_mtu: int) -> None:
         if not self._stopped:
             self.link.read_kernel_mtus(self._path.now())
-            self._settle()
+            self._apply_link_state()
 
     def malformed(self, error: DatagramError, sender: Address, number: int) -> None:
-        self._log("%s from %s (%d so far)", error, _address_text(sender), number)
+        self._log_event("%s from %s (%d so far)", error, _format_address(sender), number)
 
     def trouble(self, reason: str | None) -> None:
         if reason is None:
-            self._log("sending works again")
+            self._log_event("sending works again")
         else:
-            self._log("cannot send (%s); still trying", reason.replace("-", " "))
+            self._log_event("cannot send (%s); still trying", reason.replace("-", " "))
 
-    def _log(self, text: str, *values: object) -> None:
-        remote = "<awaiting contact>" if self.link.remote is None else _address_text(self.link.remote)
+    def _log_event(self, text: str, *values: object) -> None:
+        remote = "<awaiting contact>" if self.link.remote is None else _format_address(self.link.remote)
         self._path.log.info("sleeve ->[%s|%s]: " + text, remote, self._label, *values)
 
     # --- after every event ---
 
-    def _settle(self) -> None:
+    def _apply_link_state(self) -> None:
         limits = self.mtu.max_payload, self.mtu.mtu, self.link.fragments_pass
         if limits != self._limits:
             self._limits = limits
-            self._path.changes += 1
+            self._path.revision += 1
             self._channel.limit(*limits)
         if self._oversize and not self.mtu.probing:
             self._release_oversize()
-        self._alarm.arm()
+        self._link_timer.arm()
 
 
 class SleeveDataPath:
@@ -370,15 +373,15 @@ class SleeveDataPath:
         self._links: dict[PeerName, SleeveForwarder] = {}
         # The sum of the counters of links that have ended.
         self.ended_counts: Counter[str] = Counter()
-        # Counts the changes of what `attrs` and `reason` of any link say.
-        self.changes = 0
-        self._beats: asyncio.TimerHandle | None = None
+        # Increases whenever `attrs` or `reason` of a link changes.
+        self.revision = 0
+        self._round_timer: asyncio.TimerHandle | None = None
 
     def attach(self, sink: FrameSink) -> None:
         """Set the receiver of arriving frames."""
         self._sink = sink
         self.packets.attach(sink)
-        self._wait_to_beat()
+        self._schedule_round()
 
     @property
     def sink(self) -> FrameSink:
@@ -400,16 +403,11 @@ class SleeveDataPath:
         return SleeveForwarder(self, params, events)
 
     def features(self) -> Mapping[str, str]:
-        """The features to announce."""
         return {CIPHER_FEATURE: self.packets.cipher} if self.packets.cipher else {}
 
     @property
     def table(self) -> ForwardingTable | None:
         return self.packets.table
-
-    @property
-    def revision(self) -> object:
-        return self.changes
 
     def set_passwords(self, passwords: Sequence[bytes]) -> None:
         """Do nothing: sleeve uses only the session keys of its connections."""
@@ -418,7 +416,7 @@ class SleeveDataPath:
         """Do nothing: no state of sleeve outlives a connection."""
 
     def report(self) -> Mapping[str, object]:
-        links = [
+        links: list[SleeveLinkReport] = [
             {
                 "Peer": format_peer_name(link.peer),
                 "Cipher": link.cipher or None,
@@ -429,7 +427,7 @@ class SleeveDataPath:
             }
             for link in self._links.values()
         ]
-        section = {
+        section: SleeveReport = {
             "Implementation": self.packets.name,
             "Counts": dict(sorted(self.counts.items())),
             "Ended": dict(sorted(self.ended_counts.items())),
@@ -438,33 +436,31 @@ class SleeveDataPath:
         return {"Sleeve": section}
 
     def links(self) -> Sequence[SleeveForwarder]:
-        """All confirmed links, for status."""
         return list(self._links.values())
 
     def flush(self) -> None:
-        """Send all waiting frames; called after each batch of frames read."""
+        """Send all waiting frames. It is called after each batch of frames."""
         self.packets.flush()
 
-    def _beat(self) -> None:
-        """Send the heartbeats of all links, and check path MTUs: one wake-up for all."""
-        self._wait_to_beat()
+    def _run_round(self) -> None:
+        """Send the heartbeats of all links and check their path MTUs, in one wake-up."""
+        self._schedule_round()
         now = self.now()
         idle = []
-        for each in self.links():
-            if each.beat(now):
-                each.check_mtu(now)
-            elif not each.reason:
-                idle.append(each)
-        for each in sorted(idle, key=lambda each: each.link.checked_at)[:_IDLE_CHECKS]:
-            each.check_mtu(now)
+        for link in self.links():
+            if link.send_round_heartbeat(now):
+                link.check_mtu(now)
+            elif not link.reason:
+                idle.append(link)
+        for link in sorted(idle, key=lambda link: link.link.checked_at)[:_IDLE_CHECKS]:
+            link.check_mtu(now)
 
-    def _wait_to_beat(self) -> None:
-        self._beats = self.loop.call_later(until_beat(SLOW_HEARTBEAT_S, time.time()), self._beat)
+    def _schedule_round(self) -> None:
+        self._round_timer = self.loop.call_later(until_aligned_tick(SLOW_HEARTBEAT_S, time.time()), self._run_round)
 
     def close(self) -> None:
-        """Close the sockets; links are stopped by their connections."""
-        if self._beats is not None:
-            self._beats.cancel()
+        if self._round_timer is not None:
+            self._round_timer.cancel()
         self.packets.close()
 
     def register(self, forwarder: SleeveForwarder) -> None:
@@ -474,9 +470,9 @@ class SleeveDataPath:
         self.ended_counts.update(forwarder.counts)
         if self._links.get(forwarder.peer) is forwarder:
             del self._links[forwarder.peer]
-            self.changes += 1
+            self.revision += 1
 
 
-def _address_text(address: Address) -> str:
+def _format_address(address: Address) -> str:
     host, port = address
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -1,8 +1,8 @@
-"""Which IP address belongs to which MAC address on which host (`mesh.gossip.replication.Store`).
+"""The IP-to-MAC bindings of all hosts (`mesh.gossip.replication.Store`).
 
-Routers use bindings to find addresses that several hosts claim, and those that have moved. Routers of a41a6b5 also
-answer ARP and neighbour discovery from them. A host with Weave Net 2.8 advertises none. Addresses are packed, 4 or 16
-bytes. Source: docs/protocol/extensions.md, "Bindings".
+Routers use bindings to detect duplicate addresses, and addresses that have moved. Routers of a41a6b5 also answer ARP
+and neighbour discovery from them (ARP suppression). Weave Net 2.8 advertises none. Addresses are packed, 4 or 16 bytes.
+Source: docs/protocol/extensions.md, "Bindings".
 """
 
 from collections.abc import Callable, Mapping
@@ -13,12 +13,12 @@ from mesh.base.names import PeerName
 from mesh.gossip.replication import Update
 from mesh.overlay.bindings_wire import MAX_BINDINGS, MAX_PER_HOST, WITHDRAWN, Macs
 
-# Further addresses of other hosts get no binding.
+# The limit for other hosts' bindings, which leaves room for our own.
 MAX_IN_ALL = MAX_BINDINGS - MAX_PER_HOST
 
 
 class Binding(NamedTuple):
-    """Where an IP address is."""
+    """The MAC address and the host of an IP address."""
 
     mac: bytes
     host: PeerName
@@ -39,29 +39,29 @@ class BindingTable:
         return len(self._claims)
 
     def claims(self, address: bytes) -> tuple[PeerName, ...]:
-        """The hosts that claim an address."""
+        """Return the hosts that claim an address."""
         return self._claims.get(address, ())
 
     def get(self, address: bytes) -> Binding | None:
-        """The binding of an address that exactly one host claims."""
+        """Return the binding of an address if exactly one host claims it."""
         hosts = self.claims(address)
         return Binding(self._hosts[hosts[0]][address], hosts[0]) if len(hosts) == 1 else None
 
     def own(self) -> Macs:
-        """The MAC addresses of this host, by IP address."""
+        """Return the MAC addresses of this host, by IP address."""
         return self.whole(self.ourself)
 
     def set_own(self, macs: Macs) -> Macs:
-        """Replace this host's bindings. Returns the changes, which the caller publishes if there are any."""
-        changes = _difference(self.own(), dict(islice(macs.items(), MAX_PER_HOST)))
-        self._change(self.ourself, changes)
+        """Replace this host's bindings. Return the changes, which the caller publishes if there are any."""
+        changes = _diff_bindings(self.own(), dict(islice(macs.items(), MAX_PER_HOST)))
+        self._apply_changes(self.ourself, changes)
         return changes
 
     # --- the store ---
 
     def apply(self, update: Update[Macs]) -> None:
         host = update.version.origin
-        self._change(host, update.content if update.base else _difference(self.whole(host), update.content))
+        self._apply_changes(host, update.content if update.base else _diff_bindings(self.whole(host), update.content))
 
     def whole(self, origin: PeerName) -> Macs:
         return self._hosts.get(origin, {})
@@ -70,10 +70,10 @@ class BindingTable:
         return {}
 
     def drop(self, origin: PeerName) -> None:
-        self._change(origin, _difference(self.whole(origin), {}))
+        self._apply_changes(origin, _diff_bindings(self.whole(origin), {}))
         del self._hosts[origin]
 
-    def _change(self, host: PeerName, changes: Macs) -> None:
+    def _apply_changes(self, host: PeerName, changes: Macs) -> None:
         macs = self._hosts.setdefault(host, {})
         for address, mac in changes.items():
             if macs.get(address, WITHDRAWN) == mac:
@@ -82,8 +82,8 @@ class BindingTable:
                 del macs[address]
                 self._claimed -= 1
                 claims = self._claims.pop(address)
-                place = claims.index(host)
-                if others := claims[:place] + claims[place + 1 :]:
+                position = claims.index(host)
+                if others := claims[:position] + claims[position + 1 :]:
                     self._claims[address] = others
             elif address in macs:
                 macs[address] = mac
@@ -96,7 +96,7 @@ class BindingTable:
             self._changed(address)
 
 
-def _difference(old: Mapping[bytes, bytes], new: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
-    """The changes from `old` to `new`. Withdrawals come first: they make room."""
-    gone = {address: WITHDRAWN for address in old if address not in new}
-    return gone | {address: mac for address, mac in new.items() if old.get(address) != mac}
+def _diff_bindings(old: Mapping[bytes, bytes], new: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
+    """Return the changes from `old` to `new`. Withdrawals come first, since they make room."""
+    withdrawn = {address: WITHDRAWN for address in old if address not in new}
+    return withdrawn | {address: mac for address, mac in new.items() if old.get(address) != mac}

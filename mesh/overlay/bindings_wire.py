@@ -12,9 +12,9 @@ from mesh.gossip.replication import VERSION, Digest, Request, Update, Updates, V
 CHANNEL = "bindings"
 # MAC addresses by packed IP address.
 Macs = Mapping[bytes, bytes]
-# In place of a MAC address: the host no longer has the IP address.
+# This takes the place of a MAC address when the host no longer has the IP address.
 WITHDRAWN = bytes(6)
-# The bindings of one host, and of all.
+# The limits for the bindings of one host, and of all hosts.
 MAX_PER_HOST, MAX_BINDINGS = 4096, 65536
 _FORMAT = 1
 _DIGEST = struct.Struct(">QQ")
@@ -24,7 +24,7 @@ _ADDRESS_SIZES = (4, 16)
 _MAX_MESSAGE_BYTES = 2 + LIMITS.peers * _UPDATE.size + MAX_BINDINGS * (1 + 16 + len(WITHDRAWN))
 
 
-class _Kind(IntEnum):
+class _MessageKind(IntEnum):
     DIGEST = 1
     REQUEST = 2
     UPDATES = 3
@@ -36,52 +36,52 @@ class BindingCodec:
     def encode(self, message: Digest | Request | Updates[Macs]) -> bytes:
         match message:
             case Digest():
-                kind, body = _Kind.DIGEST, _DIGEST.pack(*message)
+                kind, body = _MessageKind.DIGEST, _DIGEST.pack(*message)
             case Request(versions):
-                kind, body = _Kind.REQUEST, b"".join(map(Version.pack, versions or ()))
+                kind, body = _MessageKind.REQUEST, b"".join(map(Version.pack, versions or ()))
             case Updates(updates):
-                kind, body = _Kind.UPDATES, b"".join(map(_packed, updates))
+                kind, body = _MessageKind.UPDATES, b"".join(map(_pack_update, updates))
         return bytes((_FORMAT, kind)) + body
 
     def decode(self, sender: PeerName, message: bytes) -> Digest | Request | Updates[Macs] | None:
         try:
-            form, kind = struct.unpack_from("BB", message)
-            if form == _FORMAT and len(message) > _MAX_MESSAGE_BYTES:
+            wire_format, kind = struct.unpack_from("BB", message)
+            if wire_format == _FORMAT and len(message) > _MAX_MESSAGE_BYTES:
                 raise ProtocolError(f"a message of {len(message)} bytes is larger than all bindings")
-            match kind if form == _FORMAT else None:
-                case _Kind.DIGEST:
+            match kind if wire_format == _FORMAT else None:
+                case _MessageKind.DIGEST:
                     return Digest(*_DIGEST.unpack(message[2:]))
-                case _Kind.REQUEST:
+                case _MessageKind.REQUEST:
                     if len(message) - 2 > LIMITS.peers * VERSION.size:
                         raise ProtocolError(f"a request has more than {LIMITS.peers} versions")
                     return Request(list(map(Version._make, VERSION.iter_unpack(message[2:]))))
-                case _Kind.UPDATES:
-                    return Updates(list(_updates(message, 2)))
+                case _MessageKind.UPDATES:
+                    return Updates(list(_parse_updates(message, 2)))
         except struct.error:
-            raise ProtocolError(f"a message of {len(message)} bytes is cut short") from None
+            raise ProtocolError(f"a message of {len(message)} bytes is truncated") from None
         return None
 
 
-def _packed(update: Update[Macs]) -> bytes:
+def _pack_update(update: Update[Macs]) -> bytes:
     rows = (bytes((len(address),)) + address + mac for address, mac in update.content.items())
     return _UPDATE.pack(*update.version, update.base, len(update.content)) + b"".join(rows)
 
 
-def _updates(data: bytes, at: int) -> Iterator[Update[Macs]]:
+def _parse_updates(message: bytes, offset: int) -> Iterator[Update[Macs]]:
     hosts = bindings = 0
-    while at < len(data):
-        host, uid, number, base, count = _UPDATE.unpack_from(data, at)
-        at += _UPDATE.size
+    while offset < len(message):
+        host, uid, number, base, count = _UPDATE.unpack_from(message, offset)
+        offset += _UPDATE.size
         hosts, bindings = hosts + 1, bindings + count
         # One update may withdraw all bindings of its host and add as many.
         if count > 2 * MAX_PER_HOST or bindings > MAX_BINDINGS or hosts > LIMITS.peers:
             raise ProtocolError(f"{bindings} bindings of {hosts} hosts in one message exceed the limits")
         macs = {}
         for _ in range(count):
-            (size,) = struct.unpack_from("B", data, at)
-            address, mac = struct.unpack_from(f"{size}s6s", data, at + 1)
+            (size,) = struct.unpack_from("B", message, offset)
+            address, mac = struct.unpack_from(f"{size}s6s", message, offset + 1)
             if size not in _ADDRESS_SIZES or mac[0] & 1:
-                raise ProtocolError(f"{address[:16].hex()} at {mac.hex(':')} is no address of an interface")
+                raise ProtocolError(f"{address[:16].hex()} at {mac.hex(':')} is not a valid binding")
             macs[address] = mac
-            at += 1 + size + len(mac)
+            offset += 1 + size + len(mac)
         yield Update(Version(host, uid, number), base, macs)

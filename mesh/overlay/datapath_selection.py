@@ -1,8 +1,15 @@
-"""Chooses the data path for each connection.
+"""Chooses the data path of each connection, and fails over between data paths.
 
-All data paths that both ends have run in parallel while a connection lasts. The most preferred one that works carries
-its frames, and the choice is repeated whenever a data path reports a change. Control messages number the data paths by
-their position in the common list, in our order of preference: always `fastdp` before `sleeve`, as 2.8 assumes.
+All data paths that both ends have run in parallel while a connection lasts. Each has a `Slot` in one of these states:
+
+    state         entered when                                   carries the frames
+    pending       `DataPath.prepare` returns a forwarder         if it is the first pending slot and none is established
+    established   the forwarder reports a working link           if it is the first established slot
+    on hold       it reports a fault; left when that ends        no
+    failed        `prepare` raises, or the forwarder gives up    no; this state is final
+
+The choice is repeated after every event. If all slots are on hold or have failed, the connection ends. Control messages
+number the slots in our order of preference, which is always `fastdp` before `sleeve`, as Weave Net 2.8 assumes.
 Source: docs/protocol/gossip.md, "Overlay control".
 """
 
@@ -46,7 +53,7 @@ class Slot:
 
 
 def common_overlays(ours: Sequence[str], feature: str) -> list[str]:
-    """The names that both ends announce, in our order. Raises OverlayError if there is none."""
+    """Return the names that both ends announce, in our order. Raises OverlayError if there is none."""
     theirs = set(feature.split(" ")) - {""}
     common = [name for name in ours if name in theirs][:_MAX_FORWARDERS]
     if not common:
@@ -55,18 +62,13 @@ def common_overlays(ours: Sequence[str], feature: str) -> list[str]:
 
 
 def choose_best(slots: Sequence[Slot]) -> int | None:
-    """The slot to use: the first that is established, else the first that has not failed, else None."""
-    for index, slot in enumerate(slots):
-        if slot.usable and slot.established:
-            return index
-    for index, slot in enumerate(slots):
-        if slot.usable:
-            return index
-    return None
+    """Return the index of the first usable slot that is established, else of the first usable one, else None."""
+    usable = [index for index, slot in enumerate(slots) if slot.usable]
+    return min(usable, key=lambda index: not slots[index].established, default=None)
 
 
 class _SlotEvents:
-    """Receives a forwarder's reports about its slot (`mesh.overlay.interfaces.ForwarderEvents`)."""
+    """Receives a forwarder's events for its slot (`mesh.overlay.interfaces.ForwarderEvents`)."""
 
     __slots__ = ("_connection", "_index")
 
@@ -75,13 +77,13 @@ class _SlotEvents:
         self._index = index
 
     def established(self) -> None:
-        self._connection.slot_established(self._index)
+        self._connection.on_slot_established(self._index)
 
     def failed(self, error: Exception) -> None:
-        self._connection.slot_failed(self._index, error)
+        self._connection.on_slot_failed(self._index, error)
 
     def healthy(self, health: bool) -> None:
-        self._connection.slot_healthy(self._index, health)
+        self._connection.on_slot_health(self._index, health)
 
     def send_control(self, tag: int, payload: bytes) -> None:
         self._connection.send_control(self._index, tag, payload)
@@ -90,8 +92,8 @@ class _SlotEvents:
 class DataPathConnection:
     """One connection's data paths (`mesh.base.interfaces.OverlayConnection`)."""
 
-    def __init__(self, switch: "DataPathSelection", params: ConnectionParams, events: ConnectionEvents) -> None:
-        self._switch = switch
+    def __init__(self, selection: "DataPathSelection", params: ConnectionParams, events: ConnectionEvents) -> None:
+        self._selection = selection
         self._events = events
         self.remote = params.remote
         self.label = peer_label(params.remote, params.remote_nickname)
@@ -99,15 +101,15 @@ class DataPathConnection:
         self._stopped = False
         self._confirmed = False
         self._best: int | None = None
-        self._said: str | None = None
-        names = ["sleeve"] if self._legacy else common_overlays(switch.names, params.features[OVERLAYS_FEATURE])
+        self._logged_choice: str | None = None
+        names = ["sleeve"] if self._legacy else common_overlays(selection.names, params.features[OVERLAYS_FEATURE])
         self.slots: list[Slot] = [Slot(name, None) for name in names]
         for index, name in enumerate(names):
             try:
-                self.slots[index].forwarder = switch.path(name).prepare(params, _SlotEvents(self, index))
+                self.slots[index].forwarder = selection.find_path(name).prepare(params, _SlotEvents(self, index))
             except OverlayError as error:
                 self.slots[index].problem = str(error)
-                switch.log.info("overlay_switch ->[%s] %s %s", self.label, name, error)
+                selection.log.info("overlay_switch ->[%s] %s %s", self.label, name, error)
         if all(slot.forwarder is None for slot in self.slots):
             raise OverlayError(f"no working forwarders to {self.label}")
         self._best = choose_best(self.slots)
@@ -123,7 +125,7 @@ class DataPathConnection:
         if self._stopped:
             return
         self._confirmed = True
-        self._switch.register(self)
+        self._selection.register(self)
         for slot in self.slots:
             if slot.forwarder is not None:
                 slot.forwarder.confirm()
@@ -143,24 +145,24 @@ class DataPathConnection:
             forwarder.control_message(payload[1], payload[2:])
 
     def new_key(self, key: bytes) -> None:
-        for forwarder in self._forwarders():
+        for forwarder in self._list_forwarders():
             forwarder.new_key(key)
 
     def use_key(self) -> None:
-        for forwarder in self._forwarders():
+        for forwarder in self._list_forwarders():
             forwarder.use_key()
 
     def sealed(self) -> int:
-        return max((forwarder.sealed() for forwarder in self._forwarders()), default=0)
+        return max((forwarder.sealed() for forwarder in self._list_forwarders()), default=0)
 
-    def _forwarders(self) -> list[Forwarder]:
+    def _list_forwarders(self) -> list[Forwarder]:
         return [slot.forwarder for slot in self.slots if slot.forwarder is not None]
 
     def stop(self) -> None:
         if self._stopped:
             return
         self._stopped = True
-        self._switch.unregister(self)
+        self._selection.unregister(self)
         for slot in self.slots:
             if slot.forwarder is not None:
                 slot.forwarder.stop()
@@ -169,50 +171,50 @@ class DataPathConnection:
     def attrs(self) -> Mapping[str, AttrValue]:
         forwarder = self.forwarder
         attrs = {"name": "none"} if forwarder is None else dict(forwarder.attrs())
-        reason = self._reason()
+        reason = self._explain_choice()
         return {**attrs, "reason": reason} if reason else attrs
 
-    def _reason(self) -> str:
-        """Why our most preferred data path does not carry this connection's frames; empty if it does."""
-        if self._switch.lacks:
-            return self._switch.lacks
-        wanted = self._switch.names[0]
-        slot = next((slot for slot in self.slots if slot.name == wanted), None)
+    def _explain_choice(self) -> str:
+        """Return why our most preferred data path does not carry this connection's frames, or "" if it does."""
+        if self._selection.unavailable_reason:
+            return self._selection.unavailable_reason
+        preferred = self._selection.names[0]
+        slot = next((slot for slot in self.slots if slot.name == preferred), None)
         if slot is None:
-            return f"the peer does not speak {wanted}"
+            return f"the peer does not speak {preferred}"
         if slot.forwarder is self.forwarder and slot.forwarder is not None:
             return ""
         reason = slot.problem if slot.forwarder is None else slot.forwarder.reason
-        return f"no {wanted}: {reason}" if reason else ""
+        return f"no {preferred}: {reason}" if reason else ""
 
-    # --- reports of forwarders ---
+    # --- events of forwarders ---
 
-    def slot_established(self, index: int) -> None:
+    def on_slot_established(self, index: int) -> None:
         slot = self.slots[index]
         if self._stopped or slot.forwarder is None:
             return
         slot.established = True
-        self._choose()
+        self._update_choice()
         self._events.established()
 
-    def slot_failed(self, index: int, error: Exception) -> None:
+    def on_slot_failed(self, index: int, error: Exception) -> None:
         slot = self.slots[index]
         if self._stopped or slot.forwarder is None:
             return
-        self._switch.log.info("overlay_switch ->[%s] %s %s", self.label, slot.name, error)
+        self._selection.log.info("overlay_switch ->[%s] %s %s", self.label, slot.name, error)
         forwarder, slot.forwarder = slot.forwarder, None
         slot.problem = str(error)
         forwarder.stop()
-        self._choose()
+        self._update_choice()
 
-    def slot_healthy(self, index: int, health: bool) -> None:
+    def on_slot_health(self, index: int, health: bool) -> None:
         if not self._stopped and self.slots[index].on_hold == health:
             slot = self.slots[index]
             slot.on_hold = not health
             if not health and slot.forwarder is not None and slot.name != "fastdp":
-                # The kernel's data path writes its own line.
-                self._switch.log.info("overlay_switch ->[%s] %s %s", self.label, slot.name, slot.forwarder.reason)
-            self._choose()
+                # fastdp logs this itself.
+                self._selection.log.info("overlay_switch ->[%s] %s %s", self.label, slot.name, slot.forwarder.reason)
+            self._update_choice()
 
     def send_control(self, index: int, tag: int, payload: bytes) -> None:
         """Send a private control message in the form that this peer understands."""
@@ -223,27 +225,27 @@ class DataPathConnection:
         else:
             self._events.send_control(CONTROL_TAG, bytes((index, tag)) + payload)
 
-    def _choose(self) -> None:
+    def _update_choice(self) -> None:
         best = choose_best(self.slots)
         if best is None:
             self._best = None
-            self._switch.changed()
+            self._selection.changed()
             self._events.failed(OverlayError(f"no working forwarders to {self.label}"))
             return
         slot = self.slots[best]
         if best != self._best:
             self._best = best
-            self._switch.changed()
+            self._selection.changed()
             if isinstance(slot.forwarder, Standby):
                 slot.forwarder.selected()
-        if slot.established and slot.name != self._said:
-            self._said = slot.name
-            self._switch.log.info("overlay_switch ->[%s] using %s", self.label, slot.name)
+        if slot.established and slot.name != self._logged_choice:
+            self._logged_choice = slot.name
+            self._selection.log.info("overlay_switch ->[%s] using %s", self.label, slot.name)
 
     # --- calls from the frame router ---
 
     def send(self, source: PeerName, destination: PeerName, frame: bytes, broadcast: bool) -> None:
-        """Send a frame by the chosen data path, or by the next one that accepts it."""
+        """Send a frame over the chosen data path, or over the next one that accepts it."""
         if self._best is None:
             return
         for slot in self.slots[self._best :]:
@@ -253,9 +255,9 @@ class DataPathConnection:
 
 
 class DataPathSelection:
-    """The data paths of all connections (`mesh.base.interfaces.Overlay`); `paths` in order of preference.
+    """The data paths of all connections (`mesh.base.interfaces.Overlay`). `paths` is in order of preference.
 
-    `lacks`: the name of a data path that should exist, and why it does not; empty if none is missing.
+    `unavailable_reason` names a preferred data path that this host cannot run, and gives the reason.
     """
 
     def __init__(
@@ -264,23 +266,22 @@ class DataPathSelection:
         *,
         log: logging.Logger,
         peer_gone: Callable[[PeerName], None],
-        extra_features: Mapping[str, str] | None = None,
-        lacks: str = "",
+        unavailable_reason: str = "",
     ) -> None:
         self.log = log
         self._paths = {path.name: path for path in paths}
         self._peer_gone = peer_gone
-        self.lacks = lacks
+        self.unavailable_reason = unavailable_reason
         self._connections: dict[PeerName, DataPathConnection] = {}
-        # Called when frames may have to take another way.
+        # Called when frames may have to take another route.
         self.changed: Callable[[], None] = lambda: None
 
     @property
     def names(self) -> list[str]:
         return list(self._paths)
 
-    def path(self, name: str) -> DataPath:
-        """A data path by name. Raises OverlayError if we have none of that name."""
+    def find_path(self, name: str) -> DataPath:
+        """Return the data path with this name. Raises OverlayError if we have none."""
         if name not in self._paths:
             raise OverlayError(f"this node carries no frames over {name}")
         return self._paths[name]
@@ -305,7 +306,7 @@ class DataPathSelection:
         return dict.fromkeys(self._paths)
 
     def register(self, connection: DataPathConnection) -> None:
-        """A confirmed connection replaces an older one to the same peer, which is about to end."""
+        """Add a confirmed connection. It replaces an older one to the same peer, which is about to end."""
         self._connections[connection.remote] = connection
         self.changed()
 
@@ -315,5 +316,5 @@ class DataPathSelection:
             self.changed()
 
     def link(self, hop: PeerName) -> DataPathConnection | None:
-        """The connection to a neighbour."""
+        """Return the connection to a neighbour."""
         return self._connections.get(hop)

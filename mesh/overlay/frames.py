@@ -1,4 +1,4 @@
-"""Reads Ethernet frames: addresses, IPv4's DF flag, internet checksums.
+"""Parses Ethernet frames: addresses, IPv4's DF flag, internet checksums, and runs of frames of one flow.
 
 A frame counts as IPv4 if EtherType 0800 follows the MAC addresses and the IP header is complete; VLAN-tagged frames are
 not examined. Source: docs/protocol/sleeve.md, "Datagram"; RFC 1071 (checksum).
@@ -15,33 +15,30 @@ IPV6_HEADER = 40
 _SPECIAL = bytes(ETHERNET_HEADER)
 _MIN_IPV4 = 20
 _DF = 0x40
-# Frames that a run may contain: EtherType and IP version (IPv4 without options), smallest length of the frame, and
-# smallest length in its IPv4 header.
-_RUNS = (ETHERTYPE_IPV4 + b"\x45", ETHERTYPE_IPV6 + b"\x60")
+# The frames that a run may contain: their EtherType and IP version (IPv4 without options), their minimum length, and
+# the minimum length in their IPv4 header.
+_RUN_TYPES = (ETHERTYPE_IPV4 + b"\x45", ETHERTYPE_IPV6 + b"\x60")
 _MIN_LENGTH = ETHERNET_HEADER + _MIN_IPV4
 _MIN_TOTAL = _MIN_IPV4.to_bytes(2, "big")
 
 
 class Run(bytes):
-    """Consecutive frames of one flow that are forwarded together.
-
-    As bytes it is the first of them, which is the longest.
-    """
+    """Consecutive frames of one flow that are forwarded together. As bytes it is the first, which is the longest."""
 
     frames: list[bytes]
 
     @classmethod
     def of(cls, frames: list[bytes]) -> bytes:
-        """A run, or the frame itself if there is only one."""
+        """Return a run, or the frame itself if there is only one."""
         if len(frames) == 1:
             return frames[0]
-        made = cls(frames[0])
-        made.frames = frames
-        return made
+        run = cls(frames[0])
+        run.frames = frames
+        return run
 
 
 def frames_of(frame: bytes) -> list[bytes]:
-    """All frames of a run; a single frame is a list of one."""
+    """Return the frames of a run, or a list of the single frame."""
     return frame.frames if isinstance(frame, Run) else [frame]
 
 
@@ -51,12 +48,12 @@ def runs_of(frames: list[bytes]) -> Iterator[bytes]:
     These are IP frames between the same two addresses, for IPv4 with the same DF. Other frames stay single.
     """
     run: list[bytes] = []
-    way, df, longest = b"", b"", 0
+    flow_prefix, df, longest = b"", b"", 0
     for frame in frames:
         # In IPv6 a flow label stands where IPv4 has its length: at worst a run ends early.
         if (
             _MIN_LENGTH <= len(frame) <= longest
-            and frame.startswith(way)
+            and frame.startswith(flow_prefix)
             and frame[20:21] == df
             and frame[16:18] >= _MIN_TOTAL
         ):
@@ -65,19 +62,19 @@ def runs_of(frames: list[bytes]) -> Iterator[bytes]:
         if run:
             yield Run.of(run)
         run = [frame]
-        joinable = frame[12:15] in _RUNS and len(frame) >= _MIN_LENGTH and frame[16:18] >= _MIN_TOTAL
-        way, df, longest = frame[:15], frame[20:21], len(frame) if joinable else 0
+        joinable = frame[12:15] in _RUN_TYPES and len(frame) >= _MIN_LENGTH and frame[16:18] >= _MIN_TOTAL
+        flow_prefix, df, longest = frame[:15], frame[20:21], len(frame) if joinable else 0
     if run:
         yield Run.of(run)
 
 
 def is_special(frame: bytes) -> bool:
-    """Whether the whole Ethernet header is zero, which marks the data paths' own frames."""
+    """Return whether the whole Ethernet header is zero, which marks heartbeats and probes."""
     return frame.startswith(_SPECIAL)
 
 
 class IPv4Header(NamedTuple):
-    """Positions in an IPv4 frame. Lengths in bytes; `total` is the header's value, unchecked."""
+    """The lengths of an IPv4 header and of its packet, in bytes, and its DF flag. `total` is unchecked."""
 
     header: int
     total: int
@@ -85,7 +82,7 @@ class IPv4Header(NamedTuple):
 
 
 def ipv4_header(frame: bytes) -> IPv4Header | None:
-    """The IPv4 header of a frame; None if there is no complete one."""
+    """Return the IPv4 header of a frame, or None if it has no complete one."""
     if frame[12:14] != ETHERTYPE_IPV4 or len(frame) < ETHERNET_HEADER + _MIN_IPV4:
         return None
     first = frame[ETHERNET_HEADER]
@@ -99,12 +96,12 @@ def ipv4_header(frame: bytes) -> IPv4Header | None:
 
 
 def is_ipv6(frame: bytes) -> bool:
-    """Whether the frame carries a whole IPv6 header, untagged."""
+    """Return whether an untagged frame carries a whole IPv6 header."""
     return frame[12:14] == ETHERTYPE_IPV6 and len(frame) >= ETHERNET_HEADER + IPV6_HEADER
 
 
 def checksum(data: bytes, start: int = 0) -> int:
-    """The internet checksum of `data`, 16 bits, host byte order. `start`: a sum to continue."""
+    """Return the 16-bit internet checksum of `data`. `start` is a sum to continue."""
     if len(data) & 1:
         data += b"\0"
     total = start + sum(memoryview(data).cast("H"))

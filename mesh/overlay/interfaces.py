@@ -1,7 +1,7 @@
-"""Interfaces between frame router, data paths (sleeve, fastdp), routes and local bridge.
+"""The interfaces between the frame router, the data paths, the topology and the local bridge.
 
-The data path selection asks each data path for a forwarder for a connection. Data paths pass frames to the frame
-router. The frame router asks the topology for the next hop, and a forwarder to send.
+The data path selection asks each `DataPath` for a `Forwarder` for every connection. Data paths pass frames to the frame
+router (`FrameSink`), which asks the `Topology` for the next hop and a forwarder to send.
 Source: docs/protocol/sleeve.md, "Forwarding"; docs/protocol/gossip.md, "Overlay control".
 """
 
@@ -13,43 +13,43 @@ from mesh.base.names import PeerName
 
 
 class Topology(Protocol):
-    """The mesh's topology as forwarding uses it. All methods are dictionary look-ups, since they run for each frame."""
+    """The mesh's topology as forwarding uses it. Every method is a dictionary look-up, since it runs for each frame."""
 
     @property
     def ourself(self) -> PeerName: ...
 
     def knows(self, name: PeerName) -> bool:
-        """Whether the peer is in the topology (frames of unknown peers are dropped)."""
+        """Return whether a peer is in the topology. Frames of unknown peers are dropped."""
 
     def unicast(self, destination: PeerName) -> PeerName | None:
-        """Next hop to a peer over links established on both sides; None if there is no route."""
+        """Return the next hop to a peer over links that both ends have established, or None without a route."""
 
     def names(self) -> Iterable[PeerName]:
-        """All known peers, ourself included."""
+        """Return all known peers, including ourselves."""
 
     def broadcast(self, source: PeerName) -> Sequence[PeerName]:
-        """Our next hops in the broadcast tree of `source`."""
+        """Return our next hops in the broadcast tree of `source`."""
 
     def upstream(self, source: PeerName) -> PeerName | None:
-        """Our parent in the broadcast tree of `source`; None if there is none."""
+        """Return our parent in the broadcast tree of `source`, or None if we have none."""
 
     def nickname(self, name: PeerName) -> str:
-        """For log lines and status; empty if unknown."""
+        """Return a peer's nickname, or "" if it is unknown."""
 
     def short_id(self, name: PeerName) -> int | None:
-        """The peer's short id, None if it has none."""
+        """Return a peer's short id, or None if it has none."""
 
 
 class ForwarderEvents(Protocol):
-    """A forwarder's reports. They may come at any time, also after `stop`."""
+    """The events of a forwarder. They may come at any time, also after `stop`."""
 
     def established(self) -> None: ...
 
     def failed(self, error: Exception) -> None:
-        """The forwarder has failed for good on this connection."""
+        """The forwarder has failed permanently on this connection."""
 
     def healthy(self, health: bool) -> None:
-        """False suspends the forwarder, True resumes it."""
+        """False puts the forwarder on hold, and True releases it."""
 
     def send_control(self, tag: int, payload: bytes) -> None:
         """Send the private control message `tag` to the peer's forwarder of the same data path."""
@@ -80,30 +80,31 @@ class Forwarder(Protocol):
         """The name of the link's encryption, for people; empty if it has none."""
 
     def read_traffic(self) -> LinkTraffic: ...
+
     def confirm(self) -> None: ...
 
     def control_message(self, tag: int, payload: bytes) -> None:
-        """A private control message from the peer's forwarder. The payload is unchecked; unknown tags are ignored."""
+        """Handle a private control message from the peer's forwarder. It is unchecked; ignore unknown tags."""
 
     def new_key(self, key: bytes) -> None:
-        """What arrives may be sealed by this key from now on (`mesh.base.interfaces.OverlayConnection`)."""
+        """Begin rekeying: also accept packets under this key (`mesh.base.interfaces.OverlayConnection`)."""
 
     def use_key(self) -> None:
-        """Seal by the new key."""
+        """Encrypt with the new key from now on."""
 
     def sealed(self) -> int:
-        """How many packets of both directions have the present key."""
+        """Return the number of packets under the current key, in both directions."""
 
     def stop(self) -> None: ...
 
     def accepts(self, source: PeerName, destination: PeerName) -> bool:
-        """Whether a frame between these two peers can be carried (fastdp needs short ids)."""
+        """Return whether a frame between these two peers can be carried. fastdp needs short ids for both."""
 
     def send(self, source: PeerName, destination: PeerName, frame: bytes, broadcast: bool) -> None:
-        """Carry a frame captured at `source`, or a `Run`, on its way to `destination` over this link. Never raises."""
+        """Send a frame or a `Run` that `source` captured over this link, towards `destination`. Never raises."""
 
     def attrs(self) -> Mapping[str, AttrValue]:
-        """`name`, `mtu`, `encrypted` only when True; further keys may follow."""
+        """Return `name`, `mtu`, and `encrypted` if it is True. Further keys may follow."""
 
     @property
     def reason(self) -> str:
@@ -113,8 +114,8 @@ class Forwarder(Protocol):
 class PeerRoute(NamedTuple):
     """A peer's entry in a forwarding table.
 
-    `forwarder` leads to the next hop; with None, Python decides. `upstream` is the only neighbour from which frames
-    that the peer captured are accepted (reverse path forwarding).
+    `forwarder` leads to the next hop; with None, the frame router decides. `upstream` is the only neighbour from which
+    frames that the peer captured are accepted (reverse path forwarding, RPF).
     """
 
     name: PeerName
@@ -166,56 +167,50 @@ class FrameSink(Protocol):
     """The frame router, as data paths and the TAP port use it."""
 
     def captured(self, frame: bytes) -> None:
-        """A frame, or a `Run`, came from the local bridge."""
+        """Handle a frame or a `Run` from the local bridge."""
 
     def received(self, source: PeerName, destination: PeerName, frame: bytes, by: PeerName | None = None) -> None:
-        """A frame, or a `Run`, came from a link. It was captured at `source` and is addressed to `destination`.
+        """Handle a frame or a `Run` from a link. It was captured at `source` and is addressed to `destination`.
 
-        `by`: the neighbour that sent it; None if the frame needs no reverse path check, since the kernel has made that
-        check or this router has made the frame.
+        `by` is the neighbour that sent it. None skips the RPF check, for frames that the kernel has checked or that
+        this router has generated.
         """
 
 
 class KernelSink(FrameSink, Protocol):
-    """The frame router, as the kernel's data path uses it."""
+    """The frame router, as data paths in the kernel use it."""
 
     def learned(self, mac: bytes, peer: PeerName) -> None:
-        """The kernel saw a new source address at a peer, or at ourselves."""
+        """The kernel has seen a new source MAC address at a peer, or at ourselves."""
 
     def rewrite_tables(self) -> None:
         """Write the routes again soon, since the kernel's table would decide differently now."""
 
     def forget(self, peer: PeerName) -> None:
-        """The kernel forwards a peer's frames alone from now on, and reports no addresses behind it."""
+        """Forget a peer's MAC addresses: the kernel forwards its frames alone from now on, and reports none."""
 
     def flooded(self, source: PeerName, frame: bytes, *, served: bool) -> None:
-        """A frame of `source` is on the bridge and must be flooded on; `served`: the kernel's links have got it."""
+        """Flood a frame that is already on the bridge. `served` means that the kernel's links have received it."""
 
 
 class Bridge(Protocol):
     """The local bridge, as the frame router uses it: the TAP port."""
 
     def inject(self, frame: bytes) -> None:
-        """Put a frame, or a `Run`, on the bridge.
-
-        Never raises or blocks: if the queue is full, the frame is dropped and counted.
-        """
+        """Put a frame or a `Run` on the bridge. If the queue is full, drop and count it; never raise or block."""
 
 
 class ForwardingTable(Protocol):
-    """A table by which the kernel or C code forwards frames. Frames that it does not cover come to Python."""
+    """A table by which the kernel or C code forwards frames. Frames that it does not cover go to the frame router."""
 
     def address(self, mac: bytes, owner: PeerName | None) -> None:
-        """The peer behind an address, which may be ourselves; None: forget the address."""
+        """Set the peer behind a MAC address, which may be ourselves. None removes the address."""
 
     def seen(self, mac: bytes) -> float:
-        """When a frame from this address was last forwarded, in the clock's seconds; 0 for never."""
+        """Return when a frame from this address was last forwarded, in the clock's seconds, or 0 for never."""
 
     def routes(self, peers: Sequence[PeerRoute]) -> Collection[PeerName]:
-        """Replace the entries of all known peers.
-
-        Returns the neighbours whose frames the table goes on accepting directly, whatever their `upstream`.
-        """
+        """Replace all routes. Return the neighbours whose frames are accepted directly, whatever their `upstream`."""
 
     def flood(self, source: PeerName, hops: Mapping[PeerName, Forwarder]) -> None:
         """Set the next hops for floods of `source`. The next `routes` may remove them."""
@@ -223,7 +218,7 @@ class ForwardingTable(Protocol):
 
 @runtime_checkable
 class KernelForwardingTable(ForwardingTable, Protocol):
-    """The table of the kernel's data path."""
+    """A table in the kernel. It gets every flood tree in advance, and floods without the frame router."""
 
     def serves(self, source: PeerName, hop: PeerName) -> bool:
-        """Whether the kernel sends the floods of a source to this neighbour."""
+        """Return whether the kernel sends the floods of a source to this neighbour."""

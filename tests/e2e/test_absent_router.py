@@ -11,7 +11,7 @@ from collections import Counter
 
 import pytest
 
-from fastdp.retention import GRACE_S
+from fastdp.timing import TIMING
 from lab.net import inside, patience, run
 from lab.router import RANGE, peer_name, socket_in, wait_until
 from lab.traffic import ping
@@ -80,8 +80,8 @@ def introduce(containers):
     ("how", "chain", "seconds"),
     [
         ("stop", False, 1),
-        pytest.param("kill", False, GRACE_S + 10, marks=pytest.mark.slow),
-        pytest.param("stop", True, GRACE_S + 10, marks=pytest.mark.slow),
+        pytest.param("kill", False, TIMING.grace + 10, marks=pytest.mark.slow),
+        pytest.param("stop", True, TIMING.grace + 10, marks=pytest.mark.slow),
         pytest.param("suspend", False, 130, marks=pytest.mark.long),
         pytest.param("stop", False, 600, marks=[pytest.mark.long, pytest.mark.timeout(1200)]),
     ],

@@ -33,10 +33,10 @@ from weave_py.host.containers.pod_port import PodPort
 
 OWN, OTHER = IPv4Address("10.32.0.9"), IPv4Address("10.32.0.10")
 ALL = b"\xff" * 6
-STRANGER = bytes.fromhex("02aabbccddee")
+FOREIGN_MAC = bytes.fromhex("02aabbccddee")
 VLAN = b"\x81\x00"
 _EVERY = 3
-FORMER = Path(__file__).parents[1] / "vectors/fastdp/guard-a41a6b5.bpf.o"
+PREVIOUS_OBJECT = Path(__file__).parents[1] / "vectors/fastdp/guard-a41a6b5.bpf.o"
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +48,7 @@ class Site:
     port: int
     mac: bytes
     sender: socket.socket
-    ear: socket.socket
+    listener: socket.socket
     guards: SourceGuard
 
     def passes(self, *frames: bytes) -> list[bool]:
@@ -56,11 +56,11 @@ class Site:
         last = ipv4(self.mac, OWN, b"last")
         for frame in (*frames, last):
             self.sender.send(frame)
-        heard = set()
-        while last not in heard:
-            heard.add(self.ear.recv(2048))
+        received = set()
+        while last not in received:
+            received.add(self.listener.recv(2048))
         # A tag is no part of a frame that was received.
-        return [(frame[:12] + frame[16:] if frame[12:14] == VLAN else frame) in heard for frame in frames]
+        return [(frame[:12] + frame[16:] if frame[12:14] == VLAN else frame) in received for frame in frames]
 
     def dropped(self) -> dict[str, int]:
         (row,) = self.guards.report()["Ports"]
@@ -113,7 +113,7 @@ def advertisement(target: IPv6Address, mac: bytes, *more: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("removal", ["qdisc del dev {} clsact", "filter del dev {} ingress"])
-def test_a_removed_guard_is_restored_with_its_counters(site: Site, removal: str) -> None:
+def test_removed_filter_is_restored_with_its_counters(site: Site, removal: str) -> None:
     cover(site)
     forged, name = ipv4(site.mac, OTHER), site.guards.report()["Ports"][0]["Port"]
     assert site.passes(forged) == [False]
@@ -125,7 +125,7 @@ def test_a_removed_guard_is_restored_with_its_counters(site: Site, removal: str)
     assert within(site.host, lambda: [*site.guards.restore()]) == []
 
 
-def test_what_a_pod_may_say(site: Site) -> None:
+def test_filter_passes_only_frames_with_the_pods_own_addresses(site: Site) -> None:
     own6, far6 = guard.link_local(site.mac), IPv6Address("fe80::1")
     honest = [
         ipv4(site.mac, OWN),
@@ -139,14 +139,14 @@ def test_what_a_pod_may_say(site: Site) -> None:
         ALL + site.mac + b"\x88\xb5" + bytes(40),
     ]
     forged = {
-        "mac": [ipv4(STRANGER, OWN), arp(STRANGER, site.mac, OWN), ALL + STRANGER + b"\x88\xb5" + bytes(40)],
+        "mac": [ipv4(FOREIGN_MAC, OWN), arp(FOREIGN_MAC, site.mac, OWN), ALL + FOREIGN_MAC + b"\x88\xb5" + bytes(40)],
         "ipv4": [ipv4(site.mac, OTHER), ALL + site.mac + VLAN + bytes(2) + ipv4(site.mac, OTHER, b"tags")[12:]],
-        "arp": [arp(site.mac, site.mac, OTHER), arp(site.mac, STRANGER, OWN)],
+        "arp": [arp(site.mac, site.mac, OTHER), arp(site.mac, FOREIGN_MAC, OWN)],
         "ipv6": [ipv6(site.mac, far6, 59, b""), ipv6(site.mac, IPv6Address("fd00::9"), 59, b"")],
         "neighbour-discovery": [
             ipv6(site.mac, own6, 58, advertisement(far6, site.mac)),
-            ipv6(site.mac, own6, 58, advertisement(own6, STRANGER)),
-            ipv6(site.mac, own6, 58, advertisement(own6, site.mac, b"\x02\x01" + STRANGER)),
+            ipv6(site.mac, own6, 58, advertisement(own6, FOREIGN_MAC)),
+            ipv6(site.mac, own6, 58, advertisement(own6, site.mac, b"\x02\x01" + FOREIGN_MAC)),
             ipv6(site.mac, own6, 58, struct.pack(">BBHIII", 134, 0, 0, 0, 0, 0)),
             ipv6(site.mac, own6, 60, b"\x3a\x00\x01\x04" + bytes(4) + advertisement(far6, site.mac)),
         ],
@@ -237,8 +237,8 @@ def test_ordinary_fragments_and_extension_headers_pass(site: Site) -> None:
 
 
 def test_filter_of_an_earlier_release_is_replaced_with_its_counters(site: Site) -> None:
-    former = load(parse(FORMER.read_bytes()))
-    within(site.host, lambda: guard.put(site.port, site.mac, [OWN], former)).close()
+    previous = load(parse(PREVIOUS_OBJECT.read_bytes()))
+    within(site.host, lambda: guard.put(site.port, site.mac, [OWN], previous)).close()
     hidden = ipv6(site.mac, guard.link_local(site.mac), 44, fragment(58) + advertisement(IPv6Address(1), site.mac))
     site.passes(hidden, ipv4(site.mac, OTHER))
     cover(site)
@@ -271,13 +271,13 @@ def test_one_unused_mac_is_adopted_while_the_pod_starts(
         with Rtnetlink() as host:
             return updates.select_permitted(host, site.port, Interface(mac, ()), now) is not None
 
-    assert within(site.host, lambda: [update(STRANGER), update(second)]) == [adopted, False]
-    assert site.passes(ipv4(STRANGER, OWN), ipv4(second, OWN)) == [adopted, False]
+    assert within(site.host, lambda: [update(FOREIGN_MAC), update(second)]) == [adopted, False]
+    assert site.passes(ipv4(FOREIGN_MAC, OWN), ipv4(second, OWN)) == [adopted, False]
 
 
 def test_mac_that_an_earlier_release_blocked_is_reconsidered(site: Site) -> None:
-    former = load(parse(FORMER.read_bytes()))
-    held = within(site.host, lambda: guard.put(site.port, STRANGER, [OWN], former))
+    previous = load(parse(PREVIOUS_OBJECT.read_bytes()))
+    held = within(site.host, lambda: guard.put(site.port, FOREIGN_MAC, [OWN], previous))
     cover(site)
     assert held.read().started
     held.close()
@@ -287,13 +287,13 @@ def test_further_sources_pass_until_their_last_origin_withdraws_them(site: Site)
     cover(site)
     held = within(site.host, lambda: guard.find(site.port))
     assert held is not None
-    inside6, stranger6 = IPv6Address("fd00::1:9"), guard.link_local(STRANGER)
-    held.permit(Origin.CONFIGURATION, [ip_network("10.32.0.10/31"), ip_network("fd00::1:0/112"), STRANGER])
+    inside6, foreign6 = IPv6Address("fd00::1:9"), guard.link_local(FOREIGN_MAC)
+    held.permit(Origin.CONFIGURATION, [ip_network("10.32.0.10/31"), ip_network("fd00::1:0/112"), FOREIGN_MAC])
     held.permit(Origin.OTHER_INTERFACE, [ip_network("10.32.0.10/31")])
     frames = [
         arp(site.mac, site.mac, OTHER + 1),
-        ipv4(STRANGER, OTHER),
-        ipv6(STRANGER, stranger6, 58, advertisement(inside6, STRANGER)),
+        ipv4(FOREIGN_MAC, OTHER),
+        ipv6(FOREIGN_MAC, foreign6, 58, advertisement(inside6, FOREIGN_MAC)),
         ipv4(site.mac, OTHER + 2),
         ipv6(site.mac, IPv6Address("fd00::2:9"), 59, b""),
         ipv6(site.mac, IPv6Address(OTHER.packed + bytes(12)), 59, b""),
@@ -306,7 +306,7 @@ def test_further_sources_pass_until_their_last_origin_withdraws_them(site: Site)
     held.close()
 
 
-def test_a_guard_outlives_its_router_and_is_opened_on_demand(site: Site) -> None:
+def test_filter_outlives_its_router_and_is_opened_on_demand(site: Site) -> None:
     cover(site)
     first = within(site.host, lambda: tc.program_at(site.port, "ingress", tc.FIRST))
     again = SourceGuard("weave", logging.getLogger("test"), None)
@@ -316,11 +316,11 @@ def test_a_guard_outlives_its_router_and_is_opened_on_demand(site: Site) -> None
     held = within(site.host, lambda: guard.find(site.port))
     assert held is not None and held.read().dropped["ipv4"] == 1
     held.open_to_any()
-    assert site.passes(ipv4(STRANGER, OTHER), arp(STRANGER, STRANGER, OTHER)) == [True, True]
+    assert site.passes(ipv4(FOREIGN_MAC, OTHER), arp(FOREIGN_MAC, FOREIGN_MAC, OTHER)) == [True, True]
     assert again.report()["Ports"][0]["AnySource"]
 
 
-def test_a_new_pod_gets_its_guard_alone(site: Site) -> None:
+def test_new_pod_gets_a_filter_without_touching_other_ports(site: Site) -> None:
     def names() -> dict[int, str]:
         return {port.index: port.name for port in ports("weave")}
 
@@ -333,7 +333,7 @@ def test_a_new_pod_gets_its_guard_alone(site: Site) -> None:
     assert site.guards.report()["Ports"] == [], "removed ports are forgotten"
 
 
-def test_a_pod_gets_the_guard_that_was_loaded_before(site: Site) -> None:
+def test_new_pod_gets_the_preloaded_filter(site: Site) -> None:
     site.guards._prepare()
     assert site.guards._spare is not None
     spare = program_info(site.guards._spare.programs[guard.PROGRAM]).map_ids
@@ -347,8 +347,8 @@ def test_a_pod_gets_the_guard_that_was_loaded_before(site: Site) -> None:
 
 
 @pytest.mark.parametrize("place", [tc.FIRST, tc.SECOND], ids=["as earlier releases did", "now"])
-def test_a_port_that_passes_by_the_bridge_is_guarded(site: Site, place: int) -> None:
-    """The program that passes by the bridge comes second, whichever was there first."""
+def test_port_that_bypasses_the_bridge_is_filtered(site: Site, place: int) -> None:
+    """The program that bypasses the bridge comes second, whichever was there first."""
     program = load_programs(("bypass",), {}).programs["bypass"]
     within(site.host, lambda: tc.attach(site.port, {"ingress": program}, place))
     cover(site)
@@ -368,7 +368,7 @@ def test_a_port_that_passes_by_the_bridge_is_guarded(site: Site, place: int) -> 
     assert within(site.host, programs) == ["source"], "who no longer passes by is guarded still"
 
 
-def test_a_pod_is_let_off_by_command_and_its_drops_are_told(site: Site) -> None:
+def test_command_exempts_a_pod_and_reports_its_drops(site: Site) -> None:
     cover(site)
     assert site.passes(ipv4(site.mac, OTHER)) == [False]
     (line,) = within(site.host, guards.drops)
@@ -379,8 +379,8 @@ def test_a_pod_is_let_off_by_command_and_its_drops_are_told(site: Site) -> None:
         assert not within(site.host, lambda: guards.let_off(f"/run/netns/{nobody}"))
 
 
-def test_a_guard_is_read_as_it_was_written() -> None:
-    one = Guard(STRANGER, (OWN, OTHER, IPv6Address("fd00::1")), True, {"mac": 1, "ipv4": 2, "arp": 0, "ipv6": 0})
+def test_filter_state_survives_encoding() -> None:
+    one = Guard(FOREIGN_MAC, (OWN, OTHER, IPv6Address("fd00::1")), True, {"mac": 1, "ipv4": 2, "arp": 0, "ipv6": 0})
     read = Guard.unpack(one.pack())
     assert (read.mac, read.addresses, read.any_source) == (one.mac, one.addresses, True)
     assert read.dropped == {**one.dropped, "neighbour-discovery": 0}

@@ -14,7 +14,7 @@ from lab.router import socket_in
 from linux.bpf import syscall
 from mesh.base.names import PeerName
 from mesh.overlay.interfaces import Forwarder, PeerRoute, Topology
-from tests.fastdp.test_programs import ONE, OURSELF, THREE, Lab, lab  # noqa: F401
+from tests.fastdp.hosts import Lab
 
 US, FAR = PeerName(4026), PeerName(2639)
 OTHERS = [PeerName(number) for number in range(1, 100)]
@@ -39,17 +39,18 @@ Hops = list[PeerRoute]
 
 
 def tables(made: Lab, tunnels: dict[str, int]) -> tuple[KernelTable, Callable[[str], Hops]]:
-    """A table over the programs' maps that knows a peer's addresses, and what it is told of next hops."""
-    hops = {one: Route(Kind.FAST, host(one), host("10.99.0.2"), made.kernel.port) for one in made.ears}
+    """A table over the programs' maps that knows a peer's addresses, and a function that returns its routes."""
+    hops = {one: Route(Kind.FAST, host(one), host("10.99.0.2"), made.kernel.vxlan_ifindex) for one in made.listeners}
 
     def neighbour(forwarder: Forwarder) -> tuple[PeerName, Route]:
         return FAR, hops[cast(str, forwarder)]
 
     table = KernelTable(
         made.kernel.maps, cast(Topology, World()), neighbour, clock=time.monotonic, later=lambda *rest: None,
-        wired=lambda forwarder, number: tunnels.get(cast(str, forwarder), 0), tunnels=lambda: set(tunnels.values()),
+        find_tx_ifindex=lambda forwarder, number: tunnels.get(cast(str, forwarder), 0),
+        list_tx_ifindexes=lambda: set(tunnels.values()),
     )  # fmt: skip
-    table.start(made.kernel.sleeve, made.kernel.ctl_index, made.kernel.port)
+    table.write_config(made.kernel.sleeve_ifindex, made.kernel.control_ifindex, made.kernel.vxlan_ifindex)
 
     def towards(hop: str) -> Hops:
         rest = [PeerRoute(name, "10.99.0.1", FAR) for name in OTHERS]
@@ -61,9 +62,9 @@ def tables(made: Lab, tunnels: dict[str, int]) -> tuple[KernelTable, Callable[[s
     return table, towards
 
 
-@pytest.mark.parametrize("wired", [False, True], ids=["by keys", "by transmit devices"])
-def test_another_next_hop(lab: Lab, wired: bool, monkeypatch) -> None:  # noqa: F811
-    tunnels = {hop: lab.tunnel(one, hop, int(FAR)) for one, hop in enumerate(lab.ears)} if wired else {}
+@pytest.mark.parametrize("use_tx_devices", [False, True], ids=["by keys", "by transmit devices"])
+def test_change_of_the_next_hop_loses_no_frame(lab: Lab, use_tx_devices: bool, monkeypatch) -> None:
+    tunnels = {hop: lab.tunnel(one, hop, int(FAR)) for one, hop in enumerate(lab.listeners)} if use_tx_devices else {}
     table, towards = tables(lab, tunnels)
     name = lab.underlay.host(2).namespace
     run("ip", "-n", name, "link", "add", "c0", "master", "weave", "type", "veth", "peer", "name", "c1")
@@ -72,7 +73,7 @@ def test_another_next_hop(lab: Lab, wired: bool, monkeypatch) -> None:  # noqa: 
     time.sleep(1)
     took, calls, call = [], [], syscall._call
     monkeypatch.setattr(syscall, "_call", lambda *arguments: calls.append(arguments) or call(*arguments))
-    arrived: dict[str, int] = dict.fromkeys(lab.ears, 0)
+    arrived: dict[str, int] = dict.fromkeys(lab.listeners, 0)
     with socket_in(name, socket.SOCK_RAW, socket.AF_PACKET) as sender:
         sender.bind(("c1", 0))
         for number in range(FRAMES):
@@ -83,13 +84,13 @@ def test_another_next_hop(lab: Lab, wired: bool, monkeypatch) -> None:  # noqa: 
                 table.routes(towards(hop))
                 took.append(time.perf_counter() - begun)
             if number % 50 == 0:
-                for receiver, _ in lab.heard(0.0):
+                for receiver, _ in lab.read_sent(0.0):
                     arrived[receiver] += 1
-    for receiver, _ in lab.heard():
+    for receiver, _ in lab.read_sent():
         arrived[receiver] += 1
     assert sum(arrived.values()) == FRAMES and all(arrived.values())
-    sent_by = run("ip", "-n", name, "-s", "link", "show", "vethwe-w0") if wired else ""
-    assert not wired or int(sent_by.splitlines()[-1].split()[1]) > FRAMES / 3
-    # The work does not depend on the number of addresses. Counted, since times tell of the machine.
+    sent_by = run("ip", "-n", name, "-s", "link", "show", "vethwe-w0") if use_tx_devices else ""
+    assert not use_tx_devices or int(sent_by.splitlines()[-1].split()[1]) > FRAMES / 3
+    # The work does not depend on the number of addresses. Counted, since times depend on the machine.
     assert 0 < len(calls) <= len(took)
     print(f"median {sorted(took)[len(took) // 2] * 1e3:.2f} ms, worst {max(took) * 1e3:.2f} ms")

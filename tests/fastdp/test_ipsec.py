@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from fastdp import esp
-from fastdp.ipsec import TABLE, Ipsec, Pair, Session, clean, problem
+from fastdp.ipsec import TABLE, EspSession, Ipsec, Selector, clean, problem
 from linux.netlink.xfrm import Direction, Policy, Xfrm
 from linux.nft import readback
 from mesh.base.names import PeerName
@@ -19,14 +19,14 @@ from tests.namespaces import namespace, within
 NO_ESP = problem()
 pytestmark = pytest.mark.skipif(bool(NO_ESP), reason="this kernel has no ESP: a kernel with CONFIG_INET_ESP")
 HERE, THERE = "10.0.0.1", "10.0.0.2"
-PAIR = Pair(HERE, THERE, 6784)
+PAIR = Selector(HERE, THERE, 6784)
 US, PEER = PeerName(1), PeerName(2)
 LOG = logging.getLogger("test.ipsec")
 
 
 @dataclass(slots=True)
 class World:
-    """IPsec of a namespace, and a clock that is told when to go on."""
+    """IPsec of a namespace, and a virtual clock."""
 
     timers: list[tuple[float, Callable[[], None]]] = field(default_factory=list)
     now: float = 0.0
@@ -45,12 +45,12 @@ class World:
         return Ipsec(served, self.later, LOG)
 
 
-def session(ipsec: Ipsec, spi: int) -> Session:
-    """A connection whose peer has told its key."""
-    made = ipsec.session(PAIR, bytes(32), US, PEER)
-    nonce, _ = esp.unpack_body(made.open())
-    made.accept(esp.body(nonce, spi))
-    return made
+def session(ipsec: Ipsec, spi: int) -> EspSession:
+    """A connection whose peer has sent its key."""
+    connection = EspSession(ipsec, PAIR, bytes(32), bytes(32), US, PEER)
+    nonce, _ = esp.unpack_body(connection.open())
+    connection.install_outbound_key(esp.pack_body(nonce, spi))
+    return connection
 
 
 def leaves_by() -> int | None:
@@ -74,21 +74,21 @@ def host() -> Iterator[Callable[[Callable[[], None]], None]]:
         yield lambda work: within(name, work)
 
 
-def test_policies_come_before_keys(host: Callable[[Callable[[], None]], None]) -> None:
+def test_policies_are_installed_before_keys(host: Callable[[Callable[[], None]], None]) -> None:
     def work() -> None:
         ipsec = World().start()
-        made = ipsec.session(PAIR, bytes(32), US, PEER)
-        made.open()
-        assert policies() == {PAIR.inward(), PAIR.outward(0)}
+        connection = EspSession(ipsec, PAIR, bytes(32), bytes(32), US, PEER)
+        connection.open()
+        assert policies() == {PAIR.inbound(), PAIR.outbound(0)}
         assert [rule.verdict for rule in readback.rules(TABLE, "output")] == ["drop", "drop"]
-        made.accept(esp.body(bytes(32), 0x1111))
+        connection.install_outbound_key(esp.pack_body(bytes(32), 0x1111))
         assert leaves_by() == 0x1111 and ipsec.protects(THERE) and not ipsec.protects(HERE)
 
     host(work)
 
 
 @pytest.mark.parametrize("survivor", [0, 1], ids=["the older", "the younger"])
-def test_of_two_connections_the_one_that_stays_has_the_policy(
+def test_policy_follows_the_surviving_one_of_two_connections(
     survivor: int, host: Callable[[Callable[[], None]], None]
 ) -> None:
     def work() -> None:
@@ -97,10 +97,10 @@ def test_of_two_connections_the_one_that_stays_has_the_policy(
         both = session(ipsec, 0x1111), session(ipsec, 0x2222)
         both[1 - survivor].close()
         assert leaves_by() == (0x1111, 0x2222)[survivor]
-        assert {0x1111, 0x2222} < spis(), "what is under way arrives still"
+        assert {0x1111, 0x2222} < spis(), "packets in flight still arrive"
         world.until(40)
         kept = both[survivor]
-        assert spis() == {(0x1111, 0x2222)[survivor], kept.inward[0].spi}
+        assert spis() == {(0x1111, 0x2222)[survivor], kept.inbound[0].spi}
         kept.close()
         assert leaves_by() == (0x1111, 0x2222)[survivor], "the kernel serves it for a while"
         world.until(80)
@@ -109,54 +109,56 @@ def test_of_two_connections_the_one_that_stays_has_the_policy(
     host(work)
 
 
-def test_a_reconnection_changes_keys_without_a_gap(host: Callable[[Callable[[], None]], None]) -> None:
+def test_reconnection_rekeys_without_a_gap(host: Callable[[Callable[[], None]], None]) -> None:
     def work() -> None:
         world = World()
         ipsec = world.start()
         session(ipsec, 0x1111).close()
-        made = ipsec.session(PAIR, bytes(32), US, PEER)
-        made.open()
-        assert leaves_by() == 0x1111, "until the peer has told its new key"
-        made.accept(esp.body(bytes(32), 0x2222))
+        connection = EspSession(ipsec, PAIR, bytes(32), bytes(32), US, PEER)
+        connection.open()
+        assert leaves_by() == 0x1111, "until the peer has sent its new key"
+        connection.install_outbound_key(esp.pack_body(bytes(32), 0x2222))
         assert leaves_by() == 0x2222
         world.until(40)
-        assert spis() == {0x2222, made.inward[0].spi}
+        assert spis() == {0x2222, connection.inbound[0].spi}
 
     host(work)
 
 
-def test_the_key_that_the_peer_has_is_kept_while_new_ones_are_under_way(
+def test_key_known_to_the_peer_survives_repeated_rekeying(
     host: Callable[[Callable[[], None]], None],
 ) -> None:
-    """Keys are renewed while nothing passes, and what says so waits with everything else."""
+    """Keys are renewed while nothing passes, and their announcements are delayed too."""
 
     def work() -> None:
-        made = session(World().start(), 0x1111)
-        had = made.inward[0].spi
+        connection = session(World().start(), 0x1111)
+        had = connection.inbound[0].spi
         for _ in range(5):
-            _, told = esp.unpack_body(made.renew())
-        assert spis() == {0x1111, had, told}
+            _, announced = esp.unpack_body(connection.create_inbound_key())
+        assert spis() == {0x1111, had, announced}
 
     host(work)
 
 
-def test_a_new_session_key_makes_other_keys_of_the_same_nonce(host: Callable[[Callable[[], None]], None]) -> None:
-    """Each end makes its own by the key that it seals control messages by, also while the peer has another."""
+def test_peer_key_is_derived_from_the_new_session_key_only_after_use_key(
+    host: Callable[[Callable[[], None]], None],
+) -> None:
+    """Each end derives its keys from the session key of its control messages, even while the peer has another."""
 
     def work() -> None:
-        made = session(World().start(), 0x1111)
+        connection = session(World().start(), 0x1111)
         used: list[bytes] = []
-        made.ipsec._xfrm.add = lambda state, key: used.append(key)  # type: ignore[assignment, method-assign]
+        connection.ipsec.xfrm.add = lambda state, key: used.append(key)  # type: ignore[assignment, method-assign]
         for spi in (0x2222, 0x3333):
-            made.key = bytes(range(32))
-            made.accept(esp.body(bytes(32), spi))
-            made.use_key()
-        assert used == [esp.key(session_key, bytes(32), PEER) for session_key in (bytes(32), bytes(range(32)))]
+            connection.key = bytes(range(32))
+            connection.install_outbound_key(esp.pack_body(bytes(32), spi))
+            connection.use_key()
+        assert used == [esp.derive_key(session_key, bytes(32), PEER) for session_key in (bytes(32), bytes(range(32)))]
 
     host(work)
 
 
-def test_what_a_router_left_is_kept_while_it_is_served(host: Callable[[Callable[[], None]], None]) -> None:
+def test_inherited_state_is_kept_only_for_hosts_that_are_served(host: Callable[[Callable[[], None]], None]) -> None:
     def work() -> None:
         session(World().start(), 0x1111)
         world = World()
@@ -171,7 +173,7 @@ def test_what_a_router_left_is_kept_while_it_is_served(host: Callable[[Callable[
     host(work)
 
 
-def test_what_was_removed_comes_back_and_all_of_it_goes(host: Callable[[Callable[[], None]], None]) -> None:
+def test_removed_policies_are_restored_and_clean_removes_everything(host: Callable[[Callable[[], None]], None]) -> None:
     def work() -> None:
         world = World()
         session(world.start(), 0x1111)
@@ -179,7 +181,7 @@ def test_what_was_removed_comes_back_and_all_of_it_goes(host: Callable[[Callable
             for policy in xfrm.policies():
                 xfrm.unset(policy)
         world.until(10)
-        assert policies() == {PAIR.inward(), PAIR.outward(0x1111)}
+        assert policies() == {PAIR.inbound(), PAIR.outbound(0x1111)}
         assert clean() == [f"table inet {TABLE}", "IPsec associations and policies"] and clean() == []
         assert spis() == set() and policies() == set() and TABLE not in readback.tables()
 

@@ -9,7 +9,7 @@ from fastdp.codec import vni
 from fastdp.maps import (
     KEY,
     NO_LINK,
-    NO_SHORT,
+    NO_SHORT_ID,
     Config,
     Kind,
     Route,
@@ -19,8 +19,8 @@ from fastdp.maps import (
     pack_address,
     unpack_address,
 )
-from fastdp.retention import GRACE_S
 from fastdp.table import KernelTable
+from fastdp.timing import TIMING
 from mesh.base.names import PeerName
 from mesh.overlay.interfaces import Forwarder, PeerRoute, Topology
 
@@ -78,15 +78,20 @@ class World:
 
     def start(self) -> KernelTable:
         table = KernelTable(
-            self.maps, cast(Topology, self), self.fast, clock=lambda: self.now, later=self.call_later,
-            wired=self.wired, tunnels=lambda: {index for index, _ in self.tunnels.values()},
-        )  # fmt: skip
-        table.start(5, 6, 7)
-        table.outdated = lambda: self.write(self.hops)
-        table.relearn = self.relearned.__setitem__
+            self.maps,
+            cast(Topology, self),
+            self.fast,
+            clock=lambda: self.now,
+            later=self.call_later,
+            find_tx_ifindex=self.find_tx_ifindex,
+            list_tx_ifindexes=lambda: {index for index, _ in self.tunnels.values()},
+        )
+        table.write_config(5, 6, 7)
+        table.on_outdated = lambda: self.write(self.hops)
+        table.on_relearned = self.relearned.__setitem__
         return table
 
-    def wired(self, forwarder: Forwarder, number: int) -> int:
+    def find_tx_ifindex(self, forwarder: Forwarder, number: int) -> int:
         peer = next(peer for peer, link in self.links.items() if link is forwarder)
         index, under = self.tunnels.get(peer, (0, 0))
         return index if under == number else 0
@@ -96,7 +101,7 @@ class World:
 
     def fast(self, forwarder: Forwarder) -> tuple[PeerName, Route] | None:
         peers = (peer for peer, link in self.links.items() if link is forwarder)
-        return next(((peer, through(peer)._replace(direct=peer in self.direct)) for peer in peers), None)
+        return next(((peer, through(peer)._replace(per_peer=peer in self.direct)) for peer in peers), None)
 
     def unicast(self, name: PeerName) -> PeerName | None:
         return name if name in self.neighbours else None
@@ -111,7 +116,7 @@ class World:
         for _ in range(int(seconds)):
             self.run_timers(1.0)
             if self.table.retention.count_round():
-                self.table.outdated()
+                self.table.on_outdated()
             for name, away in self.answering.items():
                 self.table.retention.record_answer(SHORTS[name], name, router_away=away)
 
@@ -140,12 +145,12 @@ class World:
 
 def route(peer: PeerName) -> Route:
     """To a neighbour."""
-    return Route(Kind.FAST, host(f"10.99.0.{peer}"), host("fd99::9"), 4, near=True)
+    return Route(Kind.FAST, host(f"10.99.0.{peer}"), host("fd99::9"), 4, is_neighbour=True)
 
 
 def through(peer: PeerName) -> Route:
     """To a peer behind this neighbour."""
-    return route(peer)._replace(near=False)
+    return route(peer)._replace(is_neighbour=False)
 
 
 @pytest.fixture
@@ -153,7 +158,7 @@ def world() -> World:
     return World()
 
 
-def test_routes(world: World) -> None:
+def test_routes_are_written_once_and_removed_after_the_grace_period(world: World) -> None:
     world.write({ONE: world.links[ONE], TWO: world.links[ONE], THREE: world.slow})
     assert world.peer(ONE) == route(ONE) and world.peer(TWO) == through(ONE)
     assert world.peer(THREE).kind is Kind.SLEEVE
@@ -163,11 +168,11 @@ def test_routes(world: World) -> None:
     assert world.maps["peers"].writes == before, "what is there is not written again"
     world.write({ONE: world.links[ONE]})
     assert world.peer(TWO) == through(ONE), "its router may be back in a moment"
-    world.wait(GRACE_S + 1)
+    world.wait(TIMING.grace + 1)
     assert world.peer(TWO).kind is Kind.NONE
 
 
-def test_floods(world: World) -> None:
+def test_flood_tree_lists_fastdp_hops_and_flags_sleeve_hops(world: World) -> None:
     world.write({ONE: world.links[ONE], TWO: world.slow, THREE: world.links[THREE]})
     world.flood(US, world.links[ONE], world.slow, world.links[THREE])
     assert world.tree(US) == Tree((SHORTS[ONE], SHORTS[THREE]), True)
@@ -176,8 +181,8 @@ def test_floods(world: World) -> None:
     assert world.table.serves(US, ONE) and not world.table.serves(US, TWO) and not world.table.serves(ONE, ONE)
 
 
-def test_floods_that_go_on_to_nobody(world: World) -> None:
-    """Are told with the peer's route, whichever of the two is written last."""
+def test_empty_flood_tree_sets_the_leaf_flag(world: World) -> None:
+    """The flag is part of the route, whichever of route and tree is written last."""
 
     def leaf() -> bool:
         return world.maps["peers"].rows[KEY.pack(SHORTS[ONE])] == route(ONE)._replace(upstream=NO_LINK).pack(leaf=True)
@@ -201,13 +206,13 @@ def test_the_lowest_name_owns_a_short_id(world: World) -> None:
     world.write({ONE: world.links[ONE], THREE: world.links[THREE]})
     assert world.table.owners[SHORTS[ONE]] == ONE
     world.table.address(MAC, THREE)
-    assert unpack_address(world.maps["remotes"].rows[mac_key(MAC)])[1] == NO_SHORT, "sleeve carries it"
+    assert unpack_address(world.maps["remotes"].rows[mac_key(MAC)])[1] == NO_SHORT_ID, "sleeve carries it"
     world.shorts[THREE] = SHORTS[THREE]
     world.write({ONE: world.links[ONE], THREE: world.links[THREE]})
     assert unpack_address(world.maps["remotes"].rows[mac_key(MAC)])[1] == SHORTS[THREE], "and now the kernel"
 
 
-def test_addresses(world: World) -> None:
+def test_mac_moves_between_the_remote_and_local_maps(world: World) -> None:
     world.write({ONE: world.links[ONE]})
     world.table.address(MAC, ONE)
     assert mac_key(MAC) in world.maps["remotes"].rows
@@ -218,30 +223,30 @@ def test_addresses(world: World) -> None:
     assert not world.maps["locals"].rows and world.table.seen(MAC) == 0
 
 
-def test_a_link_that_ended_is_served_for_a_while(world: World) -> None:
-    hop = route(ONE).hop
-    world.table.admit(hop, ONE)
+def test_neighbour_is_served_for_the_grace_period_after_its_link_ends(world: World) -> None:
+    hop = route(ONE).next_hop
+    world.table.admit_source(hop, ONE)
     world.write({ONE: world.links[ONE]})
     world.flood(US, world.links[ONE])
     world.table.address(MAC, ONE)
     # As it happens: the peer is forgotten first.
     world.hops = {}
     world.table.address(MAC, None)
-    world.table.leave(hop)
+    world.table.release_source(hop)
     world.write({})
     world.flood(US)
     world.wait(2)
     assert world.peer(ONE) == route(ONE) and hop in world.maps["sources"].rows
     assert unpack_address(world.maps["remotes"].rows[mac_key(MAC)])[1] == SHORTS[ONE]
     assert world.tree(US) == Tree((SHORTS[ONE],), False)
-    world.wait(GRACE_S + 1)
+    world.wait(TIMING.grace + 1)
     world.flood(US)
     assert world.peer(ONE).kind is Kind.NONE and not world.maps["sources"].rows
     assert not world.maps["remotes"].rows and world.tree(US) == Tree((), False)
 
 
-def test_behind_others_a_peer_is_served_for_a_while_too(world: World) -> None:
-    world.table.admit(route(ONE).hop, ONE)
+def test_distant_peer_is_served_for_the_grace_period_after_it_leaves(world: World) -> None:
+    world.table.admit_source(route(ONE).next_hop, ONE)
     world.write({ONE: world.links[ONE], TWO: world.links[ONE]})
     world.table.address(MAC, TWO)
     world.hops = {ONE: world.links[ONE]}
@@ -249,48 +254,48 @@ def test_behind_others_a_peer_is_served_for_a_while_too(world: World) -> None:
     world.write({ONE: world.links[ONE]})
     world.wait(2)
     assert unpack_address(world.maps["remotes"].rows[mac_key(MAC)])[1] == SHORTS[TWO]
-    world.wait(GRACE_S)
+    world.wait(TIMING.grace)
     assert world.peer(TWO).kind is Kind.NONE and not world.maps["remotes"].rows
 
 
-def test_a_link_that_ended_is_not_left_on_hearsay(world: World) -> None:
-    """Others still say that they reach the peer: they may only not have noticed yet that it is gone."""
+def test_retained_neighbour_takes_a_detour_only_after_three_rounds(world: World) -> None:
+    """Other peers still advertise a link to it, but may not have noticed yet that it is gone."""
     for peer in (ONE, TWO):
-        world.table.admit(route(peer).hop, peer)
+        world.table.admit_source(route(peer).next_hop, peer)
     world.write({ONE: world.links[ONE], TWO: world.links[TWO]})
-    world.table.leave(route(ONE).hop)
+    world.table.release_source(route(ONE).next_hop)
     world.write({ONE: world.links[TWO], TWO: world.links[TWO]})
     assert world.peer(ONE) == route(ONE)
     world.wait(3)
     assert world.peer(ONE) == through(TWO), "so they do reach it"
 
 
-def test_a_neighbour_with_another_link_is_reached_by_that_at_once(world: World) -> None:
-    """As where the fast path failed: sleeve goes on."""
-    world.table.admit(route(ONE).hop, ONE)
+def test_neighbour_with_a_sleeve_link_fails_over_at_once(world: World) -> None:
+    """This happens when fastdp fails and sleeve continues."""
+    world.table.admit_source(route(ONE).next_hop, ONE)
     world.write({ONE: world.links[ONE]})
     world.neighbours.add(ONE)
-    world.table.leave(route(ONE).hop)
+    world.table.release_source(route(ONE).next_hop)
     world.write({ONE: world.slow})
     assert world.peer(ONE).kind is Kind.SLEEVE
 
 
-def test_our_floods_go_on_to_those_who_live_when_a_grace_time_ends(world: World) -> None:
+def test_end_of_a_grace_period_keeps_live_peers_in_the_flood_tree(world: World) -> None:
     """Of two connections to a peer one ended; the other, and another peer, live on."""
     for peer in (ONE, ONE, THREE):
-        world.table.admit(route(peer).hop, peer)
+        world.table.admit_source(route(peer).next_hop, peer)
     world.write({ONE: world.links[ONE], THREE: world.links[THREE]})
     world.flood(US, world.links[ONE], world.links[THREE])
     for _ in range(2):
-        world.table.leave(route(ONE).hop)
-    world.table.admit(route(ONE).hop, ONE)
-    world.wait(GRACE_S + 1)
+        world.table.release_source(route(ONE).next_hop)
+    world.table.admit_source(route(ONE).next_hop, ONE)
+    world.wait(TIMING.grace + 1)
     assert world.tree(US) == Tree((SHORTS[ONE], SHORTS[THREE]), False)
     assert world.peer(ONE) == route(ONE)
 
 
-def test_an_address_that_is_forgotten_alone(world: World) -> None:
-    world.table.admit(route(ONE).hop, ONE)
+def test_mac_of_a_known_peer_is_deleted_when_forgotten(world: World) -> None:
+    world.table.admit_source(route(ONE).next_hop, ONE)
     world.write({ONE: world.links[ONE]})
     world.table.address(MAC, ONE)
     world.table.address(MAC, None)
@@ -298,24 +303,24 @@ def test_an_address_that_is_forgotten_alone(world: World) -> None:
     assert not world.maps["remotes"].rows
 
 
-def test_a_link_that_comes_back_in_time(world: World) -> None:
-    hop = route(ONE).hop
-    world.table.admit(hop, ONE)
+def test_link_that_returns_within_the_grace_period_keeps_its_route(world: World) -> None:
+    hop = route(ONE).next_hop
+    world.table.admit_source(hop, ONE)
     world.write({ONE: world.links[ONE]})
-    world.table.leave(hop)
+    world.table.release_source(hop)
     world.write({})
     world.wait(5)
-    world.table.admit(hop, ONE)
+    world.table.admit_source(hop, ONE)
     world.write({ONE: None})
     assert world.peer(ONE) == route(ONE), "while the new connection has no route yet"
     world.write({ONE: world.links[ONE]})
-    world.wait(GRACE_S + 1)
+    world.wait(TIMING.grace + 1)
     assert world.peer(ONE) == route(ONE) and hop in world.maps["sources"].rows
 
 
-def test_a_new_daemon_takes_over(world: World) -> None:
-    hop = route(ONE).hop
-    world.table.admit(hop, ONE)
+def test_inherited_entries_are_served_for_the_grace_period(world: World) -> None:
+    hop = route(ONE).next_hop
+    world.table.admit_source(hop, ONE)
     world.write({ONE: world.links[ONE]})
     world.flood(ONE, world.links[TWO])
     world.maps["remotes"].set(mac_key(MAC), pack_address(1.0, SHORTS[ONE]))
@@ -324,7 +329,7 @@ def test_a_new_daemon_takes_over(world: World) -> None:
     world.write({})
     assert world.peer(ONE) == route(ONE) and hop in world.maps["sources"].rows
     assert world.tree(ONE) is not None
-    world.wait(GRACE_S + 1)
+    world.wait(TIMING.grace + 1)
     assert world.peer(ONE).kind is Kind.NONE and not world.maps["sources"].rows
 
 
@@ -339,20 +344,20 @@ def test_inherited_trees_are_rewritten_as_soon_as_routes_are_known(world: World)
 
 def connect(world, *peers):
     for peer in peers:
-        world.table.admit(route(peer).hop, peer)
+        world.table.admit_source(route(peer).next_hop, peer)
     world.write({peer: world.links[peer] for peer in peers})
     world.flood(US, *(world.links[peer] for peer in peers))
 
 
 def stop_router(world, peer):
     """The peer's connection ends, and its kernel goes on."""
-    world.table.leave(route(peer).hop)
+    world.table.release_source(route(peer).next_hop)
     world.write({name: link for name, link in world.hops.items() if name != peer})
     world.answering[peer] = True
 
 
 def is_forwarded_to(world, peer):
-    return world.peer(peer) == route(peer) and route(peer).hop in world.maps["sources"].rows
+    return world.peer(peer) == route(peer) and route(peer).next_hop in world.maps["sources"].rows
 
 
 @pytest.mark.parametrize("restart", [False, True], ids=["we run", "we restart"])
@@ -371,8 +376,8 @@ def test_a_peer_is_retained_while_its_kernel_answers(world, restart):
     assert is_forwarded_to(world, ONE) and mac_key(MAC) in world.maps["remotes"].rows
     assert SHORTS[ONE] in world.tree(US).hops and world.tree(THREE).hops == (SHORTS[ONE],)
     world.answering.clear()
-    world.wait(GRACE_S)
-    assert world.peer(ONE).kind is Kind.NONE and route(ONE).hop not in world.maps["sources"].rows
+    world.wait(TIMING.grace)
+    assert world.peer(ONE).kind is Kind.NONE and route(ONE).next_hop not in world.maps["sources"].rows
     assert not world.maps["remotes"].rows
 
 
@@ -391,21 +396,21 @@ def test_a_restart_does_not_move_frames_to_sleeve_and_back(world):
     connect(world, ONE)
     world.maps["remotes"].set(mac_key(MAC), pack_address(1.0, SHORTS[ONE]))
     stop_router(world, ONE)
-    world.table.admit(route(ONE).hop, ONE)
+    world.table.admit_source(route(ONE).next_hop, ONE)
     world.neighbours.add(ONE)
     world.write({ONE: world.slow})
     world.table.flood(US, {ONE: world.slow})
     assert is_forwarded_to(world, ONE) and world.tree(US) == Tree((SHORTS[ONE],), False)
     world.write({ONE: world.links[ONE]})
-    assert not world.table.retained() and world.relearned == {MAC: ONE}
+    assert not world.table.list_retained() and world.relearned == {MAC: ONE}
 
 
 def test_peers_behind_a_restarted_relay_do_not_move_to_sleeve_either(world):
     connect(world, ONE)
     world.write({ONE: world.links[ONE], TWO: world.links[ONE]})
-    world.table.leave(route(ONE).hop)
+    world.table.release_source(route(ONE).next_hop)
     world.write({})
-    world.table.admit(route(ONE).hop, ONE)
+    world.table.admit_source(route(ONE).next_hop, ONE)
     world.neighbours.add(ONE)
     world.write({TWO: world.slow, ONE: world.slow})
     assert world.peer(TWO) == through(ONE)
@@ -414,13 +419,16 @@ def test_peers_behind_a_restarted_relay_do_not_move_to_sleeve_either(world):
 
 
 def test_retained_peer_with_a_route_over_sleeve_has_one_parent(world):
-    links = {ONE: world.table.admit(route(ONE).hop, ONE), THREE: world.table.admit(route(THREE).hop, THREE)}
+    links = {
+        ONE: world.table.admit_source(route(ONE).next_hop, ONE),
+        THREE: world.table.admit_source(route(THREE).next_hop, THREE),
+    }
     world.table.routes([PeerRoute(ONE, world.links[ONE], ONE), PeerRoute(TWO, world.links[ONE], ONE)])
     table = world.start()
-    assert table.admit(route(THREE).hop, THREE) == links[THREE]
+    assert table.admit_source(route(THREE).next_hop, THREE) == links[THREE]
     table.routes([PeerRoute(TWO, world.slow, THREE), PeerRoute(THREE, world.slow, THREE)])
-    kept = table.retained()[SHORTS[TWO]]
-    assert (kept.hop, kept.upstream) == (route(ONE).hop, links[THREE])
+    kept = table.list_retained()[SHORTS[TWO]]
+    assert (kept.next_hop, kept.upstream) == (route(ONE).next_hop, links[THREE])
 
 
 def test_a_distant_peer_keeps_its_route_from_before_its_loss(world):
@@ -445,7 +453,7 @@ def test_a_removed_or_revoked_peer_is_dropped_at_once(world, revoke, before_it_s
     if not before_it_stops:
         world.wait(100)
         revoke(world.table.retention)
-        world.table.outdated()
+        world.table.on_outdated()
     assert world.peer(ONE).kind is Kind.NONE and not world.maps["sources"].rows
 
 
@@ -454,33 +462,35 @@ def test_after_a_start_with_another_password_answers_prolong_nothing(world):
     world.table = world.start()
     world.table.retention.limit_to_grace()
     world.hops, world.answering = {}, {ONE: True}
-    world.wait(GRACE_S + 1)
+    world.wait(TIMING.grace + 1)
     assert world.peer(ONE).kind is Kind.NONE
 
 
-def test_another_short_id_of_ours(world: World) -> None:
+def test_change_of_our_short_id_keeps_the_previous_one_in_the_config(world: World) -> None:
     world.write({})
     world.shorts[US] = 0x999
     world.write({})
     config = Config.unpack(world.maps["config"].get(KEY.pack(0)) or b"")
-    assert (config.ourself, config.former) == (0x999, SHORTS[US])
+    assert (config.ourself, config.previous) == (0x999, SHORTS[US])
 
 
 def test_every_address_has_counters_of_its_own(world: World) -> None:
     """Two links to one address share them, a link that comes back has the same; the next daemon goes on with them."""
-    one, two = route(ONE).hop, route(TWO).hop
-    first = world.table.admit(one, ONE)
-    assert first and world.table.admit(two, TWO) not in (0, first) and world.table.admit(one, ONE) == first
+    one, two = route(ONE).next_hop, route(TWO).next_hop
+    first = world.table.admit_source(one, ONE)
+    assert (
+        first and world.table.admit_source(two, TWO) not in (0, first) and world.table.admit_source(one, ONE) == first
+    )
     for _ in range(2):
-        world.table.leave(one)
-    assert world.table.admit(one, ONE) == first
+        world.table.release_source(one)
+    assert world.table.admit_source(one, ONE) == first
     world.table = world.start()
-    assert world.table.admit(two, TWO) != first == world.table.admit(one, ONE)
+    assert world.table.admit_source(two, TWO) != first == world.table.admit_source(one, ONE)
 
 
-def test_a_next_hop_that_takes_nothing_of_others(world: World) -> None:
-    """What is for itself it gets from the kernel; what it would relay, and others' floods, go over sleeve."""
-    direct = route(ONE)._replace(direct=True)
+def test_per_peer_next_hop_gets_only_frames_that_we_captured_for_it(world: World) -> None:
+    """Frames that it would relay, and the floods of other peers, use sleeve."""
+    direct = route(ONE)._replace(per_peer=True)
     world.direct = {ONE}
     world.write({ONE: world.links[ONE], TWO: world.links[ONE], THREE: world.links[THREE]})
     assert world.peer(ONE) == direct and world.peer(TWO).kind is Kind.SLEEVE and world.peer(THREE) == route(THREE)
@@ -490,58 +500,58 @@ def test_a_next_hop_that_takes_nothing_of_others(world: World) -> None:
     assert world.table.serves(US, ONE) and not world.table.serves(THREE, ONE)
 
 
-def test_a_device_in_place_of_another(world: World) -> None:
+def test_recreated_vxlan_device_replaces_the_old_one_in_routes(world: World) -> None:
     world.write({ONE: world.links[ONE], TWO: world.slow})
-    world.table.moved(4, 9)
+    world.table.replace_device(4, 9)
     assert world.peer(ONE) == route(ONE)._replace(device=9) and world.peer(TWO).kind is Kind.SLEEVE
 
 
 def tunnel(world: World, peer: PeerName, index: int) -> Route:
     """Give a peer a transmit device; its route then."""
     world.tunnels[peer] = index, vni(cast(int, world.shorts[US]), cast(int, world.shorts[peer]))
-    return route(peer)._replace(wired=index)
+    return route(peer)._replace(tx_ifindex=index)
 
 
 def test_neighbours_are_reached_by_transmit_devices(world: World) -> None:
-    """And none behind them: those frames go under other identifiers."""
+    """Peers behind them are not, since their frames have other VNIs."""
     world.write({ONE: world.links[ONE], TWO: world.links[ONE], THREE: world.slow})
     wired = tunnel(world, ONE, 40)
-    world.table.rewire()
+    world.table.on_tx_devices_changed()
     assert world.peer(ONE) == wired and world.peer(TWO) == through(ONE) and world.peer(THREE).kind is Kind.SLEEVE
-    assert 40 in world.table.tunnels_used()
+    assert 40 in world.table.list_used_tx_ifindexes()
     world.tunnels.clear()
-    world.table.rewire()
-    assert world.peer(ONE) == route(ONE) and 40 not in world.table.tunnels_used()
+    world.table.on_tx_devices_changed()
+    assert world.peer(ONE) == route(ONE) and 40 not in world.table.list_used_tx_ifindexes()
 
 
 def test_a_link_that_ended_keeps_its_transmit_device(world: World) -> None:
-    hop = route(ONE).hop
+    hop = route(ONE).next_hop
     wired = tunnel(world, ONE, 40)
-    world.table.admit(hop, ONE)
+    world.table.admit_source(hop, ONE)
     world.write({ONE: world.links[ONE]})
-    world.table.leave(hop)
+    world.table.release_source(hop)
     world.write({})
-    assert world.peer(ONE) == wired and 40 in world.table.tunnels_used()
+    assert world.peer(ONE) == wired and 40 in world.table.list_used_tx_ifindexes()
     world.tunnels.clear()
-    world.table.rewire()
+    world.table.on_tx_devices_changed()
     assert world.peer(ONE) == route(ONE), "somebody removed the device"
-    world.wait(GRACE_S + 1)
+    world.wait(TIMING.grace + 1)
     assert world.peer(ONE).kind is Kind.NONE
 
 
-def test_another_short_id_needs_other_devices(world: World) -> None:
-    """Ours or the peer's; until they are there the program addresses the frames."""
+def test_change_of_a_short_id_detaches_transmit_devices(world: World) -> None:
+    """Until there are new devices, the program sets the outer header."""
     tunnel(world, ONE, 40)
     tunnel(world, TWO, 41)
-    world.table.admit(route(TWO).hop, TWO)
+    world.table.admit_source(route(TWO).next_hop, TWO)
     world.write({ONE: world.links[ONE], TWO: world.links[TWO]})
-    world.table.leave(route(TWO).hop)
+    world.table.release_source(route(TWO).next_hop)
     world.write({ONE: world.links[ONE]})
     world.shorts[US] = 0x999
     world.write({ONE: world.links[ONE]})
     assert world.peer(ONE) == route(ONE) and world.peer(TWO) == route(TWO)
     wired = tunnel(world, ONE, 42)
-    world.table.rewire()
+    world.table.on_tx_devices_changed()
     assert world.peer(ONE) == wired
     world.shorts[ONE] = SHORTS[ONE] = 0x555
     try:
@@ -551,12 +561,12 @@ def test_another_short_id_needs_other_devices(world: World) -> None:
         SHORTS[ONE] = 0x222
 
 
-def test_a_new_daemon_takes_transmit_devices_over(world: World) -> None:
+def test_inherited_routes_keep_only_transmit_devices_that_exist(world: World) -> None:
     for peer, index in ((ONE, 40), (TWO, 41)):
-        world.table.admit(route(peer).hop, peer)
+        world.table.admit_source(route(peer).next_hop, peer)
         tunnel(world, peer, index)
     world.write({ONE: world.links[ONE], TWO: world.links[TWO]})
     del world.tunnels[TWO]
     world.table = world.start()
     world.write({})
-    assert world.peer(ONE) == route(ONE)._replace(wired=40) and world.peer(TWO) == route(TWO)
+    assert world.peer(ONE) == route(ONE)._replace(tx_ifindex=40) and world.peer(TWO) == route(TWO)

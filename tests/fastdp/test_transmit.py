@@ -11,13 +11,14 @@ import pytest
 from pyroute2 import IPRoute
 
 from fastdp import transmit_devices
-from fastdp.codec import packet
-from fastdp.kernel import KernelError, interface
+from fastdp.codec import encode_packet
+from fastdp.kernel import KernelError, interface_name
 from fastdp.maps import Kind
-from fastdp.transmit_devices import Tunnel, Tunnels
+from fastdp.timing import Timing
+from fastdp.transmit_devices import TransmitPool, Tunnel
 from lab.net import inside, run
 from lab.router import socket_in
-from tests.fastdp.test_programs import LISTENS, ONE, OURSELF, THREE, Lab, lab, unicast  # noqa: F401
+from tests.fastdp.hosts import LISTENS, OURSELF, THREE, Lab, unicast
 from tests.namespaces import namespace, within
 from weave_py.daemon.datapaths.transmit_devices import TransmitDevices
 from weave_py.host.vxlan import transmit
@@ -40,29 +41,29 @@ def container(made: Lab) -> Iterator[Callable[[bytes], object]]:
 
 
 @pytest.mark.parametrize("size", [46, 1376])
-def test_the_same_packet(lab: Lab, size: int) -> None:  # noqa: F811
+def test_transmit_device_sends_the_same_packet_as_the_program(lab: Lab, size: int) -> None:
     frame = bytes.fromhex(FAR + OWN) + b"\x88\xb5" + bytes(size)
-    lab.send("10.99.0.3", packet(THREE, OURSELF, unicast(OWN, FAR)))
+    lab.send("10.99.0.3", encode_packet(THREE, OURSELF, unicast(OWN, FAR)))
     with container(lab) as send:
-        lab.heard()
-        for wired in (0, lab.tunnel(0, "10.99.0.3", THREE)):
-            lab.route(THREE, Kind.FAST, "10.99.0.3", wired)
-            before = lab.kernel.traffic(3)
+        lab.read_sent()
+        for tx_ifindex in (0, lab.tunnel(0, "10.99.0.3", THREE)):
+            lab.route(THREE, Kind.FAST, "10.99.0.3", tx_ifindex)
+            before = lab.kernel.read_link_counters(3)
             send(frame)
-            # What an outer header has is looked at there.
-            assert lab.heard() == [("10.99.0.3", packet(OURSELF, THREE, frame))]
-            now = lab.kernel.traffic(3).since(before)
+            # `read_sent` checks the outer headers.
+            assert lab.read_sent() == [("10.99.0.3", encode_packet(OURSELF, THREE, frame))]
+            now = lab.kernel.read_link_counters(3).since(before)
             assert (now.frames_out, now.bytes_out) == (1, len(frame))
     shown = run("ip", "-n", lab.underlay.host(2).namespace, "-s", "link", "show", "vethwe-w0").splitlines()
     assert shown[-1].split()[1] == "1"
 
 
-def test_nothing_comes_in(lab: Lab) -> None:  # noqa: F811
-    """Who knows its port and an identifier reaches no socket of the host, nor the bridge, nor anybody by it."""
+def test_transmit_device_drops_incoming_packets(lab: Lab) -> None:
+    """A packet to its port reaches neither a socket of the host, nor the bridge, nor another host."""
     name = lab.underlay.host(2).namespace
     lab.tunnel(0, "10.99.0.3", THREE)
     mac = run("ip", "-n", name, "link", "show", "vethwe-w0").partition("link/ether ")[2].split()[0]
-    inner = bytes.fromhex(mac.replace(":", "") + OWN) + b"\x08\x00" + _datagram("10.77.0.1", "10.99.0.2", 5005)
+    inner = bytes.fromhex(mac.replace(":", "") + OWN) + b"\x08\x00" + build_datagram("10.77.0.1", "10.99.0.2", 5005)
     for setting in ("all", "default", "vethwe-w0"):
         run(*inside(name, "sysctl", "-q", "-w", f"net.ipv4.conf.{setting}.rp_filter=0"))
     with socket_in(name, socket.SOCK_DGRAM) as open_:
@@ -71,10 +72,10 @@ def test_nothing_comes_in(lab: Lab) -> None:  # noqa: F811
         for number in range(4):
             data = b"\x08\0\0\0" + (number << 8).to_bytes(4, "big") + inner
             lab.senders["10.99.0.1"].sendto(data, ("10.99.0.2", LISTENS))
-        assert lab.heard() == []
+        assert lab.read_sent() == []
         with pytest.raises(BlockingIOError):
             open_.recv(100)
-        assert lab.kernel.counts()["refused"] == 1
+        assert lab.kernel.read_counts()["refused"] == 1
         # The host would have taken it: without the program it arrives.
         run("tc", "-n", name, "qdisc", "del", "dev", "vethwe-w0", "clsact")
         lab.senders["10.99.0.1"].sendto(b"\x08\0\0\0\0\0\x01\0" + inner, ("10.99.0.2", LISTENS))
@@ -82,8 +83,8 @@ def test_nothing_comes_in(lab: Lab) -> None:  # noqa: F811
         assert open_.recv(100) == b"forged"
 
 
-def _datagram(source: str, target: str, port: int) -> bytes:
-    """An IPv4 packet with a few octets of UDP."""
+def build_datagram(source: str, target: str, port: int) -> bytes:
+    """An IPv4 packet with a few bytes of UDP."""
     content = bytes.fromhex("04d2") + port.to_bytes(2, "big") + (8 + 6).to_bytes(2, "big") + b"\0\0" + b"forged"
     header = bytearray(b"\x45\0" + (20 + len(content)).to_bytes(2, "big") + b"\0\0\0\0\x40\x11\0\0")
     header += socket.inet_aton(source) + socket.inet_aton(target)
@@ -94,12 +95,14 @@ def _datagram(source: str, target: str, port: int) -> bytes:
 
 
 class World:
-    """What follows devices in one namespace; `seal` may refuse."""
+    """A pool of devices in one namespace, whose activation may fail."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.refuse = False
         self.changes = 0
-        self.tunnels = Tunnels(loop, TransmitDevices(1376), self.seal, self.changed, logging.getLogger("test.transmit"))
+        self.tunnels = TransmitPool(
+            loop, TransmitDevices(1376), self.seal, self.changed, logging.getLogger("test.transmit")
+        )
 
     def seal(self, index: int) -> None:
         if self.refuse:
@@ -110,14 +113,14 @@ class World:
     def changed(self) -> None:
         self.changes += 1
 
-    async def follow(self, *wanted: Tunnel, used: tuple[int, ...] = ()) -> None:
+    async def reconcile(self, *wanted: Tunnel, used: tuple[int, ...] = ()) -> None:
         """Until there is nothing left to do."""
         for _ in range(12):
-            self.tunnels.follow(wanted, used)
+            self.tunnels.reconcile(wanted, used)
             await asyncio.sleep(0.1)
 
     def names(self, *wanted: Tunnel) -> list[str]:
-        return [interface(self.tunnels.index(one)) for one in wanted]
+        return [interface_name(self.tunnels.find_ifindex(one)) for one in wanted]
 
 
 def tunnel(number: int, local: str = "127.0.0.1") -> Tunnel:
@@ -138,20 +141,20 @@ async def there() -> Sequence[transmit.Found]:
     return await asyncio.to_thread(transmit.devices)
 
 
-def test_devices_follow_what_is_wanted() -> None:
+def test_pool_creates_desired_devices_and_removes_unused_ones() -> None:
     one, two, other = tunnel(1), tunnel(2), tunnel(1, "127.0.0.2")
 
     async def scenario() -> None:
         made = world()
-        await made.follow(one, two)
+        await made.reconcile(one, two)
         assert made.names(one, two) == ["vethwe-w0", "vethwe-w1"] and made.changes == 2
-        # It fits no more, and is still sent by.
-        former = made.tunnels.index(one)
-        await made.follow(other, two, used=(former,))
-        assert interface(former) == "vethwe-w0" and made.names(other) == ["vethwe-w2"]
-        await made.follow(other, two)
-        assert interface(former) == "" and made.tunnels.index(one) == 0
-        assert len(made.tunnels.indices()) == len(await there()) == 2
+        # It is no longer desired, but still in use.
+        previous = made.tunnels.find_ifindex(one)
+        await made.reconcile(other, two, used=(previous,))
+        assert interface_name(previous) == "vethwe-w0" and made.names(other) == ["vethwe-w2"]
+        await made.reconcile(other, two)
+        assert interface_name(previous) == "" and made.tunnels.find_ifindex(one) == 0
+        assert len(made.tunnels.list_ifindexes()) == len(await there()) == 2
         # They listen on one port.
         assert len({device.listens for device in await there()}) == 1
         made.tunnels.close()
@@ -159,14 +162,14 @@ def test_devices_follow_what_is_wanted() -> None:
     play(scenario)
 
 
-def test_somebody_removes_one() -> None:
+def test_device_removed_by_another_program_is_recreated() -> None:
     async def scenario() -> None:
         made = world()
-        await made.follow(tunnel(1))
+        await made.reconcile(tunnel(1))
         await asyncio.to_thread(transmit.remove_all)
-        made.tunnels.follow([tunnel(1)], ())
-        assert made.tunnels.index(tunnel(1)) == 0 and made.changes == 2, "at once"
-        await made.follow(tunnel(1))
+        made.tunnels.reconcile([tunnel(1)], ())
+        assert made.tunnels.find_ifindex(tunnel(1)) == 0 and made.changes == 2, "at once"
+        await made.reconcile(tunnel(1))
         assert made.names(tunnel(1)) == ["vethwe-w0"]
         made.tunnels.close()
 
@@ -176,93 +179,91 @@ def test_somebody_removes_one() -> None:
 def test_a_removed_device_is_reported_until_it_is_replaced() -> None:
     async def scenario() -> None:
         made = world()
-        await made.follow(tunnel(1))
+        await made.reconcile(tunnel(1))
         made.refuse = True
         await asyncio.to_thread(transmit.remove_all)
-        await made.follow(tunnel(1))
+        await made.reconcile(tunnel(1))
         with pytest.raises(KernelError, match=r"the transmit device for 127\.0\.1\.1 is gone"):
             made.tunnels.check_devices()
         made.refuse = False
         async with asyncio.timeout(20):
-            while not made.tunnels.index(tunnel(1)):
-                await made.follow(tunnel(1))
+            while not made.tunnels.find_ifindex(tunnel(1)):
+                await made.reconcile(tunnel(1))
         assert made.tunnels.check_devices() == ()
         made.tunnels.close()
 
     play(scenario)
 
 
-def test_they_are_taken_over() -> None:
-    """But those that are not complete, or cannot be sealed."""
-
+def test_complete_devices_are_adopted_and_incomplete_ones_removed() -> None:
     async def scenario() -> None:
         made = world()
-        await made.follow(tunnel(1), tunnel(2))
-        before = made.tunnels.indices()
+        await made.reconcile(tunnel(1), tunnel(2))
+        before = made.tunnels.list_ifindexes()
         made.tunnels.close()
         await asyncio.to_thread(run, "ip", "link", "add", "vethwe-w7", "type", "vxlan", "id", "9", "dstport", "7999")
         made = world()
-        assert made.tunnels.indices() == before and len(await there()) == 2
-        await made.follow(tunnel(1), tunnel(2), tunnel(3))
-        assert set(before) < set(made.tunnels.indices()) and len({device.listens for device in await there()}) == 1
+        assert made.tunnels.list_ifindexes() == before and len(await there()) == 2
+        await made.reconcile(tunnel(1), tunnel(2), tunnel(3))
+        assert (
+            set(before) < set(made.tunnels.list_ifindexes()) and len({device.listens for device in await there()}) == 1
+        )
         made.tunnels.close()
 
     play(scenario)
 
 
-def test_those_taken_over_wait_for_their_neighbours(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_adopted_devices_are_spared_until_their_neighbours_connect(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         made = world()
-        await made.follow(tunnel(1), tunnel(2))
-        before = made.tunnels.indices()
+        await made.reconcile(tunnel(1), tunnel(2))
+        before = made.tunnels.list_ifindexes()
         made.tunnels.close()
         made = world()
-        await made.follow(tunnel(3))
-        assert set(before) < set(made.tunnels.indices()), "their neighbours have not connected yet"
+        await made.reconcile(tunnel(3))
+        assert set(before) < set(made.tunnels.list_ifindexes()), "their neighbours have not connected yet"
         made.tunnels.close()
-        monkeypatch.setattr(transmit_devices, "_SPARE_S", 0.0)
+        monkeypatch.setattr(transmit_devices, "TIMING", Timing(inherited_tx_device=0.0))
         made = world()
-        await made.follow(tunnel(3))
+        await made.reconcile(tunnel(3))
         assert made.names(tunnel(3)) == ["vethwe-w2"] and len(await there()) == 1
         made.tunnels.close()
 
     play(scenario)
 
 
-def test_a_kernel_that_refuses(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nothing is left over, it is said, and tried again."""
-
+def test_failed_device_is_removed_reported_and_retried_later(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         made = world()
         made.refuse = True
-        await made.follow(tunnel(1))
+        await made.reconcile(tunnel(1))
         assert made.tunnels.problem.endswith("Address already in use") and not await there() and not made.changes
         made.refuse = False
-        await made.follow(tunnel(1))
-        assert not made.tunnels.indices(), "not at once"
+        await made.reconcile(tunnel(1))
+        assert not made.tunnels.list_ifindexes(), "not at once"
         made.tunnels.close()
-        monkeypatch.setattr(transmit_devices, "_RETRY_S", 0.0)
+        monkeypatch.setattr(transmit_devices, "TIMING", Timing(tx_device_retry=0.0))
         made = world()
         made.refuse = True
-        made.tunnels.follow([tunnel(1)], ())
+        made.tunnels.reconcile([tunnel(1)], ())
         await asyncio.sleep(0.3)
         made.refuse = False
-        await made.follow(tunnel(1))
+        await made.reconcile(tunnel(1))
         assert made.names(tunnel(1)) == ["vethwe-w0"] and not made.tunnels.problem
         made.tunnels.close()
 
     play(scenario)
 
 
-def test_there_are_not_too_many(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pool_creates_at_most_the_maximum_number_of_devices(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transmit_devices, "MAX_DEVICES", 2)
 
     async def scenario() -> None:
         made = world()
-        await made.follow(tunnel(1), tunnel(2), tunnel(3))
-        assert [bool(made.tunnels.index(tunnel(number))) for number in (1, 2, 3)] == [True, True, False]
-        await made.follow(tunnel(2), tunnel(3))
-        assert [bool(made.tunnels.index(tunnel(number))) for number in (1, 2, 3)] == [False, True, True]
+        await made.reconcile(tunnel(1), tunnel(2), tunnel(3))
+        assert [bool(made.tunnels.find_ifindex(tunnel(number))) for number in (1, 2, 3)] == [True, True, False]
+        await made.reconcile(tunnel(2), tunnel(3))
+        assert [bool(made.tunnels.find_ifindex(tunnel(number))) for number in (1, 2, 3)] == [False, True, True]
         made.tunnels.close()
 
     play(scenario)

@@ -5,48 +5,65 @@ import json
 
 import pytest
 
-from fastdp.codec import Control, ends, heartbeat, is_heartbeat, packet, said_heard, vni
+from fastdp.codec import (
+    ControlTag,
+    encode_heartbeat,
+    encode_packet,
+    is_heartbeat,
+    parse_probe_reply,
+    parse_reception,
+    split_vni,
+    vni,
+)
 from tests.vectors import ROOT
 
 VECTORS = json.loads((ROOT / "overlay/fastdp.json").read_text())
 SESSION = json.loads((ROOT / "overlay/fastdp-session-plain.json").read_text())
 
 
-@pytest.mark.parametrize("one", VECTORS["vni"], ids=lambda one: one["vni_hex"])
-def test_vni(one: dict[str, object]) -> None:
-    source, destination = int(str(one["src_short_id"])), int(str(one["dst_short_id"]))
-    assert vni(source, destination) == one["vni"]
-    assert ends(int(str(one["vni"]))) == (source, destination)
-    assert packet(source, destination, b"").hex() == one["vxlan_header"]
+@pytest.mark.parametrize("vector", VECTORS["vni"], ids=lambda vector: vector["vni_hex"])
+def test_vxlan_header_matches_weave_nets(vector: dict[str, object]) -> None:
+    source, destination = int(str(vector["src_short_id"])), int(str(vector["dst_short_id"]))
+    assert vni(source, destination) == vector["vni"]
+    assert split_vni(int(str(vector["vni"]))) == (source, destination)
+    assert encode_packet(source, destination, b"").hex() == vector["vxlan_header"]
 
 
-@pytest.mark.parametrize("one", VECTORS["heartbeat_packets"], ids=lambda one: str(one["datapath_mtu"]))
-def test_heartbeat(one: dict[str, object]) -> None:
-    frame = heartbeat(int(str(one["connection_uid"]), 16), int(str(one["datapath_mtu"])))
-    made = packet(0xABC, 0x123, frame)
-    assert len(made) == one["udp_payload_len"] and made[:48].hex() == one["udp_payload_first_48"]
-    assert hashlib.sha256(made).hexdigest() == one["udp_payload_sha256"]
+@pytest.mark.parametrize("vector", VECTORS["heartbeat_packets"], ids=lambda vector: str(vector["datapath_mtu"]))
+def test_heartbeat_matches_weave_nets(vector: dict[str, object]) -> None:
+    frame = encode_heartbeat(int(str(vector["connection_uid"]), 16), int(str(vector["datapath_mtu"])))
+    packet_bytes = encode_packet(0xABC, 0x123, frame)
+    assert len(packet_bytes) == vector["udp_payload_len"] and packet_bytes[:48].hex() == vector["udp_payload_first_48"]
+    assert hashlib.sha256(packet_bytes).hexdigest() == vector["udp_payload_sha256"]
 
 
-@pytest.mark.parametrize("one", VECTORS["heartbeat_acceptance"], ids=lambda one: one["description"])
-def test_which_heartbeats_are_taken(one: dict[str, object]) -> None:
-    taken = is_heartbeat(bytes.fromhex(str(one["frame"])), 0x0123456789ABCDEF)
-    assert taken == bool(one["acks_after_first"])
+@pytest.mark.parametrize("vector", VECTORS["heartbeat_acceptance"], ids=lambda vector: vector["description"])
+def test_heartbeats_are_accepted_as_by_weave_net(vector: dict[str, object]) -> None:
+    taken = is_heartbeat(bytes.fromhex(str(vector["frame"])), 0x0123456789ABCDEF)
+    assert taken == bool(vector["acks_after_first"])
 
 
-@pytest.mark.parametrize("heard", [True, False, None])
-def test_what_our_heartbeats_say(heard: bool | None) -> None:
-    frame = heartbeat(7, 1376, heard)
-    assert said_heard(frame) is heard and is_heartbeat(frame, 7) and len(frame) == 1390
+@pytest.mark.parametrize("receiving", [True, False, None])
+def test_reception_flag_of_a_heartbeat_survives_encoding(receiving: bool | None) -> None:
+    frame = encode_heartbeat(7, 1376, receiving)
+    assert parse_reception(frame) is receiving and is_heartbeat(frame, 7) and len(frame) == 1390
 
 
-def test_a_captured_session() -> None:
+def test_heartbeats_of_a_captured_session_are_accepted_and_reproduced() -> None:
     """Every heartbeat of real routers is taken, and is what we would have sent."""
     uid = int(SESSION["connection_uid"], 16)
-    beats = [one for one in SESSION["datagrams"] if one["overlay"] == "fastdp" and "heartbeat" in one["what"]]
+    beats = [
+        vector for vector in SESSION["datagrams"] if vector["overlay"] == "fastdp" and "heartbeat" in vector["what"]
+    ]
     assert beats
-    for one in beats:
-        data = bytes.fromhex(one["hex"])
-        assert is_heartbeat(data[8:], uid) and said_heard(data[8:]) is None
-        assert packet(one["src_short_id"], one["dst_short_id"], heartbeat(uid, 1376)) == data
-    assert any(one.get("hex") == f"0700{Control.HEARTBEAT_ACK:02x}" for one in SESSION["control_messages"])
+    for vector in beats:
+        data = bytes.fromhex(vector["hex"])
+        assert is_heartbeat(data[8:], uid) and parse_reception(data[8:]) is None
+        assert encode_packet(vector["src_short_id"], vector["dst_short_id"], encode_heartbeat(uid, 1376)) == data
+    assert any(vector.get("hex") == f"0700{ControlTag.HEARTBEAT_ACK:02x}" for vector in SESSION["control_messages"])
+
+
+@pytest.mark.parametrize(("length", "reply"), [(31, None), (32, (0x020000000002, True))])
+def test_probe_reply_is_parsed_only_if_complete(length: int, reply: object) -> None:
+    frame = bytes(24) + b"\2\1" + bytes.fromhex("020000000002")
+    assert parse_probe_reply(frame[:length]) == reply

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from fastdp.retention import GRACE_S
+from fastdp.timing import TIMING
 from lab.capture import Wire, captured
 from lab.net import inside, run
 from lab.router import wait_until
@@ -135,7 +135,7 @@ def test_what_a_connection_outlives(victim: int) -> None:
             wanted = (mixed.exchanges + 50, own.exchanges + 50)
             wait_until("both go on", lambda: mixed.has(wanted[0]) and own.has(wanted[1]), 120)
         print(f"away {away:.1f} s; longest waits: with 2.8 {mixed.silence:.1f} s, between ours {own.silence:.1f} s")
-        assert own.silence < 5 or away > GRACE_S, "among ours nobody waits for a router"
+        assert own.silence < 5 or away > TIMING.grace, "among ours nobody waits for a router"
 
 
 @PASSWORDS

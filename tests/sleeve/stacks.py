@@ -234,7 +234,7 @@ class Stack:
         forwarder.mtu.mtu = MTU
         forwarder.mtu.max_payload = MTU + 58
         forwarder.link.fragments_pass = fragments_pass
-        forwarder._settle()
+        forwarder._apply_link_state()
 
     def settle(self) -> None:
         """Work until nothing is left to do."""

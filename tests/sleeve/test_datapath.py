@@ -1,4 +1,4 @@
-"""Two data paths over real sockets: establishment, all kinds of frames, path MTU, loss, faults, strangers."""
+"""Two data paths over real sockets: establishment, all kinds of frames, path MTU, loss, faults, foreign senders."""
 
 import asyncio
 import os
@@ -38,16 +38,16 @@ ENDS = [("python", "python"), ("native", "native"), ("native", "python"), ("pyth
 
 @pytest.fixture(params=ENDS, ids="-".join)
 def packets(request: pytest.FixtureRequest) -> tuple[str, str]:
-    """Which packet path each end has: the plain one and the core are to be told apart by nobody."""
+    """Which packet path each end has: plain Python and the C extension must behave the same."""
     ends: tuple[str, str] = request.param
     if "native" in ends:
         pytest.importorskip("sleeve._sleeve", reason=NO_CORE)
     return ends
 
 
-def send(node: Node, made: bytes, *, broadcast: bool = False) -> None:
+def send(node: Node, payload: bytes, *, broadcast: bool = False) -> None:
     ends = (PeerName(1), PeerName(2)) if node.path.ourself == 1 else (PeerName(2), PeerName(1))
-    node.forwarder.send(*ends, made, broadcast)
+    node.forwarder.send(*ends, payload, broadcast)
 
 
 @pytest.mark.parametrize(
@@ -61,17 +61,17 @@ def test_a_link_comes_up_and_carries_frames(packets: tuple[str, str], family: in
             expected = {"name": "sleeve", "mtu": mtu}
             assert node.forwarder.attrs() == (expected | {"encrypted": True} if key else expected)
             assert node.heard == ["established"]
-            assert [tag for tag, _ in node.controls].count(1) == 1, "said once"
+            assert [tag for tag, _ in node.controls].count(1) == 1, "sent once"
         assert not one.forwarder.link.fragments_pass, "nobody asked yet"
         send(one, frame(8000, df=False))
         await until(lambda: one.forwarder.link.fragments_pass)
         await until(lambda: sum(len(got) > mtu // 2 for _, _, got in two.frames) >= 8000 // mtu)
         two.frames.clear()
         kinds = [frame(mtu), frame(mtu, df=False), frame(8000, df=False), frame(60000, df=False), frame6(100)]
-        for made in kinds:
-            send(one, made)
+        for payload in kinds:
+            send(one, payload)
         await until(lambda: len(two.frames) == len(kinds))
-        assert sorted(two.frames) == sorted((1, 2, made) for made in kinds)
+        assert sorted(two.frames) == sorted((1, 2, payload) for payload in kinds)
         send(two, frame(100, source=2, destination=1))
         await until(lambda: one.frames)
         assert one.frames == [(2, 1, frame(100, source=2, destination=1))]
@@ -79,7 +79,7 @@ def test_a_link_comes_up_and_carries_frames(packets: tuple[str, str], family: in
     play(scenario, packets, family=family, key=key)
 
 
-def test_a_working_link_goes_on_with_heartbeats(packets: tuple[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_established_link_keeps_sending_heartbeats(packets: tuple[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
     """The data path sends them for all its links together."""
     monkeypatch.setattr(datapath, "SLOW_HEARTBEAT_S", 0.1)
 
@@ -93,7 +93,7 @@ def test_a_working_link_goes_on_with_heartbeats(packets: tuple[str, str], monkey
 
 def test_a_silent_link_fails_though_its_timer_is_set_late(packets, monkeypatch) -> None:
     monkeypatch.setattr(datapath, "SLOW_HEARTBEAT_S", 0.1)
-    monkeypatch.setattr(datapath, "_NEXT_BEAT_S", 0.3)
+    monkeypatch.setattr(datapath, "_NEXT_ROUND_S", 0.3)
     monkeypatch.setattr("sleeve.link.HEARTBEAT_TIMEOUT_S", 2.0)
     monkeypatch.setattr("sleeve.link._GRACE_S", 0.5)
 
@@ -134,7 +134,7 @@ def test_keys_change_without_a_gap(packets: tuple[str, str]) -> None:
         await both_ways_fails(one, two)
 
     async def both_ways_fails(one: Node, two: Node) -> None:
-        """A key that the peer was not told of."""
+        """A key that the peer does not have."""
         send(one, frame(100))
         await until(lambda: two.forwarder.counts["malformed"])
         assert len(two.frames) == 9
@@ -142,7 +142,7 @@ def test_keys_change_without_a_gap(packets: tuple[str, str]) -> None:
     play(scenario, packets)
 
 
-def test_before_anything_is_known_the_mtu_is_not(packets: tuple[str, str]) -> None:
+def test_new_link_has_the_maximum_mtu_and_waits_for_contact(packets: tuple[str, str]) -> None:
     async def scenario(one: Node, two: Node) -> None:
         assert one.forwarder.attrs() == {"name": "sleeve", "mtu": 65535, "encrypted": True}
         send(two, frame(100, source=2, destination=1))
@@ -169,7 +169,7 @@ def test_small_frames_travel_together_and_large_runs_in_order(packets: tuple[str
 
 
 @pytest.mark.parametrize("broadcast", [False, True])
-def test_what_does_not_fit_with_df_is_answered(packets: tuple[str, str], broadcast: bool) -> None:
+def test_oversize_frame_with_df_gets_an_icmp_error_unless_flooded(packets: tuple[str, str], broadcast: bool) -> None:
     async def scenario(one: Node, two: Node) -> None:
         send(one, frame(1415), broadcast=broadcast)
         if broadcast:
@@ -191,7 +191,7 @@ def test_what_does_not_fit_with_df_is_answered(packets: tuple[str, str], broadca
     play(scenario, packets)
 
 
-def test_frames_are_cut_where_fragments_do_not_pass(packets: tuple[str, str]) -> None:
+def test_frames_are_fragmented_where_the_underlay_drops_fragments(packets: tuple[str, str]) -> None:
     async def scenario(one: Node, two: Node) -> None:
         one.forwarder.link.fragments_pass = False
         send(one, frame(3000, df=False))
@@ -265,13 +265,13 @@ def test_round_checks_links_in_use_and_only_its_share_of_idle_ones(in_use: bool,
         before = one.forwarder.link.checked_at
         send(one, frame(1000 if in_use else 60))
         await until(lambda: two.frames)
-        one.path._beat()
+        one.path._run_round()
         assert (one.forwarder.link.checked_at > before) == in_use
 
     play(scenario, ("python", "python"))
 
 
-def test_half_of_all_packets_may_be_lost(packets: tuple[str, str]) -> None:
+def test_link_comes_up_and_keeps_order_with_half_of_all_packets_lost(packets: tuple[str, str]) -> None:
     async def scenario(one: Node, two: Node) -> None:
         rules = "add table ip t; add chain ip t c { type filter hook input priority 0; }; "
         run("nft", rules + "add rule ip t c numgen random mod 2 == 0 drop")
@@ -306,25 +306,25 @@ def test_sending_that_fails_for_a_while_does_not_end_the_link(packets: tuple[str
     play(scenario, packets)
 
 
-def test_a_datagram_that_is_played_again_is_counted_and_nothing_else(packets: tuple[str, str]) -> None:
+def test_replayed_datagram_is_counted_and_dropped(packets: tuple[str, str]) -> None:
     async def scenario(one: Node, two: Node) -> None:
-        stranger = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-        stranger.bind(("127.0.0.7", 0))
+        outsider = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        outsider.bind(("127.0.0.7", 0))
         sealed = SealedSession(PeerName(1), KEY, outbound=True)
         sealed._sequence[False] = 5000
         datagram = sealed.seal(frame_header(PeerName(1), PeerName(2), 114) + frame(100), False)
         for _ in range(3):
-            stranger.sendto(datagram, ("127.0.0.2", PORT))
+            outsider.sendto(datagram, ("127.0.0.2", PORT))
         await until(lambda: two.frames and two.forwarder.counts["replayed"] == 2)
         assert two.frames == [(1, 2, frame(100))], "the sender's address is nobody's business"
         assert two.forwarder.link.remote == ("127.0.0.1", PORT), "only a heartbeat moves it"
         before = two.path.counts["unknown-sender"]
         for garbage in (datagram[:-1], datagram[:12], datagram[:6], os.urandom(500), b"", b"x"):
-            stranger.sendto(garbage, ("127.0.0.2", PORT))
+            outsider.sendto(garbage, ("127.0.0.2", PORT))
         await until(lambda: two.path.counts["unknown-sender"] == before + 3)
         await until(lambda: two.forwarder.counts["malformed"] == 3)
         assert len(two.frames) == 1
-        stranger.close()
+        outsider.close()
 
     play(scenario, packets)
 
@@ -338,10 +338,10 @@ def test_a_peer_whose_address_changes_is_followed(packets: tuple[str, str]) -> N
             bytes(5) + b"\1" + frame_header(PeerName(1), PeerName(2), len(heartbeat)) + heartbeat, ("127.0.0.2", PORT)
         )
         await until(lambda: two.forwarder.link.remote == ("127.0.0.8", 7777))
-        made = frame(100, source=2, destination=1)
-        send(two, made)
+        payload = frame(100, source=2, destination=1)
+        send(two, payload)
         two.path.flush()
-        expected = bytes(5) + b"\2" + frame_header(PeerName(2), PeerName(1), len(made)) + made
+        expected = bytes(5) + b"\2" + frame_header(PeerName(2), PeerName(1), len(payload)) + payload
         # Probes of the new path's MTU arrive, too.
         await until(lambda: select_readable(moved) and moved.recv(2000) == expected)
         moved.close()
@@ -349,7 +349,7 @@ def test_a_peer_whose_address_changes_is_followed(packets: tuple[str, str]) -> N
     play(scenario, packets, key=None)
 
 
-def said_by(node: Node, text: str) -> list[str]:
+def find_log_lines(node: Node, text: str) -> list[str]:
     return [line for line in node.log.lines if text in line]
 
 
@@ -360,7 +360,7 @@ def select_readable(sock: socket.socket) -> bool:
         return False
 
 
-def test_a_link_that_ended_takes_and_sends_nothing(packets: tuple[str, str]) -> None:
+def test_stopped_link_receives_and_sends_nothing(packets: tuple[str, str]) -> None:
     async def scenario(one: Node, two: Node) -> None:
         two.forwarder.stop()
         two.forwarder.control_message(1, b"")
@@ -372,7 +372,7 @@ def test_a_link_that_ended_takes_and_sends_nothing(packets: tuple[str, str]) -> 
         await until(lambda: two.path.counts["unknown-sender"] > before)
         assert not two.frames
         assert not two.path.links()
-        assert two.forwarder._alarm._handle is None
+        assert two.forwarder._link_timer._timer is None
 
     play(scenario, packets)
 
@@ -390,7 +390,7 @@ def test_a_younger_link_to_the_same_peer_takes_over(packets: tuple[str, str]) ->
     play(scenario, packets, key=None)
 
 
-def test_specials_are_nobodys_frames(packets: tuple[str, str]) -> None:
+def test_foreign_special_frames_are_counted_and_dropped(packets: tuple[str, str]) -> None:
     async def scenario(one: Node, two: Node) -> None:
         send(one, bytes(22))
         assert one.forwarder.counts["foreign-special"] == 1
@@ -409,14 +409,14 @@ def test_specials_are_nobodys_frames(packets: tuple[str, str]) -> None:
     play(scenario, packets)
 
 
-def test_an_unsealed_link_hears_only_its_peers_address(packets: tuple[str, str]) -> None:
+def test_unencrypted_link_accepts_only_its_peers_address(packets: tuple[str, str]) -> None:
     async def scenario(one: Node, two: Node) -> None:
-        stranger = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-        stranger.bind(("127.0.0.7", PORT))
+        outsider = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        outsider.bind(("127.0.0.7", PORT))
         neighbour = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         neighbour.bind(("127.0.0.1", 0))
 
-        def say(sock: socket.socket, *frames: bytes) -> None:
+        def send_frames(sock: socket.socket, *frames: bytes) -> None:
             body = b"".join(frame_header(PeerName(1), PeerName(2), len(each)) + each for each in frames)
             sock.sendto(bytes(5) + b"\1" + body, ("127.0.0.2", PORT))
 
@@ -424,32 +424,32 @@ def test_an_unsealed_link_hears_only_its_peers_address(packets: tuple[str, str])
         # A repeated test of the path may still be on its way. It is answered before this one.
         one.forwarder.send_special(bytes(14 + 600), df=True)
         await until(lambda: two.controls[-1][1] == (600).to_bytes(2, "big"))
-        said = len(two.controls)
+        controls_before = len(two.controls)
         # A frame; a test of the path; another connection's heartbeat; a frame behind the right one.
-        for sock in (stranger, neighbour):
+        for sock in (outsider, neighbour):
             for frames in ((frame(100),), (bytes(1000),), (bytes(14) + bytes(8),), (heartbeat, frame(100))):
-                say(sock, *frames)
+                send_frames(sock, *frames)
         await until(lambda: two.forwarder.counts["foreign-address"] == 8)
         assert not two.frames
-        assert len(two.controls) == said
+        assert len(two.controls) == controls_before
         assert two.forwarder.link.remote == ("127.0.0.1", PORT)
         assert "malformed" not in two.forwarder.counts
-        await until(lambda: said_by(two, "has another address"))
-        lines = said_by(two, "has another address")
+        await until(lambda: find_log_lines(two, "has another address"))
+        lines = find_log_lines(two, "has another address")
         assert len(lines) == 1
         assert re.search(r"from 127\.0\.0\.[17]:\d+ \(1 so far\)", lines[0]), lines[0]
-        say(stranger, heartbeat)
+        send_frames(outsider, heartbeat)
         await until(lambda: two.forwarder.link.remote == ("127.0.0.7", PORT))
-        say(stranger, frame(100))
+        send_frames(outsider, frame(100))
         await until(lambda: two.frames)
-        assert two.frames == [(1, 2, frame(100))], "a peer that moved is heard from there"
-        stranger.close()
+        assert two.frames == [(1, 2, frame(100))], "a peer that moved is accepted from there"
+        outsider.close()
         neighbour.close()
 
     play(scenario, packets, key=None)
 
 
-def test_bad_datagrams_are_told_of_once_a_minute(packets: tuple[str, str]) -> None:
+def test_bad_datagrams_are_logged_once_a_minute(packets: tuple[str, str]) -> None:
     async def scenario(one: Node, two: Node) -> None:
         garbage = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         for number in range(3000):
@@ -457,8 +457,8 @@ def test_bad_datagrams_are_told_of_once_a_minute(packets: tuple[str, str]) -> No
             if number % 50 == 0:
                 await asyncio.sleep(0.001)
         await until(lambda: two.forwarder.counts["malformed"] >= 2000)
-        await until(lambda: said_by(two, "decryption failed"))
-        assert len(said_by(two, "decryption failed")) == 1
+        await until(lambda: find_log_lines(two, "decryption failed"))
+        assert len(find_log_lines(two, "decryption failed")) == 1
         garbage.close()
 
     play(scenario, packets)
@@ -487,9 +487,9 @@ def test_a_host_of_several_addresses_answers_from_the_right_one(packets: tuple[s
 
 def test_datagrams_are_the_same_with_and_without_offload() -> None:
     async def scenario(one: Node, two: Node) -> None:
-        ear = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
-        ear.bind(("127.0.0.5", 5555))
-        ear.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 20)
+        listener = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        listener.bind(("127.0.0.5", 5555))
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 20)
         udp = one.path.packets.socket_for("127.0.0.5")  # type: ignore[attr-defined]
         runs = [
             [bytes((n,)) * 1400 for n in range(60)],
@@ -497,16 +497,16 @@ def test_datagrams_are_the_same_with_and_without_offload() -> None:
         ]
         for segments in (True, False):
             udp._segments = segments
-            for made in runs:
+            for payload in runs:
                 for df in (True, False):
-                    fitting = [datagram for datagram in made if not df or len(datagram) <= 1472]
+                    fitting = [datagram for datagram in payload if not df or len(datagram) <= 1472]
                     assert udp.send(fitting, ("127.0.0.5", 5555), df, None, 1472) is None
                     await asyncio.sleep(0.01)
-                    assert [ear.recv(4000) for _ in fitting] == fitting
-            assert not select_readable(ear)
+                    assert [listener.recv(4000) for _ in fitting] == fitting
+            assert not select_readable(listener)
         refused = udp.send([b"x" * 1473] * 3, ("127.0.0.5", 5555), True, None, 65507)
         assert (refused.reason, refused.path_mtu) == ("over-path-mtu", 1500)
-        ear.close()
+        listener.close()
 
     play(scenario, ("python", "python"), wait=False)
 

@@ -10,6 +10,7 @@ from typing import NotRequired, TypedDict
 from dns.report_types import DnsReport
 from fastdp.report_types import FastdpReport
 from mesh.base.interfaces import AttrValue
+from sleeve.report_types import SleeveReport
 from weave_py.http.report_types import HttpReport
 from weave_py.ipam.report_types import IpamReport
 
@@ -104,22 +105,6 @@ class LearnedMac(TypedDict):
 class NameCollision(TypedDict):
     Name: str
     Addresses: list[str]
-
-
-class SleeveLinkReport(TypedDict):
-    Peer: str
-    Cipher: str | None
-    MTU: int
-    MTUVerified: bool
-    FragmentsPass: bool
-    Counts: dict[str, int]
-
-
-class SleeveReport(TypedDict):
-    Implementation: str
-    Counts: dict[str, int]
-    Ended: dict[str, int]  # the sum over links that no longer exist
-    Links: list[SleeveLinkReport] | None
 
 
 class ForwardingReport(TypedDict, total=False):

@@ -38,7 +38,7 @@ def ip(destination: bytes, source: bytes) -> bytes:
 
 
 class FakePath:
-    """A data path, and its only forwarder, that does what the test says."""
+    """A data path, and its only forwarder, that the test controls."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -85,19 +85,19 @@ class FakePath:
 
 
 class Recorder:
-    """The mesh's ear."""
+    """Records the events that the mesh would receive."""
 
     def __init__(self) -> None:
-        self.heard: list[Any] = []
+        self.recorded: list[Any] = []
 
     def established(self) -> None:
-        self.heard.append("established")
+        self.recorded.append("established")
 
     def failed(self, error: Exception) -> None:
-        self.heard.append(str(error))
+        self.recorded.append(str(error))
 
     def send_control(self, tag: int, payload: bytes) -> None:
-        self.heard.append((tag, payload))
+        self.recorded.append((tag, payload))
 
 
 def params(features: dict[str, str]) -> ConnectionParams:

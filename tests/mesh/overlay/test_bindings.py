@@ -68,7 +68,7 @@ def test_limits_leave_room_for_our_own(monkeypatch):
     assert [len(table.whole(name)) for name in (TWO, THREE, US)] == [3, 2, 3]
 
 
-def test_only_the_next_update_of_a_peers_present_run_counts(replicated):
+def test_only_the_next_update_of_a_peers_current_incarnation_is_applied(replicated):
     table, replica = replicated
     replica.on_broadcast(TWO, CODEC.encode(Updates([update(TWO, 0, {B: mac(2)})])))
     wrong = {A: mac(9)}
@@ -84,7 +84,7 @@ updates = st.builds(Update, versions, st.integers(0, 9), st.dictionaries(address
 
 
 @given(st.builds(Updates, st.lists(updates)) | st.builds(Request, st.lists(versions)) | st.just(Digest(TWO, 5)))
-def test_messages_come_back_from_the_wire(message):
+def test_messages_survive_encoding(message):
     decoded = CODEC.decode(TWO, CODEC.encode(message))
     assert (type(decoded), decoded) == (type(message), message)
 
@@ -92,9 +92,9 @@ def test_messages_come_back_from_the_wire(message):
 def test_damaged_messages_cost_at_most_the_connection(replicated):
     rng, (_, replica) = Random(1), replicated
     sound = CODEC.encode(Updates([update(TWO, 0, {A: mac(2), SIX: mac(2)})]))
-    with pytest.raises(GossipError, match="cut short"):
+    with pytest.raises(GossipError, match="truncated"):
         replica.on_broadcast(TWO, sound[:-1])
-    with pytest.raises(GossipError, match="no address of an interface"):
+    with pytest.raises(GossipError, match="not a valid binding"):
         replica.on_broadcast(TWO, sound[:-6] + b"\xff" * 6)
     assert replica.on_broadcast(TWO, b"\2later") == b"\2later", "a later format is passed on"
     for _ in range(3000):

@@ -16,7 +16,7 @@ from tests.mesh.overlay.fakes import LOG, FakePath, Recorder, document, params
 @pytest.mark.parametrize(
     "case", document("overlay-switch.json")["common"], ids=lambda case: f"{case['ours']} with {case['peer_feature']}"
 )
-def test_common_overlays(case: dict[str, Any]) -> None:
+def test_common_overlays_match_weave_nets(case: dict[str, Any]) -> None:
     if case.get("error"):
         with pytest.raises(OverlayError, match=case["error"]):
             common_overlays(case["ours"], case["peer_feature"])
@@ -27,7 +27,7 @@ def test_common_overlays(case: dict[str, Any]) -> None:
 @pytest.mark.parametrize(
     "case", document("overlay-switch.json")["choose_best"], ids=lambda case: f"{case['fastdp']}, {case['sleeve']}"
 )
-def test_choice(case: dict[str, Any]) -> None:
+def test_chosen_slot_matches_weave_nets(case: dict[str, Any]) -> None:
     slots = [
         Slot(name, None if case[name] == "dead" else FakePath(name), "established" in case[name], "hold" in case[name])
         for name in ("fastdp", "sleeve")
@@ -36,21 +36,21 @@ def test_choice(case: dict[str, Any]) -> None:
     assert (-1 if best is None else best) == case["best_index"]
 
 
-def test_a_connection_through_its_life() -> None:
-    fast, sleeve, ear = FakePath("fastdp"), FakePath("sleeve"), Recorder()
-    switch = DataPathSelection([fast, sleeve], log=LOG, peer_gone=lambda name: None)
-    assert switch.features()["Overlays"] == "fastdp sleeve"
-    connection = switch.prepare_connection(params({"Overlays": "fastdp sleeve"}), ear)
+def test_connection_fails_over_between_data_paths_until_none_works() -> None:
+    fast, sleeve, recorder = FakePath("fastdp"), FakePath("sleeve"), Recorder()
+    selection = DataPathSelection([fast, sleeve], log=LOG, peer_gone=lambda name: None)
+    assert selection.features()["Overlays"] == "fastdp sleeve"
+    connection = selection.prepare_connection(params({"Overlays": "fastdp sleeve"}), recorder)
     assert connection.attrs()["name"] == "fastdp"
     connection.control_message(7, b"\1\1")
     assert not sleeve.calls, "nothing before confirm"
     connection.confirm()
-    assert switch.link(PeerName(2)) is connection
+    assert selection.link(PeerName(2)) is connection
     assert sleeve.events is not None
     assert fast.events is not None
     sleeve.events.established()
     sleeve.events.send_control(1, b"")
-    assert ear.heard == ["established", (7, b"\1\1")]
+    assert recorder.recorded == ["established", (7, b"\1\1")]
     assert connection.attrs()["name"] == "sleeve"
     fast.events.established()
     connection.send(PeerName(1), PeerName(2), b"frame", False)
@@ -68,20 +68,22 @@ def test_a_connection_through_its_life() -> None:
     assert [call for call in sleeve.calls if call[0] == "control"] == [("control", 3, b"\5\x9e")]
     fast.events.failed(OSError("gone"))
     sleeve.events.failed(OSError("gone too"))
-    assert ear.heard[-1] == "no working forwarders to 00:00:00:00:00:02(two)"
+    assert recorder.recorded[-1] == "no working forwarders to 00:00:00:00:00:02(two)"
     connection.stop()
-    assert switch.link(PeerName(2)) is None
+    assert selection.link(PeerName(2)) is None
 
 
 def test_a_peer_without_the_feature_gets_bare_tags() -> None:
-    sleeve, ear = FakePath("sleeve"), Recorder()
-    connection = DataPathSelection([sleeve], log=LOG, peer_gone=lambda name: None).prepare_connection(params({}), ear)
+    sleeve, recorder = FakePath("sleeve"), Recorder()
+    connection = DataPathSelection([sleeve], log=LOG, peer_gone=lambda name: None).prepare_connection(
+        params({}), recorder
+    )
     connection.confirm()
     assert sleeve.events is not None
     sleeve.events.send_control(3, b"\5\x9e")
     connection.control_message(2, b"")
     connection.control_message(7, b"\0\1")
-    assert ear.heard == [(3, b"\5\x9e")]
+    assert recorder.recorded == [(3, b"\5\x9e")]
     assert sleeve.calls == [("confirm",), ("control", 2, b"")]
 
 
@@ -92,7 +94,7 @@ class BrokenPath(FakePath):
         raise OverlayError("no such thing in this kernel")
 
 
-def switch_of(*paths: FakePath) -> DataPathSelection:
+def selection_of(*paths: FakePath) -> DataPathSelection:
     return DataPathSelection(paths, log=LOG, peer_gone=lambda name: None)
 
 
@@ -100,38 +102,38 @@ BOTH = {"Overlays": "fastdp sleeve"}
 
 
 def test_a_path_that_cannot_be_prepared_is_a_dead_slot() -> None:
-    sleeve, ear = FakePath("sleeve"), Recorder()
-    connection = switch_of(BrokenPath("fastdp"), sleeve).prepare_connection(params(BOTH), ear)
+    sleeve, recorder = FakePath("sleeve"), Recorder()
+    connection = selection_of(BrokenPath("fastdp"), sleeve).prepare_connection(params(BOTH), recorder)
     assert connection.attrs() == {"name": "sleeve", "reason": "no fastdp: no such thing in this kernel"}
     connection.confirm()
     connection.control_message(7, b"\0\0")
     connection.control_message(7, b"\1\2")
     assert sleeve.calls == [("confirm",), ("control", 2, b"")], "the index counts dead slots too"
     with pytest.raises(OverlayError, match=r"no working forwarders to 00:00:00:00:00:02\(two\)"):
-        switch_of(BrokenPath("sleeve")).prepare_connection(params(BOTH), ear)
+        selection_of(BrokenPath("sleeve")).prepare_connection(params(BOTH), recorder)
     with pytest.raises(OverlayError, match="no overlays in common with peer"):
-        switch_of(sleeve).prepare_connection(params({"Overlays": "awsvpc"}), ear)
+        selection_of(sleeve).prepare_connection(params({"Overlays": "awsvpc"}), recorder)
 
 
 def test_all_on_hold_ends_the_connection() -> None:
-    """Spec 2.3: the fast path on hold while sleeve is dead closes the connection."""
-    fast, sleeve, ear = FakePath("fastdp"), FakePath("sleeve"), Recorder()
-    connection = switch_of(fast, sleeve).prepare_connection(params(BOTH), ear)
+    """fastdp on hold while sleeve is dead closes the connection."""
+    fast, sleeve, recorder = FakePath("fastdp"), FakePath("sleeve"), Recorder()
+    connection = selection_of(fast, sleeve).prepare_connection(params(BOTH), recorder)
     connection.confirm()
     assert fast.events is not None
     assert sleeve.events is not None
     fast.events.established()
     sleeve.events.failed(OSError("timed out waiting for UDP heartbeat"))
-    assert ear.heard == ["established"]
+    assert recorder.recorded == ["established"]
     fast.events.healthy(False)
-    assert ear.heard[-1].startswith("no working forwarders")
+    assert recorder.recorded[-1].startswith("no working forwarders")
     assert connection.attrs() == {"name": "none", "reason": "no fastdp: silence"}
 
 
-def test_the_log_says_what_is_used_and_what_was_lost(caplog: pytest.LogCaptureFixture) -> None:
+def test_chosen_and_failed_data_paths_are_logged(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO")
     fast, sleeve = FakePath("fastdp"), FakePath("sleeve")
-    switch_of(fast, sleeve).prepare_connection(params(BOTH), Recorder()).confirm()
+    selection_of(fast, sleeve).prepare_connection(params(BOTH), Recorder()).confirm()
     assert fast.events is not None
     assert sleeve.events is not None
     sleeve.events.established()
@@ -145,24 +147,24 @@ def test_the_log_says_what_is_used_and_what_was_lost(caplog: pytest.LogCaptureFi
     ]
 
 
-def test_of_duplicates_the_latest_carries_frames() -> None:
-    switch = switch_of(FakePath("sleeve"))
-    older, newer, never = (switch.prepare_connection(params(BOTH), Recorder()) for _ in range(3))
+def test_latest_of_duplicate_connections_carries_frames() -> None:
+    selection = selection_of(FakePath("sleeve"))
+    older, newer, never = (selection.prepare_connection(params(BOTH), Recorder()) for _ in range(3))
     older.confirm()
     newer.confirm()
-    assert switch.link(PeerName(2)) is newer
+    assert selection.link(PeerName(2)) is newer
     older.stop()
-    assert switch.link(PeerName(2)) is newer
+    assert selection.link(PeerName(2)) is newer
     never.stop()
     never.confirm()
-    assert switch.link(PeerName(2)) is newer, "a refused connection takes nobody's place"
+    assert selection.link(PeerName(2)) is newer, "a refused connection takes nobody's place"
     newer.stop()
-    assert switch.link(PeerName(2)) is None
+    assert selection.link(PeerName(2)) is None
 
 
-def test_after_stop_nothing_is_said_or_heard() -> None:
-    sleeve, ear = FakePath("sleeve"), Recorder()
-    connection = switch_of(sleeve).prepare_connection(params(BOTH), ear)
+def test_stopped_connection_ignores_events_and_messages() -> None:
+    sleeve, recorder = FakePath("sleeve"), Recorder()
+    connection = selection_of(sleeve).prepare_connection(params(BOTH), recorder)
     connection.confirm()
     connection.stop()
     connection.stop()
@@ -173,15 +175,15 @@ def test_after_stop_nothing_is_said_or_heard() -> None:
     sleeve.events.send_control(1, b"")
     connection.control_message(7, b"\0\1")
     connection.send(PeerName(1), PeerName(2), b"frame", False)
-    assert ear.heard == []
+    assert recorder.recorded == []
     assert sleeve.calls == [("confirm",), ("stop",)]
 
 
 @settings(max_examples=200)
 @given(st.booleans(), st.lists(st.tuples(st.integers(0, 255), st.binary(max_size=70)), max_size=20))
 def test_garbage_reaches_the_forwarder_it_names_or_nobody(legacy: bool, messages: list[tuple[int, bytes]]) -> None:
-    fast, sleeve, ear = FakePath("fastdp"), FakePath("sleeve"), Recorder()
-    connection = switch_of(fast, sleeve).prepare_connection(params({} if legacy else BOTH), ear)
+    fast, sleeve, recorder = FakePath("fastdp"), FakePath("sleeve"), Recorder()
+    connection = selection_of(fast, sleeve).prepare_connection(params({} if legacy else BOTH), recorder)
     connection.confirm()
     for tag, payload in messages:
         connection.control_message(tag, payload)
@@ -196,4 +198,4 @@ def test_garbage_reaches_the_forwarder_it_names_or_nobody(legacy: bool, messages
                 for tag, payload in messages
                 if tag == 7 and len(payload) >= 2 and payload[0] == index
             ]
-    assert ear.heard == []
+    assert recorder.recorded == []

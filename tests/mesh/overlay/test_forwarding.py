@@ -13,7 +13,7 @@ from mesh.base.names import PeerName
 from mesh.overlay.forwarding import FrameRouter
 from tests.mesh.overlay.fakes import BROADCAST, LOG, Tap, View, Wire, World, arp, ip, mac
 
-US, NEAR, FAR, AWAY, STRANGER = (PeerName(number) for number in (1, 2, 3, 4, 9))
+US, NEAR, FAR, AWAY, UNKNOWN = (PeerName(number) for number in (1, 2, 3, 4, 9))
 # Ourself - near - far, and a peer that nobody reaches.
 CHAIN = {1: {2}, 2: {1, 3}, 3: {2}, 4: set[int]()}
 OUR_MAC, NEAR_MAC, FAR_MAC, AWAY_MAC, NEW_MAC, OTHER_MAC = (mac(number) for number in (1, 2, 3, 4, 5, 6))
@@ -62,7 +62,7 @@ FLOOD: list[Sent | str] = [("link", NEAR, US, NEAR, True)]
         pytest.param(STP, [], id="spanning tree"),
     ],
 )
-def test_captured_frames(destination: bytes, expected: list[Sent | str]) -> None:
+def test_captured_frame_is_forwarded_by_its_destination_mac(destination: bytes, expected: list[Sent | str]) -> None:
     bench = Bench()
     bench.router.captured(ip(destination, NEW_MAC))
     assert bench.out == expected
@@ -79,13 +79,13 @@ def test_captured_frames(destination: bytes, expected: list[Sent | str]) -> None
         pytest.param(NEAR, FAR, FAR_MAC, [("link", NEAR, NEAR, FAR, False)], None, id="relayed, names unchanged"),
         pytest.param(NEAR, FAR, BROADCAST, [("link", NEAR, NEAR, FAR, False)], None, id="relay asks no address"),
         pytest.param(NEAR, AWAY, AWAY_MAC, [], None, id="relay without a route"),
-        pytest.param(STRANGER, US, OUR_MAC, [], None, id="from an unknown peer"),
-        pytest.param(NEAR, STRANGER, OUR_MAC, [], None, id="to an unknown peer"),
+        pytest.param(UNKNOWN, US, OUR_MAC, [], None, id="from an unknown peer"),
+        pytest.param(NEAR, UNKNOWN, OUR_MAC, [], None, id="to an unknown peer"),
         pytest.param(US, FAR, FAR_MAC, [("link", NEAR, US, FAR, False)], None, id="our own, on its way elsewhere"),
         pytest.param(US, US, BROADCAST, ["bridge", *FLOOD], None, id="our own, back here: nothing is learned"),
     ],
 )
-def test_received_frames(
+def test_received_frame_is_delivered_relayed_or_dropped(
     source: PeerName, destination: PeerName, target: bytes, expected: list[Sent | str], learned: PeerName | None
 ) -> None:
     bench = Bench()
@@ -104,7 +104,7 @@ def test_received_frames(
         pytest.param(3, 2, ip(NEW_MAC, OUR_MAC), [], {"reverse-path": 1}, id="unknown unicast from another neighbour"),
     ],
 )
-def test_reverse_path_check(by, destination, frame, delivered, dropped):
+def test_frame_is_accepted_only_from_the_parent_in_the_sources_tree(by, destination, frame, delivered, dropped):
     world = World(CHAIN)
     router = world.routers[2]
     router.received(US, destination, frame, by)
@@ -132,7 +132,7 @@ def test_no_frame_loops_or_multiplies_when_every_router_has_another_view(seed):
             assert world.captured(source, ip(mac(destination), mac(source))) in ([], [destination])
 
 
-def test_a_relay_floods_on_what_it_does_not_know_as_its_own() -> None:
+def test_relay_floods_unicast_for_a_mac_that_is_not_local() -> None:
     world = World(CHAIN)
     world.routers[3].captured(arp(FAR_MAC))
     world.routers[1].captured(arp(OUR_MAC))
@@ -151,7 +151,7 @@ def test_without_a_link_frames_are_dropped_and_counted() -> None:
     assert bench.router.counts["no-route"] == 2
 
 
-def test_a_reflection_is_dropped_and_said(caplog: pytest.LogCaptureFixture) -> None:
+def test_reflected_frame_is_dropped_and_logged_with_a_rate_limit(caplog: pytest.LogCaptureFixture) -> None:
     bench = Bench()
     bench.router.received(NEAR, US, arp(NEAR_MAC))
     bench.out.clear()
@@ -210,7 +210,7 @@ def test_an_address_that_moves_is_found_with_its_first_frame() -> None:
         assert world.captured(1 if home != 1 else 2, ip(mac(77), mac(50 + home))) == [home]
 
 
-def test_frames_that_are_nobodys() -> None:
+def test_malformed_stp_and_unknown_peers_frames_are_dropped_and_counted() -> None:
     world = World({1: {2}, 2: {1}})
     router = world.routers[1]
     for frame in (b"", bytes(13), bytes(14), bytes(60)):
@@ -236,7 +236,7 @@ FRAMES = st.one_of(
 
 
 @given(st.lists(st.tuples(st.booleans(), PEERS, PEERS, FRAMES), max_size=30))
-def test_garbage_goes_nowhere_twice(frames: list[tuple[bool, PeerName, PeerName, bytes]]) -> None:
+def test_arbitrary_frames_are_never_delivered_twice(frames: list[tuple[bool, PeerName, PeerName, bytes]]) -> None:
     world = World({1: {2, 3}, 2: {1, 3}, 3: {1, 2}})
     for captured, source, destination, frame in frames:
         world.delivered.clear()
@@ -250,14 +250,14 @@ def test_garbage_goes_nowhere_twice(frames: list[tuple[bool, PeerName, PeerName,
 
 
 class Meshes(RuleBasedStateMachine):
-    """Containers speak and move while links come and go."""
+    """Containers send and move while links come and go."""
 
     def __init__(self) -> None:
         super().__init__()
         self.world = World({1: set()})
         self.homes: dict[int, int] = {}
-        # Who heard of an address since it came to its home.
-        self.heard: dict[int, set[int]] = {}
+        # The peers that have learned an address since it last moved.
+        self.learned_by: dict[int, set[int]] = {}
 
     @initialize(links=graphs())
     def build(self, links: dict[int, set[int]]) -> None:
@@ -275,10 +275,10 @@ class Meshes(RuleBasedStateMachine):
 
     @rule(container=st.integers(0, 3), home=st.integers(0, 7))
     def container_appears_or_moves(self, container: int, home: int) -> None:
-        """It says so with a gratuitous ARP, as attach makes it do."""
+        """It announces itself with a gratuitous ARP, as attach makes it do."""
         self.world.now += 1.0
         if self.homes.get(container) != self.peer(home):
-            self.heard[container] = set()
+            self.learned_by[container] = set()
         self.homes[container] = self.peer(home)
         self.container_broadcasts(container)
 
@@ -289,21 +289,21 @@ class Meshes(RuleBasedStateMachine):
             reached = self.world.captured(home, arp(mac(container)))
             others = set(self.world.tree(home)[0]) - {home}
             assert reached == sorted(others), "everybody in reach, once"
-            self.heard[container] |= others | {home}
+            self.learned_by[container] |= others | {home}
 
     @rule(one=st.integers(0, 3), other=st.integers(0, 3))
-    def one_speaks_to_another(self, one: int, other: int) -> None:
+    def container_sends_unicast(self, one: int, other: int) -> None:
         if one == other or one not in self.homes or other not in self.homes:
             return
         self.world.now += 1.0
         start, home = self.homes[one], self.homes[other]
         reached = self.world.captured(start, ip(mac(other), mac(one)))
         assert len(reached) == len(set(reached)), "nobody gets a frame twice"
-        if start in self.heard[other]:
+        if start in self.learned_by[other]:
             in_reach = home in self.world.tree(start)[0]
             assert reached == ([home] if in_reach and home != start else [])
         if home in reached:
-            self.heard[one].add(home)
+            self.learned_by[one].add(home)
 
 
 TestMeshes = Meshes.TestCase

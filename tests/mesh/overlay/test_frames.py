@@ -12,7 +12,7 @@ from tests.mesh.overlay.fakes import document
 
 
 @pytest.mark.parametrize("case", document("frame-classify.json")["cases"], ids=lambda case: case["description"])
-def test_classification(case: dict[str, Any]) -> None:
+def test_frames_are_classified_as_by_weave_net(case: dict[str, Any]) -> None:
     frame = bytes.fromhex(case["frame"])
     header = ipv4_header(frame)
     if case["decoded_layers"] == 0:
@@ -24,13 +24,13 @@ def test_classification(case: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("case", document("icmp-frag-needed.json")["cases"], ids=lambda case: case["description"])
-def test_frag_needed(case: dict[str, Any]) -> None:
+def test_fragmentation_needed_error_matches_weave_nets(case: dict[str, Any]) -> None:
     answer = frag_needed(bytes.fromhex(case["frame"]), case["mtu"])
     assert answer is not None
     assert answer.hex() == case["icmp_frame"]
 
 
-def test_packet_too_big() -> None:
+def test_packet_too_big_error_reverses_addresses_and_has_a_valid_checksum() -> None:
     source, destination = bytes(15) + b"\1", bytes(15) + b"\2"
     packet = (6 << 28).to_bytes(4, "big") + (1460).to_bytes(2, "big") + b"\x11\x40" + source + destination + bytes(1460)
     frame = bytes.fromhex("02bb00000002" + "02aa00000001" + "86dd") + packet
@@ -72,7 +72,7 @@ UNREACHABLE = b"\1" + bytes(1459)
         pytest.param(ipv6(17, HOST, HOST, ECHO)[:53], False, id="a cut header"),
     ],
 )
-def test_what_gets_a_packet_too_big(frame: bytes, answered: bool) -> None:
+def test_packet_too_big_is_not_sent_for_errors_or_multicast(frame: bytes, answered: bool) -> None:
     assert (packet_too_big(frame, 1400) is not None) == answered
 
 
@@ -81,7 +81,7 @@ def test_what_gets_a_packet_too_big(frame: bytes, answered: bool) -> None:
     [(b"", 0xFFFF), (b"\0\1\xf2\3\xf4\xf5\xf6\xf7", 0x220D), (b"\1", 0xFEFF), (b"\xff" * 60000, 0)],
     ids=["nothing", "the example of RFC 1071", "an odd byte", "large"],
 )
-def test_checksum(data: bytes, expected: int) -> None:
+def test_checksum_matches_known_values(data: bytes, expected: int) -> None:
     assert checksum(data) == expected
 
 
@@ -104,3 +104,14 @@ def test_any_bytes_get_a_sound_answer_or_none(ethernet: tuple[bytes, bytes], bod
             assert is_ipv6(frame)
             assert len(big) <= 1280 + 14
             assert big[62:] == frame[14 : 14 + len(big) - 62]
+
+
+@pytest.mark.parametrize(("mtu", "answered"), [(1279, False), (1280, True)])
+def test_packet_too_big_never_reports_less_than_the_minimum_of_ipv6(mtu: int, answered: bool) -> None:
+    assert (packet_too_big(ipv6(17, HOST, HOST, ECHO), mtu) is not None) == answered
+
+
+@pytest.mark.parametrize(("total", "valid"), [(19, False), (20, True)])
+def test_ipv4_header_is_valid_only_if_the_total_length_covers_it(total: int, valid: bool) -> None:
+    frame = bytes(12) + b"\x08\0\x45\0" + total.to_bytes(2, "big") + bytes(16)
+    assert (ipv4_header(frame) is not None) == valid

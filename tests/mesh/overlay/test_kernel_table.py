@@ -5,7 +5,7 @@ import pytest
 from mesh.base.names import PeerName
 from mesh.overlay.forwarding import FrameRouter
 from mesh.overlay.interfaces import PeerRoute
-from mesh.overlay.table import TwoTables
+from mesh.overlay.table import TableChain
 from tests.mesh.overlay.fakes import BROADCAST, LOG, FakePath, View, World, arp, ip, mac
 
 US, FAST, SLOW = (PeerName(number) for number in (1, 2, 3))
@@ -27,8 +27,8 @@ class Bench:
             links.get,
             clock=lambda: self.now,
             log=LOG,
-            in_kernel=lambda source, hop: hop == FAST,
-            misled=self.forget,
+            kernel_floods=lambda source, hop: hop == FAST,
+            evict_from_fdb=self.forget,
         )
 
     def inject(self, frame: bytes) -> None:
@@ -55,21 +55,21 @@ def bench() -> Bench:
     return Bench()
 
 
-def test_what_the_bridge_floods_goes_to_the_others(bench: Bench) -> None:
+def test_bridge_flood_is_sent_only_to_neighbours_outside_the_kernel(bench: Bench) -> None:
     bench.router.captured(arp(HERE))
     bench.router.captured(ip(NEW, HERE))
     assert bench.out == [SLOW, SLOW]
 
 
-def test_what_the_bridge_sends_here_alone_is_carried(bench: Bench) -> None:
+def test_known_unicast_from_the_tap_is_sent_to_a_kernel_neighbour(bench: Bench) -> None:
     """The bridge took the peer for one of sleeve's; the kernel has no copy."""
     bench.router.learned(THERE, FAST)
     bench.router.captured(ip(THERE, HERE))
     assert bench.out == [FAST]
 
 
-def test_what_the_bridge_sends_here_for_a_peer_that_moved_to_the_kernel(bench: Bench) -> None:
-    """Its containers only answer: the frame has to arrive, and the bridge to be told."""
+def test_stale_fdb_entry_is_evicted_and_its_frame_flooded_to_all(bench: Bench) -> None:
+    """The peer has moved to the kernel, and its containers send nothing that would correct the FDB."""
     bench.learned_here.add(THERE)
     bench.router.captured(ip(THERE, HERE))
     assert bench.out == [FAST, SLOW] and not bench.learned_here
@@ -77,12 +77,12 @@ def test_what_the_bridge_sends_here_for_a_peer_that_moved_to_the_kernel(bench: B
     assert bench.out == [FAST, SLOW, SLOW], "the bridge floods it now, which serves the kernel's"
 
 
-def test_what_sleeve_brings_goes_to_the_kernel_as_well(bench: Bench) -> None:
+def test_flood_from_sleeve_is_passed_on_to_kernel_neighbours(bench: Bench) -> None:
     bench.router.received(SLOW, US, arp(THERE))
     assert bench.out == ["bridge", FAST]
 
 
-def test_what_the_kernel_hands_on(bench: Bench) -> None:
+def test_flood_upcall_is_sent_to_the_remaining_next_hops(bench: Bench) -> None:
     bench.router.flooded(FAST, arp(THERE), served=True)
     assert bench.out == [SLOW]
     bench.router.flooded(FAST, arp(THERE), served=False)
@@ -91,7 +91,7 @@ def test_what_the_kernel_hands_on(bench: Bench) -> None:
     assert bench.router.counts["unknown-peer"] == 1
 
 
-def test_addresses_that_the_kernel_met(bench: Bench) -> None:
+def test_unicast_macs_from_the_kernel_are_learned(bench: Bench) -> None:
     bench.router.learned(THERE, FAST)
     bench.router.learned(HERE, US)
     assert bench.router.macs.owner(THERE) == FAST and bench.router.macs.owner(HERE) == US
@@ -124,9 +124,9 @@ class Table:
         return hop == FAST
 
 
-def test_two_tables() -> None:
+def test_chain_leaves_our_floods_to_the_kernel_table_that_serves_them() -> None:
     kernel, sleeve = Table(3.0), Table(5.0)
-    both = TwoTables(kernel, sleeve, US)
+    both = TableChain([kernel, sleeve], US)
     hops = {FAST: FakePath("fastdp"), SLOW: FakePath("sleeve")}
     both.flood(US, hops)
     both.flood(FAST, hops)
@@ -138,6 +138,16 @@ def test_two_tables() -> None:
 
 def test_both_tables_accept_a_source_from_the_same_neighbour():
     sleeve = Table(0.0)
-    both = TwoTables(Table(0.0), sleeve, US)
+    both = TableChain([Table(0.0), sleeve], US)
     assert both.routes([PeerRoute(FAST, None, SLOW), PeerRoute(SLOW, None, SLOW)]) == {FAST}
     assert [peer.upstream for peer in sleeve.peers] == [FAST, SLOW]
+
+
+def test_chain_of_three_tables_gives_each_neighbour_one_copy_of_our_floods():
+    first, second, last = Table(0.0), Table(0.0), Table(0.0)
+    second.serves = lambda source, hop: hop == SLOW
+    hops = {FAST: FakePath("fastdp"), SLOW: FakePath("routed"), PeerName(4): FakePath("sleeve")}
+    chain = TableChain([first, second, last], US)
+    chain.flood(US, hops)
+    assert [set(table.floods[0]) for table in (first, second, last)] == [{FAST, SLOW, 4}, {SLOW, 4}, {4}]
+    assert [chain.serves(US, hop) for hop in hops] == [True, True, False]

@@ -13,7 +13,7 @@ US, A, B = PeerName(1), PeerName(10), PeerName(11)
 
 
 def test_mac_table_follows_the_reference_but_heals() -> None:
-    """The reference's sequence (address-cache.json); where it refuses for minutes, ours refuses for the guard."""
+    """The reference's sequence (address-cache.json); where it refuses for minutes, ours refuses for half a second."""
     peers = {"A": A, "B": B}
     owners = {**peers, "ourself": US, "": None}
     table, address, now = MacTable(US), mac(1), 0.0
@@ -44,24 +44,24 @@ def test_forged_sources_push_out_no_local_address() -> None:
 
 
 @pytest.mark.parametrize(
-    ("heard", "verdict"),
+    ("elapsed", "verdict"),
     [(0.0, Learned.REFUSED), (REFLECTION_GUARD_S - 0.01, Learned.REFUSED), (REFLECTION_GUARD_S, Learned.MOVED)],
 )
-def test_an_address_comes_home_once_it_was_quiet_elsewhere(heard: float, verdict: Learned) -> None:
+def test_remote_mac_becomes_local_only_after_the_reflection_window(elapsed: float, verdict: Learned) -> None:
     table = MacTable(US)
     table.learn_remote(mac(1), A, 100.0)
-    assert table.learn_local(mac(1), 100.0 + heard) is verdict
+    assert table.learn_local(mac(1), 100.0 + elapsed) is verdict
     assert table.owner(mac(1)) == (US if verdict is Learned.MOVED else A)
 
 
-def test_refusals_do_not_prolong_the_guard() -> None:
+def test_refusals_do_not_prolong_the_reflection_window() -> None:
     table = MacTable(US)
     table.learn_remote(mac(1), A, 0.0)
     verdicts = [table.learn_local(mac(1), tick / 10) for tick in range(7)]
     assert verdicts == [Learned.REFUSED] * 5 + [Learned.MOVED, Learned.KNOWN]
 
 
-def test_between_peers_and_away_from_us_an_address_moves_at_once() -> None:
+def test_mac_moves_to_a_remote_peer_at_once() -> None:
     table = MacTable(US)
     assert table.learn_local(mac(1), 0.0) is Learned.NEW
     assert table.learn_remote(mac(1), A, 0.0) is Learned.MOVED
@@ -69,7 +69,7 @@ def test_between_peers_and_away_from_us_an_address_moves_at_once() -> None:
     assert list(table.rows()) == [(mac(1), B, 0.0)]
 
 
-def test_what_is_in_use_outlives_forged_addresses_of_the_same_peer() -> None:
+def test_active_macs_survive_mac_flooding_from_the_same_peer() -> None:
     table = MacTable(US, per_peer=10)
     for number in range(5):
         table.learn_remote(mac(number), A, 0.0)
@@ -80,7 +80,7 @@ def test_what_is_in_use_outlives_forged_addresses_of_the_same_peer() -> None:
     assert len(table) == 10
 
 
-def test_a_full_table_costs_whoever_filled_it() -> None:
+def test_full_table_evicts_from_the_peer_with_most_addresses() -> None:
     table = MacTable(US, remote=50)
     table.learn_local(mac(250), 0.0)
     for number in range(3):
@@ -97,7 +97,7 @@ MACS = st.integers(0, 12).map(mac)
 
 
 class Histories(RuleBasedStateMachine):
-    """Anything may happen in any order; a dictionary says what the table should know."""
+    """Anything may happen in any order; a dictionary models what the table should know."""
 
     PER_PEER, REMOTE = 4, 7
 

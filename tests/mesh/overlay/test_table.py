@@ -44,7 +44,7 @@ class Link:
         self.forwarder = forwarder
 
 
-def made(links: dict[int, set[int]]) -> tuple[Table, TableWriter, dict[int, Link], list[Callable[[], None]]]:
+def create_writer(links: dict[int, set[int]]) -> tuple[Table, TableWriter, dict[int, Link], list[Callable[[], None]]]:
     table, later = Table(), list[Callable[[], None]]()
     ours = {hop: Link(FakePath(f"to {hop}")) for hop in links[1]}
     writer = TableWriter(View(World(links), 1), ours.get, table, later.append)  # type: ignore[arg-type]
@@ -55,7 +55,7 @@ CHAIN = {1: {2}, 2: {1, 3}, 3: {2}}
 
 
 def test_all_known_peers_get_their_hop_in_one_step() -> None:
-    table, writer, links, later = made(CHAIN)
+    table, writer, links, later = create_writer(CHAIN)
     writer.request()
     writer.request()
     assert len(later) == 1, "changes are taken together"
@@ -69,14 +69,14 @@ def test_all_known_peers_get_their_hop_in_one_step() -> None:
 
 
 def test_a_flood_is_written_once_it_is_used_and_then_kept() -> None:
-    table, writer, links, later = made(CHAIN)
+    table, writer, links, later = create_writer(CHAIN)
     writer.request()
     later.pop()()
     assert not table.floods
     writer.flooded(PeerName(1))
     writer.flooded(PeerName(3))
     writer.flooded(PeerName(9))
-    assert table.floods == {1: {2: links[2].forwarder}, 3: {}}, "a stranger's is not written"
+    assert table.floods == {1: {2: links[2].forwarder}, 3: {}}, "an unknown peer's is not written"
     writer.request()
     later.pop()()
     assert set(table.floods) == {1, 3}, "nothing is asked anew"
@@ -87,7 +87,7 @@ def test_a_flood_is_written_once_it_is_used_and_then_kept() -> None:
 
 
 def test_while_a_change_is_pending_floods_are_not_written() -> None:
-    table, writer, _, later = made(CHAIN)
+    table, writer, _, later = create_writer(CHAIN)
     writer.request()
     writer.flooded(PeerName(1))
     assert not table.floods
@@ -103,7 +103,7 @@ def test_the_kernel_gets_every_tree_before_its_source_floods():
 
 def test_python_accepts_frames_from_the_parent_that_the_table_has():
     links = {1: {2}, 2: {1, 3}, 3: {2}}
-    _, writer, _, later = made(links)
+    _, writer, _, later = create_writer(links)
     writer.request()
     later.pop()()
     links[1].add(3)
@@ -128,7 +128,7 @@ def test_addresses_follow_the_mac_table() -> None:
     assert not table.addresses
 
 
-def test_what_was_forwarded_without_us_counts_as_seen() -> None:
+def test_frames_forwarded_by_the_table_refresh_a_mac() -> None:
     table = Table()
     macs = MacTable(PeerName(1), changed=table.address, seen=table.seen)
     macs.learn_remote(mac(2), PeerName(2), 0.0)
@@ -142,9 +142,9 @@ def test_what_was_forwarded_without_us_counts_as_seen() -> None:
     assert not table.addresses
 
 
-def test_a_frame_router_teaches_its_table() -> None:
+def test_frame_router_writes_learned_macs_and_flood_trees_to_its_table() -> None:
     world = World(CHAIN)
-    table, writer, links, later = made(CHAIN)
+    table, writer, links, later = create_writer(CHAIN)
     writer.request()
     later.pop()()
     router = FrameRouter(View(world, 1), Tap(world, 1), lambda hop: None, clock=lambda: 5.0, log=LOG, writer=writer)

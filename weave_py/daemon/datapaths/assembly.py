@@ -14,7 +14,7 @@ from functools import partial
 
 from fastdp.inherited import stop_flooding
 from mesh.base.names import PeerName, format_peer_name
-from mesh.base.scheduler import until_beat
+from mesh.base.timers import Pacer, until_aligned_tick
 from mesh.overlay.datapath_selection import DataPathSelection
 from mesh.overlay.forwarding import FrameRouter
 from mesh.overlay.interfaces import DataPath, KernelForwardingTable, LinkTraffic
@@ -24,16 +24,14 @@ from sleeve.path import Port
 from sleeve.select_path import packet_path
 from weave_py.config.settings import Settings, SettingsError
 from weave_py.daemon.datapaths.builders import BUILDERS, BuildContext, Builder
-from weave_py.daemon.datapaths.inherited import remove_devices, retire
+from weave_py.daemon.datapaths.inherited import remove_devices, retire_datapath
 from weave_py.daemon.datapaths.restorers import restore_sleeve_tap
 from weave_py.daemon.datapaths.setup import HostDatapath
-from weave_py.daemon.paced import Paced
+from weave_py.daemon.datapaths.timing import TIMING
 from weave_py.host.bridge.fdb import LearnedAddresses
 from weave_py.host.bridge.repair import Shape
 from weave_py.host.bridge.tap import TAP_NAME
 from weave_py.host.vxlan.external import PREFIX
-
-_MAC_EXPIRY_INTERVAL_S = 60.0
 
 
 class UdpBindError(OSError):
@@ -56,7 +54,7 @@ class DataPaths:
             paths,
             log=context.log,
             peer_gone=self._forget_peer,
-            lacks=context.host.lacks if context.host.devices is None else "",
+            unavailable_reason=f"no fastdp: {problem}" if (problem := context.host.fastdp_problem) else "",
         )
         self.frames = self._build_frame_router()
         for path in paths:
@@ -74,8 +72,8 @@ class DataPaths:
         chain = TableChain(kernel_tables if packet_debug else tables, topology.ourself)
         writer = None
         if chain.tables:
-            paced = Paced(context.loop, peers=lambda: len(self._service.topology))
-            writer = TableWriter(topology, self._selection.link, chain, paced, all_trees=bool(kernel_tables))
+            pacer = Pacer(context.loop, time.thread_time, peers=lambda: len(self._service.topology))
+            writer = TableWriter(topology, self._selection.link, chain, pacer, all_trees=bool(kernel_tables))
             self._selection.changed = writer.request
         return FrameRouter(
             topology,
@@ -85,8 +83,8 @@ class DataPaths:
             log=context.log,
             packet_debug=packet_debug,
             writer=writer,
-            in_kernel=chain.serves,
-            misled=LearnedAddresses(context.log).forget if kernel_tables else lambda mac: False,
+            kernel_floods=chain.serves,
+            evict_from_fdb=LearnedAddresses(context.log).forget if kernel_tables else lambda mac: False,
         )
 
     def _forget_peer(self, name: PeerName) -> None:
@@ -119,15 +117,15 @@ class DataPaths:
     async def expire_macs(self) -> None:
         """Age out MAC addresses, until cancelled."""
         while True:
-            await asyncio.sleep(until_beat(_MAC_EXPIRY_INTERVAL_S, time.time()))
+            await asyncio.sleep(until_aligned_tick(TIMING.mac_expiry, time.time()))
             self.frames.macs.expire(self._context.loop.time())
 
     async def retire_inherited(self) -> None:
         """Remove the previous router's kernel data path once sleeve has taken over. Returns at once without one."""
         context = self._context
-        if context.host.left is not None:
+        if context.host.inherited is not None:
             remove = partial(remove_devices, context.settings.bridge)
-            await retire(context.host.left.hosts, self._list_next_hop_addresses, remove, context.log)
+            await retire_datapath(context.host.inherited.hosts, self._list_next_hop_addresses, remove, context.log)
 
     def _list_next_hop_addresses(self) -> set[str]:
         router = self._service.router
@@ -159,8 +157,7 @@ class DataPaths:
 
     def report(self) -> dict[str, object]:
         """Return the data paths' sections of the report's `Router`."""
-        host = self._context.host
-        sections: dict[str, object] = {"Fastdp": None, "FastdpProblem": host.problem if host.devices is None else ""}
+        sections: dict[str, object] = {"Fastdp": None, "FastdpProblem": self._context.host.fastdp_problem}
         for path in self._paths:
             sections.update(path.report())
         return sections
@@ -178,7 +175,7 @@ def build_datapaths(
     Raises UdpBindError, or SettingsError if WEAVE_SLEEVE asks for an implementation that is not available.
     """
     loop = asyncio.get_running_loop()
-    if host.left is not None:
+    if host.inherited is not None:
         with contextlib.suppress(OSError):
             stop_flooding(f"{PREFIX}{settings.port + 1}")
     try:

@@ -13,15 +13,15 @@ _MIN_JUMBO_MTU = 2000
 
 
 def fastdp_mtu(underlay: Underlay, *, esp: bool) -> int:
-    """The largest MTU of containers that fastdp carries over an underlay, in bytes."""
-    added = OVERHEAD_BYTES + (IPV6_MORE_BYTES if underlay.v6 else 0) + (MAX_OVERHEAD_BYTES if esp else 0)
-    return min(underlay.mtu, MAX_TAP_MTU) - added
+    """Return the largest container MTU that fastdp carries over an underlay, in bytes."""
+    overhead = OVERHEAD_BYTES + (IPV6_MORE_BYTES if underlay.v6 else 0) + (MAX_OVERHEAD_BYTES if esp else 0)
+    return min(underlay.mtu, MAX_TAP_MTU) - overhead
 
 
 def choose_mtu(underlays: Sequence[Underlay], *, esp: bool) -> int:
-    """The largest MTU that fastdp carries over all underlays, but not below the minimum of IPv6.
+    """Return the largest MTU that fastdp carries over all underlays, but not less than the minimum of IPv6.
 
-    Without jumbo frames it is at most the default, so that the host fits peers that were given no `--mtu`. An underlay
+    Without jumbo frames it is at most the default, so that the host matches peers that have no `--mtu`. An underlay
     that is too small for IPv6 over fastdp is left to sleeve, which fragments.
     """
     largest = min((fastdp_mtu(underlay, esp=esp) for underlay in underlays), default=DEFAULT_MTU)

@@ -42,11 +42,13 @@ def _build_ebpf_vxlan(context: BuildContext) -> DataPath | None:
     if kernel is None:
         return None
     path = FastDataPath(
-        context.loop, context.topology, kernel, port=context.settings.port, mtu=host.mtu, security=host.security,
-        log=context.log, transmitters=TransmitDevices(host.mtu),
+        context.loop, context.topology, kernel, port=context.settings.port, mtu=host.mtu, encryption=host.encryption,
+        log=context.log, tx_backend=TransmitDevices(host.mtu),
     )  # fmt: skip
     restore_tap = partial(restore_control_tap, path)
-    context.restorers.extend((restore_tap, kernel.restore_programs, kernel.check_devices, path.tunnels.check_devices))
+    context.restorers.extend(
+        (restore_tap, kernel.restore_programs, kernel.check_devices, path.tx_devices.check_devices)
+    )
     return path
 
 

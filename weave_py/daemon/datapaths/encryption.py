@@ -1,34 +1,36 @@
 """Decides whether the kernel encrypts frames, and removes its IPsec state."""
 
 import logging
-from collections.abc import Callable
-from ipaddress import IPv4Network, IPv6Network, ip_address
+from ipaddress import ip_address
 
 from fastdp import ipsec
-from fastdp.ipsec import IpsecError, Security
+from fastdp.ipsec import EncryptionPlan, IpsecError
 from linux.errors import HostError
 from linux.nft import readback
 from linux.nft.wire import NftError
 from weave_py.config.settings import Settings
 
 
-def security(settings: Settings, log: logging.Logger) -> Security:
-    """How the kernel encrypts frames, if at all. Without a password, an earlier router's IPsec state is removed."""
+def plan_encryption(settings: Settings, log: logging.Logger) -> EncryptionPlan:
+    """Decide whether the kernel encrypts frames. If it does not, remove the previous router's IPsec state."""
+
+    def is_trusted(address: str) -> bool:
+        return settings.password_optional or any(ip_address(address) in subnet for subnet in settings.trusted_subnets)
+
     if settings.passwords and settings.fastdp:
-        everybody = settings.password_optional
-        return Security(True, ipsec.problem(), (lambda _: True) if everybody else _within(settings.trusted_subnets))
+        return EncryptionPlan(True, ipsec.problem(), is_trusted)
     try:
         removed = ipsec.clean()
     except IpsecError as error:
-        log.error("unable to remove an earlier router's IPsec state: %s", error)
+        log.error("unable to remove the previous router's IPsec state: %s", error)
     else:
         if removed:
             log.info("Removed %s", ", ".join(removed))
-    return Security(False)
+    return EncryptionPlan(False)
 
 
-def encrypts() -> bool:
-    """Whether the kernel encrypts frames for an earlier router. Raises HostError."""
+def has_ipsec_state() -> bool:
+    """Return whether the kernel encrypts frames for the previous router. Raises HostError."""
     try:
         return ipsec.TABLE in readback.tables()
     except (NftError, OSError) as error:
@@ -36,12 +38,8 @@ def encrypts() -> bool:
 
 
 def remove() -> list[str]:
-    """Remove all IPsec state; returns its description. Raises HostError."""
+    """Remove all IPsec state, and describe what was removed. Raises HostError."""
     try:
         return ipsec.clean()
     except IpsecError as error:
         raise HostError(str(error)) from error
-
-
-def _within(subnets: tuple[IPv4Network | IPv6Network, ...]) -> Callable[[str], bool]:
-    return lambda address: any(ip_address(address) in subnet for subnet in subnets)

@@ -1,4 +1,4 @@
-"""Provides the host's transmit devices to the fast data path (`fastdp.transmit_devices.Transmitters`)."""
+"""Provides the host's transmit devices to fastdp (`fastdp.transmit_devices.TransmitBackend`)."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -10,35 +10,35 @@ from weave_py.host.vxlan import transmit
 
 
 class TransmitDevices:
-    """Devices with the bridge's MTU, in octets. All share one UDP port, chosen by the kernel."""
+    """Devices with the bridge's MTU, in bytes. All share one UDP port, which the kernel chooses."""
 
     def __init__(self, mtu: int) -> None:
         self._mtu = mtu
-        # UDP ports by number of device.
+        # The UDP port of each device, by its number.
         self._ports: dict[int, int] = {}
 
-    def found(self) -> Sequence[tuple[int, int, str]]:
-        with _errors():
+    def list_devices(self) -> Sequence[tuple[int, int, str]]:
+        with _translate_errors():
             devices = transmit.devices()
         self._ports = {device.number: device.listens for device in devices}
         return [(device.number, device.index, device.label) for device in devices]
 
-    def make(self, number: int, tunnel: Tunnel) -> int:
-        with _errors():
-            listens = next(filter(None, self._ports.values()), 0) or transmit.free_port()
-            aim = transmit.Aim(tunnel.local, tunnel.remote, tunnel.port, tunnel.vni)
-            index = transmit.make(number, tunnel.text(), aim, listens, self._mtu)
-            self._ports[number] = listens
+    def create_device(self, number: int, tunnel: Tunnel) -> int:
+        with _translate_errors():
+            listen_port = next(filter(None, self._ports.values()), 0) or transmit.free_port()
+            target = transmit.Aim(tunnel.local, tunnel.remote, tunnel.port, tunnel.vni)
+            index = transmit.make(number, tunnel.format_alias(), target, listen_port, self._mtu)
+            self._ports[number] = listen_port
             return index
 
-    def remove(self, number: int) -> None:
+    def remove_device(self, number: int) -> None:
         self._ports.pop(number, None)
-        with _errors():
+        with _translate_errors():
             transmit.remove(number)
 
 
 @contextmanager
-def _errors() -> Iterator[None]:
+def _translate_errors() -> Iterator[None]:
     try:
         yield
     except HostError as error:

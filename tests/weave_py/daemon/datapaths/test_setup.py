@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 
-from fastdp.inherited import Former
+from fastdp.inherited import InheritedPrograms
 from fastdp.ipsec import problem
 from fastdp.kernel import KernelError
 from fastdp.maps import KEY, Config
@@ -19,7 +19,7 @@ from mesh.base.names import PeerName
 from tests.namespaces import namespace, run, within
 from weave_py.config.settings import Settings, check, parse
 from weave_py.daemon.datapaths import setup as host_datapath
-from weave_py.daemon.datapaths.inherited import retire
+from weave_py.daemon.datapaths.inherited import retire_datapath
 from weave_py.daemon.datapaths.setup import HostDatapath, preload, prepare
 from weave_py.host.vxlan import per_peer as peer_vxlan
 
@@ -32,8 +32,8 @@ def settings(*flags: str, password: str = "") -> Settings:
     return check(values, given, peers, {"WEAVE_PASSWORD": password} if password else {})
 
 
-def made(*flags: str, password: str = "") -> tuple[HostDatapath, str]:
-    """What there is then, and the links."""
+def set_up(*flags: str, password: str = "") -> tuple[HostDatapath, str]:
+    """Return what `prepare` has set up in a new namespace, and its list of links."""
     with namespace() as host:
         result = within(host, lambda: prepare(settings(*flags, password=password), NAME, LOG))
         links = run("ip", "-n", host, "-d", "link")
@@ -43,8 +43,8 @@ def made(*flags: str, password: str = "") -> tuple[HostDatapath, str]:
         return result, links
 
 
-def test_the_kernel_carries() -> None:
-    result, links = made()
+def test_default_setup_attaches_programs_to_an_isolated_flooding_vxlan_port() -> None:
+    result, links = set_up()
     assert result.kernel is not None and result.mtu == 1376
     assert "vxlan-6784" in links and "dstport 6784" in links and "vethwe-ctl" in links
     port = links[links.index("vxlan-6784") :]
@@ -53,10 +53,10 @@ def test_the_kernel_carries() -> None:
 
 
 def test_preloaded_programs_do_not_replace_the_maps_of_an_earlier_router():
-    with namespace() as place:
+    with namespace() as netns:
         for earlier in (None, 0x123):
-            programs = within(place, lambda: preload(settings()))
-            result = within(place, partial(prepare, settings(), NAME, LOG, programs))
+            programs = within(netns, lambda: preload(settings()))
+            result = within(netns, partial(prepare, settings(), NAME, LOG, programs))
             assert programs is not None and result.former == earlier
             assert (result.kernel.loaded is programs) == (earlier is None)
             result.kernel.maps["config"].set(KEY.pack(0), Config(0x123, 0, 1, 2, 3).pack())
@@ -65,48 +65,48 @@ def test_preloaded_programs_do_not_replace_the_maps_of_an_earlier_router():
 
 
 @pytest.mark.parametrize("encrypted_before", [False, True])
-def test_an_earlier_routers_goes_on_until_sleeve_works(encrypted_before: bool) -> None:
-    """A router without it leaves it alone at first, and keeps the short id. Encrypted frames would leave in clear."""
-    with namespace() as place:
-        first = within(place, lambda: prepare(settings(), NAME, LOG))
-        assert first.kernel is not None and first.left is None
+def test_inherited_fastdp_forwards_until_sleeve_is_up(encrypted_before: bool) -> None:
+    """The short id is inherited too. With encryption nothing is, since frames would leave as cleartext."""
+    with namespace() as netns:
+        first = within(netns, lambda: prepare(settings(), NAME, LOG))
+        assert first.kernel is not None and first.inherited is None
         first.kernel.maps["config"].set(KEY.pack(0), Config(0x123, 0, 1, 2, 3).pack())
         first.kernel.maps["sources"].set(packed("10.0.0.2"), KEY.pack(1))
         first.kernel.close()
         os.close(first.tap)
-        second = within(place, lambda: prepare(settings("--no-fastdp"), NAME, LOG))
+        second = within(netns, lambda: prepare(settings("--no-fastdp"), NAME, LOG))
         os.close(second.tap)
-        assert second.left == Former(0x123, frozenset({"10.0.0.2"})) and second.former == 0x123
-        assert "vxlan-6784" in run("ip", "-n", place, "link")
+        assert second.inherited == InheritedPrograms(0x123, frozenset({"10.0.0.2"})) and second.former == 0x123
+        assert "vxlan-6784" in run("ip", "-n", netns, "link")
         if encrypted_before:
-            run("ip", "netns", "exec", place, "nft", "add table inet weave_esp")
+            run("ip", "netns", "exec", netns, "nft", "add table inet weave_esp")
         flags = settings("--no-fastdp", password="" if encrypted_before else "secret")
-        third = within(place, lambda: prepare(flags, NAME, LOG))
+        third = within(netns, lambda: prepare(flags, NAME, LOG))
         os.close(third.tap)
-        assert third.left is None and third.former is None
-        assert "vxlan-6784" not in run("ip", "-n", place, "link")
+        assert third.inherited is None and third.former is None
+        assert "vxlan-6784" not in run("ip", "-n", netns, "link")
 
 
-async def test_it_is_removed_when_sleeve_reaches_its_hosts() -> None:
+async def test_inherited_fastdp_is_removed_when_sleeve_reaches_its_hosts() -> None:
     reached, removed = {"10.0.0.2"}, asyncio.Event()
     remove = partial(asyncio.get_running_loop().call_soon_threadsafe, removed.set)
-    task = asyncio.create_task(retire({"10.0.0.2", "10.0.0.3"}, lambda: reached, remove, LOG, patience=1000))
+    task = asyncio.create_task(retire_datapath({"10.0.0.2", "10.0.0.3"}, lambda: reached, remove, LOG, timeout_s=1000))
     await asyncio.sleep(0.5)
     assert not removed.is_set()
     reached.add("10.0.0.3")
     await asyncio.wait_for(task, 60)
     await asyncio.wait_for(removed.wait(), 60)
     removed.clear()
-    await retire({"10.0.0.4"}, lambda: reached, remove, LOG, patience=0.1)
+    await retire_datapath({"10.0.0.4"}, lambda: reached, remove, LOG, timeout_s=0.1)
     await asyncio.wait_for(removed.wait(), 60)
 
 
-def test_locked_memory_is_no_limit() -> None:
+def test_programs_load_under_a_small_memlock_limit() -> None:
     """Linux 5.10 counts the programs' maps by it, and 64 KiB are what a shell has."""
     usual = resource.getrlimit(resource.RLIMIT_MEMLOCK)
     resource.setrlimit(resource.RLIMIT_MEMLOCK, (64 << 10, usual[1]))
     try:
-        result, _ = made()
+        result, _ = set_up()
         assert result.kernel is not None
         assert resource.getrlimit(resource.RLIMIT_MEMLOCK)[0] != 64 << 10
     finally:
@@ -121,15 +121,17 @@ def test_locked_memory_is_no_limit() -> None:
         (("--trusted-subnets", "10.0.0.0/8"), "secret", True),
         (("--mtu", "8950"), "", True),
     ],
-    ids=["told not to", "all encrypted", "some in clear", "another MTU"],
+    ids=["turned off", "all encrypted", "some in clear", "another MTU"],
 )
-def test_when_it_is_had(flags: tuple[str, ...], password: str, fast: bool) -> None:
-    result, links = made(*flags, password=password)
+def test_flags_and_password_decide_on_fastdp_and_the_mtu(flags: tuple[str, ...], password: str, fast: bool) -> None:
+    result, links = set_up(*flags, password=password)
     assert (result.kernel is not None) == fast == ("vxlan-6784" in links)
     assert result.mtu == (8950 if "8950" in flags else 1376 if fast else 65521)
 
 
-def test_a_kernel_that_refuses(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+def test_kernel_without_ebpf_falls_back_to_per_peer_vxlan_and_then_sleeve(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     def refuse(device: Callable[[int], int], port: int, *rest: object) -> None:
         device(port)
         raise KernelError("no BPF: Operation not permitted")
@@ -137,26 +139,26 @@ def test_a_kernel_that_refuses(monkeypatch: pytest.MonkeyPatch, caplog: pytest.L
     def refuse_devices(*arguments: object) -> None:
         raise HostError("unable to make vxlan-p: Operation not supported")
 
-    monkeypatch.setattr(host_datapath, "Kernel", refuse)
+    monkeypatch.setattr(host_datapath, "AttachedPrograms", refuse)
     with caplog.at_level("WARNING"):
-        result, links = made()
+        result, links = set_up()
     assert result.kernel is None and result.devices is not None and result.mtu == 1376
     assert "vxlan" not in links and "vethwe-ctl" not in links, "the first peer's device is made when it connects"
     assert "with a device for each: no BPF: Operation not permitted" in caplog.text
     caplog.clear()
     monkeypatch.setattr(peer_vxlan, "make", refuse_devices)
     with caplog.at_level("WARNING"):
-        result, links = made()
+        result, links = set_up()
     assert result.kernel is None and result.devices is None and result.mtu == 65521
     assert "vxlan" not in links and "vethwe-ctl" not in links and "mtu 65521" in links
     assert "frames are carried over sleeve only: no BPF: Operation not permitted; unable to make" in caplog.text
 
 
-def test_an_old_datapath_is_replaced_by_devices(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_weave_nets_vxlan_device_is_removed_for_per_peer_vxlan(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*rest: object) -> None:
         raise KernelError("no BPF: Operation not permitted")
 
-    monkeypatch.setattr(host_datapath, "Kernel", refuse)
+    monkeypatch.setattr(host_datapath, "AttachedPrograms", refuse)
     with namespace() as host:
         run("ip", "-n", host, "link", "add", "vxlan-6784", "type", "vxlan", "external", "dstport", "6784")
         run("ip", "-n", host, "link", "set", "vxlan-6784", "up")
@@ -165,7 +167,7 @@ def test_an_old_datapath_is_replaced_by_devices(monkeypatch: pytest.MonkeyPatch)
         os.close(result.tap)
 
 
-def test_an_old_datapath_is_replaced() -> None:
+def test_weave_nets_vxlan_device_is_replaced_by_a_bridge_port() -> None:
     """What a 2.8 router leaves: a device of that name which is no port of the bridge."""
     with namespace() as host:
         run("ip", "-n", host, "link", "add", "vxlan-6784", "type", "vxlan", "external", "dstport", "6784")
@@ -180,8 +182,8 @@ def test_an_old_datapath_is_replaced() -> None:
 
 
 @pytest.mark.skipif(not problem(), reason="this kernel has ESP: nothing is refused for want of it")
-def test_an_encrypted_mesh_without_esp_is_told_why_it_is_slow(caplog: pytest.LogCaptureFixture) -> None:
+def test_encrypted_mesh_without_esp_logs_why_it_uses_sleeve(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level("WARNING"):
-        result, _ = made(password="secret")
+        result, _ = set_up(password="secret")
     assert "frames are carried over sleeve only: encrypted without ESP: " in caplog.text
     assert result.problem.startswith("encrypted without ESP: ")

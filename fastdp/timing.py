@@ -1,0 +1,35 @@
+"""The intervals and timeouts of fastdp, in seconds."""
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class Timing:
+    # The heartbeat interval until a link is established.
+    fast_heartbeat: float = 0.5
+    # The heartbeat interval and the hold time between weave_py routers, and those that Weave Net 2.8 expects.
+    heartbeat: float = 2.0
+    hold_time: float = 12.0
+    weave_net_heartbeat: float = 10.0
+    weave_net_hold_time: float = 60.0
+    # After half the hold time, heartbeats are requested at this interval, so that a lossy path stays in use.
+    heartbeat_request: float = 1.0
+    # The interval of kernel probes, and how long a retained peer may leave them unanswered. Kernels of earlier releases
+    # never answer, so they are served for this grace period only.
+    probe_interval: float = 1.0
+    grace: float = 30.0
+    # Route changes with shorter pauses between them belong to one change of the topology.
+    topology_quiet: float = 3.0
+    # How often learned MAC addresses are read from the kernel, and the eBPF data path's devices are checked.
+    kernel_poll: float = 0.25
+    # How often per-peer VXLAN devices are checked, and how often IPsec policies and rules.
+    per_peer_check: float = 1.0
+    ipsec_check: float = 10.0
+    # The wait after a failure to create a transmit device. It is short if another program removed one, which is a fault.
+    tx_device_retry: float = 30.0
+    lost_tx_device_retry: float = 1.0
+    # Inherited transmit devices are kept this long even if unused, since their neighbours may connect over sleeve first.
+    inherited_tx_device: float = 30.0
+
+
+TIMING = Timing()

@@ -1,0 +1,37 @@
+"""The exact number of rounds for which the entry of an absent router is retained."""
+
+import pytest
+
+from fastdp.retention import RetainedEntry, Retention
+from mesh.base.names import PeerName
+
+PEER, SHORT_ID = PeerName(1), 7
+
+
+def retain(**fields) -> Retention:
+    retention = Retention()
+    retention.entries[SHORT_ID] = RetainedEntry(PEER, frozenset(), **fields)
+    return retention
+
+
+@pytest.mark.parametrize(("has_detour", "rounds"), [(False, 30), (True, 3)])
+def test_unanswered_entry_expires_in_exactly_the_last_round(has_detour, rounds):
+    retention = retain(has_detour=has_detour)
+    assert [retention.count_round() for _ in range(rounds)] == [False] * (rounds - 1) + [True]
+
+
+@pytest.mark.parametrize(("name", "silent_rounds"), [(PEER, 0), (None, 0), (PeerName(2), 1)])
+def test_answer_of_another_peer_with_the_same_short_id_prolongs_nothing(name, silent_rounds):
+    retention = retain()
+    retention.count_round()
+    retention.record_answer(SHORT_ID, name, router_away=True)
+    assert retention.entries[SHORT_ID].silent_rounds == silent_rounds
+
+
+def test_withdrawn_password_revokes_entries_for_exactly_the_grace_period():
+    retention, revoked = Retention(), []
+    retention.revoke_all()
+    for _ in range(31):
+        revoked.append(retention.is_revoked(RetainedEntry(PEER, frozenset())))
+        retention.count_round()
+    assert revoked == [True] * 30 + [False]
