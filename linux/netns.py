@@ -97,7 +97,7 @@ def _check_namespace(descriptor: int, target: str) -> None:
             # We may not be permitted to inspect PID 1.
             continue
         if host_stat.st_dev != target_stat.st_dev:
-            raise HostError(f"{target} is no network namespace")
+            raise HostError(f"{target} is not a network namespace")
         if host_stat.st_ino == target_stat.st_ino:
             raise HostError(f"{target} runs in the host's own network namespace; attaching to it is refused")
 
@@ -108,7 +108,7 @@ def _read_pid_file(container: str, run: Path) -> int | None:
         return None
     pid_files = {path.parent: path for pattern in _PID_FILES for path in run.glob(pattern.format(container))}
     if len(pid_files) > 1:
-        raise HostError(f"several containers begin with {container!r}: give more digits")
+        raise HostError(f"several container IDs begin with {container!r}: give more digits")
     for path in pid_files.values():
         with contextlib.suppress(OSError, ValueError):
             return int(path.read_text())
@@ -172,7 +172,7 @@ def apart(work: Callable[[], T]) -> T:
 
     def unshare_network() -> None:
         if _libc.unshare(_CLONE_NEWNET) != 0:
-            raise HostError(f"unable to make a network namespace: {os.strerror(ctypes.get_errno())}")
+            raise HostError(f"unable to create a network namespace: {os.strerror(ctypes.get_errno())}")
 
     return _run_in_thread(unshare_network, work)
 

@@ -176,7 +176,7 @@ def _parse_code(number: int, sections: list[_Section], symbols: list[_Symbol], m
         else:
             target = symbol.name or "something without a name"
             raise ObjectError(
-                f"program {section.name} refers to {target}, which is no map and no function of {_TEXT_SECTION}"
+                f"program {section.name} refers to {target}, which is neither a map nor a function in {_TEXT_SECTION}"
             )
     functions = {symbol.name: symbol.offset // 8 for symbol in symbols if symbol.function and symbol.section == number}
     return _Code(section.content, tuple(references), tuple(calls), functions)

@@ -269,7 +269,7 @@ def load_program(kind: int, name: str, instructions: bytes, licence: str, types:
     except BpfError as error:
         if error.errno == errno.EPERM:
             raise BpfError(
-                error.errno, f"program {name}: {error.strerror}; it takes CAP_BPF and CAP_NET_ADMIN"
+                error.errno, f"program {name}: {error.strerror}; loading needs CAP_BPF and CAP_NET_ADMIN"
             ) from error
         first_error = error
     try:

@@ -83,7 +83,7 @@ class Session:
 
     def query(self, kind: int, payload: bytes, flags: int = 0) -> bytes:
         """Send a request and return the payload of its only reply."""
-        reply_kind, _, _, reply = next(self._exchange([(kind, flags, payload)]))
+        reply_kind, _, _, reply = next(self._exchange_messages([(kind, flags, payload)]))
         if reply_kind == NLMSG_ERROR:
             _raise_on_error(reply)
         return reply
@@ -94,7 +94,9 @@ class Session:
 
     def execute_batch(self, requests: Sequence[Request]) -> None:
         """Send requests in one datagram. Exactly one of them must have NLM_F_ACK. Raises BatchError, OSError."""
-        _, flags, position, reply = next(reply for reply in self._exchange(requests) if reply[0] == NLMSG_ERROR)
+        _, flags, position, reply = next(
+            reply for reply in self._exchange_messages(requests) if reply[0] == NLMSG_ERROR
+        )
         if code := codec.decode_errno(reply):
             # The errors of the other requests would fill the receive buffer.
             self.drain()
@@ -108,7 +110,7 @@ class Session:
         deadline = time.monotonic() + TIMING.dump_retry_s
         while True:
             replies, interrupted = [], False
-            for reply_kind, flags, _, reply in self._exchange([(kind, NLM_F_DUMP, payload)]):
+            for reply_kind, flags, _, reply in self._exchange_messages([(kind, NLM_F_DUMP, payload)]):
                 interrupted |= bool(flags & NLM_F_DUMP_INTR)
                 if reply_kind in (NLMSG_DONE, NLMSG_ERROR):
                     _raise_on_error(reply)
@@ -120,7 +122,7 @@ class Session:
             if time.monotonic() > deadline:
                 raise OSError(errno.EINTR, "concurrent changes kept interrupting the netlink dump")
 
-    def _exchange(self, requests: Sequence[Request]) -> Iterator[tuple[int, int, int, bytes]]:
+    def _exchange_messages(self, requests: Sequence[Request]) -> Iterator[tuple[int, int, int, bytes]]:
         """Send requests, then yield type, flags, position of the request, and payload of each reply."""
         first = 1 if self._sequence + len(requests) > _MAX_SEQUENCE else self._sequence + 1
         self._sequence = first + len(requests) - 1

@@ -69,7 +69,7 @@ def test_container_id_is_resolved_from_the_runtime_pid_file(tmp_path: Path, plac
         file.write_text(pid)
     assert netns._resolve_target(second[:12], tmp_path) == ("/proc/42/ns/net", "42")
     assert netns._resolve_target(first, tmp_path) == ("/proc/41/ns/net", "41")
-    with pytest.raises(HostError, match="several containers begin with 'ab12ab1'"):
+    with pytest.raises(HostError, match="several container IDs begin with 'ab12ab1'"):
         netns._resolve_target("ab12ab1", tmp_path)
 
 
@@ -90,9 +90,9 @@ def test_runtime_inspect_is_restricted_to_containers(tmp_path: Path, monkeypatch
     [
         ("nosuch", "no container, namespace or process 'nosuch': give a pid"),
         ("--all", "no container, namespace or process '--all'"),
-        ("", "is no network namespace|no container"),
+        ("", "is not a network namespace|no container"),
         ("/nonexistent", "unable to open the network namespace of '/nonexistent': No such file"),
-        ("/etc/hostname", "'/etc/hostname' is no network namespace"),
+        ("/etc/hostname", "'/etc/hostname' is not a network namespace"),
         ("../x", "no container"),
         ("4194305", "no container"),
     ],

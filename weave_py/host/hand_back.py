@@ -31,14 +31,14 @@ _IFREQ = struct.Struct("16sP16x")
 
 @dataclass(frozen=True, slots=True)
 class OffloadResult:
-    """The ports whose containers `complete_frames` has handled, and lines that say what was done and what is left."""
+    """The ports whose containers `complete_frames` has handled, and a report of what was done and what is left."""
 
     ports: frozenset[str] = frozenset()
     lines: tuple[str, ...] = ()
 
 
 def hand_back(bridge: str, proc: str = "/proc", before: OffloadResult | None = None) -> list[str]:
-    """Finish the rollback, with no router running. Return lines that say what was done and is left. Raises HostError.
+    """Finish the rollback, with no router running. Return a report of what was done and is left. Raises HostError.
 
     `before` is the result of `complete_frames`, if that was called. It is called again if there are new containers.
     """

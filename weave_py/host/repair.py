@@ -72,7 +72,7 @@ class BridgeGuard:
 
     def check(self, addresses: Iterable[Address]) -> list[str]:
         """Repair what is wrong, and describe each fault. Blocks for milliseconds. Raises HostError."""
-        with as_host_error(f"unable to put bridge {self.shape.bridge} right"):
+        with as_host_error(f"unable to repair bridge {self.shape.bridge}"):
             return [*self._repair_bridge(), *self._repair_ports(), *self._repair_addresses(addresses)]
 
     def _repair_bridge(self) -> Iterator[str]:
@@ -168,7 +168,7 @@ def _reattach_port(port: Link, bridge: Link, *, hairpin: bool) -> bool:
     except OSError as error:
         if error.errno == errno.ENODEV:
             return False
-        raise HostError(f"unable to put {port.name} on {bridge.name}: {describe_error(error)}") from error
+        raise HostError(f"unable to add {port.name} to {bridge.name}: {describe_error(error)}") from error
     return True
 
 

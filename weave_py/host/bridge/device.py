@@ -68,7 +68,7 @@ def ensure_bridge(name: str, mac: str, mtu: int) -> None:
             'Existing bridge type "fastdp" is different than requested "bridge". '
             "Please do 'weave reset' and try again"
         )
-    with as_host_error(f"unable to make bridge {name}"), Rtnetlink() as host:
+    with as_host_error(f"unable to create bridge {name}"), Rtnetlink() as host:
         _disconnect_weave_net(host)
         link = host.link(name)
         if link is None:
@@ -126,7 +126,7 @@ def _delete_in_background(host: Rtnetlink, index: int) -> None:
 
 def pin_mac(bridge: str) -> None:
     """Pin a bridge's MAC address, which otherwise changes with its ports. Raises HostError."""
-    with as_host_error(f"unable to keep the MAC of {bridge}"), Rtnetlink() as host:
+    with as_host_error(f"unable to pin the MAC address of {bridge}"), Rtnetlink() as host:
         link = host.link(bridge)
         if link is not None and link.kind == "bridge":
             host.set_mac(link.index, link.mac)

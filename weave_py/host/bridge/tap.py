@@ -62,7 +62,7 @@ def _open_device(name: str, flags: int, configure: Callable[[], None]) -> int:
         descriptor = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
     except OSError as error:
         raise HostError(f"unable to open /dev/net/tun: {error.strerror}; load the tun module") from error
-    with contextlib.ExitStack() as rollback, as_host_error(f"unable to make {name}"):
+    with contextlib.ExitStack() as rollback, as_host_error(f"unable to create {name}"):
         rollback.callback(os.close, descriptor)
         try:
             fcntl.ioctl(descriptor, _TUNSETIFF, _IFREQ.pack(name.encode(), _IFF_TAP | _IFF_NO_PI | flags))

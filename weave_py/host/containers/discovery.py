@@ -197,7 +197,7 @@ def _identify_container(namespace: _NamespaceEntry, proc: str) -> str:
     for pid in sorted(namespace.pids):
         if container_id := _read_container_id(pid, proc):
             return container_id
-    # A name that a runtime has generated says no more than the inode, and is not stable.
+    # A name that a runtime has generated is no more informative than the inode, and is not stable.
     has_chosen_name = namespace.name and not _GENERATED_NAME.fullmatch(namespace.name)
     return namespace.name if has_chosen_name else f"netns:{namespace.inode}"
 

@@ -64,7 +64,7 @@ def rewrite(target: str, fqdn: str, addresses: Sequence[str], extra_lines: Seque
     text = "\n".join([*lines, "# default localhost entries", *_DEFAULTS, _END, ""])
     pids = list_pids(target)
     if not pids:
-        raise HostError(f"no process of {target} is seen: its /etc/hosts cannot be found")
+        raise HostError(f"no process of {target} is visible, so its /etc/hosts cannot be found")
     try:
         _write_hosts_file(f"/proc/{pids[0]}/root", text.encode(errors="surrogateescape"))
     except OSError as error:

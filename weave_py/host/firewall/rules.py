@@ -338,7 +338,7 @@ class Rules:
                 if forward_chain.ensure_accepts(build_accepts(self._plan), ipv6=bool(self._plan.exposed6)):
                     missing += (f"chain ip {forward_chain.TABLE} {forward_chain.CHAIN}",)
             except (NftError, OSError) as error:
-                raise HostError(f"unable to check the packet rules: {error}") from error
+                raise HostError(f"unable to check the firewall rules: {error}") from error
         return missing
 
     def obstacles(self) -> list[str]:
@@ -361,7 +361,7 @@ class Rules:
             _write_table(plan)
             forward_chain.ensure_accepts(build_accepts(plan), ipv6=bool(plan.exposed6))
         except (NftError, OSError) as error:
-            raise HostError(f"unable to write the packet rules: {error}") from error
+            raise HostError(f"unable to write the firewall rules: {error}") from error
 
 
 def is_unexposed(network: IPv4Network) -> bool:
@@ -369,7 +369,7 @@ def is_unexposed(network: IPv4Network) -> bool:
     try:
         return any(rule.comment == _UNEXPOSED.format(network) for rule in readback.rules(TABLE, INPUT))
     except (NftError, OSError) as error:
-        raise HostError(f"unable to read the packet rules: {error}") from error
+        raise HostError(f"unable to read the firewall rules: {error}") from error
 
 
 def remove_rules() -> list[str]:
@@ -384,5 +384,5 @@ def remove_rules() -> list[str]:
         if forward_chain.ensure_accepts(()):
             removed.append(f"rules of {forward_chain.TABLE} {forward_chain.CHAIN}")
     except (NftError, OSError) as error:
-        raise HostError(f"unable to remove the packet rules: {error}") from error
+        raise HostError(f"unable to remove the firewall rules: {error}") from error
     return removed

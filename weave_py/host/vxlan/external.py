@@ -24,7 +24,7 @@ def ensure_vxlan(bridge: str, port: int, mtu: int, *, floods: bool) -> int:
     share a UDP port. Raises HostError.
     """
     name = f"{PREFIX}{port}"
-    with as_host_error(f"unable to make {name}"), Rtnetlink() as host:
+    with as_host_error(f"unable to create {name}"), Rtnetlink() as host:
         master, device = host.link(bridge), host.link(name)
         if master is None:
             raise HostError(f"bridge {bridge} does not exist")
@@ -40,7 +40,7 @@ def ensure_vxlan(bridge: str, port: int, mtu: int, *, floods: bool) -> int:
 
 def rejoin_bridge(bridge: str, name: str, mtu: int, *, floods: bool) -> None:
     """Add an existing device to the bridge again. Raises HostError."""
-    with as_host_error(f"unable to put {name} on {bridge}"), Rtnetlink() as host:
+    with as_host_error(f"unable to add {name} to {bridge}"), Rtnetlink() as host:
         master, device = host.link(bridge), host.link(name)
         if master is None or device is None:
             raise HostError(f"{name} or {bridge} is gone")

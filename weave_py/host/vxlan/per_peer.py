@@ -53,7 +53,7 @@ def make(name: str, label: str, ends: tuple[str, str], port: int, vnis: tuple[in
 
 def join(bridge: str, name: str) -> None:
     """Add a device to the bridge, and flush the FDB entries of sleeve's port. Raises HostError."""
-    with as_host_error(f"unable to put {name} on {bridge}"), Rtnetlink() as host:
+    with as_host_error(f"unable to add {name} to {bridge}"), Rtnetlink() as host:
         master, device, sleeve = host.link(bridge), host.link(name), host.link(TAP_NAME)
         if master is None or device is None:
             raise HostError(f"{name} or {bridge} is gone")

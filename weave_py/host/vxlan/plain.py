@@ -27,7 +27,7 @@ class TunnelEndpoints(NamedTuple):
 
 def create_device(name: str, alias: str, tunnel: TunnelEndpoints, mtu: int, *, up: bool) -> int:
     """Create a device on no bridge, replacing one with this name; return its index. Raises HostError."""
-    with as_host_error(f"unable to make {name}"), Rtnetlink() as host:
+    with as_host_error(f"unable to create {name}"), Rtnetlink() as host:
         if previous := host.link(name):
             host.delete_link(previous.index)
         host.add_vxlan(name, mtu, tunnel.local_port, tunnel.local_vni, ip_address(tunnel.local))

@@ -39,7 +39,7 @@ def ensure(name: str) -> tuple[bool, str]:
 
 
 def is_ensured(name: str) -> bool:
-    """Check quickly, in sysfs, whether the bridge's packets pass the rules. If they do not, `ensure` says why."""
+    """Check quickly, in sysfs, whether the bridge's packets pass the rules. If they do not, `ensure` explains why."""
     directory = Path(f"/sys/class/net/{name}/bridge")
     try:
         return _BR_NETFILTER.exists() and all(
