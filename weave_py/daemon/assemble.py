@@ -63,13 +63,15 @@ from weave_py.store.store import Store
 if TYPE_CHECKING:
     from dns.service import NameService
     from weave_py.daemon.components.dns import DnsComponent
-    from weave_py.daemon.components.docker import Listeners
+    from weave_py.daemon.components.docker import DockerPlugin, Listeners
+    from weave_py.daemon.components.pods import Pods
 
 
-class ClusterAccess(NamedTuple):
-    """The parts of the router that an orchestrator's component uses. `weave-kube` has one."""
+class Core(NamedTuple):
+    """The parts of the router from which the components for CNI, Docker and Kubernetes are made."""
 
     router: Router
+    store: Store
     peers: DirectPeers
     exposure: Exposure
     readiness: Ready
@@ -85,7 +87,7 @@ class Prepared(NamedTuple):
     peers: Sequence[str]
     host: HostDatapath
     docker_listeners: "Listeners | None"
-    create_cluster: Callable[[ClusterAccess], Component] | None
+    create_cluster: Callable[[Core], Component] | None
 
 
 def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log: logging.Logger) -> Daemon:
@@ -141,43 +143,14 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         metrics_address=settings.metrics_address,
         control_address=settings.http_address,
     )
-    pods = docker = None
-    if settings.socket_path:
-        from weave_py.daemon.components.pods import Pods
-
-        pods = Pods(
-            settings.socket_path,
-            Path(store.path).absolute().parent,
-            allocator,
-            exposure,
-            log,
-            expect_npc=settings.expect_npc,
-            find_mac_owner=bindings.find_mac_owner,
-            create_http_server=api.create_control_server,
-        )
-        datapaths.restorers.append(pods.filters.restore)
-    if settings.docker is not None and prepared.docker_listeners is not None:
-        from weave_py.daemon.components.docker import DockerPlugin
-
-        docker = DockerPlugin(
-            settings.docker,
-            prepared.docker_listeners,
-            policy,
-            store,
-            log,
-            bridge=bridge,
-            proc=settings.proc_path,
-            ipam=allocator,
-            dns=names,
-            family_config=settings.ip_families,
-        )
-    cluster = ClusterAccess(router, peers, exposure, readiness, allocator, names)
+    core = Core(router, store, peers, exposure, readiness, allocator, names)
+    pods = _create_pods(settings, core, bindings, api, log)
+    restorers = [*datapaths.restorers, *([] if pods is None else [pods.filters.restore])]
+    lower_mtus = partial(fit, settings, prepared.host.mtu, log)
 
     # They stop in reverse order, so IPAM's last gossip still finds the mesh.
     daemon.add(
-        Forwarding(
-            datapaths, partial(prepared.host.bypass, bridge), partial(fit, settings, prepared.host.mtu, log), log
-        ),
+        Forwarding(datapaths, partial(prepared.host.bypass, bridge), lower_mtus, log),
         exposure,
         peers,
         mesh,
@@ -188,15 +161,15 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         GroupGossip(router),
         anti_entropy,
         Passwords(router, passwords, datapaths.set_passwords, dict if ipam is None else ipam.list_owners),
-        BridgeWatch(datapaths.bridge_shape, exposure, datapaths.restorers, log),
+        BridgeWatch(datapaths.bridge_shape, exposure, restorers, log),
         OldRulesCleanup(bridge, settings.expect_npc, log),
         MonitorComponent(MeshMonitor(sources, Journal(Events(store.file) if settings.events else None, log), log)),
         doctor,
         Heap(),
         supervisor,
-        None if prepared.create_cluster is None else prepared.create_cluster(cluster),
+        None if prepared.create_cluster is None else prepared.create_cluster(core),
         pods,
-        docker,
+        _create_docker(settings, core, prepared.docker_listeners, policy, log),
         # The control API's first response means that the router is ready, so nothing that can fail follows it.
         api,
         Lifecycle(store, settings.remarks, lambda: bool(supervisor.fatal_failures), log),
@@ -276,11 +249,48 @@ def _create_dns(
         return None
     from weave_py.daemon.components.dns import DnsComponent
 
-    address, proc, engine = (
-        settings.dns_address,
-        settings.proc_path,
-        settings.docker.engine if settings.docker else None,
-    )
+    address, proc = settings.dns_address, settings.proc_path
+    engine = None if settings.docker is None else settings.docker.engine
     return DnsComponent(
         settings.names, router, store, exposure, ipam, log, address=address, proc=proc, docker_engine=engine
+    )
+
+
+def _create_pods(
+    settings: Settings, core: Core, bindings: Bindings, api: HttpApi, log: logging.Logger
+) -> "Pods | None":
+    if not settings.socket_path:
+        return None
+    from weave_py.daemon.components.pods import Pods
+
+    return Pods(
+        settings.socket_path,
+        Path(core.store.path).absolute().parent,
+        core.ipam,
+        core.exposure,
+        log,
+        expect_npc=settings.expect_npc,
+        find_mac_owner=bindings.find_mac_owner,
+        create_http_server=api.create_control_server,
+    )
+
+
+def _create_docker(
+    settings: Settings, core: Core, listeners: "Listeners | None", policy: Gate[Connection], log: logging.Logger
+) -> "DockerPlugin | None":
+    if settings.docker is None or listeners is None:
+        return None
+    from weave_py.daemon.components.docker import DockerPlugin
+
+    return DockerPlugin(
+        settings.docker,
+        listeners,
+        policy,
+        core.store,
+        log,
+        bridge=settings.bridge,
+        proc=settings.proc_path,
+        ipam=core.ipam,
+        dns=core.dns,
+        family_config=settings.ip_families,
     )

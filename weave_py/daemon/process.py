@@ -24,7 +24,7 @@ from mesh.base.names import peer_label
 from mesh.tcp import split_peer
 from weave_py import __version__
 from weave_py.config.settings import Settings
-from weave_py.daemon.assemble import ClusterAccess, Prepared, assemble, plan_rules
+from weave_py.daemon.assemble import Core, Prepared, assemble, plan_rules
 from weave_py.daemon.component import Component
 from weave_py.daemon.datapaths import encryption
 from weave_py.daemon.datapaths import setup as datapath_setup
@@ -46,7 +46,7 @@ _OBJECTS_PER_COLLECTION = 5000
 def run_router(
     settings: Settings,
     log: logging.Logger,
-    create_cluster: Callable[[ClusterAccess], Component] | None = None,
+    create_cluster: Callable[[Core], Component] | None = None,
     store: Store | None = None,
     preloaded: Programs | None = None,
 ) -> int:

@@ -24,39 +24,39 @@ class Recorder(Component):
     def __init__(self, name, calls, failing=""):
         self.name, self._calls, self._failing = name, calls, failing
 
-    def _record(self, step):
+    def _record_call(self, step):
         self._calls.append(f"{step} {self.name}")
         if step == self._failing:
             raise StartError(step)
 
     def open_channels(self, open_channel):
-        self._record("channels")
+        self._record_call("channels")
 
     async def load(self):
         await asyncio.sleep(0)
-        self._record("load")
+        self._record_call("load")
 
     async def start(self):
-        self._record("start")
+        self._record_call("start")
 
     async def run(self):
-        self._record("run")
+        self._record_call("run")
         try:
             await asyncio.Event().wait()
         finally:
-            self._record("cancelled")
+            self._record_call("cancelled")
 
     async def stop(self):
-        self._record("stop")
+        self._record_call("stop")
 
     def add_routes(self, routes):
-        self._record("control")
+        self._record_call("control")
 
     def add_status_routes(self, routes):
-        self._record("status")
+        self._record_call("status")
 
     def on_peer_gone(self, name):
-        self._record("gone")
+        self._record_call("gone")
 
 
 def make_daemon(*components):

@@ -30,13 +30,13 @@ class Harness:
         self.sleeps: list[tuple[float, bool]] = []
         self.ended = asyncio.Event()
         self.stopped_router = False
-        self.supervisor = Supervisor(self._stop_router, LOG, lambda: self.now, self._sleep)
+        self.supervisor = Supervisor(self._stop_router, LOG, lambda: self.now, self._advance_clock)
 
     def _stop_router(self) -> None:
         self.stopped_router = True
         self.ended.set()
 
-    async def _sleep(self, seconds: float) -> None:
+    async def _advance_clock(self, seconds: float) -> None:
         self.sleeps.append((seconds, bool(self.supervisor.list_failures())))
         self.now += seconds
 

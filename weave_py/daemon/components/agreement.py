@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 # Returns the digest of the state in a neighbour's gossip message, or None if the message has no such state.
 Reader = Callable[[bytes], Digest | None]
-# After a change, digests are compared every second, and one second less often for each so many peers.
+# After a change, digests are compared every second. Each group of this many peers adds a second.
 _PEERS_PER_ALERT_SECOND = 25
 # The channels whose whole state repairs a subject.
 _REPAIR_CHANNELS = {"ring": (IPAM_CHANNEL,), "names": (CHANNEL_V4, CHANNEL_V6)}

@@ -104,14 +104,8 @@ class SourceGuard:
         with self._counters_lock:
             for port, port_filter, _ in tuple(self._ports.values()):
                 state = port_filter.read()
-                rows.append(
-                    {
-                        "Port": port.name,
-                        "Alias": port.alias,
-                        "AnySource": state.any_source,
-                        "Dropped": {**state.dropped},
-                    }
-                )
+                any_source, dropped = state.any_source, dict(state.dropped)
+                rows.append({"Port": port.name, "Alias": port.alias, "AnySource": any_source, "Dropped": dropped})
             return {"Problem": self._problem, "Ports": rows, "Ended": dict(self._ended_drops)}
 
     def _cover(self) -> str:
@@ -179,9 +173,7 @@ class SourceGuard:
         filters = [filtered.filter for filtered in self._ports.values() if filtered.pod == changed.pod]
         for port_filter in filters:
             with self._counters_lock:
-                addresses = [
-                    address for other in filters if other is not port_filter for address in other.read().addresses
-                ]
+                addresses = [ip for other in filters if other is not port_filter for ip in other.read().addresses]
             port_filter.permit(Origin.OTHER_INTERFACE, map(ip_network, addresses))
 
     def _attach_filter(self, host: Rtnetlink, port: Link) -> anti_spoofing.Port | None:

@@ -15,6 +15,8 @@ from weave_py.cni.errors import TRY_AGAIN_LATER, CniError
 from weave_py.daemon.timing import TIMING
 from weave_py.npc import SOCKET
 
+_VARIABLES = {"namespace": "K8S_POD_NAMESPACE", "name": "K8S_POD_NAME", "uid": "K8S_POD_UID", "interface": "interface"}
+
 
 class PolicyClient:
     """The client of weave-npc's socket. `start_timeout`: the seconds to wait for weave-npc to start."""
@@ -65,11 +67,5 @@ class PolicyClient:
 
 def _identify_pod(pod: Mapping[str, str]) -> dict[str, str] | None:
     """Return a pod's namespace, name and UID, or None for another container. podman gives a name but no namespace."""
-    variables = {
-        "namespace": "K8S_POD_NAMESPACE",
-        "name": "K8S_POD_NAME",
-        "uid": "K8S_POD_UID",
-        "interface": "interface",
-    }
-    identity = {field: pod.get(name, "") for field, name in variables.items()}
+    identity = {field: pod.get(name, "") for field, name in _VARIABLES.items()}
     return identity if identity["namespace"] and identity["name"] else None

@@ -32,34 +32,22 @@ def find_stale_leases(
 ) -> list[tuple[str, Address]]:
     """Return the (holder, address) pairs to release before the addresses on the bridge are claimed."""
     holders = _index_holders(owned)
-    in_use = {
-        container: [Cidr.parse(text).addr for text in ring_cidrs(container.cidrs, universe)] for container in attached
-    }
-    on_bridge = {address for addresses in in_use.values() for address in addresses}
-    confirmed = {
-        container: {
-            address
-            for address in addresses
-            if address in holders and _may_hold(holders[address], address, container, identifiers)
-        }
-        for container, addresses in in_use.items()
-    }
+    confirmed: set[Address] = set()
     stale: set[Address] = set()
+    in_use = {user: {Cidr.parse(text).addr for text in ring_cidrs(user.cidrs, universe)} for user in attached}
+    on_bridge = {address for addresses in in_use.values() for address in addresses}
     for container, addresses in in_use.items():
+        leased = addresses & holders.keys()
+        own = {address for address in leased if _may_hold(holders[address], address, container, identifiers)}
+        confirmed |= own
         # A container with none of its own leases is newer than the state. Otherwise a further address that is leased
         # to no container is a reservation, such as a floating address.
-        newer = (
-            bool(addresses) and not confirmed[container] and container.port.startswith((_ATTACHED_PORT, _DOCKER_PORT))
-        )
-        stale.update(
-            address for address in addresses if address in holders and (newer or owned[holders[address]].is_container)
-        )
+        newer = bool(addresses) and not own and container.port.startswith((_ATTACHED_PORT, _DOCKER_PORT))
+        stale.update(address for address in leased if newer or owned[holders[address]].is_container)
         if newer and container.ident in owned:
             stale.update(cidr.addr for cidr in owned[container.ident].cidrs if cidr.addr not in on_bridge)
-    stale = stale.difference(*confirmed.values())
-    return [
-        (holder, address) for address, holder in holders.items() if address in stale and not holder.startswith(_HOST)
-    ]
+    stale -= confirmed
+    return [(holder, ip) for ip, holder in holders.items() if ip in stale and not holder.startswith(_HOST)]
 
 
 def find_stale_names(

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from linux.netlink.links import own_addresses
 from mesh.base.names import InvalidPeerNameError, PeerName, format_peer_name, parse_peer_name
-from weave_py.daemon.assemble import ClusterAccess
+from weave_py.daemon.assemble import Core
 from weave_py.daemon.component import Component, Detail, Tasks
 from weave_py.daemon.errors import ExposeError
 from weave_py.daemon.timing import TIMING
@@ -113,9 +113,9 @@ class Node:
         copy = store.forget_addresses("removed")
         self._log.warning("Peer not in list; removing persisted data; a copy of the state is %s", copy)
 
-    def create_component(self, access: ClusterAccess) -> Component:
+    def create_component(self, core: Core) -> Component:
         """Return the component that keeps the running router in step with the cluster."""
-        return ClusterMember(self._environment, self._config, self._own_entry, access, self._log)
+        return ClusterMember(self._environment, self._config, self._own_entry, core, self._log)
 
 
 class ClusterMember(Component):
@@ -126,15 +126,15 @@ class ClusterMember(Component):
         environment: KubeEnvironment,
         config: Config | None,
         own_entry: Listed,
-        access: ClusterAccess,
+        core: Core,
         log: logging.Logger,
     ) -> None:
-        assert access.ipam is not None, "IPALLOC_RANGE has a default"
+        assert core.ipam is not None, "IPALLOC_RANGE has a default"
         self._environment = environment
         self._config = config
         self._own_entry = own_entry
-        self._access = access
-        self._ipam = access.ipam
+        self._core = core
+        self._ipam = core.ipam
         self._log = log
         self._membership: Membership | None = None
 
@@ -142,11 +142,9 @@ class ClusterMember(Component):
         tasks: dict[str, Callable[[], Awaitable[None]]] = {"kube-expose": self._expose_host}
         if self._config is not None:
             tasks["kube-nodes"] = partial(self._watch_nodes, self._config)
-            if self._environment.names and self._access.dns is not None:
+            if self._environment.names and self._core.dns is not None:
                 node, universe = self._environment.node, str(self._ipam.universe)
-                tasks["kube-pod-names"] = partial(
-                    follow_pods, self._config, node, self._access.dns, universe, self._log
-                )
+                tasks["kube-pod-names"] = partial(follow_pods, self._config, node, self._core.dns, universe, self._log)
         return tasks
 
     def report(self, detail: Detail) -> "Report":
@@ -170,7 +168,7 @@ class ClusterMember(Component):
                         await ipam.claim(EXPOSED, cidr, no_error_on_unknown=True)
                     else:
                         cidr = await ipam.allocate(EXPOSED, ipam.subnet(request.subnet) if request.subnet else None)
-                    await self._access.exposure.expose(str(cidr), masquerade=True)
+                    await self._core.exposure.expose(str(cidr), masquerade=True)
                     self._log.info("This host is %s in the overlay", cidr)
                 return
             except (IpamError, ExposeError) as error:
@@ -179,14 +177,14 @@ class ClusterMember(Component):
 
     def _is_reachable(self, peer: str) -> bool:
         try:
-            return self._access.router.knows(parse_peer_name(peer))
+            return self._core.router.knows(parse_peer_name(peer))
         except InvalidPeerNameError:
             return False
 
     # --- calls from `Membership` ---
 
     async def connect(self, addresses: Sequence[str], replace: bool) -> None:
-        for line in await self._access.peers.connect(addresses, replace):
+        for line in await self._core.peers.connect(addresses, replace):
             self._log.error("%s", line)
 
     async def remove_peer(self, peer: str) -> None:
@@ -203,7 +201,7 @@ class ClusterMember(Component):
         """Return why pods have no connectivity. A lone router is no problem if no other node is alive."""
         nodes = () if self._membership is None else self._membership.nodes.objects.values()
         has_others = any(name_of(node) != self._environment.node and is_heard(node) for node in nodes)
-        return self._access.readiness.obstacle() if has_others or not self.has_ring() else ""
+        return self._core.readiness.obstacle() if has_others or not self.has_ring() else ""
 
     def has_ring(self) -> bool:
         return self._ipam.ready
