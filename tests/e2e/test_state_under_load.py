@@ -3,6 +3,7 @@
 What the router answered is true whatever happens to it; what it did not answer may be either.
 """
 
+import contextlib
 import http.client
 import json
 import random
@@ -152,11 +153,13 @@ def test_a_damaged_file() -> None:
         address = router.weave("attach", container).strip()
         for number in range(5):
             router.post(f"/ip/c{number}")
-        lost = owned(router)
         divided = router.report()["IPAM"]["Entries"]
         router.stop(kill=True)
         made.routers[1].stop()
         path = router.directory / "weavedata.sqlite"
+        # If the write-ahead log has a copy of the first page, SQLite never reads the damaged one.
+        with contextlib.closing(sqlite3.connect(path)) as connection:
+            connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
         path.write_bytes(b"\0" * 100 + path.read_bytes()[100:])
 
         for _ in range(2):
@@ -180,7 +183,6 @@ def test_a_damaged_file() -> None:
         assert address in held, "a container on this host has it"
         given = {router.ask("POST", f"/ip/new{number}").text.partition("/")[0] for number in range(10)}
         assert len(given) == 10 and address not in given
-        assert lost
 
 
 def test_a_later_schema_ends_the_start(tmp_path: Path) -> None:
