@@ -1,15 +1,17 @@
 """The manual agrees with the code: links, routes, metrics, variables and flags."""
 
+import inspect
+import pkgutil
 import re
+from importlib import import_module
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from tests.weave_py.daemon.api.control import Captured
-from weave_py.daemon.api import addresses, bypass, expose, families, names, ready
+from weave_py.daemon import api
 from weave_py.daemon.api.server import Api
-from weave_py.daemon.monitor import routes as view_routes
+from weave_py.daemon.monitor import routes as monitor_routes
 
 ROOT = Path(__file__).parents[1]
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/**/*.md")])
@@ -24,7 +26,7 @@ def anchor(heading: str) -> str:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_links_lead_somewhere(page: Path) -> None:
+def test_links_in_pages_resolve(page: Path) -> None:
     for target in re.findall(r"\]\(([^)\s]+)\)", re.sub(r"```.*?```", "", page.read_text(), flags=re.DOTALL)):
         if "://" in target:
             continue
@@ -46,22 +48,22 @@ def cited() -> set[tuple[str, str]]:
     return found
 
 
-def test_citations_lead_somewhere() -> None:
+def test_citations_in_code_resolve() -> None:
     pages = {page for page, _ in cited()}
     assert len(pages) > 5
     headings = {page: re.findall(r"(?m)^#+ (.*)", (ROOT / page).read_text()) for page in pages}
     assert [(page, heading) for page, heading in sorted(cited()) if heading and heading not in headings[page]] == []
 
 
-def routes() -> set[str]:
-    """`METHOD /path` of everything that a router may serve."""
-    whatever: Any = None
-    made = Api(Captured()).routes(read_only=False)
-    for module in (expose, bypass, families, names, ready):
-        module.add_routes(made, whatever)
-    addresses.add_routes(made, whatever, "", whatever)
-    view_routes.add_routes(made, whatever, read_only=False)
-    return {f"{method} /{'/'.join(path)}" for path, methods in made._paths.items() for method in methods}
+def list_routes() -> set[str]:
+    """`METHOD /path` of every route: those of each module of the API, and any that the daemon adds with literals."""
+    routes = Api(Captured()).routes(read_only=False)
+    modules = [import_module(f"{api.__name__}.{module.name}") for module in pkgutil.iter_modules(api.__path__)]
+    for add_routes in (module.add_routes for module in (*modules, monitor_routes) if hasattr(module, "add_routes")):
+        add_routes(routes, **dict.fromkeys(list(inspect.signature(add_routes).parameters)[1:]))
+    daemon = "".join(path.read_text() for path in (ROOT / "weave_py/daemon").rglob("*.py"))
+    literals = {" ".join(route) for route in re.findall(r'\.add\(\s*"([A-Z]+)",\s*"(/[^"]*)"', daemon)}
+    return literals | {f"{method} /{'/'.join(path)}" for path, methods in routes._paths.items() for method in methods}
 
 
 def test_every_route_is_described() -> None:
@@ -71,7 +73,7 @@ def test_every_route_is_described() -> None:
         for words in re.findall(r"`([^`]+)`", cell):
             method, _, path = words.rpartition(" ") if " " in words else (method, "", words)
             described.add(f"{method} {path}")
-    assert described == routes()
+    assert described == list_routes()
 
 
 def test_every_metric_is_described() -> None:

@@ -48,7 +48,8 @@ PAGE = (ROOT / "docs/security.md").read_text()
         f"{gate._MAX_REMOTE} from other hosts, {gate._MAX_PER_SOURCE} from one source",
         f"| buffers | {gate.MAX_BUFFERED_BYTES >> 20} MiB each",
         f"they wait at least {('no', 'one', 'two', 'three')[gate.PAUSE_FACTOR]} times as long as it took",
-        f"{http_server._FIRST_REQUEST_S:.0f} s to the first one, {http_server._MAX_HEAD_BYTES >> 10} KiB of headers",
+        f"{http_server.TIMING.first_request:.0f} s to the first one, "
+        f"{http_server._MAX_HEAD_BYTES >> 10} KiB of headers",
         f"{http_server._MAX_BODY_BYTES >> 10} KiB of body, {http._MAX_FIELDS:,} fields",
         f"(`/ui`) | {routes._MAX_STREAMS} each for root",
         f"{routes.MAX_STREAMS_PER_SOURCE} for one user or source",

@@ -152,12 +152,12 @@ def test_containers_of_before_and_hosts_that_differ() -> None:
         made.await_links(mesh_links(2))
         made.await_routes()
         assert ping(one.namespace, two.address)
-        assert "1 containers without IPv6" in made.routers[1].weave("doctor", check=False)
+        assert "1 container without IPv6" in made.routers[1].weave("doctor", check=False)
         wait_until("it is told", lambda: "gives containers no IPv6" in made.routers[1].weave("status", "agree"), 60)
         wait_until("there, too", lambda: "gives containers IPv6" in made.routers[2].weave("status", "agree"), 60)
         both = made.routers[1].weave("attach", one.namespace).split()
         assert both[0] == one.address and ":" in both[1]
-        assert "containers without IPv6" not in made.routers[1].weave("doctor", check=False)
+        assert " without IPv6, such as" not in made.routers[1].weave("doctor", check=False)
         # Without the flag it is as before.
         made.routers[1].weave("expose")
         made.routers[1].stop()

@@ -1,4 +1,4 @@
-"""Checks of the bridge: compares the kernel's state with what the router made."""
+"""Checks of the bridge: they compare the kernel's state with what the router created."""
 
 import time
 from collections import Counter
@@ -9,52 +9,52 @@ from ipaddress import IPv4Interface, IPv4Network
 from linux.netlink.links import addresses, by_name
 from weave_py.doctor.check import Host
 from weave_py.doctor.finding import Finding, error, warning
+from weave_py.doctor.timing import TIMING
 from weave_py.host.bridge.tap import TAP_NAME
 
-# This many repairs of one thing within this many seconds mean that another program keeps changing it.
-_REPAIRS, _REPAIRS_WITHIN_S = 3, 3600.0
+# This many recent repairs of one object mean that another program keeps changing it.
+_MIN_REPAIRS = 3
 
 
-def missing(host: Host) -> Iterator[Finding]:
-    """Missing devices and settings of the router, and the kernel objects that it fails to restore."""
-    failures = (host.said.get("Bridge") or {}).get("Failures") or ()
+def find_missing_objects(host: Host) -> Iterator[Finding]:
+    """The router's missing devices and addresses, and the kernel objects that it fails to restore."""
+    failures = host.said.get("Bridge", {}).get("Failures", [])
     for failure in failures:
         yield error(failure, "remove the cause; the router then restores it by itself")
-    again = "the router restores it within 2 s; if not, its log says why"
+    remedy = "the router restores it within 2 s; if not, its log has the reason"
     link = by_name(host.bridge)
     if link is None:
-        yield error(f"bridge {host.bridge} is gone", again)
+        yield error(f"bridge {host.bridge} is missing", remedy)
         return
-    exposure = host.said.get("Exposure") or {"Addresses": [], "NamesAddress": ""}
-    wanted = [*(row["Address"] for row in exposure["Addresses"]), *filter(None, [exposure["NamesAddress"]])]
-    there = addresses(link.index)
-    for address in dict.fromkeys(wanted):
-        if address not in there:
-            yield error(f"bridge {host.bridge} lacks its address {address}", again)
+    exposure, present = host.said.get("Exposure"), addresses(link.index)
+    expected = [*(row["Address"] for row in exposure["Addresses"]), exposure["NamesAddress"]] if exposure else []
+    for address in dict.fromkeys(expected):
+        if address and address not in present:
+            yield error(f"bridge {host.bridge} lacks its address {address}", remedy)
     if by_name(TAP_NAME) is None and not any(TAP_NAME in failure for failure in failures):
-        yield error(f"the router's port {TAP_NAME} was removed", again)
+        yield error(f"the router's port {TAP_NAME} was removed", remedy)
 
 
-def left_over(host: Host) -> Iterator[Finding]:
+def find_inherited_addresses(host: Host) -> Iterator[Finding]:
     """Addresses of other ranges that were on the bridge before this router started."""
-    exposure, ipam = host.said.get("Exposure") or {}, host.said.get("IPAM")
+    ipam = host.said.get("IPAM")
     if ipam is None:
         return
-    for address in exposure.get("Found") or ():
+    for address in host.said.get("Exposure", {}).get("Found", ()):
         if not IPv4Interface(address).network.overlaps(IPv4Network(ipam["Range"])):
             yield warning(
-                f"bridge {host.bridge} had {address} before this router, outside of the range {ipam['Range']}: "
-                "left by an earlier cluster, another host may have it as well",
+                f"bridge {host.bridge} had {address} before this router started, outside the range {ipam['Range']}: "
+                "if a previous cluster left it, another host may have it as well",
                 f"if it is not needed: weave hide {address}",
             )
 
 
-def disturbed(host: Host) -> Iterator[Finding]:
+def find_interference(host: Host) -> Iterator[Finding]:
     """Another program keeps removing what the router restores."""
-    repairs = (host.said.get("Bridge") or {"Repairs": ()})["Repairs"]
-    recent = Counter(row["What"] for row in repairs if _age(row["Time"]) < _REPAIRS_WITHIN_S)
+    repairs = host.said.get("Bridge", {}).get("Repairs", ())
+    recent = Counter(row["What"] for row in repairs if _seconds_since(row["Time"]) < TIMING.repair_window)
     for what, count in recent.items():
-        if count >= _REPAIRS:
+        if count >= _MIN_REPAIRS:
             yield warning(
                 f"another program keeps changing bridge {host.bridge}: {what}, {count} times",
                 "if it is systemd-networkd: printf '[Match]\\nName=weave vethwe* vxlan-*\\n[Link]\\nUnmanaged=yes\\n' "
@@ -63,6 +63,5 @@ def disturbed(host: Host) -> Iterator[Finding]:
             )
 
 
-def _age(moment: str) -> float:
-    """Seconds since a time in the report."""
-    return time.time() - datetime.fromisoformat(moment).timestamp()
+def _seconds_since(timestamp: str) -> float:
+    return time.time() - datetime.fromisoformat(timestamp).timestamp()

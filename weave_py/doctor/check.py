@@ -1,23 +1,25 @@
-"""The inputs of a check, and its row in the table."""
+"""The types of a check: its inputs, and its row in the table `checks.CHECKS`."""
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from weave_py.doctor.finding import Finding
-from weave_py.status.report import Document
+
+if TYPE_CHECKING:
+    from weave_py.status.report_types import Report
 
 
 @dataclass(frozen=True, slots=True)
 class Host:
     """The host to check, and its router's report (None if no router answers).
 
-    `control`: the HTTP API's `host:port` or socket; `prefix`: the path prefix of the state; `files`: the host's root
-    directory.
+    `control` is the HTTP API's `host:port` or socket, `prefix` the path prefix of the state files, and `files` the
+    host's root directory.
     """
 
-    report: Document | None = None
+    report: "Report | None" = None
     bridge: str = "weave"
     port: int = 6783
     control: str = "127.0.0.1:6784"
@@ -26,21 +28,21 @@ class Host:
     root: bool = True
 
     @property
-    def said(self) -> Document:
-        """The report; empty if no router answers."""
+    def said(self) -> "Report":
+        """The report, or an empty one if no router answers."""
         return self.report or {}
 
 
 class Check(NamedTuple):
-    """One row of the table: a function, and what it needs.
+    """A check function, with the conditions under which it runs.
 
     `subject`: the word by which findings are sorted, counted and shown. `router`: it reads the report. `root`: only
-    root may run it. `watched`: the router repeats it, so it must take only milliseconds. `kernel`: its result follows
-    from interfaces, addresses, routes and packet rules, so the router repeats it only after one of them changed.
+    root can run it. `watched`: the router repeats it, so it must take only milliseconds. `kernel`: its result depends
+    on interfaces, addresses, routes and firewall rules alone, so the router repeats it only after one has changed.
     """
 
     subject: str
-    look: Callable[[Host], Iterable[Finding]]
+    run: Callable[[Host], Iterable[Finding]]
     router: bool = False
     root: bool = False
     watched: bool = True

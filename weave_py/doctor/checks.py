@@ -1,16 +1,15 @@
-"""Every check of `weave doctor`, in the order in which findings are shown.
+"""The table of all checks of `weave doctor`, in the order in which findings are shown.
 
 To add one, write a function that takes the `Host` and yields findings, and give it a row in the table:
 
-    def swapped_ports(host: Host) -> Iterator[Finding]:
+    def find_swapped_ports(host: Host) -> Iterator[Finding]:
         if ...:
-            yield error("ports 1 and 2 are swapped", "weave connect --replace ...", fix=swap_them)
+            yield error("ports 1 and 2 are swapped", "weave connect --replace ...", fix=swap_ports)
 
-    Check("ports", swapped_ports, root=True),
+    Check("ports", find_swapped_ports, root=True),
 
-Put it into the module of its subject, or into a new one. It can ask the kernel, read files, or read the router's
-report, `host.said`. An OSError or HostError is shown as "not checked". `weave doctor` runs it, the router repeats it
-(log, report, metrics); `weave doctor --fix` calls `fix`.
+A check can query the kernel, read files, or read the router's report, `host.said`. An OSError or HostError is shown as
+"not checked". `weave doctor` runs it, and the router repeats it for its log, report and metrics.
 """
 
 from weave_py.doctor import (
@@ -35,59 +34,59 @@ from weave_py.doctor import (
 from weave_py.doctor.check import Check
 
 CHECKS: tuple[Check, ...] = (
-    Check("kernel", kernel.version, root=True),
-    Check("kernel", kernel.features, root=True, watched=False),
-    Check("kernel", kernel.without_fastdp, router=True),
-    Check("kernel", kernel.settings_kept, root=True, router=True),
-    Check("ports", ports.taken, root=True, watched=False),
+    Check("kernel", kernel.find_old_kernel, root=True),
+    Check("kernel", kernel.find_missing_features, root=True, watched=False),
+    Check("kernel", kernel.find_disabled_fastdp, router=True),
+    Check("kernel", kernel.find_read_only_sysctls, root=True, router=True),
+    Check("ports", ports.find_used_ports, root=True, watched=False),
     Check("forwarding", firewall.foreign_chains, root=True, kernel=True),
-    Check("firewall", firewall.firewalld, root=True, kernel=True),
-    Check("firewall", firewall.input_dropped, root=True, kernel=True),
+    Check("firewall", firewall.find_unzoned_bridge, root=True, kernel=True),
+    Check("firewall", firewall.find_dropped_dns, root=True, kernel=True),
     Check("firewall", firewall.input_filtered, root=True, router=True),
-    Check("firewall", firewall.mesh_ports, root=True, router=True),
+    Check("firewall", firewall.find_closed_mesh_ports, root=True, router=True),
     Check("firewall", firewall.find_shared_bridges, router=True),
     Check("routes", routing.detours, kernel=True),
     Check("routes", routing.forwarding_off, router=True),
-    Check("routes", leftovers.routes, kernel=True),
-    Check("routes", inet6.way_out, router=True),
-    Check("leftovers", leftovers.networks, root=True, kernel=True),
-    Check("bridge", bridge.missing, router=True),
-    Check("bridge", bridge.disturbed, router=True),
-    Check("bridge", bridge.left_over, router=True),
-    Check("mtu", mtu.bridge, router=True),
-    Check("mtu", mtu.narrow_links, router=True),
-    Check("mtu", inet6.prefix, router=True),
-    Check("clock", mesh.clocks, router=True),
-    Check("names", mesh.name_collisions, router=True),
-    Check("names", mesh.namesakes, router=True),
-    Check("names", mesh.nicknames, router=True),
-    Check("names", mesh.upstream_servers, router=True),
-    Check("names", mesh.name_service, router=True),
-    Check("connections", mesh.connections, router=True),
-    Check("connections", http.refused, router=True),
-    Check("connections", containers.foreign_frames, router=True),
-    Check("connections", containers.many_addresses, router=True),
+    Check("routes", leftovers.find_overlapping_routes, kernel=True),
+    Check("routes", inet6.find_missing_egress, router=True),
+    Check("leftovers", leftovers.find_other_networks, root=True, kernel=True),
+    Check("bridge", bridge.find_missing_objects, router=True),
+    Check("bridge", bridge.find_interference, router=True),
+    Check("bridge", bridge.find_inherited_addresses, router=True),
+    Check("mtu", mtu.find_oversized_bridge, router=True),
+    Check("mtu", mtu.find_narrow_links, router=True),
+    Check("mtu", inet6.find_unusable_prefix, router=True),
+    Check("clock", mesh.find_clock_skew, router=True),
+    Check("names", mesh.find_collision_errors, router=True),
+    Check("names", mesh.find_name_collisions, router=True),
+    Check("names", mesh.find_duplicate_nicknames, router=True),
+    Check("names", mesh.find_missing_upstream, router=True),
+    Check("names", mesh.find_dns_problems, router=True),
+    Check("connections", mesh.find_failed_connections, router=True),
+    Check("connections", http.find_refused_requests, router=True),
+    Check("connections", containers.find_spoofed_datagrams, router=True),
+    Check("connections", containers.find_mac_flooding, router=True),
     Check("pods", containers.forged_sources, router=True),
-    Check("pods", containers.mesh_ports, router=True),
-    Check("settings", mesh.remarks, router=True),
-    Check("connections", mesh.guards, router=True),
-    Check("agreement", mesh.one_sided_links, router=True),
-    Check("agreement", mesh.differences, router=True),
-    Check("ring", mesh.ring, router=True),
+    Check("pods", containers.find_mesh_port_drops, router=True),
+    Check("settings", mesh.find_suspect_settings, router=True),
+    Check("connections", mesh.find_refusals, router=True),
+    Check("agreement", mesh.find_one_sided_links, router=True),
+    Check("agreement", mesh.find_diverged_peers, router=True),
+    Check("ring", mesh.find_ring_problems, router=True),
     Check("ring", mesh.duplicate_addresses, router=True),
     Check("pods", cni.configurations),
-    Check("cluster", cluster.not_followed, router=True),
-    Check("policy", policy.not_enforced),
+    Check("cluster", cluster.find_failed_watch, router=True),
+    Check("policy", policy.find_unenforced_policy),
     Check("docker", docker.plugin, router=True),
-    Check("docker", docker.unit_order, router=True),
-    Check("docker", docker.networks, router=True),
-    Check("docker", docker.live_restore, router=True, root=True, watched=False),
+    Check("docker", docker.find_wrong_unit_order, router=True),
+    Check("docker", docker.find_overlapping_pools, router=True),
+    Check("docker", docker.find_missing_live_restore, router=True, root=True, watched=False),
     Check("state", tasks.find_failed_tasks, router=True),
-    Check("state", state.files),
-    Check("state", state.old_devices, router=True, kernel=True),
-    Check("state", mesh.lost_state, router=True),
-    Check("state", mesh.orphans, router=True),
-    Check("state", inet6.only_ipv4, router=True, root=True, watched=False),
+    Check("state", state.find_disk_problems),
+    Check("state", state.find_weave_net_devices, router=True, kernel=True),
+    Check("state", mesh.find_lost_state, router=True),
+    Check("state", mesh.find_orphaned_addresses, router=True),
+    Check("state", inet6.find_ipv4_only_containers, router=True, root=True, watched=False),
 )
 
 SUBJECTS = tuple(dict.fromkeys(check.subject for check in CHECKS))

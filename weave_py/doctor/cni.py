@@ -1,4 +1,4 @@
-"""Checks of CNI: whether runtimes use our plugin, on a node where `weave setup-cni` was run."""
+"""Checks whether container runtimes use our CNI plugin, on a node where `weave setup-cni` was run."""
 
 import os
 from collections.abc import Iterator
@@ -9,21 +9,21 @@ from weave_py.cni.install import CONFIGURATION
 from weave_py.doctor.check import Host
 from weave_py.doctor.finding import Finding, error
 
-# The router's container may only read the node's configurations; the init container writes them.
+# The router's container can only read the node's CNI configurations; the init container writes them.
 _ON_KUBERNETES = "kubectl -n kube-system set env daemonset/weave-net -c weave-init WEAVE_CNI_REPLACE=1"
 
 
 def configurations(host: Host) -> Iterator[Finding]:
     """Configurations of other networks that a runtime prefers to ours, and runtimes that look for plugins elsewhere."""
-    found = [place for place in places(host.files) if (place.configurations / CONFIGURATION).exists()]
-    for directory in dict.fromkeys(place.configurations for place in found):
+    installed = [location for location in places(host.files) if (location.configurations / CONFIGURATION).exists()]
+    for directory in dict.fromkeys(location.configurations for location in installed):
         for path in others.before(directory, CONFIGURATION):
             yield error(
                 f"pods get {others.network(path)}: the runtime prefers {path} to {CONFIGURATION}",
                 "weave setup-cni --replace" if os.access(directory, os.W_OK) else _ON_KUBERNETES,
             )
-    for place in found:
-        if not (place.plugins / "weave-net").exists():
+    for location in installed:
+        if not (location.plugins / "weave-net").exists():
             yield error(
-                f"a container runtime looks for plugins in {place.plugins}, where ours is missing", "weave setup-cni"
+                f"a container runtime looks for plugins in {location.plugins}, where ours is missing", "weave setup-cni"
             )

@@ -5,7 +5,7 @@ import json
 from collections.abc import Iterator, Mapping
 from ipaddress import IPv4Network, ip_network
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from linux.errors import HostError
 from linux.netlink.links import exists, ports
@@ -14,19 +14,22 @@ from weave_py.doctor.check import Host
 from weave_py.doctor.finding import Finding, warning
 from weave_py.host.containers.docker_port import port_name
 
+if TYPE_CHECKING:
+    from weave_py.status.report_types import PluginReport
+
 _ENGINE = ("usr/bin/dockerd", "usr/sbin/dockerd", "usr/local/bin/dockerd")
 _BRIDGE = "docker0"
 _SETTINGS = "etc/docker/daemon.json"
 _UNIT_DIRECTORIES = ("etc/systemd/system", "usr/lib/systemd/system", "lib/systemd/system")
 _SERVICE, _SOCKET = "weave.service", "weave-docker.socket"
-# From this release on, the engine says for which container it requests an address.
+# From this release on, the engine names the container for which it requests an address.
 _NAMING_RELEASE = 29
 
 
 def plugin(host: Host) -> Iterator[Finding]:
     """An engine whose containers cannot use `--network weave`.
 
-    An installed package alone is no problem. Docker's bridge shows that an engine has run in this network namespace.
+    An installed package alone is not a problem: Docker's bridge shows that an engine has run in this network namespace.
     """
     if "Plugin" not in host.said and any((host.files / path).exists() for path in _ENGINE) and exists(_BRIDGE):
         yield warning(
@@ -34,23 +37,24 @@ def plugin(host: Host) -> Iterator[Finding]:
             "start the router with --plugin if containers use 'docker run --network weave'",
             key="docker-plugin",
         )
-    yield from _check_plugin_networks(host.said.get("Plugin") or {})
+    if "Plugin" in host.said:
+        yield from _check_plugin_networks(host.said["Plugin"])
 
 
-def _check_plugin_networks(served: Mapping[str, Any]) -> Iterator[Finding]:
-    if refusal := served.get("NetworkRefusal"):
+def _check_plugin_networks(section: "PluginReport") -> Iterator[Finding]:
+    if refusal := section.get("NetworkRefusal"):
         yield warning(
             f"the router cannot create Docker's network weave: {refusal}",
             "correct what the engine reports; the router tries again twice a minute",
             key="docker-network",
         )
-    if served.get("NetworkLacksIPv6"):
+    if section.get("NetworkLacksIPv6"):
         yield warning(
             "Docker's network weave has no IPv6: it was created before the router knew the prefix",
             "remove its containers, then: docker network rm weave; the router creates it again with IPv6",
             key="docker-network-ipv6",
         )
-    for name in served.get("NetworksOfOtherDrivers") or ():
+    for name in section.get("NetworksOfOtherDrivers") or ():
         yield warning(
             f"Docker's network {name} has the mesh's IPAM driver and another network driver: "
             "the router frees its containers' addresses, and allocates them again",
@@ -59,14 +63,18 @@ def _check_plugin_networks(served: Mapping[str, Any]) -> Iterator[Finding]:
         )
 
 
-def unit_order(host: Host) -> Iterator[Finding]:
-    """systemd units in an order in which the engine starts before the plugin's sockets exist.
+def find_wrong_unit_order(host: Host) -> Iterator[Finding]:
+    """systemd units that start the engine before the plugin's sockets exist.
 
-    After a reboot, it would then not start the mesh's containers.
+    After a reboot, the engine would then fail to start the mesh's containers.
     """
     directories = [host.files / name for name in _UNIT_DIRECTORIES]
-    service = next((each / _SERVICE for each in directories if (each / _SERVICE).is_file()), None)
-    if "Plugin" not in host.said or service is None or any((each / _SOCKET).is_file() for each in directories):
+    service = next((directory / _SERVICE for directory in directories if (directory / _SERVICE).is_file()), None)
+    if (
+        "Plugin" not in host.said
+        or service is None
+        or any((directory / _SOCKET).is_file() for directory in directories)
+    ):
         return
     text = service.read_text(encoding="utf-8", errors="backslashreplace")
     if any(
@@ -79,28 +87,28 @@ def unit_order(host: Host) -> Iterator[Finding]:
         )
 
 
-def networks(host: Host) -> Iterator[Finding]:
+def find_overlapping_pools(host: Host) -> Iterator[Finding]:
     """Address pools in Docker's settings that overlap the mesh's range."""
     ipam = host.said.get("IPAM")
     if not ipam:
         return
-    range_ = IPv4Network(ipam["Range"])
-    for name, pool in _pools(host.files / _SETTINGS):
-        if pool.overlaps(range_):
+    mesh_range = IPv4Network(ipam["Range"])
+    for name, pool in _read_pools(host.files / _SETTINGS):
+        if pool.overlaps(mesh_range):
             yield warning(
-                f"Docker makes networks from {pool} ({name} in /{_SETTINGS}), which overlaps the mesh's {range_}",
-                f"give Docker other networks there, and restart it; the mesh's range is --ipalloc-range {range_}",
+                f"Docker creates networks from {pool} ({name} in /{_SETTINGS}), which overlaps the mesh's {mesh_range}",
+                f"configure other networks there, and restart Docker; the mesh's range is --ipalloc-range {mesh_range}",
                 key=f"docker-pool {pool}",
             )
 
 
-def live_restore(host: Host) -> Iterator[Finding]:
-    """An engine at whose restart the mesh's containers may get other addresses."""
-    served = host.said.get("Plugin") or {}
-    path = served.get("EngineAnswers") and served.get("EngineSocket")
+def find_missing_live_restore(host: Host) -> Iterator[Finding]:
+    """An engine whose restart may change the addresses of the mesh's containers."""
+    section = host.said.get("Plugin")
+    path = section["EngineSocket"] if section and section.get("EngineAnswers") else ""
     if not path or not any(port.name.startswith(port_name("")) for port in ports(host.bridge)):
         return
-    info = asyncio.run(_engine_info(path))
+    info = asyncio.run(_query_engine(path))
     version = str(info.get("ServerVersion"))
     release = version.partition(".")[0]
     # An engine refuses live-restore in a Swarm.
@@ -108,12 +116,12 @@ def live_restore(host: Host) -> Iterator[Finding]:
     if release.isdecimal() and int(release) < _NAMING_RELEASE and not (info.get("LiveRestoreEnabled") or in_swarm):
         yield warning(
             f"Docker {version} runs without live-restore: when it restarts, containers may get other addresses",
-            f'write "live-restore": true into /{_SETTINGS}, then: systemctl reload docker',
+            f'add "live-restore": true to /{_SETTINGS}, then: systemctl reload docker',
             key="docker-live-restore",
         )
 
 
-async def _engine_info(path: str) -> Mapping[str, Any]:
+async def _query_engine(path: str) -> Mapping[str, Any]:
     """Raises HostError."""
     engine = Engine(path)
     try:
@@ -123,8 +131,8 @@ async def _engine_info(path: str) -> Mapping[str, Any]:
         raise HostError(str(error)) from error
 
 
-def _pools(path: Path) -> Iterator[tuple[str, IPv4Network]]:
-    """The IPv4 networks in the engine's settings. Invalid ones are left out, since the engine refuses them itself."""
+def _read_pools(path: Path) -> Iterator[tuple[str, IPv4Network]]:
+    """The IPv4 networks in the engine's settings. Invalid ones are skipped, since the engine refuses them itself."""
     try:
         settings: Any = json.loads(path.read_text(encoding="utf-8-sig"))
     except (OSError, ValueError):
@@ -132,8 +140,8 @@ def _pools(path: Path) -> Iterator[tuple[str, IPv4Network]]:
     if not isinstance(settings, Mapping):
         return
     pools = settings.get("default-address-pools")
-    named = [("default-address-pools", each.get("base")) for each in pools or () if isinstance(each, Mapping)]
-    for name, text in [("bip", settings.get("bip")), *named]:
+    bases = [("default-address-pools", pool.get("base")) for pool in pools or () if isinstance(pool, Mapping)]
+    for name, text in [("bip", settings.get("bip")), *bases]:
         try:
             network = ip_network(str(text), strict=False)
         except ValueError:

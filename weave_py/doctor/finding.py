@@ -1,4 +1,4 @@
-"""One finding of `weave doctor`."""
+"""A finding of `weave doctor`: a problem with its remedy."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -6,12 +6,12 @@ from enum import StrEnum
 
 from mesh.base.text import legible
 
-# Findings quote names of interfaces, processes and files, which are any bytes. A remedy may list hundreds of routes.
+# Findings quote names of interfaces, processes and files, which may be any bytes. A remedy may list hundreds of routes.
 _MAX_CHARACTERS = 1 << 16
 
 
 class Severity(StrEnum):
-    """Error: something does not work. Warning: it will fail when needed, or costs more than necessary."""
+    """An error means that something does not work; a warning, that it will fail when needed or is inefficient."""
 
     ERROR = "error"
     WARNING = "warning"
@@ -19,10 +19,10 @@ class Severity(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """What is wrong, in one line with the value, and the remedy, if possible a single command.
+    """`what` states the problem in one line, with its values. `remedy` is a single command where possible.
 
-    `key` identifies the finding while figures in `what` change; by default `what` does. `fix` repairs it safely and
-    returns what it did; `weave doctor --fix` calls it as root. `check` is filled in from the table.
+    `key` identifies the finding while numbers in `what` change; it defaults to `what`. `fix` repairs the problem safely
+    and returns what it did; `weave doctor --fix` calls it as root. `check` is filled in from the table.
     """
 
     severity: Severity
@@ -34,10 +34,13 @@ class Finding:
 
 
 def error(what: str, remedy: str, *, key: str = "", fix: Callable[[], str] | None = None) -> Finding:
-    """A finding: something does not work."""
     return Finding(Severity.ERROR, legible(what, _MAX_CHARACTERS), legible(remedy, _MAX_CHARACTERS), key, fix)
 
 
 def warning(what: str, remedy: str, *, key: str = "", fix: Callable[[], str] | None = None) -> Finding:
-    """A finding: something will fail when needed, or costs more than necessary."""
     return Finding(Severity.WARNING, legible(what, _MAX_CHARACTERS), legible(remedy, _MAX_CHARACTERS), key, fix)
+
+
+def pluralize(count: int, noun: str) -> str:
+    """`1 container`, `2 containers`."""
+    return f"{count} {noun}{'' if count == 1 else 's'}"

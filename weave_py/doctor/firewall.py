@@ -1,6 +1,6 @@
-"""Checks of other programs' packet filters that drop traffic of containers.
+"""Checks of other programs' firewalls that drop the traffic of containers or peers.
 
-An accept rule in our table does not overrule theirs, so they must be configured.
+In nftables, an accept in our table does not override a drop in theirs, so their rules must be changed.
 """
 
 import subprocess
@@ -13,54 +13,55 @@ from linux.nft.ruleset import Family, Hook, Policy
 from linux.nft.wire import NftError
 from weave_py.doctor.check import Host
 from weave_py.doctor.finding import Finding, error, warning
+from weave_py.doctor.timing import TIMING
 from weave_py.host.firewall import foreign_filters
 from weave_py.host.firewall.forward_chain import obstacles
 from weave_py.host.firewall.rules import TABLE
 from weave_py.host.firewall.underlay_bridges import Reason
 
-_NAMES_PORT = 53
-_KEPT = "add the rule to /etc/nftables.conf as well"
+_DNS_PORT = 53
+_PERSIST = "add the rule to /etc/nftables.conf as well"
 
 
 def foreign_chains(host: Host) -> Iterator[Finding]:
-    """Forward chains that drop unknown packets."""
+    """Forward chains whose default is to drop."""
     try:
         lines = obstacles(host.bridge, (TABLE,))
     except NftError:
-        # Without nftables; the probe reports that.
+        # The kernel has no nftables, which the feature probe reports.
         return
     for line in lines:
         what, _, remedy = line.partition(": ")
-        fix = partial(_do, *remedy.split(" && ")) if remedy.startswith("nft ") else None
+        fix = partial(_run_commands, *remedy.split(" && ")) if remedy.startswith("nft ") else None
         yield warning(what, remedy, fix=fix)
 
 
 def find_shared_bridges(host: Host) -> Iterator[Finding]:
-    """Bridges that are open for their virtual machines, and so for their containers, too."""
-    for bridge in (host.said.get("Exposure") or {}).get("OpenBridges") or ():
+    """Bridges that are exempt from filtering for their virtual machines, and therefore for their containers too."""
+    for bridge in host.said.get("Exposure", {}).get("OpenBridges", ()):
         if bridge["Reason"] == Reason.VIRTUAL_MACHINE and bridge["HasContainers"]:
             yield warning(
                 f"containers on {bridge['Name']} reach the mesh's ports, since a virtual machine is on that bridge",
-                f"move the containers to another bridge; if you trust them, give --peer-bridges {bridge['Name']}",
+                f"move the containers to another bridge; if you trust them, use --peer-bridges {bridge['Name']}",
             )
 
 
-def firewalld(host: Host) -> Iterator[Finding]:
+def find_unzoned_bridge(host: Host) -> Iterator[Finding]:
     """firewalld rejects traffic of interfaces that are in no zone, also between containers of this host."""
     if "firewalld" not in readback.tables(Family.INET):
         return
     chains = [name for name in readback.chains("firewalld", Family.INET) if name.startswith("filter_INPUT")]
-    if any(_names(host.bridge, "firewalld", chain, Family.INET) for chain in chains):
+    if any(_matches_bridge(host.bridge, "firewalld", chain, Family.INET) for chain in chains):
         return
     add = f"--zone=trusted --add-interface={host.bridge}"
     yield error(
-        f"firewalld has {host.bridge} in no zone: containers reach neither each other nor this host's names",
+        f"firewalld has {host.bridge} in no zone: containers reach neither each other nor this host's DNS server",
         f"firewall-cmd {add} && firewall-cmd --permanent {add}",
-        fix=partial(_do, f"firewall-cmd {add}", f"firewall-cmd --permanent {add}"),
+        fix=partial(_run_commands, f"firewall-cmd {add}", f"firewall-cmd --permanent {add}"),
     )
 
 
-def input_dropped(host: Host) -> Iterator[Finding]:
+def find_dropped_dns(host: Host) -> Iterator[Finding]:
     """ufw, or rules of iptables, drop containers' DNS queries."""
     dropping = [
         chain for chain in readback.base_chains(Hook.INPUT)
@@ -69,85 +70,98 @@ def input_dropped(host: Host) -> Iterator[Finding]:
     if not dropping:
         return
     chains = [name for name in readback.chains("filter", Family.IP) if name == "INPUT" or name.endswith("-input")]
-    if any(_names(host.bridge, "filter", chain, Family.IP) for chain in chains):
+    if any(_matches_bridge(host.bridge, "filter", chain, Family.IP) for chain in chains):
         return
     if "ufw-user-input" in chains:
         command = f"ufw allow in on {host.bridge} to any port 53"
         yield error(
-            f"ufw drops containers' DNS queries to this host on {host.bridge}", command, fix=partial(_do, command)
+            f"ufw drops containers' DNS queries to this host on {host.bridge}",
+            command,
+            fix=partial(_run_commands, command),
         )
     else:
         commands = [f"iptables -I INPUT -i {host.bridge} -p {name} --dport 53 -j ACCEPT" for name in ("udp", "tcp")]
         yield error(
             f"chain ip filter INPUT drops containers' DNS queries to this host on {host.bridge}",
             " && ".join(commands),
-            fix=partial(_do, *commands),
+            fix=partial(_run_commands, *commands),
         )
 
 
 def input_filtered(host: Host) -> Iterator[Finding]:
-    """Chains that an administrator wrote, as in /etc/nftables.conf, drop what comes from containers or other hosts."""
-    rows = (host.said.get("Router") or {}).get("Connections") or ()
-    called = any(row["State"] == "established" and not row["Outbound"] for row in rows)
+    """Hand-written input chains, as in /etc/nftables.conf, that drop traffic from containers or other hosts."""
+    unproven = host.report is not None and not _has_inbound(host)
     for chain in foreign_filters.dropping(Hook.INPUT):
         name = foreign_filters.title(chain)
-        if host.said.get("DNS") and not foreign_filters.passes(chain, host.bridge, _NAMES_PORT):
+        if host.said.get("DNS") and not foreign_filters.passes(chain, host.bridge, _DNS_PORT):
             command = f"nft insert rule {name} iifname {host.bridge} meta l4proto {{ tcp, udp }} th dport 53 accept"
             yield error(
                 f"chain {name} drops containers' DNS queries to this host",
-                f"{_KEPT}: {command}",
-                fix=partial(_do, command),
+                f"{_PERSIST}: {command}",
+                fix=partial(_run_commands, command),
             )
-        if host.report is not None and not called and not foreign_filters.admits(chain, host.bridge, host.port):
+        if unproven and not foreign_filters.admits(chain, host.bridge, host.port):
             ports = (f"tcp dport {host.port}", f"udp dport {host.port}-{host.port + 1}")
             yield warning(
-                f"chain {name} keeps the routers of other hosts out: TCP port {host.port} is closed",
-                f"{_KEPT}: {' && '.join(f'nft insert rule {name} {port} accept' for port in ports)}",
+                f"chain {name} blocks the routers of other hosts: TCP port {host.port} is closed",
+                f"{_PERSIST}: {' && '.join(f'nft insert rule {name} {port} accept' for port in ports)}",
             )
 
 
-def mesh_ports(host: Host) -> Iterator[Finding]:
-    """firewalld or ufw refuse the routers of other hosts, as both do until they are configured."""
-    rows = (host.said.get("Router") or {}).get("Connections") or ()
-    if any(row["State"] == "established" and not row["Outbound"] for row in rows):
+def find_closed_mesh_ports(host: Host) -> Iterator[Finding]:
+    """firewalld or ufw block the routers of other hosts, as both do by default."""
+    if _has_inbound(host):
         return
-    what = f"keeps the routers of other hosts out: TCP port {host.port} is closed"
-    both = f"{host.port}{{}}{host.port + 1}/udp"
+    what = f"blocks the routers of other hosts: TCP port {host.port} is closed"
+    udp_ports = f"{host.port}{{}}{host.port + 1}/udp"
     if "firewalld" in readback.tables(Family.INET) and not _firewalld_admits(host):
-        add = f"--add-port={host.port}/tcp --add-port={both.format('-')}"
+        add = f"--add-port={host.port}/tcp --add-port={udp_ports.format('-')}"
         yield warning(f"firewalld {what}", f"firewall-cmd {add} && firewall-cmd --permanent {add}")
     rules = readback.rules("filter", "ufw-user-input", Family.IP)
-    if "ufw-user-input" in readback.chains("filter", Family.IP) and not any(_admits(host, rule) for rule in rules):
-        yield warning(f"ufw {what}", f"ufw allow {host.port}/tcp && ufw allow {both.format(':')}")
+    if "ufw-user-input" in readback.chains("filter", Family.IP) and not any(_rule_admits(host, rule) for rule in rules):
+        yield warning(f"ufw {what}", f"ufw allow {host.port}/tcp && ufw allow {udp_ports.format(':')}")
+
+
+def _has_inbound(host: Host) -> bool:
+    """Whether a peer has connected to this router, which proves that the mesh's port is open."""
+    rows = host.said.get("Router", {}).get("Connections") or ()
+    return any(row["State"] == "established" and not row["Outbound"] for row in rows)
 
 
 def _firewalld_admits(host: Host) -> bool:
-    """Whether a zone of another interface than the bridge accepts everything, or any zone the mesh's port."""
+    """Whether the zone of an interface other than the bridge accepts everything, or any zone the mesh's port."""
     for rule in readback.rules("firewalld", "filter_INPUT_ZONES"):
         if rule.verdict == "filter_IN_trusted" and f"in {host.bridge}" not in rule.interfaces:
             return True
     chains = [
         name for name in readback.chains("firewalld") if name.startswith("filter_IN_") and name.endswith("_allow")
     ]
-    return any(_admits(host, rule) for chain in chains for rule in readback.rules("firewalld", chain))
+    return any(_rule_admits(host, rule) for chain in chains for rule in readback.rules("firewalld", chain))
 
 
-def _admits(host: Host, rule: readback.Rule) -> bool:
+def _rule_admits(host: Host, rule: readback.Rule) -> bool:
     """Whether a rule accepts the mesh's port, or all packets of a source."""
     everything = rule.expressions[:1] == ("payload",) and "match" not in rule.expressions and not rule.port
     return rule.port == host.port or (everything and rule.verdict == "accept" and not rule.interfaces)
 
 
-def _names(bridge: str, table: str, chain: str, family: Family) -> bool:
+def _matches_bridge(bridge: str, table: str, chain: str, family: Family) -> bool:
     """Whether a rule of the chain matches packets from the bridge."""
     return any(f"in {bridge}" in rule.interfaces for rule in readback.rules(table, chain, family))
 
 
-def _do(*commands: str) -> str:
-    """Run commands without a shell; returns them. Raises HostError with the first one's error text."""
+def _run_commands(*commands: str) -> str:
+    """Run commands without a shell, and return them as one line. Raises HostError for the first that fails."""
     for command in commands:
         try:
-            subprocess.run(command.split(), capture_output=True, text=True, errors="replace", timeout=60, check=True)
+            subprocess.run(
+                command.split(),
+                capture_output=True,
+                text=True,
+                errors="replace",
+                timeout=TIMING.fix_timeout,
+                check=True,
+            )
         except subprocess.CalledProcessError as error:
             raise HostError(f"{command}: {error.stderr.strip() or error.stdout.strip()}") from error
         except (OSError, subprocess.SubprocessError) as error:

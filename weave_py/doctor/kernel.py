@@ -9,10 +9,10 @@ from pathlib import Path
 
 from weave_py.doctor.check import Host
 from weave_py.doctor.finding import Finding, Severity, error, warning
+from weave_py.doctor.timing import TIMING
 
-_OLDEST = (5, 4)
-_A_SETTING = Path("/proc/sys/net/ipv4/ip_forward")
-_PROBE_LIMIT_S = 20.0
+_MIN_VERSION = (5, 4)
+_SAMPLE_SYSCTL = Path("/proc/sys/net/ipv4/ip_forward")
 _FEATURES = {
     "tun": (Severity.ERROR, "load the module: modprobe tun"),
     "bridge": (Severity.ERROR, "load the module: modprobe bridge"),
@@ -22,22 +22,24 @@ _FEATURES = {
 }
 
 
-def version(host: Host, release: str = "") -> Iterator[Finding]:
-    """The kernel is too old."""
+def find_old_kernel(host: Host, release: str = "") -> Iterator[Finding]:
+    """The kernel is older than the router supports."""
     major, minor = (release or os.uname().release).split(".")[:2]
-    have = int(major), int("".join(digit for digit in minor if digit.isdigit()) or 0)
-    if have < _OLDEST:
-        yield error(f"the kernel is {major}.{have[1]}", f"run {'.'.join(map(str, _OLDEST))} or later")
+    version = int(major), int("".join(digit for digit in minor if digit.isdigit()) or 0)
+    if version < _MIN_VERSION:
+        yield error(
+            f"the kernel is {major}.{version[1]}", f"upgrade to Linux {'.'.join(map(str, _MIN_VERSION))} or later"
+        )
 
 
-def features(host: Host) -> Iterator[Finding]:
+def find_missing_features(host: Host) -> Iterator[Finding]:
     """Devices and tables that this kernel cannot create."""
-    yield from lacking(_probe())
+    yield from describe_missing_features(_probe_features())
 
 
-def without_fastdp(host: Host) -> Iterator[Finding]:
-    """The kernel does not carry frames although it should."""
-    problem = (host.said.get("Router") or {}).get("FastdpProblem")
+def find_disabled_fastdp(host: Host) -> Iterator[Finding]:
+    """fastdp is enabled, but cannot run on this kernel."""
+    problem = host.said.get("Router", {}).get("FastdpProblem")
     if problem:
         remedy = (
             "load the modules for encryption: modprobe -a esp4 gcm seqiv xfrm_user; then restart the router"
@@ -47,33 +49,33 @@ def without_fastdp(host: Host) -> Iterator[Finding]:
         yield warning(f"frames use sleeve, which costs CPU time: {problem}", f"{remedy}; or start it with --no-fastdp")
 
 
-def settings_kept(host: Host, setting: Path = _A_SETTING) -> Iterator[Finding]:
-    """Something, such as AppArmor, forbids this process to change settings of interfaces."""
+def find_read_only_sysctls(host: Host, setting: Path = _SAMPLE_SYSCTL) -> Iterator[Finding]:
+    """Something, such as AppArmor, forbids this process to write the sysctls of interfaces."""
     try:
         setting.open("r+").close()
-    except OSError as trouble:
+    except OSError as failure:
         yield warning(
-            f"/proc/sys cannot be written ({(trouble.strerror or '').lower()}): interfaces keep the kernel's settings",
-            "on Kubernetes, for the container weave: appArmorProfile: {type: Unconfined}, or else privileged: true",
+            f"/proc/sys cannot be written ({(failure.strerror or '').lower()}): interfaces keep the kernel's settings",
+            "on Kubernetes, set appArmorProfile: {type: Unconfined} or privileged: true for the container weave",
         )
 
 
-def lacking(reasons: Mapping[str, str]) -> Iterator[Finding]:
+def describe_missing_features(reasons: Mapping[str, str]) -> Iterator[Finding]:
     """A finding for each missing feature, with the reason."""
     for feature, reason in reasons.items():
         severity, remedy = _FEATURES[feature]
         yield Finding(severity, f"this kernel does not support {feature}: {reason}", remedy)
 
 
-def _probe() -> dict[str, str]:
-    """The missing features with their reasons, tried by a program in a network namespace of its own."""
+def _probe_features() -> dict[str, str]:
+    """Find the missing features and their reasons, by running `probe` in its own network namespace."""
     command = ["unshare", "--net", sys.executable, "-P", "-m", "weave_py.doctor.probe"]
     try:
-        done = subprocess.run(
-            command, capture_output=True, encoding="utf-8", errors="replace", timeout=_PROBE_LIMIT_S, check=True
+        process = subprocess.run(
+            command, capture_output=True, encoding="utf-8", errors="replace", timeout=TIMING.probe_timeout, check=True
         )
-        found: dict[str, str] = json.loads(done.stdout)
+        reasons: dict[str, str] = json.loads(process.stdout)
     except (OSError, subprocess.SubprocessError, ValueError):
-        # Probably a container without the rights to try anything; the router's log names what it lacks.
+        # This is probably a container without the capabilities to probe; the router's log shows what it lacks.
         return {}
-    return found
+    return reasons

@@ -1,7 +1,7 @@
-"""Checks for devices, routes, packet rules and BPF programs that a removed container network left on the host.
+"""Checks for devices, routes, firewall rules and eBPF programs that a removed container network left on the host.
 
-Most of it is harmless until, for example, a bridge has an address of our range, or a filter drops packets of unknown
-networks. The remedies are those of docs/coming-from-other-networks.md.
+Most leftovers are harmless until, for example, a bridge has an address of our range, or a filter drops packets of
+unknown networks. The remedies are those of docs/coming-from-other-networks.md.
 """
 
 import contextlib
@@ -27,10 +27,10 @@ _TABLES = ("filter", "nat", "mangle", "raw")
 
 
 @dataclass(frozen=True, slots=True)
-class Network:
-    """How to recognise a network: patterns for its devices, chains and nftables tables, and the name of its program.
+class OtherNetwork:
+    """How to recognise another network: patterns for its devices, chains and nftables tables, and its agent's name.
 
-    `programs`: the directory that keeps its BPF programs in force. Removing it detaches them.
+    `programs` is the directory in which its eBPF programs are pinned. Removing it detaches them.
     """
 
     name: str
@@ -42,11 +42,11 @@ class Network:
 
 
 NETWORKS = (
-    Network("flannel", ("flannel.*", "flannel-v6.*", "cni0"), "FLANNEL-*", "flanneld", "flannel-ipv[46]"),
-    Network(
+    OtherNetwork("flannel", ("flannel.*", "flannel-v6.*", "cni0"), "FLANNEL-*", "flanneld", "flannel-ipv[46]"),
+    OtherNetwork(
         "Calico", ("vxlan.calico", "vxlan-v6.calico", "wireguard.cali", "cali*"), "cali-*", "calico-node", "calico"
     ),
-    Network(
+    OtherNetwork(
         "Cilium",
         ("cilium_host", "cilium_vxlan", "cilium_geneve", "lxc_health"),
         "CILIUM_*",
@@ -56,52 +56,52 @@ NETWORKS = (
 )
 
 
-def networks(host: Host) -> Iterator[Finding]:
-    """Remains of other networks whose program does not run."""
-    devices, chains, tables = [link.name for link in links()], _chains(), _tables()
+def find_other_networks(host: Host) -> Iterator[Finding]:
+    """The leftovers of other networks whose agent is not running."""
+    devices, chains, tables = [link.name for link in links()], _list_chains(), _list_tables()
     for network in NETWORKS:
-        left, removal = [], []
-        if named := [name for name in devices if any(fnmatchcase(name, pattern) for pattern in network.devices)]:
-            left.append(f"devices {', '.join(named[:4])}{' and others' if len(named) > 4 else ''}")
-            removal += [f"ip link del {name}" for name in named]
+        leftovers, removal = [], []
+        if matches := [name for name in devices if any(fnmatchcase(name, pattern) for pattern in network.devices)]:
+            leftovers.append(f"devices {', '.join(matches[:4])}{' and others' if len(matches) > 4 else ''}")
+            removal += [f"ip link del {name}" for name in matches]
         if programs := {program for program, name in chains if fnmatchcase(name, network.chains)}:
-            left.append(f"chains {network.chains}")
-            word = network.chains.rstrip("*")
-            removal += [f"{program}-save | grep -v {word} | {program}-restore" for program in sorted(programs)]
+            leftovers.append(f"chains {network.chains}")
+            prefix = network.chains.rstrip("*")
+            removal += [f"{program}-save | grep -v {prefix} | {program}-restore" for program in sorted(programs)]
         for family, name in tables:
             if fnmatchcase(name, network.tables):
-                left.append(f"table {family} {name}")
+                leftovers.append(f"table {family} {name}")
                 removal.append(f"nft delete table {family} {name}")
         if network.programs and (host.files / network.programs).is_dir():
-            left.append("BPF programs")
+            leftovers.append("eBPF programs")
             removal.append(f"rm -r {host.files / network.programs}")
-        if left and not _runs(network.agent):
+        if leftovers and not _is_running(network.agent):
             yield warning(
-                f"{network.name} was installed here and left {' and '.join(left)}",
+                f"{network.name} was installed here and left {' and '.join(leftovers)}",
                 f"if they are not used ({_PAGE}): {' && '.join(removal)}",
                 key=network.name,
             )
 
 
-def _chains() -> set[tuple[str, str]]:
-    """(program, chain) of all chains of iptables: those in nftables, which `iptables` shows, and legacy ones."""
-    found = {(Path(program).name, chain) for program, _, chain in legacy_chains()}
+def _list_chains() -> set[tuple[str, str]]:
+    """List the program and the name of every iptables chain, of both the nftables and the legacy backend."""
+    chains = {(Path(program).name, chain) for program, _, chain in legacy_chains()}
     for table in _TABLES:
         # Without nftables, or without such a table, there are none.
         with contextlib.suppress(NftError):
-            found.update(("iptables", chain) for chain in readback.chains(table, Family.IP))
-    return found
+            chains.update(("iptables", chain) for chain in readback.chains(table, Family.IP))
+    return chains
 
 
-def _tables() -> list[tuple[str, str]]:
-    """(family, name) of all nftables tables of the IP families."""
+def _list_tables() -> list[tuple[str, str]]:
+    """List the family and the name of every nftables table for IPv4 or IPv6."""
     with contextlib.suppress(NftError):
         return [(family.name.lower(), name) for family in (Family.IP, Family.IP6) for name in readback.tables(family)]
     return []
 
 
-def _runs(program: str) -> bool:
-    """Whether a process with this name runs."""
+def _is_running(program: str) -> bool:
+    """Whether a process with this name is running."""
     for path in Path("/proc").glob("[0-9]*/comm"):
         with contextlib.suppress(OSError):
             # The kernel keeps the first fifteen characters.
@@ -110,13 +110,13 @@ def _runs(program: str) -> bool:
     return False
 
 
-def routes(host: Host) -> Iterator[Finding]:
+def find_overlapping_routes(host: Host) -> Iterator[Finding]:
     """Routes of other programs within our address range."""
-    range_ = str((host.said.get("IPAM") or {}).get("Range") or _DEFAULT_RANGE)
-    found = overlap(IPv4Interface(range_), host.bridge)
-    if found is None:
+    mesh_range = host.said.get("IPAM", {}).get("Range") or _DEFAULT_RANGE
+    conflict = overlap(IPv4Interface(mesh_range), host.bridge)
+    if conflict is None:
         return
     if host.report is None:
-        yield warning(f"{found}: 'weave launch' refuses its default range", found.remedy)
+        yield warning(f"{conflict}: 'weave launch' refuses its default range", conflict.remedy)
     else:
-        yield error(f"{found}: containers there are not reached from this host", found.removal)
+        yield error(f"{conflict}: this host cannot reach containers in that network", conflict.removal)

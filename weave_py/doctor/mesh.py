@@ -1,140 +1,144 @@
-"""Checks of the router's report: connections, clocks, peer names, differing state.
+"""The checks that read only the router's report: connections, clocks, peer names, consistency, IPAM and DNS.
 
-A report shows one moment of one router. Differences that may be changes on their way are left out if the report tells
-their age; otherwise they are warnings.
+A report is a snapshot of one router. A difference may be a change that is still propagating, so it is ignored while
+it is young, or is only a warning if the report does not give its age.
 """
 
 from collections import Counter
 from collections.abc import Iterator
-from typing import Any
+from typing import TYPE_CHECKING
 
 from weave_py.doctor.check import Host
-from weave_py.doctor.finding import Finding, Severity, error, warning
+from weave_py.doctor.finding import Finding, Severity, error, pluralize, warning
 from weave_py.status.agreement import prefix_text
 
-# Clock differences in seconds: logs become hard to compare; Weave Net closes connections.
+if TYPE_CHECKING:
+    from weave_py.status.report_types import ConnectionReport
+
+# The clock skews at which logs become hard to compare, and at which Weave Net closes connections.
 _SKEW_S, _FATAL_SKEW_S = 5.0, 900.0
 
-# Errors of failed connections, with remedies.
+# Parts of the errors of failed connections, with their remedies.
 _REMEDIES = (
-    ("connection refused", "is the router running there, and is it the right port?"),
-    ("i/o timeout", "TCP 6783 is blocked on the way, or the host is down: open it on both hosts"),
-    ("no route to host", "the host is down, or its network cannot be reached from here"),
-    ("network is unreachable", "this host has no route there"),
-    ("no such host", "the name is not known to this host's resolver: correct it, or give an address"),
-    ("Unable to decrypt TCP msg", "the passwords differ: give both the same"),
+    ("connection refused", "check that the router is running there, and that the port is right"),
+    ("i/o timeout", "TCP 6783 is blocked, or the host is down: open the port on both hosts"),
+    ("no route to host", "the host is down, or its network is unreachable from here"),
+    ("network is unreachable", "this host has no route to that address"),
+    ("no such host", "this host cannot resolve the name: correct it, or use an IP address"),
+    ("Unable to decrypt TCP msg", "the passwords differ: give both the same password"),
     ("no password specificed", "give this router the password that the peer has"),
     ("password specificed, but peer requested", "give the peer the password, or start this router without it"),
-    ("peer names collision", "two hosts have the same name: give one of them a --name, or another machine id"),
-    ("no working forwarders", "UDP 6783 is blocked between the hosts: open it on both"),
+    ("peer names collision", "two hosts have the same peer name: give one of them a --name, or another machine ID"),
+    ("no working forwarders", "UDP 6783 is blocked between the hosts: open the port on both"),
     ("Connection limit reached", "raise --conn-limit on the peer, or use --mesh-degree"),
     ("Incompatible IP allocation ranges", "launch all hosts with the same --ipalloc-range"),
-    ("seeded by different peers", "two clusters met: 'weave reset' the hosts of one of them, and launch them again"),
+    ("seeded by different peers", "two separate clusters are connected: 'weave reset' and relaunch the hosts of one"),
     ("Found unknown remote name", "a host changed its name: 'weave forget' the address, and 'weave connect' it again"),
     ("clock skew", "correct the clocks: run chrony or systemd-timesyncd on all hosts"),
 )
-_UNHELPED = "see the log of the router at the other end"
-# Errors that are normal between these routers.
+_DEFAULT_REMEDY = "see the log of the router at the other end"
+# Errors that occur in normal operation.
 _HARMLESS = ("cannot connect to ourself",)
 _FAILED = ("failed", "retrying")
-_GUARDS = (
+# The mesh's refusal counters that call for action, with their meanings and remedies.
+_REFUSALS = (
     (
         "versions-lowered",
-        "something between this host and a peer changes the routers' messages",
-        "check proxies and other devices between them, and consider an intruder",
+        "a protocol downgrade was detected: something between this host and a peer alters the handshake",
+        "check proxies and other devices between them, and consider a man-in-the-middle attack",
     ),
     (
         "callers-replaced",
-        "silent connections used up the limit for new peers on the mesh's port",
-        "the log names their addresses: let only peers reach TCP 6783",
+        "idle connections to the mesh's port exhausted the limit of pending handshakes",
+        "the log has their addresses: allow only peers to reach TCP 6783",
     ),
     (
         "calls-refused",
-        "an address connects to the mesh's port more often than peers do",
-        "the log names it: let only peers reach TCP 6783",
+        "an address exceeded the rate limit for connections to the mesh's port",
+        "the log has the address: allow only peers to reach TCP 6783",
     ),
     (
         "peers-refused",
         "gossip contains more peers than a mesh can have",
-        "a peer sends wrong data: find it in 'weave status peers', and change the password without it",
+        "a peer sends invalid data: find it in 'weave status peers', and change the password to exclude it",
     ),
     (
         "views-refused",
-        "nodes report more of themselves than a mesh can have",
-        "a peer sends wrong data: find it in 'weave status mesh', and change the password without it",
+        "nodes report more state than the mesh monitor can hold",
+        "a peer sends invalid data: find it in 'weave status mesh', and change the password to exclude it",
     ),
     (
         "messages-refused",
         "a peer sent messages that are malformed or too large, and was disconnected",
-        "the log names it: upgrade it, or consider an intruder there",
+        "the log has its name: upgrade it, or check whether it is compromised",
     ),
     (
         "slow-peers",
         "a peer did not read what this router sent, and was disconnected",
-        "the log names it: look at that host's load, and at the network between",
+        "the log has its name: check the load of that host, and the network between the hosts",
     ),
 )
 _COLLISION = "peer names collision"
 
 
-def connections(host: Host) -> Iterator[Finding]:
-    """Unreachable peers."""
-    for row in _rows(host):
+def find_failed_connections(host: Host) -> Iterator[Finding]:
+    """Connections that have failed, or carry no frames yet."""
+    for row in _list_connections(host):
         info = str(row["Info"])
         if row["State"] in _FAILED and not any(text in info for text in (*_HARMLESS, _COLLISION)):
-            yield _failed(row["Address"], info)
+            yield _describe_failure(row["Address"], info)
         elif row["State"] == "pending":
             yield warning(
                 f"the connection to {row['Address']} ({info.split()[-1]}) carries no frames yet",
-                "if it stays so for a minute, UDP 6783 is blocked between the hosts: open it on both",
+                "if this lasts for a minute, UDP 6783 is blocked between the hosts: open the port on both",
             )
 
 
-def remarks(host: Host) -> Iterator[Finding]:
+def find_suspect_settings(host: Host) -> Iterator[Finding]:
     """Settings that are valid but probably a mistake."""
     for remark in host.said.get("Remarks") or ():
-        yield warning(remark, "write it again without that, on all hosts: printf %s 'PASSWORD' > FILE")
+        yield warning(remark, "rewrite the password without it, on all hosts: printf %s 'PASSWORD' > FILE")
 
 
-def name_collisions(host: Host) -> Iterator[Finding]:
-    """Peers with the same name."""
-    for row in _rows(host):
+def find_collision_errors(host: Host) -> Iterator[Finding]:
+    """Connections that failed because both ends have the same peer name."""
+    for row in _list_connections(host):
         if row["State"] in _FAILED and _COLLISION in row["Info"]:
-            yield _failed(row["Address"], row["Info"])
+            yield _describe_failure(row["Address"], row["Info"])
 
 
-def namesakes(host: Host) -> Iterator[Finding]:
-    """Two hosts with one peer name, as seen by a peer of both, or as this host was told."""
+def find_name_collisions(host: Host) -> Iterator[Finding]:
+    """Two hosts with one peer name, as a peer of both sees them, or as a peer reported it to this host."""
     router = host.said["Router"]
     for row in router.get("Namesakes") or ():
         name, hosts = row["Name"], " and ".join(row["Addresses"])
         ours = name == router["Name"]
-        what = f"{hosts} has the peer name of this host, {name}" if ours else f"{hosts} are both {name}"
-        yield error(what, _remedy(_COLLISION), key=f"namesake {name}")
+        what = f"{hosts} has the peer name of this host, {name}" if ours else f"{hosts} both have the peer name {name}"
+        yield error(what, _find_remedy(_COLLISION), key=f"namesake {name}")
 
 
-def guards(host: Host) -> Iterator[Finding]:
-    """Refused calls and data of which an operator should know."""
+def find_refusals(host: Host) -> Iterator[Finding]:
+    """Refused connections and messages that an operator should know about."""
     counts = host.said["Router"].get("Guards") or {}
-    for guard, what, remedy in _GUARDS:
-        if counts.get(guard):
-            yield warning(f"{what} ({counts[guard]} times)", remedy, key=f"guard {guard}")
+    for counter, what, remedy in _REFUSALS:
+        if count := counts.get(counter):
+            yield warning(f"{what} ({pluralize(count, 'time')})", remedy, key=f"guard {counter}")
 
 
-def _remedy(info: str) -> str:
-    return next((remedy for text, remedy in _REMEDIES if text in info), _UNHELPED)
+def _find_remedy(info: str) -> str:
+    return next((remedy for text, remedy in _REMEDIES if text in info), _DEFAULT_REMEDY)
 
 
-def _failed(address: str, info: str) -> Finding:
-    remedy = _remedy(info)
+def _describe_failure(address: str, info: str) -> Finding:
+    remedy = _find_remedy(info)
     return error(f"no connection to {address}: {info.partition(', retry: ')[0]}", remedy, key=f"connection {address}")
 
 
-def _rows(host: Host) -> list[Any]:
+def _list_connections(host: Host) -> "list[ConnectionReport]":
     return host.said["Router"]["Connections"] or []
 
 
-def one_sided_links(host: Host) -> Iterator[Finding]:
+def find_one_sided_links(host: Host) -> Iterator[Finding]:
     """Connections that only one end lists."""
     # A peer without a UID is known only from other peers' lists.
     peers = [peer for peer in host.said["Router"]["Peers"] or () if peer["UID"]]
@@ -145,11 +149,11 @@ def one_sided_links(host: Host) -> Iterator[Finding]:
             if name not in lists[other]:
                 yield warning(
                     f"{labels[name]} lists a connection to {labels[other]}, which does not list it",
-                    "if it stays so for a minute, look at 'weave status connections' on both",
+                    "if this lasts for a minute, compare 'weave status connections' on both hosts",
                 )
 
 
-def nicknames(host: Host) -> Iterator[Finding]:
+def find_duplicate_nicknames(host: Host) -> Iterator[Finding]:
     """Nicknames that several peers have."""
     peers = host.said["Router"]["Peers"] or ()
     for nickname, count in sorted(Counter(peer["NickName"] for peer in peers).items()):
@@ -157,55 +161,54 @@ def nicknames(host: Host) -> Iterator[Finding]:
             names = ", ".join(sorted(peer["Name"] for peer in peers if peer["NickName"] == nickname))
             yield warning(
                 f"{count} peers have the nickname {nickname}: {names}",
-                "give each host a --nickname of its own; until then use names, not nicknames, with 'weave rmpeer'",
+                "give each host its own --nickname; until then, use peer names with 'weave rmpeer'",
             )
 
 
-def clocks(host: Host) -> Iterator[Finding]:
-    """Clocks that are wrong."""
-    agreement, dns = host.said.get("Agreement") or {"Peers": ()}, host.said.get("DNS") or {}
-    skews = {peer["Name"]: peer["ClockSkew"] for peer in agreement["Peers"] if peer["ClockSkew"] is not None}
-    # Of routers that answer no query, only large differences are known.
-    skews = (dns.get("ClockSkews") or {}) | skews
-    labels = {peer["Name"]: f"{peer['Name']}({peer['NickName']})" for peer in agreement["Peers"]}
-    off = {name: skew for name, skew in skews.items() if abs(skew) > _SKEW_S}
-    # If most clocks differ in the same way, this host's is wrong.
+def find_clock_skew(host: Host) -> Iterator[Finding]:
+    """Clock skew between this host and its peers."""
+    peers = host.said.get("Agreement", {}).get("Peers", [])
+    skews: dict[str, float] = {peer["Name"]: peer["ClockSkew"] for peer in peers if peer["ClockSkew"] is not None}
+    # For routers that answer no query, DNS gossip reveals only large skews.
+    skews = {**(host.said.get("DNS", {}).get("ClockSkews") or {}), **skews}
+    labels = {peer["Name"]: f"{peer['Name']}({peer['NickName']})" for peer in peers}
+    skewed = {name: skew for name, skew in skews.items() if abs(skew) > _SKEW_S}
+    # If most clocks have the same skew, it is this host's clock that is wrong.
     median = sorted(skews.values())[len(skews) // 2] if skews else 0.0
     if (
         len(skews) > 1
         and abs(median) > _SKEW_S
-        and sum(abs(skew - median) <= _SKEW_S for skew in off.values()) > len(skews) / 2
+        and sum(abs(skew - median) <= _SKEW_S for skew in skewed.values()) > len(skews) / 2
     ):
-        yield _skewed("the clock of this host", -median)
-        off = {name: skew for name, skew in off.items() if abs(skew - median) > _SKEW_S}
-    for name, skew in sorted(off.items()):
-        yield _skewed(f"the clock of {labels.get(name, name)}", skew)
+        yield _describe_skew("the clock of this host", -median)
+        skewed = {name: skew for name, skew in skewed.items() if abs(skew - median) > _SKEW_S}
+    for name, skew in sorted(skewed.items()):
+        yield _describe_skew(f"the clock of {labels.get(name, name)}", skew)
 
 
-def _skewed(whose: str, seconds: float) -> Finding:
-    how = f"{abs(seconds):.0f} s {'ahead' if seconds > 0 else 'behind'}"
+def _describe_skew(clock: str, seconds: float) -> Finding:
+    offset = f"{abs(seconds):.0f} s {'ahead' if seconds > 0 else 'behind'}"
     fatal = abs(seconds) > _FATAL_SKEW_S
-    effect = "; its names are ignored, and Weave Net 2.8 routers close its connections" if fatal else ""
+    effect = "; its DNS records are ignored, and Weave Net 2.8 routers close its connections" if fatal else ""
     severity = Severity.ERROR if fatal else Severity.WARNING
-    return Finding(severity, f"{whose} is {how}{effect}", "run chrony or systemd-timesyncd there", key=whose)
+    return Finding(severity, f"{clock} is {offset}{effect}", "run chrony or systemd-timesyncd on that host", key=clock)
 
 
-def differences(host: Host) -> Iterator[Finding]:
-    """Peers whose replicated state has differed for longer than a change takes."""
+def find_diverged_peers(host: Host) -> Iterator[Finding]:
+    """Peers whose replicated state has not converged with ours."""
     remedies = {
-        "topology": "look at 'weave status connections' on both: changes of one do not reach the other",
-        "ring": "look at 'weave status ipam' and the log on both; they name a conflict and its remedy",
-        "names": "look at 'weave status dns' and at the clocks of both",
+        "topology": "compare 'weave status connections' on both hosts: updates of one do not reach the other",
+        "ring": "see 'weave status ipam' and the log on both hosts; they describe the conflict and its remedy",
+        "names": "compare 'weave status dns' and the clocks on both hosts",
         "prefix": "start all hosts with the same --ipalloc-range6 and --ip-families",
-        "bindings": "check 'weave status connections' on both: updates of some host do not reach one of them",
-        "view": "compare 'weave status mesh' on both: updates of some host do not reach one of them",
+        "bindings": "check 'weave status connections' on both hosts: updates of some host do not reach one of them",
+        "view": "compare 'weave status mesh' on both hosts: updates of some host do not reach one of them",
     }
-    for peer in (host.said.get("Agreement") or {"Peers": ()})["Peers"]:
+    for peer in host.said.get("Agreement", {}).get("Peers", ()):
         for difference in peer["Differs"]:
             if difference["Lasting"]:
                 subject, theirs, ours = difference["Subject"], difference["Theirs"], difference["Ours"]
-                state = "other bindings" if subject == "bindings" else f"another {subject}"
-                what = f"holds {state} since {difference['Since']}"
+                what = f"has disagreed about the {subject} since {difference['Since']}"
                 counts = f" ({theirs['Count']} entries, ours {ours['Count']})"
                 if subject == "prefix":
                     # For prefixes `Count` is 0 or 1.
@@ -218,15 +221,15 @@ def differences(host: Host) -> Iterator[Finding]:
 
 
 def duplicate_addresses(host: Host) -> Iterator[Finding]:
-    """IP and MAC addresses that several containers have had for longer than a move takes."""
-    for address, hosts in sorted(((host.said.get("Bindings") or {}).get("Duplicates") or {}).items()):
-        where = f"on {' and '.join(hosts)}" if len(hosts) > 1 else f"on {hosts[0]}"
+    """IP and MAC addresses that several containers have had for longer than a migration takes."""
+    for address, hosts in sorted(host.said.get("Bindings", {}).get("Duplicates", {}).items()):
+        where = f"on {' and '.join(hosts)}"
         yield error(
             f"several containers have the address {address}, {where}",
             "give all but one of them another address; 'weave ps' lists the containers of a host",
             key=f"duplicate {address}",
         )
-    for mac, hosts in sorted(((host.said.get("Bindings") or {}).get("DuplicateMACs") or {}).items()):
+    for mac, hosts in sorted(host.said.get("Bindings", {}).get("DuplicateMACs", {}).items()):
         yield error(
             f"several containers have the MAC address {mac}, on {' and '.join(hosts)}",
             "give all but one of them another MAC address; 'weave ps' lists the containers of a host",
@@ -234,86 +237,84 @@ def duplicate_addresses(host: Host) -> Iterator[Finding]:
         )
 
 
-def ring(host: Host) -> Iterator[Finding]:
-    """Addresses that no peer can give out."""
+def find_ring_problems(host: Host) -> Iterator[Finding]:
+    """Ranges of unreachable peers, disputed ranges, and requests that wait for an address."""
     ipam = host.said.get("IPAM")
     if ipam is None:
         return
-    entries = ipam["Entries"] or ()
-    away: dict[str, list[Any]] = {}
-    for entry in entries:
+    unreachable: Counter[tuple[str, str]] = Counter()
+    for entry in ipam["Entries"] or ():
         if not entry["IsKnownPeer"]:
-            away.setdefault(f"{entry['Peer']}({entry['Nickname']})", []).append(entry)
-    for label, theirs in sorted(away.items()):
-        part = 100 * sum(entry["Size"] for entry in theirs) / ipam["RangeNumIPs"]
+            unreachable[entry["Peer"], entry["Nickname"]] += entry["Size"]
+    for (peer, nickname), size in sorted(unreachable.items()):
         yield warning(
-            f"{part:.1f}% of the range belongs to {label}, which cannot be reached",
-            f"start it again; if it is gone for good, 'weave rmpeer {theirs[0]['Peer']}' on one host only",
-            key=f"unreachable {label}",
+            f"{size / ipam['RangeNumIPs']:.1%} of the range belongs to {peer}({nickname}), which cannot be reached",
+            f"start it again; if it has left permanently, run 'weave rmpeer {peer}' on one host only",
+            key=f"unreachable {peer}({nickname})",
         )
     for line in ipam.get("Disputes") or ():
         what, _, remedy = line.partition("; ")
         yield error(what, remedy)
     waiting = Counter(operation["Reason"] for operation in ipam.get("Waiting") or ())
     for reason, count in sorted(waiting.items()):
-        remedy = "resolve the reason; 'weave status ipam' shows the owners of addresses"
-        yield error(f"{count} requests for addresses wait: {reason}", remedy, key=f"waiting {reason}")
+        remedy = "remove the cause; 'weave status ipam' shows the owners of addresses"
+        yield error(f"{pluralize(count, 'address request')} blocked: {reason}", remedy, key=f"waiting {reason}")
 
 
-def orphans(host: Host) -> Iterator[Finding]:
-    """Owners of addresses that cannot be reached."""
-    found = (host.said.get("IPAM") or {}).get("Orphans") or ()
-    if found:
-        names = ", ".join(found[:4]) + (f" and {len(found) - 4} more" if len(found) > 4 else "")
+def find_orphaned_addresses(host: Host) -> Iterator[Finding]:
+    """Allocated addresses whose containers do not exist."""
+    idents = host.said.get("IPAM", {}).get("Orphans")
+    if idents:
+        names = ", ".join(idents[:4]) + (f" and {len(idents) - 4} more" if len(idents) > 4 else "")
         yield warning(
-            f"{len(found)} hold addresses, but no such containers are on this host: {names}",
+            f"these IDs hold addresses, but no such containers are on this host: {names}",
             "if they no longer exist, free their addresses: curl -X DELETE 127.0.0.1:6784/ip/ID",
             key="orphans",
         )
 
 
-def upstream_servers(host: Host) -> Iterator[Finding]:
-    """No upstream server for names outside the domain."""
+def find_missing_upstream(host: Host) -> Iterator[Finding]:
+    """DNS has no upstream server for names outside the domain."""
     dns = host.said.get("DNS")
     if dns is None or dns.get("Error"):
-        # Without the name service no servers are read.
+        # A DNS service that did not start has not read its upstream servers.
         return
-    # On another port a DNS server asks, not containers, and that server knows other names itself.
+    # On any other port, the client is a DNS server rather than containers, and it resolves other names itself.
     if not dns["Upstream"] and str(dns.get("Address") or ":53").endswith(":53"):
         yield warning(
             "there is no upstream name server: containers resolve only names of the overlay",
-            "launch with --resolv-conf FILE, which names another server than the router, or with --dns-upstream",
+            "launch with --dns-upstream, or with a --resolv-conf FILE that lists a server other than this router",
         )
 
 
-def name_service(host: Host) -> Iterator[Finding]:
-    """Refused or unanswered DNS queries."""
-    dns = host.said.get("DNS") or {}
-    if dns.get("Error"):
-        what, _, remedy = dns["Error"].partition("; ")
+def find_dns_problems(host: Host) -> Iterator[Finding]:
+    """A DNS server that did not start, refused clients and records, and clients that exceed the rate limit."""
+    dns = host.said.get("DNS")
+    if dns is None:
+        return
+    if problem := dns.get("Error"):
+        what, _, remedy = problem.partition("; ")
         yield error(what, f"{remedy}; 'ss -lnp sport = 53' shows it")
-    strangers = dns.get("RefusedClients")
-    if strangers:
+    if clients := dns.get("RefusedClients"):
         yield warning(
-            f"{', '.join(strangers)} asked for names, but belongs to no network of this host's containers",
-            "to permit it, launch with --dns-clients NETWORK; else block port 53 for them",
+            f"DNS queries from {', '.join(clients)} were refused: they are outside the container networks",
+            "to allow them, launch with --dns-clients NETWORK; otherwise block port 53 for these clients",
         )
-    if refused := (dns.get("Counts") or {}).get("names-refused"):
+    if refused := dns.get("Counts", {}).get("names-refused"):
         yield warning(
-            f"{refused} names of peers were refused: there are too many, or they are not text",
-            "'weave status dns' shows which host registers so many",
+            f"refused {pluralize(refused, 'DNS record')} of peers: there are too many, or they are not valid text",
+            "'weave status dns' shows which host registers them",
             key="names refused",
         )
-    busy = dns.get("LimitedClients")
-    if busy:
+    if clients := dns.get("LimitedClients"):
         yield warning(
-            f"{', '.join(busy)} exceeded the limit of questions for names",
-            "check what runs there: it may ask in a loop, or need a cache of its own",
+            f"{', '.join(clients)} exceeded the rate limit for DNS queries",
+            "check what runs there: it may query in a loop, or need its own cache",
         )
 
 
-def lost_state(host: Host) -> Iterator[Finding]:
-    """State that was damaged, or written by another router meanwhile."""
+def find_lost_state(host: Host) -> Iterator[Finding]:
+    """A state file that was damaged, or that Weave Net has written since."""
     state = host.said.get("State")
     if state is None:
         return
@@ -322,7 +323,7 @@ def lost_state(host: Host) -> Iterator[Finding]:
         yield error(str(state["Lost"]), remedy)
     if state["WeaveNetWrote"]:
         yield error(
-            f"Weave Net wrote {state['WeaveNetWrote']} after this router had begun {state['Path']}",
-            "if Weave Net ran on this host since, 'weave stop', move our file away and launch: its state is then taken "
-            "over; else move its file away",
+            f"Weave Net wrote {state['WeaveNetWrote']} after this router had created {state['Path']}",
+            "if Weave Net has run on this host since, 'weave stop', move our file away and launch to import its state; "
+            "otherwise move its file away",
         )

@@ -8,22 +8,21 @@ from pathlib import Path
 
 from weave_py.doctor.check import Host
 from weave_py.doctor.finding import Finding, error
+from weave_py.doctor.timing import TIMING
 from weave_py.npc import SOCKET
 
-_ANSWER_LIMIT_S = 2.0
 
-
-def not_enforced(host: Host, path: str = "") -> Iterator[Finding]:
-    """Reports if weave-npc runs but does not enforce all policies."""
+def find_unenforced_policy(host: Host, path: str = "") -> Iterator[Finding]:
+    """weave-npc does not answer, or does not enforce all policies."""
     path = path or os.environ.get("WEAVE_NPC_SOCKET") or SOCKET
     if not Path(path).exists():
         return
     try:
-        degraded = _status(path)["degraded"]
-    except (OSError, ValueError, KeyError) as trouble:
+        degraded = _query_status(path)["degraded"]
+    except (OSError, ValueError, KeyError) as failure:
         yield error(
-            f"weave-npc does not answer at {path} ({trouble}): network policy is not kept up to date",
-            "start it again; its log says why it ended",
+            f"weave-npc does not answer at {path} ({failure}): network policy is not kept up to date",
+            "restart it; its log shows why it exited",
             key="weave-npc",
         )
         return
@@ -34,9 +33,9 @@ def not_enforced(host: Host, path: str = "") -> Iterator[Finding]:
         )
 
 
-def _status(path: str) -> dict[str, dict[str, str]]:
+def _query_status(path: str) -> dict[str, dict[str, str]]:
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
-        sock.settimeout(_ANSWER_LIMIT_S)
+        sock.settimeout(TIMING.npc_timeout)
         sock.connect(path)
         sock.sendall(b'{"ask": "status"}\n')
         with sock.makefile("rb") as lines:

@@ -9,27 +9,28 @@ from mesh.base.text import legible
 from weave_py.doctor.check import Host
 from weave_py.doctor.finding import Finding, error
 
+# The states of a listening socket in /proc/net.
 _LISTEN = {"tcp": "0A", "udp": "07"}
 
 
-def taken(host: Host) -> Iterator[Finding]:
-    """Ports in use. If a router runs, its own ports are not reported."""
+def find_used_ports(host: Host) -> Iterator[Finding]:
+    """Ports that the router needs but that are in use. The check is skipped while a router runs."""
     if host.report is not None:
         return
-    wanted = [("tcp", host.port), ("udp", host.port), ("udp", host.port + 1)]
+    needed = [("tcp", host.port), ("udp", host.port), ("udp", host.port + 1)]
     if not host.control.startswith("/"):
-        wanted.append(("tcp", int(host.control.rpartition(":")[2])))
-    for protocol, number in wanted:
-        inode = _listener(protocol, number)
+        needed.append(("tcp", int(host.control.rpartition(":")[2])))
+    for protocol, number in needed:
+        inode = _find_listener(protocol, number)
         if inode is not None:
             yield error(
-                f"{protocol} port {number} is in use by {_holder(inode)}",
+                f"{protocol} port {number} is in use by {_describe_owner(inode)}",
                 "stop that program, or launch with another --port (the same on all hosts)",
             )
 
 
-def _listener(protocol: str, number: int) -> int | None:
-    """The inode of the socket that uses a port; 0 for the kernel's own."""
+def _find_listener(protocol: str, number: int) -> int | None:
+    """The inode of the socket that uses a port, which is 0 for a socket of the kernel."""
     for family in ("", "6"):
         try:
             rows = Path(f"/proc/net/{protocol}{family}").read_text().splitlines()[1:]
@@ -42,8 +43,8 @@ def _listener(protocol: str, number: int) -> int | None:
     return None
 
 
-def _holder(inode: int) -> str:
-    """The process that has the socket open."""
+def _describe_owner(inode: int) -> str:
+    """Describe the process that has the socket open."""
     if inode:
         for path in glob.iglob("/proc/[0-9]*/fd/*"):
             try:

@@ -1,7 +1,6 @@
-"""A program that tries the kernel features the router needs, in its own network namespace.
+"""A program that probes the kernel features that the router needs. It runs in its own network namespace.
 
-It prints the missing ones with their reasons as JSON. The namespace, with everything made in it, disappears when it
-ends.
+It prints the missing features with their reasons as JSON. The namespace and its devices disappear when it exits.
 """
 
 import fcntl
@@ -22,7 +21,7 @@ _TUNSETIFF, _TAP_WITHOUT_HEADER = 0x400454CA, 0x1002
 _VXLAN: dict[str, Any] = {"vxlan_id": 1, "vxlan_port": 6784}
 
 
-def _tun() -> None:
+def _create_tap() -> None:
     descriptor = os.open("/dev/net/tun", os.O_RDWR | os.O_CLOEXEC)
     try:
         fcntl.ioctl(descriptor, _TUNSETIFF, struct.pack("16sH22x", b"probe-tap", _TAP_WITHOUT_HEADER))
@@ -30,31 +29,31 @@ def _tun() -> None:
         os.close(descriptor)
 
 
-def _link(kind: str, **options: Any) -> Callable[[], None]:
-    def make() -> None:
+def _make_link_probe(kind: str, **options: Any) -> Callable[[], None]:
+    def create_link() -> None:
         with IPRoute() as ip:
             ip.link("add", ifname=f"probe-{kind}", kind=kind, **options)
 
-    return make
+    return create_link
 
 
 def main() -> None:
-    """Try every feature."""
-    trials: dict[str, Callable[[], object]] = {
-        "tun": _tun,
-        "bridge": _link("bridge"),
-        "veth": _link("veth", peer="probe-peer"),
-        "vxlan": _link("vxlan", **_VXLAN),
+    """Probe every feature."""
+    probes: dict[str, Callable[[], object]] = {
+        "tun": _create_tap,
+        "bridge": _make_link_probe("bridge"),
+        "veth": _make_link_probe("veth", peer="probe-peer"),
+        "vxlan": _make_link_probe("vxlan", **_VXLAN),
         "nftables": readback.tables,
     }
-    lacking = {}
-    for feature, attempt in trials.items():
+    missing = {}
+    for feature, attempt in probes.items():
         try:
             attempt()
         except (OSError, NetlinkError, NftError) as error:
             reason = getattr(error, "strerror", None) or (error.args[-1] if error.args else error)
-            lacking[feature] = str(reason).lower()
-    json.dump(lacking, sys.stdout)
+            missing[feature] = str(reason).lower()
+    json.dump(missing, sys.stdout)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""Identifies the client of an HTTP connection, and charges it for the processor time of its requests.
+"""Identifies the client of an HTTP connection, and charges it for the CPU time of its requests.
 
-All time is charged: in the event loop (`Metered`), and in threads (`Account.run_in_thread`). `gate` decides how long a
-source then waits. Root never waits.
+Time counts both on the event loop (`MeteredCoroutine`) and in threads (`CpuAccount.run_in_thread`). `request_policy`
+decides how long a source is then throttled. Root is never throttled.
 """
 
 import asyncio
@@ -14,26 +14,26 @@ from functools import cache
 from typing import Any, TypeVar
 
 from linux.netlink import sock_diag as socket_owner
-from weave_py.http.messages import Origin, Source
+from weave_py.http.messages import ClientClass, Source
 from weave_py.http.request_policy import Gate, remote_source
 
 T = TypeVar("T")
 
 
 def identify_source(transport: asyncio.BaseTransport) -> Source:
-    """The source of a new connection. Clients on this host are distinguished by their user."""
+    """Identify the source of a new connection. Clients on this host are distinguished by their user ID."""
     if _is_unix(transport):
         user: int | None = socket_owner.of_unix(transport.get_extra_info("socket"))
-        return Source(Origin.ROOT_SOCKET) if user == 0 else Source(Origin.USER, str(user))
-    peer, ours = (transport.get_extra_info(name) for name in ("peername", "sockname"))
-    if not peer or not ours:
+        return Source(ClientClass.ROOT_SOCKET) if user == 0 else Source(ClientClass.USER, str(user))
+    peer, local = (transport.get_extra_info(name) for name in ("peername", "sockname"))
+    if not peer or not local:
         # The connection has been reset already.
-        return Source(Origin.USER)
+        return Source(ClientClass.USER)
     remote = remote_source(peer[0])
-    user = _find_tcp_user(transport) if remote is None or peer[0] == ours[0] else None
+    user = _find_tcp_user(transport) if remote is None or peer[0] == local[0] else None
     if user is None:
-        return remote or Source(Origin.USER)
-    return Source(Origin.ROOT) if user == 0 else Source(Origin.USER, str(user))
+        return remote or Source(ClientClass.USER)
+    return Source(ClientClass.ROOT) if user == 0 else Source(ClientClass.USER, str(user))
 
 
 def has_closed(transport: asyncio.BaseTransport) -> bool:
@@ -54,65 +54,65 @@ def _find_tcp_user(transport: asyncio.BaseTransport) -> int | None:
 
 
 @cache
-def _executor(*, for_root: bool) -> ThreadPoolExecutor:
-    """Not the event loop's default executor, whose threads store addresses and connect containers."""
+def _get_executor(*, for_root: bool) -> ThreadPoolExecutor:
+    """The thread for computations. The default executor is avoided, since IPAM and CNI depend on its threads."""
     return ThreadPoolExecutor(1, "http")
 
 
-class Account:
-    """The processor time of one source (`weave_py.http.messages.Client`)."""
+class CpuAccount:
+    """Accounts for the CPU time of one source. It implements `weave_py.http.messages.Client`."""
 
-    def __init__(self, source: Source, gate: Gate[Any]) -> None:
+    def __init__(self, source: Source, policy: Gate[Any]) -> None:
         self.source = source
-        self._gate = gate
+        self._policy = policy
         self._loop = asyncio.get_running_loop()
         # Only the first of a source's waiting requests has a timer.
         self._queue = asyncio.Lock()
 
     @property
     def must_wait(self) -> bool:
-        return self._queue.locked() or self._gate.pause(self.source, self._loop.time()) > 0
+        return self._queue.locked() or self._policy.throttle_delay(self.source, self._loop.time()) > 0
 
     def charge(self, seconds: float) -> None:
-        self._gate.charge(self.source, seconds, self._loop.time())
+        self._policy.charge(self.source, seconds, self._loop.time())
 
     async def wait_turn(self) -> None:
-        """Return when the source may use more time."""
+        """Wait until the source may use more CPU time."""
         async with self._queue:
-            await self._pause()
+            await self._wait_for_budget()
 
-    async def _pause(self) -> None:
-        while pause := self._gate.pause(self.source, self._loop.time()):
-            await asyncio.sleep(max(pause, 0.001))
+    async def _wait_for_budget(self) -> None:
+        while delay := self._policy.throttle_delay(self.source, self._loop.time()):
+            await asyncio.sleep(max(delay, 0.001))
 
     async def run_in_thread(self, compute: Callable[[], T]) -> T:
-        def metered() -> T:
-            begun = time.thread_time()
+        def run_metered() -> T:
+            started = time.thread_time()
             try:
                 return compute()
             finally:
-                # Also if the request was cancelled meanwhile.
-                self._loop.call_soon_threadsafe(self.charge, time.thread_time() - begun)
+                # The time is charged even if the request has been cancelled.
+                self._loop.call_soon_threadsafe(self.charge, time.thread_time() - started)
 
         if self.source.is_root:
-            return await self._loop.run_in_executor(_executor(for_root=True), compute)
+            return await self._loop.run_in_executor(_get_executor(for_root=True), compute)
         async with self._queue:
-            await self._pause()
-            return await self._loop.run_in_executor(_executor(for_root=False), metered)
+            await self._wait_for_budget()
+            return await self._loop.run_in_executor(_get_executor(for_root=False), run_metered)
 
 
-class Metered(Coroutine[Any, Any, None]):
-    """A task's coroutine whose steps are charged, without the time that other tasks use while it is suspended."""
+class MeteredCoroutine(Coroutine[Any, Any, None]):
+    """Wraps a task's coroutine and charges each of its steps, but not the time in which it is suspended."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, None], charge: Callable[[float], None]) -> None:
         self._coroutine = coroutine
         self._charge = charge
 
     def send(self, value: Any) -> Any:
-        return self._step(self._coroutine.send, value)
+        return self._run_step(self._coroutine.send, value)
 
     def throw(self, *error: Any) -> Any:
-        return self._step(self._coroutine.throw, *error)
+        return self._run_step(self._coroutine.throw, *error)
 
     def close(self) -> None:
         self._coroutine.close()
@@ -120,9 +120,9 @@ class Metered(Coroutine[Any, Any, None]):
     def __await__(self) -> Generator[Any, Any, None]:
         raise TypeError("only a task can run this coroutine")
 
-    def _step(self, resume: Callable[..., Any], *arguments: Any) -> Any:
-        begun = time.thread_time()
+    def _run_step(self, resume: Callable[..., Any], *arguments: Any) -> Any:
+        started = time.thread_time()
         try:
             return resume(*arguments)
         finally:
-            self._charge(time.thread_time() - begun)
+            self._charge(time.thread_time() - started)

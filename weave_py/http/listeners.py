@@ -1,4 +1,4 @@
-"""The addresses on which the HTTP API listens: TCP, on loopback reachable from this host only, and unix sockets."""
+"""Opens the listening sockets of the HTTP API: TCP sockets and unix sockets."""
 
 import asyncio
 import contextlib
@@ -15,7 +15,7 @@ _BACKLOG = 128
 
 
 def is_local(address: str) -> bool:
-    """Whether only this host can reach an address."""
+    """Whether only this host can reach a listening address."""
     host = address.rpartition(":")[0].strip("[]")
     try:
         return address.startswith("/") or host == "localhost" or ip_address(host).is_loopback
@@ -24,19 +24,19 @@ def is_local(address: str) -> bool:
 
 
 def port_to_close(address: str) -> int | None:
-    """The port on 127.0.0.1 that a packet rule must close to other hosts, or None.
+    """The port on 127.0.0.1 that a firewall rule must close to other hosts, or None.
 
-    Other hosts reach it if the kernel routes that network (route_localnet), unless the listener is bound to the
-    loopback device, which needs CAP_NET_RAW before Linux 5.7.
+    With route_localnet, other hosts can reach 127.0.0.1, unless the listener is bound to the loopback device. Before
+    Linux 5.7, that binding needs CAP_NET_RAW.
     """
     host, _, port = address.rpartition(":")
     if host != _LOOPBACK or not port.isdecimal():
         return None
     with socket.socket() as probe:
-        return None if _bound_to_loopback(probe) else int(port)
+        return None if _bind_to_loopback(probe) else int(port)
 
 
-def _bound_to_loopback(sock: socket.socket) -> bool:
+def _bind_to_loopback(sock: socket.socket) -> bool:
     try:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lo")
     except OSError:
@@ -48,25 +48,25 @@ async def listen(server: HttpServer, address: str) -> None:
     """Listen on `host:port` or on a unix socket's path. Raises OSError, and ValueError for an invalid address."""
     loop = asyncio.get_running_loop()
     if address.startswith("/"):
-        # Not `create_unix_server`, which from Python 3.13 on removes the file when it closes.
+        # `create_unix_server` is avoided because, from Python 3.13 on, it removes the file when it closes.
         server.add(await loop.create_server(server, sock=unix_listener(address), backlog=_BACKLOG))
         return
     host, colon, port = address.rpartition(":")
     if not colon or not port.isdecimal() or int(port) > _MAX_PORT:
         raise ValueError(f"address {address!r} is not host:port")
     if host == _LOOPBACK:
-        server.add(await loop.create_server(server, sock=_loopback_listener(int(port)), backlog=_BACKLOG))
+        server.add(await loop.create_server(server, sock=_open_loopback_listener(int(port)), backlog=_BACKLOG))
     else:
-        where = host.strip("[]") or None
-        server.add(await loop.create_server(server, where, int(port), reuse_address=True, backlog=_BACKLOG))
+        bind_host = host.strip("[]") or None
+        server.add(await loop.create_server(server, bind_host, int(port), reuse_address=True, backlog=_BACKLOG))
 
 
-def _loopback_listener(port: int) -> socket.socket:
-    """A socket on 127.0.0.1, bound to the loopback device if permitted. Raises OSError."""
+def _open_loopback_listener(port: int) -> socket.socket:
+    """Open a socket on 127.0.0.1, bound to the loopback device if that is permitted. Raises OSError."""
     listener = socket.socket()
     try:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        _bound_to_loopback(listener)
+        _bind_to_loopback(listener)
         listener.bind((_LOOPBACK, port))
     except BaseException:
         listener.close()
@@ -75,11 +75,11 @@ def _loopback_listener(port: int) -> socket.socket:
 
 
 def unix_listener(path: str) -> socket.socket:
-    """A unix socket for root only. Raises OSError if a router answers there, or if the path is another kind of file."""
+    """Open a unix socket that only root can use. Raises OSError if a router listens there, or on any other file."""
     _remove_dead_socket(path)
     os.makedirs(os.path.dirname(path), exist_ok=True)
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    # Create the file with these permissions, rather than changing them afterwards.
+    # The umask sets the permissions at creation; a later chmod would leave a race.
     mask = os.umask(0o177)
     try:
         listener.bind(path)
@@ -93,10 +93,10 @@ def unix_listener(path: str) -> socket.socket:
 
 
 def _remove_dead_socket(path: str) -> None:
-    """Remove the socket of a killed router. Raises OSError if a router answers there, or if the file is no socket."""
+    """Remove the socket that a killed router left. Raises OSError if it is in use, or is not a socket."""
     with contextlib.suppress(FileNotFoundError):
         if not stat.S_ISSOCK(os.lstat(path).st_mode):
-            raise FileExistsError(f"{path} exists and is no socket")
+            raise FileExistsError(f"{path} exists and is not a socket")
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
             try:
                 probe.connect(path)

@@ -1,4 +1,4 @@
-"""HTTP requests, responses and routes, as handlers use them. No I/O.
+"""HTTP requests, responses and routes, as handlers see them. Sans-IO.
 
 Source: RFC 7578, RFC 9110, RFC 9112; "application/x-www-form-urlencoded" of the URL standard.
 """
@@ -19,11 +19,11 @@ _TEXT = "text/plain; charset=utf-8"
 _FORM, _MULTIPART = "application/x-www-form-urlencoded", "multipart/form-data"
 # Responses with these statuses have no body.
 _BODILESS = frozenset((204, 304))
-_READS = frozenset(("GET", "HEAD"))
-# More than any request needs. Parsing a field takes some microseconds.
+_READ_METHODS = frozenset(("GET", "HEAD"))
+# This is more than any request needs, and bounds the parsing time: a field takes a few microseconds.
 _MAX_FIELDS = 10_000
 _MAX_PART_HEAD_BYTES = 1024
-_TOO_MANY = f"a form has {_MAX_FIELDS} fields at most"
+_TOO_MANY_FIELDS = f"a form has {_MAX_FIELDS} fields at most"
 _BOUNDARY = re.compile(r';\s*boundary="?([^\s";]{1,70})', re.IGNORECASE)
 _FIELD = re.compile(rb'^content-disposition:[ \t]*form-data;[ \t]*name=("[^"\n]*"|[^\s";]*)[ \t]*(;.*)?$', re.I | re.M)
 _NO_HEADERS: Mapping[str, str] = MappingProxyType({})
@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 
 class HttpError(Exception):
-    """An error response: its status and one line; `reason` names the counter of the refusal."""
+    """An error response with a status and one line of text. `reason` names the refusal counter to increment, if any."""
 
     def __init__(self, status: int, text: str, reason: str = "", headers: Mapping[str, str] = _NO_HEADERS) -> None:
         super().__init__(text)
@@ -40,8 +40,8 @@ class HttpError(Exception):
         self.headers = headers
 
 
-class Origin(Enum):
-    """The classes of clients. Each has its own limits, so that it cannot displace another."""
+class ClientClass(Enum):
+    """The classes of clients. Each has its own limits, so that one class cannot starve another."""
 
     # Root on a unix socket: the container runtime, and the command line.
     ROOT_SOCKET = auto()
@@ -51,14 +51,14 @@ class Origin(Enum):
 
 
 class Source(NamedTuple):
-    """The unit to which limits apply. `name` is a user's number, an IPv4 address, or an IPv6 network of 64 bits."""
+    """The unit to which limits apply. `name` is a user ID, an IPv4 address, or an IPv6 /64 network."""
 
-    origin: Origin
+    origin: ClientClass
     name: str = ""
 
     @property
     def is_root(self) -> bool:
-        return self.origin in (Origin.ROOT_SOCKET, Origin.ROOT)
+        return self.origin in (ClientClass.ROOT_SOCKET, ClientClass.ROOT)
 
 
 class Client(Protocol):
@@ -73,7 +73,7 @@ class Client(Protocol):
 
 @dataclass(slots=True)
 class Request:
-    """One request. Header names are in lower case; `parts` are the variables in the route's path."""
+    """One request. Header names are in lower case. `parts` has the values of the variables in the route's path."""
 
     method: str
     target: str
@@ -90,20 +90,20 @@ class Request:
 
     def query(self, errors: str = "replace") -> dict[str, list[str]]:
         """The query's values by name."""
-        return _values(_fields(self.target.partition("?")[2], errors))
+        return _group_values(_parse_urlencoded(self.target.partition("?")[2], errors))
 
     def form(self, errors: str = "replace") -> dict[str, list[str]]:
         """The values of a form, in the body and then in the query. Raises HttpError.
 
         `errors` is the codec's handler for bytes that are not UTF-8.
         """
-        kind = self.headers.get("content-type", "").partition(";")[0].strip().lower()
+        content_type = self.headers.get("content-type", "").partition(";")[0].strip().lower()
         pairs: list[tuple[str, str]] = []
-        if self.method not in _READS and kind == _FORM:
-            pairs = _fields(self.body.decode(errors=errors), errors)
-        elif self.method not in _READS and kind == _MULTIPART:
-            pairs = _multipart(self.headers["content-type"], self.body, errors)
-        return _values([*pairs, *_fields(self.target.partition("?")[2], errors)])
+        if self.method not in _READ_METHODS and content_type == _FORM:
+            pairs = _parse_urlencoded(self.body.decode(errors=errors), errors)
+        elif self.method not in _READ_METHODS and content_type == _MULTIPART:
+            pairs = _parse_multipart(self.headers["content-type"], self.body, errors)
+        return _group_values([*pairs, *_parse_urlencoded(self.target.partition("?")[2], errors)])
 
     def accepts_gzip(self) -> bool:
         """Whether the response may be compressed (RFC 9110 12.5.3)."""
@@ -111,44 +111,44 @@ class Request:
         return any(re.fullmatch(r"gzip(;q=(1|0\.0*[1-9])[.0-9]{0,4})?", coding) for coding in codings)
 
 
-def _values(pairs: Sequence[tuple[str, str]]) -> dict[str, list[str]]:
+def _group_values(pairs: Sequence[tuple[str, str]]) -> dict[str, list[str]]:
     values: dict[str, list[str]] = {}
     for name, value in pairs:
         values.setdefault(name, []).append(value)
     return values
 
 
-def _multipart(kind: str, body: bytes, errors: str) -> list[tuple[str, str]]:
-    """The fields of `curl -F name=value`; files are ignored. Python's parser for mail takes seconds for some."""
-    boundary = _BOUNDARY.search(kind)
+def _parse_multipart(content_type: str, body: bytes, errors: str) -> list[tuple[str, str]]:
+    """Parse the fields of `curl -F name=value`, ignoring files. The email package takes seconds on some inputs."""
+    boundary = _BOUNDARY.search(content_type)
     delimiter = b"" if boundary is None else b"\r\n--" + boundary[1].encode()
     parts = (b"\r\n" + body).split(delimiter, _MAX_FIELDS + 1) if delimiter else []
     if len(parts) < 2:
         raise HttpError(400, "the body is no form", "bad-requests")
     if len(parts) > _MAX_FIELDS + 1:
-        raise HttpError(413, _TOO_MANY, "bad-requests")
-    found = []
+        raise HttpError(413, _TOO_MANY_FIELDS, "bad-requests")
+    fields = []
     for part in parts[1:]:
         head, _, value = part.partition(b"\r\n\r\n")
-        named = _FIELD.search(head[:_MAX_PART_HEAD_BYTES].replace(b"\r\n", b"\n"))
-        if named is not None and named[2] is None:
-            found.append((named[1].strip(b'"').decode(errors=errors), value.decode(errors=errors)))
-    return found
+        disposition = _FIELD.search(head[:_MAX_PART_HEAD_BYTES].replace(b"\r\n", b"\n"))
+        if disposition is not None and disposition[2] is None:
+            fields.append((disposition[1].strip(b'"').decode(errors=errors), value.decode(errors=errors)))
+    return fields
 
 
-def _fields(text: str, errors: str) -> list[tuple[str, str]]:
-    """Raises HttpError."""
+def _parse_urlencoded(text: str, errors: str) -> list[tuple[str, str]]:
+    """Parse URL-encoded fields. Raises HttpError."""
     try:
         return parse_qsl(text, keep_blank_values=True, errors=errors, max_num_fields=_MAX_FIELDS)
     except ValueError:
-        raise HttpError(413, _TOO_MANY, "bad-requests") from None
+        raise HttpError(413, _TOO_MANY_FIELDS, "bad-requests") from None
 
 
 class Response(NamedTuple):
     """A response. Text is sent as UTF-8; `kind` is the media type.
 
-    `stream` is sent after the body, part by part, until it ends or the client closes the connection. `finished`
-    is called when the response has been sent or given up.
+    `stream` is sent after the body, chunk by chunk, until it ends or the client closes the connection. `finished` is
+    called when the response has been sent or abandoned.
     """
 
     body: str | bytes = ""
@@ -159,7 +159,7 @@ class Response(NamedTuple):
     finished: Callable[[], None] = lambda: None
 
     def encode(self, *, version: str, keep: bool, bodiless: bool) -> bytes:
-        """Encode the response. `bodiless`: the request was HEAD."""
+        """Encode the response. `keep` keeps the connection alive; `bodiless` is for a HEAD request."""
         # The report may contain names of peers that are not valid text.
         body = self.body.encode(errors="replace") if isinstance(self.body, str) else self.body
         lines = [f"HTTP/{version} {self.status} {HTTPStatus(self.status).phrase}"]
@@ -174,13 +174,13 @@ class Response(NamedTuple):
         return "\r\n".join([*lines, "", ""]).encode() + (b"" if bodiless else body)
 
 
-def refusal(status: int, text: str) -> Response:
+def error_response(status: int, text: str) -> Response:
     """An error response as Go's net/http writes it."""
     return Response(f"{text}\n", status, headers={"X-Content-Type-Options": "nosniff"})
 
 
-def boolean(name: str, text: str) -> bool:
-    """Parse a boolean like Go. Raises HttpError."""
+def parse_boolean(name: str, text: str) -> bool:
+    """Parse a boolean as Go's strconv.ParseBool does. Raises HttpError."""
     if text in ("1", "t", "T", "TRUE", "true", "True"):
         return True
     if text in ("0", "f", "F", "FALSE", "false", "False", ""):
@@ -192,10 +192,10 @@ Handler = Callable[[Request], Awaitable[Response]]
 
 
 class Route(NamedTuple):
-    """The handler of a path.
+    """The handler of a path, and its permissions.
 
-    `changes`: only clients with permission to change the router may call it. `root_only`: only root may, whatever the
-    permissions are. `endless`: the handler may wait for ever.
+    `changes`: only clients that may change the router can call it. `root_only`: only root can, whatever `--http-users`
+    says. `endless`: the handler may block indefinitely.
     """
 
     handler: Handler
@@ -205,7 +205,7 @@ class Route(NamedTuple):
 
 
 class Routes:
-    """Handlers by method and path; in a path `{name}` matches any one segment."""
+    """The routing table: handlers by method and path. In a path, `{name}` matches any one segment."""
 
     def __init__(self) -> None:
         self._paths: dict[tuple[str, ...], dict[str, Route]] = {}
@@ -220,20 +220,20 @@ class Routes:
         root_only: bool = False,
         endless: bool = False,
     ) -> None:
-        """Add a handler; that of GET also serves HEAD. Other methods count as changes unless `changes` is given."""
-        route = Route(handler, method not in _READS if changes is None else changes, root_only, endless)
+        """Add a handler. A GET handler also serves HEAD. Other methods count as changes, unless `changes` is given."""
+        route = Route(handler, method not in _READ_METHODS if changes is None else changes, root_only, endless)
         self._paths.setdefault(tuple(path.split("/")[1:]), {})[method] = route
 
     def find(self, request: Request) -> Route:
-        """The request's route, with the path's variables stored in the request. Raises HttpError."""
+        """Find the request's route, and store the path's variables in the request. Raises HttpError."""
         segments = [unquote(segment) for segment in request.path.split("/")[1:]]
         method = "GET" if request.method == "HEAD" else request.method
         allowed: set[str] = set()
         for path, methods in self._paths.items():
-            parts = _match(path, segments)
+            parts = _match_path(path, segments)
             if parts is None:
                 continue
-            allowed.update(methods, _READS if "GET" in methods else ())
+            allowed.update(methods, _READ_METHODS if "GET" in methods else ())
             if method in methods:
                 request.parts = parts
                 return methods[method]
@@ -242,13 +242,13 @@ class Routes:
         raise HttpError(405, "", headers={"Allow": ", ".join(sorted(allowed))})
 
 
-def _match(path: Sequence[str], segments: Sequence[str]) -> dict[str, str] | None:
+def _match_path(path: Sequence[str], segments: Sequence[str]) -> dict[str, str] | None:
     if len(path) != len(segments):
         return None
     parts = {}
-    for wanted, segment in zip(path, segments, strict=True):
-        if wanted.startswith("{") and segment:
-            parts[wanted[1:-1]] = segment
-        elif wanted != segment:
+    for pattern, segment in zip(path, segments, strict=True):
+        if pattern.startswith("{") and segment:
+            parts[pattern[1:-1]] = segment
+        elif pattern != segment:
             return None
     return parts

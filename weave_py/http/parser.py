@@ -1,7 +1,7 @@
-"""Turns the bytes of one HTTP/1.1 connection into requests, with httptools (llhttp). No I/O.
+"""Parses the bytes of one HTTP/1.1 connection into requests, with httptools (llhttp). Sans-IO.
 
-Bytes are parsed only when the next request is needed, so pipelined requests cost nothing until then. After an error
-nothing more is parsed, since the end of the faulty request is unknown. Source: RFC 9110, RFC 9112.
+Bytes are parsed only when the next request is needed, so pipelined requests cost nothing until then. After an error,
+parsing stops, since the end of the faulty request is unknown. Source: RFC 9110, RFC 9112.
 """
 
 import re
@@ -12,7 +12,7 @@ from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser
 
 from weave_py.http.messages import HttpError, Request
 
-# The parser gets this much at a time, which limits the number of requests that are parsed ahead.
+# The parser is fed this much at a time, which limits the number of requests that are parsed ahead.
 _SLICE_BYTES = 1024
 # With chunks of one byte, a message is six times as large as its body.
 _MAX_FRAMING_FACTOR = 8
@@ -33,7 +33,7 @@ class Continue:
 
 
 class RequestParser:
-    """The requests of one connection. httptools calls the methods `on_…`."""
+    """Parses the requests of one connection. The `on_…` methods are the callbacks of httptools."""
 
     def __init__(self, max_head_bytes: int, max_body_bytes: int) -> None:
         self._max_head = max_head_bytes
@@ -49,7 +49,7 @@ class RequestParser:
         self._headers: dict[str, str] = {}
         self._body = bytearray()
         self._in_body = False
-        # The bytes of target and fields; of the whole message; and since the head or the last byte of the body.
+        # Byte counts: of the target and headers, of the whole message, and since the head or the last body byte.
         self._head_bytes = self._message_bytes = self._framing_bytes = 0
 
     @property
@@ -76,37 +76,37 @@ class RequestParser:
         return self._events.popleft() if self._events else None
 
     def _parse_slice(self) -> None:
-        piece = bytes(self._unparsed[:_SLICE_BYTES])
+        chunk = bytes(self._unparsed[:_SLICE_BYTES])
         del self._unparsed[:_SLICE_BYTES]
-        self._message_bytes += len(piece)
-        self._framing_bytes += len(piece)
+        self._message_bytes += len(chunk)
+        self._framing_bytes += len(chunk)
         try:
-            self._parser.feed_data(piece)
+            self._parser.feed_data(chunk)
         except HttpParserUpgrade as upgrade:
-            self._ignore_upgrade(piece[upgrade.args[0] :])
+            self._ignore_upgrade(chunk[upgrade.args[0] :])
         except HttpParserError:
-            self._refuse(400, "400 Bad Request")
+            self._refuse_request(400, "400 Bad Request")
         # httptools buffers a field until it ends. Trailers and chunk extensions have the same limit as the head.
         if self._framing_bytes > self._max_head + _SLICE_BYTES:
-            self._refuse(431, "the request's headers are too large")
+            self._refuse_request(431, "the request's headers are too large")
         elif self._message_bytes > _MAX_FRAMING_FACTOR * (self._max_head + self._max_body):
-            self._refuse(413, "the request is too large")
+            self._refuse_request(413, "the request is too large")
 
     def _ignore_upgrade(self, rest: bytes) -> None:
         """Parse the request again without `Upgrade` (RFC 9110 7.8), because httptools has skipped its body."""
-        start = f"{self._parser.get_method().decode()} {self._target.decode('latin-1')} HTTP/{self._version}"
+        start = f"{self._parser.get_method().decode()} {self._target.decode('latin-1')} HTTP/{self._http_version}"
         fields = [f"{name}:{value}" for name, value in self._headers.items() if name != "upgrade"]
         self._unparsed[:0] = "\r\n".join([start, *fields, "", ""]).encode("latin-1") + rest
         self._parser = HttpRequestParser(self)
         self._begin_request()
 
-    def _refuse(self, status: int, text: str) -> None:
+    def _refuse_request(self, status: int, text: str) -> None:
         if not self._ended:
             self._ended = True
             self._events.append(HttpError(status, text, "bad-requests"))
 
     @property
-    def _version(self) -> str:
+    def _http_version(self) -> str:
         return self._parser.get_http_version()
 
     def on_url(self, part: bytes) -> None:
@@ -119,15 +119,15 @@ class RequestParser:
             return
         key, text = name.decode("latin-1").lower(), (value or b"").decode("latin-1").strip(" \t")
         if key == "host" and key in self._headers:
-            self._refuse(400, "400 Bad Request: too many Host headers")
+            self._refuse_request(400, "400 Bad Request: too many Host headers")
         self._head_bytes += len(name) + len(text)
         self._headers[key] = f"{self._headers[key]}, {text}" if key in self._headers else text
 
     def on_headers_complete(self) -> None:
         self._in_body, self._framing_bytes = True, 0
-        if refusal := self._check_head():
-            self._refuse(*refusal)
-        elif "expect" in self._headers and self._version == "1.1" and self._is_final:
+        if problem := self._check_head():
+            self._refuse_request(*problem)
+        elif "expect" in self._headers and self._http_version == "1.1" and self._is_final:
             self._events.append(Continue())
 
     @property
@@ -137,7 +137,7 @@ class RequestParser:
 
     def _check_head(self) -> tuple[int, str] | None:
         """The status and text with which the request is refused, if it is."""
-        headers, version = self._headers, self._version
+        headers, version = self._headers, self._http_version
         if self._head_bytes > self._max_head:
             return 431, "the request's headers are too large"
         if version not in ("1.0", "1.1"):
@@ -164,7 +164,7 @@ class RequestParser:
     def on_body(self, part: bytes) -> None:
         self._framing_bytes = 0
         if len(self._body) + len(part) > self._max_body:
-            self._refuse(413, "the request's body is too large")
+            self._refuse_request(413, "the request's body is too large")
         else:
             self._body += part
 
@@ -177,6 +177,6 @@ class RequestParser:
             self._headers["host"], target = absolute[1], "/" + (absolute[2] or "").removeprefix("/")
         request = Request(self._parser.get_method().decode(), target, self._headers, bytes(self._body))
         keep_alive = self._parser.should_keep_alive()
-        self._events.append(Received(request, self._version, keep_alive))
+        self._events.append(Received(request, self._http_version, keep_alive))
         self._ended = not keep_alive
         self._begin_request()

@@ -170,14 +170,14 @@ def measure_fields(fields: Fields, keys: Iterable[str]) -> int:
 def decode(message: bytes) -> Message | None:
     """Decode and validate a peer's message. Returns None if it is malformed or of an unknown kind."""
     try:
-        return _read_message(json.loads(_decompress(message), parse_constant=_reject_constant))
+        return _read_message(json.loads(_decompress_body(message), parse_constant=_reject_constant))
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         return None
 
 
 def peek_update(message: bytes) -> PackedUpdate | None:
     """Read only the header of an update with changes, as `encode` writes it. Returns None for any other message."""
-    text = _decompress(message)
+    text = _decompress_body(message)
     header = _HEADER.match(text)
     if header is None:
         return None
@@ -185,7 +185,7 @@ def peek_update(message: bytes) -> PackedUpdate | None:
     return PackedUpdate(int(header[1]), int(header[2]), int(header[3]), float(header[4]), message, weight)
 
 
-def _decompress(message: bytes) -> bytes:
+def _decompress_body(message: bytes) -> bytes:
     """The JSON text of a message, or nothing if the message has another format or is too long."""
     if message[:1] != _FORMAT:
         return b""

@@ -1,4 +1,4 @@
-"""Builds the report: one document with the whole state of the router, in the field names of Weave Net.
+"""Builds the report: one document with the whole state of the router, using the field names of Weave Net.
 
 `/report` serves it as JSON, templates are filled from it, and status texts are written from it. Source: docs/api.md.
 """
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from weave_py.status.report_types import ForwardingReport, MeshReport, Report
 
 Document = Any
-# Parts that exist only if the service runs, and parts whose keys vary.
+# For templates: the sections that exist only if their service runs, and the maps whose keys vary.
 OPTIONAL = frozenset(("VersionCheck", "IPAM", "DNS", "Proxy", "Plugin"))
 MAPS = frozenset(("Attrs", "OverlayDiagnostics", "CaptureStats"))
 
@@ -42,7 +42,7 @@ def build_report(status: MeshStatus, forwarding: "ForwardingReport", version: st
 
 
 def build_mesh_report(status: MeshStatus) -> "MeshReport":
-    """The mesh's part. Empty lists are null, as in Go."""
+    """The mesh's fields of `Router`. Empty lists are null, as in Go."""
     mesh: MeshReport = {
         "Protocol": "weave",
         "ProtocolMinVersion": status.protocol_min_version,
@@ -104,7 +104,7 @@ def build_mesh_report(status: MeshStatus) -> "MeshReport":
 
 
 def time_text(seconds: float) -> str:
-    """A Unix time as Go's JSON writes it: UTC, nanoseconds without trailing zeros."""
+    """Format a Unix time as Go's JSON writes it: UTC, nanoseconds without trailing zeros."""
     whole, fraction = divmod(round(seconds * 1e9), 10**9)
     tail = f".{fraction:09d}".rstrip("0") if fraction else ""
     return datetime.fromtimestamp(whole, UTC).strftime("%Y-%m-%dT%H:%M:%S") + tail + "Z"

@@ -1,8 +1,8 @@
-"""Parses templates of `weave report -f`: the part of Go's text/template that people use.
+"""Parses the templates of `weave report -f`, which are the commonly used subset of Go's text/template.
 
-Supported are fields, variables, pipes, `range`, `if`, `else`, `with`, `end`, trim markers, comments and a dozen
-functions. Other parts are refused by name. The whole template is parsed before it is filled, so errors do not depend on
-the report. `template_fill.py` fills it. Source: Go's text/template documentation.
+It supports fields, variables, pipelines, `range`, `if`, `else`, `with`, `end`, trim markers, comments and a dozen
+functions. Anything else is refused by name. The whole template is parsed before it is executed, so syntax errors do
+not depend on the report. `template_fill.py` executes it. Source: Go's text/template documentation.
 """
 
 import ast
@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 COMPARISONS = frozenset(("eq", "ne", "lt", "le", "gt", "ge"))
 FUNCTIONS = frozenset(("and", "or", "not", "len", "index", "printf", "print", "println", "json")) | COMPARISONS
 _BLOCKS = frozenset(("range", "if", "with"))
-_LEFT_OUT_ACTIONS = frozenset(("template", "define", "block", "break", "continue"))
-_LEFT_OUT_FUNCTIONS = frozenset(("html", "js", "urlquery", "call", "slice"))
+_UNSUPPORTED_ACTIONS = frozenset(("template", "define", "block", "break", "continue"))
+_UNSUPPORTED_FUNCTIONS = frozenset(("html", "js", "urlquery", "call", "slice"))
 _MAX_DEPTH = 50
 _MAX_DIGITS = 100
 _CONSTANTS = {"true": True, "false": False, "nil": None}
@@ -32,39 +32,37 @@ class TemplateError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Literal:
+class Constant:
     """A constant."""
 
     value: object
 
 
 @dataclass(frozen=True, slots=True)
-class Path:
-    """Fields of the dot (`variable` is None), of a variable, or of the result of a pipe in brackets."""
+class FieldChain:
+    """A chain of fields of the dot (if `variable` is None), of a variable, or of a pipeline in parentheses."""
 
     variable: str | None
     fields: tuple[str, ...]
-    pipe: "Pipe | None" = None
+    pipeline: "Pipeline | None" = None
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class FunctionCall:
     """A function with its operands."""
 
     function: str
     operands: "tuple[Operand, ...]"
 
 
-Operand = Literal | Path | Call
+Operand = Constant | FieldChain | FunctionCall
 
 
 @dataclass(frozen=True, slots=True)
-class Pipe:
-    """Commands; each gets the value of the previous one as its last operand.
+class Pipeline:
+    """Commands of which each gets the value of the previous one as its last operand.
 
-    The last value is assigned to the variables.
-
-    `declares`: the variables are new (`:=`); else they exist (`=`).
+    The final value is assigned to the `variables`. `declares` tells whether they are new (`:=`) or exist (`=`).
     """
 
     variables: tuple[str, ...]
@@ -74,9 +72,9 @@ class Pipe:
 
 @dataclass(slots=True)
 class Output:
-    """A pipe whose value is printed."""
+    """A pipeline whose value is printed."""
 
-    pipe: Pipe
+    pipeline: Pipeline
 
 
 @dataclass(slots=True)
@@ -84,51 +82,51 @@ class Branch:
     """`range`, `if` or `with`, with its content."""
 
     kind: str
-    pipe: Pipe
-    body: "list[Node]" = field(default_factory=list)
-    otherwise: "list[Node]" = field(default_factory=list)
+    pipeline: Pipeline
+    body: "list[TemplateNode]" = field(default_factory=list)
+    otherwise: "list[TemplateNode]" = field(default_factory=list)
 
 
-Node = str | Output | Branch
+TemplateNode = str | Output | Branch
 
 
 @dataclass(frozen=True, slots=True)
 class _Token:
     kind: str
     text: str
-    # Whether white space precedes it: `(f).Name` is a field of the value in brackets, `f .Name` an operand.
+    # Whether white space precedes it: in `(f).Name` the name is a field of the result, in `f .Name` an operand.
     spaced: bool
 
 
 @dataclass(slots=True)
-class _Open:
-    """A block that waits for its `end`. `chained`: an `else if` opened it, so it ends with the enclosing one."""
+class _OpenBlock:
+    """A block that awaits its `end`. A `chained` one was opened by `else if`, and ends with the enclosing block."""
 
     branch: Branch
-    outer: list[Node]
+    outer: list[TemplateNode]
     variables: int
     chained: bool
     in_otherwise: bool = False
 
 
-class _Reader:
-    """Parses one template."""
+class _TemplateParser:
+    """A recursive-descent parser for one template."""
 
     def __init__(self, template: str) -> None:
         self._template = template
         self._position = 0
         self._variables = ["$"]
-        self._stack: list[_Open] = []
-        self._current: list[Node] = []
+        self._stack: list[_OpenBlock] = []
+        self._current: list[TemplateNode] = []
         self._tokens: list[_Token] = []
         self._depth = 0
 
-    def fail(self, text: str) -> TemplateError:
-        """The error at the current position."""
+    def make_error(self, text: str) -> TemplateError:
+        """Create an error that names the current line."""
         line = self._template.count("\n", 0, self._position) + 1
         return TemplateError(f"template: format:{line}: {text}")
 
-    def read(self) -> list[Node]:
+    def parse_template(self) -> list[TemplateNode]:
         """Parse the whole template. Raises TemplateError."""
         root = self._current
         trim = False
@@ -143,86 +141,86 @@ class _Reader:
             if start < 0:
                 break
             self._position = start + (3 if trimming else 2)
-            trim = self._action()
+            trim = self._parse_action()
         if self._stack:
             self._position = len(self._template)
-            raise self.fail("unexpected EOF")
+            raise self.make_error("unexpected EOF")
         return root
 
     # --- one action ---
 
-    def _action(self) -> bool:
+    def _parse_action(self) -> bool:
         """Parse up to the closing braces; returns whether they trim the following text."""
         comment = _COMMENT.match(self._template, self._position)
         if comment is not None:
             self._position = comment.end()
-            trim = self._close()
+            trim = self._parse_delimiter()
             if trim is None:
-                raise self.fail("comment ends before closing delimiter")
+                raise self.make_error("comment ends before closing delimiter")
             return trim
         self._tokens, spaced = [], False
-        while (trim := self._close()) is None:
+        while (trim := self._parse_delimiter()) is None:
             match = _TOKEN.match(self._template, self._position)
             if match is None or match.lastgroup is None:
                 rest = self._template[self._position : self._position + 1]
-                raise self.fail(f"unexpected {rest!r} in action" if rest else "unclosed action")
+                raise self.make_error(f"unexpected {rest!r} in action" if rest else "unclosed action")
             if match.lastgroup != "space":
                 self._tokens.append(_Token(match.lastgroup, match[0], spaced))
             spaced = match.lastgroup == "space"
             self._position = match.end()
-        self._statement()
+        self._parse_statement()
         return trim
 
-    def _close(self) -> bool | None:
+    def _parse_delimiter(self) -> bool | None:
         match = _CLOSE.match(self._template, self._position)
         if match is None:
             return None
         self._position = match.end()
         return match[1] is not None
 
-    def _statement(self) -> None:
+    def _parse_statement(self) -> None:
         if not self._tokens:
-            raise self.fail("missing value for command")
-        word = self._tokens[0].text if self._tokens[0].kind == "word" else ""
-        if word in _LEFT_OUT_ACTIONS:
-            raise self.fail(f"unsupported action {{{{{word}}}}}")
-        if word in _BLOCKS:
+            raise self.make_error("missing value for command")
+        keyword = self._tokens[0].text if self._tokens[0].kind == "word" else ""
+        if keyword in _UNSUPPORTED_ACTIONS:
+            raise self.make_error(f"unsupported action {{{{{keyword}}}}}")
+        if keyword in _BLOCKS:
             del self._tokens[0]
-            self._open(word, chained=False)
-        elif word == "else":
+            self._open_block(keyword, chained=False)
+        elif keyword == "else":
             del self._tokens[0]
-            self._else()
-        elif word == "end":
+            self._parse_else()
+        elif keyword == "end":
             del self._tokens[0]
-            self._nothing_more("end")
-            self._end()
+            self._expect_no_tokens("end")
+            self._close_block()
         else:
-            self._current.append(Output(self._whole_pipe("command")))
+            self._current.append(Output(self._parse_whole_pipeline("command")))
 
-    def _open(self, kind: str, *, chained: bool) -> None:
+    def _open_block(self, kind: str, *, chained: bool) -> None:
         if len(self._stack) >= _MAX_DEPTH:
-            raise self.fail(f"blocks are nested more than {_MAX_DEPTH} deep")
+            raise self.make_error(f"blocks are nested more than {_MAX_DEPTH} deep")
         variables = len(self._variables)
-        branch = Branch(kind, self._whole_pipe(kind, several=kind == "range"))
+        branch = Branch(kind, self._parse_whole_pipeline(kind, several=kind == "range"))
         self._current.append(branch)
-        self._stack.append(_Open(branch, self._current, variables, chained))
+        self._stack.append(_OpenBlock(branch, self._current, variables, chained))
         self._current = branch.body
 
-    def _else(self) -> None:
+    def _parse_else(self) -> None:
         if not self._stack or self._stack[-1].in_otherwise:
-            raise self.fail("unexpected {{else}}")
+            raise self.make_error("unexpected {{else}}")
         top = self._stack[-1]
         top.in_otherwise = True
         self._current = top.branch.otherwise
         if self._tokens:
             kind = self._tokens.pop(0).text
             if kind not in ("if", "with"):
-                raise self.fail(f"unexpected <{kind}> in else")
-            self._open(kind, chained=True)
+                raise self.make_error(f"unexpected <{kind}> in else")
+            self._open_block(kind, chained=True)
 
-    def _end(self) -> None:
+    def _close_block(self) -> None:
         if not self._stack:
-            raise self.fail("unexpected {{end}}")
+            raise self.make_error("unexpected {{end}}")
         while True:
             top = self._stack.pop()
             self._current = top.outer
@@ -230,114 +228,114 @@ class _Reader:
             if not top.chained:
                 return
 
-    def _nothing_more(self, where: str) -> None:
+    def _expect_no_tokens(self, context: str) -> None:
         if self._tokens:
-            raise self.fail(f"unexpected <{self._tokens[0].text}> in {where}")
+            raise self.make_error(f"unexpected <{self._tokens[0].text}> in {context}")
 
-    # --- pipes ---
+    # --- pipelines ---
 
-    def _whole_pipe(self, where: str, *, several: bool = False) -> Pipe:
-        pipe = self._pipe(where, several=several)
-        self._nothing_more(where)
-        return pipe
+    def _parse_whole_pipeline(self, context: str, *, several: bool = False) -> Pipeline:
+        pipeline = self._parse_pipeline(context, several=several)
+        self._expect_no_tokens(context)
+        return pipeline
 
-    def _pipe(self, where: str, *, several: bool = False) -> Pipe:
-        variables, declares = self._assigned(several)
-        commands = [self._command(where, piped=False)]
+    def _parse_pipeline(self, context: str, *, several: bool = False) -> Pipeline:
+        variables, declares = self._parse_assignment(several)
+        commands = [self._parse_command(context, piped=False)]
         while self._next_is("|"):
             del self._tokens[0]
-            commands.append(self._command(where, piped=True))
+            commands.append(self._parse_command(context, piped=True))
         self._variables += variables if declares else ()
-        return Pipe(variables, tuple(commands), declares)
+        return Pipeline(variables, tuple(commands), declares)
 
-    def _assigned(self, several: bool) -> tuple[tuple[str, ...], bool]:
-        """The variables before `:=` or `=`, and whether it was `:=`."""
+    def _parse_assignment(self, several: bool) -> tuple[tuple[str, ...], bool]:
+        """Parse the variables before `:=` or `=`. Also returns whether the operator was `:=`."""
         kinds = [token.kind if token.kind != "mark" else token.text for token in self._tokens[:4]]
         for length, form in ((1, ["variable", "assign"]), (3, ["variable", ",", "variable", "assign"])):
             if kinds[: length + 1] != form:
                 continue
             if length == 3 and not several:
-                raise self.fail("too many declarations")
+                raise self.make_error("too many declarations")
             names = tuple(token.text for token in self._tokens[:length:2])
             declares = self._tokens[length].text == ":="
             for name in names if not declares else ():
-                self._known(name)
+                self._require_variable(name)
             del self._tokens[: length + 1]
             return names, declares
         return (), True
 
-    def _known(self, name: str) -> None:
+    def _require_variable(self, name: str) -> None:
         if name not in self._variables:
-            raise self.fail(f'undefined variable "{name}"')
+            raise self.make_error(f'undefined variable "{name}"')
 
     def _next_is(self, text: str) -> bool:
         return bool(self._tokens) and (self._tokens[0].kind, self._tokens[0].text) == ("mark", text)
 
-    def _command(self, where: str, *, piped: bool) -> Operand:
+    def _parse_command(self, context: str, *, piped: bool) -> Operand:
         if not self._tokens or (self._tokens[0].kind == "mark" and self._tokens[0].text != "("):
-            raise self.fail(f"missing value for {where}")
+            raise self.make_error(f"missing value for {context}")
         function = None
         if self._tokens[0].kind == "word" and self._tokens[0].text not in _CONSTANTS:
-            function = self._function(self._tokens.pop(0).text)
+            function = self._check_function(self._tokens.pop(0).text)
         operands = []
         while self._tokens and not self._next_is("|") and not self._next_is(")"):
-            operands.append(self._operand())
+            operands.append(self._parse_operand())
         if function is not None:
-            return Call(function, tuple(operands))
-        if isinstance(operands[0], Literal) and (piped or len(operands) > 1):
-            raise self.fail("non executable command in pipeline")
-        return operands[0] if len(operands) == 1 and not piped else Call("", tuple(operands))
+            return FunctionCall(function, tuple(operands))
+        if isinstance(operands[0], Constant) and (piped or len(operands) > 1):
+            raise self.make_error("non executable command in pipeline")
+        return operands[0] if len(operands) == 1 and not piped else FunctionCall("", tuple(operands))
 
-    def _function(self, name: str) -> str:
-        if name in _LEFT_OUT_FUNCTIONS:
-            raise self.fail(f'unsupported function "{name}"')
+    def _check_function(self, name: str) -> str:
+        if name in _UNSUPPORTED_FUNCTIONS:
+            raise self.make_error(f'unsupported function "{name}"')
         if name not in FUNCTIONS:
-            raise self.fail(f'function "{name}" not defined')
+            raise self.make_error(f'function "{name}" not defined')
         return name
 
-    def _operand(self) -> Operand:
+    def _parse_operand(self) -> Operand:
         token = self._tokens.pop(0)
         match token.kind:
             case "string":
-                return Literal(self._string(token.text))
+                return Constant(self._unquote_string(token.text))
             case "number":
                 if len(token.text) > _MAX_DIGITS:
-                    raise self.fail(f"a number has more than {_MAX_DIGITS} digits")
-                return Literal(float(token.text) if "." in token.text else int(token.text))
+                    raise self.make_error(f"a number has more than {_MAX_DIGITS} digits")
+                return Constant(float(token.text) if "." in token.text else int(token.text))
             case "field":
-                return Path(None, (token.text[1:], *self._fields()) if token.text != "." else ())
+                return FieldChain(None, (token.text[1:], *self._parse_fields()) if token.text != "." else ())
             case "variable":
-                self._known(token.text)
-                return Path(token.text, self._fields())
+                self._require_variable(token.text)
+                return FieldChain(token.text, self._parse_fields())
             case "word" if token.text in _CONSTANTS:
-                return Literal(_CONSTANTS[token.text])
+                return Constant(_CONSTANTS[token.text])
             case "word":
-                return Call(self._function(token.text), ())
+                return FunctionCall(self._check_function(token.text), ())
             case "mark" if token.text == "(":
-                return self._bracketed()
-        raise self.fail(f"unexpected <{token.text}> in operand")
+                return self._parse_parenthesized()
+        raise self.make_error(f"unexpected <{token.text}> in operand")
 
-    def _bracketed(self) -> Path:
+    def _parse_parenthesized(self) -> FieldChain:
         self._depth += 1
         if self._depth > _MAX_DEPTH:
-            raise self.fail(f"brackets are nested more than {_MAX_DEPTH} deep")
-        pipe = self._pipe("parenthesized pipeline")
+            raise self.make_error(f"brackets are nested more than {_MAX_DEPTH} deep")
+        pipeline = self._parse_pipeline("parenthesized pipeline")
         if not self._next_is(")"):
-            raise self.fail("unclosed left paren")
-        if pipe.variables:
-            raise self.fail("unsupported assignment in brackets")
+            raise self.make_error("unclosed left paren")
+        if pipeline.variables:
+            raise self.make_error("unsupported assignment in brackets")
         del self._tokens[0]
         self._depth -= 1
-        return Path(None, self._fields(), pipe)
+        return FieldChain(None, self._parse_fields(), pipeline)
 
-    def _fields(self) -> tuple[str, ...]:
-        """The fields that follow without white space."""
+    def _parse_fields(self) -> tuple[str, ...]:
+        """Parse the fields that follow without white space."""
         names: list[str] = []
         while self._tokens and self._tokens[0].kind == "field" and not self._tokens[0].spaced:
             names.append(self._tokens.pop(0).text[1:])
         return tuple(names)
 
-    def _string(self, text: str) -> str:
+    def _unquote_string(self, text: str) -> str:
         if text[0] == "`":
             return text[1:-1]
         try:
@@ -345,9 +343,9 @@ class _Reader:
             with warnings.catch_warnings(action="ignore"):
                 return str(ast.literal_eval(text))
         except (SyntaxError, ValueError):
-            raise self.fail(f"invalid syntax: {text}") from None
+            raise self.make_error(f"invalid syntax: {text}") from None
 
 
-def read(template: str) -> list[Node]:
+def parse_template(template: str) -> list[TemplateNode]:
     """Parse a template. Raises TemplateError."""
-    return _Reader(template).read()
+    return _TemplateParser(template).parse_template()

@@ -1,13 +1,18 @@
-"""Writes the status texts from the report, byte for byte as scripts parse them. Source: docs/compatibility.md.
+"""Formats the status texts from the report. Scripts parse them, so every byte matters: see docs/compatibility.md.
 
 Control characters in nicknames are escaped, since they could forge lines or control a terminal.
 """
 
 from collections import Counter
-from typing import Any
+from operator import itemgetter
+from typing import TYPE_CHECKING
 
 from weave_py.log import printable
-from weave_py.status.report import Document
+
+if TYPE_CHECKING:
+    from dns.report_types import DnsReport
+    from weave_py.ipam.report_types import IpamReport
+    from weave_py.status.report_types import PeerConnection, PeerReport, Report, RouterReport
 
 _LABEL_WIDTH = 15
 _ID_WIDTH = 12
@@ -15,43 +20,43 @@ _MAX_WAITING = 3
 _STATES = ("established", "pending", "retrying", "failed", "connecting")
 
 
-def _line(label: str, value: object) -> str:
+def _format_line(label: str, value: object) -> str:
     return f"{label:>{_LABEL_WIDTH}}: {printable(str(value))}\n"
 
 
-def section(*rows: tuple[str, object]) -> str:
-    """One service's part of `/status`: rows of label and value, beginning with `Service`."""
-    return "\n" + "".join(_line(label, value) for label, value in rows)
+def format_section(*rows: tuple[str, object]) -> str:
+    """One service's section of `/status`: rows of label and value, beginning with `Service`."""
+    return "\n" + "".join(_format_line(label, value) for label, value in rows)
 
 
-def overview(report: Document) -> str:
+def format_overview(report: "Report") -> str:
     """`/status`: the router, then each running service."""
-    parts = [_router(report)]
+    parts = [_summarize_router(report)]
     if report.get("IPAM"):
-        parts.append(_ipam(report["IPAM"]))
+        parts.append(_summarize_ipam(report["IPAM"]))
     if report.get("DNS"):
-        parts.append(_dns(report["DNS"]))
+        parts.append(_summarize_dns(report["DNS"]))
     return "".join(parts)
 
 
-def _router(report: Document) -> str:
+def _summarize_router(report: "Report") -> str:
     router = report["Router"]
     oldest, newest = router["ProtocolMinVersion"], router["ProtocolMaxVersion"]
     versions = f"weave {newest}" if oldest == newest else f"weave {oldest}..{newest}"
-    return _line("Version", f"{report['Version']} (version check update disabled)") + section(
+    return _format_line("Version", f"{report['Version']} (version check update disabled)") + format_section(
         ("Service", "router"),
         ("Protocol", versions),
         ("Name", f"{router['Name']}({router['NickName']})"),
-        ("Encryption", _enabled(router["Encryption"])),
-        ("PeerDiscovery", _enabled(router["PeerDiscovery"])),
+        ("Encryption", _format_switch(router["Encryption"])),
+        ("PeerDiscovery", _format_switch(router["PeerDiscovery"])),
         ("Targets", len(router["Targets"] or ())),
-        ("Connections", _connection_counts(router)),
-        ("Peers", _peer_counts(router)),
+        ("Connections", _count_connections(router)),
+        ("Peers", _count_peers(router)),
         ("TrustedSubnets", ", ".join(router["TrustedSubnets"] or ()) or "none"),
     )
 
 
-def _ipam(ipam: Document) -> str:
+def _summarize_ipam(ipam: "IpamReport") -> str:
     rows: list[tuple[str, object]] = [
         ("Service", "ipam"),
         ("Status", ipam_status(ipam)),
@@ -60,17 +65,17 @@ def _ipam(ipam: Document) -> str:
     ]
     if ipam.get("Range6"):
         rows.append(("IPv6", ipam["Range6"] + ("" if 4 in ipam["Families"] else ", without IPv4")))
-    # Problems with their remedies; no rows if there are none.
+    # Problems with their remedies. These rows are absent while there are none.
     rows += [("Dispute", text) for text in ipam.get("Disputes") or ()]
     waiting = ipam.get("Waiting") or ()
-    rows += [("Waiting", f"{one['Ident']}: {one['Reason']}") for one in waiting[:_MAX_WAITING]]
+    rows += [("Waiting", f"{request['Ident']}: {request['Reason']}") for request in waiting[:_MAX_WAITING]]
     if len(waiting) > _MAX_WAITING:
         rows.append(("Waiting", f"and {len(waiting) - _MAX_WAITING} more"))
-    return section(*rows)
+    return format_section(*rows)
 
 
-def ipam_status(ipam: Document) -> str:
-    """The state of address allocation in one phrase."""
+def ipam_status(ipam: "IpamReport") -> str:
+    """The state of IPAM in one phrase."""
     if ipam["Entries"] is not None:
         if not any(entry["IsKnownPeer"] and entry["Size"] for entry in ipam["Entries"]):
             return "all IP ranges owned by unreachable peers - use 'rmpeer' if they are dead"
@@ -85,9 +90,9 @@ def ipam_status(ipam: Document) -> str:
     return f"awaiting consensus (quorum: {paxos['Quorum']}, known: {paxos['KnownNodes']})"
 
 
-def _dns(dns: Document) -> str:
+def _summarize_dns(dns: "DnsReport") -> str:
     count = dns["EntryCount"] if "EntryCount" in dns else sum(not entry["Tombstone"] for entry in dns["Entries"] or ())
-    return section(
+    return format_section(
         ("Service", "dns"),
         ("Domain", dns["Domain"]),
         ("Upstream", ", ".join(dns["Upstream"] or ()) or "none"),
@@ -96,66 +101,69 @@ def _dns(dns: Document) -> str:
     )
 
 
-def _enabled(value: bool) -> str:
+def _format_switch(value: bool) -> str:
     return "enabled" if value else "disabled"
 
 
-def _connection_counts(router: dict[str, Any]) -> str:
+def _count_connections(router: "RouterReport") -> str:
     rows = router["Connections"] or ()
     counts = Counter(row["State"] for row in rows)
     parts = [f"{counts[state]} {state}" for state in _STATES if counts[state]]
     return f"{len(rows)} ({', '.join(parts)})" if parts else str(len(rows))
 
 
-def _peer_counts(router: dict[str, Any]) -> str:
+def _count_peers(router: "RouterReport") -> str:
     counts = router.get("PeerCounts")
     if counts is None:
         links = [link["Established"] for peer in router["Peers"] for link in peer["Connections"] or ()]
         counts = {"peers": len(router["Peers"]), "established": sum(links), "pending": len(links) - sum(links)}
-    parts = [f"{counts[state]} {state}" for state in ("established", "pending") if counts[state]]
+    states = {"established": counts["established"], "pending": counts["pending"]}
+    parts = [f"{count} {state}" for state, count in states.items() if count]
     return f"{counts['peers']} (with {', '.join(parts)} connections)" if parts else str(counts["peers"])
 
 
-def connections(report: Document) -> str:
+def format_connections(report: "Report") -> str:
     """`/status/connections`."""
     lines = []
     for row in report["Router"]["Connections"] or ():
         attrs = row["Attrs"] or {}
-        shown = "".join(f"{key}={_attribute(attrs[key])}" for key in sorted(attrs) if key not in ("name", "reason"))
-        # After the fields that scripts read.
+        attributes = "".join(
+            f"{key}={_format_attribute(attrs[key])}" for key in sorted(attrs) if key not in ("name", "reason")
+        )
+        # The reason comes last, after the fields that scripts read.
         reason = f" ({printable(str(attrs['reason']))})" if "reason" in attrs else ""
         arrow = "->" if row["Outbound"] else "<-"
-        lines.append(f"{arrow} {row['Address']:<21} {row['State']:<11} {printable(row['Info'])} {shown}{reason}\n")
+        lines.append(f"{arrow} {row['Address']:<21} {row['State']:<11} {printable(row['Info'])} {attributes}{reason}\n")
     return "".join(lines)
 
 
-def _attribute(value: object) -> str:
+def _format_attribute(value: object) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
-def targets(report: Document) -> str:
+def format_targets(report: "Report") -> str:
     """`/status/targets`."""
     return "".join(f"{printable(target)}\n" for target in report["Router"]["Targets"] or ())
 
 
-def peers(report: Document) -> str:
+def format_peers(report: "Report") -> str:
     """`/status/peers`."""
     lines = []
     for peer in report["Router"]["Peers"]:
-        lines.append(f"{_label(peer)}\n")
+        lines.append(f"{_format_peer(peer)}\n")
         for link in peer["Connections"] or ():
             arrow = "->" if link["Outbound"] else "<-"
             state = "established" if link["Established"] else "pending"
-            lines.append(f"   {arrow} {link['Address']:<21} {_label(link):<37} {state}\n")
+            lines.append(f"   {arrow} {link['Address']:<21} {_format_peer(link):<37} {state}\n")
     return "".join(lines)
 
 
-def _label(peer: dict[str, Any]) -> str:
+def _format_peer(peer: "PeerReport | PeerConnection") -> str:
     return printable(f"{peer['Name']}({peer['NickName']})")
 
 
-def ipam(report: Document) -> str:
-    """`/status/ipam`: the share of each owner of the range, ourselves first."""
+def format_ipam(report: "Report") -> str:
+    """`/status/ipam`: the share of each owner of the range, this router first."""
     ipam = report.get("IPAM")
     if not ipam:
         return ""
@@ -168,36 +176,36 @@ def ipam(report: Document) -> str:
     lines = []
     for peer in sorted(sizes, key=lambda name: name != ours):
         label, known = labels[peer]
-        info = f"({ipam['ActiveIPs']} active)" if peer == ours else "" if known else "- unreachable!"
+        remark = f"({ipam['ActiveIPs']} active)" if peer == ours else "" if known else "- unreachable!"
         share = 100 * sizes[peer] / ipam["RangeNumIPs"]
-        lines.append(f"{printable(label):<37} {sizes[peer]:8} IPs ({share:04.1f}% of total) {info}\n")
+        lines.append(f"{printable(label):<37} {sizes[peer]:8} IPs ({share:04.1f}% of total) {remark}\n")
     if ipam.get("Range6"):
         lines.append(f"IPv6: {ipam['Range6']}, then the IPv4 address\n")
     return "".join(lines)
 
 
-def dns(report: Document) -> str:
-    """`/status/dns`: existing names below the domain."""
+def format_dns(report: "Report") -> str:
+    """`/status/dns`: the live records, without the domain."""
     dns = report.get("DNS")
     if not dns:
         return ""
     alive = [entry for entry in dns["Entries"] or () if not entry["Tombstone"]]
-    keys = ("Hostname", "Origin", "ContainerID", "Address")
+    sort_key = itemgetter("Hostname", "Origin", "ContainerID", "Address")
     lines = []
-    for entry in sorted(alive, key=lambda entry: [entry[key].lower() for key in keys]):
+    for entry in sorted(alive, key=lambda entry: [text.lower() for text in sort_key(entry)]):
         name = printable(entry["Hostname"].removesuffix(f".{dns['Domain']}"))
         container = printable(entry["ContainerID"])[:_ID_WIDTH]
         lines.append(f"{name:<12} {entry['Address']:<15} {container:>{_ID_WIDTH}} {entry['Origin']}\n")
     return "".join(lines)
 
 
-def fastdp(report: Document) -> str:
-    """`/status/fastdp`: links, peers by short id, MAC addresses with their age in seconds, drops."""
+def format_fastdp(report: "Report") -> str:
+    """`/status/fastdp`: links, peers by short ID, MAC addresses with their age in seconds, and drops."""
     fastdp = report["Router"].get("Fastdp")
     if not fastdp:
         problem = report["Router"].get("FastdpProblem")
         return f"off: {printable(problem)}\n" if problem else ""
-    names = {peer["Name"]: printable(f"{peer['Name']}({peer['NickName']})") for peer in report["Router"]["Peers"]}
+    names = {peer["Name"]: _format_peer(peer) for peer in report["Router"]["Peers"]}
     ports = ", ".join(str(port) for port in fastdp["Ports"])
     problem = f", {fastdp['Mode']}: {printable(fastdp['Problem'])}" if fastdp["Problem"] else ""
     lines = [f"UDP port {ports or 'none yet'}, MTU {fastdp['MTU']}{problem}\n", "links:\n"]

@@ -1,4 +1,4 @@
-"""What `weave doctor` says of guards that had something to do, and what it keeps to itself."""
+"""The findings and metrics that refusal and drop counters cause."""
 
 from typing import Any
 
@@ -8,7 +8,7 @@ from tests.weave_py.status import captures
 from weave_py.doctor import containers, http, mesh
 from weave_py.doctor.check import Host
 from weave_py.doctor.checks import CHECKS
-from weave_py.status import metrics
+from weave_py.status.exposition import render_metrics
 
 
 def host(**parts: Any) -> Host:
@@ -30,35 +30,38 @@ def link(count: int) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(
-    ("look", "quiet", "loud", "words"),
+    ("run_check", "quiet", "loud", "words"),
     [
         (containers.forged_sources, pods(1, 2), pods(1, 99), ("100 frames", "vethwepl1", "weave npc drops")),
         (containers.forged_sources, {}, {"CNI": {"Guards": {"Problem": "no BPF"}}}, ("no BPF",)),
-        (containers.mesh_ports, {"Exposure": {"Drops": {"to-mesh-ports": 3}}},
+        (containers.find_mesh_port_drops, {"Exposure": {"Drops": {"to-mesh-ports": 3}}},
          {"Exposure": {"Drops": {"to-mesh-ports": 30}}}, ("30 packets",)),
-        (containers.foreign_frames, link(9), link(10), ("0a:1", "password")),
-        (http.refused, {"HTTP": {"Refused": {"connections": 0}, "ForeignHost": None}},
+        (containers.find_spoofed_datagrams, link(9), link(10), ("0a:1", "password")),
+        (http.find_refused_requests, {"HTTP": {"Refused": {"connections": 0}, "ForeignHost": None}},
          {"HTTP": {"Refused": {"connections": 0, "foreign-host": 2}, "ForeignHost": "node.example:80"}},
          ("2 HTTP requests", "--http-names node.example:80".removesuffix(":80"))),
-        (http.refused, {}, {"HTTP": {"Refused": {"not-root": 3}}}, ("3 changes", "as root", "--http-users all")),
-        (containers.many_addresses, router(Frames={"mac-evicted": 9}), router(Frames={"mac-evicted": 70}),
+        (http.find_refused_requests, {}, {"HTTP": {"Refused": {"not-root": 3}}},
+         ("3 changes", "as root", "--http-users all")),
+        (containers.find_mac_flooding, router(Frames={"mac-evicted": 9}), router(Frames={"mac-evicted": 70}),
          ("70 MAC addresses", "'weave report'")),
-        (mesh.guards, router(Guards={"callers-refused": 9, "namesakes-refused": 9}),
+        (mesh.find_refusals, router(Guards={"callers-refused": 9, "namesakes-refused": 9}),
          router(Guards={"messages-refused": 2}), ("malformed or too large", "2 times")),
-        (mesh.guards, {}, router(Guards={"slow-peers": 1}), ("did not read",)),
-        (mesh.name_service, {"DNS": {"Counts": {"names-refused": 0}}}, {"DNS": {"Counts": {"names-refused": 5}}},
-         ("5 names", "'weave status dns'")),
+        (mesh.find_refusals, {}, router(Guards={"slow-peers": 1}), ("did not read",)),
+        (mesh.find_dns_problems, {"DNS": {"Counts": {"names-refused": 0}}}, {"DNS": {"Counts": {"names-refused": 5}}},
+         ("5 DNS records", "'weave status dns'")),
     ],
 )  # fmt: skip
-def test_a_guard_speaks_where_somebody_can_act(look: Any, quiet: Any, loud: Any, words: tuple[str, ...]) -> None:
-    assert any(check.look is look for check in CHECKS)
-    assert list(look(host(**quiet))) == []
-    (finding,) = look(host(**loud))
+def test_counter_causes_a_finding_only_if_it_calls_for_action(
+    run_check: Any, quiet: Any, loud: Any, words: tuple[str, ...]
+) -> None:
+    assert any(check.run is run_check for check in CHECKS)
+    assert list(run_check(host(**quiet))) == []
+    (finding,) = run_check(host(**loud))
     assert all(word in f"{finding.what} {finding.remedy}" for word in words)
 
 
 @pytest.mark.parametrize(
-    ("said", "line"),
+    ("sections", "line"),
     [
         (link(7), 'weave_sleeve_events_total{event="foreign-address"} 7.0'),
         (router(Guards={"calls-refused": 7}), 'weave_mesh_guards_total{guard="calls-refused"} 7.0'),
@@ -70,6 +73,6 @@ def test_a_guard_speaks_where_somebody_can_act(look: Any, quiet: Any, loud: Any,
     ],
     ids=lambda value: value.partition("{")[0] if isinstance(value, str) else "",
 )
-def test_what_is_refused_is_in_the_metrics(said: dict[str, Any], line: str) -> None:
-    report = {**captures.report("uniform-3"), **said}
-    assert line in metrics.text(lambda: report, None, None).decode()
+def test_refusals_and_drops_are_exported_as_metrics(sections: dict[str, Any], line: str) -> None:
+    report = {**captures.report("uniform-3"), **sections}
+    assert line in render_metrics(report).decode()

@@ -1,4 +1,4 @@
-"""What `weave doctor` says of Docker on a host."""
+"""The doctor's findings about Docker."""
 
 from pathlib import Path
 
@@ -33,18 +33,18 @@ def test_missing_plugin_is_reported_only_where_an_engine_has_run(tmp_path):
         assert not findings(SERVING)
 
 
-def test_the_order_of_units(tmp_path):
+def test_unit_that_starts_after_docker_is_reported(tmp_path):
     host = Host(SERVING, files=tmp_path)
-    assert not [*docker.unit_order(host)]
+    assert not [*docker.find_wrong_unit_order(host)]
     written(tmp_path, "etc/systemd/system/weave.service", "[Unit]\nAfter=network-online.target docker.service\n")
-    (finding,) = docker.unit_order(host)
+    (finding,) = docker.find_wrong_unit_order(host)
     assert "systemctl enable --now weave-docker.socket" in finding.remedy
     written(tmp_path, "etc/systemd/system/weave.service", (UNITS / "weave.service").read_text())
-    assert not [*docker.unit_order(host)]
+    assert not [*docker.find_wrong_unit_order(host)]
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "expected"),
     [
         ('{"bip": "10.33.0.1/16"}', ["10.33.0.0/16 (bip"]),
         (
@@ -57,8 +57,8 @@ def test_the_order_of_units(tmp_path):
         ("{", []),
     ],
 )
-def test_pools_that_overlap(tmp_path, text, said):
+def test_docker_pool_that_overlaps_the_range_is_reported(tmp_path, text, expected):
     written(tmp_path, "etc/docker/daemon.json", text)
-    found = [*docker.networks(Host(SERVING, files=tmp_path))]
-    assert len(found) == len(said)
-    assert all(part in finding.what for part, finding in zip(said, found, strict=True))
+    found = [*docker.find_overlapping_pools(Host(SERVING, files=tmp_path))]
+    assert len(found) == len(expected)
+    assert all(part in finding.what for part, finding in zip(expected, found, strict=True))

@@ -26,8 +26,8 @@ from weave_py.doctor.checks import CHECKS, SUBJECTS
 from weave_py.doctor.examine import Result, as_document, examine, repair, text
 from weave_py.doctor.finding import Finding, Severity, error, warning
 from weave_py.doctor.watch import Watch
-from weave_py.status import metrics
 from weave_py.status import text as status_text
+from weave_py.status.exposition import render_metrics
 from weave_py.status.report import time_text
 
 HEALTHY = "uniform-3"
@@ -61,8 +61,8 @@ def router(*connections: dict[str, Any], **parts: Any) -> dict[str, Any]:
     return {"Router": {**captures.report(HEALTHY)["Router"], "Connections": list(connections), **parts}}
 
 
-# What needs no look at a host.
-OF_REPORTS = [check for check in CHECKS if check.look.__module__ == mesh.__name__]
+# The checks that read only the report.
+OF_REPORTS = [check for check in CHECKS if check.run.__module__ == mesh.__name__]
 
 
 def examined(document: dict[str, Any]) -> tuple[Finding, ...]:
@@ -73,52 +73,62 @@ def found(document: dict[str, Any]) -> list[tuple[str, str, str]]:
     return [(finding.severity.value, finding.check, finding.what) for finding in examined(document)]
 
 
-def test_nothing_to_find() -> None:
+def test_healthy_report_has_no_findings() -> None:
     assert examined(report()) == ()
     assert examined(report(Agreement=agreement(peer(0.4), peer(-1.0, "00:00:00:00:00:03")))) == ()
     assert text(as_document(Result((), {}))) == f"checked: {', '.join(SUBJECTS)}; no findings\n"
 
 
-def test_what_cannot_be_looked_at() -> None:
-    said = text(as_document(examine(Host(root=False))))
+@pytest.mark.parametrize(("count", "total"), [(1, "1 finding"), (2, "2 findings")])
+def test_text_ends_with_the_number_of_findings(count: int, total: str) -> None:
+    assert text(as_document(Result((warning("a", "x"),) * count, {}))).endswith(f"; {total}\n")
+
+
+def test_checks_without_router_or_root_are_listed_as_not_checked() -> None:
+    output = text(as_document(examine(Host(root=False))))
     subjects = "bridge, mtu, clock, names, connections, settings, agreement, ring, cluster, docker"
-    assert f"not checked: {subjects} (no router answers)\n" in said
-    assert "not checked: kernel, ports, forwarding" in said and " (needs root: run it with sudo)\n" in said
+    assert f"not checked: {subjects} (no router answers)\n" in output
+    assert "not checked: kernel, ports, forwarding" in output and " (needs root: run it with sudo)\n" in output
 
 
 @pytest.mark.parametrize(
     ("findings", "expected"),
     [
-        (kernel.version(Host(), "4.19.0-27-amd64"), ("error", "the kernel is 4.19")),
-        (kernel.lacking({"tun": "no such file"}), ("error", "this kernel does not support tun: no such file")),
-        (kernel.lacking({"vxlan": "old"}), ("warning", "this kernel does not support vxlan: old")),
-        (state.space("/s", 1 << 20), ("error", "1024 KiB are free on the disk of /s")),
+        (kernel.find_old_kernel(Host(), "4.19.0-27-amd64"), ("error", "the kernel is 4.19")),
+        (
+            kernel.describe_missing_features({"tun": "no such file"}),
+            ("error", "this kernel does not support tun: no such file"),
+        ),
+        (kernel.describe_missing_features({"vxlan": "old"}), ("warning", "this kernel does not support vxlan: old")),
+        (state.find_low_space("/s", 1 << 20), ("error", "1024 KiB are free on the disk of /s")),
     ],
 )
-def test_of_the_host(findings: Iterator[Finding], expected: tuple[str, str]) -> None:
+def test_old_kernel_missing_feature_and_full_disk_are_reported(
+    findings: Iterator[Finding], expected: tuple[str, str]
+) -> None:
     assert [(finding.severity.value, finding.what) for finding in findings] == [expected]
 
 
 @pytest.mark.parametrize(
     ("text_of_it", "remedy"),
     [
-        ("dial tcp4 10.0.0.2:6783: connect: connection refused, retry: x", "is the router running there"),
+        ("dial tcp4 10.0.0.2:6783: connect: connection refused, retry: x", "the router is running there"),
         ("dial tcp4 10.0.0.2:6783: i/o timeout, retry: x", "TCP 6783 is blocked"),
         ("Unable to decrypt TCP msg, retry: x", "the passwords differ"),
         ("no working forwarders to 00:00:00:00:00:02(host2), retry: x", "UDP 6783 is blocked"),
         ("Incompatible IP allocation ranges (received: a, ours: b), retry: x", "the same --ipalloc-range"),
-        ("IP allocation was seeded by different peers (received: a, ours: b)", "two clusters met"),
+        ("IP allocation was seeded by different peers (received: a, ours: b)", "two separate clusters"),
         ("something new", "the log of the router at the other end"),
     ],
 )
-def test_of_connections(text_of_it: str, remedy: str) -> None:
+def test_failed_connection_gets_the_remedy_for_its_error(text_of_it: str, remedy: str) -> None:
     (finding,) = examined(report(**router(connection("failed", text_of_it))))
     assert finding.severity is Severity.ERROR
     assert finding.what == f"no connection to 10.0.0.2:6783: {text_of_it.removesuffix(', retry: x')}"
     assert remedy in finding.remedy
 
 
-def test_connections_that_are_no_fault() -> None:
+def test_self_connection_is_ignored_and_pending_one_is_reported() -> None:
     ourselves = connection("failed", "cannot connect to ourself, retry: never")
     assert examined(report(**router(ourselves, connection("connecting", "")))) == ()
     pending = connection("pending", "sleeve 00:00:00:00:00:02(host2)", 1438)
@@ -128,20 +138,20 @@ def test_connections_that_are_no_fault() -> None:
     )
 
 
-def test_of_what_the_mesh_keeps_off() -> None:
-    """Only what somebody has to look at: callers that end early are everyday life."""
+def test_only_actionable_refusal_counters_are_reported() -> None:
+    """Connections that end during the handshake are normal, and cause no finding."""
     assert found(report(**router(Guards={"callers-refused": 7, "calls-refused": 0}))) == []
     assert found(report(**router(Guards={"calls-refused": 7}))) == [
-        ("warning", "connections", "an address connects to the mesh's port more often than peers do (7 times)")
+        ("warning", "connections", "an address exceeded the rate limit for connections to the mesh's port (7 times)")
     ]
 
 
 @pytest.mark.parametrize("name", ["failed-connections", "pending"])
-def test_captured_troubles(name: str) -> None:
+def test_captured_reports_with_faults_have_findings(name: str) -> None:
     assert {finding.check for finding in examined(report(name))} & {"connections", "names"}
 
 
-def test_of_names() -> None:
+def test_name_collisions_duplicate_nicknames_and_missing_upstream_are_reported() -> None:
     row = connection("failed", 'local "a" and remote "b" peer names collision, retry: never')
     (finding,) = examined(report(**router(row)))
     assert (finding.check, "give one of them a --name" in finding.remedy) == ("names", True)
@@ -162,7 +172,7 @@ def test_of_names() -> None:
     shared = {"Name": "00:00:00:00:00:09", "Addresses": ["10.0.0.2", "10.0.0.3"]}
     here = {"Name": captures.report(HEALTHY)["Router"]["Name"], "Addresses": ["10.0.0.3"]}
     for row, what in (
-        (shared, "10.0.0.2 and 10.0.0.3 are both 00:00:00:00:00:09"),
+        (shared, "10.0.0.2 and 10.0.0.3 both have the peer name 00:00:00:00:00:09"),
         (here, f"10.0.0.3 has the peer name of this host, {here['Name']}"),
     ):
         (finding,) = examined(report(**router(Namesakes=[row])))
@@ -175,7 +185,7 @@ def test_of_names() -> None:
     assert not any("no upstream name server" in what for _, _, what in found(lonely))
 
 
-def test_of_the_name_service() -> None:
+def test_dns_start_failure_and_refused_clients_are_reported() -> None:
     document = report("dns-entries")
     problem = "Unable to start dns server: listen 10.32.0.1:53: Address already in use; is there another DNS server? Y"
     document["DNS"] |= {"Error": problem, "Upstream": None}
@@ -188,7 +198,7 @@ def test_of_the_name_service() -> None:
     assert "10.32.0.9" in second.what
 
 
-def test_of_links() -> None:
+def test_link_that_only_one_end_lists_is_reported() -> None:
     def entry(number: int, *links: int) -> dict[str, Any]:
         name = f"00:00:00:00:00:0{number}"
         rows = [{"Name": f"00:00:00:00:00:0{link}", "Established": True} for link in links]
@@ -200,7 +210,7 @@ def test_of_links() -> None:
     assert finding.what == ("00:00:00:00:00:01(h1) lists a connection to 00:00:00:00:00:02(h2), which does not list it")
 
 
-def test_whose_clock_is_wrong() -> None:
+def test_clock_skew_is_blamed_on_the_minority() -> None:
     def clocks(*skews: float | None) -> list[tuple[str, str, str]]:
         peers = [peer(skew, f"00:00:00:00:00:0{number}") for number, skew in enumerate(skews, start=2)]
         return found(report(Agreement=agreement(*peers)))
@@ -218,10 +228,10 @@ def test_whose_clock_is_wrong() -> None:
     document["DNS"]["ClockSkews"] = {"00:00:00:00:00:09": -4000}
     (severity, check, what) = found(document)[0]
     assert (severity, check) == ("error", "clock")
-    assert what.startswith("the clock of 00:00:00:00:00:09 is 4000 s behind; its names are ignored")
+    assert what.startswith("the clock of 00:00:00:00:00:09 is 4000 s behind; its DNS records are ignored")
 
 
-def test_of_agreement() -> None:
+def test_only_lasting_differences_are_reported() -> None:
     difference = {
         "Subject": "ring",
         "Since": "2026-01-01T00:00:00Z",
@@ -233,12 +243,12 @@ def test_of_agreement() -> None:
         (
             "error",
             "agreement",
-            "00:00:00:00:00:02(host2) holds another ring since 2026-01-01T00:00:00Z (4 entries, ours 5)",
+            "00:00:00:00:00:02(host2) has disagreed about the ring since 2026-01-01T00:00:00Z (4 entries, ours 5)",
         )
     ]
 
 
-def test_of_the_ring() -> None:
+def test_unreachable_owners_disputes_and_orphans_are_reported() -> None:
     ipam = captures.report(HEALTHY)["IPAM"]
     entries = [{**entry, "IsKnownPeer": number > 0} for number, entry in enumerate(ipam["Entries"])]
     (finding,) = examined(report(IPAM={**ipam, "Entries": entries}))
@@ -248,26 +258,26 @@ def test_of_the_ring() -> None:
         {"Ident": ident, "Reason": "no free address in 10.32.0.0/30: this router owns all of it"} for ident in "abc"
     ]
     assert found(report(IPAM={**ipam, "Waiting": waiting})) == [
-        ("error", "ring", "3 requests for addresses wait: no free address in 10.32.0.0/30: this router owns all of it")
+        ("error", "ring", "3 address requests blocked: no free address in 10.32.0.0/30: this router owns all of it")
     ]
     dispute = "10.32.0.0-10.32.0.7 belongs to this host, but X claims it: no address of it is allocated; restart these"
     (finding,) = examined(report(IPAM={**ipam, "Disputes": [dispute]}))
     assert (finding.what, finding.remedy) == tuple(dispute.split("; "))
     assert found(report(IPAM={**ipam, "Orphans": list("abcdef")})) == [
-        ("warning", "state", "6 hold addresses, but no such containers are on this host: a, b, c, d and 2 more")
+        ("warning", "state", "these IDs hold addresses, but no such containers are on this host: a, b, c, d and 2 more")
     ]
 
 
-def test_of_the_state() -> None:
+def test_damaged_or_superseded_state_is_reported() -> None:
     state = {"Path": "/s", "Imported": None, "Lost": "/s was damaged (x) and is now /s.damaged-1", "WeaveNetWrote": ""}
     assert found(report(State=state)) == [("error", "state", state["Lost"])]
     both = {**state, "Lost": None, "WeaveNetWrote": "/weavedata.db"}
     assert found(report(State=both)) == [
-        ("error", "state", "Weave Net wrote /weavedata.db after this router had begun /s")
+        ("error", "state", "Weave Net wrote /weavedata.db after this router had created /s")
     ]
 
 
-def test_the_worse_first_and_nothing_forged() -> None:
+def test_findings_are_sorted_by_severity_and_escaped() -> None:
     checks = [
         Check("kernel", lambda host: [warning("this kernel does not support vxlan", "x")]),
         Check("ports", lambda host: [error("in use by evil\x1b[2J\nerror   state: all is lost", "x")]),
@@ -288,7 +298,7 @@ def test_a_check_that_fails_is_not_checked() -> None:
     assert (result.findings, result.not_checked) == ((), {"kernel": "the kernel is silent"})
 
 
-def test_repairs_say_what_they_did() -> None:
+def test_fixes_report_their_outcomes() -> None:
     def fails() -> str:
         raise HostError("read-only file system")
 
@@ -297,67 +307,67 @@ def test_repairs_say_what_they_did() -> None:
     assert "remedy: x\n        or: weave doctor --fix\n" in text(as_document(Result(tuple(findings), {})))
 
 
-def test_what_lasts_is_an_event(caplog: pytest.LogCaptureFixture) -> None:
+def test_finding_is_confirmed_and_resolved_after_two_rounds(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     watch = Watch(Host, lambda: (0, 1), tuple, logging.getLogger("test"))
 
     def full(free: int) -> tuple[Finding, ...]:
-        return (replace(next(iter(state.space("/s", free))), check="state"),)
+        return (replace(next(iter(state.find_low_space("/s", free))), check="state"),)
 
-    watch.note(full(3 << 20), 1.0)
+    watch.record_round(full(3 << 20), 1.0)
     assert (watch.report(), caplog.messages) == ([], [])
-    assert watch.pause == 15, "what is new is soon looked at again"
-    watch.note(full(2 << 20), 2.0)
-    watch.note(full(1 << 20), 3.0)
+    assert watch.interval == 15, "a new finding is rechecked soon"
+    watch.record_round(full(2 << 20), 2.0)
+    watch.record_round(full(1 << 20), 3.0)
     (row,) = watch.report()
-    assert watch.pause == 60
+    assert watch.interval == 60
     assert (row["Check"], row["What"], row["Since"]) == ("state", "1024 KiB are free on the disk of /s", time_text(1.0))
-    watch.note((), 4.0)
+    watch.record_round((), 4.0)
     assert watch.report() == [row], "a cause that comes and goes is one finding"
-    assert watch.pause == 15
-    watch.note((), 5.0)
+    assert watch.interval == 15
+    watch.record_round((), 5.0)
     assert watch.report() == []
     found_at, gone_at = caplog.messages
     assert found_at.startswith("Found: 2048 KiB are free on the disk of /s; remedy: free some space")
-    assert gone_at == "No longer found: 1024 KiB are free on the disk of /s"
+    assert gone_at == "Resolved: 1024 KiB are free on the disk of /s"
 
 
-def test_what_fails_at_every_other_look_is_found() -> None:
+def test_flapping_finding_is_confirmed() -> None:
     watch = Watch(Host, lambda: (0, 1), tuple, logging.getLogger("test"))
-    failing = (replace(next(iter(state.space("/s", 1 << 20))), check="connections"),)
+    failing = (replace(next(iter(state.find_low_space("/s", 1 << 20))), check="connections"),)
     for at, findings in enumerate((failing, (), failing, ())):
-        watch.note(findings, float(at))
+        watch.record_round(findings, float(at))
     assert [row["Check"] for row in watch.report()] == ["connections"]
 
 
-def test_of_firewalls() -> None:
+def test_firewall_that_drops_dns_is_reported_until_it_is_configured() -> None:
     """Rules as ufw and firewalld write them; what their own commands would add ends the finding."""
     with namespace() as place:
         works(place, NATIVE)
         iptables(place, NATIVE, *["-P", "INPUT", "DROP"])
-        (finding,) = within(place, lambda: [*firewall.input_dropped(Host())])
+        (finding,) = within(place, lambda: [*firewall.find_dropped_dns(Host())])
         run("ip", "netns", "exec", place, "sh", "-c", finding.remedy.replace("iptables ", f"{NATIVE} "))
-        assert within(place, lambda: [*firewall.input_dropped(Host())]) == []
+        assert within(place, lambda: [*firewall.find_dropped_dns(Host())]) == []
         iptables(place, NATIVE, "-F", "INPUT")
         for words in ("-N ufw-user-input", "-A INPUT -j ufw-user-input"):
             iptables(place, NATIVE, *words.split())
-        (finding,) = within(place, lambda: [*firewall.input_dropped(Host())])
+        (finding,) = within(place, lambda: [*firewall.find_dropped_dns(Host())])
         assert finding.remedy == "ufw allow in on weave to any port 53"
         iptables(place, NATIVE, *["-A", "ufw-user-input", "-i", "weave", "-p", "udp", "--dport", "53", "-j", "ACCEPT"])
-        assert within(place, lambda: [*firewall.input_dropped(Host())]) == []
+        assert within(place, lambda: [*firewall.find_dropped_dns(Host())]) == []
 
         nft = ("ip", "netns", "exec", place, "nft")
         run(*nft, "add table inet firewalld; add chain inet firewalld filter_INPUT_ZONES")
-        (finding,) = within(place, lambda: [*firewall.firewalld(Host())])
+        (finding,) = within(place, lambda: [*firewall.find_unzoned_bridge(Host())])
         assert finding.remedy.startswith("firewall-cmd --zone=trusted --add-interface=weave && ")
 
 
-def test_of_firewalls_that_keep_other_routers_out() -> None:
+def test_firewall_that_blocks_peers_is_reported_until_it_is_configured() -> None:
     with namespace() as place:
 
         def found(*connections: dict[str, Any]) -> list[str]:
             host = Host(report(**router(*connections)))
-            return [finding.remedy for finding in within(place, lambda: [*firewall.mesh_ports(host)])]
+            return [finding.remedy for finding in within(place, lambda: [*firewall.find_closed_mesh_ports(host)])]
 
         works(place, NATIVE)
         assert found() == []
@@ -383,12 +393,12 @@ def test_of_firewalls_that_keep_other_routers_out() -> None:
         run(*nft, "add rule inet firewalld filter_IN_public_allow tcp dport 6783 accept")
         assert found() == []
         run(*nft, 'add rule inet firewalld filter_INPUT_ZONES iifname "weave" accept')
-        assert within(place, lambda: [*firewall.firewalld(Host())]) == []
+        assert within(place, lambda: [*firewall.find_unzoned_bridge(Host())]) == []
 
 
-def test_of_network_policy(tmp_path: Path) -> None:
+def test_degraded_or_silent_policy_controller_is_reported(tmp_path: Path) -> None:
     path = tmp_path / "npc.sock"
-    assert [*policy.not_enforced(Host(), str(path))] == [], "there is no weave-npc here"
+    assert [*policy.find_unenforced_policy(Host(), str(path))] == [], "there is no weave-npc here"
     degraded = {"node": "the cluster has no node HOST1: HOSTNAME must be its name there", "other": "no memory"}
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as server:
         server.bind(str(path))
@@ -402,12 +412,12 @@ def test_of_network_policy(tmp_path: Path) -> None:
 
         thread = threading.Thread(target=answer)
         thread.start()
-        node, other = policy.not_enforced(Host(), str(path))
+        node, other = policy.find_unenforced_policy(Host(), str(path))
         thread.join()
     assert node.what == "network policy is not enforced: the cluster has no node HOST1"
     assert node.remedy == "HOSTNAME must be its name there"
     assert other.remedy.startswith("see 'weave npc status'")
-    (gone,) = policy.not_enforced(Host(), str(path))
+    (gone,) = policy.find_unenforced_policy(Host(), str(path))
     assert "weave-npc does not answer" in gone.what
 
 
@@ -420,49 +430,51 @@ def test_of_network_policy(tmp_path: Path) -> None:
         ("/api/v1/nodes: no answer in time", "readyz"),
     ],
 )
-def test_of_a_cluster_that_is_not_followed(problem: str, remedy: str) -> None:
-    (finding,) = cluster.not_followed(Host(report(Cluster={"Problem": problem})))
+def test_failed_cluster_watch_gets_the_remedy_for_its_error(problem: str, remedy: str) -> None:
+    (finding,) = cluster.find_failed_watch(Host(report(Cluster={"Problem": problem})))
     assert finding.what.endswith(problem) and remedy in finding.remedy
     for document in (report(), report(Cluster={"Problem": ""})):
-        assert [*cluster.not_followed(Host(document))] == []
+        assert [*cluster.find_failed_watch(Host(document))] == []
 
 
-def test_of_settings_that_cannot_be_written(tmp_path: Path) -> None:
+def test_read_only_sysctls_are_reported(tmp_path: Path) -> None:
     """Its own ones: where the host's files are mounted elsewhere, as in a pod, there is no /proc among them."""
-    assert [*kernel.settings_kept(Host(files=tmp_path))] == []
-    (finding,) = kernel.settings_kept(Host(), tmp_path / "ip_forward")
+    assert [*kernel.find_read_only_sysctls(Host(files=tmp_path))] == []
+    (finding,) = kernel.find_read_only_sysctls(Host(), tmp_path / "ip_forward")
     assert finding.what.startswith("/proc/sys cannot be written (no such file or directory)")
 
 
-def test_of_settings() -> None:
+def test_suspect_setting_is_reported() -> None:
     remark = "the password in WEAVE_PASSWORD ends with a line break, and that is part of it"
     assert found(report(Remarks=[remark])) == [("warning", "settings", remark)]
 
 
-def test_of_the_bridge() -> None:
+def test_missing_bridge_objects_and_repeated_repairs_are_reported() -> None:
     exposure = {"Addresses": [{"Address": "10.32.0.1/12", "Masquerade": True}], "NamesAddress": "10.32.0.1/12"}
     repairs = [{"Time": time_text(time.time() - age), "What": "the bridge was down"} for age in (9000, 3, 2, 1)]
     host = Host(report(Exposure=exposure, Bridge={"Repairs": repairs}))
     with namespace() as place:
-        assert [one.what for one in within(place, lambda: [*bridge.missing(host)])] == ["bridge weave is gone"]
+        assert [one.what for one in within(place, lambda: [*bridge.find_missing_objects(host)])] == [
+            "bridge weave is missing"
+        ]
         run("ip", "-n", place, "link", "add", "weave", "type", "bridge")
-        assert [one.what for one in within(place, lambda: [*bridge.missing(host)])] == [
+        assert [one.what for one in within(place, lambda: [*bridge.find_missing_objects(host)])] == [
             "bridge weave lacks its address 10.32.0.1/12",
             "the router's port vethwe-sleeve was removed",
         ]
-    (finding,) = bridge.disturbed(host)
+    (finding,) = bridge.find_interference(host)
     assert finding.what.endswith("another program keeps changing bridge weave: the bridge was down, 3 times")
-    assert [*bridge.disturbed(Host(report(Bridge={"Repairs": repairs[:3]})))] == []
+    assert [*bridge.find_interference(Host(report(Bridge={"Repairs": repairs[:3]})))] == []
 
 
 def test_metrics_count_findings() -> None:
     rows = [{"Check": "state", "Severity": "error"}] * 2
-    said = metrics.text(lambda: report(Findings=rows), None, None).decode()
-    assert 'weave_findings{check="state",severity="error"} 2.0\n' in said
+    output = render_metrics(report(Findings=rows)).decode()
+    assert 'weave_findings{check="state",severity="error"} 2.0\n' in output
 
 
-def test_on_a_real_host(tmp_path: Path) -> None:
-    """Nothing of ours runs in a fresh namespace; a stranger has the port."""
+def test_doctor_on_a_real_host_reports_a_used_port_and_a_damaged_file(tmp_path: Path) -> None:
+    """Nothing of ours runs in a fresh namespace; another program has the port."""
     with namespace() as place:
         command = ["ip", "netns", "exec", place, sys.executable, "-m", "weave_py.cli", "doctor"]
         flags = ["--db-prefix", str(tmp_path / "weave")]
@@ -473,32 +485,32 @@ def test_on_a_real_host(tmp_path: Path) -> None:
         holder = "import socket,time;s=socket.socket(2,2);s.bind(('',6783));print('held',flush=True);time.sleep(60)"
         with subprocess.Popen(
             ["ip", "netns", "exec", place, sys.executable, "-c", holder], stdout=subprocess.PIPE
-        ) as stranger:
-            assert stranger.stdout is not None and stranger.stdout.readline() == b"held\n"
+        ) as process:
+            assert process.stdout is not None and process.stdout.readline() == b"held\n"
             (tmp_path / "weavedata.sqlite.damaged-20260101T000000Z").write_bytes(b"")
             done = subprocess.run([*command, *flags, "--json"], capture_output=True, text=True, check=False)
-            stranger.kill()
+            process.kill()
         assert done.returncode == 1
         document = json.loads(done.stdout)
         assert [finding["Check"] for finding in document["Findings"]] == ["ports", "state"]
         what = document["Findings"][0]["What"]
-        assert what.startswith("udp port 6783 is in use by ") and what.endswith(f" (pid {stranger.pid})")
+        assert what.startswith("udp port 6783 is in use by ") and what.endswith(f" (pid {process.pid})")
         assert os.listdir(tmp_path) == ["weavedata.sqlite.damaged-20260101T000000Z"]
 
 
-def test_words_it_does_not_know(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unknown_option_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
     from weave_py.cli import main
 
     assert main.run(["doctor", "--everything"]) == 1
     assert "'weave doctor' has no option --everything" in capsys.readouterr().err
 
 
-def test_frames_that_should_go_by_the_kernel_and_do_not() -> None:
-    """The status has the reason, the doctor the remedy; what was told to be so is no finding."""
+def test_unavailable_fastdp_is_reported_with_its_remedy() -> None:
+    """The status has the reason, and the doctor the remedy. --no-fastdp causes no finding."""
     document = report()
     document["Router"] = {**document["Router"], "Fastdp": None, "FastdpProblem": "encrypted without ESP: no xfrm"}
-    assert status_text.fastdp(document) == "off: encrypted without ESP: no xfrm\n"
-    (finding,) = kernel.without_fastdp(Host(document))
+    assert status_text.format_fastdp(document) == "off: encrypted without ESP: no xfrm\n"
+    (finding,) = kernel.find_disabled_fastdp(Host(document))
     assert "modprobe -a esp4" in finding.remedy
     document["Router"]["FastdpProblem"] = ""
-    assert status_text.fastdp(document) == "" and not list(kernel.without_fastdp(Host(document)))
+    assert status_text.format_fastdp(document) == "" and not list(kernel.find_disabled_fastdp(Host(document)))

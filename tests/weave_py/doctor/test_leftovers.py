@@ -74,7 +74,7 @@ def host() -> Iterator[str]:
 
 def found(host: str, files: Path) -> list[Finding]:
     given = Host(files=files)
-    return within(host, lambda: [*leftovers.networks(given), *leftovers.routes(given)])
+    return within(host, lambda: [*leftovers.find_other_networks(given), *leftovers.find_overlapping_routes(given)])
 
 
 def shell(host: str, files: Path, script: str, program: str = NATIVE) -> None:
@@ -86,7 +86,7 @@ def shell(host: str, files: Path, script: str, program: str = NATIVE) -> None:
 
 @pytest.mark.parametrize("network", MADE)
 @pytest.mark.parametrize("by", ["page", "doctor"])
-def test_what_others_left_is_found_and_removed(host: str, tmp_path: Path, network: str, by: str) -> None:
+def test_leftovers_of_another_network_are_found_and_removed(host: str, tmp_path: Path, network: str, by: str) -> None:
     assert found(host, tmp_path) == []
     shell(host, tmp_path, "iptables-nft -A FORWARD -s 192.0.2.1 -j DROP; nft add table ip mine")
     shell(host, tmp_path, MADE[network])
@@ -105,7 +105,7 @@ def test_what_others_left_is_found_and_removed(host: str, tmp_path: Path, networ
     assert "table ip mine" in run("ip", "netns", "exec", host, "nft", "list", "tables")
 
 
-def test_chains_of_legacy_iptables(host: str, tmp_path: Path) -> None:
+def test_leftover_chains_of_legacy_iptables_are_found(host: str, tmp_path: Path) -> None:
     """They are in force too, and the host's usual iptables does not show them."""
     works(host, LEGACY)
     shell(host, tmp_path, "iptables-legacy -N cali-FORWARD; iptables-legacy -A FORWARD -j cali-FORWARD")
@@ -114,14 +114,14 @@ def test_chains_of_legacy_iptables(host: str, tmp_path: Path) -> None:
     assert found(host, tmp_path) == []
 
 
-def test_a_route_in_the_range_of_a_running_router(host: str) -> None:
+def test_foreign_route_in_the_range_is_reported(host: str) -> None:
     run("ip", "-n", host, "route", "add", "10.40.0.0/16", "dev", "eth0")
     report = {"IPAM": {"Range": "10.40.0.0/13"}}
-    (finding,) = within(host, lambda: [*leftovers.routes(Host(report))])
+    (finding,) = within(host, lambda: [*leftovers.find_overlapping_routes(Host(report))])
     assert finding.remedy == "ip route del 10.40.0.0/16 dev eth0"
-    assert within(host, lambda: [*leftovers.routes(Host({"IPAM": {"Range": "10.64.0.0/13"}}))]) == []
+    assert within(host, lambda: [*leftovers.find_overlapping_routes(Host({"IPAM": {"Range": "10.64.0.0/13"}}))]) == []
     # Without its route a network of Docker's would be out of reach.
     run("ip", "-n", host, "link", "add", "br-04a0d5769ff9", "up", "type", "bridge")
     run("ip", "-n", host, "route", "replace", "10.40.0.0/16", "dev", "br-04a0d5769ff9")
-    (finding,) = within(host, lambda: [*leftovers.routes(Host(report))])
+    (finding,) = within(host, lambda: [*leftovers.find_overlapping_routes(Host(report))])
     assert finding.remedy == "docker network rm 04a0d5769ff9"

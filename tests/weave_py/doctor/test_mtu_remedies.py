@@ -35,17 +35,21 @@ def host(size: int, *, fast: bool = True, encrypted: bool = False, v6: bool = Fa
     ],
 )
 def test_remedy_names_the_mtu_that_the_preferred_data_path_carries(checked: Host, fitting: int, needed: int) -> None:
-    (finding,) = mtu.below_bridge(checked, 1376)
+    (finding,) = mtu.compare_bridge_mtu(checked, 1376)
     assert f"--mtu {fitting}," in finding.remedy and finding.remedy.endswith(f"from 1420 to {needed}")
-    assert not [*mtu.below_bridge(checked, 65521), *mtu.below_bridge(checked, 1300), *mtu.narrow_links(checked)]
+    assert not [
+        *mtu.compare_bridge_mtu(checked, 65521),
+        *mtu.compare_bridge_mtu(checked, 1300),
+        *mtu.find_narrow_links(checked),
+    ]
 
 
 def test_remedy_never_names_an_mtu_that_ends_ipv6() -> None:
-    for finding in (*mtu.below_bridge(host(1218), 1280), *mtu.narrow_links(host(1218))):
+    for finding in (*mtu.compare_bridge_mtu(host(1218), 1280), *mtu.find_narrow_links(host(1218))):
         assert "launch" not in finding.remedy and "from 1280 to 1330" in finding.remedy
-    assert [finding.severity for finding in mtu.narrow_links(host(1218))] == ["warning"]
+    assert [finding.severity for finding in mtu.find_narrow_links(host(1218))] == ["warning"]
 
 
 def test_link_without_large_packets_is_an_error() -> None:
-    (finding,) = mtu.narrow_links(host(552, verified=False))
+    (finding,) = mtu.find_narrow_links(host(552, verified=False))
     assert finding.severity == "error" and "small packets only" in finding.what

@@ -4,18 +4,18 @@ from random import Random
 
 from bench.topology import Peers, encoded, fresh
 from weave_py.doctor.check import Host
-from weave_py.doctor.mesh import one_sided_links
+from weave_py.doctor.mesh import find_one_sided_links
 from weave_py.doctor.peers import abridged_peers
 
 
-def test_a_link_that_one_end_lists():
+def test_abridged_peers_keep_one_sided_links():
     peers = Peers(20, 4, Random(1))
     peers.encode()
     topology = fresh(peers)
 
     def found(update):
         topology.merge(update)
-        return list(one_sided_links(Host({"Router": {"Peers": abridged_peers(topology)}})))
+        return list(find_one_sided_links(Host({"Router": {"Peers": abridged_peers(topology)}})))
 
     assert found(peers.update) == []
     (changed,) = peers.change_one()

@@ -2,90 +2,29 @@
 
 import asyncio
 import contextlib
-import re
 import socket
 import subprocess
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 import uvloop
 
+from mesh.base.timers import Backoff
 from tests.steps import count_steps
-from tests.weave_py.daemon.api.control import LOG, free_port, raw
-from weave_py.daemon.api import server
+from tests.weave_py.daemon.api.control import raw
+from tests.weave_py.http.site import list_statuses, serve_site, wait_for
 from weave_py.http import request_policy as gate
 from weave_py.http import server as http_server
-from weave_py.http.messages import HttpError, Origin, Request, Response, Routes, Source
+from weave_py.http.messages import ClientClass, HttpError, Request, Source
 from weave_py.http.parser import Received, RequestParser
 
 HOST = b"Host: localhost\r\n"
 POST = b"POST /echo HTTP/1.1\r\n" + HOST
 UPGRADE = b"Connection: Upgrade\r\nUpgrade: h2c\r\n"
 LAST = b"GET /echo HTTP/1.0\r\n\r\n"
-REMOTE = Source(Origin.REMOTE, "192.0.2.1")
-
-
-class Site:
-    """Routes that echo a request, or wait until `release` is set."""
-
-    def __init__(self) -> None:
-        self.address = ""
-        self.gate: gate.Gate = gate.Gate()
-        self.release = asyncio.Event()
-        self.waiting = self.cancelled = self.echoed = 0
-        self.routes = Routes()
-        for method in ("GET", "POST"):
-            self.routes.add(method, "/echo", self._echo)
-        self.routes.add("GET", "/wait", self._wait)
-        self.routes.add("GET", "/endless", self._wait, endless=True)
-        self.routes.add("GET", "/large", self._large)
-
-    async def _echo(self, request: Request) -> Response:
-        self.echoed += 1
-        return Response(b"<" + request.body + b">")
-
-    async def _large(self, request: Request) -> Response:
-        return Response(bytes(8 << 20))
-
-    async def _wait(self, request: Request) -> Response:
-        self.waiting += 1
-        try:
-            await self.release.wait()
-        except asyncio.CancelledError:
-            self.cancelled += 1
-            raise
-        return Response("<released>")
-
-    async def connect(self, request: bytes = b"") -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        host, _, port = self.address.rpartition(":")
-        opening = asyncio.open_connection(host, int(port)) if host else asyncio.open_unix_connection(self.address)
-        reader, writer = await opening
-        writer.write(request)
-        return reader, writer
-
-
-@contextlib.asynccontextmanager
-async def serve_site(address: str = "") -> AsyncIterator[Site]:
-    site = Site()
-    site.address = address or f"127.0.0.1:{free_port()}"
-    listener = await server.listen(site.routes, site.address, LOG, site.gate)
-    try:
-        async with asyncio.timeout(60):
-            yield site
-    finally:
-        site.release.set()
-        await listener.cleanup()
-
-
-async def wait_for(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(60):
-        while not condition():
-            await asyncio.sleep(0.01)
-
-
-def list_statuses(responses: bytes) -> list[int]:
-    return [int(status) for status in re.findall(rb"HTTP/1\.[01] (\d{3}) ", responses)]
+REMOTE = Source(ClientClass.REMOTE, "192.0.2.1")
 
 
 @pytest.mark.parametrize(
@@ -138,7 +77,9 @@ async def test_body_of_curl_arrives(options: list[str]) -> None:
     ],
     ids=lambda value: repr(value)[:90],
 )
-async def test_status_of_unusual_requests(sent: bytes, statuses: list[int], caplog: pytest.LogCaptureFixture) -> None:
+async def test_unusual_request_gets_the_status_of_the_rfc(
+    sent: bytes, statuses: list[int], caplog: pytest.LogCaptureFixture
+) -> None:
     async with serve_site() as site:
         found = list_statuses((await raw(site.address, sent)).replace(LAST, b""))
     # Releases of llhttp differ in whether a target may have bytes beyond ASCII.
@@ -185,7 +126,7 @@ def test_half_close_gets_its_responses_and_close_cancels(
             assert (await reader.read()).count(b"<released>") == 2
             half_closed.close()
 
-    monkeypatch.setattr(http_server, "_LONGEST_CHECK_S", 0.05)
+    monkeypatch.setattr(http_server, "TIMING", replace(http_server.TIMING, half_close=Backoff(0.01, 0.05)))
     if kind == "remote":
         monkeypatch.setattr(http_server, "identify_source", lambda transport: REMOTE)
     with asyncio.Runner(loop_factory=factory) as runner:

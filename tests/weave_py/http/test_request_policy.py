@@ -7,6 +7,7 @@ import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 from urllib.parse import quote
 
@@ -19,10 +20,10 @@ from weave_py.cli.client import DEFAULT_ADDRESS, control_address
 from weave_py.daemon.api import server
 from weave_py.http import listeners
 from weave_py.http import server as http_server
-from weave_py.http.messages import Origin, Request, Response, Routes, Source
-from weave_py.http.request_policy import Gate, Places, remote_source
+from weave_py.http.messages import ClientClass, Request, Response, Routes, Source
+from weave_py.http.request_policy import ConnectionLimiter, Gate, remote_source
 
-A, B, C = (Source(Origin.REMOTE, f"192.0.2.{number}") for number in (1, 2, 3))
+A, B, C = (Source(ClientClass.REMOTE, f"192.0.2.{number}") for number in (1, 2, 3))
 ROUTES = [("GET", "/status"), ("GET", "/report?format=x"), ("GET", "/metrics"), ("POST", "/connect"), ("GET", "/none")]
 
 
@@ -55,7 +56,7 @@ async def status(address: str, method: str, target: str, *headers: str) -> int:
         ["Host: localhost:6784", "Sec-Fetch-Site: cross-site", "Sec-Fetch-Mode: no-cors"],
     ],
 )
-async def test_pages_from_elsewhere_are_refused_everywhere(headers: list[str]) -> None:
+async def test_cross_site_requests_are_refused_on_every_route(headers: list[str]) -> None:
     gate: Gate = Gate(["node1"])
     async with served(gate) as address:
         assert [await status(address, *route, *headers) for route in ROUTES] == [403] * len(ROUTES)
@@ -73,13 +74,13 @@ async def test_pages_from_elsewhere_are_refused_everywhere(headers: list[str]) -
         ["Host: 127.0.0.1:6784", "Origin: http://127.0.0.1:6784", "Sec-Fetch-Site: same-origin"],
     ],
 )
-async def test_who_calls_this_host_by_its_address_or_name_is_served(headers: list[str]) -> None:
+async def test_request_with_own_address_or_name_as_host_is_served(headers: list[str]) -> None:
     async with served(Gate(["node1"])) as address:
         assert await status(address, "GET", "/status", *headers) == 200
         assert await status(address, "POST", "/connect?peer=10.0.0.1", *headers) == 200
 
 
-async def test_a_unix_socket_has_any_name(tmp_path: Path) -> None:
+async def test_unix_socket_accepts_any_host_header(tmp_path: Path) -> None:
     async with served(Gate(), str(tmp_path / "s")) as address:
         reader, writer = await asyncio.open_unix_connection(address)
         writer.write(b"GET /status HTTP/1.1\r\nHost: weave\r\nConnection: close\r\n\r\n")
@@ -101,14 +102,14 @@ for line in ("GET /status", "POST /connect?peer=10.0.0.1"):
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="becomes another user, so it needs root")
 @pytest.mark.parametrize(("user", "root_only", "expected"), [(0, True, 200), (65534, True, 403), (65534, False, 200)])
-async def test_only_root_changes_anything(user: int, root_only: bool, expected: int) -> None:
+async def test_root_only_policy_refuses_changes_by_other_users(user: int, root_only: bool, expected: int) -> None:
     async with served(Gate(root_only=root_only)) as address:
         command = [sys.executable, "-I", "-c", CLIENT, str(user), address]
         process = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE)
         assert (await process.communicate())[0].split() == [b"200", str(expected).encode()]
 
 
-async def test_owners_of_connections(tmp_path: Path) -> None:
+async def test_local_connection_is_attributed_to_its_user(tmp_path: Path) -> None:
     """Both families, and a unix socket; a connection that is none has no owner."""
     for host in ("127.0.0.1", "::1"):
         listener = await asyncio.start_server(lambda reader, writer: None, host, 0)
@@ -124,7 +125,7 @@ async def test_owners_of_connections(tmp_path: Path) -> None:
 # --- limits ---
 
 
-def test_our_commands_use_the_socket_that_knows_root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cli_uses_the_socket_that_identifies_root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("WEAVE_HTTP_ADDR", raising=False)
     monkeypatch.setenv("WEAVE_RUN_DIR", str(tmp_path))
     assert control_address() == DEFAULT_ADDRESS
@@ -140,74 +141,74 @@ def test_the_limit_of_open_files_is_raised_at_the_start() -> None:
     assert done.stdout == "2000 2000\n"
 
 
-def test_places() -> None:
+def test_limiter_evicts_idle_then_newest_connection_of_the_largest_source() -> None:
     """Beyond a limit the source with the most connections loses one: a silent one first, else its newest."""
-    places: Places[str] = Places(4, 3)
-    assert [places.enter(name, A) for name in ("a1", "a2", "a3")] == [None] * 3
-    places.mark("a1", silent=False)
-    assert [places.enter(name, A) for name in ("a4", "a5")] == ["a2", "a3"]
-    assert places.enter("b1", B) is None
+    limiter: ConnectionLimiter[str] = ConnectionLimiter(4, 3)
+    assert [limiter.admit(name, A) for name in ("a1", "a2", "a3")] == [None] * 3
+    limiter.set_idle("a1", idle=False)
+    assert [limiter.admit(name, A) for name in ("a4", "a5")] == ["a2", "a3"]
+    assert limiter.admit("b1", B) is None
     for name in ("a4", "a5"):
-        places.mark(name, silent=False)
-    assert places.enter("c1", C) == "a5"
-    assert places.enter("a6", A) == "a6"
-    assert len(places) == 4
+        limiter.set_idle(name, idle=False)
+    assert limiter.admit("c1", C) == "a5"
+    assert limiter.admit("a6", A) == "a6"
+    assert len(limiter) == 4
 
 
 def test_source_with_the_largest_buffers_loses_its_oldest() -> None:
-    places: Places[str] = Places(9, 9, 100)
+    limiter: ConnectionLimiter[str] = ConnectionLimiter(9, 9, 100)
     for name, source, size in (("b1", B, 50), ("a1", A, 40), ("a2", A, 40)):
-        places.enter(name, source)
-        assert places.hold(name, size) is None
-    places.enter("c1", C)
-    assert [places.hold("c1", 1), places.hold("c1", 1)] == ["a1", None]
-    assert places.hold("c1", 10_000) is None, "one response may be larger than the limit"
+        limiter.admit(name, source)
+        assert limiter.record_buffered(name, size) is None
+    limiter.admit("c1", C)
+    assert [limiter.record_buffered("c1", 1), limiter.record_buffered("c1", 1)] == ["a1", None]
+    assert limiter.record_buffered("c1", 10_000) is None, "one response may be larger than the limit"
 
 
 @pytest.mark.parametrize(
     ("address", "source"),
     [("127.0.0.1", None), ("::1", None), ("::ffff:10.0.0.1", "10.0.0.1"), ("2001:db8::1:2:3:4", "2001:db8::")],
 )
-def test_sources(address: str, source: str | None) -> None:
-    assert remote_source(address) == (source and Source(Origin.REMOTE, source))
+def test_remote_source_is_ipv4_address_or_ipv6_network(address: str, source: str | None) -> None:
+    assert remote_source(address) == (source and Source(ClientClass.REMOTE, source))
 
 
 @pytest.mark.parametrize("count", [1, 2, 30])
-@pytest.mark.parametrize("origin", [Origin.USER, Origin.REMOTE])
-def test_all_sources_except_root_share_a_quarter_of_the_time(count: int, origin: Origin) -> None:
+@pytest.mark.parametrize("origin", [ClientClass.USER, ClientClass.REMOTE])
+def test_all_sources_except_root_share_a_quarter_of_the_time(count: int, origin: ClientClass) -> None:
     gate: Gate[int] = Gate()
     sources, now, used = [Source(origin, str(number)) for number in range(count)], 0.0, 0.0
     while now < 100:
-        source = min(sources, key=lambda each: gate.pause(each, now))
-        now += gate.pause(source, now) + 0.01
+        source = min(sources, key=lambda each: gate.throttle_delay(each, now))
+        now += gate.throttle_delay(source, now) + 0.01
         used += 0.01
         gate.charge(source, 0.01, now)
     assert 24 < used < 26
-    gate.charge(Source(Origin.ROOT), 10, now)
-    assert gate.pause(Source(Origin.ROOT), now) == 0
+    gate.charge(Source(ClientClass.ROOT), 10, now)
+    assert gate.throttle_delay(Source(ClientClass.ROOT), now) == 0
 
 
 @pytest.mark.parametrize("factory", [asyncio.new_event_loop, uvloop.new_event_loop])
-def test_silent_connections_make_room(factory: object) -> None:
-    """Hundreds that say nothing keep nobody out, and use a bounded number of descriptors."""
+def test_idle_connections_are_evicted_for_new_ones(factory: object) -> None:
+    """Idle connections keep no client out, and use a bounded number of descriptors."""
 
     async def crowd() -> None:
         gate: Gate = Gate(descriptors=64)
         async with served(gate) as address:
             host, _, port = address.rpartition(":")
-            silent = [await asyncio.open_connection(host, int(port)) for _ in range(40)]
+            idle = [await asyncio.open_connection(host, int(port)) for _ in range(40)]
             assert await status(address, "GET", "/status", "Host: 127.0.0.1") == 200
             assert gate.report()["Connections"] <= 16
             assert gate.counts["connections"] >= 24
-            for _, writer in silent:
+            for _, writer in idle:
                 writer.close()
 
     with asyncio.Runner(loop_factory=factory) as runner:
         runner.run(crowd())
 
 
-async def test_silence_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http_server, "_FIRST_REQUEST_S", 0.05)
+async def test_connection_without_a_request_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_server, "TIMING", replace(http_server.TIMING, first_request=0.05))
     async with served(Gate()) as address:
         assert await raw(address, b"GET /status HTTP/1.1\r\n") == b""
 
@@ -227,14 +228,14 @@ async def test_silence_ends(monkeypatch: pytest.MonkeyPatch) -> None:
         (b"GET /status HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: Upgrade\r\nUpgrade: h2c\r\n\r\n", 200),
     ],
 )
-async def test_requests_that_are_none(request_: bytes, expected: int, caplog: pytest.LogCaptureFixture) -> None:
+async def test_malformed_request_is_refused(request_: bytes, expected: int, caplog: pytest.LogCaptureFixture) -> None:
     """One answer, and no word in the log."""
     async with served(Gate()) as address:
         assert int((await raw(address, request_)).split()[1]) == expected
     assert [record for record in caplog.records if record.levelname != "DEBUG"] == []
 
 
-async def test_requests_on_one_connection() -> None:
+async def test_keep_alive_connection_serves_several_requests() -> None:
     """Several at once are answered in their order, also in pieces; the body of a form may come in chunks."""
     first = b"GET /status/targets HTTP/1.1\r\nHost: localhost\r\n\r\n"
     form = b"POST /connect HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n"
@@ -243,8 +244,8 @@ async def test_requests_on_one_connection() -> None:
     async with served(Gate()) as address:
         host, _, port = address.rpartition(":")
         reader, writer = await asyncio.open_connection(host, int(port))
-        for octet in form:
-            writer.write(bytes((octet,)))
+        for byte in form:
+            writer.write(bytes((byte,)))
             await writer.drain()
         writer.write(first * 30 + last)
         answer = await reader.read()
@@ -253,7 +254,7 @@ async def test_requests_on_one_connection() -> None:
     assert answer.count(b"10.0.0.9") == 31
 
 
-async def test_a_client_that_ends_its_side_gets_its_answer() -> None:
+async def test_half_closed_client_gets_its_response() -> None:
     async with served(Gate()) as address:
         host, _, port = address.rpartition(":")
         reader, writer = await asyncio.open_connection(host, int(port))
@@ -263,7 +264,7 @@ async def test_a_client_that_ends_its_side_gets_its_answer() -> None:
         writer.close()
 
 
-async def test_fields_of_a_multipart_form() -> None:
+async def test_multipart_form_yields_its_fields() -> None:
     body = b'--b\r\nContent-Disposition: form-data; name="peer"\r\n\r\n10.0.0.7\r\n--b--\r\n'
     head = f"Host: localhost\r\nContent-Type: multipart/form-data; boundary=b\r\nContent-Length: {len(body)}\r\n"
     async with served(Gate()) as address:
@@ -280,21 +281,21 @@ async def test_fields_of_a_multipart_form() -> None:
         ("multipart/form-data; boundary=b", b"--b\r\n" * 10_001),
     ],
 )
-async def test_forms_of_very_many_fields(kind: str, body: bytes) -> None:
+async def test_form_with_too_many_fields_is_refused(kind: str, body: bytes) -> None:
     head = f"Host: localhost\r\nContent-Type: {kind}\r\nContent-Length: {len(body)}\r\n\r\n"
     async with served(Gate()) as address:
         answer = await raw(address, f"POST /connect HTTP/1.1\r\nConnection: close\r\n{head}".encode() + body)
     assert answer.startswith(b"HTTP/1.1 413 ") and b"10000 fields at most" in answer
 
 
-def test_parts_within_parts_are_one_value() -> None:
+def test_nested_multipart_is_one_value() -> None:
     """As deep as a body can have them."""
     inner = b"".join(b"--b%d\r\nContent-Type: multipart/mixed; boundary=b%d\r\n\r\n" % (n, n + 1) for n in range(3000))
     request = Request("POST", "/", {"content-type": "multipart/form-data; boundary=b0"}, inner)
     assert request.form() == {}
 
 
-async def test_a_source_gets_a_part_of_the_time_only(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_remote_source_is_throttled_to_its_share_of_cpu_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """Fifty connections ask for what takes 10 ms, again and again."""
     # A process that gets less than a quarter of a core would never have to pause, so elapsed time is charged here.
     monkeypatch.setattr(time, "thread_time", time.monotonic)
@@ -330,7 +331,7 @@ async def test_a_source_gets_a_part_of_the_time_only(monkeypatch: pytest.MonkeyP
     await listener.cleanup()
 
 
-async def test_templates_that_cost_too_much() -> None:
+async def test_template_over_budget_is_refused_and_counted() -> None:
     gate: Gate = Gate()
     target = "/report?format=" + quote("{{$x := `x`}}" + "{{$x = print $x $x}}" * 40)
     async with served(gate) as address:

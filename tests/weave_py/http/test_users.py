@@ -16,11 +16,11 @@ import pytest
 
 from linux.netlink import sock_diag as socket_owner
 from tests.weave_py.daemon.api.control import LOG, free_port, raw
-from tests.weave_py.http.test_protocol import Site, list_statuses, wait_for
+from tests.weave_py.http.site import Site, list_statuses, wait_for
 from weave_py.cli import client as cli
 from weave_py.daemon.api import password, server
-from weave_py.http.clients import Account, Metered
-from weave_py.http.messages import Origin, Request, Response, Routes, Source
+from weave_py.http.clients import CpuAccount, MeteredCoroutine
+from weave_py.http.messages import ClientClass, Request, Response, Routes, Source
 from weave_py.http.request_policy import Gate
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="gives sockets to another user, so it needs root")
@@ -109,7 +109,7 @@ async def test_only_root_changes_the_password_even_if_all_users_may_change_the_r
 
 
 async def test_users_do_not_restart_the_query_for_passwords(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(password, "_PATIENCE_S", 600)
+    monkeypatch.setattr(password, "_ANSWER_TIMEOUT_S", 600)
     rotation = Rotation()
     async with serve_routes(rotation.routes, Gate()) as port:
         assert [await request_as(user, port, "GET /password") for user in (NOBODY, NOBODY, 0, NOBODY)] == [200] * 4
@@ -188,7 +188,7 @@ async def test_time_in_threads_and_streams_is_charged() -> None:
 
 async def test_waiting_request_is_not_charged_for_other_tasks() -> None:
     charged: list[float] = []
-    task = asyncio.create_task(Metered(asyncio.sleep(0.001), charged.append))
+    task = asyncio.create_task(MeteredCoroutine(asyncio.sleep(0.001), charged.append))
     await asyncio.sleep(0)
     use_processor(0.2)
     await task
@@ -196,9 +196,9 @@ async def test_waiting_request_is_not_charged_for_other_tasks() -> None:
 
 
 async def test_cancelled_computation_is_charged() -> None:
-    gate, source, begun = Gate[Any](), Source(Origin.USER, "1000"), threading.Event()
-    task = asyncio.create_task(Account(source, gate).run_in_thread(lambda: (begun.set(), use_processor(0.2))))
+    gate, source, begun = Gate[Any](), Source(ClientClass.USER, "1000"), threading.Event()
+    task = asyncio.create_task(CpuAccount(source, gate).run_in_thread(lambda: (begun.set(), use_processor(0.2))))
     await wait_for(begun.is_set)
     task.cancel()
     now = asyncio.get_running_loop().time()
-    await wait_for(lambda: gate.pause(source, now) > 0.5)
+    await wait_for(lambda: gate.throttle_delay(source, now) > 0.5)

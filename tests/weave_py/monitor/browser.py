@@ -33,7 +33,7 @@ class Page:
     def open(self, address: str) -> None:
         self.driver.get(address)
         self.wait("the mesh is shown", lambda: self.run("return document.body.dataset.live === 'yes'"))
-        self.wait("it says how it is", lambda: self.text("#facts").strip())
+        self.wait("the summary is shown", lambda: self.text("#facts").strip())
 
     def run(self, script: str, *arguments: object) -> object:
         return self.driver.execute_script(script, *arguments)
@@ -44,11 +44,11 @@ class Page:
     def wait(self, what: str, holds: Callable[[], object]) -> None:
         begun = time.monotonic()
         while not holds():
-            assert time.monotonic() - begun < _LIMIT_S, f"still not: {what}; the page says {self.text('body')[:2000]}"
+            assert time.monotonic() - begun < _LIMIT_S, f"still not: {what}; the page shows {self.text('body')[:2000]}"
             time.sleep(0.05)
 
     def press(self, name: str) -> None:
-        """A button by its text. The page may replace it just then, with a button that says the same."""
+        """Click a button by its text. The page may replace it with an equal one at that moment."""
 
         def pressed() -> bool:
             try:

@@ -1,4 +1,4 @@
-"""Pictures of the page with made-up meshes of several sizes, to be looked at, and what it costs the browser.
+"""Takes screenshots of the web UI with synthetic meshes of several sizes, and measures its cost in the browser.
 
 script/screenshots [DIRECTORY]
 """
@@ -8,10 +8,10 @@ import time
 from pathlib import Path
 
 from tests.weave_py.monitor.browser import Page, browser
-from tests.weave_py.monitor.test_page import Served, first_message
+from tests.weave_py.monitor.served import Served, first_message
 
 SIZES = {3: {}, 30: {"poor": 3, "broken": 1, "ill": 1}, 300: {"poor": 30, "broken": 7, "ill": 12}}
-LOOKS = {
+VARIANTS = {
     "light": (1280, 800, "light", ("Map", "Nodes", "Links", "Addresses", "Events")),
     "dark": (1280, 800, "dark", ("Map", "Addresses")),
     "phone": (390, 844, "light", ("Map", "Links")),
@@ -32,22 +32,22 @@ def measure(page: Page, served: Served, count: int) -> None:
     page.colours("light", still=True)
     page.open(served.address)
     # The page has a process of its own, which begins with it.
-    first, octets = busy(page), page.received() + first_message(served.address, count)
+    first, received_bytes = busy(page), page.received() + first_message(served.address, count)
     begun, ends = busy(page), served.mesh.peers[-2:]
     for turn in range(_UPDATES):
         before = page.text("#verdict")
-        served.do(served.mesh.mend_link if turn % 2 else served.mesh.break_link, *ends)
+        served.do(served.mesh.restore_link if turn % 2 else served.mesh.break_link, *ends)
         page.wait("the update is shown", lambda before=before: page.text("#verdict") != before)
     update = (busy(page) - begun) / _UPDATES
     page.colours("light")
     begun = busy(page)
     time.sleep(_REST_S)
     rest = (busy(page) - begun) / _REST_S / 10
-    print(f"{count} nodes: {octets / 1000:.0f} kB, first picture {first:.0f} ms, ", end="")
+    print(f"{count} nodes: {received_bytes / 1000:.0f} kB, first picture {first:.0f} ms, ", end="")
     print(f"an update {update:.1f} ms, at rest {rest:.1f} % of a core")
 
 
-def look(page: Page, served: Served, views: tuple[str, ...], stem: str) -> None:
+def take_screenshots(page: Page, served: Served, views: tuple[str, ...], stem: str) -> None:
     """Pictures of some views, and of a link and a node that were chosen."""
     page.open(served.address)
 
@@ -77,10 +77,10 @@ def main() -> None:
         for count, troubles in SIZES.items():
             served = Served(count, **troubles)
             measure(page, served, count)
-            for name, (width, height, scheme, views) in LOOKS.items():
+            for name, (width, height, scheme, views) in VARIANTS.items():
                 page.size(width, height, mobile=width < 600)
                 page.colours(scheme)
-                look(page, served, views, f"{directory}/{count}-{name}")
+                take_screenshots(page, served, views, f"{directory}/{count}-{name}")
             page.size(1280, 800)
             served.stop()
     print(f"pictures are in {directory}")

@@ -29,7 +29,7 @@ def test_changes_are_published_after_the_clock_was_set_back() -> None:
         assert node.news(now, 0) is not None
 
 
-def test_figures_wait_and_states_do_not() -> None:
+def test_statistics_are_delayed_and_state_changes_are_not() -> None:
     node = new_node()
     node.renew({"link:a": ("established",), "rate:a": (1.0,)})
     assert node.news(HOUR, len(node.others)) is not None
@@ -55,7 +55,7 @@ def test_round_trip_times_alone_wait_longer() -> None:
     assert node.news(HOUR + 90, len(node.others)) is not None
 
 
-def _packed(text: str) -> bytes:
+def _compress_json(text: str) -> bytes:
     return b"\x01" + zlib.compress(text.encode())
 
 
@@ -65,32 +65,32 @@ def _packed(text: str) -> bytes:
         b"",
         b"\x02later",
         b"\x01no zlib",
-        _packed("no json"),
-        _packed("[" * 100_000),
-        _packed("[1]"),
-        _packed("{}"),
-        _packed('{"run":1,"base":0,"version":1,"clock":NaN}'),
-        _packed('{"run":-1,"base":0,"version":1,"clock":1}'),
-        _packed('{"run":1,"base":0,"version":1,"clock":1,"changed":{"a":{"b":1}}}'),
-        _packed('{"run":1,"base":0,"version":1,"clock":1,"changed":{"a":[[1]]}}'),
-        _packed('{"run":1,"base":0,"version":1,"clock":1,"changed":{"a":["' + "x" * 1000 + '"]}}'),
-        _packed('{"run":1,"base":0,"version":1,"clock":1,"changed":{"a":[' + "9" * 5000 + "]}}"),
-        _packed(" " * (2 << 20) + '{"want":1}'),
-        _packed('{"ask":1,"what":"events","with":[]}'),
+        _compress_json("no json"),
+        _compress_json("[" * 100_000),
+        _compress_json("[1]"),
+        _compress_json("{}"),
+        _compress_json('{"run":1,"base":0,"version":1,"clock":NaN}'),
+        _compress_json('{"run":-1,"base":0,"version":1,"clock":1}'),
+        _compress_json('{"run":1,"base":0,"version":1,"clock":1,"changed":{"a":{"b":1}}}'),
+        _compress_json('{"run":1,"base":0,"version":1,"clock":1,"changed":{"a":[[1]]}}'),
+        _compress_json('{"run":1,"base":0,"version":1,"clock":1,"changed":{"a":["' + "x" * 1000 + '"]}}'),
+        _compress_json('{"run":1,"base":0,"version":1,"clock":1,"changed":{"a":[' + "9" * 5000 + "]}}"),
+        _compress_json(" " * (2 << 20) + '{"want":1}'),
+        _compress_json('{"ask":1,"what":"events","with":[]}'),
     ],
 )
-def test_other_bytes_are_no_message(message: bytes) -> None:
+def test_malformed_message_decodes_to_none(message: bytes) -> None:
     assert wire.decode(message) is None
 
 
-def test_cut_messages_are_none() -> None:
+def test_truncated_message_decodes_to_none() -> None:
     whole = wire.encode(wire.News(1, 0, 1, HOUR, {"link:a": ("established", 1, 0.5, None, True)}))
     assert wire.decode(whole) == wire.News(1, 0, 1, HOUR, {"link:a": ("established", 1, 0.5, None, True)})
     for length in range(len(whole)):
         assert wire.decode(whole[:length]) is None
 
 
-def test_what_a_node_receives_does_not_grow_with_the_mesh() -> None:
+def test_message_rate_per_node_does_not_grow_with_the_mesh() -> None:
     """Figures change every second; each node sends them the less often, the more nodes there are."""
 
     def messages(nodes: int) -> int:
@@ -106,11 +106,11 @@ def test_what_a_node_receives_does_not_grow_with_the_mesh() -> None:
 
 
 @pytest.mark.parametrize("text", [b'"run"', b'["run"]', b'{"run":1,"base":0,"version":1,"clock":1,"changed":[]}'])
-def test_json_of_another_shape_is_no_message(text):
+def test_json_of_another_shape_decodes_to_none(text):
     assert wire.decode(b"\x01" + zlib.compress(text)) is None
 
 
-def test_links_are_shared_and_pods_are_not_kept():
+def test_link_fields_are_interned_and_pod_fields_are_not():
     message = wire.encode(wire.News(1, 0, 1, 1.0, {"link:b": ("established",), "pod:a": ("10.32.0.1/12",)}))
     one, other = wire.decode(message).changed, wire.decode(message).changed
     assert one["link:b"] is other["link:b"]

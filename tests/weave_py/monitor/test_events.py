@@ -1,4 +1,4 @@
-"""Events: what changes make of two states, and the table that keeps them."""
+"""The events that follow from two states, and the table that stores them."""
 
 import sqlite3
 import threading
@@ -9,9 +9,7 @@ import pytest
 
 from mesh.base.names import PeerName
 from tests.disks import fill, small_disk
-from tests.weave_py.monitor.made_up import MadeUp
-from weave_py.cli import events as command
-from weave_py.cli.client import CliError
+from tests.weave_py.monitor.synthetic import SyntheticMesh
 from weave_py.daemon.monitor.journal import merge_events, query_nodes
 from weave_py.monitor.changes import diff_membership, diff_states
 from weave_py.store import events
@@ -28,7 +26,7 @@ def texts(before: dict, after: dict) -> list[tuple[str, str, str]]:
     return [(row.kind, row.peer, row.text) for row in diff_states(before, after, NOW)]
 
 
-def test_links() -> None:
+def test_link_changes_cause_events() -> None:
     assert texts({}, {"link:b": UP}) == [("link", "b", "link up, in the kernel")]
     reason = "path changed: in user space: no fastdp: path MTU 1300 < 1426"
     assert texts({"link:b": UP}, {"link:b": SLOW}) == [("path", "b", reason)]
@@ -38,13 +36,13 @@ def test_links() -> None:
     assert texts({"link:b": UP}, call) == [("link", "b", "link down: connection refused")]
 
 
-def test_a_link_that_was_down_between_two_looks():
+def test_link_that_flapped_between_two_ticks_causes_two_events():
     down, up = diff_states({"link:b": UP}, {"link:b": UP}, NOW, {"b": "timed out waiting for UDP heartbeat"})
     assert (down.text, up.text) == ("link down: timed out waiting for UDP heartbeat", "link up, in the kernel")
     assert down.before == up.after != down.after == up.before
 
 
-def test_what_is_no_link() -> None:
+def test_findings_ranges_and_membership_cause_events() -> None:
     finding = {"finding:1": ("error", "ports", "port 6784 is taken", "stop the other", "")}
     assert texts({}, finding) == [("finding", "", "ports: port 6784 is taken; remedy: stop the other")]
     assert texts(finding, {}) == [("finding", "", "no longer ports: port 6784 is taken")]
@@ -76,7 +74,7 @@ def test_the_table_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     store.close()
 
 
-def test_a_file_from_before_and_back(tmp_path: Path) -> None:
+def test_events_table_keeps_the_state_file_compatible_for_rollback(tmp_path: Path) -> None:
     """A file of schema 2 gets the table, and is still one of schema 2 for who does not know it."""
     prefix = f"{tmp_path}/"
     store = Store(prefix)
@@ -98,7 +96,7 @@ def test_a_file_from_before_and_back(tmp_path: Path) -> None:
     store.close()
 
 
-def test_events_wait_for_what_matters(tmp_path: Path) -> None:
+def test_events_yield_to_other_commits(tmp_path: Path) -> None:
     store = Store(f"{tmp_path}/")
     table = Events(store.file)
     store.set_direct_peers(["10.0.0.1"])
@@ -115,7 +113,7 @@ def test_events_wait_for_what_matters(tmp_path: Path) -> None:
     store.close()
 
 
-def test_the_last_space_is_not_for_events(tmp_path: Path) -> None:
+def test_events_are_not_stored_on_a_nearly_full_disk(tmp_path: Path) -> None:
     with small_disk(tmp_path / "disk") as disk:
         store = Store(f"{disk}/")
         quiet(store)
@@ -125,9 +123,9 @@ def test_the_last_space_is_not_for_events(tmp_path: Path) -> None:
         store.close()
 
 
-async def test_clock_differences_are_taken_out() -> None:
+async def test_merged_events_are_corrected_for_clock_skew() -> None:
     """Of three nodes one is two minutes ahead; what happened on it comes in its place, and at the time of who asks."""
-    made = MadeUp(3)
+    made = SyntheticMesh(3)
     one, two, three = made.peers
     made.ahead = {two: 120.0}
     at = time.time() - 600
@@ -139,24 +137,3 @@ async def test_clock_differences_are_taken_out() -> None:
     assert silent == []
     assert [row["Text"] for row in rows] == ["first", "second", "third"]
     assert [round(row["At"] - at) for row in rows] == [0, 10, 20]
-
-
-def test_following_says_everything_once(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    """Answers overlap, and times differ a little from one to the next."""
-    rows = [
-        {"At": NOW + number, "Node": "b", "NickName": "two", "Kind": "link", "Peer": "", "Text": f"event {number}"}
-        for number in range(5)
-    ]
-    answers = iter([rows[:3], [{**row, "At": row["At"] + 0.01} for row in rows[1:4]], rows[2:], [rows[4]]])
-    monkeypatch.setattr(command, "_ask", lambda seconds, nodes: {"Events": next(answers), "Silent": ["c"]})
-    monkeypatch.setattr(command, "_AGAIN_S", 0)
-    with pytest.raises(StopIteration):
-        command.events(["-f", "--since", "1h30m"])
-    said = capsys.readouterr()
-    assert [line.split("  ")[-1] for line in said.out.splitlines()] == [f"event {number}" for number in range(5)]
-    assert said.err == "no answer from c\n"
-
-
-def test_since_is_a_duration() -> None:
-    with pytest.raises(CliError, match="'yesterday' is no duration: write 30m, 2h or 7d"):
-        command.events(["--since", "yesterday"])

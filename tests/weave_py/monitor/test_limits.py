@@ -1,4 +1,4 @@
-"""What members can make a router hold."""
+"""The limits on the state that peers can make a router's mesh monitor hold."""
 
 import tracemalloc
 from typing import Any
@@ -8,7 +8,7 @@ import pytest
 from mesh.base.errors import ProtocolError
 from mesh.base.names import PeerName
 from mesh.gossip.replication import Update, Updates, Version
-from tests.weave_py.monitor.made_up import MadeUp
+from tests.weave_py.monitor.synthetic import SyntheticMesh
 from weave_py.monitor import entries as entries_module
 from weave_py.monitor import live, wire
 from weave_py.monitor.codec import ViewCodec
@@ -51,7 +51,7 @@ def large_parts(version: int) -> dict[str, tuple[str, ...]]:
     return {f"{version}:{n}": tuple(f"{version} {n} {item}".ljust(400) for item in range(16)) for n in range(150)}
 
 
-def test_few_large_parts_neither_stay_in_the_view_nor_in_its_cache() -> None:
+def test_oversized_fields_stay_neither_in_the_store_nor_in_the_cache() -> None:
     ours = Entries(PeerName(1), 1, float)
     tracemalloc.start()
     try:
@@ -78,14 +78,14 @@ def test_bytes_of_all_nodes_are_limited_and_a_withdrawal_frees_them(monkeypatch:
 def test_message_with_too_many_states_is_refused_before_decompression(monkeypatch: pytest.MonkeyPatch) -> None:
     codec = ViewCodec(PeerName(1))
     message = codec.encode(Updates([Update(Version(PeerName(2), 7, 1), 0, News(7, 0, 1, 5.0))] * 257))
-    monkeypatch.delattr(wire, "_decompress")
+    monkeypatch.delattr(wire, "_decompress_body")
     with pytest.raises(ProtocolError, match="more than 256 records"):
         codec.decode(PeerName(2), message)
 
 
-def test_page_starts_anew_before_it_has_remembered_too_many_ways(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_feed_ends_when_it_holds_too_many_link_states(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(live, "_MAX_LINK_STATES", 5)
-    made = MadeUp(2)
+    made = SyntheticMesh(2)
     feed, full = live.UpdateFeed(made.ourself), []
     for number in range(5):
         made.link(*made.peers, reason=str(number))

@@ -1,4 +1,4 @@
-"""Routers that show the whole mesh: each tells all others of itself."""
+"""The mesh monitor on real routers."""
 
 import json
 from typing import Any
@@ -23,10 +23,10 @@ def test_every_node_shows_all_links_and_a_broken_one() -> None:
         pod = made.attach(2)
         third = made.routers[3]
         wait_until("host 3 knows the round trip of 1 and 2", lambda: link(third, 1, 2).get("RoundTripSeconds"), 60)
-        wait_until("both ends tell of it", lambda: link(third, 1, 2)["State"] == "well", 20)
+        wait_until("both ends report it", lambda: link(third, 1, 2)["State"] == "well", 20)
         assert link(third, 1, 2)["Path"] == "sleeve"
         wait_until("host 3 knows the pod", lambda: pod.namespace in str(view(third)["Nodes"]), 30)
-        # Nothing passes between the two any more; host 3 hears of it from them.
+        # Nothing passes between the two any more; both report that to host 3.
         for protocol in ("udp", "tcp"):
             made.underlay.block(1, 2, protocol)
             made.underlay.block(2, 1, protocol)
@@ -36,7 +36,7 @@ def test_every_node_shows_all_links_and_a_broken_one() -> None:
         assert "host1 - host2  broken" in text
 
 
-def test_events_of_all_nodes_and_pings() -> None:
+def test_ping_reaches_nodes_and_pods_and_events_survive_a_restart() -> None:
     with cluster(ipam="10.32.0.0/12", dns=True) as made:
         made.start_all(3, "--ipalloc-range6", "auto")
         made.await_links(mesh_links(3))
@@ -47,12 +47,12 @@ def test_events_of_all_nodes_and_pings() -> None:
         wait_until("the pod is known", lambda: pod.namespace in str(view(first)["Nodes"]), 30)
         wait_until("the name is known", lambda: "web" in first.get("/status/dns"), 30)
         for word in ("host2", pod.address, "web"):
-            said = first.weave("ping", word)
-            assert "in user space (sleeve), frames of 60 bytes: 5 of 5 came back" in said
-            assert ("answers (ARP)" in said) == (word != "host2")
-        said = first.weave("ping", pod.addresses[1])
-        assert f"{pod.addresses[1]} answers (neighbour discovery): 5 of 5" in said
-        assert "BROKEN" not in said
+            output = first.weave("ping", word)
+            assert "in user space (sleeve), frames of 60 bytes: 5 of 5 came back" in output
+            assert ("answers (ARP)" in output) == (word != "host2")
+        output = first.weave("ping", pod.addresses[1])
+        assert f"{pod.addresses[1]} answers (neighbour discovery): 5 of 5" in output
+        assert "BROKEN" not in output
         fresh = made.attach(1, container=4)
         assert "answers (ARP)" in first.weave("ping", fresh.namespace), "attached a moment ago"
         assert first.weave("status", "mesh", "host3", "host2").startswith("host3 to host2: direct\n")
@@ -60,17 +60,17 @@ def test_events_of_all_nodes_and_pings() -> None:
         # One timeline of everybody, also of what was before a restart.
         made.routers[3].stop()
         events = "host1 [host3]  link down: "
-        wait_until("host 1 tells that host 3 went", lambda: events in first.weave("events", "--node", "host1"), 60)
+        wait_until("host 1 records that host 3 left", lambda: events in first.weave("events", "--node", "host1"), 60)
         # It owns addresses, so it does not vanish from the picture.
         wait_until("host 3 is shown as gone", lambda: "host3  gone" in first.weave("status", "mesh"), 60)
         assert "1 node gone" in first.weave("status", "mesh")
         assert events in first.weave("events", "--node", "host1"), "by the name that people know"
         made.start(3, [1, 2])
         made.await_links(mesh_links(3))
-        wait_until("host 3 tells of both starts", lambda: first.weave("events").count("host3  router") == 2, 60)
+        wait_until("host 3 has recorded both starts", lambda: first.weave("events").count("host3  router") == 2, 60)
 
 
-def test_no_events() -> None:
+def test_router_with_no_events_flag_records_nothing() -> None:
     with cluster() as made:
         router = made.start(1, [], "--no-events")
         assert json.loads(router.get("/events"))["Events"] == []

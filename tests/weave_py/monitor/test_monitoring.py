@@ -105,7 +105,7 @@ def prometheus(directory: Path, namespaces: Mapping[str, tuple[str, int]]) -> It
 
 
 @needed
-def test_the_rules_are_sound() -> None:
+def test_alert_rules_are_valid() -> None:
     done = subprocess.run([PROGRAMS / "promtool", "check", "rules", RULES], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
 
@@ -114,7 +114,7 @@ def of_policy(text: str) -> bool:
     return "weavenpc_" in text
 
 
-def test_alerts_stay_apart() -> None:
+def test_alerts_do_not_overlap() -> None:
     """A label of the rule must replace none that its series differ by: Prometheus then refuses the whole rule."""
     for group in yaml.safe_load(RULES.read_text())["groups"]:
         for rule in group["rules"]:
@@ -124,7 +124,7 @@ def test_alerts_stay_apart() -> None:
 
 @needed
 @pytest.mark.slow
-def test_a_running_mesh(tmp_path: Path) -> None:
+def test_faults_of_a_running_mesh_fire_their_alerts(tmp_path: Path) -> None:
     """Hosts 1 to 3 are one mesh, 4 and 5 another. Each cause of an alert is made."""
     with cluster(ipam="10.32.0.0/28", dns=True, fastdp=True) as made:
         for number, peers in {1: [2, 3], 2: [1, 3], 3: [1, 2], 4: [5], 5: [4]}.items():
@@ -197,7 +197,9 @@ def wanted(router: Any, ident: str) -> None:
 
 @needed
 @pytest.mark.slow
-def test_network_policy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_policy_drops_are_listed_and_a_stopped_controller_fires_an_alert(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with populated() as place, api_server(place) as (server, url):
         from tests.weave_py.npc.cases import policy
 

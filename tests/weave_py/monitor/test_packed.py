@@ -1,4 +1,4 @@
-"""News that stays packed until it is read gives the same state, within the same limits."""
+"""Updates that are decoded lazily give the same state, within the same limits."""
 
 import zlib
 from random import Random
@@ -12,19 +12,19 @@ from weave_py.monitor.codec import ViewCodec
 from weave_py.monitor.entries import MAX_FIELDS, Entries
 
 
-def hear(entries, base, changed, gone=()):
-    news = wire.peek_update(wire.encode(wire.News(7, base, base + 1, 5.0, changed, gone)))
-    entries.apply(Update(Version(2, 7, base + 1), base, news))
+def receive_update(entries, base, changed, gone=()):
+    update = wire.peek_update(wire.encode(wire.News(7, base, base + 1, 5.0, changed, gone)))
+    entries.apply(Update(Version(2, 7, base + 1), base, update))
 
 
 @pytest.mark.parametrize("read_from", [0, 5, 39])
-def test_the_state_whenever_it_is_first_read(read_from):
+def test_state_is_the_same_whenever_it_is_first_read(read_from):
     rng, entries, state = Random(1), Entries(1, 1, float), {}
     for base in range(40):
         gone = tuple(rng.sample(sorted(state), len(state) // 4))
         changed = {f"pod:{rng.randrange(30)}": (base, "[") for _ in range(3)}
         state = {key: value for key, value in state.items() if key not in gone} | changed
-        hear(entries, base, changed, gone)
+        receive_update(entries, base, changed, gone)
         assert entries.others[2].weight >= len(state)
         if base >= read_from:
             assert entries.others[2].parts == state
@@ -32,23 +32,23 @@ def test_the_state_whenever_it_is_first_read(read_from):
 
 def test_a_malformed_message_changes_nothing():
     entries = Entries(1, 1, float)
-    hear(entries, 0, {"a": (1,)})
+    receive_update(entries, 0, {"a": (1,)})
     text = b'{"run":7,"base":1,"version":2,"clock":5.0,"changed":{"a":[{}]}}'
     entries.apply(Update(Version(2, 7, 2), 1, wire.peek_update(b"\1" + zlib.compress(text))))
     assert entries.others[2].parts == {"a": (1,)}
 
 
-def test_unread_parts_count_against_the_limit():
+def test_undecoded_fields_count_against_the_limit():
     entries = Entries(1, 1, float)
     for base in range(3):
-        hear(entries, base, {f"{base}:{number}": (1,) for number in range(MAX_FIELDS // 2)})
+        receive_update(entries, base, {f"{base}:{number}": (1,) for number in range(MAX_FIELDS // 2)})
         assert (2 in entries.others) == (base < 2)
 
 
-def test_a_finding_about_every_peer_is_not_sent_for_every_peer():
+def test_findings_of_one_check_are_capped():
     findings = [{"Check": "agreement", "What": f"peer {number}"} for number in range(300)]
-    told = [each["What"] for each in _cap_findings([*findings, {"Check": "mtu", "What": "small"}])]
-    assert told == [*(f"peer {number}" for number in range(5)), "there are more findings", "small"]
+    reported = [each["What"] for each in _cap_findings([*findings, {"Check": "mtu", "What": "small"}])]
+    assert reported == [*(f"peer {number}" for number in range(5)), "there are more findings", "small"]
 
 
 @pytest.mark.parametrize("read", [False, True])
@@ -57,7 +57,7 @@ def test_state_is_passed_on_without_decoding_or_encoding(monkeypatch, updates, r
     ours, theirs, codec = Entries(1, 1, lambda: 100.0), Entries(3, 1, lambda: 200.0), ViewCodec(1)
     state = {f"pod:{base}": (base,) for base in range(updates)}
     for base in range(updates):
-        hear(ours, base, {f"pod:{base}": (base,)})
+        receive_update(ours, base, {f"pod:{base}": (base,)})
         assert not read or ours.others[2].parts
     if read and updates >= 8:
         # The first answer packs a state that is read and has changed often.

@@ -16,18 +16,18 @@ from typing import Any
 import pytest
 
 from mesh.base.names import PeerName, format_peer_name
-from tests.weave_py.monitor.made_up import MadeUp, Mouth
+from tests.weave_py.monitor.synthetic import RecordingChannel, SyntheticMesh
 from weave_py.daemon.monitor import ping, probe, readers, routes, service
 from weave_py.daemon.monitor.journal import Journal
 from weave_py.daemon.monitor.policy import PolicyPoller
-from weave_py.http.messages import HttpError, Origin, Request, Response, Routes, Source
+from weave_py.http.messages import ClientClass, HttpError, Request, Response, Routes, Source
 from weave_py.monitor import wire
 from weave_py.monitor.timing import TIMING
 from weave_py.status.report import to_json
 from weave_py.store.events import Row
 
-ROOT, USER = Source(Origin.ROOT), Source(Origin.USER, "1000")
-REMOTES = [Source(Origin.REMOTE, f"192.0.2.{number}") for number in range(5)]
+ROOT, USER = Source(ClientClass.ROOT), Source(ClientClass.USER, "1000")
+REMOTES = [Source(ClientClass.REMOTE, f"192.0.2.{number}") for number in range(5)]
 HOSTILE, ESCAPED = "\x1b[2J\x9b\u202e\n", "\\x1b[2J\\x9b\\u202e\\n"
 
 
@@ -39,18 +39,18 @@ async def call(view: Any, target: str, source: Source = ROOT, method: str = "GET
     return await table.find(request).handler(request)
 
 
-def make_view() -> tuple[service.MeshMonitor, Mouth]:
-    log, mouth = logging.getLogger("test"), Mouth()
+def make_view() -> tuple[service.MeshMonitor, RecordingChannel]:
+    log, channel = logging.getLogger("test"), RecordingChannel()
     mesh = SimpleNamespace(router=SimpleNamespace(ourself=1), topology=SimpleNamespace(ourself=SimpleNamespace(uid=1)))
     source: Any = SimpleNamespace(service=mesh, bridge="none", policy=PolicyPoller(expected=False))
     view = service.MeshMonitor(source, Journal(None, log), log)
-    replica: Any = SimpleNamespace(channel=mouth)
+    replica: Any = SimpleNamespace(channel=channel)
     view.replica = replica
-    return view, mouth
+    return view, channel
 
 
-async def test_pages_are_limited_for_each_source_and_each_class_of_clients() -> None:
-    made = MadeUp(2)
+async def test_event_streams_are_limited_per_source_and_client_class() -> None:
+    made = SyntheticMesh(2)
     pages = [await call(made, "/ui/live", source) for source in REMOTES[:4] for _ in range(8)]
     for source, text in ((REMOTES[0], "8 pages of this client"), (REMOTES[4], "32 pages")):
         with pytest.raises(HttpError, match=text) as refused:
@@ -64,13 +64,13 @@ async def test_pages_are_limited_for_each_source_and_each_class_of_clients() -> 
 @pytest.mark.parametrize("seconds", ["nan", "inf", "-inf", "1e999", ""])
 async def test_seconds_must_be_finite(seconds: str) -> None:
     with pytest.raises(HttpError, match="not a finite number"):
-        await call(MadeUp(2), f"/events?seconds={seconds}")
+        await call(SyntheticMesh(2), f"/events?seconds={seconds}")
 
 
 async def test_readers_cause_few_queries_and_root_does_not_queue_behind_them(monkeypatch: pytest.MonkeyPatch) -> None:
     assert 2 / TIMING.query_interval < service.QUERIES_PER_S
     monkeypatch.setattr(readers, "TIMING", replace(TIMING, query_interval=0.05))
-    made: Any = MadeUp(2)
+    made: Any = SyntheticMesh(2)
     sent = {}
 
     async def query(name: PeerName, kind: str, arguments: dict) -> tuple[list, float]:
@@ -87,23 +87,23 @@ async def test_readers_cause_few_queries_and_root_does_not_queue_behind_them(mon
     assert sum(later - earlier for earlier, later in pairwise(sent.values())) > 5 * 0.05
 
 
-async def test_peer_beyond_its_allowance_blocks_neither_other_peers_nor_probes(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_peer_over_its_rate_limit_blocks_neither_other_peers_nor_probes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service, "time", SimpleNamespace(monotonic=float))
-    view, mouth = make_view()
+    view, channel = make_view()
     view.handlers["probe"] = view.handlers["refused"]
     for sender, what in [*[(2, "refused")] * 500, (3, "refused"), (2, "probe")]:
         view.on_unicast(PeerName(sender), wire.encode(wire.Query(1, what, {})))
     await asyncio.wait(view._answering)
-    assert [name for name, _ in mouth.said] == [2] * 20 + [3, 2]
+    assert [name for name, _ in channel.sent] == [2] * 20 + [3, 2]
 
 
 @pytest.mark.parametrize("text", ["x" * 500, "\U0001f600" * 400])
 async def test_large_answer_keeps_its_newest_rows(text: str) -> None:
-    view, mouth = make_view()
+    view, channel = make_view()
     rows = [Row(float(number), "link", "", text, text) for number in range(2000)]
     view.handlers["events"] = lambda arguments: asyncio.sleep(0, rows)
     await view._answer_query(PeerName(2), wire.Query(1 << 63, "events", {}))
-    reply = mouth.said[0][1]
+    reply = channel.sent[0][1]
     assert isinstance(reply, wire.Reply) and len(reply.answer) > 300
     assert reply.answer == [list(row) for row in rows[-len(reply.answer) :]]
 
@@ -119,16 +119,18 @@ async def test_query_with_an_impossible_number_is_counted_not_logged(number: str
 
 @pytest.mark.parametrize("at", ["nan", float("inf"), 10**400, -1e300, None])
 async def test_event_with_an_impossible_time_makes_its_node_silent(at: Any) -> None:
-    made = MadeUp(2)
+    made = SyntheticMesh(2)
     made.events = {made.peers[1]: [Row(at, "link", "", "up")]}
     assert json.loads((await call(made, "/events")).body) == {"Events": [], "Silent": [format_peer_name(made.peers[1])]}
 
 
 async def test_texts_of_peers_are_escaped_when_they_arrive() -> None:
-    news = wire.decode(wire.encode(wire.News(1, 0, 1, 1.0, {f"{kind}{HOSTILE}": (HOSTILE,) for kind in ("", "pod:")})))
-    assert isinstance(news, wire.News)
-    assert news.changed == {ESCAPED: (ESCAPED,), f"pod:{ESCAPED}": (ESCAPED,)}
-    made = MadeUp(2)
+    update = wire.decode(
+        wire.encode(wire.News(1, 0, 1, 1.0, {f"{kind}{HOSTILE}": (HOSTILE,) for kind in ("", "pod:")}))
+    )
+    assert isinstance(update, wire.News)
+    assert update.changed == {ESCAPED: (ESCAPED,), f"pod:{ESCAPED}": (ESCAPED,)}
+    made = SyntheticMesh(2)
     made.events = {made.peers[1]: [Row(1.0, HOSTILE, HOSTILE, HOSTILE)]}
     (event,) = json.loads((await call(made, "/events")).body)["Events"]
     assert {event["Kind"], event["Peer"], event["Text"]} == {ESCAPED}
@@ -140,7 +142,7 @@ def test_json_has_no_characters_that_control_a_terminal() -> None:
 
 
 async def test_ping_shows_a_refusal_escaped_and_refuses_an_invalid_address() -> None:
-    made: Any = MadeUp(2)
+    made: Any = SyntheticMesh(2)
     made.bridge = "none"
     made.query = lambda *arguments: asyncio.sleep(0, (HOSTILE, 0.0))
     made.parts[made.peers[1]]["pod:abcdefgh"] = ("nonsense/12",)

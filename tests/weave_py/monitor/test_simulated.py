@@ -3,6 +3,6 @@
 from bench.view import run
 
 
-def test_all_know_all_and_idle_ones_send_little():
+def test_simulated_monitors_converge_and_send_little_when_idle():
     _, bytes_per_s, all_known = run(5, None, viewed=True)
     assert all_known and 0 < bytes_per_s < 2000

@@ -30,7 +30,7 @@ def names(pattern: str) -> list[str]:
 
 
 def mesh_status(router: dict[str, Any]) -> MeshStatus:
-    """What the mesh said when this report was written."""
+    """The status of the mesh from which this report was built."""
     name = parse_peer_name
     return MeshStatus(
         protocol_min_version=router["ProtocolMinVersion"],
@@ -40,7 +40,7 @@ def mesh_status(router: dict[str, Any]) -> MeshStatus:
         name=name(router["Name"]),
         nickname=router["NickName"],
         port=router["Port"],
-        peers=tuple(map(_peer, router["Peers"])),
+        peers=tuple(map(_build_peer, router["Peers"])),
         unicast_routes=tuple((name(row["Dest"]), name(row["Via"])) for row in router["UnicastRoutes"]),
         broadcast_routes=tuple(
             (name(row["Source"]), tuple(map(name, row["Via"] or ()))) for row in router["BroadcastRoutes"]
@@ -56,7 +56,7 @@ def mesh_status(router: dict[str, Any]) -> MeshStatus:
     )
 
 
-def _peer(row: dict[str, Any]) -> PeerRow:
+def _build_peer(row: dict[str, Any]) -> PeerRow:
     links = tuple(
         PeerLinkRow(
             parse_peer_name(link["Name"]), link["NickName"], link["Address"], link["Outbound"], link["Established"]
@@ -77,29 +77,29 @@ def counted(value: str) -> list[str]:
 
 
 def status_of_overview(section: str) -> MeshStatus:
-    """A mesh of which this is the overview: as many peers, links, connections and targets as it says."""
-    said = rows(section)
-    label = re.fullmatch(r"(\S+?)\((.*)\)", said["Name"])
-    versions = re.findall(r"\d+", said["Protocol"])
+    """A mesh that has this overview, with the same numbers of peers, links, connections and targets."""
+    parsed = rows(section)
+    label = re.fullmatch(r"(\S+?)\((.*)\)", parsed["Name"])
+    versions = re.findall(r"\d+", parsed["Protocol"])
     assert label is not None and versions
-    links = tuple(PeerLinkRow(PeerName(9), "", "", False, state == "established") for state in counted(said["Peers"]))
-    count = int(said["Peers"].split()[0])
+    links = tuple(PeerLinkRow(PeerName(9), "", "", False, state == "established") for state in counted(parsed["Peers"]))
+    count = int(parsed["Peers"].split()[0])
     peers = tuple(PeerRow(PeerName(n), "", 0, 0, 0, () if n else links) for n in range(count))
-    subnets = said["TrustedSubnets"]
+    subnets = parsed["TrustedSubnets"]
     return MeshStatus(
         protocol_min_version=int(versions[0]),
         protocol_max_version=int(versions[-1]),
-        encryption=said["Encryption"] == "enabled",
-        peer_discovery=said["PeerDiscovery"] == "enabled",
+        encryption=parsed["Encryption"] == "enabled",
+        peer_discovery=parsed["PeerDiscovery"] == "enabled",
         name=parse_peer_name(label[1]),
         nickname=label[2],
         port=6783,
         peers=peers,
         unicast_routes=(),
         broadcast_routes=(),
-        connections=tuple(ConnectionRow("", True, state, "", None) for state in counted(said["Connections"])),
+        connections=tuple(ConnectionRow("", True, state, "", None) for state in counted(parsed["Connections"])),
         termination_count=0,
-        targets=("",) * int(said["Targets"]),
+        targets=("",) * int(parsed["Targets"]),
         overlay_diagnostics={},
         trusted_subnets=() if subnets == "none" else tuple(subnets.split(", ")),
     )

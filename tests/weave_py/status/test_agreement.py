@@ -17,7 +17,6 @@ from weave_py.daemon.components.agreement import AgreementGossip
 from weave_py.ipam.ranges import Subnet
 from weave_py.ipam.ring import Entry, Ring
 from weave_py.ipam.wire import State, encode_state
-from weave_py.status import metrics
 from weave_py.status.agreement import (
     SUBJECTS,
     Agreement,
@@ -30,6 +29,7 @@ from weave_py.status.agreement import (
     ring_digest,
     text,
 )
+from weave_py.status.exposition import render_metrics
 
 U64 = st.integers(0, 2**64 - 1)
 DIGESTS = st.builds(Digest, U64, st.integers(0, 2**32 - 1))
@@ -39,25 +39,25 @@ OTHERS = [(TWO, "host2"), (THREE, "host3")]
 
 
 @given(RECORDS, st.binary(max_size=20))
-def test_records_travel(record: Record, later: bytes) -> None:
+def test_record_survives_encoding_and_decoding(record: Record, later: bytes) -> None:
     assert decode(encode(record)) == record
     assert decode(encode(record) + later) == record
 
 
 @given(st.binary(max_size=80))
-def test_other_bytes_are_ignored(message: bytes) -> None:
+def test_record_of_unknown_format_is_ignored(message: bytes) -> None:
     record = decode(message)
     assert record is None or encode(record)[:17] == message[:17]
 
 
-def test_cut_short() -> None:
+def test_truncated_record_is_ignored() -> None:
     message = encode(Record(1, 2, {"ring": Digest(3, 4)}))
     assert all(decode(message[:length]) is None for length in range(len(message)))
     assert decode(b"\2" + message[1:]) is None
 
 
 @given(st.lists(st.text(max_size=9), max_size=9), st.randoms())
-def test_a_digest_knows_no_order(parts: list[str], rng: Any) -> None:
+def test_digest_is_independent_of_order(parts: list[str], rng: Any) -> None:
     shuffled = rng.sample(parts, len(parts))
     assert digest(parts) == digest(shuffled)
     assert digest([*parts, "one more"]) != digest(parts)
@@ -75,7 +75,7 @@ def entry(**changes: Any) -> dict[str, Any]:
     }
 
 
-def test_what_counts_of_a_ring() -> None:
+def test_ring_digest_covers_owners_but_not_versions() -> None:
     ring = {"Range": "10.32.0.0/12", "Entries": [entry(), entry(Token="10.32.0.4")]}
     assert ring_digest(ring).count == 2
     assert ring_digest({**ring, "Entries": ring["Entries"][::-1]}) == ring_digest(ring)
@@ -90,25 +90,25 @@ def test_what_counts_of_a_ring() -> None:
         assert ring_digest(other) != ring_digest(ring)
 
 
-def test_the_ring_that_a_neighbour_gossips() -> None:
+def test_gossiped_ring_has_the_digest_of_the_reported_ring() -> None:
     """As its report has it, also where an entry goes around the end of the universe."""
     universe = Subnet.parse("10.0.0.0/24")
     ring = Ring(universe, (Entry(universe.start + 64, TWO, 3, 9), Entry(universe.start + 128, THREE, 1, 0)), (TWO,))
-    said = neighbour_ring(encode_state(State(now=1), ring, TWO), universe)
+    parsed = neighbour_ring(encode_state(State(now=1), ring, TWO), universe)
     rows = [("10.0.0.64", 64, "02"), ("10.0.0.0", 64, "03"), ("10.0.0.128", 128, "03")]
     entries = [{"Token": token, "Size": size, "Peer": f"00:00:00:00:00:{peer}"} for token, size, peer in rows]
-    assert said == ring_digest({"Range": "10.0.0.0/24", "Entries": entries})
+    assert parsed == ring_digest({"Range": "10.0.0.0/24", "Entries": entries})
     assert neighbour_ring(encode_state(State(now=1)), universe) is None
     assert neighbour_ring(encode_state(State(now=1), ring, TWO), Subnet.parse("10.0.0.0/23")) is None
 
 
-def test_who_differs_since_when() -> None:
+def test_report_names_differing_peers_and_since_when() -> None:
     agreement = Agreement()
     same, other = {"topology": Digest(1, 3), "ring": Digest(2, 5)}, {"topology": Digest(1, 3), "ring": Digest(9, 4)}
     agreement.hold({**same, "names": Digest(0, 0)}, 1000.0)
     agreement.heard(TWO, Record(1, 1_001_500, same), 1001.0)
     agreement.heard(THREE, Record(1, 941_000, other), 1001.0)
-    document = agreement.document([*OTHERS, (PeerName(4), "old")], 1002.0)
+    document = agreement.report([*OTHERS, (PeerName(4), "old")], 1002.0)
     assert document["Agreed"], "a change on its way is no disagreement"
     assert text(document) == (
         "topology 2 agree with us, 1 do not say (3 entries)\n"
@@ -122,29 +122,29 @@ def test_who_differs_since_when() -> None:
     assert [row["ClockSkew"] for row in document["Peers"]] == [0.5, None, None]
 
     agreement.heard(THREE, Record(1, 941_000, other), 1100.0)
-    document = agreement.document(OTHERS, 1101.0)
+    document = agreement.report(OTHERS, 1101.0)
     assert not document["Agreed"]
     assert document["Peers"][1]["Differs"][0]["Since"] == "1970-01-01T00:16:41Z"
     assert "ring differs since 1970-01-01T00:16:41Z" in text(document)
 
     report = {**captures.report("uniform-3"), "Agreement": document, "State": {"Lost": None}}
-    lines = metrics.text(lambda: report, None, None).decode().splitlines()
+    lines = render_metrics(report).decode().splitlines()
     assert 'weave_differing_peers{subject="ring"} 1.0' in lines
     assert 'weave_differing_peers{subject="topology"} 0.0' in lines
     assert "weave_state_lost 0.0" in lines
 
     # Either side may be the one that comes round.
     agreement.hold(other, 1102.0)
-    document = agreement.document(OTHERS, 1103.0)
+    document = agreement.report(OTHERS, 1103.0)
     assert [row["Differ"] for row in document["Subjects"]] == [0, 1, 0, 0, 0]
     assert document["Peers"][0]["Differs"][0]["Since"] == "1970-01-01T00:18:22Z"
     assert text(document).splitlines()[2] == "names    not used here"
     agreement.keep([THREE])
-    assert [row["Says"] for row in agreement.document(OTHERS, 1104.0)["Peers"]] == [[], ["topology", "ring"]]
+    assert [row["Says"] for row in agreement.report(OTHERS, 1104.0)["Peers"]] == [[], ["topology", "ring"]]
 
 
-def test_what_a_neighbour_gossips() -> None:
-    """A 2.8 router says nothing; its gossip is compared with what we held when it came, and has to differ twice."""
+def test_weave_net_neighbour_is_compared_by_its_gossip() -> None:
+    """A 2.8 router sends no records. Its gossip is compared with our state on arrival, and must differ twice."""
     agreement = Agreement()
     agreement.hold({"topology": Digest(1, 2), "ring": Digest(2, 5)}, 1000.0)
     assert agreement.glance_due(TWO, "topology", 1000.0)
@@ -152,35 +152,35 @@ def test_what_a_neighbour_gossips() -> None:
     assert not agreement.glance_due(TWO, "topology", 1010.0)
     assert agreement.glance_due(TWO, "ring", 1010.0)
     agreement.hold({"topology": Digest(3, 3), "ring": Digest(2, 5)}, 1011.0)
-    document = agreement.document([(TWO, "old")], 1100.0)
+    document = agreement.report([(TWO, "old")], 1100.0)
     assert [row["Differ"] for row in document["Subjects"]] == [0] * 5, "it may have our change by now"
     assert (
         text(document).splitlines()[-1]
         == "00:00:00:00:00:02(old) runs Weave Net 2.8: compared by its gossip (topology)"
     )
     agreement.glanced(TWO, "topology", Digest(1, 2), 1030.0)
-    assert agreement.document([(TWO, "old")], 1059.0)["Agreed"]
+    assert agreement.report([(TWO, "old")], 1059.0)["Agreed"]
     agreement.glanced(TWO, "topology", Digest(1, 2), 1060.0)
-    document = agreement.document([(TWO, "old")], 1060.0)
+    document = agreement.report([(TWO, "old")], 1060.0)
     assert not document["Agreed"]
     assert document["Peers"][0]["ClockSkew"] is None
     agreement.glanced(TWO, "topology", Digest(3, 3), 1090.0)
-    assert agreement.document([(TWO, "old")], 1090.0)["Agreed"]
-    # One of our own kind speaks for itself.
+    assert agreement.report([(TWO, "old")], 1090.0)["Agreed"]
+    # A record takes precedence over gossip.
     agreement.glanced(THREE, "topology", Digest(1, 2), 1090.0)
     agreement.heard(THREE, Record(1, 1, {"ring": Digest(2, 5)}), 1091.0)
     assert not agreement.glance_due(THREE, "topology", 2000.0)
-    assert agreement.document([(THREE, "new")], 1091.0)["Peers"][0]["Says"] == ["ring"]
+    assert agreement.report([(THREE, "new")], 1091.0)["Peers"][0]["Says"] == ["ring"]
 
 
-def test_invented_peers_are_not_kept() -> None:
+def test_forged_peers_beyond_the_limit_are_not_stored() -> None:
     agreement = Agreement()
     for number in range(LIMITS.peers + 100):
         agreement.heard(PeerName(number), Record(1, 5000, {}), 5.0)
     assert len(agreement._peers) == LIMITS.peers
 
 
-def test_when_to_tell() -> None:
+def test_record_is_due_after_changes_and_periodically() -> None:
     agreement = Agreement()
     agreement.hold({"ring": Digest(1, 1)}, 1000.0)
     assert agreement.due(1000.0)
@@ -188,7 +188,7 @@ def test_when_to_tell() -> None:
     agreement.hold({"ring": Digest(2, 1)}, 1059.0)
     assert agreement.due(1059.0)
     agreement.hold({"ring": Digest(3, 1)}, 1060.0)
-    assert not agreement.due(1060.0), "a node that is busy does not speak all the time"
+    assert not agreement.due(1060.0), "a busy node is rate limited"
     assert agreement.due(1064.0)
     agreement.hold({"ring": Digest(4, 1)}, 1070.0)
     assert not agreement.due(1073.9), "the mesh forms"
@@ -197,7 +197,7 @@ def test_when_to_tell() -> None:
     assert agreement.due(1079.0)
     assert not agreement.due(1198.9)
     assert agreement.due(1199.0)
-    # A large mesh hears as much as a middling one.
+    # A router of a large mesh receives no more records than one of a medium mesh.
     for number in range(1000):
         agreement.heard(PeerName(number), Record(1, 1, {}), 1199.0)
     agreement.hold({"ring": Digest(4, 1)}, 1200.0)
@@ -229,7 +229,7 @@ class Wire:
         self.states.append((channel, peer))
 
 
-async def test_the_channel() -> None:
+async def test_routers_compare_digests_over_the_channel() -> None:
     holdings: dict[PeerName, dict[str, Digest]] = {name: {"ring": Digest(1, 1)} for name, _ in OTHERS}
     users = [
         (
@@ -268,11 +268,11 @@ def test_a_large_mesh_that_changes_has_no_lasting_difference() -> None:
     for name, _ in names:
         made.heard(name, Record(1, 1_000_000, {"topology": Digest(1, 1)}), 1000.0)
     made.hold({"topology": Digest(2, 1)}, 1001.0)
-    assert made.document(names, 1036.0)["Agreed"]
-    assert not made.document(names, 1100.0)["Agreed"]
+    assert made.report(names, 1036.0)["Agreed"]
+    assert not made.report(names, 1100.0)["Agreed"]
 
 
-def test_a_clock_that_is_set_is_told_soon_in_a_large_mesh() -> None:
+def test_clock_step_is_announced_soon_in_a_large_mesh() -> None:
     names = [(PeerName(number), "") for number in range(2, 302)]
     made = Agreement()
     for name, _ in names:
@@ -295,10 +295,10 @@ async def test_the_channel_notices_that_the_clock_was_set(monkeypatch) -> None:
 
 
 def skew_of_two(agreement: Agreement, now: float) -> float | None:
-    return agreement.document(OTHERS, now)["Peers"][0]["ClockSkew"]
+    return agreement.report(OTHERS, now)["Peers"][0]["ClockSkew"]
 
 
-def test_a_record_that_waited_on_its_way_is_no_clock_skew() -> None:
+def test_delayed_record_is_not_reported_as_clock_skew() -> None:
     made = Agreement()
     made.keep([TWO])
     made.heard(TWO, Record(1, 1_000_000, {}), 1054.0)
@@ -370,7 +370,7 @@ async def test_lost_records_are_queried_and_differing_names_are_gossiped(monkeyp
         user.stop()
 
 
-def test_a_large_mesh_tells_the_outcome_of_a_change_and_not_its_beginning() -> None:
+def test_large_mesh_announces_only_the_outcome_of_a_change() -> None:
     made = Agreement()
     made.keep(range(300))
     assert made.due(1000.0)

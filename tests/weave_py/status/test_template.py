@@ -67,7 +67,7 @@ TEMPLATES = [
 
 
 @pytest.mark.parametrize(("template", "expected"), TEMPLATES)
-def test_templates(template: str, expected: str) -> None:
+def test_template_renders_as_in_go(template: str, expected: str) -> None:
     assert render(template, document()) == expected
 
 
@@ -100,7 +100,7 @@ def test_templates(template: str, expected: str) -> None:
         ("{{" + "(" * 60 + ".A" + ")" * 60 + "}}", "brackets are nested more than 50 deep"),
     ],
 )
-def test_templates_that_cannot_be_read(template: str, text: str) -> None:
+def test_invalid_template_raises_a_parse_error(template: str, text: str) -> None:
     with pytest.raises(TemplateError, match=re.escape(text)):
         render(template, {"A": 1})
 
@@ -127,7 +127,7 @@ def test_templates_that_cannot_be_read(template: str, text: str) -> None:
         "{{json}}",
     ],
 )
-def test_templates_that_cannot_be_filled(template: str) -> None:
+def test_template_that_does_not_fit_the_report_raises_an_execution_error(template: str) -> None:
     with pytest.raises(ExecutionError):
         render(template, captures.report("idle-single"))
 
@@ -152,7 +152,7 @@ LOOPS = "{{range .A}}{{range $.A}}{{range $.A}}%s{{end}}{{end}}{{end}}"
         LOOPS % ("{{if " + ".Attrs" * 2000 + "}}{{end}}"),
     ],
 )
-def test_a_template_costs_only_so_much(template: str) -> None:
+def test_expensive_template_exceeds_its_budget(template: str) -> None:
     """Whatever is made in it is paid for: it ends within 100 ms and 50 MB."""
     report = {"A": [{"Attrs": {}, "Name": "x" * 20}] * 200}
     begun = time.thread_time()
@@ -168,14 +168,14 @@ def test_a_template_costs_only_so_much(template: str) -> None:
     assert most < 50e6
 
 
-def test_a_large_report_may_be_shown_whole() -> None:
+def test_budget_suffices_to_print_a_large_report() -> None:
     peers = [{"Name": str(peer), "Connections": [{"Name": "x" * 17}] * 60} for peer in range(60)]
     template = "{{range .Peers}}{{.Name}}{{range .Connections}}{{.Name}} {{end}}{{end}}{{json .}}"
     assert len(render(template, {"Peers": peers})) > 60 * 60 * 35
 
 
 @given(st.text(alphabet='{}.-|()$=:" \n0aAlifendrgwthsojx%`,', max_size=60))
-def test_any_text_is_filled_or_refused(template: str) -> None:
+def test_arbitrary_template_renders_or_raises_a_known_error(template: str) -> None:
     try:
         assert isinstance(render(template, {"A": [1, {"x": "y"}], "a": None}), str)
     except (TemplateError, ExecutionError):

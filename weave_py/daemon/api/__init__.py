@@ -1,1 +1,1 @@
-"""The HTTP API: routes, and the report, status texts, templates and metrics that they serve."""
+"""The routes of the HTTP API, one module for each group. Source: docs/api.md."""

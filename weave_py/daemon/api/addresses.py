@@ -1,7 +1,7 @@
-"""HTTP routes of address allocation: /ip, /ring, /peer, /ipinfo.
+"""The routes of IPAM: /ip, /ring, /peer and /ipinfo.
 
-A request that waits for an address is cancelled if its client closes the connection. With `timeout` (seconds; an
-addition to Weave Net's API) it ends by itself, and the answer says why it waited. Source: docs/api.md.
+A request that waits for an address is cancelled if its client closes the connection. With `timeout` (in seconds; an
+addition to Weave Net's API), it ends by itself, and the response explains what it waited for. Source: docs/api.md.
 """
 
 import contextlib
@@ -11,7 +11,7 @@ from ipaddress import ip_address
 from typing import Protocol, TypeVar
 
 from mesh.base.names import InvalidPeerNameError, PeerName, parse_peer_name
-from weave_py.http.messages import JSON, HttpError, Request, Response, Routes, boolean
+from weave_py.http.messages import JSON, HttpError, Request, Response, Routes, parse_boolean
 from weave_py.ipam.api import Addresses
 from weave_py.ipam.interfaces import Cidr, IpamError, Unavailable
 from weave_py.ipam.ranges import Subnet
@@ -24,7 +24,7 @@ Rejoin = Callable[[], Awaitable[None]]
 
 
 class Allocation(Addresses, Protocol):
-    """Address allocation, as administrators and clients use it (`weave_py.ipam.service.Ipam`)."""
+    """IPAM, as administrators and clients use it (`weave_py.ipam.service.Ipam`)."""
 
     def lookup(self, ident: str, subnet: Subnet | None = None) -> Sequence[Cidr]: ...
     async def prime(self, *, timeout: float | None = None) -> None: ...
@@ -33,12 +33,13 @@ class Allocation(Addresses, Protocol):
 
 
 def add_routes(routes: Routes, ipam: Allocation, tracker: str, rejoin: Rejoin) -> None:
-    """Add the routes to a listener that permits changes. `tracker`: follows the ranges of this host, if enabled.
+    """Add the routes to a listener that permits changes.
 
-    `rejoin` drops the ring and waits for that of other peers.
+    `tracker` names the feature that tracks this host's ranges, if any. `rejoin` drops the ring and waits for that of
+    the other peers.
     """
-    handlers = _Handlers(ipam, tracker, rejoin)
-    routes.add("GET", "/ip", handlers.everybody)
+    handlers = _IpamHandlers(ipam, tracker, rejoin)
+    routes.add("GET", "/ip", handlers.list_owners)
     for path in ("/ip/{ident}", "/ip/{ident}/{ip}/{prefixlen}"):
         routes.add("GET", path, handlers.lookup)
         routes.add("POST", path, handlers.allocate, endless=True)
@@ -55,9 +56,9 @@ def add_routes(routes: Routes, ipam: Allocation, tracker: str, rejoin: Rejoin) -
 
 
 def add_routes_without_allocation(routes: Routes, peer_removed: Callable[[PeerName], None] = lambda name: None) -> None:
-    """Without address allocation there are no ranges to take over: an empty answer, as from Weave Net.
+    """Without IPAM there are no ranges to take over, so the response is empty, as in Weave Net.
 
-    `peer_removed` is called if the peer is given by its name.
+    `peer_removed` is called if the peer is given by its peer name.
     """
 
     async def remove_peer(request: Request) -> Response:
@@ -68,48 +69,48 @@ def add_routes_without_allocation(routes: Routes, peer_removed: Callable[[PeerNa
     routes.add("DELETE", "/peer/{peer}", remove_peer)
 
 
-class _Handlers:
-    """A handler for each path. A refused operation gives status 400, one that may succeed later 503."""
+class _IpamHandlers:
+    """The handlers. A refused operation gives the status 400, and one that may succeed later gives 503."""
 
     def __init__(self, ipam: Allocation, tracker: str, rejoin: Rejoin) -> None:
         self._ipam = ipam
         self._rejoin = rejoin
         self._tracker = tracker
 
-    async def everybody(self, request: Request) -> Response:
+    async def list_owners(self, request: Request) -> Response:
         rows = [
-            {"containerid": ident, "addrs": [str(cidr) for cidr in held.cidrs]}
-            for ident, held in self._ipam.owned().items()
+            {"containerid": ident, "addrs": [str(cidr) for cidr in owner.cidrs]}
+            for ident, owner in self._ipam.owned().items()
         ]
         document = to_json({"owned": rows or None}, indent=False)
         return Response(f"{document}\n", kind=JSON)
 
     async def lookup(self, request: Request) -> Response:
-        subnet = await _answer(self._subnet(request))
+        subnet = await _await_operation(self._parse_subnet(request))
         return Response(" ".join(map(str, self._ipam.lookup(request.parts["ident"], subnet))))
 
     async def allocate(self, request: Request) -> Response:
         form = request.form()
-        alive, limit = _flag(form, _ALIVE), _limit(form)
-        subnet = await _answer(self._subnet(request))
+        alive, timeout = _parse_flag(form, _ALIVE), _parse_timeout(form)
+        subnet = await _await_operation(self._parse_subnet(request))
         ident = request.parts["ident"]
-        given = self._ipam.allocate(ident, subnet, is_container=alive, timeout=limit)
-        return Response(str(await _answer(given)))
+        allocation = self._ipam.allocate(ident, subnet, is_container=alive, timeout=timeout)
+        return Response(str(await _await_operation(allocation)))
 
     async def claim(self, request: Request) -> Response:
         form = request.form()
-        alive, lenient, limit = _flag(form, _ALIVE), _flag(form, _LENIENT), _limit(form)
+        alive, lenient, timeout = _parse_flag(form, _ALIVE), _parse_flag(form, _LENIENT), _parse_timeout(form)
         try:
-            cidr = self._ipam.cidr(_cidr(request))
+            cidr = self._ipam.cidr(_read_cidr(request))
         except IpamError as error:
             raise HttpError(400, str(error)) from error
         ident = request.parts["ident"]
-        claim = self._ipam.claim(ident, cidr, is_container=alive, no_error_on_unknown=lenient, timeout=limit)
-        await _answer(claim, "Unable to claim: ")
+        claim = self._ipam.claim(ident, cidr, is_container=alive, no_error_on_unknown=lenient, timeout=timeout)
+        await _await_operation(claim, "Unable to claim: ")
         return Response(status=204)
 
     async def delete(self, request: Request) -> Response:
-        await _answer(self._ipam.delete(request.parts["ident"]))
+        await _await_operation(self._ipam.delete(request.parts["ident"]))
         return Response(status=204)
 
     async def free(self, request: Request) -> Response:
@@ -118,15 +119,15 @@ class _Handlers:
             address = ip_address(text)
         except ValueError:
             raise HttpError(400, f"invalid IP Address: {text}") from None
-        await _answer(self._ipam.free(request.parts["ident"], address), "Unable to free: ")
+        await _await_operation(self._ipam.free(request.parts["ident"], address), "Unable to free: ")
         return Response(status=204)
 
     async def ring(self, request: Request) -> Response:
-        await _answer(self._ipam.prime(timeout=_limit(request.form())))
+        await _await_operation(self._ipam.prime(timeout=_parse_timeout(request.form())))
         return Response()
 
     async def rejoin(self, request: Request) -> Response:
-        await _answer(self._rejoin())
+        await _await_operation(self._rejoin())
         return Response(status=204)
 
     async def default_subnet(self, request: Request) -> Response:
@@ -136,32 +137,32 @@ class _Handlers:
         return Response(f"{self._tracker}\n")
 
     async def leave(self, request: Request) -> Response:
-        await _answer(self._ipam.shut_down())
+        await _await_operation(self._ipam.shut_down())
         return Response(status=204)
 
     async def take_over(self, request: Request) -> Response:
         peer = request.parts["peer"]
-        # Taking over from a reachable peer needs `force`, since that peer goes on giving out the same addresses.
-        force = _flag(request.form(), "force")
-        count = await _answer(self._ipam.take_over(peer, force=force))
+        # Taking over from a reachable peer needs `force`, since that peer would keep allocating the same addresses.
+        force = _parse_flag(request.form(), "force")
+        count = await _await_operation(self._ipam.take_over(peer, force=force))
         return Response(f"{count} IPs taken over from {peer}\n")
 
-    async def _subnet(self, request: Request) -> Subnet | None:
-        return self._ipam.subnet(_cidr(request)) if "ip" in request.parts else None
+    async def _parse_subnet(self, request: Request) -> Subnet | None:
+        return self._ipam.subnet(_read_cidr(request)) if "ip" in request.parts else None
 
 
-def _cidr(request: Request) -> str:
+def _read_cidr(request: Request) -> str:
     return f"{request.parts['ip']}/{request.parts['prefixlen']}"
 
 
 Form = Mapping[str, Sequence[str]]
 
 
-def _flag(form: Form, name: str) -> bool:
-    return boolean(name, form.get(name, ["false"])[0])
+def _parse_flag(form: Form, name: str) -> bool:
+    return parse_boolean(name, form.get(name, ["false"])[0])
 
 
-def _limit(form: Form) -> float | None:
+def _parse_timeout(form: Form) -> float | None:
     text = form.get("timeout", [""])[0]
     if not text:
         return None
@@ -174,10 +175,10 @@ def _limit(form: Form) -> float | None:
     return seconds
 
 
-async def _answer(work: Awaitable[T], prefix: str = "") -> T:
-    """The response for an operation's result. Raises HttpError."""
+async def _await_operation(operation: Awaitable[T], prefix: str = "") -> T:
+    """Await an IPAM operation, and turn its errors into HttpError."""
     try:
-        return await work
+        return await operation
     except Unavailable as error:
         raise HttpError(503, str(error)) from error
     except IpamError as error:

@@ -1,12 +1,12 @@
-"""HTTP routes POST and DELETE /expose/{ip}/{prefixlen}. Source: docs/api.md.
+"""The routes POST and DELETE /expose/{ip}/{prefixlen}. Source: docs/api.md.
 
-Weave Net removes an address in its command line. Here the router owns the packet rules, so it must be told.
+Weave Net's command line removes an address by itself. Here the router owns the firewall rules, so it needs DELETE.
 """
 
 from typing import Protocol
 
 from weave_py.daemon.errors import ExposeError
-from weave_py.http.messages import HttpError, Request, Response, Routes, boolean
+from weave_py.http.messages import HttpError, Request, Response, Routes, parse_boolean
 
 _PATH = "/expose/{ip}/{prefixlen}"
 
@@ -24,23 +24,23 @@ def add_routes(routes: Routes, exposer: Exposer) -> None:
 
     async def expose(request: Request) -> Response:
         form = request.form()
-        plain = boolean("skipNAT", form.get("skipNAT", ["false"])[0])
+        skip_nat = parse_boolean("skipNAT", form.get("skipNAT", ["false"])[0])
         try:
-            await exposer.expose(_cidr(request), masquerade=not plain)
+            await exposer.expose(_read_cidr(request), masquerade=not skip_nat)
         except ExposeError as error:
             raise HttpError(error.status, str(error)) from error
         return Response(status=204)
 
     async def hide(request: Request) -> Response:
         try:
-            stays = await exposer.hide(_cidr(request))
+            remark = await exposer.hide(_read_cidr(request))
         except ExposeError as error:
             raise HttpError(error.status, str(error)) from error
-        return Response(f"{stays}\n") if stays else Response(status=204)
+        return Response(f"{remark}\n") if remark else Response(status=204)
 
     routes.add("POST", _PATH, expose)
     routes.add("DELETE", _PATH, hide)
 
 
-def _cidr(request: Request) -> str:
+def _read_cidr(request: Request) -> str:
     return f"{request.parts['ip']}/{request.parts['prefixlen']}"

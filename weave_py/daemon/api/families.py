@@ -1,6 +1,6 @@
-"""HTTP route `GET /ipinfo/families`: the prefix and order of IPv6 addresses, as `PREFIX ORDER`.
+"""The route GET /ipinfo/families: the containers' IPv6 prefix and the order of their IP families, as `PREFIX ORDER`.
 
-Commands derive IPv6 addresses themselves. So programs that request an address by HTTP still get one IPv4 address.
+The command line derives IPv6 addresses from it, so programs that allocate by HTTP still get one IPv4 address.
 """
 
 from collections.abc import Callable
@@ -12,7 +12,7 @@ from weave_py.ipam.inet6 import Families
 def add_routes(routes: Routes, families: Callable[[], Families]) -> None:
     """Add the route to a listener."""
 
-    async def answer(request: Request) -> Response:
+    async def show_families(request: Request) -> Response:
         return Response(f"{families()}\n")
 
-    routes.add("GET", "/ipinfo/families", answer)
+    routes.add("GET", "/ipinfo/families", show_families)

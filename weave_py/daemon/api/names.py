@@ -1,4 +1,4 @@
-"""HTTP routes of the name service: /name, /domain, /dns-address. Source: docs/api.md."""
+"""The routes of the DNS service: /name, /domain and /dns-address. Source: docs/api.md."""
 
 from collections.abc import Sequence
 from ipaddress import ip_address
@@ -6,12 +6,12 @@ from typing import Protocol
 
 from dns.entries import VALID_TEXT, is_valid_text
 from dns.service import Listed
-from weave_py.http.messages import JSON, HttpError, Request, Response, Routes, boolean
+from weave_py.http.messages import JSON, HttpError, Request, Response, Routes, parse_boolean
 from weave_py.status.report import to_json
 
 
 class Names(Protocol):
-    """Registers names on this host (`dns.service.NameService`)."""
+    """The DNS service, as these routes use it (`dns.service.NameService`)."""
 
     @property
     def domain(self) -> str: ...
@@ -27,18 +27,18 @@ class Names(Protocol):
 
 def add_routes(routes: Routes, names: Names) -> None:
     """Add the routes to a listener that permits changes."""
-    handlers = _Handlers(names)
+    handlers = _DnsHandlers(names)
     routes.add("GET", "/domain", handlers.domain)
     routes.add("GET", "/dns-address", handlers.address)
     routes.add("GET", "/dns-address-port", handlers.address_and_port)
-    routes.add("GET", "/name", handlers.everything)
+    routes.add("GET", "/name", handlers.list_records)
     routes.add("PUT", "/name/{container}/{ip}", handlers.add)
     for path in ("/name/{container}/{ip}", "/name/{container}", "/name"):
         routes.add("DELETE", path, handlers.delete)
 
 
-class _Handlers:
-    """A handler for each path. Changes are stored before the client gets its answer."""
+class _DnsHandlers:
+    """The handlers. Changes are stored before the client gets its response."""
 
     def __init__(self, names: Names) -> None:
         self._names = names
@@ -47,18 +47,18 @@ class _Handlers:
         return Response(self._names.domain)
 
     async def address(self, request: Request) -> Response:
-        return Response(self._address()[0])
+        return Response(self._require_address()[0])
 
     async def address_and_port(self, request: Request) -> Response:
-        host, port = self._address()
+        host, port = self._require_address()
         return Response(f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
 
-    def _address(self) -> tuple[str, int]:
+    def _require_address(self) -> tuple[str, int]:
         if self._names.address is None:
             raise HttpError(503, "names are not served yet: the name server needs an address from the ring")
         return self._names.address
 
-    async def everything(self, request: Request) -> Response:
+    async def list_records(self, request: Request) -> Response:
         if request.headers.get("accept") != JSON:
             return Response(status=405)
         rows = [
@@ -75,41 +75,41 @@ class _Handlers:
         return Response(to_json(rows or None, indent=False) + "\n")
 
     async def add(self, request: Request) -> Response:
-        _check(request.parts["ip"])
+        _validate_address(request.parts["ip"])
         form = request.form()
         name, check_alive = form.get("fqdn", [""])[0], form.get("check-alive", [""])[0] == "true"
-        for text in (_qualified(name), request.parts["container"]):
+        for text in (_qualify_name(name), request.parts["container"]):
             # The request's decoder has replaced bytes that are not UTF-8.
             if not is_valid_text(text) or "\N{REPLACEMENT CHARACTER}" in text:
                 raise HttpError(400, f"invalid text {text[:80]!a}: {VALID_TEXT}")
-        self._names.add(_qualified(name), request.parts["container"], request.parts["ip"], check_alive=check_alive)
-        return await self._kept()
+        self._names.add(_qualify_name(name), request.parts["container"], request.parts["ip"], check_alive=check_alive)
+        return await self._await_stored()
 
     async def delete(self, request: Request) -> Response:
-        where = request.parts
-        if "ip" in where:
-            _check(where["ip"])
+        variables = request.parts
+        if "ip" in variables:
+            _validate_address(variables["ip"])
         form = request.form()
         name = form.get("fqdn", [""])[0]
-        if not name and "container" not in where and not boolean("all", form.get("all", ["false"])[0]):
+        if not name and "container" not in variables and not parse_boolean("all", form.get("all", ["false"])[0]):
             raise HttpError(400, "which name? give fqdn=NAME, or all=true for every name that was registered here")
-        hostname = _qualified(name) if name else None
-        self._names.delete(hostname=hostname, container=where.get("container"), address=where.get("ip"))
-        return await self._kept()
+        hostname = _qualify_name(name) if name else None
+        self._names.delete(hostname=hostname, container=variables.get("container"), address=variables.get("ip"))
+        return await self._await_stored()
 
-    async def _kept(self) -> Response:
-        trouble = await self._names.settled()
-        if trouble is not None:
-            raise HttpError(500, f"done, but it will be lost after a restart: {trouble}")
+    async def _await_stored(self) -> Response:
+        problem = await self._names.settled()
+        if problem is not None:
+            raise HttpError(500, f"done, but it will be lost after a restart: {problem}")
         return Response(status=204)
 
 
-def _check(text: str) -> None:
+def _validate_address(text: str) -> None:
     try:
         ip_address(text)
     except ValueError:
         raise HttpError(400, f"invalid IP Address: {text}") from None
 
 
-def _qualified(name: str) -> str:
+def _qualify_name(name: str) -> str:
     return name if name.endswith(".") else f"{name}."

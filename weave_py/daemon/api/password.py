@@ -1,4 +1,4 @@
-"""HTTP routes under /password: change the mesh's password without interruption. An addition to Weave Net's API.
+"""The routes under /password, which rotate the mesh's password without interruption. Weave Net does not have them.
 
 GET /password                list the peers that have the newest password
 POST /password               set a new password (form: `password`, default random) and send it to all reachable peers
@@ -17,9 +17,10 @@ from weakref import WeakKeyDictionary
 from mesh.base.names import InvalidPeerNameError, PeerName, format_peer_name, parse_peer_name
 from mesh.password_rotation import PasswordRotation, RotationError
 from mesh.router import Router
-from weave_py.http.messages import JSON, HttpError, Request, Response, Routes, boolean
+from weave_py.http.messages import JSON, HttpError, Request, Response, Routes, parse_boolean
 
-_PATIENCE_S, _LOOK_S = 3.0, 0.05
+# How long to wait for the peers' answers, and how often to check for them.
+_ANSWER_TIMEOUT_S, _POLL_INTERVAL_S = 3.0, 0.05
 # When the peers were last queried, by any listener.
 _queried_at: WeakKeyDictionary[PasswordRotation, float] = WeakKeyDictionary()
 
@@ -27,22 +28,22 @@ _queried_at: WeakKeyDictionary[PasswordRotation, float] = WeakKeyDictionary()
 def add_routes(routes: Routes, router: Router, rotation: PasswordRotation) -> None:
     """Add the routes to a listener that permits changes."""
 
-    async def answer(given: list[PeerName] | None = None, *, query: bool = True) -> Response:
-        """The peers with the newest password, after waiting a moment for answers."""
+    async def report_progress(given: list[PeerName] | None = None, *, query: bool = True) -> Response:
+        """Respond with the state of the rotation, after waiting a moment for the peers' answers."""
         if query:
             _queried_at[rotation] = asyncio.get_running_loop().time()
             rotation.ask()
-        until = asyncio.get_running_loop().time() + _PATIENCE_S
-        while not rotation.answered() and asyncio.get_running_loop().time() < until:
-            await asyncio.sleep(_LOOK_S)
+        deadline = asyncio.get_running_loop().time() + _ANSWER_TIMEOUT_S
+        while not rotation.answered() and asyncio.get_running_loop().time() < deadline:
+            await asyncio.sleep(_POLL_INTERVAL_S)
         lacking, changing = rotation.lacking(), len(router.passwords) > 1
         away = rotation.away() if changing else {}
         document = {
             "Valid": len(router.passwords),
             "Peers": len(router.topology) - 1,
-            "Lacking": [_row(name, router.topology.nickname(name)) for name in lacking],
-            "Away": [_row(name, nickname) for name, nickname in away.items()],
-            "Unfinished": [_row(name, router.topology.nickname(name)) for name in rotation.unfinished()],
+            "Lacking": [_describe_peer(name, router.topology.nickname(name)) for name in lacking],
+            "Away": [_describe_peer(name, nickname) for name, nickname in away.items()],
+            "Unfinished": [_describe_peer(name, router.topology.nickname(name)) for name in rotation.unfinished()],
             "CanFinish": changing and not lacking and not away,
         }
         if given is not None:
@@ -50,44 +51,44 @@ def add_routes(routes: Routes, router: Router, rotation: PasswordRotation) -> No
         return Response(json.dumps(document), kind=JSON)
 
     async def show(request: Request) -> Response:
-        # A query discards the answers to the last one, for which root may be waiting.
+        # A query discards the answers to the previous one, for which root may be waiting.
         age = asyncio.get_running_loop().time() - _queried_at.get(rotation, -math.inf)
-        return await answer(query=request.client.source.is_root or age > _PATIENCE_S + 1)
+        return await report_progress(query=request.client.source.is_root or age > _ANSWER_TIMEOUT_S + 1)
 
     async def rotate(request: Request) -> Response:
-        chosen = _read_password(request)
-        # Passwords are sent only to peers whose answers prove that they have one.
-        await answer()
+        password = _read_password(request)
+        # A new password is sent only to peers whose answers prove that they have a valid one.
+        await report_progress()
         try:
-            given = rotation.rotate(chosen or secrets.token_urlsafe(32).encode())
+            given = rotation.rotate(password or secrets.token_urlsafe(32).encode())
         except RotationError as error:
             raise HttpError(409, str(error)) from error
         except OSError as error:
             raise HttpError(500, f"the new password cannot be stored: {error.strerror}; nothing was changed") from error
-        return await answer(given)
+        return await report_progress(given)
 
     async def give(request: Request) -> Response:
         try:
             peers = [parse_peer_name(name) for name in request.form().get("peer", [])]
         except InvalidPeerNameError as error:
             raise HttpError(400, str(error)) from error
-        await answer()
+        await report_progress()
         try:
             given = rotation.give(peers)
         except RotationError as error:
             raise HttpError(409, str(error)) from error
-        return await answer(given)
+        return await report_progress(given)
 
     async def finish(request: Request) -> Response:
-        await answer()
+        await report_progress()
         try:
-            rotation.finish(force=boolean("force", request.form().get("force", [""])[0]))
+            rotation.finish(force=parse_boolean("force", request.form().get("force", [""])[0]))
         except RotationError as error:
             raise HttpError(409, str(error)) from error
         except OSError as error:
             text = f"this router still accepts the old passwords: {error.strerror}; run 'weave password finish' again"
             raise HttpError(500, text) from error
-        return await answer()
+        return await report_progress()
 
     routes.add("GET", "/password", show)
     routes.add("POST", "/password", rotate, root_only=True)
@@ -96,12 +97,12 @@ def add_routes(routes: Routes, router: Router, rotation: PasswordRotation) -> No
 
 
 def _read_password(request: Request) -> bytes:
-    """The requested password, byte for byte; empty for a random one. Raises HttpError."""
+    """The requested password, byte for byte, or empty for a random one. Raises HttpError."""
     form = request.form(errors="surrogateescape")
     if "password" not in form and (request.body or form):
         raise HttpError(400, "the request has no form field 'password': give it, or send nothing for a random password")
     return form.get("password", [""])[0].encode(errors="surrogateescape")
 
 
-def _row(name: PeerName, nickname: str) -> dict[str, str]:
+def _describe_peer(name: PeerName, nickname: str) -> dict[str, str]:
     return {"Name": format_peer_name(name), "NickName": nickname}

@@ -1,32 +1,32 @@
-"""Decides whether this node can connect containers, for readiness probes. No I/O.
+"""Decides whether this node can connect containers, for readiness probes. Sans-IO.
 
-A running router may have no working connection. It counts as ready with an established connection to any peer, or if it
-knows no peer. After the last connection ended it stays ready for a while, since a restarting peer is no fault of this
-node. The address ring must exist, too.
+A running router may have no working connection. It is ready if it has an established connection to any peer, or knows
+no peer. After its last connection has ended, it stays ready for a grace period, since a restarting peer is not this
+node's fault. The IPAM ring must exist, too.
 """
 
 
 class Readiness:
-    """`patience`: seconds without an established connection until the node counts as cut off; 0: never."""
+    """`patience` is the grace period in seconds. With 0, connections do not matter."""
 
     def __init__(self, patience: float) -> None:
         self._patience = patience
-        self._reached: float | None = None
+        self._connected_at: float | None = None
 
     def obstacle(self, known: int, established: int, *, addresses: bool, now: float) -> str:
-        """Why the node is not ready; empty if it is.
+        """The reason why the node is not ready, or empty if it is.
 
-        `known`: number of peers to dial or connected, `established`: how many are; `addresses`: whether there is a
-        ring; `now`: monotonic seconds.
+        `known` counts the peers that are dialled or connected, and `established` the connected ones. `addresses` tells
+        whether there is a ring. `now` is a monotonic time in seconds.
         """
         if established or not known:
-            self._reached = now
+            self._connected_at = now
         if not addresses:
             return "no addresses are available yet: 'weave status ipam' shows the reason"
         if not self._patience:
             return ""
-        if self._reached is None:
+        if self._connected_at is None:
             return f"none of {known} known peers was reached yet"
-        if now - self._reached > self._patience:
-            return f"none of {known} known peers has been reached for {now - self._reached:.0f} seconds"
+        if now - self._connected_at > self._patience:
+            return f"none of {known} known peers has been reached for {now - self._connected_at:.0f} seconds"
         return ""

@@ -1,4 +1,4 @@
-"""HTTP route GET /ready, for probes: 200 if containers can be connected, else 503 and one line with the reason."""
+"""The route GET /ready, for readiness probes: 200 if containers can be connected, or else 503 with the reason."""
 
 import time
 from collections.abc import Callable, Sequence
@@ -11,9 +11,9 @@ _OURSELF = "cannot connect to ourself"
 
 
 class Ready:
-    """The readiness of this router. `ring`: whether addresses can be allocated, or none are needed.
+    """Gathers the inputs of `Readiness`.
 
-    `failures`: the kernel objects that the router could not restore.
+    `ring` tells whether IPAM is ready or disabled, and `failures` lists the kernel objects that cannot be restored.
     """
 
     def __init__(
@@ -29,7 +29,7 @@ class Ready:
         self._ring = ring
 
     def obstacle(self) -> str:
-        """Why the router is not ready; empty if it is."""
+        """The reason why the router is not ready, or empty if it is."""
         others = [row for row in self._status().connections if _OURSELF not in row.info]
         established = sum(row.state == "established" for row in others)
         mesh = self._readiness.obstacle(len(others), established, addresses=self._ring(), now=time.monotonic())
@@ -37,10 +37,9 @@ class Ready:
 
 
 def add_routes(routes: Routes, ready: Ready) -> None:
-    """Add the route."""
 
-    async def answer(request: Request) -> Response:
-        why = ready.obstacle()
-        return Response(f"{why or 'ready'}\n", 503 if why else 200)
+    async def show_readiness(request: Request) -> Response:
+        reason = ready.obstacle()
+        return Response(f"{reason or 'ready'}\n", 503 if reason else 200)
 
-    routes.add("GET", "/ready", answer)
+    routes.add("GET", "/ready", show_readiness)

@@ -1,20 +1,33 @@
-"""The HTTP API: status, report, and changes of the router, on a loopback address or a unix socket.
+"""The status routes of the HTTP API, `/connect` and `/forget`, and the server that checks permissions for all routes.
 
-Paths, texts and status codes are those of Weave Net. With `Accept: application/json` every status is JSON. The
+Paths, texts and status codes are those of Weave Net. With `Accept: application/json`, every status is JSON. The
 read-only listener has no route that changes anything. Source: docs/api.md.
 """
 
 import logging
 import socket
 from collections.abc import Callable
-from typing import Any, Protocol
+from functools import partial
+from typing import TYPE_CHECKING, Protocol
 
 from weave_py.http import listeners
-from weave_py.http.messages import JSON, Handler, HttpError, Request, Response, Route, Routes, boolean, refusal
+from weave_py.http.messages import (
+    JSON,
+    HttpError,
+    Request,
+    Response,
+    Route,
+    Routes,
+    error_response,
+    parse_boolean,
+)
 from weave_py.http.request_policy import Gate
 from weave_py.http.server import Connection, HttpServer
 from weave_py.status import text as status_text
-from weave_py.status.report import Document, to_json
+from weave_py.status.report import to_json
+
+if TYPE_CHECKING:
+    from weave_py.status.report_types import Report
 
 # Prometheus, "Exposition formats".
 METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
@@ -22,25 +35,25 @@ _JSON_TEXT = f"{JSON}; charset=utf-8"
 
 
 class Control(Protocol):
-    """The router, as the API uses it."""
+    """The daemon, as the API uses it."""
 
-    def report(self, *, lists: bool = True) -> Document:
-        """The state of the router. Without `lists` those of all peers, routes and names may be missing."""
+    def report(self, *, lists: bool = True) -> "Report":
+        """The state of the router. Without `lists`, the lists of all peers, routes and names may be missing."""
 
-    def overview(self) -> Document:
-        """The part of the report that `status_text.overview` shows."""
+    def overview(self) -> "Report":
+        """The part of the report that `/status` shows."""
 
     async def connect(self, peers: list[str], replace: bool) -> list[str]:
-        """Make peers direct targets; returns a line for each that cannot be used."""
+        """Add peers to the dial targets. Returns an error message for each that cannot be used."""
 
     def forget(self, peers: list[str]) -> None: ...
 
     def metrics(self) -> bytes:
-        """The text for Prometheus."""
+        """The body of `/metrics`."""
 
 
 class Api:
-    """The handlers; `routes` selects those of a listener."""
+    """The handlers of these routes. `routes` selects those that a listener serves."""
 
     def __init__(self, control: Control) -> None:
         self._control = control
@@ -48,54 +61,41 @@ class Api:
     def routes(self, *, read_only: bool) -> Routes:
         """All routes, or only those that change nothing."""
         routes = self.metrics_only()
-        views: dict[str, Callable[[Document], str]] = {
-            "": status_text.overview,
-            "/connections": status_text.connections,
-            "/peers": status_text.peers,
-            "/targets": status_text.targets,
-            "/fastdp": status_text.fastdp,
-            "/agree": _agreement,
-            # A service that is off gives an empty answer, not an error.
-            "/dns": status_text.dns,
-            "/ipam": status_text.ipam,
-        }
-        for path, view in views.items():
-            routes.add("GET", f"/status{path}", self._status(path, view))
-        routes.add("GET", "/report", self._report)
+        for path, (format_text, select_json) in _STATUS_PAGES.items():
+            routes.add("GET", f"/status{path}", partial(self._show_status, path, format_text, select_json))
+        routes.add("GET", "/report", self._show_report)
         if not read_only:
-            routes.add("POST", "/connect", self._connect)
-            routes.add("POST", "/forget", self._forget)
+            routes.add("POST", "/connect", self._connect_peers)
+            routes.add("POST", "/forget", self._forget_peers)
         return routes
 
     def metrics_only(self) -> Routes:
         """The route of `--metrics-addr`."""
         routes = Routes()
-        routes.add("GET", "/metrics", self._metrics)
+        routes.add("GET", "/metrics", self._show_metrics)
         return routes
 
-    def _status(self, path: str, view: Callable[[Document], str]) -> Handler:
-        part = {"/connections": "Connections", "/peers": "Peers", "/targets": "Targets", "/fastdp": "Fastdp"}.get(path)
-        service = {"/ipam": "IPAM", "/dns": "DNS", "/agree": "Agreement"}.get(path)
-        lists = path in ("", "/peers", "/dns", "/fastdp")
+    async def _show_status(
+        self,
+        path: str,
+        format_text: "Callable[[Report], str]",
+        select_json: "Callable[[Report], object]",
+        request: Request,
+    ) -> Response:
+        as_json = request.headers.get("accept") == JSON
+        report = self._control.report(lists=path in _NEED_LISTS) if path or as_json else self._control.overview()
+        if as_json:
+            return Response(to_json(select_json(report), indent=True), kind=_JSON_TEXT)
+        return Response(format_text(report), 200 if path or report["Ready"] else 503)
 
-        async def handle(request: Request) -> Response:
-            text = request.headers.get("accept") != JSON
-            report = self._control.report(lists=lists) if path or not text else self._control.overview()
-            if text:
-                return Response(view(report), 200 if path or report["Ready"] else 503)
-            document: Any = (report["Router"][part] or []) if part else report.get(service) if service else report
-            return Response(to_json(document, indent=True), kind=_JSON_TEXT)
-
-        return handle
-
-    async def _report(self, request: Request) -> Response:
+    async def _show_report(self, request: Request) -> Response:
         report = self._control.report()
         if request.headers.get("accept") == JSON:
             return Response(to_json(report, indent=True), kind=_JSON_TEXT)
         formats = request.query().get("format", [])
         if len(formats) != 1:
             raise HttpError(400, "error: must supply one format parameter")
-        # Imported late: few routers are asked for it.
+        # Imported late, since few routers are asked for a template.
         from weave_py.status.template import TemplateError
         from weave_py.status.template_fill import CostError, ExecutionError, render
 
@@ -108,65 +108,81 @@ class Api:
         except ExecutionError as error:
             raise HttpError(500, "error during template execution") from error
 
-    async def _metrics(self, request: Request) -> Response:
+    async def _show_metrics(self, request: Request) -> Response:
         return Response(self._control.metrics(), kind=METRICS_TYPE)
 
-    async def _connect(self, request: Request) -> Response:
+    async def _connect_peers(self, request: Request) -> Response:
         form = request.form()
-        replace = boolean("replace", form.get("replace", ["false"])[0])
+        replace = parse_boolean("replace", form.get("replace", ["false"])[0])
         errors = await self._control.connect(form.get("peer", []), replace)
         if errors:
             raise HttpError(400, "\n".join(errors))
         return Response()
 
-    async def _forget(self, request: Request) -> Response:
+    async def _forget_peers(self, request: Request) -> Response:
         self._control.forget(request.form().get("peer", []))
         return Response()
 
 
-def _agreement(report: Document) -> str:
+def _format_agreement(report: "Report") -> str:
     from weave_py.status import agreement
 
     return agreement.text(report["Agreement"])
 
 
-def serve(routes: Routes, gate: Gate[Connection], log: logging.Logger) -> HttpServer:
-    """A server for these routes that accepts what the gate permits; it does not listen yet."""
+# For each path under /status: its text, and its JSON. A service that is off gives an empty answer, not an error.
+_STATUS_PAGES: "dict[str, tuple[Callable[[Report], str], Callable[[Report], object]]]" = {
+    "": (status_text.format_overview, lambda report: report),
+    "/connections": (status_text.format_connections, lambda report: report["Router"]["Connections"] or []),
+    "/peers": (status_text.format_peers, lambda report: report["Router"]["Peers"] or []),
+    "/targets": (status_text.format_targets, lambda report: report["Router"]["Targets"] or []),
+    "/fastdp": (status_text.format_fastdp, lambda report: report["Router"]["Fastdp"] or []),
+    "/agree": (_format_agreement, lambda report: report.get("Agreement")),
+    "/dns": (status_text.format_dns, lambda report: report.get("DNS")),
+    "/ipam": (status_text.format_ipam, lambda report: report.get("IPAM")),
+}
+_NEED_LISTS = ("", "/peers", "/dns", "/fastdp")
+
+
+def serve(routes: Routes, policy: Gate[Connection], log: logging.Logger) -> HttpServer:
+    """Create a server for these routes that enforces the request policy. It does not listen yet."""
 
     async def answer(request: Request, connection: Connection) -> Response:
         log.debug("[http] %s %s", request.method, request.path)
         try:
             if connection.transport.get_extra_info("socket").family != socket.AF_UNIX:
-                gate.check_browser(request.headers)
+                policy.check_browser(request.headers)
             route = routes.find(request)
             if not request.client.source.is_root:
-                _check_user(route, gate)
+                _check_user(route, policy)
             connection.endless = route.endless
             return await route.handler(request)
         except HttpError as error:
             if error.reason:
-                gate.counts[error.reason] += 1
+                policy.counts[error.reason] += 1
             if error.status == 405:
                 return Response(status=405, headers=error.headers)
-            return refusal(error.status, str(error))
+            return error_response(error.status, str(error))
         except Exception:
-            # An unexpected error of one request must not stop the server.
+            # An unexpected error in one request must not stop the server.
             log.exception("unexpected error while answering %s %s", request.method, request.path)
-            return refusal(500, "internal error; see the router's log")
+            return error_response(500, "internal error; see the router's log")
 
-    return HttpServer(answer, gate)
+    return HttpServer(answer, policy)
 
 
-def _check_user(route: Route, gate: Gate[Connection]) -> None:
+def _check_user(route: Route, policy: Gate[Connection]) -> None:
     """Check the permission of a client that is not root on this host. Raises HttpError."""
-    if route.changes and gate.root_only:
+    if route.changes and policy.root_only:
         raise HttpError(403, "only root may change this router (--http-users root)", "not-root")
     if route.root_only:
         raise HttpError(403, "only root on the router's host may do this: use sudo", "not-root")
 
 
-async def listen(routes: Routes, address: str, log: logging.Logger, gate: Gate[Connection] | None = None) -> HttpServer:
+async def listen(
+    routes: Routes, address: str, log: logging.Logger, policy: Gate[Connection] | None = None
+) -> HttpServer:
     """Serve these routes on an address. Raises OSError, and ValueError for an invalid address."""
-    server = serve(routes, gate or Gate(), log)
+    server = serve(routes, policy or Gate(), log)
     await listeners.listen(server, address)
     return server

@@ -1,139 +1,139 @@
-// The page's main module: connects problems, picture, tables and details, and draws them again after each change.
+// The web UI's main module: holds the state, connects map, tables and details, and redraws them after each change.
 
-import { byId, count, fill, make } from "./dom.js";
-import { details } from "./details.js";
-import { follow } from "./live.js";
-import { Picture } from "./picture.js";
-import { Past, Slider, banner, eventTable } from "./past.js";
-import { addresses } from "./ring.js";
-import { links, nodes, refused } from "./tables.js";
+import { byId, formatCount, replaceContent, create } from "./dom.js";
+import { renderDetails } from "./details.js";
+import { subscribeToMesh } from "./live.js";
+import { MeshMap } from "./picture.js";
+import { EventHistory, TimeSlider, updateBanner, renderEventTable } from "./past.js";
+import { renderRing } from "./ring.js";
+import { renderDrops, renderLinks, renderNodes } from "./tables.js";
 
 const VIEWS = { map: "Map", nodes: "Nodes", links: "Links", addresses: "Addresses", events: "Events", refused: "Refused" };
-// `now` is the current mesh. `mesh` is the displayed one: the current one, or that of the past at `time`.
+// `now` is the live mesh. `mesh` is the displayed one: the live one, or its state at the past `time`.
 const state = {
-  now: null, mesh: null, time: null, view: "map", selected: null, route: [], found: null, pods: null, refused: null,
+  now: null, mesh: null, time: null, view: "map", selected: null, route: [], results: null, pods: null, refused: null,
   samples: { key: "", rows: [] },
-  past: new Past(() => refresh()),
+  past: new EventHistory(() => refresh()),
 };
-const picture = new Picture(select);
-const slider = new Slider(state.past, (time) => {
+const meshMap = new MeshMap(select);
+const slider = new TimeSlider(state.past, (time) => {
   state.time = time;
   refresh();
 });
-let drawing = 0, searching = 0;
+let frameRequest = 0, searchTimer = 0;
 
 function refresh() {
   if (!state.now) return;
-  state.mesh = state.time ? state.past.at(state.now, state.time) : state.now;
+  state.mesh = state.time ? state.past.rewind(state.now, state.time) : state.now;
   slider.draw();
-  banner(state.time);
-  draw();
+  updateBanner(state.time);
+  scheduleDraw();
 }
 
 function select(selected) {
-  Object.assign(state, { selected, route: [], found: null });
-  if (state.now) sample(state.now);
+  Object.assign(state, { selected, route: [], results: null });
+  if (state.now) sampleTraffic(state.now);
   const node = state.mesh?.nodes.get(selected?.node);
   if (node?.tells && state.pods?.node !== node.name) {
-    ask(`ui/pods/${encodeURIComponent(node.name)}`).then((rows) => {
+    fetchJson(`ui/pods/${encodeURIComponent(node.name)}`).then((rows) => {
       state.pods = { node: node.name, rows: rows ?? [] };
-      draw();
+      scheduleDraw();
     });
   }
-  draw();
+  scheduleDraw();
 }
 
-/** Keep some minutes of the chosen link's figures, to be drawn. */
-function sample(mesh) {
+/** Keep a few minutes of the selected link's rates, for its graph. */
+function sampleTraffic(mesh) {
   const key = String(state.selected?.link ?? "");
   if (key !== state.samples.key) state.samples = { key, rows: [] };
   const link = key && mesh.link(...state.selected.link);
   if (link) state.samples.rows = [...state.samples.rows, { at: Date.now() / 1000, in: link.in, out: link.out }].slice(-200);
 }
 
-async function ask(path) {
+async function fetchJson(path) {
   try {
-    const answer = await fetch(path);
-    return answer.ok ? await answer.json() : null;
+    const response = await fetch(path);
+    return response.ok ? await response.json() : null;
   } catch {
     return null;
   }
 }
 
-function search(word) {
-  clearTimeout(searching);
-  if (!word.trim()) return select(null);
-  searching = setTimeout(async () => {
-    const hits = (await ask(`ui/find?for=${encodeURIComponent(word)}`)) ?? [];
-    if (byId("query").value !== word || !state.mesh) return;
+function scheduleSearch(text) {
+  clearTimeout(searchTimer);
+  if (!text.trim()) return select(null);
+  searchTimer = setTimeout(async () => {
+    const hits = (await fetchJson(`ui/find?for=${encodeURIComponent(text)}`)) ?? [];
+    if (byId("query").value !== text || !state.mesh) return;
     const [best] = hits, index = best ? state.mesh.byName(best.node) : null;
-    state.found = { word, hits };
+    state.results = { query: text, hits };
     state.selected = index === null ? null : { node: index };
     state.route = best && best.way.length > 1 ? best.way.map((name) => state.mesh.byName(name)) : [];
-    byId("said").textContent = best ? `${best.kind} ${best.text} on ${state.mesh.label(index)}` : "Nothing found";
-    draw();
+    byId("announcement").textContent = best ? `${best.kind} ${best.text} on ${state.mesh.label(index)}` : "Nothing found";
+    scheduleDraw();
   }, 150);
 }
 
-function verdict(mesh) {
+function summarizeHealth(mesh) {
   const scan = mesh.scan(), nodes = [...mesh.nodes.values()];
-  const gone = nodes.filter((node) => node.gone).length, ill = nodes.filter((node) => node.health && !node.gone).length;
-  const wrong = [
-    gone && `${count(gone, "node")} gone`,
-    scan.counts[2] && `${count(scan.counts[2], "link")} broken`,
-    scan.counts[1] && (scan.counts[2] ? `${scan.counts[1].toLocaleString("en")} poor` : `${count(scan.counts[1], "link")} poor`),
-    ill && `${count(ill, "node")} with findings`,
+  const gone = nodes.filter((node) => node.gone).length, unhealthy = nodes.filter((node) => node.health && !node.gone).length;
+  const faults = [
+    gone && `${formatCount(gone, "node")} gone`,
+    scan.counts[2] && `${formatCount(scan.counts[2], "link")} broken`,
+    scan.counts[1] && (scan.counts[2] ? `${scan.counts[1].toLocaleString("en")} poor` : `${formatCount(scan.counts[1], "link")} poor`),
+    unhealthy && `${formatCount(unhealthy, "node")} with findings`,
   ].filter(Boolean);
   const worst = Math.max(scan.counts[2] ? 2 : scan.counts[1] ? 1 : 0, ...nodes.map((node) => node.health));
-  return { worst, text: wrong.join(", ") || "All well" };
+  return { worst, text: faults.join(", ") || "Healthy" };
 }
 
-function draw() {
-  cancelAnimationFrame(drawing);
-  drawing = requestAnimationFrame(() => {
+function scheduleDraw() {
+  cancelAnimationFrame(frameRequest);
+  frameRequest = requestAnimationFrame(() => {
     const { mesh } = state;
     if (!mesh) return;
-    const { worst, text } = verdict(mesh), title = byId("verdict");
+    const { worst, text } = summarizeHealth(mesh), title = byId("verdict");
     if (title.textContent !== text) {
-      title.textContent = byId("said").textContent = text;
+      title.textContent = byId("announcement").textContent = text;
       document.title = `${["✓", "▲", "✕"][worst]} ${text}`;
     }
     title.dataset.health = ["well", "poor", "broken"][worst];
     byId("facts").textContent =
-      `${count([...mesh.nodes.values()].filter((node) => !node.gone).length, "node")}, ${count(mesh.scan().all, "link")}, as ${mesh.label(mesh.byName(mesh.self))} sees them`;
+      `${formatCount([...mesh.nodes.values()].filter((node) => !node.gone).length, "node")}, ${formatCount(mesh.scan().all, "link")}, as seen by ${mesh.label(mesh.byName(mesh.self))}`;
     const stage = byId("stage");
     if (state.view === "map") {
-      if (picture.element.parentNode !== stage) stage.replaceChildren(picture.element);
-      picture.show(mesh, state.selected, state.route);
+      if (meshMap.element.parentNode !== stage) stage.replaceChildren(meshMap.element);
+      meshMap.show(mesh, state.selected, state.route);
     } else {
-      fill(stage, TABLES[state.view](mesh, select));
+      replaceContent(stage, TABLES[state.view](mesh, select));
     }
-    fill(byId("side"), details(state, select));
+    replaceContent(byId("side"), renderDetails(state, select));
   });
 }
 
 const TABLES = {
-  nodes, links, addresses,
-  events: () => eventTable(state.past, "What happened in the last 24 hours, on all nodes"),
-  refused: () => refused(state.refused),
+  nodes: renderNodes, links: renderLinks, addresses: renderRing,
+  events: () => renderEventTable(state.past, "Events of all nodes in the last 24 hours"),
+  refused: () => renderDrops(state.refused),
 };
 
 async function navigate(view) {
   state.view = view;
   byId("stage").replaceChildren();
   for (const button of byId("views").children) button.setAttribute("aria-pressed", button.dataset.key === view);
-  draw();
+  scheduleDraw();
   if (view === "refused") {
-    state.refused = await ask("ui/refused");
-    draw();
+    state.refused = await fetchJson("ui/refused");
+    scheduleDraw();
   }
 }
 
-// Steady traffic is no news, and still a line.
+// Steady traffic causes no updates, so the graph is also sampled periodically.
 setInterval(() => {
   if (state.selected?.link && state.now && !document.hidden) {
-    sample(state.now);
-    draw();
+    sampleTraffic(state.now);
+    scheduleDraw();
   }
 }, 2000);
 byId("time").append(slider.element);
@@ -142,13 +142,13 @@ byId("now").addEventListener("click", () => {
   slider.reset();
   refresh();
 });
-byId("query").addEventListener("input", (event) => search(event.target.value));
+byId("query").addEventListener("input", (event) => scheduleSearch(event.target.value));
 byId("views").append(...Object.entries(VIEWS).map(([view, name]) =>
-  make("button", { type: "button", "data-key": view, "aria-pressed": view === state.view, onclick: () => navigate(view) }, name)));
+  create("button", { type: "button", "data-key": view, "aria-pressed": view === state.view, onclick: () => navigate(view) }, name)));
 byId("search").addEventListener("submit", (event) => event.preventDefault());
-follow((mesh) => {
+subscribeToMesh((mesh) => {
   state.now = mesh;
-  sample(mesh);
+  sampleTraffic(mesh);
   document.body.dataset.live = "yes";
   refresh();
 }, () => {

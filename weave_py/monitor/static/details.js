@@ -1,67 +1,67 @@
-// The panel next to the picture: problems of the whole mesh, or details of the selected node or link.
+// The panel next to the map: the problems of the whole mesh, or details of the selected node or link.
 
-import { HEALTH, badge, count, duration, make, milliseconds, octets, shape, table } from "./dom.js";
-import { history } from "./past.js";
+import { HEALTH, PATH_LOCATIONS, renderBadge, formatCount, formatDuration, create, formatRtt, formatRate, createSvg, renderTable } from "./dom.js";
+import { renderHistory } from "./past.js";
 
-const heading = (text) => make("h2", { tabindex: -1 }, text);
-const facts = (rows) => make("dl", {}, rows.filter(([, value]) => value !== null && value !== "" && value !== undefined)
-  .flatMap(([name, value]) => [make("dt", {}, name), make("dd", {}, value)]));
+const renderHeading = (text) => create("h2", { tabindex: -1 }, text);
+const renderFacts = (rows) => create("dl", {}, rows.filter(([, value]) => value !== null && value !== "" && value !== undefined)
+  .flatMap(([name, value]) => [create("dt", {}, name), create("dd", {}, value)]));
 
-export function details(state, select) {
-  const { mesh, selected, found } = state;
-  if (found) return results(mesh, found, select);
-  if (selected?.link) return link(mesh, selected.link, select, state);
-  if (selected && mesh.nodes.has(selected.node)) return node(mesh, selected.node, select, state);
-  return problems(mesh, select);
+export function renderDetails(state, select) {
+  const { mesh, selected, results } = state;
+  if (results) return renderResults(mesh, results, select);
+  if (selected?.link) return renderLink(mesh, selected.link, select, state);
+  if (selected && mesh.nodes.has(selected.node)) return renderNode(mesh, selected.node, select, state);
+  return renderProblems(mesh, select);
 }
 
-function results(mesh, { word, hits }, select) {
-  if (!hits) return [heading("Searching …")];
-  if (!hits.length) return [heading("Nothing found"), make("p", {}, `No node, pod, name or address fits “${word}”.`)];
+function renderResults(mesh, { query, hits }, select) {
+  if (!hits) return [renderHeading("Searching …")];
+  if (!hits.length) return [renderHeading("Nothing found"), create("p", {}, `No node, pod, name or address matches “${query}”.`)];
   return [
-    heading(hits.length === 1 ? "Found" : `${hits.length} found`),
-    make("ul", { class: "problems" }, hits.map((hit, place) => {
-      const index = mesh.byName(hit.node), way = hit.way.map((name) => mesh.label(mesh.byName(name)));
-      return make("li", {},
-        make("p", {}, make("strong", {}, hit.text), hit.address && !hit.text.startsWith(hit.address) ? ` ${hit.address}` : ""),
-        make("p", {}, hit.kind === "node" ? "Node " : `${hit.kind[0].toUpperCase()}${hit.kind.slice(1)} on `,
-          make("button", { type: "button", class: "link", "data-key": `hit${place}`, onclick: () => select({ node: index }) }, mesh.label(index))),
-        way.length > 1 ? make("p", {}, `Packets from here: ${way.join(" → ")}`) : null);
+    renderHeading(hits.length === 1 ? "Found" : `${hits.length} found`),
+    create("ul", { class: "problems" }, hits.map((hit, position) => {
+      const index = mesh.byName(hit.node), route = hit.way.map((name) => mesh.label(mesh.byName(name)));
+      return create("li", {},
+        create("p", {}, create("strong", {}, hit.text), hit.address && !hit.text.startsWith(hit.address) ? ` ${hit.address}` : ""),
+        create("p", {}, hit.kind === "node" ? "Node " : `${hit.kind[0].toUpperCase()}${hit.kind.slice(1)} on `,
+          create("button", { type: "button", class: "link", "data-key": `hit${position}`, onclick: () => select({ node: index }) }, mesh.label(index))),
+        route.length > 1 ? create("p", {}, `Route from this node: ${route.join(" → ")}`) : null);
     })),
   ];
 }
 
-function problems(mesh, select) {
+function renderProblems(mesh, select) {
   const { groups } = mesh.scan();
-  const ill = [...mesh.nodes.values()].filter((one) => one.health).sort((a, b) => b.health - a.health);
-  if (!groups.length && !ill.length) {
-    return [heading("Nothing needs a look"), make("p", {}, "Every link works, on the best path that there is.")];
+  const unhealthy = [...mesh.nodes.values()].filter((one) => one.health).sort((a, b) => b.health - a.health);
+  if (!groups.length && !unhealthy.length) {
+    return [renderHeading("No problems"), create("p", {}, "Every link works and uses the best available data path.")];
   }
   return [
-    heading("Needs a look"),
-    make("ul", { class: "problems" },
-      groups.map((group) => make("li", {},
-        badge(group.health, count(group.count, "link")),
-        make("p", {}, group.reason || "Segments are lost on the way."),
-        some(group.links, (ends) => [ends.join("-"), ends.map((end) => mesh.label(end)).join(" – "), { link: ends }], group.count, select))),
-      findings(ill).map(({ health, what, nodes }) => make("li", {},
-        badge(health, count(nodes.length, "node")),
-        make("p", {}, what),
-        some(nodes, (one) => [`node${one.i}`, mesh.label(one.i), { node: one.i }], nodes.length, select)))),
+    renderHeading("Problems"),
+    create("ul", { class: "problems" },
+      groups.map((group) => create("li", {},
+        renderBadge(group.health, formatCount(group.count, "link")),
+        create("p", {}, group.reason || "Packet loss."),
+        renderChoices(group.links, (ends) => [ends.join("-"), ends.map((end) => mesh.label(end)).join(" – "), { link: ends }], group.count, select))),
+      groupFindings(unhealthy).map(({ health, what, nodes }) => create("li", {},
+        renderBadge(health, formatCount(nodes.length, "node")),
+        create("p", {}, what),
+        renderChoices(nodes, (one) => [`node${one.i}`, mesh.label(one.i), { node: one.i }], nodes.length, select)))),
   ];
 }
 
-const SHOWN = 6;
+const MAX_CHOICES = 6;
 
-/** The first of many items, as a list to choose from. `describe` returns key, text and selection of one item. */
-function some(many, describe, all, select) {
-  return make("p", {}, many.slice(0, SHOWN).map(describe).map(([key, text, selection]) =>
-    make("button", { type: "button", class: "link", "data-key": key, onclick: () => select(selection) }, text)),
-  all > SHOWN ? `and ${(all - SHOWN).toLocaleString("en")} more` : null);
+/** The first few items as buttons. `describe` returns an item's key, text and selection. */
+function renderChoices(items, describe, total, select) {
+  return create("p", {}, items.slice(0, MAX_CHOICES).map(describe).map(([key, text, selection]) =>
+    create("button", { type: "button", class: "link", "data-key": key, onclick: () => select(selection) }, text)),
+  total > MAX_CHOICES ? `and ${(total - MAX_CHOICES).toLocaleString("en")} more` : null);
 }
 
-/** Findings of all nodes, each once with its nodes. */
-function findings(nodes) {
+/** Group equal findings, with the nodes that have them. */
+function groupFindings(nodes) {
   const groups = new Map();
   for (const node of nodes) {
     for (const [severity, , what] of node.problems) {
@@ -73,75 +73,75 @@ function findings(nodes) {
   return [...groups.values()].sort((a, b) => b.health - a.health || b.nodes.length - a.nodes.length);
 }
 
-/** Traffic of the last minutes, both ways together. */
-function graph(rows) {
-  const most = Math.max(0, ...rows.map((row) => row.in + row.out)), begin = rows[0]?.at, long = rows.at(-1)?.at - begin;
-  if (!most || !(long > 5)) return null;
-  const points = rows.map((row) => `${((300 * (row.at - begin)) / long).toFixed(1)},${(48 - (44 * (row.in + row.out)) / most).toFixed(1)}`);
-  const text = `Traffic of the last ${duration(long)}, at most ${octets(most)}`;
-  return make("figure", {},
-    shape("svg", { viewBox: "0 0 300 50", role: "img", "aria-label": text }, shape("polyline", { points: points.join(" ") })),
-    make("figcaption", {}, text));
+/** A graph of the traffic of the last minutes, in both directions together. */
+function renderGraph(rows) {
+  const peak = Math.max(0, ...rows.map((row) => row.in + row.out)), begin = rows[0]?.at, span = rows.at(-1)?.at - begin;
+  if (!peak || !(span > 5)) return null;
+  const points = rows.map((row) => `${((300 * (row.at - begin)) / span).toFixed(1)},${(48 - (44 * (row.in + row.out)) / peak).toFixed(1)}`);
+  const text = `Traffic in the last ${formatDuration(span)}, peak ${formatRate(peak)}`;
+  return create("figure", {},
+    createSvg("svg", { viewBox: "0 0 300 50", role: "img", "aria-label": text }, createSvg("polyline", { points: points.join(" ") })),
+    create("figcaption", {}, text));
 }
 
-const PATHS = { fastdp: "in the kernel (fastdp)", sleeve: "in user space (sleeve)", none: "none" };
+const describePath = (path) => (Object.hasOwn(PATH_LOCATIONS, path) ? `${PATH_LOCATIONS[path]} (${path})` : path || "not reported");
 
-function link(mesh, [one, other], select, { past, samples }) {
-  const found = mesh.link(one, other), ends = new Set([one, other].map((end) => mesh.nodes.get(end)?.name));
+function renderLink(mesh, [one, other], select, { past, samples }) {
+  const link = mesh.link(one, other), ends = new Set([one, other].map((end) => mesh.nodes.get(end)?.name));
   const names = [one, other].map((end) =>
-    make("button", { type: "button", class: "link", "data-key": `end${end}`, onclick: () => select({ node: end }) }, mesh.label(end)));
-  if (!found) return [heading("No link"), make("p", {}, names[0], " and ", names[1], " have no link now.")];
-  const view = (end, way) => [`${mesh.label(end)} says`, way ? [PATHS[way.path] ?? "nothing of it", way.reason && `: ${way.reason}`].filter(Boolean).join("") : "no connection"];
+    create("button", { type: "button", class: "link", "data-key": `end${end}`, onclick: () => select({ node: end }) }, mesh.label(end)));
+  if (!link) return [renderHeading("No link"), create("p", {}, names[0], " and ", names[1], " are not connected.")];
+  const describeEnd = (end, reported) => [`${mesh.label(end)} reports`, reported ? [describePath(reported.path), reported.reason && `: ${reported.reason}`].filter(Boolean).join("") : "no connection"];
   return [
-    heading("Link"),
-    make("p", { class: "ends" }, names[0], " – ", names[1]),
-    make("p", {}, badge(found.health)),
-    found.health === 2 ? make("p", {}, found.reason) : facts([
-      ["Path", PATHS[found.path] ?? "not told"],
-      ["Why no better one", found.reason || (found.path === "fastdp" ? "there is none" : "")],
-      ["Encryption", found.encryption || (found.path ? "none" : "")],
-      ["MTU", found.mtu ? String(found.mtu) : ""],
-      ["Round trip", milliseconds(found.trip)],
-      ["Lost", found.loss ? `${(found.loss / 10).toFixed(1)} % of the control connection's segments` : "nothing"],
-      [`To ${mesh.label(other)}`, octets(found.out)],
-      [`To ${mesh.label(one)}`, octets(found.in)],
+    renderHeading("Link"),
+    create("p", { class: "ends" }, names[0], " – ", names[1]),
+    create("p", {}, renderBadge(link.health)),
+    link.health === 2 ? create("p", {}, link.reason) : renderFacts([
+      ["Data path", describePath(link.path)],
+      ["Fallback reason", link.reason],
+      ["Encryption", link.encryption || (link.path ? "none" : "")],
+      ["MTU", link.mtu ? String(link.mtu) : ""],
+      ["Round trip", formatRtt(link.trip)],
+      ["Loss", link.loss ? `${(link.loss / 10).toFixed(1)} % of the control connection's segments` : "none"],
+      [`To ${mesh.label(other)}`, formatRate(link.out)],
+      [`To ${mesh.label(one)}`, formatRate(link.in)],
     ]),
-    graph(samples.rows),
-    facts([view(one, found.there), view(other, found.back)]),
-    history(past, ({ Node, Peer }) => ends.has(Node) && ends.has(Peer)),
+    renderGraph(samples.rows),
+    renderFacts([describeEnd(one, link.there), describeEnd(other, link.back)]),
+    renderHistory(past, ({ Node, Peer }) => ends.has(Node) && ends.has(Peer)),
   ];
 }
 
-function node(mesh, index, select, { pods, past }) {
-  const found = mesh.nodes.get(index), [version, kernel, started, machine] = found.about;
-  const [range, owned, used, trouble] = found.space;
+function renderNode(mesh, index, select, { pods, past }) {
+  const node = mesh.nodes.get(index), [version, kernel, started, machine] = node.about;
+  const [range, owned, used, ipamProblem] = node.space;
   const others = [...mesh.nodes.keys()].filter((other) => other !== index).map((other) => mesh.link(index, other)).filter(Boolean);
   others.sort((a, b) => b.health - a.health || b.in + b.out - a.in - a.out);
   return [
-    heading(mesh.label(index)),
-    make("p", {}, found.tells || found.gone ? badge(found.health, found.gone ? "gone" : undefined) : "This router tells nothing of itself (Weave Net 2.8 does not)."),
-    found.problems.map(([, check, what, remedy]) => make("div", { class: "finding" }, make("p", {}, make("strong", {}, `${check}: `), what), make("p", {}, "Remedy: ", make("code", {}, remedy)))),
-    facts([
-      ["Name", found.name],
+    renderHeading(mesh.label(index)),
+    create("p", {}, node.tells || node.gone ? renderBadge(node.health, node.gone ? "gone" : undefined) : "This router does not report its state; Weave Net 2.8 never does."),
+    node.problems.map(([, check, what, remedy]) => create("div", { class: "finding" }, create("p", {}, create("strong", {}, `${check}: `), what), create("p", {}, "Remedy: ", create("code", {}, remedy)))),
+    renderFacts([
+      ["Name", node.name],
       ["Version", version],
       ["Kernel", kernel && `${kernel} ${machine}`],
-      ["Up", started ? duration(mesh.now + found.ahead - started) : ""],
-      ["Pods", found.tells ? String(found.pods) : ""],
-      ["Addresses", owned ? `${used} used of ${owned.toLocaleString("en")}, of ${range}` : ""],
-      ["Allocation", trouble],
-      ["Network policy", found.policy],
+      ["Uptime", started ? formatDuration(mesh.now + node.ahead - started) : ""],
+      ["Pods", node.tells ? String(node.pods) : ""],
+      ["Addresses", owned ? `${used} of ${owned.toLocaleString("en")} in use, from ${range}` : ""],
+      ["IPAM", ipamProblem],
+      ["Network policy", node.policy],
     ]),
-    pods?.node === found.name && pods.rows.length ? table("Pods", ["Pod", "Addresses", "Names"], pods.rows.map((row) => ({
+    pods?.node === node.name && pods.rows.length ? renderTable("Pods", ["Pod", "Addresses", "Names"], pods.rows.map((row) => ({
       cells: [row.pod, row.addresses.join(" "), row.names.join(" ") || "–"],
     }))) : null,
-    table(`${count(others.length, "link")} of ${mesh.label(index)}`, ["To", "State", "Round trip", "Traffic"],
+    renderTable(`${formatCount(others.length, "link")} of ${mesh.label(index)}`, ["To", "State", "Round trip", "Traffic"],
       others.slice(0, 100).map((one) => {
         const end = one.one === index ? one.other : one.one;
         return {
           key: `to${end}`, action: () => select({ link: [Math.min(index, end), Math.max(index, end)] }),
-          cells: [mesh.label(end), badge(one.health, HEALTH[one.health]), milliseconds(one.trip), octets(one.in + one.out)],
+          cells: [mesh.label(end), renderBadge(one.health, HEALTH[one.health]), formatRtt(one.trip), formatRate(one.in + one.out)],
         };
       })),
-    history(past, ({ Node, Peer }) => Node === found.name || Peer === found.name),
+    renderHistory(past, ({ Node, Peer }) => Node === node.name || Peer === node.name),
   ];
 }

@@ -10,7 +10,7 @@ from typing import Any
 from mesh.tcp import split_peer
 from tests.weave_py.status import captures
 from weave_py.daemon.api import server
-from weave_py.status import metrics
+from weave_py.status.exposition import render_metrics
 from weave_py.status.report import VersionCheck
 
 LOG = logging.getLogger("test")
@@ -48,7 +48,7 @@ class Captured:
         self.targets = [target for target in self.targets if target not in peers]
 
     def metrics(self) -> bytes:
-        return metrics.text(self.report, None, None)
+        return render_metrics(self.report())
 
 
 def free_port() -> int:
@@ -77,3 +77,26 @@ async def raw(address: str, request: bytes) -> bytes:
     answer = await reader.read()
     writer.close()
     return answer
+
+
+def parts(answer: str, *, head: bool) -> tuple[str, dict[str, str], str]:
+    """Status line, headers except Date, Connection and Allow, body."""
+    top, _, body = answer.replace("\r\n", "\n").partition("\n\n")
+    line, *rest = top.splitlines()
+    headers = dict(header.split(": ", 1) for header in rest)
+    for name in ("Date", "Connection", "Allow"):
+        headers.pop(name, None)
+    if head:
+        # A Content-Length of zero may be omitted.
+        headers.pop("Content-Length", None)
+    length = int(headers.get("Content-Length", 0))
+    return line, headers, body[:length]
+
+
+async def ask(address: str, method: str, target: str, *, body: str = "", accept: str = "*/*") -> tuple[str, str]:
+    """(status line, body)."""
+    form = f"Content-Type: application/x-www-form-urlencoded\r\nContent-Length: {len(body)}\r\n" if body else ""
+    top = f"{method} {target} HTTP/1.1\r\nHost: 127.0.0.1\r\nAccept: {accept}\r\nConnection: close\r\n"
+    request = f"{top}{form}\r\n{body}"
+    top, _, text = (await raw(address, request.encode())).decode().partition("\r\n\r\n")
+    return top.splitlines()[0].partition(" ")[2], text

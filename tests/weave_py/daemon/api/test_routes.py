@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from tests.weave_py.daemon.api.control import LOG, Captured, raw, served
+from tests.weave_py.daemon.api.control import LOG, Captured, ask, parts, raw, served
 from tests.weave_py.status import captures
 from weave_py.daemon.api import server
 from weave_py.http import listeners
@@ -40,22 +40,8 @@ def transcript() -> Iterator[Any]:
         yield pytest.param(method, target, ":6782/" in url, answer, id=command)
 
 
-def parts(answer: str, *, head: bool) -> tuple[str, dict[str, str], str]:
-    """Status line, headers except Date, Connection and Allow, body."""
-    top, _, body = answer.replace("\r\n", "\n").partition("\n\n")
-    line, *rest = top.splitlines()
-    headers = dict(header.split(": ", 1) for header in rest)
-    for name in ("Date", "Connection", "Allow"):
-        headers.pop(name, None)
-    if head:
-        # A length of nothing is said or not.
-        headers.pop("Content-Length", None)
-    length = int(headers.get("Content-Length", 0))
-    return line, headers, body[:length]
-
-
 @pytest.mark.parametrize(("method", "target", "read_only", "theirs"), list(transcript()))
-async def test_answers(method: str, target: str, read_only: bool, theirs: str) -> None:
+async def test_responses_equal_those_of_weave_net(method: str, target: str, read_only: bool, theirs: str) -> None:
     async with served(Captured("dns-entries"), read_only=read_only) as address:
         request = f"{method} {target} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n"
         ours = (await raw(address, request.encode())).decode("latin-1")
@@ -69,16 +55,7 @@ async def test_answers(method: str, target: str, read_only: bool, theirs: str) -
     assert (line, headers, body) == (expected_line, expected_headers, expected_body)
 
 
-async def ask(address: str, method: str, target: str, *, body: str = "", accept: str = "*/*") -> tuple[str, str]:
-    """(status line, body)."""
-    form = f"Content-Type: application/x-www-form-urlencoded\r\nContent-Length: {len(body)}\r\n" if body else ""
-    top = f"{method} {target} HTTP/1.1\r\nHost: 127.0.0.1\r\nAccept: {accept}\r\nConnection: close\r\n"
-    request = f"{top}{form}\r\n{body}"
-    top, _, text = (await raw(address, request.encode())).decode().partition("\r\n\r\n")
-    return top.splitlines()[0].partition(" ")[2], text
-
-
-async def test_connect_and_forget() -> None:
+async def test_connect_and_forget_change_the_targets() -> None:
     """Good peers are taken though others are bad; values come from the query or the body, also several."""
     router = Captured()
     async with served(router) as address:
@@ -102,7 +79,7 @@ async def test_connect_and_forget() -> None:
         assert (await ask(address, "GET", "/connect"))[0].startswith("405")
 
 
-async def test_a_part_that_is_off_is_empty() -> None:
+async def test_status_of_a_disabled_service_is_empty() -> None:
     async with served(Captured("idle-single")) as address:
         for part in ("dns", "ipam", "connections", "targets"):
             assert await ask(address, "GET", f"/status/{part}") == ("200 OK", "")
@@ -110,7 +87,7 @@ async def test_a_part_that_is_off_is_empty() -> None:
             assert await ask(address, "GET", path) == ("404 Not Found", "404 page not found\n")
 
 
-async def test_json() -> None:
+async def test_status_is_json_if_the_client_accepts_it() -> None:
     router = Captured()
     async with served(router) as address:
         status, text = await ask(address, "GET", "/report", accept="application/json")
@@ -122,7 +99,7 @@ async def test_json() -> None:
         assert (await ask(address, "GET", "/report?format=a&format=b"))[0] == "400 Bad Request"
 
 
-async def test_not_ready() -> None:
+async def test_status_of_an_unready_router_is_503() -> None:
     router = Captured()
     router.document["Ready"] = False
     async with served(router) as address:
@@ -131,7 +108,7 @@ async def test_not_ready() -> None:
         assert "Service: router" in text
 
 
-async def test_a_unix_socket(tmp_path: Path) -> None:
+async def test_api_is_served_on_a_unix_socket(tmp_path: Path) -> None:
     path = tmp_path / "run" / "weaver.sock"
     api = server.Api(Captured())
     runner = await server.listen(api.routes(read_only=False), str(path), LOG)
@@ -147,7 +124,7 @@ async def test_a_unix_socket(tmp_path: Path) -> None:
         await runner.cleanup()
 
 
-async def test_a_socket_that_a_killed_router_left(tmp_path: Path) -> None:
+async def test_stale_socket_of_a_killed_router_is_replaced(tmp_path: Path) -> None:
     path = tmp_path / "weaver.sock"
     subprocess.run(
         [sys.executable, "-c", f"import socket; socket.socket(socket.AF_UNIX).bind({str(path)!r})"], check=True
@@ -157,13 +134,13 @@ async def test_a_socket_that_a_killed_router_left(tmp_path: Path) -> None:
     await runner.cleanup()
     other = tmp_path / "precious"
     other.write_text("kept")
-    with pytest.raises(FileExistsError, match="is no socket"):
+    with pytest.raises(FileExistsError, match="is not a socket"):
         await server.listen(server.Api(Captured()).routes(read_only=True), str(other), LOG)
     assert other.read_text() == "kept"
 
 
 @pytest.mark.parametrize("address", ["nonsense", "127.0.0.1:x", "127.0.0.1", "127.0.0.1:65536"])
-async def test_addresses_that_are_none(address: str) -> None:
+async def test_invalid_listen_address_is_refused(address: str) -> None:
     with pytest.raises(ValueError, match="is not host:port"):
         await server.listen(server.Api(Captured()).routes(read_only=True), address, LOG)
 
@@ -172,5 +149,5 @@ async def test_addresses_that_are_none(address: str) -> None:
     ("address", "local"),
     [("127.0.0.1:6784", True), ("[::1]:6784", True), ("localhost:1", True), ("/run/x", True), ("0.0.0.0:6784", False)],
 )
-def test_who_reaches_an_address(address: str, local: bool) -> None:
+def test_only_loopback_and_unix_addresses_are_local(address: str, local: bool) -> None:
     assert listeners.is_local(address) is local

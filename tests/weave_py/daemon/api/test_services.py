@@ -15,16 +15,16 @@ import pytest
 from dns.service import NameFigures, NameService, NameSettings
 from mesh.base.names import PeerName
 from tests.prometheus import PROGRAMS, needed
-from tests.weave_py.daemon.api.control import LOG, Captured, free_port, raw
-from tests.weave_py.daemon.api.test_routes import ask, parts
+from tests.weave_py.daemon.api.control import LOG, Captured, ask, free_port, parts, raw
 from tests.weave_py.ipam.hub import Hub, hub
 from tests.weave_py.status import captures
 from weave_py.daemon.api import addresses, server
 from weave_py.daemon.api import names as name_routes
 from weave_py.ipam.ranges import Subnet
 from weave_py.ipam.service import Ipam
-from weave_py.status import metrics
 from weave_py.status import text as status_text
+from weave_py.status.exposition import render_metrics
+from weave_py.status.metrics import list_dns_families, list_ipam_families
 
 NOW = 1_795_469_000
 
@@ -96,20 +96,20 @@ def comparable(answer: str) -> tuple[Any, ...]:
         rows = document["owned"] if isinstance(document, dict) else document
         ours = [row for row in rows if row.get("Origin", 1) == 1]
         if len(ours) < len(rows):
-            # The captured router had heard of another peer's name meanwhile.
+            # The captured router had learnt another peer's name meanwhile.
             headers["Content-Length"] = "any"
         return line, headers, sorted(map(str, ours))
     return line, headers, body
 
 
-async def test_a_session_about_addresses() -> None:
+async def test_ipam_session_equals_that_of_weave_net() -> None:
     async with alone() as (_, ipam), served(ipam=ipam) as address:
         # What the captured router had given out before.
         await ipam.allocate("cafebabe0001")
         await replay("http-transcript.ipam", address)
 
 
-async def test_a_ring_that_nobody_uses_is_discarded() -> None:
+async def test_unused_ring_can_be_discarded() -> None:
     request = b"DELETE /ring HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n"
     async with alone() as (_, ipam), served(ipam=ipam) as address:
         await ipam.allocate("c")
@@ -121,7 +121,7 @@ async def test_a_ring_that_nobody_uses_is_discarded() -> None:
         assert not ipam.ready
 
 
-async def test_a_session_about_names() -> None:
+async def test_dns_session_equals_that_of_weave_net() -> None:
     names = NameService(
         PeerName(1),
         NameSettings(),
@@ -138,7 +138,7 @@ async def test_a_session_about_names() -> None:
     await names.stop()
 
 
-async def test_names_are_removed_by_what_is_asked_for_alone() -> None:
+async def test_delete_removes_only_matching_records() -> None:
     """A name in a body counts, and a request that names nothing does not remove everything."""
     names = NameService(
         PeerName(1),
@@ -167,7 +167,7 @@ async def test_names_are_removed_by_what_is_asked_for_alone() -> None:
     await names.stop()
 
 
-async def test_who_hangs_up_gets_no_address() -> None:
+async def test_client_that_disconnects_gets_no_address() -> None:
     """A request that waits for consensus ends with its client; the next one is not in its way."""
     async with hub("consensus=3") as made, served(ipam=made.peers[1]) as address:
         host, _, port = address.rpartition(":")
@@ -186,18 +186,18 @@ async def test_who_hangs_up_gets_no_address() -> None:
         assert "quorum" in str(made.peers[1].report()["Paxos"]).lower()
 
 
-async def test_a_limited_wait_ends_with_its_reason() -> None:
+async def test_allocation_timeout_reports_its_reason() -> None:
     async with hub("consensus=3") as made, served(ipam=made.peers[1]) as address:
         for method, path in [("POST", "/ip/a"), ("PUT", "/ip/a/10.32.0.7/24"), ("GET", "/ring")]:
             status, text = await ask(address, method, f"{path}?timeout=0.05")
             assert status == "503 Service Unavailable"
             assert "2" in text and len(text.splitlines()) == 1
         assert (await ask(address, "POST", "/ip/a?timeout=soon"))[0] == "400 Bad Request"
-        overview = status_text.overview({**captures.report("idle-single"), "IPAM": made.peers[1].report()})
+        overview = status_text.format_overview({**captures.report("idle-single"), "IPAM": made.peers[1].report()})
         assert "Waiting" not in overview
 
 
-async def test_who_left_the_ring_says_so() -> None:
+async def test_router_that_left_the_ring_refuses_with_the_reason() -> None:
     async with alone() as (_, ipam), served(ipam=ipam) as address:
         assert await ask(address, "POST", "/ip/a") == ("200 OK", "10.32.0.1/12")
         assert (await ask(address, "DELETE", "/peer/nosuchpeer")) == ("200 OK", "0 IPs taken over from nosuchpeer\n")
@@ -207,7 +207,7 @@ async def test_who_left_the_ring_says_so() -> None:
         assert "left the ring" in text
 
 
-async def test_a_peer_that_lives_is_taken_over_by_force_alone() -> None:
+async def test_takeover_of_a_reachable_peer_needs_force() -> None:
     async with hub("consensus=2", "consensus=2") as made, served(ipam=made.peers[1]) as address:
         made.gossip()
         await made.peers[1].allocate("a")
@@ -217,7 +217,7 @@ async def test_a_peer_that_lives_is_taken_over_by_force_alone() -> None:
         assert await ask(address, "DELETE", "/peer/host2?force=true") == ("200 OK", "128 IPs taken over from host2\n")
 
 
-async def test_what_is_off_is_not_there() -> None:
+async def test_disabled_service_has_no_routes() -> None:
     async with served() as address:
         for method, path in [("GET", "/ring"), ("POST", "/ip/x"), ("GET", "/domain"), ("GET", "/name")]:
             assert (await ask(address, method, path))[0] == "404 Not Found"
@@ -254,7 +254,9 @@ def test_metrics_have_the_reference_names_and_values(name: str) -> None:
     own = figures.get("weave_dns_entries")
     names = None if own is None else name_figures(int(own))
     report = document(name) if name != "encrypted" else encrypted()
-    ours = metrics.text(lambda: report, figures, names).decode()
+    ours = render_metrics(
+        report, [*list_ipam_families(figures, ""), *(list_dns_families(names) if names else ())]
+    ).decode()
     found = {re.sub(r"\{(.*)\}", sorted_labels, key): value for key, value in samples(ours).items()}
     assert {key: found.get(key) for key in wanted} == wanted
     for line in re.findall(r"(?m)^# (?:HELP|TYPE) weave_.*$", theirs):
@@ -279,10 +281,11 @@ def encrypted() -> Any:
 
 
 @needed
-def test_promtool_finds_nothing_but_the_name_that_stays() -> None:
+def test_promtool_objects_only_to_a_name_of_weave_net() -> None:
     figures = samples(captures.text("metrics.3-nodes-ready"))
     figures = {key.partition("{")[0]: value for key, value in figures.items()}
-    text = metrics.text(lambda: document("3-nodes-ready"), {**figures, "weave_ipam_disputes": 0}, name_figures(1))
+    families = [*list_ipam_families({**figures, "weave_ipam_disputes": 0}, ""), *list_dns_families(name_figures(1))]
+    text = render_metrics(document("3-nodes-ready"), families)
     found = subprocess.run([PROGRAMS / "promtool", "check", "metrics"], input=text, capture_output=True, check=False)
     complaints = [line for line in (found.stdout + found.stderr).decode().splitlines() if "weave_" in line]
     assert complaints == [line for line in complaints if line.startswith("weave_ipam_unreachable_count")]

@@ -1,6 +1,6 @@
-"""A mesh of any size without routers, served as a router serves its view: for the page's tests and screenshots.
+"""A synthetic mesh of any size, without routers, for the tests and screenshots of the web UI.
 
-python -m tests.weave_py.monitor.made_up 300        serves http://127.0.0.1:8784/ui
+python -m tests.weave_py.monitor.synthetic 300        serves http://127.0.0.1:8784/ui
 """
 
 import asyncio
@@ -25,10 +25,8 @@ from weave_py.store.events import Row
 NO_FASTDP = "no fastdp: nothing is received on UDP port 6784: is it blocked, or the path MTU < 1450?"
 
 
-class MadeUp:
-    """What the routes ask of a `weave_py.daemon.monitor.service.MeshMonitor`. Links: everybody with everybody, but for
-    `broken`.
-    """
+class SyntheticMesh:
+    """Stands in for `MeshMonitor` in the routes. It is a full mesh, except for the `broken` links."""
 
     def __init__(self, count: int, *, poor: int = 0, broken: int = 0, ill: int = 0, seed: int = 7) -> None:
         self.rng = Random(seed)
@@ -64,13 +62,13 @@ class MadeUp:
             self.link(other, one, path="sleeve", reason=NO_FASTDP)
         for one, other in chosen[poor:]:
             self.break_link(one, other)
-        self.events = self._happened(chosen, now)
+        self.events = self._invent_events(chosen, now)
         for name in self.rng.sample(self.peers, ill):
             finding = ("error", "firewall", "UDP port 6784 is closed by firewalld", "firewall-cmd --add-port 6784/udp")
             self.parts[name]["finding:1"] = (*finding, "2026-12-21T03:10:00Z")
 
-    def _happened(self, pairs: list[tuple[PeerName, PeerName]], now: float) -> dict[PeerName, list[Row]]:
-        """What led to now, and some that went by."""
+    def _invent_events(self, pairs: list[tuple[PeerName, PeerName]], now: float) -> dict[PeerName, list[Row]]:
+        """The events that led to the current state, and a few others."""
         up = json.dumps(["established", "fastdp", "", 1376, "IPsec"])
         found: dict[PeerName, list[Row]] = {}
         for one, other in pairs:
@@ -87,18 +85,18 @@ class MadeUp:
         return found
 
     def link(self, one: PeerName, other: PeerName, *, path: str = "fastdp", reason: str = "") -> None:
-        row = ("established", path, reason, 1376, "IPsec" if path == "fastdp" else "aegis-256", _address(other))
+        row = ("established", path, reason, 1376, "IPsec" if path == "fastdp" else "aegis-256", _format_address(other))
         self.parts[one][f"link:{format_peer_name(other)}"] = row
 
     def break_link(self, one: PeerName, other: PeerName) -> None:
         for here, there in ((one, other), (other, one)):
             self.parts[here].pop(f"link:{format_peer_name(there)}", None)
-            reason = f"dial tcp :0->{_address(there)}: i/o timeout"
-            self.parts[here][f"call:{_address(there)}"] = ("failed", reason)
+            reason = f"dial tcp :0->{_format_address(there)}: i/o timeout"
+            self.parts[here][f"call:{_format_address(there)}"] = ("failed", reason)
 
-    def mend_link(self, one: PeerName, other: PeerName) -> None:
+    def restore_link(self, one: PeerName, other: PeerName) -> None:
         for here, there in ((one, other), (other, one)):
-            self.parts[here].pop(f"call:{_address(there)}", None)
+            self.parts[here].pop(f"call:{_format_address(there)}", None)
             self.link(here, there)
 
     def notify(self) -> None:
@@ -111,11 +109,11 @@ class MadeUp:
     def list_nodes(self) -> dict[PeerName, Node]:
         """The same objects until something changes, as a router's are."""
         if self._known[0] != self.serial:
-            self._known = self.serial, self._nodes()
+            self._known = self.serial, self._build_nodes()
         return self._known[1]
 
-    def _nodes(self) -> dict[PeerName, Node]:
-        """Who did not change stays the same object."""
+    def _build_nodes(self) -> dict[PeerName, Node]:
+        """Unchanged nodes keep their objects."""
         before, found = self._known[1], {}
         for number, name in enumerate(self.peers):
             parts, nickname = self.parts[name], self.nicknames[name]
@@ -124,7 +122,7 @@ class MadeUp:
                 found[name] = old
                 continue
             links = {
-                other: Link(other, _address(other), True, True)
+                other: Link(other, _format_address(other), True, True)
                 for other in self.peers
                 if f"link:{format_peer_name(other)}" in parts
             }
@@ -158,32 +156,32 @@ class MadeUp:
             return False
 
 
-class Mouth:
+class RecordingChannel:
     """A channel that records the unicasts that are sent."""
 
     def __init__(self) -> None:
-        self.said: list[tuple[PeerName, wire.Message | None]] = []
+        self.sent: list[tuple[PeerName, wire.Message | None]] = []
 
     def unicast(self, name: PeerName, message: bytes) -> None:
-        self.said.append((name, wire.decode(message)))
+        self.sent.append((name, wire.decode(message)))
 
 
-def _address(name: PeerName) -> str:
+def _format_address(name: PeerName) -> str:
     return f"192.168.{name >> 8 & 255}.{name & 255}:6783"
 
 
-async def serve(made: MadeUp, address: str) -> server.HttpServer:
-    """Serve its view on an address, as a router does."""
+async def serve(made: SyntheticMesh, address: str) -> server.HttpServer:
+    """Serve its routes on an address, as a router does."""
     table = Routes()
     routes.add_routes(table, made, read_only=True)  # type: ignore[arg-type]
     return await server.listen(table, address, logging.getLogger("made-up"))
 
 
-async def _main(count: int, port: int) -> None:
-    made = MadeUp(count, poor=count // 10, broken=1 + count // 50 if count > 3 else 0, ill=count // 25)
+async def _serve_forever(count: int, port: int) -> None:
+    made = SyntheticMesh(count, poor=count // 10, broken=1 + count // 50 if count > 3 else 0, ill=count // 25)
     await serve(made, f"127.0.0.1:{port}")
     await asyncio.sleep(3600)
 
 
 if __name__ == "__main__":
-    asyncio.run(_main(int(sys.argv[1]), int(sys.argv[2]) if len(sys.argv) > 2 else 8784))
+    asyncio.run(_serve_forever(int(sys.argv[1]), int(sys.argv[2]) if len(sys.argv) > 2 else 8784))
