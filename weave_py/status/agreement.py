@@ -319,9 +319,6 @@ class Agreement:
         before = now - _convergence_time(len(self._names))
         return sum([min(peer.since.values()) <= before for peer in self._peers.values() if peer.since])
 
-    def document(self, peers: Iterable[tuple[PeerName, str]], now: float) -> dict[str, Any]:
-        return dict(self.report(peers, now))
-
     def report(self, peers: Iterable[tuple[PeerName, str]], now: float) -> "AgreementReport":
         """The report's section `Agreement`, for these peers (name and nickname)."""
         others = sorted(peers)

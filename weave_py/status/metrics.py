@@ -6,7 +6,7 @@ its `metrics` method. Families are plain records, so that only `exposition` need
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
@@ -53,16 +53,6 @@ def gauge(name: str, help_text: str, values: _Values, *labels: str) -> Family:
 def counter(name: str, help_text: str, values: _Values, *labels: str) -> Family:
     """A counter, with the arguments of `gauge`. Its name gets `_total`, and the exported value never falls."""
     return gauge(name, help_text, values, *labels)._replace(kind="counter")
-
-
-def text(report: Callable[[], Any], addresses: Mapping[str, float] | None, names: "NameFigures | None") -> bytes:
-    """All metrics."""
-    from importlib import import_module
-
-    whole = report()
-    families = [] if addresses is None else [*list_ipam_families(addresses, whole.get("IPAM", {}).get("Range6", ""))]
-    families += [] if names is None else list_dns_families(names)
-    return bytes(import_module("weave_py.status.exposition").render_metrics(whole, families))
 
 
 def list_families(report: "Report", contributed: Iterable[Family]) -> Iterator[Family]:

@@ -14,7 +14,6 @@ from mesh.base.status import MeshStatus
 if TYPE_CHECKING:
     from weave_py.status.report_types import ForwardingReport, MeshReport, Report
 
-Document = Any
 # For templates: the sections that exist only if their service runs, and the maps whose keys vary.
 OPTIONAL = frozenset(("VersionCheck", "IPAM", "DNS", "Proxy", "Plugin"))
 MAPS = frozenset(("Attrs", "OverlayDiagnostics", "CaptureStats"))
@@ -25,10 +24,6 @@ class VersionCheck(dict[str, bool | str]):
 
     def __str__(self) -> str:
         return "version check update disabled"
-
-
-def build(status: MeshStatus, router_fields: Any, version: str) -> Any:
-    return build_report(status, router_fields, version)
 
 
 def build_report(status: MeshStatus, forwarding: "ForwardingReport", version: str) -> "Report":
