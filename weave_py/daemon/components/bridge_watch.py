@@ -2,7 +2,7 @@
 
 Netlink notifications trigger a check: at once if they report damage, otherwise within ten seconds. A repair that fails
 is retried every second, and meanwhile the router is not ready. The repairs themselves are in
-`weave_py.host.bridge.repair` and `weave_py.daemon.datapaths.restorers`.
+`weave_py.host.repair` and `weave_py.daemon.datapaths.restorers`.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ from weave_py.daemon.components.exposure import Exposure
 from weave_py.daemon.datapaths.restorers import Restorer
 from weave_py.daemon.timing import TIMING
 from weave_py.daemon.waiting import wait_for_event, watch_readable
-from weave_py.host.bridge.repair import BridgeEvents, BridgeGuard, Shape
+from weave_py.host.repair import BridgeEvents, BridgeGuard, Shape
 from weave_py.status.report import time_text
 
 if TYPE_CHECKING:

@@ -20,12 +20,14 @@ from typing import TYPE_CHECKING, TypeVar
 from dns.udp import server_sockets
 from linux import netns
 from linux.errors import HostError
+from linux.netlink.codec import NLMSG_OVERRUN
 from linux.netlink.rtnetlink import Rtnetlink
+from linux.netlink.rtnetlink.events import watch_interfaces
+from linux.netlink.session import Session
 from linux.nft.wire import NftError
 from weave_py.daemon.timing import TIMING
 from weave_py.daemon.waiting import wait_for_event, watch_readable
 from weave_py.docker.engine import Engine, EngineError
-from weave_py.host.changes import notifications
 from weave_py.host.containers import dns_redirect
 from weave_py.host.containers.discovery import containers
 from weave_py.host.containers.docker_port import DockerPort, docker_port, port_name
@@ -80,7 +82,10 @@ class InternalNetworks:
 
     async def run(self) -> None:
         """Run until cancelled. The redirect rules stay in the containers; the next router replaces them."""
-        with notifications() as changes, watch_readable(changes.fileno(), partial(self._read_notification, changes)):
+        with (
+            watch_interfaces() as changes,
+            watch_readable(changes.fileno(), partial(self._read_notifications, changes)),
+        ):
             try:
                 while True:
                     if self._changed.is_set() or self._has_candidates or self._server != self._find_server():
@@ -91,13 +96,10 @@ class InternalNetworks:
                 for container in self._containers.values():
                     container.stop_listening()
 
-    def _read_notification(self, changes: socket.socket) -> None:
-        try:
-            if _PORT_PREFIX in changes.recv(1 << 16):
+    def _read_notifications(self, changes: Session) -> None:
+        for notification in changes.read_notifications():
+            if notification.kind == NLMSG_OVERRUN or _PORT_PREFIX in notification.payload:
                 self._changed.set()
-        except OSError:
-            # The socket overflowed.
-            self._changed.set()
 
     def _find_server(self) -> IPv4Address | None:
         """Return the address that `weave dns-args` prints, if containers can use it."""

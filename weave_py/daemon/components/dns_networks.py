@@ -7,16 +7,16 @@ client waits for the next one. Scans run only on demand, in a thread.
 
 import asyncio
 import logging
-import socket
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
 
 from dns.reachability import UNKNOWN, Scope, make_scope
 from linux.netlink.peer_addresses import list_peer_addresses
+from linux.netlink.rtnetlink.events import watch_interfaces
+from linux.netlink.session import Session
 from weave_py.daemon.timing import TIMING
 from weave_py.daemon.waiting import watch_readable
-from weave_py.host.changes import notifications
 
 # Past these limits a query is answered from the previous scan.
 _LONGEST_WAIT_S = TIMING.dns_scope_timeout
@@ -74,7 +74,10 @@ class ContainerNetworks:
         """Scan whenever a query needs it, until cancelled."""
         while True:
             await self._scan_due.wait()
-            with notifications() as changes, watch_readable(changes.fileno(), partial(self._invalidate_scan, changes)):
+            with (
+                watch_interfaces() as changes,
+                watch_readable(changes.fileno(), partial(self._invalidate_scan, changes)),
+            ):
                 try:
                     await self._scan_until_change()
                 finally:
@@ -101,7 +104,7 @@ class ContainerNetworks:
                 await self._scan_due.wait()
         self._scan_due.set()
 
-    def _invalidate_scan(self, changes: socket.socket) -> None:
+    def _invalidate_scan(self, changes: Session) -> None:
         """The first notification is enough, so further ones are not read."""
         self._loop.remove_reader(changes.fileno())
         self._changed, self._current = True, False

@@ -11,12 +11,14 @@ import contextlib
 import logging
 import socket
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Sequence
 from ipaddress import IPv4Interface, IPv4Network, IPv6Interface
 from typing import TYPE_CHECKING
 
 from linux.errors import HostError
 from linux.netlink import conntrack
+from linux.netlink.rtnetlink.events import RTNLGRP_IPV4_IFADDR
+from linux.netlink.session import Session
 from mesh.base.text import legible
 from mesh.base.timers import until_aligned_tick
 from weave_py.daemon.api import expose as expose_routes
@@ -38,7 +40,6 @@ if TYPE_CHECKING:
     from weave_py.status.report_types import Report
 
 _DNS_ADDRESS_KEY = "address of names"
-_RTMGRP_IPV4_IFADDR = 0x10
 
 
 class Exposure(Component):
@@ -133,8 +134,19 @@ class Exposure(Component):
 
         A change of Docker's address is applied at once, since the engine then starts its containers.
         """
-        with contextlib.closing(HostChanges()) as changes, _watch_addresses() as address_changed:
-            wake = address_changed if self.docker_bridge else asyncio.Event()
+        wake, addresses = asyncio.Event(), Session(socket.NETLINK_ROUTE)
+
+        def on_address_changed() -> None:
+            addresses.drain()
+            wake.set()
+
+        with (
+            addresses,
+            watch_readable(addresses.fileno(), on_address_changed),
+            contextlib.closing(HostChanges()) as changes,
+        ):
+            if self.docker_bridge:
+                addresses.subscribe(RTNLGRP_IPV4_IFADDR)
             if self._find_docker_bridge() != self._rules.plan.docker:
                 wake.set()
             while True:
@@ -305,23 +317,6 @@ class Exposure(Component):
             host_expose.add_address(self.bridge, address)
         if previous is not None and previous not in (address, *self.exposed):
             host_expose.remove_address(self.bridge, previous)
-
-
-@contextlib.contextmanager
-def _watch_addresses() -> Iterator[asyncio.Event]:
-    """Yield an event that is set whenever an IPv4 address of this host is added or removed."""
-    changed = asyncio.Event()
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.NETLINK_ROUTE) as sock:
-
-        def receive_notification() -> None:
-            # An overflow of the socket also means that something changed.
-            with contextlib.suppress(OSError):
-                sock.recv(1)
-            changed.set()
-
-        sock.bind((0, _RTMGRP_IPV4_IFADDR))
-        with watch_readable(sock.fileno(), receive_notification):
-            yield changed
 
 
 def _parse_cidr(cidr: str) -> IPv4Interface:

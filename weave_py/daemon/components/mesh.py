@@ -3,7 +3,7 @@
 import errno
 import logging
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING
 
 from mesh.tcp import MeshService
 from weave_py import __version__
@@ -64,11 +64,10 @@ class MeshComponent(Component):
         status = self._peers.status() if detail is Detail.FULL else self._peers.overview()
         if detail is Detail.OVERVIEW:
             return build_report(status, {}, __version__)
-        fields: Any = router_report.build_fields(self._service, self._datapaths)
-        report: Any = build_report(status, fields, __version__)
+        report = build_report(status, router_report.build_fields(self._service, self._datapaths), __version__)
         if detail >= Detail.COUNTERS:
             router_report.add_traffic(report["Router"]["Connections"], status, self._datapaths)
-        return cast("Report", report)
+        return report
 
     def digests(self) -> dict[str, Digest]:
         return {"topology": Digest(self._service.topology.digest, len(self._service.topology))}
