@@ -17,7 +17,8 @@ import pytest
 from lab.net import NETNS
 from lab.router import wait_until
 from tests.namespaces import run
-from weave_py.config.flags import GROUPS, VARIABLES
+from weave_py.config.flags import FLAGS
+from weave_py.config.variables import VARIABLES
 
 ROOT = Path(__file__).parents[1]
 # Above the kernel's largest pid, 2 ** 22, so that the names appear to belong to a process that has ended.
@@ -90,7 +91,7 @@ def test_leaked_processes_end_with_the_run(tmp_path: Path, killed: bool) -> None
 
 def test_variables_of_the_caller_are_removed(tmp_path: Path) -> None:
     names = {variable.name for variable in VARIABLES} - {"WEAVE_SLEEVE"}
-    names |= {flag.variable for group in GROUPS.values() for flag in group if flag.variable}
+    names |= {flag.variable for flag in FLAGS if flag.variable}
     names |= {"DOCKER_HOST", "KUBECONFIG", "KUBERNETES_SERVICE_HOST", "NOTIFY_SOCKET", "LC_MESSAGES"}
     source = f"""
 import os, urllib.request

@@ -167,7 +167,7 @@ def test_launch_and_stop(tmp_path: Path) -> None:
         finally:
             run(*command, "stop")
         assert not Path(f"/proc/{pid}").exists() or "Z" in Path(f"/proc/{pid}/stat").read_text()
-        with pytest.raises(LabError, match="ended at once: --mtu 5 is out of range"):
+        with pytest.raises(LabError, match="weave launch: --mtu: expected 576 to 65521"):
             run(*command, "launch", "--mtu", "5", *flags)
 
 

@@ -67,12 +67,12 @@ def test_it_is_loaded_before_the_other_ends(monkeypatch: pytest.MonkeyPatch) -> 
 _HAND_BACK = """
 import json, sys
 from weave_py.cli import hand_back, launch
-end, at_end = launch._end, []
+end, at_end = launch._terminate_process, []
 def ended(pid):
     at_end.append(set(sys.modules))
     end(pid)
-launch._end = ended
-hand_back.stop_and_hand_back(sys.argv[1:])
+launch._terminate_process = ended
+hand_back.stop(rollback=True, db_prefix=sys.argv[1])
 print(json.dumps(sorted(set(sys.modules) - at_end[0])))
 """
 
@@ -83,7 +83,7 @@ def test_handing_back_loads_everything_before_the_router_ends() -> None:
         router = made.start(1, [])
         one = made.attach(1)
         own = ("env", f"WEAVE_RUN_DIR={router.directory}", sys.executable, "-c", _HAND_BACK)
-        said = run(*inside(router.host.namespace, *own, "--db-prefix", str(router.directory / "weave")))
+        said = run(*inside(router.host.namespace, *own, str(router.directory / "weave")))
         router.launched = None
         assert f"checksums of container {one.namespace} are computed in software" in said
         assert json.loads(said.splitlines()[-1]) == []

@@ -1,1 +1,1 @@
-"""The command line `weave`: one module for each family of commands."""
+"""The command `weave`: a table of commands, and one module for each family of them."""

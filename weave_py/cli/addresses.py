@@ -1,11 +1,10 @@
-"""`weave attach, detach, expose, hide, ps`: changes interfaces on this host, with addresses from the router.
+"""`weave attach, detach, ps, expose, hide`: changes interfaces on this host, with addresses from the router's IPAM.
 
-An address that the user chose (`ip:`) needs no router. If one runs, the address is claimed, so that it is given to no
-other container.
+An address that the user chose (`ip:`) needs no router. If a router runs, the address is claimed, so that it is not
+allocated to another container.
 """
 
 import contextlib
-import json
 import os
 import sys
 import threading
@@ -13,221 +12,223 @@ from collections.abc import Callable, Iterator, Sequence
 from ipaddress import IPv4Interface
 from typing import TYPE_CHECKING, TypeVar
 
-from weave_py.cli import families, terminal
-from weave_py.cli.arguments import (
-    Wanted,
-    is_address,
-    refuse_options,
-    say,
-    say_addresses,
-    take_flag,
-    take_value,
-    take_values,
-    wanted,
-)
-from weave_py.cli.client import AbsentError, CliError, NotServedError, UsageError, api_path, call
+from weave_py.arguments.parser import UsageError
+from weave_py.cli.address_arguments import AddressRequest, looks_like_address, parse_address_request
+from weave_py.cli.client import CliError, NoRouterError, NotServedError, SynopsisError, build_path, call, fetch_report
+from weave_py.cli.families import fetch_families, to_interface_addresses, to_ring_cidrs, to_ring_requests
+from weave_py.cli.terminal import print_hint, print_result, print_table
+from weave_py.cli.timing import TIMING
 
 if TYPE_CHECKING:
     from weave_py.host.containers.discovery import Attached
 
 BRIDGE = "weave"
-EXPOSED = "weave:expose"
-_SAY_AFTER_S = 3.0
+_EXPOSED_ID = "weave:expose"
 _SHORT_ID_DIGITS = 12
-_DIGITS = set("0123456789abcdef")
+_HEX_DIGITS = set("0123456789abcdef")
 _ID_DIGITS = 64
 T = TypeVar("T")
 
 
-def on_host(work: Callable[[], T]) -> T:
-    """Change this host's network. Raises CliError."""
+def run_as_root(operation: Callable[[], T]) -> T:
+    """Run an operation on this host's network, which needs root. Raises CliError."""
     from linux.errors import HostError
 
     if os.geteuid() != 0:
         raise CliError("this command changes network interfaces: run it as root")
     try:
-        return work()
+        return operation()
     except HostError as error:
         raise CliError(str(error)) from error
 
 
-def identity(target: str) -> str:
+def identify_container(target: str) -> str:
     """The router's identifier for a container. Raises CliError."""
     from weave_py.host.containers.discovery import ident_of
 
-    return on_host(lambda: ident_of(target))
+    return run_as_root(lambda: ident_of(target))
 
 
-# --- addresses of the router ---
+# --- IPAM and DNS requests ---
 
 
 @contextlib.contextmanager
-def _saying_why_it_waits(ident: str) -> Iterator[None]:
-    """If the request takes long, print why it waits, and again whenever the reason changes."""
-    over = threading.Event()
+def _explain_long_wait(container_id: str) -> Iterator[None]:
+    """While a request takes long, print why it waits, and again whenever the reason changes."""
+    finished = threading.Event()
 
-    def speak() -> None:
-        said = ""
-        while not over.wait(_SAY_AFTER_S):
-            reason = _reason(ident)
-            if reason != said and not over.is_set():
+    def print_reasons() -> None:
+        previous_reason = ""
+        while not finished.wait(TIMING.wait_notice_interval):
+            reason = _fetch_wait_reason(container_id)
+            if reason != previous_reason and not finished.is_set():
                 print(f"waiting for an address: {reason}", file=sys.stderr, flush=True)
-            said = reason
+            previous_reason = reason
 
-    thread = threading.Thread(target=speak, daemon=True)
-    thread.start()
+    threading.Thread(target=print_reasons, daemon=True).start()
     try:
         yield
     finally:
-        over.set()
+        finished.set()
 
 
-def _reason(ident: str) -> str:
-    """The router's reason for a waiting request."""
+def _fetch_wait_reason(container_id: str) -> str:
     with contextlib.suppress(CliError, ValueError):
-        waiting = json.loads(call("GET", "/report", accept="application/json", timeout=5.0))["IPAM"]["Waiting"]
-        for operation in waiting or ():
-            if operation["Ident"] == ident:
-                return str(operation["Reason"])
-    return "the router has not answered yet; 'weave status ipam' says more"
+        ipam = fetch_report(TIMING.report_timeout).get("IPAM")
+        for operation in (ipam and ipam["Waiting"]) or ():
+            if operation["Ident"] == container_id:
+                return operation["Reason"]
+    return "the router has not answered yet; see 'weave status ipam'"
 
 
-def owned(ident: str) -> list[str]:
-    """The addresses of an identifier, `ip/prefix`; none if the router allocates none. Raises CliError."""
+def _fetch_owned_addresses(container_id: str) -> list[str]:
+    """A container's addresses as `ip/prefix`; none if the router allocates none. Raises CliError."""
     with contextlib.suppress(NotServedError):
-        return call("GET", api_path("ip", ident)).split()
+        return call("GET", build_path("ip", container_id)).split()
     return []
 
 
-def obtain(ident: str, wishes: Sequence[Wanted], *, check_alive: bool) -> list[str]:
-    """Allocate or claim addresses in order; returns them as `ip/prefix`.
-
-    Raises CliError, after freeing the new ones.
-    """
+def _obtain_addresses(container_id: str, requests: Sequence[AddressRequest], *, check_alive: bool) -> list[str]:
+    """Allocate or claim addresses in order, and return them as `ip/prefix`. On an error, new ones are released."""
     query = {"check-alive": "true"} if check_alive else {}
-    before: list[str] | None = None
-    with contextlib.suppress(AbsentError):
-        before = owned(ident)
-    got: list[str] = []
+    owned_before: list[str] | None = None
+    with contextlib.suppress(NoRouterError):
+        owned_before = _fetch_owned_addresses(container_id)
+    cidrs: list[str] = []
     try:
-        for wish in wishes:
-            if wish.address is not None:
-                # Without a router that allocates, the address cannot be given to another container.
-                with contextlib.suppress(NotServedError, AbsentError), _saying_why_it_waits(ident):
-                    call("PUT", api_path("ip", ident, str(wish.address), **query), timeout=None)
-                got.append(str(wish.address))
+        for request in requests:
+            if request.address is not None:
+                # Without a router that allocates, no other container can be given this address.
+                with contextlib.suppress(NotServedError, NoRouterError), _explain_long_wait(container_id):
+                    call("PUT", build_path("ip", container_id, str(request.address), **query), timeout=None)
+                cidrs.append(str(request.address))
             else:
-                got.append(_allocate(ident, wish.subnet, query))
+                cidrs.append(_allocate_address(container_id, request.subnet, query))
     except BaseException:
-        give_back(ident, [cidr for cidr in got if before is not None and cidr not in before])
+        _release_addresses(
+            container_id, [cidr for cidr in cidrs if owned_before is not None and cidr not in owned_before]
+        )
         raise
-    return list(dict.fromkeys(got))
+    return list(dict.fromkeys(cidrs))
 
 
-def _allocate(ident: str, subnet: str, query: dict[str, str]) -> str:
+def _allocate_address(container_id: str, subnet: str, query: dict[str, str]) -> str:
     try:
-        with _saying_why_it_waits(ident):
-            return call("POST", api_path("ip", ident, *filter(None, [subnet]), **query), timeout=None).strip()
+        with _explain_long_wait(container_id):
+            return call("POST", build_path("ip", container_id, *filter(None, [subnet]), **query), timeout=None).strip()
     except NotServedError as error:
         raise CliError("IP address allocation must be enabled to use 'net:'") from error
 
 
-def lookup(ident: str, wishes: Sequence[Wanted]) -> list[str]:
-    """The addresses that the user means: those of an identifier in the given subnets, and the given ones."""
-    found: list[str] = []
-    for wish in wishes:
-        if wish.address is not None:
-            found.append(str(wish.address))
+def _look_up_addresses(container_id: str, requests: Sequence[AddressRequest]) -> list[str]:
+    """The addresses that the requests refer to: the explicit ones, and the container's in the given subnets."""
+    cidrs: list[str] = []
+    for request in requests:
+        if request.address is not None:
+            cidrs.append(str(request.address))
         else:
             with contextlib.suppress(NotServedError):
-                found += call("GET", api_path("ip", ident, *filter(None, [wish.subnet]))).split()
-    return list(dict.fromkeys(found))
+                cidrs += call("GET", build_path("ip", container_id, *filter(None, [request.subnet]))).split()
+    return list(dict.fromkeys(cidrs))
 
 
-def give_back(ident: str, cidrs: Sequence[str]) -> None:
-    """Free addresses of an identifier. No error for addresses that it does not hold, or without a router."""
+def _release_addresses(container_id: str, cidrs: Sequence[str]) -> None:
+    """Release a container's addresses. Errors are ignored: it may not own them, or no router may run."""
     for cidr in cidrs:
         with contextlib.suppress(CliError):
-            call("DELETE", api_path("ip", ident, cidr.partition("/")[0]))
+            call("DELETE", build_path("ip", container_id, cidr.partition("/")[0]))
 
 
-def put_name(ident: str, fqdn: str, cidrs: Sequence[str], *, check_alive: bool) -> None:
-    """Register a name for addresses; no error if the name service is off. Raises CliError."""
+def register_name(container_id: str, fqdn: str, cidrs: Sequence[str], *, check_alive: bool) -> None:
+    """Register a DNS name for addresses. Does nothing if DNS is off. Raises CliError."""
     query = {"fqdn": fqdn, **({"check-alive": "true"} if check_alive else {})}
     for cidr in cidrs:
         with contextlib.suppress(NotServedError):
-            call("PUT", api_path("name", ident, cidr.partition("/")[0], **query))
+            call("PUT", build_path("name", container_id, cidr.partition("/")[0], **query))
 
 
-def delete_names(ident: str, cidrs: Sequence[str], **query: str) -> None:
-    """Remove the names of addresses. Raises CliError."""
+def delete_names(container_id: str, cidrs: Sequence[str], **query: str) -> None:
+    """Remove the DNS records of addresses. Raises CliError."""
     for cidr in cidrs:
         with contextlib.suppress(NotServedError):
-            call("DELETE", api_path("name", ident, cidr.partition("/")[0], **query))
+            call("DELETE", build_path("name", container_id, cidr.partition("/")[0], **query))
 
 
 # --- containers ---
 
 
-def _split(words: Sequence[str]) -> tuple[list[Wanted], str]:
-    """Separate the addresses from the container."""
-    refuse_options(words)
-    if not words or is_address(words[-1]) or not all(map(is_address, words[:-1])):
-        bad = next((word for word in words[:-1] if not is_address(word)), "")
-        raise UsageError(f"{bad!r} is no address" if bad else "")
-    return [wanted(word) for word in words[:-1]], words[-1]
+def _parse_requests(arguments: Sequence[str]) -> list[AddressRequest]:
+    for argument in arguments:
+        if not looks_like_address(argument):
+            raise UsageError(f"{argument!r} is not an address")
+    return list(map(parse_address_request, arguments))
 
 
-def attach(arguments: list[str]) -> int:
+def _parse_requests_and_target(operands: Sequence[str]) -> tuple[list[AddressRequest], str]:
+    if all(map(looks_like_address, operands)):
+        raise SynopsisError("missing argument <target>")
+    return _parse_requests(operands[:-1]), operands[-1]
+
+
+def _print_addresses(cidrs: Sequence[str], as_json: bool) -> int:
+    """Print addresses on one line, as scripts expect them, or as JSON with their prefix lengths."""
+    return print_result(" ".join(cidr.partition("/")[0] for cidr in cidrs) + "\n", cidrs, as_json)
+
+
+def attach(
+    *operands: str,
+    without_dns: bool = False,
+    rewrite_hosts: bool = False,
+    add_host: Sequence[str] = (),
+    no_multicast_route: bool = False,
+    bypass: bool = False,
+    any_source: bool = False,
+    as_json: bool = False,
+) -> int:
     """`weave attach`."""
-    words = list(arguments)
-    as_json = take_flag(words, "--json")
-    without_dns, no_route = take_flag(words, "--without-dns"), take_flag(words, "--no-multicast-route")
-    rewrite, hosts = take_flag(words, "--rewrite-hosts"), take_values(words, "--add-host")
-    past, any_source = take_flag(words, "--bypass"), take_flag(words, "--any-source")
-    wishes, target = _split(words)
-    if any_source and _let_off(target):
+    requests, target = _parse_requests_and_target(operands)
+    if any_source and _disable_anti_spoofing(target):
         return 0
-    from weave_py.host.bridge import bypass
+    from weave_py.host.bridge.bypass import MARK
     from weave_py.host.containers import attach as veth
-    from weave_py.host.containers import etc_hosts as hosts_file
+    from weave_py.host.containers import etc_hosts
 
-    ident = identity(target)
-    entries = on_host(lambda: [hosts_file.entry(text) for text in hosts])
-    before: Sequence[str] = ()
-    with contextlib.suppress(AbsentError):
-        before = owned(ident)
-    cidrs = obtain(ident, families.of_ring(wishes) or [Wanted()], check_alive=True)
+    container_id = identify_container(target)
+    hosts_entries = run_as_root(lambda: [etc_hosts.entry(text) for text in add_host])
+    owned_before: Sequence[str] = ()
+    with contextlib.suppress(NoRouterError):
+        owned_before = _fetch_owned_addresses(container_id)
+    cidrs = _obtain_addresses(container_id, to_ring_requests(requests) or [AddressRequest()], check_alive=True)
     try:
-        addresses = families.interfaces(cidrs, families.families())
+        addresses = to_interface_addresses(cidrs, fetch_families())
         hairpin = os.environ.get("HAIRPIN_MODE", "true") != "false"
-        alias = bypass.MARK if past else ""
-        on_host(lambda: veth.attach(target, addresses, multicast_route=not no_route, hairpin=hairpin, alias=alias))
+        alias, multicast = MARK if bypass else "", not no_multicast_route
+        run_as_root(lambda: veth.attach(target, addresses, multicast_route=multicast, hairpin=hairpin, alias=alias))
     except BaseException:
-        give_back(ident, [cidr for cidr in cidrs if cidr not in before])
+        _release_addresses(container_id, [cidr for cidr in cidrs if cidr not in owned_before])
         raise
-    if past:
-        _pass_by()
-    fqdn = on_host(lambda: hosts_file.full_name(target))
-    if rewrite or entries:
-        on_host(lambda: hosts_file.rewrite(target, fqdn, [str(each.ip) for each in addresses], entries))
+    if bypass:
+        _request_bypass()
+    fqdn = run_as_root(lambda: etc_hosts.full_name(target))
+    if rewrite_hosts or hosts_entries:
+        run_as_root(lambda: etc_hosts.rewrite(target, fqdn, [str(address.ip) for address in addresses], hosts_entries))
     if fqdn and not without_dns:
-        with contextlib.suppress(AbsentError):
-            put_name(ident, fqdn, list(map(str, addresses)), check_alive=True)
-    return say_addresses(list(map(str, addresses)), as_json)
+        with contextlib.suppress(NoRouterError):
+            register_name(container_id, fqdn, list(map(str, addresses)), check_alive=True)
+    return _print_addresses(list(map(str, addresses)), as_json)
 
 
-def _let_off(target: str) -> bool:
-    """Permit a pod, which has a network already, to send from any address. Returns False if it is no pod."""
-    from weave_py.cli import anti_spoofing as guards
+def _disable_anti_spoofing(target: str) -> bool:
+    """Let a pod, which has a network already, send from any address. Returns False if the target is not a pod."""
+    from weave_py.cli import anti_spoofing
 
     try:
-        return on_host(lambda: guards.let_off(target))
+        return run_as_root(lambda: anti_spoofing.let_off(target))
     except OSError as error:
         raise CliError(f"unable to let {target} send from any address: {error.strerror}") from error
 
 
-def _pass_by() -> None:
+def _request_bypass() -> None:
     """Ask the router to let the container bypass the bridge. A refusal is printed and has no other effect."""
     try:
         call("POST", "/bypass")
@@ -235,139 +236,118 @@ def _pass_by() -> None:
         print(f"weave: the container does not bypass the bridge: {error}", file=sys.stderr)
 
 
-def detach(arguments: list[str]) -> int:
+def detach(*operands: str, as_json: bool = False) -> int:
     """`weave detach`."""
-    words = list(arguments)
-    as_json = take_flag(words, "--json")
-    wishes, target = _split(words)
-    from weave_py.host.containers.attach import detach as unplug
+    requests, target = _parse_requests_and_target(operands)
+    from weave_py.host.containers import attach as veth
 
-    ident = identity(target)
-    # Only a subnet needs the router, which knows the addresses given from it.
-    cidrs = lookup(ident, families.of_ring(wishes))
-    if wishes and not cidrs:
-        return say_addresses([], as_json)
-    known = families.families()
-    leaving = list(on_host(lambda: unplug(target, families.interfaces(cidrs, known) or None)))
-    with contextlib.suppress(AbsentError):
-        # An address may still be owned although it was removed from the interface by hand.
-        held = cidrs or owned(ident)
-        leaving = list(dict.fromkeys([*leaving, *map(str, families.interfaces(held, known))]))
-        delete_names(ident, leaving)
-        give_back(ident, families.ring_cidrs(leaving, known))
-    return say_addresses(leaving, as_json)
+    container_id = identify_container(target)
+    # Only a request for a subnet needs the router, which knows the addresses that were allocated from it.
+    cidrs = _look_up_addresses(container_id, to_ring_requests(requests))
+    if requests and not cidrs:
+        return _print_addresses([], as_json)
+    families = fetch_families()
+    removed = list(run_as_root(lambda: veth.detach(target, to_interface_addresses(cidrs, families) or None)))
+    with contextlib.suppress(NoRouterError):
+        # An address may still be allocated although it was removed from the interface by hand.
+        allocated = cidrs or _fetch_owned_addresses(container_id)
+        removed = list(dict.fromkeys([*removed, *map(str, to_interface_addresses(allocated, families))]))
+        delete_names(container_id, removed)
+        _release_addresses(container_id, to_ring_cidrs(removed, families))
+    return _print_addresses(removed, as_json)
 
 
-def ps(arguments: list[str]) -> int:
+def list_containers(*targets: str, as_json: bool = False) -> int:
     """`weave ps`."""
-    words = list(arguments)
-    as_json = take_flag(words, "--json")
-    refuse_options(words)
     from mesh.base.text import legible
     from weave_py.host.containers.discovery import scan
 
-    found = on_host(lambda: scan(BRIDGE))
-    chosen = found if not words else [one for word in words for one in _named(found, word)]
+    containers = run_as_root(lambda: scan(BRIDGE))
+    selected = [match for target in targets for match in _find_container(containers, target)] if targets else containers
+    rows = [(_shorten_id(container.ident), container.mac, " ".join(container.cidrs)) for container in selected]
     if sys.stdout.isatty() and not as_json:
-        if chosen:
-            rows = [(_short(one.ident), one.mac, " ".join(one.cidrs)) for one in chosen]
-            terminal.table(("CONTAINER", "MAC", "ADDRESSES"), rows)
+        if rows:
+            print_table(("CONTAINER", "MAC", "ADDRESSES"), rows)
         else:
-            terminal.hint(f"no containers on bridge {BRIDGE}; 'weave attach <target>' connects one")
+            print_hint(f"no containers on bridge {BRIDGE}; 'weave attach <target>' connects one")
         return 0
-    text = "".join(f"{' '.join((_short(one.ident), one.mac, *one.cidrs))}\n" for one in chosen)
     document = [
         {
-            "Container": one.ident,
-            "Namespace": legible(one.namespace),
-            "Interface": legible(one.interface),
-            "Port": legible(one.port),
-            "MAC": one.mac,
-            "Addresses": list(one.cidrs),
+            "Container": container.ident,
+            "Namespace": legible(container.namespace),
+            "Interface": legible(container.interface),
+            "Port": legible(container.port),
+            "MAC": container.mac,
+            "Addresses": list(container.cidrs),
         }
-        for one in chosen
+        for container in selected
     ]
-    return say(text, document, as_json)
+    return print_result("".join(" ".join(row).removesuffix(" ") + "\n" for row in rows), document, as_json)
 
 
-def _named(found: "Sequence[Attached]", word: str) -> "list[Attached]":
-    """Find a container by identifier, by the first digits of its id, or as a target. Raises CliError.
+def _find_container(containers: "Sequence[Attached]", target: str) -> "list[Attached]":
+    """Find a container by its identifier, by a prefix of its ID, or as a target. Raises CliError.
 
-    It is there once for each network of Docker's.
+    A container has one entry for each of its Docker networks.
     """
-    fits = [one for one in found if one.ident == word] or [
-        one for one in found if _is_id(one.ident) and one.ident.startswith(word)
+    matches = [entry for entry in containers if entry.ident == target] or [
+        entry for entry in containers if _is_container_id(entry.ident) and entry.ident.startswith(target)
     ]
-    if not fits:
-        ident = identity(word)
-        fits = [one for one in found if one.ident == ident]
-    if not fits:
-        raise CliError(f"{word} is not on the bridge")
-    if len({one.ident for one in fits}) > 1:
-        raise CliError(f"{word} is more than one container: give more digits")
-    return fits
+    if not matches:
+        container_id = identify_container(target)
+        matches = [entry for entry in containers if entry.ident == container_id]
+    if not matches:
+        raise CliError(f"{target} is not on the bridge")
+    if len({entry.ident for entry in matches}) > 1:
+        raise CliError(f"{target} matches more than one container: give more digits")
+    return matches
 
 
-def _is_id(ident: str) -> bool:
-    return len(ident) == _ID_DIGITS and set(ident) <= _DIGITS
+def _is_container_id(identifier: str) -> bool:
+    return len(identifier) == _ID_DIGITS and set(identifier) <= _HEX_DIGITS
 
 
-def _short(ident: str) -> str:
-    """The short form of a container's id; other identifiers are shown whole."""
-    return ident[:_SHORT_ID_DIGITS] if _is_id(ident) else ident
+def _shorten_id(identifier: str) -> str:
+    """The short form of a container's ID. Other identifiers are shown in full."""
+    return identifier[:_SHORT_ID_DIGITS] if _is_container_id(identifier) else identifier
 
 
 # --- this host ---
 
 
-def expose(arguments: list[str]) -> int:
+def expose(*operands: str, fqdn: str = "", without_masquerade: bool = False, as_json: bool = False) -> int:
     """`weave expose`."""
-    words = list(arguments)
-    as_json, plain = take_flag(words, "--json"), take_flag(words, "--without-masquerade")
-    fqdn = take_value(words, "-h")
-    wishes = families.of_ring(_host_addresses(words))
-    _refuse_others(wishes)
-    cidrs = obtain(EXPOSED, wishes, check_alive=False)
+    cidrs = _obtain_addresses(_EXPOSED_ID, _parse_host_requests(operands), check_alive=False)
     for cidr in cidrs:
-        call("POST", api_path("expose", cidr), [("skipNAT", "true")] if plain else ())
-    both = list(map(str, families.interfaces(cidrs, families.families())))
+        call("POST", build_path("expose", cidr), [("skipNAT", "true")] if without_masquerade else ())
+    addresses = list(map(str, to_interface_addresses(cidrs, fetch_families())))
     if fqdn:
-        put_name(EXPOSED, fqdn, both, check_alive=False)
-    return say_addresses(both, as_json)
+        register_name(_EXPOSED_ID, fqdn, addresses, check_alive=False)
+    return _print_addresses(addresses, as_json)
 
 
-def hide(arguments: list[str]) -> int:
+def hide(*operands: str, as_json: bool = False) -> int:
     """`weave hide`."""
-    words = list(arguments)
-    as_json = take_flag(words, "--json")
-    cidrs = []
-    known = families.families()
-    wishes = families.of_ring(_host_addresses(words))
-    _refuse_others(wishes)
-    for cidr in lookup(EXPOSED, wishes):
+    families = fetch_families()
+    hidden = []
+    for cidr in _look_up_addresses(_EXPOSED_ID, _parse_host_requests(operands)):
         try:
-            stays = call("DELETE", api_path("expose", cidr))
+            # The response has a body if the router keeps the address for its DNS server.
+            kept_for_dns = call("DELETE", build_path("expose", cidr))
         except NotServedError:
-            # This address is on the bridge only to serve names.
+            # This address was not exposed: it is on the bridge only for the DNS server.
             continue
-        both = list(map(str, families.interfaces([cidr], known)))
-        cidrs += both
-        delete_names(EXPOSED, both)
-        # The router tells if it needs the address itself, to serve names.
-        if not stays:
-            give_back(EXPOSED, [cidr])
-    return say_addresses(cidrs, as_json)
+        addresses = list(map(str, to_interface_addresses([cidr], families)))
+        hidden += addresses
+        delete_names(_EXPOSED_ID, addresses)
+        if not kept_for_dns:
+            _release_addresses(_EXPOSED_ID, [cidr])
+    return _print_addresses(hidden, as_json)
 
 
-def _host_addresses(words: Sequence[str]) -> list[Wanted]:
-    refuse_options(words)
-    for word in words:
-        if not is_address(word):
-            raise UsageError(f"{word!r} is no address")
-    return [wanted(word) for word in words] or [Wanted()]
-
-
-def _refuse_others(wishes: Sequence[Wanted]) -> None:
-    for wish in wishes:
-        if wish.address is not None and not isinstance(wish.address, IPv4Interface):
-            raise CliError(f"{wish.address} is no IPv4 address: a host is exposed under IPv4")
+def _parse_host_requests(operands: Sequence[str]) -> list[AddressRequest]:
+    requests = to_ring_requests(_parse_requests(operands) or [AddressRequest()])
+    for request in requests:
+        if request.address is not None and not isinstance(request.address, IPv4Interface):
+            raise CliError(f"{request.address} is not an IPv4 address: a host is exposed by its IPv4 address")
+    return requests

@@ -1,5 +1,6 @@
-"""The guards of pods' ports, for `weave attach --any-source` and `weave npc drops`."""
+"""The anti-spoofing filters on pods' bridge ports, for `weave attach --any-source` and `weave npc drops`."""
 
+from fastdp import anti_spoofing
 from linux import netns
 from linux.netlink.links import ports
 from linux.netlink.rtnetlink import Link, Rtnetlink
@@ -9,47 +10,38 @@ _BRIDGE = "weave"
 
 
 def let_off(target: str) -> bool:
-    """Permit a pod to send from any address for as long as it lives; False if it has no guard.
-
-    Raises HostError, OSError.
-    """
-    from fastdp import anti_spoofing as guard
-
-    found = [guard.find(port.index) for port in _find_ports(target)]
-    held = [one for one in found if one is not None]
-    for one in held:
-        one.open_to_any()
-        one.close()
-    return bool(held)
+    """Let a pod send from any address for its lifetime. False if it has no filter. Raises HostError, OSError."""
+    filters = [port_filter for port in _find_ports(target) if (port_filter := anti_spoofing.find(port.index))]
+    for port_filter in filters:
+        port_filter.open_to_any()
+        port_filter.close()
+    return bool(filters)
 
 
 def _find_ports(target: str) -> list[Link]:
-    """The ports of a pod. Its sandbox's id is in their aliases, so it is found without the runtime's help."""
-    listed = ports(_BRIDGE)
-    if named := [port for port in listed if (pod := pod_port(port.alias)) and pod.container == target]:
-        return named
+    """The bridge ports of a pod. Their aliases contain the sandbox ID, so the container runtime is not needed."""
+    bridge_ports = ports(_BRIDGE)
+    if named_ports := [port for port in bridge_ports if (pod := pod_port(port.alias)) and pod.container == target]:
+        return named_ports
     with netns.opened(target) as container, Rtnetlink() as host:
-        number = host.namespace_number(container.descriptor)
-    return [port for port in listed if number is not None and port.peer_namespace == number]
+        namespace_id = host.namespace_number(container.descriptor)
+    return [port for port in bridge_ports if namespace_id is not None and port.peer_namespace == namespace_id]
 
 
 def drops() -> list[str]:
-    """A line for each pod whose packets were dropped because of a foreign source address. Raises OSError."""
-    from fastdp import anti_spoofing as guard
-
+    """One line for each pod whose frames were dropped because of a spoofed source address. Raises OSError."""
     lines = []
     for port in ports(_BRIDGE):
-        held, pod = guard.find(port.index), pod_port(port.alias)
-        if held is None:
+        port_filter, pod = anti_spoofing.find(port.index), pod_port(port.alias)
+        if port_filter is None:
             continue
-        counts = {kind: count for kind, count in held.read().dropped.items() if count}
-        held.close()
-        if counts:
-            number = sum(counts.values())
-            what = ", ".join(f"{kind} {count}" for kind, count in counts.items())
-            whose = "" if pod is None else f" of pod {pod.container}"
+        counts = {kind: count for kind, count in port_filter.read().dropped.items() if count}
+        port_filter.close()
+        if total := sum(counts.values()):
+            details = ", ".join(f"{kind} {count}" for kind, count in counts.items())
+            owner = "" if pod is None else f" of pod {pod.container}"
             lines.append(
-                f"port {port.name}{whose} dropped {number} frame{'s' * (number > 1)} under addresses that are not the "
-                f"pod's: {what}"
+                f"port {port.name}{owner} dropped {total} frame{'s' * (total > 1)} under addresses that are not the "
+                f"pod's: {details}"
             )
     return lines

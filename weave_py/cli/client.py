@@ -1,69 +1,74 @@
-"""Requests to the router's HTTP API, on loopback or a unix socket; and the errors of the command line.
-
-It writes HTTP/1.0 itself, since importing the standard library's client takes longer than most commands.
-"""
+"""Requests to the router's HTTP API, on loopback or a unix socket, and the errors that commands raise."""
 
 import os
 import socket
-import struct
+import sys
 from collections.abc import Sequence
 
-NOT_SERVED = 4
+from weave_py.arguments.parser import UsageError
+from weave_py.cli.timing import TIMING
+from weave_py.http.client import ResponseParser, encode_request
+
+# Importing `typing` would slow down `weave status`.
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from weave_py.status.report_types import Report
+
 DEFAULT_ADDRESS = "127.0.0.1:6784"
-# Arguments and passwords that are not UTF-8 are sent as they are.
+JSON_TYPE = "application/json"
+_EXIT_NOT_SERVED = 4
+# Arguments and passwords that are not UTF-8 are sent unchanged.
 _RAW_BYTES = "surrogateescape"
-# Process, user and group of a unix socket's peer.
-_CREDENTIALS = struct.Struct("=iII")
 
 
 class CliError(Exception):
-    """An error for people: one line and an exit code."""
+    """An error for the user: one line and an exit code."""
 
     def __init__(self, text: str, code: int = 1) -> None:
         super().__init__(text)
         self.code = code
 
 
-class AbsentError(CliError):
-    """No router answers."""
+class NoRouterError(CliError):
+    """No router listens at the API's address."""
 
 
 class NotServedError(CliError):
-    """The router does not have this path: the service for it is off."""
+    """The router does not serve this path, because its feature is off."""
 
 
-class UsageError(Exception):
-    """A wrong command line: the text, if any, is followed by the usage."""
+class SynopsisError(UsageError):
+    """The arguments do not fit the command's usage line. Scripts expect `Usage:` first, as Weave Net printed it."""
 
 
 def control_address() -> str:
     """The address of the API: `host:port`, or the path of a unix socket."""
-    return os.environ.get("WEAVE_HTTP_ADDR") or _own_socket() or DEFAULT_ADDRESS
+    return os.environ.get("WEAVE_HTTP_ADDR") or _find_local_socket() or DEFAULT_ADDRESS
 
 
-def _own_socket() -> str:
-    """The unix socket of the router in this network namespace, which recognises root; empty if there is none."""
+def _find_local_socket() -> str:
+    """The unix socket of the router in this network namespace, or "". It is preferred because it identifies root."""
     path = os.path.join(os.environ.get("WEAVE_RUN_DIR", "/run/weave"), "weaver.sock")
     try:
         with socket.socket(socket.AF_UNIX) as probe:
-            probe.settimeout(2.0)
+            probe.settimeout(TIMING.probe_timeout)
             probe.connect(path)
-            credentials = probe.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-        router = os.stat(f"/proc/{_CREDENTIALS.unpack(credentials)[0]}/ns/net")
-        return path if os.path.samestat(router, os.stat("/proc/self/ns/net")) else ""
+            # The pid is the first of the three 32-bit fields of `struct ucred`.
+            pid = int.from_bytes(probe.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)[:4], sys.byteorder)
+        return path if os.path.samefile(f"/proc/{pid}/ns/net", "/proc/self/ns/net") else ""
     except OSError:
         return ""
 
 
-def api_path(*parts: str, **query: str) -> str:
-    """A path of the API with quoted parts; the colon of identifiers and the slash of CIDRs stay."""
+def build_path(*segments: str, **query: str) -> str:
+    """A path of the API with quoted segments. The colon of identifiers and the slash of CIDRs are kept."""
     from urllib.parse import quote, urlencode
 
-    joined = "/" + "/".join(quote(part, safe=":/", errors=_RAW_BYTES) for part in parts)
-    return f"{joined}?{urlencode(query, errors=_RAW_BYTES)}" if query else joined
+    path = "/" + "/".join(quote(segment, safe=":/", errors=_RAW_BYTES) for segment in segments)
+    return f"{path}?{urlencode(query, errors=_RAW_BYTES)}" if query else path
 
 
-def _connect(address: str, timeout: float | None) -> socket.socket:
+def _open_connection(address: str, timeout: float | None) -> socket.socket:
     if address.startswith("/"):
         connection = socket.socket(socket.AF_UNIX)
         connection.settimeout(timeout)
@@ -72,28 +77,9 @@ def _connect(address: str, timeout: float | None) -> socket.socket:
     host, _, port = address.rpartition(":")
     if not port.isdecimal():
         raise CliError(f"WEAVE_HTTP_ADDR {address!r} is neither host:port nor the path of a socket")
-    # As bytes, since resolving a text would import the tables for international names.
+    # The name is passed as bytes, because resolving a string would import the IDNA tables.
     name = host.strip("[]").encode() or b"127.0.0.1"
     return socket.create_connection((name, int(port)), timeout)  # type: ignore[arg-type]
-
-
-def _ask(connection: socket.socket, request: bytes) -> tuple[int, str, bytes]:
-    """Status, its text and the body of the response. Raises OSError, and ValueError if it is malformed."""
-    connection.sendall(request)
-    parts = []
-    while part := connection.recv(1 << 16):
-        parts.append(part)
-    head, end, body = b"".join(parts).partition(b"\r\n\r\n")
-    line, *headers = head.decode("latin-1").split("\r\n")
-    version, _, rest = line.partition(" ")
-    if not end or not version.startswith("HTTP/1"):
-        raise ValueError("the answer is not HTTP")
-    for header in headers:
-        name, _, value = header.partition(":")
-        if name.lower() == "content-length" and int(value) != len(body):
-            raise ValueError("the answer is truncated")
-    status, _, phrase = rest.partition(" ")
-    return int(status), phrase, body
 
 
 def call(
@@ -102,41 +88,51 @@ def call(
     form: Sequence[tuple[str, str]] = (),
     *,
     accept: str = "*/*",
-    timeout: float | None = 30.0,
+    timeout: float | None = TIMING.request_timeout,
     address: str = "",
 ) -> str:
-    """Send a request to the router. Raises CliError with the router's error text, or AbsentError if none runs.
+    """Send a request to the router and return the body. `timeout` is in seconds; None waits without limit.
 
-    `timeout` in seconds; by default there is none.
+    Raises CliError with the router's error text, NotServedError, or NoRouterError.
     """
     address = address or control_address()
-    host = "localhost" if address.startswith("/") else address
-    lines = [f"{method} {path} HTTP/1.0", f"Host: {host}", f"Accept: {accept}"]
-    body = ""
+    headers = {"Host": "localhost" if address.startswith("/") else address, "Accept": accept}
+    body = b""
     if form:
         from urllib.parse import urlencode
 
-        body = urlencode(form, errors=_RAW_BYTES)
-        lines += ["Content-Type: application/x-www-form-urlencoded", f"Content-Length: {len(body)}"]
+        body = urlencode(form, errors=_RAW_BYTES).encode()
+        headers["Content-Type"] = "application/x-www-form-urlencoded"
+    response = ResponseParser()
     try:
-        with _connect(address, timeout) as connection:
-            status, phrase, answer = _ask(connection, "\r\n".join([*lines, "", body]).encode())
+        with _open_connection(address, timeout) as connection:
+            connection.sendall(encode_request(method, path, headers, body))
+            while not response.complete:
+                response.feed(connection.recv(1 << 16))
     except (ConnectionRefusedError, FileNotFoundError) as error:
-        raise AbsentError("weave container is not present. Have you launched it?") from error
+        raise NoRouterError("weave container is not present. Have you launched it?") from error
     except (OSError, ValueError) as error:
         raise CliError(f"the router at {address} does not answer: {error}") from error
-    if status == 404:
-        raise NotServedError("", NOT_SERVED)
-    text = answer.decode("utf-8", "replace")
-    if status >= 300:
-        raise CliError(text.rstrip("\n") or f"the router answers {status} {phrase}")
+    if response.status == 404:
+        raise NotServedError("", _EXIT_NOT_SERVED)
+    text = response.body.decode("utf-8", "replace")
+    if response.status >= 300:
+        raise CliError(text.rstrip("\n") or f"the router answers {response.status} {response.reason}")
     return text
 
 
-def running(address: str = "") -> bool:
+def fetch_report(timeout: float = TIMING.request_timeout) -> "Report":
+    """The router's report. Raises CliError."""
+    import json
+
+    report: Report = json.loads(call("GET", "/report", accept=JSON_TYPE, timeout=timeout))
+    return report
+
+
+def is_router_running(address: str = "") -> bool:
     """Whether a router answers."""
     try:
-        call("GET", "/status", timeout=2.0, address=address)
+        call("GET", "/status", timeout=TIMING.probe_timeout, address=address)
     except CliError:
         return False
     return True

@@ -1,11 +1,9 @@
-"""`weave setup-cni`: the CNI plugin and its configuration on this node.
+"""`weave setup-cni`: installs the CNI plugin and its configuration on this node.
 
-    weave setup-cni               install both; print other networks' configurations that the runtime prefers
-    weave setup-cni --replace     also rename those, so that the runtime ignores them
-    weave setup-cni --restore     undo the renaming, and remove our configuration
-
-Directories are those in the configuration of containerd and CRI-O, or WEAVE_CNI_PLUGIN_DIR and WEAVE_CNI_CONF_DIR.
-HOST_ROOT is the directory where the node's root is mounted; HAIRPIN_MODE is written into the configuration.
+It lists the configurations of other networks that the runtime would prefer. `--replace` renames those, so that the
+runtime ignores them, and `--restore` undoes that and removes our configuration. The directories are those configured
+for containerd and CRI-O, or WEAVE_CNI_PLUGIN_DIR and WEAVE_CNI_CONF_DIR. HOST_ROOT is the mount point of the node's
+root directory, and HAIRPIN_MODE is written into the configuration.
 """
 
 import os
@@ -14,38 +12,36 @@ from pathlib import Path
 
 from linux import sysctl
 from weave_py import __version__
-from weave_py.cli.arguments import take_flag
-from weave_py.cli.client import CliError, UsageError
+from weave_py.cli.client import CliError, SynopsisError
 
-_HAIRPIN = {"": None, "true": True, "false": False}
+_HAIRPIN_MODES = {"": None, "true": True, "false": False}
 
 
-def setup_cni(arguments: list[str]) -> int:
-    """Install, or restore. Changes are listed on standard error. Raises CliError."""
+def setup_cni(*, replace: bool = False, restore: bool = False) -> int:
+    """Install or restore, and list the changes on standard error. Raises CliError."""
+    from weave_py.cni import install
     from weave_py.cni.directories import Place, places
-    from weave_py.cni.install import InstallError, install_all, restore
 
-    words = list(arguments)
-    replace, back = take_flag(words, "--replace"), take_flag(words, "--restore")
-    if words or (replace and back):
-        raise UsageError("")
+    if replace and restore:
+        raise SynopsisError("--replace and --restore exclude each other")
     hairpin = os.environ.get("HAIRPIN_MODE", "")
-    if hairpin not in _HAIRPIN:
-        raise CliError(f"HAIRPIN_MODE is {hairpin!r}: say true or false")
-    where = places(Path(os.environ.get("HOST_ROOT") or "/"))
-    plugins, configurations = os.environ.get("WEAVE_CNI_PLUGIN_DIR"), os.environ.get("WEAVE_CNI_CONF_DIR")
-    if plugins or configurations:
-        where = [Place(Path(plugins or where[0].plugins), Path(configurations or where[0].configurations))]
+    if hairpin not in _HAIRPIN_MODES:
+        raise CliError(f"HAIRPIN_MODE: expected true or false, got {hairpin!r}")
+    locations = places(Path(os.environ.get("HOST_ROOT") or "/"))
+    plugin_dir, config_dir = os.environ.get("WEAVE_CNI_PLUGIN_DIR"), os.environ.get("WEAVE_CNI_CONF_DIR")
+    if plugin_dir or config_dir:
+        locations = [Place(Path(plugin_dir or locations[0].plugins), Path(config_dir or locations[0].configurations))]
     try:
-        if back:
-            said = [line for directory in {place.configurations for place in where} for line in restore(directory)]
+        if restore:
+            directories = {location.configurations for location in locations}
+            changes = [line for directory in directories for line in install.restore(directory)]
         else:
-            said = install_all(where, __version__, _HAIRPIN[hairpin], replace=replace)
-    except InstallError as error:
+            changes = install.install_all(locations, __version__, _HAIRPIN_MODES[hairpin], replace=replace)
+    except install.InstallError as error:
         raise CliError(str(error)) from error
-    for line in said:
+    for line in changes:
         print(line, file=sys.stderr)
-    if not back:
+    if not restore:
         warn_without_forwarding()
     return 0
 

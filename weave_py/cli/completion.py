@@ -3,11 +3,11 @@
 import sys
 from collections.abc import Callable, Iterable, Mapping
 
-from weave_py.cli.client import UsageError
+from weave_py.cli.client import SynopsisError
 from weave_py.cli.commands import COMMANDS, Command
 
-# Commands that print the words for an argument.
-_SOURCES: Mapping[str, str] = {
+# Shell commands that print the candidates for an operand.
+_CANDIDATE_COMMANDS: Mapping[str, str] = {
     "<target>": "ip netns list 2>/dev/null | cut -d' ' -f1",
     "<peer_id>": "weave report -f '{{range .Router.Peers}}{{.NickName}} {{end}}' 2>/dev/null | tr ' ' '\\n'",
     "<peer>": "weave status targets 2>/dev/null",
@@ -16,22 +16,22 @@ _SOURCES: Mapping[str, str] = {
 }
 
 
-def print_script(arguments: list[str]) -> int:
+def print_script(shell: str) -> int:
     """`weave completion`."""
-    if len(arguments) != 1 or arguments[0] not in _SHELLS:
-        raise UsageError("")
-    sys.stdout.write(_SHELLS[arguments[0]]())
+    if shell not in _GENERATORS:
+        raise SynopsisError(f"unknown shell {shell!r}")
+    sys.stdout.write(_GENERATORS[shell]())
     return 0
 
 
-def bash() -> str:
+def generate_bash() -> str:
     """For bash: source it, or install it as /etc/bash_completion.d/weave."""
     cases = []
     for command in COMMANDS.values():
-        words = [*command.parts, *(name for name, _ in _options(command))]
-        words += [f"$({text})" for text in _sources(command)]
-        if words:
-            cases.append(f'        {command.name}) words="{" ".join(words)}" ;;')
+        candidates = [*command.subcommands, *(name for name, _ in _list_options(command))]
+        candidates += [f"$({text})" for text in _list_candidate_commands(command)]
+        if candidates:
+            cases.append(f'        {command.name}) words="{" ".join(candidates)}" ;;')
     return f"""# Completion of weave's commands in bash: source this file, or install it in /etc/bash_completion.d.
 # Written by script/generate.
 _weave() {{
@@ -48,16 +48,16 @@ complete -F _weave weave
 """
 
 
-def zsh() -> str:
+def generate_zsh() -> str:
     """For zsh: install it as _weave in a directory of $fpath."""
     cases = []
     for command in COMMANDS.values():
         lines = []
-        if command.parts:
-            lines += [f"found=({_described(command.parts.items())})", "_describe part found"]
+        if command.subcommands:
+            lines += [f"found=({_format_descriptions(command.subcommands.items())})", "_describe part found"]
         if command.options or command.name == "launch":
-            lines += [f"found=({_described(_options(command))})", "_describe -o option found"]
-        lines += [f'compadd -- ${{(f)"$({text})"}}' for text in _sources(command)]
+            lines += [f"found=({_format_descriptions(_list_options(command))})", "_describe -o option found"]
+        lines += [f'compadd -- ${{(f)"$({text})"}}' for text in _list_candidate_commands(command)]
         if lines:
             cases += [f"        {command.name})", *(f"            {line}" for line in lines), "            ;;"]
     return f"""#compdef weave
@@ -66,7 +66,7 @@ def zsh() -> str:
 _weave() {{
     local -a found
     if (( CURRENT == 2 )); then
-        found=({_described((one.name, one.help) for one in COMMANDS.values())})
+        found=({_format_descriptions((command.name, command.help) for command in COMMANDS.values())})
         _describe command found
         return
     fi
@@ -82,42 +82,40 @@ fi
 """
 
 
-def fish() -> str:
+def generate_fish() -> str:
     """For fish: install it as /etc/fish/completions/weave.fish."""
     lines = ["complete -c weave -f"]
     for command in COMMANDS.values():
-        lines.append(f"complete -c weave -n __fish_use_subcommand -a {command.name} -d {_quoted(command.help)}")
-        here = f"complete -c weave -n '__fish_seen_subcommand_from {command.name}'"
-        lines += [f"{here} -a {name} -d {_quoted(text)}" for name, text in command.parts.items()]
-        for name, text in _options(command):
+        lines.append(f"complete -c weave -n __fish_use_subcommand -a {command.name} -d {_quote_word(command.help)}")
+        prefix = f"complete -c weave -n '__fish_seen_subcommand_from {command.name}'"
+        lines += [f"{prefix} -a {name} -d {_quote_word(text)}" for name, text in command.subcommands.items()]
+        for name, text in _list_options(command):
             kind = "-l" if name.startswith("--") else "-s"
-            lines.append(f"{here} {kind} {name.lstrip('-')} -d {_quoted(text)}")
-        lines += [f"{here} -a {_quoted(f'({source})')}" for source in _sources(command)]
+            lines.append(f"{prefix} {kind} {name.lstrip('-')} -d {_quote_word(text)}")
+        lines += [f"{prefix} -a {_quote_word(f'({source})')}" for source in _list_candidate_commands(command)]
     head = "# Completion of weave's commands in fish: install this file as /etc/fish/completions/weave.fish.\n"
     return f"{head}# Written by script/generate.\n" + "\n".join(lines) + "\n"
 
 
-def _options(command: Command) -> list[tuple[str, str]]:
-    """(option, purpose); with those of the router where it is launched."""
-    found = [(option.name, option.help) for option in command.options]
-    if command.name == "launch":
-        from weave_py.config.flags import GROUPS
+def _list_options(command: Command) -> list[tuple[str, str]]:
+    """Each option's name and help. Those of `launch` include the router's flags."""
+    from weave_py.config.flags import FLAGS
 
-        found += [(f"--{flag.name}", flag.help) for group in GROUPS.values() for flag in group]
-    return found
+    options = (*command.options, *(FLAGS if command.name == "launch" else ()))
+    return [(option.name, option.help) for option in options if option.help]
 
 
-def _sources(command: Command) -> list[str]:
-    return [text for name, text in _SOURCES.items() if name in command.arguments.replace("<router", "")]
+def _list_candidate_commands(command: Command) -> list[str]:
+    return [text for placeholder, text in _CANDIDATE_COMMANDS.items() if placeholder in command.operands]
 
 
-def _described(rows: Iterable[tuple[str, str]]) -> str:
-    return " ".join(_quoted(f"{name}:{text}") for name, text in rows)
+def _format_descriptions(rows: Iterable[tuple[str, str]]) -> str:
+    return " ".join(_quote_word(f"{name}:{text}") for name, text in rows)
 
 
-def _quoted(text: str) -> str:
-    """One word for any of the shells, in single quotes."""
+def _quote_word(text: str) -> str:
+    """Quote a text as one word for any of the three shells."""
     return "'" + text.replace("\\", "\\\\").replace("'", '"') + "'"
 
 
-_SHELLS: Mapping[str, Callable[[], str]] = {"bash": bash, "zsh": zsh, "fish": fish}
+_GENERATORS: Mapping[str, Callable[[], str]] = {"bash": generate_bash, "zsh": generate_zsh, "fish": generate_fish}

@@ -1,50 +1,47 @@
 """`weave doctor`: finds problems of this host and of the mesh, with their remedies."""
 
-import json
 import os
 from pathlib import Path
 
 from weave_py.cli.addresses import BRIDGE
-from weave_py.cli.arguments import say, take_flag, take_value
-from weave_py.cli.client import CliError, UsageError, call, control_address
-from weave_py.cli.launch import state_prefix
+from weave_py.cli.client import CliError, SynopsisError, control_address, fetch_report
+from weave_py.cli.launch import DEFAULT_PORT, find_db_prefix
+from weave_py.cli.terminal import print_hint, print_result
+from weave_py.cli.timing import TIMING
+from weave_py.doctor import examine
+from weave_py.doctor.check import Host
 
-_PORT = 6783
 
-
-def run(arguments: list[str]) -> int:
-    """`[--fix] [--db-prefix PREFIX] [--port N] [--json]`. Exits with 1 if a problem remains. Raises CliError."""
-    words = list(arguments)
-    as_json, repair = take_flag(words, "--json"), take_flag(words, "--fix")
-    prefix = take_value(words, "--db-prefix") or state_prefix()
-    port = take_value(words, "--port") or str(_PORT)
-    if words or not port.isdecimal():
-        raise UsageError("")
-    root = os.geteuid() == 0
-    if repair and not root:
+def diagnose(*, fix: bool = False, db_prefix: str = "", port: str = "", as_json: bool = False) -> int:
+    """Run all checks. Returns 1 if a problem remains. Raises CliError."""
+    if port and not port.isdecimal():
+        raise SynopsisError(f"--port: expected a number, got {port!r}")
+    is_root = os.geteuid() == 0
+    if fix and not is_root:
         raise CliError("'weave doctor --fix' changes this host: run it as root")
-    from weave_py.doctor import examine
-    from weave_py.doctor.check import Host
+    db_prefix = db_prefix or find_db_prefix()
 
-    def look() -> examine.Result:
+    def run_checks() -> examine.Result:
         try:
-            report = json.loads(call("GET", "/report", accept="application/json", timeout=5.0))
+            report = fetch_report(TIMING.report_timeout)
         except CliError:
             report = None
         return examine.examine(
             Host(
                 report,
                 bridge=BRIDGE,
-                port=int(port),
+                port=int(port or DEFAULT_PORT),
                 control=control_address(),
-                prefix=prefix,
+                prefix=db_prefix,
                 files=Path(os.environ.get("HOST_ROOT") or "/"),
-                root=root,
+                root=is_root,
             )
         )
 
-    result = look()
-    done = examine.repair(result.findings) if repair else []
-    document = examine.as_document(look() if done else result, done)
-    say(examine.text(document), document, as_json)
+    result = run_checks()
+    repairs = examine.repair(result.findings) if fix else []
+    document = examine.as_document(run_checks() if repairs else result, repairs)
+    print_result(examine.text(document), document, as_json)
+    if document["Findings"] and not as_json:
+        print_hint("Next: apply the remedies above, then run 'weave doctor' again.")
     return 1 if document["Findings"] else 0

@@ -1,96 +1,80 @@
-"""`weave events`, `weave ping` and `weave ui`: events of all nodes, tests of a path, and the page."""
+"""`weave events, ping, ui`: the commands of the mesh monitor."""
 
 import json
 import re
 import sys
 import time
+from collections.abc import Sequence
 from typing import Any
 
-from weave_py.cli.arguments import refuse_options, take_flag, take_value, take_values
-from weave_py.cli.client import CliError, UsageError, api_path, call
+from weave_py.cli.client import JSON_TYPE, CliError, build_path, call, fetch_report
+from weave_py.cli.timing import TIMING
 
-_UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
+_SECONDS_PER_UNIT = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 _DURATION = re.compile(r"(?:[0-9]+(?:\.[0-9]+)?[smhd])+")
-_AGAIN_S, _LATE_S, _SAME_S = 2.0, 10.0, 0.5
-_JSON = "application/json"
 
 
-def events(arguments: list[str]) -> int:
+def show_events(*, since: str = "", nodes: Sequence[str] = (), follow: bool = False, as_json: bool = False) -> int:
     """`weave events`."""
-    words = list(arguments)
-    as_json, follow = take_flag(words, "--json"), take_flag(words, "-f") | take_flag(words, "--follow")
-    seconds = _seconds(take_value(words, "--since") or "24h")
-    nodes = take_values(words, "--node")
-    refuse_options(words)
-    if words:
-        raise UsageError("")
-    shown: dict[tuple[str, ...], float] = {}
-    silent: set[str] = set()
+    seconds = _parse_duration(since or "24h")
+    printed_at: dict[tuple[str, ...], float] = {}
+    silent_nodes: set[str] = set()
     try:
         while True:
-            begun = time.time()
-            found = _ask(seconds, nodes)
-            for row in found["Events"]:
-                # With `-f`, a node's answers overlap, and its clock is compared again each time.
-                key = (row["Node"], row["Kind"], row["Peer"], row["Text"])
-                if not follow or row["At"] > shown.get(key, 0.0) + _SAME_S:
-                    print(json.dumps(row) if as_json else _line(row), flush=True)
-                    shown[key] = row["At"]
-            for name in sorted(set(found["Silent"]) - silent):
+            polled_at = time.time()
+            response = _fetch_events(seconds, nodes)
+            for event in response["Events"]:
+                key = (event["Node"], event["Kind"], event["Peer"], event["Text"])
+                if not follow or event["At"] > printed_at.get(key, 0.0) + TIMING.events_clock_tolerance:
+                    print(json.dumps(event) if as_json else _format_event(event), flush=True)
+                    printed_at[key] = event["At"]
+            for name in sorted(set(response["Silent"]) - silent_nodes):
                 print(f"no answer from {name}", file=sys.stderr)
-            silent = set(found["Silent"])
+            silent_nodes = set(response["Silent"])
             if not follow:
                 return 0
-            time.sleep(_AGAIN_S)
-            # Also read events that a node stored late.
-            seconds = time.time() - begun + _LATE_S
+            time.sleep(TIMING.events_poll_interval)
+            seconds = time.time() - polled_at + TIMING.events_overlap
     except KeyboardInterrupt:
         return 0
 
 
-def _ask(seconds: float, nodes: list[str]) -> Any:
+def _fetch_events(seconds: float, nodes: Sequence[str]) -> Any:
     from urllib.parse import urlencode
 
     query = urlencode([("seconds", f"{seconds:.1f}"), *(("node", node) for node in nodes)], errors="replace")
-    return json.loads(call("GET", f"/events?{query}", accept=_JSON))
+    return json.loads(call("GET", f"/events?{query}", accept=JSON_TYPE))
 
 
-def _seconds(text: str) -> float:
+def _parse_duration(text: str) -> float:
     if not _DURATION.fullmatch(text):
-        raise CliError(f"--since {text!r} is no duration: write 30m, 2h or 7d")
-    return sum(float(number) * _UNITS[unit] for number, unit in re.findall(r"([0-9.]+)([smhd])", text))
+        raise CliError(f"--since: expected a duration such as 30m, 2h or 7d, got {text!r}")
+    return sum(float(number) * _SECONDS_PER_UNIT[unit] for number, unit in re.findall(r"([0-9.]+)([smhd])", text))
 
 
-def _line(row: dict[str, Any]) -> str:
+def _format_event(event: dict[str, Any]) -> str:
     from weave_py.log import printable
 
-    at = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(row["At"]))
-    about = f" [{row['PeerNickName'] or row['Peer']}]" if row["Peer"] and row["Kind"] != "peer" else ""
-    return printable(f"{at}  {row['NickName'] or row['Node']}{about}  {row['Text']}")
+    timestamp = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(event["At"]))
+    peer = f" [{event['PeerNickName'] or event['Peer']}]" if event["Peer"] and event["Kind"] != "peer" else ""
+    return printable(f"{timestamp}  {event['NickName'] or event['Node']}{peer}  {event['Text']}")
 
 
-def ping(arguments: list[str]) -> int:
-    """`weave ping`; returns 1 if the path does not work."""
-    words = list(arguments)
-    as_json = take_flag(words, "--json")
-    refuse_options(words)
-    if len(words) != 1:
-        raise UsageError("")
-    answer = call("POST", api_path("ping", words[0]), accept=_JSON, timeout=60.0)
-    found = json.loads(answer)
-    sys.stdout.write(f"{answer}\n" if as_json else found["Said"])
-    return 0 if found["Works"] else 1
+def ping(destination: str, *, as_json: bool = False) -> int:
+    """`weave ping`. Returns 1 if the path does not work."""
+    response = call("POST", build_path("ping", destination), accept=JSON_TYPE, timeout=TIMING.operation_timeout)
+    result = json.loads(response)
+    sys.stdout.write(f"{response}\n" if as_json else result["Said"])
+    return 0 if result["Works"] else 1
 
 
-def page(arguments: list[str]) -> int:
+def open_web_ui() -> int:
     """`weave ui`."""
     import os
     import shutil
     import subprocess
 
-    if arguments:
-        raise UsageError("")
-    address = json.loads(call("GET", "/report", accept=_JSON))["HTTP"]["Address"]
+    address = fetch_report()["HTTP"]["Address"]
     if not address or address.startswith("/"):
         raise CliError("the HTTP API has no TCP address: start the router with --http-addr 127.0.0.1:6784")
     host, _, port = address.rpartition(":")

@@ -1,39 +1,38 @@
-"""Converts between the ring's IPv4 addresses and all addresses of an interface, which include IPv6 if it is on."""
+"""Converts between the ring's IPv4 addresses and an interface's addresses, which include IPv6 on a dual stack."""
 
 import contextlib
 from collections.abc import Iterable, Sequence
 from ipaddress import ip_interface
 
-from weave_py.cli.arguments import Wanted
-from weave_py.cli.client import AbsentError, NotServedError, call
+from weave_py.cli.address_arguments import AddressRequest
+from weave_py.cli.client import NoRouterError, NotServedError, call
 from weave_py.ipam.inet6 import Families, Interface
 
 
-def families() -> Families:
-    """The router's setting; only IPv4 if no router runs, or if it does not support IPv6. Raises CliError."""
-    with contextlib.suppress(AbsentError, NotServedError):
+def fetch_families() -> Families:
+    """The router's address families; IPv4 only if no router runs or if it lacks IPv6. Raises CliError."""
+    with contextlib.suppress(NoRouterError, NotServedError):
         return Families.parse(call("GET", "/ipinfo/families"))
     return Families()
 
 
-def of_ring(wishes: Sequence[Wanted]) -> list[Wanted]:
-    """The same arguments, with derived IPv6 addresses replaced by the ring's addresses. Raises CliError."""
-    if not any(wish.address is not None and wish.address.version == 6 for wish in wishes):
-        return list(wishes)
-    known = families()
-    if known.prefix is None:
-        return list(wishes)
+def to_ring_requests(requests: Sequence[AddressRequest]) -> list[AddressRequest]:
+    """The same requests, with each derived IPv6 address replaced by its IPv4 address in the ring. Raises CliError."""
+    wants_ipv6 = any(request.address is not None and request.address.version == 6 for request in requests)
+    if not wants_ipv6 or (families := fetch_families()).prefix is None:
+        return list(requests)
     subnet_bits = int(call("GET", "/ipinfo/defaultsubnet").rpartition("/")[2])
     return [
-        wish if wish.address is None else Wanted(known.ring_interface(wish.address, subnet_bits)) for wish in wishes
+        request if request.address is None else AddressRequest(families.ring_interface(request.address, subnet_bits))
+        for request in requests
     ]
 
 
-def interfaces(cidrs: Iterable[str], known: Families) -> list[Interface]:
-    """All addresses of an interface that has these addresses of the ring, `ip/prefix`."""
-    return [each for cidr in cidrs for each in known.interfaces(ip_interface(cidr))]
+def to_interface_addresses(cidrs: Iterable[str], families: Families) -> list[Interface]:
+    """All addresses of an interface that has these addresses (`ip/prefix`) of the ring."""
+    return [address for cidr in cidrs for address in families.interfaces(ip_interface(cidr))]
 
 
-def ring_cidrs(addresses: Iterable[str], known: Families) -> list[str]:
-    """The ring's addresses of an interface, `ip/prefix`, without duplicates."""
-    return list(dict.fromkeys(str(known.ring_interface(ip_interface(text), 32)) for text in addresses))
+def to_ring_cidrs(cidrs: Iterable[str], families: Families) -> list[str]:
+    """The ring's addresses (`ip/prefix`) that correspond to an interface's addresses, without duplicates."""
+    return list(dict.fromkeys(str(families.ring_interface(ip_interface(cidr), 32)) for cidr in cidrs))

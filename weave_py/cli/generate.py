@@ -1,11 +1,14 @@
-"""Generates files from the tables of commands and flags: `script/generate` writes them, a test compares them."""
+"""Generates files from the tables of commands and flags. `script/generate` writes them, and a test compares them."""
 
 import textwrap
 from collections.abc import Iterable, Sequence
 from pathlib import Path
+from typing import Any
 
+from weave_py.arguments.fields import Flag
 from weave_py.cli import completion, manual
-from weave_py.config.flags import GROUPS, VARIABLES, WITHOUT_EFFECT, Flag
+from weave_py.config.flags import GROUPS, WITHOUT_EFFECT
+from weave_py.config.variables import VARIABLES
 
 _ROOT = Path(__file__).parents[2]
 _CONFIGURATION = """# Configuration
@@ -23,57 +26,61 @@ Flags of the router, `weaver`. Give them to
 """
 
 
-def files() -> dict[str, str]:
-    """The files' texts, by path in the repository."""
+def generate_files() -> dict[str, str]:
+    """The text of each file, by its path in the repository."""
     return {
-        "deploy/completion/weave.bash": completion.bash(),
-        "deploy/completion/_weave": completion.zsh(),
-        "deploy/completion/weave.fish": completion.fish(),
-        "deploy/man/weave.1": manual.page(),
-        "docs/configuration.md": configuration(),
+        "deploy/completion/weave.bash": completion.generate_bash(),
+        "deploy/completion/_weave": completion.generate_zsh(),
+        "deploy/completion/weave.fish": completion.generate_fish(),
+        "deploy/man/weave.1": manual.generate_page(),
+        "docs/configuration.md": _generate_configuration(),
     }
 
 
-def configuration() -> str:
-    """docs/configuration.md."""
-    parts = [_CONFIGURATION]
+def _generate_configuration() -> str:
+    sections = [_CONFIGURATION]
     for title, group in GROUPS.items():
-        parts.append(f"## {title}\n")
-        parts.append(_table(("flag", "default", "example", "meaning"), map(_row, group)))
-    parts.append("## Variables\n")
-    parts.append("Variables that stand for a flag are named beside it.\n")
+        sections.append(f"## {title}\n")
+        sections.append(_format_table(("flag", "default", "example", "meaning"), map(_format_flag_row, group)))
+    sections.append("## Variables\n")
+    sections.append("A variable that is equivalent to a flag is listed with that flag.\n")
     rows = [
-        (f"`{one.name}`", one.read_by, _code(one.default), _code(one.example), one.help)
-        for one in sorted(VARIABLES, key=lambda one: one.name)
+        (
+            f"`{variable.name}`",
+            variable.read_by,
+            _format_code(variable.default),
+            _format_code(variable.example),
+            variable.help,
+        )
+        for variable in sorted(VARIABLES, key=lambda variable: variable.name)
     ]
-    parts.append(_table(("variable", "read by", "default", "example", "meaning"), rows))
-    parts.append("## Flags of Weave Net without effect\n")
-    parts.append("Accepted, so that scripts work. `--awsvpc`, `--token` and `--peer-discovery-url` are refused.\n")
-    names = ", ".join(f"`--{name}`" for name in WITHOUT_EFFECT)
-    parts.append(textwrap.fill(names, 118, break_on_hyphens=False) + "\n")
-    return "\n".join(parts)
+    sections.append(_format_table(("variable", "read by", "default", "example", "meaning"), rows))
+    sections.append("## Flags of Weave Net without effect\n")
+    sections.append("Accepted, so that scripts work. `--awsvpc`, `--token` and `--peer-discovery-url` are refused.\n")
+    names = ", ".join(f"`{flag.name}`" for flag in WITHOUT_EFFECT)
+    sections.append(textwrap.fill(names, 118, break_on_hyphens=False) + "\n")
+    return "\n".join(sections)
 
 
-def _row(flag: Flag) -> Sequence[str]:
-    default = flag.default_text or _code(str(flag.default or ""))
+def _format_flag_row(flag: Flag[Any]) -> Sequence[str]:
+    default = _format_code(flag.default_text) if flag.default_text == str(flag.default) else flag.default_text
     if flag.launch_default:
         default = f"{default or 'none'}; `weave launch`: {flag.launch_default}"
-    value = f" <{flag.value}>" if flag.value else ""
     variable = f". Variable of `weave launch`: `{flag.variable}`" if flag.variable else ""
-    return f"`--{flag.name}{value}`", default, _code(flag.example), f"{flag.help}{variable}"
+    return f"`{flag.synopsis}`", default, _format_code(flag.example), f"{flag.help}{variable}"
 
 
-def _code(text: str) -> str:
+def _format_code(text: str) -> str:
     return f"`{text}`" if text else ""
 
 
-def _table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+def _format_table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     lines = [headings, ["---"] * len(headings), *rows]
     return "".join(f"| {' | '.join(cell.replace('|', chr(92) + '|') for cell in line)} |\n" for line in lines)
 
 
 if __name__ == "__main__":
-    for name, text in files().items():
+    for name, text in generate_files().items():
         path = _ROOT / name
         path.parent.mkdir(exist_ok=True)
         path.write_text(text)

@@ -1,34 +1,21 @@
-"""`weave hand-back`: writes a stopped router's state for an earlier program.
-
-`weave stop --hand-back`: prepares the host, too.
-
-By default it writes Weave Net's own file; with `--schema`, the file of an earlier version of this program.
-"""
-
-from collections.abc import Sequence
+"""`weave stop`, and the rollback to Weave Net 2.8 or an earlier release: `stop --hand-back` and `hand-back`."""
 
 from weave_py.cli import launch
-from weave_py.cli.addresses import BRIDGE, on_host
-from weave_py.cli.arguments import take_flag, take_value
-from weave_py.cli.client import CliError, UsageError
+from weave_py.cli.addresses import BRIDGE, run_as_root
+from weave_py.cli.client import CliError, SynopsisError
 from weave_py.store.store import Store, StoreError, default_prefix
 
 
-def hand_back(arguments: Sequence[str]) -> int:
-    """`[--db-prefix PREFIX] [--schema N]`; prints the path of the file. Raises CliError."""
-    words = list(arguments)
-    prefix = take_value(words, "--db-prefix") or default_prefix()
-    schema = take_value(words, "--schema")
-    if words or (schema and not schema.isdecimal()):
-        raise UsageError("")
+def convert_state(*, db_prefix: str = "", schema: str = "") -> int:
+    """`weave hand-back`: write Weave Net's state file, or that of an earlier schema, and print its path."""
+    if schema and not schema.isdecimal():
+        raise SynopsisError(f"--schema: expected a number, got {schema!r}")
     try:
-        store = Store(prefix)
+        store = Store(db_prefix or default_prefix())
         try:
             if schema:
                 store.go_down(int(schema))
-                print(store.path)
-            else:
-                print(store.hand_back())
+            print(store.path if schema else store.hand_back())
         finally:
             store.close()
     except StoreError as error:
@@ -36,36 +23,27 @@ def hand_back(arguments: Sequence[str]) -> int:
     return 0
 
 
-def stop(arguments: Sequence[str]) -> int:
+def stop(*, rollback: bool = False, db_prefix: str | None = None) -> int:
     """`weave stop`."""
-    words = list(arguments)
-    if take_flag(words, "--hand-back"):
-        return stop_and_hand_back(words)
-    if words:
-        raise UsageError("")
-    return launch.stop()
+    if rollback:
+        _stop_and_roll_back(db_prefix or launch.find_db_prefix())
+    elif db_prefix is not None:
+        raise SynopsisError("--db-prefix needs --hand-back")
+    else:
+        launch.stop_router()
+    return 0
 
 
-def stop_and_hand_back(arguments: Sequence[str]) -> int:
-    """`[--db-prefix PREFIX]`: stop the router, write Weave Net's file, and prepare the host for Weave Net.
-
-    Prints what was done. Containers keep their interfaces and addresses. Raises CliError.
-    """
-    words = list(arguments)
-    prefix = take_value(words, "--db-prefix")
-    if words:
-        raise UsageError("")
+def _stop_and_roll_back(db_prefix: str) -> None:
+    """Stop the router, then prepare state and host for Weave Net. Containers keep their interfaces and addresses."""
     from weave_py.daemon.datapaths import encryption
-    from weave_py.host.hand_back import complete_frames
-    from weave_py.host.hand_back import hand_back as clear
+    from weave_py.host.hand_back import complete_frames, hand_back
 
-    prefix = prefix or launch.state_prefix()
     launch.check_stoppable()
-    # Containers of other hosts are out of reach from the router's end until Weave Net has started.
-    completed = on_host(lambda: complete_frames(BRIDGE))
-    launch.stop()
-    code = hand_back(["--db-prefix", prefix])
-    done = on_host(lambda: clear(BRIDGE, before=completed))
-    for line in (*done, *(f"removed {name}" for name in on_host(encryption.remove))):
+    # This step comes first, because containers on other hosts are unreachable from the stop until Weave Net runs.
+    completed = run_as_root(lambda: complete_frames(BRIDGE))
+    launch.stop_router()
+    convert_state(db_prefix=db_prefix)
+    changes = run_as_root(lambda: hand_back(BRIDGE, before=completed))
+    for line in (*changes, *(f"removed {name}" for name in run_as_root(encryption.remove))):
         print(line)
-    return code

@@ -1,195 +1,100 @@
-"""The output of `weave --help`, `weave COMMAND --help`, `weaver --help`, and for wrong command lines.
+"""The help and the usage errors of `weave` and `weaver`, made from the tables of commands and of router flags."""
 
-It is made from the tables `commands.py` for `weave` and `weave_py/config/flags.py` for the router.
-"""
-
-import difflib
-import os
-import re
 import sys
-import textwrap
 from collections.abc import Iterable, Sequence
-from typing import TextIO
 
-from weave_py.cli.client import UsageError
-from weave_py.cli.commands import COMMANDS, GROUPS, MEANINGS, Command, Option
+from weave_py.arguments.help import format_help, format_options, format_rows, print_help, suggest_spelling
+from weave_py.arguments.parser import Option, UsageError
+from weave_py.cli.client import SynopsisError
+from weave_py.cli.commands import COMMANDS, GROUPS, PLACEHOLDERS, Command
 
-_INDENT, _COLUMN, _WIDTH = "      ", 34, 110
-# With more options than this a usage line says `[<option> ...]`.
-_SHOWN_OPTIONS = 3
-_MIN_SIMILARITY = 0.7
+# A usage error abbreviates more options than this as `[<option> ...]`.
+_MAX_USAGE_OPTIONS = 3
 
 
-def show(arguments: Sequence[str]) -> int:
+def show_help(name: str | None = None, *ignored: str) -> int:
     """`weave help [COMMAND]`."""
-    command = COMMANDS.get(arguments[0]) if arguments else None
-    if arguments and command is None:
-        raise UsageError(f"Unknown weave command '{arguments[0]}'")
-    sys.stdout.write(_styled(command_help(command) if command else overview(), sys.stdout))
+    if name is not None and name not in COMMANDS:
+        raise UsageError(f"Unknown weave command '{name}'")
+    print_help(_format_command_help(COMMANDS[name]) if name else _format_overview())
     return 0
 
 
-def overview() -> str:
-    """All commands with their purposes.
-
-    The first lines, and the six spaces before a command, are those of Weave Net.
-    """
+def _format_overview() -> str:
+    """All commands with their purposes. The first lines, and the six spaces before a command, are Weave Net's."""
     lines = ["Usage:", "", "weave --help | help", "weave <command> --help", "weave --version"]
     for title, commands in GROUPS.items():
-        lines += ["", f"{title}:", *(f"{_INDENT}{one.name:<18}{one.help}" for one in commands)]
+        lines += ["", f"{title}:", *(f"      {command.name:<18}{command.help}" for command in commands)]
     return "\n".join([*lines, "", "The router's flags: weave launch --help", ""])
 
 
-def command_help(command: Command) -> str:
-    """Purpose, usage, options with defaults, and examples of a command."""
-    lines = [f"weave {command.name}: {command.help}", "", usage_line(command, every_option=True)]
-    lines += [f"  {name} = {text}" for name, text in MEANINGS.items() if name in lines[2] or name in str(command.parts)]
-    if command.parts:
-        lines += ["", *_rows(command.parts.items())]
-    if command.options:
-        options = ((_heading(option), _with_default(option.help, option.default)) for option in command.options)
-        lines += ["", "Options:", *_rows(options)]
+def _format_command_help(command: Command) -> str:
+    usage = format_usage(command, every_option=True)
+    legend = [f"  {name} = {text}" for name, text in PLACEHOLDERS.items() if name in f"{usage}{command.subcommands}"]
+    sections = [format_rows(command.subcommands.items()), format_options("Options", command.options)]
     if command.name == "launch":
-        lines += ["", *router_flags(launched=True)]
-    if command.notes:
-        lines += ["", *command.notes]
-    if command.examples:
-        lines += ["", "Example:", *(f"  {example}" for example in command.examples)]
-    return "\n".join([*lines, ""])
+        sections += _format_router_flags(launched=True)
+    examples = ["Example:", *(f"  {example}" for example in command.examples)]
+    return format_help(f"weave {command.name}", command.help, [usage, *legend], *sections, command.notes, examples)
 
 
-def usage_line(command: Command | None, *, every_option: bool = False) -> str:
-    """The usage of a command in one line."""
-    if command is None:
-        return "Usage: weave <command> [<argument> ...]"
-    options = [_bracketed(one) for one in command.options]
-    if len(options) > _SHOWN_OPTIONS and not every_option:
+def format_usage(command: Command, *, every_option: bool = False) -> str:
+    """The usage line of a command."""
+    options = [f"[{option.synopsis}]{' ...' if option.repeated else ''}" for option in command.options if option.help]
+    if len(options) > _MAX_USAGE_OPTIONS and not every_option:
         options = ["[<option> ...]"]
-    parts = f"[{' | '.join(command.parts)}]" if command.parts else command.arguments
-    return " ".join(filter(None, ("Usage: weave", command.name, *options, parts)))
+    operands = f"[{' | '.join(command.subcommands)}]" if command.subcommands else command.operands
+    return " ".join(filter(None, ("Usage: weave", command.name, *options, operands)))
 
 
-def wrong_usage(command: Command | None, name: str, words: Sequence[str], reason: str) -> str:
-    """The error for a wrong command line: what is wrong, the usage, where to read more.
-
-    `reason` is a text that scripts may know, so it comes first. Without one they expect `Usage:` as the first word;
-    then the error comes first on a terminal only.
-    """
-    usage = [usage_line(command)]
-    guessed = "" if reason or command is None else _what_is_wrong(command, words)
-    first = reason or (guessed if sys.stderr.isatty() else "")
-    behind = [guessed] if guessed and not first else []
-    more = f"See 'weave {command.name} --help'." if command else "See 'weave --help'."
-    return "\n".join([*filter(None, [first]), *usage, *behind, *_suggestion(command, name, words), more, ""])
+def format_usage_error(error: UsageError, command: Command | None, arguments: Sequence[str]) -> str:
+    """The message for an invalid command line: the mistake, the usage, a spelling suggestion, and where the help is."""
+    usage = format_usage(command) if command else "Usage: weave <command> [<argument> ...]"
+    lines = [usage, str(error)] if isinstance(error, SynopsisError) and not sys.stderr.isatty() else [str(error), usage]
+    lines.append(_suggest_correction(command, arguments))
+    lines.append(f"See 'weave {command.name} --help'." if command else "See 'weave --help'.")
+    return "".join(f"{line}\n" for line in lines if line)
 
 
-def similar(word: str, known: Iterable[str]) -> str:
-    """`Did you mean …?`, or an empty text."""
-    found = difflib.get_close_matches(word, list(known), n=1, cutoff=_MIN_SIMILARITY)
-    return f"Did you mean '{found[0]}'?" if found else ""
-
-
-# An old name of `--ipalloc-range` (before Weave Net 1.1) that `weave launch` still accepts.
-_OLD_RANGE = "iprange"
-
-
-def advice(refusal: str) -> str:
-    """An explanation to follow the router's error about a flag, whose text is that of Weave Net 2.8; may be empty."""
-    from weave_py.config.flags import FLAGS, WITHOUT_EFFECT
-
-    text, _, flag = refusal.rpartition(": ")
-    if text == "flag provided but not defined":
-        known = (*(name for name in FLAGS if name not in WITHOUT_EFFECT), _OLD_RANGE)
-        suggested = similar(flag, [f"--{name}" for name in known])
-        return suggested.replace(_OLD_RANGE, "ipalloc-range")
-    if found := re.search(r"for flag (--\S+): strconv\.Parse(Int|Bool)", refusal):
-        return f"{found[1]} takes {'a whole number' if found[2] == 'Int' else 'true or false'}."
-    return "--log-level takes debug, info, warning or error." if "logrus" in refusal else ""
+def _suggest_correction(command: Command | None, arguments: Sequence[str]) -> str:
+    for name in (argument.partition("=")[0] for argument in arguments):
+        known: Iterable[str] = COMMANDS
+        if command is not None:
+            known = [option.name for option in command.options] if name.startswith("-") else command.subcommands
+        if name not in known and (suggestion := suggest_spelling(name, known)):
+            return suggestion
+    return ""
 
 
 def weaver_help() -> str:
-    """The router's flags in groups, with those that have no effect in one line at the end."""
+    """The text of `weaver --help`."""
     from weave_py.config.flags import WITHOUT_EFFECT
 
-    dead = " ".join(f"--{name}" for name in WITHOUT_EFFECT)
-    lines = [
-        "weaver: the router of this host, in the foreground ('weave launch' starts it in the background)",
-        "",
+    purpose = "the router of this host, in the foreground ('weave launch' starts it in the background)"
+    usage = [
         "Usage: weaver [--<flag>=<value> ...] [<peer> ...]",
-        f"  <peer> = {MEANINGS['<peer>']}; one is enough, the others are discovered",
-        "",
-        *router_flags(launched=False),
-        "",
-        f"Flags of Weave Net that are accepted without effect, or refused: {dead}",
+        f"  <peer> = {PLACEHOLDERS['<peer>']}; one is enough, the others are discovered",
     ]
-    return "\n".join([*lines, ""])
+    names = " ".join(flag.name for flag in WITHOUT_EFFECT)
+    closing = f"Flags of Weave Net that are accepted without effect, or refused: {names}"
+    return format_help("weaver", purpose, usage, *_format_router_flags(launched=False), [closing])
 
 
-def router_flags(*, launched: bool) -> list[str]:
-    """The groups of flags, with the defaults of `weave launch` or of `weaver`."""
+def _format_router_flags(*, launched: bool) -> list[list[str]]:
+    """One section for each group of flags, with the defaults of `weave launch` or of `weaver`."""
     from weave_py.config import flags
 
-    lines: list[str] = []
+    sections = []
     for title, group in flags.GROUPS.items():
-        rows = [
-            (f"--{flag.name}{f' <{flag.value}>' if flag.value else ''}", _with_default(flag.help, default))
-            for flag in group
-            for default in [(launched and flag.launch_default) or flag.default_text or str(flag.default or "")]
-        ]
-        lines += [*([""] if lines else []), f"{title}:", *_rows(rows)]
-    return lines
+        defaults = [(launched and flag.launch_default) or flag.default_text for flag in group]
+        options = (Option(flag.name, flag.help, flag.value, text) for flag, text in zip(group, defaults, strict=True))
+        sections.append(format_options(title, options))
+    return sections
 
 
-def _what_is_wrong(command: Command, words: Sequence[str]) -> str:
-    options = [one.name for one in command.options]
-    unknown = [word for word in words if word.startswith("-") and word.partition("=")[0] not in options]
-    if unknown:
-        return f"'weave {command.name}' has no option {unknown[0]}"
-    if not words:
-        return f"'weave {command.name}' needs more: {command.arguments}"
-    if not command.arguments:
-        return f"'weave {command.name}' takes no argument, but was given {' '.join(words)!r}"
-    return f"'weave {command.name}' cannot be called with {' '.join(words)!r}"
+# TRANSITION: goes when weaver.py uses `FlagError.describe`.
+def advice(refusal: str) -> str:
+    from weave_py.config.flags import _describe_unknown_flag
 
-
-def _suggestion(command: Command | None, name: str, words: Sequence[str]) -> list[str]:
-    if command is None:
-        found = similar(name, COMMANDS) if name else ""
-        return [found] if found else []
-    options = [one.name for one in command.options]
-    for word in words:
-        known: Iterable[str] = options if word.startswith("-") else command.parts
-        if word.partition("=")[0] not in known and (found := similar(word.partition("=")[0], known)):
-            return [found]
-    return []
-
-
-def _rows(rows: Iterable[tuple[str, str]]) -> list[str]:
-    lines = []
-    for left, right in rows:
-        first, *more = textwrap.wrap(right, _WIDTH - _COLUMN, break_on_hyphens=False, break_long_words=False)
-        if len(left) + 4 > _COLUMN:
-            lines += [f"  {left}", f"{'':{_COLUMN}}{first}"]
-        else:
-            lines.append(f"  {left:<{_COLUMN - 2}}{first}")
-        lines += [f"{'':{_COLUMN}}{line}" for line in more]
-    return lines
-
-
-def _with_default(text: str, default: str) -> str:
-    return f"{text} (default: {default})" if default else text
-
-
-def _heading(option: Option) -> str:
-    return f"{option.name} {option.value}".rstrip()
-
-
-def _bracketed(option: Option) -> str:
-    return f"[{_heading(option)}]{' ...' if option.repeated else ''}"
-
-
-def _styled(text: str, out: TextIO) -> str:
-    """Make headings bold on a terminal."""
-    if not out.isatty() or os.environ.get("NO_COLOR"):
-        return text
-    return re.sub(r"(?m)^(\S.*:)$", "\x1b[1m\\1\x1b[0m", text)
+    text, _, flag = refusal.rpartition(": ")
+    return _describe_unknown_flag(flag).suggestion if text == "flag provided but not defined" else ""

@@ -9,25 +9,21 @@ import time
 from pathlib import Path
 
 from weave_py.cli import launch
-from weave_py.cli.addresses import BRIDGE, on_host
-from weave_py.cli.arguments import say, take_flag, take_value
-from weave_py.cli.client import AbsentError, CliError, NotServedError, UsageError, call, running
+from weave_py.cli.addresses import BRIDGE, run_as_root
+from weave_py.cli.client import CliError, NoRouterError, NotServedError, SynopsisError, call, is_router_running
+from weave_py.cli.terminal import print_hint, print_result
+from weave_py.cli.timing import TIMING
 
-_DOCKER_BRIDGE = "docker0"
-# Seconds until the peers have received our ranges, so that the router may end.
-_HAND_OVER_S = 0.5
-# The paths of Weave Net's state file.
-_OLD_STATE = ("/var/lib/weave/weave-netdata.db", "/var/lib/weave/weavedata.db")
+_DEFAULT_DOCKER_BRIDGE = "docker0"
+_WEAVE_NET_STATE_FILES = ("/var/lib/weave/weave-netdata.db", "/var/lib/weave/weavedata.db")
 
 
-def _docker_bridge() -> str:
-    return os.environ.get("DOCKER_BRIDGE") or _DOCKER_BRIDGE
+def _get_docker_bridge() -> str:
+    return os.environ.get("DOCKER_BRIDGE") or _DEFAULT_DOCKER_BRIDGE
 
 
-def setup(arguments: list[str]) -> int:
-    """`weave setup`: there is nothing to download; prints what the router needs and this host lacks."""
-    if arguments:
-        raise UsageError("")
+def check_host() -> int:
+    """`weave setup`. Unlike Weave Net's, it has nothing to download, so it only checks the router's requirements."""
     from linux.nft import readback
     from linux.nft.wire import NftError
 
@@ -36,20 +32,19 @@ def setup(arguments: list[str]) -> int:
     if not Path("/dev/net/tun").exists():
         raise CliError("/dev/net/tun is missing: load the tun module")
     if shutil.which("ip") is None:
-        print("the program 'ip' is missing: the router works without it, people need it", file=sys.stderr)
+        print("the program 'ip' is missing: the router works without it, but troubleshooting needs it", file=sys.stderr)
     try:
         readback.tables()
     except (NftError, OSError) as error:
         raise CliError(f"this kernel has no nftables ({error}): load the nf_tables module") from error
+    print_hint(
+        "Checked root privileges, /dev/net/tun and nftables: this host can run the router. Next: 'weave launch'."
+    )
     return 0
 
 
-def bridge_type(arguments: list[str]) -> int:
+def show_bridge_type(*, as_json: bool = False) -> int:
     """`weave bridge-type`."""
-    words = list(arguments)
-    as_json = take_flag(words, "--json")
-    if words:
-        raise UsageError("")
     from linux.errors import HostError
     from weave_py.host.bridge import device as bridge
 
@@ -59,73 +54,72 @@ def bridge_type(arguments: list[str]) -> int:
         raise CliError(str(error)) from error
     if kind is bridge.BridgeType.NONE:
         raise CliError(f"there is no bridge {BRIDGE}: is the router running?")
-    return say(f"{kind.value}\n", kind.value, as_json)
+    return print_result(f"{kind.value}\n", kind.value, as_json)
 
 
-def docker_bridge_ip(arguments: list[str]) -> int:
+def show_docker_bridge_ip() -> int:
     """`weave docker-bridge-ip`."""
-    if arguments:
-        raise UsageError("")
     from linux.netlink.links import exists
     from weave_py.host.bridge.expose import on_bridge
 
-    name = _docker_bridge()
+    name = _get_docker_bridge()
     if not exists(name):
         raise CliError(f'Failed to get netdev for "{name}" bridge: Link not found')
-    found = on_bridge(name)
-    if not found:
+    addresses = on_bridge(name)
+    if not addresses:
         raise CliError(f"bridge {name} has no IPv4 address")
-    print(found[0].ip, end="")
+    print(addresses[0].ip, end="")
     return 0
 
 
-def attach_bridge(arguments: list[str]) -> int:
+def attach_bridge(bridge: str | None = None, *surplus: str) -> int:
     """`weave attach-bridge`."""
-    if len(arguments) > 1:
-        raise UsageError("")
+    if surplus:
+        raise SynopsisError(f"unexpected argument {surplus[0]!r}")
     from weave_py.host.bridge.device import join_bridges
     from weave_py.host.firewall.iptables import pass_joined
 
-    other = arguments[0] if arguments else _docker_bridge()
-    on_host(lambda: join_bridges(BRIDGE, other))
-    on_host(lambda: pass_joined(BRIDGE))
+    run_as_root(lambda: join_bridges(BRIDGE, _get_docker_bridge() if bridge is None else bridge))
+    run_as_root(lambda: pass_joined(BRIDGE))
     return 0
 
 
-def reset(arguments: list[str]) -> int:
-    """`weave reset`: give the ranges to another peer, stop the router, and remove everything from the host."""
-    words = list(arguments)
-    force, prefix = take_flag(words, "--force"), take_value(words, "--db-prefix")
-    if words:
-        raise UsageError("")
+def reset(*, force: bool = False, db_prefix: str = "") -> int:
+    """`weave reset`: give our address ranges to a peer, stop the router, and remove everything from the host."""
     from weave_py.daemon.datapaths import encryption
-    from weave_py.host.reset import reset as clean
+    from weave_py.host.reset import reset as reset_host
 
-    prefix = prefix or launch.state_prefix()
-    if running():
-        on_host(launch.check_stoppable)
-        # A router without address allocation has no ranges, and one may be stopping at this moment.
-        with contextlib.suppress(NotServedError, AbsentError):
+    db_prefix = db_prefix or launch.find_db_prefix()
+    if is_router_running():
+        run_as_root(launch.check_stoppable)
+        # A router without IPAM has no ranges, and a router may be stopping at this moment.
+        with contextlib.suppress(NotServedError, NoRouterError):
             call("DELETE", "/peer")
-        time.sleep(_HAND_OVER_S)
-        launch.stop()
+        time.sleep(TIMING.range_handover_delay)
+        launch.stop_router()
     elif not force:
         raise CliError(
             "ERROR: weave is not running; unable to remove from cluster.\n"
             "Re-launch weave before reset or use --force to override."
         )
-    on_host(lambda: clean(BRIDGE))
-    on_host(encryption.remove)
-    _remove_state(prefix)
+    run_as_root(lambda: reset_host(BRIDGE))
+    run_as_root(encryption.remove)
+    _remove_state(db_prefix)
     return 0
 
 
-def _remove_state(prefix: str) -> None:
+def _remove_state(db_prefix: str) -> None:
     """Remove the state file with its log, lock and copies, Weave Net's files, and the directories if they are empty."""
     from weave_py.cni.spool import DIRECTORY, Spool
 
-    files = glob.glob(f"{glob.escape(prefix)}data.sqlite*")
-    for path in (*files, f"{prefix}data.lock", f"{prefix}data.db", f"{prefix}data.db.before", *_OLD_STATE):
+    files = glob.glob(f"{glob.escape(db_prefix)}data.sqlite*")
+    for path in (
+        *files,
+        f"{db_prefix}data.lock",
+        f"{db_prefix}data.db",
+        f"{db_prefix}data.db.before",
+        *_WEAVE_NET_STATE_FILES,
+    ):
         try:
             os.unlink(path)
         except FileNotFoundError:
@@ -133,8 +127,8 @@ def _remove_state(prefix: str) -> None:
         except OSError as error:
             raise CliError(f"unable to remove {path}: {error.strerror}") from error
     # Files of other programs stay, and so does their directory.
-    Spool(Path(prefix).parent / DIRECTORY).clear()
-    for directory in (launch.run_dir(), Path(prefix).parent):
+    Spool(Path(db_prefix).parent / DIRECTORY).clear()
+    for directory in (launch.get_run_dir(), Path(db_prefix).parent):
         with contextlib.suppress(OSError):
-            (directory / launch.SOCKET).unlink(missing_ok=True)
+            (directory / launch.SOCKET_NAME).unlink(missing_ok=True)
             directory.rmdir()

@@ -1,7 +1,4 @@
-"""`weave launch` and `weave stop`: runs a router in the background, with its pid and log in files.
-
-The process belongs to no terminal and continues when the command ends.
-"""
+"""Starts and stops a router in the background, with its pid and log in files: `weave launch` and `weave stop`."""
 
 import contextlib
 import os
@@ -10,319 +7,288 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
-from ipaddress import AddressValueError, IPv4Interface, NetmaskValueError
+from collections.abc import Callable, Mapping, Sequence
+from ipaddress import IPv4Interface
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from linux.files import open_private
-from weave_py.cli.arguments import take_flag, take_value
-from weave_py.cli.client import DEFAULT_ADDRESS, CliError, api_path, call, control_address, running
+from weave_py.cli.client import DEFAULT_ADDRESS, CliError, build_path, call, control_address, is_router_running
+from weave_py.cli.terminal import print_hint
+from weave_py.cli.timing import TIMING
 from weave_py.config.hide_argv import hide_argument
 from weave_py.log import FILE_VARIABLE
 
-_START_LIMIT_S = 30.0
-_STOP_LIMIT_S = 15.0
-_POLL_S = 0.1
-# Until the next router has started, containers of other hosts are out of reach.
-_ENDED_POLL_S = 0.01
-_BRIDGE = "weave"
-# The host's name servers; containers reach them through the router.
-_RESOLV_CONF = "/etc/resolv.conf"
-_DEFAULT_RANGE = "10.32.0.0/12"
-_PORT = 6783
-SOCKET = "weaver.sock"
-_SYSTEMD = Path("/run/systemd/system")
+if TYPE_CHECKING:
+    from weave_py.config.flags import Flags
+
+SOCKET_NAME = "weaver.sock"
+DEFAULT_PORT = 6783
+_EXIT_ALREADY_RUNNING = 3
+_SYSTEMD_RUN_DIR = Path("/run/systemd/system")
 _UNIT = "weave.service"
-# Level and time at the beginning of a log line; and the number of lines that show why a router ended.
-_LOGGED = re.compile(r"[A-Z]{4}: \S+ \S+ ")
-_LAST_LINES = 5
+# The level and time that begin a log line.
+_LOG_PREFIX = re.compile(r"[A-Z]{4}: \S+ \S+ ")
+_MAX_REASON_LINES = 5
 
 
-def run_dir() -> Path:
+def get_run_dir() -> Path:
     """The directory with the router's pid file and socket."""
     return Path(os.environ.get("WEAVE_RUN_DIR", "/run/weave"))
 
 
-def _log_dir() -> Path:
-    return Path(os.environ.get("WEAVE_LOG_DIR", "/var/log/weave"))
+def launch(
+    *arguments: str,
+    log_file: str = "",
+    replace: bool = False,
+    password: str | None = None,
+    http_address: str = "",
+    no_restart: bool = False,
+) -> int:
+    """`weave launch`: check the router's flags, start it, and wait for its first response. Raises CliError."""
+    from weave_py.store.store import default_prefix
 
-
-def launch(arguments: Sequence[str]) -> int:
-    """Start a router with these flags and peers, and wait for its first answer. Raises CliError."""
     environment = dict(os.environ)
-    passed = take_password(arguments, environment)
-    if "WEAVE_PASSWORD" in environment and environment["WEAVE_PASSWORD"] != os.environ.get("WEAVE_PASSWORD"):
-        hide_argument(environment["WEAVE_PASSWORD"])
-    log_path = Path(take_value(passed, "--log-file") or _log_dir() / "weaver.log")
-    address = take_value(passed, "--http-addr") or os.environ.get("WEAVE_HTTP_ADDR") or DEFAULT_ADDRESS
-    former = _router_pid()
-    replaces = take_flag(passed, "--replace") and (running(address) or former is not None)
-    if replaces:
+    if password is not None:
+        # The router gets the password in its environment, because `ps` shows arguments.
+        environment["WEAVE_PASSWORD"] = password
+    if password:
+        hide_argument(password)
+    address = http_address or os.environ.get("WEAVE_HTTP_ADDR") or DEFAULT_ADDRESS
+    previous_pid = _read_router_pid()
+    replacing = is_router_running(address) or previous_pid is not None
+    if replacing and not replace:
+        raise CliError("weave is already running; you can stop it with 'weave stop'.", _EXIT_ALREADY_RUNNING)
+    # `--iprange` is the name of `--ipalloc-range` before Weave Net 1.1.
+    given = [re.sub(r"^--iprange(?==|\Z)", "--ipalloc-range", argument) for argument in arguments]
+    router_arguments = [*_build_default_flags(address), *given]
+    flags = _check_flags(router_arguments, environment)
+    _check_route_overlap(flags, given)
+    db_prefix = flags.db_prefix or default_prefix()
+    if replacing:
         environment["WEAVE_REPLACE"] = "1"
-        # Use the previous run's peers unless others are given.
-        passed += [] if _names_peers(passed) else ["--resume"]
-    elif running(address) or former is not None:
-        raise CliError("weave is already running; you can stop it with 'weave stop'.", 3)
+        router_arguments += [] if flags.operands else ["--resume"]
     else:
-        _forget_last_run(list(passed))
-    directory = run_dir()
-    defaults = ["--http-addr", address, "--socket", str(directory / SOCKET), *_defaults(passed)]
+        _forget_previous_peers(db_prefix)
+    log_path = Path(log_file or Path(os.environ.get("WEAVE_LOG_DIR", "/var/log/weave"), "weaver.log"))
+    process, log_offset = _spawn_router(router_arguments, environment, log_path)
+
+    def has_started() -> bool:
+        # The router that is being replaced answers too, until the new one has taken over the state.
+        return (not replacing or _holds_state_lock(process.pid, db_prefix)) and is_router_running(address)
+
     try:
-        directory.mkdir(parents=True, exist_ok=True)
-        log_path.parent.mkdir(parents=True, exist_ok=True)
-        environment[FILE_VARIABLE] = str(log_path.absolute())
-        with open(log_path, "ab", opener=open_private) as log:
-            begun = log.tell()
-            process = subprocess.Popen(
-                # -P: import no modules from the current directory, since the router runs as root.
-                [sys.executable, "-P", "-m", "weave_py.programs.weaver", *defaults, *passed],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-                env=environment,
-                cwd="/",
-            )
-        _record_pid(process.pid)
-    except OSError as error:
-        raise CliError(f"unable to write {error.filename}: {error.strerror}") from error
-    try:
-        _await_start(process, address, log_path, begun, list(passed) if replaces else None)
+        _await_start(process, has_started, log_path, log_offset)
     except CliError:
         if process.poll() is not None:
-            # A router that was to be replaced goes on, and 'weave stop' must find it.
-            _record_pid(former if former and _alive(former) else None)
+            # The router that was to be replaced keeps running, and 'weave stop' must find it.
+            _record_pid(previous_pid if previous_pid and _is_alive(previous_pid) else None)
         raise
-    _say_what_is_missing(passed)
-    print(process.pid)
+    for feature in flags.missing:
+        print(f"not available in this version, going on without: {feature}", file=sys.stderr)
+    print(process.pid, flush=True)
+    print_hint(f"The router runs with this pid and logs to {log_path}. Next: 'weave status', 'weave attach <target>'.")
     return 0
 
 
-def _say_what_is_missing(passed: Sequence[str]) -> None:
-    """Flags of Weave Net without effect, which the router itself only logs."""
-    from weave_py.config.settings import missing_parts, parse
+def _build_default_flags(http_address: str) -> list[str]:
+    """The flags that `launch` adds. The user's flags follow them and so take precedence."""
+    from weave_py.config.flags import Flags
 
-    values, given, _ = parse(passed)
-    for part in missing_parts(values, given):
-        print(f"not available in this version, going on without: {part}", file=sys.stderr)
+    defaults = [Flags.http_address.name, http_address, Flags.socket_path.name, str(get_run_dir() / SOCKET_NAME)]
+    for flag in (Flags.status_address, Flags.resolv_conf, Flags.ipalloc_range):
+        defaults += [flag.name, os.environ.get(flag.variable, flag.launch_default)]
+    for option in (Flags.port, Flags.mtu, Flags.fastdp, Flags.no_bridged_fastdp):
+        if value := os.environ.get(option.variable):
+            defaults += [option.name, value] if option.value else [option.name]
+    return [*defaults, Flags.detect_docker.name]
 
 
-def _forget_last_run(words: list[str]) -> None:
-    """A launch starts with the given peers only, so remove the previous run's."""
-    from weave_py.store.store import Store, StoreError, default_prefix
+def _check_flags(arguments: Sequence[str], environment: Mapping[str, str]) -> "Flags":
+    """Validate the flags as the router will, so that a mistake starts no process. Raises CliError."""
+    from weave_py.config.flags import FlagError, Flags
+    from weave_py.config.settings import Settings, SettingsError
 
-    prefix = take_value(words, "--db-prefix") or default_prefix()
-    if os.path.exists(f"{prefix}data.sqlite"):
+    try:
+        flags = Flags(arguments)
+        # The password file may be relative to the router's directory, or a pipe or device that only it may read.
+        password_file = Path("/", flags.password_file)
+        is_readable_twice = not os.path.exists(password_file) or os.path.isfile(password_file)
+        Settings(arguments, environment, password_file=str(password_file) if is_readable_twice else "")
+    except FlagError as error:
+        raise CliError(error.describe("weave launch", plain=True)) from None
+    except SettingsError as error:
+        raise CliError(f"weave launch: {error}\n{error.advice}".removesuffix("\n")) from None
+    return flags
+
+
+def _check_route_overlap(flags: "Flags", given: Sequence[str]) -> None:
+    """Raise CliError if a route of this host overlaps the IPv6 prefix or the default range; warn for a given range."""
+    from linux.netlink.routes import overlap
+    from linux.netlink.routes6 import overlap6
+    from weave_py.config.flags import Flags
+    from weave_py.ipam.inet6 import parse_prefix
+    from weave_py.ipam.interfaces import IpamError
+
+    # The prefix may also be empty or `auto`.
+    with contextlib.suppress(IpamError):
+        if conflict6 := overlap6(parse_prefix(flags.ipalloc_range6), flags.bridge):
+            raise CliError(conflict6)
+    range_is_given = Flags.ipalloc_range in Flags(given).texts
+    for subnet in (flags.ipalloc_range, flags.ipalloc_default_subnet if range_is_given else None):
+        if subnet is not None and (conflict := overlap(IPv4Interface(str(subnet)), flags.bridge)):
+            if not range_is_given:
+                summary = f"ERROR: Default --ipalloc-range {flags.ipalloc_range} overlaps with existing route on host."
+                raise CliError(f"{conflict}\n{summary}\nRemedy: {conflict.remedy}")
+            print(f"WARNING: {conflict}\nUnless this is meant: {conflict.remedy}", file=sys.stderr)
+
+
+def _forget_previous_peers(db_prefix: str) -> None:
+    """Mark the state as cleanly stopped, so that the router connects only to the peers that it is given."""
+    from weave_py.store.store import Store, StoreError
+
+    if os.path.exists(f"{db_prefix}data.sqlite"):
         try:
-            store = Store(prefix)
+            store = Store(db_prefix)
             store.set_running(False)
             store.close()
         except StoreError as error:
             raise CliError(str(error)) from error
 
 
-def _defaults(passed: Sequence[str]) -> list[str]:
-    """The flags that `launch` adds; the user's follow them and win. Raises CliError."""
-    words = ["--status-addr", os.environ.get("WEAVE_STATUS_ADDR", "127.0.0.1:6782"), "--resolv-conf", _RESOLV_CONF]
-    for variable, flag in (("WEAVE_PORT", "--port"), ("WEAVE_MTU", "--mtu")):
-        if os.environ.get(variable):
-            words += [flag, os.environ[variable]]
-    for variable, flag in (("WEAVE_NO_FASTDP", "--no-fastdp"), ("WEAVE_NO_BRIDGED_FASTDP", "--no-bridged-fastdp")):
-        if os.environ.get(variable):
-            words.append(flag)
-    given = list(passed)
-    bridge = take_value(given, "--weave-bridge") or _BRIDGE
-    _check_prefix(take_value(given, "--ipalloc-range6"), bridge)
-    return [*words, "--detect-docker", *_range(given, bridge)]
-
-
-def _check_prefix(text: str, bridge: str) -> None:
-    """Raises CliError if this host uses the IPv6 prefix for something else."""
-    from linux.netlink.routes6 import overlap6
-    from weave_py.ipam.inet6 import AUTO, parse_prefix
-    from weave_py.ipam.interfaces import IpamError
-
-    # The router itself refuses invalid ones.
-    with contextlib.suppress(IpamError):
-        problem = overlap6(parse_prefix(text), bridge) if text not in ("", AUTO) else ""
-        if problem:
-            raise CliError(problem)
-
-
-def _range(given: list[str], bridge: str) -> list[str]:
-    """The address range, if the user gave none. Raises CliError if this host uses it for something else."""
-    from linux.netlink.routes import overlap
-
-    named = any(word.partition("=")[0] == "--ipalloc-range" for word in given)
-    wanted, subnet = take_value(given, "--ipalloc-range"), take_value(given, "--ipalloc-default-subnet")
-    problem = overlap(IPv4Interface(_DEFAULT_RANGE), bridge)
-    if not named:
-        if problem:
-            raise CliError(
-                f"{problem}\n"
-                f"ERROR: Default --ipalloc-range {_DEFAULT_RANGE} overlaps with existing route on host.\n"
-                f"Remedy: {problem.remedy}"
+def _spawn_router(
+    arguments: Sequence[str], environment: Mapping[str, str], log_path: Path
+) -> "tuple[subprocess.Popen[bytes], int]":
+    """Start the router in a session of its own. Returns the process and the offset at which its log begins."""
+    try:
+        get_run_dir().mkdir(parents=True, exist_ok=True)
+        log_path.parent.mkdir(parents=True, exist_ok=True)
+        with open(log_path, "ab", opener=open_private) as log:
+            log_offset = log.tell()
+            process = subprocess.Popen(
+                # -P: import no modules from the current directory, because the router runs as root.
+                [sys.executable, "-P", "-m", "weave_py.programs.weaver", *arguments],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+                env={**environment, FILE_VARIABLE: str(log_path.absolute())},
+                cwd="/",
             )
-        return ["--ipalloc-range", _DEFAULT_RANGE]
-    for text in (wanted, subnet):
-        # The router itself refuses invalid networks.
-        with contextlib.suppress(AddressValueError, NetmaskValueError):
-            problem = overlap(IPv4Interface(text), bridge) if "/" in text else None
-            if problem:
-                print(f"WARNING: {problem}\nUnless this is meant: {problem.remedy}", file=sys.stderr)
-    return []
-
-
-def take_password(arguments: Sequence[str], environment: dict[str, str]) -> list[str]:
-    """Pass the password in the environment, since `ps` shows arguments."""
-    passed: list[str] = []
-    words = list(arguments)
-    while words:
-        word = words.pop(0)
-        if word == "--password" and words:
-            environment["WEAVE_PASSWORD"] = words.pop(0)
-        elif word.startswith("--password="):
-            environment["WEAVE_PASSWORD"] = word.partition("=")[2]
-        elif word == "--iprange" or word.startswith("--iprange="):
-            passed.append(word.replace("--iprange", "--ipalloc-range", 1))
-        elif word != "--no-restart":
-            passed.append(word)
-    return passed
+        _record_pid(process.pid)
+    except OSError as error:
+        raise CliError(f"unable to write {error.filename}: {error.strerror}") from error
+    return process, log_offset
 
 
 def _await_start(
-    process: "subprocess.Popen[bytes]", address: str, log_path: Path, log_start: int, replacing: list[str] | None
+    process: "subprocess.Popen[bytes]", has_started: Callable[[], bool], log_path: Path, log_offset: int
 ) -> None:
-    """Wait until the router answers. `replacing`: flags, if it replaces one that answers until then; else None."""
-    begun = time.monotonic()
+    started_at = time.monotonic()
     try:
-        while (waited := time.monotonic() - begun) < _START_LIMIT_S:
-            if (replacing is None or _holds_state(process.pid, list(replacing))) and running(address):
+        while (waited := time.monotonic() - started_at) < TIMING.start_timeout:
+            if has_started():
                 return
             if process.poll() is not None:
-                written = log_path.read_bytes()[log_start:].decode(errors="replace")
-                reason = last_words(written).replace("See 'weave --help'.", "See 'weave launch --help'.")
-                raise CliError(f"the router ended at once: {reason} (log: {log_path})")
-            _progress(f"waiting for the router (pid {process.pid}) … {waited:.1f} s")
-            time.sleep(_POLL_S)
+                reason = extract_exit_reason(log_path.read_bytes()[log_offset:].decode(errors="replace"))
+                raise CliError(f"the router exited during its start: {reason} (log: {log_path})")
+            _show_progress(f"waiting for the router (pid {process.pid}) … {waited:.1f} s")
+            time.sleep(TIMING.start_poll_interval)
     finally:
-        _progress("")
-    raise CliError(f"the router did not answer within {_START_LIMIT_S:.0f} s; its log is {log_path}")
+        _show_progress("")
+    raise CliError(f"the router did not answer within {TIMING.start_timeout:.0f} s; its log is {log_path}")
 
 
-def _names_peers(passed: Sequence[str]) -> bool:
-    from weave_py.config.settings import FlagError, parse
-
-    try:
-        return bool(parse(list(passed))[2])
-    except FlagError:
-        # The router will report what is wrong with them.
-        return True
-
-
-def _holds_state(pid: int, words: list[str]) -> bool:
-    """Whether a router has opened its state; its lock file contains its pid."""
-    from weave_py.store.store import default_prefix
-
-    prefix = take_value(words, "--db-prefix") or default_prefix()
+def _holds_state_lock(pid: int, db_prefix: str) -> bool:
     with contextlib.suppress(OSError):
-        return Path(f"{prefix}data.lock").read_text().strip() == str(pid)
+        return Path(f"{db_prefix}data.lock").read_text().strip() == str(pid)
     return False
 
 
-def last_words(log: str) -> str:
-    """Why a router ended: what it wrote before its log began, or its fatal line, else its last lines; without times."""
+def extract_exit_reason(log: str) -> str:
+    """Why a router exited: its fatal line and any output that is no log line, otherwise its last log lines."""
     lines = log.splitlines()
-    reasons = [line for line in lines if not _LOGGED.match(line) or line.startswith("FATA")] or lines
-    return "\n".join(_LOGGED.sub("", line) for line in reasons[-_LAST_LINES:]) or "it said nothing"
+    reasons = [line for line in lines if not _LOG_PREFIX.match(line) or line.startswith("FATA")] or lines
+    return "\n".join(_LOG_PREFIX.sub("", line) for line in reasons[-_MAX_REASON_LINES:]) or "its log is empty"
 
 
-def _progress(text: str) -> None:
-    """Show progress on a terminal."""
+def _show_progress(text: str) -> None:
     if sys.stderr.isatty():
-        sys.stderr.write(f"\r\x1b[K{text}")
-        sys.stderr.flush()
+        print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)
 
 
 def check_stoppable() -> None:
-    """Raises CliError if a router runs that `stop` could not end."""
-    if _router_pid() is None and not _unit_runs() and running():
-        raise CliError(
-            f"a router answers at {control_address()}, but 'weave launch' did not start it: "
-            "stop it where it was started"
-        )
+    """Raise CliError if a router runs that `stop_router` could not stop."""
+    if _read_router_pid() is None and not _is_unit_active() and is_router_running():
+        remedy = "stop it where it was started"
+        raise CliError(f"a router answers at {control_address()}, but 'weave launch' did not start it: {remedy}")
 
 
-def stop() -> int:
-    """Stop the router that `launch` or the system's service started. Raises CliError."""
-    # Loaded first, since containers of other hosts are out of reach until the next router has started.
-    import pyroute2  # noqa: F401
-
+def stop_router() -> None:
+    """Stop the router that `launch` or systemd started. Raises CliError."""
+    # Imported first, because containers on other hosts are unreachable until the next router has started.
     from linux.netlink.conntrack import forget_udp
 
-    pid = _router_pid()
-    if pid is None and _unit_runs():
-        _systemctl("stop", _UNIT)
-    elif pid is None:
+    if (pid := _read_router_pid()) is not None:
+        _terminate_process(pid)
+    elif _is_unit_active():
+        _run_systemctl("stop", _UNIT)
+    else:
         check_stoppable()
         print("Weave is not running (ignore on Kubernetes).", file=sys.stderr)
-        return 0
-    else:
-        _end(pid)
-    forget_udp(int(os.environ.get("WEAVE_PORT") or _PORT))
-    return 0
+        return
+    forget_udp(int(os.environ.get("WEAVE_PORT") or DEFAULT_PORT))
 
 
-def _end(pid: int) -> None:
+def _terminate_process(pid: int) -> None:
     try:
         os.kill(pid, signal.SIGTERM)
     except PermissionError as error:
         raise CliError("this command stops a process of root: run it as root") from error
     except ProcessLookupError:
         return
-    begun = time.monotonic()
+    signalled_at = time.monotonic()
     try:
-        while (waited := time.monotonic() - begun) < _STOP_LIMIT_S:
-            if not _alive(pid):
+        while (waited := time.monotonic() - signalled_at) < TIMING.stop_timeout:
+            if not _is_alive(pid):
                 _record_pid(None)
                 return
-            _progress(f"waiting for the router (pid {pid}) to end … {waited:.1f} s")
-            time.sleep(_ENDED_POLL_S)
+            _show_progress(f"waiting for the router (pid {pid}) to exit … {waited:.1f} s")
+            time.sleep(TIMING.stop_poll_interval)
     finally:
-        _progress("")
-    raise CliError(f"the router (pid {pid}) did not stop within {_STOP_LIMIT_S:.0f} s")
+        _show_progress("")
+    raise CliError(f"the router (pid {pid}) did not stop within {TIMING.stop_timeout:.0f} s")
 
 
-def state_prefix() -> str:
-    """The path prefix of the running router's state, or of the next one's."""
+def find_db_prefix() -> str:
+    """The path prefix of the running router's state file, or the default if no router runs."""
     from weave_py.store.store import default_prefix
 
     try:
-        path = call("GET", api_path("report", format="{{.State.Path}}"), timeout=2.0)
+        path = call("GET", build_path("report", format="{{.State.Path}}"), timeout=TIMING.probe_timeout)
     except CliError:
         return default_prefix()
     return path.removesuffix("data.sqlite")
 
 
-def _unit_runs() -> bool:
-    """Whether the system's service runs."""
-    return _SYSTEMD.is_dir() and _systemctl("is-active", "--quiet", _UNIT, check=False)
+def _is_unit_active() -> bool:
+    return _SYSTEMD_RUN_DIR.is_dir() and _run_systemctl("is-active", "--quiet", _UNIT, check=False)
 
 
-def _systemctl(*words: str, check: bool = True) -> bool:
-    """Run systemctl; returns whether it succeeded. With `check`, raises CliError with its error text."""
+def _run_systemctl(*arguments: str, check: bool = True) -> bool:
+    """Run systemctl and return whether it succeeded. With `check`, a failure raises CliError with its error text."""
+    command, timeout = ("systemctl", *arguments), TIMING.operation_timeout
     try:
-        command = ("systemctl", *words)
-        done = subprocess.run(command, capture_output=True, text=True, errors="replace", timeout=60, check=False)
+        result = subprocess.run(command, capture_output=True, text=True, errors="replace", timeout=timeout, check=False)
     except (OSError, subprocess.SubprocessError) as error:
         raise CliError(f"unable to run systemctl: {error}") from error
-    if check and done.returncode:
-        raise CliError(f"systemctl {' '.join(words)}: {done.stderr.strip()}")
-    return done.returncode == 0
+    if check and result.returncode:
+        raise CliError(f"{' '.join(command)}: {result.stderr.strip()}")
+    return result.returncode == 0
 
 
-def _alive(pid: int) -> bool:
-    """Whether a process may still hold its files and ports: it is shown as a zombie before its last thread ends."""
+def _is_alive(pid: int) -> bool:
+    """Whether a process may still hold its files and ports. It shows as a zombie before its last thread exits."""
     try:
         status = Path(f"/proc/{pid}/status").read_bytes()
     except OSError:
@@ -332,20 +298,20 @@ def _alive(pid: int) -> bool:
 
 def _record_pid(pid: int | None) -> None:
     """Write the pid file, or remove it if no router runs."""
-    path = run_dir() / "weaver.pid"
+    path = get_run_dir() / "weaver.pid"
     if pid is None:
         path.unlink(missing_ok=True)
     else:
         path.write_text(f"{pid}\n")
 
 
-def _router_pid() -> int | None:
+def _read_router_pid() -> int | None:
     """The pid of the router that `launch` started, if it still runs."""
     try:
-        pid = int((run_dir() / "weaver.pid").read_text())
+        pid = int((get_run_dir() / "weaver.pid").read_text())
         command = Path(f"/proc/{pid}/cmdline").read_bytes()
     except (OSError, ValueError):
         return None
     # Routers of earlier releases run as the module `weave_py.weaver`.
     is_router = not {b"weave_py.programs.weaver", b"weave_py.weaver"}.isdisjoint(command.split(b"\0"))
-    return pid if is_router and _alive(pid) else None
+    return pid if is_router and _is_alive(pid) else None

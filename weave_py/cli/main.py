@@ -1,6 +1,7 @@
-"""The entry point `weave`: finds the command in the table of `commands.py`, runs it, and prints errors.
+"""The entry point `weave`: parses a command line by the table in `commands.py`, runs the command, and prints errors.
 
-Names, texts and exit codes are those of Weave Net 2.8, which scripts know.
+Names, texts and exit codes are those of Weave Net 2.8, which scripts know. Modules are imported late, so that a command
+loads only its own code.
 """
 
 import gc
@@ -8,90 +9,104 @@ import importlib
 import io
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
-from weave_py.cli.client import AbsentError, CliError, UsageError
+from weave_py.arguments.parser import Other, Syntax, UsageError, scan_arguments
+from weave_py.cli.client import CliError, NoRouterError, SynopsisError
 from weave_py.cli.commands import COMMANDS, Command
 
-_REMOVED = (
-    "run",
-    "start",
-    "restart",
-    "launch-plugin",
-    "stop-plugin",
-    "launch-proxy",
-    "stop-proxy",
-    "launch-router",
-    "stop-router",
-)
+_REMOVED_IN_2_0 = {"run", "start", "restart"}
+_REMOVED_IN_2_0 |= {f"{verb}-{part}" for verb in ("launch", "stop") for part in ("plugin", "proxy", "router")}
+_PROXY_COMMANDS = ("env", "config")
+_PROXY_REPLACEMENT = "use 'docker run --network weave', or '-e WEAVE_CIDR=net:default' beside Docker's own network"
+_ALIASES = {"--help": "help", "-h": "help", "--version": "version"}
 # 128 + SIGINT, as shells report it.
 _EXIT_INTERRUPTED = 130
-_PROXY = ("env", "config")
-_INSTEAD = "use 'docker run --network weave', or '-e WEAVE_CIDR=net:default' beside Docker's own network"
-_ALIASES = {"--help": "help", "-h": "help", "--version": "version"}
 
 
 def run(arguments: list[str]) -> int:
-    """Run a command; returns the exit code."""
-    words = arguments[1:] if arguments[:1] == ["--local"] else arguments
-    name, rest = (_ALIASES.get(words[0], words[0]), words[1:]) if words else ("", [])
-    if name in _REMOVED:
+    """Run a command and return its exit code."""
+    name, *arguments = (arguments[1:] if arguments[:1] == ["--local"] else arguments) or [""]
+    if name in _REMOVED_IN_2_0:
         print(f"The 'weave {name}' command has been removed as of Weave Net version 2.0", file=sys.stderr)
         print("Please see release notes for further information", file=sys.stderr)
         return 1
-    if name in _PROXY:
-        print(f"'weave {name}' went with the Docker API proxy: {_INSTEAD}", file=sys.stderr)
+    if name in _PROXY_COMMANDS:
+        print(f"'weave {name}' was removed together with the Docker API proxy: {_PROXY_REPLACEMENT}", file=sys.stderr)
         return 1
-    command = COMMANDS.get(name)
-    if command is not None and _asks_for_help(command, rest):
-        # Imported late: most commands need no help texts.
-        from weave_py.cli import help as help_text
-
-        return help_text.show([name])
+    command = COMMANDS.get(_ALIASES.get(name, name))
+    if command is not None and _asks_for_help(command, arguments):
+        command, arguments = COMMANDS["help"], [command.name]
     try:
         if command is None:
             raise UsageError(f"Unknown weave command '{name}'" if name else "")
-        return function(command)(rest)
+        operands, keywords = parse_command(command, arguments)
+        return load_function(command)(*operands, **keywords)
     except UsageError as error:
-        from weave_py.cli import help as help_text
+        from weave_py.cli.help import format_usage_error
 
-        sys.stderr.write(help_text.wrong_usage(command, name, rest, str(error)))
+        sys.stderr.write(format_usage_error(error, command, arguments if command else [name]))
         return 1
     except CliError as error:
+        from weave_py.cli.terminal import print_hint
+
         if str(error):
             print(error, file=sys.stderr)
-        if isinstance(error, AbsentError):
-            from weave_py.cli import terminal
-
-            terminal.hint("No router runs on this host: 'weave launch' starts one.")
+        if isinstance(error, NoRouterError):
+            print_hint("No router runs on this host: 'weave launch' starts one.")
         return error.code
 
 
-def function(command: Command) -> Callable[[list[str]], int]:
-    """The function of a command. Imported late, so that a command does not wait for the code of others."""
-    module, _, name = command.run.partition(":")
-    found: Callable[[list[str]], int] = getattr(importlib.import_module(f"weave_py.cli.{module}"), name)
-    return found
+def parse_command(command: Command, arguments: Sequence[str]) -> tuple[list[str], dict[str, object]]:
+    """The positional and keyword arguments for a command's function. Raises UsageError."""
+    scanned = list(scan_arguments(arguments, command.options, Syntax.COMMAND))
+    operands = [text for option, text in scanned if isinstance(option, Other)]
+    keywords: dict[str, object] = {}
+    for option, text in scanned:
+        if isinstance(option, Other):
+            if option is Other.UNKNOWN_OPTION and not command.passes_through:
+                raise SynopsisError(f"'weave {command.name}' has no option {text}")
+        elif option.only_with and operands[:1] != [option.only_with]:
+            raise SynopsisError(f"{option.name} is an option of 'weave {command.name} {option.only_with}' only")
+        elif option.repeated:
+            keywords[option.keyword] = [value for other, value in scanned if other is option]
+        else:
+            keywords[option.keyword] = text if option.value else True
+    # In these synopses, optional operands precede the required one, if there is one.
+    required = command.operands.rpartition("]")[2].strip(" .")
+    if required and not operands:
+        raise SynopsisError(f"missing argument {required}")
+    if not command.passes_through and "..." not in command.operands:
+        for surplus in operands[command.operands.count("<") :]:
+            raise SynopsisError(f"unexpected argument {surplus!r}")
+    return operands, keywords
 
 
-def _asks_for_help(command: Command, words: list[str]) -> bool:
-    """Whether the words ask for help. In commands that register a name, `-h` is another option."""
-    return "--help" in words or ("-h" in words and all(option.name != "-h" for option in command.options))
+def load_function(command: Command) -> Callable[..., int]:
+    """Import the function that implements a command."""
+    module, _, name = command.function.partition(":")
+    function: Callable[..., int] = getattr(importlib.import_module(f"weave_py.cli.{module}"), name)
+    return function
+
+
+def _asks_for_help(command: Command, arguments: Sequence[str]) -> bool:
+    """Whether the arguments ask for help. In commands that register a DNS name, `-h` gives that name instead."""
+    return "--help" in arguments or ("-h" in arguments and all(option.name != "-h" for option in command.options))
 
 
 def main() -> None:
-    """The command line."""
-    # Names from the kernel are any bytes, and the locale may lack characters of other names.
+    """Run the command in `sys.argv` and exit."""
+    # Names from the kernel may be any bytes, and other names may have characters that the locale lacks.
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")
     try:
         code = run(sys.argv[1:])
         sys.stdout.flush()
-        # The search for garbage at exit would take a tenth of a short command.
+        # The garbage collection at exit would take a tenth of a short command's time.
         gc.freeze()
         sys.exit(code)
     except BrokenPipeError:
-        # The reader has closed the pipe; keep the interpreter from flushing again at exit.
+        # The reader has closed the pipe. Keep the interpreter from flushing to it again at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         sys.exit(1)
     except KeyboardInterrupt:

@@ -1,181 +1,168 @@
-"""`weave dns-add, dns-remove, dns-lookup, dns-args`: registers, removes and looks up names.
-
-Source: RFC 1035, section 4.
-"""
+"""`weave dns-add, dns-remove, dns-lookup, dns-args`: manages and queries DNS records. Source: RFC 1035, section 4."""
 
 import contextlib
 import secrets
 import socket
 import struct
-from dataclasses import dataclass
+from collections.abc import Sequence
 from ipaddress import ip_address
 
-from weave_py.cli import families, terminal
-from weave_py.cli.addresses import BRIDGE, delete_names, identity, on_host, put_name
-from weave_py.cli.arguments import is_plain_address, refuse_options, say, take_flag, take_value
-from weave_py.cli.client import CliError, NotServedError, UsageError, api_path, call
+from weave_py.cli.address_arguments import is_plain_address
+from weave_py.cli.addresses import BRIDGE, delete_names, identify_container, register_name, run_as_root
+from weave_py.cli.client import CliError, NotServedError, SynopsisError, build_path, call
+from weave_py.cli.families import fetch_families
+from weave_py.cli.terminal import print_hint, print_result
+from weave_py.cli.timing import TIMING
 
-EXTERN = "weave:extern"
+# The owner of records that belong to no container.
+_EXTERNAL_ID = "weave:extern"
 # The exit code of dig if no server answers.
 _EXIT_NO_ANSWER = 9
 _HEADER = struct.Struct(">HHHHHH")
 _RECURSION_DESIRED, _TRUNCATED = 0x0100, 0x0200
-# An OPT record (RFC 6891): the root's name, type, and a UDP size of 1232 octets.
-_EDNS = b"\0" + struct.pack(">HHIH", 41, 1232, 0, 0)
+# An EDNS OPT record (RFC 6891): the root name, its type, and a UDP payload size of 1232 bytes.
+_EDNS_RECORD = b"\0" + struct.pack(">HHIH", 41, 1232, 0, 0)
 _A, _AAAA, _IN = 1, 28, 1
-_ANSWER_LIMIT_S, _ATTEMPTS = 5.0, 3
+_QUERY_ATTEMPTS = 3
 
 
-@dataclass(frozen=True, slots=True)
-class _Named:
-    """A container's names, or those without a container (`container` is empty)."""
-
-    container: str
-    addresses: list[str]
-    fqdn: str
-
-
-def _parse(arguments: list[str]) -> _Named:
-    """`[<ip> ...] <container> [-h <fqdn>]` or `<ip> ... -h <fqdn>`."""
-    words = list(arguments)
-    fqdn = take_value(words, "-h")
-    refuse_options(words)
-    addresses = [word for word in words if is_plain_address(word)]
-    others = words[len(addresses) :]
-    if words[: len(addresses)] != addresses or len(others) > 1 or not words or not (others or fqdn):
-        raise UsageError("")
-    return _Named(others[0] if others else "", addresses, fqdn)
+def _split_operands(operands: Sequence[str], fqdn: str) -> tuple[list[str], str]:
+    """Split `[<ip> ...] <target>`, or `<ip> ...` with `-h <fqdn>`, into addresses and target (empty: none)."""
+    addresses = list(operands)
+    target = addresses.pop() if addresses and not is_plain_address(addresses[-1]) else None
+    for address in addresses:
+        if not is_plain_address(address):
+            raise SynopsisError(f"{address!r} is not an IP address")
+    if target is None and not (addresses and fqdn):
+        raise SynopsisError("missing argument <target>, or <ip> with -h <fqdn>")
+    return addresses, target or ""
 
 
-def add(arguments: list[str]) -> int:
+def add_records(*operands: str, fqdn: str = "") -> int:
     """`weave dns-add`."""
-    named = _parse(arguments)
-    if not named.container:
-        put_name(EXTERN, named.fqdn, named.addresses, check_alive=False)
+    addresses, target = _split_operands(operands, fqdn)
+    if not target:
+        register_name(_EXTERNAL_ID, fqdn, addresses, check_alive=False)
         return 0
     from weave_py.host.containers.etc_hosts import full_name
 
-    ident = identity(named.container)
-    addresses = named.addresses or _addresses_of(ident)
-    fqdn = named.fqdn or on_host(lambda: full_name(named.container))
+    container_id = identify_container(target)
+    addresses = addresses or _list_addresses(container_id)
+    fqdn = fqdn or run_as_root(lambda: full_name(target))
     if not addresses:
-        raise CliError(f"{named.container} has no address on the bridge: attach it, or give addresses")
+        raise CliError(f"{target} has no address on the bridge: attach it, or give addresses")
     if not fqdn:
-        raise CliError(f"{named.container} has no host name with a domain: give one with -h")
-    put_name(ident, fqdn, addresses, check_alive=True)
+        raise CliError(f"{target} has no host name with a domain: give one with -h")
+    register_name(container_id, fqdn, addresses, check_alive=True)
     return 0
 
 
-def remove(arguments: list[str]) -> int:
+def remove_records(*operands: str, fqdn: str = "") -> int:
     """`weave dns-remove`."""
-    named = _parse(arguments)
-    query = {"fqdn": named.fqdn} if named.fqdn else {}
-    if not named.container:
-        delete_names(EXTERN, named.addresses, **query)
+    addresses, target = _split_operands(operands, fqdn)
+    query = {"fqdn": fqdn} if fqdn else {}
+    if not target:
+        delete_names(_EXTERNAL_ID, addresses, **query)
         return 0
     try:
-        ident = identity(named.container)
+        container_id = identify_container(target)
     except CliError:
-        # The container has ended: its names are registered under the given id.
-        ident = named.container
-    if named.addresses:
-        delete_names(ident, named.addresses, **query)
+        # The container has exited. Its records are registered under the given ID.
+        container_id = target
+    if addresses:
+        delete_names(container_id, addresses, **query)
     else:
         with contextlib.suppress(NotServedError):
-            call("DELETE", api_path("name", ident, **query))
+            call("DELETE", build_path("name", container_id, **query))
     return 0
 
 
-def _addresses_of(ident: str) -> list[str]:
+def _list_addresses(container_id: str) -> list[str]:
     from weave_py.host.containers.discovery import scan
 
-    found = on_host(lambda: scan(BRIDGE))
-    return [cidr.partition("/")[0] for one in found if one.ident == ident for cidr in one.cidrs]
+    containers = run_as_root(lambda: scan(BRIDGE))
+    return [
+        cidr.partition("/")[0] for entry in containers if entry.ident == container_id for cidr in entry.cidrs
+    ]
 
 
-def args(arguments: list[str]) -> int:
+def show_docker_flags() -> int:
     """`weave dns-args`."""
-    if arguments:
-        raise UsageError("")
     with contextlib.suppress(NotServedError):
         domain, server = call("GET", "/domain").strip(), call("GET", "/dns-address").strip()
         print(f"--dns={server} --dns-search={domain}", end="")
     return 0
 
 
-def look_up(arguments: list[str]) -> int:
+def resolve_name(name: str, *, as_json: bool = False) -> int:
     """`weave dns-lookup`."""
-    words = list(arguments)
-    as_json = take_flag(words, "--json")
-    refuse_options(words)
-    if len(words) != 1:
-        raise UsageError("")
     try:
         domain, server = call("GET", "/domain").strip(), call("GET", "/dns-address-port").strip()
     except NotServedError as error:
-        raise CliError("the name service is off: the router was started with --no-dns") from error
-    name = _full_name(words[0], domain)
-    kinds = (_A,) if families.families().prefix is None else (_A, _AAAA)
-    found = [address for kind in kinds for address in _ask(server, name, kind)]
-    if not found:
-        terminal.hint(f"{name} has no address; 'weave status dns' lists the names")
-    return say("".join(f"{one}\n" for one in found), found, as_json)
+        raise CliError("DNS is off: the router was started with --no-dns") from error
+    fqdn = _qualify_name(name, domain)
+    record_types = (_A,) if fetch_families().prefix is None else (_A, _AAAA)
+    addresses = [address for record_type in record_types for address in _query_addresses(server, fqdn, record_type)]
+    if not addresses:
+        print_hint(f"{fqdn} has no address; 'weave status dns' lists the records")
+    return print_result("".join(f"{address}\n" for address in addresses), addresses, as_json)
 
 
-def _full_name(name: str, domain: str) -> str:
-    """The name within the domain, unless it is in the domain already or ends with a dot."""
-    plain = domain.rstrip(".")
-    return name.rstrip(".") if name.lower().endswith((".", f".{plain.lower()}")) else f"{name}.{plain}"
+def _qualify_name(name: str, domain: str) -> str:
+    """Append the domain, unless the name is in the domain already or ends with a dot."""
+    bare_domain = domain.rstrip(".")
+    return name.rstrip(".") if name.lower().endswith((".", f".{bare_domain.lower()}")) else f"{name}.{bare_domain}"
 
 
-def _ask(server: str, name: str, kind: int) -> list[str]:
-    """The addresses of a name, by the type of their records. Raises CliError if the server does not answer."""
+def _query_addresses(server: str, name: str, record_type: int) -> list[str]:
+    """Query the A or AAAA records of a name. Raises CliError if the server does not answer."""
     host, _, port = server.rpartition(":")
-    number = secrets.randbits(16)
+    query_id = secrets.randbits(16)
     try:
         labels = [label.encode("idna") for label in name.split(".")]
         question = b"".join(bytes((len(label),)) + label for label in labels) + b"\0"
     except (UnicodeError, ValueError):
-        raise CliError(f"{name!r} is no name: its parts have 1 to 63 characters") from None
-    query = _HEADER.pack(number, _RECURSION_DESIRED, 1, 0, 0, 1) + question + struct.pack(">HH", kind, _IN) + _EDNS
-    # A server that listens on all addresses is asked on loopback.
+        raise CliError(f"{name!r} is not a DNS name: each label has 1 to 63 characters") from None
+    question += struct.pack(">HH", record_type, _IN)
+    query = _HEADER.pack(query_id, _RECURSION_DESIRED, 1, 0, 0, 1) + question + _EDNS_RECORD
+    # A server that listens on all addresses is queried on loopback.
     target = ("127.0.0.1" if host == "0.0.0.0" else host.strip("[]"), int(port))
     family = socket.AF_INET6 if ":" in target[0] else socket.AF_INET
     with socket.socket(family, socket.SOCK_DGRAM) as sock:
-        sock.settimeout(_ANSWER_LIMIT_S / _ATTEMPTS)
-        for _ in range(_ATTEMPTS):
+        sock.settimeout(TIMING.dns_timeout / _QUERY_ATTEMPTS)
+        for _ in range(_QUERY_ATTEMPTS):
             try:
                 sock.connect(target)
                 sock.send(query)
-                answer = sock.recv(65535)
+                response = sock.recv(65535)
             except OSError:
                 continue
-            if answer[:2] == query[:2]:
-                return _answers(_ask_whole(target, query) if _is_cut(answer) else answer)
-    raise CliError(f"the name service at {server} does not answer", _EXIT_NO_ANSWER)
+            if response[:2] == query[:2]:
+                return _parse_addresses(_query_over_tcp(target, query) if _is_truncated(response) else response)
+    raise CliError(f"the DNS server at {server} does not answer", _EXIT_NO_ANSWER)
 
 
-def _is_cut(answer: bytes) -> bool:
-    return len(answer) >= _HEADER.size and bool(_HEADER.unpack_from(answer)[1] & _TRUNCATED)
+def _is_truncated(response: bytes) -> bool:
+    return len(response) >= _HEADER.size and bool(_HEADER.unpack_from(response)[1] & _TRUNCATED)
 
 
-def _ask_whole(target: tuple[str, int], query: bytes) -> bytes:
-    """Ask over TCP, since the answer did not fit a datagram. Raises CliError."""
+def _query_over_tcp(target: tuple[str, int], query: bytes) -> bytes:
+    """Repeat a query over TCP, because the response did not fit in a datagram. Raises CliError."""
     try:
-        with socket.create_connection(target, timeout=_ANSWER_LIMIT_S) as sock, sock.makefile("rb") as stream:
+        with socket.create_connection(target, timeout=TIMING.dns_timeout) as sock, sock.makefile("rb") as stream:
             sock.sendall(struct.pack(">H", len(query)) + query)
             return stream.read(int.from_bytes(stream.read(2), "big"))
     except OSError as error:
-        raise CliError(f"the name service does not answer over TCP: {error}", _EXIT_NO_ANSWER) from error
+        raise CliError(f"the DNS server does not answer over TCP: {error}", _EXIT_NO_ANSWER) from error
 
 
-def _answers(message: bytes) -> list[str]:
-    """The addresses in an answer. Raises CliError if it is malformed."""
+def _parse_addresses(message: bytes) -> list[str]:
+    """The addresses in a response. Raises CliError if it is malformed."""
     # Imported late: other commands start faster without it.
     import dnslib
 
     try:
         records = dnslib.DNSRecord.parse(message).rr
     except dnslib.DNSError:
-        raise CliError("the name service answered with bytes that are no answer", _EXIT_NO_ANSWER) from None
-    return [str(ip_address(bytes(one.rdata.data))) for one in records if one.rtype in (_A, _AAAA) and one.rdata]
+        raise CliError("the DNS server sent a malformed response", _EXIT_NO_ANSWER) from None
+    return [str(ip_address(bytes(rr.rdata.data))) for rr in records if rr.rtype in (_A, _AAAA) and rr.rdata]

@@ -1,16 +1,14 @@
-"""The driver `weave` for podman's networks: netavark calls this program, and this program calls the CNI plugin.
+"""The podman network driver `weave`: netavark calls this program, which calls the CNI plugin.
 
-    PLUGINS/weave create|setup NAMESPACE|teardown NAMESPACE|info
+    PLUGIN_DIR/weave create|setup NAMESPACE|teardown NAMESPACE|info
 
-PLUGINS is netavark's directory of plugins, where `weave setup-podman` writes the file.
-Source: netavark's description of its plugin API.
+`weave setup-podman` writes that file into netavark's plugin directory. Source: netavark's plugin API documentation.
 """
 
-import contextlib
+import errno
 import json
 import os
 import shlex
-import socket
 import subprocess
 import sys
 import time
@@ -22,58 +20,51 @@ from typing import Any
 from linux import netns
 from linux.errors import HostError
 from linux.files import write_atomically
-from linux.netlink.iproute import IPRoute
 from linux.netlink.rtnetlink import Route, Rtnetlink
 from weave_py import __version__
-from weave_py.cli.addresses import put_name
-from weave_py.cli.client import AbsentError, CliError, NotServedError, UsageError, call
+from weave_py.cli.addresses import register_name
+from weave_py.cli.client import CliError, NoRouterError, NotServedError, call
 from weave_py.cli.cni import warn_without_forwarding
-from weave_py.cli.families import families
+from weave_py.cli.families import fetch_families
 from weave_py.cli.podman_options import MAX_METRIC, Document, NetavarkError, Options, create_network, parse_attachment
+from weave_py.cli.timing import TIMING
 from weave_py.cni.dual_stack import EVERYWHERE
 from weave_py.cni.install import CNI_SHIM
 
-_API = "1.0.0"
-_LIMIT_S = 120
+_PLUGIN_API_VERSION = "1.0.0"
 _CNI_VERSION = "1.0.0"
-# The first container creates the ring, and the name server gets its address a moment later.
-_DNS_LIMIT_S, _DNS_POLL_S = 5.0, 0.1
-# podman adds this many characters of a container's id to its aliases.
-_SHORT_ID_SIZE = 12
+# podman adds a prefix of this length of a container's ID to its aliases.
+_SHORT_ID_DIGITS = 12
 # The metric of a route that is added without one, by IP version.
 _KERNEL_METRICS = {4: 0, 6: 1024}
-
 # A directory in which netavark searches for plugins.
-PLUGINS = Path("/usr/local/lib/netavark")
+_PLUGIN_DIR = Path("/usr/local/lib/netavark")
 
 
-def create(network: Document) -> dict[str, Any]:
+def handle_create(network: Document) -> dict[str, Any]:
     """The description of a new network, for podman to store. Raises NetavarkError, CliError."""
     stored = create_network(network)
-    if network.get("ipv6_enabled") and 6 not in families().order:
+    if network.get("ipv6_enabled") and 6 not in fetch_families().order:
         raise NetavarkError("--ipv6: no router with IPv6 runs on this host; launch it with --ipalloc-range6")
     return stored
 
 
-def setup(namespace: str, request: Document) -> dict[str, Any]:
-    """Attach a container. Returns its interface, addresses and name server for podman.
-
-    Raises NetavarkError, OSError.
-    """
+def handle_setup(namespace: str, request: Document) -> dict[str, Any]:
+    """Attach a container, and return its interface, addresses and DNS server. Raises NetavarkError, OSError."""
     options, warnings = parse_attachment(request)
     for warning in warnings:
-        _warn(warning)
+        _print_warning(warning)
     result = json.loads(_call_cni("ADD", namespace, request, options))
-    addresses = [each["address"] for each in result["ips"]]
+    addresses = [entry["address"] for entry in result["ips"]]
     name = request["network_options"]["interface_name"]
-    mac = next(each["mac"] for each in result["interfaces"] if each.get("sandbox") and each["name"] == name)
+    mac = next(entry["mac"] for entry in result["interfaces"] if entry.get("sandbox") and entry["name"] == name)
     domains = _register_names(request, addresses)
-    servers = _find_name_server() if domains and options.dns else []
+    servers = _await_dns_server() if domains and options.dns else []
     try:
-        netns.inside(namespace, lambda: _change_routes(name, options, result["ips"], servers))
+        netns.inside(namespace, lambda: _adjust_routes(name, options, result["ips"], servers))
     except (HostError, NetavarkError, OSError) as error:
-        # netavark does not call `teardown` after a failed `setup`.
-        teardown(namespace, request)
+        # netavark does not call `handle_teardown` after a failed `handle_setup`.
+        handle_teardown(namespace, request)
         raise NetavarkError(str(error)) from error
     return {
         "dns_server_ips": servers,
@@ -82,73 +73,70 @@ def setup(namespace: str, request: Document) -> dict[str, Any]:
     }
 
 
-def teardown(namespace: str, request: Document) -> None:
-    """Detach a container. Its names end with its address. Raises NetavarkError, OSError."""
+def handle_teardown(namespace: str, request: Document) -> None:
+    """Detach a container. Releasing its address also removes its DNS records. Raises NetavarkError, OSError."""
     _call_cni("DEL", namespace, request, Options())
 
 
-def _warn(text: str) -> None:
+def _print_warning(text: str) -> None:
     print(f"weave: {text}", file=sys.stderr)
 
 
 def _register_names(request: Document, addresses: Sequence[str]) -> list[str]:
-    """Register the container's name and aliases. Returns the search domains: none if the router serves no names."""
+    """Register the container's name and aliases in DNS. Returns the search domains: none if DNS is off."""
     container = request["container_id"]
     aliases = dict.fromkeys([request["container_name"], *(request["network_options"].get("aliases") or ())])
-    aliases.pop(container[:_SHORT_ID_SIZE], None)
+    aliases.pop(container[:_SHORT_ID_DIGITS], None)
     try:
         domain = call("GET", "/domain").strip().rstrip(".")
     except NotServedError:
         return []
     except CliError as error:
-        _warn(f"the container gets no names: {error}")
+        _print_warning(f"the container gets no names: {error}")
         return []
     for alias in aliases:
         try:
-            put_name(container, f"{alias}.{domain}", addresses, check_alive=False)
+            register_name(container, f"{alias}.{domain}", addresses, check_alive=False)
         except CliError as error:
-            _warn(f"the name {alias!a} is not registered: {error}")
+            _print_warning(f"the name {alias!a} is not registered: {error}")
     return [domain]
 
 
-def _find_name_server() -> list[str]:
-    """The address of the router's name server; none if it has no address in time."""
-    deadline = time.monotonic() + _DNS_LIMIT_S
+def _await_dns_server() -> list[str]:
+    """The address of the router's DNS server, which gets one shortly after the first container; none on a timeout."""
+    deadline = time.monotonic() + TIMING.dns_timeout
     while True:
         try:
             return [call("GET", "/dns-address").strip()]
         except CliError as error:
-            if isinstance(error, AbsentError) or time.monotonic() > deadline:
-                _warn(f"the container cannot resolve the mesh's names: {error}")
+            if isinstance(error, NoRouterError) or time.monotonic() > deadline:
+                _print_warning(f"the container cannot resolve the mesh's names: {error}")
                 return []
-        time.sleep(_DNS_POLL_S)
+        time.sleep(TIMING.start_poll_interval)
 
 
-def _change_routes(interface: str, options: Options, assigned: Sequence[Document], servers: Sequence[str]) -> None:
+def _adjust_routes(interface: str, options: Options, assigned: Sequence[Document], servers: Sequence[str]) -> None:
     """Adapt the CNI plugin's routes to the options, in the container's namespace. Raises NetavarkError, OSError.
 
     The CNI plugin chooses the gateway only for its own default route, so that route is replaced afterwards.
     """
-    with Rtnetlink() as kernel, IPRoute() as ip:
+    with Rtnetlink() as kernel:
         link = kernel.link(interface)
         if link is None:
             raise NetavarkError(f"{interface} was removed meanwhile")
-        for gateway in (ip_address(each["gateway"]) for each in assigned if each.get("gateway")):
-            family = socket.AF_INET if gateway.version == 4 else socket.AF_INET6
-            # It is missing if another network has the default route.
-            with contextlib.suppress(ProcessLookupError):
-                ip.route("del", family=family, dst_len=0, gateway=str(gateway), oif=link.index)
+        for gateway in (ip_address(entry["gateway"]) for entry in assigned if entry.get("gateway")):
+            # The route is missing if another network has the default route, which is no error.
+            kernel.delete_route(link.index, Route(EVERYWHERE[gateway.version], gateway))
             if options.default_route:
                 _add_default_route(kernel, link.index, gateway, options.metric)
             for server in map(ip_address, () if options.default_route else servers):
-                on_link = any(server in ip_interface(each["address"]).network for each in assigned)
+                on_link = any(server in ip_interface(entry["address"]).network for entry in assigned)
                 if server.version == gateway.version and not on_link and server != gateway:
                     kernel.add_route(link.index, Route(ip_network(server), gateway), append=True)
         for destination, router, metric in options.routes:
-            family = socket.AF_INET if router.version == 4 else socket.AF_INET6
             try:
-                way = {"dst": str(destination), "gateway": str(router), "oif": link.index, "priority": metric}
-                ip.route("add", family=family, **way)
+                if not kernel.add_route(link.index, Route(destination, router, priority=metric), static=True):
+                    raise OSError(errno.EEXIST, os.strerror(errno.EEXIST))
             except OSError as error:
                 raise NetavarkError(f"--route {destination},{router}: {error.strerror}") from error
 
@@ -156,7 +144,7 @@ def _change_routes(interface: str, options: Options, assigned: Sequence[Document
 def _add_default_route(kernel: Rtnetlink, index: int, gateway: IPv4Address | IPv6Address, metric: int) -> None:
     """Use the first free metric, so that this route takes over when an earlier network is disconnected.
 
-    With equal metrics IPv6 would spread the traffic over both networks.
+    With equal metrics, IPv6 would balance the traffic over both networks (ECMP).
     """
     for priority in range(metric or _KERNEL_METRICS[gateway.version], MAX_METRIC + 1):
         if kernel.add_route(index, Route(EVERYWHERE[gateway.version], gateway, priority=priority)):
@@ -164,7 +152,7 @@ def _add_default_route(kernel: Rtnetlink, index: int, gateway: IPv4Address | IPv
 
 
 def _call_cni(command: str, namespace: str, request: Document, options: Options) -> str:
-    """Call the CNI plugin; returns its output. Raises NetavarkError, OSError."""
+    """Call the CNI plugin and return its output. Raises NetavarkError, OSError."""
     name = request["network"]["name"]
     configuration: dict[str, Any] = {"cniVersion": _CNI_VERSION, "name": name, "type": "weave-net"}
     if options.subnet:
@@ -181,7 +169,7 @@ def _call_cni(command: str, namespace: str, request: Document, options: Options)
         "CNI_PATH": str(CNI_SHIM.parent),
         "CNI_ARGS": f"IP={','.join(options.addresses)}" if options.addresses else "",
     }
-    done = subprocess.run(
+    result = subprocess.run(
         ["weave-net"],
         executable=CNI_SHIM,
         env={**os.environ, **variables},
@@ -189,16 +177,16 @@ def _call_cni(command: str, namespace: str, request: Document, options: Options)
         capture_output=True,
         encoding="utf-8",
         errors="backslashreplace",
-        timeout=_LIMIT_S,
+        timeout=TIMING.cni_timeout,
         check=False,
     )
-    if done.returncode:
+    if result.returncode:
         try:
-            document = json.loads(done.stdout)
+            document = json.loads(result.stdout)
         except ValueError:
-            raise NetavarkError(done.stderr.strip() or f"the CNI plugin ended with {done.returncode}") from None
+            raise NetavarkError(result.stderr.strip() or f"the CNI plugin ended with {result.returncode}") from None
         raise NetavarkError(" ".join(filter(None, (document.get("msg"), document.get("details")))))
-    return done.stdout
+    return result.stdout
 
 
 def install(directory: Path) -> Path:
@@ -210,31 +198,29 @@ def install(directory: Path) -> Path:
     return program
 
 
-def setup_podman(arguments: list[str]) -> int:
+def setup_podman() -> int:
     """`weave setup-podman`. Raises CliError."""
-    if arguments:
-        raise UsageError("")
     try:
-        program = install(PLUGINS)
+        program = install(_PLUGIN_DIR)
     except OSError as error:
-        raise CliError(f"unable to write {PLUGINS}/weave: {error.strerror}") from error
+        raise CliError(f"unable to write {_PLUGIN_DIR}/weave: {error.strerror}") from error
     print(f"wrote {program}; make a network: podman network create -d weave weave", file=sys.stderr)
     warn_without_forwarding()
     return 0
 
 
-def main(words: list[str]) -> int:
-    """Answer one call of netavark on standard output, errors included. Returns the exit code."""
+def main(arguments: list[str]) -> int:
+    """Handle one call from netavark. The result or error goes to standard output. Returns the exit code."""
     try:
-        match words:
+        match arguments:
             case ["info"]:
-                print(json.dumps({"version": __version__, "api_version": _API}))
+                print(json.dumps({"version": __version__, "api_version": _PLUGIN_API_VERSION}))
             case ["create"]:
-                print(json.dumps(create(json.load(sys.stdin.buffer))))
+                print(json.dumps(handle_create(json.load(sys.stdin.buffer))))
             case ["setup", namespace]:
-                print(json.dumps(setup(namespace, json.load(sys.stdin.buffer))))
+                print(json.dumps(handle_setup(namespace, json.load(sys.stdin.buffer))))
             case ["teardown", namespace]:
-                teardown(namespace, json.load(sys.stdin.buffer))
+                handle_teardown(namespace, json.load(sys.stdin.buffer))
             case _:
                 raise NetavarkError("podman calls this program: create, setup NAMESPACE, teardown NAMESPACE or info")
     except (NetavarkError, CliError, OSError, ValueError, KeyError, subprocess.TimeoutExpired) as error:

@@ -1,82 +1,66 @@
 """`weave connect, forget, rmpeer, prime, rejoin`: manages peers and the address ring that they share."""
 
+import json
 import sys
 
-from weave_py.cli import terminal
-from weave_py.cli.arguments import refuse_options, say, take_flag
-from weave_py.cli.client import CliError, NotServedError, UsageError, api_path, call
-
-_NO_RANGE = "addresses are not allocated: the router was started without --ipalloc-range"
+from weave_py.cli.client import CliError, NotServedError, build_path, call
+from weave_py.cli.terminal import print_hint
+from weave_py.cli.timing import TIMING
 
 
-def connect(arguments: list[str]) -> int:
+def connect_peers(*peers: str, replace: bool = False) -> int:
     """`weave connect`."""
-    peers = list(arguments)
-    replace = take_flag(peers, "--replace")
-    if not peers:
-        raise UsageError("")
     form = [("peer", peer) for peer in peers]
     call("POST", "/connect", [("replace", "true"), *form] if replace else form)
     return 0
 
 
-def forget(arguments: list[str]) -> int:
+def forget_peers(*peers: str) -> int:
     """`weave forget`."""
-    if not arguments:
-        raise UsageError("")
     if sys.stderr.isatty():
-        known = call("GET", "/status/targets").split()
-        for peer in arguments:
-            if peer not in known:
-                terminal.hint(f"{peer} is not among the given peers: {' '.join(known) or 'there are none'}")
-    call("POST", "/forget", [("peer", peer) for peer in arguments])
+        targets = call("GET", "/status/targets").split()
+        for peer in peers:
+            if peer not in targets:
+                print_hint(f"{peer} is not among the given peers: {' '.join(targets) or 'there are none'}")
+    call("POST", "/forget", [("peer", peer) for peer in peers])
     return 0
 
 
-def prime(arguments: list[str]) -> int:
+def await_ring() -> int:
     """`weave prime`."""
-    if arguments:
-        raise UsageError("")
-    try:
-        call("GET", "/ring", timeout=None)
-    except NotServedError as error:
-        raise CliError(_NO_RANGE) from error
-    return 0
+    return _request_ring("GET", timeout=None)
 
 
-def rejoin(arguments: list[str]) -> int:
+def rejoin_ring() -> int:
     """`weave rejoin`."""
-    if arguments:
-        raise UsageError("")
+    return _request_ring("DELETE", TIMING.request_timeout)
+
+
+def _request_ring(method: str, timeout: float | None) -> int:
     try:
-        call("DELETE", "/ring")
+        call(method, "/ring", timeout=timeout)
     except NotServedError as error:
-        raise CliError(_NO_RANGE) from error
+        raise CliError("addresses are not allocated: the router was started without --ipalloc-range") from error
     return 0
 
 
-def rmpeer(arguments: list[str]) -> int:
-    """`weave rmpeer`: continues with the other peers if one fails."""
-    words = list(arguments)
-    as_json, strict, force = (take_flag(words, flag) for flag in ("--json", "--strict", "--force"))
+def remove_peers(*peers: str, force: bool = False, strict: bool = False, as_json: bool = False) -> int:
+    """`weave rmpeer`. If one peer fails, it continues with the others."""
     query = {"force": "true"} if force else {}
-    refuse_options(words)
-    if not words:
-        raise UsageError("")
-    code, taken = 0, {}
-    for peer in words:
+    exit_code, address_counts = 0, {}
+    for peer in peers:
         try:
-            answer = call("DELETE", api_path("peer", peer, **query))
+            response = call("DELETE", build_path("peer", peer, **query))
         except CliError as error:
             print(error, file=sys.stderr)
-            code = 1
+            exit_code = 1
             continue
-        count = answer.partition(" ")[0]
-        taken[peer] = int(count) if count.isdecimal() else 0
+        count = response.partition(" ")[0]
+        address_counts[peer] = int(count) if count.isdecimal() else 0
         if not as_json:
-            sys.stdout.write(answer)
-        if strict and not taken[peer]:
-            code = 1
+            sys.stdout.write(response)
+        if strict and not address_counts[peer]:
+            exit_code = 1
     if as_json:
-        say("", taken, as_json)
-    return code
+        print(json.dumps(address_counts, indent=2))
+    return exit_code

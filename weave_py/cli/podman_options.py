@@ -1,8 +1,8 @@
-"""Validates the options of podman's networks and containers: each is implemented, or refused with its name.
+"""Validates the options of podman networks and containers: each option is either implemented or refused by name.
 
-podman stores what `create_network` returns, and passes it to every later call. Networks of earlier releases accepted
-all options and ignored most. They lack our marker and keep that behaviour, with a warning, so that their containers
-still start. Source: podman-network-create(1), podman-run(1), netavark's plugin API; docs/podman.md has the list.
+podman stores what `create_network` returns, and passes it to every later call. Earlier releases accepted all options
+and ignored most. Their networks lack the marker `options_checked` and keep that behaviour, with a warning, so that
+their containers still start. Sources: podman-network-create(1), podman-run(1), netavark's plugin API, docs/podman.md.
 """
 
 from collections.abc import Iterator, Mapping
@@ -14,14 +14,14 @@ Document = Mapping[str, Any]
 # podman allocates no addresses for an IPAM driver that it does not know.
 _IPAM_OPTIONS = {"driver": "weave", "options_checked": "true"}
 _MTU_OPTIONS = ("mtu", "com.docker.network.driver.mtu")
-_IMPLEMENTED = (*_MTU_OPTIONS, "metric", "no_default_route", "dns", "ignore_published_ports")
+_SUPPORTED_OPTIONS = (*_MTU_OPTIONS, "metric", "no_default_route", "dns", "ignore_published_ports")
 _MIN_MTU, _MAX_MTU, MAX_METRIC = 68, 65535, (1 << 32) - 1
 # Replies from published ports must leave by the network that publishes them, whose default route has the metric 100.
 _METRIC_BESIDE_BRIDGE = 1024
-_FLAG_VALUES = {"1": True, "t": True, "true": True, "0": False, "f": False, "false": False}
+_BOOLEANS = {"1": True, "t": True, "true": True, "0": False, "f": False, "false": False}
 _ONE_BRIDGE = "all networks share the router's bridge"
 _OTHER_DRIVERS = "it belongs to the drivers macvlan and ipvlan"
-_REFUSED = {
+_REFUSAL_REASONS = {
     "isolate": f"{_ONE_BRIDGE}; use --internal with a --subnet of its own",
     "vlan": f"{_ONE_BRIDGE}, which has no VLANs",
     "vrf": _ONE_BRIDGE,
@@ -45,7 +45,7 @@ class StaticRoute(NamedTuple):
 
 
 class Options(NamedTuple):
-    """The options of one attachment. `mtu`, `metric`: 0 for the default. `dns`: the container uses our name server."""
+    """The options of one attachment. `mtu` and `metric` are 0 for the default; `dns` selects our DNS server."""
 
     subnet: str = ""
     mtu: int = 0
@@ -61,9 +61,9 @@ def create_network(network: Document) -> dict[str, Any]:
     """The description of a new network, for podman to store. Raises NetavarkError."""
     for refusal in _list_network_refusals(network):
         raise NetavarkError(refusal)
-    # `dns_enabled` would start podman's own name server, so its value moves to the options.
+    # `dns_enabled` would start podman's own DNS server, so its value moves to the options.
     options = {"dns": "true" if network.get("dns_enabled") else "false", **(network.get("options") or {})}
-    subnets = [{"subnet": each["subnet"]} for each in network.get("subnets") or ()]
+    subnets = [{"subnet": entry["subnet"]} for entry in network.get("subnets") or ()]
     stored = {**network, "subnets": subnets, "options": options, "dns_enabled": False, "ipam_options": _IPAM_OPTIONS}
     _parse_network(stored)
     return stored
@@ -72,8 +72,8 @@ def create_network(network: Document) -> dict[str, Any]:
 def parse_attachment(request: Document) -> tuple[Options, list[str]]:
     """The options for attaching a container, and warnings for the user. Raises NetavarkError."""
     network, container = request["network"], request["network_options"]
-    # netavark passes them to every network, and a plugin does not learn whether the container has another one.
-    if request.get("port_mappings") and not _parse_flag(network.get("options") or {}, "ignore_published_ports"):
+    # netavark passes published ports to every network, and a plugin cannot see the container's other networks.
+    if request.get("port_mappings") and not _parse_boolean(network.get("options") or {}, "ignore_published_ports"):
         raise NetavarkError(
             "--publish: weave cannot publish ports; create the network with -o ignore_published_ports=true, "
             "and publish them on another --network"
@@ -88,7 +88,7 @@ def parse_attachment(request: Document) -> tuple[Options, list[str]]:
     ignored += [f"--opt {name}" for name in network.get("options") or ()]
     if ignored:
         refusals.append(f"{', '.join(ignored)}: network {network['name']} is of an earlier release; create it again")
-    return Options(_get_subnet(network), addresses=addresses[:1], mac=mac), [f"ignoring {each}" for each in refusals]
+    return Options(_get_subnet(network), addresses=addresses[:1], mac=mac), [f"ignoring {entry}" for entry in refusals]
 
 
 def _list_network_refusals(network: Document) -> Iterator[str]:
@@ -107,13 +107,14 @@ def _list_network_refusals(network: Document) -> Iterator[str]:
     if name := network.get("network_interface"):
         yield f"--interface-name {name}: {_ONE_BRIDGE}; leave it out"
     for name in network.get("options") or ():
-        if name not in _IMPLEMENTED:
-            yield f"--opt {name}: {_REFUSED.get(name, 'unknown option; weave has ' + ', '.join(_IMPLEMENTED))}"
+        if name not in _SUPPORTED_OPTIONS:
+            reason = _REFUSAL_REASONS.get(name, f"unknown option; weave has {', '.join(_SUPPORTED_OPTIONS)}")
+            yield f"--opt {name}: {reason}"
     yield from _list_dns_refusals(network)
 
 
 def _list_dns_refusals(network: Document) -> Iterator[str]:
-    """`podman network update` adds servers without a call of the plugin."""
+    """Checked for each container too, because `podman network update` adds servers without calling the plugin."""
     for server in network.get("network_dns_servers") or ():
         yield f"--dns {server}: the router forwards the queries of all networks alike; give it --dns-upstream instead"
 
@@ -134,11 +135,11 @@ def _parse_network(network: Document) -> Options:
     mtus = {_parse_number(options, name, _MIN_MTU, _MAX_MTU) for name in _MTU_OPTIONS if name in options}
     if len(mtus) > 1:
         raise NetavarkError(f"--opt {' and '.join(_MTU_OPTIONS)} differ: give one of them")
-    default_route = not (_parse_flag(options, "no_default_route") or network.get("internal"))
+    default_route = not (_parse_boolean(options, "no_default_route") or network.get("internal"))
     metric = _parse_number(options, "metric", 0, MAX_METRIC)
     if metric and not default_route:
         raise NetavarkError("--opt metric: this network has no default route; leave it out")
-    if _parse_flag(options, "ignore_published_ports") and default_route and "metric" not in options:
+    if _parse_boolean(options, "ignore_published_ports") and default_route and "metric" not in options:
         metric = _METRIC_BESIDE_BRIDGE
     return Options(
         subnet=_get_subnet(network),
@@ -146,26 +147,26 @@ def _parse_network(network: Document) -> Options:
         default_route=default_route,
         metric=metric,
         routes=tuple(map(_parse_route, network.get("routes") or ())),
-        dns=_parse_flag(options, "dns"),
+        dns=_parse_boolean(options, "dns"),
     )
 
 
 def _get_subnet(network: Document) -> str:
-    return next((str(each["subnet"]) for each in network.get("subnets") or ()), "")
+    return next((str(entry["subnet"]) for entry in network.get("subnets") or ()), "")
 
 
-def _parse_number(options: Document, name: str, least: int, most: int) -> int:
+def _parse_number(options: Document, name: str, minimum: int, maximum: int) -> int:
     text = options.get(name, "0")
-    if not (text.isdecimal() and len(text) <= len(str(most)) and (least <= int(text) <= most or not int(text))):
-        raise NetavarkError(f"--opt {name}={text}: give a number from {least} to {most}")
+    if not (text.isdecimal() and len(text) <= len(str(maximum)) and (minimum <= int(text) <= maximum or not int(text))):
+        raise NetavarkError(f"--opt {name}={text}: give a number from {minimum} to {maximum}")
     return int(text)
 
 
-def _parse_flag(options: Document, name: str) -> bool:
+def _parse_boolean(options: Document, name: str) -> bool:
     text = options.get(name, "false")
-    if text.lower() not in _FLAG_VALUES:
+    if text.lower() not in _BOOLEANS:
         raise NetavarkError(f"--opt {name}={text}: give true or false")
-    return _FLAG_VALUES[text.lower()]
+    return _BOOLEANS[text.lower()]
 
 
 def _parse_route(route: Document) -> StaticRoute:

@@ -1,98 +1,83 @@
-"""`weave status, report, version`: shows the router's state."""
+"""`weave status, report, version`: shows the router's state. Imports are late, to keep `weave status` fast."""
 
 import sys
-from typing import Any
 
 from weave_py import __version__
-from weave_py.cli import terminal
-from weave_py.cli.client import CliError, UsageError, api_path, call
+from weave_py.arguments.parser import UsageError
+from weave_py.cli.client import JSON_TYPE, CliError, build_path, call, fetch_report
 from weave_py.cli.commands import COMMANDS
-
-_JSON = "application/json"
-
-
-def _read(document: str) -> Any:
-    import json
-
-    return json.loads(document)
+from weave_py.cli.timing import TIMING
 
 
-def version(arguments: list[str]) -> int:
+def show_version() -> int:
     """`weave version`."""
-    if arguments:
-        raise UsageError("")
     try:
-        print("weave", call("GET", api_path("report", format="{{.Version}}"), timeout=2.0))
+        print("weave", call("GET", build_path("report", format="{{.Version}}"), timeout=TIMING.probe_timeout))
     except CliError:
         print("weave", __version__)
     return 0
 
 
-def status(arguments: list[str]) -> int:
+def show_status(subcommand: str = "", *nodes: str, as_json: bool = False, watch: bool = False) -> int:
     """`weave status`."""
-    as_json, watch = "--json" in arguments, "--watch" in arguments
-    words = [word for word in arguments if word not in ("--json", "--watch")]
-    part = words[0] if words else ""
-    if part == "mesh" and len(words) == 3:
-        sys.stdout.write(call("GET", api_path("status", *words), accept=_JSON if as_json else "*/*"))
+    if subcommand == "mesh" and len(nodes) == 2:
+        sys.stdout.write(call("GET", build_path("status", "mesh", *nodes), accept=JSON_TYPE if as_json else "*/*"))
         return 0
-    if len(words) > 1 or (part and part not in COMMANDS["status"].parts):
-        raise UsageError(f"Invalid 'weave status' sub-command: {' '.join(words)}")
-    path = f"/status/{part}" if part else "/status"
+    if nodes or (subcommand and subcommand not in COMMANDS["status"].subcommands):
+        raise UsageError(f"Invalid 'weave status' sub-command: {' '.join((subcommand, *nodes))}")
+    path = f"/status/{subcommand}" if subcommand else "/status"
     if watch:
-        return _watch(path)
-    if as_json or part == "agree":
-        document = call("GET", path, accept=_JSON)
-        if part == "agree":
-            return _agree(document, as_json)
-        print(document)
+        from weave_py.cli.watch import watch_status
+
+        return watch_status(path)
+    if subcommand == "agree":
+        return _show_agreement(call("GET", path, accept=JSON_TYPE), as_json)
+    if as_json:
+        print(call("GET", path, accept=JSON_TYPE))
         return 0
     text = call("GET", path)
-    if part and sys.stdout.isatty() and terminal.show_status(part, _read(call("GET", "/report", accept=_JSON)), text):
-        return 0
-    sys.stdout.write(text if part else f"\n{text}\n")
+    if subcommand and sys.stdout.isatty():
+        from weave_py.cli.terminal import print_status_table
+
+        if print_status_table(subcommand, fetch_report(), text):
+            return 0
+    sys.stdout.write(text if subcommand else f"\n{text}\n")
     return 0
 
 
-def _agree(document: str, as_json: bool) -> int:
-    """Show whether all peers have the same state; exits with 1 if there are lasting differences."""
+def _show_agreement(response: str, as_json: bool) -> int:
+    """Show whether all peers have the same state. Returns 1 if there are lasting differences."""
+    import json
+
     from weave_py.status import agreement
+    from weave_py.status.report_types import AgreementReport
 
-    found = _read(document)
-    sys.stdout.write(f"{document}\n" if as_json else agreement.text(found))
-    return 0 if found["Agreed"] else 1
-
-
-def _watch(path: str) -> int:
-    """Show the status every second until interrupted."""
-    from weave_py.cli import watch
-
-    return watch.run(path, lambda: call("GET", path), sys.stdout)
+    report: AgreementReport = json.loads(response)
+    sys.stdout.write(f"{response}\n" if as_json else agreement.text(report))
+    return 0 if report["Agreed"] else 1
 
 
-def report(arguments: list[str]) -> int:
+def show_report(*, template: str | None = None) -> int:
     """`weave report`."""
-    if not arguments:
-        print(call("GET", "/report", accept=_JSON))
+    if template is None:
+        print(call("GET", "/report", accept=JSON_TYPE))
         return 0
-    if len(arguments) != 2 or arguments[0] not in ("-f", "--format"):
-        raise UsageError("")
     try:
-        sys.stdout.write(call("GET", api_path("report", format=arguments[1])))
+        sys.stdout.write(call("GET", build_path("report", format=template)))
     except CliError as error:
         if "template execution" in str(error) and sys.stderr.isatty():
             print(error, file=sys.stderr)
-            raise CliError(_why_not_filled(arguments[1])) from error
+            raise CliError(_explain_template_error(template)) from error
         raise
     return 0
 
 
-def _why_not_filled(template: str) -> str:
-    """Which field or function of a template failed; the router's answer does not say."""
+def _explain_template_error(template: str) -> str:
+    """Render the template locally to find the field or function that failed, which the router does not report."""
     from weave_py.status.template_fill import ExecutionError, render
 
     try:
-        render(template, _read(call("GET", "/report", accept=_JSON)))
+        render(template, fetch_report())
     except ExecutionError as error:
-        return f"{error}; 'weave report' shows what there is"
+        return f"{error}; 'weave report' shows all fields"
     return ""

@@ -1,24 +1,19 @@
-"""`weave setup-swarm`: installs the plugin with which Swarm's services use the mesh. Run it on each host."""
+"""`weave setup-swarm`: installs the managed plugin through which Swarm services use the mesh, on this host."""
 
 import sys
 
-from weave_py.cli.arguments import take_flag
-from weave_py.cli.client import CliError, UsageError
+from weave_py.cli.client import CliError
+from weave_py.docker import swarm
+from weave_py.docker.errors import PluginError
 
 
-def setup_swarm(arguments: list[str]) -> int:
-    """Install the managed plugin, or remove it. Raises CliError."""
-    from weave_py.docker.errors import PluginError
-    from weave_py.docker.swarm import NAME, install, remove
-
-    words = list(arguments)
-    gone = take_flag(words, "--remove")
-    if words:
-        raise UsageError("")
+def setup_swarm(*, remove: bool = False) -> int:
+    """Install or remove the managed plugin. Raises CliError."""
     try:
-        (remove if gone else install)()
+        (swarm.remove if remove else swarm.install)()
     except PluginError as error:
         raise CliError(str(error)) from error
-    if not gone:
-        print(f"networks for Swarm: docker network create -d {NAME}:latest --subnet 10.50.0.0/16 NAME", file=sys.stderr)
+    if not remove:
+        example = f"docker network create -d {swarm.NAME}:latest --subnet 10.50.0.0/16 NAME"
+        print(f"networks for Swarm: {example}", file=sys.stderr)
     return 0

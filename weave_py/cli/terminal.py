@@ -1,24 +1,41 @@
-"""Output for people at a terminal: tables with headings, colours, hints where the output is empty.
+"""Output for people at a terminal: tables with headings, colours, and hints.
 
-Without a terminal the output is that of Weave Net 2.8, byte for byte, since scripts parse it.
+Without a terminal the output is that of Weave Net 2.8, byte for byte, because scripts parse it.
 """
 
 import os
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING
 
-_COLOURS = {"established": "green", "pending": "yellow", "connecting": "yellow", "retrying": "red", "failed": "red"}
+if TYPE_CHECKING:
+    from weave_py.status.report_types import Report
+
+STATE_COLOURS = {
+    "established": "green",
+    "pending": "yellow",
+    "connecting": "yellow",
+    "retrying": "red",
+    "failed": "red",
+}
 Row = Sequence[str]
 
 
-def hint(text: str) -> None:
+def print_result(text: str, document: object, as_json: bool) -> int:
+    """Print a command's result as text, or as JSON for programs. Returns exit code 0."""
+    import json
+
+    sys.stdout.write(f"{json.dumps(document, indent=2)}\n" if as_json else text)
+    return 0
+
+
+def print_hint(text: str) -> None:
     """Print one line to stderr, on a terminal only."""
     if sys.stderr.isatty():
         print(text, file=sys.stderr)
 
 
-def table(headings: Row, rows: Iterable[Row]) -> None:
+def print_table(headings: Row, rows: Iterable[Row]) -> None:
     """Print columns with headings; states are coloured."""
     from rich.console import Console
     from rich.table import Table
@@ -26,47 +43,50 @@ def table(headings: Row, rows: Iterable[Row]) -> None:
 
     from weave_py.log import printable
 
-    made = Table(box=None, pad_edge=False, header_style="" if os.environ.get("NO_COLOR") else "bold")
+    table = Table(box=None, pad_edge=False, header_style="" if os.environ.get("NO_COLOR") else "bold")
     for heading in headings:
-        made.add_column(heading, overflow="fold")
+        table.add_column(heading, overflow="fold")
     for row in rows:
-        made.add_row(*(Text(printable(cell), _COLOURS.get(cell, "")) for cell in row))
-    Console(file=sys.stdout, highlight=False).print(made)
+        table.add_row(*(Text(printable(cell), STATE_COLOURS.get(cell, "")) for cell in row))
+    Console(file=sys.stdout, highlight=False).print(table)
 
 
-def show_status(part: str, report: Mapping[str, Any], text: str) -> bool:
-    """Print a part of the status as a table. False if it has none; if its `text` is empty, too, a hint says why."""
-    headings, rows_of = _TABLES.get(part, ((), _no_rows))
-    rows = list(rows_of(report))
-    if rows:
-        table(headings, rows)
-    elif part in _EMPTY and not text:
-        hint(_EMPTY[part](report))
-    return bool(rows)
+def print_status_table(subcommand: str, report: "Report", text: str) -> bool:
+    """Print a part of the status as a table. Returns False if it has no rows; if `text` is empty, a hint says why."""
+    if subcommand in _TABLES:
+        headings, list_rows = _TABLES[subcommand]
+        if rows := list(list_rows(report)):
+            print_table(headings, rows)
+            return True
+    if subcommand in _EMPTY_HINTS and not text:
+        print_hint(_EMPTY_HINTS[subcommand](report))
+    return False
 
 
-def _no_rows(report: Mapping[str, Any]) -> Iterable[Row]:
-    return ()
+def _list_connections(report: "Report") -> Iterable[Row]:
+    for connection in report["Router"]["Connections"] or ():
+        attributes = dict(connection["Attrs"] or {})
+        reason = str(attributes.pop("reason", ""))
+        # The column before the details names the data path and says whether it is encrypted.
+        for key in ("name", "encrypted"):
+            attributes.pop(key, None)
+        details = [f"{key} {_format_value(value)}" for key, value in sorted(attributes.items())]
+        direction = "out" if connection["Outbound"] else "in"
+        description = " ".join(connection["Info"].split())
+        yield (
+            direction,
+            connection["Address"],
+            connection["State"],
+            description,
+            ", ".join(filter(None, (*details, reason))),
+        )
 
 
-def _connections(report: Mapping[str, Any]) -> Iterable[Row]:
-    for row in report["Router"]["Connections"] or ():
-        attributes = dict(row["Attrs"] or {})
-        reason = attributes.pop("reason", "")
-        # The text before the details names the data path and says whether it is encrypted.
-        for known in ("name", "encrypted"):
-            attributes.pop(known, None)
-        details = [f"{key} {_shown(value)}" for key, value in sorted(attributes.items())]
-        direction = "out" if row["Outbound"] else "in"
-        info = " ".join(row["Info"].split())
-        yield direction, row["Address"], row["State"], info, ", ".join(filter(None, (*details, reason)))
-
-
-def _shown(value: object) -> str:
+def _format_value(value: object) -> str:
     return {True: "yes", False: "no"}[value] if isinstance(value, bool) else str(value)
 
 
-def _peers(report: Mapping[str, Any]) -> Iterable[Row]:
+def _list_peers(report: "Report") -> Iterable[Row]:
     for peer in report["Router"]["Peers"]:
         name = f"{peer['Name']}({peer['NickName']})"
         for link in peer["Connections"] or ():
@@ -77,32 +97,32 @@ def _peers(report: Mapping[str, Any]) -> Iterable[Row]:
             yield name, "no connections", "", ""
 
 
-def _names(report: Mapping[str, Any]) -> Iterable[Row]:
-    dns = report.get("DNS") or {}
-    for entry in sorted(dns.get("Entries") or (), key=lambda entry: str(entry["Hostname"]).lower()):
+def _list_dns_records(report: "Report") -> Iterable[Row]:
+    dns = report.get("DNS")
+    for entry in sorted((dns and dns["Entries"]) or (), key=lambda entry: entry["Hostname"].lower()):
         if not entry["Tombstone"]:
             yield entry["Hostname"].removesuffix("."), entry["Address"], entry["ContainerID"][:12], entry["Origin"]
 
 
-def _why_no_connections(report: Mapping[str, Any]) -> str:
+def _explain_no_connections(report: "Report") -> str:
     targets = report["Router"]["Targets"]
-    return f"no connections yet to {', '.join(targets)}" if targets else _NO_TARGETS
+    return f"no connections yet to {', '.join(targets)}" if targets else f"no connections: {_NO_TARGETS}"
 
 
-def _why_no_names(report: Mapping[str, Any]) -> str:
-    return "no names are registered" if report.get("DNS") else "names are off: the router was started with --no-dns"
+def _explain_no_records(report: "Report") -> str:
+    return "no DNS records are registered" if report.get("DNS") else "DNS is off: the router was started with --no-dns"
 
 
-_NO_TARGETS = "no connections: no peers were given; 'weave connect <peer>' adds one"
-_TABLES: Mapping[str, tuple[Row, Callable[[Mapping[str, Any]], Iterable[Row]]]] = {
-    "connections": (("", "ADDRESS", "STATE", "PEER OR ERROR", "DETAILS"), _connections),
-    "peers": (("PEER", "CONNECTED TO", "ADDRESS", "STATE"), _peers),
-    "dns": (("NAME", "ADDRESS", "CONTAINER", "REGISTERED BY"), _names),
+_NO_TARGETS = "no peers were given; 'weave connect <peer>' adds one"
+_TABLES: Mapping[str, tuple[Row, Callable[["Report"], Iterable[Row]]]] = {
+    "connections": (("", "ADDRESS", "STATE", "PEER OR ERROR", "DETAILS"), _list_connections),
+    "peers": (("PEER", "CONNECTED TO", "ADDRESS", "STATE"), _list_peers),
+    "dns": (("NAME", "ADDRESS", "CONTAINER", "REGISTERED BY"), _list_dns_records),
 }
-_EMPTY: Mapping[str, Callable[[Mapping[str, Any]], str]] = {
-    "connections": _why_no_connections,
-    "targets": lambda report: "no peers were given; 'weave connect <peer>' adds one",
-    "dns": _why_no_names,
+_EMPTY_HINTS: Mapping[str, Callable[["Report"], str]] = {
+    "connections": _explain_no_connections,
+    "targets": lambda report: _NO_TARGETS,
+    "dns": _explain_no_records,
     "ipam": lambda report: "no addresses: the router has no ring yet, or was started without --ipalloc-range",
-    "fastdp": lambda report: "the kernel carries no frames here: --no-fastdp was given, or the router's log says why",
+    "fastdp": lambda report: "the fast data path is off: --no-fastdp was given, or the router's log says why",
 }

@@ -1,9 +1,9 @@
-"""Removes a secret from this process's command line in the list of processes. Source: proc(5)."""
+"""Removes a secret from this process's command line as `ps` shows it. Source: proc(5)."""
 
 import os
 from pathlib import Path
 
-# Position of `arg_start`, the 48th field of proc(5)'s stat, counted from the third.
+# The index of `arg_start`, the 48th field of /proc/PID/stat, counted from the field after the command's name.
 _ARG_START = 45
 
 
@@ -12,17 +12,17 @@ def hide_argument(secret: str) -> bool:
 
     `ps` reads the memory that `execve` filled, which the process may change (proc(5), `arg_start`).
     """
-    hidden = os.fsencode(secret)
+    secret_bytes = os.fsencode(secret)
     try:
-        start = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[_ARG_START])
-        words = Path("/proc/self/cmdline").read_bytes().split(b"\0")
+        address = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[_ARG_START])
+        arguments = Path("/proc/self/cmdline").read_bytes().split(b"\0")
         with open("/proc/self/mem", "r+b", buffering=0) as memory:
-            for word in words:
-                if word == hidden or word.endswith(b"=" + hidden):
-                    memory.seek(start + len(word) - len(hidden))
-                    memory.write(b"x" * len(hidden))
-                start += len(word) + 1
-        shown = Path("/proc/self/cmdline").read_bytes().split(b"\0")
-        return not any(word == hidden or word.endswith(b"=" + hidden) for word in shown)
+            for argument in arguments:
+                if argument == secret_bytes or argument.endswith(b"=" + secret_bytes):
+                    memory.seek(address + len(argument) - len(secret_bytes))
+                    memory.write(b"x" * len(secret_bytes))
+                address += len(argument) + 1
+        arguments = Path("/proc/self/cmdline").read_bytes().split(b"\0")
+        return not any(argument == secret_bytes or argument.endswith(b"=" + secret_bytes) for argument in arguments)
     except (OSError, ValueError, IndexError):
         return False

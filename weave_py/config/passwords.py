@@ -1,8 +1,8 @@
 """Reads the mesh's passwords from a file, a variable or a flag.
 
-All peers must use the same octets, and Weave Net does not change them. So valid input is unchanged, and a probable
-mistake (a blank or line break at an end) only gives a remark. From files written on Windows byte-order mark, UTF-16
-encoding and line ends are removed.
+All peers must use the same bytes, and Weave Net does not normalise them. So valid input is left unchanged, and a
+probable mistake, such as white space at an end, only causes a remark. Files written on Windows lose their byte-order
+mark, UTF-16 encoding and line ends.
 """
 
 import codecs
@@ -19,58 +19,58 @@ class PasswordError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Passwords:
-    """The passwords, the one to use first, and a remark for each probable mistake."""
+    """The passwords, of which the first is used, and a remark for each probable mistake."""
 
     values: tuple[bytes, ...] = field(default=(), repr=False)
     remarks: tuple[str, ...] = ()
 
 
-def read_file(path: str) -> Passwords:
+def read_password_file(path: str) -> Passwords:
     """Read a file with one password on each line; blank lines are ignored. Raises PasswordError."""
     try:
-        data = Path(path).read_bytes()
+        content = Path(path).read_bytes()
     except OSError as error:
         raise PasswordError(f"unable to read --password-file {path}: {error.strerror}") from error
     try:
-        if data.startswith(_UTF16):
-            data = data.decode("utf-16").encode()
+        if content.startswith(_UTF16):
+            content = content.decode("utf-16").encode()
     except UnicodeDecodeError:
         raise PasswordError(f"--password-file {path} is damaged UTF-16: save it as UTF-8") from None
-    if b"\0" in data:
-        raise PasswordError(f"--password-file {path} holds zero octets: save it as UTF-8")
-    lines = data.removeprefix(codecs.BOM_UTF8).splitlines()
+    if b"\0" in content:
+        raise PasswordError(f"--password-file {path} contains NUL bytes: save it as UTF-8")
+    lines = content.removeprefix(codecs.BOM_UTF8).splitlines()
     values = tuple(line for line in lines if line.strip())
     if not values:
         raise PasswordError(f"--password-file {path} holds no password")
     remarks = [
-        f"the password in line {number} of {path} {problem}"
+        f"the password in line {number} of {path} {mistake}"
         for number, line in enumerate(lines, 1)
-        if line.strip() and (problem := _problem(line))
+        if line.strip() and (mistake := _find_likely_mistake(line))
     ]
     return Passwords(values, tuple(remarks))
 
 
-def given(text: str, source: str) -> Passwords:
-    """A password from `--password` or a variable; none if it is empty."""
+def parse_password(text: str, source: str) -> Passwords:
+    """The password from the flag or variable named `source`; none if the text is empty."""
     if not text:
         return Passwords()
     value = os.fsencode(text)
-    problem = _problem(value)
-    return Passwords((value,), (f"the password in {source} {problem}",) if problem else ())
+    mistake = _find_likely_mistake(value)
+    return Passwords((value,), (f"the password in {source} {mistake}",) if mistake else ())
 
 
-def _problem(password: bytes) -> str:
-    """A probable mistake in a password, as the end of a sentence that does not show it."""
-    same = "and that is part of it: all peers need exactly the same"
+def _find_likely_mistake(password: bytes) -> str:
+    """A probable mistake in a password, as the end of a sentence that does not reveal it; empty if there is none."""
+    consequence = "and that is part of it: all peers need exactly the same"
     if password.startswith(codecs.BOM_UTF8):
-        return f"begins with a byte-order mark, {same}"
+        return f"begins with a byte-order mark, {consequence}"
     try:
         text = password.decode()
     except UnicodeDecodeError:
-        return "is not UTF-8: all peers need exactly the same octets"
-    for where, end in (("ends", text[-1:]), ("begins", text[:1])):
-        if end in "\r\n":
-            return f"{where} with a line break, {same}"
-        if end.isspace():
-            return f"{where} with a blank, {same}"
+        return "is not UTF-8: all peers need exactly the same bytes"
+    for position, character in (("ends", text[-1:]), ("begins", text[:1])):
+        if character in "\r\n":
+            return f"{position} with a line break, {consequence}"
+        if character.isspace():
+            return f"{position} with a blank, {consequence}"
     return ""

@@ -1,151 +1,101 @@
-"""Flags and environment variables of weave-npc: those of Weave Net 2.8, and our own."""
+"""Flags and environment variables of weave-npc: those of Weave Net 2.8, and those that weave_py adds."""
 
-import argparse
 import shlex
+import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from ipaddress import ip_network
 
+from weave_py.arguments.fields import ExpectedError, Flag, FlagSet, one_of
+from weave_py.arguments.parser import Other, Syntax, UsageError, scan_arguments
 from weave_py.npc import SOCKET
 from weave_py.npc.model.ranges import Network
 
-# Those of Weave Net, in any case.
-LEVELS = ("debug", "info", "warning", "warn", "error", "fatal", "panic")
-_IGNORED = ("max-list-size", "bridge-port-name", "use-legacy-netpol")
+__all__ = ["Settings", "UsageError", "parse"]
+
+_LOG_LEVELS = ("debug", "info", "warning", "warn", "error", "fatal", "panic")
+_IGNORED_FLAGS = ("max-list-size", "bridge-port-name", "use-legacy-netpol")
 
 
-class UsageError(Exception):
-    """The command line is invalid."""
+def _parse_switch(text: str) -> bool:
+    if text.lower() not in ("1", "t", "true", "0", "f", "false"):
+        raise ExpectedError("true or false")
+    return text.lower() in ("1", "t", "true")
 
 
-@dataclass(frozen=True, slots=True)
-class Settings:
-    """The settings of weave-npc.
+class Settings(FlagSet):
+    """The settings of weave-npc. `parse` makes them."""
 
-    `hook` empty: chosen by kube-proxy's mode. `closed`: networks of which only known addresses can be reached.
-    """
+    # fmt: off
+    node = Flag("--node-name", str, "name of this node", "name", default_text="$HOSTNAME")
+    metrics = Flag("--metrics-addr", str, "address of metrics and readiness", "address:port", default=":6781")
+    level = Flag("--log-level", lambda text: one_of(*_LOG_LEVELS)(text.lower()),
+        f"least severe messages to log: {', '.join(_LOG_LEVELS)}", "level", default="info")
+    multicast = Flag("--allow-mcast", _parse_switch, "allow multicast; =false drops it", default="true")
+    bridge = Flag("--bridge", str, "bridge of the pods", "name", default="weave")
+    hook = Flag("--hook", one_of("", "forward", "postrouting"), "netfilter hook of the rules: forward or postrouting",
+        "hook", default_text="chosen by kube-proxy's mode")
+    startup_closed = Flag("--startup", lambda text: one_of("closed", "open")(text) == "closed",
+        "closed: a pod starts only when its rules are in force; open: it may start unfiltered", "mode",
+        default="closed")
+    keep_established = Flag("--established", lambda text: one_of("cut", "keep")(text) == "keep",
+        "cut: end connections that policy no longer allows; keep: let them finish", "action", default="cut")
+    drop_unknown = Flag("--unknown", lambda text: one_of("pass", "drop")(text) == "drop",
+        "pass or drop packets to addresses in --ipalloc-range that no pod or node has", "action", default="pass")
+    pod_ranges = Flag("--ipalloc-range", str, "with --unknown=drop: networks of pods, comma-separated", "networks",
+        default_text="$IPALLOC_RANGE or 10.32.0.0/12, and $IPALLOC_RANGE6")
+    socket = Flag("--socket", str, "unix socket for the router and 'weave npc'", "path", default=SOCKET)
+    url = Flag("--api-server", str, "URL of the API server", "url", default_text="from the pod's environment")
+    token = Flag("--token-file", str, "with --api-server: file with a bearer token", "file")
+    ca = Flag("--ca-file", str, "with --api-server: file with the CA certificates that verify it", "file")
+    help = Flag("--help", _parse_switch, "print this text and exit", aliases=["-h"])
+    # fmt: on
 
-    node: str
-    metrics: str = ":6781"
-    level: str = "info"
-    multicast: bool = True
-    bridge: str = "weave"
-    hook: str = ""
-    startup_closed: bool = True
-    keep_established: bool = False
+    # Networks in which only the addresses of known pods and nodes can be reached.
     closed: tuple[Network, ...] = ()
-    socket: str = SOCKET
-    url: str = ""
-    token: str = ""
-    ca: str = ""
-    enforce: bool = True
+    enforce = True
+    # Flags and variables of Weave Net that were given and have no effect.
     ignored: tuple[str, ...] = ()
 
 
 def parse(arguments: Sequence[str], environment: Mapping[str, str]) -> Settings:
-    """Parse a command line, followed by the variable EXTRA_ARGS. Raises UsageError."""
-    words = [*arguments, *shlex.split(environment.get("EXTRA_ARGS", ""))]
-    given, rest = _parser(environment).parse_known_args([_one_dash(word) for word in words])
-    ignored = [word for word in rest if word.lstrip("-").partition("=")[0] in _IGNORED]
-    # The argument of an ignored flag may stand behind it.
-    unknown = [word for word in rest if word.startswith("-") and word not in ignored]
-    if unknown or (rest and not ignored):
-        raise UsageError(f"flag provided but not defined: {(unknown or rest)[0]}")
-    if environment.get("IPTABLES_BACKEND"):
-        ignored.append("IPTABLES_BACKEND")
-    if not given.node_name:
+    """Parse a command line, followed by the variable EXTRA_ARGS. `--help` prints and exits. Raises UsageError."""
+    settings, unmatched = Settings(), []
+    settings.texts = {Settings.node: environment.get("HOSTNAME", ""), Settings.pod_ranges: _read_ranges(environment)}
+    extra_arguments = shlex.split(environment.get("EXTRA_ARGS", ""))
+    for flag, text in scan_arguments([*arguments, *extra_arguments], Settings.list_flags(), Syntax.NPC):
+        if isinstance(flag, Other):
+            unmatched.append(text)
+        elif flag is Settings.help:
+            _print_help()
+            sys.exit(0)
+        else:
+            flag.parse_value(text)
+            settings.texts[flag] = text
+    ignored = [text for text in unmatched if text.lstrip("-").partition("=")[0] in _IGNORED_FLAGS]
+    # Operands are tolerated beside an ignored flag, because they may be its value.
+    if unknown := [text for text in unmatched if text not in ignored and (text.startswith("-") or not ignored)]:
+        raise UsageError(f"flag provided but not defined: {unknown[0]}")
+    if not settings.node:
         raise UsageError("no node name: give --node-name or HOSTNAME")
-    return Settings(
-        node=given.node_name,
-        metrics=given.metrics_addr,
-        level=given.log_level,
-        multicast=given.allow_mcast,
-        bridge=given.bridge,
-        hook=given.hook,
-        startup_closed=given.startup == "closed",
-        keep_established=given.established == "keep",
-        closed=_networks(given.ipalloc_range) if given.unknown == "drop" else (),
-        socket=given.socket,
-        url=given.api_server,
-        token=given.token_file,
-        ca=given.ca_file,
-        enforce=environment.get("EXPECT_NPC", "1") not in ("0", "false"),
-        ignored=tuple(ignored),
-    )
+    if settings.drop_unknown:
+        try:
+            settings.closed = tuple(ip_network(cidr.strip(), strict=False) for cidr in settings.pod_ranges.split(","))
+        except ValueError as error:
+            raise UsageError(f"--ipalloc-range: {error}") from error
+    settings.enforce = environment.get("EXPECT_NPC", "1") not in ("0", "false")
+    settings.ignored = (*ignored, "IPTABLES_BACKEND") if environment.get("IPTABLES_BACKEND") else tuple(ignored)
+    return settings
 
 
-def _one_dash(word: str) -> str:
-    """Accept flags with one dash, like Go."""
-    return f"-{word}" if word.startswith("-") and not word.startswith("--") and len(word) > 2 else word
+def _read_ranges(environment: Mapping[str, str]) -> str:
+    """The router's address ranges. An IPv6 prefix that it derives from the ring (`auto`) is unknown here."""
+    ranges = [environment.get("IPALLOC_RANGE") or "10.32.0.0/12", environment.get("IPALLOC_RANGE6", "")]
+    return ",".join(cidr for cidr in ranges if cidr and cidr != "auto")
 
 
-def _networks(text: str) -> tuple[Network, ...]:
-    try:
-        return tuple(ip_network(each.strip(), strict=False) for each in text.split(","))
-    except ValueError as error:
-        raise UsageError(f"--ipalloc-range: {error}") from error
+def _print_help() -> None:
+    from weave_py.arguments.help import format_help, format_options, print_help
 
-
-def _ranges(environment: Mapping[str, str]) -> str:
-    """The router's ranges, as far as the environment tells them: it may derive its IPv6 prefix from the ring."""
-    both = [environment.get("IPALLOC_RANGE") or "10.32.0.0/12", environment.get("IPALLOC_RANGE6", "")]
-    return ",".join(each for each in both if each and each != "auto")
-
-
-def _boolean(text: str) -> bool:
-    if text.lower() in ("1", "t", "true"):
-        return True
-    if text.lower() in ("0", "f", "false"):
-        return False
-    raise argparse.ArgumentTypeError(f"{text!r} is neither true nor false")
-
-
-class _Parser(argparse.ArgumentParser):
-    def error(self, message: str) -> None:  # type: ignore[override]
-        raise UsageError(message)
-
-
-def _parser(environment: Mapping[str, str]) -> argparse.ArgumentParser:
-    made = _Parser("weave-npc", description="Kubernetes network policy for the pods of this node.", allow_abbrev=False)
-    add = made.add_argument
-    add("--metrics-addr", default=":6781", help="address of metrics and readiness (default: %(default)s)")
-    level = "least severe messages to log (default: %(default)s)"
-    add("--log-level", default="info", type=str.lower, choices=LEVELS, help=level)
-    add("--allow-mcast", type=_boolean, default=True, nargs="?", const=True, help="let multicast pass (default: true)")
-    add("--node-name", default=environment.get("HOSTNAME", ""), help="name of this node (default: $HOSTNAME)")
-    add("--bridge", default="weave", help="bridge of the pods (default: %(default)s)")
-    add(
-        "--hook",
-        default="",
-        choices=("", "forward", "postrouting"),
-        help="where in the kernel's packet path the rules stand (default: as kube-proxy's mode needs)",
-    )
-    add(
-        "--startup",
-        default="closed",
-        choices=("closed", "open"),
-        help="closed: a pod starts only when its rules are in force; open: it may start unfiltered (default: closed)",
-    )
-    add(
-        "--established",
-        default="cut",
-        choices=("cut", "keep"),
-        help="cut: end connections that policy no longer allows; keep: let them finish (default: cut)",
-    )
-    add(
-        "--unknown",
-        default="pass",
-        choices=("pass", "drop"),
-        help="packets to an address of --ipalloc-range that no pod and no node has (default: %(default)s)",
-    )
-    add(
-        "--ipalloc-range",
-        default=_ranges(environment),
-        help="with --unknown=drop: networks of pods, comma-separated (default: $IPALLOC_RANGE, $IPALLOC_RANGE6; "
-        "%(default)s)",
-    )
-    add("--socket", default=SOCKET, help="unix socket for the router and 'weave npc' (default: %(default)s)")
-    add("--api-server", default="", help="URL of the API server (default: that of the pod's environment)")
-    add("--token-file", default="", help="with --api-server: file with a bearer token")
-    add("--ca-file", default="", help="with --api-server: file with the CA certificates to verify it by")
-    return made
+    purpose, usage = "Kubernetes network policy for the pods of this node", "Usage: weave-npc [--<flag>=<value> ...]"
+    ignored = f"Flags of Weave Net that are accepted without effect: --{' --'.join(_IGNORED_FLAGS)}"
+    print_help(format_help("weave-npc", purpose, [usage], format_options("Flags", Settings.list_flags()), [ignored]))

@@ -1,6 +1,6 @@
-"""A stand-in for the router: its HTTP API with addresses, names and exposures in memory.
+"""A fake router for the command line: the HTTP API, with addresses, DNS records and exposed addresses in memory.
 
-Enough for the command line, on a unix socket, so that commands reach it from any network namespace.
+It listens on a unix socket, so that commands reach it from any network namespace.
 """
 
 import contextlib
@@ -14,31 +14,31 @@ from pathlib import Path
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 RANGE = IPv4Network("10.32.0.0/12")
-Answer = tuple[int, str]
+Response = tuple[int, str]
 
 
 @dataclass(slots=True)
 class FakeRouter:
-    """What it holds, and every request that changed it. `off` names paths of parts that are switched off."""
+    """The state, and every request that changed it. `off` lists the first path segments of disabled features."""
 
     owned: dict[str, list[str]] = field(default_factory=dict)
     names: list[tuple[str, str, str]] = field(default_factory=list)
     exposed: dict[str, bool] = field(default_factory=dict)
     requests: list[str] = field(default_factory=list)
     off: set[str] = field(default_factory=set)
-    stays: set[str] = field(default_factory=set)
+    kept_for_dns: set[str] = field(default_factory=set)
     dns_port: int = 53
 
-    def answer(self, method: str, target: str, body: str) -> Answer:
+    def respond(self, method: str, target: str, body: str) -> Response:
         """Status and body."""
         parts = urlsplit(target)
-        words = [unquote(word) for word in parts.path.strip("/").split("/")]
+        segments = [unquote(word) for word in parts.path.strip("/").split("/")]
         query = {**dict(parse_qsl(parts.query)), **dict(parse_qsl(body))}
         if method != "GET":
             self.requests.append(f"{method} {unquote(target)}{f' {body}' if body else ''}")
-        if words[0] in self.off:
+        if segments[0] in self.off:
             return 404, "404 page not found\n"
-        match method, words:
+        match method, segments:
             case "GET", ["status"]:
                 return 200, ""
             case "GET", ["ring"]:
@@ -54,13 +54,13 @@ class FakeRouter:
             case "DELETE", ["peer"]:
                 return 204, ""
             case _, ["ip", ident, *rest]:
-                return self._ip(method, ident, "/".join(rest))
+                return self._handle_ip(method, ident, "/".join(rest))
             case "POST", ["expose", address, prefix]:
                 self.exposed[f"{address}/{prefix}"] = query.get("skipNAT") != "true"
                 return 204, ""
             case "DELETE", ["expose", address, prefix]:
                 there = self.exposed.pop(f"{address}/{prefix}", None) is not None
-                if address not in self.stays:
+                if address not in self.kept_for_dns:
                     return 204, ""
                 return (200, "it serves names\n") if there else (404, "it is not exposed\n")
             case "PUT", ["name", ident, address]:
@@ -76,32 +76,32 @@ class FakeRouter:
                 return 204, ""
         return 404, "404 page not found\n"
 
-    def _ip(self, method: str, ident: str, rest: str) -> Answer:
-        held = self.owned.setdefault(ident, [])
+    def _handle_ip(self, method: str, ident: str, rest: str) -> Response:
+        owned = self.owned.setdefault(ident, [])
         if method == "DELETE":
-            gone = [cidr for cidr in held if cidr.partition("/")[0] == rest]
+            gone = [cidr for cidr in owned if cidr.partition("/")[0] == rest]
             if not gone:
                 return 400, f"Unable to free: Free: address {rest} not found for {ident}\n"
-            held.remove(gone[0])
+            owned.remove(gone[0])
             return 204, ""
         if method == "PUT":
-            owner = next((one for one, cidrs in self.owned.items() if rest in cidrs), ident)
+            owner = next((container for container, cidrs in self.owned.items() if rest in cidrs), ident)
             if owner != ident:
                 return 400, f"Unable to claim: address {rest} is already owned by {owner}\n"
-            self.owned[ident] = list(dict.fromkeys([*held, rest]))
+            self.owned[ident] = list(dict.fromkeys([*owned, rest]))
             return 204, ""
         subnet = IPv4Network(rest) if rest else RANGE
-        mine = [cidr for cidr in held if IPv4Interface(cidr).network == subnet]
+        in_subnet = [cidr for cidr in owned if IPv4Interface(cidr).network == subnet]
         if method == "GET":
-            return 200, " ".join(mine if rest else held)
+            return 200, " ".join(in_subnet if rest else owned)
         if not subnet.subnet_of(RANGE):
             return 400, f"range {subnet} out of bounds: {RANGE}\n"
-        if not mine:
+        if not in_subnet:
             taken = {cidr.partition("/")[0] for cidrs in self.owned.values() for cidr in cidrs}
             free = next(str(host) for host in subnet.hosts() if str(host) not in taken)
-            mine = [f"{free}/{subnet.prefixlen}"]
-            held += mine
-        return 200, mine[0]
+            in_subnet = [f"{free}/{subnet.prefixlen}"]
+            owned += in_subnet
+        return 200, in_subnet[0]
 
 
 @contextlib.contextmanager
@@ -109,16 +109,16 @@ def served(router: FakeRouter, path: Path) -> Iterator[str]:
     """The router's API on a unix socket; yields its path."""
 
     class Handler(BaseHTTPRequestHandler):
-        def _any(self) -> None:
+        def _handle_request(self) -> None:
             body = self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()
-            status, text = router.answer(self.command, self.path, body)
+            status, text = router.respond(self.command, self.path, body)
             self.send_response(status)
             self.send_header("Content-Length", str(len(text.encode())))
             self.end_headers()
             if text:
                 self.wfile.write(text.encode())
 
-        do_GET = do_POST = do_PUT = do_DELETE = _any  # noqa: N815
+        do_GET = do_POST = do_PUT = do_DELETE = _handle_request  # noqa: N815
 
         def address_string(self) -> str:
             return "local"

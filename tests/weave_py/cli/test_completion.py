@@ -32,24 +32,24 @@ def environment(tmp_path: Path) -> dict[str, str]:
 
 
 @pytest.mark.parametrize(("line", "expected"), [*CASES, ("weave prime ", set())])
-def test_bash(environment: dict[str, str], line: str, expected: set[str]) -> None:
+def test_bash_offers_the_expected_words(environment: dict[str, str], line: str, expected: set[str]) -> None:
     words = line.split(" ")
     script = (
         f"source {DEPLOY}/completion/weave.bash; COMP_WORDS=({' '.join(map(repr, words))}); "
         f'COMP_CWORD={len(words) - 1}; _weave; printf "%s\\n" "${{COMPREPLY[@]}}"'
     )
-    assert asked("bash", "-c", script, env=environment) == expected
+    assert run_shell("bash", "-c", script, env=environment) == expected
 
 
 @pytest.mark.parametrize(("line", "expected"), CASES)
-def test_fish(environment: dict[str, str], line: str, expected: set[str]) -> None:
+def test_fish_offers_the_expected_words(environment: dict[str, str], line: str, expected: set[str]) -> None:
     script = f"source {DEPLOY}/completion/weave.fish; complete -C {line!r}"
-    assert asked("fish", "--no-config", "-c", script, env=environment) == expected
+    assert run_shell("fish", "--no-config", "-c", script, env=environment) == expected
 
 
 @pytest.mark.parametrize(("line", "expected"), CASES)
-def test_zsh(environment: dict[str, str], line: str, expected: set[str]) -> None:
-    """zsh completes in its line editor only: here `compadd` and `_describe` say what they are given."""
+def test_zsh_offers_the_expected_words(environment: dict[str, str], line: str, expected: set[str]) -> None:
+    """zsh completes only in its line editor, so stubs of `compadd` and `_describe` print their arguments."""
     words = line.split(" ")
     script = f"""
         compdef() {{ }}
@@ -62,25 +62,25 @@ def test_zsh(environment: dict[str, str], line: str, expected: set[str]) -> None
         words=({" ".join(map(repr, words))}); CURRENT={len(words)}
         _weave
     """
-    offered = asked("zsh", "-f", "-c", script, env=environment)
+    offered = run_shell("zsh", "-f", "-c", script, env=environment)
     assert {word for word in offered if word.startswith(words[-1])} == expected
 
 
-def asked(*command: str, env: dict[str, str]) -> set[str]:
+def run_shell(*command: str, env: dict[str, str]) -> set[str]:
     """The first word of each line that a shell prints."""
     assert shutil.which(command[0]), f"{command[0]} is missing: script/bootstrap --dev installs it"
-    done = subprocess.run(command, capture_output=True, text=True, timeout=300, env=env, check=True)
-    assert done.stderr == ""
-    return {line.split()[0] for line in done.stdout.splitlines() if line}
+    process = subprocess.run(command, capture_output=True, text=True, timeout=300, env=env, check=True)
+    assert process.stderr == ""
+    return {line.split()[0] for line in process.stdout.splitlines() if line}
 
 
-def test_the_files_are_those_of_the_table() -> None:
-    for name, text in generate.files().items():
+def test_generated_files_are_up_to_date() -> None:
+    for name, text in generate.generate_files().items():
         assert (DEPLOY.parent / name).read_text() == text, "run script/generate"
 
 
-def test_the_manual_page_can_be_read() -> None:
-    done = subprocess.run(
+def test_manual_page_renders_without_warnings() -> None:
+    process = subprocess.run(
         ["man", "--warnings", "-l", str(DEPLOY / "man/weave.1")],
         capture_output=True,
         text=True,
@@ -88,5 +88,5 @@ def test_the_manual_page_can_be_read() -> None:
         env={**os.environ, "MANWIDTH": "100", "LC_ALL": "C.UTF-8"},
         check=True,
     )
-    assert done.stderr == ""
-    assert "weave attach" in done.stdout and "--ipalloc-range <network>" in done.stdout
+    assert process.stderr == ""
+    assert "weave attach" in process.stdout and "--ipalloc-range <network>" in process.stdout

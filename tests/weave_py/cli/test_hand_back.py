@@ -1,4 +1,4 @@
-"""`weave hand-back`, as it is typed."""
+"""`weave hand-back`."""
 
 import shutil
 from pathlib import Path
@@ -13,7 +13,7 @@ from weave_py.store.store import Store
 SAMPLE = ROOT / "api" / "boltdb-sample-host2.db"
 
 
-def test_to_weave_net(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_hand_back_writes_weave_nets_state_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     prefix = str(tmp_path / "weave")
     shutil.copy(SAMPLE, f"{prefix}data.db")
     Store(prefix).close()
@@ -22,7 +22,7 @@ def test_to_weave_net(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Non
     assert weave_net.read(f"{prefix}data.db") == weave_net.read(str(SAMPLE))
 
 
-def test_to_an_earlier_version(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_hand_back_with_schema_downgrades_the_state(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     prefix = str(tmp_path / "weave")
     store = Store(prefix)
     store.set_direct_peers(["10.0.0.2"])
@@ -33,7 +33,7 @@ def test_to_an_earlier_version(tmp_path: Path, capsys: pytest.CaptureFixture[str
     assert capsys.readouterr().err == f"there is no schema 9: {prefix}data.sqlite has 2, the first is 1\n"
 
 
-def test_not_under_a_running_router(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_hand_back_is_refused_while_a_router_runs(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     prefix = str(tmp_path / "weave")
     store = Store(prefix)
     assert main.run(["hand-back", "--db-prefix", prefix]) == 1
@@ -41,7 +41,7 @@ def test_not_under_a_running_router(tmp_path: Path, capsys: pytest.CaptureFixtur
     store.close()
 
 
-@pytest.mark.parametrize("words", [["FILE"], ["--schema", "one"]])
-def test_what_it_does_not_know(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-    assert main.run(["hand-back", *words]) == 1
+@pytest.mark.parametrize("arguments", [["FILE"], ["--schema", "one"]])
+def test_invalid_arguments_print_the_usage(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    assert main.run(["hand-back", *arguments]) == 1
     assert "Usage: weave hand-back [--db-prefix" in capsys.readouterr().err

@@ -18,57 +18,57 @@ from weave_py.cli.client import CliError
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
-    """A host, and where its router keeps what it has."""
+class Site:
+    """A host, and the directory for its router's files."""
 
     host: str
     directory: Path
 
-    def weave(self, *words: str, **environment: str) -> tuple[int, str, str]:
+    def weave(self, *arguments: str, **environment: str) -> tuple[int, str, str]:
         """(exit code, output, errors) of a command on the host."""
-        command = ["ip", "netns", "exec", self.host, sys.executable, "-m", "weave_py.cli", *words]
+        command = ["ip", "netns", "exec", self.host, sys.executable, "-m", "weave_py.cli", *arguments]
         own = {"WEAVE_RUN_DIR": str(self.directory / "run"), "WEAVE_LOG_DIR": str(self.directory / "log")}
         env = {**os.environ, **own, **environment}
-        done = subprocess.run(command, capture_output=True, text=True, timeout=300, env=env, check=False)
-        return done.returncode, done.stdout, done.stderr
+        process = subprocess.run(command, capture_output=True, text=True, timeout=300, env=env, check=False)
+        return process.returncode, process.stdout, process.stderr
 
-    def launch(self, *words: str, **environment: str) -> tuple[int, str, str]:
+    def launch(self, *arguments: str, **environment: str) -> tuple[int, str, str]:
         state = ("--db-prefix", str(self.directory / "weave"), "--name", "::1", "--no-dns")
-        return self.weave("launch", *state, *words, **environment)
+        return self.weave("launch", *state, *arguments, **environment)
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Iterator[Place]:
+def site(tmp_path: Path) -> Iterator[Site]:
     with namespace() as host:
-        made = Place(host, tmp_path)
-        yield made
-        made.weave("stop")
+        site = Site(host, tmp_path)
+        yield site
+        site.weave("stop")
 
 
-def test_launch_stop_and_reset(place: Place) -> None:
-    before = ruleset(place.host)
-    code, output, errors = place.launch("--password", "hunter2x", "192.0.2.9")
+def test_launch_stop_and_reset(site: Site) -> None:
+    before = ruleset(site.host)
+    code, output, errors = site.launch("--password", "hunter2x", "192.0.2.9")
     assert (code, errors) == (0, "")
     command = Path(f"/proc/{output.strip()}/cmdline").read_text()
     assert "hunter2x" not in command
     assert "--ipalloc-range\x0010.32.0.0/12" in command
-    assert place.launch() == (3, "", "weave is already running; you can stop it with 'weave stop'.\n")
-    assert place.weave("stop") == (0, "", "")
-    assert place.weave("stop") == (0, "", "Weave is not running (ignore on Kubernetes).\n")
-    assert "weave" in links(place.host)
-    assert place.weave("reset")[0] == 1
-    assert place.launch("--resume")[0] == 0
-    assert place.weave("status", "targets") == (0, "192.0.2.9\n", "")
-    assert place.weave("reset") == (0, "", "")
-    assert set(links(place.host)) == {"lo"}
-    assert ruleset(place.host) == before
-    assert not list(place.directory.glob("weavedata*"))
-    assert not (place.directory / "run").exists()
-    assert place.weave("reset", "--force") == (0, "", "")
+    assert site.launch() == (3, "", "weave is already running; you can stop it with 'weave stop'.\n")
+    assert site.weave("stop") == (0, "", "")
+    assert site.weave("stop") == (0, "", "Weave is not running (ignore on Kubernetes).\n")
+    assert "weave" in links(site.host)
+    assert site.weave("reset")[0] == 1
+    assert site.launch("--resume")[0] == 0
+    assert site.weave("status", "targets") == (0, "192.0.2.9\n", "")
+    assert site.weave("reset") == (0, "", "")
+    assert set(links(site.host)) == {"lo"}
+    assert ruleset(site.host) == before
+    assert not list(site.directory.glob("weavedata*"))
+    assert not (site.directory / "run").exists()
+    assert site.weave("reset", "--force") == (0, "", "")
 
 
-def test_a_route_in_the_way(place: Place) -> None:
-    run("ip", "-n", place.host, "route", "add", "10.0.0.0/8", "dev", "lo")
+def test_overlapping_route_refuses_the_default_range_and_warns_for_a_given_one(site: Site) -> None:
+    run("ip", "-n", site.host, "route", "add", "10.0.0.0/8", "dev", "lo")
     remedy = (
         "choose another range on all hosts, as in --ipalloc-range=172.30.0.0/16, "
         "or, if nobody needs the route: ip route del 10.0.0.0/8 dev lo\n"
@@ -78,8 +78,8 @@ def test_a_route_in_the_way(place: Place) -> None:
         "ERROR: Default --ipalloc-range 10.32.0.0/12 overlaps with existing route on host.\n"
         f"Remedy: {remedy}"
     )
-    assert place.launch() == (1, "", message)
-    code, _, errors = place.launch("--ipalloc-range=10.32.0.0/12", "--ipalloc-default-subnet", "10.33.0.0/16")
+    assert site.launch() == (1, "", message)
+    code, _, errors = site.launch("--ipalloc-range=10.32.0.0/12", "--ipalloc-default-subnet", "10.33.0.0/16")
     assert code == 0
     assert errors == (
         f"WARNING: Network 10.32.0.0/12 overlaps with existing route 10.0.0.0/8 on host\nUnless this is meant: {remedy}"
@@ -87,33 +87,57 @@ def test_a_route_in_the_way(place: Place) -> None:
     )
 
 
-def test_the_bridge_of_docker_is_used(place: Place) -> None:
-    """The flags of Weave Net's proxy are accepted, and what to use in its place is said."""
-    run("ip", "-n", place.host, "link", "add", "docker0", "type", "bridge")
-    run("ip", "-n", place.host, "addr", "add", "172.17.0.1/16", "dev", "docker0")
-    code, _, errors = place.launch("--proxy", "--no-dns=false")
+def test_launch_serves_dns_on_dockers_bridge(site: Site) -> None:
+    """The flags of Weave Net's proxy are accepted, with a message that names its replacement."""
+    run("ip", "-n", site.host, "link", "add", "docker0", "type", "bridge")
+    run("ip", "-n", site.host, "addr", "add", "172.17.0.1/16", "dev", "docker0")
+    code, _, errors = site.launch("--proxy", "--no-dns=false")
     assert code == 0
     assert errors.count("\n") == 1 and "use 'docker run --network weave'" in errors
-    assert "172.17.0.1:53" in run("ip", "netns", "exec", place.host, "ss", "-Hlun")
-    assert 'iifname "docker0" oifname "weave" drop' in run("ip", "netns", "exec", place.host, "nft", "list", "ruleset")
+    assert "172.17.0.1:53" in run("ip", "netns", "exec", site.host, "ss", "-Hlun")
+    assert 'iifname "docker0" oifname "weave" drop' in run("ip", "netns", "exec", site.host, "nft", "list", "ruleset")
 
 
-def test_a_router_that_ends_at_once(place: Place) -> None:
-    code, output, errors = place.launch("--conn-limit", "-1")
+@pytest.mark.parametrize(
+    ("flag", "message"),
+    [
+        ("--mtu=abc", "--mtu: expected a number or 'auto', got 'abc'\n"),
+        ("--log-level=x", 'not a valid logrus Level: "x"\n--log-level takes debug, info, warning or error.\n'),
+        ("--port=x", "--port: expected a whole number, got 'x'\nSee 'weave launch --help'.\n"),
+        ("--iprnage=x", "unknown flag --iprnage\nDid you mean '--ipalloc-range'?\nSee 'weave launch --help'.\n"),
+        ("--iprange=10.32.0.1/12", "invalid subnet - bits after network prefix are not all zero: 10.32.0.1/12\n"),
+        ("--password-file=nonexistent", "unable to read --password-file /nonexistent: No such file or directory\n"),
+    ],
+)
+def test_invalid_flag_is_refused_before_a_router_starts(site: Site, flag: str, message: str) -> None:
+    assert site.launch("--no-restart", flag) == (1, "", f"weave launch: {message}")
+    assert not list(site.directory.iterdir())
+
+
+def test_password_from_a_pipe_is_left_for_the_router(site: Site) -> None:
+    pipe = site.directory / "passwords"
+    os.mkfifo(pipe)
+    with subprocess.Popen(["sh", "-c", 'echo secret > "$0"', pipe]) as writer:
+        try:
+            assert site.launch("--password-file", str(pipe))[0] == 0
+        finally:
+            writer.kill()
+    assert "Encryption: enabled" in site.weave("status")[1]
+
+
+def test_router_that_exits_during_its_start_is_reported(site: Site) -> None:
+    code, output, errors = site.launch("1.2.3.4:x-y")
     assert (code, output) == (1, "")
-    assert "--conn-limit -1 is out of range" in errors
-    assert errors.count("\n") == 1
-    code, _, errors = place.launch("--iprnage=10.32.0.0/12")
-    assert code == 1 and "flag provided but not defined: --iprnage" in errors and "--ipalloc-range" in errors
+    assert errors.startswith('the router exited during its start: invalid peer name "1.2.3.4:x-y"')
 
 
-def test_a_failed_replacement_leaves_the_router_to_stop(place: Place) -> None:
-    pid = int(place.launch()[1])
-    code, _, errors = place.launch("--replace", "--mtuu", "9000")
+def test_router_stays_stoppable_after_a_failed_replacement(site: Site) -> None:
+    pid = int(site.launch()[1])
+    code, _, errors = site.launch("--replace", "--mtuu", "9000")
     assert (code, "Did you mean '--mtu'?" in errors) == (1, True)
-    assert launch._alive(pid)
-    assert place.weave("stop") == (0, "", "")
-    assert not launch._alive(pid)
+    assert launch._is_alive(pid)
+    assert site.weave("stop") == (0, "", "")
+    assert not launch._is_alive(pid)
 
 
 _FIRST_THREAD_ENDS_FIRST = """
@@ -129,54 +153,53 @@ ctypes.CDLL(None).pthread_exit(None)
 
 
 def test_stop_waits_for_the_last_thread(tmp_path, monkeypatch):
-    """Else `weave stop --hand-back` and the next `weave launch` find the state locked."""
+    """Otherwise `weave stop --hand-back` and the next `weave launch` would find the state locked."""
     monkeypatch.setenv("WEAVE_RUN_DIR", str(tmp_path))
     path = tmp_path / "lock"
     with subprocess.Popen([sys.executable, "-c", _FIRST_THREAD_ENDS_FIRST, path], stdout=subprocess.PIPE) as process:
         process.stdout.readline()
-        launch._end(process.pid)
+        launch._terminate_process(process.pid)
         assert process.poll() == 0
         with path.open() as lock:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
-def test_the_service_is_stopped_by_its_name(
+def test_router_of_systemd_is_stopped_through_systemctl(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Where systemd runs the router, `stop` asks systemd; a stub stands for it here."""
-    stub, said = tmp_path / "systemctl", tmp_path / "said"
-    stub.write_text(f'#!/bin/sh\necho "$*" >> {said}\ncase $1 in is-active) exit 0;; esac\n')
+    """A stub replaces systemctl."""
+    stub, calls = tmp_path / "systemctl", tmp_path / "calls"
+    stub.write_text(f'#!/bin/sh\necho "$*" >> {calls}\ncase $1 in is-active) exit 0;; esac\n')
     stub.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.setenv("WEAVE_RUN_DIR", str(tmp_path / "run"))
-    monkeypatch.setattr(launch, "_SYSTEMD", tmp_path)
-    assert launch.stop() == 0
-    assert said.read_text().splitlines() == ["is-active --quiet weave.service", "stop weave.service"]
+    monkeypatch.setattr(launch, "_SYSTEMD_RUN_DIR", tmp_path)
+    launch.stop_router()
+    assert calls.read_text().splitlines() == ["is-active --quiet weave.service", "stop weave.service"]
     stub.write_text("#!/bin/sh\necho 'no such unit' >&2\ncase $1 in stop) exit 5;; esac\n")
     with pytest.raises(CliError, match=r"^systemctl stop .*: no such unit$"):
-        launch.stop()
+        launch.stop_router()
     assert capsys.readouterr().out == ""
 
 
-def test_a_peer_that_nobody_resolves(place: Place) -> None:
-    """It is a target that failed, and what to do is a finding."""
-    assert place.launch("nosuch.invalid")[0] == 0
-    assert place.weave("status", "targets") == (0, "nosuch.invalid\n", "")
-    wait_until("it is tried", lambda: "lookup nosuch.invalid: " in place.weave("status", "connections")[1], 30)
-    assert "failed" in place.weave("status", "connections")[1]
-    assert "no connection to nosuch.invalid: lookup nosuch.invalid: " in place.weave("doctor")[1]
-    assert place.weave("connect", "192.0.2.1,192.0.2.2")[2] == (
-        "'192.0.2.1,192.0.2.2' is not one peer: give them as words of their own, as in: 192.0.2.1 192.0.2.2\n"
+def test_unresolvable_peer_is_a_failed_target_and_a_finding(site: Site) -> None:
+    assert site.launch("nosuch.invalid")[0] == 0
+    assert site.weave("status", "targets") == (0, "nosuch.invalid\n", "")
+    wait_until("it is tried", lambda: "lookup nosuch.invalid: " in site.weave("status", "connections")[1], 30)
+    assert "failed" in site.weave("status", "connections")[1]
+    assert "no connection to nosuch.invalid: lookup nosuch.invalid: " in site.weave("doctor")[1]
+    assert site.weave("connect", "192.0.2.1,192.0.2.2")[2] == (
+        "'192.0.2.1,192.0.2.2' is not one peer: separate peers with spaces: 192.0.2.1 192.0.2.2\n"
     )
-    assert place.weave("forget", "nosuch.invalid")[0] == 0
-    assert place.weave("status", "targets") == (0, "", "")
+    assert site.weave("forget", "nosuch.invalid")[0] == 0
+    assert site.weave("status", "targets") == (0, "", "")
 
 
-def test_attach_says_what_it_waits_for(place: Place) -> None:
-    """Also where nobody sits before it: in a unit, in CI."""
-    assert place.launch("--ipalloc-init", "consensus=3", "192.0.2.9")[0] == 0
+def test_waiting_attach_prints_the_reason(site: Site) -> None:
+    """It does so without a terminal too, as in a systemd unit or in CI."""
+    assert site.launch("--ipalloc-init", "consensus=3", "192.0.2.9")[0] == 0
     with namespace() as container:
-        command = ["ip", "netns", "exec", place.host, sys.executable, "-m", "weave_py.cli", "attach", container]
+        command = ["ip", "netns", "exec", site.host, sys.executable, "-m", "weave_py.cli", "attach", container]
         with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as waiting:
             assert waiting.stderr is not None
             assert waiting.stderr.readline().startswith("waiting for an address: no ring yet: ")

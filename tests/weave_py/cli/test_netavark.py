@@ -116,10 +116,12 @@ def router() -> Iterator[Router]:
         yield made.start(1, [], "--socket", str(made.directory / "h1/weaver.sock"), "--ipalloc-range6", "fd12::/64")
 
 
-def call_plugin(router: Router, document: dict[str, Any], *words: str) -> Any:
+def call_plugin(router: Router, document: dict[str, Any], *arguments: str) -> Any:
     """The plugin's output, which has the key `error` if the call failed."""
     variables = (f"WEAVE_CNI_SOCKET={router.directory}/weaver.sock", f"WEAVE_CNI_SPOOL={router.directory}/cni")
-    command = inside(router.host.namespace, "env", *variables, sys.executable, "-m", "weave_py.cli.netavark", *words)
+    command = inside(
+        router.host.namespace, "env", *variables, sys.executable, "-m", "weave_py.cli.netavark", *arguments
+    )
     done = subprocess.run(command, input=json.dumps(document), capture_output=True, text=True, timeout=300, check=False)
     assert done.stderr == ""
     return json.loads(done.stdout or "{}")
@@ -129,19 +131,19 @@ def call_plugin(router: Router, document: dict[str, Any], *words: str) -> Any:
 def attach(router: Router, fields: dict[str, Any], name: str = "job", **container: Any) -> Iterator[tuple[str, Any]]:
     """Yield the namespace of a container on a new network, and the result of `setup`."""
     request = make_request(call_plugin(router, {**NETWORK, **fields}, "create"), name, **container)
-    with namespace() as place:
-        result = call_plugin(router, request, "setup", str(NETNS / place))
+    with namespace() as netns_name:
+        result = call_plugin(router, request, "setup", str(NETNS / netns_name))
         try:
-            yield place, result
+            yield netns_name, result
         finally:
             if "error" not in result:
-                assert call_plugin(router, request, "teardown", str(NETNS / place)) == {}
+                assert call_plugin(router, request, "teardown", str(NETNS / netns_name)) == {}
         wait_until("its address is free", lambda: request["container_id"] not in router.owned(), 30)
 
 
-def list_routes(place: str) -> list[str]:
+def list_routes(netns_name: str) -> list[str]:
     """The routes with a gateway."""
-    lines = "".join(run("ip", "-n", place, family, "route") for family in ("-4", "-6")).splitlines()
+    lines = "".join(run("ip", "-n", netns_name, family, "route") for family in ("-4", "-6")).splitlines()
     return [re.sub(r" (proto \w+|pref medium)", "", line).strip() for line in lines if "via" in line]
 
 
@@ -156,83 +158,86 @@ def test_names_exist_exactly_as_long_as_the_container(router: Router) -> None:
 def test_container_gets_the_requested_interface(router: Router) -> None:
     fields = {"options": {"mtu": "1300"}, "ipv6_enabled": True, "dns_enabled": False}
     container = {"static_ips": ["fd12::a20:9", "10.32.0.9"], "static_mac": "02:00:00:00:00:09"}
-    with attach(router, fields, interface_name="mesh0", **container) as (place, result):
+    with attach(router, fields, interface_name="mesh0", **container) as (netns_name, result):
         subnets = [{"ipnet": "10.32.0.9/12"}, {"ipnet": "fd12::a20:9/108"}]
         assert result["interfaces"] == {"mesh0": {"mac_address": "02:00:00:00:00:09", "subnets": subnets}}
         assert (result["dns_server_ips"], result["dns_search_domains"]) == ([], [])
-        assert " mtu 1300 " in run("ip", "-n", place, "link", "show", "mesh0")
+        assert " mtu 1300 " in run("ip", "-n", netns_name, "link", "show", "mesh0")
 
 
 def test_internal_network_reaches_only_the_name_server(router: Router) -> None:
-    with attach(router, {"internal": True, "subnets": [SUBNET]}) as (place, result):
+    with attach(router, {"internal": True, "subnets": [SUBNET]}) as (netns_name, result):
         (server,) = result["dns_server_ips"]
-        assert not any(route.startswith("default") for route in list_routes(place))
-        assert lookup(place, "job.weave.local", server) == ["10.40.0.1"]
+        assert not any(route.startswith("default") for route in list_routes(netns_name))
+        assert lookup(netns_name, "job.weave.local", server) == ["10.40.0.1"]
 
 
 def test_routes_and_metric_are_applied(router: Router) -> None:
     routes = [{"destination": "192.0.2.0/24", "gateway": "10.32.0.9", "metric": 7}]
     routes.append({"destination": "2001:db8::/32", "gateway": "fd12::a20:9"})
-    with attach(router, {"routes": routes, "options": {"metric": "200"}}) as (place, _):
-        assert [re.sub(r"default via \S+", "default", route) for route in list_routes(place)] == [
+    with attach(router, {"routes": routes, "options": {"metric": "200"}}) as (netns_name, _):
+        assert [re.sub(r"default via \S+", "default", route) for route in list_routes(netns_name)] == [
             "default dev eth0 metric 200",
             "192.0.2.0/24 via 10.32.0.9 dev eth0 metric 7",
             "2001:db8::/32 via fd12::a20:9 dev eth0 metric 1024",
             "default dev eth0 metric 200",
         ]
     other_gateway = [{"destination": "0.0.0.0/0", "gateway": "10.32.0.9"}]
-    with attach(router, {"routes": other_gateway, "options": {"no_default_route": "1"}}) as (place, _):
-        assert list_routes(place) == ["default via 10.32.0.9 dev eth0"]
+    with attach(router, {"routes": other_gateway, "options": {"no_default_route": "1"}}) as (netns_name, _):
+        assert list_routes(netns_name) == ["default via 10.32.0.9 dev eth0"]
 
 
 def test_route_that_the_kernel_refuses_leaves_nothing_behind(router: Router) -> None:
-    with attach(router, {"routes": [{"destination": "192.0.2.0/24", "gateway": "198.51.100.1"}]}) as (place, result):
+    with attach(router, {"routes": [{"destination": "192.0.2.0/24", "gateway": "198.51.100.1"}]}) as (
+        netns_name,
+        result,
+    ):
         assert result["error"].startswith("--route 192.0.2.0/24,198.51.100.1: ")
-        wait_until("its interface is gone", lambda: "eth0" not in run("ip", "-n", place, "link"), 30)
+        wait_until("its interface is gone", lambda: "eth0" not in run("ip", "-n", netns_name, "link"), 30)
 
 
-def connect(router: Router, place: str, interface: str, subnet: str, **fields: Any) -> dict[str, Any]:
+def connect(router: Router, netns_name: str, interface: str, subnet: str, **fields: Any) -> dict[str, Any]:
     """Connect a container to a new network; returns the request."""
     network = create_network({**NETWORK, "name": interface, "subnets": [{"subnet": subnet}], **fields})
-    request = {**make_request(network, interface_name=interface), "container_id": place}
-    assert "error" not in call_plugin(router, request, "setup", str(NETNS / place))
+    request = {**make_request(network, interface_name=interface), "container_id": netns_name}
+    assert "error" not in call_plugin(router, request, "setup", str(NETNS / netns_name))
     return request
 
 
-def find_outgoing_interfaces(place: str) -> set[str]:
+def find_outgoing_interfaces(netns_name: str) -> set[str]:
     """The interfaces that the kernel selects for outside addresses of both families. Nothing is sent."""
-    routes = (run("ip", "-n", place, "-j", "route", "get", address) for address in ("192.0.2.1", "2001:db8::1"))
+    routes = (run("ip", "-n", netns_name, "-j", "route", "get", address) for address in ("192.0.2.1", "2001:db8::1"))
     return {json.loads(route)[0]["dev"] for route in routes}
 
 
 def test_container_joins_and_leaves_networks_with_their_own_subnets(router: Router) -> None:
-    with attach(router, {}), namespace() as place:
+    with attach(router, {}), namespace() as netns_name:
         # The gateway is now in the default subnet, outside those below.
         requests = [
-            connect(router, place, "eth0", "10.41.0.0/24", internal=True),
-            connect(router, place, "eth1", "10.42.0.0/24"),
-            connect(router, place, "eth2", "10.43.0.0/24"),
-            connect(router, place, "eth3", "10.44.0.0/24", internal=True),
+            connect(router, netns_name, "eth0", "10.41.0.0/24", internal=True),
+            connect(router, netns_name, "eth1", "10.42.0.0/24"),
+            connect(router, netns_name, "eth2", "10.43.0.0/24"),
+            connect(router, netns_name, "eth3", "10.44.0.0/24", internal=True),
         ]
         for request, outgoing in zip(requests, ("eth1", "eth1", "eth2", ""), strict=True):
             if outgoing:
-                assert find_outgoing_interfaces(place) == {outgoing}
+                assert find_outgoing_interfaces(netns_name) == {outgoing}
             else:
-                assert not any(route.startswith("default") for route in list_routes(place))
-            assert lookup(place, "job.weave.local", router.name_server())
-            assert call_plugin(router, request, "teardown", str(NETNS / place)) == {}
+                assert not any(route.startswith("default") for route in list_routes(netns_name))
+            assert lookup(netns_name, "job.weave.local", router.name_server())
+            assert call_plugin(router, request, "teardown", str(NETNS / netns_name)) == {}
             gone = f" {request['network_options']['interface_name']}@"
-            wait_until("it is disconnected", lambda: gone not in run("ip", "-n", place, "link"), 30)  # noqa: B023
-        wait_until("its addresses are free", lambda: place not in router.get("/ip"), 30)
+            wait_until("it is disconnected", lambda: gone not in run("ip", "-n", netns_name, "link"), 30)  # noqa: B023
+        wait_until("its addresses are free", lambda: netns_name not in router.get("/ip"), 30)
 
 
 def test_replies_from_published_ports_leave_by_the_bridge_network(router: Router) -> None:
-    with attach(router, {"options": {"ignore_published_ports": "true"}}) as (place, _):
-        assert find_outgoing_interfaces(place) == {"eth0"}
+    with attach(router, {"options": {"ignore_published_ports": "true"}}) as (netns_name, _):
+        assert find_outgoing_interfaces(netns_name) == {"eth0"}
         # What netavark's driver `bridge` sets up.
-        run("ip", "-n", place, "link", "add", "eth1", "up", "type", "veth", "peer", "name", "outer")
-        run("ip", "-n", place, "link", "set", "outer", "up")
+        run("ip", "-n", netns_name, "link", "add", "eth1", "up", "type", "veth", "peer", "name", "outer")
+        run("ip", "-n", netns_name, "link", "set", "outer", "up")
         for address, gateway in (("10.89.0.2/24", "10.89.0.1"), ("fd89::2/64", "fd89::1")):
-            run("ip", "-n", place, "address", "add", address, "dev", "eth1")
-            run("ip", "-n", place, "route", "add", "default", "via", gateway, "metric", "100")
-        assert find_outgoing_interfaces(place) == {"eth1"}
+            run("ip", "-n", netns_name, "address", "add", address, "dev", "eth1")
+            run("ip", "-n", netns_name, "route", "add", "default", "via", gateway, "metric", "100")
+        assert find_outgoing_interfaces(netns_name) == {"eth1"}

@@ -99,10 +99,10 @@ def test_setup_warns_without_forwarding(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], forwarding: int
 ) -> None:
     monkeypatch.setenv("HOST_ROOT", str(tmp_path))
-    monkeypatch.setattr(netavark, "PLUGINS", tmp_path / "netavark")
+    monkeypatch.setattr(netavark, "_PLUGIN_DIR", tmp_path / "netavark")
     with namespace() as node:
         run("ip", "netns", "exec", node, "sysctl", "-qw", f"net.ipv4.ip_forward={forwarding}")
-        assert within(node, lambda: (setup_cni([]), netavark.setup_podman([]))) == (0, 0)
+        assert within(node, lambda: (setup_cni(), netavark.setup_podman())) == (0, 0)
     assert capsys.readouterr().err.count("net.ipv4.ip_forward is 0") == (0 if forwarding else 2)
 
 
@@ -279,7 +279,8 @@ def test_what_the_doctor_says_of_it(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 def test_configuration_of_containerd_is_read_in_an_ascii_locale(tmp_path: Path, comment: bytes) -> None:
     (tmp_path / "etc/containerd").mkdir(parents=True)
     (tmp_path / "etc/containerd/config.toml").write_bytes(comment + b'[plugins.cri.cni]\nbin_dir = "/usr/lib/cni"\n')
-    script = "import sys, pathlib, cni.places; print(cni.places.places(pathlib.Path(sys.argv[1]))[-1].plugins)"
+    script = "import sys, pathlib, weave_py.cni.directories as d\n"
+    script += "print(d.places(pathlib.Path(sys.argv[1]))[-1].plugins)"
     ascii_locale = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
     printed = subprocess.check_output([sys.executable, "-c", script, tmp_path], env=ascii_locale, timeout=60)
     assert printed.decode() == f"{tmp_path}/usr/lib/cni\n"

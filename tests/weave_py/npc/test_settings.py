@@ -1,29 +1,53 @@
-"""Flags of weave-npc, as manifests of Weave Net and people write them."""
+"""Flags of weave-npc, as Weave Net's manifests and people write them."""
 
 import pytest
 
-from weave_py.npc.settings import UsageError, parse
+from weave_py.arguments.parser import UsageError
+from weave_py.npc.settings import Settings, parse
 
 NODE = {"HOSTNAME": "n1"}
 
 
 @pytest.mark.parametrize(
-    ("words", "level"),
+    ("line", "level"),
+    [("", "info"), ("--log-level=DEBUG", "debug"), ("-log-level Warn", "warn"), ("--log-level=fatal", "fatal")],
+)
+def test_log_levels_of_weave_net_are_accepted_in_any_case(line: str, level: str) -> None:
+    assert parse(line.split(), NODE).level == level
+
+
+@pytest.mark.parametrize(
+    ("line", "allowed"),
+    [("", True), ("--allow-mcast --bridge b", True), ("--allow-mcast FALSE", False), ("-allow-mcast=f", False)],
+)
+def test_allow_mcast_takes_an_optional_value(line: str, allowed: bool) -> None:
+    assert parse(line.split(), NODE).multicast is allowed
+
+
+def test_extra_args_win_and_ignored_flags_are_listed() -> None:
+    environment = {**NODE, "EXTRA_ARGS": "--node-name 'n 3' --max-list-size 10", "IPTABLES_BACKEND": "nft"}
+    settings = parse(["--node-name=n2"], environment)
+    assert (settings.node, settings.ignored) == ("n 3", ("--max-list-size", "IPTABLES_BACKEND"))
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
     [
-        ([], "info"),
-        (["--log-level=DEBUG"], "debug"),
-        (["-log-level", "Warn"], "warn"),
-        (["--log-level=fatal"], "fatal"),
+        ("--log-level=loud", "--log-level: expected one of debug, info, .*, got 'loud'"),
+        ("--nod-name=n1", "flag provided but not defined: --nod-name=n1"),
+        ("stray", "flag provided but not defined: stray"),
+        ("--bridge --hook=forward", "--bridge needs a value"),
+        ("--node-name=", "no node name: give --node-name or HOSTNAME"),
     ],
 )
-def test_log_levels_are_those_of_weave_net(words: list[str], level: str) -> None:
-    assert parse(words, NODE).level == level
+def test_invalid_command_line_is_refused_with_the_reason(line: str, message: str) -> None:
+    with pytest.raises(UsageError, match=message):
+        parse(line.split(), NODE)
 
 
-def test_what_is_wrong_is_named() -> None:
-    with pytest.raises(UsageError, match="invalid choice: 'loud'"):
-        parse(["--log-level=loud"], NODE)
-    with pytest.raises(UsageError, match="flag provided but not defined: --nod-name=n1"):
-        parse(["--nod-name=n1"], NODE)
-    with pytest.raises(UsageError, match="no node name: give --node-name or HOSTNAME"):
-        parse([], {})
+def test_help_lists_every_flag_in_the_common_format(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit, match="0"):
+        parse(["--help"], {})
+    text = capsys.readouterr().out
+    assert text.startswith("weave-npc: Kubernetes network policy for the pods of this node\n\nUsage: weave-npc ")
+    assert all(f"\n  {flag.synopsis} " in text for flag in Settings.list_flags())

@@ -9,7 +9,7 @@ import pytest
 from mesh.base.names import PeerName
 from tests.namespaces import namespace, within
 from tests.weave_py.host.views import addresses
-from weave_py.config.settings import check, parse
+from weave_py.config.settings import Settings
 from weave_py.host.bridge.device import ensure_bridge
 from weave_py.host.bridge.expose import add_address
 from weave_py.ipam import wire
@@ -24,7 +24,7 @@ LOG = logging.getLogger("begin")
 
 
 def begin(store: Store, universe: str) -> None:
-    leave_former_range(check(*parse(["--ipalloc-range", universe]), {}), store, LOG)
+    leave_former_range(Settings(["--ipalloc-range", universe], {}), store, LOG)
 
 
 def test_another_range_leaves_a_copy_of_the_state(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

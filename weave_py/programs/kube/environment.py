@@ -1,43 +1,40 @@
-"""Translates the environment variables of the DaemonSet's pod into flags of the router. No I/O.
+"""Translates the environment variables of the DaemonSet's pod into flags of the router, without I/O.
 
 The variables and defaults are Weave Net's, so existing manifests keep their meaning. EXTRA_ARGS come first, so flags
-set here win.
+that are set here take precedence.
 """
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from weave_py.cli.arguments import Wanted, wanted
+from weave_py.arguments.parser import Other, Syntax, scan_arguments
+from weave_py.cli.address_arguments import AddressRequest, parse_address_request
 from weave_py.cli.client import CliError
+from weave_py.config.flags import Flags
 
-_RANGE = "10.32.0.0/12"
-_HTTP, _METRICS = "127.0.0.1:6784", "0.0.0.0:6782"
-_SOCKET = "/run/weave/weaver.sock"
-_PREFIX, _HOST_ROOT = "/weavedb/weave-net", "/host"
-_LIMIT = "200"
-_PORT = "6783"
-_GIVEN = (
-    ("WEAVE_STATUS_ADDR", "--status-addr"),
-    ("WEAVE_MTU", "--mtu"),
-    ("WEAVE_READY_PATIENCE", "--ready-patience"),
-    ("IPALLOC_RANGE6", "--ipalloc-range6"),
-    ("WEAVE_IP_FAMILIES", "--ip-families"),
-)
-_NAMES = "--kube-dns-names"
-_NAMES_PORT = "6785"
+_DEFAULT_RANGE = "10.32.0.0/12"
+_PODS_DNS_PORT = 6785
+# Variables that become a flag only if they are set.
+_OPTIONAL_FLAGS = {
+    "WEAVE_STATUS_ADDR": Flags.status_address.name,
+    "WEAVE_MTU": Flags.mtu.name,
+    "WEAVE_READY_PATIENCE": Flags.ready_patience.name,
+    "IPALLOC_RANGE6": Flags.ipalloc_range6.name,
+    "WEAVE_IP_FAMILIES": Flags.family_order.name,
+}
 
 
 class KubeEnvironmentError(Exception):
-    """A variable is invalid; the text is one line for people."""
+    """A variable is invalid. The text is one line."""
 
 
 @dataclass(frozen=True, slots=True)
 class KubeEnvironment:
-    """The meaning of the variables. `flags`: the router's, except those that depend on other nodes.
+    """The parsed variables. `flags` are the router's, except those that depend on other nodes.
 
-    `peers`: those given, None to ask the cluster; `init`: how to create the first ring, if given; `expose`: addresses
-    for this host, as for `weave expose`; `names`: register names for pods; `status`: the address for readiness probes;
-    `api` and `token_file`: the API server's URL and our token, if they are not those of a pod.
+    `peers` is None if the cluster is to be asked for them. `init` says how to create the first ring, if given. `expose`
+    has this host's addresses, as for `weave expose`. `names` enables DNS records for pods. `status` is the address for
+    readiness probes. `api` and `token_file` replace the API server's URL and the token that a pod gets.
     """
 
     node: str
@@ -47,7 +44,7 @@ class KubeEnvironment:
     flags: tuple[str, ...]
     peers: tuple[str, ...] | None
     init: str
-    expose: tuple[Wanted, ...]
+    expose: tuple[AddressRequest, ...]
     prefix: str
     host_root: str
     prepares_node: bool
@@ -57,9 +54,9 @@ class KubeEnvironment:
     token_file: str
 
     def arguments(self, peers: Sequence[str], count: int, more: Sequence[str] = ()) -> list[str]:
-        """The router's command line in a cluster of `count` nodes, ours included; `peers`: the addresses to dial.
+        """The router's command line in a cluster of `count` nodes, including this one, with the `peers` to dial.
 
-        The count must not be too small: two halves of a new cluster would each create a ring.
+        The count must not be too small, or two halves of a new cluster would each create a ring (split brain).
         """
         return [*self.flags, "--ipalloc-init", self.init or f"consensus={count}", *more, *peers]
 
@@ -67,72 +64,67 @@ class KubeEnvironment:
 def read(environment: Mapping[str, str]) -> KubeEnvironment:
     """Parse the variables. Raises KubeEnvironmentError."""
 
-    def value(name: str, default: str = "") -> str:
+    def get_variable(name: str, default: str = "") -> str:
         """The value of a variable; an empty one counts as unset, as in Weave Net's script."""
         return environment.get(name) or default
 
-    node = value("HOSTNAME")
+    node = get_variable("HOSTNAME")
     if not node:
         raise KubeEnvironmentError("HOSTNAME is not set: it is the node's name (spec.nodeName)")
-    extra = value("EXTRA_ARGS").split()
-    names = _names(extra) or value("WEAVE_KUBE_DNS_NAMES") not in ("", "0", "false")
-    flags = [word for word in extra if not _is_flag(word, _NAMES)]
-    prefix, host_root = value("DB_PREFIX", _PREFIX), environment.get("HOST_ROOT", _HOST_ROOT)
-    flags += ["--port", _PORT, "--nickname", node, "--host-root", host_root, "--db-prefix", prefix]
-    flags += ["--http-addr", value("WEAVE_HTTP_ADDR", _HTTP), "--socket", environment.get("WEAVE_SOCKET", _SOCKET)]
-    flags += ["--http-users", value("WEAVE_HTTP_USERS", "root"), "--http-names", value("WEAVE_HTTP_NAMES")]
-    flags += ["--metrics-addr", value("WEAVE_METRICS_ADDR", _METRICS)]
-    flags += ["--ipalloc-range", value("IPALLOC_RANGE", _RANGE), "--conn-limit", value("CONN_LIMIT", _LIMIT)]
-    for name, flag in _GIVEN:
-        if value(name):
-            flags += [flag, value(name)]
-    if value("WEAVE_NO_FASTDP"):
-        flags.append("--no-fastdp")
-    for name, flag in (("EXPECT_NPC", "--expect-npc"), ("NO_MASQ_LOCAL", "--no-masq-local")):
-        if value(name, "1") != "0":
-            flags.append(flag)
-    if value("WEAVE_DEBUG"):
-        flags += ["--log-level", "debug"]
-    flags += ["--dns-listen-address", f"{value('HOST_IP', '0.0.0.0')}:{_NAMES_PORT}"] if names else ["--no-dns"]
+    # `--kube-dns-names` is handled here, and is not passed to the router.
+    extra = list(scan_arguments(get_variable("EXTRA_ARGS").split(), [Flags.kube_dns_names], Syntax.GO))
+    names = any(flag is Flags.kube_dns_names and text not in ("false", "0") for flag, text in extra)
+    names = names or get_variable("WEAVE_KUBE_DNS_NAMES") not in ("", "0", "false")
+    prefix, host_root = get_variable("DB_PREFIX", "/weavedb/weave-net"), environment.get("HOST_ROOT", "/host")
+    values = {
+        Flags.port.name: str(Flags.port.default),
+        Flags.nickname.name: node,
+        Flags.host_root.name: host_root,
+        Flags.db_prefix.name: prefix,
+        Flags.http_address.name: get_variable("WEAVE_HTTP_ADDR", "127.0.0.1:6784"),
+        Flags.socket_path.name: environment.get("WEAVE_SOCKET", "/run/weave/weaver.sock"),
+        Flags.http_users.name: get_variable("WEAVE_HTTP_USERS", "root"),
+        Flags.http_names.name: get_variable("WEAVE_HTTP_NAMES"),
+        Flags.metrics_address.name: get_variable("WEAVE_METRICS_ADDR", "0.0.0.0:6782"),
+        Flags.ipalloc_range.name: get_variable("IPALLOC_RANGE", _DEFAULT_RANGE),
+        Flags.conn_limit.name: get_variable("CONN_LIMIT", "200"),
+        **{flag: get_variable(name) for name, flag in _OPTIONAL_FLAGS.items() if get_variable(name)},
+    }
+    if get_variable("WEAVE_DEBUG"):
+        values[Flags.log_level.name] = "debug"
+    if names:
+        values[Flags.dns_listen_address.name] = f"{get_variable('HOST_IP', '0.0.0.0')}:{_PODS_DNS_PORT}"
+    switches = {
+        Flags.fastdp.name: bool(get_variable("WEAVE_NO_FASTDP")),
+        Flags.expect_npc.name: get_variable("EXPECT_NPC") != "0",
+        Flags.no_masq_local.name: get_variable("NO_MASQ_LOCAL") != "0",
+        Flags.no_dns.name: not names,
+    }
+    flags = [text for flag, text in extra if isinstance(flag, Other)]
+    flags += [argument for flag_and_value in values.items() for argument in flag_and_value]
+    flags += [switch for switch, is_on in switches.items() if is_on]
+    bridges = [text for flag, text in scan_arguments(flags, [Flags.bridge], Syntax.GO) if flag is Flags.bridge]
     return KubeEnvironment(
         node=node,
-        range=value("IPALLOC_RANGE", _RANGE),
-        range6=value("IPALLOC_RANGE6"),
-        bridge=_last(extra, "--weave-bridge") or "weave",
+        range=get_variable("IPALLOC_RANGE", _DEFAULT_RANGE),
+        range6=get_variable("IPALLOC_RANGE6"),
+        bridge=(bridges and bridges[-1]) or str(Flags.bridge.default),
         flags=tuple(flags),
-        peers=tuple(value("KUBE_PEERS").split()) if value("KUBE_PEERS") else None,
-        init=value("IPALLOC_INIT"),
-        expose=_addresses(value("WEAVE_EXPOSE_IP", "net:default")),
+        peers=tuple(get_variable("KUBE_PEERS").split()) if get_variable("KUBE_PEERS") else None,
+        init=get_variable("IPALLOC_INIT"),
+        expose=_parse_exposed_addresses(get_variable("WEAVE_EXPOSE_IP", "net:default")),
         prefix=prefix,
         host_root=host_root,
-        prepares_node=value("INIT_CONTAINER") != "true",
+        prepares_node=get_variable("INIT_CONTAINER") != "true",
         names=names,
-        status=value("WEAVE_STATUS_ADDR"),
-        api=value("WEAVE_KUBE_API"),
-        token_file=value("WEAVE_KUBE_TOKEN_FILE"),
+        status=get_variable("WEAVE_STATUS_ADDR"),
+        api=get_variable("WEAVE_KUBE_API"),
+        token_file=get_variable("WEAVE_KUBE_TOKEN_FILE"),
     )
 
 
-def _addresses(text: str) -> tuple[Wanted, ...]:
+def _parse_exposed_addresses(text: str) -> tuple[AddressRequest, ...]:
     try:
-        return tuple(wanted(word) for word in text.split())
+        return tuple(map(parse_address_request, text.split()))
     except CliError as error:
         raise KubeEnvironmentError(f"WEAVE_EXPOSE_IP: {error}") from None
-
-
-def _names(extra: Sequence[str]) -> bool:
-    return any(_is_flag(word, _NAMES) and word.partition("=")[2] not in ("false", "0") for word in extra)
-
-
-def _is_flag(word: str, flag: str) -> bool:
-    return "--" + word.partition("=")[0].lstrip("-") == flag
-
-
-def _last(words: Sequence[str], flag: str) -> str:
-    """The value of the last such flag, `--flag value` or `--flag=value`."""
-    found = ""
-    for position, word in enumerate(words):
-        if _is_flag(word, flag):
-            _, equals, text = word.partition("=")
-            found = text if equals else "".join(words[position + 1 : position + 2])
-    return found

@@ -2,38 +2,41 @@
 
 import pytest
 
-from weave_py.config.settings import Settings, check, parse
+from weave_py.config.settings import Settings
 from weave_py.programs.kube.environment import KubeEnvironment, KubeEnvironmentError, read
 
 
-def told(**environment: str) -> KubeEnvironment:
+def read_environment(**environment: str) -> KubeEnvironment:
     return read({"HOSTNAME": "node-1", **environment})
 
 
 def settings(**environment: str) -> Settings:
-    values, given, peers = parse(told(**environment).arguments(["192.0.2.2"], 3))
-    return check(values, given, peers, environment)
+    return Settings(read_environment(**environment).arguments(["192.0.2.2"], 3), environment)
 
 
-def test_defaults_are_weave_nets() -> None:
-    made = settings()
-    assert (made.nickname, made.port, made.peers) == ("node-1", 6783, ("192.0.2.2",))
-    assert str(made.ipalloc_range) == "10.32.0.0/12"
-    assert (made.http_address, made.metrics_address, made.status_address) == ("127.0.0.1:6784", "0.0.0.0:6782", "")
-    assert (made.db_prefix, made.host_root, made.conn_limit) == ("/weavedb/weave-net", "/host", 200)
-    assert made.expect_npc and made.no_masq_local and made.fastdp and made.names is None
-    assert (made.socket_path, made.http_users) == ("/run/weave/weaver.sock", "root")
-    assert made.ready_patience == 60
-    assert made.missing == ()
-    environment = told()
+def test_empty_environment_gives_weave_nets_defaults() -> None:
+    parsed = settings()
+    assert (parsed.nickname, parsed.port, parsed.peers) == ("node-1", 6783, ("192.0.2.2",))
+    assert str(parsed.ipalloc_range) == "10.32.0.0/12"
+    assert (parsed.http_address, parsed.metrics_address, parsed.status_address) == (
+        "127.0.0.1:6784",
+        "0.0.0.0:6782",
+        "",
+    )
+    assert (parsed.db_prefix, parsed.host_root, parsed.conn_limit) == ("/weavedb/weave-net", "/host", 200)
+    assert parsed.expect_npc and parsed.no_masq_local and parsed.fastdp and parsed.names is None
+    assert (parsed.socket_path, parsed.http_users) == ("/run/weave/weaver.sock", "root")
+    assert parsed.ready_patience == 60
+    assert parsed.missing == ()
+    environment = read_environment()
     assert environment.peers is None and environment.init == "" and len(environment.expose) == 1
     assert environment.prepares_node, "a manifest without an init container leaves that to us"
 
 
-def test_ourselves_are_counted() -> None:
+def test_consensus_count_includes_this_node() -> None:
     """Weave Net counted the others only, so half of a cluster of two or four could begin a ring by itself."""
-    assert told().arguments([], 4)[-2:] == ["--ipalloc-init", "consensus=4"]
-    assert told(IPALLOC_INIT="observer").arguments([], 4)[-2:] == ["--ipalloc-init", "observer"]
+    assert read_environment().arguments([], 4)[-2:] == ["--ipalloc-init", "consensus=4"]
+    assert read_environment(IPALLOC_INIT="observer").arguments([], 4)[-2:] == ["--ipalloc-init", "observer"]
 
 
 @pytest.mark.parametrize(
@@ -64,31 +67,36 @@ def test_ourselves_are_counted() -> None:
         ("IPTABLES_BACKEND", "legacy", "port", 6783),
     ],
 )
-def test_variables(variable: str, value: str, field: str, expected: object) -> None:
-    found = getattr(settings(**{variable: value}), field)
-    assert (str(found) if field == "ipalloc_range" else found) == expected
+def test_variable_sets_its_flag(variable: str, value: str, field: str, expected: object) -> None:
+    actual = getattr(settings(**{variable: value}), field)
+    assert (str(actual) if field == "ipalloc_range" else actual) == expected
 
 
-def test_what_the_router_is_not_told() -> None:
-    environment = told(
+def test_variables_without_a_flag_are_parsed() -> None:
+    environment = read_environment(
         KUBE_PEERS="192.0.2.1  192.0.2.2", WEAVE_EXPOSE_IP="10.32.0.9/12 net:10.40.0.0/24", INIT_CONTAINER="true"
     )
     assert environment.peers == ("192.0.2.1", "192.0.2.2")
-    assert [str(wish.address or wish.subnet) for wish in environment.expose] == ["10.32.0.9/12", "10.40.0.0/24"]
+    assert [str(request.address or request.subnet) for request in environment.expose] == [
+        "10.32.0.9/12",
+        "10.40.0.0/24",
+    ]
     assert not environment.prepares_node
-    assert told(EXTRA_ARGS="--weave-bridge other").bridge == "other"
+    assert read_environment(EXTRA_ARGS="--weave-bridge other").bridge == "other"
 
 
-@pytest.mark.parametrize("words", [{"EXTRA_ARGS": "--kube-dns-names"}, {"WEAVE_KUBE_DNS_NAMES": "1"}])
-def test_names_of_pods(words: dict[str, str]) -> None:
+@pytest.mark.parametrize("variables", [{"EXTRA_ARGS": "--kube-dns-names"}, {"WEAVE_KUBE_DNS_NAMES": "1"}])
+def test_dns_for_pods_listens_on_the_node_address(variables: dict[str, str]) -> None:
     """Names are served on the node's own address, at a port that nobody else there uses."""
-    made = settings(**words, HOST_IP="192.0.2.1")
-    assert told(**words).names and made.names is not None and made.dns_address == ("192.0.2.1", 6785)
-    assert made.missing == ()
+    parsed = settings(**variables, HOST_IP="192.0.2.1")
+    assert (
+        read_environment(**variables).names and parsed.names is not None and parsed.dns_address == ("192.0.2.1", 6785)
+    )
+    assert parsed.missing == ()
 
 
-def test_what_makes_no_sense() -> None:
+def test_invalid_variable_is_refused() -> None:
     with pytest.raises(KubeEnvironmentError, match="HOSTNAME is not set"):
         read({})
     with pytest.raises(KubeEnvironmentError, match="WEAVE_EXPOSE_IP: invalid address"):
-        told(WEAVE_EXPOSE_IP="10.32.0.9")
+        read_environment(WEAVE_EXPOSE_IP="10.32.0.9")
