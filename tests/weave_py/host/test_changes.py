@@ -23,8 +23,9 @@ def test_every_change_is_reported_once() -> None:
                 "ip link add left type bridge",
                 "ip addr add 10.1.1.1/24 dev left",
                 "ip -6 addr add fd00::1/64 dev left",
-                "ip link set left up",
-                "ip route add 10.2.0.0/16 via 10.1.1.2",
+                # `left` stays down: setting it up causes late notifications (link watcher, link-local address, DAD).
+                "ip link set left mtu 1400",
+                "ip route add 10.2.0.0/16 dev lo",
                 "ip rule add to 10.3.0.0/16 lookup 7",
                 "nft add table inet other",
                 "nft add chain inet other c",
