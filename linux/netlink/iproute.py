@@ -7,10 +7,7 @@ The functions act in the calling thread's namespace and raise OSError. Source: t
 
 import errno
 import os
-from collections.abc import Callable
-from functools import wraps
 from ipaddress import IPv4Network, IPv6Network
-from typing import Any
 
 from linux.netlink.links import by_name
 from linux.netlink.rtnetlink.address import FAMILY_BY_VERSION
@@ -49,35 +46,3 @@ def _call_pyroute2(method: str, *arguments: object, **options: object) -> None:
             getattr(session, method)(*arguments, **options)
     except pyroute2.NetlinkError as error:
         raise OSError(error.code, os.strerror(error.code)) from error
-
-
-class IPRoute:
-    """A session of pyroute2's IPRoute, with all its methods."""
-
-    def __init__(self) -> None:
-        from pyroute2 import IPRoute as Session
-
-        self._session = Session()
-
-    def __enter__(self) -> "IPRoute":
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self._session.close()
-
-    def __getattr__(self, name: str) -> Callable[..., Any]:
-        from pyroute2.netlink.exceptions import NetlinkDumpInterrupted, NetlinkError
-
-        method = getattr(self._session, name)
-
-        @wraps(method)
-        def call(*arguments: Any, **options: Any) -> Any:
-            try:
-                return method(*arguments, **options)
-            except NetlinkDumpInterrupted:
-                # The caller repeats the listing.
-                raise
-            except NetlinkError as error:
-                raise OSError(error.code, os.strerror(error.code)) from error
-
-        return call

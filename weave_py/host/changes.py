@@ -4,18 +4,10 @@ Polling for a change takes microseconds, while a check takes milliseconds.
 """
 
 import contextlib
-import socket
 
 from linux.netlink.rtnetlink.events import ROUTE_GROUPS, watch_interfaces
 from linux.nft.wire import Channel, NftError
 from weave_py.host.firewall import forward_chain
-
-
-def notifications() -> socket.socket:
-    """Return a non-blocking socket of `watch_interfaces`."""
-    sock = watch_interfaces().socket
-    sock.setblocking(False)
-    return sock
 
 
 class HostChanges:
