@@ -45,14 +45,8 @@ def _generate_configuration() -> str:
     sections.append("## Variables\n")
     sections.append("A variable that is equivalent to a flag is listed with that flag.\n")
     rows = [
-        (
-            f"`{variable.name}`",
-            variable.read_by,
-            _format_code(variable.default),
-            _format_code(variable.example),
-            variable.help,
-        )
-        for variable in sorted(VARIABLES, key=lambda variable: variable.name)
+        (f"`{name}`", read_by, _format_code(default), _format_code(example), meaning)
+        for name, read_by, meaning, default, example in sorted(VARIABLES)
     ]
     sections.append(_format_table(("variable", "read by", "default", "example", "meaning"), rows))
     sections.append("## Flags of Weave Net without effect\n")

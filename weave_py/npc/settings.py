@@ -10,8 +10,6 @@ from weave_py.arguments.parser import Other, Syntax, UsageError, scan_arguments
 from weave_py.npc import SOCKET
 from weave_py.npc.model.ranges import Network
 
-__all__ = ["Settings", "UsageError", "parse"]
-
 _LOG_LEVELS = ("debug", "info", "warning", "warn", "error", "fatal", "panic")
 _IGNORED_FLAGS = ("max-list-size", "bridge-port-name", "use-legacy-netpol")
 

@@ -24,6 +24,7 @@ import uvloop
 
 from linux.nft.wire import NftError
 from weave_py import __version__
+from weave_py.arguments.parser import UsageError
 from weave_py.daemon.api.server import listen
 from weave_py.http.messages import Request, Response, Routes
 from weave_py.http.server import HttpServer
@@ -46,7 +47,7 @@ from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Document
 from weave_py.npc.node import NodeMonitor, choose_hook
 from weave_py.npc.server import ControlServer
-from weave_py.npc.settings import Settings, UsageError
+from weave_py.npc.settings import Settings
 from weave_py.npc.timing import TIMING
 
 EXIT_USAGE = 2

@@ -33,6 +33,14 @@ def test_bad_flags_are_refused_with_weave_nets_text(arguments: list[str], output
         assert refused.value.describe("weaver", plain=False) == output
 
 
+def test_syntax_error_for_a_terminal_points_to_the_help_of_its_program() -> None:
+    with pytest.raises(FlagError) as refused:
+        Flags(["--pasword=secret"])
+    assert refused.value.describe("weaver", plain=True) == (
+        "weaver: unknown flag --pasword\nDid you mean '--password'?\nSee 'weaver --help'."
+    )
+
+
 def settings(*arguments: str, **environment: str) -> Settings:
     return Settings(arguments, environment)
 

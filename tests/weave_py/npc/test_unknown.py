@@ -7,10 +7,11 @@ import pytest
 from tests.weave_py.npc.cases import Cluster
 from tests.weave_py.npc.nodes_kernel import Node
 from tests.weave_py.npc.site import Probe, Site
+from weave_py.arguments.parser import UsageError
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Hook
 from weave_py.npc.model.cluster import Model
-from weave_py.npc.settings import UsageError, parse
+from weave_py.npc.settings import parse
 
 CLOSED = (ip_network("10.32.0.0/12"), ip_network("fd00:32::/32"))
 
