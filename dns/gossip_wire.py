@@ -74,6 +74,7 @@ _DESCRIPTORS = bytes.fromhex(
 )
 # The message's type ID, and the delta to its first field.
 _MESSAGE_ID = b"\xff\x82\1"
+_DELTAS = [bytes((number,)) for number in range(8)]
 
 
 def encode(family: Family, message: Message) -> bytes:
@@ -134,9 +135,6 @@ def _encode_entry(entry: Entry) -> bytes:
             delta += 1
     parts.append(b"\0")
     return b"".join(parts)
-
-
-_DELTAS = [bytes((number,)) for number in range(8)]
 
 
 def decode(family: Family, payload: bytes) -> Message:

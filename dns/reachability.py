@@ -39,19 +39,23 @@ class Addresses(NamedTuple):
 
     def select(self, scope: Scope, static: Collection[int]) -> "Addresses":
         """The addresses for a client. The `static` ones belong to no container and are always included."""
-        reachable4 = {address for address in self.v4 if _contains(scope.v4, address)}
+        reachable4 = {address for address in self.v4 if _is_in_networks(scope.v4, address)}
         all4 = set(self.v4)
         reachable6 = {
             address
             for address in self.v6
             if (
-                address & _LOW_32_BITS in reachable4 if address & _LOW_32_BITS in all4 else _contains(scope.v6, address)
+                address & _LOW_32_BITS in reachable4
+                if address & _LOW_32_BITS in all4
+                else _is_in_networks(scope.v6, address)
             )
         }
         if not reachable4 and not reachable6:
             # No IPv4 address is in the client's networks. A client without IPv4 has only the prefix to go by.
             foreign = {
-                address for address in self.v6 if scope.v4 and _contains(scope.v6, address) and address not in static
+                address
+                for address in self.v6
+                if scope.v4 and _is_in_networks(scope.v6, address) and address not in static
             }
             return Addresses(self.v4, [address for address in self.v6 if address not in foreign])
         return Addresses(
@@ -68,5 +72,5 @@ def make_scope(networks: Iterable[Network]) -> Scope:
     return Scope(frozenset(by_version[4]), frozenset(by_version[6]))
 
 
-def _contains(networks: frozenset[tuple[int, int]], address: int) -> bool:
+def _is_in_networks(networks: frozenset[tuple[int, int]], address: int) -> bool:
     return any(address & mask == network for mask, network in networks)

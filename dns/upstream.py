@@ -94,13 +94,9 @@ class UpstreamSockets:
     def query_over_tcp(self, server: Server, message: bytes, done: Callable[[bytes | None], None]) -> None:
         task = self._loop.create_task(self._exchange_over_tcp(server, message, done))
         self._tasks.add(task)
-        task.add_done_callback(self._on_task_done)
-
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled():
-            # This raises the task's exception, if any, so that the event loop logs it now.
-            task.result()
+        task.add_done_callback(self._tasks.discard)
+        # This raises the task's exception, if any, so that the event loop logs it at once.
+        task.add_done_callback(lambda task: task.cancelled() or task.result())
 
     def close(self) -> None:
         for task in self._tasks:

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from dns.resolv_conf import Server, parse_resolv_conf, parse_servers
 from dns.service import NameSettings
-from dns.upstream import ResolvConf
+from dns.upstream import ResolvConf, UpstreamSockets
 from tests.dns.messages import make_query, send_query, texts
 from tests.dns.names import cases, serving
 from tests.dns.upstreams import ONE, TWO, LoopbackServer
@@ -161,4 +161,18 @@ async def test_duplicate_replies_do_not_reach_later_queries() -> None:
         for number in range(20):
             reply = DNSRecord.parse(await send_query(node, make_query(f"n{number}.example.com")))
             assert str(reply.rr[0].rname) == f"n{number}.example.com."
+    upstream.stop()
+
+
+async def test_failure_of_a_tcp_exchange_task_is_reported_to_the_event_loop() -> None:
+    def fail(response: bytes | None) -> None:
+        raise LookupError
+
+    loop, upstream = asyncio.get_running_loop(), LoopbackServer()
+    reported: asyncio.Future[BaseException] = loop.create_future()
+    loop.set_exception_handler(lambda _, context: reported.set_result(context["exception"]))
+    sockets = UpstreamSockets(loop, 60)
+    sockets.query_over_tcp(*parse_servers([await upstream.start()]), make_query("a.example.com"), fail)
+    assert isinstance(await asyncio.wait_for(reported, 120), LookupError)
+    sockets.close()
     upstream.stop()

@@ -1,1 +1,1 @@
-"""Address allocation: peers divide an address range by a gossiped ring; each gives out addresses of its own part."""
+"""IP address management (IPAM): peers divide a range by a gossiped ring, and each allocates from its own part."""

@@ -1,44 +1,55 @@
-"""Address allocation of one peer: pending operations, creation of the first ring, messages of other peers.
+"""The IP address allocator of one peer. It is sans-IO, and time is an argument.
 
-No I/O and no clock. Each call changes memory and adds to `effects`, which the caller carries out once the changes in
-`Ledger` are durable. Operations wait in three queues, and are tried again when the ring changes, an address becomes
-free, or five seconds have passed. Source: docs/protocol/ipam.md, "Requests for space".
+Each peer allocates only from the ranges that the ring gives it, so most operations need no message. An operation that
+cannot complete lacks one of three things. Without a ring, we start the bootstrap (Paxos). Without a free address, we
+request space from a peer that has some, and it donates up to half of that. If a peer owns a claimed address, we request
+just that address. The operation is queued, and retried when the ring changes, an address is freed, or a tick passes.
+
+A call changes only memory, and appends responses and messages to `effects`. The caller carries them out once the
+ledger's changes are durable, so no crash can make us allocate or donate an address twice. If the write fails,
+`roll_back` undoes the changes. Source: docs/protocol/ipam.md, "Requests for space".
 """
 
 import logging
 from collections.abc import Iterable, Mapping
 from random import Random
 
-from mesh.base.interfaces import GossipError
-from mesh.base.names import UNKNOWN, PeerName, format_peer_name
-from mesh.gob import GobError
+from mesh.base.names import PeerName, format_peer_name
 from weave_py.ipam import wire
-from weave_py.ipam.attempts import Attempts, Lack, Over
-from weave_py.ipam.bootstrap import Bootstrap, Init, Step
-from weave_py.ipam.containers import Containers
+from weave_py.ipam.attempts import Attempts, Done, Missing
+from weave_py.ipam.bootstrap import Bootstrap, BootstrapStep, Init
+from weave_py.ipam.containers import DeadContainers
 from weave_py.ipam.interfaces import Address, Cidr, IpamError, Mesh, Saved, Unavailable
-from weave_py.ipam.ledger import Ledger, Record
-from weave_py.ipam.merge import RangeDiffersError, RingFullError, SeedsDifferError
+from weave_py.ipam.ledger import Ledger, Transaction
 from weave_py.ipam.nicknames import Nicknames
-from weave_py.ipam.operations import Allocate, Answer, Broadcast, Claim, Effect, Operation, Order, Prime, Send
-from weave_py.ipam.paxos import Node
+from weave_py.ipam.operations import (
+    Allocate,
+    AwaitRing,
+    Broadcast,
+    Claim,
+    Command,
+    Completion,
+    Effect,
+    Operation,
+    Unicast,
+)
+from weave_py.ipam.paxos import ElectorId
 from weave_py.ipam.ranges import Range, Subnet
 from weave_py.ipam.rebalance import Rebalancer
-from weave_py.ipam.reclaim import Reclaim
-from weave_py.ipam.requests import Requests
-from weave_py.ipam.ring import Copy, RingError
+from weave_py.ipam.reclaim import TakeoverPolicy
+from weave_py.ipam.requests import SpaceRequests
 from weave_py.ipam.unreachable import UnreachableOwners
-from weave_py.ipam.wire import Kind
+from weave_py.ipam.wire import MessageKind
 
 _CLAIM_ATTEMPTS = 5
 
 
 class Allocator:
-    """Address allocation of one peer. `me`: this run of it, with a new number at each start."""
+    """The allocator of one peer. `me` identifies its incarnation, with a new UID at each start."""
 
     def __init__(
         self,
-        me: Node,
+        me: ElectorId,
         nickname: str,
         universe: Subnet,
         init: Init,
@@ -53,454 +64,379 @@ class Allocator:
         self.ourself = me.name
         self.universe = universe
         self.effects: list[Effect] = []
-        self.primes: list[Prime] = []
+        self.primes: list[AwaitRing] = []
         self.claims: list[Claim] = []
         self.allocates: list[Allocate] = []
         self.shutting_down = False
         self.orphans: list[str] = []
         self.unreachable = UnreachableOwners()
-        self.reclaim = Reclaim(me.name, reclaim)
+        self.reclaim = TakeoverPolicy(me.name, reclaim)
         self.rebalancer = Rebalancer(me.name)
         self.ledger = Ledger(me.name, universe, saved, log)
         self.bootstrap = Bootstrap(me, init, mesh, log, lost=lost)
-        self.requests = Requests(rng)
+        self.requests = SpaceRequests(rng)
         self.nicknames = Nicknames(me.name, nickname, mesh)
-        self.containers = Containers(self.ledger.leases)
+        self.containers = DeadContainers(self.ledger.leases)
         self._attempts = Attempts(me.name, universe, self.ledger, self.containers)
-        # Claims of addresses in use here that are not durable yet: those of this turn, and of the commit in progress.
-        self._found_unsaved: list[Claim] = []
-        self._found_committing: list[Claim] = []
+        # The claims of addresses in use here that are not durable yet: of this turn, and of the commit in progress.
+        self._in_use_unsaved: list[Claim] = []
+        self._in_use_committing: list[Claim] = []
         self._mesh = mesh
-        self._log = log
-        self._begin(init.seeds)
+        self.log = log
+        self._initialise_ring(init.seeds)
 
-    def _begin(self, seeds: tuple[PeerName, ...]) -> None:
+    def _initialise_ring(self, seeds: tuple[PeerName, ...]) -> None:
         if self.ledger.ring:
-            self._log.info("Initialising with persisted data")
+            self.log.info("Initialising with persisted data")
             if seeds:
-                self._log.info("Found persisted IPAM data, ignoring supplied IPAM seed")
+                self.log.info("Found persisted IPAM data, ignoring supplied IPAM seed")
             return
-        self._log.info("No valid persisted data")
+        self.log.info("No valid persisted data")
         if self.bootstrap.seeds:
-            self._log.info("Initialising with supplied IPAM seed")
+            self.log.info("Initialising with supplied IPAM seed")
             self.ledger.seed(self.bootstrap.seeds)
         elif self.bootstrap.elector:
-            self._log.info("Initialising via deferred consensus")
+            self.log.info("Initialising via deferred consensus")
         else:
-            self._log.info("Initialising as observer - awaiting IPAM data from another peer")
+            self.log.info("Initialising as observer - awaiting IPAM data from another peer")
 
     # --- operations ---
 
-    def prime(self, operation: Prime) -> None:
+    def prime(self, operation: AwaitRing) -> None:
         """Wait until there is a ring; the operation is answered then."""
-        if not self._try_first(operation):
+        if not self._try_new_operation(operation):
             self.primes.append(operation)
 
     def claim(self, operation: Claim) -> None:
         """Claim an address; the operation is answered when we hold it."""
-        if not self._try_first(operation):
+        if not self._try_new_operation(operation):
             self.claims.append(operation)
 
     def allocate(self, operation: Allocate) -> None:
         """Allocate an address in a subnet; the operation is answered with it."""
-        if not self._try_first(operation):
+        if not self._try_new_operation(operation):
             self.allocates.append(operation)
 
     def cancel(self, operation: Operation) -> None:
-        """The client closed its connection: cancel its operation."""
-        self.primes = [each for each in self.primes if each is not operation]
-        self.claims = [each for each in self.claims if each is not operation]
-        self.allocates = [each for each in self.allocates if each is not operation]
-        self._log.info("[allocator]: %s", operation.cancelled())
+        """Cancel a pending operation, for example because its client closed the connection."""
+        self.primes = [queued for queued in self.primes if queued is not operation]
+        self.claims = [queued for queued in self.claims if queued is not operation]
+        self.allocates = [queued for queued in self.allocates if queued is not operation]
+        self.log.info("[allocator]: %s", operation.cancel_message())
 
-    def free(self, order: Order, ident: str, address: Address) -> None:
-        """Free one address. Raises IpamError where the identifier does not hold it."""
+    def free(self, command: Command, ident: str, address: Address) -> None:
+        """Free one address. Raises IpamError if the identifier does not hold it."""
         if not self.ledger.release(ident, address):
             raise IpamError(f"Free: address {address} not found for {ident}")
-        self._freed()
-        self._answer(order)
+        self._on_addresses_freed()
+        self._post_result(command)
 
-    def delete(self, order: Order, ident: str) -> None:
-        """Free all addresses of an identifier. Raises IpamError where it has none."""
+    def delete(self, command: Command, ident: str) -> None:
+        """Free all addresses of an identifier. Raises IpamError if it has none."""
         if not self.ledger.drop(ident):
             raise IpamError(f"Delete: no addresses for {ident}")
-        self._freed()
-        self._answer(order)
+        self._on_addresses_freed()
+        self._post_result(command)
 
     def lookup(self, ident: str, subnet: Subnet) -> list[Cidr]:
         """The addresses of an identifier among the hosts of a subnet."""
-        held = self.ledger.leases.of(ident)
-        return [cidr for cidr in held if subnet.holds(cidr.addr) and subnet.hosts.holds(int(cidr.addr))]
+        cidrs = self.ledger.leases.get(ident)
+        return [cidr for cidr in cidrs if subnet.holds(cidr.addr) and subnet.hosts.holds(int(cidr.addr))]
 
-    def _try_first(self, operation: Prime | Claim | Allocate) -> bool:
-        """Try a new operation; True if it was answered. This may create the ring, and replace the lists of others."""
+    def _try_new_operation(self, operation: AwaitRing | Claim | Allocate) -> bool:
+        """Try a new operation; True if it was answered. This may create the ring, and so replace the queues."""
         if self.shutting_down:
-            self._answer(operation, error=Unavailable(f"{operation.cancelled()}: this router left the ring"))
+            self._post_result(operation, error=Unavailable(f"{operation.cancel_message()}: this router left the ring"))
             return True
-        return self._attempt(operation)
+        return self._try_operation(operation)
 
-    def _attempt(self, operation: Prime | Claim | Allocate) -> bool:
-        """Try an operation; True if it was answered. Otherwise ask peers for what is missing."""
+    def _try_operation(self, operation: AwaitRing | Claim | Allocate) -> bool:
+        """Try an operation; True if it was answered. Otherwise request what is missing from peers."""
         if isinstance(operation, Claim) and operation.evicts is not None:
             self.ledger.release(operation.evicts, operation.cidr.addr)
-        outcome = self._attempts.at(operation)
-        if outcome is Lack.RING:
-            self._establish()
-            outcome = self._attempts.at(operation)
-        if isinstance(outcome, Over):
-            if isinstance(operation, Claim) and operation.found and outcome.error is None:
-                self._found_unsaved.append(operation)
-            self._answer(operation, outcome.value, outcome.error)
+        outcome = self._attempts.try_operation(operation)
+        if outcome is Missing.RING:
+            self.start_bootstrap()
+            outcome = self._attempts.try_operation(operation)
+        if isinstance(outcome, Done):
+            if isinstance(operation, Claim) and operation.in_use and outcome.error is None:
+                self._in_use_unsaved.append(operation)
+            self._post_result(operation, outcome.value, outcome.error)
             return True
-        if isinstance(operation, Allocate) and outcome is Lack.SPACE:
-            self._ask(operation.subnet.range)
+        if isinstance(operation, Allocate) and outcome is Missing.SPACE:
+            self._request_space(operation.subnet.range)
         elif isinstance(operation, Claim):
-            if outcome is Lack.ADDRESS:
-                self._ask_for(operation)
+            if outcome is Missing.ADDRESS:
+                self._request_address(operation)
             elif operation.lenient:
-                self._answer(operation)
+                self._post_result(operation)
         return False
 
-    def _answer(self, operation: Operation, value: Cidr | None = None, error: IpamError | None = None) -> None:
+    def _post_result(self, operation: Operation, value: Cidr | None = None, error: IpamError | None = None) -> None:
         if isinstance(operation, Claim):
             if operation.answered:
                 if error is not None:
-                    self._log.warning("Unable to claim: %s", error)
+                    self.log.warning("Unable to claim: %s", error)
                 return
             operation.answered = True
-        self.effects.append(Answer(operation, value, error))
+        self.effects.append(Completion(operation, value, error))
 
-    # --- waiting operations ---
+    # --- pending operations ---
 
-    def waits(self) -> bool:
-        """Whether any operation waits."""
-        return bool(self.primes or self.claims or self.allocates)
-
-    def _retry(self) -> None:
-        """Try all waiting operations again; without a ring none of them can succeed."""
+    def _retry_pending(self) -> None:
+        """Retry all pending operations; without a ring none of them can succeed."""
         if self.ledger.ring and not self.shutting_down:
-            self.primes = [operation for operation in self.primes if not self._attempt(operation)]
-            self.claims = [operation for operation in self.claims if not self._attempt(operation)]
-            self.allocates = [operation for operation in self.allocates if not self._attempt(operation)]
+            self.primes = [operation for operation in self.primes if not self._try_operation(operation)]
+            self.claims = [operation for operation in self.claims if not self._try_operation(operation)]
+            self.allocates = [operation for operation in self.allocates if not self._try_operation(operation)]
 
-    def _freed(self) -> None:
-        """Addresses of ours became free: settle disputes about them, then try waiting operations."""
+    def _on_addresses_freed(self) -> None:
+        """Settle the disputes about addresses that were freed, then retry pending operations."""
         if self.ledger.settle():
-            self._ring_changed()
+            self.on_ring_changed()
         else:
-            self._retry()
+            self._retry_pending()
 
-    def _cancel_all(self, reason: str, ident: str | None = None) -> None:
+    def _cancel_pending(self, reason: str, ident: str | None = None) -> None:
         waiting: list[Operation] = [*self.primes, *self.claims, *self.allocates]
         for operation in waiting:
             if ident is None or (isinstance(operation, Claim | Allocate) and operation.ident == ident):
                 self.cancel(operation)
-                self._answer(operation, error=Unavailable(f"{operation.cancelled()}: {reason}"))
+                self._post_result(operation, error=Unavailable(f"{operation.cancel_message()}: {reason}"))
 
     def tick(self, now: float) -> None:
-        """Called every five seconds with a monotonic time in seconds."""
+        """Do the periodic work. `now` is a monotonic time in seconds."""
         self.bootstrap.tick(now)
-        for ident in self.containers.expired(now):
+        for ident in self.containers.pop_expired(now):
             self.container_destroyed(ident)
-        self.unreachable.look(self.ledger.ring.owners(), self.is_known, now)
-        self._reclaim(now)
-        self._return(now)
+        self.unreachable.update(self.ledger.ring.owners(), self.is_known, now)
+        self._reclaim_ranges(now)
+        self._rebalance_ranges(now)
         self.ledger.report_free()
-        for peer, number in self.ledger.wanted_back():
-            self.effects.append(Send(peer, Kind.SPACE_REQUEST, Range(number, number + 1)))
+        for peer, number in self.ledger.addresses_to_claim_back():
+            self.effects.append(Unicast(peer, MessageKind.SPACE_REQUEST, Range(number, number + 1)))
         for claim in self.claims:
             claim.asked = None
         self.requests.tick([operation.subnet.range for operation in self.allocates])
         if self.ledger.ring:
-            self._retry()
+            self._retry_pending()
         elif self.bootstrap.waiting:
-            self._found(self.bootstrap.seek())
-        elif self.waits():
-            self._establish()
+            self.apply_bootstrap_step(self.bootstrap.propose())
+        elif self.primes or self.claims or self.allocates:
+            self.start_bootstrap()
 
     # --- creation of the first ring ---
 
-    def _establish(self) -> None:
+    def start_bootstrap(self) -> None:
+        """Start to create the first ring, unless there is one or that is under way."""
         if not (self.ledger.ring or self.bootstrap.waiting or self.shutting_down):
-            self._found(self.bootstrap.begin())
+            self.apply_bootstrap_step(self.bootstrap.begin())
 
-    def _found(self, step: Step) -> None:
-        """Carry out a step towards the first ring; create the ring if that was the last one."""
-        if step.tell:
+    def apply_bootstrap_step(self, step: BootstrapStep) -> None:
+        """Carry out a step towards the first ring, and create the ring once its seeds are agreed."""
+        if step.broadcast:
             self.effects.append(Broadcast())
-        if step.names is not None and not self.ledger.ring:
-            self.ledger.seed(step.names)
+        if step.seeds is not None and not self.ledger.ring:
+            self.ledger.seed(step.seeds)
             self.effects.append(Broadcast())
-            self._ring_changed()
+            self.on_ring_changed()
 
-    def _ring_changed(self) -> None:
+    def on_ring_changed(self) -> None:
+        """End the bootstrap, and retry pending operations with the new ring."""
         self.bootstrap.waiting = False
         self.nicknames.prune(self.ledger.ring.owners())
-        self._retry()
+        self._retry_pending()
 
-    # --- asking peers ---
+    # --- requests for space ---
 
-    def _ask(self, wanted: Range) -> None:
-        candidates = self.ledger.ring.candidates(wanted, self.ourself)
+    def _request_space(self, requested: Range) -> None:
+        candidates = self.ledger.ring.candidates(requested, self.ourself)
         reachable = {peer: spare for peer, spare in candidates.items() if self._mesh.knows(peer)}
-        peer = self.requests.choose(wanted, reachable)
+        peer = self.requests.choose_peer(requested, reachable)
         if peer is not None:
-            self.effects.append(Send(peer, Kind.SPACE_REQUEST, wanted))
+            self.effects.append(Unicast(peer, MessageKind.SPACE_REQUEST, requested))
 
-    def _ask_for(self, claim: Claim) -> None:
-        """Ask the owner of an address for it, at most once a tick.
-
-        Without the limit each grant, which changes the ring, would cause new requests.
-        """
+    def _request_address(self, claim: Claim) -> None:
+        """Request an address from its owner, once a tick. Otherwise each grant would trigger new requests."""
         number = int(claim.cidr.addr)
         owner = self.ledger.ring.owner(number)
         if claim.asked != owner:
             claim.asked = owner
-            self.effects.append(Send(owner, Kind.SPACE_REQUEST, Range(number, number + 1)))
+            self.effects.append(Unicast(owner, MessageKind.SPACE_REQUEST, Range(number, number + 1)))
 
-    def undeliverable(self, send: Send, reason: str) -> None:
-        """A message to a peer could not be sent."""
-        if send.kind is not Kind.SPACE_REQUEST or send.wanted is None:
-            self._log.info("unable to tell %s: %s", format_peer_name(send.peer), reason)
+    def on_undeliverable(self, send: Unicast, reason: str) -> None:
+        """Handle the error that a message could not be sent to its peer."""
+        if send.kind is not MessageKind.SPACE_REQUEST or send.requested is None:
+            self.log.info("unable to send to %s: %s", format_peer_name(send.peer), reason)
             return
-        self._refused(send.wanted, send.peer, reached=False)
-        for claim in [claim for claim in self.claims if _is_for(claim, send.wanted)]:
+        self._record_denial(send.requested, send.peer, reached=False)
+        for claim in [claim for claim in self.claims if _is_claim_within(claim, send.requested)]:
             claim.attempts += 1
             if claim.lenient:
-                self._answer(claim)
+                self._post_result(claim)
             elif claim.attempts > _CLAIM_ATTEMPTS:
                 self.claims.remove(claim)
-                self._answer(claim, error=self._owned_by_other(claim, send.peer, f" - {reason}"))
+                self._post_result(claim, error=self._make_ownership_error(claim, send.peer, f" - {reason}"))
 
-    def _owned_by_other(self, claim: Claim, peer: PeerName, reason: str = "") -> IpamError:
-        shown = f"{format_peer_name(peer)} ({self.nicknames.of(peer)})"
-        return IpamError(f"address {claim.cidr} is owned by other peer {shown}{reason}")
+    def _make_ownership_error(self, claim: Claim, peer: PeerName, reason: str = "") -> IpamError:
+        label = f"{format_peer_name(peer)} ({self.nicknames.get(peer)})"
+        return IpamError(f"address {claim.cidr} is owned by other peer {label}{reason}")
 
-    # --- messages of other peers ---
-
-    def received(self, sender: PeerName, message: bytes) -> bool:
-        """Handle gossip or a broadcast; `sender` is unknown for gossip. Raises GossipError: the connection must end.
-
-        Returns whether to pass it on. A 2.8 router closes connections that bring counts of free addresses above what
-        exists.
-        """
-        try:
-            state = wire.decode_state(message)
-        except GobError as error:
-            raise GossipError(str(error)) from error
-        self._hear(sender, state)
-        if state.ring is None:
-            return True
-        ring = state.ring.over(self.universe)
-        return ring.clamped() is ring
-
-    def received_unicast(self, sender: PeerName, message: bytes) -> None:
-        """Handle a message to us alone. Raises GossipError: the connection must end."""
-        if not message:
-            raise GossipError("an empty message about addresses")
-        kind, body = message[0], message[1:]
-        try:
-            if kind == Kind.RING_UPDATE:
-                state = wire.decode_state(body)
-            elif kind in (Kind.SPACE_REQUEST, Kind.SPACE_REQUEST_DENIED):
-                wanted = wire.decode_request(body)
-            else:
-                raise GossipError(f"a message about addresses of an unknown kind: {kind}")
-        except GobError as error:
-            raise GossipError(str(error)) from error
-        if kind == Kind.RING_UPDATE:
-            self.requests.answered(sender)
-            self._hear(sender, state)
-        elif kind == Kind.SPACE_REQUEST:
-            self._donate(wanted, sender)
-        else:
-            self._denied(wanted, sender)
-
-    def _hear(self, sender: PeerName, state: wire.State) -> None:
-        self.nicknames.learn(state.nicknames)
-        if state.ring is not None:
-            self._merge(state.ring)
-        elif self.ledger.ring:
-            if sender != UNKNOWN:
-                self.effects.append(Send(sender, Kind.RING_UPDATE))
-        elif state.paxos is not None:
-            self._found(self.bootstrap.heard(state.paxos))
-        elif self.bootstrap.elector and sender != UNKNOWN:
-            self._establish()
-
-    def _merge(self, copy: Copy) -> None:
-        try:
-            updated = self.ledger.merge(copy)
-        except SeedsDifferError as error:
-            received, ours = self.nicknames.text(copy.seeds), self.nicknames.text(self.ledger.ring.seeds)
-            text = f"IP allocation was seeded by different peers (received: [{received}], ours: [{ours}])"
-            raise GossipError(text) from error
-        except RangeDiffersError as error:
-            received = wire.bounds_text(copy.bounds)
-            text = f"Incompatible IP allocation ranges (received: {received}, ours: {self.universe})"
-            raise GossipError(text) from error
-        except RingFullError as error:
-            # The ring may be another peer's, which this neighbour only passed on: keep the connection.
-            self._log.warning("%s", error)
-            return
-        except RingError as error:
-            raise GossipError(str(error)) from error
-        if updated or (self.bootstrap.waiting and self.ledger.ring):
-            self._ring_changed()
-
-    def _donate(self, wanted: Range, peer: PeerName) -> None:
+    def on_space_request(self, requested: Range, peer: PeerName) -> None:
+        """Donate a part of the requested range or deny the request, and send our ring in either case."""
         if not self.ledger.ring:
             return
-        if self.ledger.give(wanted, peer):
+        if self.ledger.donate(requested, peer):
             self.effects.append(Broadcast())
         else:
-            self.effects.append(Send(peer, Kind.SPACE_REQUEST_DENIED, wanted))
-        self.effects.append(Send(peer, Kind.RING_UPDATE))
+            self.effects.append(Unicast(peer, MessageKind.SPACE_REQUEST_DENIED, requested))
+        self.effects.append(Unicast(peer, MessageKind.RING_UPDATE))
 
-    def _denied(self, wanted: Range, peer: PeerName) -> None:
+    def on_request_denied(self, requested: Range, peer: PeerName) -> None:
+        """Fail the claims that the peer denied, and request space from another peer."""
+        ring = self.ledger.ring
         for claim in list(self.claims):
-            # Only the owner can refuse an address.
-            if _is_for(claim, wanted) and self.ledger.ring and self.ledger.ring.owner(int(claim.cidr.addr)) == peer:
+            # Only the owner can deny an address.
+            if _is_claim_within(claim, requested) and ring and ring.owner(int(claim.cidr.addr)) == peer:
                 self.claims.remove(claim)
-                self._answer(claim, error=self._owned_by_other(claim, peer))
-        if self._refused(wanted, peer) and self.ledger.ring:
-            self.allocates = [operation for operation in self.allocates if not self._attempt(operation)]
+                self._post_result(claim, error=self._make_ownership_error(claim, peer))
+        if self._record_denial(requested, peer) and self.ledger.ring:
+            self.allocates = [operation for operation in self.allocates if not self._try_operation(operation)]
 
-    def _refused(self, wanted: Range, peer: PeerName, *, reached: bool = True) -> bool:
-        """Remember that a peer gives nothing of a range; whether an operation waits for that range."""
-        waits = any(operation.subnet.range == wanted for operation in self.allocates)
-        if waits:
-            self.requests.refused(wanted, peer, reached=reached)
-        return waits
+    def _record_denial(self, requested: Range, peer: PeerName, *, reached: bool = True) -> bool:
+        """Record that a peer gives nothing of a range; returns whether an operation waits for that range."""
+        is_awaited = any(operation.subnet.range == requested for operation in self.allocates)
+        if is_awaited:
+            self.requests.record_denial(requested, peer, reached=reached)
+        return is_awaited
 
     # --- containers ---
 
     def container_died(self, ident: str, now: float) -> None:
-        """A container died: free its addresses later, since it may start again; cancel its operations now."""
-        self.containers.died(ident, now)
-        self._cancel_all("the container died", ident)
+        """Cancel the operations of a container that died. Its addresses are freed later, since it may be restarted."""
+        self.containers.mark_dead(ident, now)
+        self._cancel_pending("the container died", ident)
 
     def container_started(self, ident: str) -> None:
-        self.containers.lives(ident)
+        self.containers.mark_alive(ident)
 
     def container_destroyed(self, ident: str) -> None:
-        """A container was removed: free its addresses."""
-        self.containers.lives(ident)
+        """Free the addresses of a container that was removed."""
+        self.containers.mark_alive(ident)
         if self.ledger.drop(ident):
-            self._freed()
+            self._on_addresses_freed()
 
     def reconcile(self, live: Mapping[str, Iterable[Address]], now: float) -> list[str]:
-        """Free the addresses of containers that no longer exist.
-
-        Returns the holders that were not found on this host.
-        """
+        """Schedule the release of leaked addresses; returns the holders that were not found on this host."""
         self.orphans = self.containers.reconcile(live, now)
         return self.orphans
 
     # --- administration ---
 
-    def take_over(self, order: Order, peer: str, *, force: bool = False) -> int:
+    def take_over(self, command: Command, peer: str, *, force: bool = False) -> int:
         """Take over the ranges of a dead peer, by nickname or name; returns the number of addresses. Raises IpamError.
 
         0 if the peer is unknown, owns nothing, or is ourselves.
         """
         name = self.nicknames.find(peer, self.ledger.ring.owners())
         if name is None or name == self.ourself or not self.ledger.ring:
-            self._answer(order)
+            self._post_result(command)
             return 0
         if self._mesh.knows(name) and not force:
-            shown = self.nicknames.text([name])
-            raise IpamError(f"{shown} is reachable: two peers would own its addresses; stop it first, or --force")
+            label = self.nicknames.format_peers([name])
+            raise IpamError(f"{label} is reachable: two peers would own its addresses; stop it first, or --force")
         count = self._take_over(name)
-        self._answer(order)
+        self._post_result(command)
         return count
 
     def _take_over(self, name: PeerName) -> int:
         count = self.ledger.transfer(name, self.ourself)
         if count:
             self.effects.append(Broadcast())
-            self._ring_changed()
+            self.on_ring_changed()
         return count
 
-    def _reclaim(self, now: float) -> None:
-        """Take over the ranges of owners that were unreachable for too long, if enabled and this peer's task."""
-        for name, seconds in self.reclaim.due(self.ledger.ring.owners(), self.unreachable.rows(), now):
+    def _reclaim_ranges(self, now: float) -> None:
+        """Take over the ranges of owners that were unreachable for too long, if that is enabled and our task."""
+        absences = self.unreachable.list_absences()
+        for name, seconds in self.reclaim.select_owners(self.ledger.ring.owners(), absences, now):
             if not self.shutting_down:
-                shown = self.nicknames.text([name])
+                label = self.nicknames.format_peers([name])
                 count = self._take_over(name)
-                self._log.warning("Took over %d addresses of %s, out of reach for %d seconds", count, shown, seconds)
+                self.log.warning("Took over %d addresses of %s, out of reach for %d seconds", count, label, seconds)
 
-    def _return(self, now: float) -> None:
-        """Return an empty part to the peer beside it, unless an operation here waits for addresses."""
+    def _rebalance_ranges(self, now: float) -> None:
+        """Return an empty range to the peer beside it, unless an operation here waits for addresses."""
         if self.shutting_down or self.allocates:
             return
-        due = self.rebalancer.due(self.ledger.ring, self.ledger.space, self.is_known, now)
-        if due is not None:
-            self.ledger.grant(*due)
+        donation = self.rebalancer.select_donation(self.ledger.ring, self.ledger.space, self.is_known, now)
+        if donation is not None:
+            self.ledger.grant(*donation)
             self.effects.append(Broadcast())
 
-    def shut_down(self, order: Order) -> None:
+    def shut_down(self, command: Command) -> None:
         """Transfer our ranges to another peer and refuse operations until the next start."""
-        self._log.info("Shutdown")
+        self.log.info("Shutdown")
         self.shutting_down = True
-        self._cancel_all("this router left the ring")
+        self._cancel_pending("this router left the ring")
         heir = self.nicknames.heir([entry.peer for entry in self.ledger.ring.entries])
         self.ledger.leave(heir)
         if heir is not None:
             self.effects.append(Broadcast())
-        self._answer(order)
+        self._post_result(command)
 
-    def rejoin(self, order: Order, spare: str | None) -> None:
+    def rejoin(self, command: Command, spare: str | None) -> None:
         """Drop our ring and wait for that of others. Raises IpamError if a holder outside `spare` has addresses."""
         if not self.ledger.ring:
             raise IpamError("there is no ring here to discard")
         self.ledger.drop_ring(spare)
-        self._log.warning("Discarding our ring - awaiting IPAM data from another peer")
-        self.bootstrap.leave_to_others()
-        self._establish()
-        self._answer(order)
+        self.log.warning("Discarding our ring - awaiting IPAM data from another peer")
+        self.bootstrap.become_observer()
+        self.start_bootstrap()
+        self._post_result(command)
 
     def is_known(self, name: PeerName) -> bool:
         """Whether a peer can be reached; true for ourselves."""
         return name == self.ourself or self._mesh.knows(name)
 
     def peer_gone(self, name: PeerName) -> None:
-        """The mesh removed a peer. It still owns its ranges."""
+        """Forget the nickname of a peer that left the mesh, unless it still owns ranges."""
         if name not in self.ledger.ring.owners():
             self.nicknames.forget(name)
 
     # --- calls from the service ---
 
-    def state(self, now: int) -> bytes:
-        """The committed state for a message, with the time in Unix seconds (2.8 ignores it)."""
-        nicknames = self.nicknames.told()
+    def encode_state(self, now: int) -> bytes:
+        """Encode the committed state for a message. `now` is Unix time in seconds, which Weave Net 2.8 ignores."""
+        nicknames = self.nicknames.select_for_message()
         ring = self.ledger.committed
         if ring:
             return wire.encode_state(wire.State(now, nicknames), ring, self.ourself)
-        return wire.encode_state(wire.State(now, nicknames, self.bootstrap.knowledge()))
+        return wire.encode_state(wire.State(now, nicknames, self.bootstrap.known_claims()))
 
-    def take_turn(self) -> tuple[Record, list[Effect]]:
-        """All changes since the last call, and the effects to carry out once they are durable."""
+    def take_changes(self) -> tuple[Transaction, list[Effect]]:
+        """Take all changes since the last call, and the effects to carry out once they are durable."""
         effects, self.effects = self.effects, []
-        self._found_committing, self._found_unsaved = self._found_unsaved, []
-        return self.ledger.record_turn(), effects
+        self._in_use_committing, self._in_use_unsaved = self._in_use_unsaved, []
+        return self.ledger.take_transaction(), effects
 
     def roll_back(self, effects: list[Effect], reason: str) -> list[Effect]:
-        """The journal failed: undo all changes that are not durable, and answer their operations with the reason."""
+        """Undo all changes that are not durable after the journal failed, and fail their operations with `reason`."""
         undone, self.effects = [*effects, *self.effects], []
         self.ledger.roll_back()
         self.bootstrap.waiting = self.bootstrap.waiting and not self.ledger.ring
         # Containers keep using these addresses, so the next commit must contain them again.
-        found, self._found_committing, self._found_unsaved = [*self._found_committing, *self._found_unsaved], [], []
-        for claim in found:
+        claims = self._in_use_committing + self._in_use_unsaved
+        self._in_use_committing, self._in_use_unsaved = [], []
+        for claim in claims:
             self.claim(claim)
         failure = Unavailable(reason)
         return [
-            each if each.error is not None else Answer(each.operation, None, failure)
-            for each in undone
-            if isinstance(each, Answer)
+            effect if effect.error is not None else Completion(effect.operation, None, failure)
+            for effect in undone
+            if isinstance(effect, Completion)
         ]
 
 
-def _is_for(claim: Claim, wanted: Range) -> bool:
-    return wanted.holds(int(claim.cidr.addr))
+def _is_claim_within(claim: Claim, requested: Range) -> bool:
+    return requested.holds(int(claim.cidr.addr))

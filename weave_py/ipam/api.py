@@ -1,7 +1,4 @@
-"""The interface through which the HTTP API and the CNI plugin allocate addresses.
-
-`weave_py.ipam.service.Ipam` implements it and documents the errors.
-"""
+"""The interface through which the HTTP API and the CNI plugin allocate addresses."""
 
 from collections.abc import Mapping
 from typing import Protocol
@@ -11,7 +8,7 @@ from weave_py.ipam.ranges import Subnet
 
 
 class Addresses(Protocol):
-    """Gives out addresses (`weave_py.ipam.service.Ipam`)."""
+    """Allocates addresses. `weave_py.ipam.service.Ipam` implements it and documents the errors."""
 
     @property
     def default_subnet(self) -> Subnet: ...

@@ -1,57 +1,55 @@
-"""Frees the addresses of containers that ended, half a minute later, since a container may start again."""
+"""Delays the release of a container's addresses after it ended, since the container may be restarted."""
 
 from collections.abc import Iterable, Mapping
 
 from weave_py.ipam.interfaces import Address
 from weave_py.ipam.leases import Leases
+from weave_py.ipam.timing import TIMING
 
-_RELEASE_DELAY_S = 30.0
 
-
-class Containers:
-    """When containers ended, in seconds of a monotonic clock."""
+class DeadContainers:
+    """Tracks when containers ended, in seconds of a monotonic clock."""
 
     def __init__(self, leases: Leases) -> None:
         self._leases = leases
-        self._dead: dict[str, float] = {}
+        self._died_at: dict[str, float] = {}
 
-    def died(self, ident: str, now: float) -> None:
+    def mark_dead(self, ident: str, now: float) -> None:
         if self._leases.is_container(ident):
-            self._dead[ident] = now
+            self._died_at[ident] = now
 
-    def lives(self, ident: str) -> None:
-        """The container runs, or asks for something."""
-        self._dead.pop(ident, None)
+    def mark_alive(self, ident: str) -> None:
+        """Cancel the release, since the container runs or has made a request."""
+        self._died_at.pop(ident, None)
 
     def is_dead(self, ident: str) -> bool:
-        return ident in self._dead
+        return ident in self._died_at
 
-    def expired(self, now: float) -> list[str]:
-        """The containers that ended long ago; they are removed from this list."""
-        gone = [ident for ident, died in self._dead.items() if now - died > _RELEASE_DELAY_S]
-        for ident in gone:
-            del self._dead[ident]
-        return gone
+    def pop_expired(self, now: float) -> list[str]:
+        """Remove and return the containers whose delay has passed."""
+        expired_idents = [ident for ident, died_at in self._died_at.items() if now - died_at > TIMING.release_delay_s]
+        for ident in expired_idents:
+            del self._died_at[ident]
+        return expired_idents
 
     def reconcile(self, live: Mapping[str, Iterable[Address]], now: float) -> list[str]:
         """The holders that do not exist on this host. Containers among them are treated as ended now.
 
-        Holders may also be identifiers that belong to no container, so those are only reported.
+        A holder may also be an identifier that belongs to no container; such a holder is only reported.
         """
-        there = {address for addresses in live.values() for address in addresses}
+        in_use = {address for addresses in live.values() for address in addresses}
         orphans = []
-        for ident, each in self._leases.owned.items():
+        for ident, lease in self._leases.owned.items():
             if ident in live:
-                self.lives(ident)
+                self.mark_alive(ident)
                 continue
-            special = ident.startswith("weave:") or any(str(cidr.addr) == ident for cidr in each.cidrs)
-            if special:
+            if ident.startswith("weave:") or any(str(cidr.addr) == ident for cidr in lease.cidrs):
                 continue
-            if any(cidr.addr in there for cidr in each.cidrs):
-                # In use under another identifier, as Docker's endpoints have: its container may have started again.
-                self.lives(ident)
+            if any(cidr.addr in in_use for cidr in lease.cidrs):
+                # The address is in use under another identifier, such as a Docker endpoint's, perhaps after a restart.
+                self.mark_alive(ident)
                 continue
             orphans.append(ident)
-            if each.is_container:
-                self._dead.setdefault(ident, now)
+            if lease.is_container:
+                self._died_at.setdefault(ident, now)
         return orphans

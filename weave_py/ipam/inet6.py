@@ -19,13 +19,13 @@ AUTO = "auto"
 _MIN_PREFIX_BITS, _MAX_PREFIX_BITS = 48, 96
 _RING_BITS = 32
 _BITS_ABOVE_RING = 96
-# Networks with link-local, multicast and special addresses.
+# The networks of special, link-local and multicast addresses.
 _RESERVED = tuple(map(IPv6Network, ("::/8", "fe80::/10", "ff00::/8")))
 Interface = IPv4Interface | IPv6Interface
 
 
 def parse_prefix(text: str) -> IPv6Network:
-    """The prefix in `--ipalloc-range6`, which is not `auto`. Raises IpamError."""
+    """Parse a value of `--ipalloc-range6` other than `auto`. Raises IpamError."""
     try:
         if "/" not in text:
             raise ValueError
@@ -45,36 +45,30 @@ def parse_prefix(text: str) -> IPv6Network:
 
 @lru_cache(maxsize=1)
 def automatic_prefix(universe: Subnet, seeds: tuple[PeerName, ...]) -> IPv6Network:
-    """A unique local /64, computed from the ring's range and the peers that created it.
-
-    So all its hosts get the same one.
-    """
+    """A unique local (ULA) /64, computed from the ring's range and seeds so that all its hosts get the same one."""
     text = " ".join([str(universe), *sorted(map(format_peer_name, seeds))])
-    # fd, 40 bits of the hash, subnet 0.
+    # The prefix consists of fd, 40 bits of the hash, and subnet 0.
     return IPv6Network((b"\xfd" + hashlib.sha256(text.encode()).digest()[:5] + bytes(10), 64))
 
 
 def ring_number(address: IPv6Address) -> IPv4Address:
-    """The ring's address in a derived IPv6 address, whatever the prefix."""
+    """The IPv4 address from which an IPv6 address was derived, whatever its prefix."""
     return IPv4Address(int(address) % (1 << _RING_BITS))
 
 
 def ring_cidrs(cidrs: Iterable[str], universe: Subnet) -> list[str]:
-    """The ring's addresses of an interface, `ip/prefix`, also if it has only the derived IPv6 addresses."""
-    found = {}
+    """The ring's addresses of an interface, as `ip/prefix`, even if it has only the derived IPv6 addresses."""
+    by_address = {}
     for address in map(ip_interface, cidrs):
         if isinstance(address, IPv4Interface):
-            found[address.ip] = str(address)
+            by_address[address.ip] = str(address)
         elif address.network.prefixlen >= _BITS_ABOVE_RING and universe.holds(number := ring_number(address.ip)):
-            found.setdefault(number, f"{number}/{address.network.prefixlen - _BITS_ABOVE_RING}")
-    return list(found.values())
+            by_address.setdefault(number, f"{number}/{address.network.prefixlen - _BITS_ABOVE_RING}")
+    return list(by_address.values())
 
 
 class Families(NamedTuple):
-    """The address families of containers. `prefix`: None without IPv6.
-
-    `order`: 4 and 6 in the order of output, or one of them.
-    """
+    """The address families of containers. `order`: 4, 6 or both, in order of output. `prefix`: None without IPv6."""
 
     prefix: IPv6Network | None = None
     order: tuple[int, ...] = (4,)
@@ -87,9 +81,9 @@ class Families(NamedTuple):
         return IPv6Interface((number, _BITS_ABOVE_RING + address.network.prefixlen))
 
     def interfaces(self, address: Interface) -> tuple[Interface, ...]:
-        """All addresses of an interface that has this address of the ring. An address of another family stays alone."""
+        """All addresses of an interface that has this address of the ring. None is derived from an IPv6 address."""
         derived = self.derived(address)
-        return (address,) if derived is None else tuple(address if each == 4 else derived for each in self.order)
+        return (address,) if derived is None else tuple(address if version == 4 else derived for version in self.order)
 
     def ring_address(self, address: IPv4Address | IPv6Address) -> IPv4Address | IPv6Address:
         """The ring's address from which an IPv6 address was derived; other addresses are returned unchanged."""
@@ -99,10 +93,7 @@ class Families(NamedTuple):
         return IPv4Address(number) if 0 < number < 1 << _RING_BITS else address
 
     def ring_interface(self, address: Interface, subnet_bits: int) -> Interface:
-        """The same with a prefix length.
-
-        `subnet_bits`: the ring's, used for an address with the length of the IPv6 prefix.
-        """
+        """Like `ring_address`, with a prefix length. `subnet_bits` replaces one that covers the whole IPv6 prefix."""
         ring = self.ring_address(address.ip)
         if not isinstance(ring, IPv4Address) or isinstance(address, IPv4Interface):
             return address
@@ -115,7 +106,7 @@ class Families(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> "Families":
-        """The reverse of `str`."""
+        """Parse the result of `str`."""
         prefix, _, order = text.strip().partition(" ")
         return cls(None if prefix == "-" else IPv6Network(prefix), tuple(map(int, order.split(","))))
 
@@ -124,7 +115,7 @@ _ORDERS: Mapping[str, tuple[int, ...]] = {"4,6": (4, 6), "6,4": (6, 4), "6": (6,
 
 
 class FamiliesWish(NamedTuple):
-    """The flags' values: a prefix, or that it is computed from the ring."""
+    """The configured address families: a prefix, or `automatic` to compute it from the ring."""
 
     prefix: IPv6Network | None = None
     automatic: bool = False
@@ -132,7 +123,7 @@ class FamiliesWish(NamedTuple):
 
     @classmethod
     def parse(cls, range6: str, order: str) -> "FamiliesWish":
-        """From the values of `--ipalloc-range6` and `--ip-families`. Raises IpamError."""
+        """Parse the values of `--ipalloc-range6` and `--ip-families`. Raises IpamError."""
         text = order.replace(" ", "") or ("4,6" if range6 else "4")
         if text not in _ORDERS:
             raise IpamError(f"invalid --ip-families {order}: give 4,6 (both) or 6")
@@ -149,10 +140,7 @@ class FamiliesWish(NamedTuple):
         return 6 in self.order
 
     def over(self, universe: Subnet, seeds: tuple[PeerName, ...] | None) -> Families:
-        """The families with a ring.
-
-        `seeds`: the peers that created the ring; None if there is no ring yet, and so no automatic prefix.
-        """
+        """The families for a ring. `seeds` is None while there is no ring, and so no automatic prefix."""
         if self.automatic and seeds is not None:
             return Families(automatic_prefix(universe, seeds), self.order)
         return Families(self.prefix, self.order)

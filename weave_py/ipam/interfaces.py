@@ -1,7 +1,7 @@
-"""Interfaces of address allocation: the journal, the mesh, and the errors that clients see.
+"""The interfaces of address allocation: the journal, the mesh, and the errors that clients see.
 
-Calls of `Mesh` are made on the event loop's thread and must not block. A `Journal` is called on a worker thread, one
-call at a time, and blocks until the disk has what it was given.
+`Mesh` is called on the event loop's thread and must not block. A `Journal` is called on a worker thread, one call at a
+time, and blocks until the change is on disk.
 """
 
 from collections.abc import Iterable, Mapping
@@ -37,16 +37,16 @@ class Cidr(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> "Cidr":
-        """`10.32.0.1/12`, of either family. Raises IpamError with the reference's text."""
+        """Parse `10.32.0.1/12`, of either family. Raises IpamError with the text of Weave Net 2.8."""
         address, slash, length = text.partition("/")
         try:
-            made = cls(ip_address(address), int(length))
+            cidr = cls(ip_address(address), int(length))
         except ValueError:
-            made = None
+            cidr = None
         strict = slash and length.isascii() and length.isdecimal() and "%" not in address
-        if made is None or not strict or made.prefix_len > made.addr.max_prefixlen:
+        if cidr is None or not strict or cidr.prefix_len > cidr.addr.max_prefixlen:
             raise IpamError(f"invalid CIDR address: {text}")
-        return made
+        return cidr
 
 
 class Owned(NamedTuple):
@@ -64,7 +64,7 @@ class Saved(NamedTuple):
 
 
 class Change(NamedTuple):
-    """One transaction. `ring` None: unchanged. In `owned`, None: the identifier holds nothing any more.
+    """One transaction. A `ring` of None is unchanged; None in `owned` means that the identifier holds nothing now.
 
     `rejoins`: our ring was dropped; until we get another, each start waits for the ring of other peers.
     `released`: the addresses that `owned` takes from their holders.
@@ -80,17 +80,17 @@ class Change(NamedTuple):
 
 
 class Journal(Protocol):
-    """Stores allocation on disk. Both methods raise JournalError."""
+    """Stores the allocator's state on disk. Both methods raise JournalError."""
 
     def load(self) -> Saved | None:
         """The last committed state; None if there is none, or if it belongs to another peer."""
 
     def commit(self, change: Change) -> None:
-        """Store a change, all or nothing; it is durable on return."""
+        """Store a change atomically; it is durable on return."""
 
 
 class Mesh(Protocol):
-    """The mesh, as allocation uses it (`mesh.router.Router` has the first three methods)."""
+    """The mesh, as the allocator uses it. `mesh.router.Router` has the first three methods."""
 
     def knows(self, name: PeerName) -> bool:
         """Whether the peer is in the topology."""
@@ -102,4 +102,4 @@ class Mesh(Protocol):
         """All known peers, ourselves included."""
 
     def target_count(self) -> int:
-        """The number of addresses that we are connected to or dial: an unset quorum is estimated from it."""
+        """The number of addresses that we are connected to or dial, from which an unset quorum is estimated."""

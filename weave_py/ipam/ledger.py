@@ -1,8 +1,8 @@
-"""The durable state of allocation: ring, free and used addresses of our part, their holders, and disputes.
+"""The durable state of allocation: the ring, our free and used addresses, their holders, and disputes.
 
-Changes are made in memory and can be undone until the journal has stored them. All changes of one turn of the event
-loop become one `Record`; peers are sent only `committed` state. Counts of free addresses are mere hints and change
-often: they are stored with the next tick.
+Changes are made in memory, and can be rolled back until the journal has stored them. All changes of one turn of the
+event loop become one `Transaction`, and peers are sent only `committed` state. Free counts are only hints and change
+often, so they are stored with the next tick.
 """
 
 import logging
@@ -14,16 +14,16 @@ from mesh.gob import GobError
 from weave_py.ipam import wire
 from weave_py.ipam.interfaces import Address, Change, Cidr, IpamError, JournalError, Saved
 from weave_py.ipam.leases import Leases
-from weave_py.ipam.merge import Dispute, Merge, merge
+from weave_py.ipam.merge import Dispute, MergeOutcome, merge
 from weave_py.ipam.ranges import MIN_SUBNET_ADDRESSES, Range, Subnet
-from weave_py.ipam.ring import Copy, Ring, RingError
-from weave_py.ipam.space import Space
+from weave_py.ipam.ring import Ring, RingCopy, RingError
+from weave_py.ipam.space import AddressSpace
 
 ANONYMOUS = "_"
 _CLAIMS_PER_TICK = 16
 
 
-class Record(NamedTuple):
+class Transaction(NamedTuple):
     """The changes of one turn, and the ring they lead to."""
 
     ring: Ring
@@ -37,21 +37,21 @@ class Ledger:
         self._ourself = ourself
         self.universe = universe
         self._log = log
-        # Identifiers whose stored entry may differ from ours, and with them the ring: the journal was another peer's,
-        # or a commit failed halfway. The next record contains them all.
-        self._rewrite: set[str] | None = None
-        self._due = self._rejoins = False
+        # The identifiers whose stored entries, like the stored ring, may differ from ours, because the journal was
+        # another peer's or a commit failed halfway. The next transaction contains them all.
+        self._stale_idents: set[str] | None = None
+        self._report_counts = self._rejoins = False
         self.ring = self.committed = Ring(universe)
         self.leases = Leases({})
-        self.space = Space()
-        # By the token of our entry: the dispute, and the copy of the ring that caused it.
-        self._disputes: dict[int, tuple[Dispute, Copy]] = {}
+        self.space = AddressSpace()
+        # Each dispute with the copy of the ring that caused it, by the token of our entry.
+        self._disputes: dict[int, tuple[Dispute, RingCopy]] = {}
         if saved is not None:
-            self._load(saved)
+            self._load_saved(saved)
 
     # --- start ---
 
-    def _load(self, saved: Saved) -> None:
+    def _load_saved(self, saved: Saved) -> None:
         """Load the journal if it belongs to this peer and range. Raises JournalError if it is unreadable."""
         problem = None
         if saved.ring is not None:
@@ -71,26 +71,23 @@ class Ledger:
                 self.ring = self.committed = ring
         if problem is not None:
             self._log.warning("%s", problem)
-            self._rewrite = set(saved.owned)
+            self._stale_idents = set(saved.owned)
             return
         self.leases = Leases(saved.owned)
-        self._rebuild()
+        self._rebuild_space()
 
-    def _rebuild(self) -> None:
-        """Compute free and used addresses from ring and holders.
-
-        Holders of addresses that other peers own are dropped.
-        """
-        self.space = Space()
-        self._follow()
-        for ident, each in list(self.leases.owned.items()):
-            for cidr in each.cidrs:
+    def _rebuild_space(self) -> None:
+        """Compute free and used addresses from ring and leases. Leases in the ranges of other peers are dropped."""
+        self.space = AddressSpace()
+        self._sync_space()
+        for ident, lease in list(self.leases.owned.items()):
+            for cidr in lease.cidrs:
                 inside = self.universe.holds(cidr.addr)
                 if inside and not self.space.claim(int(cidr.addr), withheld=True):
                     self._log.warning("%s no longer holds %s: it is not of our part of the ring", ident, cidr)
                     self.leases.remove(ident, cidr.addr)
 
-    def _follow(self) -> None:
+    def _sync_space(self) -> None:
         self.space.update(self.ring.ranges_of(self._ourself), self.withheld())
 
     # --- the ring ---
@@ -98,24 +95,24 @@ class Ledger:
     def seed(self, names: Iterable[PeerName]) -> None:
         """Create the first ring."""
         self.ring = self.ring.seeded(names)
-        self._follow()
+        self._sync_space()
 
-    def merge(self, copy: Copy) -> bool:
-        """Merge a peer's copy; returns whether anything was new. Raises RingError and changes nothing."""
-        updated = self._apply(merge(self.ring, copy, self._ourself, self.space.used_in), copy)
-        for token, (dispute, said) in self._disputes.items():
-            if said.holder == copy.holder:
+    def merge(self, copy: RingCopy) -> bool:
+        """Merge a peer's copy; returns whether it changed our ring. Raises RingError and changes nothing."""
+        updated = self._apply_merge(merge(self.ring, copy, self._ourself, self.space.used_in), copy)
+        for token, (dispute, previous) in self._disputes.items():
+            if previous.holder == copy.holder:
                 # This copy replaces the one that the peer sent before.
                 self._disputes[token] = (dispute, copy)
         return self.settle() or updated
 
-    def _apply(self, result: Merge, copy: Copy) -> bool:
+    def _apply_merge(self, result: MergeOutcome, copy: RingCopy) -> bool:
         new = [dispute for dispute in result.disputes if dispute.ours.token not in self._disputes]
         for dispute in result.disputes:
             self._disputes[dispute.ours.token] = (dispute, copy)
         self.ring = result.ring
         if result.updated or new:
-            self._follow()
+            self._sync_space()
         for dispute in new:
             self._log.warning("%s", self.explain(dispute))
         return result.updated
@@ -125,10 +122,10 @@ class Ledger:
         updated = False
         for token, (_, copy) in list(self._disputes.items()):
             result = merge(self.ring, copy, self._ourself, self.space.used_in)
-            updated |= self._apply(result, copy)
+            updated |= self._apply_merge(result, copy)
             if all(dispute.ours.token != token for dispute in result.disputes):
                 del self._disputes[token]
-                self._follow()
+                self._sync_space()
                 self._log.info("the dispute about %s is settled", self.universe.address(token))
         return updated
 
@@ -138,8 +135,8 @@ class Ledger:
     def withheld(self) -> list[Range]:
         return [part for dispute in self.disputes() for part in dispute.lost]
 
-    def wanted_back(self) -> Iterator[tuple[PeerName, int]]:
-        """(peer, address) pairs to claim back: in use here, in a part that a peer took."""
+    def addresses_to_claim_back(self) -> Iterator[tuple[PeerName, int]]:
+        """The (peer, address) pairs to claim back: addresses that we use in a range that the peer took."""
         for dispute, copy in self._disputes.values():
             theirs = copy.over(self.universe)
             for number in dispute.used[:_CLAIMS_PER_TICK]:
@@ -167,39 +164,35 @@ class Ledger:
             f"In use here: {names}{more}; restart these containers, so that they get other addresses"
         )
 
-    def give(self, wanted: Range, peer: PeerName) -> bool:
-        """Grant a peer a part of a range; False if nothing there is free.
+    def donate(self, requested: Range, peer: PeerName) -> bool:
+        """Grant a peer a part of a range, beside its own if possible (that needs no token); False if nothing is free.
 
         A subnet's first and last address alone are not granted: they are no host addresses, so two peers that own
-        nothing else would send them back and forth. A part beside the peer's own is preferred, since it needs no new
-        token.
+        nothing else would send them back and forth.
         """
-        if wanted.size == 1 and self._is_claimed(wanted.start, peer):
-            self.space.settle(wanted.start)
+        if requested.size == 1 and self._is_claimed(requested.start, peer):
+            self.space.settle(requested.start)
         beside = self.ring.ranges_of(peer)
-        given = self.space.spare(wanted, beside)
-        hosts = Range(wanted.start + 1, wanted.end - 1)
-        if given is not None and wanted.size >= MIN_SUBNET_ADDRESSES and not given.clip(hosts).size:
-            given = self.space.spare(hosts, beside)
+        given = self.space.select_donation(requested, beside)
+        hosts = Range(requested.start + 1, requested.end - 1)
+        if given is not None and requested.size >= MIN_SUBNET_ADDRESSES and not given.clip(hosts).size:
+            given = self.space.select_donation(hosts, beside)
         if given is None:
             return False
         self.grant(given, peer)
         return True
 
     def grant(self, given: Range, peer: PeerName) -> None:
-        """Make a free range of ours a peer's."""
+        """Grant a free range of ours to a peer."""
         self.space.donate(given)
         self.ring = self.ring.granted(given, peer, self._ourself)
 
     def transfer(self, source: PeerName, heir: PeerName) -> int:
-        """Transfer all ranges of one peer to another; returns the number of addresses.
-
-        Disputes with the first are dropped.
-        """
-        self._disputes = {token: each for token, each in self._disputes.items() if each[1].holder != source}
-        count = sum(each.size for each in self.ring.ranges_of(source))
+        """Transfer all ranges of a peer to an heir and drop its disputes; returns the number of addresses."""
+        self._disputes = {token: pair for token, pair in self._disputes.items() if pair[1].holder != source}
+        count = sum(span.size for span in self.ring.ranges_of(source))
         self.ring = self.ring.transferred(source, heir)
-        self._follow()
+        self._sync_space()
         return count
 
     def leave(self, heir: PeerName | None) -> None:
@@ -212,89 +205,89 @@ class Ledger:
 
     def drop_ring(self, spare: str | None) -> None:
         """Forget the ring and the addresses of `spare`. Raises IpamError if any other holder has an address."""
-        held = [
+        in_use = [
             f"{cidr.addr} ({ident})"
-            for ident, each in self.leases.owned.items()
-            for cidr in each.cidrs
+            for ident, lease in self.leases.owned.items()
+            for cidr in lease.cidrs
             if ident != spare and self.universe.holds(cidr.addr)
         ]
-        if held:
-            more = f" and {len(held) - 8} more" if len(held) > 8 else ""
-            raise IpamError(f"the ring cannot be discarded, its addresses are in use: {', '.join(held[:8])}{more}")
+        if in_use:
+            more = f" and {len(in_use) - 8} more" if len(in_use) > 8 else ""
+            raise IpamError(f"the ring cannot be discarded, its addresses are in use: {', '.join(in_use[:8])}{more}")
         if spare is not None:
             self.drop(spare)
         self._disputes.clear()
         self.ring, self._rejoins = Ring(self.universe), True
-        self._follow()
+        self._sync_space()
 
     # --- addresses ---
 
-    def take(self, ident: str, subnet: Subnet, *, is_container: bool) -> Cidr | None:
-        """The lowest free host address of a subnet, now held by an identifier; None if there is none."""
+    def allocate(self, ident: str, subnet: Subnet, *, is_container: bool) -> Cidr | None:
+        """Lease the lowest free host address of a subnet to an identifier; None if there is none."""
         number = self.space.allocate(subnet.hosts)
         if number is None:
             return None
         cidr = Cidr(self.universe.address(number), subnet.prefix_len)
-        self.record(ident, cidr, is_container=is_container)
+        self.add_lease(ident, cidr, is_container=is_container)
         return cidr
 
-    def record(self, ident: str, cidr: Cidr, *, is_container: bool) -> None:
-        """Record a holder. An anonymous one is stored with the address as its identifier."""
+    def add_lease(self, ident: str, cidr: Cidr, *, is_container: bool) -> None:
+        """Record a lease. An anonymous one is stored with the address as its identifier."""
         self.leases.add(str(cidr.addr) if ident == ANONYMOUS else ident, cidr, is_container=is_container)
 
     def release(self, ident: str, address: Address) -> bool:
-        """Free one address; False where the identifier does not hold it."""
+        """Free one address; False if the identifier does not hold it."""
         if not self.leases.remove(ident, address):
             return False
-        self._free(address)
+        self._free_address(address)
         return True
 
     def drop(self, ident: str) -> bool:
-        """Free all addresses of an identifier; False where it has none."""
-        held = self.leases.drop(ident)
-        for cidr in held:
-            self._free(cidr.addr)
-        return bool(held)
+        """Free all addresses of an identifier; False if it has none."""
+        cidrs = self.leases.drop(ident)
+        for cidr in cidrs:
+            self._free_address(cidr.addr)
+        return bool(cidrs)
 
-    def _free(self, address: Address) -> None:
+    def _free_address(self, address: Address) -> None:
         if self.universe.holds(address):
             self.space.release(int(address), self.withheld())
 
     # --- synchronisation with the journal ---
 
     def report_free(self) -> None:
-        """Update the counts of free addresses in the ring; the next record then includes hints that were put off."""
-        self._due = True
+        """Make the next transaction include the current free counts."""
+        self._report_counts = True
 
-    def record_turn(self) -> Record:
-        """The changes since the last record."""
-        due, self._due = self._due, False
+    def take_transaction(self) -> Transaction:
+        """Take the changes since the last transaction."""
+        report_counts, self._report_counts = self._report_counts, False
         rejoins, self._rejoins = self._rejoins, False
-        rewrite = self._rewrite
-        moved = self.ring is not self.committed and _shape(self.ring) != _shape(self.committed)
+        stale_idents = self._stale_idents
+        moved = self.ring is not self.committed and _get_owners(self.ring) != _get_owners(self.committed)
         ring = self.committed
-        if due or moved or rewrite is not None:
+        if report_counts or moved or stale_idents is not None:
             self.ring = self.ring.reporting(self._ourself, self.space.free.count)
             ring = self.ring if self.ring != self.committed else self.committed
-        changed = ring is not self.committed or rewrite is not None
+        changed = ring is not self.committed or stale_idents is not None
         stored = wire.encode_ring(ring, self._ourself) if changed else None
-        again = {ident: self.leases.owned.get(ident) for ident in rewrite or ()}
-        return Record(ring, Change(stored, {**again, **self.leases.unsaved()}, rejoins, self.leases.released()))
+        leases = {ident: self.leases.owned.get(ident) for ident in stale_idents or ()} | self.leases.take_unsaved()
+        return Transaction(ring, Change(stored, leases, rejoins, self.leases.released()))
 
-    def commit(self, record: Record) -> None:
-        """The journal has stored the record."""
-        self.committed = record.ring
-        self._rewrite = None
-        self.leases.saved(record.change.owned)
+    def commit(self, transaction: Transaction) -> None:
+        """Mark a transaction as stored by the journal."""
+        self.committed = transaction.ring
+        self._stale_idents = None
+        self.leases.saved(transaction.change.owned)
 
     def roll_back(self) -> None:
-        """The commit failed: go back to the journal's state."""
+        """Return to the journal's state after a failed commit."""
         self.ring = self.committed
-        self._rewrite = (self._rewrite or set()) | self.leases.restore()
+        self._stale_idents = (self._stale_idents or set()) | self.leases.restore()
         self._disputes.clear()
-        self._rebuild()
+        self._rebuild_space()
 
 
-def _shape(ring: Ring) -> tuple[object, ...]:
-    """A ring's owners and versions, without the counts of free addresses."""
+def _get_owners(ring: Ring) -> tuple[object, ...]:
+    """A ring's seeds, tokens and owners, without versions and free counts."""
     return (ring.seeds, [(entry.token, entry.peer) for entry in ring.entries])

@@ -1,4 +1,4 @@
-"""Nicknames of peers, which people see and type; they need not be unique. Source: docs/protocol/ipam.md, "Messages"."""
+"""The nicknames of peers, which users see and type; they need not be unique. Source: docs/protocol/ipam.md."""
 
 from collections.abc import Iterable, Mapping, Sequence, Set
 
@@ -7,23 +7,23 @@ from mesh.base.text import legible
 from weave_py.ipam.interfaces import IpamError, Mesh
 
 _MAX_NICKNAMES, _MAX_DEPARTED = 4096, 256
-# Bytes of all nicknames in a message, each with its name. Peers refuse a message that is too large.
-_MAX_TOLD_BYTES, _NAME_BYTES = 1 << 20, 16
+# The limit of bytes for all nicknames in a message, each with its name. Peers refuse a message that is too large.
+_MAX_MESSAGE_BYTES, _NAME_BYTES = 1 << 20, 16
 
 
 class Nicknames:
-    """Nicknames of ourselves, of owners in the ring, and of peers in the mesh. Other peers cannot change ours."""
+    """The nicknames of this peer, of owners in the ring, and of peers in the mesh. Other peers cannot change ours."""
 
     def __init__(self, ourself: PeerName, nickname: str, mesh: Mesh) -> None:
         self._ourself = ourself
         self._mesh = mesh
         self._ours = nickname
         self._known = {ourself: nickname}
-        # Peers that left the mesh and own nothing, the oldest first: `weave rmpeer` still finds them by nickname.
+        # The peers that left the mesh and own nothing, oldest first, so that `weave rmpeer` finds them by nickname.
         self._departed: dict[str, PeerName] = {}
 
     def learn(self, others: Mapping[PeerName, str]) -> None:
-        """Add nicknames from a peer's message; ignored above the limit."""
+        """Add the nicknames in a peer's message, unless they would exceed the limit."""
         if len(self._known) + len(others) <= _MAX_NICKNAMES:
             self._known.update((name, legible(nickname)) for name, nickname in others.items())
             self._known[self._ourself] = self._ours
@@ -39,56 +39,49 @@ class Nicknames:
             if len(self._departed) > _MAX_DEPARTED:
                 del self._departed[next(iter(self._departed))]
 
-    def others(self) -> list[PeerName]:
-        return [name for name in self.all() if name != self._ourself]
-
     def heir(self, owners: Sequence[PeerName]) -> PeerName | None:
         """The peer that inherits our ranges: the first reachable owner in ring order, else the first owner."""
         if not owners:
             return None
-        having = [name for name in owners if name not in (self._ourself, UNKNOWN)]
-        others, knows = self.others(), self._mesh.knows
-        choices = [*filter(knows, having), *filter(knows, others), *having, *others]
+        other_owners = [name for name in owners if name not in (self._ourself, UNKNOWN)]
+        others, knows = [name for name in self.all() if name != self._ourself], self._mesh.knows
+        choices = [*filter(knows, other_owners), *filter(knows, others), *other_owners, *others]
         return choices[0] if choices else None
 
     def all(self) -> dict[PeerName, str]:
         """All nicknames, including those that only the mesh knows."""
         return {**{name: self._mesh.nickname(name) for name in self._mesh.names()}, **self._known}
 
-    def told(self) -> dict[PeerName, str]:
-        """The nicknames for a message: all, unless somebody invented very many or long ones."""
-        left, told = _MAX_TOLD_BYTES, {}
+    def select_for_message(self) -> dict[PeerName, str]:
+        """The nicknames for a message: all of them, unless a peer has sent very many or very long ones."""
+        room, selected = _MAX_MESSAGE_BYTES, {}
         for name, nickname in self.all().items():
-            left -= _NAME_BYTES + len(nickname.encode(errors="surrogatepass"))
-            if left < 0:
+            room -= _NAME_BYTES + len(nickname.encode(errors="surrogatepass"))
+            if room < 0:
                 break
-            told[name] = nickname
-        return told
+            selected[name] = nickname
+        return selected
 
-    def of(self, name: PeerName) -> str:
+    def get(self, name: PeerName) -> str:
         """A peer's nickname; empty if unknown."""
         return self._known.get(name) or self._mesh.nickname(name)
 
-    def text(self, names: Iterable[PeerName]) -> str:
-        """Peers as people see them, separated by spaces."""
-        labels = []
-        for name in names:
-            nickname = self.of(name)
-            labels.append(format_peer_name(name) + (f"({nickname})" if nickname else ""))
-        return " ".join(labels)
+    def format_peers(self, names: Iterable[PeerName]) -> str:
+        """Format peers as `name(nickname)`, separated by spaces."""
+        nicknames = ((name, self.get(name)) for name in names)
+        return " ".join(format_peer_name(name) + (f"({nickname})" if nickname else "") for name, nickname in nicknames)
 
     def find(self, text: str, owners: Set[PeerName]) -> PeerName | None:
-        """Find a peer by nickname, preferring owners, then unreachable ones; else by name.
-
-        Raises IpamError if several remain.
-        """
-        called = [name for name, nickname in self.all().items() if nickname == text and name != self._ourself]
-        matching = [name for name in called if name in owners] or called
-        gone = [name for name in matching if not self._mesh.knows(name)]
-        if len(gone) > 1:
-            raise IpamError(f"several peers are called {text}: {self.text(sorted(gone))}; give the name of one")
+        """Find a peer by nickname (owners first, then unreachable ones) or name. Raises IpamError if ambiguous."""
+        same_nickname = [name for name, nickname in self.all().items() if nickname == text and name != self._ourself]
+        matching = [name for name in same_nickname if name in owners] or same_nickname
+        unreachable = [name for name in matching if not self._mesh.knows(name)]
+        if len(unreachable) > 1:
+            raise IpamError(
+                f"several peers are called {text}: {self.format_peers(sorted(unreachable))}; give the name of one"
+            )
         if matching:
-            return gone[0] if gone else matching[0]
+            return unreachable[0] if unreachable else matching[0]
         try:
             return parse_peer_name(text)
         except InvalidPeerNameError:

@@ -1,7 +1,7 @@
-"""Operations for the allocator, and the effects that its caller carries out.
+"""The operations of the allocator, and the effects that its caller carries out.
 
-An operation gets one `Answer`, at once or much later. Effects are carried out in order, after the changes that caused
-them are durable.
+Each operation gets one `Completion`, at once or much later. Effects are carried out in order, after the changes that
+caused them are durable.
 """
 
 from dataclasses import dataclass
@@ -10,61 +10,61 @@ from typing import NamedTuple
 from mesh.base.names import PeerName
 from weave_py.ipam.interfaces import Cidr, IpamError
 from weave_py.ipam.ranges import Range, Subnet
-from weave_py.ipam.wire import Kind
+from weave_py.ipam.wire import MessageKind
 
 
-class Prime:
+class AwaitRing:
     """Wait until there is a ring."""
 
-    def cancelled(self) -> str:
+    def cancel_message(self) -> str:
         return "Waiting for the ring cancelled"
 
 
 @dataclass(eq=False, slots=True)
 class Claim:
-    """Hold this very address. `lenient`: if its owner cannot be asked, answer with success and go on trying.
+    """Lease a specific address. `lenient`: if its owner is unreachable, report success and keep trying.
 
-    `found`: the address is already in use on this host. `evicts`: a stale holder that loses it. `attempts`: how often
-    the owner could not be asked. `asked`: the peer that was asked since the last tick.
+    `in_use`: the address is already in use on this host. `evicts`: a stale holder that loses it. `attempts`: how often
+    the owner was unreachable. `asked`: the peer that got a request since the last tick.
     """
 
     ident: str
     cidr: Cidr
     is_container: bool = False
     lenient: bool = False
-    found: bool = False
+    in_use: bool = False
     evicts: str | None = None
     answered: bool = False
     attempts: int = 0
     asked: PeerName | None = None
 
-    def cancelled(self) -> str:
+    def cancel_message(self) -> str:
         return f"Claim request for {self.ident} cancelled"
 
 
 @dataclass(eq=False, slots=True)
 class Allocate:
-    """Hold any free address of a subnet."""
+    """Lease any free address of a subnet."""
 
     ident: str
     subnet: Subnet
     is_container: bool = False
 
-    def cancelled(self) -> str:
+    def cancel_message(self) -> str:
         return f"Allocate request for {self.ident} cancelled"
 
 
-class Order:
+class Command:
     """A change that is made at once in memory, and answered when it is durable."""
 
-    def cancelled(self) -> str:
+    def cancel_message(self) -> str:
         return "The order was cancelled"
 
 
-Operation = Prime | Claim | Allocate | Order
+Operation = AwaitRing | Claim | Allocate | Command
 
 
-class Answer(NamedTuple):
+class Completion(NamedTuple):
     """The result of an operation: an address (`Allocate` only), or an error."""
 
     operation: Operation
@@ -72,19 +72,16 @@ class Answer(NamedTuple):
     error: IpamError | None = None
 
 
-class Send(NamedTuple):
-    """Send a message to one peer.
-
-    `wanted` is the range of a request or denial; ring updates contain the committed state.
-    """
+class Unicast(NamedTuple):
+    """Send a message to one peer: a request or denial for the range `requested`, or else our committed state."""
 
     peer: PeerName
-    kind: Kind
-    wanted: Range | None = None
+    kind: MessageKind
+    requested: Range | None = None
 
 
 class Broadcast(NamedTuple):
     """Broadcast our state."""
 
 
-Effect = Answer | Send | Broadcast
+Effect = Completion | Unicast | Broadcast

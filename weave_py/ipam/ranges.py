@@ -1,6 +1,6 @@
-"""Sets of addresses as numbers: half-open ranges, subnets, and aligned blocks.
+"""Sets of addresses as integers: half-open ranges, subnets, and aligned blocks.
 
-A number has no width: only `Subnet`, texts and `weave_py/ipam/wire.py` distinguish IPv4 and IPv6.
+An integer has no width, so only `Subnet`, texts and `weave_py/ipam/wire.py` distinguish IPv4 from IPv6.
 """
 
 from bisect import bisect_left, bisect_right
@@ -13,7 +13,7 @@ MIN_SUBNET_ADDRESSES = 4
 
 
 class Range(NamedTuple):
-    """From `start` up to but not including `end`; empty if `end` is not larger."""
+    """The addresses from `start` up to but not including `end`; empty if `end` is not larger."""
 
     start: int
     end: int
@@ -30,8 +30,8 @@ class Range(NamedTuple):
         return self.start <= number < self.end
 
 
-def largest_aligned(within: Range) -> Range:
-    """The largest block with a power of two as size and aligned to it; among equals the one that 2.8 takes."""
+def find_largest_block(within: Range) -> Range:
+    """The largest aligned block whose size is a power of two; among equals, the one that Weave Net 2.8 takes."""
     start, size = within.start, within.size
     block = 1 << (size.bit_length() - 1)
     rest, offset = size % block, start % block
@@ -53,16 +53,16 @@ class Subnet(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> "Subnet":
-        """Parse `10.32.0.0/12`. Raises IpamError with 2.8's texts."""
+        """Parse `10.32.0.0/12`. Raises IpamError with the texts of Weave Net 2.8."""
         cidr = Cidr.parse(text)
-        made = cls(cidr.addr, cidr.prefix_len)
-        if made.start % made.size:
+        subnet = cls(cidr.addr, cidr.prefix_len)
+        if subnet.start % subnet.size:
             raise IpamError(f"invalid subnet - bits after network prefix are not all zero: {text}")
-        if made.size < MIN_SUBNET_ADDRESSES:
+        if subnet.size < MIN_SUBNET_ADDRESSES:
             raise IpamError(f"invalid subnet - smaller than minimum size {MIN_SUBNET_ADDRESSES}: {text}")
-        if made.prefix_len == 0:
+        if subnet.prefix_len == 0:
             raise IpamError(f"invalid subnet - it has no network prefix: {text}")
-        return made
+        return subnet
 
     def __str__(self) -> str:
         return f"{self.first}/{self.prefix_len}"
@@ -85,11 +85,11 @@ class Subnet(NamedTuple):
 
     @property
     def hosts(self) -> Range:
-        """All addresses except the network's first and last, which are given out only on request."""
+        """All addresses except the network's first and last, which can only be claimed."""
         return Range(self.start + 1, self.end - 1)
 
     def address(self, number: int) -> Address:
-        """A number as an address of this family."""
+        """Convert an integer to an address of this family."""
         return type(self.first)(number)
 
     def holds(self, address: Address) -> bool:
@@ -100,15 +100,15 @@ class Subnet(NamedTuple):
 
 
 class RangeSet:
-    """A set of numbers, stored as runs that neither touch nor overlap."""
+    """A set of integers, stored as runs that neither touch nor overlap."""
 
     __slots__ = ("_ends", "_starts")
 
     def __init__(self, ranges: Iterable[Range] = ()) -> None:
         self._starts: list[int] = []
         self._ends: list[int] = []
-        for each in ranges:
-            self.add(each)
+        for span in ranges:
+            self.add(span)
 
     def __iter__(self) -> Iterator[Range]:
         return map(Range, self._starts, self._ends)
@@ -125,8 +125,8 @@ class RangeSet:
         return f"RangeSet({list(map(tuple, self))})"
 
     def __contains__(self, number: int) -> bool:
-        at = bisect_right(self._starts, number) - 1
-        return at >= 0 and number < self._ends[at]
+        index = bisect_right(self._starts, number) - 1
+        return index >= 0 and number < self._ends[index]
 
     @property
     def size(self) -> int:
@@ -143,26 +143,26 @@ class RangeSet:
         self._starts[first:last] = [new.start]
         self._ends[first:last] = [new.end]
 
-    def discard(self, gone: Range) -> None:
+    def discard(self, removed: Range) -> None:
         """Remove a range; numbers that are not in the set are ignored."""
-        if gone.size == 0:
+        if removed.size == 0:
             return
-        first = bisect_right(self._ends, gone.start)
-        last = bisect_left(self._starts, gone.end)
+        first = bisect_right(self._ends, removed.start)
+        last = bisect_left(self._starts, removed.end)
         if first >= last:
             return
-        left = Range(self._starts[first], gone.start)
-        right = Range(gone.end, self._ends[last - 1])
-        kept = [run for run in (left, right) if run.size]
-        self._starts[first:last] = [run.start for run in kept]
-        self._ends[first:last] = [run.end for run in kept]
+        left = Range(self._starts[first], removed.start)
+        right = Range(removed.end, self._ends[last - 1])
+        remainders = [run for run in (left, right) if run.size]
+        self._starts[first:last] = [run.start for run in remainders]
+        self._ends[first:last] = [run.end for run in remainders]
 
     def within(self, bounds: Range) -> Iterator[Range]:
         """The runs inside the bounds, clipped to them."""
-        at = bisect_right(self._ends, bounds.start)
-        while bounds.size and at < len(self._starts) and self._starts[at] < bounds.end:
-            yield Range(self._starts[at], self._ends[at]).clip(bounds)
-            at += 1
+        index = bisect_right(self._ends, bounds.start)
+        while bounds.size and index < len(self._starts) and self._starts[index] < bounds.end:
+            yield Range(self._starts[index], self._ends[index]).clip(bounds)
+            index += 1
 
     def count(self, bounds: Range) -> int:
         return sum(run.size for run in self.within(bounds))
@@ -175,12 +175,12 @@ class RangeSet:
 
     def minus(self, others: "Iterable[Range]") -> "RangeSet":
         """The set without the numbers of `others`."""
-        left = RangeSet()
-        left._starts, left._ends = self._starts[:], self._ends[:]
-        for each in others:
-            left.discard(each)
-        return left
+        difference = RangeSet()
+        difference._starts, difference._ends = self._starts[:], self._ends[:]
+        for span in others:
+            difference.discard(span)
+        return difference
 
-    def both(self, others: "RangeSet") -> "RangeSet":
+    def intersection(self, others: "RangeSet") -> "RangeSet":
         """The intersection of two sets."""
-        return RangeSet(part for each in others for part in self.within(each))
+        return RangeSet(part for span in others for part in self.within(span))

@@ -1,8 +1,7 @@
-"""Chooses the peer to ask for addresses: one request for a range at a time, and none soon after a refusal.
+"""Chooses the peer from which to request space. Only one request for each range is outstanding at a time.
 
-An answer, a refusal or the next tick permits another request. A peer that refused, or could not be reached, is asked
-last for a while, since the number of its free addresses is only a hint. Source: docs/protocol/ipam.md, "Requests for
-space".
+A ring update, a denial or the next tick permits another request. A peer that denied one, or was unreachable, is skipped
+for a while, since its free count is only a hint. Source: docs/protocol/ipam.md, "Requests for space".
 """
 
 from collections.abc import Iterable, Mapping
@@ -10,52 +9,49 @@ from random import Random
 
 from mesh.base.names import PeerName
 from weave_py.ipam.ranges import Range
+from weave_py.ipam.timing import TIMING
 
-_FORGET_AFTER_TICKS = 6
 
-
-class Requests:
-    """Requests in progress and refusals, counted in ticks."""
+class SpaceRequests:
+    """The outstanding requests and recent denials. Time is counted in ticks."""
 
     def __init__(self, rng: Random) -> None:
         self._rng = rng
         self._tick = 0
-        self._asked: dict[Range, PeerName] = {}
-        self._refused: dict[tuple[Range, PeerName], int] = {}
+        self._outstanding: dict[Range, PeerName] = {}
+        self._denied_until: dict[tuple[Range, PeerName], int] = {}
 
-    def choose(self, wanted: Range, candidates: Mapping[PeerName, int]) -> PeerName | None:
-        """The peer to ask next, at random, weighted by free addresses; None while a request is under way."""
-        if wanted in self._asked:
+    def choose_peer(self, requested: Range, candidates: Mapping[PeerName, int]) -> PeerName | None:
+        """Choose a peer at random, weighted by free addresses; None while a request is outstanding."""
+        if requested in self._outstanding:
             return None
-        fresh = [peer for peer in candidates if (wanted, peer) not in self._refused]
-        ordered = sorted(fresh, key=lambda peer: -candidates[peer] * self._rng.random())
+        eligible = [peer for peer in candidates if (requested, peer) not in self._denied_until]
+        ordered = sorted(eligible, key=lambda peer: -candidates[peer] * self._rng.random())
         if not ordered:
             return None
-        self._asked[wanted] = ordered[0]
+        self._outstanding[requested] = ordered[0]
         return ordered[0]
 
-    def asked(self, wanted: Range) -> PeerName | None:
-        """The peer whose answer is awaited."""
-        return self._asked.get(wanted)
+    def outstanding_peer(self, requested: Range) -> PeerName | None:
+        """The peer whose response is outstanding."""
+        return self._outstanding.get(requested)
 
-    def answered(self, peer: PeerName) -> None:
-        """A peer sent its ring, which is the form of an answer."""
-        self._asked = {wanted: asked for wanted, asked in self._asked.items() if asked != peer}
+    def on_ring_update(self, peer: PeerName) -> None:
+        """End the requests to a peer that sent its ring, which is how it responds."""
+        self._outstanding = {requested: target for requested, target in self._outstanding.items() if target != peer}
 
-    def refused(self, wanted: Range, peer: PeerName, *, reached: bool = True) -> None:
-        """A peer has no free address in the range or, if not `reached`, can be asked again after the next tick."""
-        if self._asked.get(wanted) == peer:
-            del self._asked[wanted]
-        # Record the refusal even if the peer's ring came first and was taken for the answer.
-        self._refused[wanted, peer] = self._tick if reached else self._tick + 1 - _FORGET_AFTER_TICKS
+    def record_denial(self, requested: Range, peer: PeerName, *, reached: bool = True) -> None:
+        """Record that a peer has no free address in the range. If it was not `reached`, skip it only for this tick."""
+        if self._outstanding.get(requested) == peer:
+            del self._outstanding[requested]
+        # The denial is recorded even if the peer's ring came first and was taken for the response.
+        self._denied_until[requested, peer] = self._tick + (TIMING.denial_memory_ticks if reached else 1)
 
     def tick(self, waiting: Iterable[Range]) -> None:
-        """A tick passed; `waiting`: the ranges that operations still wait for."""
+        """Expire requests and denials. `waiting`: the ranges that operations still wait for."""
         self._tick += 1
-        self._asked.clear()
-        still = set(waiting)
-        self._refused = {
-            key: tick
-            for key, tick in self._refused.items()
-            if key[0] in still and self._tick - tick < _FORGET_AFTER_TICKS
+        self._outstanding.clear()
+        awaited = set(waiting)
+        self._denied_until = {
+            key: end for key, end in self._denied_until.items() if key[0] in awaited and self._tick < end
         }

@@ -1,9 +1,9 @@
-"""Address allocation as an asyncio service, and the user of the gossip channel `IPallocation`.
+"""Runs the allocator on the event loop, and is the `Gossiper` of the channel `IPallocation`.
 
-Operations change memory; their answers and messages wait. At the end of the event loop's turn one `Journal.commit` on a
-worker thread stores all changes, then answers and messages go out in order. Changes made during a commit form the next
-one. If a commit fails, all changes that are not durable are undone, the affected operations fail with the journal's
-error, and the service continues. Source: docs/protocol/ipam.md, "Messages".
+Operations change memory, while their results and messages are held back. At the end of the event loop's turn, one
+`Journal.commit` on a worker thread stores all changes (group commit); then results and messages go out in order.
+Changes made during a commit form the next one. If a commit fails, all changes that are not durable are rolled back,
+their operations fail with the journal's error, and the service continues. Source: docs/protocol/ipam.md, "Messages".
 """
 
 import asyncio
@@ -11,37 +11,52 @@ import logging
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from random import Random
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from mesh.base.interfaces import Gossip, GossipError
 from mesh.base.names import UNKNOWN, PeerName
-from mesh.base.scheduler import until_beat
+from mesh.base.timers import until_aligned_tick
 from weave_py.ipam import status, wire
 from weave_py.ipam.allocator import Allocator
 from weave_py.ipam.bootstrap import Init
-from weave_py.ipam.interfaces import Address, Cidr, IpamError, Journal, JournalError, Mesh, Owned, Saved, Unavailable
-from weave_py.ipam.ledger import Record
-from weave_py.ipam.operations import Allocate, Answer, Broadcast, Claim, Effect, Operation, Order, Prime, Send
-from weave_py.ipam.paxos import Node
+from weave_py.ipam.gossip import receive_state, receive_unicast
+from weave_py.ipam.interfaces import Address, Cidr, IpamError, Journal, JournalError, Mesh, Owned, Unavailable
+from weave_py.ipam.ledger import Transaction
+from weave_py.ipam.operations import (
+    Allocate,
+    AwaitRing,
+    Broadcast,
+    Claim,
+    Command,
+    Completion,
+    Effect,
+    Operation,
+    Unicast,
+)
+from weave_py.ipam.paxos import ElectorId
 from weave_py.ipam.ranges import Subnet
 from weave_py.ipam.ring import Ring
-from weave_py.ipam.wire import Kind
+from weave_py.ipam.timing import TIMING
+from weave_py.ipam.wire import MessageKind
+
+if TYPE_CHECKING:
+    from weave_py.ipam.report_types import IpamReport
 
 CHANNEL = "IPallocation"
-_TICK_S = 5.0
-# Seconds until a request for addresses is sent again for which there was no route.
-_SEND_AGAIN_S = (0.1, 0.2, 0.4, 0.8)
 
 
 class Ipam:
-    """Address allocation of one peer (`mesh.base.interfaces.Gossiper`). `uid` is new at each start of the process.
+    """The IPAM service of one peer. `uid` identifies its incarnation. Call `start` before anything else.
 
     `lost`: this host's state was lost, so it waits for the ring of others and claims the addresses of its containers.
-    `reclaim`: seconds after which the ranges of unreachable owners are taken over (`weave_py/ipam/reclaim.py`); None:
-    never. `peer_removed` is called for another peer that has lost its last range, or that `take_over` was called for.
+    `reclaim`: seconds after which the ranges of unreachable owners are taken over, or None for never.
+    `peer_removed` is called for another peer that has lost its last range, or that `take_over` was called for.
     `released` is called with the addresses that a commit took from their holders, before any client or peer gets them.
     """
+
+    _allocator: Allocator
 
     def __init__(
         self,
@@ -77,47 +92,32 @@ class Ipam:
         self._gossip: Gossip | None = None
         self._futures: dict[Operation, asyncio.Future[Cidr | None]] = {}
         self._committing: asyncio.Future[None] | None = None
-        self._turn_due: asyncio.Handle | None = None
-        self._ticks: asyncio.TimerHandle | None = None
-        self._trouble = ""
-        self._said: tuple[int, Ring, bytes] | None = None
-
-        def begin(saved: Saved | None) -> Allocator:
-            node = Node(name, uid)
-            return Allocator(
-                node,
-                nickname,
-                universe,
-                init or Init(),
-                mesh=mesh,
-                rng=rng,
-                log=log,
-                saved=saved,
-                lost=lost,
-                reclaim=reclaim,
-            )
-
-        self._begin = begin
-        self._allocator: Allocator | None = None
+        self._commit_handle: asyncio.Handle | None = None
+        self._tick_timer: asyncio.TimerHandle | None = None
+        self._last_error = ""
+        self._encoded: tuple[int, Ring, bytes] | None = None
+        self._make_allocator = partial(
+            Allocator, ElectorId(name, uid), nickname, universe, init or Init(),
+            mesh=mesh, rng=rng, log=log, lost=lost, reclaim=reclaim,
+        )  # fmt: skip
 
     # --- start and stop ---
 
     async def start(self, gossip: Gossip) -> None:
-        """Load what is stored and take part; before the mesh starts. Raises JournalError."""
+        """Load the stored state and start gossiping. Call it before the mesh starts. Raises JournalError."""
         saved = await self._loop.run_in_executor(self._worker, self._journal.load)
-        self._gossip = gossip
-        self._allocator = self._begin(saved)
+        self._allocator, self._gossip = self._make_allocator(saved=saved), gossip
         self._update_owners()
-        self._ticks = self._loop.call_later(_TICK_S, self._tick)
-        self._soon()
+        self._tick_timer = self._loop.call_later(TIMING.tick_s, self._on_tick)
+        self._schedule_commit()
 
     async def stop(self) -> None:
-        """Answer all waiting operations, commit the last changes, and stop."""
-        if self._ticks is not None:
-            self._ticks.cancel()
-        if self._allocator is not None:
+        """Commit the last changes, fail all pending operations, and stop."""
+        if self._tick_timer is not None:
+            self._tick_timer.cancel()
+        if self._gossip is not None:
             self._allocator.ledger.report_free()
-            self._turn()
+            self._start_commit()
             while self._committing is not None:
                 await asyncio.wait([self._committing])
                 # The callback of one commit may have begun the next.
@@ -125,41 +125,36 @@ class Ipam:
         for future in self._futures.values():
             if not future.done():
                 future.set_exception(Unavailable("the router is stopping"))
-        if self._turn_due is not None:
-            self._turn_due.cancel()
+        if self._commit_handle is not None:
+            self._commit_handle.cancel()
         self._worker.shutdown()
-
-    @property
-    def _core(self) -> Allocator:
-        assert self._allocator is not None, "start comes first"
-        return self._allocator
 
     @property
     def ready(self) -> bool:
         """Whether there is a ring."""
-        return self._allocator is not None and bool(self._allocator.ledger.ring)
+        return self._gossip is not None and bool(self._allocator.ledger.ring)
 
     @property
     def seeds(self) -> tuple[PeerName, ...] | None:
         """The peers among which the first ring was divided, equal on all its peers; None without a ring."""
-        return self._core.ledger.ring.seeds if self.ready else None
+        return self._allocator.ledger.ring.seeds if self.ready else None
 
     # --- parsing ---
 
     def cidr(self, text: str) -> Cidr:
-        """Parse an address with a prefix length. Raises IpamError with 2.8's texts."""
-        made = Cidr.parse(text)
-        if made.addr.version != self.universe.first.version:
+        """Parse an address with a prefix length. Raises IpamError with the texts of Weave Net 2.8."""
+        cidr = Cidr.parse(text)
+        if cidr.addr.version != self.universe.first.version:
             family = self.universe.first.version
             raise IpamError(f"invalid Non-IPv{family} address not supported: {text}")
-        return made
+        return cidr
 
     def subnet(self, text: str) -> Subnet:
-        """Parse a subnet. Raises IpamError with 2.8's texts."""
+        """Parse a subnet. Raises IpamError with the texts of Weave Net 2.8."""
         self.cidr(text)
         return Subnet.parse(text)
 
-    # --- operations: cancel the task when the client is gone ---
+    # --- operations: cancel the calling task when its client is gone ---
 
     async def allocate(
         self, ident: str, subnet: Subnet | None = None, *, is_container: bool = False, timeout: float | None = None
@@ -169,7 +164,7 @@ class Ipam:
         Raises IpamError; Unavailable, with the reason, after `timeout` or if this router has left the ring.
         """
         operation = Allocate(ident, subnet or self.default_subnet, is_container)
-        value = await self._wait(operation, self._core.allocate, timeout)
+        value = await self._run_operation(operation, self._allocator.allocate, timeout)
         assert value is not None, "an allocation is answered with an address"
         return value
 
@@ -184,31 +179,31 @@ class Ipam:
     ) -> None:
         """Claim this address durably; waits for its owner like `allocate`. Raises IpamError, Unavailable."""
         operation = Claim(ident, cidr, is_container, lenient=no_error_on_unknown)
-        await self._wait(operation, self._core.claim, timeout)
+        await self._run_operation(operation, self._allocator.claim, timeout)
 
     async def prime(self, *, timeout: float | None = None) -> None:
         """Wait until there is a ring. Raises Unavailable."""
-        await self._wait(Prime(), self._core.prime, timeout)
+        await self._run_operation(AwaitRing(), self._allocator.prime, timeout)
 
     def lookup(self, ident: str, subnet: Subnet | None = None) -> list[Cidr]:
         """The addresses of an identifier in a subnet."""
-        return self._core.lookup(ident, subnet or self.default_subnet)
+        return self._allocator.lookup(ident, subnet or self.default_subnet)
 
     def owned(self) -> Mapping[str, Owned]:
         """All identifiers with their addresses."""
-        return self._core.ledger.leases.owned
+        return self._allocator.ledger.leases.owned
 
     async def free(self, ident: str, address: Address) -> None:
         """Free one address, durably. Raises IpamError."""
-        await self._wait(Order(), lambda order: self._core.free(order, ident, address))
+        await self._run_operation(Command(), lambda command: self._allocator.free(command, ident, address))
 
     async def delete(self, ident: str) -> None:
         """Free all addresses of an identifier, durably. Raises IpamError."""
-        await self._wait(Order(), lambda order: self._core.delete(order, ident))
+        await self._run_operation(Command(), lambda command: self._allocator.delete(command, ident))
 
     async def shut_down(self) -> None:
         """Transfer our ranges to another peer, and refuse operations until the next start."""
-        await self._wait(Order(), self._core.shut_down)
+        await self._run_operation(Command(), self._allocator.shut_down)
 
     async def take_over(self, peer: str, *, force: bool = False) -> int:
         """Take over the ranges of a dead peer, given by nickname or name. Returns the number of addresses.
@@ -216,31 +211,33 @@ class Ipam:
         Raises IpamError, also for a reachable peer unless `force` is set.
         """
         counts: list[int] = []
-        name = self._core.nicknames.find(peer, self._core.ledger.ring.owners())
-        await self._wait(Order(), lambda order: counts.append(self._core.take_over(order, peer, force=force)))
-        # An owner was reported by the commit.
+        name = self._allocator.nicknames.find(peer, self._allocator.ledger.ring.owners())
+        await self._run_operation(
+            Command(), lambda command: counts.append(self._allocator.take_over(command, peer, force=force))
+        )
+        # If the peer owned ranges, the commit has reported its removal.
         if name is not None and name != self._ourself and not counts[0]:
             self._peer_removed(name)
         return counts[0]
 
     async def rejoin(self, spare: str | None = None) -> None:
         """Drop our ring durably, with the addresses of `spare`, and wait for the ring of others. Raises IpamError."""
-        await self._wait(Order(), lambda order: self._core.rejoin(order, spare))
+        await self._run_operation(Command(), lambda command: self._allocator.rejoin(command, spare))
 
-    async def _wait(self, operation: Any, submit: Any, timeout: float | None = None) -> Cidr | None:
+    async def _run_operation(self, operation: Any, submit: Any, timeout: float | None = None) -> Cidr | None:
         future: asyncio.Future[Cidr | None] = self._loop.create_future()
         self._futures[operation] = future
         try:
             submit(operation)
-            self._soon()
+            self._schedule_commit()
             async with asyncio.timeout(timeout):
                 return await asyncio.shield(future)
         except TimeoutError:
-            reason = status.reason(self._core, operation)
-            self._core.cancel(operation)
+            reason = status.explain_wait(self._allocator, operation)
+            self._allocator.cancel(operation)
             raise Unavailable(reason) from None
         except asyncio.CancelledError:
-            self._core.cancel(operation)
+            self._allocator.cancel(operation)
             raise
         finally:
             del self._futures[operation]
@@ -248,174 +245,170 @@ class Ipam:
     # --- events on this host ---
 
     def pre_claim(self, found: Iterable[tuple[str, Cidr, bool]], stale: Iterable[tuple[str, Address]] = ()) -> None:
-        """Claim what is on this host already: identifier, address, whether it is a container's.
+        """Claim the addresses that are in use on this host, each as (identifier, address, is_container).
 
-        `stale`: stored holders with an address that they lose.
+        `stale`: stored holders, each with an address that it loses.
         """
         evicted = {address: ident for ident, address in stale}
         for ident, cidr, is_container in found:
-            self._core.claim(
-                Claim(ident, cidr, is_container, lenient=True, found=True, evicts=evicted.pop(cidr.addr, None))
+            self._allocator.claim(
+                Claim(ident, cidr, is_container, lenient=True, in_use=True, evicts=evicted.pop(cidr.addr, None))
             )
         for address, ident in evicted.items():
-            self._core.ledger.release(ident, address)
-        self._soon()
+            self._allocator.ledger.release(ident, address)
+        self._schedule_commit()
 
     def container_died(self, ident: str) -> None:
-        self._core.container_died(ident, self._loop.time())
-        self._soon()
+        self._allocator.container_died(ident, self._loop.time())
+        self._schedule_commit()
 
     def container_started(self, ident: str) -> None:
-        self._core.container_started(ident)
+        self._allocator.container_started(ident)
 
     def container_destroyed(self, ident: str) -> None:
-        self._core.container_destroyed(ident)
-        self._soon()
+        self._allocator.container_destroyed(ident)
+        self._schedule_commit()
 
     def reconcile(self, live: Mapping[str, Iterable[Address]]) -> list[str]:
-        """Compare with the identifiers and addresses that exist on this host; returns holders that do not.
+        """Compare the leases with the identifiers and addresses on this host; returns the holders that do not exist.
 
         Containers among them lose their addresses if they are still missing half a minute later.
         """
-        return self._core.reconcile(live, self._loop.time())
+        return self._allocator.reconcile(live, self._loop.time())
 
     def nickname(self, name: PeerName) -> str:
         """The nickname of a peer, also of an unreachable owner; empty if unknown."""
-        return self._core.nicknames.of(name)
+        return self._allocator.nicknames.get(name)
 
     def peer_gone(self, name: PeerName) -> None:
-        """The mesh removed a peer."""
-        self._core.peer_gone(name)
+        """Handle a peer's removal from the mesh."""
+        self._allocator.peer_gone(name)
 
-    def report(self) -> dict[str, Any]:
+    def report(self) -> "IpamReport":
         """The report's `IPAM` object."""
-        return status.report(self._core, self.default_subnet)
+        return status.build_report(self._allocator, self.default_subnet)
 
     def metrics(self) -> dict[str, float]:
-        """Metrics by name."""
-        return status.figures(self._core)
+        """The metrics by name."""
+        return status.collect_metrics(self._allocator)
 
-    # --- gossip (mesh.interfaces.Gossiper) ---
+    # --- gossip ---
 
     def on_unicast(self, sender: PeerName, message: bytes) -> None:
-        self._core.received_unicast(sender, message)
-        self._soon()
+        receive_unicast(self._allocator, sender, message)
+        self._schedule_commit()
 
     def on_broadcast(self, source: PeerName, message: bytes) -> bytes | None:
-        travels_on = self._core.received(source, message)
-        self._soon()
-        return message if travels_on else None
+        relay = receive_state(self._allocator, source, message)
+        self._schedule_commit()
+        return message if relay else None
 
     def on_gossip(self, message: bytes) -> bytes | None:
-        self._core.received(UNKNOWN, message)
-        self._soon()
+        self.on_broadcast(UNKNOWN, message)
         return None
 
     def gossip(self) -> bytes | None:
-        return None if self._allocator is None else self._state()
+        return None if self._gossip is None else self._encode_state()
 
-    def _state(self) -> bytes:
-        """Our state, encoded.
-
-        With a ring it is cached for a second, since a round of gossip goes to many neighbours.
-        """
-        now, ring = int(time.time()), self._core.ledger.committed
-        if self._said is None or self._said[0] != now or self._said[1] is not ring or not ring:
-            self._said = (now, ring, self._core.state(now))
-        return self._said[2]
+    def _encode_state(self) -> bytes:
+        """Encode our state. With a ring it is cached for a second, since a round of gossip goes to many neighbours."""
+        now, ring = int(time.time()), self._allocator.ledger.committed
+        if self._encoded is None or self._encoded[0] != now or self._encoded[1] is not ring or not ring:
+            self._encoded = (now, ring, self._allocator.encode_state(now))
+        return self._encoded[2]
 
     # --- commits ---
 
-    def _tick(self) -> None:
-        self._ticks = self._loop.call_later(until_beat(_TICK_S, time.time()), self._tick)
-        self._core.tick(self._loop.time())
-        self._soon()
+    def _on_tick(self) -> None:
+        self._tick_timer = self._loop.call_later(until_aligned_tick(TIMING.tick_s, time.time()), self._on_tick)
+        self._allocator.tick(self._loop.time())
+        self._schedule_commit()
 
-    def _soon(self) -> None:
+    def _schedule_commit(self) -> None:
         """Commit at the end of this turn of the event loop, or after the commit in progress."""
-        if self._turn_due is None and self._committing is None:
-            self._turn_due = self._loop.call_soon(self._turn)
+        if self._commit_handle is None and self._committing is None:
+            self._commit_handle = self._loop.call_soon(self._start_commit)
 
-    def _turn(self) -> None:
-        self._turn_due = None
+    def _start_commit(self) -> None:
+        self._commit_handle = None
         if self._committing is not None:
             return
-        record, effects = self._core.take_turn()
-        if not record.change:
-            self._release(effects)
+        transaction, effects = self._allocator.take_changes()
+        if not transaction.change:
+            self._apply_effects(effects)
             return
-        self._committing = self._loop.run_in_executor(self._worker, self._journal.commit, record.change)
-        self._committing.add_done_callback(lambda done: self._committed(done, record, effects))
+        self._committing = self._loop.run_in_executor(self._worker, self._journal.commit, transaction.change)
+        self._committing.add_done_callback(lambda done: self._on_commit_done(done, transaction, effects))
 
-    def _committed(self, done: asyncio.Future[None], record: Record, effects: list[Effect]) -> None:
+    def _on_commit_done(self, done: asyncio.Future[None], transaction: Transaction, effects: list[Effect]) -> None:
         self._committing = None
         try:
             done.result()
         except JournalError as error:
-            effects = self._failed(effects, str(error))
+            effects = self._roll_back(effects, str(error))
         except Exception as error:
-            # An unexpected error of the worker: treat it as a failed commit.
+            # An unexpected error of the worker counts as a failed commit.
             self._log.error("unexpected error of the journal", exc_info=error)
-            effects = self._failed(effects, f"unexpected error: {error}")
+            effects = self._roll_back(effects, f"unexpected error: {error}")
         else:
-            self._core.ledger.commit(record)
-            self._trouble = ""
-            if record.change.ring is not None:
+            self._allocator.ledger.commit(transaction)
+            self._last_error = ""
+            if transaction.change.ring is not None:
                 self._update_owners()
-            if record.change.released:
-                self._released(record.change.released)
-            # After a failure the next operation or tick tries again.
-            self._soon()
-        self._release(effects)
+            if transaction.change.released:
+                self._released(transaction.change.released)
+            # After a failure this is left to the next operation or tick.
+            self._schedule_commit()
+        self._apply_effects(effects)
 
     def _update_owners(self) -> None:
         """Report the peers that the committed ring no longer has. Discarding our own ring removes no peer."""
-        before, self.owners = self.owners, frozenset(self._core.ledger.committed.owners())
+        before, self.owners = self.owners, frozenset(self._allocator.ledger.committed.owners())
         if self.owners:
             for name in sorted(before - self.owners - {self._ourself}):
                 self._loop.call_soon(self._peer_removed, name)
 
-    def _failed(self, effects: list[Effect], reason: str) -> list[Effect]:
-        if reason != self._trouble:
-            self._trouble = reason
+    def _roll_back(self, effects: list[Effect], reason: str) -> list[Effect]:
+        if reason != self._last_error:
+            self._last_error = reason
             self._log.error("%s; no address is allocated until this is resolved", reason)
-        return self._core.roll_back(effects, reason)
+        return self._allocator.roll_back(effects, reason)
 
-    def _release(self, effects: list[Effect]) -> None:
+    def _apply_effects(self, effects: list[Effect]) -> None:
         state: bytes | None = None
-        told = False
+        has_broadcast = False
         for effect in effects:
-            if isinstance(effect, Answer):
-                self._tell(effect)
+            if isinstance(effect, Completion):
+                self._resolve_future(effect)
                 continue
             assert self._gossip is not None, "start comes first"
             if state is None:
-                state = self._state()
+                state = self._encode_state()
             if isinstance(effect, Broadcast):
                 # Each message contains the whole committed state, so one is enough.
-                if not told:
+                if not has_broadcast:
                     self._gossip.broadcast(state)
-                told = True
+                has_broadcast = True
             else:
-                self._send(self._gossip, effect, state)
+                self._send_unicast(self._gossip, effect, state)
 
-    def _send(self, gossip: Gossip, send: Send, state: bytes, failures: int = 0) -> None:
-        if send.wanted is None:
-            message = bytes((Kind.RING_UPDATE,)) + state
+    def _send_unicast(self, gossip: Gossip, send: Unicast, state: bytes, failures: int = 0) -> None:
+        if send.requested is None:
+            message = bytes((MessageKind.RING_UPDATE,)) + state
         else:
-            message = wire.encode_request(send.kind, send.wanted)
+            message = wire.encode_request(send.kind, send.requested)
         try:
             gossip.unicast(send.peer, message)
         except GossipError as error:
-            # A router that has just started learns of the ring before it has a route to the owners.
-            if send.wanted is not None and send.wanted.size > 1 and failures < len(_SEND_AGAIN_S):
-                self._loop.call_later(_SEND_AGAIN_S[failures], self._send, gossip, send, state, failures + 1)
+            if send.requested is not None and send.requested.size > 1 and failures < TIMING.max_resends:
+                delay = TIMING.resend.delay(failures + 1)
+                self._loop.call_later(delay, self._send_unicast, gossip, send, state, failures + 1)
             else:
-                self._core.undeliverable(send, str(error))
-                if self._core.effects:
-                    self._soon()
+                self._allocator.on_undeliverable(send, str(error))
+                if self._allocator.effects:
+                    self._schedule_commit()
 
-    def _tell(self, answer: Answer) -> None:
+    def _resolve_future(self, answer: Completion) -> None:
         future = self._futures.get(answer.operation)
         if future is None or future.done():
             return

@@ -1,114 +1,95 @@
-"""The addresses of our part of the ring: free, in use, or withheld because another peer claims them.
+"""The addresses of our ranges in the ring: free, in use, or withheld because another peer claims them.
 
-Together they are exactly the part that the ring gives us, also after a part was lost.
-Source: docs/protocol/ipam.md, "Requests for space".
+Together they are exactly what the ring gives us, also after a loss. Source: docs/protocol/ipam.md, "Requests for
+space".
 """
 
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Sequence
 
-from weave_py.ipam.ranges import Range, RangeSet, largest_aligned
+from weave_py.ipam.ranges import Range, RangeSet, find_largest_block
 
 
-class Space:
-    """Our addresses, as numbers."""
+class AddressSpace:
+    """Our addresses, as integers. `withheld` ones are unused but are not allocated; `used` is sorted."""
 
     def __init__(self) -> None:
-        self._free = RangeSet()
-        self._withheld = RangeSet()
-        self._used: list[int] = []
-
-    @property
-    def free(self) -> RangeSet:
-        return self._free
-
-    @property
-    def withheld(self) -> RangeSet:
-        """Free addresses that are not given out."""
-        return self._withheld
-
-    @property
-    def used(self) -> Sequence[int]:
-        """Used addresses in order."""
-        return self._used
+        self.free = RangeSet()
+        self.withheld = RangeSet()
+        self.used: list[int] = []
 
     def used_in(self, bounds: Range) -> Sequence[int]:
-        return self._used[bisect_left(self._used, bounds.start) : bisect_left(self._used, bounds.end)]
+        return self.used[bisect_left(self.used, bounds.start) : bisect_left(self.used, bounds.end)]
 
     def allocate(self, hosts: Range) -> int | None:
         """Take the lowest free address in a range."""
-        number = self._free.lowest(hosts)
+        number = self.free.lowest(hosts)
         if number is not None:
-            self._take(number)
+            self._mark_used(number)
         return number
 
     def claim(self, number: int, *, withheld: bool = False) -> bool:
         """Take this address; False if it is not free. With `withheld`, withheld addresses may be taken, too."""
-        if number in self._free:
-            self._take(number)
+        if number in self.free:
+            self._mark_used(number)
             return True
-        if withheld and number in self._withheld:
-            self._withheld.discard(Range(number, number + 1))
-            insort(self._used, number)
+        if withheld and number in self.withheld:
+            self.withheld.discard(Range(number, number + 1))
+            insort(self.used, number)
             return True
         return False
 
     def settle(self, number: int) -> None:
         """Make a withheld address free."""
-        if number in self._withheld:
-            self._withheld.discard(Range(number, number + 1))
-            self._free.add(Range(number, number + 1))
+        if number in self.withheld:
+            self.withheld.discard(Range(number, number + 1))
+            self.free.add(Range(number, number + 1))
 
     def release(self, number: int, withheld: Iterable[Range] = ()) -> None:
         """Free an address, or withhold it if it is disputed. Ignored for an address that is not in use."""
-        at = bisect_left(self._used, number)
-        if at == len(self._used) or self._used[at] != number:
+        index = bisect_left(self.used, number)
+        if index == len(self.used) or self.used[index] != number:
             return
-        del self._used[at]
+        del self.used[index]
         disputed = any(part.holds(number) for part in withheld)
-        (self._withheld if disputed else self._free).add(Range(number, number + 1))
+        (self.withheld if disputed else self.free).add(Range(number, number + 1))
 
-    def spare(self, wanted: Range, beside: Sequence[Range] = ()) -> Range | None:
-        """The part of a range to grant to a peer: an aligned block of at most half of the free addresses.
+    def select_donation(self, requested: Range, beside: Sequence[Range] = ()) -> Range | None:
+        """The block to donate from a range: aligned, and at most half of the free addresses.
 
-        Among equals, one beside the ranges `beside`, else the last one.
+        Among equals it is one that adjoins the ranges `beside`, else the last one.
         """
         starts, ends = {part.start for part in beside}, {part.end for part in beside}
 
-        def joins(block: Range) -> bool:
+        def adjoins(block: Range) -> bool:
             return block.start in ends or block.end in starts
 
-        best = Range(wanted.start, wanted.start)
-        for run in self._free.within(wanted):
+        best = Range(requested.start, requested.start)
+        for run in self.free.within(requested):
             if run.size >= best.size:
-                block = largest_aligned(run)
-                if block.size > best.size or (block.size == best.size and joins(block) >= joins(best)):
+                block = find_largest_block(run)
+                if block.size > best.size or (block.size == best.size and adjoins(block) >= adjoins(best)):
                     best = block
         if not best.size:
             return None
-        if best.size > self._free.count(wanted) // 2:
+        if best.size > self.free.count(requested) // 2:
             middle = best.start + best.size // 2
             lower, upper = Range(best.start, middle), Range(middle, best.end)
-            best = lower if lower.size and joins(lower) and not joins(upper) else upper
+            best = lower if lower.size and adjoins(lower) and not adjoins(upper) else upper
         return best
 
     def donate(self, given: Range) -> None:
         """Remove a range that was granted to a peer."""
-        self._free.discard(given)
+        self.free.discard(given)
 
-    def update(self, ours: Iterable[Range], withheld: Iterable[Range] = ()) -> list[int]:
-        """Follow the ring: our ranges, and the withheld ones among them.
-
-        Returns used addresses that are no longer ours.
-        """
+    def update(self, ours: Iterable[Range], withheld: Iterable[Range] = ()) -> None:
+        """Adopt our ranges in the ring, and the withheld ones among them. Used addresses outside them are dropped."""
         owned = RangeSet(ours)
-        gone = [number for number in self._used if number not in owned]
-        self._used = [number for number in self._used if number in owned]
-        idle = owned.minus(Range(number, number + 1) for number in self._used)
-        self._withheld = RangeSet(withheld).both(idle)
-        self._free = idle.minus(self._withheld)
-        return gone
+        self.used = [number for number in self.used if number in owned]
+        idle = owned.minus(Range(number, number + 1) for number in self.used)
+        self.withheld = RangeSet(withheld).intersection(idle)
+        self.free = idle.minus(self.withheld)
 
-    def _take(self, number: int) -> None:
-        self._free.discard(Range(number, number + 1))
-        insort(self._used, number)
+    def _mark_used(self, number: int) -> None:
+        self.free.discard(Range(number, number + 1))
+        insort(self.used, number)

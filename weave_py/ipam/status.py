@@ -1,39 +1,42 @@
-"""The status of allocation: the report's `IPAM` object, metrics, and reasons why operations wait.
+"""The status of allocation: the report's `IPAM` object, metrics, and the reasons why operations wait.
 
-Field names are those of 2.8; our additions follow at the end.
+The report's field names are those of Weave Net 2.8; our additions follow at the end.
 """
 
 import math
 from functools import lru_cache
-from typing import Any
+from typing import TYPE_CHECKING
 
 from mesh.base.names import PeerName, format_peer_name
 from weave_py.ipam.allocator import Allocator
 from weave_py.ipam.operations import Allocate, Claim, Operation
-from weave_py.ipam.ranges import Range, Subnet
+from weave_py.ipam.ranges import Subnet
 from weave_py.ipam.ring import Ring
 
+if TYPE_CHECKING:
+    from weave_py.ipam.report_types import IpamReport, PaxosReport, RingEntry
 
-def report(allocator: Allocator, default_subnet: Subnet) -> dict[str, Any]:
+
+def build_report(allocator: Allocator, default_subnet: Subnet) -> "IpamReport":
     """The report's `IPAM` object."""
     ledger = allocator.ledger
-    entries = [
+    entries: list[RingEntry] = [
         {
             "Token": token,
             "Size": size,
             "Peer": name,
-            "Nickname": allocator.nicknames.of(peer),
+            "Nickname": allocator.nicknames.get(peer),
             "IsKnownPeer": allocator.is_known(peer),
             "Version": version,
         }
-        for token, size, name, peer, version in _owners(ledger.ring)
+        for token, size, name, peer, version in _list_ranges(ledger.ring)
     ]
     paxos = allocator.bootstrap.paxos
-    waiting = {
+    waiting: PaxosReport = {
         "Elector": allocator.bootstrap.elector,
         "KnownNodes": len(paxos.knows),
         "Quorum": paxos.quorum,
-        "Patience": math.ceil(allocator.bootstrap.patience()),
+        "Patience": math.ceil(allocator.bootstrap.remaining_wait()),
     }
     operations: list[Claim | Allocate] = [*allocator.claims, *allocator.allocates]
     return {
@@ -48,12 +51,13 @@ def report(allocator: Allocator, default_subnet: Subnet) -> dict[str, Any]:
             for claim in allocator.claims
         ]
         or None,
-        "PendingAllocates": [f"{each.ident} {each.subnet}" for each in allocator.allocates] or None,
-        "Waiting": [{"Ident": each.ident, "Reason": reason(allocator, each)} for each in operations] or None,
+        "PendingAllocates": [f"{request.ident} {request.subnet}" for request in allocator.allocates] or None,
+        "Waiting": [{"Ident": request.ident, "Reason": explain_wait(allocator, request)} for request in operations]
+        or None,
         "Disputes": [ledger.explain(dispute) for dispute in ledger.disputes()] or None,
         "Unreachable": [
-            {"Peer": format_peer_name(peer), "Nickname": allocator.nicknames.of(peer), "Seconds": round(seconds)}
-            for peer, seconds in allocator.unreachable.rows()
+            {"Peer": format_peer_name(peer), "Nickname": allocator.nicknames.get(peer), "Seconds": round(seconds)}
+            for peer, seconds in allocator.unreachable.list_absences()
         ]
         or None,
         "Orphans": allocator.orphans or None,
@@ -61,10 +65,10 @@ def report(allocator: Allocator, default_subnet: Subnet) -> dict[str, Any]:
     }
 
 
-# An idle router reads the same ring several times a minute.
+# The result is cached, since an idle router reports the same ring several times a minute.
 @lru_cache(maxsize=2)
-def _owners(ring: Ring) -> tuple[tuple[str, int, str, PeerName, int], ...]:
-    """Of each range: its first address, size, owner's name as text and number, and version."""
+def _list_ranges(ring: Ring) -> tuple[tuple[str, int, str, PeerName, int], ...]:
+    """The first address, size, owner's name (as text and as a number) and version of each range."""
     text = ring.universe.address
     return tuple(
         (str(text(span.start)), span.size, format_peer_name(entry.peer), entry.peer, entry.version)
@@ -72,8 +76,8 @@ def _owners(ring: Ring) -> tuple[tuple[str, int, str, PeerName, int], ...]:
     )
 
 
-def figures(allocator: Allocator) -> dict[str, float]:
-    """Metrics by name; addresses are counts, percentages refer to the whole range."""
+def collect_metrics(allocator: Allocator) -> dict[str, float]:
+    """The metrics by name. Percentages refer to the whole range."""
     ledger = allocator.ledger
     unreachable = [
         (entry.peer, span.size) for entry, span in ledger.ring.divided() if not allocator.is_known(entry.peer)
@@ -92,24 +96,24 @@ def figures(allocator: Allocator) -> dict[str, float]:
     }
 
 
-def reason(allocator: Allocator, operation: Operation) -> str:
-    """Why an operation waits, and what would help, in one line."""
+def explain_wait(allocator: Allocator, operation: Operation) -> str:
+    """Explain in one line why an operation waits, and what would help."""
     if not allocator.ledger.ring:
-        return _without_ring(allocator)
+        return _explain_missing_ring(allocator)
     if isinstance(operation, Allocate):
-        return _without_address(allocator, operation.subnet)
+        return _explain_missing_address(allocator, operation.subnet)
     if isinstance(operation, Claim):
         owner = allocator.ledger.ring.owner(int(operation.cidr.addr))
-        return f"{operation.cidr} is owned by {_peer(allocator, owner)}, which was asked for it"
+        return f"{operation.cidr} is owned by {allocator.nicknames.format_peers([owner])}, which was asked for it"
     return "the change is being stored"
 
 
-def _without_ring(allocator: Allocator) -> str:
+def _explain_missing_ring(allocator: Allocator) -> str:
     if not allocator.bootstrap.elector:
         return "no ring yet: this router is an observer, and has not received the ring from a peer"
-    patience = math.ceil(allocator.bootstrap.patience())
-    if patience:
-        return f"no ring yet: waiting {patience} s more for the given peers before this router creates one alone"
+    remaining_wait = math.ceil(allocator.bootstrap.remaining_wait())
+    if remaining_wait:
+        return f"no ring yet: waiting {remaining_wait} s more for the given peers before this router creates one alone"
     paxos = allocator.bootstrap.paxos
     return (
         f"no ring yet: {paxos.quorum} peers must agree and {len(paxos.knows)} are known;"
@@ -117,25 +121,17 @@ def _without_ring(allocator: Allocator) -> str:
     )
 
 
-def _without_address(allocator: Allocator, subnet: Subnet) -> str:
+def _explain_missing_address(allocator: Allocator, subnet: Subnet) -> str:
     ring, bounds = allocator.ledger.ring, subnet.range
     owners = {entry.peer for entry, span in ring.divided() if span.clip(bounds).size} - {allocator.ourself}
-    asked = allocator.requests.asked(bounds)
+    format_peers = allocator.nicknames.format_peers
+    asked = allocator.requests.outstanding_peer(bounds)
     if asked is not None:
-        return f"no free address in {subnet} here; waiting for some from {_peer(allocator, asked)}"
-    gone = {peer for peer in owners if not allocator.is_known(peer)}
-    names = ", ".join(_peer(allocator, peer) for peer in sorted(gone))
-    remedy = f"; {names} cannot be reached: 'weave rmpeer' if dead for good" if gone else ""
-    withheld = _withheld(allocator, bounds)
+        return f"no free address in {subnet} here; waiting for some from {format_peers([asked])}"
+    names = ", ".join(format_peers([peer]) for peer in sorted(owners) if not allocator.is_known(peer))
+    remedy = f"; {names} cannot be reached: 'weave rmpeer' if dead for good" if names else ""
+    withheld = allocator.ledger.space.withheld.count(bounds)
     if withheld:
         remedy += f"; {withheld} addresses are disputed: see 'weave report'"
     others = f"{len(owners)} other peers own parts of it, without free addresses"
     return f"no free address in {subnet}: {others if owners else 'this router owns all of it'}{remedy}"
-
-
-def _withheld(allocator: Allocator, bounds: Range) -> int:
-    return allocator.ledger.space.withheld.count(bounds)
-
-
-def _peer(allocator: Allocator, name: PeerName) -> str:
-    return allocator.nicknames.text([name])

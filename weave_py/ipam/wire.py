@@ -1,7 +1,7 @@
-"""Encodes and decodes messages of address allocation, and the stored ring, as gob.
+"""Encodes and decodes the messages of address allocation, and the stored ring, as gob.
 
-Only this module depends on the width of IPv4 addresses. In a state without a ring, `paxos` tells the sender's kind: an
-elector sends a map, which may be empty, an observer sends none. Source: docs/protocol/ipam.md, "Messages".
+Only this module depends on the width of IPv4 addresses. In a state without a ring, `paxos` shows the sender's role: an
+elector sends a map, which may be empty, and an observer sends none. Source: docs/protocol/ipam.md, "Messages".
 """
 
 from collections.abc import Mapping, Sequence
@@ -13,18 +13,18 @@ from typing import NamedTuple
 from mesh import gob
 from mesh.base.names import UNKNOWN, PeerName
 from mesh.gob import GobError
-from weave_py.ipam.paxos import NONE, Claims, Node, Proposal, Value
+from weave_py.ipam.paxos import NONE, ElectorId, ElectorState, Proposal, SeedProposal
 from weave_py.ipam.ranges import Range
-from weave_py.ipam.ring import Copy, Entry, Ring
+from weave_py.ipam.ring import Entry, Ring, RingCopy
 
-_LARGEST_NAME = (1 << 48) - 1
+_MAX_NAME = (1 << 48) - 1
 _ADDRESS_BITS = 32
-# Largest accepted message. The votes of a thousand peers on the first ring take 3.6 MB; a ring of `merge.MAX_PARTS`
-# with the nicknames of its peers takes less.
+# The size limit of a received message. The votes of a thousand peers on the first ring take 3.6 MB; a ring of
+# `merge.MAX_PARTS` with the nicknames of its peers takes less.
 MAX_STATE_BYTES = 6 << 20
 
 
-class Kind(IntEnum):
+class MessageKind(IntEnum):
     """The first byte of a unicast."""
 
     SPACE_REQUEST = 0
@@ -33,7 +33,7 @@ class Kind(IntEnum):
 
 
 def bounds_text(bounds: Range) -> str:
-    """A range as CIDR if its size is a power of two, aligned or not; else its first and last address."""
+    """Format a range as a CIDR if its size is a power of two, aligned or not; else as its first and last address."""
     size = bounds.size
     if size and size & (size - 1) == 0:
         return f"{IPv4Address(bounds.start)}/{_ADDRESS_BITS + 1 - size.bit_length()}"
@@ -45,8 +45,8 @@ class State(NamedTuple):
 
     now: int = 0
     nicknames: Mapping[PeerName, str] = MappingProxyType({})
-    paxos: Mapping[Node, Claims] | None = None
-    ring: Copy | None = None
+    paxos: Mapping[ElectorId, ElectorState] | None = None
+    ring: RingCopy | None = None
 
 
 # --- records, with the fields' names on the wire ---
@@ -122,98 +122,100 @@ _RANGE = gob.struct_of("Range", _Range, Start=gob.UINT32, End=gob.UINT32)
 
 
 def encode_state(state: State, ring: Ring | None = None, ourself: PeerName = UNKNOWN) -> bytes:
-    """Encode a gossip, a broadcast, or the body of a ring update. `ring`: replaces the state's."""
-    copied = None
+    """Encode gossip, a broadcast, or the body of a ring update. `ring` replaces the ring of `state`."""
+    ring_record = None
     if ring is not None:
-        copied = _ring_record(ring, ourself)
+        ring_record = _ring_to_record(ring, ourself)
     elif state.ring is not None:
-        copied = _record(state.ring)
+        ring_record = _copy_to_record(state.ring)
     paxos = None
     if state.paxos is not None:
-        paxos = {_NodeID(*node): _claims_record(claims) for node, claims in state.paxos.items()}
-    return gob.encode(_STATE, _GossipState(state.now, dict[int, str](state.nicknames.items()), paxos, copied))
+        paxos = {_NodeID(*node): _claims_to_record(claims) for node, claims in state.paxos.items()}
+    return gob.encode(_STATE, _GossipState(state.now, dict[int, str](state.nicknames.items()), paxos, ring_record))
 
 
 def encode_ring(ring: Ring, ourself: PeerName) -> bytes:
     """Encode the ring for storage."""
-    return gob.encode(_RING, _ring_record(ring, ourself))
+    return gob.encode(_RING, _ring_to_record(ring, ourself))
 
 
-def encode_request(kind: Kind, wanted: Range) -> bytes:
+def encode_request(kind: MessageKind, requested: Range) -> bytes:
     """Encode a request for space, or its denial."""
-    return bytes((kind,)) + gob.encode(_RANGE, _Range(wanted.start, wanted.end))
+    return bytes((kind,)) + gob.encode(_RANGE, _Range(requested.start, requested.end))
 
 
-def _ring_record(ring: Ring, ourself: PeerName) -> _Ring:
-    return _record(Copy(ring.universe.range, ourself, ring.entries, ring.seeds))
+def _ring_to_record(ring: Ring, ourself: PeerName) -> _Ring:
+    return _copy_to_record(RingCopy(ring.universe.range, ourself, ring.entries, ring.seeds))
 
 
-def _record(copy: Copy) -> _Ring:
+def _copy_to_record(copy: RingCopy) -> _Ring:
     return _Ring(copy.bounds.start, copy.bounds.end, copy.holder, [_Entry(*e) for e in copy.entries], copy.seeds)
 
 
-def _claims_record(claims: Claims) -> _NodeClaims:
-    value = _AcceptedValue(claims.value.names, _proposal_record(claims.value.origin))
-    return _NodeClaims(_proposal_record(claims.promise), _proposal_record(claims.accepted), value)
+def _claims_to_record(claims: ElectorState) -> _NodeClaims:
+    value = _AcceptedValue(claims.value.names, _proposal_to_record(claims.value.origin))
+    return _NodeClaims(_proposal_to_record(claims.promise), _proposal_to_record(claims.accepted), value)
 
 
-def _proposal_record(proposal: Proposal) -> _ProposalID:
+def _proposal_to_record(proposal: Proposal) -> _ProposalID:
     return _ProposalID(proposal.round, _NodeID(*proposal.proposer))
 
 
 # --- decoding: GobError if malformed ---
 
 
-def decode_state(data: bytes) -> State:
-    """A gossip or broadcast, or the body of a ring update. Raises GobError."""
-    if len(data) > MAX_STATE_BYTES:
-        raise GobError(f"a message about addresses of {len(data)} bytes: more than {MAX_STATE_BYTES}")
-    record = gob.decode(data, _STATE)
+def decode_state(payload: bytes) -> State:
+    """Decode gossip, a broadcast, or the body of a ring update. Raises GobError."""
+    if len(payload) > MAX_STATE_BYTES:
+        raise GobError(f"a message about addresses of {len(payload)} bytes: more than {MAX_STATE_BYTES}")
+    record = gob.decode(payload, _STATE)
     paxos = None
     if record.paxos is not None:
-        paxos = {_node(key): _claims(value) for key, value in record.paxos.items()}
+        paxos = {_decode_node(key): _decode_claims(value) for key, value in record.paxos.items()}
     return State(
         now=record.now,
-        nicknames={_name(name): nickname for name, nickname in (record.nicknames or {}).items()},
+        nicknames={_decode_name(name): nickname for name, nickname in (record.nicknames or {}).items()},
         paxos=paxos,
-        ring=None if record.ring is None else _copy(record.ring),
+        ring=None if record.ring is None else _decode_copy(record.ring),
     )
 
 
-def decode_ring(data: bytes) -> Copy:
-    """Decode a stored ring, unchecked, and its peer. Raises GobError."""
-    return _copy(gob.decode(data, _RING))
+def decode_ring(payload: bytes) -> RingCopy:
+    """Decode a stored ring without validating it. Raises GobError."""
+    return _decode_copy(gob.decode(payload, _RING))
 
 
-def decode_request(data: bytes) -> Range:
-    """Decode the range of a request or denial, behind its kind. Raises GobError."""
-    record = gob.decode(data, _RANGE)
+def decode_request(payload: bytes) -> Range:
+    """Decode the range of a request or denial, which follows its kind. Raises GobError."""
+    record = gob.decode(payload, _RANGE)
     return Range(record.start, record.end)
 
 
-def _copy(record: _Ring) -> Copy:
-    entries = tuple(Entry(e.token, _name(e.peer), e.version, e.free) for e in record.entries)
-    return Copy(Range(record.start, record.end), _name(record.peer), entries, tuple(map(_name, record.seeds)))
+def _decode_copy(record: _Ring) -> RingCopy:
+    entries = tuple(Entry(e.token, _decode_name(e.peer), e.version, e.free) for e in record.entries)
+    return RingCopy(
+        Range(record.start, record.end), _decode_name(record.peer), entries, tuple(map(_decode_name, record.seeds))
+    )
 
 
-def _claims(record: _NodeClaims) -> Claims:
+def _decode_claims(record: _NodeClaims) -> ElectorState:
     value = record.accepted_value
-    accepted = _proposal(record.accepted)
-    names = tuple(map(_name, value.value))
+    accepted = _decode_proposal(record.accepted)
+    names = tuple(map(_decode_name, value.value))
     if accepted != NONE and not names:
         raise GobError("an accepted value without peers")
-    return Claims(_proposal(record.promise), accepted, Value(names, _proposal(value.origin)))
+    return ElectorState(_decode_proposal(record.promise), accepted, SeedProposal(names, _decode_proposal(value.origin)))
 
 
-def _proposal(record: _ProposalID) -> Proposal:
-    return Proposal(record.round, _node(record.proposer))
+def _decode_proposal(record: _ProposalID) -> Proposal:
+    return Proposal(record.round, _decode_node(record.proposer))
 
 
-def _node(record: _NodeID) -> Node:
-    return Node(_name(record.name), record.uid)
+def _decode_node(record: _NodeID) -> ElectorId:
+    return ElectorId(_decode_name(record.name), record.uid)
 
 
-def _name(number: int) -> PeerName:
-    if number > _LARGEST_NAME:
+def _decode_name(number: int) -> PeerName:
+    if number > _MAX_NAME:
         raise GobError(f"a peer name of more than 48 bits: {number:#x}")
     return PeerName(number)

@@ -64,7 +64,7 @@ class Hub:
         return [other for other in self.peers if other != number and self.reachable(number, other)]
 
     def gossip(self) -> None:
-        """What every peer says every thirty seconds, to all."""
+        """Run one round of periodic gossip among all peers."""
         for number, ipam in list(self.peers.items()):
             state = ipam.gossip()
             assert state is not None
@@ -120,7 +120,7 @@ class Wire:
             self._hub.deliver(other, "on_broadcast", PeerName(self._number), message)
 
     def neighbours(self, message: bytes) -> None:
-        raise AssertionError("allocation does not speak to neighbours")
+        raise AssertionError("allocation sends nothing to neighbours only")
 
 
 @asynccontextmanager
@@ -143,7 +143,7 @@ WAIT = 120
 
 
 async def until(condition: object, seconds: float = WAIT) -> None:
-    """Let the loop run until something is so."""
+    """Run the event loop until the condition holds."""
     assert callable(condition)
     async with asyncio.timeout(seconds * patience()):
         while not condition():

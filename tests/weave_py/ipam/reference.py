@@ -7,12 +7,12 @@ from collections.abc import Callable
 
 from mesh.base.names import PeerName, format_peer_name
 from weave_py.ipam.ranges import Range
-from weave_py.ipam.ring import Copy, Entry, Ring, RingError
+from weave_py.ipam.ring import Entry, Ring, RingCopy, RingError
 
 Busy = Callable[[Range], bool]
 
 
-def merge(ours: Ring, copy: Copy, ourself: PeerName, busy: Busy) -> tuple[Ring, bool]:
+def merge(ours: Ring, copy: RingCopy, ourself: PeerName, busy: Busy) -> tuple[Ring, bool]:
     """The ring after the merge, and whether it counts as an update. Raises RingError, and then nothing changed."""
     if copy.bounds == ours.universe.range:
         copy.over(ours.universe).check()
@@ -66,18 +66,18 @@ class _Walk:
             self.keep(entry)
         for entry in others[j:]:
             if self.prev == self.ourself and entry.peer != self.ourself:
-                raise RingError(self.says(entry))
+                raise RingError(self.format_claim(entry))
             self.take(entry)
         return self.checked()
 
-    def says(self, entry: Entry) -> str:
+    def format_claim(self, entry: Entry) -> str:
         token = self.ours.universe.address(entry.token)
         return f"Peer {format_peer_name(entry.peer)} says it owns the IP range from {token}, which I think I own"
 
     def inserted(self, theirs: Entry, following: int) -> None:
         split = self.prev == self.ourself and theirs.peer != self.ourself
         if split and self.any_busy(theirs.token, following):
-            raise RingError(self.says(theirs))
+            raise RingError(self.format_claim(theirs))
         self.take(theirs)
 
     def same_token(self, mine: Entry, theirs: Entry, following: int) -> None:

@@ -9,17 +9,17 @@ from hypothesis import strategies as st
 
 from tests.weave_py.ipam.values import document, number, span
 from weave_py.ipam.interfaces import Cidr, IpamError
-from weave_py.ipam.ranges import Range, RangeSet, Subnet, largest_aligned
+from weave_py.ipam.ranges import Range, RangeSet, Subnet, find_largest_block
 from weave_py.ipam.wire import bounds_text
 
 CASES = document("cidr.json")
-# What allocates is of one family, and says so where addresses are asked for (test_service); as texts all are read.
+# Both families are parsed here. The allocator refuses the other family in requests (see test_service).
 PARSED = [pytest.param(case, id=case["in"] or "empty") for case in CASES["parse"] if ":" not in case["in"]]
 OTHER_WORDS = {"0.0.0.0/0": "invalid subnet - it has no network prefix: 0.0.0.0/0"}
 
 
 @pytest.mark.parametrize("case", PARSED)
-def test_cidr_texts(case: dict[str, Any]) -> None:
+def test_cidr_is_parsed_as_in_weave_net(case: dict[str, Any]) -> None:
     if "error" in case:
         with pytest.raises(IpamError) as raised:
             Cidr.parse(case["in"])
@@ -29,7 +29,7 @@ def test_cidr_texts(case: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("case", PARSED)
-def test_subnet_texts(case: dict[str, Any]) -> None:
+def test_subnet_is_parsed_as_in_weave_net(case: dict[str, Any]) -> None:
     error = OTHER_WORDS.get(case["in"], case.get("subnet_error"))
     if error:
         with pytest.raises(IpamError) as raised:
@@ -44,13 +44,13 @@ def test_subnet_texts(case: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("case", CASES["ranges"], ids=lambda c: f"{c['start']}-{c['end_exclusive']}")
-def test_blocks(case: dict[str, Any]) -> None:
+def test_largest_aligned_block_matches_weave_net(case: dict[str, Any]) -> None:
     bounds = Range(number(case["start"]), number(case["end_exclusive"]))
-    assert largest_aligned(bounds) == span(case["biggest_cidr_range"])
+    assert find_largest_block(bounds) == span(case["biggest_cidr_range"])
     assert bounds_text(bounds) == case["as_cidr_string"]
 
 
-def test_addresses_of_either_family() -> None:
+def test_subnets_work_for_both_families() -> None:
     subnet = Subnet.parse("fd00:1::/64")
     assert str(subnet.address(subnet.hosts.start)) == "fd00:1::1"
     assert subnet.size == 1 << 64
@@ -63,7 +63,7 @@ RANGES = st.tuples(st.integers(0, 40), st.integers(0, 40)).map(lambda pair: Rang
 
 
 @given(st.lists(st.tuples(st.booleans(), RANGES), max_size=30), RANGES)
-def test_a_set_of_ranges_is_a_set(changes: list[tuple[bool, Range]], bounds: Range) -> None:
+def test_range_set_behaves_like_a_set_of_integers(changes: list[tuple[bool, Range]], bounds: Range) -> None:
     made, plain = RangeSet(), set[int]()
     for adds, each in changes:
         numbers = range(each.start, each.end)

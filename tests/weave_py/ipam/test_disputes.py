@@ -6,7 +6,7 @@ import pytest
 
 from tests.effort import effort
 from tests.weave_py.ipam.world import IDENTS, SUBNETS, UNIVERSE, Peer, World
-from weave_py.ipam.operations import Order
+from weave_py.ipam.operations import Command
 
 
 def together(inits: list[str], seed: int = 1) -> World:
@@ -19,13 +19,13 @@ def together(inits: list[str], seed: int = 1) -> World:
 def taken_over(world: World, victim: Peer, by: Peer) -> None:
     """An administrator believes that a peer is dead, which is only out of reach."""
     world.groups = {victim.number: 1}
-    world.core(by).take_over(Order(), f"host{victim.number}")
+    world.core(by).take_over(Command(), f"host{victim.number}")
     world.pump(by, commit=True)
     world.groups = {}
 
 
 def settled(world: World, rounds: int = 6) -> None:
-    """Everything is said and heard; that all agree is not asked for."""
+    """Deliver all messages, without requiring that the peers converge."""
     for _ in range(rounds):
         world.now += 5
         for peer in world.living():
@@ -40,7 +40,7 @@ def settled(world: World, rounds: int = 6) -> None:
             world.check(peer)
 
 
-def test_a_living_peer_gets_back_what_it_uses() -> None:
+def test_running_peer_gets_its_used_addresses_back_after_a_takeover() -> None:
     world = together(["seed=::1,::2"] * 2)
     one, two = world.peers[1], world.peers[2]
     world.allocate(one, "c1", UNIVERSE)
@@ -73,7 +73,7 @@ def both_use_it(number: int = 1) -> tuple[World, Peer, Peer]:
     return world, one, two
 
 
-def test_each_gets_what_it_uses() -> None:
+def test_both_sides_of_a_takeover_keep_their_used_addresses() -> None:
     world, one, two = both_use_it(9)
     world.shares = False
     world.settle()
@@ -84,7 +84,7 @@ def test_each_gets_what_it_uses() -> None:
     assert [ring.owner(UNIVERSE.start + number) for number in (1, 9)] == [one.name, two.name]
 
 
-def test_what_both_use_is_kept_and_nothing_more_is_given() -> None:
+def test_address_used_by_both_sides_stays_disputed_and_its_range_withheld() -> None:
     world, one, two = both_use_it()
     for peer, other, used in ((one, two, "10.0.0.1 (c1)"), (two, one, "10.0.0.1 (x)")):
         ledger = world.core(peer).ledger
@@ -100,7 +100,7 @@ def test_what_both_use_is_kept_and_nothing_more_is_given() -> None:
 
 
 @pytest.mark.parametrize(("number", "ident"), [(1, "c1"), (2, "x")])
-def test_the_remedy_helps_on_either_side(number: int, ident: str) -> None:
+def test_freeing_the_address_on_either_side_settles_the_dispute(number: int, ident: str) -> None:
     world, _, _ = both_use_it()
     peer = world.peers[number]
     world.give_back(peer, ident, whole=True)
@@ -113,7 +113,7 @@ def test_the_remedy_helps_on_either_side(number: int, ident: str) -> None:
     world.check_all()
 
 
-def test_an_idle_peer_gives_way() -> None:
+def test_peer_without_used_addresses_accepts_a_takeover() -> None:
     world = together(["seed=::1,::2"] * 2)
     one, two = world.peers[1], world.peers[2]
     taken_over(world, one, two)
@@ -125,7 +125,7 @@ def test_an_idle_peer_gives_way() -> None:
     assert world.held_by(one, "c1")
 
 
-def test_a_dispute_is_known_again_after_a_restart() -> None:
+def test_dispute_is_detected_again_after_a_restart() -> None:
     world, one, two = both_use_it()
     for peer, ident in ((one, "c1"), (two, "x")):
         world.die(peer)
@@ -135,21 +135,21 @@ def test_a_dispute_is_known_again_after_a_restart() -> None:
     assert [len(world.core(peer).ledger.disputes()) for peer in (one, two)] == [1, 1]
 
 
-def test_a_second_removal_ends_a_dispute_with_the_dead() -> None:
+def test_second_takeover_ends_a_dispute_with_a_dead_peer() -> None:
     world, one, two = both_use_it()
     world.wipe(one)
-    world.core(two).take_over(Order(), "00:00:00:00:00:01")
+    world.core(two).take_over(Command(), "00:00:00:00:00:01")
     world.pump(two, commit=True)
     assert not world.core(two).ledger.disputes()
     assert world.core(two).ledger.space.withheld.size == 0
 
 
-def test_of_two_removals_at_once_one_stands() -> None:
+def test_concurrent_takeovers_converge_on_one_owner() -> None:
     world = together(["seed=::1,::2,::3"] * 3)
     one, two, three = world.peers.values()
     world.groups = {1: 1, 2: 2, 3: 3}
     for peer in (two, three):
-        world.core(peer).take_over(Order(), "host1", force=True)
+        world.core(peer).take_over(Command(), "host1", force=True)
         world.pump(peer, commit=True)
     world.wipe(one)
     world.groups = {}
@@ -158,7 +158,7 @@ def test_of_two_removals_at_once_one_stands() -> None:
 
 
 @pytest.mark.parametrize("seed", range(effort(12, 3)))
-def test_any_removal_of_the_living(seed: int) -> None:
+def test_random_takeovers_of_running_peers_keep_the_invariants(seed: int) -> None:
     """Random events before and after: no peer loses what it uses, and when all are gone the rings are one again."""
     rng = Random(seed)
     world = World(rng, ["seed=::1,::2,::3"] * 3)

@@ -13,7 +13,7 @@ PREFIX = IPv6Network("fd12:3456:789a::/64")
 RANGE = Subnet.parse("10.32.0.0/12")
 
 
-def test_an_address_of_the_ring_gives_one_of_ipv6_and_back() -> None:
+def test_derived_ipv6_address_maps_back_to_its_ipv4_address() -> None:
     both = Families(PREFIX, (4, 6))
     given, derived = both.interfaces(ip_interface("10.32.0.5/12"))
     assert (str(given), str(derived)) == ("10.32.0.5/12", "fd12:3456:789a::a20:5/108")
@@ -25,13 +25,13 @@ def test_an_address_of_the_ring_gives_one_of_ipv6_and_back() -> None:
     assert Families(PREFIX, (6, 4)).interfaces(given) == (derived, given)
 
 
-def test_subnets_are_apart_in_both_families() -> None:
+def test_separate_ipv4_subnets_yield_separate_ipv6_subnets() -> None:
     one, other = (Families(PREFIX, (6,)).interfaces(ip_interface(text))[0] for text in ("10.32.1.5/24", "10.32.2.5/24"))
     assert isinstance(one, IPv6Interface)
     assert other.ip not in one.network
 
 
-def test_other_addresses_are_their_users_business() -> None:
+def test_addresses_outside_the_prefix_are_unchanged() -> None:
     both = Families(PREFIX, (4, 6))
     foreign = ip_interface("fd00::5/64")
     assert both.interfaces(foreign) == (foreign,)
@@ -40,24 +40,24 @@ def test_other_addresses_are_their_users_business() -> None:
     assert Families().interfaces(ip_interface("10.32.0.5/12")) == (ip_interface("10.32.0.5/12"),)
 
 
-def test_auto_is_the_same_for_all_who_share_a_ring() -> None:
+def test_automatic_prefix_is_equal_for_peers_of_one_ring() -> None:
     one, two = PeerName(1), PeerName(2)
     prefix = automatic_prefix(RANGE, (one, two))
     assert prefix == automatic_prefix(RANGE, (two, one))
     assert prefix.prefixlen == 64 and prefix.subnet_of(IPv6Network("fd00::/8"))
     assert len({prefix, automatic_prefix(RANGE, (one,)), automatic_prefix(Subnet.parse("10.0.0.0/8"), (one, two))}) == 3
-    wish = FamiliesWish.parse("auto", "")
-    assert wish.over(RANGE, None) == Families(None, (4, 6))
-    assert wish.over(RANGE, (one, two)) == Families(prefix, (4, 6))
+    config = FamiliesWish.parse("auto", "")
+    assert config.over(RANGE, None) == Families(None, (4, 6))
+    assert config.over(RANGE, (one, two)) == Families(prefix, (4, 6))
 
 
 @pytest.mark.parametrize("text", ["fd12:3456:789a::/64 4,6", "fd12::/96 6", "- 4"])
-def test_as_the_api_tells_it(text: str) -> None:
+def test_families_round_trip_through_the_api_format(text: str) -> None:
     assert str(Families.parse(f"{text}\n")) == text
 
 
 @pytest.mark.parametrize(
-    ("range6", "order", "said"),
+    ("range6", "order", "expected"),
     [
         ("fd12::1/64", "", "invalid IPv6 prefix fd12::1/64"),
         ("fd12::", "", "invalid IPv6 prefix fd12:::"),
@@ -69,13 +69,13 @@ def test_as_the_api_tells_it(text: str) -> None:
         ("auto", "5", "invalid --ip-families 5"),
     ],
 )
-def test_refusals_name_the_value_and_the_remedy(range6: str, order: str, said: str) -> None:
+def test_refusals_name_the_value_and_the_remedy(range6: str, order: str, expected: str) -> None:
     with pytest.raises(IpamError) as caught:
         FamiliesWish.parse(range6, order)
-    assert said in str(caught.value)
+    assert expected in str(caught.value)
 
 
-def test_spellings_of_the_same() -> None:
+def test_equivalent_flag_values_parse_equally() -> None:
     plain = FamiliesWish.parse("fd12:3456:789a::/64", "4,6")
     assert plain == FamiliesWish.parse(" FD12:3456:789A:0::/64", "4, 6")
     assert plain == FamiliesWish.parse("fd12:3456:789a::/64", "")

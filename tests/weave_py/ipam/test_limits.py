@@ -9,26 +9,26 @@ from mesh.gob import GobError
 from tests.weave_py.ipam.hub import Hub
 from weave_py.ipam import wire
 from weave_py.ipam.merge import MAX_PARTS
-from weave_py.ipam.paxos import Claims, Node, Proposal, Value
+from weave_py.ipam.paxos import ElectorId, ElectorState, Proposal, SeedProposal
 from weave_py.ipam.ranges import Subnet
 from weave_py.ipam.ring import Entry, Ring
 
 
-def test_a_ring_of_any_size_is_not_read() -> None:
+def test_oversized_ring_is_not_decoded() -> None:
     with pytest.raises(GobError, match="more than 6291456"):
         wire.decode_state(bytes(wire.MAX_STATE_BYTES + 1))
 
 
-def test_a_thousand_peers_can_vote_on_the_first_ring() -> None:
+def test_votes_of_a_thousand_peers_fit_in_a_message() -> None:
     names = tuple(PeerName((10 << 40) + number * 7919) for number in range(1000))
-    votes = [Node(name, 1 << 60) for name in names]
-    accepted = Claims(Proposal(1, votes[0]), Proposal(1, votes[0]), Value(names, Proposal(1, votes[0])))
-    knowledge = {node: accepted if at <= 500 else Claims(accepted.promise) for at, node in enumerate(votes)}
+    votes = [ElectorId(name, 1 << 60) for name in names]
+    accepted = ElectorState(Proposal(1, votes[0]), Proposal(1, votes[0]), SeedProposal(names, Proposal(1, votes[0])))
+    knowledge = {node: accepted if at <= 500 else ElectorState(accepted.promise) for at, node in enumerate(votes)}
     encoded = wire.encode_state(wire.State(1, dict.fromkeys(names, "a-node-of-a-cluster"), knowledge))
     assert len(encoded) < wire.MAX_STATE_BYTES
 
 
-async def test_what_others_add_does_not_make_our_own_state_too_large() -> None:
+async def test_peers_cannot_make_our_state_exceed_the_message_limit() -> None:
     """Each message is within the limits; all together they are not."""
     made = Hub()
     universe = Subnet.parse("10.32.0.0/12")

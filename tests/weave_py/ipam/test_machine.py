@@ -7,8 +7,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from tests.effort import effort
-from tests.weave_py.ipam.test_simulation import INITS
-from tests.weave_py.ipam.world import IDENTS, SUBNETS, UNIVERSE, Peer, World
+from tests.weave_py.ipam.world import IDENTS, INITS, SUBNETS, UNIVERSE, Peer, World
 
 PICK = st.integers(0, 1 << 16)
 

@@ -15,28 +15,28 @@ from mesh.base.names import PeerName, parse_peer_name
 from tests.effort import effort
 from tests.weave_py.ipam import reference
 from tests.weave_py.ipam.values import copy, document, number, ring
-from weave_py.ipam.merge import Merge, RangeDiffersError, SeedsDifferError, merge
+from weave_py.ipam.merge import MergeOutcome, RangeDiffersError, SeedsDifferError, merge
 from weave_py.ipam.ranges import Range, RangeSet, Subnet
-from weave_py.ipam.ring import Copy, Entry, Ring, RingError
+from weave_py.ipam.ring import Entry, Ring, RingCopy, RingError
 
 NAMED = document("ring_merge.json")["cases"]
 RANDOM = document("ring_merge_random.json")["cases"]
 US = PeerName(1)
-CURED = {
-    # D2: two owners at one version. The one that uses addresses stands, else the lower name, with a higher version.
+DIFFERENT_ON_PURPOSE = {
+    # Two owners at one version. The one that uses addresses stands, else the lower name, with a higher version.
     "same_version_mine_no_alloc_equal_free",
     "same_version_mine_with_alloc",
-    # D3: a loss of addresses in use is a dispute of ours, not an error.
+    # A loss of addresses in use is a dispute of ours, not an error.
     "newer_theirs_mine_with_alloc",
     "rmpeer_took_over_live_peer_with_alloc",
     "split_mine_middle_with_alloc",
-    # D4: what is idle may be taken anywhere, what is used nowhere.
+    # Unused addresses may be taken anywhere, used ones nowhere.
     "split_mine_last_range_no_alloc",
     "split_mine_single_entry_no_alloc",
     "split_mine_single_entry_newer_own_entry",
     "split_mine_two_tokens_first_is_mine",
     "split_mine_wrapping_range_head",
-    # D5: how much is free is a hint.
+    # A free count is only a hint.
     "incoming_free_too_big",
     "merge_result_too_much_free_other_peer",
 }
@@ -47,7 +47,7 @@ def used_of(case: dict[str, Any]) -> Callable[[Range], list[int]]:
     return lambda bounds: [address for address in addresses if bounds.holds(address)]
 
 
-def our_merge(case: dict[str, Any]) -> Merge:
+def our_merge(case: dict[str, Any]) -> MergeOutcome:
     return merge(ring(case["mine"]), copy(case["incoming"]), parse_peer_name(case["mine"]["self"]), used_of(case))
 
 
@@ -68,11 +68,11 @@ def reference_result(case: dict[str, Any]) -> tuple[Ring, bool, str]:
 
 
 @pytest.mark.parametrize("case", [pytest.param(case, id=case["name"]) for case in NAMED])
-def test_the_reference_is_understood(case: dict[str, Any]) -> None:
+def test_reference_model_reproduces_the_named_cases(case: dict[str, Any]) -> None:
     assert reference_result(case) == (ring(case["mine_after"]), case["updated"], case["error"])
 
 
-def test_the_reference_is_understood_at_random() -> None:
+def test_reference_model_reproduces_the_random_cases() -> None:
     for case in RANDOM:
         after, updated, error = reference_result(case)
         assert (updated, error) == (case["updated"], case["error"])
@@ -80,8 +80,10 @@ def test_the_reference_is_understood_at_random() -> None:
             assert after == ring(case["mine_after"])
 
 
-@pytest.mark.parametrize("case", [pytest.param(c, id=c["name"]) for c in NAMED if c["name"] not in CURED])
-def test_named_cases(case: dict[str, Any]) -> None:
+@pytest.mark.parametrize(
+    "case", [pytest.param(c, id=c["name"]) for c in NAMED if c["name"] not in DIFFERENT_ON_PURPOSE]
+)
+def test_merge_matches_weave_net_in_the_named_cases(case: dict[str, Any]) -> None:
     if case["error"]:
         with pytest.raises(RingError) as raised:
             our_merge(case)
@@ -93,18 +95,18 @@ def test_named_cases(case: dict[str, Any]) -> None:
     assert (result.ring, result.updated) == (after, case["updated"])
 
 
-def cured(name: str) -> Merge:
+def merge_case(name: str) -> MergeOutcome:
     return our_merge(next(case for case in NAMED if case["name"] == name))
 
 
-def shown(result: Merge) -> list[tuple[int, int, int, int]]:
+def shown(result: MergeOutcome) -> list[tuple[int, int, int, int]]:
     """Last byte of the token, first byte of the peer, version, free."""
     return [(e.token & 255, e.peer >> 40, e.version, e.free) for e in result.ring.entries]
 
 
-def test_of_two_owners_one_remains() -> None:
-    assert shown(cured("same_version_mine_no_alloc_equal_free")) == [(0, 1, 4, 256)]
-    assert shown(cured("same_version_mine_with_alloc")) == [(0, 1, 4, 255)]
+def test_equal_versions_with_two_owners_resolve_to_one() -> None:
+    assert shown(merge_case("same_version_mine_no_alloc_equal_free")) == [(0, 1, 4, 256)]
+    assert shown(merge_case("same_version_mine_with_alloc")) == [(0, 1, 4, 255)]
 
 
 @pytest.mark.parametrize(
@@ -118,8 +120,8 @@ def test_of_two_owners_one_remains() -> None:
         ("split_mine_wrapping_range_head", [20]),
     ],
 )
-def test_a_loss_of_used_addresses_is_a_dispute(name: str, used: list[int]) -> None:
-    result = cured(name)
+def test_loss_of_used_addresses_is_a_dispute(name: str, used: list[int]) -> None:
+    result = merge_case(name)
     case = next(case for case in NAMED if case["name"] == name)
     (dispute,) = result.disputes
     assert [address & 255 for address in dispute.used] == used
@@ -131,24 +133,24 @@ def test_a_loss_of_used_addresses_is_a_dispute(name: str, used: list[int]) -> No
 
 
 @pytest.mark.parametrize("name", ["split_mine_last_range_no_alloc", "split_mine_single_entry_no_alloc"])
-def test_idle_addresses_may_be_taken_anywhere(name: str) -> None:
-    result = cured(name)
+def test_loss_of_unused_addresses_is_accepted(name: str) -> None:
+    result = merge_case(name)
     case = next(case for case in NAMED if case["name"] == name)
     assert result.updated
     assert not result.disputes
     assert result.ring == ring(case["incoming"]).clamped()
 
 
-def test_hints_cost_nothing() -> None:
-    assert shown(cured("merge_result_too_much_free_other_peer")) == [(0, 2, 5, 128), (128, 3, 0, 128)]
-    assert cured("incoming_free_too_big").updated
+def test_excessive_free_count_is_clamped() -> None:
+    assert shown(merge_case("merge_result_too_much_free_other_peer")) == [(0, 2, 5, 128), (128, 3, 0, 128)]
+    assert merge_case("incoming_free_too_big").updated
 
 
-def test_foreign_rings_are_told_apart() -> None:
+def test_ring_with_other_seeds_or_range_is_refused() -> None:
     with pytest.raises(SeedsDifferError):
-        cured("different_seeds")
+        merge_case("different_seeds")
     with pytest.raises(RangeDiffersError):
-        cured("different_range")
+        merge_case("different_range")
 
 
 # --- any two rings ---
@@ -167,8 +169,8 @@ def rings(draw: st.DrawFn) -> Ring:
     return Ring(UNIVERSE, entries).clamped()
 
 
-def copied(made: Ring, holder: int) -> Copy:
-    return Copy(made.universe.range, PeerName(holder), made.entries, made.seeds)
+def copied(made: Ring, holder: int) -> RingCopy:
+    return RingCopy(made.universe.range, PeerName(holder), made.entries, made.seeds)
 
 
 def owned(made: Ring) -> set[int]:
@@ -182,12 +184,14 @@ def in_order(addresses: Iterable[int]) -> Callable[[Range], list[int]]:
 
 @settings(max_examples=effort(1500, 200), deadline=None)
 @given(rings(), rings(), st.sets(st.integers(0, 15)), st.integers(1, 3))
-def test_any_merge(ours: Ring, theirs: Ring, wanted: set[int], holder: int) -> None:
-    used = owned(ours) & {UNIVERSE.start + each for each in wanted}
+def test_arbitrary_merge_keeps_used_addresses_and_is_idempotent(
+    ours: Ring, theirs: Ring, requested: set[int], holder: int
+) -> None:
+    used = owned(ours) & {UNIVERSE.start + each for each in requested}
     result = merge(ours, copied(theirs, holder), US, in_order(used))
     result.ring.check()
     assert sum(part.size for _, part in result.ring.divided()) == UNIVERSE.size
-    # What is in use is never lost; what is disputed is ours, and says so.
+    # Used addresses are never lost. A disputed range stays ours, and its dispute lists them.
     assert used <= owned(result.ring)
     for dispute in result.disputes:
         lost = {number for part in dispute.lost for number in range(part.start, part.end)}
@@ -207,8 +211,8 @@ def test_any_merge(ours: Ring, theirs: Ring, wanted: set[int], holder: int) -> N
 
 @settings(max_examples=effort(1500, 200), deadline=None)
 @given(rings(), rings(), st.sets(st.integers(0, 15)))
-def test_a_sound_merge_of_the_reference_is_ours(ours: Ring, theirs: Ring, wanted: set[int]) -> None:
-    used = owned(ours) & {UNIVERSE.start + each for each in wanted}
+def test_merge_equals_weave_net_where_that_is_safe(ours: Ring, theirs: Ring, requested: set[int]) -> None:
+    used = owned(ours) & {UNIVERSE.start + each for each in requested}
     free = owned(ours) - used
 
     def busy(bounds: Range) -> bool:
@@ -228,9 +232,26 @@ def test_a_sound_merge_of_the_reference_is_ours(ours: Ring, theirs: Ring, wanted
 
 @settings(max_examples=effort(800, 100), deadline=None)
 @given(rings(), rings())
-def test_bystanders_agree_whatever_the_order(one: Ring, other: Ring) -> None:
+def test_merge_of_other_peers_rings_is_commutative(one: Ring, other: Ring) -> None:
     def joined(first: Ring, second: Ring) -> list[tuple[int, PeerName, int]]:
         result = merge(first, copied(second, 8), PeerName(9), in_order([]))
         return [(entry.token, entry.peer, entry.version) for entry in result.ring.entries]
 
     assert joined(one, other) == joined(other, one)
+
+
+@pytest.mark.parametrize(("lead", "returned"), [(1, False), (7, False), (8, True), (100, True)])
+def test_older_entry_of_a_running_peer_counts_as_taken_over_from_8_versions(lead: int, returned: bool) -> None:
+    ours = Ring(UNIVERSE, (Entry(UNIVERSE.start, US, 3 + lead, 16),))
+    theirs = Ring(UNIVERSE, (Entry(UNIVERSE.start, PeerName(2), 3, 15),))
+    unused = merge(ours, copied(theirs, 2), US, in_order([]))
+    assert unused.ring.owners() == {PeerName(2) if returned else US}
+    used = merge(ours, copied(theirs, 2), US, in_order([UNIVERSE.start + 1]))
+    assert (used.ring, bool(used.disputes)) == (ours, returned)
+
+
+@pytest.mark.parametrize(("holder", "free"), [(2, 16), (3, 15)], ids=["unused", "relayed"])
+def test_takeover_stands_unless_the_previous_owner_itself_reports_used_addresses(holder: int, free: int) -> None:
+    ours = Ring(UNIVERSE, (Entry(UNIVERSE.start, US, 103, 16),))
+    theirs = Ring(UNIVERSE, (Entry(UNIVERSE.start, PeerName(2), 3, free),))
+    assert merge(ours, copied(theirs, holder), US, in_order([])).ring == ours

@@ -9,14 +9,14 @@ from hypothesis import strategies as st
 from mesh.base.names import PeerName, format_peer_name, parse_peer_name
 from tests.effort import effort
 from tests.weave_py.ipam.values import document, knowledge
-from weave_py.ipam.paxos import Node, Paxos
+from weave_py.ipam.paxos import ElectorId, Paxos
 
 CASES = [pytest.param(case, id=case["name"]) for case in document("paxos.json")["cases"]]
-NODES = {name: Node(parse_peer_name(f"0{i}:00:00:00:00:00"), 100 + i) for i, name in enumerate("ABC", 1)}
+NODES = {name: ElectorId(parse_peer_name(f"0{i}:00:00:00:00:00"), 100 + i) for i, name in enumerate("ABC", 1)}
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_runs(case: dict[str, Any]) -> None:
+def test_paxos_follows_the_runs_recorded_from_weave_net(case: dict[str, Any]) -> None:
     made = {name: Paxos(node) for name, node in NODES.items()}
     for each in made.values():
         each.quorum = case["quorum"]
@@ -27,7 +27,7 @@ def test_runs(case: dict[str, Any]) -> None:
         elif step["op"] == "update":
             assert node.learn(made[step["from"]].knows) == step["returned"]
         else:
-            assert node.think() == step["returned"]
+            assert node.advance() == step["returned"]
         assert dict(node.knows) == knowledge(step["knows_after"])
         consensus = node.consensus()
         assert (consensus and [format_peer_name(name) for name in sorted(consensus)]) == step["consensus"]
@@ -38,28 +38,28 @@ def test_runs(case: dict[str, Any]) -> None:
     st.integers(3, 5),
     st.lists(st.tuples(st.sampled_from("pdr"), st.integers(0, 4), st.integers(0, 4)), max_size=60),
 )
-def test_never_two_values(count: int, steps: list[tuple[str, int, int]]) -> None:
+def test_paxos_never_agrees_on_two_values(count: int, steps: list[tuple[str, int, int]]) -> None:
     """Proposals, deliveries of what a node knew at some time, and restarts under a new number."""
     quorum = count // 2 + 1
-    nodes = [Paxos(Node(PeerName(i), i)) for i in range(1, count + 1)]
+    nodes = [Paxos(ElectorId(PeerName(i), i)) for i in range(1, count + 1)]
     uid = count
     for node in nodes:
         node.quorum = quorum
-    said = [dict(node.knows) for node in nodes]
+    messages = [dict(node.knows) for node in nodes]
     decided = set()
     for what, one, other in steps:
         node = nodes[one % count]
         if what == "p":
             node.propose()
         elif what == "d":
-            if node.learn(said[other % len(said)]):
-                node.think()
+            if node.learn(messages[other % len(messages)]):
+                node.advance()
         elif one % count == count - 1:
             # A restart of the one node that may: promises of a minority may be forgotten.
             uid += 1
-            nodes[-1] = node = Paxos(Node(PeerName(count), uid))
+            nodes[-1] = node = Paxos(ElectorId(PeerName(count), uid))
             node.quorum = quorum
-        said.append(dict(node.knows))
+        messages.append(dict(node.knows))
         if node.consensus() is not None:
             decided.add(node.consensus())
     assert len(decided) <= 1

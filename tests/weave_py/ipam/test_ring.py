@@ -7,7 +7,7 @@ import pytest
 from mesh.base.names import format_peer_name, parse_peer_name
 from tests.weave_py.ipam.values import document, number, ring, span, universe
 from weave_py.ipam.ranges import Range
-from weave_py.ipam.ring import Ring
+from weave_py.ipam.ring import Entry, Ring
 
 CASES = document("ring_operations.json")
 
@@ -17,14 +17,14 @@ def named(kind: str) -> pytest.MarkDecorator:
 
 
 @named("seed")
-def test_seeding(case: dict[str, Any]) -> None:
+def test_seeded_ring_matches_weave_net(case: dict[str, Any]) -> None:
     empty = Ring(universe(case["before"]))
     names = [parse_peer_name(name) for name in case["result"]]
     assert empty.seeded(reversed(names + names)) == ring(case["after"])
 
 
 @named("grant")
-def test_grants(case: dict[str, Any]) -> None:
+def test_granted_ring_matches_weave_net(case: dict[str, Any]) -> None:
     before, ourself = ring(case["before"]), parse_peer_name(case["before"]["self"])
     given = Range(number(case["args"]["start"]), number(case["args"]["end"]))
     peer = parse_peer_name(case["args"]["to"])
@@ -38,7 +38,7 @@ def test_grants(case: dict[str, Any]) -> None:
 
 
 @named("report_free")
-def test_reports_of_free_addresses(case: dict[str, Any]) -> None:
+def test_reported_free_counts_match_weave_net(case: dict[str, Any]) -> None:
     before, ourself = ring(case["before"]), parse_peer_name(case["before"]["self"])
     counts = {number(start): int(count) for start, count in case["args"].items()}
     if "panic" in case:
@@ -51,7 +51,7 @@ def test_reports_of_free_addresses(case: dict[str, Any]) -> None:
 
 
 @named("transfer")
-def test_transfers(case: dict[str, Any]) -> None:
+def test_transferred_ring_matches_weave_net(case: dict[str, Any]) -> None:
     before = ring(case["before"])
     source, heir = parse_peer_name(case["args"]["from"]), parse_peer_name(case["args"]["to"])
     assert before.ranges_of(source) == [span(text) for text in case["result"]]
@@ -59,7 +59,7 @@ def test_transfers(case: dict[str, Any]) -> None:
 
 
 @named("owned_ranges")
-def test_what_is_owned(case: dict[str, Any]) -> None:
+def test_owned_ranges_match_weave_net(case: dict[str, Any]) -> None:
     made = ring(case["before"])
     text = made.universe.address
     ourself = parse_peer_name(case["before"]["self"])
@@ -71,12 +71,16 @@ def test_what_is_owned(case: dict[str, Any]) -> None:
 
 
 @named("choose_peers")
-def test_whom_to_ask(case: dict[str, Any]) -> None:
+def test_donor_candidates_match_weave_net(case: dict[str, Any]) -> None:
     made, ourself = ring(case["before"]), parse_peer_name(case["before"]["self"])
-    wanted = Range(number(case["args"]["start"]), number(case["args"]["end"]))
-    found = sorted(format_peer_name(peer) for peer in made.candidates(wanted, ourself))
+    requested = Range(number(case["args"]["start"]), number(case["args"]["end"]))
+    found = sorted(format_peer_name(peer) for peer in made.candidates(requested, ourself))
     if case["name"] == "wrapping_owner_not_found_by_low_range":
         # The reference overlooks it: such a request would wait for ever.
         assert found == ["03:00:00:00:02:00"]
     else:
         assert found == case["result"]
+
+
+def test_version_saturates_at_32_bits() -> None:
+    assert Entry(0, parse_peer_name("::1"), 2**32 - 2, 0).changed(by=100).version == 2**32 - 1

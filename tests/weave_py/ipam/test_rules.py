@@ -14,14 +14,16 @@ from tests.weave_py.ipam import world as worlds
 from tests.weave_py.ipam.world import UNIVERSE, Peer, World
 from weave_py.ipam import wire
 from weave_py.ipam.bootstrap import Init
+from weave_py.ipam.gossip import receive_unicast
 from weave_py.ipam.interfaces import Change, Cidr, JournalError, Owned, Saved
 from weave_py.ipam.ledger import Ledger
-from weave_py.ipam.operations import Allocate, Answer, Claim, Order, Send
+from weave_py.ipam.operations import Allocate, Claim, Command, Completion, Unicast
 from weave_py.ipam.ranges import Range, RangeSet, Subnet
-from weave_py.ipam.ring import Copy, Entry, Ring
-from weave_py.ipam.space import Space
-from weave_py.ipam.status import reason, report
-from weave_py.ipam.wire import Kind
+from weave_py.ipam.requests import SpaceRequests
+from weave_py.ipam.ring import Entry, Ring, RingCopy
+from weave_py.ipam.space import AddressSpace
+from weave_py.ipam.status import build_report, explain_wait
+from weave_py.ipam.wire import MessageKind
 from weave_py.status.text import ipam_status
 
 LOG = logging.getLogger("rules")
@@ -37,25 +39,25 @@ def cidr(text: str) -> Cidr:
 
 @settings(max_examples=effort(300, 80), deadline=None)
 @given(st.sets(st.integers(0, 63)), st.integers(0, 63), st.integers(0, 64))
-def test_donations(used: set[int], start: int, end: int) -> None:
-    space = Space()
+def test_donation_is_an_aligned_block_of_at_most_half_the_free_space(used: set[int], start: int, end: int) -> None:
+    space = AddressSpace()
     space.update([Range(0, 64)])
     for each in used:
         assert space.claim(each)
-    wanted = Range(start, max(start, end))
-    free = space.free.count(wanted)
-    given_ = space.spare(wanted)
+    requested = Range(start, max(start, end))
+    free = space.free.count(requested)
+    given_ = space.select_donation(requested)
     if not free:
         assert given_ is None
         return
     assert given_ is not None
-    assert wanted.start <= given_.start < given_.end <= wanted.end
+    assert requested.start <= given_.start < given_.end <= requested.end
     assert space.free.count(given_) == given_.size <= max(1, (free + 1) // 2)
     size = given_.size
     assert size & (size - 1) == 0
     assert given_.start % size == 0
     space.donate(given_)
-    assert space.free.count(wanted) == free - size
+    assert space.free.count(requested) == free - size
 
 
 @pytest.mark.parametrize(
@@ -72,31 +74,31 @@ def test_donations(used: set[int], start: int, end: int) -> None:
         ([(16, 17)], [(8, 16)], (16, 17)),
     ],
 )
-def test_of_equal_donations_the_one_beside_what_the_peer_has(
+def test_donation_beside_the_peer_is_preferred_among_equals(
     ours: list[tuple[int, int]], theirs: list[tuple[int, int]], expected: tuple[int, int]
 ) -> None:
-    space = Space()
+    space = AddressSpace()
     space.update(Range(*part) for part in ours)
-    assert space.spare(Range(0, 64), [Range(*part) for part in theirs]) == Range(*expected)
+    assert space.select_donation(Range(0, 64), [Range(*part) for part in theirs]) == Range(*expected)
 
 
-def test_a_donation_joins_what_the_peer_has() -> None:
+def test_donation_adjoins_the_range_of_the_peer() -> None:
     ledger = Ledger(OTHER, UNIVERSE, None, LOG)
     ledger.seed([US, OTHER])
-    assert ledger.give(UNIVERSE.range, US)
+    assert ledger.donate(UNIVERSE.range, US)
     quarter = UNIVERSE.size // 4
     assert RangeSet(ledger.ring.ranges_of(US)) == RangeSet([Range(UNIVERSE.start, UNIVERSE.start + 3 * quarter)])
 
 
-def test_addresses_that_are_no_hosts_are_not_given_for_a_subnet() -> None:
+def test_first_and_last_address_alone_are_not_donated_for_a_subnet() -> None:
     ledger = Ledger(US, UNIVERSE, None, LOG)
     ledger.seed([US])
     subnet = Subnet.parse("10.0.0.0/30")
     for ident in ("a", "b"):
-        assert ledger.take(ident, subnet, is_container=False)
-    assert not ledger.give(subnet.range, OTHER)
+        assert ledger.allocate(ident, subnet, is_container=False)
+    assert not ledger.donate(subnet.range, OTHER)
     # As addresses in their own right they are.
-    assert ledger.give(Range(subnet.start, subnet.start + 1), OTHER)
+    assert ledger.donate(Range(subnet.start, subnet.start + 1), OTHER)
 
 
 # --- allocation ---
@@ -104,7 +106,7 @@ def test_addresses_that_are_no_hosts_are_not_given_for_a_subnet() -> None:
 
 @settings(max_examples=100, deadline=None)
 @given(st.lists(st.tuples(st.sampled_from("abcdefgh"), st.booleans()), max_size=40))
-def test_the_lowest_free_host_and_the_same_again(steps: list[tuple[str, bool]]) -> None:
+def test_allocation_takes_the_lowest_free_host_and_is_idempotent(steps: list[tuple[str, bool]]) -> None:
     world = World(Random(1), ["seed=::1"])
     peer, subnet = world.peers[1], Subnet.parse("10.0.0.16/28")
     held: dict[str, int] = {}
@@ -118,27 +120,27 @@ def test_the_lowest_free_host_and_the_same_again(steps: list[tuple[str, bool]]) 
         world.commit(peer)
         lowest = min(set(range(subnet.hosts.start, subnet.hosts.end)) - set(held.values()))
         held.setdefault(ident, lowest)
-        assert [int(each.addr) for each in world.core(peer).ledger.leases.of(ident)] == [held[ident]]
+        assert [int(each.addr) for each in world.core(peer).ledger.leases.get(ident)] == [held[ident]]
 
 
-def test_the_rules_know_no_family() -> None:
+def test_ledger_works_with_ipv6_addresses() -> None:
     """Only texts and the wire do: a ring, a space and holders of IPv6 addresses."""
     universe = Subnet.parse("fd00:aa::/64")
     ledger, other = Ledger(US, universe, None, LOG), Ledger(OTHER, universe, None, LOG)
     ledger.seed([US])
-    first = ledger.take("c1", universe, is_container=True)
+    first = ledger.allocate("c1", universe, is_container=True)
     assert str(first) == "fd00:aa::1/64"
     subnet = Subnet.parse("fd00:aa:0:0:8000::/80")
-    assert ledger.give(subnet.range, OTHER)
+    assert ledger.donate(subnet.range, OTHER)
     assert ledger.ring.ranges_of(OTHER) == [Range(subnet.start + subnet.size // 2, subnet.end)]
-    ring = Copy(universe.range, US, ledger.ring.entries, ledger.ring.seeds)
+    ring = RingCopy(universe.range, US, ledger.ring.entries, ledger.ring.seeds)
     assert other.merge(ring)
-    second = other.take("c2", subnet, is_container=False)
+    second = other.allocate("c2", subnet, is_container=False)
     assert str(second) == "fd00:aa::8000:8000:0:0/80"
     assert sum(part.size for _, part in ledger.ring.divided()) == 1 << 64
 
 
-def test_a_request_that_makes_the_ring_goes_on_waiting() -> None:
+def test_request_that_creates_the_ring_stays_queued() -> None:
     """The last vote creates the ring while the request is tried, and what it wants is another peer's."""
     made = 0
     for delivered in range(12):
@@ -149,11 +151,11 @@ def test_a_request_that_makes_the_ring_goes_on_waiting() -> None:
             if world.messages:
                 world.deliver(0)
         allocator, before = world.core(two), bool(world.core(two).ledger.ring)
-        wanted = Allocate("c2", Subnet(UNIVERSE.first, UNIVERSE.prefix_len + 2))
-        allocator.allocate(wanted)
+        requested = Allocate("c2", Subnet(UNIVERSE.first, UNIVERSE.prefix_len + 2))
+        allocator.allocate(requested)
         if allocator.ledger.ring and not before:
             made += 1
-            assert allocator.allocates == [wanted]
+            assert allocator.allocates == [requested]
     assert made
 
 
@@ -169,7 +171,7 @@ def with_containers() -> tuple[World, Peer]:
     return world, peer
 
 
-def test_a_container_that_dies_keeps_its_address_for_a_while() -> None:
+def test_dead_container_keeps_its_address_for_a_while() -> None:
     world, peer = with_containers()
     allocator = world.core(peer)
     allocator.container_died("c1", 100.0)
@@ -181,7 +183,7 @@ def test_a_container_that_dies_keeps_its_address_for_a_while() -> None:
     assert world.held_by(peer, "plain")
 
 
-def test_a_container_that_comes_back_keeps_it() -> None:
+def test_restarted_container_keeps_its_address() -> None:
     world, peer = with_containers()
     allocator = world.core(peer)
     allocator.container_died("c1", 100.0)
@@ -195,7 +197,7 @@ def test_a_container_that_comes_back_keeps_it() -> None:
     assert not world.held_by(peer, "c1")
 
 
-def test_what_a_dead_container_asked_for_is_cancelled() -> None:
+def test_requests_of_a_dead_container_are_cancelled() -> None:
     world, peer = with_containers()
     allocator = world.core(peer)
     subnet = Subnet.parse("10.0.0.0/30")
@@ -208,10 +210,10 @@ def test_what_a_dead_container_asked_for_is_cancelled() -> None:
     assert waiting not in allocator.allocates
 
 
-def test_leaked_holders_are_found_by_looking_at_what_exists() -> None:
+def test_reconciliation_finds_leaked_leases() -> None:
     world, peer = with_containers()
     allocator = world.core(peer)
-    address = world.core(peer).ledger.leases.of("plain")[0].addr
+    address = world.core(peer).ledger.leases.get("plain")[0].addr
     assert allocator.reconcile({"c1": []}, 10.0) == ["plain"]
     assert allocator.reconcile({"somebody": [address]}, 20.0) == ["c1"]
     assert allocator.orphans == ["c1"]
@@ -226,15 +228,15 @@ def test_leaked_holders_are_found_by_looking_at_what_exists() -> None:
     assert world.held_by(peer, "plain")
 
 
-def test_a_claim_says_again_that_it_is_a_container() -> None:
+def test_repeated_claim_marks_its_holder_as_a_container() -> None:
     world, peer = with_containers()
     allocator = world.core(peer)
-    held = allocator.ledger.leases.of("plain")[0]
+    held = allocator.ledger.leases.get("plain")[0]
     allocator.claim(Claim("plain", held, is_container=True))
     assert allocator.ledger.leases.is_container("plain")
 
 
-def test_what_a_dead_one_holds_outside_the_universe_may_be_had() -> None:
+def test_dead_containers_address_outside_the_range_can_be_claimed() -> None:
     world, peer = with_containers()
     allocator = world.core(peer)
     outside = cidr("192.168.1.1/24")
@@ -244,7 +246,7 @@ def test_what_a_dead_one_holds_outside_the_universe_may_be_had() -> None:
     assert allocator.ledger.leases.holder(outside.addr) == "c2"
 
 
-# --- what peers say ---
+# --- messages of peers ---
 
 
 def test_only_the_owner_can_refuse_an_address() -> None:
@@ -253,25 +255,25 @@ def test_only_the_owner_can_refuse_an_address() -> None:
     allocator = world.core(world.peers[1])
     claim = Claim("c", cidr("10.0.0.40/26"))
     allocator.claim(claim)
-    wanted = Range(int(claim.cidr.addr), int(claim.cidr.addr) + 1)
-    assert Send(OTHER, Kind.SPACE_REQUEST, wanted) in allocator.effects
-    denial = wire.encode_request(Kind.SPACE_REQUEST_DENIED, wanted)
-    allocator.received_unicast(PeerName(3), denial)
+    requested = Range(int(claim.cidr.addr), int(claim.cidr.addr) + 1)
+    assert Unicast(OTHER, MessageKind.SPACE_REQUEST, requested) in allocator.effects
+    denial = wire.encode_request(MessageKind.SPACE_REQUEST_DENIED, requested)
+    receive_unicast(allocator, PeerName(3), denial)
     assert claim in allocator.claims
-    allocator.received_unicast(OTHER, denial)
-    (answer,) = [each for each in allocator.effects if isinstance(each, Answer)]
+    receive_unicast(allocator, OTHER, denial)
+    (answer,) = [each for each in allocator.effects if isinstance(each, Completion)]
     assert str(answer.error) == "address 10.0.0.40/26 is owned by other peer 00:00:00:00:00:02 (host2)"
 
 
-def test_many_claims_are_few_questions(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_many_claims_cause_few_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World(Random(1), ["seed=::1,::2"] * 2)
     world.settle()
     one = world.peers[1]
-    asked: list[Send] = []
+    asked: list[Unicast] = []
     send = World.send
 
-    def counted(self: World, peer: Peer, each: Send) -> None:
-        asked.extend([each] if peer is one and each.kind is Kind.SPACE_REQUEST else [])
+    def counted(self: World, peer: Peer, each: Unicast) -> None:
+        asked.extend([each] if peer is one and each.kind is MessageKind.SPACE_REQUEST else [])
         send(self, peer, each)
 
     monkeypatch.setattr(World, "send", counted)
@@ -295,7 +297,7 @@ def test_many_claims_are_few_questions(monkeypatch: pytest.MonkeyPatch) -> None:
         ("", 3, 3),
     ],
 )
-def test_quorums(init: str, targets: int, quorum: int) -> None:
+def test_quorum_is_given_or_estimated_from_the_peers(init: str, targets: int, quorum: int) -> None:
     world = World(Random(1), [init or "consensus"] * (targets + 1))
     allocator = world.core(world.peers[1])
     allocator.allocate(Allocate("c", UNIVERSE))
@@ -303,7 +305,7 @@ def test_quorums(init: str, targets: int, quorum: int) -> None:
     assert bool(allocator.ledger.ring) == (quorum == 1)
 
 
-def test_a_ring_alone_waits_a_while_for_the_peers_that_were_given(
+def test_lone_elector_waits_for_its_given_peers(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(worlds, "LOG", LOG)
@@ -313,12 +315,12 @@ def test_a_ring_alone_waits_a_while_for_the_peers_that_were_given(
     allocator = world.core(one)
     operation = Allocate("c", UNIVERSE)
     allocator.allocate(operation)
-    assert reason(allocator, operation).startswith("no ring yet: waiting 30 s more for the given peers")
+    assert explain_wait(allocator, operation).startswith("no ring yet: waiting 30 s more for the given peers")
     for now, left in ((1000.0, 30), (1005.0, 25), (1029.5, 1)):
         allocator.tick(now)
         assert not allocator.ledger.ring
-        assert f"waiting {left} s more" in reason(allocator, operation)
-        assert f"waiting {left} s more" in ipam_status(report(allocator, UNIVERSE))
+        assert f"waiting {left} s more" in explain_wait(allocator, operation)
+        assert f"waiting {left} s more" in ipam_status(build_report(allocator, UNIVERSE))
     assert not caplog.records
     allocator.tick(1030.0)
     assert allocator.ledger.ring
@@ -327,7 +329,7 @@ def test_a_ring_alone_waits_a_while_for_the_peers_that_were_given(
     ]
 
 
-def test_a_peer_that_comes_within_that_while_has_its_ring_taken() -> None:
+def test_lone_elector_adopts_the_ring_of_a_peer_that_connects() -> None:
     world = World(Random(1), ["consensus=1", "seed=::2"])
     world.groups = {2: 1}
     one, two = (world.core(peer) for peer in world.peers.values())
@@ -338,7 +340,7 @@ def test_a_peer_that_comes_within_that_while_has_its_ring_taken() -> None:
     assert one.ledger.ring.seeds == two.ledger.ring.seeds == (OTHER,)
 
 
-def test_a_peer_that_comes_within_that_while_without_a_ring_ends_it() -> None:
+def test_lone_elector_stops_waiting_when_a_peer_without_a_ring_connects() -> None:
     world = World(Random(1), ["consensus=1", "observer"])
     world.groups = {2: 1}
     allocator = world.core(world.peers[1])
@@ -350,13 +352,13 @@ def test_a_peer_that_comes_within_that_while_without_a_ring_ends_it() -> None:
     assert allocator.ledger.ring.seeds == (US,)
 
 
-def test_ways_to_begin() -> None:
+def test_init_flag_selects_the_bootstrap_mode() -> None:
     assert Init.parse("seed=::1,01::2") == Init(seeds=(PeerName(1), PeerName(0x010000000002)))
     assert Init.parse("observer") == Init(elector=False)
     assert Init.parse("") == Init.parse("consensus") == Init.parse("consensus=0") == Init()
 
 
-def test_how_long_an_owner_is_out_of_reach() -> None:
+def test_absence_of_unreachable_owners_is_measured() -> None:
     world = World(Random(1), ["seed=::1,::2,::3"] * 3)
     world.settle()
     allocator = world.core(world.peers[1])
@@ -365,14 +367,14 @@ def test_how_long_an_owner_is_out_of_reach() -> None:
     world.groups = {2: 1, 3: 1}
     allocator.tick(160.0)
     allocator.tick(165.0)
-    assert allocator.unreachable.rows() == [(OTHER, 65.0), (PeerName(3), 5.0)]
-    assert report(allocator, UNIVERSE)["Unreachable"] == [
+    assert allocator.unreachable.list_absences() == [(OTHER, 65.0), (PeerName(3), 5.0)]
+    assert build_report(allocator, UNIVERSE)["Unreachable"] == [
         {"Peer": "00:00:00:00:00:02", "Nickname": "host2", "Seconds": 65},
         {"Peer": "00:00:00:00:00:03", "Nickname": "host3", "Seconds": 5},
     ]
     world.groups = {}
     allocator.tick(170.0)
-    assert allocator.unreachable.rows() == []
+    assert allocator.unreachable.list_absences() == []
 
 
 # --- what is loaded ---
@@ -383,34 +385,34 @@ def saved(ring: Ring | None, holder: PeerName = US, **owned: tuple[str, ...]) ->
     return Saved(stored, {ident: Owned(False, tuple(map(cidr, each))) for ident, each in owned.items()})
 
 
-def test_addresses_whose_range_is_gone_are_not_held_any_more() -> None:
+def test_stored_leases_in_a_lost_range_are_dropped() -> None:
     ring = Ring(UNIVERSE).seeded([US, OTHER])
     ledger = Ledger(US, UNIVERSE, saved(ring, a=("10.0.0.1/26",), b=("10.0.0.60/26", "192.168.0.1/24")), LOG)
-    assert ledger.leases.of("a") == (cidr("10.0.0.1/26"),)
-    assert ledger.leases.of("b") == (cidr("192.168.0.1/24"),)
-    record = ledger.record_turn()
+    assert ledger.leases.get("a") == (cidr("10.0.0.1/26"),)
+    assert ledger.leases.get("b") == (cidr("192.168.0.1/24"),)
+    record = ledger.take_transaction()
     released = frozenset({cidr("10.0.0.60/26").addr})
     assert record.change == Change(None, {"b": Owned(False, (cidr("192.168.0.1/24"),))}, released=released)
 
 
 @pytest.mark.parametrize("universe", ["10.0.0.0/27", "10.0.0.0/26"])
-def test_what_is_anothers_is_overwritten(universe: str) -> None:
+def test_stored_state_of_another_peer_is_overwritten(universe: str) -> None:
     stored = Subnet.parse(universe)
     holder = OTHER if stored == UNIVERSE else US
     ledger = Ledger(US, UNIVERSE, saved(Ring(stored).seeded([OTHER]), holder, a=("10.0.0.1/26",)), LOG)
     assert not ledger.ring
     assert not ledger.leases.owned
-    record = ledger.record_turn()
+    record = ledger.take_transaction()
     assert record.change.owned == {"a": None}
     assert record.change.ring is not None
-    assert wire.decode_ring(record.change.ring) == Copy(UNIVERSE.range, US, (), ())
-    # Until it is durable, every record says so.
-    assert ledger.record_turn().change == record.change
+    assert wire.decode_ring(record.change.ring) == RingCopy(UNIVERSE.range, US, (), ())
+    # Until it is durable, every transaction repeats it.
+    assert ledger.take_transaction().change == record.change
     ledger.commit(record)
-    assert not ledger.record_turn().change
+    assert not ledger.take_transaction().change
 
 
-def test_a_ring_that_cannot_be_read_ends_the_start() -> None:
+def test_unreadable_stored_ring_fails_the_start() -> None:
     with pytest.raises(JournalError, match="the stored ring cannot be read"):
         Ledger(US, UNIVERSE, Saved(b"\x01\x02", {}), LOG)
     entries = tuple(Entry(UNIVERSE.start + token, US, 0, 0) for token in (9, 3))
@@ -418,33 +420,44 @@ def test_a_ring_that_cannot_be_read_ends_the_start() -> None:
         Ledger(US, UNIVERSE, saved(Ring(UNIVERSE, entries)), LOG)
 
 
-def test_a_hint_that_is_too_large_is_no_reason_to_forget_everything() -> None:
+def test_stored_ring_with_an_excessive_free_count_is_loaded() -> None:
     ring = Ring(UNIVERSE, (Entry(UNIVERSE.start, US, 3, 99),))
     ledger = Ledger(US, UNIVERSE, saved(ring, a=("10.0.0.1/26",)), LOG)
     assert ledger.ring.entries == (Entry(UNIVERSE.start, US, 3, UNIVERSE.size),)
     assert ledger.leases.owned
 
 
-def test_hints_alone_are_written_at_the_tick() -> None:
+def test_free_counts_alone_are_stored_at_the_tick() -> None:
     world = World(Random(1), ["seed=::1"])
     peer = world.peers[1]
     world.commit(peer)
     allocator = world.core(peer)
     allocator.allocate(Allocate("c", UNIVERSE))
-    record, _ = allocator.take_turn()
+    record, _ = allocator.take_changes()
     assert record.change.ring is None
     assert list(record.change.owned) == ["c"]
     allocator.ledger.commit(record)
     allocator.tick(1.0)
-    record, _ = allocator.take_turn()
+    record, _ = allocator.take_changes()
     assert record.change.ring is not None
     assert record.ring.entries[0].free == UNIVERSE.size - 1
 
 
-def test_a_peer_alone_leaves_without_an_heir() -> None:
+def test_only_peer_leaves_without_an_heir() -> None:
     world = World(Random(1), ["seed=::1"])
     peer = world.peers[1]
-    world.core(peer).shut_down(Order())
-    record, effects = world.core(peer).take_turn()
-    assert [type(each) for each in effects] == [Answer]
+    world.core(peer).shut_down(Command())
+    record, effects = world.core(peer).take_changes()
+    assert [type(each) for each in effects] == [Completion]
     assert record.ring.owners() <= {US}
+
+
+@pytest.mark.parametrize(("reached", "ticks"), [(True, 6), (False, 1)])
+def test_peer_is_skipped_for_six_ticks_after_a_denial_and_for_one_if_unreachable(reached: bool, ticks: int) -> None:
+    requests = SpaceRequests(Random(1))
+    requests.record_denial(UNIVERSE.range, OTHER, reached=reached)
+    for _ in range(ticks):
+        assert requests.choose_peer(UNIVERSE.range, {OTHER: 1}) is None
+        requests.tick([UNIVERSE.range])
+    assert requests.choose_peer(UNIVERSE.range, {OTHER: 1}) == OTHER
+    assert requests.choose_peer(UNIVERSE.range, {OTHER: 1}) is None, "a request is outstanding"

@@ -1,7 +1,7 @@
 """Recorded conversations between Weave Net routers, repeated between two of ours.
 
 How versions and hints run differs, since ours are written down once a turn. The script is what clients did; messages
-are delivered in the order sent. Every message of the reference is heard by ours too.
+are delivered in the order sent. Every message of the reference is delivered to ours too.
 """
 
 from random import Random
@@ -15,9 +15,9 @@ from tests.weave_py.ipam.values import copy, document
 from tests.weave_py.ipam.world import Peer, World
 from weave_py.ipam import wire
 from weave_py.ipam.interfaces import Cidr
-from weave_py.ipam.operations import Allocate, Claim, Order
+from weave_py.ipam.operations import Allocate, Claim, Command
 from weave_py.ipam.ranges import Subnet
-from weave_py.ipam.ring import Copy
+from weave_py.ipam.ring import RingCopy
 
 SCENARIOS = {name: events for name, events in document("scenarios.json").items() if name != "description"}
 
@@ -57,7 +57,7 @@ class Conversation:
                 case "unicast_failed":
                     self.cut(event)
                 case "note" if "hands over" in event["text"]:
-                    self.world.core(self.peers["01:00:00:00:02:00"]).shut_down(Order())
+                    self.world.core(self.peers["01:00:00:00:02:00"]).shut_down(Command())
                     self.world.pump(self.peers["01:00:00:00:02:00"], commit=True)
                 case "note" if "rmpeer" in event["text"]:
                     self.remove()
@@ -86,7 +86,7 @@ class Conversation:
     def remove(self) -> None:
         self.world.groups = {1: 1}
         heir, dead = self.world.core(self.peers["02:00:00:00:02:00"]), self.world.peers[1].name
-        gained = heir.take_over(Order(), format_peer_name(dead))
+        gained = heir.take_over(Command(), format_peer_name(dead))
         assert gained == 128
 
     def result(self, event: dict[str, Any]) -> None:
@@ -94,7 +94,7 @@ class Conversation:
         held = [
             str(cidr.addr)
             for peer in self.world.living()
-            for cidr in self.world.core(peer).ledger.leases.of(operation.ident)
+            for cidr in self.world.core(peer).ledger.leases.get(operation.ident)
         ]
         address = event["value"].split(" ")[0]
         if "owned by other peer" in event["value"]:
@@ -107,12 +107,12 @@ class Conversation:
 
 
 def _bounds(ring: dict[str, Any]) -> tuple[Any, int]:
-    made: Copy = copy(ring)
+    made: RingCopy = copy(ring)
     return worlds.UNIVERSE.address(made.bounds.start), 33 - made.bounds.size.bit_length()
 
 
 @pytest.mark.parametrize("name", [name for name in SCENARIOS if name != "donation_until_exhausted"])
-def test_the_same_results(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_scenarios_give_the_same_results_as_weave_net(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     conversation = Conversation(SCENARIOS[name], monkeypatch)
     conversation.replay()
     conversation.world.groups = {}
@@ -125,12 +125,12 @@ def test_the_same_results(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_the_references_messages_are_understood(name: str) -> None:
+def test_messages_of_weave_net_in_the_scenarios_are_accepted(name: str) -> None:
     for event in SCENARIOS[name]:
         if event["event"] not in ("broadcast", "unicast"):
             continue
         payload = bytes.fromhex(event["payload_hex"])
-        if event["event"] == "broadcast" or event.get("kind") == wire.Kind.RING_UPDATE:
+        if event["event"] == "broadcast" or event.get("kind") == wire.MessageKind.RING_UPDATE:
             state = wire.decode_state(payload if event["event"] == "broadcast" else payload[1:])
             assert (state.ring is None) == (event["decoded"]["ring"] is None)
             assert state.ring is None or state.ring == copy(event["decoded"]["ring"])

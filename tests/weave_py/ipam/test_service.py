@@ -8,10 +8,10 @@ import pytest
 from tests.weave_py.ipam.hub import UNIVERSE, WAIT, Hub, hub, until
 from weave_py.ipam.interfaces import Cidr, IpamError, Unavailable
 from weave_py.ipam.ranges import Subnet
-from weave_py.ipam.wire import Kind
+from weave_py.ipam.wire import MessageKind
 
 
-async def test_one_peer_alone() -> None:
+async def test_single_peer_allocates_and_frees_addresses() -> None:
     async with hub("consensus=1") as made:
         ipam = made.peers[1]
         assert str(await ipam.allocate("c1")) == "10.32.0.1/24"
@@ -42,7 +42,7 @@ async def test_one_peer_alone() -> None:
         ("_", "10.32.0.7/24", None),
     ],
 )
-async def test_claims_of_held_addresses(ident: str, cidr: str, text: str | None) -> None:
+async def test_claim_of_a_leased_address_depends_on_its_holder(ident: str, cidr: str, text: str | None) -> None:
     async with hub("consensus=1") as made:
         ipam = made.peers[1]
         for holder, held in [("c3", "10.32.0.9/24"), ("c4", "192.168.9.9/24"), ("_", "10.32.0.7/24")]:
@@ -57,7 +57,7 @@ async def test_claims_of_held_addresses(ident: str, cidr: str, text: str | None)
         assert ipam.owned() == before
 
 
-async def test_refusals() -> None:
+async def test_invalid_operations_are_refused() -> None:
     async with hub("consensus=1") as made:
         ipam = made.peers[1]
         with pytest.raises(IpamError, match=r"^range 172\.30\.0\.0/24 out of bounds: 10\.32\.0\.0/24$"):
@@ -74,7 +74,7 @@ async def test_refusals() -> None:
             await Hub().start(9, universe=Subnet.parse("240.0.0.0/4"))
 
 
-async def test_nothing_is_answered_or_told_before_it_is_durable() -> None:
+async def test_results_and_messages_wait_for_the_commit() -> None:
     async with hub("seed=::1", "observer") as made:
         one = made.peers[1]
         await one.prime()
@@ -88,7 +88,9 @@ async def test_nothing_is_answered_or_told_before_it_is_durable() -> None:
         made.gossip()
         assert not answer.done()
         assert not asked.done()
-        assert not [each for each in made.sent if each[0] == 1 and each[2][0] == Kind.RING_UPDATE and each[1] == 2]
+        assert not [
+            each for each in made.sent if each[0] == 1 and each[2][0] == MessageKind.RING_UPDATE and each[1] == 2
+        ]
         journal.gate.set()
         assert str(await answer) == "10.32.0.1/24"
         assert str(await asked) == "10.32.0.192/24"
@@ -104,7 +106,7 @@ async def test_many_clients_share_a_commit() -> None:
         assert journal.commits - before <= 3
 
 
-async def test_a_journal_that_fails_costs_those_who_wait_and_nothing_else() -> None:
+async def test_failed_commit_fails_only_its_own_operations() -> None:
     async with hub("consensus=1") as made:
         ipam, journal = made.peers[1], made.journals[1]
         await ipam.allocate("c1")
@@ -119,7 +121,7 @@ async def test_a_journal_that_fails_costs_those_who_wait_and_nothing_else() -> N
         assert str(await ipam.allocate("d1")) == "10.32.0.2/24"
 
 
-async def test_consensus_donation_and_restart() -> None:
+async def test_peers_reach_consensus_donate_space_and_survive_a_restart() -> None:
     async with hub("consensus=2", "consensus=2", "observer") as made:
         first = await made.peers[1].allocate("a")
         second = await made.peers[2].allocate("b")
@@ -149,7 +151,7 @@ async def test_a_claim_waits_for_its_owner_and_gives_up() -> None:
         for _ in range(5):
             await asyncio.sleep(0.01)
             assert not strict.done()
-            one._tick()
+            one._on_tick()
         with pytest.raises(IpamError) as raised:
             await strict
         assert str(raised.value) == (
@@ -157,11 +159,11 @@ async def test_a_claim_waits_for_its_owner_and_gives_up() -> None:
             " - unknown relay destination: 00:00:00:00:00:02"
         )
         made.cut.clear()
-        one._tick()
+        one._on_tick()
         await until(lambda: "lenient" in one.owned())
 
 
-async def test_hand_over_and_take_over() -> None:
+async def test_ranges_move_by_handover_and_takeover() -> None:
     async with hub("seed=::1,::2", "seed=::1,::2") as made:
         one, two = made.peers[1], made.peers[2]
         await one.allocate("a")
@@ -175,10 +177,10 @@ async def test_hand_over_and_take_over() -> None:
         assert await two.take_over("host2") == 0
 
 
-async def test_only_a_dead_peer_is_taken_from() -> None:
+async def test_takeover_of_a_reachable_peer_is_refused() -> None:
     async with hub("seed=::1,::2", "seed=::1,::2") as made:
         made.gossip()
-        # Everything said in this turn of the loop is heard in the next.
+        # Messages sent in this turn of the loop are delivered in the next.
         await asyncio.sleep(0)
         with pytest.raises(IpamError, match=r"00:00:00:00:00:01\(host1\) is reachable"):
             await made.peers[2].take_over("host1")
@@ -188,7 +190,7 @@ async def test_only_a_dead_peer_is_taken_from() -> None:
         assert made.peers[2].metrics()["weave_ipam_unreachable_count"] == 0
 
 
-async def test_waiting_has_a_reason_and_may_have_an_end() -> None:
+async def test_pending_operation_has_a_reason_and_can_time_out() -> None:
     async with hub("consensus=3", "observer") as made:
         with pytest.raises(Unavailable, match=r"no ring yet: 2 peers must agree and 1 are known"):
             await made.peers[1].allocate("a", timeout=0.05)
@@ -205,7 +207,7 @@ async def test_waiting_has_a_reason_and_may_have_an_end() -> None:
         assert made.peers[1].report()["PendingAllocates"] is None
 
 
-async def test_a_full_range_says_so_and_goes_on_when_an_address_is_free() -> None:
+async def test_allocation_in_a_full_range_waits_for_a_free_address() -> None:
     async with hub("seed=::1") as made:
         ipam = made.peers[1]
         subnet = Subnet.parse("10.32.0.0/30")
@@ -219,7 +221,7 @@ async def test_a_full_range_says_so_and_goes_on_when_an_address_is_free() -> Non
         assert str(await waiting) == "10.32.0.1/30"
 
 
-async def test_what_is_found_on_the_host_is_claimed_even_when_all_was_lost() -> None:
+async def test_addresses_in_use_are_claimed_after_the_state_was_lost() -> None:
     async with hub("seed=::1,::2", "seed=::1,::2") as made:
         two = made.peers[2]
         held = await two.allocate("c")
@@ -236,7 +238,7 @@ async def test_what_is_found_on_the_host_is_claimed_even_when_all_was_lost() -> 
         assert again.owned()["c"].is_container
 
 
-async def test_conflicts_of_clusters_end_the_connection_with_the_texts_people_know() -> None:
+async def test_foreign_ring_ends_the_connection_with_the_text_of_weave_net() -> None:
     async with hub("seed=::1", "seed=::2") as made:
         await made.peers[1].prime()
         await made.peers[2].prime()
@@ -254,7 +256,7 @@ async def test_conflicts_of_clusters_end_the_connection_with_the_texts_people_kn
         assert made.errors[0].startswith("IP allocation was seeded by different peers")
 
 
-async def test_whoever_uses_nothing_leaves_its_ring_for_that_of_others() -> None:
+async def test_peer_without_leases_can_discard_its_ring_and_rejoin() -> None:
     async with hub("seed=::1", "seed=::2") as made:
         one, two = made.peers[1], made.peers[2]
         await one.allocate("c")
@@ -280,7 +282,7 @@ async def test_whoever_uses_nothing_leaves_its_ring_for_that_of_others() -> None
         assert one.report()["Entries"][0]["Peer"] == "00:00:00:00:00:01"
 
 
-async def test_the_end_answers_whoever_waits() -> None:
+async def test_stop_fails_all_pending_operations() -> None:
     async with hub("consensus=3") as made:
         waiting = asyncio.create_task(made.peers[1].allocate("b"))
         await asyncio.sleep(0.02)

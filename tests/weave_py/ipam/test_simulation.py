@@ -1,7 +1,7 @@
 """Thousands of random events among several peers, some with 2.8's rules, with checks after each.
 
-Never two users or owners of an address, the universe always covered, versions that only rise, space as the ring says,
-what was answered is kept; and when the network is well again: agreement, and nobody waits for what there is.
+Never two users or owners of an address, the universe always covered, versions that only rise, a space that matches the
+ring, what was answered is kept; and when the network is well again: agreement, and nobody waits for what there is.
 """
 
 from random import Random
@@ -9,15 +9,8 @@ from random import Random
 import pytest
 
 from tests.effort import effort
-from tests.weave_py.ipam.world import World
+from tests.weave_py.ipam.world import INITS, World
 
-INITS = [
-    ["consensus=4", "consensus=4", "consensus=4", "observer"],
-    ["consensus=3"] * 3,
-    ["seed=::1,::2", "seed=::1,::2", "observer", "observer"],
-    ["consensus"] * 5,
-    ["seed=::1", "observer", "observer", "observer"],
-]
 NORMAL_STEPS = effort(20_000, 3000)
 LONG_STEPS = 1_000_000
 
@@ -64,7 +57,7 @@ def run(steps: int, first_seed: int) -> int:
     return done
 
 
-def test_worlds(capsys: pytest.CaptureFixture[str]) -> None:
+def test_random_simulations_keep_the_invariants(capsys: pytest.CaptureFixture[str]) -> None:
     done = run(NORMAL_STEPS, first_seed=1)
     with capsys.disabled():
         print(f" [{done} simulated steps]", end="")
@@ -73,7 +66,7 @@ def test_worlds(capsys: pytest.CaptureFixture[str]) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(7200)
-def test_a_million_steps(capsys: pytest.CaptureFixture[str]) -> None:
+def test_million_simulated_steps_keep_the_invariants(capsys: pytest.CaptureFixture[str]) -> None:
     done = run(LONG_STEPS, first_seed=1000)
     with capsys.disabled():
         print(f" [{done} simulated steps]", end="")

@@ -6,7 +6,7 @@ import pytest
 
 from tests.weave_py.ipam.values import document, number
 from weave_py.ipam.ranges import Range, RangeSet
-from weave_py.ipam.space import Space
+from weave_py.ipam.space import AddressSpace
 
 CASES = [pytest.param(case, id=case["name"]) for case in document("space_operations.json")["cases"]]
 
@@ -17,7 +17,7 @@ def text(each: Range) -> str:
     return f"[{IPv4Address(each.start)},{IPv4Address(each.end)})"
 
 
-def perform(space: Space, operation: str, args: list[str]) -> str | None:
+def perform(space: AddressSpace, operation: str, args: list[str]) -> str | None:
     """One step, and its result in the reference's words; None where ours has none."""
     start, end = number(args[0]), number(args[-1])
     match operation:
@@ -29,7 +29,7 @@ def perform(space: Space, operation: str, args: list[str]) -> str | None:
         case "free":
             space.release(start)
         case "donate":
-            given = space.spare(Range(start, end))
+            given = space.select_donation(Range(start, end))
             if given is None:
                 return "none"
             space.donate(given)
@@ -43,8 +43,8 @@ def perform(space: Space, operation: str, args: list[str]) -> str | None:
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_operations(case: dict[str, Any]) -> None:
-    space = Space()
+def test_space_follows_the_operations_recorded_from_weave_net(case: dict[str, Any]) -> None:
+    space = AddressSpace()
     space.update(Range(number(start), number(end)) for start, end in case["owned_ranges"])
     for step in case["steps"]:
         if step["op"] == "update" and step["args"][1] == "10.0.0.128":
@@ -59,27 +59,29 @@ def test_operations(case: dict[str, Any]) -> None:
         assert [text(run) for run in used] == step["in_use_after"]
 
 
-def test_what_is_withheld_is_not_given_and_comes_back() -> None:
-    space = Space()
+def test_withheld_addresses_are_not_allocated_until_released() -> None:
+    space = AddressSpace()
     space.update([Range(0, 16)])
     assert space.claim(9)
     space.update([Range(0, 16)], withheld=[Range(8, 16)])
     assert list(space.withheld) == [Range(8, 9), Range(10, 16)]
     assert space.allocate(Range(8, 16)) is None
-    assert space.spare(Range(8, 16)) is None
+    assert space.select_donation(Range(8, 16)) is None
     assert not space.claim(12)
     assert space.claim(12, withheld=True)
     space.release(12, withheld=[Range(8, 16)])
     space.release(9, withheld=[Range(8, 16)])
     assert list(space.withheld) == [Range(8, 16)]
-    assert space.update([Range(0, 16)]) == []
+    space.update([Range(0, 16)])
     assert list(space.free) == [Range(0, 16)]
 
 
-def test_used_addresses_that_are_lost_are_named() -> None:
-    space = Space()
+def test_update_drops_the_used_addresses_that_were_lost() -> None:
+    space = AddressSpace()
     space.update([Range(0, 16)])
     assert space.claim(9)
-    assert space.update([Range(0, 8)]) == [9]
+    assert 9 in space.used
+    space.update([Range(0, 8)])
+    assert 9 not in space.used
     assert list(space.free) == [Range(0, 8)]
     assert not space.used

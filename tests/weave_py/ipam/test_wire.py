@@ -20,11 +20,12 @@ from tests.weave_py.ipam.world import View, World
 from weave_py.ipam import wire
 from weave_py.ipam.allocator import Allocator
 from weave_py.ipam.bootstrap import Init
-from weave_py.ipam.operations import Send
-from weave_py.ipam.paxos import Claims, Node, Proposal, Value
+from weave_py.ipam.gossip import receive_state, receive_unicast
+from weave_py.ipam.operations import Unicast
+from weave_py.ipam.paxos import ElectorId, ElectorState, Proposal, SeedProposal
 from weave_py.ipam.ranges import Range, Subnet
-from weave_py.ipam.ring import Copy, Entry
-from weave_py.ipam.wire import Kind, State
+from weave_py.ipam.ring import Entry, RingCopy
+from weave_py.ipam.wire import MessageKind, State
 
 MESSAGES = document("gossip_messages.json")
 UNIVERSE = Subnet.parse("10.32.0.0/12")
@@ -45,7 +46,7 @@ def in_order(state: State) -> State:
     if state.paxos is None:
         return state
     paxos = {
-        node: Claims(c.promise, c.accepted, Value(tuple(sorted(c.value.names)), c.value.origin))
+        node: ElectorState(c.promise, c.accepted, SeedProposal(tuple(sorted(c.value.names)), c.value.origin))
         for node, c in state.paxos.items()
     }
     return State(state.now, state.nicknames, paxos, state.ring)
@@ -58,23 +59,23 @@ def check(payload: bytes, shown: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("message", [pytest.param(m, id=m["name"]) for m in MESSAGES["gossip"]])
-def test_gossip(message: dict[str, Any]) -> None:
+def test_recorded_gossip_round_trips(message: dict[str, Any]) -> None:
     check(bytes.fromhex(message["payload_hex"]), message["decoded"])
 
 
 @pytest.mark.parametrize("message", [pytest.param(m, id=m["name"]) for m in MESSAGES["unicast"]])
-def test_unicast(message: dict[str, Any]) -> None:
+def test_recorded_unicasts_round_trip(message: dict[str, Any]) -> None:
     payload = bytes.fromhex(message["payload_hex"])
     assert payload[0] == message["kind"]
-    if message["kind"] == Kind.RING_UPDATE:
+    if message["kind"] == MessageKind.RING_UPDATE:
         check(payload[1:], message["state"])
         return
-    wanted = Range(number(message["range_start"]), number(message["range_end_exclusive"]))
-    assert wire.decode_request(payload[1:]) == wanted
-    ours = wire.encode_request(Kind(message["kind"]), wanted)
+    requested = Range(number(message["range_start"]), number(message["range_end_exclusive"]))
+    assert wire.decode_request(payload[1:]) == requested
+    ours = wire.encode_request(MessageKind(message["kind"]), requested)
     # Only the ids of types differ.
     assert len(ours) == len(payload)
-    assert wire.decode_request(ours[1:]) == wanted
+    assert wire.decode_request(ours[1:]) == requested
 
 
 def recorded() -> Iterator[tuple[dict[str, Any], bytes]]:
@@ -85,7 +86,7 @@ def recorded() -> Iterator[tuple[dict[str, Any], bytes]]:
             yield frame, read(data[1:])[-1]
 
 
-def test_what_real_routers_said() -> None:
+def test_messages_of_real_routers_are_decoded() -> None:
     kinds = set()
     for frame, payload in recorded():
         kinds.add((frame["mesh_tag"], frame.get("kind")))
@@ -96,12 +97,12 @@ def test_what_real_routers_said() -> None:
     assert len(kinds) >= 4
 
 
-def test_a_real_conversation_is_followed() -> None:
-    """All that three real routers said, heard by one of ours: no fault, and in the end their ring."""
+def test_replay_of_real_routers_ends_with_their_ring() -> None:
+    """Our router receives all messages of three real routers without an error, and ends with their ring."""
     world = World(Random(1), ["observer"])
     universe = Subnet.parse("10.32.0.0/24")
     ours = Allocator(
-        Node(PeerName(99), 1),
+        ElectorId(PeerName(99), 1),
         "ours",
         universe,
         Init(elector=False),
@@ -112,14 +113,14 @@ def test_a_real_conversation_is_followed() -> None:
     rings = []
     for frame, payload in recorded():
         if frame["mesh_tag"] != 5:
-            ours.received(parse_peer_name(frame["source_peer"]), payload)
+            receive_state(ours, parse_peer_name(frame["source_peer"]), payload)
             if frame["decoded"]["ring"]:
                 rings.append(copy(frame["decoded"]["ring"]).over(universe))
     assert [entry[:2] for entry in ours.ledger.ring.entries] == [entry[:2] for entry in rings[-1].entries]
     assert not ours.ledger.disputes()
 
 
-def test_stored_rings() -> None:
+def test_stored_rings_round_trip() -> None:
     stored = [value for value in document("persistence_values.json")["values"] if value["key"] == "ring"]
     for value in stored:
         read = wire.decode_ring(bytes.fromhex(value["hex"]))
@@ -129,14 +130,16 @@ def test_stored_rings() -> None:
 
 
 NAMES = st.integers(0, (1 << 48) - 1).map(PeerName)
-PROPOSALS = st.builds(Proposal, st.integers(0, 9), st.builds(Node, NAMES, st.integers(0, (1 << 64) - 1)))
-VALUES = st.builds(Value, st.lists(NAMES, min_size=1, max_size=4).map(tuple), PROPOSALS)
+PROPOSALS = st.builds(Proposal, st.integers(0, 9), st.builds(ElectorId, NAMES, st.integers(0, (1 << 64) - 1)))
+VALUES = st.builds(SeedProposal, st.lists(NAMES, min_size=1, max_size=4).map(tuple), PROPOSALS)
 KNOWLEDGE = st.dictionaries(
-    st.builds(Node, NAMES, st.integers(0, (1 << 64) - 1)), st.builds(Claims, PROPOSALS, PROPOSALS, VALUES), max_size=3
+    st.builds(ElectorId, NAMES, st.integers(0, (1 << 64) - 1)),
+    st.builds(ElectorState, PROPOSALS, PROPOSALS, VALUES),
+    max_size=3,
 )
 WORDS = st.integers(0, (1 << 32) - 1)
 COPIES = st.builds(
-    Copy,
+    RingCopy,
     st.builds(Range, WORDS, WORDS),
     NAMES,
     st.lists(st.builds(Entry, WORDS, NAMES, WORDS, WORDS), max_size=4).map(tuple),
@@ -153,7 +156,7 @@ STATES = st.builds(
 
 @settings(max_examples=effort(300, 80), deadline=None)
 @given(STATES)
-def test_every_state_survives(state: State) -> None:
+def test_arbitrary_state_round_trips(state: State) -> None:
     assert wire.decode_state(wire.encode_state(state)) == state
 
 
@@ -183,25 +186,25 @@ GARBAGE = st.binary(max_size=60) | damaged() | STATES.map(wire.encode_state)
 
 @settings(max_examples=effort(500, 60), deadline=None)
 @given(st.lists(st.tuples(st.booleans(), GARBAGE), max_size=6))
-def test_bad_bytes_cost_a_connection(messages: list[tuple[bool, bytes]]) -> None:
+def test_arbitrary_bytes_raise_only_gossip_errors(messages: list[tuple[bool, bytes]]) -> None:
     world = World(Random(1), ["seed=::1"])
     peer = world.peers[1]
     allocator = world.core(peer)
     for unicast, data in messages:
         with suppress(GossipError):
             if unicast:
-                allocator.received_unicast(PeerName(7), data)
+                receive_unicast(allocator, PeerName(7), data)
             else:
-                allocator.received(PeerName(7), data)
+                receive_state(allocator, PeerName(7), data)
         world.pump(peer)
         world.check(peer)
 
 
 @pytest.mark.parametrize("message", [b"", b"\x03", b"\xff" + SAMPLES[0]])
-def test_kinds_that_do_not_exist(message: bytes) -> None:
+def test_unicast_of_an_unknown_kind_is_refused(message: bytes) -> None:
     world = World(Random(1), ["seed=::1"])
     with pytest.raises(GossipError):
-        world.core(world.peers[1]).received_unicast(PeerName(7), message)
+        receive_unicast(world.core(world.peers[1]), PeerName(7), message)
 
 
 def test_numbers_that_are_too_large_are_refused() -> None:
@@ -214,5 +217,5 @@ def test_a_request_is_always_answered() -> None:
     allocator = world.core(world.peers[1])
     for bounds in (Range(0, 0), Range(5, 3), allocator.universe.range, Range(0, (1 << 32) - 1)):
         allocator.effects.clear()
-        allocator.received_unicast(PeerName(7), wire.encode_request(Kind.SPACE_REQUEST, bounds))
-        assert Send(PeerName(7), Kind.RING_UPDATE) in allocator.effects
+        receive_unicast(allocator, PeerName(7), wire.encode_request(MessageKind.SPACE_REQUEST, bounds))
+        assert Unicast(PeerName(7), MessageKind.RING_UPDATE) in allocator.effects

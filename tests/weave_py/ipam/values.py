@@ -7,9 +7,9 @@ from typing import Any
 
 from mesh.base.names import parse_peer_name
 from tests.vectors import ROOT
-from weave_py.ipam.paxos import Claims, Node, Proposal, Value
+from weave_py.ipam.paxos import ElectorId, ElectorState, Proposal, SeedProposal
 from weave_py.ipam.ranges import Range, Subnet
-from weave_py.ipam.ring import Copy, Entry, Ring
+from weave_py.ipam.ring import Entry, Ring, RingCopy
 
 
 def document(file: str) -> dict[str, Any]:
@@ -33,13 +33,13 @@ def universe(shown: Mapping[str, Any]) -> Subnet:
     return Subnet(IPv4Address(start), 33 - (end - start).bit_length())
 
 
-def copy(shown: Mapping[str, Any]) -> Copy:
+def copy(shown: Mapping[str, Any]) -> RingCopy:
     """A ring as some peer holds it."""
     entries = tuple(
         Entry(number(e["token"]), parse_peer_name(e["peer"]), e["version"], e["free"]) for e in shown["entries"]
     )
     holder = parse_peer_name(shown.get("self") or shown["peer"])
-    return Copy(universe(shown).range, holder, entries, tuple(map(parse_peer_name, shown["seeds"])))
+    return RingCopy(universe(shown).range, holder, entries, tuple(map(parse_peer_name, shown["seeds"])))
 
 
 def ring(shown: Mapping[str, Any]) -> Ring:
@@ -47,16 +47,16 @@ def ring(shown: Mapping[str, Any]) -> Ring:
 
 
 def _proposal(shown: Mapping[str, Any]) -> Proposal:
-    return Proposal(shown["round"], Node(parse_peer_name(shown["proposer_name"]), shown["proposer_uid"]))
+    return Proposal(shown["round"], ElectorId(parse_peer_name(shown["proposer_name"]), shown["proposer_uid"]))
 
 
-def knowledge(shown: list[Mapping[str, Any]]) -> dict[Node, Claims]:
+def knowledge(shown: list[Mapping[str, Any]]) -> dict[ElectorId, ElectorState]:
     """What one node knows of all; values with their names in order."""
     return {
-        Node(parse_peer_name(each["name"]), each["uid"]): Claims(
+        ElectorId(parse_peer_name(each["name"]), each["uid"]): ElectorState(
             _proposal(each["promise"]),
             _proposal(each["accepted"]),
-            Value(
+            SeedProposal(
                 tuple(sorted(map(parse_peer_name, each["accepted_value"]))), _proposal(each["accepted_value_origin"])
             ),
         )

@@ -18,12 +18,13 @@ from tests.weave_py.ipam.journals import MemoryJournal
 from weave_py.ipam import wire
 from weave_py.ipam.allocator import Allocator
 from weave_py.ipam.bootstrap import Init
+from weave_py.ipam.gossip import receive_state, receive_unicast
 from weave_py.ipam.interfaces import Cidr, IpamError
-from weave_py.ipam.ledger import Ledger, Record
-from weave_py.ipam.operations import Allocate, Answer, Broadcast, Claim, Effect, Operation, Order, Send
-from weave_py.ipam.paxos import Node
+from weave_py.ipam.ledger import Ledger, Transaction
+from weave_py.ipam.operations import Allocate, Broadcast, Claim, Command, Completion, Effect, Operation, Unicast
+from weave_py.ipam.paxos import ElectorId
 from weave_py.ipam.ranges import Range, RangeSet, Subnet
-from weave_py.ipam.ring import Copy, RingError
+from weave_py.ipam.ring import RingCopy, RingError
 
 UNIVERSE = Subnet.parse("10.0.0.0/26")
 SUBNETS = [UNIVERSE, Subnet.parse("10.0.0.0/28"), Subnet.parse("10.0.0.32/28"), Subnet.parse("10.0.0.0/24")]
@@ -35,7 +36,7 @@ LOG.setLevel(logging.CRITICAL)
 class ReferenceLedger(Ledger):
     """Merges as 2.8 does: whole rings are refused."""
 
-    def _merge_copy(self, copy: Copy) -> bool:
+    def _merge_copy(self, copy: RingCopy) -> bool:
         free = self.space.free
 
         def busy(bounds: Range) -> bool:
@@ -58,7 +59,7 @@ class Peer:
     is_reference: bool
     journal: MemoryJournal = field(default_factory=MemoryJournal)
     allocator: Allocator | None = None
-    under_way: tuple[Record, list[Effect]] | None = None
+    under_way: tuple[Transaction, list[Effect]] | None = None
     offset: float = 0.0
     operations: dict[Operation, str] = field(default_factory=dict)
     # Answered, and not given back since.
@@ -113,7 +114,7 @@ class World:
         peer.under_way = None
         peer.operations.clear()
         allocator = Allocator(
-            Node(peer.name, self._uids),
+            ElectorId(peer.name, self._uids),
             f"host{peer.number}",
             UNIVERSE,
             peer.init,
@@ -162,7 +163,7 @@ class World:
             return
         if peer.is_reference:
             peer.allocator.ledger.report_free()
-        record, effects = peer.allocator.take_turn()
+        record, effects = peer.allocator.take_changes()
         if not record.change:
             self.release(peer, effects)
             return
@@ -181,7 +182,7 @@ class World:
         self.pump(peer)
 
     def fail(self, peer: Peer) -> None:
-        """The disk is full; or it has it all, and only says that it has not."""
+        """Fail a commit: the disk is full, or it stored the change and still reports an error."""
         if peer.under_way is None or peer.allocator is None:
             return
         record, effects = peer.under_way
@@ -194,10 +195,10 @@ class World:
     def release(self, peer: Peer, effects: list[Effect]) -> None:
         allocator = self.core(peer)
         for effect in effects:
-            if isinstance(effect, Answer):
+            if isinstance(effect, Completion):
                 self.answered(peer, effect)
             elif isinstance(effect, Broadcast):
-                state = self.emitted(allocator.state(0))
+                state = self.emitted(allocator.encode_state(0))
                 for other in self.living():
                     if other is not peer and self.reachable(peer.number, other.number):
                         self.messages.append(Message(peer.number, other.number, False, peer.name, state))
@@ -206,15 +207,15 @@ class World:
         if allocator.effects:
             self.pump(peer)
 
-    def send(self, peer: Peer, send: Send) -> None:
+    def send(self, peer: Peer, send: Unicast) -> None:
         if not self.reachable(peer.number, send.peer):
             destination = format_peer_name(send.peer)
-            self.core(peer).undeliverable(send, f"unknown relay destination: {destination}")
+            self.core(peer).on_undeliverable(send, f"unknown relay destination: {destination}")
             return
-        if send.wanted is None:
-            data = bytes((send.kind,)) + self.emitted(self.core(peer).state(0))
+        if send.requested is None:
+            data = bytes((send.kind,)) + self.emitted(self.core(peer).encode_state(0))
         else:
-            data = wire.encode_request(send.kind, send.wanted)
+            data = wire.encode_request(send.kind, send.requested)
         self.messages.append(Message(peer.number, send.peer, True, peer.name, data))
 
     def emitted(self, state: bytes) -> bytes:
@@ -225,7 +226,7 @@ class World:
             assert copy.entries
         return state
 
-    def answered(self, peer: Peer, answer: Answer) -> None:
+    def answered(self, peer: Peer, answer: Completion) -> None:
         ident = peer.operations.pop(answer.operation, None)
         if ident is None:
             return
@@ -256,9 +257,9 @@ class World:
 
     def give_back(self, peer: Peer, ident: str, *, whole: bool) -> None:
         """Free one address or all of an identifier; from now on its clients use none."""
-        order, allocator = Order(), self.core(peer)
+        order, allocator = Command(), self.core(peer)
         self.forget(peer, ident)
-        held = allocator.ledger.leases.of(ident)
+        held = allocator.ledger.leases.get(ident)
         try:
             if whole or not held:
                 allocator.delete(order, ident)
@@ -289,18 +290,18 @@ class World:
             return
         try:
             if message.unicast:
-                peer.allocator.received_unicast(message.source, message.data)
-                if message.data[0] == wire.Kind.SPACE_REQUEST and peer.allocator.ledger.ring:
-                    assert Send(message.source, wire.Kind.RING_UPDATE) in peer.allocator.effects
+                receive_unicast(peer.allocator, message.source, message.data)
+                if message.data[0] == wire.MessageKind.SPACE_REQUEST and peer.allocator.ledger.ring:
+                    assert Unicast(message.source, wire.MessageKind.RING_UPDATE) in peer.allocator.effects
             else:
-                peer.allocator.received(message.source, message.data)
+                receive_state(peer.allocator, message.source, message.data)
         except (GossipError, RingError):
             assert peer.is_reference or any(other.is_reference for other in self.peers.values())
         self.pump(peer)
 
     def gossip(self, peer: Peer, to: Peer) -> None:
         if self.reachable(peer.number, to.number):
-            state = self.emitted(self.core(peer).state(0))
+            state = self.emitted(self.core(peer).encode_state(0))
             self.messages.append(Message(peer.number, to.number, False, UNKNOWN, state))
 
     def tick(self, peer: Peer) -> None:
@@ -332,7 +333,7 @@ class World:
     # --- invariants ---
 
     def check(self, peer: Peer) -> None:
-        """Cover, validity, monotone versions, space as the ring says, durability."""
+        """Cover, validity, monotone versions, a space that matches the ring, durability."""
         allocator = self.core(peer)
         ledger = allocator.ledger
         ring, space = ledger.ring, ledger.space
@@ -353,11 +354,11 @@ class World:
         )
         assert inside == list(space.used)
         for ident, cidrs in peer.held.items():
-            known = {cidr.addr for cidr in ledger.leases.of(ident)}
+            known = {cidr.addr for cidr in ledger.leases.get(ident)}
             assert {cidr.addr for cidr in cidrs} <= known, (ident, cidrs)
 
     def held_by(self, peer: Peer, ident: str) -> bool:
-        return bool(self.core(peer).ledger.leases.of(ident))
+        return bool(self.core(peer).ledger.leases.get(ident))
 
     def leases(self) -> list[tuple[int, set[int]]]:
         """Who uses what, whether it runs or not."""
@@ -378,7 +379,7 @@ class World:
             assert not used & also, f"peers {one} and {other} both use {sorted(used & also)}"
         owned = [(p.number, self.core(p).ledger.ring.ranges_of(p.name)) for p in self.living()]
         for (one, parts), (other, others) in combinations(owned, 2):
-            clash = RangeSet(parts).both(RangeSet(others))
+            clash = RangeSet(parts).intersection(RangeSet(others))
             assert not clash, f"peers {one} and {other} both own {clash}"
 
     # --- when all is well ---
@@ -424,7 +425,7 @@ class World:
             tuple((e.token, e.peer, e.version, e.free) for e in self.core(peer).ledger.committed.entries)
             for peer in living
         }
-        assert len(shapes) == 1, "the rings of peers that hear each other differ"
+        assert len(shapes) == 1, "the rings of connected peers differ"
         if shapes == {()}:
             return
         for peer in living:
@@ -439,7 +440,7 @@ class World:
         """A host is gone for good; an administrator gives its part to another, and a new host comes under its name."""
         self.settle()
         self.wipe(dead)
-        order = Order()
+        order = Command()
         gained = self.core(by).take_over(order, str(format_peer_name(dead.name)))
         before = sum(each.size for each in self.core(by).ledger.ring.ranges_of(by.name))
         assert gained <= before
@@ -452,7 +453,7 @@ class World:
     def hand_over(self, peer: Peer) -> None:
         """A peer leaves in order, is reset, and comes back with nothing."""
         self.settle()
-        self.core(peer).shut_down(Order())
+        self.core(peer).shut_down(Command())
         peer.held.clear()
         self.pump(peer, commit=True)
         self.flush()
@@ -476,11 +477,11 @@ class World:
         peer.held.clear()
         self.start(peer, lost=True)
         for ident, cidr in held:
-            self.core(peer).claim(Claim(ident, cidr, is_container=True, lenient=True, found=True))
+            self.core(peer).claim(Claim(ident, cidr, is_container=True, lenient=True, in_use=True))
         self.settle()
         for ident, cidr in held:
             if UNIVERSE.holds(cidr.addr) and self.core(peer).ledger.ring:
-                assert cidr.addr in {each.addr for each in self.core(peer).ledger.leases.of(ident)}
+                assert cidr.addr in {each.addr for each in self.core(peer).ledger.leases.get(ident)}
                 peer.held.setdefault(ident, set()).add(cidr)
 
 
@@ -618,3 +619,24 @@ _WEIGHTED: list[tuple[Callable[[World, Peer], None], int]] = [
 ]
 ACTIONS = [act for act, _ in _WEIGHTED]
 WEIGHTS = [weight for _, weight in _WEIGHTED]
+
+
+def advance_time(world: World, seconds: float) -> None:
+    """Advance the clock of all peers together, and deliver all messages."""
+    for _ in range(int(seconds / 5)):
+        world.now += 5
+        for peer in world.living():
+            world.tick(peer)
+            world.commit(peer)
+        world.flush()
+        for peer in world.living():
+            world.check(peer)
+
+
+INITS = [
+    ["consensus=4", "consensus=4", "consensus=4", "observer"],
+    ["consensus=3"] * 3,
+    ["seed=::1,::2", "seed=::1,::2", "observer", "observer"],
+    ["consensus"] * 5,
+    ["seed=::1", "observer", "observer", "observer"],
+]
