@@ -10,19 +10,20 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from ipaddress import IPv4Address, IPv4Network, ip_address
+from ipaddress import IPv4Address, IPv4Network
 from random import Random
 from typing import TYPE_CHECKING, NamedTuple
 
 from dns.authoritative import NotAuthoritative, Zone
 from dns.clients import Clients, Neighbourhood, parse_networks
-from dns.entries import qualify_name
 from dns.forwarder import BUCKETS_S, MAX_TRANSMISSIONS, MOST_WAITING, Forwarder
 from dns.interfaces import Client, ClientNetworks, Known, NameJournal
-from dns.message import MessageError, Query, build_response, encode_name, error_response, parse_query
+from dns.message import MessageError, Query, build_response, error_response, parse_query
 from dns.reachability import Scope
 from dns.registry import NameRegistry
 from dns.resolv_conf import Server, parse_servers
+from dns.settings import NameSettings as NameSettings
+from dns.settings import listen_address as listen_address
 from dns.tcp import TcpServer
 from dns.udp import UdpServer, server_sockets
 from dns.upstream import ResolvConf, UpstreamSockets
@@ -31,32 +32,6 @@ from mesh.tcp import LoopScheduler
 
 if TYPE_CHECKING:
     from dns.report_types import DnsEntry, DnsReport
-
-# RFC 2181 §8.
-_MAX_TTL_S = 2**31 - 1
-
-
-@dataclass(frozen=True, slots=True)
-class NameSettings:
-    """The values of `--dns-*` and `--resolv-conf`. Raises ValueError with the error message.
-
-    `timeout`: seconds to wait for upstream servers in total. `clients`: networks to serve besides this host's.
-    """
-
-    domain: str = "weave.local."
-    ttl: int = 1
-    timeout: float = 5.0
-    resolv_conf: str = ""
-    upstream: tuple[str, ...] = ()
-    clients: tuple[str, ...] = ()
-
-    def __post_init__(self) -> None:
-        if encode_name(qualify_name(self.domain)) is None:
-            raise ValueError(f'invalid DNS domain "{self.domain}": labels have 1 to 63 bytes, all of it at most 255')
-        if not 0 <= self.ttl <= _MAX_TTL_S:
-            raise ValueError(f"invalid DNS TTL {self.ttl}: it is 0 to {_MAX_TTL_S} seconds")
-        parse_servers(self.upstream)
-        parse_networks(self.clients)
 
 
 class Listed(NamedTuple):
@@ -98,22 +73,6 @@ class NameFigures:
     pending: int
     latency: list[tuple[float, int]]
     latency_sum: float
-
-
-def listen_address(text: str) -> tuple[str, int]:
-    """Parse `IP:PORT`, `[IP6]:PORT` or `:PORT`. Raises ValueError with the error message."""
-    invalid = f'invalid DNS listen address "{text}": '
-    host, colon, port = text.rpartition(":")
-    if not colon or (host.startswith("[") and not host.endswith("]")):
-        raise ValueError(f"{invalid}address {text}: missing port in address")
-    if not port.isdecimal() or int(port) > 65535:
-        raise ValueError(f"{invalid}port {port} is none")
-    host = host.removeprefix("[").removesuffix("]") or "0.0.0.0"
-    try:
-        ip_address(host)
-    except ValueError:
-        raise ValueError(f"{invalid}{host} is no IP address") from None
-    return host, int(port)
 
 
 class NameService(NameRegistry):

@@ -99,9 +99,8 @@ class UdpServer:
 
     def _flush_responses(self) -> None:
         outbox, self._outbox = self._outbox, None
-        if outbox:
-            for code in self._batch.send(outbox):
-                self._count_send_error(code)
+        for code in self._batch.send(outbox or []):
+            self._count_send_error(code)
 
     def _count_send_error(self, code: int) -> None:
         self._counts[f"send-{errno.errorcode.get(code, 'error')}"] += 1

@@ -13,7 +13,8 @@ from typing import Any
 from dns.clients import Clients, Neighbourhood, parse_networks
 from dns.entries import Entry
 from dns.interfaces import ClientNetworks
-from dns.service import NameService, NameSettings
+from dns.service import NameService
+from dns.settings import NameSettings
 from mesh.base.interfaces import Gossiper
 from mesh.base.names import PeerName, parse_peer_name
 from tests.vectors import ROOT

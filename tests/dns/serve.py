@@ -7,7 +7,8 @@ import time
 
 import uvloop
 
-from dns.service import NameService, NameSettings
+from dns.service import NameService
+from dns.settings import NameSettings
 from mesh.base.names import PeerName
 
 NAMES = [("web.weave.local", "10.32.0.1"), ("Db.weave.local", "10.32.0.2"), ("Db.weave.local", "10.32.0.3")]

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from dnslib import QTYPE, RCODE, DNSRecord
 
-from dns.service import NameSettings
+from dns.settings import NameSettings
 from tests.dns.messages import LOOPS, Run, make_query, send_query
 from tests.dns.names import Node, cases, serving
 

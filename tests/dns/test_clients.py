@@ -11,7 +11,7 @@ import pytest
 from dnslib import DNSRecord
 
 from dns.clients import COST_OTHER, QUESTIONS_PER_S
-from dns.service import NameSettings
+from dns.settings import NameSettings
 from mesh.base.names import PeerName
 from mesh.topology.peers import Topology
 from tests.dns.messages import make_query, send_query

@@ -13,7 +13,7 @@ from dns import tcp
 from dns.cache import MAX_RESPONSES
 from dns.clients import QUESTIONS_PER_S
 from dns.forwarder import MAX_TCP_PER_CLIENT, MOST_WAITING
-from dns.service import NameSettings
+from dns.settings import NameSettings
 from dns.timing import Timing
 from tests.dns.messages import LOOPS, Run, make_query, make_response, send_query, texts
 from tests.dns.names import FakeHost, serving

@@ -12,7 +12,7 @@ from dnslib import RCODE, DNSRecord
 
 from dns.interfaces import EXTERNAL
 from dns.reachability import UNKNOWN, Scope, make_scope
-from dns.service import NameSettings
+from dns.settings import NameSettings
 from linux.netlink.peer_addresses import MOST_ADDRESSES
 from tests.dns.messages import make_query, send_query
 from tests.dns.names import LOG, Node

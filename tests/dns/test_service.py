@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dns import journal
-from dns.service import NameSettings, listen_address
+from dns.settings import NameSettings, listen_address
 from dns.timing import Timing
 from mesh.base.names import PeerName
 from tests.dns.names import NOW, Node, Rows, serving

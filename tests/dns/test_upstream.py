@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dns.resolv_conf import Server, parse_resolv_conf, parse_servers
-from dns.service import NameSettings
+from dns.settings import NameSettings
 from dns.upstream import ResolvConf, UpstreamSockets
 from tests.dns.messages import make_query, send_query, texts
 from tests.dns.names import cases, serving

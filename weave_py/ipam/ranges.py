@@ -169,9 +169,7 @@ class RangeSet:
 
     def lowest(self, bounds: Range) -> int | None:
         """The lowest number inside the bounds."""
-        for run in self.within(bounds):
-            return run.start
-        return None
+        return next((run.start for run in self.within(bounds)), None)
 
     def minus(self, others: "Iterable[Range]") -> "RangeSet":
         """The set without the numbers of `others`."""

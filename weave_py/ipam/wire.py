@@ -169,9 +169,7 @@ def decode_state(payload: bytes) -> State:
     if len(payload) > MAX_STATE_BYTES:
         raise GobError(f"a message about addresses of {len(payload)} bytes: more than {MAX_STATE_BYTES}")
     record = gob.decode(payload, _STATE)
-    paxos = None
-    if record.paxos is not None:
-        paxos = {_decode_node(key): _decode_claims(value) for key, value in record.paxos.items()}
+    paxos = None if record.paxos is None else {_decode_node(k): _decode_claims(v) for k, v in record.paxos.items()}
     return State(
         now=record.now,
         nicknames={_decode_name(name): nickname for name, nickname in (record.nicknames or {}).items()},

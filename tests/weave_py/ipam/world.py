@@ -44,7 +44,7 @@ class ReferenceLedger(Ledger):
 
         self.ring, updated = reference.merge(self.ring, copy, self._ourself, busy)
         if updated:
-            self._follow()
+            self._sync_space()
         return updated
 
     merge = _merge_copy
@@ -226,19 +226,19 @@ class World:
             assert copy.entries
         return state
 
-    def answered(self, peer: Peer, answer: Completion) -> None:
-        ident = peer.operations.pop(answer.operation, None)
+    def answered(self, peer: Peer, completion: Completion) -> None:
+        ident = peer.operations.pop(completion.operation, None)
         if ident is None:
             return
-        if answer.error is not None:
-            self.refusals.append(str(answer.error))
+        if completion.error is not None:
+            self.refusals.append(str(completion.error))
             return
         self.answers += 1
-        operation = answer.operation
+        operation = completion.operation
         if isinstance(operation, Allocate):
-            assert answer.value is not None
-            assert operation.subnet.hosts.holds(int(answer.value.addr)) or ident != "_"
-            peer.held.setdefault(str(answer.value.addr) if ident == "_" else ident, set()).add(answer.value)
+            assert completion.value is not None
+            assert operation.subnet.hosts.holds(int(completion.value.addr)) or ident != "_"
+            peer.held.setdefault(str(completion.value.addr) if ident == "_" else ident, set()).add(completion.value)
 
     # --- what clients do ---
 
@@ -257,15 +257,15 @@ class World:
 
     def give_back(self, peer: Peer, ident: str, *, whole: bool) -> None:
         """Free one address or all of an identifier; from now on its clients use none."""
-        order, allocator = Command(), self.core(peer)
+        command, allocator = Command(), self.core(peer)
         self.forget(peer, ident)
         held = allocator.ledger.leases.get(ident)
         try:
             if whole or not held:
-                allocator.delete(order, ident)
+                allocator.delete(command, ident)
                 peer.held.pop(ident, None)
             else:
-                allocator.free(order, ident, held[0].addr)
+                allocator.free(command, ident, held[0].addr)
                 peer.held[ident] = {c for c in peer.held.get(ident, set()) if c.addr != held[0].addr}
         except IpamError:
             assert not held
@@ -440,8 +440,8 @@ class World:
         """A host is gone for good; an administrator gives its part to another, and a new host comes under its name."""
         self.settle()
         self.wipe(dead)
-        order = Command()
-        gained = self.core(by).take_over(order, str(format_peer_name(dead.name)))
+        command = Command()
+        gained = self.core(by).take_over(command, str(format_peer_name(dead.name)))
         before = sum(each.size for each in self.core(by).ledger.ring.ranges_of(by.name))
         assert gained <= before
         self.pump(by, commit=True)
