@@ -248,6 +248,3 @@ class LinkTimer:
         # Event loops may fire slightly early, but the link must see its deadline as reached.
         self._link.tick(max(self._loop.time(), self._link.next_timer() or 0.0))
         self._after_tick()
-
-
-Alarm = LinkTimer

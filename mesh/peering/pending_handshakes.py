@@ -10,8 +10,6 @@ from mesh.base.config import Limits
 from mesh.base.rate_limit import SourceLimiter, source_of
 from mesh.session.connection import Connection
 
-Allowance = SourceLimiter
-
 
 class PendingHandshakes:
     """Inbound connections in the handshake, in the order of their arrival."""

@@ -32,7 +32,7 @@ class Host:
         self.table, self.entries = BindingTable(name), Entries(name, router.topology.ourself.uid, clock.now)
         self.bindings = Replica(bindings_wire.CHANNEL, router.open_channel, bindings_wire.BindingCodec(), self.table)
         self.view = Replica(wire.CHANNEL, router.open_channel, ViewCodec(name), self.entries)
-        groups.GroupGossip(router)
+        groups.GroupGossip(router).open_channels(router.open_channel)
         self._time = 0
 
     def change(self, rng):
