@@ -13,7 +13,7 @@ from linux.netlink.xfrm import State
 from mesh.base.names import format_peer_name
 
 if TYPE_CHECKING:
-    from fastdp.report_types import EspReport, FastdpLink, FastdpMac, FastdpReport, SecurityAssociation
+    from fastdp.report_types import AssociationReport, EspReport, FastdpLink, FastdpMac, FastdpReport
 
 _MAX_MACS_PER_MAP = 1000
 
@@ -89,7 +89,7 @@ def _describe_esp(link: FastForwarder) -> "EspReport | None":
     return {"In": _describe_association(inbound), "Out": _describe_association(outbound)}
 
 
-def _describe_association(state: State | None) -> "SecurityAssociation | None":
+def _describe_association(state: State | None) -> "AssociationReport | None":
     if state is None:
         return None
     return {

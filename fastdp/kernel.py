@@ -9,7 +9,6 @@ import socket
 import threading
 from collections import Counter
 from collections.abc import Callable, Container, Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from fastdp.anti_spoofing import program_name
@@ -18,6 +17,8 @@ from linux.bpf import tc
 from linux.bpf.elf import Object, ObjectError, parse
 from linux.bpf.loader import Loaded, check, load, maps_of
 from linux.bpf.syscall import BpfError, Map, program_info
+from linux.netlink.links import by_index
+from linux.netlink.rtnetlink import Rtnetlink
 
 _OBJECT, _PLAIN_OBJECT = "fastdp.bpf.o", "fastdp-plain.bpf.o"
 _REFUSE, _BYPASS, _INGRESS_BYPASS = "refuse", "bypass", "ingress_bypass"
@@ -38,6 +39,11 @@ def interface_name(index: int) -> str:
 def present(index: int) -> bool:
     """Return whether an interface exists."""
     return bool(interface_name(index))
+
+
+def _set_link_up(index: int) -> None:
+    with Rtnetlink() as netlink:
+        netlink.set_up(index)
 
 
 def _find_missing_programs(index: int, programs: Mapping[str, int], position: int) -> list[str]:
@@ -110,9 +116,8 @@ class AttachedPrograms:
             self.maps = self.loaded.maps
             # The device of the router's own UDP port, which is the bridge's flooding port.
             self.vxlan_ifindex = index
-            self.sleeve_ifindex, self.control_ifindex = (
-                socket.if_nametoindex(name) for name in (sleeve_name, control_name)
-            )
+            self.sleeve_ifindex = socket.if_nametoindex(sleeve_name)
+            self.control_ifindex = socket.if_nametoindex(control_name)
             config = Config.unpack(self.maps["config"].get(KEY.pack(0)))
             # The short id of the previous router; None if there was none.
             self.previous_short_id = config.ourself if self.adopted and config.vxlan_ifindex else None
@@ -132,9 +137,11 @@ class AttachedPrograms:
     def ensure_device(self, port: int) -> int:
         """Return the ifindex of a UDP port's VXLAN device, with the programs attached. Raises KernelError."""
         if port not in self._devices:
-            # pyroute2 uses an event loop, which cannot run inside ours. This takes milliseconds, once for each port.
-            with ThreadPoolExecutor(1) as thread:
-                self._devices[port] = thread.submit(self._add_device, port).result()
+            # This blocks the event loop for some milliseconds, once for each port.
+            with self._lock, self._translate_errors():
+                index = self._create_device(port)
+                self._attach_programs(index)
+                self._devices[port] = index
         return self._devices[port]
 
     def list_lost_ports(self) -> list[int]:
@@ -155,18 +162,12 @@ class AttachedPrograms:
             self.vxlan_ifindex = index
         return old_index, index
 
-    def _add_device(self, port: int) -> int:
-        with self._lock, self._translate_errors():
-            index = self._create_device(port)
-            self._attach_programs(index)
-            return index
-
     def activate_tx_device(self, index: int) -> None:
         """Make a transmit device drop all incoming packets, and set it up. Raises KernelError."""
         with self._translate_errors():
             tc.attach(index, {"ingress": self._refuse})
             try:
-                tc.set_up(index)
+                _set_link_up(index)
             except OSError as error:
                 raise KernelError(f"it cannot be set up: {error.strerror}") from error
             self._tx_devices.add(index)
@@ -208,14 +209,13 @@ class AttachedPrograms:
             with contextlib.suppress(tc.AttachError):
                 tc.attach(index, programs, position)
             if _find_missing_programs(index, programs, position):
-                # A foreign qdisc or filter is in the way. We may remove it from our devices, but not from a
-                # container's.
+                # A foreign qdisc or filter is in the way. A container's port is not ours to clear.
                 if index not in self._bypass_ports:
                     tc.remove_discipline(index)
                 tc.attach(index, programs, position)
             yield f"had lost its BPF program for {' and '.join(missing)}"
-        if index in self._tx_devices and not tc.is_up(index):
-            tc.set_up(index)
+        if index in self._tx_devices and not ((link := by_index(index)) and link.up):
+            _set_link_up(index)
             yield "was down"
 
     def enable_bypass(self, index: int) -> None:

@@ -3,7 +3,7 @@
 from typing import TypedDict
 
 
-class SecurityAssociation(TypedDict):
+class AssociationReport(TypedDict):
     SPI: str
     Packets: int
     Bytes: int
@@ -14,8 +14,8 @@ class SecurityAssociation(TypedDict):
 class EspReport(TypedDict, total=False):
     """Either both security associations of a link, or the reason why they cannot be read."""
 
-    In: SecurityAssociation | None
-    Out: SecurityAssociation | None
+    In: AssociationReport | None
+    Out: AssociationReport | None
     Problem: str
 
 

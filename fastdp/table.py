@@ -51,8 +51,7 @@ class KernelTable:
     """The maps of one host. `clock` is monotonic, and `later` calls a function after some seconds.
 
     `resolve_link` returns the peer and route of a fastdp link, and None for any other. `may_inherit` decides whether
-    the previous router's entries for a next hop stay. `find_tx_ifindex` returns a link's transmit device for a VNI, or
-    0.
+    inherited entries for a next hop stay. `find_tx_ifindex` returns a link's transmit device for a VNI, or 0.
     """
 
     def __init__(
@@ -168,9 +167,7 @@ class KernelTable:
     def _expire_sources(self) -> None:
         """Refuse hosts that have had no link for the grace period, unless a retained entry needs them."""
         now, needed = self._clock(), {route.next_hop for route in self.list_retained().values()}
-        for address in [
-            address for address, until in self._held_until.items() if until <= now and address not in needed
-        ]:
+        for address in {address for address, until in self._held_until.items() if until <= now} - needed:
             del self._held_until[address]
             if not self._link_counts[address]:
                 del self._link_counts[address], self._counter_indexes[address]
@@ -222,9 +219,8 @@ class KernelTable:
         for name, forwarder, upstream in peers:
             short_id = self._short_ids.get(name)
             if short_id is not None and forwarder is not None and name != self._topology.ourself:
-                desired[short_id] = self._build_route(name, short_id, forwarder)._replace(
-                    upstream=self._find_link_index(upstream)
-                )
+                route = self._build_route(name, short_id, forwarder)
+                desired[short_id] = route._replace(upstream=self._find_link_index(upstream))
                 if short_id not in self._routes:
                     self.retention.readmit(name)
         desired |= self._retain_routes(desired, previous_owners)
@@ -235,17 +231,12 @@ class KernelTable:
                 self._write_route(short_id, route)
         self._routes = desired
         self._ended.clear()
-        for short_id in [
-            short_id for short_id in self._trees if short_id not in self.owners and short_id not in self._routes
-        ]:
+        for short_id in self._trees.keys() - self.owners.keys() - self._routes.keys():
             self._delete_tree(short_id)
         self._expire_sources()
         self._reconcile_addresses()
-        return {
-            self.owners[short_id]
-            for short_id, route in self.list_retained().items()
-            if route.is_neighbour and short_id in self.owners
-        }
+        retained = self.list_retained()
+        return {self.owners[short_id] for short_id in retained.keys() & self.owners if retained[short_id].is_neighbour}
 
     def _find_link_index(self, neighbour: PeerName | None) -> int:
         address = None if neighbour is None else self._addresses.get(neighbour)
@@ -258,9 +249,8 @@ class KernelTable:
             return Route(Kind.SLEEVE)
         hop, route = resolved
         if hop == name:
-            return route._replace(
-                tx_ifindex=self._find_tx_ifindex(forwarder, vni(self._config.ourself, short_id)), is_neighbour=True
-            )
+            tx_ifindex = self._find_tx_ifindex(forwarder, vni(self._config.ourself, short_id))
+            return route._replace(tx_ifindex=tx_ifindex, is_neighbour=True)
         return Route(Kind.SLEEVE) if route.per_peer else route
 
     def _update_short_ids(self, names: Sequence[PeerName]) -> None:
@@ -294,9 +284,8 @@ class KernelTable:
             resolved = self._resolve_link(forwarder)
             if resolved is not None and hop in self._short_ids and (own_flood or not resolved[1].per_peer):
                 served.append(self._short_ids[hop])
-        served += [
-            hop for hop, entry in self.retention.entries.items() if short_id in entry.trees and hop not in served
-        ]
+        retained = self.retention.entries
+        served += [hop for hop, entry in retained.items() if short_id in entry.trees and hop not in served]
         del served[MAX_HOPS:]
         self._write_tree(short_id, Tree(tuple(served), not {self._short_ids.get(hop) for hop in hops} <= set(served)))
 
@@ -340,34 +329,23 @@ class KernelTable:
 
     def _retain_routes(self, desired: Mapping[int, Route], previous_owners: Mapping[int, PeerName]) -> dict[int, Route]:
         """Return the entries to retain instead of the `desired` ones. `previous_owners` has the short ids' owners."""
-        entries, retained_routes = self.retention.entries, self.list_retained()
+        entries, retained = self.retention.entries, self.list_retained()
         for short_id, route in self._routes.items():
-            if (
-                short_id not in entries
-                and (last := self._find_last_route(short_id, route, desired.get(short_id))) is not None
-            ):
-                entries[short_id] = RetainedEntry(
-                    previous_owners.get(short_id), _find_trees_with(short_id, self._trees)
-                )
-                retained_routes[short_id] = last
+            if short_id not in entries and (last := self._find_last_route(short_id, route, desired.get(short_id))):
+                trees = _find_trees_with(short_id, self._trees)
+                entries[short_id], retained[short_id] = RetainedEntry(previous_owners.get(short_id), trees), last
         # Neighbours come first, since the entries behind a retained one wait for it.
-        for short_id, entry in sorted(entries.items(), key=lambda item: not retained_routes[item[0]].is_neighbour):
-            entry.has_detour = short_id in desired
-            if self.retention.is_expired(entry) or self._is_replaced(
-                short_id, entry, retained_routes, desired.get(short_id)
-            ):
-                if (
-                    self.retention.is_revoked(entry)
-                    and retained_routes[short_id].is_neighbour
-                    and retained_routes[short_id].next_hop in self._held_until
-                ):
-                    self._held_until[retained_routes[short_id].next_hop] = self._clock()
-                del entries[short_id], retained_routes[short_id]
+        for short_id, entry in sorted(entries.items(), key=lambda item: not retained[item[0]].is_neighbour):
+            route, entry.has_detour = retained[short_id], short_id in desired
+            if self.retention.is_expired(entry) or self._is_replaced(short_id, retained, desired.get(short_id)):
+                if self.retention.is_revoked(entry) and route.is_neighbour and route.next_hop in self._held_until:
+                    self._held_until[route.next_hop] = self._clock()
+                del entries[short_id], retained[short_id]
                 self._unlearned.add(short_id)
-            elif entry.has_detour and not retained_routes[short_id].is_neighbour:
+            elif entry.has_detour and not route.is_neighbour:
                 # Sleeve accepts this peer's floods from its parent in the topology, so the kernel needs the same.
-                retained_routes[short_id] = retained_routes[short_id]._replace(upstream=desired[short_id].upstream)
-        return {short_id: route._replace(retained=True) for short_id, route in retained_routes.items()}
+                retained[short_id] = route._replace(upstream=desired[short_id].upstream)
+        return {short_id: route._replace(retained=True) for short_id, route in retained.items()}
 
     def _find_last_route(self, short_id: int, route: Route, desired: Route | None) -> Route | None:
         """Return the route to retain for a peer that has lost its link or route, or None if it had no working one."""
@@ -382,20 +360,16 @@ class KernelTable:
             return settled
         return route if route.kind is Kind.FAST else None
 
-    def _is_replaced(
-        self, short_id: int, entry: RetainedEntry, retained_routes: Mapping[int, Route], desired: Route | None
-    ) -> bool:
+    def _is_replaced(self, short_id: int, retained: Mapping[int, Route], desired: Route | None) -> bool:
         """Return whether a retained entry gives way to the topology's route at once."""
         owner = self.owners.get(short_id)
-        if owner is not None and entry.name not in (None, owner):
+        if owner is not None and self.retention.entries[short_id].name not in (None, owner):
             return True
         if desired is None or owner is None:
             return False
-        if not retained_routes[short_id].is_neighbour:
-            hop = retained_routes[short_id].next_hop
-            return desired.kind is Kind.FAST or not any(
-                route.is_neighbour and route.next_hop == hop for route in retained_routes.values()
-            )
+        if not retained[short_id].is_neighbour:
+            retained_neighbours = {route.next_hop for route in retained.values() if route.is_neighbour}
+            return desired.kind is Kind.FAST or retained[short_id].next_hop not in retained_neighbours
         # Sleeve is established first, so a neighbour with a fastdp link is worth a short wait.
         has_fast_link = owner in self._addresses and self._link_counts[self._addresses[owner]] > 0
         return desired.is_neighbour or (self._topology.unicast(owner) == owner and not has_fast_link)

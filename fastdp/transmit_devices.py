@@ -80,7 +80,7 @@ class TransmitPool:
         # Devices that other programs removed, and that are not replaced yet.
         self._lost: set[Tunnel] = set()
         self._thread = ThreadPoolExecutor(1)
-        self._thread.submit(self._adopt_devices).result()
+        self._adopt_devices()
         self._adopted = set(self._devices)
         self._spare_until = loop.time() + TIMING.inherited_tx_device
 
@@ -102,9 +102,7 @@ class TransmitPool:
             self._on_changed()
         if self._job is not None:
             return
-        unused = {
-            tunnel for tunnel, device in self._devices.items() if tunnel not in desired and device.ifindex not in in_use
-        }
+        unused = {tunnel for tunnel, device in self._devices.items() if device.ifindex not in in_use} - set(desired)
         spared = self._adopted if self._loop.time() < self._spare_until and len(self._devices) < MAX_DEVICES else set()
         obsolete = next(iter((unused & self._unused) - spared), None)
         missing = next((tunnel for tunnel in desired if tunnel not in self._devices), None)
@@ -113,9 +111,8 @@ class TransmitPool:
             self._start_job(partial(self._backend.remove_device, self._devices.pop(obsolete).number))
         elif missing is not None and len(self._devices) < MAX_DEVICES and self._loop.time() >= self._retry_at:
             taken = {device.number for device in self._devices.values()}
-            self._start_job(
-                partial(self._create_device, missing, next(free for free in range(MAX_DEVICES) if free not in taken))
-            )
+            number = next(free for free in range(MAX_DEVICES) if free not in taken)
+            self._start_job(partial(self._create_device, missing, number))
 
     def check_devices(self) -> tuple[()]:
         """Raise KernelError while a device that another program removed is not replaced."""
@@ -128,8 +125,6 @@ class TransmitPool:
         """Stop the thread. The devices stay."""
         self._on_changed = lambda: None
         self._thread.shutdown()
-
-    # --- in the thread ---
 
     def _adopt_devices(self) -> None:
         """Adopt the devices of the previous router."""
@@ -152,8 +147,6 @@ class TransmitPool:
             self._backend.remove_device(number)
             raise
         return _TransmitDevice(tunnel, number, ifindex)
-
-    # --- jobs ---
 
     def _start_job(self, work: Callable[[], _TransmitDevice | None]) -> None:
         self._job = self._loop.run_in_executor(self._thread, work)

@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 
 import pytest
-from pyroute2 import IPRoute
 
 from fastdp import transmit_devices
 from fastdp.codec import encode_packet
@@ -18,6 +17,7 @@ from fastdp.timing import Timing
 from fastdp.transmit_devices import TransmitPool, Tunnel
 from lab.net import inside, run
 from lab.router import socket_in
+from linux.netlink.rtnetlink import Rtnetlink
 from tests.fastdp.hosts import LISTENS, OURSELF, THREE, Lab, unicast
 from tests.namespaces import namespace, within
 from weave_py.daemon.datapaths.transmit_devices import TransmitDevices
@@ -107,8 +107,8 @@ class World:
     def seal(self, index: int) -> None:
         if self.refuse:
             raise KernelError("it cannot be set up: Address already in use")
-        with IPRoute() as ip:
-            ip.link("set", index=index, state="up")
+        with Rtnetlink() as netlink:
+            netlink.set_up(index)
 
     def changed(self) -> None:
         self.changes += 1
@@ -137,7 +137,7 @@ def world() -> World:
 
 
 async def there() -> Sequence[transmit.Found]:
-    """All devices. Netlink brings a loop of its own."""
+    """Return all transmit devices."""
     return await asyncio.to_thread(transmit.devices)
 
 

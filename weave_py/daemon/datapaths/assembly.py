@@ -29,8 +29,8 @@ from weave_py.daemon.datapaths.restorers import restore_sleeve_tap
 from weave_py.daemon.datapaths.setup import HostDatapath
 from weave_py.daemon.datapaths.timing import TIMING
 from weave_py.host.bridge.fdb import LearnedAddresses
-from weave_py.host.bridge.repair import Shape
 from weave_py.host.bridge.tap import TAP_NAME
+from weave_py.host.repair import Shape
 from weave_py.host.vxlan.external import PREFIX
 
 

@@ -9,7 +9,7 @@ from linux.netlink.links import by_index
 from sleeve.path import Port
 from weave_py.host.bridge import tap
 from weave_py.host.bridge.device import MAX_TAP_MTU
-from weave_py.host.bridge.repair import Shape
+from weave_py.host.repair import Shape
 
 # A restorer runs in a thread. It repairs kernel objects, and returns a description of each fault that it repaired.
 Restorer = Callable[[], Iterable[str]]

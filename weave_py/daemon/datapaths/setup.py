@@ -21,6 +21,7 @@ from weave_py.daemon.datapaths.auto_mtu import choose_mtu, fastdp_mtu
 from weave_py.daemon.datapaths.encryption import has_ipsec_state, plan_encryption
 from weave_py.daemon.datapaths.inherited import remove_devices
 from weave_py.daemon.datapaths.per_peer_devices import PerPeerDevices
+from weave_py.daemon.datapaths.transmit_devices import as_kernel_error
 from weave_py.daemon.limits import raise_memory_lock
 from weave_py.host.bridge import bypass
 from weave_py.host.bridge.device import MAX_TAP_MTU, ensure_bridge
@@ -116,7 +117,7 @@ def _set_up_best_path(
 def fit(settings: Settings, mtu: int, log: logging.Logger) -> None:
     """Lower the MTU of containers that were attached with a larger one. Raises HostError."""
     for container_id in fit_containers(settings.bridge, mtu, settings.proc_path):
-        log.info("MTU of container %s lowered to %d: it was attached under a larger one", container_id, mtu)
+        log.info("MTU of container %s lowered to %d: it was attached with a larger one", container_id, mtu)
 
 
 def _set_up_programs(
@@ -191,17 +192,15 @@ def _open_bridge_tap(settings: Settings, name: PeerName, mtu: int, *, fast: bool
 
 
 def _attach_programs(settings: Settings, mtu: int, preloaded: Programs | None) -> AttachedPrograms:
+    main_port = settings.port + 1
+
+    @as_kernel_error()
+    def create_device(port: int) -> int:
+        peer_vxlan.remove_all(settings.bridge)
+        return ensure_vxlan(settings.bridge, port, mtu, floods=port == main_port)
+
     control = open_control(MAX_TAP_MTU)
     try:
-        main_port = settings.port + 1
-
-        def create_device(port: int) -> int:
-            try:
-                peer_vxlan.remove_all(settings.bridge)
-                return ensure_vxlan(settings.bridge, port, mtu, floods=port == main_port)
-            except HostError as error:
-                raise KernelError(str(error)) from error
-
         return AttachedPrograms(create_device, main_port, control, TAP_NAME, CONTROL_NAME, preloaded)
     except BaseException:
         os.close(control)

@@ -18,13 +18,13 @@ class TransmitDevices:
         self._ports: dict[int, int] = {}
 
     def list_devices(self) -> Sequence[tuple[int, int, str]]:
-        with _translate_errors():
+        with as_kernel_error():
             devices = transmit.devices()
         self._ports = {device.number: device.listens for device in devices}
         return [(device.number, device.index, device.label) for device in devices]
 
     def create_device(self, number: int, tunnel: Tunnel) -> int:
-        with _translate_errors():
+        with as_kernel_error():
             listen_port = next(filter(None, self._ports.values()), 0) or transmit.free_port()
             target = transmit.Aim(tunnel.local, tunnel.remote, tunnel.port, tunnel.vni)
             index = transmit.make(number, tunnel.format_alias(), target, listen_port, self._mtu)
@@ -33,12 +33,13 @@ class TransmitDevices:
 
     def remove_device(self, number: int) -> None:
         self._ports.pop(number, None)
-        with _translate_errors():
+        with as_kernel_error():
             transmit.remove(number)
 
 
 @contextmanager
-def _translate_errors() -> Iterator[None]:
+def as_kernel_error() -> Iterator[None]:
+    """Convert a HostError into the KernelError that fastdp expects."""
     try:
         yield
     except HostError as error:
