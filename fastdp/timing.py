@@ -25,10 +25,10 @@ class Timing:
     # How often per-peer VXLAN devices are checked, and how often IPsec policies and rules.
     per_peer_check: float = 1.0
     ipsec_check: float = 10.0
-    # The wait after a failure to create a transmit device. It is short if another program removed one, which is a fault.
+    # The wait after a failure to create a transmit device. It is short after another program has removed one.
     tx_device_retry: float = 30.0
     lost_tx_device_retry: float = 1.0
-    # Inherited transmit devices are kept this long even if unused, since their neighbours may connect over sleeve first.
+    # Inherited transmit devices are kept this long even if unused: their neighbours may connect over sleeve first.
     inherited_tx_device: float = 30.0
 
 
