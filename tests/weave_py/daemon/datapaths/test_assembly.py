@@ -12,7 +12,7 @@ from mesh.overlay.interfaces import LinkTraffic
 from mesh.tcp import MeshService
 from tests.mesh.overlay.fakes import FakePath, Recorder, ip, mac, params
 from tests.namespaces import namespace, within
-from weave_py.config.settings import check, parse
+from weave_py.config.settings import Settings
 from weave_py.daemon.datapaths.assembly import build_datapaths
 from weave_py.daemon.datapaths.builders import BUILDERS
 from weave_py.daemon.datapaths.setup import prepare
@@ -76,7 +76,7 @@ class PigeonPath(FakePath):
     ("flags", "overlays"), [((), "fastdp sleeve pigeon"), (("--no-fastdp",), "sleeve pigeon")], ids=["fastdp", "sleeve"]
 )
 def test_third_data_path_is_announced_selected_reported_and_closed(flags, overlays):
-    settings, pigeon = check(*parse(flags), {}), PigeonPath()
+    settings, pigeon = Settings(flags, {}), PigeonPath()
 
     def build_pigeon(context):
         context.restorers.append(lambda: ["the loft was open"])

@@ -17,7 +17,7 @@ from fastdp.maps import host as packed
 from linux.errors import HostError
 from mesh.base.names import PeerName
 from tests.namespaces import namespace, run, within
-from weave_py.config.settings import Settings, check, parse
+from weave_py.config.settings import Settings
 from weave_py.daemon.datapaths import setup as host_datapath
 from weave_py.daemon.datapaths.inherited import retire_datapath
 from weave_py.daemon.datapaths.setup import HostDatapath, preload, prepare
@@ -28,8 +28,7 @@ NAME = PeerName(0x020000000001)
 
 
 def settings(*flags: str, password: str = "") -> Settings:
-    values, given, peers = parse(flags)
-    return check(values, given, peers, {"WEAVE_PASSWORD": password} if password else {})
+    return Settings(flags, {"WEAVE_PASSWORD": password} if password else {})
 
 
 def set_up(*flags: str, password: str = "") -> tuple[HostDatapath, str]:
