@@ -17,7 +17,7 @@ import struct
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from mesh.base.config import LIMITS
 from mesh.base.names import PeerName, format_peer_name
@@ -29,6 +29,7 @@ from weave_py.status.report import time_text
 from weave_py.status.timing import TIMING
 
 if TYPE_CHECKING:
+    from weave_py.ipam.report_types import IpamReport
     from weave_py.status.report_types import AgreementReport, DigestReport, PeerAgreement, SubjectReport
 
 CHANNEL = "digests"
@@ -111,14 +112,15 @@ def _hash_entry(part: str) -> int:
     return int.from_bytes(hashlib.blake2b(part.encode("utf-8", "surrogatepass"), digest_size=8).digest(), "big")
 
 
-def ring_digest(ipam: Mapping[str, Any]) -> Digest:
-    """The digest of the ring in the report's section `IPAM`: the owner of each range.
+def ring_digest(ipam: "IpamReport") -> Digest:
+    """The digest of the ring in the report's section `IPAM`."""
+    ranges = ipam["Entries"] or ()
+    return _digest_ranges(ipam["Range"], [f"{entry['Token']} {entry['Size']} {entry['Peer']}" for entry in ranges])
 
-    Versions are omitted, because they change with every allocation and reach the peers later.
-    """
-    entries = ipam["Entries"] or ()
-    owners = [f"{entry['Token']} {entry['Size']} {entry['Peer']}" for entry in entries]
-    return Digest(digest([*owners, ipam["Range"]]).value, len(owners))
+
+def _digest_ranges(universe: str, ranges: list[str]) -> Digest:
+    """A range is its start, size and owner. Versions are omitted: they change with every allocation, and lag."""
+    return Digest(digest([*ranges, universe]).value, len(ranges))
 
 
 def neighbour_ring(message: bytes, universe: Subnet) -> Digest | None:
@@ -129,11 +131,11 @@ def neighbour_ring(message: bytes, universe: Subnet) -> Digest | None:
     copy = decode_state(message).ring
     if copy is None or copy.bounds != universe.range:
         return None
-    entries = [
-        {"Token": str(universe.address(span.start)), "Size": span.size, "Peer": format_peer_name(entry.peer)}
+    ranges = [
+        f"{universe.address(span.start)} {span.size} {format_peer_name(entry.peer)}"
         for entry, span in copy.over(universe).divided()
     ]
-    return ring_digest({"Range": str(universe), "Entries": entries})
+    return _digest_ranges(str(universe), ranges)
 
 
 @dataclass(slots=True)

@@ -467,7 +467,7 @@ def test_missing_bridge_objects_and_repeated_repairs_are_reported() -> None:
     assert [*bridge.find_interference(Host(report(Bridge={"Repairs": repairs[:3]})))] == []
 
 
-def test_metrics_count_findings() -> None:
+def test_findings_are_counted_by_check_and_severity() -> None:
     rows = [{"Check": "state", "Severity": "error"}] * 2
     output = render_metrics(report(Findings=rows)).decode()
     assert 'weave_findings{check="state",severity="error"} 2.0\n' in output

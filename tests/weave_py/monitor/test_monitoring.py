@@ -197,7 +197,7 @@ def wanted(router: Any, ident: str) -> None:
 
 @needed
 @pytest.mark.slow
-def test_policy_drops_are_listed_and_a_stopped_controller_fires_an_alert(
+def test_policy_drops_are_listed_and_an_unready_controller_fires_an_alert(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with populated() as place, api_server(place) as (server, url):
