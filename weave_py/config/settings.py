@@ -14,7 +14,7 @@ from weave_py.ipam.interfaces import IpamError
 from weave_py.systemd import sockets_are_passed
 
 if TYPE_CHECKING:
-    from dns.service import NameSettings
+    from dns.settings import NameSettings
 
 # Weave Net's exit code for a FlagError.
 EXIT_USAGE = 125
@@ -134,7 +134,7 @@ class Settings(Flags):
     def _configure_dns(self) -> None:
         # Imported late: a router without DNS does not need it.
         try:
-            from dns.service import NameSettings, listen_address
+            from dns.settings import NameSettings, listen_address
         except ImportError as error:
             # dnspython also has a package named `dns`.
             remedy = "install the router into an environment of its own"
