@@ -102,13 +102,3 @@ def remove_discipline(index: int) -> None:
     """Delete the clsact or ingress qdisc of an interface, with all its filters."""
     with Rtnetlink() as netlink:
         netlink.execute(RTM_DELQDISC, _TCMSG.pack(0, index, 0, _TC_H_CLSACT, 0))
-
-
-def is_up(index: int) -> bool:
-    with Rtnetlink() as netlink:
-        return (link := netlink.link_at(index)) is not None and link.up
-
-
-def set_up(index: int) -> None:
-    with Rtnetlink() as netlink:
-        netlink.set_up(index)
