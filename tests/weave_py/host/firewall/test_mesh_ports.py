@@ -67,15 +67,16 @@ def find_reachable_ports(
         if kind is socket.SOCK_STREAM:
             listener.listen()
     clients = [socket_in(site.container, kind, family) for _ in ports]
-    for caller, port in zip(clients, ports, strict=True):
-        caller.setblocking(False)
-        caller.connect_ex((address, port))
+    for client, port in zip(clients, ports, strict=True):
+        client.setblocking(False)
+        client.connect_ex((address, port))
         if kind is socket.SOCK_DGRAM:
-            caller.send(b"frame")
+            client.send(b"frame")
     reached: set[int] = set()
     end = time.monotonic() + 10
     while ports[-1] not in reached and time.monotonic() < end:
-        for port, listener in listeners.items():
+        # The last port is polled first, so that the others are polled once more after its packet has arrived.
+        for port, listener in reversed(listeners.items()):
             try:
                 _ = listener.accept()[0].close() if kind is socket.SOCK_STREAM else listener.recv(99)
                 reached.add(port)
@@ -107,9 +108,9 @@ def test_dnat_to_a_mesh_port_is_dropped(site: Site) -> None:
         for port, listener in listeners.items():
             listener.bind(("", port))
             listener.settimeout(10)
-        with socket_in(site.container, socket.SOCK_DGRAM) as caller:
+        with socket_in(site.container, socket.SOCK_DGRAM) as client:
             for port in (80, 81):
-                caller.sendto(b"frame", ("198.51.100.1", port))
+                client.sendto(b"frame", ("198.51.100.1", port))
         assert listeners[OPEN].recv(99) == b"frame"
         listeners[6784].setblocking(False)
         with pytest.raises(BlockingIOError):
