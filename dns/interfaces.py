@@ -4,7 +4,6 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from dns.reachability import Scope
-from mesh.base.names import PeerName
 
 # The container of static names, which stay until a user removes them.
 EXTERNAL = "weave:extern"
@@ -49,6 +48,3 @@ class ClientNetworks(Protocol):
 
     def request_scope(self, client: bytes, done: Callable[[Scope], None]) -> None:
         """Call `done` once with the client's networks, within a second."""
-
-
-Known = Callable[[PeerName], bool]

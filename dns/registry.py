@@ -11,7 +11,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 
 from dns.entries import VALID_TEXT, Entry, is_valid_text, qualify_name
 from dns.gossip_wire import Family
-from dns.interfaces import EXTERNAL, Known, NameJournal
+from dns.interfaces import EXTERNAL, NameJournal
 from dns.journal import JournalWriter, Row
 from dns.names_channel import NameChannel
 from dns.table import NameTable
@@ -35,7 +35,7 @@ class NameRegistry:
         self,
         ourself: PeerName,
         domain: str,
-        known: Known,
+        known: Callable[[PeerName], bool],
         clock: Callable[[], float],
         journal: NameJournal | None,
         log: logging.Logger,

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from dns.authoritative import NotAuthoritative, Zone
 from dns.clients import Clients, Neighbourhood, parse_networks
 from dns.forwarder import BUCKETS_S, MAX_TRANSMISSIONS, MOST_WAITING, Forwarder
-from dns.interfaces import Client, ClientNetworks, Known, NameJournal
+from dns.interfaces import Client, ClientNetworks, NameJournal
 from dns.message import MessageError, Query, build_response, error_response, parse_query
 from dns.reachability import Scope
 from dns.registry import NameRegistry
@@ -87,7 +87,7 @@ class NameService(NameRegistry):
         ourself: PeerName,
         settings: NameSettings,
         *,
-        known: Known,
+        known: Callable[[PeerName], bool],
         clock: Callable[[], float],
         rng: Random,
         journal: NameJournal | None,

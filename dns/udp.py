@@ -70,6 +70,7 @@ class UdpServer:
         self._batch = Batch(sock, _BATCH_DATAGRAMS, max(MAX_QUERY_BYTES, OUR_SIZE))
         # Responses with their destinations; None while no call of `_flush_responses` is due.
         self._outbox: list[tuple[bytes, bytes]] | None = None
+        self._in_burst = False
         loop.add_reader(sock.fileno(), self._read_with_destination if self._wildcard else self._read_batch)
 
     def close(self) -> None:
@@ -80,7 +81,7 @@ class UdpServer:
             self._sock.close()
 
     def send(self, response: bytes, source: Any) -> None:
-        """Send a response, possibly long after its query, together with the others of this turn of the event loop."""
+        """Send a response, possibly long after its query. While queries come in bursts, responses leave in batches."""
         if self._closed:
             return
         if response[2] & TRUNCATED >> 8:
@@ -93,7 +94,10 @@ class UdpServer:
                 self._count_send_error(error.errno or 0)
         elif self._outbox is None:
             self._outbox = [(response, source)]
-            self._loop.call_soon(self._flush_responses)
+            if self._in_burst:
+                self._loop.call_soon(self._flush_responses)
+            else:
+                self._flush_responses()
         else:
             self._outbox.append((response, source))
 
@@ -114,6 +118,7 @@ class UdpServer:
                 self._counts["receive-error"] += 1
             return
         self._counts["udp-queries"] += len(datagrams)
+        self._in_burst = len(datagrams) > 1
         by_client: dict[bytes, list[tuple[bytes, bytes]]] = {}
         for datagram in datagrams:
             by_client.setdefault(self._only_client or datagram[1][self._batch.host], []).append(datagram)
@@ -123,12 +128,16 @@ class UdpServer:
             for client, queries in by_client.items():
                 if not admit(client, COST_FAST_PATH, len(queries)):
                     continue
+                misses = []
                 for query, source in queries:
                     response = fast_path(query, client)
                     if response is not None:
                         outbox.append((response, source))
-                    elif admit(client, COST_OTHER):
-                        self._slow_path(query, UdpClient(self, client, source))
+                    else:
+                        misses.append((query, UdpClient(self, client, source)))
+                if misses and admit(client, COST_OTHER, len(misses)):
+                    for query, udp_client in misses:
+                        self._slow_path(query, udp_client)
         finally:
             self._flush_responses()
 

@@ -15,7 +15,6 @@ import socket
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from pathlib import Path
 from typing import Any
 
 from dns.forwarder import Forwarder
@@ -57,9 +56,12 @@ class UpstreamSockets:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def send(self, server: Server, query_id: int, message: bytes) -> None:
-        if not self._outbox:
-            self._loop.call_soon(self._flush_queries)
         self._outbox.append((server, query_id, message))
+        if not self._by_id:
+            # With no other query outstanding, a batch is unlikely to follow.
+            self._flush_queries()
+        elif len(self._outbox) == 1:
+            self._loop.call_soon(self._flush_queries)
 
     def _flush_queries(self) -> None:
         outbox, self._outbox = self._outbox, []
@@ -207,7 +209,7 @@ class ResolvConf:
     """A resolv.conf that is read again after changes. An unreadable file changes nothing."""
 
     def __init__(self, path: str, own_host: str, log: logging.Logger) -> None:
-        self._path = Path(path)
+        self._path = path
         self._own_host = own_host
         self._log = log
         self._version: tuple[int, int, int] | None = None

@@ -119,8 +119,6 @@ class RangeSet:
     def __eq__(self, other: object) -> bool:
         return isinstance(other, RangeSet) and self._starts == other._starts and self._ends == other._ends
 
-    __hash__ = None  # type: ignore[assignment]
-
     def __repr__(self) -> str:
         return f"RangeSet({list(map(tuple, self))})"
 
