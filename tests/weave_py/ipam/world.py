@@ -508,11 +508,11 @@ class View:
 # --- actions ---
 
 
-def _allocate(world: World, peer: Peer) -> None:
+def _allocate_address(world: World, peer: Peer) -> None:
     world.allocate(peer, world.rng.choice(IDENTS), world.rng.choice(SUBNETS))
 
 
-def _claim(world: World, peer: Peer) -> None:
+def _claim_address(world: World, peer: Peer) -> None:
     rng = world.rng
     world.claim(peer, rng.choice(IDENTS), rng.randrange(UNIVERSE.size), lenient=rng.random() < 0.5)
 
@@ -522,11 +522,11 @@ def _give_back(world: World, peer: Peer) -> None:
     world.give_back(peer, world.rng.choice(idents), whole=world.rng.random() < 0.7)
 
 
-def _cancel(world: World, peer: Peer) -> None:
+def _cancel_operation(world: World, peer: Peer) -> None:
     world.cancel(peer)
 
 
-def _deliver(world: World, peer: Peer) -> None:
+def _deliver_message(world: World, peer: Peer) -> None:
     del peer
     if world.messages:
         # Mostly the oldest ones.
@@ -534,37 +534,37 @@ def _deliver(world: World, peer: Peer) -> None:
         world.deliver(index, again=world.rng.random() < 0.05)
 
 
-def _lose(world: World, peer: Peer) -> None:
+def _lose_message(world: World, peer: Peer) -> None:
     del peer
     if world.messages:
         del world.messages[world.rng.randrange(len(world.messages))]
 
 
-def _tick(world: World, peer: Peer) -> None:
+def _tick_peer(world: World, peer: Peer) -> None:
     world.now += 1.0
     world.tick(peer)
 
 
-def _jump(world: World, peer: Peer) -> None:
+def _jump_clock(world: World, peer: Peer) -> None:
     """A clock that never goes back may still leap: the host slept."""
     peer.offset += world.rng.choice([1.0, 60.0, 3600.0])
     world.tick(peer)
 
 
-def _gossip(world: World, peer: Peer) -> None:
+def _send_gossip(world: World, peer: Peer) -> None:
     if len(world.messages) < 200:
         world.gossip(peer, world.rng.choice(list(world.peers.values())))
 
 
-def _commit(world: World, peer: Peer) -> None:
+def _commit_changes(world: World, peer: Peer) -> None:
     world.commit(peer)
 
 
-def _fail(world: World, peer: Peer) -> None:
+def _fail_commit(world: World, peer: Peer) -> None:
     world.fail(peer)
 
 
-def _crash(world: World, peer: Peer) -> None:
+def _crash_peer(world: World, peer: Peer) -> None:
     # Before the first ring is kept, a restart forgets promises: agreement then rests on the others.
     if world.core(peer).ledger.committed:
         world.die(peer)
@@ -572,7 +572,7 @@ def _crash(world: World, peer: Peer) -> None:
             world.start(peer)
 
 
-def _revive(world: World, peer: Peer) -> None:
+def _revive_peer(world: World, peer: Peer) -> None:
     del peer
     for each in world.peers.values():
         if each.allocator is None:
@@ -580,12 +580,12 @@ def _revive(world: World, peer: Peer) -> None:
             return
 
 
-def _partition(world: World, peer: Peer) -> None:
+def _partition_network(world: World, peer: Peer) -> None:
     del peer
     world.partition()
 
 
-def _heal(world: World, peer: Peer) -> None:
+def _heal_partition(world: World, peer: Peer) -> None:
     del peer
     world.groups = {}
 
@@ -600,21 +600,21 @@ def _container_dies(world: World, peer: Peer) -> None:
 
 
 _WEIGHTED: list[tuple[Callable[[World, Peer], None], int]] = [
-    (_allocate, 14),
-    (_claim, 4),
+    (_allocate_address, 14),
+    (_claim_address, 4),
     (_give_back, 12),
-    (_cancel, 2),
-    (_deliver, 50),
-    (_lose, 4),
-    (_tick, 8),
-    (_jump, 1),
-    (_gossip, 10),
-    (_commit, 12),
-    (_fail, 2),
-    (_crash, 2),
-    (_revive, 3),
-    (_partition, 1),
-    (_heal, 1),
+    (_cancel_operation, 2),
+    (_deliver_message, 50),
+    (_lose_message, 4),
+    (_tick_peer, 8),
+    (_jump_clock, 1),
+    (_send_gossip, 10),
+    (_commit_changes, 12),
+    (_fail_commit, 2),
+    (_crash_peer, 2),
+    (_revive_peer, 3),
+    (_partition_network, 1),
+    (_heal_partition, 1),
     (_container_dies, 1),
 ]
 ACTIONS = [act for act, _ in _WEIGHTED]
