@@ -3,7 +3,6 @@
 Source: sd_notify(3), sd_watchdog_enabled(3), sd_listen_fds(3).
 """
 
-import asyncio
 import contextlib
 import os
 import socket
@@ -29,14 +28,6 @@ def watchdog_interval() -> float | None:
     limit = os.environ.get("WATCHDOG_USEC", "")
     is_for_us = os.environ.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
     return int(limit) / 2e6 if is_for_us and limit.isdecimal() and int(limit) else None
-
-
-async def feed_watchdog() -> None:
-    """Send keep-alives from the event loop, so that they stop if it hangs. Returns at once without a watchdog."""
-    interval = watchdog_interval()
-    while interval is not None:
-        notify(ALIVE)
-        await asyncio.sleep(interval)
 
 
 def sockets_are_passed() -> bool:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.weave_py.status import captures
-from weave_py.config.settings import parse
+from weave_py.config.flags import Flags
 from weave_py.log import (
     FILE_VARIABLE,
     MAX_LINE_CHARACTERS,
@@ -50,7 +50,7 @@ def test_options_line_equals_that_of_weave_net(name: str) -> None:
     found = re.search(r"Command line options: map\[(.*)\]", captures.text(name))
     assert found is not None
     flags = [option.replace("<redacted>", "secret").partition(":") for option in found[1].split(" ")]
-    _, given, _ = parse([f"--{flag}={value}" for flag, _, value in reversed(flags)])
+    given = Flags([f"--{flag}={value}" for flag, _, value in reversed(flags)]).given
     assert options_line(given) == found[0]
 
 

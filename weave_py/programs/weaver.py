@@ -12,41 +12,36 @@ def main() -> None:
     sys.exit(_run_command(sys.argv[1:]))
 
 
-def _print_advice(error: Exception) -> None:
-    from weave_py.cli.help import advice
-
-    if text := advice(str(error)):
-        print(text, file=sys.stderr)
-
-
 def _run_command(arguments: list[str]) -> int:
     from weave_py import __version__
+    from weave_py.config.flags import FlagError, Flags
     from weave_py.config.hide_argv import hide_argument
-    from weave_py.config.settings import EXIT_USAGE, FlagError, SettingsError, check, parse
+    from weave_py.config.settings import EXIT_USAGE, Settings, SettingsError
     from weave_py.log import set_up
 
     try:
-        values, given, peers = parse(arguments)
+        flags = Flags(arguments)
     except FlagError as error:
-        print(f"{error}\nSee 'weave --help'.", file=sys.stderr)
-        _print_advice(error)
+        print(error.describe("weaver", plain=sys.stderr.isatty()), file=sys.stderr)
         return EXIT_USAGE
-    if values["help"]:
+    if flags.help:
+        from weave_py.arguments.help import print_help
         from weave_py.cli.help import weaver_help
 
-        print(weaver_help(), end="")
+        print_help(weaver_help())
         return 0
-    if values["version"]:
+    if flags.version:
         print(f"weave {__version__}")
         return 0
     log = set_up("info")
-    if values["password"] and not hide_argument(str(values["password"])):
-        log.warning("the password shows in the list of processes: give it by WEAVE_PASSWORD or --password-file")
+    if flags.password and not hide_argument(flags.password):
+        log.warning("the password is visible in the process list: use WEAVE_PASSWORD or --password-file")
     try:
-        settings = check(values, given, peers)
+        settings = Settings(arguments)
     except SettingsError as error:
         log.critical("%s", error)
-        _print_advice(error)
+        if error.advice:
+            print(error.advice, file=sys.stderr)
         return 1
     log = set_up(settings.log_level)
     # Imported late, so that --help and errors in flags are shown at once.
@@ -57,7 +52,7 @@ def _run_command(arguments: list[str]) -> int:
 
     gc.freeze()
     gc.enable()
-    if values["print-peer-name"]:
+    if flags.print_peer_name:
         try:
             print(format_peer_name(startup.known_name(settings)))
         except HostError as error:

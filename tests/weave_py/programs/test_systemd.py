@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.namespaces import namespace, within
-from weave_py.config.settings import check, parse
+from weave_py.config.settings import Settings
 from weave_py.host.containers.attach import attach
 from weave_py.systemd import notify, watchdog_interval
 
@@ -51,7 +51,7 @@ def command(given: dict[str, str]) -> list[str]:
 def test_unit_has_flags_that_the_router_accepts() -> None:
     program, *words = command(environment())
     assert Path(program).name == "weaver"
-    settings = check(*parse(words), environment={})
+    settings = Settings(words, {})
     assert settings.peers == ("192.168.1.11", "192.168.1.12")
     assert settings.given["ipalloc-range"] == "10.32.0.0/12"
     assert (settings.socket_path, settings.http_users) == ("/run/weave/weaver.sock", "root")

@@ -14,7 +14,8 @@ from functools import partial
 from ipaddress import ip_interface
 from typing import TYPE_CHECKING
 
-from dns.service import NameService, NameSettings
+from dns.service import NameService
+from dns.settings import NameSettings
 from linux.errors import HostError
 from mesh.base.names import PeerName, format_peer_name
 from mesh.router import Router

@@ -36,7 +36,6 @@ if TYPE_CHECKING:
     from dns.service import NameService
 
 _DNS_PORT = 53
-_CHECK_INTERVAL_S = TIMING.dns_internal_check
 _PORT_PREFIX = port_name("").encode()
 _ERRORS = (HostError, NftError, OSError)
 _Result = TypeVar("_Result")
@@ -91,7 +90,7 @@ class InternalNetworks:
                     if self._changed.is_set() or self._has_candidates or self._server != self._find_server():
                         self._changed.clear()
                         await self._reconcile_containers()
-                    await wait_for_event(self._changed, _CHECK_INTERVAL_S)
+                    await wait_for_event(self._changed, TIMING.dns_internal_check)
             finally:
                 for container in self._containers.values():
                     container.stop_listening()

@@ -18,8 +18,7 @@ from linux.netlink.session import Session
 from weave_py.daemon.timing import TIMING
 from weave_py.daemon.waiting import watch_readable
 
-# Past these limits a query is answered from the previous scan.
-_LONGEST_WAIT_S = TIMING.dns_scope_timeout
+# Past this limit a query is answered from the previous scan.
 _MAX_WAITING_QUERIES = 1000
 
 
@@ -61,7 +60,7 @@ class ContainerNetworks:
         if len(self._waiting) >= _MAX_WAITING_QUERIES:
             done(self._scopes.get(client, UNKNOWN))
             return
-        self._waiting[done] = client, self._loop.call_later(_LONGEST_WAIT_S, self._release_query, done)
+        self._waiting[done] = client, self._loop.call_later(TIMING.dns_scope_timeout, self._release_query, done)
         self._scan_due.set()
 
     def _release_query(self, done: Callable[[Scope], None]) -> None:

@@ -3,7 +3,7 @@
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING
 
 from mesh.router import Router
 from weave_py.daemon.component import Component, Detail
@@ -32,8 +32,7 @@ class Doctor(Component):
 
         def describe_host() -> Host:
             report = build_report(Detail.BRIEF)
-            # The checks read only the fields that abridged peers have.
-            report["Router"]["Peers"] = cast("list[Any]", abridged_peers(topology))
+            report["Router"]["Peers"] = abridged_peers(topology)
             return replace(host, report=report)
 
         def read_symptoms() -> object:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from mesh.base.names import PeerName, format_peer_name
 from mesh.gossip.replication import Advertiser
 from mesh.router import Router
-from weave_py.daemon.component import Component, Detail
+from weave_py.daemon.component import Component, Detail, OpenChannel
 
 if TYPE_CHECKING:
     from weave_py.status.report_types import Report
@@ -25,7 +25,9 @@ class GroupGossip(Component):
 
     def __init__(self, router: Router) -> None:
         self._router = router
-        Advertiser(router.open_channel(CHANNEL, self), whole=lambda: ALL_GROUPS, beacon=lambda: ALL_GROUPS)
+
+    def open_channels(self, open_channel: OpenChannel) -> None:
+        Advertiser(open_channel(CHANNEL, self), whole=lambda: ALL_GROUPS, beacon=lambda: ALL_GROUPS)
 
     def report(self, detail: Detail) -> "Report":
         others = self._router.topology.names() - {self._router.ourself}

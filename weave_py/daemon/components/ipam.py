@@ -5,7 +5,7 @@ import random
 import secrets
 from collections.abc import Awaitable, Callable, Iterable
 from ipaddress import IPv4Address, IPv4Network, ip_interface, summarize_address_range
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from mesh.base.interfaces import Gossip
 from mesh.base.names import PeerName, format_peer_name
@@ -197,9 +197,8 @@ class IpamComponent(Component):
     # --- status ---
 
     def report(self, detail: Detail) -> "Report":
-        section: Any = self.service.report()
-        section["Range6"], section["Families"] = str(self.families().prefix or ""), list(self.families().order)
-        return {"IPAM": section}
+        prefix, order = self.families().prefix, self.families().order
+        return {"IPAM": {**self.service.report(), "Range6": str(prefix or ""), "Families": list(order)}}
 
     def metrics(self) -> Iterable[Family]:
         return list_ipam_families(self.service.metrics(), str(self.families().prefix or ""))

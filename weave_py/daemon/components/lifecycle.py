@@ -35,7 +35,11 @@ class Lifecycle(Component):
         systemd.notify(systemd.READY)
 
     async def run(self) -> None:
-        await systemd.feed_watchdog()
+        """Feed systemd's watchdog, if there is one. The keep-alives stop if the event loop hangs."""
+        interval = systemd.watchdog_interval()
+        while interval is not None:
+            systemd.notify(systemd.ALIVE)
+            await asyncio.sleep(interval)
 
     async def stop(self) -> None:
         if self._started:

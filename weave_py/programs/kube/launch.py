@@ -19,7 +19,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from weave_py import __version__
-from weave_py.config.settings import EXIT_USAGE, FlagError, Settings, SettingsError, check, parse
+from weave_py.config.flags import FlagError
+from weave_py.config.settings import EXIT_USAGE, Settings, SettingsError
 from weave_py.ipam.inet6 import AUTO, parse_prefix
 from weave_py.ipam.interfaces import IpamError
 from weave_py.log import set_up
@@ -27,11 +28,6 @@ from weave_py.programs.kube.environment import KubeEnvironment, KubeEnvironmentE
 
 if TYPE_CHECKING:
     from weave_py.kube.config import Config
-
-_USAGE = """Usage: weave-kube [router flags] [peer ...]     the router of this node
-       weave-kube init                           prepares the node: modules, settings, CNI plugin
-
-Environment variables: docs/kubernetes.md."""
 
 
 def main() -> None:
@@ -47,7 +43,12 @@ def _run_command(arguments: Sequence[str]) -> int:
         return 0
     log = set_up("info")
     if "--help" in arguments or "-h" in arguments:
-        print(_USAGE)
+        from weave_py.arguments.help import format_help, format_rows, print_help
+
+        usage = ["Usage: weave-kube [--<router flag>=<value> ...] [<peer> ...]", "       weave-kube init"]
+        commands = format_rows([("init", "prepare the node: kernel modules, sysctls, CNI plugin")])
+        notes = ["The router's flags: weaver --help. Environment variables: docs/kubernetes.md."]
+        print_help(format_help("weave-kube", "the router of this Kubernetes node", usage, commands, notes))
         return 0
     from linux.errors import HostError
     from weave_py.kube.errors import KubeError
@@ -82,7 +83,7 @@ def _run_router(environment: KubeEnvironment, arguments: Sequence[str], log: log
     from weave_py.store.startup import choose_name, open_store
 
     _check_range(environment)
-    initial_settings = _parse_settings(environment, arguments, (), 1)
+    initial_settings = Settings(environment.arguments((), 1, arguments))
     preloaded = process.preload(initial_settings)
     init.open_settings(log)
     with contextlib.ExitStack() as locks:
@@ -94,10 +95,8 @@ def _run_router(environment: KubeEnvironment, arguments: Sequence[str], log: log
         name = choose_name(initial_settings, store, log)
         node = Node(environment, _locate_api_server(environment), name, log)
         peers, count = asyncio.run(node.join(store))
-        arguments = [*arguments, "--name", format_peer_name(name)]
-        return process.run_router(
-            _parse_settings(environment, arguments, peers, count), log, node.create_component, store, preloaded
-        )
+        settings = Settings(environment.arguments(peers, count, [*arguments, "--name", format_peer_name(name)]))
+        return process.run_router(settings, log, node.create_component, store, preloaded)
 
 
 def _locate_api_server(environment: KubeEnvironment) -> "Config | None":
@@ -107,13 +106,6 @@ def _locate_api_server(environment: KubeEnvironment) -> "Config | None":
     if environment.api:
         return Config(environment.api, token_file=Path(environment.token_file) if environment.token_file else None)
     return None if environment.peers is not None and "KUBERNETES_SERVICE_HOST" not in os.environ else in_cluster()
-
-
-def _parse_settings(
-    environment: KubeEnvironment, arguments: Sequence[str], peers: Sequence[str], count: int
-) -> Settings:
-    values, given, all_peers = parse(environment.arguments(peers, count, arguments))
-    return check(values, given, all_peers)
 
 
 def _check_range(environment: KubeEnvironment) -> None:
