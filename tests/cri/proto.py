@@ -17,9 +17,9 @@ def message(fields: Iterable[Field]) -> bytes:
         if isinstance(value, str):
             value = value.encode()
         if isinstance(value, int) and value:
-            made += _varint(number << 3 | _VARINT) + _varint(value)
+            made += _encode_varint(number << 3 | _VARINT) + _encode_varint(value)
         elif isinstance(value, bytes) and value:
-            made += _varint(number << 3 | _LENGTH) + _varint(len(value)) + value
+            made += _encode_varint(number << 3 | _LENGTH) + _encode_varint(len(value)) + value
     return bytes(made)
 
 
@@ -28,9 +28,9 @@ def fields(data: bytes) -> dict[int, list[int | bytes]]:
     found: dict[int, list[int | bytes]] = {}
     at = 0
     while at < len(data):
-        key, at = _read(data, at)
+        key, at = _decode_varint(data, at)
         value: int | bytes
-        value, at = _read(data, at)
+        value, at = _decode_varint(data, at)
         if key & 7 == _LENGTH:
             size, value = value, data[at : at + value]
             at += size
@@ -54,7 +54,7 @@ def within(values: dict[int, list[int | bytes]], number: int) -> dict[int, list[
     return fields(value)
 
 
-def _varint(value: int) -> bytes:
+def _encode_varint(value: int) -> bytes:
     made = bytearray()
     while value > 0x7F:
         made.append(value & 0x7F | 0x80)
@@ -63,7 +63,7 @@ def _varint(value: int) -> bytes:
     return bytes(made)
 
 
-def _read(data: bytes, at: int) -> tuple[int, int]:
+def _decode_varint(data: bytes, at: int) -> tuple[int, int]:
     value = shift = 0
     while True:
         byte = data[at]

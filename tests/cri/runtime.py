@@ -1,6 +1,6 @@
 """Runs a containerd in a node's namespace and drives it like a kubelet.
 
-Debian's containerd and runc; the image of the sandbox is made here. What is missing on a machine is said by `missing`.
+Debian's containerd and runc; the sandbox image is built here. `missing` reports unmet prerequisites.
 WEAVE_TEST_CONTAINERD and WEAVE_TEST_PLUGINS name folders of other releases (`script/debian-release`) that bring these.
 """
 
@@ -65,7 +65,7 @@ class Sandbox:
         return run("nsenter", f"--net={self.namespace}", *command)
 
     def run_resolving(self, *command: str) -> str:
-        """A command in the pod's network that looks names up where the pod's containers do."""
+        """Run a command in the pod's network, with the resolv.conf of its containers."""
         script = 'mount --bind "$0" /etc/resolv.conf && exec "$@"'
         mounted = ("unshare", "--mount", "--propagation", "private", "sh", "-c", script, str(self.resolver))
         return self.run(*mounted, *command)
@@ -90,13 +90,13 @@ class Runtime:
         config = message(
             [(1, metadata), (2, name), (3, str(self.directory)), (4, resolver), *mappings, (8, message([(1, "/")]))]
         )
-        ident = text(self._call("RunPodSandbox", [(1, config)]), 1)
+        ident = text(self._call_grpc("RunPodSandbox", [(1, config)]), 1)
         self.made.append(ident)
         return self.status(ident)
 
     def status(self, ident: str) -> Sandbox:
         """A pod as the runtime knows it."""
-        answer = self._call("PodSandboxStatus", [(1, ident), (2, 1)])
+        answer = self._call_grpc("PodSandboxStatus", [(1, ident), (2, 1)])
         information = {text(fields(each), 1): text(fields(each), 2) for each in answer[2] if isinstance(each, bytes)}
         pid = json.loads(information["info"])["pid"]
         resolver = self.directory / "root/io.containerd.grpc.v1.cri/sandboxes" / ident / "resolv.conf"
@@ -106,17 +106,17 @@ class Runtime:
 
     def remove(self, ident: str) -> None:
         """Stop a pod and remove it. Raises grpc.RpcError."""
-        self._call("StopPodSandbox", [(1, ident)])
-        self._call("RemovePodSandbox", [(1, ident)])
+        self._call_grpc("StopPodSandbox", [(1, ident)])
+        self._call_grpc("RemovePodSandbox", [(1, ident)])
         self.made.remove(ident)
 
     def network_ready(self) -> bool:
-        """Whether the runtime says that pods can have a network."""
-        conditions = within(self._call("Status", []), 1)[1]
+        """Whether the runtime reports the condition NetworkReady."""
+        conditions = within(self._call_grpc("Status", []), 1)[1]
         found = [fields(each) for each in conditions if isinstance(each, bytes)]
         return any(text(each, 1) == "NetworkReady" and each.get(2) == [1] for each in found)
 
-    def _call(self, method: str, request: Sequence[Field]) -> dict[int, list[int | bytes]]:
+    def _call_grpc(self, method: str, request: Sequence[Field]) -> dict[int, list[int | bytes]]:
         answer: bytes = self.channel.unary_unary(_SERVICE + method)(message(request), timeout=_LIMIT)
         return fields(answer)
 
@@ -130,7 +130,7 @@ def runtime(
 
     directory.mkdir(parents=True)
     socket = directory / "containerd.sock"
-    (directory / "config.toml").write_text(_configuration(directory, socket, configurations, plugins))
+    (directory / "config.toml").write_text(_render_configuration(directory, socket, configurations, plugins))
     # Its namespaces are mounted where nobody else sees them, as they are for a router in a container.
     script = 'mount -t tmpfs none /run/netns && exec containerd --config "$0"'
     command = ["nsenter", f"--net={NETNS / namespace}", "unshare", "--mount", "--propagation", "private"]
@@ -162,7 +162,7 @@ def runtime(
         process.wait(_LIMIT)
 
 
-def _configuration(directory: Path, socket: Path, configurations: Path, plugins: Path) -> str:
+def _render_configuration(directory: Path, socket: Path, configurations: Path, plugins: Path) -> str:
     return f"""
 version = 2
 root = "{directory}/root"
@@ -188,7 +188,7 @@ def pause_image(directory: Path) -> bytes:
     """An archive as `docker save` makes it, of one layer with one program."""
     program = directory / "pause"
     run("gcc", "-static", "-Os", "-s", "-o", str(program), str(Path(__file__).with_name("pause.c")))
-    layer = _archive({"pause": program.read_bytes()})
+    layer = _build_tar({"pause": program.read_bytes()})
     config = json.dumps(
         {
             "architecture": {"x86_64": "amd64", "aarch64": "arm64"}.get(os.uname().machine, os.uname().machine),
@@ -200,10 +200,10 @@ def pause_image(directory: Path) -> bytes:
     ).encode()
     name = f"{sha256(config).hexdigest()}.json"
     manifest = json.dumps([{"Config": name, "RepoTags": [_IMAGE], "Layers": ["layer.tar"]}]).encode()
-    return _archive({name: config, "layer.tar": layer, "manifest.json": manifest})
+    return _build_tar({name: config, "layer.tar": layer, "manifest.json": manifest})
 
 
-def _archive(files: dict[str, bytes]) -> bytes:
+def _build_tar(files: dict[str, bytes]) -> bytes:
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as archive:
         for name, content in files.items():

@@ -58,7 +58,7 @@ def confined(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Confined]:
         yield Confined(made, stack.enter_context(node(made, 1)))
 
 
-def test_pods(confined: Confined) -> None:
+def test_confined_router_attaches_and_releases_pods(confined: Confined) -> None:
     one, two = confined.runtime.run_sandbox("one"), confined.runtime.run_sandbox("two")
     one.run("ping", "-c", "2", "-i", "0.2", "-W", "3", two.address)
     assert "nd-router-advert drop" in one.run("nft", "list", "ruleset")
@@ -71,8 +71,8 @@ def test_pods(confined: Confined) -> None:
 
 
 @pytest.mark.slow
-def test_addresses_are_known_after_the_state_was_lost(confined: Confined) -> None:
-    """Nothing but the pods' ports says who holds what."""
+def test_addresses_are_recovered_from_ports_after_loss_of_state(confined: Confined) -> None:
+    """Only the aliases of the pods' ports record the allocations."""
     made = confined.cluster
     pod = confined.runtime.run_sandbox("kept")
     made.routers[1].stop()
@@ -89,7 +89,7 @@ def test_addresses_are_known_after_the_state_was_lost(confined: Confined) -> Non
 
 
 @pytest.mark.slow
-def test_a_node_that_was_switched_off(confined: Confined) -> None:
+def test_addresses_of_lost_pods_are_freed_after_a_reboot(confined: Confined) -> None:
     """All interfaces are gone with it; the runtime then ends the pods it had, and makes others."""
     made = confined.cluster
     before = confined.runtime.run_sandbox("before")
@@ -101,8 +101,8 @@ def test_a_node_that_was_switched_off(confined: Confined) -> None:
     confined.start()
     confined.runtime.remove(before.ident)
     after = confined.runtime.run_sandbox("after")
-    wait_until("the former address is free", lambda: before.ident not in confined.held(), 20)
+    wait_until("the previous address is free", lambda: before.ident not in confined.held(), 20)
     confined.runtime.remove(after.ident)
     wait_until("no address is held", lambda: after.ident not in confined.held(), 20)
-    # A release is struck out after the address is free.
+    # The spool file is removed after the address is free.
     wait_until("no release waits", lambda: not os.listdir(Path(made.directory, "h1/cni")), 20)

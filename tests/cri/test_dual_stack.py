@@ -1,4 +1,4 @@
-"""Pods with both address families, made by containerd as a kubelet has it made."""
+"""Pods with both address families, created by containerd as for a kubelet."""
 
 import contextlib
 
@@ -9,13 +9,13 @@ from lab.router import RANGE
 from tests.clusters import cluster
 from tests.cri.nodes import flags, node
 from tests.cri.runtime import missing
-from tests.cri.test_pods import call, serving
+from tests.cri.whoami import call, serving
 
 pytestmark = pytest.mark.skipif(bool(missing()), reason=missing() or "-")
 _PORT = 8080
 
 
-def test_pods_of_a_dual_stack_cluster() -> None:
+def test_dual_stack_pods_are_reachable_in_both_families() -> None:
     with cluster(ipam=RANGE) as made, contextlib.ExitStack() as stack:
         for number in (1, 2):
             more = ("--ipalloc-init", "consensus=2", "--ipalloc-range6", "auto")

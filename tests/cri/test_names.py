@@ -29,7 +29,7 @@ class Nodes:
     runtimes: dict[int, Runtime]
 
     def run(self, number: int, name: str) -> Sandbox:
-        """A pod, and what the kubelet then says of it."""
+        """Run a pod, and publish its status as the kubelet would."""
         pod = self.runtimes[number].run_sandbox(name, namespace=_NAMESPACE, names=_SERVICE)
         self.kube.api.objects.put(
             "pods",
@@ -65,8 +65,8 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
             made.underlay.host(number)
             kube.add(number)
         for number in (1, 2):
-            told = {"WEAVE_KUBE_DNS_NAMES": "1", "HOST_IP": made.address(number), "WEAVE_NO_FASTDP": ""}
-            kube.start(number, wait=False, WEAVE_SOCKET=flags(made, number)[1], **told)
+            variables = {"WEAVE_KUBE_DNS_NAMES": "1", "HOST_IP": made.address(number), "WEAVE_NO_FASTDP": ""}
+            kube.start(number, wait=False, WEAVE_SOCKET=flags(made, number)[1], **variables)
             serve(kube, number)
         for router in made.routers.values():
             wait_until("it answers", router.answers, 60)
@@ -86,8 +86,8 @@ def test_pods_find_each_other_by_name(nodes: Nodes) -> None:
             full = f"{name}.{_NAMESPACE}.weave.local"
             assert pod.run_resolving("getent", "ahostsv4", full).split()[0] == found.address
             if name != own:
-                said = pod.run_resolving("ping", "-c", "1", "-w", "10", full)
-                assert f"({found.address})" in said
+                output = pod.run_resolving("ping", "-c", "1", "-w", "10", full)
+                assert f"({found.address})" in output
     # Any node answers for pods of any other.
     for number in (1, 2):
         server = (f"@{nodes.kube.made.address(number)}", "-p", str(_NAMES_PORT))

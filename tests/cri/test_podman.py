@@ -125,7 +125,7 @@ def podman(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Podman]:
                 found("rm", "-a", "-f", "-t", "1")
 
 
-def test_containers_that_are_attached_after_their_start(podman: Podman) -> None:
+def test_started_containers_can_be_attached(podman: Podman) -> None:
     router, addresses = podman.made.routers[1], []
     for name in ("first", "second"):
         podman("run", "-d", "--name", name, "--network", "none", "localhost/pause:1")
@@ -136,7 +136,7 @@ def test_containers_that_are_attached_after_their_start(podman: Podman) -> None:
     wait_until("their ports are gone", lambda: "vethwepl" not in run("ip", "-n", router.host.namespace, "link"), 10)
 
 
-def test_containers_of_podman(podman: Podman) -> None:
+def test_podman_containers_join_the_mesh_through_cni(podman: Podman) -> None:
     if not podman.knows_cni:
         pytest.skip("this podman knows no CNI")
     router = podman.made.routers[1]
@@ -154,7 +154,7 @@ def test_containers_of_podman(podman: Podman) -> None:
     assert "vethwepl" not in run("ip", "-n", podman.made.underlay.host(1).namespace, "link")
 
 
-def test_containers_of_netavark(podman: Podman) -> None:
+def test_podman_containers_join_the_mesh_through_netavark(podman: Podman) -> None:
     if podman.knows_cni:
         pytest.skip("this podman knows no plugins of netavark")
     router, image = podman.made.routers[1], "localhost/pause:1"
@@ -175,7 +175,7 @@ def test_containers_of_netavark(podman: Podman) -> None:
     assert "vethwepl" not in run("ip", "-n", podman.made.underlay.host(1).namespace, "link")
 
 
-def test_options_of_netavark(podman: Podman) -> None:
+def test_podman_passes_network_options_to_the_netavark_plugin(podman: Podman) -> None:
     """How podman passes its options to the plugin; tests/weave_py/cli/test_netavark.py has the whole list."""
     if podman.knows_cni:
         pytest.skip("this podman knows no plugins of netavark")
@@ -216,6 +216,6 @@ def test_options_of_netavark(podman: Podman) -> None:
     wait_until("their names are gone", lambda: not router.weave("status", "dns").strip(), 30)
 
 
-def test_the_state_is_podmans_own(podman: Podman) -> None:
+def test_fixture_uses_private_podman_storage(podman: Podman) -> None:
     assert str(podman.directory) in podman("info", "-f", "{{.Store.GraphRoot}}")
     assert os.path.exists(podman.directory / "graph")

@@ -3,7 +3,6 @@
 import contextlib
 import os
 import socket
-import threading
 from collections.abc import Iterator
 
 import pytest
@@ -13,11 +12,11 @@ from linux.netns import inside
 from tests.clusters import cluster
 from tests.cri.nodes import Nodes, flags, node, paths
 from tests.cri.runtime import Runtime, Sandbox, missing
+from tests.cri.whoami import PORT, call, serving
 
 pytestmark = pytest.mark.skipif(bool(missing()), reason=missing() or "-")
-# What has nothing to do with how frames get to the other node.
+# For tests that do not depend on the data path.
 once = pytest.mark.parametrize("nodes", ["sleeve"], indirect=True)
-_PORT = 8080
 
 
 @pytest.fixture(scope="module", params=["sleeve", pytest.param("fastdp", marks=pytest.mark.slow)])
@@ -33,44 +32,11 @@ def nodes(request: pytest.FixtureRequest) -> Iterator[Nodes]:
 def pods(nodes: Nodes) -> Iterator[tuple[Sandbox, Sandbox]]:
     wait_until(f"frames go by {nodes.path}", lambda: paths(nodes.cluster) == {nodes.path}, 60)
     one, two = nodes.runtimes[1], nodes.runtimes[2]
-    first, second = one.run_sandbox("one", [(_PORT, 18080)]), two.run_sandbox("two")
+    first, second = one.run_sandbox("one", [(PORT, 18080)]), two.run_sandbox("two")
     yield first, second
     for sandboxes, pod in ((one, first), (two, second)):
         if pod.ident in sandboxes.made:
             sandboxes.remove(pod.ident)
-
-
-@contextlib.contextmanager
-def serving(pod: Sandbox, address: str = "") -> Iterator[None]:
-    """A TCP server in a pod that says the address of whoever calls."""
-    family = socket.AF_INET6 if ":" in address else socket.AF_INET
-    listener = inside(pod.namespace, lambda: socket.create_server((address, _PORT), family=family))
-
-    def serve() -> None:
-        with contextlib.suppress(OSError):
-            while True:
-                connection, peer = listener.accept()
-                with connection:
-                    connection.sendall(peer[0].encode())
-
-    thread = threading.Thread(target=serve, daemon=True)
-    thread.start()
-    try:
-        yield
-    finally:
-        listener.shutdown(socket.SHUT_RDWR)
-        listener.close()
-        thread.join(60)
-
-
-def call(namespace: str, address: str, port: int) -> str:
-    """What the server there says to a caller from a namespace."""
-
-    def connect() -> str:
-        with socket.create_connection((address, port), timeout=10) as connection:
-            return connection.recv(100).decode()
-
-    return inside(namespace, connect)
 
 
 def test_pods_on_two_nodes_reach_each_other(nodes: Nodes, pods: tuple[Sandbox, Sandbox]) -> None:
@@ -80,16 +46,16 @@ def test_pods_on_two_nodes_reach_each_other(nodes: Nodes, pods: tuple[Sandbox, S
     one.run("ping", "-c", "20", "-i", "0.05", "-W", "3", two.address)
     assert (nodes.carried(2) - before >= 10) == (nodes.path == "fastdp")
     with serving(one):
-        assert call(two.namespace, one.address, _PORT) == two.address
+        assert call(two.namespace, one.address, PORT) == two.address
 
 
 def test_a_pod_reaches_itself_by_its_own_address(pods: tuple[Sandbox, Sandbox]) -> None:
     one, _ = pods
     with serving(one):
-        assert call(one.namespace, one.address, _PORT) == one.address
+        assert call(one.namespace, one.address, PORT) == one.address
 
 
-def test_host_ports(nodes: Nodes, pods: tuple[Sandbox, Sandbox]) -> None:
+def test_host_port_is_reachable_from_nodes_and_pods(nodes: Nodes, pods: tuple[Sandbox, Sandbox]) -> None:
     """From another node, from a pod there, and from the pod itself, whose frames turn back at its port."""
     one, two = pods
     address = nodes.cluster.address(1)
@@ -99,12 +65,12 @@ def test_host_ports(nodes: Nodes, pods: tuple[Sandbox, Sandbox]) -> None:
         assert call(one.namespace, address, 18080)
 
 
-def test_a_new_router_in_the_middle_of_traffic(nodes: Nodes, pods: tuple[Sandbox, Sandbox]) -> None:
+def test_pod_connection_survives_a_router_restart(nodes: Nodes, pods: tuple[Sandbox, Sandbox]) -> None:
     """A connection between pods outlives a restart of the router, and the next pod comes as before."""
     one, two = pods
     made = nodes.cluster
-    with inside(one.namespace, lambda: socket.create_server(("", _PORT))) as listener:
-        caller = inside(two.namespace, lambda: socket.create_connection((one.address, _PORT), timeout=30))
+    with inside(one.namespace, lambda: socket.create_server(("", PORT))) as listener:
+        caller = inside(two.namespace, lambda: socket.create_connection((one.address, PORT), timeout=30))
         with caller, listener.accept()[0] as called:
             made.routers[1].stop()
             caller.sendall(b"sent while there was no router")
@@ -121,7 +87,7 @@ def test_a_new_router_in_the_middle_of_traffic(nodes: Nodes, pods: tuple[Sandbox
 
 
 @once
-def test_pods_end_without_a_router(nodes: Nodes) -> None:
+def test_pods_removed_without_a_router_are_released_later(nodes: Nodes) -> None:
     made = nodes.cluster
     pod = nodes.runtimes[1].run_sandbox("late")
     wait_until("the pod holds an address", lambda: pod.ident in nodes.held(1), 10)
@@ -132,7 +98,7 @@ def test_pods_end_without_a_router(nodes: Nodes) -> None:
     finally:
         made.start(1, [2], *flags(made, 1), "--ipalloc-init", "consensus=2")
     wait_until("the address is free", lambda: not nodes.held(1), 20)
-    # A release is struck out after the address is free.
+    # The spool file is removed after the address is free.
     wait_until("no release waits", lambda: not os.listdir(made.directory / "h1/cni"), 20)
 
 
@@ -153,7 +119,7 @@ def test_a_pod_does_not_start_without_a_router(nodes: Nodes) -> None:
 @once
 @pytest.mark.long
 @pytest.mark.timeout(1800)
-def test_pods_come_and_go_and_nothing_is_left(nodes: Nodes) -> None:
+def test_pod_churn_leaks_nothing(nodes: Nodes) -> None:
     """Fifty pods at a time on two nodes, 500 in all."""
     alive: list[tuple[Runtime, Sandbox]] = []
     count, total = 0, 500

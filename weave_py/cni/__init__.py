@@ -1,1 +1,1 @@
-"""The CNI plugin: a small program in C that runtimes call, and the router's side, which does the work."""
+"""The CNI plugin: a small shim in C that container runtimes execute, and the router's side, which does the work."""

@@ -1,6 +1,6 @@
-"""Compiles the shims: the CNI plugin and Swarm's managed plugin, each one C file that is linked statically.
+"""Compiles the CNI shim and the Swarm shim. Each is one C file that is linked statically.
 
-    python weave_py/cni/build_shim.py DIRECTORY      writes them below DIRECTORY, which stands for the package weave_py
+    python weave_py/cni/build_shim.py DIRECTORY      DIRECTORY is the package weave_py, in a checkout or in a build
 
 Without a compiler nothing is built, since the router works without the shims. A compiler that fails is an error.
 """

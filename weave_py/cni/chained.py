@@ -1,29 +1,27 @@
-"""Finds out which CNI versions the node's other plugins support that are called after ours.
+"""Queries the CNI versions that the plugins chained after ours support.
 
-A runtime takes the highest version that a configuration offers and uses it for every plugin of the chain without asking
-them. If one does not know that version, no pod starts. Source: CNI specification 1.1, "VERSION"; libcni 1.2
-(`cniVersions`).
+A runtime picks the highest version that a configuration offers and uses it for the whole chain, without querying the
+plugins. If one of them lacks that version, no pod starts. Source: CNI specification 1.1, "VERSION"; libcni 1.2.
 """
 
 import json
 import subprocess
 from pathlib import Path
 
-_ANSWER_LIMIT_S = 5.0
+from weave_py.cni.timing import TIMING
 
 
-def versions(directory: Path, kind: str) -> tuple[str, ...]:
-    """The versions that a plugin supports; none if it cannot be run here."""
+def query_versions(plugin: Path) -> tuple[str, ...]:
+    """Run a plugin's VERSION command. Returns no versions if the plugin cannot run here."""
     try:
-        done = subprocess.run(
-            [directory / kind],
+        process = subprocess.run(
+            [plugin],
             input=b'{"cniVersion":"0.4.0"}',
             env={"CNI_COMMAND": "VERSION"},
             capture_output=True,
-            timeout=_ANSWER_LIMIT_S,
+            timeout=TIMING.version_timeout,
             check=False,
         )
-        supported = json.loads(done.stdout)["supportedVersions"]
-        return tuple(str(each) for each in supported)
+        return tuple(map(str, json.loads(process.stdout)["supportedVersions"]))
     except (OSError, subprocess.SubprocessError, ValueError, KeyError, TypeError):
         return ()

@@ -1,57 +1,59 @@
-"""Answers CHECK: whether the pod's network is as ADD left it. Source: CNI specification 1.1, "CHECK"."""
+"""CNI CHECK: verifies that a pod's network is still as ADD left it. Source: CNI specification 1.1, "CHECK"."""
 
 from collections.abc import Callable, Mapping
 from ipaddress import ip_network
 from typing import Any
 
-from weave_py.cni.config import Network
+from weave_py.cni.config import NetworkConfig
 from weave_py.cni.errors import CniError
-from weave_py.cni.pod import Found
-from weave_py.cni.result import addresses_of, list_objects, select_ips
+from weave_py.cni.pod import InterfaceState
+from weave_py.cni.result import list_addresses, list_objects, select_ips
 from weave_py.host.containers.pod_port import FIRST_INTERFACE
 
-_ALL = tuple(map(ip_network, ("0.0.0.0/0", "::/0")))
+_DEFAULT_ROUTES = tuple(map(ip_network, ("0.0.0.0/0", "::/0")))
 
 
-def check_addresses(container: str, interface: str, held: set[str], previous: Mapping[str, Any] | None) -> None:
-    """Check that the container still holds the addresses of its interface in the previous result. Raises CniError."""
-    if not held:
+def check_addresses(container: str, interface: str, leased: set[str], prev_result: Mapping[str, Any] | None) -> None:
+    """Check that the container still has the leases of its interface's addresses in `prev_result`. Raises CniError."""
+    if not leased:
         raise CniError(f"{container} holds no address")
-    for text in addresses_of(previous or {}, _is_named(interface)):
-        if text.partition("/")[0] not in held:
-            raise CniError(f"address {text} is not held by {container}")
+    for cidr in list_addresses(prev_result or {}, _match_interface(interface)):
+        if cidr.partition("/")[0] not in leased:
+            raise CniError(f"address {cidr} is not held by {container}")
 
 
-def check_interface(interface: str, network: Network, held: set[str], found: Found | None) -> None:
-    """Check that the interface exists, leads to the bridge, and has its address and routes. Raises CniError."""
-    if found is None:
+def check_interface(interface: str, network: NetworkConfig, leased: set[str], state: InterfaceState | None) -> None:
+    """Check that the interface exists, is attached to the bridge, and has its addresses and routes. Raises CniError."""
+    if state is None:
         raise CniError(f'interface "{interface}" is missing in the container')
-    if not found.on_bridge:
+    if not state.on_bridge:
         raise CniError(f'interface "{interface}" is not connected to bridge "{network.bridge}"')
-    if not found.up:
+    if not state.up:
         raise CniError(f'interface "{interface}" is down')
-    there = {text.partition("/")[0] for text in found.addresses}
-    wanted = {text.partition("/")[0] for text in addresses_of(network.previous or {}, _is_named(interface))}
-    lost = wanted - there if wanted else set() if held & there else held
-    if lost:
-        raise CniError(f'address {min(lost)} is missing on interface "{interface}"')
-    here = {route.destination for route in found.routes}
-    for wish in network.routes:
-        if wish.destination not in here:
-            raise CniError(f'route to {wish.destination} is missing on interface "{interface}"')
-    gave = [] if network.routes or interface != FIRST_INTERFACE else _destinations(network.previous or {}, interface)
-    if any(str(everything) in gave and everything not in here for everything in _ALL):
+    prev_result = network.previous or {}
+    present = {cidr.partition("/")[0] for cidr in state.addresses}
+    expected = {cidr.partition("/")[0] for cidr in list_addresses(prev_result, _match_interface(interface))}
+    # Without a previous result, any one of the container's leases is enough.
+    missing = expected - present if expected else set() if leased & present else leased
+    if missing:
+        raise CniError(f'address {min(missing)} is missing on interface "{interface}"')
+    routed = {route.destination for route in state.routes}
+    for route in network.routes:
+        if route.destination not in routed:
+            raise CniError(f'route to {route.destination} is missing on interface "{interface}"')
+    added = [] if network.routes or interface != FIRST_INTERFACE else _list_own_destinations(prev_result, interface)
+    if any(str(default) in added and default not in routed for default in _DEFAULT_ROUTES):
         raise CniError(f'the default route is missing on interface "{interface}"')
 
 
-def _is_named(interface: str) -> Callable[[Mapping[str, Any]], bool]:
-    """Selects the pod's interface in a result, which may also have those of other plugins."""
-    return lambda each: each.get("name") == interface and bool(each.get("sandbox"))
+def _match_interface(interface: str) -> Callable[[Mapping[str, Any]], bool]:
+    """A predicate for the pod's interface in a result, which may also list the interfaces of other plugins."""
+    return lambda entry: entry.get("name") == interface and bool(entry.get("sandbox"))
 
 
-def _destinations(previous: Mapping[str, Any], interface: str) -> list[Any]:
-    """Where the routes of a previous result lead, except those that another plugin has set as well."""
-    gateways = {str(each.get("gateway")) for each in select_ips(previous, _is_named(interface))}
-    routes = list_objects(previous, "routes")
-    foreign = {str(each.get("dst")) for each in routes if str(each.get("gw")) not in gateways}
-    return [each.get("dst") for each in routes if str(each.get("dst")) not in foreign]
+def _list_own_destinations(prev_result: Mapping[str, Any], interface: str) -> list[Any]:
+    """The destinations of the routes in a previous result, except those for which another plugin has a route too."""
+    gateways = {str(ip.get("gateway")) for ip in select_ips(prev_result, _match_interface(interface))}
+    routes = list_objects(prev_result, "routes")
+    foreign = {str(route.get("dst")) for route in routes if str(route.get("gw")) not in gateways}
+    return [route.get("dst") for route in routes if str(route.get("dst")) not in foreign]

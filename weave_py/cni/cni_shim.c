@@ -1,11 +1,10 @@
-/* The CNI plugin as container runtimes call it: it passes each call to the router and prints the router's answer.
+/* The CNI shim, which container runtimes execute: it forwards each call to the router and prints the response.
  *
- * The request holds the variables CNI_*, standard input, and the pod's network namespace as an open descriptor. Without a
- * router VERSION is answered here, ADD waits as long as a restart takes, DEL is stored in a directory from which the next
- * router carries it out, STATUS succeeds if a router ran here before, and other calls fail with "try again later".
- *
- * Linked statically, as a node may have neither Python nor a C library. Sizes and total time are limited. The message
- * format is that of wire.py. Source: CNI specification 1.1.
+ * A request has the CNI_* variables, standard input, and the pod's network namespace as an open descriptor. VERSION is
+ * handled here. While no router responds, ADD waits as long as a restart takes, DEL is spooled for the next router,
+ * STATUS succeeds if a router has run on this node, and other commands fail with "try again later".
+ * The shim is linked statically, because a node may have neither Python nor a C library. Sizes and total time are
+ * limited. wire.py describes the messages. Source: CNI specification 1.1.
  */
 #define _GNU_SOURCE
 #include <dirent.h>
@@ -23,28 +22,28 @@
 #include <time.h>
 #include <unistd.h>
 
-#define NO_ANSWER "the weave router does not answer on %s: %s; "
-enum { ENVIRONMENT_LIMIT = 64 << 10, INPUT_LIMIT = 1 << 20, ANSWER_LIMIT = 1 << 20, SPOOL_LIMIT = 4096 };
+#define NO_RESPONSE "the weave router does not answer on %s: %s; "
+enum { ENVIRONMENT_LIMIT = 64 << 10, INPUT_LIMIT = 1 << 20, RESPONSE_LIMIT = 1 << 20, SPOOL_LIMIT = 4096 };
 enum { INVALID_ENVIRONMENT = 4, IO_FAILURE = 5, TRY_AGAIN_LATER = 11, NOT_AVAILABLE = 50 };
-enum { NO_NAMESPACE = -1, RETRY_MS = 20, ADD_MS = 100000, OTHER_MS = 15000, SECOND_MS = 1000 };
+enum { NO_NAMESPACE = -1, RETRY_MS = 20, ADD_TIMEOUT_MS = 100000, OTHER_TIMEOUT_MS = 15000, SECOND_MS = 1000 };
 
-struct request {
+struct request_header {
     char magic[4];
     uint16_t version, role;
-    int32_t namespace_error; /* 0: the descriptor is attached; NO_NAMESPACE: none was named; else the errno of open */
+    int32_t namespace_error; /* 0: the descriptor is attached; NO_NAMESPACE: no CNI_NETNS; else the errno of open */
     uint32_t environment_size, input_size;
 };
-struct answer {
-    uint32_t status, output_size, note_size;
+struct response_header {
+    uint32_t status, stdout_size, stderr_size;
 };
 
 static struct {
-    struct request head;
+    struct request_header head;
     char body[ENVIRONMENT_LIMIT + INPUT_LIMIT];
 } request;
-static char received[2 * ANSWER_LIMIT];
-/* in now_ms: time limits for an answer, and for a router that is starting to listen */
-static int64_t deadline, restarted;
+static char response_body[2 * RESPONSE_LIMIT];
+/* The deadlines, in now_ms, for the response and for a restarting router to listen. */
+static int64_t deadline, connect_deadline;
 extern char **environ;
 
 static int64_t now_ms(void)
@@ -66,7 +65,7 @@ static int write_all(int descriptor, const char *bytes, size_t size)
     return 0;
 }
 
-/* Print an error in the format of the specification and exit. */
+/* Print an error in the format of the CNI specification, and exit. */
 __attribute__((format(printf, 2, 3), noreturn)) static void fail(int code, const char *format, ...)
 {
     char text[512];
@@ -81,15 +80,15 @@ __attribute__((format(printf, 2, 3), noreturn)) static void fail(int code, const
     exit(1);
 }
 
-static const char *variable(const char *name, const char *otherwise)
+static const char *getenv_or(const char *name, const char *fallback)
 {
     const char *value = getenv(name);
-    return value && *value ? value : otherwise;
+    return value && *value ? value : fallback;
 }
 
 /* --- request --- */
 
-static void gather_environment(void)
+static void copy_environment(void)
 {
     size_t size = 0, length;
     for (char **entry = environ; *entry; entry++) {
@@ -103,48 +102,48 @@ static void gather_environment(void)
     request.head.environment_size = (uint32_t)size;
 }
 
-static void gather_input(void)
+static void read_input(void)
 {
-    char *start = request.body + request.head.environment_size, beyond;
+    char *start = request.body + request.head.environment_size, excess;
     size_t size = 0;
     for (;;) {
-        ssize_t got = size < INPUT_LIMIT ? read(0, start + size, INPUT_LIMIT - size) : read(0, &beyond, 1);
-        if (got < 0 && errno != EINTR)
+        ssize_t count = size < INPUT_LIMIT ? read(0, start + size, INPUT_LIMIT - size) : read(0, &excess, 1);
+        if (count < 0 && errno != EINTR)
             fail(IO_FAILURE, "unable to read the network configuration: %s", strerror(errno));
-        if (got == 0)
+        if (count == 0)
             break;
         if (size == INPUT_LIMIT)
             fail(IO_FAILURE, "the network configuration is longer than %d bytes", INPUT_LIMIT);
-        size += got > 0 ? (size_t)got : 0;
+        size += count > 0 ? (size_t)count : 0;
     }
     request.head.input_size = (uint32_t)size;
 }
 
 static size_t request_size(void) { return sizeof request.head + request.head.environment_size + request.head.input_size; }
 
-/* Open the namespace here: the router may run where this path leads elsewhere. */
+/* Open the namespace here, because the router may run in a mount namespace in which the path means something else. */
 static int open_namespace(void)
 {
-    const char *path = variable("CNI_NETNS", NULL);
+    const char *path = getenv_or("CNI_NETNS", NULL);
     int descriptor = path ? open(path, O_RDONLY | O_CLOEXEC) : -1;
     request.head.namespace_error = descriptor >= 0 ? 0 : path ? errno : NO_NAMESPACE;
     return descriptor;
 }
 
-/* --- the router --- */
+/* --- communication with the router --- */
 
-static int wait_for(int connection, short events)
+static int wait_ready(int connection, short events)
 {
-    int64_t left = deadline - now_ms();
-    struct pollfd one = {.fd = connection, .events = events};
-    int ready = left > 0 ? poll(&one, 1, (int)left) : 0;
+    int64_t remaining = deadline - now_ms();
+    struct pollfd polled = {.fd = connection, .events = events};
+    int ready = remaining > 0 ? poll(&polled, 1, (int)remaining) : 0;
     if (ready > 0 || (ready < 0 && errno == EINTR))
         return 0;
     errno = ETIMEDOUT;
     return -1;
 }
 
-static int reach(const char *path)
+static int connect_router(const char *path)
 {
     struct sockaddr_un address = {.sun_family = AF_UNIX};
     if (strlen(path) >= sizeof address.sun_path) {
@@ -154,8 +153,8 @@ static int reach(const char *path)
     strcpy(address.sun_path, path);
     int connection = socket(AF_UNIX, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0);
     while (connection >= 0 && connect(connection, (struct sockaddr *)&address, sizeof address) < 0) {
-        /* The router's queue of connections is full for a moment, or no router listens. */
-        if (now_ms() >= (errno == EAGAIN ? deadline : restarted))
+        /* EAGAIN means that the router's listen backlog is full; other errors mean that no router listens. */
+        if (now_ms() >= (errno == EAGAIN ? deadline : connect_deadline))
             return -1;
         poll(NULL, 0, RETRY_MS);
     }
@@ -179,55 +178,55 @@ static int send_request(int connection, int namespace)
             message.msg_control = control.bytes;
             message.msg_controllen = sizeof control.bytes;
         }
-        ssize_t done = sendmsg(connection, &message, MSG_NOSIGNAL);
-        if (done < 0 && ((errno != EAGAIN && errno != EINTR) || wait_for(connection, POLLOUT) < 0))
+        ssize_t count = sendmsg(connection, &message, MSG_NOSIGNAL);
+        if (count < 0 && ((errno != EAGAIN && errno != EINTR) || wait_ready(connection, POLLOUT) < 0))
             return -1;
-        sent += done > 0 ? (size_t)done : 0;
+        sent += count > 0 ? (size_t)count : 0;
     }
     return 0;
 }
 
-static int receive(int connection, char *into, size_t size)
+static int receive_all(int connection, char *buffer, size_t size)
 {
     while (size > 0) {
-        ssize_t got = recv(connection, into, size, 0);
-        if (got == 0)
+        ssize_t count = recv(connection, buffer, size, 0);
+        if (count == 0)
             errno = ECONNRESET;
-        if (got == 0 || (got < 0 && errno != EAGAIN && errno != EINTR))
+        if (count == 0 || (count < 0 && errno != EAGAIN && errno != EINTR))
             return -1;
-        if (got < 0 && wait_for(connection, POLLIN) < 0)
+        if (count < 0 && wait_ready(connection, POLLIN) < 0)
             return -1;
-        into += got > 0 ? got : 0;
-        size -= got > 0 ? (size_t)got : 0;
+        buffer += count > 0 ? count : 0;
+        size -= count > 0 ? (size_t)count : 0;
     }
     return 0;
 }
 
-/* Send the request to the router and print its answer. Returns only if there is none, with errno. */
-static void ask_router(const char *path, int namespace)
+/* Send the request to the router, print its response, and exit. Returns, with errno set, only if there is none. */
+static void call_router(const char *path, int namespace)
 {
-    struct answer answer;
-    int connection = reach(path);
+    struct response_header response;
+    int connection = connect_router(path);
     if (connection < 0)
         return;
-    if (send_request(connection, namespace) == 0 && receive(connection, (char *)&answer, sizeof answer) == 0) {
-        if (answer.output_size > ANSWER_LIMIT || answer.note_size > ANSWER_LIMIT || answer.status > 255)
+    if (send_request(connection, namespace) == 0 && receive_all(connection, (char *)&response, sizeof response) == 0) {
+        if (response.stdout_size > RESPONSE_LIMIT || response.stderr_size > RESPONSE_LIMIT || response.status > 255)
             errno = EPROTO;
-        else if (receive(connection, received, answer.output_size + answer.note_size) == 0) {
-            int printed = write_all(1, received, answer.output_size);
-            write_all(2, received + answer.output_size, answer.note_size);
-            exit(printed < 0 && answer.status == 0 ? 1 : (int)answer.status);
+        else if (receive_all(connection, response_body, response.stdout_size + response.stderr_size) == 0) {
+            int printed = write_all(1, response_body, response.stdout_size);
+            write_all(2, response_body + response.stdout_size, response.stderr_size);
+            exit(printed < 0 && response.status == 0 ? 1 : (int)response.status);
         }
     }
 }
 
 /* --- without a router --- */
 
-/* The file name of a release, one for each interface: FNV-1a of role, container and interface, as in wire.py. */
-static uint64_t spool_key(void)
+/* The name of an interface's spool file: FNV-1a of role, container and interface, as in wire.py. */
+static uint64_t hash_spool_name(void)
 {
-    const char *parts[] = {request.head.role ? "weave-ipam" : "weave-net", variable("CNI_CONTAINERID", ""),
-                           variable("CNI_IFNAME", "")};
+    const char *parts[] = {request.head.role ? "weave-ipam" : "weave-net", getenv_or("CNI_CONTAINERID", ""),
+                           getenv_or("CNI_IFNAME", "")};
     uint64_t hash = 0xcbf29ce484222325;
     for (size_t index = 0; index < sizeof parts / sizeof *parts; index++)
         for (size_t at = 0; at <= strlen(parts[index]); at++)
@@ -235,12 +234,12 @@ static uint64_t spool_key(void)
     return hash;
 }
 
-static int spool(const char *directory)
+static int spool_release(const char *directory)
 {
     char temporary[32], final[32];
     int count = 0;
     snprintf(temporary, sizeof temporary, ".%d", (int)getpid());
-    snprintf(final, sizeof final, "%016llx", (unsigned long long)spool_key());
+    snprintf(final, sizeof final, "%016llx", (unsigned long long)hash_spool_name());
     mkdir(directory, 0700);
     DIR *listing = opendir(directory);
     if (!listing || fchdir(dirfd(listing)) < 0)
@@ -268,31 +267,32 @@ int main(void)
         fputs("weave-cni: this is a CNI plugin; its name has to be weave-net or weave-ipam\n", stderr);
         return 1;
     }
-    request.head = (struct request){.magic = "\0CNI", .version = 1, .role = (uint16_t)is_ipam};
-    const char *command = variable("CNI_COMMAND", "");
+    request.head = (struct request_header){.magic = "\0CNI", .version = 1, .role = (uint16_t)is_ipam};
+    const char *command = getenv_or("CNI_COMMAND", "");
     if (strcmp(command, "VERSION") == 0) {
         puts("{\"cniVersion\":\"1.1.0\",\"supportedVersions\":"
              "[\"0.1.0\",\"0.2.0\",\"0.3.0\",\"0.3.1\",\"0.4.0\",\"1.0.0\",\"1.1.0\"]}");
         return fflush(stdout) != 0;
     }
-    int adds = strcmp(command, "ADD") == 0, asks = strcmp(command, "STATUS") == 0;
-    deadline = now_ms() + (adds ? ADD_MS : OTHER_MS);
-    restarted = now_ms() + (adds ? atoi(variable("WEAVE_CNI_PATIENCE", "30")) * SECOND_MS : 0);
-    gather_environment();
-    gather_input();
-    const char *path = variable("WEAVE_CNI_SOCKET", "/run/weave/weaver.sock");
+    int is_add = strcmp(command, "ADD") == 0, is_status = strcmp(command, "STATUS") == 0;
+    deadline = now_ms() + (is_add ? ADD_TIMEOUT_MS : OTHER_TIMEOUT_MS);
+    connect_deadline = now_ms() + (is_add ? atoi(getenv_or("WEAVE_CNI_PATIENCE", "30")) * SECOND_MS : 0);
+    copy_environment();
+    read_input();
+    const char *path = getenv_or("WEAVE_CNI_SOCKET", "/run/weave/weaver.sock");
     int namespace = open_namespace();
-    ask_router(path, namespace);
-    if (adds) /* A router that ended during the call will have a successor. */
-        ask_router(path, namespace);
+    call_router(path, namespace);
+    if (is_add) /* A router that exited during the call is probably restarting. */
+        call_router(path, namespace);
     const char *reason = strerror(errno);
-    if (asks && errno != ENOENT && errno != ETIMEDOUT)
+    /* A socket file without a listener means a restart, which must not make the node unready. */
+    if (is_status && errno != ENOENT && errno != ETIMEDOUT)
         return 0;
     if (strcmp(command, "DEL") != 0)
-        fail(asks ? NOT_AVAILABLE : TRY_AGAIN_LATER, NO_ANSWER "is it running on this node?", path, reason);
-    const char *directory = variable("WEAVE_CNI_SPOOL", "/var/lib/weave/cni");
-    if (spool(directory) < 0)
-        fail(TRY_AGAIN_LATER, NO_ANSWER "unable to leave the release in %s: %s", path, reason, directory, strerror(errno));
-    fprintf(stderr, "weave-cni: " NO_ANSWER "the release waits for it in %s\n", path, reason, directory);
+        fail(is_status ? NOT_AVAILABLE : TRY_AGAIN_LATER, NO_RESPONSE "is it running on this node?", path, reason);
+    const char *directory = getenv_or("WEAVE_CNI_SPOOL", "/var/lib/weave/cni");
+    if (spool_release(directory) < 0)
+        fail(TRY_AGAIN_LATER, NO_RESPONSE "unable to leave the release in %s: %s", path, reason, directory, strerror(errno));
+    fprintf(stderr, "weave-cni: " NO_RESPONSE "the release waits for it in %s\n", path, reason, directory);
     return 0;
 }

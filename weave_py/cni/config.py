@@ -1,7 +1,7 @@
-"""Reads the network configuration that the runtime passes on standard input.
+"""Parses the network configuration that the runtime passes on standard input.
 
-It accepts all that Weave Net 2.8 accepts. What 2.8 refuses is refused with a text that begins like 2.8's, since
-runtimes show it. Source: CNI specification 1.1, "Network configuration format".
+Everything that Weave Net 2.8 accepts is accepted. Where 2.8 refuses a configuration, our message begins like its
+message, because runtimes show it to users. Source: CNI specification 1.1, "Network configuration format".
 """
 
 import json
@@ -11,17 +11,17 @@ from typing import Any, NamedTuple, NoReturn
 
 from linux.netlink.rtnetlink import Route
 from weave_py.cni.errors import (
-    INCOMPATIBLE,
+    DECODING_FAILURE,
+    INCOMPATIBLE_VERSION,
     INVALID_CONFIGURATION,
     INVALID_VARIABLE,
-    UNDECODABLE,
     UNSUPPORTED_FIELD,
     CniError,
 )
 from weave_py.cni.fields import (
     VALID_ATTACHMENTS,
-    fields,
-    invalid,
+    invalid_field,
+    normalize_keys,
     quote_value,
     read_flag,
     read_list,
@@ -31,8 +31,8 @@ from weave_py.cni.fields import (
 )
 
 VERSIONS = ("0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0")
-_OLDEST = VERSIONS[0]
-_BUILT_IN = ("", "weave-ipam")
+_DEFAULT_VERSION = VERSIONS[0]
+_OWN_IPAM_TYPES = ("", "weave-ipam")
 _LITERALS = ("null", "true", "false")
 _REFUSED_FLAGS = {
     "isGateway": "Gateway functionality not supported: isGateway is true; remove it, the host is the gateway anyway",
@@ -42,8 +42,8 @@ _MAX_U8, _MAX_U16, _MAX_U32 = 0xFF, 0xFFFF, 0xFFFFFFFF
 _MAX_DEPTH = 64
 
 
-class Network(NamedTuple):
-    """A validated configuration. `mtu` in octets, None for the bridge's; `static`, `static6`: requested addresses."""
+class NetworkConfig(NamedTuple):
+    """A validated network configuration. `mtu` is in bytes, or None for the bridge's MTU."""
 
     version: str
     name: str
@@ -53,92 +53,89 @@ class Network(NamedTuple):
     subnet: str
     gateway: IPv4Address | None
     routes: tuple[Route, ...]
-    static: str
-    static6: str
+    requested_ipv4: str
+    requested_ipv6: str
     dns: Mapping[str, Any]
-    delegate: str
+    delegate: str  # the type of another IPAM plugin; empty for the router's own IPAM
     previous: Mapping[str, Any] | None
-    valid: frozenset[tuple[str, str]] | None = None
+    valid_attachments: frozenset[tuple[str, str]] | None = None
 
 
 def version_of(configuration: bytes) -> tuple[str, dict[str, Any]]:
-    """The version to answer in, and the whole document. Raises CniError."""
+    """Decode the JSON. Returns its CNI version, which the result must have too, and the document. Raises CniError."""
     try:
-        document = json.loads(configuration, object_pairs_hook=fields, parse_constant=_refuse_constant)
+        document = json.loads(configuration, object_pairs_hook=normalize_keys, parse_constant=_refuse_constant)
         _check_depth(document)
     except (ValueError, RecursionError) as error:
-        text = f"decoding version from network config: {_complaint(configuration, error)}"
-        raise CniError(text, UNDECODABLE) from error
+        text = f"decoding version from network config: {_describe_json_error(configuration, error)}"
+        raise CniError(text, DECODING_FAILURE) from error
     if not isinstance(document, dict):
-        raise CniError("decoding version from network config: it is no JSON object", UNDECODABLE)
-    version = document.get("cniVersion") or _OLDEST
+        raise CniError("decoding version from network config: it is no JSON object", DECODING_FAILURE)
+    version = document.get("cniVersion") or _DEFAULT_VERSION
     if version not in VERSIONS:
-        supported = " ".join(f'"{each}"' for each in VERSIONS)
+        supported = " ".join(f'"{known}"' for known in VERSIONS)
         details = f"config is {quote_value(version)}, plugin supports [{supported}]"
-        raise CniError("incompatible CNI versions", INCOMPATIBLE, details)
+        raise CniError("incompatible CNI versions", INCOMPATIBLE_VERSION, details)
     return version, document
 
 
-def parse(version: str, document: Mapping[str, Any], arguments: str, bridge: str) -> Network:
-    """Validate the document. `arguments`: the values of CNI_ARGS; `bridge`: the default bridge. Raises CniError."""
+def parse(version: str, document: Mapping[str, Any], arguments: str, bridge: str) -> NetworkConfig:
+    """Validate the document. `arguments` is CNI_ARGS, and `bridge` the default bridge. Raises CniError."""
     for name, refusal in _REFUSED_FLAGS.items():
         if read_flag(document, name, False):
             raise CniError(refusal, UNSUPPORTED_FIELD)
     ipam = read_object(document, "ipam")
     mtu = document.get("mtu") or 0
     if type(mtu) is not int or mtu < 0:
-        raise invalid("mtu", mtu, "a number of octets")
-    kind = read_text(ipam, "type")
-    static, static6 = _read_static(document, arguments)
-    return Network(
+        raise invalid_field("mtu", mtu, "a number of bytes")
+    ipam_type = read_text(ipam, "type")
+    requested_ipv4, requested_ipv6 = _read_requested_addresses(document, arguments)
+    return NetworkConfig(
         version=version,
         name=read_text(document, "name"),
         bridge=read_text(document, "bridge") or bridge,
         mtu=mtu or None,
         hairpin=read_flag(document, "hairpinMode", True),
         subnet=_read_subnet(ipam),
-        gateway=_address(ipam, "gateway"),
-        routes=tuple(_route(each) for each in read_list(ipam, "routes", dict)),
-        static=static,
-        static6=static6,
+        gateway=_read_address(ipam, "gateway"),
+        routes=tuple(_parse_route(route) for route in read_list(ipam, "routes", dict)),
+        requested_ipv4=requested_ipv4,
+        requested_ipv6=requested_ipv6,
         dns=_read_dns(document),
-        delegate="" if kind in _BUILT_IN else kind,
+        delegate="" if ipam_type in _OWN_IPAM_TYPES else ipam_type,
         previous=read_object(document, "prevResult") or None,
-        valid=_attachments(document),
+        valid_attachments=_read_valid_attachments(document),
     )
 
 
 def select_ipam_fields(document: Mapping[str, Any]) -> dict[str, Any]:
-    """The fields for `weave-ipam`, which gets its caller's whole configuration, with that plugin's `ipMasq`."""
-    own = ("name", "ipam", "runtimeConfig", "args", "prevResult", VALID_ATTACHMENTS)
-    return {name: document[name] for name in own if name in document}
+    """Select the fields for `weave-ipam`, which gets the whole configuration of its caller, including `ipMasq`."""
+    names = ("name", "ipam", "runtimeConfig", "args", "prevResult", VALID_ATTACHMENTS)
+    return {name: document[name] for name in names if name in document}
 
 
-def cni_arguments(text: str) -> dict[str, str]:
-    """The values of CNI_ARGS by name: KEY=VALUE;KEY=VALUE, in any order."""
-    return {name: value for name, equals, value in (each.partition("=") for each in text.split(";")) if equals}
-
-
-# --- parts ---
+def parse_cni_args(text: str) -> dict[str, str]:
+    """Parse CNI_ARGS, which has the form KEY=VALUE;KEY=VALUE."""
+    return {name: value for name, equals, value in (pair.partition("=") for pair in text.split(";")) if equals}
 
 
 def _refuse_constant(name: str) -> NoReturn:
-    raise ValueError(f"{name} is no JSON value")
+    raise ValueError(f"{name} is not a JSON value")
 
 
 def _check_depth(document: object) -> None:
-    """Refuse what could be decoded, but would be too deep to quote in an error or to pass on. Raises ValueError."""
+    """Refuse a document that is nested too deeply to be encoded again, for an error or a result. Raises ValueError."""
     level = [document]
     for _ in range(_MAX_DEPTH):
         level = [
             value
-            for each in level
-            if isinstance(each, dict | list)
-            for value in (each.values() if isinstance(each, dict) else each)
+            for node in level
+            if isinstance(node, dict | list)
+            for value in (node.values() if isinstance(node, dict) else node)
         ]
         if not level:
             return
-    raise ValueError(f"it is nested more than {_MAX_DEPTH} deep")
+    raise ValueError(f"it is nested more than {_MAX_DEPTH} levels deep")
 
 
 def _read_subnet(ipam: Mapping[str, Any]) -> str:
@@ -147,34 +144,34 @@ def _read_subnet(ipam: Mapping[str, Any]) -> str:
         if text:
             ip_network(text, strict=False)
     except ValueError:
-        raise invalid("subnet", text, "a network") from None
+        raise invalid_field("subnet", text, "a network") from None
     return text
 
 
-def _address(document: Mapping[str, Any], name: str) -> IPv4Address | None:
+def _read_address(document: Mapping[str, Any], name: str) -> IPv4Address | None:
     text = read_text(document, name)
     try:
         return IPv4Address(text) if text else None
     except AddressValueError:
-        raise invalid(name, text, "an IPv4 address") from None
+        raise invalid_field(name, text, "an IPv4 address") from None
 
 
-def _route(value: Mapping[str, Any]) -> Route:
+def _parse_route(value: Mapping[str, Any]) -> Route:
     text = read_text(value, "dst")
     try:
         destination = ip_network(text, strict=False)
     except ValueError:
-        raise invalid("dst", text, "a network") from None
-    gateway = read_text(value, "gw")
+        raise invalid_field("dst", text, "a network") from None
+    gateway_text = read_text(value, "gw")
     try:
-        way = ip_address(gateway) if gateway else None
-        if way is not None and way.version != destination.version:
+        gateway = ip_address(gateway_text) if gateway_text else None
+        if gateway is not None and gateway.version != destination.version:
             raise ValueError
     except ValueError:
-        raise invalid("gw", gateway, f"an IPv{destination.version} address") from None
+        raise invalid_field("gw", gateway_text, f"an IPv{destination.version} address") from None
     return Route(
         destination,
-        way,
+        gateway,
         mtu=read_number(value, "mtu", _MAX_U16),
         advmss=read_number(value, "advmss", _MAX_U16),
         priority=read_number(value, "priority", _MAX_U32),
@@ -183,27 +180,27 @@ def _route(value: Mapping[str, Any]) -> Route:
     )
 
 
-def _read_static(document: Mapping[str, Any], arguments: str) -> tuple[str, str]:
+def _read_requested_addresses(document: Mapping[str, Any], arguments: str) -> tuple[str, str]:
     """The requested IPv4 and IPv6 address, if any: from the capability `ips`, from `args`, or from CNI_ARGS."""
     configured = read_list(read_object(document, "runtimeConfig"), "ips", str)
     configured = configured or read_list(read_object(read_object(document, "args"), "cni"), "ips", str)
-    found: dict[int, str] = {}
-    for text in configured or filter(None, cni_arguments(arguments).get("IP", "").split(",")):
+    by_family: dict[int, str] = {}
+    for text in configured or filter(None, parse_cni_args(arguments).get("IP", "").split(",")):
         try:
             version = ip_interface(text).version
         except ValueError:
             if configured:
-                raise invalid("ips", text, "an address") from None
+                raise invalid_field("ips", text, "an address") from None
             raise CniError(f"invalid CNI_ARGS: IP is {quote_value(text)}, not an address", INVALID_VARIABLE) from None
-        if version in found:
-            refusal = f"more than one IPv{version} address was asked for: an interface gets one"
+        if version in by_family:
+            refusal = f"more than one IPv{version} address was requested: an interface gets only one"
             raise CniError(refusal, INVALID_CONFIGURATION)
-        found[version] = text
-    return found.get(4, ""), found.get(6, "")
+        by_family[version] = text
+    return by_family.get(4, ""), by_family.get(6, "")
 
 
 def _read_dns(document: Mapping[str, Any]) -> dict[str, Any]:
-    """The field `dns`, with the values of the capability `dns` in place of its own."""
+    """Read the field `dns`. Values of the runtime's capability `dns` take precedence."""
     runtime = read_object(read_object(document, "runtimeConfig"), "dns")
     dns = dict(read_object(document, "dns"))
     read_text(dns, "domain")
@@ -213,23 +210,23 @@ def _read_dns(document: Mapping[str, Any]) -> dict[str, Any]:
     return dns
 
 
-def _attachments(document: Mapping[str, Any]) -> frozenset[tuple[str, str]] | None:
+def _read_valid_attachments(document: Mapping[str, Any]) -> frozenset[tuple[str, str]] | None:
     if VALID_ATTACHMENTS not in document:
         return None
-    listed = read_list(document, VALID_ATTACHMENTS, dict)
-    return frozenset((read_text(each, "containerID"), read_text(each, "ifname")) for each in listed)
+    entries = read_list(document, VALID_ATTACHMENTS, dict)
+    return frozenset((read_text(entry, "containerID"), read_text(entry, "ifname")) for entry in entries)
 
 
-def _complaint(configuration: bytes, error: Exception) -> str:
-    """The position of a JSON error; for an error at the beginning in the words of Go's decoder."""
+def _describe_json_error(configuration: bytes, error: Exception) -> str:
+    """Describe a JSON syntax error. An error at the start of the input is worded as by Go's decoder."""
     text = configuration.decode(errors="replace").lstrip()
     if not text:
         return "unexpected end of JSON input"
     for literal in _LITERALS:
         if text[0] == literal[0]:
-            for have, want in zip(text, literal, strict=False):
-                if have != want:
-                    return f"invalid character '{have}' in literal {literal} (expecting '{want}')"
+            for actual, expected in zip(text, literal, strict=False):
+                if actual != expected:
+                    return f"invalid character '{actual}' in literal {literal} (expecting '{expected}')"
     if text[0] not in '{["-0123456789':
         return f"invalid character '{text[0]}' looking for beginning of value"
     return str(error)

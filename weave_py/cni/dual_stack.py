@@ -1,82 +1,79 @@
-"""A pod's addresses in both families, derived from its address in the ring, with gateways and routes."""
+"""Dual stack: derives a pod's addresses, gateways and routes in both families from its IPv4 address in the ring."""
 
 from collections.abc import Mapping, Sequence
 from ipaddress import IPv4Address, IPv4Interface, IPv6Address, ip_interface, ip_network
 
 from linux.netlink.rtnetlink import Route
-from weave_py.cni.config import Network
+from weave_py.cni.config import NetworkConfig
 from weave_py.cni.errors import INVALID_CONFIGURATION, CniError
-from weave_py.cni.result import Assigned
+from weave_py.cni.result import IpConfig
 from weave_py.ipam.inet6 import Families
 
 Gateways = Mapping[int, IPv4Address | IPv6Address]
 EVERYWHERE = {4: ip_network("0.0.0.0/0"), 6: ip_network("::/0")}
 
 
-def requested(network: Network, families: Families, subnet_bits: int) -> str:
-    """The ring's address that the configuration requests in either family or both; empty if none. Raises CniError."""
-    if not network.static6:
-        return network.static
+def resolve_requested_address(network: NetworkConfig, families: Families, subnet_bits: int) -> str:
+    """Map the requested IPv4 or IPv6 address to an address of the ring; empty if there is none. Raises CniError."""
+    ipv4, ipv6 = network.requested_ipv4, network.requested_ipv6
+    if not ipv6:
+        return ipv4
     if families.prefix is None:
-        raise CniError(f"address {network.static6} was asked for: only IPv4 is supported", INVALID_CONFIGURATION)
-    # An address without prefix length belongs to the default subnet, as with IPv4.
-    text = network.static6 if "/" in network.static6 else f"{network.static6}/{families.prefix.prefixlen}"
-    ring = families.ring_interface(ip_interface(text), subnet_bits)
+        raise CniError(f"address {ipv6} was requested, but only IPv4 is supported", INVALID_CONFIGURATION)
+    # An address without a prefix length belongs to the default subnet, as with IPv4.
+    cidr = ipv6 if "/" in ipv6 else f"{ipv6}/{families.prefix.prefixlen}"
+    ring = families.ring_interface(ip_interface(cidr), subnet_bits)
     if not isinstance(ring, IPv4Interface):
-        text = f"address {network.static6} was asked for: it does not belong to an address of {families.prefix}"
+        text = f"address {ipv6} was requested, but it does not belong to an address of {families.prefix}"
         raise CniError(text, INVALID_CONFIGURATION)
-    if network.static and ip_interface(network.static).ip != ring.ip:
-        other = families.derived(IPv4Interface(network.static))
-        text = f"{network.static} and {network.static6} were asked for: {network.static} comes with {other}"
+    if ipv4 and ip_interface(ipv4).ip != ring.ip:
+        text = f"{ipv4} and {ipv6} were requested, but {ipv4} comes with {families.derived(IPv4Interface(ipv4))}"
         raise CniError(text, INVALID_CONFIGURATION)
-    return network.static or str(ring)
+    return ipv4 or str(ring)
 
 
-def gateways(families: Families, gateway: IPv4Address | None, own: IPv4Address | None) -> Gateways:
-    """The gateway of each family.
-
-    `own`: this host's IPv4 address on the bridge, which also has the derived IPv6 address.
-    """
-    derived = None if own is None else families.derived(IPv4Interface(own))
-    found: dict[int, IPv4Address | IPv6Address | None] = {4: gateway, 6: None if derived is None else derived.ip}
-    return {version: address for version, address in found.items() if address is not None}
+def choose_gateways(families: Families, gateway: IPv4Address | None, bridge_address: IPv4Address | None) -> Gateways:
+    """Choose the gateway of each family. That of IPv6 is derived from this host's IPv4 address on the bridge."""
+    derived = None if bridge_address is None else families.derived(IPv4Interface(bridge_address))
+    by_family: dict[int, IPv4Address | IPv6Address | None] = {4: gateway, 6: None if derived is None else derived.ip}
+    return {version: address for version, address in by_family.items() if address is not None}
 
 
-def assigned(families: Families, address: IPv4Interface, ways: Gateways) -> tuple[Assigned, ...]:
-    """An interface's addresses with their gateways."""
-    return tuple(Assigned(each, ways.get(each.version)) for each in families.interfaces(address))
+def pair_with_gateways(families: Families, address: IPv4Interface, gateway_by_family: Gateways) -> tuple[IpConfig, ...]:
+    """Pair each of an interface's addresses with the gateway of its family."""
+    return tuple(IpConfig(cidr, gateway_by_family.get(cidr.version)) for cidr in families.interfaces(address))
 
 
-def routes_for(wishes: Sequence[Route], addresses: Sequence[Assigned]) -> list[Route]:
-    """The configured routes, or else a default route for each gateway.
+def plan_routes(configured: Sequence[Route], addresses: Sequence[IpConfig]) -> list[Route]:
+    """Plan the routes to install: the configured ones, or else a default route through each gateway.
 
     A gateway outside the pod's subnet gets an on-link route before the routes that use it.
     """
-    found = given_routes(wishes, addresses)
-    for address, gateway in ((each.address, each.gateway) for each in addresses):
+    routes = select_routes(configured, addresses)
+    for address, gateway in addresses:
         if gateway is None:
             continue
-        if not wishes:
-            found.append(Route(EVERYWHERE[address.version], gateway))
-        on_link = (address.network, *(route.destination for route in found if route.gateway is None))
-        users = [at for at, route in enumerate(found) if route.gateway == gateway]
-        if users and not any(gateway in network for network in on_link):
-            found.insert(users[0], Route(ip_network(gateway)))
-    return found
+        if not configured:
+            routes.append(Route(EVERYWHERE[address.version], gateway))
+        on_link = (address.network, *(route.destination for route in routes if route.gateway is None))
+        dependents = [index for index, route in enumerate(routes) if route.gateway == gateway]
+        if dependents and not any(gateway in network for network in on_link):
+            routes.insert(dependents[0], Route(ip_network(gateway)))
+    return routes
 
 
-def given_routes(wishes: Sequence[Route], addresses: Sequence[Assigned] = ()) -> list[Route]:
-    """The configured routes of the pod's families. Routes of global scope without a gateway use the pod's.
+def select_routes(configured: Sequence[Route], addresses: Sequence[IpConfig] = ()) -> list[Route]:
+    """Select the configured routes of the pod's families. Global routes without a gateway get the pod's gateway.
 
-    A default route for IPv4 only means both families.
+    If only IPv4 routes are configured, a default route among them applies to IPv6 too.
     """
-    ways = {each.address.version: each.gateway for each in addresses}
-    found = [
-        wish if wish.gateway or wish.scope else wish._replace(gateway=ways.get(wish.destination.version))
-        for wish in wishes
-        if not ways or wish.destination.version in ways
+    gateways = {ip.address.version: ip.gateway for ip in addresses}
+    routes = [
+        route if route.gateway or route.scope else route._replace(gateway=gateways.get(route.destination.version))
+        for route in configured
+        if not gateways or route.destination.version in gateways
     ]
-    if ways.get(6) is not None and all(wish.destination.version == 4 for wish in wishes):
-        defaults = (wish for wish in wishes if wish.destination == EVERYWHERE[4])
-        found += [Route(EVERYWHERE[6], ways[6], priority=wish.priority, table=wish.table) for wish in defaults]
-    return found
+    if gateways.get(6) is not None and all(route.destination.version == 4 for route in configured):
+        defaults = (route for route in configured if route.destination == EVERYWHERE[4])
+        routes += [Route(EVERYWHERE[6], gateways[6], priority=route.priority, table=route.table) for route in defaults]
+    return routes

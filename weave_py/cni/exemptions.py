@@ -1,7 +1,7 @@
-"""Reads from which further addresses a pod may send, besides those that it was given.
+"""Exemptions from the anti-spoofing filter: source addresses that a pod may use besides its assigned ones.
 
-`allowedSources` in the configuration applies to all pods of the network. A pod's annotation counts only within what
-`annotationSources` permits for its namespace. `args` never count, since Multus lets the author of a pod set them.
+`allowedSources` in the configuration applies to all pods of the network. A pod's annotation is accepted only within
+what `annotationSources` permits for its namespace. `args` are ignored, because Multus lets a pod's author set them.
 """
 
 from collections.abc import Iterable
@@ -9,11 +9,11 @@ from ipaddress import IPv4Network, IPv6Network, ip_network
 from typing import NamedTuple
 
 from weave_py.cni.errors import INVALID_CONFIGURATION, CniError
-from weave_py.cni.fields import POD_ANNOTATIONS, Document, invalid, parse_mac, quote_value, read_list, read_object
+from weave_py.cni.fields import POD_ANNOTATIONS, Document, invalid_field, parse_mac, quote_value, read_list, read_object
 
 ANNOTATION = "weave.works/allowed-sources"
 _ANY, _ALL_NAMESPACES = "any", "*"
-# For each list. The filter holds 1,024 prefixes, and a MAC address takes two.
+# The limit of each list. The filter holds 1,024 prefixes, and a MAC address takes two.
 MAX_SOURCES = 128
 
 # A network, or a MAC address.
@@ -21,37 +21,37 @@ Source = IPv4Network | IPv6Network | bytes
 
 
 class Exemption(NamedTuple):
-    """The further sources of a pod. `any_source`: nothing is checked."""
+    """A pod's additional source addresses. `any_source` turns the filter off."""
 
     sources: frozenset[Source] = frozenset()
     any_source: bool = False
 
     def merge(self, other: "Exemption") -> "Exemption":
-        """What either exemption permits."""
+        """Return the union of both exemptions."""
         return Exemption(self.sources | other.sources, self.any_source or other.any_source)
 
     def covers(self, source: Source) -> bool:
-        """Whether one of the sources contains this one."""
+        """Whether the exemption permits this whole network or this MAC address."""
         if self.any_source or source in self.sources:
             return True
         return not isinstance(source, bytes) and any(
-            source.prefixlen >= each.prefixlen and source.network_address in each
-            for each in self.sources
-            if not isinstance(each, bytes)
+            source.prefixlen >= network.prefixlen and source.network_address in network
+            for network in self.sources
+            if not isinstance(network, bytes)
         )
 
 
 def read_exemption(document: Document, namespace: str) -> Exemption:
-    """The exemption of a pod in this Kubernetes namespace, which is empty elsewhere. Raises CniError."""
+    """Read a pod's exemption. `namespace` is its Kubernetes namespace, empty outside Kubernetes. Raises CniError."""
     declared = _parse_sources("allowedSources", read_list(document, "allowedSources", str))
     permitted, table = declared, read_object(document, "annotationSources")
     for name in table:
-        # Reading the configuration may have changed the case of a name.
+        # `normalize_keys` changes the case of a namespace that is named like a known field.
         if name.lower() in (_ALL_NAMESPACES, namespace):
             permitted = permitted.merge(_parse_sources("annotationSources", read_list(table, name, str)))
     text = read_object(read_object(document, "runtimeConfig"), POD_ANNOTATIONS).get(ANNOTATION, "")
     if not isinstance(text, str):
-        raise invalid(ANNOTATION, text, "a text")
+        raise invalid_field(ANNOTATION, text, "a string")
     requested = _parse_sources(ANNOTATION, text.replace(",", " ").split())
     if (requested.any_source and not permitted.any_source) or not all(map(permitted.covers, requested.sources)):
         raise CniError(
@@ -64,15 +64,15 @@ def read_exemption(document: Document, namespace: str) -> Exemption:
 
 def _parse_sources(name: str, texts: list[str]) -> Exemption:
     if len(texts) > MAX_SOURCES:
-        raise invalid(name, texts, f"at most {MAX_SOURCES} sources")
-    return Exemption(frozenset(_parse_each(name, texts)), _ANY in texts)
+        raise invalid_field(name, texts, f"at most {MAX_SOURCES} sources")
+    return Exemption(frozenset(_parse_addresses(name, texts)), _ANY in texts)
 
 
-def _parse_each(name: str, texts: list[str]) -> Iterable[Source]:
+def _parse_addresses(name: str, texts: list[str]) -> Iterable[Source]:
     for text in texts:
         try:
             if text != _ANY:
                 yield parse_mac(text) or ip_network(text)
         except ValueError:
-            wanted = f'an IP address, a network without host bits, a MAC address or "{_ANY}"'
-            raise invalid(name, text, wanted) from None
+            expected = f'an IP address, a network without host bits, a MAC address or "{_ANY}"'
+            raise invalid_field(name, text, expected) from None

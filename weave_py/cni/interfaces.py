@@ -1,4 +1,4 @@
-"""The parts of the router that CNI calls use."""
+"""The interfaces through which CNI calls use the rest of the router."""
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from ipaddress import IPv4Address, IPv4Network
@@ -12,42 +12,36 @@ Gateway = Callable[[str, IPv4Network], Awaitable[IPv4Address]]
 
 
 class Policy(Protocol):
-    """Network policy, as the start and end of a pod use it.
+    """The network policy controller, which learns of a pod's start and end.
 
-    A pod is described by its CNI_ARGS; `interface` tells its interfaces apart, by sandbox and name.
+    `pod` has the pod's CNI_ARGS, and under the key `interface` the sandbox and name that identify the interface.
     """
 
     async def ready(self, addresses: Sequence[str], pod: Mapping[str, str]) -> None:
-        """Return when the rules for a pod with these addresses are in force. Raises CniError if that takes too long."""
-        ...
+        """Wait until the rules for a pod with these addresses are enforced. Raises CniError on a timeout."""
 
     async def gone(self, pod: Mapping[str, str]) -> None:
-        """An interface of a pod was removed. The next user of its addresses is another pod."""
-        ...
+        """Report that a pod's interface was removed, so the next user of its addresses is another pod."""
 
 
 class AntiSpoofing(Protocol):
     """The anti-spoofing filters of pods' ports."""
 
     async def protect(self, port: str, exemption: Exemption) -> None:
-        """Give the port of a new interface its filter."""
-        ...
+        """Attach a filter to the port of a new interface."""
 
     async def cover(self) -> None:
-        """Bring the filters in line with the ports that exist: a pod loses the addresses of a removed interface."""
-        ...
+        """Reconcile the filters with the existing ports, so that a pod loses the addresses of a removed interface."""
 
     async def find_mac_owner(self, mac: bytes) -> str:
-        """Where another interface has this MAC address; empty if none has."""
-        ...
+        """Describe the interface that already has this MAC address; empty if none has."""
 
 
 class Addresses(api.Addresses, Protocol):
-    """Address allocation, and whether it is ready (`weave_py.ipam.service.Ipam`)."""
+    """IPAM, and whether it is ready to allocate (`weave_py.ipam.service.Ipam`)."""
 
     @property
     def ready(self) -> bool: ...
 
     async def prime(self, *, timeout: float | None = None) -> None:
         """Make the peers agree on an address ring. Raises IpamError after `timeout` seconds at the latest."""
-        ...

@@ -1,4 +1,4 @@
-"""A lock for each container, so that calls for it are handled one after another."""
+"""Per-container locks, which serialize the CNI calls for each container."""
 
 import asyncio
 import contextlib
@@ -6,17 +6,17 @@ from collections.abc import AsyncIterator
 
 
 class ContainerLocks:
-    """Locks by container, granted in order of arrival. Unused locks take no memory."""
+    """A FIFO lock for each container. Locks are reference-counted, so unused ones take no memory."""
 
     def __init__(self) -> None:
         self._locks: dict[str, tuple[asyncio.Lock, int]] = {}
 
-    def busy(self, container: str) -> bool:
+    def is_held(self, container: str) -> bool:
         """Whether a call for the container is in progress."""
         return container in self._locks
 
     @contextlib.asynccontextmanager
-    async def of(self, container: str) -> AsyncIterator[None]:
+    async def hold(self, container: str) -> AsyncIterator[None]:
         """Hold the container's lock within the `with` block."""
         lock, count = self._locks.get(container, (asyncio.Lock(), 0))
         self._locks[container] = (lock, count + 1)

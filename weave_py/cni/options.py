@@ -1,7 +1,7 @@
-"""Reads what a runtime requests for one interface in ADD, and refuses what this plugin does not implement.
+"""Parses what a runtime requests for one interface in ADD, and refuses what this plugin does not implement.
 
-Only ADD refuses, so a pod that exists can always be checked and deleted. Keys that no document defines get a warning,
-since the specification lets configurations and CNI_ARGS carry keys for others. docs/cni.md lists all keys.
+Only ADD refuses options, so an existing pod can always be checked and deleted. Unknown keys only cause a warning,
+because the specification lets configurations and CNI_ARGS carry keys for other plugins. docs/cni.md lists all keys.
 Source: CNI specification 1.1 and its CONVENTIONS.md; Multus' `NetworkSelectionElement`; libcni's `LoadArgs`.
 """
 
@@ -9,33 +9,33 @@ from collections.abc import Iterator, Mapping
 from ipaddress import ip_interface, ip_network
 from typing import NamedTuple
 
-from weave_py.cni.config import cni_arguments
+from weave_py.cni.config import parse_cni_args
 from weave_py.cni.errors import INVALID_VARIABLE, CniError
 from weave_py.cni.exemptions import MAX_SOURCES, Exemption, read_exemption
 from weave_py.cni.fields import (
     POD_ANNOTATIONS,
     Document,
-    invalid,
+    invalid_field,
     parse_mac,
     quote_value,
     read_list,
     read_number,
     read_object,
     read_text,
-    unsupported,
+    unsupported_field,
 )
-from weave_py.cni.result import addresses_of, has_interfaces
+from weave_py.cni.result import has_interfaces, list_addresses
 
-_VETH = "the interface is a veth pair, not a device of the host"
-_REFUSED_FIELDS = {"deviceID": _VETH}
+_VETH_REASON = "the interface is a veth pair, not a device of the host"
+_REFUSED_FIELDS = {"deviceID": _VETH_REASON}
 _REFUSED_CAPABILITIES = {
     "portMappings": "declare this capability for the plugin portmap instead, behind this one",
     "ipRanges": "addresses come from the range of the mesh; ipam.subnet selects a part of it",
     "aliases": "the plugin registers no names; 'weave dns-add' does",
-    "deviceID": _VETH,
+    "deviceID": _VETH_REASON,
     "infinibandGUID": "the interface is Ethernet",
 }
-# The keys that are implemented, refused elsewhere, meant for the runtime, or mere information.
+# The known keys: implemented, refused elsewhere, meant for the runtime, or only informational.
 _FIELDS = frozenset((
     "cniVersion", "cniVersions", "name", "type", "disableCheck", "disableGC", "loadOnlyInlinedPlugins", "capabilities",
     "runtimeConfig", "args", "prevResult", "ipMasq", "isGateway", "ipam", "dns", "bridge", "mtu", "hairpinMode",
@@ -50,35 +50,32 @@ _CAPABILITIES = frozenset(
 _ARGUMENTS = frozenset(
     ("IP", "MAC", "IgnoreUnknown", "K8S_POD_NAMESPACE", "K8S_POD_NAME", "K8S_POD_UID", "K8S_POD_INFRA_CONTAINER_ID")
 )
-# The kernel's token bucket filter takes its rate in 32 bits of bytes a second. Its bucket holds four seconds at most,
-# so at lower rates large frames would never pass.
+# The kernel's token bucket filter (TBF) takes a 32-bit rate in bytes per second. Its bucket holds at most four seconds
+# of traffic, so below the minimum rate large frames would never pass.
 _MIN_RATE_BITS_PER_S, _MAX_RATE_BITS_PER_S, _MAX_BURST_BITS = 64_000, 8 * 0xFFFFFFFF, (1 << 64) - 1
 
 
-class Limit(NamedTuple):
-    """A rate in bits a second, and a burst in bits."""
+class BandwidthLimit(NamedTuple):
+    """A bandwidth limit: the rate in bits per second, and the burst in bits."""
 
     rate: int
     burst: int
 
 
-class Options(NamedTuple):
-    """What is requested for an interface. `ingress` limits the traffic to the pod, `egress` that from it.
-
-    `mac_declared`: the MAC address came by a capability, so the administrator has permitted the runtime to choose it.
-    """
+class InterfaceOptions(NamedTuple):
+    """The options of one interface. `ingress` limits the traffic to the pod, `egress` the traffic from it."""
 
     mac: bytes | None = None
-    mac_declared: bool = False
-    ingress: Limit | None = None
-    egress: Limit | None = None
+    mac_declared: bool = False  # the MAC address came from a capability, which the administrator has declared
+    ingress: BandwidthLimit | None = None
+    egress: BandwidthLimit | None = None
     exemption: Exemption = Exemption()
     warnings: tuple[str, ...] = ()
 
 
-def read_options(version: str, document: Document, arguments: str) -> Options:
-    """The options of an ADD of `weave-net`. `arguments`: CNI_ARGS. Raises CniError."""
-    runtime, given = read_object(document, "runtimeConfig"), cni_arguments(arguments)
+def read_options(version: str, document: Document, arguments: str) -> InterfaceOptions:
+    """Read the options of an ADD of `weave-net`. `arguments` is CNI_ARGS. Raises CniError."""
+    runtime, cni_args = read_object(document, "runtimeConfig"), parse_cni_args(arguments)
     _refuse_keys("", document, _REFUSED_FIELDS)
     _refuse_keys("runtimeConfig.", runtime, _REFUSED_CAPABILITIES)
     bandwidth = read_object(runtime, "bandwidth")
@@ -87,31 +84,31 @@ def read_options(version: str, document: Document, arguments: str) -> Options:
         *_warn_unknown("runtimeConfig.", runtime, _CAPABILITIES),
         *_warn_unknown("runtimeConfig.bandwidth.", bandwidth, _LIMIT_FIELDS),
         *_check_ipam(document),
-        *_check_arguments(given),
+        *_check_arguments(cni_args),
     )
-    exemption = read_exemption(document, given.get("K8S_POD_NAMESPACE", ""))
-    return Options(
-        mac=_read_mac(document, given),
+    exemption = read_exemption(document, cni_args.get("K8S_POD_NAMESPACE", ""))
+    return InterfaceOptions(
+        mac=_read_mac(document, cni_args),
         mac_declared=bool(runtime.get("mac")),
         ingress=_read_limit(bandwidth, "ingress"),
         egress=_read_limit(bandwidth, "egress"),
-        exemption=exemption.merge(_read_earlier_addresses(version, read_object(document, "prevResult"))),
+        exemption=exemption.merge(_exempt_earlier_addresses(version, read_object(document, "prevResult"))),
         warnings=warnings,
     )
 
 
-def read_ipam_options(document: Document, arguments: str) -> Options:
-    """The same for `weave-ipam`. All keys but those about addresses belong to the plugin that calls it."""
+def read_ipam_options(document: Document, arguments: str) -> InterfaceOptions:
+    """Read the options of an ADD of `weave-ipam`. Keys that are not about addresses belong to the calling plugin."""
     refused = {"ipRanges": _REFUSED_CAPABILITIES["ipRanges"]}
     _refuse_keys("runtimeConfig.", read_object(document, "runtimeConfig"), refused)
-    return Options(warnings=(*_check_ipam(document), *_check_arguments(cni_arguments(arguments))))
+    return InterfaceOptions(warnings=(*_check_ipam(document), *_check_arguments(parse_cni_args(arguments))))
 
 
 def _refuse_keys(prefix: str, document: Document, reasons: Mapping[str, str]) -> None:
     for name, reason in reasons.items():
         # Runtimes pass empty values for pods that request nothing.
         if document.get(name):
-            raise unsupported(prefix + name, document[name], reason)
+            raise unsupported_field(prefix + name, document[name], reason)
 
 
 def _warn_unknown(prefix: str, document: Document, known: frozenset[str]) -> Iterator[str]:
@@ -126,9 +123,9 @@ def _check_ipam(document: Document) -> Iterator[str]:
     yield from _warn_unknown("ipam.routes.", keys, _ROUTE_FIELDS)
 
 
-def _check_arguments(given: Mapping[str, str]) -> Iterator[str]:
-    unknown = [name for name in given if name not in _ARGUMENTS]
-    ignore = given.get("IgnoreUnknown", "").lower()
+def _check_arguments(cni_args: Mapping[str, str]) -> Iterator[str]:
+    unknown = [name for name in cni_args if name not in _ARGUMENTS]
+    ignore = cni_args.get("IgnoreUnknown", "").lower()
     if ignore not in ("", "0", "false", "1", "true"):
         raise CniError(f"invalid CNI_ARGS: IgnoreUnknown is {quote_value(ignore)}, not 1 or 0", INVALID_VARIABLE)
     if unknown and ignore in ("0", "false"):
@@ -137,37 +134,37 @@ def _check_arguments(given: Mapping[str, str]) -> Iterator[str]:
         yield f"unknown keys of CNI_ARGS have no effect: {quote_value(unknown)}"
 
 
-def _read_mac(document: Document, given: Mapping[str, str]) -> bytes | None:
-    """The requested MAC address: from the capability, from `args`, or from CNI_ARGS."""
+def _read_mac(document: Document, cni_args: Mapping[str, str]) -> bytes | None:
+    """Read the requested MAC address from the capability `mac`, from `args`, or from CNI_ARGS, in that order."""
     runtime, args = read_object(document, "runtimeConfig"), read_object(read_object(document, "args"), "cni")
     configured = read_text(runtime, "mac") or read_text(args, "mac")
-    text = configured or given.get("MAC", "")
+    text = configured or cni_args.get("MAC", "")
     mac = parse_mac(text)
     if text and mac is None:
         if configured:
-            raise invalid("mac", text, "a unicast MAC address")
+            raise invalid_field("mac", text, "a unicast MAC address")
         raise CniError(f"invalid CNI_ARGS: MAC is {quote_value(text)}, not a unicast MAC address", INVALID_VARIABLE)
     return mac
 
 
-def _read_limit(bandwidth: Document, direction: str) -> Limit | None:
+def _read_limit(bandwidth: Document, direction: str) -> BandwidthLimit | None:
     rate = read_number(bandwidth, f"{direction}Rate", _MAX_RATE_BITS_PER_S)
     burst = read_number(bandwidth, f"{direction}Burst", _MAX_BURST_BITS)
     if rate and rate < _MIN_RATE_BITS_PER_S:
-        raise invalid(f"{direction}Rate", rate, f"at least {_MIN_RATE_BITS_PER_S} bits a second")
-    return Limit(rate, burst or 0) if rate else None
+        raise invalid_field(f"{direction}Rate", rate, f"at least {_MIN_RATE_BITS_PER_S} bits a second")
+    return BandwidthLimit(rate, burst or 0) if rate else None
 
 
-def _read_earlier_addresses(version: str, previous: Document) -> Exemption:
-    """Validate the result of earlier plugins. The pod may send from the addresses that they gave it."""
-    if previous and not has_interfaces(version):
-        raise unsupported("prevResult", previous, f"version {version} has no chains of plugins; use 0.3.0 or later")
+def _exempt_earlier_addresses(version: str, prev_result: Document) -> Exemption:
+    """Validate the result of earlier plugins, and exempt the addresses that they assigned from anti-spoofing."""
+    if prev_result and not has_interfaces(version):
+        raise unsupported_field("prevResult", prev_result, f"version {version} has no chaining; use 0.3.0 or later")
     for name in ("interfaces", "ips", "routes"):
-        read_list(previous, name, dict)
-    texts = addresses_of(previous, lambda interface: bool(interface.get("sandbox")))
+        read_list(prev_result, name, dict)
+    cidrs = list_addresses(prev_result, lambda interface: bool(interface.get("sandbox")))
     try:
-        if len(texts) <= MAX_SOURCES:
-            return Exemption(frozenset(ip_network(ip_interface(text).ip) for text in texts))
+        if len(cidrs) <= MAX_SOURCES:
+            return Exemption(frozenset(ip_network(ip_interface(cidr).ip) for cidr in cidrs))
     except ValueError:
         pass
-    raise invalid("prevResult.ips", texts, f"at most {MAX_SOURCES} IP addresses")
+    raise invalid_field("prevResult.ips", cidrs, f"at most {MAX_SOURCES} IP addresses")

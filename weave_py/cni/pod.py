@@ -1,11 +1,11 @@
-"""Creates, inspects and removes a pod's interface. The functions block; the service calls them in threads.
+"""Creates, inspects and removes a pod's veth pair. The functions block, so the service calls them in threads.
 
-The alias of the bridge's port names the pod (`weave_py.host.containers.pod_port`), so the pod's port is found even when
-its namespace cannot be entered any more. Ports made by Weave Net are found by their names.
+The alias of the bridge port names the pod (`weave_py.host.containers.pod_port`), so the port can be found even when the
+pod's network namespace is gone. Ports that Weave Net created have no alias, and are found by their names.
 """
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from linux import netns
@@ -14,18 +14,18 @@ from linux.netlink.iproute import limit_rate
 from linux.netlink.links import by_index, by_name, exists, namespace_number, ports
 from linux.netlink.rtnetlink import Address, Link, Route, Rtnetlink
 from weave_py.cni.errors import INVALID_CONFIGURATION, INVALID_VARIABLE, TRY_AGAIN_LATER, CniError
-from weave_py.cni.options import Limit
-from weave_py.cni.result import Interface
+from weave_py.cni.options import BandwidthLimit
+from weave_py.cni.result import ResultInterface
 from weave_py.host.containers.attach import attach, check_mtu, detach
 from weave_py.host.containers.pod_port import FIRST_INTERFACE, PodPort, pod_port
 
-_OLD_PORT_PREFIX = "vethwepl"
-_OLD_ID_DIGITS = 7
+_PORT_PREFIX = "vethwepl"
+_WEAVE_NET_ID_DIGITS = 7
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
-    """Parameters of an interface: the bridge, the MTU (octets; None for the bridge's), hairpin mode, a MAC address."""
+class VethSettings:
+    """The settings of a new veth pair. `mtu` is in bytes, or None for the bridge's MTU."""
 
     bridge: str
     mtu: int | None
@@ -33,10 +33,10 @@ class Place:
     mac: str = ""
 
 
-def check_place(descriptor: int, bridge: str, mtu: int | None) -> None:
-    """Check the conditions for an interface before anything is changed. Raises CniError."""
+def check_preconditions(netns_fd: int, bridge: str, mtu: int | None) -> None:
+    """Check the namespace, the bridge and the MTU before anything is changed. Raises CniError."""
     try:
-        with netns.opened(descriptor), Rtnetlink() as host:
+        with netns.opened(netns_fd), Rtnetlink() as host:
             link = host.link(bridge)
     except HostError as error:
         text = str(error)
@@ -51,98 +51,98 @@ def check_place(descriptor: int, bridge: str, mtu: int | None) -> None:
         raise CniError(str(error), INVALID_CONFIGURATION) from error
 
 
-def connect(
-    descriptor: int, sandbox: str, port: PodPort, place: Place, addresses: Sequence[Address], routes: Sequence[Route]
-) -> tuple[tuple[Interface, ...], bool]:
-    """Make bridge, port and the pod's interface, which works on return. Returns whether it is new. Raises CniError."""
+def attach_pod(
+    netns_fd: int,
+    sandbox: str,
+    port: PodPort,
+    settings: VethSettings,
+    addresses: Sequence[Address],
+    routes: Sequence[Route],
+) -> tuple[tuple[ResultInterface, ...], bool]:
+    """Attach the pod. Returns bridge, port and pod interface, and whether the pair is new. Raises CniError."""
     try:
-        made = attach(
-            descriptor,
+        attachment = attach(
+            netns_fd,
             addresses,
-            bridge=place.bridge,
+            bridge=settings.bridge,
             interface=port.interface,
             multicast_route=False,
-            mtu=place.mtu,
-            hairpin=place.hairpin,
+            mtu=settings.mtu,
+            hairpin=settings.hairpin,
             identity=port.container,
             alias=port.alias(),
             routes=routes,
-            mac=place.mac,
+            mac=settings.mac,
         )
         with Rtnetlink() as host:
-            master, link = host.link(place.bridge), host.link(made.host_interface)
+            master, link = host.link(settings.bridge), host.link(attachment.host_interface)
     except (HostError, OSError) as error:
         raise CniError(str(error)) from error
     if master is None or link is None:
-        raise CniError(f"{made.host_interface} was removed meanwhile", TRY_AGAIN_LATER)
+        raise CniError(f"{attachment.host_interface} was removed while it was being configured", TRY_AGAIN_LATER)
     interfaces = (
-        Interface(master.name, master.mac, master.mtu),
-        Interface(link.name, link.mac, link.mtu),
-        Interface(made.interface, made.mac, made.mtu, sandbox),
+        ResultInterface(master.name, master.mac, master.mtu),
+        ResultInterface(link.name, link.mac, link.mtu),
+        ResultInterface(attachment.interface, attachment.mac, attachment.mtu, sandbox),
     )
-    return interfaces, made.created
+    return interfaces, attachment.created
 
 
-def limit_bandwidth(descriptor: int, port: str, interface: str, ingress: Limit | None, egress: Limit | None) -> None:
-    """Limit the traffic to a pod at its port, and the traffic from it at its own interface. Raises CniError."""
+def limit_bandwidth(
+    netns_fd: int, port: str, interface: str, ingress: BandwidthLimit | None, egress: BandwidthLimit | None
+) -> None:
+    """Shape the traffic to a pod at its port, and the traffic from it at its own interface. Raises CniError."""
     try:
         if ingress is not None:
             limit_rate(port, *ingress)
         if egress is not None:
-            netns.inside(descriptor, lambda: limit_rate(interface, *egress))
+            netns.inside(netns_fd, lambda: limit_rate(interface, *egress))
     except (HostError, OSError) as error:
         raise CniError(f"unable to limit the bandwidth: {error}; the kernel needs the module sch_tbf") from error
 
 
-def disconnect(descriptor: int | None, bridge: str, container: str, interface: str) -> tuple[list[str], list[str]]:
-    """Remove a pod's interface, found by its namespace and by its port.
+def detach_pod(netns_fd: int | None, bridge: str, container: str, interface: str) -> tuple[list[str], list[str]]:
+    """Remove a pod's interface, both through its namespace and through its port.
 
-    Returns its addresses `ip/prefix`, and warnings.
-
-    Missing parts are no error.
+    Returns the addresses that it had, as `ip/prefix`, and a warning for each part that was missing.
     """
-    had: list[str] = []
-    notes: list[str] = []
-    if descriptor is not None:
+    addresses: list[str] = []
+    warnings: list[str] = []
+    if netns_fd is not None:
         try:
-            if not netns.inside(descriptor, lambda: exists(interface)):
-                notes.append(f'error removing interface "{interface}": Link not found')
-            had += detach(descriptor, interface=interface)
+            if not netns.inside(netns_fd, lambda: exists(interface)):
+                warnings.append(f'error removing interface "{interface}": Link not found')
+            addresses += detach(netns_fd, interface=interface)
         except HostError as error:
-            notes.append(f'error removing interface "{interface}": {error}')
-    for port in find_ports(bridge, container, interface):
+            warnings.append(f'error removing interface "{interface}": {error}')
+    for port in _find_ports(bridge, container, interface):
         with contextlib.suppress(OSError), Rtnetlink() as host:
             host.delete_link(port.index)
-    return had, notes
+    return addresses, warnings
 
 
-def find_ports(bridge: str, container: str, interface: str) -> list[Link]:
-    """The ports of a pod's interface."""
-    found = []
+def _find_ports(bridge: str, container: str, interface: str) -> Iterator[Link]:
     for port in ports(bridge):
-        who = pod_port(port.alias)
-        if who is not None:
-            mine = (who.container, who.interface) == (container, interface)
-        else:
-            mine = interface == FIRST_INTERFACE and port.name == old_port(container)
-        if mine:
-            found.append(port)
-    return found
+        if (alias := pod_port(port.alias)) is not None:
+            if (alias.container, alias.interface) == (container, interface):
+                yield port
+        elif interface == FIRST_INTERFACE and port.name == derive_weave_net_port_name(container):
+            yield port
 
 
-def old_port(container: str) -> str:
-    """Weave Net's name for the port of a container."""
-    return _OLD_PORT_PREFIX + container[:_OLD_ID_DIGITS]
+def derive_weave_net_port_name(container: str) -> str:
+    """Return the name that Weave Net gives the port of a container."""
+    return _PORT_PREFIX + container[:_WEAVE_NET_ID_DIGITS]
 
 
 def pods(bridge: str) -> list[tuple[Link, PodPort | None]]:
-    """All ports of containers, with the pod named in their alias."""
-    return [(port, pod_port(port.alias)) for port in ports(bridge) if port.name.startswith(_OLD_PORT_PREFIX)]
+    """List the ports of all containers, each with the pod that its alias names."""
+    return [(port, pod_port(port.alias)) for port in ports(bridge) if port.name.startswith(_PORT_PREFIX)]
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
-    """The state of a pod's interface."""
+class InterfaceState:
+    """The state of a pod's interface in the kernel."""
 
     mac: str
     addresses: tuple[str, ...]
@@ -151,31 +151,31 @@ class Found:
     up: bool
 
 
-def inspect(descriptor: int, bridge: str, interface: str) -> Found | None:
-    """The state of an interface; None if it does not exist. Raises CniError."""
+def inspect_interface(netns_fd: int, bridge: str, interface: str) -> InterfaceState | None:
+    """Read the state of an interface; None if it does not exist. Raises CniError."""
 
-    def look() -> tuple[Link, list[str], set[Route], bool] | None:
-        with Rtnetlink() as there:
-            link = there.link(interface)
+    def read_interface() -> tuple[Link, list[str], set[Route], bool] | None:
+        with Rtnetlink() as netlink:
+            link = netlink.link(interface)
             if link is None:
                 return None
-            up = there.is_operational(link.index)
-            return link, there.addresses(link.index), there.list_interface_routes(link.index), up
+            up = netlink.is_operational(link.index)
+            return link, netlink.addresses(link.index), netlink.list_interface_routes(link.index), up
 
     try:
-        found = netns.inside(descriptor, look)
-        if found is None:
+        state = netns.inside(netns_fd, read_interface)
+        if state is None:
             return None
-        link, cidrs, routes, up = found
-        here, master = namespace_number(descriptor), by_name(bridge)
+        link, cidrs, routes, up = state
+        netns_id, master = namespace_number(netns_fd), by_name(bridge)
         port = None if link.peer is None else by_index(link.peer)
     except HostError as error:
         raise CniError(str(error)) from error
     except OSError as error:
         raise CniError(describe_error(error)) from error
-    plugged = (
+    on_bridge = (
         port is not None
         and master is not None
-        and (port.peer, port.peer_namespace, port.master) == (link.index, here, master.index)
+        and (port.peer, port.peer_namespace, port.master) == (link.index, netns_id, master.index)
     )
-    return Found(link.mac, tuple(cidrs), frozenset(routes), plugged, up)
+    return InterfaceState(link.mac, tuple(cidrs), frozenset(routes), on_bridge, up)

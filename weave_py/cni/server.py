@@ -1,8 +1,7 @@
-"""The router's unix socket: answers calls of the CNI plugin, and passes other connections to the HTTP API.
+"""The router's Unix socket: serves calls of the CNI shim, and passes other connections to the HTTP API.
 
-The first byte tells them apart, since no HTTP request begins with zero. Size, duration and number of requests are
-limited; further ones wait in the kernel's queue. If the plugin closes its connection, the call is cancelled. Source:
-unix(7).
+The first byte tells them apart, because no HTTP request begins with a zero byte. The size, duration and number of
+requests are limited; further connections wait in the listen backlog. A call is cancelled when the shim disconnects.
 """
 
 import asyncio
@@ -13,30 +12,27 @@ import socket
 from array import array
 from collections.abc import Awaitable, Callable
 
-from weave_py.cni.wire import HEADER_SIZE, MAGIC, Answer, Request, WireError, decode_request, request_size
+from weave_py.cni.timing import TIMING
+from weave_py.cni.wire import HEADER_SIZE, MAGIC, Request, ShimResponse, WireError, decode_request, parse_request_size
 
 _MAX_CALLS = 64
 _MAX_CONNECTIONS = 256
-# Seconds for receiving a request, and for sending an answer.
-_REQUEST_LIMIT_S = 10.0
-# Seconds until a client of the HTTP API must have sent something.
-_SILENCE_LIMIT_S = 300.0
 _CHUNK_BYTES = 1 << 16
 _MAX_DESCRIPTORS = 4
 
-Respond = Callable[[Request], Awaitable[Answer]]
-HandOn = Callable[[socket.socket], Awaitable[object]]
+Respond = Callable[[Request], Awaitable[ShimResponse]]
+ServeHttp = Callable[[socket.socket], Awaitable[object]]
 
 
 class CniServer:
-    """Serves a listening socket. `hand_on` takes over connections that are not from the plugin."""
+    """Serves a listening socket. `serve_http` takes over the connections that are not from the shim."""
 
-    def __init__(self, listener: socket.socket, respond: Respond, hand_on: HandOn, log: logging.Logger) -> None:
+    def __init__(self, listener: socket.socket, respond: Respond, serve_http: ServeHttp, log: logging.Logger) -> None:
         self._listener = listener
         self._respond = respond
-        self._hand_on = hand_on
+        self._serve_http = serve_http
         self._log = log
-        self._slots = asyncio.Semaphore(_MAX_CALLS)
+        self._call_slots = asyncio.Semaphore(_MAX_CALLS)
         self._tasks: set[asyncio.Task[None]] = set()
         listener.setblocking(False)
 
@@ -58,118 +54,111 @@ class CniServer:
             try:
                 connection, _ = await loop.sock_accept(self._listener)
             except OSError as error:
-                # Out of file descriptors, for example: try again later.
-                self._log.error("[cni] unable to take a connection: %s", error)
-                await asyncio.sleep(1)
+                self._log.error("[cni] unable to accept a connection: %s", error)
+                await asyncio.sleep(TIMING.accept_retry)
                 continue
             connection.setblocking(False)
-            task = loop.create_task(self._serve(connection))
+            task = loop.create_task(self._serve_connection(connection))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
-    async def _serve(self, connection: socket.socket) -> None:
+    async def _serve_connection(self, connection: socket.socket) -> None:
         try:
-            async with asyncio.timeout(_SILENCE_LIMIT_S):
-                await _readable(connection)
+            async with asyncio.timeout(TIMING.idle_timeout):
+                await _wait_readable(connection)
             if connection.recv(1, socket.MSG_PEEK) != MAGIC[:1]:
-                await self._hand_on(connection)
+                await self._serve_http(connection)
                 return
             with contextlib.closing(connection):
-                await self._call(connection)
+                await self._serve_call(connection)
         except (OSError, TimeoutError) as error:
             self._log.debug("[cni] a connection ended early: %s", error)
             connection.close()
         except WireError as error:
-            self._log.warning("[cni] a request is refused: %s", error)
+            self._log.warning("[cni] refused a request: %s", error)
         except asyncio.CancelledError:
             connection.close()
             raise
         except Exception:
-            # An unexpected error of one connection must not stop the server.
+            # An unexpected error on one connection must not stop the server.
             self._log.exception("[cni] unexpected error while serving a connection")
             connection.close()
 
-    async def _call(self, connection: socket.socket) -> None:
+    async def _serve_call(self, connection: socket.socket) -> None:
         descriptors: list[int] = []
         try:
-            async with asyncio.timeout(_REQUEST_LIMIT_S):
-                data = await _receive(connection, descriptors)
+            async with asyncio.timeout(TIMING.transfer_timeout):
+                message = await _receive_request(connection, descriptors)
             if len(descriptors) > 1:
                 raise WireError(f"{len(descriptors)} descriptors were sent instead of one")
-            request = decode_request(data, descriptors[0] if descriptors else None)
-            async with self._slots:
-                answer = await _while_connected(connection, self._respond(request))
-            if answer is not None:
-                async with asyncio.timeout(_REQUEST_LIMIT_S):
-                    await asyncio.get_running_loop().sock_sendall(connection, answer.encode())
+            request = decode_request(message, descriptors[0] if descriptors else None)
+            async with self._call_slots:
+                response = await _await_while_connected(connection, self._respond(request))
+            if response is not None:
+                async with asyncio.timeout(TIMING.transfer_timeout):
+                    await asyncio.get_running_loop().sock_sendall(connection, response.encode())
         finally:
             for descriptor in descriptors:
                 os.close(descriptor)
 
 
-async def _readable(connection: socket.socket) -> None:
+async def _wait_readable(connection: socket.socket) -> None:
     """Wait until there is data to read, or the connection ends."""
     loop = asyncio.get_running_loop()
     ready: asyncio.Future[None] = loop.create_future()
 
-    def arrived() -> None:
+    def on_readable() -> None:
         if not ready.done():
             ready.set_result(None)
 
-    loop.add_reader(connection.fileno(), arrived)
+    loop.add_reader(connection.fileno(), on_readable)
     try:
         await ready
     finally:
         loop.remove_reader(connection.fileno())
 
 
-async def _receive(connection: socket.socket, descriptors: list[int]) -> bytes:
-    """Receive a whole request. File descriptors that come with it are added to `descriptors`; the caller closes them.
-
-    Raises WireError.
-    """
-    data = bytearray()
+async def _receive_request(connection: socket.socket, descriptors: list[int]) -> bytes:
+    """Receive a request, and append its file descriptors to `descriptors` for the caller to close. Raises WireError."""
+    message = bytearray()
     size = HEADER_SIZE
-    while len(data) < size:
+    while len(message) < size:
         try:
-            part = _take(connection, min(size - len(data), _CHUNK_BYTES), descriptors)
+            chunk = _receive_chunk(connection, min(size - len(message), _CHUNK_BYTES), descriptors)
         except BlockingIOError:
-            await _readable(connection)
+            await _wait_readable(connection)
             continue
-        if not part:
+        if not chunk:
             raise WireError("the request is truncated")
-        data += part
-        if len(data) == HEADER_SIZE:
-            size = request_size(bytes(data))
-    return bytes(data)
+        message += chunk
+        if len(message) == HEADER_SIZE:
+            size = parse_request_size(bytes(message))
+    return bytes(message)
 
 
-def _take(connection: socket.socket, size: int, descriptors: list[int]) -> bytes:
-    room = socket.CMSG_SPACE(_MAX_DESCRIPTORS * array("i").itemsize)
-    part, ancillary, _, _ = connection.recvmsg(size, room, socket.MSG_CMSG_CLOEXEC)
+def _receive_chunk(connection: socket.socket, size: int, descriptors: list[int]) -> bytes:
+    ancillary_size = socket.CMSG_SPACE(_MAX_DESCRIPTORS * array("i").itemsize)
+    chunk, ancillary, _, _ = connection.recvmsg(size, ancillary_size, socket.MSG_CMSG_CLOEXEC)
     for level, kind, payload in ancillary:
         if (level, kind) == (socket.SOL_SOCKET, socket.SCM_RIGHTS):
-            numbers = array("i")
-            numbers.frombytes(payload[: len(payload) - len(payload) % numbers.itemsize])
-            descriptors.extend(numbers)
-    return part
+            received = array("i")
+            received.frombytes(payload[: len(payload) - len(payload) % received.itemsize])
+            descriptors.extend(received)
+    return chunk
 
 
-async def _while_connected(connection: socket.socket, work: Awaitable[Answer]) -> Answer | None:
-    """Run `work` while the connection lasts.
-
-    Returns its answer; None if the caller closed the connection, which cancels it.
-    """
+async def _await_while_connected(connection: socket.socket, work: Awaitable[ShimResponse]) -> ShimResponse | None:
+    """Await `work`. If the client disconnects first, cancel it and return None."""
     task = asyncio.ensure_future(work)
-    watch = asyncio.ensure_future(_readable(connection))
+    disconnected = asyncio.ensure_future(_wait_readable(connection))
     try:
-        await asyncio.wait((task, watch), return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait((task, disconnected), return_when=asyncio.FIRST_COMPLETED)
         if not task.done():
             task.cancel()
             await asyncio.wait([task])
         return None if task.cancelled() else task.result()
     finally:
         # Both tasks must have ended before the connection is closed.
-        watch.cancel()
+        disconnected.cancel()
         task.cancel()
-        await asyncio.wait((task, watch))
+        await asyncio.wait((task, disconnected))

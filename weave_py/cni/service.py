@@ -1,8 +1,6 @@
-"""Answers the CNI plugin's calls: ADD, CHECK, DEL, GC and STATUS. The plugin itself answers VERSION.
+"""Handles the CNI commands ADD, CHECK, DEL, GC and STATUS (CNI specification 1.1). The shim itself handles VERSION.
 
-Calls for one container are handled one after another. An ADD that fails, or whose caller is gone, leaves nothing
-behind.
-Source: CNI specification 1.1.
+Calls for one container are serialized. An ADD that fails, or whose caller has disconnected, is rolled back.
 """
 
 import asyncio
@@ -14,47 +12,49 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from ipaddress import IPv4Interface, ip_interface
-from typing import Any, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 from weave_py.cni import pod
 from weave_py.cni.check import check_addresses, check_interface
-from weave_py.cni.config import Network, cni_arguments, parse, select_ipam_fields, version_of
-from weave_py.cni.dual_stack import assigned, gateways, given_routes, requested, routes_for
+from weave_py.cni.config import NetworkConfig, parse, parse_cni_args, select_ipam_fields, version_of
+from weave_py.cni.dual_stack import (
+    choose_gateways,
+    pair_with_gateways,
+    plan_routes,
+    resolve_requested_address,
+    select_routes,
+)
 from weave_py.cni.errors import INVALID_VARIABLE, NOT_AVAILABLE, TRY_AGAIN_LATER, UNSUPPORTED_FIELD, CniError
 from weave_py.cni.interfaces import Addresses, AntiSpoofing, Gateway, Policy
 from weave_py.cni.locks import ContainerLocks
-from weave_py.cni.options import Options, read_ipam_options, read_options
-from weave_py.cni.release import Releases, idents
+from weave_py.cni.options import InterfaceOptions, read_ipam_options, read_options
+from weave_py.cni.release import Releaser, list_identifiers
 from weave_py.cni.result import Result, render, render_error
-from weave_py.cni.spool import Spool, name_of
-from weave_py.cni.wire import Answer, Request, Role
+from weave_py.cni.spool import Spool, derive_file_name
+from weave_py.cni.timing import TIMING
+from weave_py.cni.wire import Request, Role, ShimResponse
 from weave_py.host.containers.pod_port import PodPort
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Cidr, IpamError, Unavailable
 
 _THREADS = 8
-# Seconds for allocating an address; the plugin waits longer.
-_ADDRESS_LIMIT_S = 90.0
-# Seconds for the connected peers to agree on the first ring; after a failure the runtime asks again.
-_RING_LIMIT_S = 3.0
-# Attempts at a requested MAC address, whose previous owner may have been deleted just now, and their interval.
-_MAC_ATTEMPTS, _MAC_RETRY_S = 20, 0.1
-# So many different warnings are logged, each once. The runtime gets all of them.
+# This many distinct warnings are logged, each once. The runtime gets all of them.
 _MAX_LOGGED_WARNINGS = 64
 _ATTACHMENT = ("CONTAINERID", "NETNS", "IFNAME")
-_REQUIRED = {"ADD": _ATTACHMENT, "CHECK": _ATTACHMENT, "DEL": ("CONTAINERID", "IFNAME"), "": ("COMMAND",)}
-_VERBS = frozenset(("ADD", "DEL", "CHECK", "STATUS", "GC"))
-_INTERFACE = re.compile(r"[^\s/:%@\ufffd]+")
+_REQUIRED_VARIABLES = {"ADD": _ATTACHMENT, "CHECK": _ATTACHMENT, "DEL": ("CONTAINERID", "IFNAME"), "": ("COMMAND",)}
+_COMMANDS = frozenset(("ADD", "DEL", "CHECK", "STATUS", "GC"))
+_INTERFACE_NAME = re.compile(r"[^\s/:%@\ufffd]+")
 _MAX_INTERFACE_BYTES = 15
-_CONTAINER = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
-_NO_ADDRESSES = "addresses are not allocated: the router was started without --ipalloc-range"
+_CONTAINER_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
+_IPAM_DISABLED = "addresses are not allocated: the router was started without --ipalloc-range"
+P = ParamSpec("P")
 T = TypeVar("T")
 
 
 class CniService:
-    """Answers calls. `addresses`: None if the router allocates none; `policy`: network policy to wait for, or None.
+    """Handles CNI calls. `addresses` is None without IPAM, and `policy` is None without network policy.
 
-    `calls` counts by verb and outcome (`ok`, `failed`).
+    `calls` counts the calls by command and outcome (`ok`, `failed`).
     """
 
     def __init__(
@@ -80,178 +80,178 @@ class CniService:
         self._locks = ContainerLocks()
         self.calls: Counter[tuple[str, str]] = Counter()
         self._logged_warnings: set[str] = set()
-        self._releases = (
-            None if addresses is None else Releases(bridge, addresses, spool, self._run, self._locks, log, filters)
-        )
+        self._releaser: Releaser | None = None
+        if addresses is not None:
+            self._releaser = Releaser(bridge, addresses, spool, self._run_in_thread, self._locks, log, filters)
 
     # --- start and stop ---
 
     async def follow(self) -> None:
-        """Carry out waiting releases, until cancelled."""
-        if self._releases is not None:
-            await self._releases.follow()
+        """Complete the spooled releases, until cancelled."""
+        if self._releaser is not None:
+            await self._releaser.run()
 
     async def stop(self) -> None:
-        """Carry out the releases that were answered."""
-        if self._releases is not None:
-            await self._releases.stop()
+        """Wait for the releases that were acknowledged."""
+        if self._releaser is not None:
+            await self._releaser.stop()
         self._workers.shutdown(wait=False)
 
     # --- calls ---
 
-    async def answer(self, request: Request) -> Answer:
-        """Answer one call. The caller closes the descriptor. Never raises."""
-        answer = await self._answer(request)
-        command = request.variable("COMMAND")
-        self.calls[command if command in _VERBS else "other", "failed" if answer.status else "ok"] += 1
-        return answer
+    async def answer(self, request: Request) -> ShimResponse:
+        """Handle and count one call. The caller closes the namespace's descriptor. Never raises."""
+        response = await self._handle_call(request)
+        command = request.getenv("COMMAND")
+        self.calls[command if command in _COMMANDS else "other", "failed" if response.status else "ok"] += 1
+        return response
 
-    async def _answer(self, request: Request) -> Answer:
-        version, missing = "", _missing(request)
-        notes = tuple(f"{name} env variable missing" for name in missing)
+    async def _handle_call(self, request: Request) -> ShimResponse:
+        version, missing = "", _list_missing_variables(request)
+        warnings = tuple(f"{name} env variable missing" for name in missing)
         try:
             if missing:
                 raise CniError(f"required env variables missing: {', '.join(missing)}", INVALID_VARIABLE)
             _check_names(request)
             version, document = version_of(request.configuration)
-            return await self._do(request, version, document)
+            return await self._dispatch_command(request, version, document)
         except CniError as error:
-            return Answer(render_error(version, error), notes, 1)
+            return ShimResponse(render_error(version, error), warnings, 1)
         except Exception:
-            # An unexpected error of one call must not stop the router.
-            self._log.exception("[cni] unexpected error during %s", request.variable("COMMAND"))
-            return Answer(render_error(version, CniError("internal error; see the router's log")), (), 1)
+            # An unexpected error in one call must not stop the router.
+            self._log.exception("[cni] unexpected error during %s", request.getenv("COMMAND"))
+            return ShimResponse(render_error(version, CniError("internal error; see the router's log")), (), 1)
 
-    async def _do(self, request: Request, version: str, document: dict[str, Any]) -> Answer:
-        command, arguments = request.variable("COMMAND"), request.variable("ARGS")
+    async def _dispatch_command(self, request: Request, version: str, document: dict[str, Any]) -> ShimResponse:
+        command, arguments = request.getenv("COMMAND"), request.getenv("ARGS")
         if command == "DEL":
-            # The configuration is not validated: a pod whose ADD was refused must be deletable as well.
-            return await self._delete(request)
+            # The configuration is not validated, because a pod whose ADD was refused must be deletable too.
+            return await self._handle_del(request)
         creates_interface = request.role is Role.NET
-        own = document if creates_interface else select_ipam_fields(document)
-        network = parse(version, own, arguments, self._bridge)
+        fields = document if creates_interface else select_ipam_fields(document)
+        network = parse(version, fields, arguments, self._bridge)
         if command == "ADD":
             if creates_interface:
                 options = read_options(version, document, arguments)
             else:
                 options = read_ipam_options(document, arguments)
             self._log_warnings(options.warnings)
-            async with self._locks.of(request.variable("CONTAINERID")):
-                return Answer(render(version, await self._add(request, network, options)), options.warnings)
+            async with self._locks.hold(request.getenv("CONTAINERID")):
+                result = await self._handle_add(request, network, options)
+            return ShimResponse(render(version, result), options.warnings)
         if command == "STATUS":
-            await self._status()
-        elif self._releases is None:
-            raise CniError(_NO_ADDRESSES)
+            await self._handle_status()
+        elif self._releaser is None:
+            raise CniError(_IPAM_DISABLED)
         elif command == "CHECK":
-            await self._check(request, network)
+            await self._handle_check(request, network)
         elif creates_interface:
-            await self._releases.collect(network)
-        return Answer()
+            await self._releaser.collect_garbage(network)
+        return ShimResponse()
 
-    async def _delete(self, request: Request) -> Answer:
-        if self._releases is None:
-            raise CniError(_NO_ADDRESSES)
-        answer = await self._releases.delete(request)
+    async def _handle_del(self, request: Request) -> ShimResponse:
+        if self._releaser is None:
+            raise CniError(_IPAM_DISABLED)
+        response = await self._releaser.delete(request)
         if self._policy is not None:
-            await self._policy.gone(_pod(request))
-        return answer
+            await self._policy.gone(_identify_pod(request))
+        return response
 
     # --- ADD ---
 
-    async def _add(self, request: Request, network: Network, options: Options) -> Result:
-        if self._addresses is None or self._releases is None:
-            raise CniError(_NO_ADDRESSES)
+    async def _handle_add(self, request: Request, network: NetworkConfig, options: InterfaceOptions) -> Result:
+        if self._addresses is None or self._releaser is None:
+            raise CniError(_IPAM_DISABLED)
         addresses = self._addresses
         if request.role is Role.NET:
             if network.delegate:
-                text = f'ipam type "{network.delegate}" is not supported: the router gives addresses itself; '
-                raise CniError(f'{text}leave ipam.type out, or say "weave-ipam"', UNSUPPORTED_FIELD)
-            await self._run(partial(pod.check_place, _namespace(request), network.bridge, network.mtu))
-        # A waiting release of the same interface must be carried out before.
-        await self._releases.do_waiting(name_of(request))
-        before = addresses.owned()
-        ident = next((each for each in idents(request) if each in before), idents(request)[0])
-        had = before[ident].cidrs if ident in before else ()
-        cidr = await self._address(addresses, ident, network)
+                text = f'ipam type "{network.delegate}" is not supported: the router allocates addresses itself; '
+                raise CniError(f'{text}remove ipam.type, or set it to "weave-ipam"', UNSUPPORTED_FIELD)
+            await self._run_in_thread(pod.check_preconditions, _require_netns(request), network.bridge, network.mtu)
+        # A spooled release of the same interface must complete first, or it would remove the new interface.
+        await self._releaser.complete_spooled(derive_file_name(request))
+        owned, candidates = addresses.owned(), list_identifiers(request)
+        ident = next((candidate for candidate in candidates if candidate in owned), candidates[0])
+        existing = owned[ident].cidrs if ident in owned else ()
+        cidr = await self._obtain_address(addresses, ident, network)
         try:
-            if not had:
+            if not existing:
                 await self._check_mac_unused(options)
-            return await self._finish(request, network, options, cidr)
+            return await self._attach_interface(request, network, options, cidr)
         except BaseException:
-            if cidr.addr not in {held.addr for held in had}:
+            if cidr.addr not in {lease.addr for lease in existing}:
                 with contextlib.suppress(IpamError):
                     await addresses.free(ident, cidr.addr)
             raise
 
-    async def _address(self, addresses: Addresses, ident: str, network: Network) -> Cidr:
-        """The address for an interface: a requested one, the one that it has, or a new one. Raises CniError."""
+    async def _obtain_address(self, addresses: Addresses, ident: str, network: NetworkConfig) -> Cidr:
+        """Obtain the interface's address: the requested one, its existing one, or a new one. Raises CniError."""
         try:
             subnet = addresses.subnet(network.subnet) if network.subnet else addresses.default_subnet
-            static = requested(network, self._families(), subnet.prefix_len)
-            if not static:
-                return await addresses.allocate(ident, subnet, timeout=_ADDRESS_LIMIT_S)
-            text = static if "/" in static else f"{static}/{subnet.prefix_len}"
+            requested_address = resolve_requested_address(network, self._families(), subnet.prefix_len)
+            if not requested_address:
+                return await addresses.allocate(ident, subnet, timeout=TIMING.allocation_timeout)
+            text = requested_address if "/" in requested_address else f"{requested_address}/{subnet.prefix_len}"
             cidr = addresses.cidr(text)
-            await addresses.claim(ident, cidr, timeout=_ADDRESS_LIMIT_S)
+            await addresses.claim(ident, cidr, timeout=TIMING.allocation_timeout)
             return cidr
         except Unavailable as error:
             raise CniError(f"unable to allocate IP address: {error}", TRY_AGAIN_LATER) from error
         except IpamError as error:
             raise CniError(f"unable to allocate IP address: {error}") from error
 
-    async def _finish(self, request: Request, network: Network, options: Options, cidr: Cidr) -> Result:
-        """Connect the pod and build the result. If the call is cancelled, everything is undone."""
+    async def _attach_interface(
+        self, request: Request, network: NetworkConfig, options: InterfaceOptions, cidr: Cidr
+    ) -> Result:
+        """Attach the pod and build the result. A failure or cancellation rolls the attachment back."""
         address, gateway, families = IPv4Interface(str(cidr)), network.gateway, self._families()
         if request.role is Role.IPAM:
-            addresses = assigned(families, address, gateways(families, gateway, None))
-            return Result(addresses, given_routes(network.routes), {})
-        # Another bridge has no IPv6 address of ours, so nothing leads out there.
-        own = None
-        if (gateway is None and not network.routes) or (families.prefix and network.bridge == self._bridge):
-            own = await self._gateway(network.bridge, address.network)
+            addresses = pair_with_gateways(families, address, choose_gateways(families, gateway, None))
+            return Result(addresses, select_routes(network.routes), {})
+        bridge_address, is_own_bridge = None, network.bridge == self._bridge
+        if (gateway is None and not network.routes) or (families.prefix and is_own_bridge):
+            bridge_address = await self._gateway(network.bridge, address.network)
         if gateway is None and not network.routes:
-            gateway = own
-        ways = gateways(families, gateway, own if network.bridge == self._bridge else None)
-        addresses = assigned(families, address, ways)
-        routes = routes_for(network.routes, addresses)
-        port = PodPort(network.name, request.variable("CONTAINERID"), request.variable("IFNAME"), str(cidr))
-        place = pod.Place(network.bridge, network.mtu, network.hairpin, (options.mac or b"").hex(":"))
-        sandbox = request.variable("NETNS")
-        given = [each.address for each in addresses]
-        connecting = asyncio.ensure_future(
-            self._run(partial(pod.connect, _namespace(request), sandbox, port, place, given, routes))
-        )
+            gateway = bridge_address
+        # Only the router's own bridge has an IPv6 address of this host, so other bridges offer no IPv6 gateway.
+        gateway_by_family = choose_gateways(families, gateway, bridge_address if is_own_bridge else None)
+        addresses = pair_with_gateways(families, address, gateway_by_family)
+        routes = plan_routes(network.routes, addresses)
+        port = PodPort(network.name, request.getenv("CONTAINERID"), request.getenv("IFNAME"), str(cidr))
+        settings = pod.VethSettings(network.bridge, network.mtu, network.hairpin, (options.mac or b"").hex(":"))
+        netns_fd, sandbox = _require_netns(request), request.getenv("NETNS")
+        cidrs = [ip.address for ip in addresses]
+        attaching = self._run_in_thread(pod.attach_pod, netns_fd, sandbox, port, settings, cidrs, routes)
         try:
-            # A thread cannot be stopped: wait for it even if cancelled, and remove what it made.
-            interfaces, _ = await asyncio.shield(connecting)
+            # A thread cannot be cancelled, so wait for it in any case, and remove what it created.
+            interfaces, _ = await asyncio.shield(attaching)
             await self._configure_port(request, interfaces[1].name, options)
             if self._policy is not None:
-                await self._policy.ready([str(each.ip) for each in given], _pod(request))
+                await self._policy.ready([str(ip.address.ip) for ip in addresses], _identify_pod(request))
         except BaseException:
-            await asyncio.wait([connecting])
-            if connecting.exception() is None and connecting.result()[1]:
-                undo = partial(pod.disconnect, request.namespace, network.bridge, port.container, port.interface)
-                await self._run(undo)
+            await asyncio.wait([attaching])
+            if attaching.exception() is None and attaching.result()[1]:
+                await self._run_in_thread(pod.detach_pod, netns_fd, network.bridge, port.container, port.interface)
                 await self._filters.cover()
             raise
-        shown = given_routes(network.routes) if network.routes else routes
-        return Result(addresses, shown, network.dns, interfaces, network.previous)
+        reported_routes = select_routes(network.routes) if network.routes else routes
+        return Result(addresses, reported_routes, network.dns, interfaces, network.previous)
 
-    async def _check_mac_unused(self, options: Options) -> None:
-        """Refuse another interface's MAC address, since Multus lets a pod's author request any. Raises CniError."""
+    async def _check_mac_unused(self, options: InterfaceOptions) -> None:
+        """Refuse a MAC address that is in use, because Multus lets a pod's author request any. Raises CniError."""
         if options.mac is None or options.mac_declared or options.exemption.covers(options.mac):
             return
-        for _ in range(_MAC_ATTEMPTS):
+        for _ in range(TIMING.mac_attempts):
             if not (owner := await self._filters.find_mac_owner(options.mac)):
                 return
-            await asyncio.sleep(_MAC_RETRY_S)
+            await asyncio.sleep(TIMING.mac_retry)
         raise CniError(f"MAC address {options.mac.hex(':')} is in use on {owner}: choose another", TRY_AGAIN_LATER)
 
-    async def _configure_port(self, request: Request, port: str, options: Options) -> None:
+    async def _configure_port(self, request: Request, port: str, options: InterfaceOptions) -> None:
         await self._filters.protect(port, options.exemption)
         if options.ingress or options.egress:
-            limits = (request.variable("IFNAME"), options.ingress, options.egress)
-            await self._run(partial(pod.limit_bandwidth, _namespace(request), port, *limits))
+            limits = (request.getenv("IFNAME"), options.ingress, options.egress)
+            await self._run_in_thread(pod.limit_bandwidth, _require_netns(request), port, *limits)
 
     def _log_warnings(self, warnings: tuple[str, ...]) -> None:
         for warning in warnings:
@@ -261,57 +261,57 @@ class CniService:
 
     # --- CHECK and STATUS ---
 
-    async def _check(self, request: Request, network: Network) -> None:
-        assert self._addresses is not None, "looked at before"
+    async def _handle_check(self, request: Request, network: NetworkConfig) -> None:
+        assert self._addresses is not None, "the caller has checked it"
         owned = self._addresses.owned()
-        names = (*idents(request), request.variable("CONTAINERID"))
+        names = (*list_identifiers(request), request.getenv("CONTAINERID"))
         cidrs = [ip_interface(str(cidr)) for ident in names if ident in owned for cidr in owned[ident].cidrs]
-        held = {str(each.ip) for cidr in cidrs for each in self._families().interfaces(cidr)}
-        interface = request.variable("IFNAME")
-        check_addresses(request.variable("CONTAINERID"), interface, held, network.previous)
+        leased = {str(address.ip) for cidr in cidrs for address in self._families().interfaces(cidr)}
+        interface = request.getenv("IFNAME")
+        check_addresses(request.getenv("CONTAINERID"), interface, leased, network.previous)
         if request.role is Role.NET:
-            found = await self._run(partial(pod.inspect, _namespace(request), network.bridge, interface))
-            check_interface(interface, network, held, found)
+            state = await self._run_in_thread(pod.inspect_interface, _require_netns(request), network.bridge, interface)
+            check_interface(interface, network, leased, state)
 
-    async def _status(self) -> None:
+    async def _handle_status(self) -> None:
         if self._addresses is None:
-            raise CniError(_NO_ADDRESSES, NOT_AVAILABLE)
+            raise CniError(_IPAM_DISABLED, NOT_AVAILABLE)
         if not self._addresses.ready:
-            # Runtimes start no pod before STATUS succeeds, so no other request would create the ring.
+            # Runtimes start no pod until STATUS succeeds, so no other request would create the ring.
             with contextlib.suppress(IpamError):
-                await self._addresses.prime(timeout=_RING_LIMIT_S)
+                await self._addresses.prime(timeout=TIMING.ring_timeout)
         if not self._addresses.ready:
             text = "no address can be allocated yet: the peers have no address ring; see 'weave status ipam'"
             raise CniError(text, NOT_AVAILABLE)
 
-    async def _run(self, work: Callable[[], T]) -> T:
-        return await asyncio.get_running_loop().run_in_executor(self._workers, work)
+    def _run_in_thread(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:
+        return asyncio.get_running_loop().run_in_executor(self._workers, partial(function, *args, **kwargs))
 
 
-def _missing(request: Request) -> tuple[str, ...]:
-    required = _REQUIRED.get(request.variable("COMMAND"), ())
-    return tuple(f"CNI_{name}" for name in required if not request.variable(name))
+def _list_missing_variables(request: Request) -> tuple[str, ...]:
+    required = _REQUIRED_VARIABLES.get(request.getenv("COMMAND"), ())
+    return tuple(f"CNI_{name}" for name in required if not request.getenv(name))
 
 
 def _check_names(request: Request) -> None:
-    command, container, interface = map(request.variable, ("COMMAND", "CONTAINERID", "IFNAME"))
-    if command not in _VERBS:
+    command, container, interface = map(request.getenv, ("COMMAND", "CONTAINERID", "IFNAME"))
+    if command not in _COMMANDS:
         raise CniError(f"unknown CNI_COMMAND: {command}", INVALID_VARIABLE)
-    if container and not _CONTAINER.fullmatch(container):
+    if container and not _CONTAINER_ID.fullmatch(container):
         raise CniError(f"invalid CNI_CONTAINERID: {container!r}", INVALID_VARIABLE)
     too_long = len(interface.encode()) > _MAX_INTERFACE_BYTES
-    if interface and (too_long or not _INTERFACE.fullmatch(interface) or interface in (".", "..")):
+    if interface and (too_long or not _INTERFACE_NAME.fullmatch(interface) or interface in (".", "..")):
         raise CniError(f"invalid CNI_IFNAME: {interface!r}", INVALID_VARIABLE)
 
 
-def _namespace(request: Request) -> int:
-    if request.namespace is None:
-        path, reason = request.variable("NETNS"), request.obstacle or "no descriptor was sent"
+def _require_netns(request: Request) -> int:
+    if request.netns_fd is None:
+        path, reason = request.getenv("NETNS"), request.netns_error or "no descriptor was sent"
         raise CniError(f'error accessing namespace "{path}": {reason} (CNI_NETNS)', INVALID_VARIABLE)
-    return request.namespace
+    return request.netns_fd
 
 
-def _pod(request: Request) -> dict[str, str]:
-    """The pod in CNI_ARGS, with the interface and the sandbox."""
-    interface = f"{request.variable('CONTAINERID')}/{request.variable('IFNAME')}"
-    return {**cni_arguments(request.variable("ARGS")), "interface": interface}
+def _identify_pod(request: Request) -> dict[str, str]:
+    """Identify a pod for network policy: its CNI_ARGS, and the sandbox and name of its interface."""
+    interface = f"{request.getenv('CONTAINERID')}/{request.getenv('IFNAME')}"
+    return {**parse_cni_args(request.getenv("ARGS")), "interface": interface}

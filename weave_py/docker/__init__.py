@@ -1,1 +1,1 @@
-"""Docker hosts: a network plugin that allocates the mesh's addresses, and names that follow Docker's events."""
+"""Docker: a libnetwork plugin with a network driver and an IPAM driver, and DNS names that track Docker's events."""

@@ -1,8 +1,8 @@
-"""Allocates the mesh's addresses to Docker's endpoints, which the engine does not name when it asks.
+"""Allocates the mesh's addresses to Docker's endpoints. The engine's requests do not identify the endpoint.
 
-An address is in use as long as a port of the bridge has it. Between the answer to the engine and the endpoint's port it
-is promised. A container that starts again gets its former address if that is free: engines from 29 on say which
-container asks, and from the others a request just after a release is taken for a restart.
+An address is in use as long as a port of the bridge has it. From our response until the endpoint's port exists, it is
+pending. A restarted container gets its previous address if that is free. Docker 29 and later name the container in the
+request; with earlier engines, a request right after a release is assumed to be a restart.
 """
 
 import asyncio
@@ -15,49 +15,44 @@ from typing import NamedTuple
 from weave_py.docker.errors import PluginError
 from weave_py.docker.interfaces import Addresses, Endpoints
 from weave_py.docker.pools import Pool
+from weave_py.docker.timing import TIMING
 from weave_py.ipam.interfaces import Cidr, IpamError
 from weave_py.ipam.ranges import MIN_SUBNET_ADDRESSES, Subnet
 
-_HOLDER = "docker"
-# Holders that are no containers: the host's own address, and those of `weave_py.docker.reservations`.
-_HOST = "weave:"
-# The engine has no time limit, so `docker run` waits as long as this.
-_ADDRESS_LIMIT_S = 20.0
-# From the answer to the endpoint's port; an engine that was killed in between never makes it.
-_PROMISE_S = 5.0
-_PROMISE_POLL_S = 0.05
-# From the release of a container's address to its next request in `docker restart`.
-_RESTART_S = 5.0
-_REMEMBERED = 1000
+_IDENT_PREFIX = "docker"
+# Identifiers that belong to no container: the host's own address, and those of `weave_py.docker.reservations`.
+_HOST_PREFIX = "weave:"
+_MAX_RELEASED = 1000
 
 
-class _Left(NamedTuple):
-    """An address that a container gave back, and when (seconds of the loop's clock)."""
+class _Release(NamedTuple):
+    """An address that a container released, and the event loop's time of the release."""
 
     address: IPv4Address
     at: float
 
 
-class Allocation:
-    """Addresses of one host's endpoints. All calls raise PluginError and IpamError."""
+class EndpointAllocator:
+    """Allocates the addresses of one host's endpoints. All methods raise PluginError and IpamError."""
 
-    def __init__(self, ipam: Addresses, endpoints: Endpoints, log: logging.Logger, token: Callable[[], str]) -> None:
+    def __init__(
+        self, ipam: Addresses, endpoints: Endpoints, log: logging.Logger, make_token: Callable[[], str]
+    ) -> None:
         self._ipam = ipam
         self._endpoints = endpoints
         self._log = log
-        self._token = token
-        # Until when an address is promised.
-        self._promised: dict[IPv4Address, float] = {}
-        # By pool and container; its name is empty if the engine does not say it.
-        self._left: OrderedDict[tuple[str, str], _Left] = OrderedDict()
+        self._make_token = make_token
+        self._pending_until: dict[IPv4Address, float] = {}
+        # By pool ID and container name; the name is empty if the engine does not send it.
+        self._releases: OrderedDict[tuple[str, str], _Release] = OrderedDict()
 
-    def check(self, pool: Pool) -> str:
-        """Why only containers with `--ip` can use a pool; empty if all can. Raises IpamError for an invalid pool."""
+    def check_pool(self, pool: Pool) -> str:
+        """Explain why only containers with `--ip` can use a pool; empty if all can. An invalid pool is an IpamError."""
         if _has_small_range(pool):
-            wanted = Subnet(pool.range.network_address, pool.range.prefixlen)
+            subnet = Subnet(pool.range.network_address, pool.range.prefixlen)
         else:
-            wanted = self._ipam.subnet(str(pool.range))
-        if wanted.overlaps(self._ipam.universe):
+            subnet = self._ipam.subnet(str(pool.range))
+        if subnet.overlaps(self._ipam.universe):
             return ""
         return (
             f"subnet {pool.range} is outside the routers' --ipalloc-range {self._ipam.universe}: "
@@ -65,30 +60,31 @@ class Allocation:
         )
 
     async def allocate(self, pool: Pool, container: str) -> IPv4Address:
-        """An address for a container: its former one if possible, else any free one."""
-        if problem := self.check(pool):
+        """Allocate a container's previous address if possible, or else any free one."""
+        if problem := self.check_pool(pool):
             raise PluginError(problem)
-        former = self._former(pool, container)
-        if former is not None:
+        previous = self._find_previous_address(pool, container)
+        if previous is not None:
             try:
-                await self._take(pool, former, container)
-                return former
+                await self._claim_unused(pool, previous, container)
+                return previous
             except (IpamError, PluginError) as error:
                 self._log.info("Docker plugin: %s gets another address: %s", container or "a container", error)
         if _has_small_range(pool):
             return await self._claim_any(pool, container)
-        # Each request gets its own identifier, since a container may have several endpoints.
+        # Each request gets its own identifier, because a container may have several endpoints.
         subnet = self._ipam.subnet(str(pool.range))
-        cidr = await self._ipam.allocate(self._ident(container), subnet, is_container=True, timeout=_ADDRESS_LIMIT_S)
-        assert isinstance(cidr.addr, IPv4Address), "pools are of IPv4"
-        self._promised[cidr.addr] = _now() + _PROMISE_S
+        ident = self._make_ident(container)
+        cidr = await self._ipam.allocate(ident, subnet, is_container=True, timeout=TIMING.ipam_timeout)
+        assert isinstance(cidr.addr, IPv4Address), "these pools are IPv4"
+        self._pending_until[cidr.addr] = _loop_time() + TIMING.pending_address
         return cidr.addr
 
     async def claim(self, pool: Pool, address: IPv4Address, container: str) -> None:
-        """Allocate the address given by `--ip`. Refused if another container on this host has it."""
+        """Allocate the address given by `--ip`, unless another container on this host has it."""
         if pool.subnet.prefixlen < 31 and address in (pool.subnet.network_address, pool.subnet.broadcast_address):
             raise PluginError(f"no container can have {address}, the first or last address of {pool.subnet}")
-        await self._take(pool, address, container)
+        await self._claim_unused(pool, address, container)
 
     async def release(self, pool: Pool, address: IPv4Address) -> None:
         """Free an address, unless a port still has it.
@@ -96,30 +92,30 @@ class Allocation:
         The engine also releases a network's gateway, which may be the host's own address or another reservation.
         """
         owned = self._ipam.owned()
-        # Weave Net's plugin uses an address as the identifier of its holder.
-        if not all(owned[ident].is_container or ident == str(address) for ident in self._holders(address)):
+        # Weave Net's plugin uses the address itself as the identifier.
+        if not all(owned[ident].is_container or ident == str(address) for ident in self._list_holders(address)):
             return
-        port = await asyncio.to_thread(self._endpoints.holder, str(address))
+        port = await asyncio.to_thread(self._endpoints.find_port, str(address))
         if port is not None:
             self._log.warning("Docker plugin: address %s stays allocated, since %s still has it", address, port)
             return
-        for container in {_container(ident) for ident in self._holders(address)}:
-            self._left[pool.ident, container] = _Left(address, _now())
-            self._left.move_to_end((pool.ident, container))
-        while len(self._left) > _REMEMBERED:
-            self._left.popitem(last=False)
-        self._promised.pop(address, None)
-        await self._free(address)
+        for container in {_parse_container(ident) for ident in self._list_holders(address)}:
+            self._releases[pool.pool_id, container] = _Release(address, _loop_time())
+            self._releases.move_to_end((pool.pool_id, container))
+        while len(self._releases) > _MAX_RELEASED:
+            self._releases.popitem(last=False)
+        self._pending_until.pop(address, None)
+        await self._free_address(address)
 
-    def connected(self, address: IPv4Address) -> None:
-        """The endpoint with this address has its port."""
-        self._promised.pop(address, None)
+    def confirm_address(self, address: IPv4Address) -> None:
+        """Record that the endpoint with this address has its port, so the address is no longer pending."""
+        self._pending_until.pop(address, None)
 
     async def _claim_any(self, pool: Pool, container: str) -> IPv4Address:
         """Claim the first available address of a small range."""
         reason = ""
         for address in pool.range:
-            if others := [ident for ident in self._holders(address) if not ident.startswith(f"{_HOLDER}:")]:
+            if others := [ident for ident in self._list_holders(address) if not ident.startswith(f"{_IDENT_PREFIX}:")]:
                 reason = f"address {address} is in use on this host, as {others[0]}"
                 continue
             try:
@@ -129,56 +125,55 @@ class Allocation:
                 reason = str(error)
         raise PluginError(f"--ip-range {pool.range} has no free address: {reason}")
 
-    async def _take(self, pool: Pool, address: IPv4Address, container: str) -> None:
+    async def _claim_unused(self, pool: Pool, address: IPv4Address, container: str) -> None:
         while True:
-            port = await asyncio.to_thread(self._endpoints.holder, str(address))
+            port = await asyncio.to_thread(self._endpoints.find_port, str(address))
             if port is not None:
                 raise PluginError(f"address {address} is in use on this host, at {port}: choose another --ip")
-            if self._promised.get(address, 0.0) <= _now():
+            if self._pending_until.get(address, 0.0) <= _loop_time():
                 break
-            await asyncio.sleep(_PROMISE_POLL_S)
-        for ident in self._holders(address):
-            if ident.startswith(_HOST):
+            await asyncio.sleep(TIMING.endpoint_poll)
+        for ident in self._list_holders(address):
+            if ident.startswith(_HOST_PREFIX):
                 raise PluginError(f"address {address} is in use on this host, as {ident}: choose another --ip")
-        self._promised[address] = _now() + _PROMISE_S + _ADDRESS_LIMIT_S
+        self._pending_until[address] = _loop_time() + TIMING.pending_address + TIMING.ipam_timeout
         try:
             # The interface of its previous owner no longer exists.
-            await self._free(address)
+            await self._free_address(address)
             cidr = Cidr(address, pool.subnet.prefixlen)
-            await self._ipam.claim(self._ident(container), cidr, is_container=True, timeout=_ADDRESS_LIMIT_S)
+            await self._ipam.claim(self._make_ident(container), cidr, is_container=True, timeout=TIMING.ipam_timeout)
         except BaseException:
-            del self._promised[address]
+            del self._pending_until[address]
             raise
-        self._promised[address] = _now() + _PROMISE_S
+        self._pending_until[address] = _loop_time() + TIMING.pending_address
 
-    def _former(self, pool: Pool, container: str) -> IPv4Address | None:
-        """The address that the container had in this pool, if nobody else has it now."""
-        left = self._left.get((pool.ident, container))
-        address = None if left is None or (not container and left.at + _RESTART_S < _now()) else left.address
-        if address is None and container:
-            # The router or the host ended before the container did: the state file still has it.
-            held = (
-                cidr.addr
-                for ident, each in self._ipam.owned().items()
-                if _container(ident) == container
-                for cidr in each.cidrs
+    def _find_previous_address(self, pool: Pool, container: str) -> IPv4Address | None:
+        """Find the address that the container had in this pool, if no other container has it now."""
+        address = None
+        release = self._releases.get((pool.pool_id, container))
+        if release is not None and (container or _loop_time() <= release.at + TIMING.restart_window):
+            address = release.address
+        elif container:
+            # If the router or the host went down before the container did, the state file still has the address.
+            owned = self._ipam.owned()
+            leased = (
+                cidr.addr for ident in owned if _parse_container(ident) == container for cidr in owned[ident].cidrs
             )
-            address = next((each for each in held if isinstance(each, IPv4Address) and each in pool.range), None)
-        if address is None or self._promised.get(address, 0.0) > _now():
+            address = next((ip for ip in leased if isinstance(ip, IPv4Address) and ip in pool.range), None)
+        if address is None or self._pending_until.get(address, 0.0) > _loop_time():
             return None
-        return (
-            address if all(container and _container(ident) == container for ident in self._holders(address)) else None
-        )
+        is_available = all(container and _parse_container(ident) == container for ident in self._list_holders(address))
+        return address if is_available else None
 
-    def _ident(self, container: str) -> str:
-        return f"{_HOLDER}:{container}:{self._token()}"
+    def _make_ident(self, container: str) -> str:
+        return f"{_IDENT_PREFIX}:{container}:{self._make_token()}"
 
-    def _holders(self, address: IPv4Address) -> list[str]:
-        """The identifiers on this host that have an address."""
-        return [ident for ident, held in self._ipam.owned().items() if any(c.addr == address for c in held.cidrs)]
+    def _list_holders(self, address: IPv4Address) -> list[str]:
+        """List the IPAM identifiers on this host that have an address."""
+        return [ident for ident, held in self._ipam.owned().items() if any(cidr.addr == address for cidr in held.cidrs)]
 
-    async def _free(self, address: IPv4Address) -> None:
-        for ident in self._holders(address):
+    async def _free_address(self, address: IPv4Address) -> None:
+        for ident in self._list_holders(address):
             await self._ipam.free(ident, address)
 
 
@@ -187,11 +182,11 @@ def _has_small_range(pool: Pool) -> bool:
     return pool.range.num_addresses < MIN_SUBNET_ADDRESSES <= pool.subnet.num_addresses
 
 
-def _container(ident: str) -> str:
-    """The name of the container in an identifier; empty for one without, or of another kind."""
-    words = ident.split(":")
-    return words[1] if len(words) == 3 and words[0] == _HOLDER else ""
+def _parse_container(ident: str) -> str:
+    """Extract the container's name from an identifier; empty if it has none, or is not one of ours."""
+    parts = ident.split(":")
+    return parts[1] if len(parts) == 3 and parts[0] == _IDENT_PREFIX else ""
 
 
-def _now() -> float:
+def _loop_time() -> float:
     return asyncio.get_running_loop().time()

@@ -1,7 +1,4 @@
-"""Attaches containers to the mesh when they start, if they ask for an address.
-
-There is no proxy in front of the engine.
-"""
+"""Attaches containers that request a mesh address after they have started, without a proxy in front of the engine."""
 
 import asyncio
 import contextlib
@@ -16,19 +13,18 @@ from linux.errors import HostError
 from weave_py.docker.engine import Engine, NotThereError
 from weave_py.docker.interfaces import Addresses
 from weave_py.docker.requested_cidrs import MarkError, find_requested_addresses, is_marked
+from weave_py.docker.timing import TIMING
 from weave_py.host.containers.attach import Attachment, attach
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Cidr, IpamError
 
-# The time limit for allocating an address.
-_ADDRESS_LIMIT_S = 60.0
 _DEFAULT = "default"
 _REMEMBERED_WARNINGS = 256
 _PARALLEL_ATTACHES = 64
 
 
 class Attacher:
-    """Attaches containers to one bridge. `attach_all`: includes containers that do not ask for an address."""
+    """Attaches containers to one bridge. With `attach_all`, it includes those that do not request an address."""
 
     def __init__(
         self,
@@ -43,57 +39,54 @@ class Attacher:
         self._addresses = addresses
         self._bridge = bridge
         self._log = log
-        self._all = attach_all
+        self._attach_all = attach_all
         self._connect = connect
         self._families = families
-        # A container can make its attach wait by locking its namespace, which must not take the plugin's threads.
+        # A container can block its attach by locking its namespace, and must not exhaust the plugin's threads that way.
         self._threads = ThreadPoolExecutor(_PARALLEL_ATTACHES, "docker-attach")
-        # One start causes several events, and needs only one line.
-        self._warn_once = lru_cache(_REMEMBERED_WARNINGS)(self._warn)
+        # One start causes several events, but its warning is logged only once.
+        self._warn_once = lru_cache(_REMEMBERED_WARNINGS)(self._log_warning)
 
     async def started(self, engine: Engine, container: Mapping[str, Any]) -> tuple[str, ...]:
-        """Attach a started container if it wants that.
-
-        Returns its addresses in the mesh, without prefix. Raises EngineError.
-        """
+        """Attach a running container if it requests that. Returns its mesh IP addresses. Raises EngineError."""
         ident, pid = str(container.get("Id") or ""), (container.get("State") or {}).get("Pid")
         if not pid:
             return ()
         try:
             image = await engine.image_of(container) if is_marked(container) else {}
             warn = partial(self._warn_once, ident, pid)
-            forms = find_requested_addresses(container, image, attach_all=self._all, warn=warn)
+            requests = find_requested_addresses(container, image, attach_all=self._attach_all, warn=warn)
         except (MarkError, NotThereError) as error:
             self._warn_once(ident, pid, f"it is not attached: {error}")
             return ()
-        if not forms:
+        if not requests:
             return ()
-        had = self._addresses.owned().get(ident)
+        existing = self._addresses.owned().get(ident)
         try:
-            cidrs = [await self._address(ident, form) for form in forms]
+            cidrs = [await self._allocate_address(ident, request) for request in requests]
             families = self._families()
-            given = [each for cidr in cidrs for each in families.interfaces(ip_interface(str(cidr)))]
-            connect = partial(self._connect, str(pid), given, bridge=self._bridge)
-            made = await asyncio.get_running_loop().run_in_executor(self._threads, connect)
+            addresses = [address for cidr in cidrs for address in families.interfaces(ip_interface(str(cidr)))]
+            connect = partial(self._connect, str(pid), addresses, bridge=self._bridge)
+            attachment = await asyncio.get_running_loop().run_in_executor(self._threads, connect)
         except (IpamError, HostError, ValueError) as error:
             self._log.warning("unable to attach container %s: %s", ident[:12], error)
-            if had is None:
+            if existing is None:
                 with contextlib.suppress(IpamError):
                     await self._addresses.delete(ident)
             return ()
-        if made.added:
-            self._log.info("Attached container %s: %s", ident[:12], " ".join(made.added))
-        return tuple(str(each.ip) for each in given)
+        if attachment.added:
+            self._log.info("Attached container %s: %s", ident[:12], " ".join(attachment.added))
+        return tuple(str(address.ip) for address in addresses)
 
-    def _warn(self, ident: str, pid: int, text: str) -> None:
+    def _log_warning(self, ident: str, pid: int, text: str) -> None:
         self._log.warning("Docker's container %.12s: %s", ident, text)
 
-    async def _address(self, ident: str, form: str) -> Cidr:
-        """Allocate the address for one form, such as `net:default`. Raises IpamError."""
-        kind, _, text = form.partition(":")
+    async def _allocate_address(self, ident: str, request: str) -> Cidr:
+        """Allocate the address for one request, such as `net:default`. Raises IpamError."""
+        kind, _, text = request.partition(":")
         if kind == "net":
             subnet = self._addresses.default_subnet if text == _DEFAULT else self._addresses.subnet(text)
-            return await self._addresses.allocate(ident, subnet, is_container=True, timeout=_ADDRESS_LIMIT_S)
+            return await self._addresses.allocate(ident, subnet, is_container=True, timeout=TIMING.attach_timeout)
         cidr = self._addresses.cidr(text)
-        await self._addresses.claim(ident, cidr, is_container=True, timeout=_ADDRESS_LIMIT_S)
+        await self._addresses.claim(ident, cidr, is_container=True, timeout=TIMING.attach_timeout)
         return cidr

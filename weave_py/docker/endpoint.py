@@ -1,10 +1,10 @@
-"""A Docker endpoint in the kernel: a pair of interfaces, one a port of the bridge, the other for the container.
+"""A libnetwork endpoint in the kernel: a veth pair, of which one end is a port of the bridge. All calls block.
 
-The engine moves the container's interface into the container, renames it and sets its address. Afterwards this module
-applies the settings that all containers of the mesh have. The calls block.
+The engine moves the other end into the container's sandbox (its network namespace), renames it and sets its address.
+Afterwards this module applies the settings that all containers of the mesh have.
 
-When a container ends, the engine moves the interface back to the host, and then has the plugin delete the pair. If no
-router runs at that time, the pair is abandoned: both of its ends are on the host, and it was not created just now.
+When a container exits, the engine moves the interface back to the host and asks the plugin to delete the pair. If no
+router is running then, the pair is abandoned: both of its ends are on the host, and it was not created recently.
 """
 
 import errno
@@ -17,106 +17,103 @@ from linux import netns
 from linux.errors import HostError
 from linux.netlink.rtnetlink import Link, Route, Rtnetlink
 from linux.sysctl import refuse_advertisements
+from weave_py.docker.timing import TIMING
 from weave_py.host.containers import multicast_filter as multicast
 from weave_py.host.containers.discovery import containers
 from weave_py.host.containers.docker_port import DockerPort, docker_port, guest_name, port_name
 from weave_py.host.containers.gratuitous_arp import announce
 
 # Weave Net before 1.9 used fewer digits of the endpoint's identifier.
-_OLD_DIGITS = 5
-# The longest time from the creation of a pair until the engine moves one end into the container.
-_MOVE_LIMIT_S = 120.0
+_LEGACY_ID_DIGITS = 5
 _MULTICAST_ROUTE = Route(IPv4Network(multicast.GROUPS))
 
 
 class KernelEndpoints:
-    """Endpoints on one bridge (`weave_py.docker.interfaces.Endpoints`). `proc` is the directory with the host's
-    processes.
-    """
+    """The endpoints on one bridge (`weave_py.docker.interfaces.Endpoints`). `proc` is the host's procfs."""
 
     def __init__(self, bridge: str, proc: str = "/proc") -> None:
         self._bridge = bridge
         self._proc = proc
-        # When this process created each port.
-        self._created: dict[str, float] = {}
+        # The monotonic time at which this process created each port.
+        self._created_at: dict[str, float] = {}
 
     def create(self, network: str, endpoint: str, cidr: str, mac: str, hairpin: bool = True, mtu: int = 0) -> str:
-        """Create the pair; first removes interfaces of an aborted start with the same name. Raises HostError.
+        """Create the pair, replacing any that an aborted start left behind. Raises HostError.
 
-        `mtu`: of the container's interface, if it is to be below the bridge's.
+        `mtu` applies to the container's interface, if it is lower than the bridge's.
         """
         port, guest = port_name(endpoint), guest_name(endpoint)
-        self._created[port] = time.monotonic()
+        self._created_at[port] = time.monotonic()
         try:
             with Rtnetlink() as host:
                 bridge = self._find_bridge(host)
-                _remove(host, port)
-                _remove(host, guest)
+                _delete_link(host, port)
+                _delete_link(host, guest)
                 host.add_veth(port, bridge.mtu, guest, mac=mac)
-                made, other = host.link(port), host.link(guest)
-                if made is None or other is None:
-                    raise HostError(f"{port} was removed meanwhile")
+                port_link, guest_link = host.link(port), host.link(guest)
+                if port_link is None or guest_link is None:
+                    raise HostError(f"{port} was removed while it was being configured")
                 try:
                     if 0 < mtu < bridge.mtu:
-                        host.set_mtu(other.index, mtu)
-                    host.set_alias(made.index, DockerPort(network, endpoint, cidr).alias())
-                    host.set_master(made.index, bridge.index)
-                    host.set_hairpin(made.index, hairpin)
-                    host.set_up(made.index)
+                        host.set_mtu(guest_link.index, mtu)
+                    host.set_alias(port_link.index, DockerPort(network, endpoint, cidr).alias())
+                    host.set_master(port_link.index, bridge.index)
+                    host.set_hairpin(port_link.index, hairpin)
+                    host.set_up(port_link.index)
                 except OSError:
-                    _remove(host, port)
+                    _delete_link(host, port)
                     raise
-                return other.mac
+                return guest_link.mac
         except OSError as error:
-            raise HostError(f"unable to make {port}: {error.strerror}") from error
+            raise HostError(f"unable to create {port}: {error.strerror}") from error
 
     def delete(self, endpoint: str) -> None:
         """Remove the pair. Raises HostError."""
-        self._created.pop(port_name(endpoint), None)
+        self._created_at.pop(port_name(endpoint), None)
         try:
             with Rtnetlink() as host:
-                _remove(host, port_name(endpoint))
-                _remove(host, f"vethwl{endpoint[:_OLD_DIGITS]}")
+                _delete_link(host, port_name(endpoint))
+                _delete_link(host, f"vethwl{endpoint[:_LEGACY_ID_DIGITS]}")
         except OSError as error:
             raise HostError(f"unable to remove {port_name(endpoint)}: {error.strerror}") from error
 
-    def holder(self, address: str) -> str | None:
-        """The port with an address, according to its alias or to the interface on its other side.
+    def find_port(self, address: str) -> str | None:
+        """Find the port that has an address, according to its alias or to its peer interface.
 
-        An abandoned pair with the address is removed.
+        An abandoned pair with the address is removed instead.
         """
         with Rtnetlink() as host:
             for link in host.links():
                 port = docker_port(link.alias)
                 if port is not None and port.address == address and not self._remove_if_abandoned(host, link):
                     return link.name
-        # Look only into containers that no alias describes: the search takes longer with each process of the host.
+        # Search only the containers whose port has no alias, because the search time grows with the host's processes.
         for container in containers(self._bridge, self._proc, lambda link: docker_port(link.alias) is None):
             if any(cidr.partition("/")[0] == address for cidr in container.cidrs):
                 return container.port
         return None
 
     def find_detached(self) -> list[str]:
-        """The ports on the bridge whose other end is in no container."""
+        """List the ports on the bridge whose peer is not in a container."""
         with Rtnetlink() as host:
             bridge = self._find_bridge(host)
             return [link.name for link in host.links() if link.master == bridge.index and _is_detached(link)]
 
     def remove_abandoned(self, ports: Collection[str]) -> list[str]:
-        """Remove those of these ports that are abandoned; returns them."""
+        """Remove those of these ports that are abandoned, and return their names."""
         with Rtnetlink() as host:
             return [link.name for link in map(host.link, ports) if link and self._remove_if_abandoned(host, link)]
 
     def _remove_if_abandoned(self, host: Rtnetlink, port: Link) -> bool:
-        created = self._created.get(port.name)
-        if not _is_detached(port) or (created is not None and time.monotonic() < created + _MOVE_LIMIT_S):
+        created = self._created_at.get(port.name)
+        if not _is_detached(port) or (created is not None and time.monotonic() < created + TIMING.abandon_after):
             return False
-        self._created.pop(port.name, None)
-        _remove(host, port.name)
+        self._created_at.pop(port.name, None)
+        _delete_link(host, port.name)
         return True
 
     def bridge_mtu(self) -> int:
-        """In bytes. Raises HostError."""
+        """Read the bridge's MTU in bytes. Raises HostError."""
         with Rtnetlink() as host:
             return self._find_bridge(host).mtu
 
@@ -127,11 +124,11 @@ class KernelEndpoints:
         return bridge
 
     def has_multicast_route(self, sandbox: str) -> bool:
-        """False if the engine has not created the namespace yet."""
+        """Whether the sandbox has the multicast route; False if the engine has not created it yet."""
 
         def find_route() -> bool:
-            with Rtnetlink() as there:
-                return any(route.way.destination == _MULTICAST_ROUTE.destination for route in there.routes())
+            with Rtnetlink() as netlink:
+                return any(route.way.destination == _MULTICAST_ROUTE.destination for route in netlink.routes())
 
         if not os.path.exists(sandbox):
             return False
@@ -142,7 +139,7 @@ class KernelEndpoints:
             return False
 
     def add_multicast_route(self, endpoint: str, sandbox: str) -> None:
-        """Raises HostError and OSError."""
+        """Route multicast through an endpoint, if it is still in the sandbox. Raises HostError and OSError."""
         with Rtnetlink() as host:
             port = host.link(port_name(endpoint))
         if port is None or port.peer is None or port.peer_namespace is None:
@@ -150,16 +147,16 @@ class KernelEndpoints:
         index = port.peer
 
         def add_route() -> None:
-            with Rtnetlink() as there:
-                there.add_route(index, _MULTICAST_ROUTE)
+            with Rtnetlink() as netlink:
+                netlink.add_route(index, _MULTICAST_ROUTE)
 
         with netns.opened(sandbox) as container:
             netns.inside(container.descriptor, add_route)
 
-    def settle(self, endpoint: str, sandbox: str) -> bool:
-        """Configure quick ARP and multicast of the subnet only, then announce the address. Raises HostError.
+    def configure_sandbox(self, endpoint: str, sandbox: str) -> bool:
+        """Tune ARP, limit multicast to the container's subnet, and send a gratuitous ARP. Raises HostError.
 
-        Returns False if the engine has not yet moved the interface and set its address: then call it again.
+        Returns False until the engine has moved the interface and set its address; the caller then retries.
         """
         # The engine names the container's namespace before it creates it.
         if not os.path.exists(sandbox):
@@ -171,14 +168,14 @@ class KernelEndpoints:
         if port.peer_namespace is None:
             return False
         with netns.opened(sandbox) as container:
-            return netns.inside(container.descriptor, lambda: _finish(port, guest_name(endpoint)))
+            return netns.inside(container.descriptor, lambda: _configure_interface(port, guest_name(endpoint)))
 
 
 def _is_detached(link: Link) -> bool:
     return link.kind == "veth" and link.name.startswith(port_name("")) and link.peer_namespace is None
 
 
-def _remove(host: Rtnetlink, name: str) -> None:
+def _delete_link(host: Rtnetlink, name: str) -> None:
     link = host.link(name)
     if link is None:
         return
@@ -189,16 +186,16 @@ def _remove(host: Rtnetlink, name: str) -> None:
             raise
 
 
-def _finish(port: Link, former: str) -> bool:
-    """In the container's namespace: configure the interface once the engine has named, addressed and set it up."""
-    with Rtnetlink() as there:
-        link = None if port.peer is None else there.link_at(port.peer)
+def _configure_interface(port: Link, initial_name: str) -> bool:
+    """In the sandbox: configure the interface, once the engine has renamed it, addressed it and set it up."""
+    with Rtnetlink() as netlink:
+        link = None if port.peer is None else netlink.link_at(port.peer)
         if link is None:
             return True
-        cidrs = there.addresses(link.index)
-        if not cidrs or link.name == former or not link.up:
+        cidrs = netlink.addresses(link.index)
+        if not cidrs or link.name == initial_name or not link.up:
             return False
-        there.tune_neighbours(link.index)
+        netlink.tune_neighbours(link.index)
         refuse_advertisements(link.name)
         multicast.limit(link.name, cidrs)
         announce(link.name, link.mac, [IPv4Interface(cidr) for cidr in cidrs if ":" not in cidr])

@@ -2,4 +2,4 @@
 
 
 class PluginError(Exception):
-    """One line, which the engine shows to the user of the `docker` command."""
+    """A call failed. The engine shows the one-line message to the user of the `docker` command."""

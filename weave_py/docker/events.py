@@ -1,6 +1,6 @@
-"""Decodes the engine's stream of events and its list of containers, in linear time and constant memory.
+"""Decodes the engine's event stream and its list of containers, in linear time and constant memory.
 
-Both contain all labels of a container, and so whatever the author of its image wrote. Neither is therefore parsed as a
+Both contain all labels of a container, whose size the author of its image controls. Neither is therefore parsed as a
 whole. Source: the Docker Engine API, `GET /events` and `GET /containers/json`.
 """
 
@@ -8,7 +8,7 @@ import json
 import re
 from typing import NamedTuple
 
-# Of a longer event only this much is kept; its labels are not needed.
+# A longer event is truncated to this size, which only cuts off labels.
 _EVENT_HEAD_BYTES = 1 << 14
 # These patterns cannot occur inside a JSON string, where quotation marks are escaped.
 _ATTRIBUTES = re.compile(rb', ?"Attributes":')
@@ -17,7 +17,7 @@ _IDENTIFIER_BYTES = 80
 
 
 class Event(NamedTuple):
-    """`kind` is `container` or `network`, or empty if the event was unreadable. `container` may be empty."""
+    """An engine event. `kind` is `container` or `network`, or empty if it was unreadable. `container` may be empty."""
 
     kind: str = ""
     action: str = ""
@@ -31,18 +31,18 @@ class EventDecoder:
         self._head = bytearray()
 
     def feed(self, chunk: bytes) -> list[Event]:
-        """The events that end in this chunk; never raises."""
+        """Return the events that end in this chunk. Never raises."""
         events = []
         *ends, rest = chunk.split(b"\n")
         for end in ends:
-            self._append(end)
+            self._append_truncated(end)
             if self._head.strip():
                 events.append(_decode_event(bytes(self._head)))
             self._head.clear()
-        self._append(rest)
+        self._append_truncated(rest)
         return events
 
-    def _append(self, part: bytes) -> None:
+    def _append_truncated(self, part: bytes) -> None:
         self._head += part[: _EVENT_HEAD_BYTES - len(self._head)]
 
 
@@ -60,9 +60,9 @@ def _decode_event(line: bytes) -> Event:
 
 
 class ListDecoder:
-    """Collects the identifiers in a list of containers.
+    """Collects the container IDs in a list of containers.
 
-    A label named `Id` can add one for each container; the caller inspects each identifier anyway.
+    A label named `Id` can add a false ID for each container, which is harmless because the caller inspects every ID.
     """
 
     def __init__(self) -> None:
@@ -71,11 +71,11 @@ class ListDecoder:
 
     @property
     def identifiers(self) -> list[str]:
-        """In the order of the list."""
+        """The IDs so far, in the order of the list."""
         return list(self._identifiers)
 
     def feed(self, chunk: bytes) -> None:
-        """Take the next part of the list; never raises."""
+        """Scan the next chunk of the list. Never raises."""
         text = self._tail + chunk
-        self._identifiers.update((found.decode(), None) for found in _IDENTIFIER.findall(text))
+        self._identifiers.update((match.decode(), None) for match in _IDENTIFIER.findall(text))
         self._tail = text[-_IDENTIFIER_BYTES:]

@@ -1,4 +1,4 @@
-"""Interfaces to the parts of the router that the network plugin uses."""
+"""The interfaces through which the network plugin uses the rest of the router."""
 
 from collections.abc import Mapping
 from typing import Protocol
@@ -9,7 +9,7 @@ from weave_py.ipam.ranges import Subnet
 
 
 class Addresses(api.Addresses, Protocol):
-    """Address allocation (`weave_py.ipam.service.Ipam`)."""
+    """IPAM (`weave_py.ipam.service.Ipam`)."""
 
     @property
     def universe(self) -> Subnet: ...
@@ -19,32 +19,25 @@ class Endpoints(Protocol):
     """Containers' interfaces in the kernel (`weave_py.docker.endpoint`). All calls block and can raise HostError."""
 
     def create(self, network: str, endpoint: str, cidr: str, mac: str, hairpin: bool = True, mtu: int = 0) -> str:
-        """Create a pair of interfaces, one of them a port of the bridge. Returns the MAC address of the other one."""
-        ...
+        """Create a veth pair, of which one end is a port of the bridge. Returns the MAC address of the other end."""
 
     def delete(self, endpoint: str) -> None:
-        """Remove the pair; has no effect if it does not exist."""
-        ...
+        """Remove the pair, if it exists."""
 
-    def settle(self, endpoint: str, sandbox: str) -> bool:
-        """Configure the interface in the container's namespace; returns False until the engine has moved it."""
-        ...
+    def configure_sandbox(self, endpoint: str, sandbox: str) -> bool:
+        """Configure the interface in the container's sandbox. Returns False until the engine has moved it there."""
 
-    def holder(self, address: str) -> str | None:
-        """The port on the bridge whose alias has this address."""
-        ...
+    def find_port(self, address: str) -> str | None:
+        """Find the port of the bridge whose container has this address."""
 
     def bridge_mtu(self) -> int:
-        """The largest MTU that an endpoint can have, in bytes."""
-        ...
+        """Read the largest MTU that an endpoint can have, in bytes."""
 
     def has_multicast_route(self, sandbox: str) -> bool:
-        """Whether a container's namespace exists and has the multicast route."""
-        ...
+        """Whether a container's sandbox exists and has the multicast route."""
 
     def add_multicast_route(self, endpoint: str, sandbox: str) -> None:
-        """Route multicast through an endpoint, if it is still in the container."""
-        ...
+        """Route multicast through an endpoint, if it is still in the sandbox."""
 
 
 class Networks(Protocol):
@@ -55,5 +48,5 @@ class Networks(Protocol):
     async def forget(self, network: str) -> None: ...
 
 
-# The decoded body of a call, or an answer before it is encoded.
+# The decoded body of a call, or a response before it is encoded.
 Document = Mapping[str, object]

@@ -1,78 +1,82 @@
-"""Names of a Docker container in the mesh, from the engine's description.
+"""Derives a container's DNS names in the mesh from the engine's description of it.
 
-These are its name, its host name, and its aliases on the mesh's networks; compose adds the names of services to the
-aliases. The container's name, and all names without a dot, belong to the domain. Identifiers that the engine made up
-are left out, and so are names of other domains and texts that are no valid DNS names.
+These are its name, its host name, and its aliases on the mesh's networks, to which Compose adds service names. The
+container's name and all names without a dot get the mesh's domain appended. Names that the engine generated from the
+container ID, names in other domains, and invalid DNS names are left out.
 """
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-# Of one container on one network; every host of the mesh stores each name.
-MOST_NAMES = 256
+# The limit for one container on one network, because every host of the mesh stores each name.
+MAX_NAMES = 256
 _MAX_LABEL_BYTES, _MAX_NAME_BYTES = 63, 254
 
 
-class Name(NamedTuple):
-    """A fully qualified name with a dot at its end, and its address."""
+class ContainerRecord(NamedTuple):
+    """A fully qualified domain name with a trailing dot, and its address."""
 
     hostname: str
     address: str
 
 
-def container_names(
+def derive_records(
     container: Mapping[str, Any], domain: str, on_mesh: Callable[[str], bool], attached: Sequence[str] = ()
-) -> frozenset[Name]:
-    """The names of a running container; `container` is the answer of `GET /containers/ID/json`.
+) -> frozenset[ContainerRecord]:
+    """Derive the records of a running container. `container` is the response to `GET /containers/ID/json`.
 
-    `domain` ends with a dot. `on_mesh` tells whether an endpoint, given by its identifier, is on the mesh's bridge.
-    `attached` are addresses that the engine does not know.
+    `domain` ends with a dot. `on_mesh` tests whether the endpoint with an ID is on the mesh's bridge. `attached` has
+    the container's mesh addresses that the engine does not know.
     """
     return frozenset(
-        Name(hostname, address)
-        for address, texts in _list_texts(container, domain, on_mesh, attached)
-        for hostname in _choose_names(texts, domain)
+        ContainerRecord(hostname, address)
+        for address, candidates in _list_candidates(container, domain, on_mesh, attached)
+        for hostname in _choose_names(candidates, domain)
     )
 
 
 def find_omitted_names(
     container: Mapping[str, Any], domain: str, on_mesh: Callable[[str], bool], attached: Sequence[str] = ()
 ) -> list[str]:
-    """The names that the user gave and `container_names` leaves out."""
+    """List the names that the user gave and that `derive_records` leaves out."""
     omitted: list[str] = []
-    for _, texts in _list_texts(container, domain, on_mesh, attached):
-        chosen = set(_choose_names(texts, domain))
+    for _, candidates in _list_candidates(container, domain, on_mesh, attached):
+        chosen = set(_choose_names(candidates, domain))
         # Compose repeats the container's name, which may contain dots, as an alias.
-        omitted += [text for text in texts if chosen.isdisjoint((_qualified(text, domain), f"{text.lower()}.{domain}"))]
+        omitted += [
+            text for text in candidates if chosen.isdisjoint((_qualify_name(text, domain), f"{text.lower()}.{domain}"))
+        ]
     return list(dict.fromkeys(omitted))
 
 
-def _list_texts(
+def _list_candidates(
     container: Mapping[str, Any], domain: str, on_mesh: Callable[[str], bool], attached: Sequence[str]
 ) -> list[tuple[str, list[str]]]:
-    """Each address of the container in the mesh, with the names that the user gave it."""
+    """List each of the container's mesh addresses with the names that the user gave it."""
     ident = str(container.get("Id") or "")
     config = container.get("Config") or {}
-    # Names of containers may contain dots, but no domain.
+    # A container's name may contain dots, which do not denote a domain.
     name = str(container.get("Name") or "").removeprefix("/").rstrip(".").lower()
-    own = [name if not name or name.endswith(f".{domain.rstrip('.')}") else f"{name}.{domain}"]
-    hostname, own_domain = str(config.get("Hostname") or ""), str(config.get("Domainname") or "")
-    own.append(f"{hostname}.{own_domain}" if hostname and own_domain else hostname)
-    called: list[tuple[str, Sequence[Any]]] = [(address, own) for address in attached]
+    base_names = [name if not name or name.endswith(f".{domain.rstrip('.')}") else f"{name}.{domain}"]
+    hostname, domainname = str(config.get("Hostname") or ""), str(config.get("Domainname") or "")
+    base_names.append(f"{hostname}.{domainname}" if hostname and domainname else hostname)
+    names_by_address: list[tuple[str, Sequence[Any]]] = [(address, base_names) for address in attached]
     for endpoint in ((container.get("NetworkSettings") or {}).get("Networks") or {}).values():
         if endpoint.get("IPAddress") and on_mesh(str(endpoint.get("EndpointID") or "")):
             addresses = filter(None, (endpoint["IPAddress"], endpoint.get("GlobalIPv6Address")))
-            called += [(str(address), (*own, *(endpoint.get("Aliases") or ()))) for address in addresses]
+            names_by_address += [
+                (str(address), (*base_names, *(endpoint.get("Aliases") or ()))) for address in addresses
+            ]
     return [
-        (address, [text for text in map(str, texts) if text and not _is_identifier(text, ident)])
-        for address, texts in called
+        (address, [text for text in map(str, candidates) if text and not _is_generated(text, ident)])
+        for address, candidates in names_by_address
     ]
 
 
-def _choose_names(texts: Sequence[str], domain: str) -> list[str]:
-    """The first valid names within the domain."""
-    names = (_qualified(text, domain) for text in texts)
-    return list(dict.fromkeys(filter(_is_valid, names)))[:MOST_NAMES]
+def _choose_names(candidates: Sequence[str], domain: str) -> list[str]:
+    """Qualify the names, and keep the first `MAX_NAMES` that are valid and within the domain."""
+    names = (_qualify_name(text, domain) for text in candidates)
+    return list(dict.fromkeys(filter(_is_valid, names)))[:MAX_NAMES]
 
 
 def _is_valid(name: str) -> bool:
@@ -82,8 +86,8 @@ def _is_valid(name: str) -> bool:
     return all(0 < len(label) <= _MAX_LABEL_BYTES for label in name.encode().removesuffix(b".").split(b"."))
 
 
-def _qualified(text: str, domain: str) -> str:
-    """The name within the domain; nothing if it belongs to another domain."""
+def _qualify_name(text: str, domain: str) -> str:
+    """Qualify a name with the domain; empty if it belongs to another domain."""
     name = text.rstrip(".").lower()
     if not name:
         return ""
@@ -92,6 +96,6 @@ def _qualified(text: str, domain: str) -> str:
     return f"{name}." if f"{name}.".endswith(f".{domain}") else ""
 
 
-def _is_identifier(text: str, ident: str) -> bool:
-    """Whether the engine made the name from the container's identifier, because the user gave none."""
+def _is_generated(text: str, ident: str) -> bool:
+    """Whether the engine generated the name from the container ID, because the user gave none."""
     return len(text) >= 12 and ident.startswith(text)

@@ -1,25 +1,26 @@
-"""Docker's network plugin: answers the calls of the engine's driver protocols; `weave_py.docker.ipam_driver` those for
-addresses.
+"""Docker's network plugin: dispatches libnetwork's remote driver calls, and implements the network driver.
 
-One object serves both driver names of Weave Net, `weavemesh` and `weave`. Address allocation frees an address after no
-port of the bridge has had it for half a minute. So an endpoint that disappears without a call does not keep its
-address. Source: Docker's documentation of plugins ("Docker network driver plugins", "IPAM driver plugins").
+One object serves both of Weave Net's driver names, `weavemesh` and `weave`. The IPAM driver is in `ipam_driver.py`. An
+endpoint that disappears without a call does not leak its address, because IPAM frees an address that no port of the
+bridge has had for half a minute. Source: Docker's "Docker network driver plugins" and "IPAM driver plugins".
 """
 
 import asyncio
 import logging
 import secrets
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
 
 from linux.errors import HostError
 from linux.nft.wire import NftError
-from weave_py.docker.calls import decode_call, read_cidr, read_mac, read_object, read_rows, read_text
+from weave_py.docker.calls import decode_call, read_cidr, read_mac, read_object, read_objects, read_text
 from weave_py.docker.errors import PluginError
 from weave_py.docker.interfaces import Addresses, Document, Endpoints, Networks
 from weave_py.docker.ipam_driver import GLOBAL_SPACE, LOCAL_SPACE, IpamDriver
-from weave_py.docker.options import FOREIGN_ADDRESSES, check_endpoint_options, parse_options, shown
+from weave_py.docker.options import FOREIGN_ADDRESSES, check_endpoint_options, escape_text, parse_options
+from weave_py.docker.timing import TIMING
 from weave_py.host.containers.docker_port import guest_name
 from weave_py.host.containers.multicast_filter import GROUPS
 from weave_py.ipam.inet6 import Families
@@ -27,19 +28,16 @@ from weave_py.ipam.interfaces import IpamError
 
 MESH_DRIVER, GLOBAL_DRIVER = "weavemesh", "weave"
 DRIVERS = (MESH_DRIVER, GLOBAL_DRIVER)
-# For the engine to move an interface into its container.
-_MOVE_LIMIT_S = 15.0
-_MOVE_POLL_S = 0.05
-_LOCAL_DEFAULT = "LocalDefault"
-_CONNECTED = 1
+_DOCKER_ADDRESS_SPACE = "LocalDefault"
+_ROUTE_TYPE_CONNECTED = 1
 # A message names at most this many options.
-_SHOWN_PROBLEMS = 5
+_MAX_LISTED_PROBLEMS = 5
 
 _Handler = Callable[[Document], Awaitable[dict[str, Any]]]
 
 
 class Plugin:
-    """The driver. `addresses` is None if the router allocates none."""
+    """The network driver. `addresses` is None if the router runs without IPAM."""
 
     def __init__(
         self,
@@ -47,75 +45,72 @@ class Plugin:
         endpoints: Endpoints,
         networks: Networks,
         log: logging.Logger,
-        token: Callable[[], str] = lambda: secrets.token_hex(8),
+        make_token: Callable[[], str] = lambda: secrets.token_hex(8),
         families: Callable[[], Families] = Families,
     ) -> None:
         self._endpoints = endpoints
         self._networks = networks
         self._log = log
-        self.ipam = None if addresses is None else IpamDriver(addresses, endpoints, log, token, families)
+        self.ipam = None if addresses is None else IpamDriver(addresses, endpoints, log, make_token, families)
         # The endpoints of networks with the option multicast, by sandbox. The first one of each has the route.
         self._multicast: dict[str, list[str]] = {}
         self._sandboxes: dict[str, str] = {}
-        self._settling: set[asyncio.Task[None]] = set()
+        self._configure_tasks: set[asyncio.Task[None]] = set()
         # The number of calls by name and outcome, for the report.
-        self.calls: dict[tuple[str, str], int] = {}
+        self.calls: Counter[tuple[str, str]] = Counter()
         self._handlers: dict[str, _Handler] = {
-            "Plugin.Activate": _constant(Implements=["NetworkDriver", "IpamDriver"]),
-            "NetworkDriver.GetCapabilities": _constant(Scope="local", ConnectivityScope="global"),
-            "IpamDriver.GetCapabilities": _constant(RequiresMACAddress=True, RequiresRequestReplay=False),
-            "IpamDriver.GetDefaultAddressSpaces": _constant(
+            "Plugin.Activate": _respond_with(Implements=["NetworkDriver", "IpamDriver"]),
+            "NetworkDriver.GetCapabilities": _respond_with(Scope="local", ConnectivityScope="global"),
+            "IpamDriver.GetCapabilities": _respond_with(RequiresMACAddress=True, RequiresRequestReplay=False),
+            "IpamDriver.GetDefaultAddressSpaces": _respond_with(
                 LocalDefaultAddressSpace=LOCAL_SPACE, GlobalDefaultAddressSpace=GLOBAL_SPACE
             ),
             "IpamDriver.RequestPool": lambda call: self._require_ipam().request_pool(call),
-            "IpamDriver.ReleasePool": _constant() if self.ipam is None else self.ipam.release_pool,
+            "IpamDriver.ReleasePool": _respond_with() if self.ipam is None else self.ipam.release_pool,
             "IpamDriver.RequestAddress": lambda call: self._require_ipam().request_address(call),
             "IpamDriver.ReleaseAddress": lambda call: self._require_ipam().release_address(call),
             "NetworkDriver.CreateNetwork": self._create_network,
             "NetworkDriver.DeleteNetwork": self._delete_network,
             "NetworkDriver.AllocateNetwork": self._allocate_network,
-            "NetworkDriver.FreeNetwork": _constant(),
+            "NetworkDriver.FreeNetwork": _respond_with(),
             "NetworkDriver.CreateEndpoint": self._create_endpoint,
-            "NetworkDriver.EndpointOperInfo": _constant(Value={}),
-            "NetworkDriver.Join": self._join,
-            "NetworkDriver.Leave": _constant(),
+            "NetworkDriver.EndpointOperInfo": _respond_with(Value={}),
+            "NetworkDriver.Join": self._join_sandbox,
+            "NetworkDriver.Leave": _respond_with(),
             "NetworkDriver.DeleteEndpoint": self._delete_endpoint,
-            "NetworkDriver.DiscoverNew": _constant(),
-            "NetworkDriver.DiscoverDelete": _constant(),
-            "NetworkDriver.ProgramExternalConnectivity": _constant(),
-            "NetworkDriver.RevokeExternalConnectivity": _constant(),
+            "NetworkDriver.DiscoverNew": _respond_with(),
+            "NetworkDriver.DiscoverDelete": _respond_with(),
+            "NetworkDriver.ProgramExternalConnectivity": _respond_with(),
+            "NetworkDriver.RevokeExternalConnectivity": _respond_with(),
         }
-        self._for_swarm: dict[str, _Handler] = {
+        self._swarm_handlers: dict[str, _Handler] = {
             **self._handlers,
-            "NetworkDriver.GetCapabilities": _constant(Scope="global", ConnectivityScope="global"),
+            "NetworkDriver.GetCapabilities": _respond_with(Scope="global", ConnectivityScope="global"),
             "NetworkDriver.CreateNetwork": partial(self._create_network, swarm=True),
         }
 
     async def answer(self, call: str, body: bytes, *, swarm: bool = False) -> tuple[int, dict[str, Any]]:
-        """The HTTP status and document for a call, which is named as in its path. A failure is `{"Err": text}`.
+        """Handle the call named in a request's path. Returns the HTTP status and body; a failure is `{"Err": text}`.
 
-        `swarm`: the call comes from the managed plugin. Swarm allocates addresses itself.
+        `swarm` is set for calls through the managed plugin.
         """
-        handler = (self._for_swarm if swarm else self._handlers).get(call)
+        handler = (self._swarm_handlers if swarm else self._handlers).get(call)
         if handler is None:
-            return 404, {"Err": f"the plugin does not know {shown(call)}"}
+            return 404, {"Err": f"the plugin does not know {escape_text(call)}"}
         try:
-            answer = await handler(decode_call(body))
+            response = await handler(decode_call(body))
         except (PluginError, IpamError, HostError) as error:
-            self._count(call, "failed")
+            self.calls[call, "failed"] += 1
             self._log.warning("Docker plugin: %s: %s", call, error)
             return 500, {"Err": str(error)}
-        self._count(call, "answered")
-        return 200, answer
+        self.calls[call, "answered"] += 1
+        return 200, response
 
     async def stop(self) -> None:
         """Stop configuring interfaces."""
-        for task in self._settling:
+        for task in self._configure_tasks:
             task.cancel()
-        await asyncio.gather(*self._settling, return_exceptions=True)
-
-    def _count(self, call: str, outcome: str) -> None:
-        self.calls[call, outcome] = self.calls.get((call, outcome), 0) + 1
+        await asyncio.gather(*self._configure_tasks, return_exceptions=True)
 
     def _require_ipam(self) -> IpamDriver:
         if self.ipam is None:
@@ -124,7 +119,7 @@ class Plugin:
 
     def _handle_problems(self, problems: Sequence[str], *, strict: bool) -> None:
         """Refuse options that cannot be applied, or log that they are ignored."""
-        text = "; ".join(problems[:_SHOWN_PROBLEMS])
+        text = "; ".join(problems[:_MAX_LISTED_PROBLEMS])
         if problems and strict:
             raise PluginError(text)
         if problems:
@@ -133,23 +128,23 @@ class Plugin:
     # --- networks ---
 
     async def _allocate_network(self, call: Document) -> dict[str, Any]:
-        """On a manager of a Swarm. The hosts get only the options that are in the answer."""
+        """Called on a Swarm manager. The other hosts get only the options that the response repeats."""
         return {"Options": dict(read_object(call, "Options"))}
 
     async def _create_network(self, call: Document, *, swarm: bool = False) -> dict[str, Any]:
-        """Swarm allocates addresses itself. It also makes this call for old networks, so nothing is refused to it."""
+        """Store the options. Swarm is never refused: it has its own IPAM, and repeats the call for old networks."""
         if self.ipam is not None:
             self.ipam.check_network(call)
         options, problems = parse_options(
             read_object(call, "Options"), await asyncio.to_thread(self._endpoints.bridge_mtu)
         )
         self._handle_problems(problems, strict=not swarm)
-        pools = [*read_rows(call, "IPv4Data"), *read_rows(call, "IPv6Data")]
-        docker_allocates = any(row.get("AddressSpace") == _LOCAL_DEFAULT for row in pools)
+        pools = [*read_objects(call, "IPv4Data"), *read_objects(call, "IPv6Data")]
+        docker_allocates = any(row.get("AddressSpace") == _DOCKER_ADDRESS_SPACE for row in pools)
         if docker_allocates and not (swarm or options.foreign_addresses):
             raise PluginError(
-                "addresses of this network would be Docker's own, the same on every host: add --ipam-driver weavemesh "
-                "(in compose: ipam: {driver: weavemesh}), or -o " + FOREIGN_ADDRESSES + "=true if that is meant"
+                "Docker would allocate the same addresses on every host: add --ipam-driver weavemesh "
+                f"(in compose: ipam: {{driver: weavemesh}}), or -o {FOREIGN_ADDRESSES}=true if that is intended"
             )
         await self._networks.remember(read_text(call, "NetworkID"), options._replace(strict=not swarm))
         return {}
@@ -164,36 +159,36 @@ class Plugin:
         if not isinstance(call.get("Interface"), dict):
             raise PluginError("Not supported: creating an interface from within CreateEndpoint")
         interface = read_object(call, "Interface")
-        asked, cidr = read_mac(interface, "MacAddress"), read_cidr(interface, "Address")
+        requested_mac, cidr = read_mac(interface, "MacAddress"), read_cidr(interface, "Address")
         network, endpoint = read_text(call, "NetworkID"), read_text(call, "EndpointID")
         options = await self._networks.options(network)
         problems, uncertain = check_endpoint_options(read_object(call, "Options"))
         self._handle_problems(problems, strict=options.strict)
         self._handle_problems(uncertain, strict=False)
         mac = await asyncio.to_thread(
-            self._endpoints.create, network, endpoint, str(cidr or ""), asked, options.hairpin, options.mtu
+            self._endpoints.create, network, endpoint, str(cidr or ""), requested_mac, options.hairpin, options.mtu
         )
         if self.ipam is not None and cidr is not None:
-            self.ipam.allocation.connected(cidr.ip)
-        # The answer must not repeat a MAC address that the engine chose, since the engine takes that for a change.
-        return {"Interface": {} if asked else {"MacAddress": mac}}
+            self.ipam.allocator.confirm_address(cidr.ip)
+        # The response must not repeat a MAC address that the engine chose, because the engine treats that as a change.
+        return {"Interface": {} if requested_mac else {"MacAddress": mac}}
 
-    async def _join(self, call: Document) -> dict[str, Any]:
+    async def _join_sandbox(self, call: Document) -> dict[str, Any]:
         endpoint, sandbox = read_text(call, "EndpointID"), read_text(call, "SandboxKey")
         options = await self._networks.options(read_text(call, "NetworkID"))
         names = {"SrcName": guest_name(endpoint), "DstPrefix": options.interface_prefix}
-        answer: dict[str, Any] = {"InterfaceName": names}
+        response: dict[str, Any] = {"InterfaceName": names}
         if options.multicast and await self._join_multicast(endpoint, sandbox):
-            answer["StaticRoutes"] = [{"Destination": GROUPS, "RouteType": _CONNECTED}]
-        task = asyncio.get_running_loop().create_task(self._settle(endpoint, sandbox), name=endpoint)
-        self._settling.add(task)
-        task.add_done_callback(self._settling.discard)
-        return answer
+            response["StaticRoutes"] = [{"Destination": GROUPS, "RouteType": _ROUTE_TYPE_CONNECTED}]
+        task = asyncio.get_running_loop().create_task(self._configure_endpoint(endpoint, sandbox), name=endpoint)
+        self._configure_tasks.add(task)
+        task.add_done_callback(self._configure_tasks.discard)
+        return response
 
     async def _join_multicast(self, endpoint: str, sandbox: str) -> bool:
-        """Whether this endpoint gets the multicast route. The engine fails the container if it exists already.
+        """Whether this endpoint gets the multicast route. A second such route would fail the container's start.
 
-        Engines before 28 join all endpoints before they create the namespace, so the kernel alone cannot show that.
+        Engines before 28 join all endpoints before they create the sandbox, so checking the kernel is not enough.
         """
         members = self._multicast.setdefault(sandbox, [])
         if endpoint not in members:
@@ -214,28 +209,29 @@ class Plugin:
         try:
             await asyncio.to_thread(self._endpoints.add_multicast_route, members[0], sandbox)
         except (HostError, OSError) as error:
-            # Usually the container is ending.
+            # Usually the container is exiting.
             self._log.debug("Docker plugin: endpoint %s gets no multicast route: %s", members[0], error)
 
-    async def _settle(self, endpoint: str, sandbox: str) -> None:
+    async def _configure_endpoint(self, endpoint: str, sandbox: str) -> None:
         """Configure the interface once it is in its container.
 
-        The wait occupies no thread: many containers may start at once, and other calls need the threads.
+        The wait occupies no thread, because many containers may start at once and other calls need the threads.
         """
         try:
-            async with asyncio.timeout(_MOVE_LIMIT_S):
-                while not await asyncio.to_thread(self._endpoints.settle, endpoint, sandbox):
-                    await asyncio.sleep(_MOVE_POLL_S)
+            async with asyncio.timeout(TIMING.configure_timeout):
+                while not await asyncio.to_thread(self._endpoints.configure_sandbox, endpoint, sandbox):
+                    await asyncio.sleep(TIMING.endpoint_poll)
         except TimeoutError:
-            self._log.warning("Docker plugin: endpoint %s is not in its container after %g s", endpoint, _MOVE_LIMIT_S)
+            timeout = TIMING.configure_timeout
+            self._log.warning("Docker plugin: endpoint %s is not in its container after %g s", endpoint, timeout)
         except (HostError, NftError, OSError) as error:
-            self._log.warning("Docker plugin: settings of endpoint %s are missing: %s", endpoint, error)
+            self._log.warning("Docker plugin: unable to configure endpoint %s: %s", endpoint, error)
         except Exception:
             self._log.exception("Docker plugin: unexpected error while configuring endpoint %s", endpoint)
 
     async def _delete_endpoint(self, call: Document) -> dict[str, Any]:
         endpoint = read_text(call, "EndpointID")
-        for task in self._settling:
+        for task in self._configure_tasks:
             if task.get_name() == endpoint:
                 task.cancel()
         await asyncio.to_thread(self._endpoints.delete, endpoint)
@@ -243,8 +239,8 @@ class Plugin:
         return {}
 
 
-def _constant(**answer: Any) -> _Handler:
+def _respond_with(**response: Any) -> _Handler:
     async def handler(call: Document) -> dict[str, Any]:
-        return dict(answer)
+        return dict(response)
 
     return handler

@@ -1,7 +1,7 @@
-"""Keeps the addresses of `--gateway` and `--aux-address` from containers for as long as their network exists.
+"""Reserves the addresses of `--gateway` and `--aux-address`, so that no container gets them while their network exists.
 
-A network has the same such addresses on every host, and only one host can hold each. The others claim it again from
-time to time (`weave_py.docker.networks`), and so take over when the first one removes its network. An IPv6 address is
+A network has the same reserved addresses on every host, but only one host can hold each. The others retry their claim
+periodically (`weave_py.docker.networks`), and so take over when the holder removes its network. An IPv6 address is
 reserved by holding the IPv4 address from which it would be derived.
 """
 
@@ -12,17 +12,16 @@ from ipaddress import IPv4Address
 from typing import NamedTuple
 
 from weave_py.docker.interfaces import Addresses
+from weave_py.docker.timing import TIMING
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Address, Cidr, IpamError
 
-# The beginnings of the holders' identifiers.
+# The prefixes of the reservations' IPAM identifiers.
 GATEWAY, AUXILIARY = "weave:gateway:", "weave:aux:"
-# The engine has no time limit, so `docker network create` waits as long as this.
-_CLAIM_LIMIT_S = 20.0
 
 
 class Reservation(NamedTuple):
-    """`kind` is GATEWAY or AUXILIARY; `prefix_len` is that of the network's subnet."""
+    """A reserved address. `kind` is GATEWAY or AUXILIARY, and `prefix_len` is that of the network's subnet."""
 
     kind: str
     address: Address
@@ -30,7 +29,7 @@ class Reservation(NamedTuple):
 
     @property
     def ident(self) -> str:
-        """The identifier of the holder."""
+        """The IPAM identifier that holds the address."""
         return f"{self.kind}{self.address}"
 
 
@@ -46,9 +45,9 @@ class Reservations:
         self._logged: set[str] = set()
 
     async def reserve(self, reservation: Reservation) -> None:
-        """Claim an address for a network that is being created. An address that is in use is no error."""
+        """Claim an address for a network that is being created. An address that is in use is not an error."""
         self._requested.add(reservation.ident)
-        await self._claim(reservation)
+        await self._claim_address(reservation)
 
     async def release(self, address: Address) -> None:
         """Free an address if it is reserved. Raises IpamError."""
@@ -58,15 +57,15 @@ class Reservations:
             if ident in self._ipam.owned():
                 await self._ipam.delete(ident)
 
-    async def synchronize(self, wanted: Collection[Reservation]) -> bool:
-        """Hold exactly the addresses of the engine's networks; returns whether all are held. Raises IpamError."""
-        kept = self._requested | {each.ident for each in wanted}
+    async def synchronize(self, reservations: Collection[Reservation]) -> bool:
+        """Hold exactly these reservations, and return whether all are held. Raises IpamError."""
+        needed = self._requested | {reservation.ident for reservation in reservations}
         for ident in [ident for ident in self._ipam.owned() if ident.startswith((GATEWAY, AUXILIARY))]:
-            if ident not in kept and ident not in self._requested:
+            if ident not in needed and ident not in self._requested:
                 await self._ipam.delete(ident)
-        return all(await asyncio.gather(*map(self._claim, wanted)))
+        return all(await asyncio.gather(*map(self._claim_address, reservations)))
 
-    async def _claim(self, reservation: Reservation) -> bool:
+    async def _claim_address(self, reservation: Reservation) -> bool:
         ident, address = reservation.ident, self._families().ring_address(reservation.address)
         if not isinstance(address, IPv4Address) or ident in self._ipam.owned():
             return True
@@ -74,7 +73,7 @@ class Reservations:
             return True
         prefix_len = reservation.prefix_len if address == reservation.address else address.max_prefixlen
         try:
-            await self._ipam.claim(ident, Cidr(address, prefix_len), timeout=_CLAIM_LIMIT_S)
+            await self._ipam.claim(ident, Cidr(address, prefix_len), timeout=TIMING.ipam_timeout)
         except IpamError as error:
             if ident not in self._logged:
                 self._log.info("Docker plugin: %s is not reserved on this host: %s", reservation.address, error)

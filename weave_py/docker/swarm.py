@@ -1,4 +1,4 @@
-"""Docker's managed plugin for Swarm: only forwards to the router's socket. Installed by the `docker` command."""
+"""Installs Docker's managed plugin for Swarm, whose shim only links to the router's socket."""
 
 import json
 import shutil
@@ -7,61 +7,63 @@ import tempfile
 from pathlib import Path
 
 from weave_py.docker.errors import PluginError
+from weave_py.docker.timing import TIMING
 
 NAME = "weave-swarm"
-# The router's socket for Swarm. There it reports another scope than to the engine.
+# The router's socket for Swarm, on which the driver reports global instead of local scope.
 SOCKET = "/run/weave/swarm.sock"
-_DOOR = Path(__file__).with_name("swarm_shim")
+_SHIM = Path(__file__).with_name("swarm_shim")
+# The shim's name inside the plugin, as in the plugins that earlier releases installed.
+_ENTRYPOINT = "door"
 _LINK = "weave.sock"
 _CONFIG = {
     "description": "Weave network for Swarm: leads to the router on this host",
-    "entrypoint": ["/door", SOCKET, f"/run/docker/plugins/{_LINK}"],
+    "entrypoint": [f"/{_ENTRYPOINT}", SOCKET, f"/run/docker/plugins/{_LINK}"],
     "interface": {"types": ["docker.networkdriver/1.0"], "socket": _LINK},
     "network": {"type": "host"},
     "workdir": "/",
 }
-_LIMIT_S = 60
 
 
 def install() -> None:
     """Create the plugin and enable it; an existing one is only enabled. Raises PluginError."""
-    if _docker("plugin", "inspect", NAME, check=False):
-        if _docker("plugin", "inspect", "-f", "{{.Enabled}}", NAME) != "true":
-            _docker("plugin", "enable", NAME)
+    if _run_docker("plugin", "inspect", NAME, check=False):
+        if _run_docker("plugin", "inspect", "-f", "{{.Enabled}}", NAME) != "true":
+            _run_docker("plugin", "enable", NAME)
         return
-    if not _DOOR.exists():
-        raise PluginError(f"{_DOOR} is missing: it is built by script/bootstrap, or by pip where a C compiler is")
+    if not _SHIM.exists():
+        raise PluginError(f"{_SHIM} is missing: run script/bootstrap, or reinstall with pip and a C compiler")
     with tempfile.TemporaryDirectory() as directory:
-        files = Path(directory, "rootfs")
-        files.mkdir()
-        shutil.copy(_DOOR, files / "door")
+        rootfs = Path(directory, "rootfs")
+        rootfs.mkdir()
+        shutil.copy(_SHIM, rootfs / _ENTRYPOINT)
         Path(directory, "config.json").write_text(json.dumps(_CONFIG))
-        _docker("plugin", "create", NAME, directory)
-    _docker("plugin", "enable", NAME)
+        _run_docker("plugin", "create", NAME, directory)
+    _run_docker("plugin", "enable", NAME)
 
 
 def remove() -> None:
     """Remove the plugin. Raises PluginError, for example if a network still uses it."""
-    _docker("plugin", "disable", NAME)
-    _docker("plugin", "rm", NAME)
+    _run_docker("plugin", "disable", NAME)
+    _run_docker("plugin", "rm", NAME)
 
 
-def _docker(*words: str, check: bool = True) -> str:
+def _run_docker(*arguments: str, check: bool = True) -> str:
     try:
-        done = subprocess.run(
-            ["docker", *words],
+        process = subprocess.run(
+            ["docker", *arguments],
             capture_output=True,
             encoding="utf-8",
             errors="backslashreplace",
-            timeout=_LIMIT_S,
+            timeout=TIMING.command_timeout,
             check=False,
         )
     except FileNotFoundError:
         raise PluginError("docker is not installed here") from None
     except subprocess.TimeoutExpired:
-        raise PluginError(f"docker {' '.join(words)}: no answer within {_LIMIT_S} s") from None
-    if done.returncode:
+        raise PluginError(f"docker {' '.join(arguments)}: no answer within {TIMING.command_timeout:g} s") from None
+    if process.returncode:
         if check:
-            raise PluginError(done.stderr.strip() or f"docker {' '.join(words)} failed")
+            raise PluginError(process.stderr.strip() or f"docker {' '.join(arguments)} failed")
         return ""
-    return done.stdout.strip()
+    return process.stdout.strip()

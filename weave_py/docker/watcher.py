@@ -1,34 +1,33 @@
-"""Follows Docker's containers: registers and removes their names, and frees addresses of ended containers.
+"""Watches Docker's containers: registers and removes their DNS names, and reports their starts and exits to IPAM.
 
-An event only shows that a container changed; its current state is read from the engine. The engine keeps its last 256
-events and drops those that a subscriber does not read in time. So the subscription comes first, its reader never waits,
-and each changed container has a task of its own. After each new connection all containers are compared, because the
-engine sends the events of its own start before its API answers.
+An event only signals that a container has changed; its current state is then read from the engine. The engine buffers
+256 events, and drops those that a subscriber does not read in time. So the subscription comes first, its reader never
+blocks, and each changed container has a task of its own. Each new connection begins with a full resync, because the
+engine emits the events of its own start before its API responds.
 """
 
 import asyncio
 import logging
 import socket
 import time
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, Protocol
 
 from weave_py.docker.engine import Engine, EngineError, NotThereError, TooLargeError
 from weave_py.docker.events import Event
-from weave_py.docker.names import MOST_NAMES, Name, container_names, find_omitted_names
+from weave_py.docker.names import MAX_NAMES, ContainerRecord, derive_records, find_omitted_names
+from weave_py.docker.timing import TIMING
 from weave_py.host.containers.docker_port import port_name
 
-# Containers of an engine that has returned have no names until the next attempt.
-_RETRY_S, _LONGEST_RETRY_S = 1.0, 4.0
-# Each inspection takes a descriptor.
+# Each inspection takes a file descriptor.
 _PARALLEL_INSPECTIONS = 32
 _EVENTS = {
     "type": ["container", "network"],
     "event": ["create", "start", "rename", "die", "destroy", "connect", "disconnect"],
 }
-# The key of the comparison among the jobs, whose other keys are identifiers of containers.
-_COMPARISON = "list"
+# The job key of the resync. The jobs of containers have their IDs as keys.
+_RESYNC = "list"
 
 _Job = Callable[[], Awaitable[None]]
 
@@ -46,7 +45,7 @@ class Names(Protocol):
 
 
 class Leases(Protocol):
-    """The part of address allocation that follows containers (`weave_py.ipam.service.Ipam`)."""
+    """The part of IPAM that tracks the lifecycle of containers (`weave_py.ipam.service.Ipam`)."""
 
     def container_died(self, ident: str) -> None: ...
     def container_started(self, ident: str) -> None: ...
@@ -54,11 +53,11 @@ class Leases(Protocol):
 
 
 class Follower:
-    """Follows one engine. `names` and `leases` are None if the router has no such service.
+    """Watches one engine. `names` and `leases` are None if the router runs without DNS or IPAM.
 
-    `connected`: jobs that run beside the follower for each engine that answers, and are cancelled when it ends.
-    `started` is called for each running container with the engine's description, and returns addresses in the mesh that
-    the engine does not know. `networks_changed` is called when a network may have been created or removed.
+    The jobs in `connected` start with each connection to the engine, and are cancelled when it ends. `started` is
+    called with the description of each running container, and returns its mesh addresses that the engine does not know.
+    `networks_changed` is called when a network may have been created or removed.
     """
 
     def __init__(
@@ -79,39 +78,38 @@ class Follower:
         self._connected = connected
         self._started = started
         self._networks_changed = networks_changed
-        self._jobs = _Jobs(log)
+        self._jobs = _JobRunner(log)
         self._inspections = asyncio.Semaphore(_PARALLEL_INSPECTIONS)
-        self._registered: dict[str, frozenset[Name]] = {}
+        self._registered: dict[str, frozenset[ContainerRecord]] = {}
         self.engine: Engine | None = None
 
     async def run(self) -> None:
-        """Runs until cancelled, and reconnects whenever the engine returns."""
-        pause = _RETRY_S
-        said = False
+        """Watch the engine until cancelled, and reconnect with backoff."""
+        failures, logged = 0, False
         while True:
             try:
                 engine = Engine(self.path)
                 await engine.connect()
                 self.engine = engine
-                self._log.info("Following Docker's containers at %s", self.path)
-                pause, said = _RETRY_S, False
-                await self._follow(engine)
+                self._log.info("Watching Docker's containers at %s", self.path)
+                failures, logged = 0, False
+                await self._watch_events(engine)
             except EngineError as error:
-                if not said:
+                if not logged:
                     self._log.info("%s; containers' names are registered when it answers", error)
-                said = True
+                logged = True
             except Exception:
-                self._log.exception("unexpected error while following Docker's containers; trying again")
+                self._log.exception("unexpected error while watching Docker's containers; trying again")
             finally:
                 self.engine = None
-            await asyncio.sleep(pause)
-            pause = min(2 * pause, _LONGEST_RETRY_S)
+            failures += 1
+            await asyncio.sleep(TIMING.reconnect.delay(failures))
 
-    async def _follow(self, engine: Engine) -> None:
+    async def _watch_events(self, engine: Engine) -> None:
         try:
-            # The engine answers just before it subscribes; the events in between are replayed.
+            # The engine responds just before it subscribes us, so it is asked to replay the events from now on.
             async with engine.events(_EVENTS, time.time()) as events:
-                self._jobs.request(_COMPARISON, partial(self._compare, engine))
+                self._jobs.request(_RESYNC, partial(self._resync_containers, engine))
                 for number, job in enumerate(self._connected):
                     self._jobs.request(f"job {number}", partial(job, engine))
                 async for event in events:
@@ -120,19 +118,19 @@ class Follower:
             await self._jobs.cancel_all()
         raise EngineError("the Docker engine ended")
 
-    async def _compare(self, engine: Engine) -> None:
+    async def _resync_containers(self, engine: Engine) -> None:
         for ident in (*await engine.containers(), *self._registered):
             self._request_update(engine, ident)
 
     def _handle_event(self, engine: Engine, event: Event) -> None:
         ident = event.container
         if not event.kind:
-            self._jobs.request(_COMPARISON, partial(self._compare, engine))
+            self._jobs.request(_RESYNC, partial(self._resync_containers, engine))
         if not ident:
             self._networks_changed()
         elif event.action in ("die", "destroy"):
             self._jobs.cancel(ident)
-            self._forget(ident)
+            self._remove_records(ident)
             if self._leases is not None:
                 (self._leases.container_died if event.action == "die" else self._leases.container_destroyed)(ident)
         elif event.action != "create":
@@ -151,55 +149,55 @@ class Follower:
         except NotThereError:
             container = {}
         if not (container.get("State") or {}).get("Running"):
-            self._forget(ident)
+            self._remove_records(ident)
             return
         if ident not in self._registered:
             self._log_gateway_priority(ident, container)
         attached = () if self._started is None else await self._started(engine, container)
         if self._names is not None:
             domain = self._names.domain
-            wanted = container_names(container, domain, is_on_bridge, attached)
-            if wanted != self._registered.get(ident):
+            records = derive_records(container, domain, is_on_bridge, attached)
+            if records != self._registered.get(ident):
                 self._log_omitted_names(ident, domain, find_omitted_names(container, domain, is_on_bridge, attached))
-            self._replace(ident, wanted)
+            self._replace_records(ident, records)
 
     def _log_omitted_names(self, ident: str, domain: str, omitted: Sequence[str]) -> None:
-        """The engine does not pass names to the plugin, which therefore cannot refuse them."""
+        """Log invalid names. The plugin cannot refuse them, because the engine does not pass names to it."""
         if omitted:
             self._log.warning(
                 "Docker's container %.12s: other hosts cannot resolve %.300a: "
                 "use at most %d valid DNS names, each without a dot or in %s",
-                *(ident, ", ".join(omitted), MOST_NAMES, domain),
+                *(ident, ", ".join(omitted), MAX_NAMES, domain),
             )
 
     def _log_gateway_priority(self, ident: str, container: Mapping[str, Any]) -> None:
-        """The engine does not pass this option to the plugin, which therefore cannot refuse it."""
+        """Log `--gw-priority`. The plugin cannot refuse it, because the engine does not pass it on."""
         for endpoint in ((container.get("NetworkSettings") or {}).get("Networks") or {}).values():
             if (endpoint.get("GwPriority") or 0) > 0 and is_on_bridge(str(endpoint.get("EndpointID"))):
                 self._log.warning("Docker's container %.12s: --gw-priority has no effect without a gateway", ident)
 
-    def _forget(self, ident: str) -> None:
-        self._replace(ident, frozenset())
+    def _remove_records(self, ident: str) -> None:
+        self._replace_records(ident, frozenset())
 
-    def _replace(self, ident: str, wanted: frozenset[Name]) -> None:
-        had = self._registered.get(ident, frozenset())
-        if self._names is None or not (wanted or had):
+    def _replace_records(self, ident: str, records: frozenset[ContainerRecord]) -> None:
+        registered = self._registered.get(ident, frozenset())
+        if self._names is None or not (records or registered):
             return
-        if not had:
-            self._names.supersede(ident, wanted)
-        for name in _sorted(had - wanted):
+        if not registered:
+            self._names.supersede(ident, records)
+        for name in sorted(registered - records):
             self._names.delete(hostname=name.hostname, container=ident, address=name.address)
-        # The router removes names with their lease or container, which may have returned since.
-        for name in _sorted(wanted):
+        # All names are added again: the router removes names when their lease or container ends, which may be back.
+        for name in sorted(records):
             self._names.add(name.hostname, ident, name.address)
-        if wanted:
-            self._registered[ident] = wanted
+        if records:
+            self._registered[ident] = records
         else:
             del self._registered[ident]
 
 
-class _Jobs:
-    """Runs jobs side by side, one at a time for each key. A job that the engine fails is retried."""
+class _JobRunner:
+    """Runs jobs concurrently, one at a time for each key. A job that fails with EngineError is retried with backoff."""
 
     def __init__(self, log: logging.Logger) -> None:
         self._log = log
@@ -207,10 +205,10 @@ class _Jobs:
         self._requested: set[str] = set()
 
     def request(self, key: str, job: _Job) -> None:
-        """Start a job; one that is running already runs once more afterwards."""
+        """Start a job. If it is running already, it runs once more afterwards."""
         self._requested.add(key)
         if key not in self._tasks:
-            self._tasks[key] = asyncio.get_running_loop().create_task(self._run(key, job))
+            self._tasks[key] = asyncio.get_running_loop().create_task(self._run_job(key, job))
 
     def cancel(self, key: str) -> None:
         self._requested.discard(key)
@@ -223,8 +221,8 @@ class _Jobs:
             self.cancel(key)
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _run(self, key: str, job: _Job) -> None:
-        logged = False
+    async def _run_job(self, key: str, job: _Job) -> None:
+        failures = 0
         while key in self._requested:
             self._requested.remove(key)
             try:
@@ -232,23 +230,18 @@ class _Jobs:
             except TooLargeError as error:
                 self._log.warning("Docker's container %.12s is ignored: %s; shorten its labels", key, error)
             except EngineError as error:
-                if not logged:
+                failures += 1
+                if failures == 1:
                     self._log.warning("%s; trying again", error)
-                await asyncio.sleep(_LONGEST_RETRY_S if logged else _RETRY_S)
-                logged = True
+                await asyncio.sleep(TIMING.job_retry.delay(failures))
                 self._requested.add(key)
             except Exception:
-                self._log.exception("unexpected error while following Docker (%.12s)", key)
+                self._log.exception("unexpected error while watching Docker (%.12s)", key)
         del self._tasks[key]
 
 
-def _sorted(names: Iterable[Name]) -> list[Name]:
-    """Sorted, so that the order is the same in every run."""
-    return sorted(names)
-
-
 def is_on_bridge(endpoint: str) -> bool:
-    """Whether the plugin made the endpoint with this identifier."""
+    """Whether the plugin created the endpoint with this ID."""
     try:
         return bool(socket.if_nametoindex(port_name(endpoint)))
     except (OSError, ValueError):

@@ -4,6 +4,7 @@ import asyncio
 import json
 import logging
 from collections.abc import Coroutine
+from dataclasses import replace
 from typing import Any
 from unittest.mock import patch
 
@@ -13,6 +14,7 @@ from tests.weave_py.docker.engine import Ports, Remembered, captured
 from weave_py.docker.events import EventDecoder, ListDecoder
 from weave_py.docker.plugin import Plugin
 from weave_py.docker.requested_cidrs import LABEL, MAX_ADDRESSES, VARIABLE, MarkError, find_requested_addresses
+from weave_py.docker.timing import TIMING
 from weave_py.ipam.inet6 import FamiliesWish
 from weave_py.ipam.interfaces import Cidr
 from weave_py.ipam.ranges import Subnet
@@ -58,7 +60,8 @@ async def _answer_calls(data: bytes) -> None:
 
 def _run(job: Coroutine[Any, Any, None]) -> None:
     """Without threads, and without waiting for the port of an address that was requested twice."""
-    with patch("asyncio.to_thread", _call_directly), patch("weave_py.docker.allocation._PROMISE_S", 0):
+    timing = replace(TIMING, pending_address=0)
+    with patch("asyncio.to_thread", _call_directly), patch("weave_py.docker.allocation.TIMING", timing):
         asyncio.run(job)
 
 

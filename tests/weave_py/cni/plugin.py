@@ -34,7 +34,7 @@ class Plugin:
     directory: Path
     socket: Path
     spool: Path
-    courier: Path = CNI_SHIM
+    shim: Path = CNI_SHIM
     # Seconds that an ADD waits for a router that does not listen.
     patience: int = 0
 
@@ -42,7 +42,7 @@ class Plugin:
         for name in ("weave-net", "weave-ipam"):
             link = self.directory / name
             link.unlink(missing_ok=True)
-            link.symlink_to(self.courier)
+            link.symlink_to(self.shim)
 
     def call(
         self,
@@ -68,7 +68,7 @@ class Plugin:
             "WEAVE_CNI_SOCKET": str(self.socket),
             "WEAVE_CNI_SPOOL": str(self.spool),
             "WEAVE_CNI_PATIENCE": str(self.patience),
-            # What a program holds that ends at once is no leak.
+            # The shim exits at once, so memory that it does not free is no leak.
             "ASAN_OPTIONS": "detect_leaks=0",
             **(more or {}),
         }

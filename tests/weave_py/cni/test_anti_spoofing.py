@@ -19,8 +19,8 @@ from linux.netlink.links import by_name
 from tests.clusters import Cluster, cluster, mesh_links
 from tests.namespaces import namespace, run, within
 from tests.vectors import ROOT
+from tests.weave_py.cni.chaining import PLUGINS, run_plugin
 from tests.weave_py.cni.plugin import CONFLIST, Plugin
-from tests.weave_py.cni.test_chain import PLUGINS, following
 from weave_py.cni.exemptions import ANNOTATION
 from weave_py.cni.fields import POD_ANNOTATIONS
 from weave_py.doctor.check import Host
@@ -104,7 +104,7 @@ def test_mac_of_tuning_works_and_is_final(nodes: Nodes) -> None:
     tuning = json.loads((ROOT / "cni/cni-fixed-mac.conflist").read_bytes())["plugins"][1]
     pod, other = nodes.add(1), nodes.add(2)
     chained = {**tuning, "cniVersion": "1.0.0", "prevResult": pod.result, "dataDir": str(nodes.made.directory)}
-    following(nodes.made, "tuning", "ADD", pod.name, chained)
+    run_plugin(nodes.made, "tuning", "ADD", pod.name, chained)
     assert tuning["mac"] in pod.ip("link show eth0")
     wait_until("the pod has a network", lambda: pod.reaches(other.address), 30)
     assert pod.may_use(pod.mac), "KubeVirt passes the first MAC address to its virtual machine"

@@ -25,7 +25,7 @@ def plugin(node: Cluster) -> Plugin:
     return Plugin(node.directory, node.directory / "h1/weaver.sock", node.directory / "h1/cni")
 
 
-def test_a_pod_gets_both_and_uses_them_at_once(node: Cluster, plugin: Plugin) -> None:
+def test_add_assigns_both_families_and_both_work_at_once(node: Cluster, plugin: Plugin) -> None:
     with namespace() as pod, namespace() as other:
         result, second = plugin.add("a" * 64, pod), plugin.add("b" * 64, other)
         four, six = result["ips"]
@@ -38,7 +38,7 @@ def test_a_pod_gets_both_and_uses_them_at_once(node: Cluster, plugin: Plugin) ->
         underlay = node.underlay.host(1).address6
         for target in (second["ips"][1]["address"].partition("/")[0], six["gateway"], underlay):
             run("ip", "netns", "exec", pod, "ping", "-c", "1", "-W", "2", target)
-        # The same call again gives the same; CHECK finds all of it, and misses what is taken away.
+        # ADD is idempotent. CHECK succeeds, and fails once something is removed.
         assert plugin.add("a" * 64, pod) == result
         left = {**CONFLIST, "prevResult": result}
         assert plugin.call("CHECK", "a" * 64, pod, configuration=left).status == 0
@@ -53,7 +53,7 @@ def test_a_pod_gets_both_and_uses_them_at_once(node: Cluster, plugin: Plugin) ->
         wait_until("both are gone", lambda: "aaaa" not in node.routers[1].get("/ip"), 10)
 
 
-def test_the_first_packet_goes_out_at_once(node: Cluster, plugin: Plugin) -> None:
+def test_first_ipv6_packet_is_not_delayed_by_duplicate_address_detection(node: Cluster, plugin: Plugin) -> None:
     """No address is tentative, which would delay the first packet by a second."""
     with namespace() as far:
         target = plugin.add("f0", far)["ips"][1]["address"].partition("/")[0]
@@ -71,7 +71,7 @@ def test_the_first_packet_goes_out_at_once(node: Cluster, plugin: Plugin) -> Non
         plugin.delete("f0", far)
 
 
-def test_a_pod_sends_from_its_own_addresses_only(node: Cluster, plugin: Plugin) -> None:
+def test_spoofed_ipv6_source_is_dropped(node: Cluster, plugin: Plugin) -> None:
     with namespace() as pod:
         gateway = plugin.add("g1", pod)["ips"][1]["gateway"]
         run("ip", "netns", "exec", pod, "ping", "-c", "1", "-W", "2", gateway)
@@ -81,23 +81,23 @@ def test_a_pod_sends_from_its_own_addresses_only(node: Cluster, plugin: Plugin) 
         plugin.delete("g1", pod)
 
 
-def test_addresses_that_are_asked_for(node: Cluster, plugin: Plugin) -> None:
+def test_requested_address_of_either_family_selects_both(node: Cluster, plugin: Plugin) -> None:
     with namespace() as pod:
-        for wish in (["10.40.0.7"], ["fd12:3456:789a::a28:7"], ["fd12:3456:789A:0::A28:7/64", "10.40.0.7/12"]):
-            wanted = {**CONFLIST, "runtimeConfig": {"ips": wish}}
-            found = [each["address"] for each in plugin.add("s1", pod, configuration=wanted)["ips"]]
+        for ips in (["10.40.0.7"], ["fd12:3456:789a::a28:7"], ["fd12:3456:789A:0::A28:7/64", "10.40.0.7/12"]):
+            configuration = {**CONFLIST, "runtimeConfig": {"ips": ips}}
+            found = [each["address"] for each in plugin.add("s1", pod, configuration=configuration)["ips"]]
             assert found == ["10.40.0.7/12", "fd12:3456:789a::a28:7/108"]
-        for wish, said in (
+        for ips, message in (
             (["fd00::7"], "does not belong to an address of fd12:3456:789a::/64"),
             (["10.40.0.7/12", "fd12:3456:789a::a28:8"], "10.40.0.7/12 comes with fd12:3456:789a::a28:7/108"),
-            (["fd00::7", "fd00::8"], "more than one IPv6 address was asked for"),
+            (["fd00::7", "fd00::8"], "more than one IPv6 address was requested"),
         ):
-            refused = plugin.call("ADD", "s2", pod, "eth1", configuration={**CONFLIST, "runtimeConfig": {"ips": wish}})
-            assert said in refused.document["msg"]
+            refused = plugin.call("ADD", "s2", pod, "eth1", configuration={**CONFLIST, "runtimeConfig": {"ips": ips}})
+            assert message in refused.document["msg"]
         plugin.delete("s1", pod)
 
 
-def test_routes_of_the_configuration(node: Cluster, plugin: Plugin) -> None:
+def test_configured_routes_replace_the_default_routes(node: Cluster, plugin: Plugin) -> None:
     with namespace() as pod:
         routes = [{"dst": "fd77::/64"}, {"dst": "10.9.0.0/16", "gw": "10.32.0.1"}]
         plugin.add("r1", pod, configuration={**CONFLIST, "ipam": {"routes": routes}})
@@ -106,7 +106,7 @@ def test_routes_of_the_configuration(node: Cluster, plugin: Plugin) -> None:
         plugin.delete("r1", pod)
 
 
-def test_old_versions_of_the_result(node: Cluster, plugin: Plugin) -> None:
+def test_results_of_old_versions_have_both_families(node: Cluster, plugin: Plugin) -> None:
     with namespace() as pod:
         old = plugin.add("v1", pod, configuration={**CONFLIST, "cniVersion": "0.2.0"})
         assert old["ip6"]["ip"].startswith("fd12:3456:789a::")
@@ -116,7 +116,7 @@ def test_old_versions_of_the_result(node: Cluster, plugin: Plugin) -> None:
         plugin.delete("v1", pod)
 
 
-def test_the_order_of_the_cluster() -> None:
+def test_result_lists_addresses_in_the_order_of_ip_families() -> None:
     with cluster(ipam=RANGE) as made, namespace() as pod:
         socket = made.directory / "h1/weaver.sock"
         made.start(1, [], "--socket", str(socket), "--ipalloc-range6", PREFIX, "--ip-families", "6,4")
@@ -125,14 +125,14 @@ def test_the_order_of_the_cluster() -> None:
         found = [each["address"] for each in result["ips"]]
         assert found == ["fd12:3456:789a::a20:1/108", "10.32.0.1/12"]
         assert plugin.call("CHECK", "o1", pod, configuration={**CONFLIST, "prevResult": result}).status == 0
-        # GC frees both of a pod that the runtime does not know any more.
+        # GC frees both addresses of a pod that the runtime does not know any more.
         known = {**CONFLIST, "cniVersion": "1.1.0", "cni.dev/valid-attachments": []}
         assert plugin.call("GC", configuration=known).status == 0
         wait_until("its addresses are free", lambda: '"o1"' not in made.routers[1].get("/ip"), 10)
         assert found[0] not in run("ip", "-n", made.underlay.host(1).namespace, "-6", "route")
 
 
-def test_ipv6_alone() -> None:
+def test_ipv6_only_pods_get_one_address_and_reach_each_other() -> None:
     with cluster(ipam=RANGE) as made, namespace() as pod, namespace() as other:
         socket = made.directory / "h1/weaver.sock"
         made.start(1, [], "--socket", str(socket), "--ipalloc-range6", PREFIX, "--ip-families", "6")
@@ -153,8 +153,8 @@ def test_two_networks_share_a_gateway_outside_their_subnets(plugin: Plugin, rout
     container = f"m{len(routes)}"
     with namespace() as pod:
         for interface, subnet in (("eth0", "10.41.0.0/24"), ("net1", "10.42.0.0/24"), ("net1", "10.42.0.0/24")):
-            wanted = {**CONFLIST, "name": interface, "ipam": {"subnet": subnet, "routes": routes}}
-            result = plugin.add(container, pod, interface=interface, configuration=wanted)
+            configuration = {**CONFLIST, "name": interface, "ipam": {"subnet": subnet, "routes": routes}}
+            result = plugin.add(container, pod, interface=interface, configuration=configuration)
         for family in ("-4", "-6"):
             (default,) = run("ip", "-n", pod, family, "route", "show", "default").splitlines()
             assert "dev eth0" in default

@@ -12,7 +12,7 @@ from tests.disks import PAGE, fill, small_disk
 from tests.namespaces import namespace, run
 from tests.weave_py.cni.plugin import Plugin
 from weave_py.cni.spool import Spool
-from weave_py.cni.wire import Role, spool_name
+from weave_py.cni.wire import Role, hash_spool_name
 
 
 @pytest.fixture
@@ -21,7 +21,7 @@ def disk(tmp_path: Path) -> Iterator[Path]:
         yield place
 
 
-def test_the_courier(disk: Path, tmp_path: Path) -> None:
+def test_shim_fails_del_while_the_spool_disk_is_full(disk: Path, tmp_path: Path) -> None:
     plugin = Plugin(tmp_path, tmp_path / "nobody.sock", disk / "cni")
     plugin.delete("c1")
     ballast = disk / "ballast"
@@ -30,14 +30,14 @@ def test_the_courier(disk: Path, tmp_path: Path) -> None:
         done = plugin.call("DEL", "c2")
         assert (done.status, done.document["code"]) == (1, 11)
         assert done.document["msg"].endswith(f"unable to leave the release in {plugin.spool}: No space left on device")
-    assert os.listdir(plugin.spool) == [spool_name(Role.NET, "c1", "eth0")], "nothing half, and what waited waits"
+    assert os.listdir(plugin.spool) == [hash_spool_name(Role.NET, "c1", "eth0")], "no partial file, and no lost one"
     ballast.unlink()
     assert "the release waits for it" in plugin.delete("c2").notes
     spool = Spool(plugin.spool)
-    assert {spool.read(name).variable("CONTAINERID") for name in spool.waiting()} == {"c1", "c2"}
+    assert {spool.read(name).getenv("CONTAINERID") for name in spool.list_names()} == {"c1", "c2"}
 
 
-def test_the_router(disk: Path) -> None:
+def test_router_fails_calls_while_its_disk_is_full_and_recovers(disk: Path) -> None:
     with cluster(ipam=RANGE) as made, namespace() as pod, namespace() as other:
         socket = made.directory / "weaver.sock"
         router = made.start(1, [], "--socket", str(socket), "--db-prefix", f"{disk}/weave")
@@ -52,12 +52,12 @@ def test_the_router(disk: Path) -> None:
             assert "no space left on the disk" in done.document["msg"] and "\n" not in done.document["msg"]
         assert router.owned() == owned, "what cannot be stored is not done"
         assert "eth0" not in run("ip", "-n", other, "link"), "an ADD that fails leaves nothing"
-        assert "unable to store a release, the call waits for it: [Errno 28] No space left on device" in router.log
-        # Room for the release, though not for what follows from it.
+        assert "so DEL waits until it is complete: [Errno 28] No space left on device" in router.log
+        # There is room for the spool file, but not for the update of the state file.
         os.truncate(ballast, ballast.stat().st_size - PAGE)
         plugin.delete("c1", pod)
-        wait_until("it is said", lambda: "no space left on the disk" in router.log.rpartition("trying again")[0], 10)
-        assert os.listdir(disk / "cni") == [spool_name(Role.NET, "c1", "eth0")], "it waits"
+        wait_until("a log line", lambda: "no space left on the disk" in router.log.rpartition("trying again")[0], 10)
+        assert os.listdir(disk / "cni") == [hash_spool_name(Role.NET, "c1", "eth0")], "it waits"
         assert router.owned() == owned
         ballast.unlink()
         plugin.add("c2", other)

@@ -37,7 +37,7 @@ OLD = """{
 """
 
 
-def test_a_fresh_node(tmp_path: Path) -> None:
+def test_fresh_node_gets_plugin_links_and_configuration(tmp_path: Path) -> None:
     plugins, where = tmp_path / "opt/cni/bin", tmp_path / "etc/cni/net.d"
     install(plugins, where, "1.2", None)
     assert sorted(os.listdir(plugins)) == ["weave-ipam", "weave-net", "weave-plugin-1.2"]
@@ -51,7 +51,7 @@ def test_a_fresh_node(tmp_path: Path) -> None:
     assert install(plugins, where, "1.2", None) == []
 
 
-def test_over_an_old_version(tmp_path: Path) -> None:
+def test_install_replaces_the_files_of_an_old_release(tmp_path: Path) -> None:
     for name in ("weave-net", "weave-ipam"):
         (tmp_path / name).write_text("a copy, as very old versions had")
     (tmp_path / "weave-plugin-2.8.1").write_text("theirs")
@@ -65,27 +65,29 @@ def test_over_an_old_version(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("before", "asked", "after"), [("true", None, True), ("false", None, False), ("true", False, False)]
 )
-def test_the_old_default_becomes_ours(tmp_path: Path, before: str, asked: bool | None, after: bool) -> None:
+def test_unchanged_default_of_weave_net_is_updated(
+    tmp_path: Path, before: str, asked: bool | None, after: bool
+) -> None:
     path = tmp_path / "10-weave.conflist"
     path.write_text(OLD.replace("HAIRPIN", before))
     install(tmp_path, tmp_path, "1.2", asked)
     assert path.read_text() == configuration(after)
 
 
-def test_what_somebody_changed_stays(tmp_path: Path) -> None:
+def test_edited_configuration_is_left_alone(tmp_path: Path) -> None:
     path = tmp_path / "10-weave.conflist"
     path.write_text(OLD.replace("HAIRPIN", "true").replace('"snat": true', '"snat": false'))
-    said = install(tmp_path, tmp_path, "1.2", None)
-    assert said[-1] == f"left {path} as it is: it was changed by hand"
+    messages = install(tmp_path, tmp_path, "1.2", None)
+    assert messages[-1] == f"left {path} as it is: it was changed by hand"
     assert '"snat": false' in path.read_text()
 
 
-def test_without_the_courier(tmp_path: Path) -> None:
-    with pytest.raises(InstallError, match="absent is missing: it is built by script/bootstrap"):
+def test_missing_shim_is_an_error_with_a_remedy(tmp_path: Path) -> None:
+    with pytest.raises(InstallError, match="absent is missing: run script/bootstrap"):
         install(tmp_path, tmp_path, "1.2", None, tmp_path / "absent")
 
 
-def test_the_command(tmp_path: Path) -> None:
+def test_setup_cni_installs_below_host_root(tmp_path: Path) -> None:
     environment = {**os.environ, "HOST_ROOT": str(tmp_path), "HAIRPIN_MODE": "false"}
     command = [sys.executable, "-m", "weave_py.cli", "setup-cni"]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=300, check=True)
@@ -107,7 +109,7 @@ def test_setup_warns_without_forwarding(
 
 
 def portmap(directory: Path, *versions: str) -> None:
-    """One that supports these, as the plugins of a release do."""
+    """Write a fake portmap plugin that supports these CNI versions."""
     answer = json.dumps({"cniVersion": "0.4.0", "supportedVersions": versions})
     directory.mkdir(parents=True, exist_ok=True)
     (directory / "portmap").write_text(f"#!/bin/sh\ntest $CNI_COMMAND = VERSION && echo '{answer}'\n")
@@ -120,8 +122,8 @@ def offered(directory: Path) -> tuple[str, list[str]]:
     return document["cniVersion"], document["cniVersions"]
 
 
-def test_the_configuration_offers_what_the_whole_chain_understands(tmp_path: Path) -> None:
-    """libcni takes the highest version that is offered, and asks no plugin; the offer follows the plugins."""
+def test_configuration_offers_only_versions_that_portmap_supports(tmp_path: Path) -> None:
+    """libcni picks the highest version that is offered, without querying the plugins."""
     portmap(tmp_path, "0.3.0", "0.3.1", "0.4.0")
     assert install(tmp_path, tmp_path, "1.2", False)[-1] == f"wrote {tmp_path}/10-weave.conflist"
     assert offered(tmp_path) == ("0.4.0", ["0.3.1", "0.4.0"])
@@ -134,9 +136,9 @@ def test_the_configuration_offers_what_the_whole_chain_understands(tmp_path: Pat
     assert offered(tmp_path)[1][-1] == "1.0.0"
 
 
-def test_a_node_without_portmap(tmp_path: Path) -> None:
-    said = install_all([Place(tmp_path, tmp_path)], "1.2", None)
-    assert said[-1].startswith(f"{tmp_path}/portmap is missing: no pod starts")
+def test_missing_portmap_is_reported(tmp_path: Path) -> None:
+    messages = install_all([Place(tmp_path, tmp_path)], "1.2", None)
+    assert messages[-1].startswith(f"{tmp_path}/portmap is missing: no pod starts")
 
 
 # As each network writes it; an old cluster of kubenet's kind has a single plugin.
@@ -157,16 +159,15 @@ LEFT = {
 
 
 @pytest.mark.parametrize("name", LEFT)
-def test_a_configuration_that_a_runtime_prefers(tmp_path: Path, name: str) -> None:
-    """It is named, moved aside if that is wanted, and comes back when ours goes."""
+def test_competing_configuration_is_reported_moved_aside_and_restored(tmp_path: Path, name: str) -> None:
     portmap(tmp_path, "1.0.0")
     text, network = LEFT[name]
     for other in (name, "87-podman-bridge.conflist", "10-flannel.conflist.bak"):
         (tmp_path / other).write_text(text)
     (tmp_path / "00-multus.conf").write_text('{"name": "multus", "type": "multus", "clusterNetwork": "weave"}')
-    [said] = [line for line in install(tmp_path, tmp_path, "1.2", None) if "prefers" in line]
+    [message] = [line for line in install(tmp_path, tmp_path, "1.2", None) if "prefers" in line]
     preferred = f"the runtime prefers {tmp_path}/{name} to 10-weave.conflist"
-    assert said.startswith(f"{preferred}: pods get {network}, not ours; ")
+    assert message.startswith(f"{preferred}: pods get {network}, not ours; ")
     install(tmp_path, tmp_path, "1.2", None, replace=True)
     kinds = (".conf", ".conflist", ".json")
     read = sorted(path.name for path in tmp_path.iterdir() if path.suffix in kinds)
@@ -177,21 +178,21 @@ def test_a_configuration_that_a_runtime_prefers(tmp_path: Path, name: str) -> No
     assert (tmp_path / "weave-net").exists(), "pods that run need it to end"
 
 
-def test_a_network_that_writes_its_configuration_again(tmp_path: Path) -> None:
-    """Its program still runs: the newer file is the one that counts."""
+def test_restore_keeps_a_configuration_that_was_written_again(tmp_path: Path) -> None:
+    """The other network's agent is still running, so its newer file wins."""
     old = tmp_path / "10-calico.conflist"
     old.write_text("{}")
     install(tmp_path, tmp_path, "1.2", None, replace=True)
     assert not old.exists()
     old.write_text('{"name": "other"}')
-    said = restore(tmp_path)
-    assert said[0] == f"left {old}.weave-aside aside: {old.name} was written again"
+    messages = restore(tmp_path)
+    assert messages[0] == f"left {old}.weave-aside aside: {old.name} was written again"
     assert old.read_text() == '{"name": "other"}'
     old.unlink()
     assert restore(tmp_path) == [f"put back {old}"]
 
 
-def test_a_broken_configuration_is_in_the_way_too(tmp_path: Path) -> None:
+def test_invalid_competing_configuration_is_reported_too(tmp_path: Path) -> None:
     (tmp_path / "00-empty.conf").touch()
     assert "pods get no network, since the file is invalid" in install(tmp_path, tmp_path, "1.2", None)[-1]
 
@@ -228,18 +229,20 @@ plugin_dirs = ["/usr/libexec/cni"]
         ("etc/crio/crio.conf.d/10-crio.conf", CRI_O, "usr/libexec/cni", "etc/cni/net.d"),
     ],
 )
-def test_where_the_nodes_runtime_looks(tmp_path: Path, file: str, text: str, plugins: str, configurations: str) -> None:
+def test_plugin_is_installed_in_the_directories_of_the_runtime(
+    tmp_path: Path, file: str, text: str, plugins: str, configurations: str
+) -> None:
     (tmp_path / file).parent.mkdir(parents=True)
     (tmp_path / file).write_text(text)
     portmap(tmp_path / plugins, "0.4.0")
-    said = install_all(places(tmp_path), "1.2", None)
+    messages = install_all(places(tmp_path), "1.2", None)
     assert (tmp_path / "opt/cni/bin/weave-net").exists() and (tmp_path / plugins / "weave-net").exists()
     assert offered(tmp_path / configurations)[0] == "0.4.0"
-    assert not [line for line in said if "portmap is missing" in line]
+    assert not [line for line in messages if "portmap is missing" in line]
 
 
-def test_a_runtimes_places_behind_links_and_imports(tmp_path: Path) -> None:
-    """Links of the node lead somewhere below its root, not below ours."""
+def test_runtime_directories_are_found_through_symlinks_and_imports(tmp_path: Path) -> None:
+    """The node's symbolic links are resolved below its root, not below ours."""
     (tmp_path / "etc/containerd/conf.d").mkdir(parents=True)
     (tmp_path / "etc/containerd/config.toml").write_text('imports = ["/etc/containerd/conf.d/*.toml"]\n')
     (tmp_path / "etc/containerd/conf.d/cni.toml").write_text(DEBIAN.replace("/usr/lib/cni", "/opt/other"))
@@ -254,7 +257,9 @@ def test_a_runtimes_places_behind_links_and_imports(tmp_path: Path) -> None:
     assert places(tmp_path) == [Place(tmp_path / "opt/cni/bin", tmp_path / "etc/cni/net.d")]
 
 
-def test_what_the_doctor_says_of_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_reports_competing_configuration_and_missing_plugin(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """On a node that was set up: an old network's file, and a runtime that was installed afterwards."""
     host = Host(files=tmp_path)
     assert list(configurations(host)) == [], "nobody wants pods there"

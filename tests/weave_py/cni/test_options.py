@@ -113,7 +113,7 @@ def test_cni_path_is_optional(plugin: Plugin, pod: str) -> None:
     assert [plugin.call(verb, pod, pod, more={"CNI_PATH": ""}).status for verb in ("ADD", "CHECK", "DEL")] == [0, 0, 0]
 
 
-def test_what_runtimes_send_causes_no_warning(plugin: Plugin, pod: str) -> None:
+def test_usual_keys_of_runtimes_cause_no_warning(plugin: Plugin, pod: str) -> None:
     runtime = {"portMappings": None, "cgroupPath": "/a", "CNIDeviceInfoFile": "/b", POD_ANNOTATIONS: {"a": "b"}}
     labels = {"cni": {"labels": [{"key": "app", "value": "web"}]}}
     configuration = {**NEWEST, "capabilities": {"ips": True}, "runtimeConfig": runtime, "args": labels}

@@ -49,7 +49,7 @@ def await_clean(node: Cluster, container: str) -> None:
     wait_until(f"{container} has no port", lambda: f" {container} " not in links(host(node)), 10)
 
 
-def test_a_pod_comes_and_goes(node: Cluster, plugin: Plugin) -> None:
+def test_add_connects_a_pod_and_del_removes_it(node: Cluster, plugin: Plugin) -> None:
     with namespace() as pod, namespace() as other:
         result = plugin.add("a" * 64, pod)
         second = plugin.add("b" * 64, other)
@@ -75,7 +75,7 @@ def test_a_pod_comes_and_goes(node: Cluster, plugin: Plugin) -> None:
         assert "eth0" not in run("ip", "-n", pod, "link")
 
 
-def test_versions_of_the_result(node: Cluster, plugin: Plugin) -> None:
+def test_result_has_the_format_of_the_configured_version(node: Cluster, plugin: Plugin) -> None:
     with namespace() as pod:
         for version in ("0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"):
             found = plugin.add("v1", pod, configuration={**CONFLIST, "cniVersion": version})
@@ -89,12 +89,12 @@ def test_versions_of_the_result(node: Cluster, plugin: Plugin) -> None:
 
 
 @pytest.mark.parametrize("bad", ["a/b", "eth0 1", "x" * 16, "..", "a@b"])
-def test_names_that_are_none(plugin: Plugin, bad: str) -> None:
+def test_invalid_interface_name_is_refused(plugin: Plugin, bad: str) -> None:
     done = plugin.call("ADD", "c1", "/proc/self/ns/net", bad)
     assert done.document["msg"] == f"invalid CNI_IFNAME: {bad!r}"
 
 
-def test_static_address(node: Cluster, plugin: Plugin) -> None:
+def test_requested_address_is_assigned_unless_in_use(node: Cluster, plugin: Plugin) -> None:
     by_capability = {**CONFLIST, "runtimeConfig": {"ips": ["10.40.0.7/16"]}}
     with namespace() as pod, namespace() as other:
         assert plugin.add("s1", pod, configuration=by_capability)["ips"][0]["address"] == "10.40.0.7/16"
@@ -109,7 +109,7 @@ def test_static_address(node: Cluster, plugin: Plugin) -> None:
     await_clean(node, "s2")
 
 
-def test_two_interfaces_and_two_equal_beginnings(node: Cluster, plugin: Plugin) -> None:
+def test_ports_differ_for_second_interface_and_similar_container_id(node: Cluster, plugin: Plugin) -> None:
     with namespace() as pod, namespace() as other:
         first, second = plugin.add("1234567aa", pod), plugin.add("1234567aa", pod, interface="net1")
         third = plugin.add("1234567bb", other)
@@ -134,15 +134,15 @@ def test_two_interfaces_and_two_equal_beginnings(node: Cluster, plugin: Plugin) 
         ({"mtu": 70000}, "MTU 70000 is out of range"),
         (
             {"ipam": {"type": "host-local"}},
-            'ipam type "host-local" is not supported: the router gives addresses itself',
+            'ipam type "host-local" is not supported: the router allocates addresses itself',
         ),
         ({"ipam": {"subnet": "192.168.0.0/16"}}, "range 192.168.0.0/16 out of bounds"),
-        ({"mtu": "x"}, 'mtu is "x", not a number of octets'),
+        ({"mtu": "x"}, 'mtu is "x", not a number of bytes'),
         ({"runtimeConfig": {"ips": ["fd00::1/64"]}}, "only IPv4 is supported"),
         ({"cniVersion": "9.0.0"}, "incompatible CNI versions"),
     ],
 )
-def test_an_add_that_fails_leaves_nothing(
+def test_failed_add_leaves_no_interface_or_address(
     node: Cluster, plugin: Plugin, change: dict[str, object], message: str
 ) -> None:
     with namespace() as pod:
@@ -153,7 +153,7 @@ def test_an_add_that_fails_leaves_nothing(
         await_clean(node, "f1")
 
 
-def test_an_interface_that_is_there_already(node: Cluster, plugin: Plugin) -> None:
+def test_add_refuses_and_keeps_a_foreign_interface(node: Cluster, plugin: Plugin) -> None:
     with namespace() as pod:
         run("ip", "-n", pod, "link", "add", "eth0", "type", "veth", "peer", "name", "else")
         done = plugin.call("ADD", "f2", pod)
@@ -162,12 +162,12 @@ def test_an_interface_that_is_there_already(node: Cluster, plugin: Plugin) -> No
         assert "eth0" in run("ip", "-n", pod, "link")
 
 
-def test_the_host_itself_is_refused(node: Cluster, plugin: Plugin) -> None:
+def test_add_refuses_the_host_namespace(node: Cluster, plugin: Plugin) -> None:
     done = plugin.call("ADD", "f3", host(node))
     assert done.document["msg"].startswith("can not specify host network namespace")
 
 
-def test_check(node: Cluster, plugin: Plugin) -> None:
+def test_check_reports_changes_since_add(node: Cluster, plugin: Plugin) -> None:
     with namespace() as pod:
         result = plugin.add("k1", pod)
         given = {**CONFLIST, "prevResult": result}
@@ -193,13 +193,13 @@ def test_check(node: Cluster, plugin: Plugin) -> None:
         assert check() == "k1 holds no address"
 
 
-def test_status(plugin: Plugin) -> None:
+def test_status_succeeds_on_a_ready_router(plugin: Plugin) -> None:
     done = plugin.call("STATUS", configuration={**CONFLIST, "cniVersion": "1.1.0"})
     assert (done.status, done.text) == (0, "")
 
 
-def test_garbage_collection(node: Cluster, plugin: Plugin) -> None:
-    """Gone: what the runtime does not know. Kept: what it knows, other networks, what the host has."""
+def test_gc_releases_only_stale_attachments_of_its_network(node: Cluster, plugin: Plugin) -> None:
+    """Valid attachments, those of other networks, and the host's own addresses stay."""
     known, unknown, lost, foreign = "a" * 64, "b" * 64, "c" * 64, "d" * 64
     node.routers[1].post(f"/ip/{lost}")
     node.routers[1].post("/ip/by-hand")
@@ -224,8 +224,8 @@ def test_garbage_collection(node: Cluster, plugin: Plugin) -> None:
     await_clean(node, foreign)
 
 
-def test_a_pod_of_weave_net(node: Cluster, plugin: Plugin) -> None:
-    """Attached by 2.8: its name for the port, the address under the container's id, nothing written on the port."""
+def test_pod_attached_by_weave_net_is_released(node: Cluster, plugin: Plugin) -> None:
+    """The port has Weave Net's name and no alias, and the address is held under the container ID."""
     ident = "e" * 64
     cidr = node.routers[1].post(f"/ip/{ident}")
     with namespace() as pod:
@@ -243,7 +243,7 @@ def test_a_pod_of_weave_net(node: Cluster, plugin: Plugin) -> None:
         assert "vethwepleeeeeee" not in links(where)
 
 
-def test_many_at_once(node: Cluster, plugin: Plugin) -> None:
+def test_concurrent_adds_get_distinct_addresses(node: Cluster, plugin: Plugin) -> None:
     with contextlib.ExitStack() as stack, ThreadPoolExecutor(20) as threads:
         pods = {f"many-{number}": stack.enter_context(namespace()) for number in range(20)}
         results = list(threads.map(lambda each: plugin.add(*each), pods.items()))
@@ -253,7 +253,7 @@ def test_many_at_once(node: Cluster, plugin: Plugin) -> None:
 
 
 def begin(plugin: Plugin, container: str, path: str) -> "subprocess.Popen[bytes]":
-    """An ADD that is not waited for."""
+    """Start an ADD without waiting for it."""
     variables = {
         "CNI_COMMAND": "ADD",
         "CNI_CONTAINERID": container,
@@ -271,8 +271,8 @@ def begin(plugin: Plugin, container: str, path: str) -> "subprocess.Popen[bytes]
     return process
 
 
-def test_a_caller_that_is_killed(node: Cluster, plugin: Plugin) -> None:
-    """Whenever it was: the runtime's DEL finds all that there is."""
+def test_del_cleans_up_after_a_killed_add(node: Cluster, plugin: Plugin) -> None:
+    """The shim is killed at different moments of the ADD."""
     with namespace() as pod:
         for wait in (0.0, 0.002, 0.004, 0.006, 0.008):
             process = begin(plugin, "q1", f"/run/netns/{pod}")
@@ -284,8 +284,8 @@ def test_a_caller_that_is_killed(node: Cluster, plugin: Plugin) -> None:
             wait_until("no interface", lambda: "eth0" not in run("ip", "-n", pod, "link"), 10)
 
 
-def test_a_caller_that_gives_up(plugin: Plugin) -> None:
-    """Nobody has an address yet: whoever waits for one is told apart from whoever does no more."""
+def test_add_waiting_for_an_address_is_cancelled_when_its_caller_exits(plugin: Plugin) -> None:
+    """The router is an observer, so there is no address ring yet."""
     with cluster(ipam=RANGE) as made, namespace() as pod:
         path = made.directory / "h1/weaver.sock"
         made.start(1, [], "--ipalloc-init", "observer", "--socket", str(path))
@@ -300,7 +300,7 @@ def test_a_caller_that_gives_up(plugin: Plugin) -> None:
         assert "eth0" not in run("ip", "-n", pod, "link")
 
 
-def test_the_control_api_is_on_the_socket_too(node: Cluster, plugin: Plugin) -> None:
+def test_private_socket_also_serves_the_http_api(node: Cluster, plugin: Plugin) -> None:
     assert "Name: 0a:00:00:00:00:01" in run("curl", "-s", "--unix-socket", str(plugin.socket), "http://x/status")
     assert plugin.socket.stat().st_mode & 0o777 == 0o600
 
@@ -320,7 +320,7 @@ def test_calls_are_counted(node: Cluster, plugin: Plugin) -> None:
     assert calls()["ADD"]["failed"] >= 1
 
 
-def test_bytes_that_are_no_request(node: Cluster, plugin: Plugin) -> None:
+def test_malformed_requests_do_not_stop_the_server(node: Cluster, plugin: Plugin) -> None:
     randomness = random.Random(7)
     for _ in range(60):
         with socket.socket(socket.AF_UNIX) as caller:
@@ -336,7 +336,7 @@ def test_bytes_that_are_no_request(node: Cluster, plugin: Plugin) -> None:
     assert plugin.call("STATUS").status == 0
 
 
-def test_a_killed_router_goes_on_with_a_release(node: Cluster, plugin: Plugin) -> None:
+def test_restarted_router_completes_a_spooled_release(node: Cluster, plugin: Plugin) -> None:
     router = node.routers[1]
     with namespace() as pod:
         result = plugin.add("z1", pod)

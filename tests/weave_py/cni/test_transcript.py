@@ -69,7 +69,7 @@ class Replay:
             call.command, call.container, path, call.interface, name=call.name, configuration=call.configuration
         )
         if call.command == "DEL" and not done.status:
-            # It is answered before it is done.
+            # DEL is acknowledged before it is complete.
             wait_until("the release is done", lambda: call.container not in self.router.get("/ip"), 10)
         return done
 
@@ -84,20 +84,20 @@ def replay() -> Iterator[Replay]:
         )
 
 
-def test_the_recording_is_read_whole() -> None:
+def test_every_recorded_call_is_parsed() -> None:
     assert len(CALLS) == _TEXT.count("### ")
 
 
-def test_replay(replay: Replay) -> None:
+def test_replayed_calls_get_the_responses_of_weave_net(replay: Replay) -> None:
     for call in CALLS:
         if any(text in call.output for text in _BETTER):
             continue
         done = replay.call(call)
         assert done.status == call.status, (call, done)
-        _compare(call, done)
+        _compare_with_recording(call, done)
 
 
-def _compare(call: Call, done: Outcome) -> None:
+def _compare_with_recording(call: Call, done: Outcome) -> None:
     if not call.output:
         assert not done.text
     elif call.command == "VERSION":
@@ -112,8 +112,8 @@ def _compare(call: Call, done: Outcome) -> None:
         assert _without_addition(done.document, call) == expected, (call, done)
     if not call.container:
         return
-    said = [line.removeprefix("stderr: ") for line in call.notes.splitlines()]
-    assert [line for line in said if "removing interface" not in line] == [
+    warnings = [line.removeprefix("stderr: ") for line in call.notes.splitlines()]
+    assert [line for line in warnings if "removing interface" not in line] == [
         line.removeprefix("weave-cni: ") if line.endswith("missing") else line
         for line in done.notes.splitlines()
         if "removing interface" not in line
@@ -121,7 +121,7 @@ def _compare(call: Call, done: Outcome) -> None:
 
 
 def _without_addition(document: dict[str, Any], call: Call) -> dict[str, Any]:
-    """Without what newer versions of the specification want, and ours adds."""
+    """Remove the fields that newer versions of the specification require, and that only we add."""
     found = {key: value for key, value in document.items() if key not in ("cniVersion", "interfaces")}
     if '"routes"' not in call.output:
         found.pop("routes", None)

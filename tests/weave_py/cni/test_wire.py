@@ -1,6 +1,7 @@
-"""Requests and answers as bytes, and the directory of stored releases."""
+"""The shim's protocol, the spool, and the decoding of configurations."""
 
 import os
+import struct
 from pathlib import Path
 
 import pytest
@@ -13,14 +14,13 @@ from weave_py.cni.errors import CniError
 from weave_py.cni.spool import Spool
 from weave_py.cni.wire import (
     HEADER_SIZE,
-    Answer,
     Request,
     Role,
+    ShimResponse,
     WireError,
-    decode_answer,
     decode_request,
     encode_request,
-    spool_name,
+    hash_spool_name,
 )
 from weave_py.host.containers.pod_port import PodPort, pod_port
 
@@ -32,13 +32,13 @@ WORDS = st.text(st.characters(codec="utf-8", exclude_characters="\0", exclude_ca
     st.dictionaries(st.from_regex(r"CNI_[A-Z]{1,8}", fullmatch=True), WORDS, max_size=5),
     st.binary(max_size=100),
 )
-def test_a_request_there_and_back(role: Role, environment: dict[str, str], configuration: bytes) -> None:
+def test_encoded_request_decodes_unchanged(role: Role, environment: dict[str, str], configuration: bytes) -> None:
     request = Request(role, environment, configuration)
     assert decode_request(encode_request(request)) == request
 
 
 @given(st.binary(max_size=80))
-def test_bytes_that_are_no_request(data: bytes) -> None:
+def test_malformed_request_raises_only_wire_error(data: bytes) -> None:
     good = encode_request(Request(Role.NET, {"CNI_COMMAND": "DEL"}, b"{}"))
     for attempt in (data, good[: len(data) % len(good)], good[:HEADER_SIZE] + data):
         try:
@@ -47,18 +47,21 @@ def test_bytes_that_are_no_request(data: bytes) -> None:
             continue
 
 
-def test_an_answer() -> None:
-    assert decode_answer(Answer(b"{}", ("one", "two"), 3).encode()) == (3, b"{}", b"weave-cni: one\nweave-cni: two\n")
-    with pytest.raises(WireError):
-        decode_answer(Answer(b"{}").encode()[:-1])
+def test_response_has_header_output_and_prefixed_warnings() -> None:
+    warnings = b"weave-cni: one\nweave-cni: two\n"
+    assert (
+        ShimResponse(b"{}", ("one", "two"), 3).encode() == struct.pack("=III", 3, 2, len(warnings)) + b"{}" + warnings
+    )
 
 
-def test_the_spool(tmp_path: Path) -> None:
+def test_spool_stores_one_file_per_interface_and_ignores_partial_files(tmp_path: Path) -> None:
     spool = Spool(tmp_path / "cni")
-    assert spool.waiting() == []
+    assert spool.list_names() == []
     request = Request(Role.NET, {"CNI_CONTAINERID": "c1", "CNI_IFNAME": "eth0"}, b"{}")
-    name = spool.keep(request)
-    assert name == spool.keep(request) == spool_name(Role.NET, "c1", "eth0")
+    name = hash_spool_name(Role.NET, "c1", "eth0")
+    for _ in range(2):
+        spool.store(request)
+    assert spool.list_names() == [name]
     (tmp_path / "cni/.123-half").touch()
     (tmp_path / "cni/0123456789abcdef").write_bytes(encode_request(request))
     assert spool.read(name) == request
@@ -67,15 +70,15 @@ def test_the_spool(tmp_path: Path) -> None:
     spool.remove("0123456789abcdef")
     spool.remove(name)
     spool.remove(name)
-    assert spool.waiting() == []
+    assert spool.list_names() == []
     (tmp_path / "cni/.123-half").unlink()
-    spool.keep(request)
+    spool.store(request)
     spool.clear()
     assert os.listdir(tmp_path) == []
 
 
 @pytest.mark.parametrize("network", ["weave", "", "a b", "x" * 300, "ü"])
-def test_what_a_port_says(network: str) -> None:
+def test_port_alias_fits_the_kernel_and_identifies_the_pod(network: str) -> None:
     port = PodPort(network, "c" * 64, "a-long-name-123", "10.32.0.255/12")
     alias = port.alias()
     assert len(alias.encode()) < 256
@@ -96,27 +99,27 @@ def test_what_a_port_says(network: str) -> None:
         ("[]", "it is no JSON object"),
     ],
 )
-def test_what_is_no_configuration(text: str, message: str) -> None:
+def test_invalid_json_is_reported_in_the_words_of_weave_net(text: str, message: str) -> None:
     with pytest.raises(CniError) as error:
         version_of(text.encode())
     assert str(error.value) == f"decoding version from network config: {message}"
 
 
-def test_names_of_fields_in_any_case() -> None:
-    """As Go's decoder accepts them: a subnet that is not seen would give pods addresses of another one."""
+def test_field_names_are_case_insensitive() -> None:
+    """Go's decoder accepts any case. If the field `subnet` were missed, pods would get addresses of another subnet."""
     version, document = version_of((ROOT / "cni/cni-other-case.json").read_bytes())
     network = parse(version, document, "", "weave")
     assert (network.mtu, network.subnet, network.hairpin) == (1300, "10.40.0.0/13", True)
     assert [str(route.destination) for route in network.routes] == ["10.0.0.0/8"]
     shouted = b'{"CNIVERSION": "1.0.0", "RuntimeConfig": {"IPs": ["10.32.0.9"]}, "IPAM": {"Gateway": "10.32.0.1"}}'
     network = parse(*version_of(shouted), "", "weave")
-    assert (network.version, network.static, str(network.gateway)) == ("1.0.0", "10.32.0.9", "10.32.0.1")
+    assert (network.version, network.requested_ipv4, str(network.gateway)) == ("1.0.0", "10.32.0.9", "10.32.0.1")
 
 
 @given(
     st.recursive(st.none() | st.booleans() | st.integers() | WORDS, lambda x: st.lists(x) | st.dictionaries(WORDS, x))
 )
-def test_any_value_for_any_key(value: object) -> None:
+def test_arbitrary_field_values_raise_only_cni_error(value: object) -> None:
     """A configuration is accepted or refused; nothing else happens."""
     for key in ("bridge", "mtu", "hairpinMode", "ipam", "dns", "runtimeConfig", "args", "cni.dev/valid-attachments"):
         for document in ({key: value}, {"ipam": {"routes": [value], "gateway": value}}, {"args": {"cni": value}}):

@@ -1,7 +1,7 @@
 """A Docker host of a test's own: an engine and a router in one network, mount and process namespace.
 
-Debian's docker.io, installed or only unpacked: to install it would start an engine on the machine itself. What is
-missing on a machine is said by `missing`.
+It uses Debian's docker.io, which may be only unpacked, because installing it would start an engine on this machine.
+`missing` reports unmet prerequisites.
 """
 
 import contextlib
@@ -104,14 +104,14 @@ class DockerHost:
         self.host = underlay.host(number)
         self.directory = directory
         directory.mkdir(parents=True)
-        self._boot()
+        self._start_init()
         self._engine: subprocess.Popen[bytes] | None = None
         self.state = str(directory / "weave")
         self.engine_settings = directory / "daemon.json"
         self.engine_settings.write_text("{}")
         self._path = f"{engine_path()}:/usr/sbin:/usr/bin:/sbin:/bin"
 
-    def _boot(self) -> None:
+    def _start_init(self) -> None:
         """Process 1 of this host; whatever runs here ends with it."""
         ready = self.directory / "ready"
         ready.unlink(missing_ok=True)
@@ -129,17 +129,17 @@ class DockerHost:
 
     def run(self, *command: str, check: bool = True) -> str:
         """A command on this host, as root there types it."""
-        return run(*self._here(*command), check=check)
+        return run(*self._wrap_command(*command), check=check)
 
     def lines(self, *command: str) -> Iterator[str]:
         """What a command on this host prints, each line as soon as it comes. Raises LabError if it fails."""
-        with subprocess.Popen(self._here(*command), stdout=subprocess.PIPE, text=True) as process:
+        with subprocess.Popen(self._wrap_command(*command), stdout=subprocess.PIPE, text=True) as process:
             assert process.stdout is not None
             yield from process.stdout
         if process.returncode:
             raise LabError(f"{' '.join(command)} ended with {process.returncode}")
 
-    def _here(self, *command: str) -> tuple[str, ...]:
+    def _wrap_command(self, *command: str) -> tuple[str, ...]:
         own = (f"PATH={self._path}", f"WEAVE_LOG_DIR={self.directory}", f"DOCKER_HOST=unix://{_SOCKET}")
         return (*self._inside, "env", *own, *command)
 
@@ -158,7 +158,7 @@ class DockerHost:
 
     def await_engine(self) -> None:
         """Until its API answers, which is after its restarts of containers."""
-        version = self._here("docker", "version", "-f", "{{.Server.Version}}")
+        version = self._wrap_command("docker", "version", "-f", "{{.Server.Version}}")
         wait_until("Docker's engine", lambda: bool(run(*version, check=False, timeout=_ENGINE_S).strip()), _ENGINE_S)
         if not self.docker("images", "-q", _IMAGE):
             self.import_image(_IMAGE)
@@ -263,7 +263,7 @@ class DockerHost:
         if self._engine is not None:
             self._engine.wait(_START_S)
             self._engine = None
-        self._boot()
+        self._start_init()
         for link in ("weave", "docker0", "docker_gwbridge", "vethwe-sleeve"):
             self.run("ip", "link", "del", link, check=False)
 

@@ -1,4 +1,4 @@
-"""What a Docker engine asked a plugin, as captured, and stand-ins for the kernel and the state file beneath ours."""
+"""Captured calls of a Docker engine to its plugin, and fakes for the kernel and the state file."""
 
 import json
 from collections import Counter
@@ -38,9 +38,9 @@ class Ports:
 
     made: dict[str, str] = field(default_factory=dict)
     macs: dict[str, str] = field(default_factory=dict)
-    # Endpoints that the engine has not moved yet, and how often each was looked for.
+    # Endpoints that the engine has not moved yet, and how often each was polled.
     unmoved: set[str] = field(default_factory=set)
-    looked: Counter[str] = field(default_factory=Counter)
+    attempts: Counter[str] = field(default_factory=Counter)
     # The endpoints with the multicast route, by sandbox.
     routes: dict[str, str] = field(default_factory=dict)
 
@@ -52,8 +52,8 @@ class Ports:
     def delete(self, endpoint: str) -> None:
         self.made.pop(endpoint, None)
 
-    def settle(self, endpoint: str, sandbox: str) -> bool:
-        self.looked[endpoint] += 1
+    def configure_sandbox(self, endpoint: str, sandbox: str) -> bool:
+        self.attempts[endpoint] += 1
         return endpoint not in self.unmoved
 
     def bridge_mtu(self) -> int:
@@ -65,7 +65,7 @@ class Ports:
     def add_multicast_route(self, endpoint: str, sandbox: str) -> None:
         self.routes[sandbox] = endpoint
 
-    def holder(self, address: str) -> str | None:
+    def find_port(self, address: str) -> str | None:
         return next((f"vethwl{name[:9]}" for name, cidr in self.made.items() if cidr.startswith(f"{address}/")), None)
 
 

@@ -74,7 +74,7 @@ class StandIn:
                 writer.write(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n")
                 self.subscribers.append(writer)
                 return
-            status, document = self._answer(method, path, target, body)
+            status, document = self._handle_request(method, path, target, body)
             text = json.dumps(document).encode()
             if path in self.held:
                 await self.held[path].wait()
@@ -82,7 +82,7 @@ class StandIn:
             writer.write(text)
         writer.close()
 
-    def _answer(self, method: str, path: str, target: str, body: bytes) -> tuple[int, Any]:
+    def _handle_request(self, method: str, path: str, target: str, body: bytes) -> tuple[int, Any]:
         kind, _, rest = path.removeprefix("/").partition("/")
         ident = rest.removesuffix("/json")
         if path in self.refused:

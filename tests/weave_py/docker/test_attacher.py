@@ -4,8 +4,8 @@ import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
+from tests.weave_py.docker.driver import LOG, plugin
 from tests.weave_py.docker.stand_in import identifier, stand_in, until
-from tests.weave_py.docker.test_plugin import LOG, plugin
 from weave_py.docker.attacher import Attacher
 from weave_py.docker.engine import Engine
 from weave_py.docker.requested_cidrs import LABEL

@@ -8,10 +8,10 @@ import pytest
 from lab.net import LabError
 from lab.router import wait_until
 from tests.weave_py.docker.docker_host import docker_hosts
-from tests.weave_py.docker.test_engine import EXAMPLE, known, named, start
+from tests.weave_py.docker.manual import PAGE
+from tests.weave_py.docker.scenarios import EXAMPLE, resolve_name, snapshot_resources, start
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.usefixtures("real_compose")]
-PAGE = (EXAMPLE.parents[1] / "docs/docker.md").read_text()
 WEB, OTHER_WEB, DB = "compose-web-1", "compose-web-2", "compose-db-1"
 
 
@@ -40,7 +40,7 @@ class Application:
 
         wait_until(f"containers after {after}", lambda: all(self.addresses()), 60, interval=1)
         found = self.addresses()
-        wait_until(f"names after {after}", lambda: sorted(named(self.two, "web").split()) == sorted(found), 60)
+        wait_until(f"names after {after}", lambda: sorted(resolve_name(self.two, "web").split()) == sorted(found), 60)
         wait_until(f"web reaches db after {after}", lambda: fetches(self.one, WEB, "db"), 60)
         wait_until(f"db reaches web after {after}", lambda: fetches(self.two, DB, "web"), 60)
         return found
@@ -66,7 +66,7 @@ def test_addresses_and_names_outlive_engine_and_router(application):
     application.launch()
     assert application.works("a killed router") == before
 
-    # Earlier engines do not say for which container they request an address.
+    # Earlier engines do not name the container when they request an address.
     assert ("live-restore" in remedies(host)) == (host.engine_release < 29)
     if host.engine_release < 29:
         host.stop_engine(kill=True)
@@ -95,8 +95,8 @@ def test_services_return_after_a_reboot_in_either_order(application):
         application.works(f"a reboot that began with {first.__name__}")
 
 
-def test_the_forms_of_networks_in_the_manual(tmp_path):
-    """And the address of an endpoint that vanished without a call is freed."""
+def test_documented_compose_networks_work(tmp_path):
+    """The address of an endpoint that vanished without a call is freed, too."""
 
     def up(form):
         network = form.split()[1].rstrip(":")
@@ -110,12 +110,12 @@ def test_the_forms_of_networks_in_the_manual(tmp_path):
         start(host)
         up(external)
         up(own)
-        wait_until("a name on the router's network", lambda: named(host, "on-weave").startswith("10.32.0."), 30)
-        wait_until("a name in the subnet", lambda: named(host, "on-mesh").startswith("10.40.0."), 30)
+        wait_until("a name on the router's network", lambda: resolve_name(host, "on-weave").startswith("10.32.0."), 30)
+        wait_until("a name in the subnet", lambda: resolve_name(host, "on-mesh").startswith("10.40.0."), 30)
         with pytest.raises(LabError, match=re.escape("ipam: {driver: weavemesh}")):
             up("networks:\n  local: {driver: weavemesh}\n")
 
-        links, allocated, _ = known(host)
+        links, allocated, _ = snapshot_resources(host)
         port = next(link for link in links if link.startswith("vethwl"))
         host.run("ip", "link", "del", port.partition("@")[0])
-        wait_until("its address is free", lambda: known(host)[1] == allocated - 1, 120, interval=5)
+        wait_until("its address is free", lambda: snapshot_resources(host)[1] == allocated - 1, 120, interval=5)

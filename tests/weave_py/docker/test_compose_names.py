@@ -7,7 +7,7 @@ import pytest
 
 from lab.router import wait_until
 from tests.weave_py.docker.docker_host import DockerHost, docker_hosts
-from tests.weave_py.docker.test_engine import derived, named
+from tests.weave_py.docker.scenarios import derive_ipv6, resolve_name
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.usefixtures("real_compose")]
 SERVICE = "x-service: &service {image: busybox, command: httpd -f -p 8080 -h /etc, stop_signal: SIGKILL}\n"
@@ -60,9 +60,11 @@ def test_answers_follow_the_networks_of_the_container() -> None:
         two.compose(two.project("blog", SERVICE + BLOG), "up", "-d", "web")
         app_front, app_back = (one.address("shop-app-1", network) for network in ("shop_front", "shop_back"))
         shop_db, blog_db = one.address("shop-db-1", "shop_back"), one.address("blog-db-1", "blog_blog")
-        blog_dbs = {blog_db, str(derived(blog_db))}
+        blog_dbs = {blog_db, str(derive_ipv6(blog_db))}
         everything = {app_front, app_back, shop_db, *blog_dbs}
-        wait_until("all names", lambda: {*named(two, "app").split(), *named(two, "db").split()} == everything, 60)
+        wait_until(
+            "all names", lambda: {*resolve_name(two, "app").split(), *resolve_name(two, "db").split()} == everything, 60
+        )
 
         # A service on two networks, and two projects with the same service.
         assert resolve(two, "shop-proxy-1", "app") == {app_front}

@@ -12,29 +12,29 @@ from weave_py.host.containers.docker_port import guest_name, port_name
 ENDPOINT = "0123456789abcdef"
 
 
-def test_who_has_an_address(tmp_path):
+def test_port_of_an_address_is_found_by_alias_or_peer(tmp_path):
     with namespace() as host, namespace() as container, namespace() as attached:
         within(host, lambda: ensure_bridge("weave", "0a:00:00:00:00:01", 1400))
         # Without the host's processes: a search through their namespaces would fail.
         endpoints = KernelEndpoints("weave", str(tmp_path / "proc"))
         within(host, lambda: endpoints.create("network", ENDPOINT, "10.32.0.5/12", ""))
         run("ip", "-n", host, "link", "set", guest_name(ENDPOINT), "netns", container)
-        assert within(host, lambda: endpoints.holder("10.32.0.5")) == port_name(ENDPOINT)
-        assert within(host, lambda: endpoints.holder("10.32.0.6")) is None
+        assert within(host, lambda: endpoints.find_port("10.32.0.5")) == port_name(ENDPOINT)
+        assert within(host, lambda: endpoints.find_port("10.32.0.6")) is None
 
         made = within(host, lambda: attach(attached, [ip_interface("10.32.0.6/12")]))
-        assert within(host, lambda: KernelEndpoints("weave").holder("10.32.0.6")) == made.host_interface
+        assert within(host, lambda: KernelEndpoints("weave").find_port("10.32.0.6")) == made.host_interface
         within(host, lambda: endpoints.delete(ENDPOINT))
-        assert within(host, lambda: KernelEndpoints("weave").holder("10.32.0.5")) is None
+        assert within(host, lambda: KernelEndpoints("weave").find_port("10.32.0.5")) is None
 
 
-def test_settings_once_the_engine_moved_the_interface():
+def test_interface_is_configured_once_the_engine_has_moved_it():
     with namespace() as host, namespace() as container:
         within(host, lambda: ensure_bridge("weave", "0a:00:00:00:00:01", 1400))
         endpoints = KernelEndpoints("weave")
 
         def settled(sandbox=f"/run/netns/{container}"):
-            return within(host, lambda: endpoints.settle(ENDPOINT, sandbox))
+            return within(host, lambda: endpoints.configure_sandbox(ENDPOINT, sandbox))
 
         within(host, lambda: endpoints.create("network", ENDPOINT, "10.32.0.5/12", ""))
         assert not settled("/run/netns/none")
@@ -61,7 +61,7 @@ def test_only_abandoned_pairs_are_removed():
         run("ip", "-n", host, "link", "set", guest_name("running"), "netns", container)
         within(host, lambda: now.create("network", "starting", "10.32.0.4/12", ""))
 
-        assert within(host, lambda: now.holder("10.32.0.3")) is None
+        assert within(host, lambda: now.find_port("10.32.0.3")) is None
         assert within(host, lambda: now.remove_abandoned(now.find_detached())) == [port_name("ended")]
-        holders = [within(host, lambda number=number: now.holder(f"10.32.0.{number}")) for number in (1, 2, 4)]
+        holders = [within(host, lambda number=number: now.find_port(f"10.32.0.{number}")) for number in (1, 2, 4)]
         assert holders == [port_name("running"), None, port_name("starting")]

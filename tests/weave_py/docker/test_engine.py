@@ -1,49 +1,26 @@
 """A real Docker engine and a router: containers join the mesh by `--network weave`."""
 
-import json
-from ipaddress import IPv4Address, IPv6Address
-from pathlib import Path
-
 import pytest
 
 from lab.net import LabError
 from lab.router import wait_until
-from tests.weave_py.docker.docker_host import DockerHost, docker_hosts
+from tests.weave_py.docker.docker_host import docker_hosts
+from tests.weave_py.docker.scenarios import (
+    EXAMPLE,
+    MESH,
+    derive_ipv6,
+    list_leftovers,
+    pings,
+    resolve_name,
+    snapshot_resources,
+    start,
+)
 
 pytestmark = [pytest.mark.timeout(500), pytest.mark.usefixtures("real_engine")]
-EXAMPLE = Path(__file__).parents[3] / "examples/compose"
-MESH = ("-d", "weavemesh", "--ipam-driver", "weavemesh")
-
-
-def pings(host, container, address):
-    return "1 packets received" in host.docker("exec", container, "ping", "-c", "1", "-w", "3", address, check=False)
-
-
-def named(host, name):
-    return host.weave("dns-lookup", name, check=False)
-
-
-def start(host: DockerHost, hosts: int = 1, *peers: str) -> None:
-    """A router, then an engine, which gets the network of the mesh."""
-    host.launch(f"--ipalloc-init=consensus={hosts}", *peers)
-    host.start_engine()
-    wait_until("the network weave", lambda: "weavemesh" in host.docker("network", "ls"), 60)
-
-
-def derived(address: str) -> IPv6Address:
-    """What belongs to it with the prefix fd12::/64."""
-    return IPv6Address(int(IPv6Address("fd12::")) + int(IPv4Address(address)))
-
-
-def left(host) -> list[str]:
-    """Interfaces and addresses of containers that are gone."""
-    links = [line for line in host.run("ip", "-o", "link").splitlines() if "vethwl" in line or "vethwg" in line]
-    held = [line for line in host.weave("ps").splitlines() if not line.startswith("weave:expose")]
-    return links + held
 
 
 @pytest.mark.usefixtures("real_compose")
-def test_two_hosts():
+def test_containers_on_two_hosts_keep_connectivity_and_names_across_restarts():
     with docker_hosts(2, "wd") as (one, two):
         start(one, 2, two.host.address)
         start(two, 2, one.host.address)
@@ -51,37 +28,39 @@ def test_two_hosts():
         assert web and store and web != store
         wait_until("a way to the other host", lambda: pings(one, "web", store), 30)
         assert pings(two, "store", web)
-        wait_until("names on both hosts", lambda: (named(one, "data"), named(two, "web")) == (store, web), 30)
+        wait_until(
+            "names on both hosts", lambda: (resolve_name(one, "data"), resolve_name(two, "web")) == (store, web), 30
+        )
         # The same address twice on a host is refused; Weave Net gives it to both.
         with pytest.raises(LabError, match="in use on this host"):
             one.container("again", "--ip", web)
         one.docker("rm", "-f", "again")
 
-        # Whatever ends and returns, address and name of the container that goes on are those of before.
+        # A running container keeps its address and name, whichever program restarts.
         one.kill_router()
         one.launch("--ipalloc-init=consensus=2", two.host.address)
-        wait_until("its name again", lambda: named(two, "web") == web, 30)
+        wait_until("its name again", lambda: resolve_name(two, "web") == web, 30)
         wait_until("its way again", lambda: pings(two, "store", web), 30)
         one.docker("rename", "web", "shop")
-        wait_until("its new name", lambda: (named(two, "shop"), named(two, "web")) == (web, ""), 30)
+        wait_until("its new name", lambda: (resolve_name(two, "shop"), resolve_name(two, "web")) == (web, ""), 30)
         one.docker("rm", "-f", "shop")
-        wait_until("no name", lambda: not named(two, "shop"), 30)
-        assert left(one) == []
+        wait_until("no name", lambda: not resolve_name(two, "shop"), 30)
+        assert list_leftovers(one) == []
 
-        # The example as it stands there, asked from the other host.
+        # The unchanged Compose example, queried from the other host.
         one.compose(EXAMPLE, "up", "-d")
         ask = ("wget", "-qO-", "http://db:8080/hostname")
         name = one.compose(EXAMPLE, "exec", "-T", "web", *ask)
         assert name.strip()
-        wait_until("the service's name", lambda: named(two, "db"), 30)
+        wait_until("the service's name", lambda: resolve_name(two, "db"), 30)
         words = two.weave("dns-args").split()
         far = (*words, "busybox", "wget", "-qO-", "http://db.weave.local:8080/hostname")
         assert two.docker("run", "--rm", "--pull", "never", "--network", "weave", *far) == name.strip()
         one.compose(EXAMPLE, "down", "-t", "0")
-        wait_until("nothing left", lambda: left(one) == [], 60)
+        wait_until("nothing left", lambda: list_leftovers(one) == [], 60)
 
 
-def test_what_networks_are_asked_for():
+def test_mac_internal_and_ipv6_options_take_effect():
     with docker_hosts(1, "wn") as (host,):
         start(host, 1, "--ipalloc-range6", "fd12::/64")
         mac = "02:42:ac:11:00:77"
@@ -96,15 +75,15 @@ def test_what_networks_are_asked_for():
         host.docker("network", "create", *MESH, "--ipv6", "--subnet", "10.41.0.0/24", "--subnet", "fd12::/64", "both")
         one, two = (host.container(name, network="both") for name in ("six", "seven"))
         assert one != two
-        wait_until("a way over IPv6", lambda: pings(host, "six", str(derived(two))), 30)
+        wait_until("a way over IPv6", lambda: pings(host, "six", str(derive_ipv6(two))), 30)
 
         # Beside Docker's own networks: by a variable or a label, known by name to our commands.
         label = "works.weave.cidr=net:10.32.0.0/16"
         for name, *flags in (("marked", "-e", "WEAVE_CIDR="), ("labelled", "-l", label)):
             host.container(name, *flags, network="bridge")
-            wait_until(f"the address of {name}", lambda n=name: named(host, n), 30)
+            wait_until(f"the address of {name}", lambda n=name: resolve_name(host, n), 30)
             shown = host.weave("ps", name)
-            assert all(f" {address}/" in shown for address in named(host, name).split())
+            assert all(f" {address}/" in shown for address in resolve_name(host, name).split())
         # The router started before the engine made its bridge, and serves names there all the same.
         ask = ("exec", "marked", "nslookup", "alone.weave.local", "172.17.0.1")
         wait_until("names at Docker's bridge", lambda: "10.40.0." in host.docker(*ask, check=False), 60)
@@ -114,36 +93,30 @@ def test_what_networks_are_asked_for():
         for name in names:
             host.container(name)
         host.docker("rm", "-f", *names, "chosen", "alone", "six", "seven", "marked", "labelled")
-        wait_until("nothing left", lambda: left(host) == [] and not named(host, "c1"), 60)
-
-
-def known(host) -> tuple[set[str], int, str]:
-    """Interfaces, the number of allocated addresses, and names."""
-    links = {line.split()[1] for line in host.run("ip", "-o", "link").splitlines()}
-    return links, json.loads(host.weave("report"))["IPAM"]["ActiveIPs"], host.weave("status", "dns")
+        wait_until("nothing left", lambda: list_leftovers(host) == [] and not resolve_name(host, "c1"), 60)
 
 
 @pytest.mark.long
 @pytest.mark.timeout(1200)
-def test_many_containers_in_a_row():
+def test_many_short_lived_containers_leak_nothing():
     """They leave no interface, address or name behind."""
     with docker_hosts(1, "wm") as (host,):
         start(host)
         stays = host.container("stays")
-        wait_until("its name", lambda: named(host, "stays") == stays, 30)
-        wait_until("its address and this host's", lambda: known(host)[1] == 2, 30)
-        before = known(host)
+        wait_until("its name", lambda: resolve_name(host, "stays") == stays, 30)
+        wait_until("its address and this host's", lambda: snapshot_resources(host)[1] == 2, 30)
+        before = snapshot_resources(host)
         for number in range(200):
             host.container(f"c{number}")
             if number % 50 == 0:
-                wait_until("its name", lambda n=number: named(host, f"c{n}"), 30)
-                assert known(host) != before
+                wait_until("its name", lambda n=number: resolve_name(host, f"c{n}"), 30)
+                assert snapshot_resources(host) != before
             host.docker("rm", "-f", f"c{number}")
-        wait_until("nothing left", lambda: known(host) == before, 60)
+        wait_until("nothing left", lambda: snapshot_resources(host) == before, 60)
 
 
 @pytest.mark.slow
-def test_swarm():
+def test_swarm_services_connect_through_the_managed_plugin():
     """Services on two hosts, by the managed plugin; virtual addresses need IPVS in the kernel."""
     with docker_hosts(2, "ws") as (one, two):
         start(one, 2, two.host.address)
@@ -167,22 +140,22 @@ def test_swarm():
         address = two.docker("inspect", "-f", template, there)
         wait_until("the way between them", lambda: pings(one, members(one)[0], address), 60)
         one.docker("service", "rm", "svc")
-        wait_until("no interface left", lambda: not any("vethwl" in line for line in left(two)), 60)
+        wait_until("no interface left", lambda: not any("vethwl" in line for line in list_leftovers(two)), 60)
 
 
 @pytest.mark.parametrize("first", ["engine", pytest.param("router", marks=pytest.mark.slow), "socket unit"])
-def test_a_host_that_lost_power(first):
-    """Containers with a restart policy return, also where the engine gave them up for want of a router."""
+def test_containers_with_a_restart_policy_return_after_a_power_failure(first):
+    """Containers with a restart policy return, also where the engine gave up on them because no router ran."""
     with docker_hosts(1, "wd") as (host,):
         start(host)
         host.container("web", "--restart", "always")
-        wait_until("its name", lambda: named(host, "web"), 30)
+        wait_until("its name", lambda: resolve_name(host, "web"), 30)
         host.container("db")
         host.docker("restart", "-t", "0", "db")
-        wait_until("its name after a restart", lambda: named(host, "db") == host.address("db") != "", 30)
+        wait_until("its name after a restart", lambda: resolve_name(host, "db") == host.address("db") != "", 30)
         host.stop_engine(kill=True)
         host.start_engine()
-        wait_until("its name with a new engine", lambda: named(host, "web") == host.address("web") != "", 60)
+        wait_until("its name with a new engine", lambda: resolve_name(host, "web") == host.address("web") != "", 60)
         host.lose_power()
         if first == "engine":
             host.start_engine()
@@ -197,4 +170,4 @@ def test_a_host_that_lost_power(first):
         if first == "router":
             host.start_engine()
         wait_until("the container", lambda: host.address("web"), 60)
-        wait_until("its name", lambda: named(host, "web") == host.address("web"), 30)
+        wait_until("its name", lambda: resolve_name(host, "web") == host.address("web"), 30)

@@ -1,4 +1,4 @@
-"""A Docker host changes over from Weave Net 2.8 with its plugin: containers, networks and addresses stay."""
+"""A Docker host migrates from Weave Net 2.8 with its plugin: containers, networks and addresses stay."""
 
 import os
 
@@ -6,7 +6,7 @@ import pytest
 
 from lab.router import wait_until
 from tests.weave_py.docker.docker_host import docker_hosts
-from tests.weave_py.docker.test_engine import MESH, left, named, pings
+from tests.weave_py.docker.scenarios import MESH, list_leftovers, pings, resolve_name
 
 REAL = os.environ.get("WEAVE_NET_ROUTER", "")
 STATE = "weavedb:/weavedb/weavedata.db"
@@ -26,7 +26,7 @@ def take_over(host, theirs):
     assert host.weave("report", "-f", "{{.State.Imported}}")
 
 
-def test_containers_go_on_there_and_back():
+def test_containers_survive_migration_and_rollback():
     with docker_hosts(1, "wm") as (host,):
         # It waits for the engine, which waits for it only where containers are to be restarted.
         host.start_engine()
@@ -43,7 +43,7 @@ def test_containers_go_on_there_and_back():
         take_over(host, theirs)
         assert (host.address("web"), host.address("db")) == (web, db)
         assert pings(host, "web", db)
-        wait_until("names", lambda: (named(host, "web"), named(host, "alone")) == (web, alone), 60)
+        wait_until("names", lambda: (resolve_name(host, "web"), resolve_name(host, "alone")) == (web, alone), 60)
         new = host.container("new")
         assert new not in (web, db, "") and pings(host, "new", web)
         # The engine keeps what it knows of the driver until it restarts itself: requests come without a MAC address.
@@ -61,4 +61,4 @@ def test_containers_go_on_there_and_back():
         take_over(host, theirs)
         host.docker("rm", "-f", "web", "db", "new", "alone", "back")
         host.docker("network", "rm", "own")
-        wait_until("nothing left", lambda: left(host) == [], 90)
+        wait_until("nothing left", lambda: list_leftovers(host) == [], 90)

@@ -4,8 +4,8 @@ import pytest
 
 from lab.router import wait_until
 from tests.weave_py.docker.docker_host import docker_hosts
-from tests.weave_py.docker.test_compose import PAGE
-from tests.weave_py.docker.test_engine import MESH, named, start
+from tests.weave_py.docker.manual import PAGE
+from tests.weave_py.docker.scenarios import MESH, resolve_name, start
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("real_engine")]
 
@@ -16,7 +16,7 @@ def example(text):
     return text.split()
 
 
-def test_options_of_networks():
+def test_documented_network_options_work():
     with docker_hosts(1, "wo") as (host,):
         start(host)
         create = example("network create -d weavemesh --ipam-driver weavemesh --subnet 10.40.0.0/24 shop")
@@ -30,12 +30,12 @@ def test_options_of_networks():
 
         host.docker("network", "connect", "shop", "local")
         joined = host.address("local", "shop")
-        wait_until("its name on that network", lambda: joined in named(host, "local").split(), 30)
+        wait_until("its name on that network", lambda: joined in resolve_name(host, "local").split(), 30)
         host.docker("network", "disconnect", "shop", "local")
-        wait_until("no name there", lambda: joined not in named(host, "local").split(), 30)
+        wait_until("no name there", lambda: joined not in resolve_name(host, "local").split(), 30)
 
 
-def test_names_and_containers_on_dockers_own_network():
+def test_documented_names_and_attachments_work_on_dockers_own_network():
     with docker_hosts(1, "wa") as (host,):
         setting = " ".join(example('"dns": ["172.17.0.1"]'))
         host.engine_settings.write_text(f"{{{setting}}}")
@@ -47,7 +47,7 @@ def test_names_and_containers_on_dockers_own_network():
             ("subnet", example("-l works.weave.cidr=net:10.40.0.0/24"), "10.40.0."),
         ):
             host.container(name, *flags, network="bridge")
-            wait_until(f"the address of {name}", lambda n=name, a=address: named(host, n).startswith(a), 30)
+            wait_until(f"the address of {name}", lambda n=name, a=address: resolve_name(host, n).startswith(a), 30)
         assert "ethwe" not in host.docker("exec", "spared", "ip", "link")
 
         host.weave(*example("dns-add 192.0.2.7 -h legacy.weave.local"))
@@ -57,7 +57,7 @@ def test_names_and_containers_on_dockers_own_network():
         # Commands know a container by its name.
         address = host.weave("attach", "spared")
         host.weave("dns-add", "spared", "-h", "extra.weave.local")
-        assert named(host, "extra") == address
+        assert resolve_name(host, "extra") == address
         host.weave("dns-remove", "spared", "-h", "extra.weave.local")
-        assert not named(host, "extra")
+        assert not resolve_name(host, "extra")
         assert host.weave("detach", "spared") == address

@@ -4,14 +4,15 @@ import asyncio
 import contextlib
 import json
 import os
+from dataclasses import replace
 from ipaddress import IPv6Network
 
 import pytest
 import uvloop
 
+from tests.weave_py.docker.driver import LOG, plugin
 from tests.weave_py.docker.engine import Remembered
 from tests.weave_py.docker.stand_in import running, stand_in, until
-from tests.weave_py.docker.test_plugin import LOG, plugin
 from weave_py.config.settings import DockerSettings
 from weave_py.daemon.components.docker import DockerPlugin, Listeners, Networks
 from weave_py.docker import networks
@@ -30,8 +31,8 @@ PREFIX = IPv6Network("fd12::/64")
 
 @pytest.fixture
 async def engine(tmp_path, monkeypatch):
-    for name in ("_RECREATE_S", "_RETRY_S", "_PREFIX_POLL_S"):
-        monkeypatch.setattr(networks, name, 0.01)
+    timing = replace(networks.TIMING, recreate_delay=0.01, network_retry=0.01, prefix_poll=0.01)
+    monkeypatch.setattr(networks, "TIMING", timing)
     async with stand_in(tmp_path) as made:
         yield made
 
@@ -40,8 +41,8 @@ async def engine(tmp_path, monkeypatch):
 async def keeping(engine, **ipv6):
     async with plugin() as (made, ipam):
         keeper = NetworkKeeper("10.32.0.0/12", made.ipam.reservations, Remembered(), LOG, **ipv6)
-        follower = Follower(engine.path, None, None, LOG, connected=[keeper.run], networks_changed=keeper.notify)
-        async with running(follower.run()):
+        watcher = Follower(engine.path, None, None, LOG, connected=[keeper.run], networks_changed=keeper.notify)
+        async with running(watcher.run()):
             yield keeper, ipam
 
 

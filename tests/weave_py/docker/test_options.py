@@ -5,22 +5,14 @@ tests/weave_py/docker/test_options_engine.py tries the options that the engine i
 """
 
 import re
-from pathlib import Path
 
 import pytest
 
+from tests.weave_py.docker.driver import call, plugin
 from tests.weave_py.docker.engine import Remembered
-from tests.weave_py.docker.test_plugin import call, plugin
+from tests.weave_py.docker.manual import TABLE
 from weave_py.docker.options import NetworkOptions
 
-PAGE = (Path(__file__).parents[3] / "docs/docker.md").read_text(encoding="utf-8")
-_SECTION = PAGE.partition("\n## Options\n")[2].partition("\n## ")[0]
-# The result's first word by each text in code style of the other columns.
-TABLE = {
-    name.removeprefix("-o ").removeprefix("--driver-opt ").split()[0]: result
-    for names, result in re.findall(r"^\|(.*)\| (applied|refused|logged|finding)\b.*\|$", _SECTION, re.MULTILINE)
-    for name in re.findall(r"`([^`=]+)[^`]*`", names)
-}
 DOCKER = "com.docker.network."
 FLAGS = (
     *("--attachable", "--aux-address", "--config-from", "--config-only", "--driver", "--gateway", "--ingress"),

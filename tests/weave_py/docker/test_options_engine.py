@@ -8,8 +8,8 @@ import pytest
 from lab.net import LabError
 from lab.router import wait_until
 from tests.weave_py.docker.docker_host import docker_hosts
-from tests.weave_py.docker.test_engine import EXAMPLE, MESH, left, named, pings, start
-from tests.weave_py.docker.test_options import TABLE
+from tests.weave_py.docker.manual import TABLE
+from tests.weave_py.docker.scenarios import EXAMPLE, MESH, list_leftovers, pings, resolve_name, start
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.usefixtures("real_compose")]
 GROUPS = "224.0.0.0/4"
@@ -57,7 +57,7 @@ def log(host):
     return "".join(path.read_text() for path in host.directory.glob("weave*.log"))
 
 
-def test_options_of_compose_and_of_the_command_line():
+def test_options_of_compose_and_command_line_are_applied_or_refused():
     with docker_hosts(1, "wp") as (host,):
         start(host, 1, "--ipalloc-range6", "fd12::/64")
         for command in ("create", "connect"):
@@ -68,7 +68,7 @@ def test_options_of_compose_and_of_the_command_line():
         check_derived_subnets(host)
         check_refusals(host)
 
-        # The host has a route to the default subnet, which makes the engine look for another pool.
+        # The host has a route to the default subnet, which makes the engine request another pool.
         host.weave("expose")
         host.docker("network", "create", *MESH, "unnumbered")
         host.container("guest", network="unnumbered")
@@ -87,7 +87,7 @@ def check_project(host):
     assert re.search(r"mesh0.* mtu 1200 ", links) and not re.search(r"ethwe0.* mtu 1200 ", links)
     assert " 10.40.0.9/24 " in addresses and " 169.254.7.7/16 " in addresses
     assert int(host.address("shop-app-1", "shop_back").removeprefix("10.40.1.")) >= 128
-    wait_until("the alias", lambda: named(host, "shop") == "10.40.0.9", 30)
+    wait_until("the alias", lambda: resolve_name(host, "shop") == "10.40.0.9", 30)
     assert {"weave:gateway:10.40.0.1", "weave:aux:10.40.0.2"} <= holders(host)
     with pytest.raises(LabError, match="weave:aux"):
         host.container("intruder", "--ip", "10.40.0.2", network="named")
@@ -160,12 +160,12 @@ def test_only_the_user_marks_a_container_and_no_image_stops_names():
             ("by-user", "--network", "none", "-l", "works.weave.cidr=10.32.0.79/12", "variable"),
         ):
             host.docker("run", "-d", "--pull", "never", "--name", name, *words)
-        wait_until("the user's address", lambda: named(host, "by-user") == "10.32.0.79", 30)
-        wait_until("the name of the large container", lambda: named(host, "large"), 30)
+        wait_until("the user's address", lambda: resolve_name(host, "by-user") == "10.32.0.79", 30)
+        wait_until("the name of the large container", lambda: resolve_name(host, "large"), 30)
         wait_until("a line for each image", lambda: log(host).count("its image has the same value") == 2, 30)
         wait_until("a line for the other network", lambda: log(host).count("add network_mode: bridge") == 1, 30)
         assert "ethwe" not in inside(host, "by-label", "ip", "link") + inside(host, "by-variable", "ip", "link")
-        assert log(host).count("Following Docker's containers") == 1
+        assert log(host).count("Watching Docker's containers") == 1
 
 
 def test_network_weave_returns_after_prune_with_ipv6_and_the_example_routes_multicast():
@@ -192,7 +192,7 @@ def test_network_weave_returns_after_prune_with_ipv6_and_the_example_routes_mult
 
 
 @pytest.mark.long
-def test_what_was_removed_while_no_router_ran_leaves_nothing():
+def test_objects_removed_while_no_router_ran_are_cleaned_up():
     """The engine waits 15 s for each call that no router answers."""
     with docker_hosts(1, "wg") as (host,):
         start(host)
@@ -203,5 +203,7 @@ def test_what_was_removed_while_no_router_ran_leaves_nothing():
         assert sorted(host.lines("sh", "-c", both)) == ["ended\n", "gone\n"]
         assert any("vethwl" in line for line in host.run("ip", "-o", "link").splitlines())
         host.launch("--ipalloc-init=consensus=1")
-        wait_until("nothing left", lambda: not left(host) and "weave:gateway:10.40.0.1" not in holders(host), 60)
+        wait_until(
+            "nothing left", lambda: not list_leftovers(host) and "weave:gateway:10.40.0.1" not in holders(host), 60
+        )
         assert host.container("again", "--ip", address) == address

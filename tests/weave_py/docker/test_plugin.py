@@ -2,14 +2,13 @@
 but for its faults."""
 
 import asyncio
-import contextlib
 import json
-import logging
+from dataclasses import replace
 
 import pytest
 
+from tests.weave_py.docker.driver import LOG, call, plugin
 from tests.weave_py.docker.engine import Ports, Remembered, captured
-from tests.weave_py.ipam.hub import Hub
 from weave_py.docker import allocation
 from weave_py.docker.options import NetworkOptions
 from weave_py.docker.plugin import Plugin
@@ -17,35 +16,17 @@ from weave_py.ipam.inet6 import FamiliesWish
 from weave_py.ipam.interfaces import Cidr
 from weave_py.ipam.ranges import Subnet
 
-LOG = logging.getLogger("test")
-NO_IPV6 = FamiliesWish.parse("", "").over(Subnet.parse("10.32.0.0/12"), None)
 POOL = "weave-10.32.0.0/12-10.32.0.0/12"
 
 
-@contextlib.asynccontextmanager
-async def plugin(ports=None, networks=None, families=NO_IPV6):
-    hub = Hub()
-    ipam = await hub.start(1, "consensus=1", Subnet.parse("10.32.0.0/12"))
-    made = Plugin(ipam, ports or Ports(), networks or Remembered(), LOG, families=lambda: families)
-    try:
-        yield made, ipam
-    finally:
-        await made.stop()
-        await ipam.stop()
-
-
-async def call(made, name, **arguments):
-    return await made.answer(name, json.dumps(arguments).encode())
-
-
-async def asked(made, address="", name=""):
-    """What a container is answered that wants an address."""
+async def request_address(made, address="", name=""):
+    """Request an address for a container, and return the plugin's response."""
     options = {"com.docker.network.endpoint.name": name} if name else None
     return await call(made, "IpamDriver.RequestAddress", PoolID=POOL, Address=address, Options=options)
 
 
-# Where ours answers otherwise, by step and call, and with what.
-CURED = {
+# The calls that we refuse although Weave Net 2.8 did not, or refuse differently: our message by step and call.
+FIXED = {
     ("run-ip-again", "IpamDriver.RequestAddress"): "address 10.32.5.5 is in use on this host",
     ("net-noipam", "NetworkDriver.CreateNetwork"): "add --ipam-driver weavemesh",
     ("net-v6b", "NetworkDriver.CreateNetwork"): "add --ipam-driver weavemesh",
@@ -53,12 +34,12 @@ CURED = {
     ("net-opt", "NetworkDriver.CreateNetwork"): 'unrecognized value "maybe" for option works.weave.multicast; option',
     ("net-opt2", "NetworkDriver.CreateNetwork"): "option foo is not supported",
 }
-# Steps that follow from an answer of 2.8's which ours does not give.
+# Steps that depend on one of those responses of Weave Net.
 SKIPPED = ("run-noipam", "run-v6b")
 
 
 def meaningful(document):
-    """Without Go's empty fields, and without what is another by chance."""
+    """Remove Go's empty fields, and values that are random."""
     found = {name: value for name, value in document.items() if value not in ("", None, False)}
     if isinstance(found.get("Interface"), dict):
         found["Interface"] = {}
@@ -76,26 +57,26 @@ EARLIER = {"60f558d7121cb248a14860f868ccfdaed62bdeb4227511444e3c416e00e11cb5": N
 @pytest.mark.parametrize(
     ("file", "networks"), [("plugin-2.8-engine-20.10.json", {}), ("plugin-2.8-engine-28.5.json", EARLIER)]
 )
-async def test_captured_calls(file, networks):
-    cured = set()
+async def test_captured_calls_get_the_responses_of_weave_net(file, networks):
+    fixed = set()
     async with plugin(networks=Remembered(dict(networks))) as (made, _):
         for each in captured(file):
             if each.step in SKIPPED or each.call.endswith("GetCapabilities"):
                 continue
             status, answer = await made.answer(each.call, each.body)
-            text = CURED.get((each.step, each.call))
+            text = FIXED.get((each.step, each.call))
             if text is not None and (status, text in str(answer.get("Err"))) == (500, True):
-                cured.add((each.step, each.call))
+                fixed.add((each.step, each.call))
                 continue
             assert (each.step, each.call, status) == (each.step, each.call, each.status)
             if each.call != "IpamDriver.RequestAddress":
                 assert meaningful(answer) == meaningful(each.answer), (each.step, each.call)
             else:
                 assert answer["Address"].partition("/")[2] == each.answer["Address"].partition("/")[2]
-    assert cured == set(CURED)
+    assert fixed == set(FIXED)
 
 
-async def test_addresses_come_and_go():
+async def test_released_address_is_freed_unless_a_port_has_it():
     async with plugin(ports := Ports()) as (made, ipam):
         status, answer = await call(made, "IpamDriver.RequestAddress", PoolID=POOL, Address="", Options=None)
         assert (status, answer) == (200, {"Address": "10.32.0.1/12"})
@@ -104,26 +85,26 @@ async def test_addresses_come_and_go():
         ports.create("n", "e" * 64, "10.32.0.2/12", "")
         for address in ("10.32.0.1", "10.32.0.2"):
             assert await call(made, "IpamDriver.ReleaseAddress", PoolID=POOL, Address=address) == (200, {})
-        # One is still an interface's, whatever the engine says.
+        # An interface still has one of them, although the engine released it.
         held = [str(cidr) for each in ipam.owned().values() for cidr in each.cidrs]
         assert held == ["10.32.0.2/12"]
 
 
-async def test_an_address_without_a_port_is_free_again(monkeypatch):
-    monkeypatch.setattr(allocation, "_PROMISE_S", 0.2)
+async def test_pending_address_without_a_port_expires(monkeypatch):
+    monkeypatch.setattr(allocation, "TIMING", replace(allocation.TIMING, pending_address=0.2))
     async with plugin() as (made, ipam):
         begun = asyncio.get_running_loop().time()
         for _ in range(2):
-            assert (await asked(made, "10.32.0.9"))[0] == 200
+            assert (await request_address(made, "10.32.0.9"))[0] == 200
         assert asyncio.get_running_loop().time() - begun >= 0.2
         assert len(ipam.owned()) == 1
 
 
-async def test_an_address_that_an_endpoint_is_about_to_get():
+async def test_request_for_a_pending_address_waits_for_its_endpoint():
     """Containers start side by side, as in compose: one with any address, the other with `--ip`."""
     async with plugin(ports := Ports()) as (made, _):
-        assert (await asked(made))[1] == {"Address": "10.32.0.1/12"}
-        others = [asyncio.ensure_future(asked(made, "10.32.0.1")) for _ in range(2)]
+        assert (await request_address(made))[1] == {"Address": "10.32.0.1/12"}
+        others = [asyncio.ensure_future(request_address(made, "10.32.0.1")) for _ in range(2)]
         await asyncio.sleep(0.1)
         assert not any(other.done() for other in others)
         interface = {"Address": "10.32.0.1/12", "MacAddress": ""}
@@ -132,7 +113,7 @@ async def test_an_address_that_an_endpoint_is_about_to_get():
             assert (status, "is in use on this host, at vethwleeeeeeeee" in answer["Err"]) == (500, True)
         ports.delete("e" * 64)
         # Of several that ask at the same time, one gets it.
-        both = [asyncio.ensure_future(asked(made, "10.32.0.1")) for _ in range(2)]
+        both = [asyncio.ensure_future(request_address(made, "10.32.0.1")) for _ in range(2)]
         await asyncio.wait(both, return_when=asyncio.FIRST_COMPLETED)
         await asyncio.sleep(0.1)
         assert [one.done() for one in both].count(True) == 1
@@ -140,7 +121,7 @@ async def test_an_address_that_an_endpoint_is_about_to_get():
             one.cancel()
 
 
-async def test_addresses_that_no_container_can_have():
+async def test_network_broadcast_and_host_addresses_are_refused():
     async with plugin() as (made, ipam):
         await ipam.claim("weave:expose", Cidr.parse("10.32.0.7/12"))
         for address, text in (
@@ -148,21 +129,21 @@ async def test_addresses_that_no_container_can_have():
             ("10.47.255.255", "first or last"),
             ("10.32.0.7", "expose"),
         ):
-            status, answer = await asked(made, address)
+            status, answer = await request_address(made, address)
             assert (status, text in answer["Err"]) == (500, True), answer
         assert list(ipam.owned()) == ["weave:expose"]
 
 
-async def test_a_container_that_returns_has_its_address():
+async def test_restarted_container_gets_its_previous_address():
     """By its name, which Docker 29 sends; on other engines a request just after a release is taken for a restart."""
     async with plugin(ports := Ports()) as (made, ipam):
         for name in ("one", "two", "three"):
-            ports.create("n", name, (await asked(made, name=name))[1]["Address"], "")
+            ports.create("n", name, (await request_address(made, name=name))[1]["Address"], "")
         for name, address in (("one", 1), ("two", 2), ("three", 3)):
             ports.delete(name)
             await call(made, "IpamDriver.ReleaseAddress", PoolID=POOL, Address=f"10.32.0.{address}")
         assert not ipam.owned()
-        found = [(await asked(made, name=name))[1]["Address"] for name in ("three", "one", "four", "two")]
+        found = [(await request_address(made, name=name))[1]["Address"] for name in ("three", "one", "four", "two")]
         assert found == ["10.32.0.3/12", "10.32.0.1/12", "10.32.0.2/12", "10.32.0.4/12"]
 
         await call(made, "IpamDriver.ReleaseAddress", PoolID=POOL, Address="10.32.0.1")
@@ -170,24 +151,24 @@ async def test_a_container_that_returns_has_its_address():
 
     async with plugin() as (made, ipam):
         for address in range(1, 4):
-            assert (await asked(made))[1]["Address"] == f"10.32.0.{address}/12"
+            assert (await request_address(made))[1]["Address"] == f"10.32.0.{address}/12"
         for address in (1, 3):
             await call(made, "IpamDriver.ReleaseAddress", PoolID=POOL, Address=f"10.32.0.{address}")
-        assert [(await asked(made))[1]["Address"] for _ in range(2)] == ["10.32.0.3/12", "10.32.0.1/12"]
+        assert [(await request_address(made))[1]["Address"] for _ in range(2)] == ["10.32.0.3/12", "10.32.0.1/12"]
 
 
-async def test_addresses_of_before_after_the_host_lost_power():
-    """The state file has them; neither the engine nor the router gave them back."""
+async def test_containers_get_their_stored_addresses_after_a_power_failure():
+    """The state file has them; neither the engine nor the router released them."""
     async with plugin() as (made, ipam):
         for name in ("one", "two"):
-            await asked(made, name=name)
+            await request_address(made, name=name)
         again = Plugin(ipam, Ports(), Remembered(), LOG)
-        assert [(await asked(again, name=name))[1]["Address"] for name in ("two", "three", "one")] == [
+        assert [(await request_address(again, name=name))[1]["Address"] for name in ("two", "three", "one")] == [
             "10.32.0.2/12", "10.32.0.3/12", "10.32.0.1/12"
         ]  # fmt: skip
 
 
-async def test_a_mac_of_the_users_choice_is_not_answered():
+async def test_response_does_not_repeat_a_requested_mac():
     async with plugin(ports := Ports()) as (made, _):
         for asked, expected in (("", {"MacAddress": "2a:00:00:00:00:01"}), ("02:00:00:00:00:07", {})):
             interface = {"Address": "10.32.0.1/12", "AddressIPv6": "", "MacAddress": asked}
@@ -196,7 +177,7 @@ async def test_a_mac_of_the_users_choice_is_not_answered():
         assert ports.macs["e02:00:00:00:00:07"] == "02:00:00:00:00:07"
 
 
-async def test_the_gateway_of_a_network_is_the_same_on_every_host():
+async def test_gateway_can_be_reserved_twice_and_goes_to_no_container():
     options = {"RequestAddressType": "com.docker.network.gateway"}
     async with plugin() as (made, _):
         for _ in range(2):
@@ -204,14 +185,14 @@ async def test_the_gateway_of_a_network_is_the_same_on_every_host():
             assert await call(made, "IpamDriver.RequestAddress", **arguments) == (200, {"Address": "10.32.0.1/12"})
         answer = await call(made, "IpamDriver.RequestAddress", PoolID=POOL, Address="")
         assert answer[1] == {"Address": "10.32.0.2/12"}
-        assert "gateway" in (await asked(made, "10.32.0.1"))[1]["Err"]
+        assert "gateway" in (await request_address(made, "10.32.0.1"))[1]["Err"]
 
 
-async def test_a_fixed_address_from_the_time_of_weave_net():
+async def test_fixed_address_allocated_by_weave_net_can_be_claimed_again():
     """Its container ended with the host, and asks for it again."""
     async with plugin() as (made, ipam):
         await ipam.claim("10.32.0.9", Cidr.parse("10.32.0.9/12"))
-        assert await asked(made, "10.32.0.9") == (200, {"Address": "10.32.0.9/12"})
+        assert await request_address(made, "10.32.0.9") == (200, {"Address": "10.32.0.9/12"})
 
 
 @pytest.mark.parametrize(
@@ -219,56 +200,56 @@ async def test_a_fixed_address_from_the_time_of_weave_net():
     [
         ("IpamDriver.RequestAddress", b"{", "is not JSON"),
         ("IpamDriver.RequestAddress", b"[]", "is not a JSON object"),
-        ("IpamDriver.RequestAddress", b'{"PoolID": 5}', "PoolID is no text"),
+        ("IpamDriver.RequestAddress", b'{"PoolID": 5}', "PoolID is not a printable string"),
         ("IpamDriver.RequestAddress", b'{"PoolID": "docker-1"}', "Unrecognized pool ID: docker-1"),
         ("IpamDriver.RequestPool", b'{"Pool": "10.32.0.0/33"}', "invalid subnet 10.32.0.0/33"),
         ("IpamDriver.RequestPool", b'{"Pool": "10.40.0.0/16", "SubPool": "10.32.0.0/24"}', "is not inside --subnet"),
         ("NetworkDriver.CreateEndpoint", b"{}", "Not supported"),
-        ("NetworkDriver.CreateEndpoint", b'{"Interface": {"Address": "x"}}', "x is no IPv4 address"),
+        ("NetworkDriver.CreateEndpoint", b'{"Interface": {"Address": "x"}}', "x is not an IPv4 address"),
         ("NetworkDriver.CreateEndpoint", b'{"Interface": {"MacAddress": "01:00:5e:00:00:01"}}', "unicast"),
-        ("NetworkDriver.DeleteEndpoint", b'{"EndpointID": "\\ud800"}', "EndpointID is no text"),
+        ("NetworkDriver.DeleteEndpoint", b'{"EndpointID": "\\ud800"}', "EndpointID is not a printable string"),
         ("IpamDriver.RequestAddress", b'{"PoolID": "weave-:-:"}', "invalid subnet :"),
         ("IpamDriver.ReleaseAddress", b'{"PoolID": "\xff"}', "is not JSON"),
         pytest.param("IpamDriver.RequestPool", b"[" * 100_000, "is not JSON", id="nested"),
     ],
 )
-async def test_bad_calls(name, body, text):
+async def test_malformed_call_gets_an_error_response(name, body, text):
     async with plugin() as (made, _):
         status, answer = await made.answer(name, body)
         assert status == 500
         assert text in answer["Err"]
 
 
-async def test_without_allocation():
+async def test_ipam_calls_fail_without_an_allocation_range():
     made = Plugin(None, Ports(), Remembered(), LOG)
     status, answer = await made.answer("IpamDriver.RequestPool", b"{}")
     assert (status, "--ipalloc-range" in answer["Err"]) == (500, True)
     assert (await made.answer("NetworkDriver.Nonsense", b""))[0] == 404
 
 
-async def test_an_ipv6_address_follows_from_the_other():
+async def test_ipv6_address_is_derived_from_the_ipv4_address():
     families = FamiliesWish.parse("fd12::/64", "").over(Subnet.parse("10.32.0.0/12"), None)
     async with plugin(families=families) as (made, _):
         _, pool = await call(made, "IpamDriver.RequestPool", V6=True)
         assert pool["Pool"] == "fd12::a20:0/108"
         _, whole = await call(made, "IpamDriver.RequestPool", V6=True, Pool="fd12::/64")
         assert whole["PoolID"] == "weave-fd12::/64-fd12::/64"
-        code, said = await call(made, "IpamDriver.RequestPool", V6=True, Pool="fd77::/64")
-        assert code == 500 and "--subnet fd12::/64" in said["Err"]
+        code, response = await call(made, "IpamDriver.RequestPool", V6=True, Pool="fd77::/64")
+        assert code == 500 and "--subnet fd12::/64" in response["Err"]
 
         options = {"com.docker.network.endpoint.macaddress": "02:00:00:00:00:07"}
         _, four = await call(made, "IpamDriver.RequestAddress", PoolID=POOL, Options=options)
         _, six = await call(made, "IpamDriver.RequestAddress", PoolID=whole["PoolID"], Options=options)
         assert (four["Address"], six["Address"]) == ("10.32.0.1/12", "fd12::a20:1/64")
         asked = {"PoolID": whole["PoolID"], "Options": options}
-        code, said = await call(made, "IpamDriver.RequestAddress", Address="fd12::9", **asked)
-        assert code == 500 and "give fd12::a20:1" in said["Err"]
-        code, said = await call(made, "IpamDriver.RequestAddress", PoolID=whole["PoolID"])
-        assert code == 500 and "create the network with both" in said["Err"]
+        code, response = await call(made, "IpamDriver.RequestAddress", Address="fd12::9", **asked)
+        assert code == 500 and "give fd12::a20:1" in response["Err"]
+        code, response = await call(made, "IpamDriver.RequestAddress", PoolID=whole["PoolID"])
+        assert code == 500 and "create the network with both" in response["Err"]
         assert await call(made, "IpamDriver.ReleaseAddress", PoolID=whole["PoolID"], Address="fd12::a20:1") == (200, {})
 
 
-async def test_waits_for_containers_without_holding_up_others():
+async def test_endpoints_that_are_not_moved_do_not_block_other_calls():
     ports = Ports(unmoved={f"e{number}" for number in range(100)})
     async with plugin(ports) as (made, _):
         for endpoint in sorted(ports.unmoved):
@@ -276,18 +257,18 @@ async def test_waits_for_containers_without_holding_up_others():
         interface = {"Address": "10.32.0.1/12", "MacAddress": ""}
         async with asyncio.timeout(5):
             await call(made, "NetworkDriver.CreateEndpoint", NetworkID="n", EndpointID="e", Interface=interface)
-            while min(ports.looked[endpoint] for endpoint in ports.unmoved) < 2:
+            while min(ports.attempts[endpoint] for endpoint in ports.unmoved) < 2:
                 await asyncio.sleep(0.01)
         # An aborted start ends with this call.
         await call(made, "NetworkDriver.DeleteEndpoint", NetworkID="n", EndpointID="e1")
         ports.unmoved.remove("e2")
         async with asyncio.timeout(5):
-            while ports.looked["e3"] < 4:
+            while ports.attempts["e3"] < 4:
                 await asyncio.sleep(0.01)
-            before = ports.looked.copy()
-            while ports.looked["e3"] < 8:
+            before = ports.attempts.copy()
+            while ports.attempts["e3"] < 8:
                 await asyncio.sleep(0.01)
-        assert (ports.looked["e1"], ports.looked["e2"]) == (before["e1"], before["e2"])
+        assert (ports.attempts["e1"], ports.attempts["e2"]) == (before["e1"], before["e2"])
 
 
 GATEWAY = {"RequestAddressType": "com.docker.network.gateway"}
@@ -301,13 +282,13 @@ def pools(*subnets):
 async def test_auxiliary_address_is_held_for_the_life_of_its_network():
     async with plugin() as (made, ipam):
         await call(made, "IpamDriver.RequestPool", Pool="10.32.0.0/12")
-        assert await asked(made, "10.32.0.1") == (200, {"Address": "10.32.0.1/12"})
+        assert await request_address(made, "10.32.0.1") == (200, {"Address": "10.32.0.1/12"})
         await call(made, "NetworkDriver.CreateNetwork", NetworkID="n", IPv4Data=pools("10.32.0.0/12"))
         # Only the addresses of containers are freed when no port has them.
         assert [held.is_container for held in ipam.owned().values()] == [False]
-        assert "weave:aux:10.32.0.1" in (await asked(made, "10.32.0.1"))[1]["Err"]
+        assert "weave:aux:10.32.0.1" in (await request_address(made, "10.32.0.1"))[1]["Err"]
         # An engine that knows the driver from Weave Net sends no options for a container either.
-        await asked(made, "10.32.0.9")
+        await request_address(made, "10.32.0.9")
         await call(made, "IpamDriver.ReleaseAddress", PoolID=POOL, Address="10.32.0.1")
         assert [held.is_container for held in ipam.owned().values()] == [True]
 

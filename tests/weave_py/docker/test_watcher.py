@@ -3,12 +3,14 @@
 import asyncio
 import contextlib
 import logging
+from dataclasses import replace
 
 import pytest
 
+from mesh.base.timers import Backoff
 from tests.dns.names import Rows, serving
 from tests.weave_py.docker.stand_in import identifier, running, stand_in, until
-from weave_py.docker import watcher as follower
+from weave_py.docker import watcher
 from weave_py.docker.engine import EngineError
 
 WEB = "web.weave.local."
@@ -17,9 +19,9 @@ IDENT = identifier(1)
 
 @pytest.fixture(autouse=True)
 def on_the_bridge(monkeypatch):
-    monkeypatch.setattr(follower, "is_on_bridge", lambda endpoint: True)
-    monkeypatch.setattr(follower, "_RETRY_S", 0.01)
-    monkeypatch.setattr(follower, "_LONGEST_RETRY_S", 0.01)
+    monkeypatch.setattr(watcher, "is_on_bridge", lambda endpoint: True)
+    quick = Backoff(0.01, 0.01)
+    monkeypatch.setattr(watcher, "TIMING", replace(watcher.TIMING, reconnect=quick, job_retry=quick))
 
 
 @pytest.fixture
@@ -29,9 +31,9 @@ async def engine(tmp_path):
 
 
 @contextlib.asynccontextmanager
-async def following(engine, journal=None, **hooks):
+async def watching(engine, journal=None, **hooks):
     async with serving(journal=journal or Rows()) as node:
-        made = follower.Follower(engine.path, node.service, None, logging.getLogger("test"), **hooks)
+        made = watcher.Follower(engine.path, node.service, None, logging.getLogger("test"), **hooks)
         async with running(made.run()):
             await until(lambda: engine.requests["/containers/json"])
             yield node
@@ -43,7 +45,7 @@ def addresses(node):
 
 async def test_names_that_were_removed_while_the_engine_was_away_return(engine):
     engine.start(1, "10.32.0.1", name="web")
-    async with following(engine) as node:
+    async with watching(engine) as node:
         for _ in range(2):
             await until(lambda: node.names() == [(WEB, "10.32.0.1")])
             node.service.container_died(IDENT)
@@ -53,7 +55,7 @@ async def test_names_that_were_removed_while_the_engine_was_away_return(engine):
 @pytest.mark.parametrize(
     ("stored", "kept"),
     [
-        # The host lost power, and the container was back before the router had looked for it.
+        # The host lost power, and the container was back before the router had noticed its absence.
         ([(WEB, "10.32.0.3"), ("www.weave.local.", "10.32.0.3")], []),
         # Only the router restarted: what was added by hand stays.
         ([(WEB, "10.32.0.1"), (WEB, "192.0.2.1")], [(WEB, "192.0.2.1")]),
@@ -69,15 +71,15 @@ async def test_a_container_that_returns_with_another_address_loses_the_stored_on
         updated.set()
         return ()
 
-    async with following(engine, rows, started=started) as node:
+    async with watching(engine, rows, started=started) as node:
         await updated.wait()
         assert node.names() == [(WEB, "10.32.0.1"), *kept]
 
 
-async def test_container_that_starts_during_the_comparison_gets_and_keeps_its_name(engine):
+async def test_container_that_starts_during_the_resync_gets_and_keeps_its_name(engine):
     engine.start(1, "10.32.0.1")
     engine.held["/containers/json"] = listed = asyncio.Event()
-    async with following(engine) as node:
+    async with watching(engine) as node:
         engine.start(2, "10.32.0.2")
         await until(lambda: addresses(node) == {"10.32.0.2"})
         listed.set()
@@ -94,7 +96,7 @@ async def test_slow_attach_and_slow_inspection_delay_no_other_container(engine):
         return ()
 
     engine.held[f"/containers/{identifier(2)}/json"] = asyncio.Event()
-    async with following(engine, started=started) as node:
+    async with watching(engine, started=started) as node:
         for number in (1, 2, 3):
             engine.start(number, f"10.32.0.{number}")
         await until(lambda: attaching and addresses(node) == {"10.32.0.3"})
@@ -111,7 +113,7 @@ async def test_failing_preparation_stops_no_names_and_is_logged_once(engine, cap
 
     engine.start(1, "10.32.0.1")
     engine.vanished.append(identifier(9))
-    async with following(engine, connected=[prepare]) as node:
+    async with watching(engine, connected=[prepare]) as node:
         await until(lambda: len(attempts) > 3 and node.names())
     assert caplog.text.count("refused") == 1
     assert engine.requests["/events"] == 1
@@ -120,7 +122,7 @@ async def test_failing_preparation_stops_no_names_and_is_logged_once(engine, cap
 async def test_failed_inspection_is_retried_without_a_new_connection(engine):
     path = f"/containers/{IDENT}/json"
     engine.refused[path] = "busy"
-    async with following(engine) as node:
+    async with watching(engine) as node:
         engine.start(1, "10.32.0.1")
         await until(lambda: engine.requests[path])
         engine.refused.clear()
@@ -128,26 +130,26 @@ async def test_failed_inspection_is_retried_without_a_new_connection(engine):
     assert engine.requests["/events"] == 1
 
 
-async def test_huge_labels_cost_only_their_container(engine, caplog):
+async def test_huge_labels_affect_only_their_container(engine, caplog):
     engine.start(1, "10.32.0.1", labels={"notes": "x" * (9 << 20)})
     engine.start(2, "10.32.0.2")
-    async with following(engine) as node:
+    async with watching(engine) as node:
         engine.start(3, "10.32.0.3", labels={"notes": "x" * (2 << 20)})
         await until(lambda: addresses(node) == {"10.32.0.2", "10.32.0.3"} and "larger than 8 MiB" in caplog.text)
     assert engine.requests["/events"] == 1
 
 
-async def test_unexpected_error_costs_only_its_container(engine, caplog):
+async def test_unexpected_error_affects_only_its_container(engine, caplog):
     engine.start(1, "10.32.0.1")
     engine.containers[IDENT]["State"] = ["unexpected"]
     engine.start(2, "10.32.0.2", labels={"\ud800": "\udcff"})
-    async with following(engine) as node:
+    async with watching(engine) as node:
         await until(lambda: addresses(node) == {"10.32.0.2"} and "unexpected error" in caplog.text)
 
 
-async def test_unreadable_event_causes_a_comparison(engine):
+async def test_unreadable_event_causes_a_resync(engine):
     engine.start(1, "10.32.0.1")
-    async with following(engine) as node:
+    async with watching(engine) as node:
         await until(node.names)
         engine.containers.clear()
         engine.send(b'{"Type": "\xff\n')
@@ -157,7 +159,7 @@ async def test_unreadable_event_causes_a_comparison(engine):
 async def test_gateway_priority_is_logged(engine, caplog):
     engine.start(1, "10.32.0.1")
     engine.containers[IDENT]["NetworkSettings"]["Networks"]["weave"]["GwPriority"] = 1
-    async with following(engine) as node:
+    async with watching(engine) as node:
         await until(node.names)
     assert "--gw-priority has no effect" in caplog.text
 
@@ -167,6 +169,6 @@ async def test_names_that_are_left_out_are_logged(engine, caplog):
     container = engine.containers[IDENT]
     container["Config"]["Hostname"] = "mq.shop"
     container["NetworkSettings"]["Networks"]["weave"]["Aliases"] = ["shop.web", IDENT[:12], "db", "pg.internal", "a\nb"]
-    async with following(engine) as node:
+    async with watching(engine) as node:
         await until(node.names)
     assert "cannot resolve 'mq.shop, pg.internal, a\\nb':" in caplog.text

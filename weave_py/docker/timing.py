@@ -1,0 +1,29 @@
+"""The intervals, timeouts and backoffs of the Docker plugin and of the container watcher."""
+
+from dataclasses import dataclass
+
+from mesh.base.timers import Backoff
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class Timing:
+    """All times are in seconds."""
+
+    ipam_timeout: float = 20.0  # the engine has no timeout, so `docker run` and `docker network create` wait this long
+    attach_timeout: float = 60.0  # for an address of a container that is attached after its start
+    pending_address: float = 5.0  # from RequestAddress to CreateEndpoint, which a killed engine never sends
+    restart_window: float = 5.0  # from ReleaseAddress to the next RequestAddress during `docker restart`
+    endpoint_poll: float = 0.05  # for the engine to create an endpoint, or to move it into its container
+    configure_timeout: float = 15.0  # from Join until the interface is in its container
+    abandon_after: float = 120.0  # the longest time from CreateEndpoint until the engine moves the interface
+
+    recreate_delay: float = 5.0  # lets an operator who removed the network `weave` create it with other options
+    network_retry: float = 30.0  # after the engine refused the network, and while another host has a reserved address
+    prefix_poll: float = 0.5  # for the IPv6 prefix, while the network lacks it
+
+    reconnect: Backoff = Backoff(1.0, 4.0)  # short, because a restarted engine's containers have no names meanwhile
+    job_retry: Backoff = Backoff(1.0, 4.0, factor=4.0)  # after the engine failed a request
+    command_timeout: float = 60.0  # for `docker plugin`
+
+
+TIMING = Timing()
