@@ -90,11 +90,3 @@ def _format_router_flags(*, launched: bool) -> list[list[str]]:
         options = (Option(flag.name, flag.help, flag.value, text) for flag, text in zip(group, defaults, strict=True))
         sections.append(format_options(title, options))
     return sections
-
-
-# TRANSITION: goes when weaver.py uses `FlagError.describe`.
-def advice(refusal: str) -> str:
-    from weave_py.config.flags import _describe_unknown_flag
-
-    text, _, flag = refusal.rpartition(": ")
-    return _describe_unknown_flag(flag).suggestion if text == "flag provided but not defined" else ""

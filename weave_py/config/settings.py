@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from mesh.base.names import InvalidPeerNameError
 from weave_py.arguments.fields import Flag, InvalidValueError
 from weave_py.config.flags import FLAGS, DnsFlags, DockerFlags, Flags
-from weave_py.config.flags import FlagError as FlagError
 from weave_py.config.passwords import PasswordError, Passwords, parse_password, read_password_file
 from weave_py.ipam.inet6 import FamiliesWish
 from weave_py.ipam.interfaces import IpamError
@@ -167,14 +166,3 @@ def tidy_peers(arguments: Sequence[str]) -> list[str]:
             raise SettingsError(f"{argument!r} begins with a typographic dash: type --{flag_name}")
         peers.append(peer)
     return peers
-
-
-# TRANSITION: `parse` and `check` go when their callers use `Flags` and `Settings`.
-def parse(arguments: Sequence[str]) -> tuple[dict[str, Any], dict[str, str], list[str]]:
-    flags = Flags(arguments)
-    values = {"help": flags.help, "version": flags.version, "password": flags.password, "arguments": arguments}
-    return {**values, "print-peer-name": flags.print_peer_name}, dict(flags.given), flags.operands
-
-
-def check(values: Any, given: Any, peers: Any, environment: Mapping[str, str] = os.environ) -> Settings:
-    return Settings(values["arguments"], environment)
