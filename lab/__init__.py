@@ -1,1 +1,1 @@
-"""Hosts made of network namespaces, for the demo, tests and benchmarks."""
+"""A test network of hosts and containers in network namespaces, for the demo, tests and benchmarks."""

@@ -35,9 +35,9 @@ print(json.dumps(found),flush=True)
 
 @dataclass(slots=True)
 class Wire:
-    """Counts of captured packets: ESP, unencrypted VXLAN (`first`: the bytes of one), and packets with a mark.
+    """Counts of captured packets: ESP, unencrypted VXLAN (`clear`), and those that contain a marker (`marked`).
 
-    `sizes` counts ESP packets by octets of IP packet, `spis` by association.
+    `first` is the start of the first VXLAN packet, in hex. `sizes` counts ESP packets by IP length, `spis` by SPI.
     """
 
     esp: int = 0
@@ -50,18 +50,18 @@ class Wire:
 
 @contextlib.contextmanager
 def captured(underlay: Underlay, number: int, *marks: str) -> Iterator[Wire]:
-    """Capture at a host's port within the `with` block; the counts are complete at its end."""
+    """Capture at a host's switch port within the `with` block. The counts are filled in when the block ends."""
     command = inside(underlay.switch, sys.executable, "-I", "-S", "-c", _PROGRAM, f"p{number}", *marks)
-    listener = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
+    sniffer = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
     wire = Wire()
     try:
-        assert listener.stdout is not None
-        if listener.stdout.readline() != "ready\n":
+        assert sniffer.stdout is not None
+        if sniffer.stdout.readline() != "ready\n":
             raise LabError("the capture did not start")
         yield wire
-        listener.terminate()
-        for name, value in json.loads(listener.communicate(timeout=30)[0]).items():
+        sniffer.terminate()
+        for name, value in json.loads(sniffer.communicate(timeout=30)[0]).items():
             setattr(wire, name, value)
     finally:
-        listener.kill()
-        listener.wait()
+        sniffer.kill()
+        sniffer.wait()

@@ -1,4 +1,4 @@
-"""The demonstration: a mesh of hosts on this machine whose containers get addresses and names. Usage: script/demo."""
+"""Run a demo mesh on this machine, with containers that get addresses and DNS names. Usage: script/demo."""
 
 import argparse
 import json
@@ -22,16 +22,16 @@ from lab.traffic import lookup
 
 PREFIX = "weavedemo"
 SERVICE = "web"
-_STATE = Path("/run/weave-demo")
+_STATE_DIR = Path("/run/weave-demo")
 _PASSWORD = "demo-password"
-_LIMIT_S = 90.0
+_TIMEOUT_S = 90.0
 _MAX_THREADS = 4
-_CONTROL_PORT, _PAGE_PORT = 6784, 6780
+_CONTROL_PORT, _WEB_UI_PORT = 6784, 6780
 
 
 @dataclass(frozen=True, slots=True)
 class Container:
-    """A container of the demonstration, with its address and its name below the domain."""
+    """A container of the demo. `name` is its DNS name without the domain."""
 
     number: int
     namespace: str
@@ -39,41 +39,41 @@ class Container:
     name: str
 
 
-def _say(text: str = "") -> None:
+def _print(text: str = "") -> None:
     print(text, flush=True)
 
 
-def _bold(text: str) -> str:
+def _format_bold(text: str) -> str:
     return f"\x1b[1m{text}\x1b[0m" if sys.stdout.isatty() else text
 
 
-def up(count: int) -> tuple[list[Router], list[Container]]:
-    """Make the hosts, launch the routers, attach and name the containers, wait for the mesh."""
-    down(quiet=True)
+def create_mesh(count: int) -> tuple[list[Router], list[Container]]:
+    """Create the hosts, launch their routers, and attach a container to each. Waits until the mesh has converged."""
+    remove_mesh(quiet=True)
     underlay = Underlay(PREFIX)
-    _STATE.mkdir(parents=True, exist_ok=True)
-    _say(_bold(f"Making {count} hosts as network namespaces"))
+    _STATE_DIR.mkdir(parents=True, exist_ok=True)
+    _print(_format_bold(f"Creating {count} hosts as network namespaces"))
     hosts = [underlay.host(number) for number in range(1, count + 1)]
-    routers = [Router(host, _STATE / f"h{host.number}", password=_PASSWORD, ipam=RANGE, dns=True) for host in hosts]
+    routers = [Router(host, _STATE_DIR / f"h{host.number}", password=_PASSWORD, ipam=RANGE, dns=True) for host in hosts]
     addresses = [host.address for host in hosts]
 
     def launch(router: Router) -> None:
         others = [address for address in addresses if address != router.host.address]
         router.launch(others, "--ipalloc-init", f"consensus={count}")
-        _say(f"  host {router.host.number}: {router.host.address}, router pid {router.pid}")
+        _print(f"  host {router.host.number}: {router.host.address}, router pid {router.pid}")
 
     with ThreadPoolExecutor(_MAX_THREADS) as pool:
         list(pool.map(launch, routers))
     _await_mesh(routers)
-    _say(_bold("Attaching a container to each host"))
-    containers = [_container(underlay, router) for router in routers]
+    _print(_format_bold("Attaching a container to each host"))
+    containers = [_attach_container(underlay, router) for router in routers]
     _await_names(routers, containers)
-    _keep_busy(containers)
+    _start_background_pings(containers)
     return routers, containers
 
 
-def _keep_busy(containers: list[Container]) -> None:
-    """Each container pings the next one from now on, so that there is something to see."""
+def _start_background_pings(containers: list[Container]) -> None:
+    """Make each container ping the next one in the background, so that the web UI has traffic to show."""
     for source, target in zip(containers, [*containers[1:], containers[0]], strict=True):
         command = [*inside(source.namespace), "ping", "-q", "-i", "0.1", "-s", str(800 + 100 * source.number)]
         process = subprocess.Popen(
@@ -84,146 +84,145 @@ def _keep_busy(containers: list[Container]) -> None:
             stderr=subprocess.DEVNULL,
             start_new_session=True,
         )
-        (_STATE / f"ping-{source.number}.pid").write_text(str(process.pid))
+        (_STATE_DIR / f"ping-{source.number}.pid").write_text(str(process.pid))
 
 
-def _serve_page() -> str:
-    """The page of host 1, forwarded to this machine's loopback; its address."""
+def _forward_web_ui() -> str:
+    """Forward the web UI of host 1 to this machine's loopback address, and return its URL."""
     namespace = Underlay(PREFIX).host(1).namespace
     try:
-        process, port = forward.start(namespace, _CONTROL_PORT, _PAGE_PORT)
+        process, port = forward.start(namespace, _CONTROL_PORT, _WEB_UI_PORT)
     except OSError:
         process, port = forward.start(namespace, _CONTROL_PORT)
-    (_STATE / "page.pid").write_text(str(process.pid))
+    (_STATE_DIR / "page.pid").write_text(str(process.pid))
     return f"http://127.0.0.1:{port}/ui"
 
 
-def _container(underlay: Underlay, router: Router) -> Container:
+def _attach_container(underlay: Underlay, router: Router) -> Container:
     number = router.host.number
     namespace = underlay.container(number)
-    made = Container(number, namespace, router.weave("attach", namespace).strip(), f"c{number}")
-    router.weave("dns-add", namespace, "-h", f"{made.name}.weave.local")
+    container = Container(number, namespace, router.weave("attach", namespace).strip(), f"c{number}")
+    router.weave("dns-add", namespace, "-h", f"{container.name}.weave.local")
     router.weave("dns-add", namespace, "-h", f"{SERVICE}.weave.local")
-    _say(f"  container {namespace}: {made.address}, {made.name}.weave.local and {SERVICE}.weave.local")
-    return made
+    _print(f"  container {namespace}: {container.address}, {container.name}.weave.local and {SERVICE}.weave.local")
+    return container
 
 
 def _await_mesh(routers: list[Router]) -> None:
-    _say(_bold("Waiting for the mesh"))
+    _print(_format_bold("Waiting for the mesh"))
     expected = len(routers) * (len(routers) - 1)
     _await_count("connections established", expected, lambda: sum(len(router.established()) for router in routers))
 
 
 def _await_names(routers: list[Router], containers: list[Container]) -> None:
-    _say(_bold("Waiting until every host knows every name"))
+    _print(_format_bold("Waiting until the DNS names have reached every host"))
     expected = len(routers) * len(containers) * 2
-    _await_count("names known", expected, lambda: sum(_names(router) for router in routers))
+    _await_count("DNS entries replicated", expected, lambda: sum(_count_names(router) for router in routers))
 
 
-def _names(router: Router) -> int:
+def _count_names(router: Router) -> int:
     return len(router.get("/status/dns").splitlines())
 
 
-def _await_count(what: str, expected: int, count: Callable[[], int]) -> None:
+def _await_count(subject: str, expected: int, count: Callable[[], int]) -> None:
     """Wait until `count` returns the expected number, and print it whenever it changes."""
-    begun, shown = time.monotonic(), -1
-    while (now := count()) < expected:
-        if now != shown:
-            _say(f"  {time.monotonic() - begun:4.1f} s: {now} of {expected} {what}")
-            shown = now
-        if time.monotonic() - begun > _LIMIT_S:
-            raise LabError(f"after {_LIMIT_S:.0f} s only {now} of {expected} {what}")
+    started, shown = time.monotonic(), -1
+    while (current := count()) < expected:
+        if current != shown:
+            _print(f"  {time.monotonic() - started:4.1f} s: {current} of {expected} {subject}")
+            shown = current
+        if time.monotonic() - started > _TIMEOUT_S:
+            raise LabError(f"after {_TIMEOUT_S:.0f} s only {current} of {expected} {subject}")
         time.sleep(0.2)
-    _say(f"  {time.monotonic() - begun:4.1f} s: all {expected} {what}")
+    _print(f"  {time.monotonic() - started:4.1f} s: all {expected} {subject}")
 
 
-def _table(
-    title: str, containers: list[Container], headings: list[str], cell: Callable[[Container, int], str]
+def _print_table(
+    title: str, containers: list[Container], headings: list[str], compute_cell: Callable[[Container, int], str]
 ) -> list[str]:
-    """Print a row for each container, with a cell for each heading; returns the cells."""
-    _say(_bold(title))
-    _say("  from \\ to " + "".join(f"{heading:>14}" for heading in headings))
+    """Print a row for each container and a column for each heading. Returns the cells."""
+    _print(_format_bold(title))
+    _print("  from \\ to " + "".join(f"{heading:>14}" for heading in headings))
     cells: list[str] = []
     with ThreadPoolExecutor(_MAX_THREADS) as pool:
         for source in containers:
-            row = list(pool.map(lambda place, source=source: cell(source, place), range(len(headings))))
-            _say(f"  {source.address:<10}" + "".join(f"{text:>14}" for text in row))
+            row = list(pool.map(lambda column, source=source: compute_cell(source, column), range(len(headings))))
+            _print(f"  {source.address:<10}" + "".join(f"{text:>14}" for text in row))
             cells += row
     return cells
 
 
-def pings(containers: list[Container]) -> bool:
-    """Ping between all containers and print a table; returns whether all answered."""
+def check_pings(containers: list[Container]) -> bool:
+    """Ping between all containers and print a table. Returns whether every container replied."""
 
-    def cell(source: Container, place: int) -> str:
-        target = containers[place]
-        return "-" if target == source else _round_trip(source, target) or "lost"
+    def compute_cell(source: Container, column: int) -> str:
+        target = containers[column]
+        return "-" if target == source else _measure_rtt(source, target) or "lost"
 
     headings = [container.address for container in containers]
-    return "lost" not in _table("Pings between containers (milliseconds)", containers, headings, cell)
+    return "lost" not in _print_table("Pings between containers (milliseconds)", containers, headings, compute_cell)
 
 
-def _round_trip(source: Container, target: Container) -> str:
-    """Mean milliseconds of three pings, as text; empty without an answer."""
+def _measure_rtt(source: Container, target: Container) -> str:
+    """Return the mean round-trip time of three pings in milliseconds, or "" if there was no reply."""
     command = ("ping", "-c", "3", "-i", "0.2", "-W", "2", target.address)
     output = run(*inside(source.namespace, *command), check=False)
     summary = next((line for line in output.splitlines() if line.startswith("rtt")), "")
     return summary.split("/")[4] if summary else ""
 
 
-def resolutions(routers: list[Router], containers: list[Container]) -> bool:
-    """Resolve every name in every container with `dig`; returns whether all answers were right."""
+def check_dns(routers: list[Router], containers: list[Container]) -> bool:
+    """Resolve every name in every container with `dig`. Returns whether all answers were correct."""
     servers = {router.host.number: router.name_server() for router in routers}
     names = [*(container.name for container in containers), SERVICE]
 
-    def cell(source: Container, place: int) -> str:
-        found = lookup(source.namespace, f"{names[place]}.weave.local", servers[source.number])
-        every = sorted(container.address for container in containers)
-        if found != (every if names[place] == SERVICE else [containers[place].address]):
-            return "wrong" if found else "none"
-        return found[0] if len(found) == 1 else f"all {len(found)}"
+    def compute_cell(source: Container, column: int) -> str:
+        answers = lookup(source.namespace, f"{names[column]}.weave.local", servers[source.number])
+        all_addresses = sorted(container.address for container in containers)
+        if answers != (all_addresses if names[column] == SERVICE else [containers[column].address]):
+            return "wrong" if answers else "none"
+        return answers[0] if len(answers) == 1 else f"all {len(answers)}"
 
-    cells = _table("Names as `dig` finds them from inside the containers", containers, names, cell)
+    cells = _print_table("DNS lookups from inside the containers (dig)", containers, names, compute_cell)
     return not {"wrong", "none"} & set(cells)
 
 
-def page_shows(count: int) -> bool:
-    """Ask for the page as a browser does; returns whether it is there and knows all hosts."""
-    address = _serve_page()
-    with urllib.request.urlopen(address, timeout=_LIMIT_S) as answer:
-        good = "<title>" in answer.read().decode()
-    mesh = f"{address.removesuffix('/ui')}/status/mesh"
-    wanted = urllib.request.Request(mesh, headers={"Accept": "application/json"})
-    with urllib.request.urlopen(wanted, timeout=_LIMIT_S) as answer:
-        known = len(json.load(answer)["Nodes"])
-    _say(_bold(f"The page {address} shows {known} of {count} hosts"))
-    return good and known == count
+def check_web_ui(count: int) -> bool:
+    """Fetch the web UI as a browser does. Returns whether it is served and lists all hosts."""
+    url = _forward_web_ui()
+    with urllib.request.urlopen(url, timeout=_TIMEOUT_S) as response:
+        served = "<title>" in response.read().decode()
+    request = urllib.request.Request(f"{url.removesuffix('/ui')}/status/mesh", headers={"Accept": "application/json"})
+    with urllib.request.urlopen(request, timeout=_TIMEOUT_S) as response:
+        listed = len(json.load(response)["Nodes"])
+    _print(_format_bold(f"The web UI at {url} shows {listed} of {count} hosts"))
+    return served and listed == count
 
 
-def down(*, quiet: bool = False) -> None:
-    """Stop the routers that the demonstration started and remove its namespaces."""
-    pids = [int(path.read_text()) for path in _STATE.glob("h*/weaver.pid")]
-    ours = [pid for pid in pids if _is_router(pid)]
-    for path in _STATE.glob("*.pid"):
-        if _is_helper(int(path.read_text())):
+def remove_mesh(*, quiet: bool = False) -> None:
+    """Stop the processes of the demo, and remove its namespaces and files."""
+    pids = [int(path.read_text()) for path in _STATE_DIR.glob("h*/weaver.pid")]
+    router_pids = [pid for pid in pids if _is_router(pid)]
+    for path in _STATE_DIR.glob("*.pid"):
+        if _is_demo_process(int(path.read_text())):
             os.kill(int(path.read_text()), signal.SIGTERM)
-    for pid in ours:
+    for pid in router_pids:
         os.kill(pid, signal.SIGTERM)
-    wait_until("routers stop", lambda: not any(map(_is_router, ours)), 15)
+    wait_until("routers stop", lambda: not any(map(_is_router, router_pids)), 15)
     removed = Underlay(PREFIX).remove()
-    for path in sorted(_STATE.rglob("*"), reverse=True) if _STATE.exists() else []:
+    for path in sorted(_STATE_DIR.rglob("*"), reverse=True) if _STATE_DIR.exists() else []:
         path.rmdir() if path.is_dir() else path.unlink()
     if not quiet:
-        _say(f"stopped {len(ours)} routers, removed {len(removed)} namespaces")
+        _print(f"stopped {len(router_pids)} routers, removed {len(removed)} namespaces")
 
 
-def _running() -> list[Router]:
-    """The routers of the demonstration that runs. Raises LabError where none does."""
+def _find_routers() -> list[Router]:
+    """Return the routers of the running demo. Raises LabError if there is none."""
     underlay = Underlay(PREFIX)
-    numbers = sorted(int(path.parent.name[1:]) for path in _STATE.glob("h*/weaver.pid"))
+    numbers = sorted(int(path.parent.name[1:]) for path in _STATE_DIR.glob("h*/weaver.pid"))
     if not numbers:
-        raise LabError("no demonstration runs here: start one with sudo script/demo")
-    return [Router(underlay.host(number), _STATE / f"h{number}") for number in numbers]
+        raise LabError("no demo is running: start one with sudo script/demo")
+    return [Router(underlay.host(number), _STATE_DIR / f"h{number}") for number in numbers]
 
 
 def _is_router(pid: int) -> bool:
@@ -235,71 +234,71 @@ def _is_router(pid: int) -> bool:
     return b"weave_py" in command and state != "Z"
 
 
-def _is_helper(pid: int) -> bool:
-    """Whether a process is one that the demonstration left running in a namespace of its own."""
-    found = run("ip", "netns", "identify", str(pid), check=False).strip()
-    return found.startswith(f"{PREFIX}-")
+def _is_demo_process(pid: int) -> bool:
+    """Whether a process runs in a namespace of the demo. A stored PID may have been reused by another process."""
+    namespace = run("ip", "netns", "identify", str(pid), check=False).strip()
+    return namespace.startswith(f"{PREFIX}-")
 
 
-def _last_words() -> None:
-    """The last log lines of the routers, before their logs are removed."""
-    for log in sorted(_STATE.glob("*/weaver.log")):
+def _print_log_tails() -> None:
+    """Print the last log lines of each router, because the cleanup removes the logs."""
+    for log in sorted(_STATE_DIR.glob("*/weaver.log")):
         lines = log.read_text(errors="replace").splitlines()
         print("\n".join([f"--- {log}", *lines[-5:]]), file=sys.stderr)
 
 
-def _farewell(containers: list[Container]) -> None:
-    page = _serve_page()
-    _say(_bold("The mesh is running"))
+def _print_next_steps(containers: list[Container]) -> None:
+    url = _forward_web_ui()
+    _print(_format_bold("The mesh is running"))
     enter = f"sudo ip netns exec {PREFIX}"
     programs = Path(sys.executable).parent
     last = containers[-1]
-    _say(f"  ask host 1:         {enter}-h1 {programs}/weave status ipam     (or dns, peers, connections)")
-    _say(f"  enter host 1:       {enter}-h1 env PATH={programs}:$PATH bash")
-    _say(f"  enter a container:  {enter}-c1 bash     (there: ping {last.address})")
-    _say("  watch all hosts:    sudo script/demo --watch")
-    _say(f"  logs:               {_STATE}/h1/weaver.log")
-    _say("  stop and remove:    sudo script/demo --down")
-    _say(f"  break a link:       sudo ip -n {PREFIX}-h2 link set eth0 down     (up mends it)")
-    _say(_bold(f"See the mesh live in a browser: {page}"))
+    _print(f"  query host 1:       {enter}-h1 {programs}/weave status ipam     (or dns, peers, connections)")
+    _print(f"  enter host 1:       {enter}-h1 env PATH={programs}:$PATH bash")
+    _print(f"  enter a container:  {enter}-c1 bash     (there: ping {last.address})")
+    _print("  watch all hosts:    sudo script/demo --watch")
+    _print(f"  logs:               {_STATE_DIR}/h1/weaver.log")
+    _print("  stop and remove:    sudo script/demo --down")
+    _print(f"  break a link:       sudo ip -n {PREFIX}-h2 link set eth0 down     ('up' restores it)")
+    _print(_format_bold(f"See the mesh live in a browser: {url}"))
 
 
-def _show(routers: list[Router], containers: list[Container]) -> bool:
-    """Print tables of the demonstration; returns whether all was well."""
-    good = pings(containers)
-    good = resolutions(routers, containers) and good
+def _check_mesh(routers: list[Router], containers: list[Container]) -> bool:
+    """Print the results of pings and DNS lookups, and the status of host 1. Returns whether all checks passed."""
+    passed = check_pings(containers)
+    passed = check_dns(routers, containers) and passed
     for part in ("connections", "ipam", "dns"):
-        _say(_bold(f"weave status {part}, on host 1"))
-        _say(routers[0].weave("status", part))
-    return good
+        _print(_format_bold(f"weave status {part}, on host 1"))
+        _print(routers[0].weave("status", part))
+    return passed
 
 
 def main() -> int:
-    """The command line of the demonstration."""
+    """Run the command line, and return the exit code."""
     parser = argparse.ArgumentParser(prog="script/demo", description=__doc__.splitlines()[0] if __doc__ else None)
-    parser.add_argument("--nodes", type=int, default=3, metavar="N", help="how many hosts, 2 to 20 (default 3)")
-    parser.add_argument("--watch", action="store_true", help="show what the hosts of the running one say, every second")
-    parser.add_argument("--down", action="store_true", help="stop and remove a running demonstration")
-    parser.add_argument("--check", action="store_true", help="run, verify, remove; exit code 0 if all was well")
+    parser.add_argument("--nodes", type=int, default=3, metavar="N", help="number of hosts, 2 to 20 (default 3)")
+    parser.add_argument("--watch", action="store_true", help="show the status of the running hosts, every second")
+    parser.add_argument("--down", action="store_true", help="stop and remove the mesh")
+    parser.add_argument("--check", action="store_true", help="create, verify and remove the mesh; exit 0 if it works")
     options = parser.parse_args()
     if not 2 <= options.nodes <= 20:
         parser.error(f"--nodes {options.nodes} is out of range: choose from 2 to 20")
     try:
         require_root()
-        if options.down:
-            down()
+        if options.remove_mesh:
+            remove_mesh()
             return 0
         if options.watch:
-            watch(_running())
+            watch(_find_routers())
             return 0
         reset_environment()
         try:
-            routers, containers = up(options.nodes)
-            good = _show(routers, containers)
+            routers, containers = create_mesh(options.nodes)
+            passed = _check_mesh(routers, containers)
         except BaseException:
             if options.check:
-                _last_words()
-                down(quiet=True)
+                _print_log_tails()
+                remove_mesh(quiet=True)
             raise
     except LabError as error:
         print(f"demo: {error}", file=sys.stderr)
@@ -307,15 +306,15 @@ def main() -> int:
     except KeyboardInterrupt:
         if options.watch:
             return 0
-        print("demo: interrupted; sudo script/demo --down removes what was made", file=sys.stderr)
+        print("demo: interrupted; clean up with sudo script/demo --down", file=sys.stderr)
         return 128 + signal.SIGINT
     if options.check:
-        good = page_shows(options.nodes) and good
-        down()
-        _say("check passed" if good else "check FAILED: pings were lost, or names or hosts not found")
-        return 0 if good else 1
-    _farewell(containers)
-    return 0 if good else 1
+        passed = check_web_ui(options.nodes) and passed
+        remove_mesh()
+        _print("check passed" if passed else "check FAILED: pings were lost, or DNS names or hosts are missing")
+        return 0 if passed else 1
+    _print_next_steps(containers)
+    return 0 if passed else 1
 
 
 if __name__ == "__main__":

@@ -10,15 +10,15 @@ _REMOVED = re.compile(
     r"|INIT_CONTAINER|IPTABLES_BACKEND|NO_MASQ_LOCAL|NOTIFY_SOCKET|LOCALDOMAIN|RES_OPTIONS"
     r"|LANGUAGE|NO_COLOR|FORCE_COLOR|COLUMNS|LINES"
 )
-# These select what is tested.
-_KEPT = re.compile(r"WEAVE_((TEST|NET|INTEROP)_.*|(MATRIX|GUEST).*|SANITIZE|SLEEVE)")
+# These variables select what is tested, so they are preserved.
+_PRESERVED = re.compile(r"WEAVE_((TEST|NET|INTEROP)_.*|(MATRIX|GUEST).*|SANITIZE|SLEEVE)")
 # The lab's addresses are unreachable for a proxy. apt does not interpret "*", so it still downloads through one.
 _FIXED = {"LANG": "C.UTF-8", "no_proxy": "*", "NO_PROXY": "*"}
 
 
 def reset_environment() -> None:
-    """Change the environment of this process, and so of all programs that it starts."""
+    """Reset the environment of this process, which all programs that it starts inherit."""
     for name in list(os.environ):
-        if _REMOVED.fullmatch(name) and not _KEPT.fullmatch(name):
+        if _REMOVED.fullmatch(name) and not _PRESERVED.fullmatch(name):
             del os.environ[name]
     os.environ.update(_FIXED)

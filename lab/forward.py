@@ -11,11 +11,11 @@ import sys
 
 from lab.net import inside
 
-_PIECE_BYTES = 1 << 16
+_CHUNK_BYTES = 1 << 16
 
 
 def start(namespace: str, port: int, at: int = 0) -> "tuple[subprocess.Popen[bytes], int]":
-    """Start to forward. Returns the process and the port on this machine's loopback address; `at` 0 selects a free one.
+    """Start forwarding from local port `at` (0 selects a free one). Returns the process and the local port.
 
     Raises OSError.
     """
@@ -35,26 +35,26 @@ def start(namespace: str, port: int, at: int = 0) -> "tuple[subprocess.Popen[byt
         return process, int(listener.getsockname()[1])
 
 
-async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def _copy_stream(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     with contextlib.suppress(OSError):
-        while part := await reader.read(_PIECE_BYTES):
-            writer.write(part)
+        while chunk := await reader.read(_CHUNK_BYTES):
+            writer.write(chunk)
             await writer.drain()
     writer.close()
 
 
-async def _serve(listener: socket.socket, port: int) -> None:
+async def _serve_connections(listener: socket.socket, port: int) -> None:
     async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             inner_reader, inner_writer = await asyncio.open_connection("127.0.0.1", port)
         except OSError:
             writer.close()
             return
-        await asyncio.gather(_pump(reader, inner_writer), _pump(inner_reader, writer))
+        await asyncio.gather(_copy_stream(reader, inner_writer), _copy_stream(inner_reader, writer))
 
     server = await asyncio.start_server(forward, sock=listener)
     await server.serve_forever()
 
 
 if __name__ == "__main__":
-    asyncio.run(_serve(socket.socket(fileno=int(sys.argv[1])), int(sys.argv[2])))
+    asyncio.run(_serve_connections(socket.socket(fileno=int(sys.argv[1])), int(sys.argv[2])))

@@ -1,7 +1,7 @@
-"""Connects two hosts of the lab by a program that loses, repeats and delays packets.
+"""Connects two hosts of the lab through a relay that drops, duplicates and delays packets.
 
-This needs no netem in the kernel. The two hosts' ports leave the switch's bridge and are joined by packet sockets;
-offloads go off, so that what passes are packets as they are on a wire. Percentages are of all packets.
+The relay replaces netem, which a kernel may lack. The hosts' ports leave the switch's bridge and are joined by packet
+sockets. Offloads are disabled, so that the relay sees packets as they would be on a wire.
 """
 
 import contextlib
@@ -42,9 +42,9 @@ while True:
 def impaired(
     underlay: Underlay, one: int, two: int, *, loss: float = 0, twice: float = 0, late: float = 0, seed: int = 1
 ) -> Iterator[None]:
-    """Connect two hosts of an underlay only by this cable, for the length of the `with` block.
+    """Connect two hosts only through the relay, within the `with` block.
 
-    Rates are percentages.
+    `loss`, `twice` and `late` are the percentages of all packets that are dropped, duplicated and delayed.
     """
     ports = (f"p{one}", f"p{two}")
     for number, port in zip((one, two), ports, strict=True):
@@ -54,14 +54,14 @@ def impaired(
                 run(*inside(namespace, "ethtool", "-K", device, offload, "off"), check=False)
     numbers = [str(value) for value in (loss, twice, late, seed)]
     command = inside(underlay.switch, sys.executable, "-I", "-S", "-c", _PROGRAM, *ports, *numbers)
-    cable = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
+    relay = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
     try:
-        assert cable.stdout is not None
-        if cable.stdout.readline() != "ready\n":
-            raise LabError("the bad cable did not start")
+        assert relay.stdout is not None
+        if relay.stdout.readline() != "ready\n":
+            raise LabError("the packet relay did not start")
         yield
     finally:
-        cable.kill()
-        cable.communicate()
+        relay.kill()
+        relay.communicate()
         for port in ports:
             run("ip", "-n", underlay.switch, "link", "set", port, "master", "br0", check=False)

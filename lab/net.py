@@ -1,7 +1,7 @@
-"""Makes hosts and containers of network namespaces, connected by one underlay: a cluster on one machine.
+"""Builds a cluster on one machine: hosts and containers are network namespaces, connected by one underlay switch.
 
-Everything is named by a prefix and made inside namespaces of that prefix; nothing else on the machine is touched.
-Names: `<prefix>-sw` is the underlay's switch, `<prefix>-h1` a host, `<prefix>-c1` its container.
+All objects are created inside namespaces whose names share a prefix, so nothing else on the machine is touched.
+`<prefix>-sw` is the underlay's switch, `<prefix>-h1` a host, and `<prefix>-c1` its container.
 """
 
 import os
@@ -11,42 +11,42 @@ from dataclasses import dataclass
 from ipaddress import IPv4Network
 from pathlib import Path
 
-_COMMAND_LIMIT_S = 60
+_COMMAND_TIMEOUT_S = 60
 NETNS = Path("/run/netns")
 
 
 class LabError(Exception):
-    """A command of the lab failed; the text is its error output."""
+    """A command of the lab failed. The message contains its error output."""
 
 
 def patience() -> float:
-    """Factor for time limits: the number of processes that want each core, at least 1."""
+    """Return the factor by which timeouts grow under load: the load average per core, at least 1."""
     return max(1.0, os.getloadavg()[0] / (os.cpu_count() or 1))
 
 
-def run(*command: str, check: bool = True, timeout: float = _COMMAND_LIMIT_S, stdin: str | None = None) -> str:
-    """A command's output.
+def run(*command: str, check: bool = True, timeout: float = _COMMAND_TIMEOUT_S, stdin: str | None = None) -> str:
+    """Run a command and return its output.
 
-    Raises LabError if it fails or exceeds the time limit, which grows with the machine's load.
+    Raises LabError if it fails or exceeds the timeout, which grows with the machine's load.
     """
     timeout *= patience()
     try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=timeout, check=False, input=stdin)
+        process = subprocess.run(command, capture_output=True, text=True, timeout=timeout, check=False, input=stdin)
     except subprocess.TimeoutExpired as error:
         raise LabError(f"{' '.join(command)}: took more than {timeout:.0f} s") from error
-    if check and done.returncode:
-        raise LabError(f"{' '.join(command)}: {(done.stderr or done.stdout).strip()}")
-    return done.stdout
+    if check and process.returncode:
+        raise LabError(f"{' '.join(command)}: {(process.stderr or process.stdout).strip()}")
+    return process.stdout
 
 
 def inside(namespace: str, *command: str) -> tuple[str, ...]:
-    """A command that runs `command` in a namespace, with its own /sys."""
+    """Wrap `command` so that it runs in a network namespace, with that namespace's /sys."""
     return ("ip", "netns", "exec", namespace, *command)
 
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """A host of the lab. `address` is on the underlay, without prefix."""
+    """A host of the lab. `address` and `address6` are its underlay addresses, without prefix length."""
 
     number: int
     namespace: str
@@ -65,21 +65,21 @@ class Underlay:
         self.hosts: dict[int, Host] = {}
 
     def host(self, number: int) -> Host:
-        """The host with this number, created if needed."""
+        """Return the host with this number, and create it if needed."""
         if number in self.hosts:
             return self.hosts[number]
         name = f"{self.prefix}-h{number}"
-        made = Host(number, name, str(self._subnet[number]), f"fd99::{number:x}")
+        host = Host(number, name, str(self._subnet[number]), f"fd99::{number:x}")
         if not (NETNS / self.switch).exists():
             run("ip", "netns", "add", self.switch)
             run("ip", "-n", self.switch, "link", "add", "br0", "type", "bridge", "forward_delay", "0")
             run("ip", "-n", self.switch, "link", "set", "br0", "mtu", str(self._mtu), "up")
         if not (NETNS / name).exists():
-            self._add(made)
-        self.hosts[number] = made
-        return made
+            self._create_host(host)
+        self.hosts[number] = host
+        return host
 
-    def _add(self, host: Host) -> None:
+    def _create_host(self, host: Host) -> None:
         name, port, mtu = host.namespace, f"p{host.number}", str(self._mtu)
         run("ip", "netns", "add", name)
         run("ip", "-n", name, "link", "set", "lo", "up")
@@ -92,7 +92,7 @@ class Underlay:
         run("ip", "-n", name, "route", "add", "default", "via", str(self._subnet[-2]))
 
     def container(self, number: int) -> str:
-        """The namespace of host `number`'s container, created if needed; not connected to anything."""
+        """Return the namespace of container `number`, and create it if needed. It is not attached to anything."""
         name = f"{self.prefix}-c{number}"
         if not (NETNS / name).exists():
             run("ip", "netns", "add", name)
@@ -100,10 +100,10 @@ class Underlay:
         return name
 
     def know_each_other(self) -> None:
-        """Give all hosts each other's MAC addresses as permanent entries.
+        """Give all hosts each other's MAC addresses as permanent neighbour (ARP) entries.
 
-        The kernel's neighbour table holds 1,024 learned entries for all namespaces, enough for fewer than 40 hosts;
-        permanent ones do not count.
+        The kernel's neighbour table holds 1,024 learned entries for all namespaces, enough for fewer than 40 hosts.
+        Permanent entries do not count towards that limit.
         """
         macs = {}
         for host in self.hosts.values():
@@ -118,7 +118,7 @@ class Underlay:
             run("ip", "-n", host.namespace, "-batch", "-", stdin="\n".join(lines))
 
     def separate(self, here: Sequence[int], there: Sequence[int]) -> None:
-        """Drop all packets between the hosts of two groups."""
+        """Partition the underlay: drop all packets between the hosts of two groups."""
         for one in here:
             for other in there:
                 for receiver, sender in ((one, other), (other, one)):
@@ -138,12 +138,12 @@ class Underlay:
         run("ip", "-n", f"{self.prefix}-h{number}", "link", "set", "eth0", "mtu", str(mtu))
 
     def block(self, number: int, other: int, protocol: str = "udp") -> None:
-        """Drop packets of one protocol between two hosts on arrival, unnoticed by the sender."""
+        """Silently drop the packets of one protocol between two hosts, at the receiver."""
         for here, there in ((number, other), (other, number)):
             self._filter(here, "input", f"ip saddr {self.host(there).address} meta l4proto {protocol} drop")
 
     def refuse(self, number: int, protocol: str = "udp") -> None:
-        """Refuse a host's packets of one protocol when they are sent: the sender gets EPERM."""
+        """Drop a host's outgoing packets of one protocol, so that the sender gets EPERM."""
         self._filter(number, "output", f"oifname eth0 meta l4proto {protocol} drop")
 
     def lose(self, number: int, percent: int) -> None:
@@ -151,7 +151,7 @@ class Underlay:
         self._filter(number, "input", f"meta l4proto udp numgen random mod 100 < {percent} drop")
 
     def clear(self, number: int) -> None:
-        """Undo `block`, `refuse` and `lose` at a host."""
+        """Remove the packet filter rules that the methods above have added to a host."""
         run(*inside(self.host(number).namespace, "nft", "delete table inet lab"), check=False)
 
     def _filter(self, number: int, hook: str, rule: str) -> None:
@@ -163,30 +163,30 @@ class Underlay:
         run(*inside(self.host(number).namespace, "nft", "-f", "-"), stdin="\n".join(script) + "\n")
 
     def remove(self) -> list[str]:
-        """Delete every namespace of this prefix; returns their names."""
+        """Delete every namespace with this prefix, and return their names."""
         names = [entry.name for entry in NETNS.iterdir()] if NETNS.exists() else []
-        ours = sorted(name for name in names if _is_ours(name, self.prefix))
-        for name in ours:
+        removed = sorted(name for name in names if _is_lab_namespace(name, self.prefix))
+        for name in removed:
             run("ip", "netns", "del", name, check=False)
         self.hosts.clear()
-        return ours
+        return removed
 
 
-def _is_ours(name: str, prefix: str) -> bool:
-    rest = name.removeprefix(f"{prefix}-")
-    return rest != name and (rest == "sw" or (rest[:1] in ("h", "c") and rest[1:].isdecimal()))
+def _is_lab_namespace(name: str, prefix: str) -> bool:
+    suffix = name.removeprefix(f"{prefix}-")
+    return suffix != name and (suffix == "sw" or (suffix[:1] in ("h", "c") and suffix[1:].isdecimal()))
 
 
 def require_root() -> None:
-    """Raises LabError for anybody but root."""
+    """Raise LabError unless the process runs as root."""
     if os.geteuid() != 0:
-        raise LabError("this makes network namespaces: run it as root (sudo)")
+        raise LabError("this creates network namespaces: run it as root (sudo)")
 
 
 def plug(host: str, container: str, number: int, cidrs: Sequence[str], *, offload: bool = False) -> None:
-    """Connect a container by hand, as the operator of another router would: a veth pair and addresses.
+    """Attach a container to the bridge without our command line, as for another router: a veth pair and addresses.
 
-    `offload`: its frames may be incomplete, which only a router whose kernel carries the frames supports.
+    `offload` leaves TX checksum offload on, which only a kernel data path supports.
     """
     port, guest = f"vethwepl{number}", f"vethwepg{number}"
     mtu = run(*inside(host, "cat", "/sys/class/net/weave/mtu")).strip()

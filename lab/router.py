@@ -1,6 +1,6 @@
-"""Runs routers in the lab's hosts: ours, or another program given by its path.
+"""Runs routers in the lab's hosts: weave_py, or a foreign router (Weave Net 2.8) given by its path.
 
-A router is started in its host's namespace with state and log in a directory of its own, and ended by its pid.
+Each router runs in its host's namespace, keeps its state and log in its own directory, and is stopped by its PID.
 """
 
 import contextlib
@@ -24,17 +24,17 @@ from typing import Any
 
 from lab.net import Host, LabError, inside, patience, run
 
-_CONTROL = "127.0.0.1:6784"
+_HTTP_ADDRESS = "127.0.0.1:6784"
 RANGE = "10.32.0.0/12"
-_ANSWER_LIMIT_S = 10.0
-_START_LIMIT_S = 60.0
+_RESPONSE_TIMEOUT_S = 10.0
+_START_TIMEOUT_S = 60.0
 _CPU_CLOCK = 2
 # A documentation address (RFC 5737): the lab has no upstream name server.
 _UPSTREAM = "192.0.2.53"
 
 
 def peer_name(number: int) -> str:
-    """The peer name of host `number`."""
+    """Return the peer name of host `number`."""
     return f"0a:00:00:00:{number >> 8:02x}:{number & 0xFF:02x}"
 
 
@@ -48,10 +48,11 @@ class Answer:
 
 @dataclass(slots=True)
 class Router:
-    """A running router. `foreign`: the path of another program; `build`: the directory of another build of ours.
+    """A router process, and a client of its HTTP API.
 
-    `ipam`: the address range, without which it allocates none. `fastdp` False: sleeve only. `without`: capabilities
-    that the process does not have.
+    `foreign` is the path of another router program, and `build` the directory of another build of weave_py. `ipam` is
+    the allocation range; without one, IPAM is off. Without `fastdp` only sleeve is used. `without` lists the
+    capabilities that are dropped from the process.
     """
 
     host: Host
@@ -68,7 +69,7 @@ class Router:
 
     @property
     def pid(self) -> int:
-        """The process that was started (a foreign router's parent)."""
+        """The PID of the process that was started. For a foreign router, this is its parent."""
         if self.launched is not None:
             return self.launched
         if self.process is None:
@@ -81,9 +82,9 @@ class Router:
         return (self.directory / "weaver.log").read_text(errors="replace")
 
     def start(self, peers: Sequence[str], *flags: str) -> None:
-        """Start it with these peers and further flags."""
+        """Start the router with these peers and additional flags, without waiting for it."""
         self.directory.mkdir(parents=True, exist_ok=True)
-        command = [*inside(self.host.namespace), *self._program(), *self.flags(), *self._isolate(), *flags, *peers]
+        command = [*inside(self.host.namespace), *self._program(), *self.flags(), *self._isolate_root(), *flags, *peers]
         environment = {**os.environ, "CHECKPOINT_DISABLE": "1", "WEAVE_PASSWORD": self.password or ""}
         if self.build is not None:
             environment["PYTHONPATH"] = os.pathsep.join(filter(None, (str(self.build), environment.get("PYTHONPATH"))))
@@ -99,50 +100,54 @@ class Router:
             )
 
     def launch(self, peers: Sequence[str], *flags: str) -> None:
-        """Start our router like an operator: `weave launch`, which waits for its first answer."""
-        self.launched = int(self.weave("launch", *self.flags(), *self._isolate(), *flags, *peers))
+        """Start the router as an operator does, with `weave launch`, which waits until the API responds."""
+        self.launched = int(self.weave("launch", *self.flags(), *self._isolate_root(), *flags, *peers))
 
-    def _isolate(self) -> list[str]:
-        """Create this host's own root directory; returns the flags that keep the router away from the machine's files.
+    def _isolate_root(self) -> list[str]:
+        """Create this host's own root directory, and return the flags that isolate the router from the machine's files.
 
         Otherwise it would report the machine's Docker, CNI and systemd files, and take over Docker's plugin sockets.
         """
-        resolv_conf = self._root / "etc/resolv.conf"
+        resolv_conf = self._root_directory / "etc/resolv.conf"
         resolv_conf.parent.mkdir(parents=True, exist_ok=True)
         resolv_conf.write_text(f"nameserver {_UPSTREAM}\n")
-        ours = ["--host-root", str(self._root), "--plugin=false"] if self.foreign is None else []
-        return ["--resolv-conf", str(resolv_conf), *ours]
+        host_flags = ["--host-root", str(self._root_directory), "--plugin=false"] if self.foreign is None else []
+        return ["--resolv-conf", str(resolv_conf), *host_flags]
 
     @property
-    def _root(self) -> Path:
+    def _root_directory(self) -> Path:
         return self.directory / "root"
 
     def weave(self, *arguments: str, check: bool = True) -> str:
-        """Run our command line in this host, for this router."""
-        own = [f"WEAVE_RUN_DIR={self.directory}", f"WEAVE_LOG_DIR={self.directory}", f"HOST_ROOT={self._root}"]
-        own.append(f"WEAVE_PASSWORD={self.password or ''}")
-        command = inside(self.host.namespace, "env", *own, sys.executable, "-m", "weave_py.cli", *arguments)
+        """Run the `weave` command in this router's host, and return its output."""
+        variables = [
+            f"WEAVE_RUN_DIR={self.directory}",
+            f"WEAVE_LOG_DIR={self.directory}",
+            f"HOST_ROOT={self._root_directory}",
+        ]
+        variables.append(f"WEAVE_PASSWORD={self.password or ''}")
+        command = inside(self.host.namespace, "env", *variables, sys.executable, "-m", "weave_py.cli", *arguments)
         return run(*command, check=check)
 
     def flags(self) -> list[str]:
-        """The flags of every start."""
+        """Return the flags that every start uses."""
         flags = ["--name", peer_name(self.host.number), "--nickname", f"host{self.host.number}"]
-        flags += ["--http-addr", _CONTROL, "--db-prefix", str(self.directory / "weave")]
+        flags += ["--http-addr", _HTTP_ADDRESS, "--db-prefix", str(self.directory / "weave")]
         flags += [] if self.fastdp else ["--no-fastdp"]
         flags += ["--ipalloc-range", self.ipam] if self.ipam else []
         return flags if self.dns else [*flags, "--no-dns"]
 
     def _program(self) -> list[str]:
         if self.foreign is None:
-            bounds = ",".join(f"-{right}" for right in self.without)
-            bounded = ["setpriv", "--bounding-set", bounds] if bounds else []
+            dropped = ",".join(f"-{capability}" for capability in self.without)
+            setpriv = ["setpriv", "--bounding-set", dropped] if dropped else []
             old_layout = self.build is not None and (self.build / "weave_py/weaver.py").exists()
-            return [*bounded, sys.executable, "-m", "weave_py.weaver" if old_layout else "weave_py.programs.weaver"]
-        own = ["unshare", "--pid", "--fork", "--mount-proc", "--kill-child=KILL", self.foreign]
-        return [*own, "--weave-bridge", "weave", "--datapath", "datapath", "--docker-api=", "--port", "6783"]
+            return [*setpriv, sys.executable, "-m", "weave_py.weaver" if old_layout else "weave_py.programs.weaver"]
+        unshare = ["unshare", "--pid", "--fork", "--mount-proc", "--kill-child=KILL", self.foreign]
+        return [*unshare, "--weave-bridge", "weave", "--datapath", "datapath", "--docker-api=", "--port", "6783"]
 
     def _router_pids(self) -> list[int]:
-        """The router's process, which may be a child of the started one."""
+        """Return the PIDs of the router, which may be a child of the started process."""
         if self.launched is not None:
             return [self.launched]
         if self.process is None or self.process.poll() is not None:
@@ -153,23 +158,23 @@ class Router:
         return [int(child) for child in children] or [self.process.pid]
 
     def ended(self) -> bool:
-        """Whether the started process has ended by itself."""
+        """Whether the started process has exited by itself."""
         return self.process is not None and self.process.poll() is not None
 
     def cpu_seconds(self) -> float:
-        """User and system time of the router so far."""
-        # The process's own clock: /proc counts in steps of 10 ms. Source: clock_getcpuclockid(3).
+        """Return the user and system CPU time of the router so far."""
+        # The process's CPU clock is exact, while /proc counts in steps of 10 ms. Source: clock_getcpuclockid(3).
         return sum(time.clock_gettime(~pid << 3 | _CPU_CLOCK) for pid in self._router_pids())
 
     def resident_bytes(self) -> int:
-        """Resident memory of the router."""
+        """Return the resident set size (RSS) of the router."""
         return sum(
             int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
             for pid in self._router_pids()
         )
 
     def stop(self, *, kill: bool = False, timeout: float = 15.0) -> int:
-        """End it; returns its exit code."""
+        """Stop the router with SIGTERM, or with SIGKILL if `kill` is set. Returns its exit code."""
         if self.launched is not None:
             return self._stop_launched(self.launched, kill=kill, timeout=timeout)
         if self.process is None:
@@ -201,27 +206,27 @@ class Router:
         if kill:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-            wait_until(f"router {self.host.number} is gone", lambda: not _alive(pid), timeout)
+            wait_until(f"router {self.host.number} is gone", lambda: not _is_alive(pid), timeout)
             (self.directory / "weaver.pid").unlink(missing_ok=True)
         else:
             self.weave("stop")
         self.launched = None
         return 0
 
-    # --- asking it ---
+    # --- HTTP API ---
 
     def get(self, path: str, accept: str = "*/*") -> str:
-        """The response to a GET request. Raises OSError while the router does not listen."""
+        """Send a GET request and return the response body. Raises OSError while the router does not listen."""
         return self.ask("GET", path, accept=accept).text
 
     def post(self, path: str, body: str = "") -> str:
-        """A POST request."""
+        """Send a POST request and return the response body."""
         return self.ask("POST", path, body=body).text
 
     def ask(
-        self, method: str, path: str, *, body: str = "", accept: str = "*/*", timeout: float = _ANSWER_LIMIT_S
+        self, method: str, path: str, *, body: str = "", accept: str = "*/*", timeout: float = _RESPONSE_TIMEOUT_S
     ) -> Answer:
-        """Any request. `timeout` in seconds, since some answers wait for other peers. Raises OSError."""
+        """Send a request. Some responses wait for other peers and need a longer `timeout` (seconds). Raises OSError."""
         connection = _HostConnection(self.host.namespace, timeout * patience())
         headers = {"Accept": accept, "Content-Type": "application/x-www-form-urlencoded"}
         try:
@@ -231,22 +236,22 @@ class Router:
         finally:
             connection.close()
 
-    def demand(self, method: str, path: str, *, timeout: float = _START_LIMIT_S) -> str:
-        """A request that must succeed. Raises LabError with the error text."""
+    def demand(self, method: str, path: str, *, timeout: float = _START_TIMEOUT_S) -> str:
+        """Send a request that must succeed, and return the response body. Raises LabError with the error text."""
         try:
-            answer = self.ask(method, path, timeout=timeout)
+            response = self.ask(method, path, timeout=timeout)
         except TimeoutError as error:
             raise LabError(f"host {self.host.number}: {method} {path}: no answer within {timeout:.0f} s") from error
-        if not 200 <= answer.status < 300:
-            raise LabError(f"host {self.host.number}: {method} {path}: {answer.status} {answer.text.strip()}")
-        return answer.text
+        if not 200 <= response.status < 300:
+            raise LabError(f"host {self.host.number}: {method} {path}: {response.status} {response.text.strip()}")
+        return response.text
 
-    def prime(self, *, timeout: float = _START_LIMIT_S) -> None:
-        """Wait until there is a ring."""
+    def prime(self, *, timeout: float = _START_TIMEOUT_S) -> None:
+        """Wait until the IPAM ring exists."""
         self.demand("GET", "/ring", timeout=timeout)
 
-    def allocate(self, ident: str, subnet: str = "", *, timeout: float = _START_LIMIT_S) -> str:
-        """An address of the subnet (or the default one) for an identifier, with its prefix length."""
+    def allocate(self, ident: str, subnet: str = "", *, timeout: float = _START_TIMEOUT_S) -> str:
+        """Allocate an address in `subnet` (or the default subnet) for an identifier. Returns it in CIDR notation."""
         return self.demand("POST", f"/ip/{ident}/{subnet}".rstrip("/"), timeout=timeout)
 
     def claim(self, ident: str, cidr: str) -> None:
@@ -254,7 +259,7 @@ class Router:
         self.demand("PUT", f"/ip/{ident}/{cidr}")
 
     def owned(self) -> dict[str, list[str]]:
-        """The addresses of each identifier."""
+        """Return the allocated addresses by identifier."""
         rows = json.loads(self.demand("GET", "/ip"))["owned"] or []
         return {row["containerid"]: sorted(row["addrs"]) for row in rows}
 
@@ -263,31 +268,31 @@ class Router:
         self.demand("PUT", f"/name/{ident}/{address}?{urllib.parse.urlencode({'fqdn': hostname})}")
 
     def name_server(self) -> str:
-        """The address of the DNS server, once it has one, possibly from the ring."""
-        wait_until("names are served", lambda: self.ask("GET", "/dns-address").status == 200, _START_LIMIT_S)
+        """Wait until the DNS server has an address, which may come from IPAM, and return it."""
+        wait_until("names are served", lambda: self.ask("GET", "/dns-address").status == 200, _START_TIMEOUT_S)
         return self.get("/dns-address")
 
     def remove_peer(self, peer: str) -> str:
-        """Take over a dead peer's addresses; returns the router's answer."""
+        """Take over a dead peer's address ranges (`weave rmpeer`), and return the response."""
         return self.demand("DELETE", f"/peer/{peer}")
 
     def metric(self, name: str) -> float:
-        """The value of a metric without labels."""
+        """Return the value of a metric that has no labels."""
         for line in self.get("/metrics").splitlines():
             if line.startswith(f"{name} "):
                 return float(line.split()[1])
         raise LabError(f"host {self.host.number} has no metric {name}")
 
     def report(self) -> dict[str, Any]:
-        """The whole report."""
+        """Return the router's report."""
         return dict(json.loads(self.get("/report", accept="application/json")))
 
     def established(self) -> set[str]:
-        """Names of peers with an established connection."""
+        """Return the names of the peers to which a connection is established."""
         return set(re.findall(r" established .*?((?:[0-9a-f]{2}:){5}[0-9a-f]{2})\(", self.get("/status/connections")))
 
     def answers(self) -> bool:
-        """Whether the HTTP API answers."""
+        """Whether the HTTP API responds."""
         try:
             self.get("/status")
         except OSError:
@@ -295,7 +300,7 @@ class Router:
         return True
 
 
-def _alive(pid: int) -> bool:
+def _is_alive(pid: int) -> bool:
     """Whether any thread of a process runs. Source: pidfd_open(2)."""
     try:
         descriptor = os.pidfd_open(pid)
@@ -310,7 +315,7 @@ def _alive(pid: int) -> bool:
 
 
 class _HostConnection(http.client.HTTPConnection):
-    """HTTP to the loopback of another namespace: the socket is made there, and used from here."""
+    """An HTTP connection to the loopback address of another network namespace."""
 
     def __init__(self, namespace: str, timeout: float) -> None:
         super().__init__("127.0.0.1", 6784, timeout=timeout)
@@ -323,7 +328,7 @@ class _HostConnection(http.client.HTTPConnection):
 
 
 def socket_in(namespace: str, kind: int = socket.SOCK_STREAM, family: int = socket.AF_INET) -> socket.socket:
-    """Create a socket in another namespace, by a thread that enters it. Raises OSError."""
+    """Create a socket in another network namespace, from a temporary thread that enters it. Raises OSError."""
 
     def create() -> socket.socket:
         descriptor = os.open(f"/run/netns/{namespace}", os.O_RDONLY | os.O_CLOEXEC)
@@ -339,18 +344,18 @@ def socket_in(namespace: str, kind: int = socket.SOCK_STREAM, family: int = sock
 
 
 def wait_until(what: str, holds: Callable[[], bool], timeout: float, interval: float = 0.2) -> float:
-    """Wait until `holds` is true; returns the seconds. Raises LabError, which names `what`, after the time limit.
+    """Poll until `holds` is true, and return the seconds that it took.
 
-    The limit grows with the machine's load.
+    Raises LabError, which names `what`, after the timeout. The timeout grows with the machine's load.
     """
-    begun = time.monotonic()
-    while time.monotonic() - begun < timeout * patience():
+    started = time.monotonic()
+    while time.monotonic() - started < timeout * patience():
         if holds():
-            return time.monotonic() - begun
+            return time.monotonic() - started
         time.sleep(interval)
-    raise LabError(f"after {time.monotonic() - begun:.0f} s still not: {what}")
+    raise LabError(f"timed out after {time.monotonic() - started:.0f} s waiting for: {what}")
 
 
 def weave(host: Host, *arguments: str, check: bool = True) -> str:
-    """Our command line, in a host."""
+    """Run the `weave` command in a host, and return its output."""
     return run(*inside(host.namespace, sys.executable, "-m", "weave_py.cli", *arguments), check=check)

@@ -1,8 +1,8 @@
 """Measures interruptions of the traffic between containers during a change.
 
-Each sends twenty messages a second to every other one, as datagrams and over one TCP connection, and records every
-interruption of more than a tenth of a second. Some containers only answer, so that their addresses are not learned from
-other traffic.
+Each container sends twenty messages a second to every other one, over UDP and over one TCP connection, and records
+every gap of more than 0.1 s. Some containers only reply, so that bridges cannot learn their addresses from other
+traffic.
 """
 
 import json
@@ -15,7 +15,7 @@ from typing import Self
 
 from lab.net import LabError, inside
 
-_ANSWER_LIMIT_S = 20.0
+_EXIT_TIMEOUT_S = 20.0
 _PROGRAM = """
 import json,selectors,signal,socket,sys,time
 own,silent,peers=sys.argv[1],sys.argv[2]=='answers',sys.argv[3:]
@@ -81,69 +81,69 @@ class Gap:
 
 
 class Silences:
-    """Containers that talk within the `with` block. `talkers`, `answerers`: addresses by namespace."""
+    """Runs the traffic within the `with` block. `talkers` and `answerers` map namespaces to their addresses."""
 
     def __init__(self, talkers: Mapping[str, str], answerers: Mapping[str, str]) -> None:
         self._talkers = talkers
         self._answerers = answerers
-        self._running: dict[str, subprocess.Popen[str]] = {}
+        self._processes: dict[str, subprocess.Popen[str]] = {}
         self.gaps: list[Gap] = []
 
     def __enter__(self) -> Self:
         try:
-            for namespace, own in self._answerers.items():
-                self._start(namespace, own, "answers")
-            # Each calls those that listen already: one connection for a pair.
-            called = list(self._answerers.values())
-            for namespace, own in self._talkers.items():
-                self._start(namespace, own, "talks", *called)
-                called.append(own)
+            for namespace, address in self._answerers.items():
+                self._start_endpoint(namespace, address, "answers")
+            # Each container connects to those that listen already, so that every pair has one connection.
+            listening = list(self._answerers.values())
+            for namespace, address in self._talkers.items():
+                self._start_endpoint(namespace, address, "talks", *listening)
+                listening.append(address)
         except BaseException:
-            self._kill()
+            self._kill_processes()
             raise
         return self
 
     def __exit__(self, *error: object) -> None:
         try:
-            for process in self._running.values():
+            for process in self._processes.values():
                 process.send_signal(signal.SIGTERM)
-            for own, process in self._running.items():
-                output, problem = process.communicate(timeout=_ANSWER_LIMIT_S)
+            for address, process in self._processes.items():
+                output, stderr = process.communicate(timeout=_EXIT_TIMEOUT_S)
                 if process.returncode:
-                    raise LabError(f"{own}: {problem.strip()[-300:]}")
-                self.gaps += [Gap(own, *gap) for gap in json.loads(output)]
+                    raise LabError(f"{address}: {stderr.strip()[-300:]}")
+                self.gaps += [Gap(address, *gap) for gap in json.loads(output)]
         finally:
-            self._kill()
+            self._kill_processes()
 
     def longest(self, begun: float, ended: float) -> dict[tuple[str, str, str], float]:
-        """The longest interruption of each pair and protocol that began between two times; 0 if there was none."""
-        ends = [*self._talkers.values(), *self._answerers.values()]
-        found = {
-            (one, other, kind): 0.0
-            for index, one in enumerate(ends)
-            for other in ends[index + 1 :]
-            for kind in ("UDP", "TCP")
+        """Return the longest gap that began between two times, for each pair and protocol; 0 if there was none."""
+        addresses = [*self._talkers.values(), *self._answerers.values()]
+        longest = {
+            (one, other, protocol): 0.0
+            for index, one in enumerate(addresses)
+            for other in addresses[index + 1 :]
+            for protocol in ("UDP", "TCP")
             if one in self._talkers.values()
         }
         for gap in self.gaps:
             if begun <= gap.begun < ended:
-                ways = ((gap.listener, gap.speaker, gap.protocol), (gap.speaker, gap.listener, gap.protocol))
-                key = next(way for way in ways if way in found)
-                found[key] = max(found[key], gap.ended - gap.begun)
-        return found
+                directions = ((gap.listener, gap.speaker, gap.protocol), (gap.speaker, gap.listener, gap.protocol))
+                key = next(direction for direction in directions if direction in longest)
+                longest[key] = max(longest[key], gap.ended - gap.begun)
+        return longest
 
-    def _start(self, namespace: str, own: str, *words: str) -> None:
-        command = inside(namespace, sys.executable, "-I", "-S", "-c", _PROGRAM, own, *words)
+    def _start_endpoint(self, namespace: str, address: str, *arguments: str) -> None:
+        command = inside(namespace, sys.executable, "-I", "-S", "-c", _PROGRAM, address, *arguments)
         process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
-        self._running[own] = process
+        self._processes[address] = process
         assert process.stdout is not None
         if process.stdout.readline().strip() != "ready":
             raise LabError(
-                f"{own} does not reach everybody: {process.communicate(timeout=_ANSWER_LIMIT_S)[1].strip()[-300:]}"
+                f"{address} cannot reach all peers: {process.communicate(timeout=_EXIT_TIMEOUT_S)[1].strip()[-300:]}"
             )
 
-    def _kill(self) -> None:
-        for process in self._running.values():
+    def _kill_processes(self) -> None:
+        for process in self._processes.values():
             if process.poll() is None:
                 process.kill()
                 process.wait()

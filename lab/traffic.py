@@ -1,6 +1,6 @@
-"""Sends traffic between containers and checks its arrival: pings, streams, datagrams, floods, groups, names.
+"""Sends traffic between containers and checks that it arrives: pings, TCP, UDP, broadcast, multicast and DNS queries.
 
-The senders and receivers are small programs that run in the containers' namespaces; every wait is bounded.
+The senders and receivers are small programs that run in the containers' namespaces. Every wait has a timeout.
 """
 
 import contextlib
@@ -89,8 +89,8 @@ class Conversation:
     exchanges: int = 0
     silence: float = 0.0
 
-    def follow(self, lines: Iterable[str]) -> None:
-        """What the program at one end says, until it ends."""
+    def read_progress(self, lines: Iterable[str]) -> None:
+        """Update the counters from the client's output, until it exits."""
         for line in lines:
             exchanges, silence = line.split()
             self.exchanges, self.silence = int(exchanges), float(silence)
@@ -100,22 +100,22 @@ class Conversation:
         return self.exchanges >= exchanges
 
 
-def _spawn(namespace: str, program: str, *arguments: object) -> "subprocess.Popen[str]":
+def _spawn_program(namespace: str, program: str, *arguments: object) -> "subprocess.Popen[str]":
     command = [*inside(namespace, *_PYTHON, program), *map(str, arguments)]
-    # A session of its own gets as much time as a router's, however busy the caller's is. Source: sched(7), "autogroup".
+    # With its own session it gets as much CPU as a router, however busy the caller is. Source: sched(7), "autogroup".
     return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, start_new_session=True)
 
 
-def _server(namespace: str, program: str, *arguments: object) -> "subprocess.Popen[str]":
-    """Start a program in a namespace and wait until it says that it is ready."""
-    server = _spawn(namespace, program, *arguments)
+def _start_server(namespace: str, program: str, *arguments: object) -> "subprocess.Popen[str]":
+    """Start a program in a namespace, and wait until it prints "ready"."""
+    server = _spawn_program(namespace, program, *arguments)
     assert server.stdout is not None
     if server.stdout.readline() != "ready\n":
         raise LabError(f"no server in {namespace}: {server.communicate(timeout=10)[1].strip()}")
     return server
 
 
-def _finish(process: "subprocess.Popen[str]", timeout: float) -> str:
+def _await_output(process: "subprocess.Popen[str]", timeout: float) -> str:
     timeout *= patience()
     try:
         output, errors = process.communicate(timeout=timeout)
@@ -158,18 +158,18 @@ def talking(source: str, target: str, address: str) -> Iterator[Conversation]:
 
     Raises LabError if the connection breaks.
     """
-    server = _server(target, _ECHO_SERVER, _PORT + 1)
-    client = _server(source, _ECHO_CLIENT, address, _PORT + 1)
-    talk = Conversation()
+    server = _start_server(target, _ECHO_SERVER, _PORT + 1)
+    client = _start_server(source, _ECHO_CLIENT, address, _PORT + 1)
+    conversation = Conversation()
     assert client.stdout is not None and client.stderr is not None
-    listener = threading.Thread(target=talk.follow, args=(client.stdout,), daemon=True)
-    listener.start()
+    reader = threading.Thread(target=conversation.read_progress, args=(client.stdout,), daemon=True)
+    reader.start()
     try:
-        yield talk
+        yield conversation
         client.send_signal(signal.SIGTERM)
         if client.wait(60):
             raise LabError(f"{source} to {address}: {client.stderr.read().strip()}")
-        listener.join()
+        reader.join()
     finally:
         for process in (client, server):
             process.kill()
@@ -177,21 +177,21 @@ def talking(source: str, target: str, address: str) -> Iterator[Conversation]:
 
 
 def lookup(source: str, name: str, server: str, *, kind: str = "A") -> list[str]:
-    """The sorted answers of `dig` in a container. `kind` X is a reverse look-up of an address.
+    """Run `dig` in a container, and return the sorted answers. `kind` X is a reverse lookup of an address.
 
-    Empty if there is no answer, name or server, which `+short` does not distinguish.
+    The result is empty for NODATA, NXDOMAIN and a timeout, which `+short` does not distinguish.
     """
-    question = ("-x", name) if kind == "X" else (name, kind)
-    output = run(*inside(source, "dig", "+short", "+time=2", "+tries=2", f"@{server}", *question), check=False)
+    query = ("-x", name) if kind == "X" else (name, kind)
+    output = run(*inside(source, "dig", "+short", "+time=2", "+tries=2", f"@{server}", *query), check=False)
     return sorted(line for line in output.splitlines() if not line.startswith(";"))
 
 
 def tcp(source: str, target: str, address: str, size: int, timeout: float = 120.0) -> float:
-    """Stream `size` bytes to `address` in `target`; seconds it took. Raises LabError where the bytes differ."""
-    server = _server(target, _TCP_SERVER, _PORT, int(socket.AF_INET6 if ":" in address else socket.AF_INET))
+    """Stream `size` bytes to `address` in `target`, and return the seconds. Raises LabError if they are corrupted."""
+    server = _start_server(target, _TCP_SERVER, _PORT, int(socket.AF_INET6 if ":" in address else socket.AF_INET))
     try:
-        sent = _finish(_spawn(source, _TCP_CLIENT, address, _PORT, size), timeout).split()
-        received = _finish(server, 30).split()
+        sent = _await_output(_spawn_program(source, _TCP_CLIENT, address, _PORT, size), timeout).split()
+        received = _await_output(server, 30).split()
     finally:
         server.kill()
         server.wait()
@@ -210,19 +210,20 @@ def datagrams(
     wait: float = 15.0,
     df: bool = False,
 ) -> dict[str, list[int]]:
-    """Send datagrams to `to`; the sizes that each target (namespace to its address) received.
+    """Send UDP datagrams, and return the sizes that each target received. `targets` maps namespaces to addresses.
 
-    `to` is an address of one target, or of IPv4 a broadcast address or a group; `df` forbids fragmentation there.
+    `to` is the address of one target, or an IPv4 broadcast or multicast address. `df` sets IPv4's Don't Fragment bit.
     """
     group = to if ":" not in to and (int(to.split(".")[0]) >= 224 or to.endswith(".255")) else "-"
     expected = count * len(sizes)
-    local = {
-        name: _server(name, _UDP_SERVER, _PORT, group, wait, address, expected) for name, address in targets.items()
+    servers = {
+        name: _start_server(name, _UDP_SERVER, _PORT, group, wait, address, expected)
+        for name, address in targets.items()
     }
     if group != "-":
-        # Other hosts learn within 0.2 s that somebody has joined the group.
+        # Other hosts learn of a new member of the group within 0.2 s.
         time.sleep(0.2 * patience())
-    own = run(*inside(source, "ip", "-4", "-o", "addr", "show", "dev", "ethwe")).split()[3].partition("/")[0]
+    source_address = run(*inside(source, "ip", "-4", "-o", "addr", "show", "dev", "ethwe")).split()[3].partition("/")[0]
     sizes_text = ",".join(map(str, sizes))
-    _finish(_spawn(source, _UDP_CLIENT, to, _PORT, sizes_text, count, own, 2 if df else 0), 60)
-    return {name: [int(size) for size in _finish(server, wait + 30).split()] for name, server in local.items()}
+    _await_output(_spawn_program(source, _UDP_CLIENT, to, _PORT, sizes_text, count, source_address, 2 if df else 0), 60)
+    return {name: [int(size) for size in _await_output(server, wait + 30).split()] for name, server in servers.items()}

@@ -1,7 +1,7 @@
 """The command line of `script/chaos`.
 
-The run takes place in mount, network and PID namespaces of its own. It sees nothing of the machine or of other runs,
-and however it ends, the kernel removes its routers, mounts and network namespaces.
+A run has its own mount, network and PID namespaces. It is thus isolated from the machine and from other runs, and the
+kernel removes its routers, mounts and network namespaces however it ends.
 """
 
 import argparse
@@ -46,7 +46,7 @@ def _build_parser() -> argparse.ArgumentParser:
 
 def _parse_count(text: str) -> int:
     if not text.isdecimal():
-        raise argparse.ArgumentTypeError(f"{text!r} is no whole number of 0 or more")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a non-negative integer")
     return int(text)
 
 
@@ -63,10 +63,10 @@ def _parse_checkout(text: str) -> Path:
     return Path(text).resolve()
 
 
-def main(words: list[str]) -> int:
+def main(argv: list[str]) -> int:
     """Exits with 1 after a violation, and with 2 if the run is impossible."""
     parser = _build_parser()
-    arguments = parser.parse_args(words)
+    arguments = parser.parse_args(argv)
     reset_environment()
     weave_net = shutil.which(os.environ.get("WEAVE_NET_ROUTER", ""))
     if arguments.beside_weave_net and weave_net is None:
@@ -84,19 +84,19 @@ def main(words: list[str]) -> int:
     try:
         require_root()
         if arguments.isolated_in is None:
-            return _run_isolated(words)
+            return _run_isolated(argv)
         programs = Programs(arguments.build, arguments.beside_build, weave_net and os.path.abspath(weave_net))
-        return _run_plan(plan, programs, arguments.isolated_in, words[:-2], strict=arguments.strict)
+        return _run_plan(plan, programs, arguments.isolated_in, argv[:-2], strict=arguments.strict)
     except LabError as error:
         print(f"script/chaos: {error}", file=sys.stderr)
         return 2
 
 
-def _run_isolated(words: list[str]) -> int:
+def _run_isolated(argv: list[str]) -> int:
     directory = tempfile.mkdtemp(prefix="weave-chaos-")
     # Without compiled modules every start of a router or a command takes several times as long.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-    code = subprocess.call([*_ISOLATE, sys.executable, "-P", "-m", "lab.chaos", *words, "--isolated-in", directory])
+    code = subprocess.call([*_ISOLATE, sys.executable, "-P", "-m", "lab.chaos", *argv, "--isolated-in", directory])
     if code:
         print(f"Logs and reports are kept in {directory}")
     else:
@@ -104,7 +104,7 @@ def _run_isolated(words: list[str]) -> int:
     return code
 
 
-def _run_plan(plan: Plan, programs: Programs, directory: Path, words: list[str], *, strict: bool) -> int:
+def _run_plan(plan: Plan, programs: Programs, directory: Path, argv: list[str], *, strict: bool) -> int:
     for path in ("/run", "/dev/shm"):
         run("mount", "-t", "tmpfs", "chaos", path)
     print(f"seed {plan.seed}: {plan.variant}", flush=True)
@@ -116,7 +116,7 @@ def _run_plan(plan: Plan, programs: Programs, directory: Path, words: list[str],
     failed = [outcome.step for outcome in outcomes if outcome.violations]
     if failed:
         print(f"FAILED with seed {plan.seed}:", *(f"    {step}" for step in failed), sep="\n")
-        print(f"To repeat it up to the first failure: script/chaos {shlex.join(words)} --steps {failed[0].number}")
+        print(f"To repeat it up to the first failure: script/chaos {shlex.join(argv)} --steps {failed[0].number}")
     return 1 if failed else 0
 
 

@@ -1,4 +1,4 @@
-"""Compares what the routers report with what must hold. No I/O: each check yields a line for each deviation."""
+"""Checks the routers' reports against the invariants. Sans-IO: each check yields a line for each deviation."""
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
@@ -12,7 +12,7 @@ from lab.router import peer_name
 
 # A router scans for ended containers every 10 s, and frees their addresses 30 s later.
 RELEASE_LIMIT_S = 60.0
-# What sleeve carries over Ethernet, without and with encryption, in bytes.
+# The MTU of sleeve over Ethernet, without and with encryption, in bytes.
 _SLEEVE_MTU = {False: 1438, True: 1414}
 _OWN_LEASE = "weave:expose"
 
@@ -21,7 +21,7 @@ _OWN_LEASE = "weave:expose"
 class Snapshot:
     """The state of the mesh, by host. A host's `leases` (addresses by identifier) were read before its report.
 
-    `unready`: the answers of /ready other than 200; `lingering`: ended containers whose leases need not be free yet.
+    `unready` has the responses of /ready other than 200. `lingering` lists ended containers that may still hold leases.
     """
 
     variant: Variant
@@ -50,18 +50,18 @@ def check_links(snapshot: Snapshot) -> Iterator[str]:
     variant, links = snapshot.variant, {host: snapshot.list_links(host).keys() for host in snapshot.reports}
     actual = {(peer_name(host), peer_name(other), True) for host in links for other in links[host]}
     for host, report in snapshot.reports.items():
-        wanted = {other for other in links if other in variant.targets(host) or host in variant.targets(other)}
-        if variant.topology is not Topology.DEGREE and links[host] != wanted:
-            yield f"host {host} is linked to {sorted(links[host])}, not to {sorted(wanted)}"
+        expected = {other for other in links if other in variant.targets(host) or host in variant.targets(other)}
+        if variant.topology is not Topology.DEGREE and links[host] != expected:
+            yield f"host {host} is linked to {sorted(links[host])}, not to {sorted(expected)}"
         if len(report["Router"]["UnicastRoutes"]) != len(links):
             yield f"host {host} has routes to {len(report['Router']['UnicastRoutes'])} of {len(links)} hosts"
-        seen = {
+        reported = {
             (peer["Name"], link["Name"], link["Established"])
             for peer in report["Router"]["Peers"]
             for link in peer["Connections"] or ()
         }
-        if seen != actual:
-            yield f"the topology of host {host} is wrong about {sorted(seen ^ actual)[:2]}"
+        if reported != actual:
+            yield f"the topology of host {host} is wrong about {sorted(reported ^ actual)[:2]}"
 
 
 def check_data_paths(snapshot: Snapshot) -> Iterator[str]:
@@ -108,18 +108,20 @@ def check_leases(snapshot: Snapshot) -> Iterator[str]:
 
 def check_names(snapshot: Snapshot) -> Iterator[str]:
     """Every host has the names of all living containers, and no others but those of leases that are still held."""
-    wanted = {(name, each.name, each.address) for each in snapshot.living for name in each.names}
+    expected = {(name, container.name, container.address) for container in snapshot.living for name in container.names}
     for host in snapshot.reports:
         names = snapshot.list_names(host)
-        for name, ident, address in sorted(wanted - names):
+        for name, ident, address in sorted(expected - names):
             yield f"host {host} lacks {name} {address} of {ident}"
-        for name, ident, address in sorted(names - wanted):
-            if not any(each.name == ident and _holds_lease(snapshot, each) for each in snapshot.lingering):
+        for name, ident, address in sorted(names - expected):
+            if not any(
+                container.name == ident and _holds_lease(snapshot, container) for container in snapshot.lingering
+            ):
                 yield f"host {host} still has {name} {address} of {ident}"
 
 
 def find_outliving_names(snapshot: Snapshot) -> Iterator[str]:
-    """At no moment does a router have the name of an ended container whose address it has freed."""
+    """A router must never keep the DNS name of an ended container after it has freed the container's address."""
     for container in snapshot.lingering:
         if snapshot.variant.release(container.host) is Release.CURRENT and not _holds_lease(snapshot, container):
             for name, ident, address in sorted(snapshot.list_names(container.host)):
@@ -138,7 +140,7 @@ def check_agreement(snapshot: Snapshot) -> Iterator[str]:
             continue
         for peer in report["Agreement"]["Peers"]:
             other = next(other for other in snapshot.reports if peer_name(other) == peer["Name"])
-            # Weave Net is compared by its gossip of every 30 s, so a passing difference is shown for that long.
+            # Weave Net is compared through its gossip every 30 s, so a transient difference is shown for that long.
             gossips = snapshot.variant.release(other) is Release.WEAVE_NET
             subjects = [row["Subject"] for row in peer["Differs"] if row["Lasting"] or not gossips]
             if subjects:

@@ -1,6 +1,6 @@
 """The hosts and routers of a variant: starts and stops them, and keeps the state of each on a small tmpfs.
 
-It expects a mount namespace of its own, whose end removes the mounts and the network namespaces.
+It must run in its own mount namespace, because only the end of that namespace removes the mounts and the hosts.
 """
 
 import json
@@ -20,14 +20,14 @@ PREFIX6 = "fd00:32::"
 # Nothing has this address, and no query leaves the mesh's domain. Without an upstream server the doctor would warn.
 _UPSTREAM = "10.99.0.253"
 _DISK_SIZE = "48m"
-_START_LIMIT_S = 60.0
+_START_TIMEOUT_S = 60.0
 _START_POLL_S = 0.05
 _STATE_FILES = "weavedata.sqlite*"
 
 
 @dataclass(frozen=True, slots=True)
 class Programs:
-    """Where the releases are: checkouts of weave_py (None: this one), and the program of Weave Net 2.8."""
+    """The paths of the releases: checkouts of weave_py (None for this one), and the router of Weave Net 2.8."""
 
     current: Path | None = None
     earlier: Path | None = None
@@ -36,14 +36,14 @@ class Programs:
 
 @dataclass(slots=True)
 class Node(Router):
-    """A router of the cluster. `variables`: additions to the environment of its present run."""
+    """A router of the cluster. `variables` are added to the environment of its current incarnation."""
 
     release: Release = Release.CURRENT
     variables: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def disk(self) -> Path:
-        """The file system of its state."""
+        """The mount point of the file system that holds the router's state."""
         return self.directory / "disk"
 
     @property
@@ -68,15 +68,15 @@ class Node(Router):
         return run("ip", "-n", self.host.namespace, *arguments)
 
     def list_interfaces(self) -> dict[str, Any]:
-        """The details of its host's interfaces, by name."""
+        """Return the details of the host's interfaces, by name."""
         return {link["ifname"]: link for link in json.loads(self.run_ip("-json", "-details", "link"))}
 
     def await_answer(self) -> None:
         """Wait for the first answer of the HTTP API. Raises LabError."""
-        what = f"router {self.host.number} answers"
-        wait_until(what, lambda: self.ended() or self.answers(), _START_LIMIT_S, _START_POLL_S)
+        condition = f"router {self.host.number} answers"
+        wait_until(condition, lambda: self.ended() or self.answers(), _START_TIMEOUT_S, _START_POLL_S)
         if self.ended():
-            raise LabError(f"router {self.host.number} ended at its start: {self.log[-300:]}")
+            raise LabError(f"router {self.host.number} exited during startup: {self.log[-300:]}")
 
     def back_up_state(self) -> None:
         """Copy the state of the running router, as docs/state.md describes."""
@@ -170,7 +170,7 @@ class Cluster:
 
     def _prepare_interface(self, number: int) -> None:
         node = self.nodes[number]
-        # A network card keeps its address over a reboot.
+        # A real network card keeps its MAC address across a reboot.
         node.run_ip("link", "set", "eth0", "address", f"02:99:00:00:00:{number:02x}")
-        # The switch must see single datagrams, as on a wire.
+        # UDP GSO is disabled, because the switch must see single datagrams, as on a wire.
         run(*inside(node.host.namespace, "ethtool", "-K", "eth0", "tx-udp-segmentation", "off"))

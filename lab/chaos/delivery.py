@@ -1,4 +1,4 @@
-"""Judges the record of the probes: which frames were lost or multiplied, and since when all arrive. No I/O.
+"""Evaluates the record of the probes: which frames were lost or duplicated, and when delivery recovered. Sans-IO.
 
 Times are monotonic seconds.
 """
@@ -19,7 +19,7 @@ class Traffic(StrEnum):
 
 @dataclass(eq=False, slots=True)
 class Endpoint:
-    """A container as the probes see it. `since`, `until`: its lifetime; `groups`: the numbers that it has joined."""
+    """A container that sends and receives probes. It exists from `since` to `until`, and has joined `groups`."""
 
     name: str
     host: int
@@ -59,7 +59,7 @@ class Delivery:
     copies: int
 
     def describe(self, origin: float) -> str:
-        """One line, with the time relative to `origin`."""
+        """Format the delivery as one line, with its time relative to `origin`."""
         probe = self.probe
         frame = f"{probe.size} bytes from {probe.sender} to {probe.destination} at {probe.sent - origin:+.1f} s"
         return f"{frame}: {self.copies} copies at {self.receiver}"
@@ -82,7 +82,7 @@ def find_losses(probes: Iterable[Probe]) -> Iterator[Delivery]:
 
 
 def measure_delay(loss: Delivery, healed: float) -> float:
-    """How long after the healing a frame was lost; for a container that was attached later, how long after that."""
+    """Return the time from the healing to a lost frame. For a container attached later, it counts from the attach."""
     return loss.probe.sent - max(healed, loss.probe.sender.since, loss.receiver.since)
 
 

@@ -1,4 +1,4 @@
-"""Checks that `weave doctor` is truthful: it reports a lasting fault, and nothing once all is well."""
+"""Checks that `weave doctor` reports a lasting fault, and reports nothing once the mesh has healed."""
 
 import json
 import re
@@ -10,7 +10,7 @@ from lab.chaos.plan import REMOVALS, Fault, Kind, Release, Step
 
 
 class Symptom(NamedTuple):
-    """A finding that a fault must cause after so many seconds, on its own host or else on another one."""
+    """A finding that a fault must cause within `after_s` seconds, on the faulty host (`own_host`) or on another one."""
 
     after_s: int
     own_host: bool
@@ -22,13 +22,13 @@ _SYMPTOMS = {
     Kind.DISK_FULL: Symptom(0, True, "free on the disk"),
     Kind.CLOCK: Symptom(20, True, "the clock of"),
     **dict.fromkeys((Kind.KILL, Kind.STOP, Kind.STATE_LOST, Kind.STATE_OLD), Symptom(15, False, _PEER_AWAY)),
-    # Silence takes the protocols' timeout of 60 s to be certain.
+    # A silent peer is detected only after the protocols' timeout of 60 s.
     **dict.fromkeys((Kind.SUSPEND, Kind.REBOOT), Symptom(70, False, _PEER_AWAY)),
     **dict.fromkeys((Kind.ISOLATE_HOST, Kind.CUT_INBOUND, Kind.INTERFACE_DOWN), Symptom(70, True, _PEER_AWAY)),
 }
-# True of the machine, whatever the mesh does.
+# This finding describes the machine's kernel, so it appears whatever the mesh does.
 _NO_ESP = re.compile(r"frames use sleeve.*ESP")
-# History that the doctor is meant to keep, and the faults that justify it on their host.
+# Findings that the doctor keeps after a repair, and the faults that justify them on their host.
 _HISTORY = ((re.compile("another program keeps changing"), REMOVALS),)
 _ORPHANS = re.compile("hold addresses, but no such containers")
 
@@ -40,7 +40,7 @@ def list_findings(node: Node) -> list[str]:
 
 
 def check_symptom(cluster: Cluster, step: Step) -> Iterator[str]:
-    """While the single fault of a step still lasts: the doctor reports it, if it has had the time to."""
+    """Check, while the only fault of a step is active, that the doctor reports it if it has had enough time."""
     fault, symptom = step.faults[0], _SYMPTOMS.get(step.faults[0].kind)
     if len(step.faults) > 1 or symptom is None or step.seconds < symptom.after_s:
         return
@@ -52,7 +52,7 @@ def check_symptom(cluster: Cluster, step: Step) -> Iterator[str]:
 
 
 def select_false_findings(findings: Iterable[str], past: Iterable[Fault], *, has_orphans: bool) -> list[str]:
-    """The findings of a healthy host that nothing explains. `past`: the faults that it has had."""
+    """Return the unexplained findings of a healthy host. `past` lists the faults that the host has had."""
     kinds = {fault.kind for fault in past}
     explained = [_NO_ESP, *(pattern for pattern, causes in _HISTORY if causes & kinds), *[_ORPHANS] * has_orphans]
     return [finding for finding in findings if not any(pattern.search(finding) for pattern in explained)]

@@ -1,6 +1,6 @@
-"""The deviations that are no violation: what older routers get wrong. No I/O.
+"""Deviations that do not count as violations, because they are known defects of older routers. Sans-IO.
 
-Each function returns the reason, which the output shows, or an empty text.
+Each function returns the reason for the exemption, which is printed, or "" if none applies.
 """
 
 from collections.abc import Collection
@@ -12,9 +12,9 @@ from lab.chaos.plan import Release, Variant
 def excuse_duplicate(
     variant: Variant, duplicate: Delivery, settled: float, fast: Collection[int] = (), *, protected: bool = False
 ) -> str:
-    """`settled`: the time from which all routers had the right topology; `fast`: the hosts that used fastdp.
+    """Excuse a duplicate frame. `settled` is when the topology converged, and `fast` lists the hosts that used fastdp.
 
-    `protected`: the kernel alone carried the frame, to a MAC address that it knew.
+    `protected` means that the kernel alone forwarded the frame, to a MAC address that was in its FDB.
     """
     if protected or duplicate.probe.sent >= settled:
         return ""
@@ -29,7 +29,7 @@ def excuse_duplicate(
 
 
 def excuse_stale_name(variant: Variant, host: int) -> str:
-    """For the name of a container that has ended on this host without a detach."""
+    """Excuse the stale DNS name of a container that ended on this host without a detach."""
     if variant.release(host) is not Release.CURRENT:
         return "an older router may keep the name of an ended container, so the name is removed by hand"
     return ""

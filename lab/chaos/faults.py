@@ -1,8 +1,8 @@
 """Injects and heals each kind of fault.
 
-A fault is a generator: it injects, yields, and heals. It may then yield again, and do what an operator would do once
-the hosts reach each other. A fault that is over in a moment happens at the end of its step, so that the time to heal
-counts from that moment.
+A fault is a generator that injects the fault, yields, and heals it. It may then yield again, and do what an operator
+would do once the hosts reach each other. An instantaneous fault is injected at the end of its step, so that the time to
+heal counts from that moment.
 """
 
 import contextlib
@@ -23,19 +23,19 @@ from lab.net import LabError, inside, run
 from lab.router import peer_name, wait_until
 
 Phases = Iterator[None]
-_LIMIT_S = 45.0
+_TIMEOUT_S = 45.0
 _SMALL_MTU, _MTU = 1400, 1500
 _UDP = "meta l4proto udp"
 _GATEWAY = "10.99.0.254"
 
 
 class UnavailableError(Exception):
-    """This machine cannot produce the fault; the text is the reason."""
+    """This machine cannot produce the fault. The message is the reason."""
 
 
 @dataclass(frozen=True, slots=True)
 class Site:
-    """A fault, and what it acts on."""
+    """A fault, with the cluster and the workload that it acts on."""
 
     fault: Fault
     cluster: Cluster
@@ -57,7 +57,7 @@ class Site:
 # --- the router's process and state ---
 
 
-def _restart(site: Site) -> Phases:
+def _restart_router(site: Site) -> Phases:
     site.node.stop(kill=site.fault.kind is Kind.KILL)
     yield
     site.cluster.start(site.host)
@@ -67,13 +67,13 @@ def _restart(site: Site) -> Phases:
         site.workload.register_names_again(site.host)
 
 
-def _replace(site: Site) -> Phases:
+def _replace_router(site: Site) -> Phases:
     yield
     old = site.node.process
     assert old is not None
     site.cluster.start(site.host, {"WEAVE_REPLACE": "1"}, wait=False)
     try:
-        wait_until("the replaced router has ended", lambda: old.poll() is not None, _LIMIT_S, 0.05)
+        wait_until("the replaced router has ended", lambda: old.poll() is not None, _TIMEOUT_S, 0.05)
     finally:
         old.kill()
     site.node.await_answer()
@@ -86,14 +86,14 @@ def _change_data_path(site: Site) -> Phases:
     site.cluster.start(site.host)
 
 
-def _suspend(site: Site) -> Phases:
-    # The whole group, since Weave Net is a child of the started process.
+def _suspend_router(site: Site) -> Phases:
+    # The whole process group is stopped, since Weave Net's router is a child of the started process.
     os.killpg(site.node.pid, signal.SIGSTOP)
     yield
     os.killpg(site.node.pid, signal.SIGCONT)
 
 
-def _reboot(site: Site) -> Phases:
+def _reboot_host(site: Site) -> Phases:
     for container in site.workload.list_containers(site.host):
         site.workload.end(container)
     site.cluster.power_off(site.host)
@@ -127,7 +127,7 @@ def _fill_disk(site: Site) -> Phases:
 
 
 def _skew_clock(site: Site) -> Phases:
-    """Restart the router with a wrong clock, which is then set right while it runs."""
+    """Restart the router with a skewed clock, and correct the clock while it runs."""
     library = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)
     if library is None:
         raise UnavailableError("libfaketime is not installed (script/bootstrap --all)")
@@ -147,11 +147,11 @@ def _skew_clock(site: Site) -> Phases:
     offset.with_suffix(".new").replace(offset)
 
 
-# --- kernel objects that the router made ---
+# --- kernel objects that the router created ---
 
 
-def _remove(device: str, *command: str) -> Callable[[Site], Phases]:
-    """A fault that runs a command for each interface whose name begins with `device`; {} stands for the name."""
+def _make_removal(device: str, *command: str) -> Callable[[Site], Phases]:
+    """Return a fault that runs a command for each interface whose name begins with `device`. {} is the name."""
 
     def inject(site: Site) -> Phases:
         yield
@@ -159,7 +159,7 @@ def _remove(device: str, *command: str) -> Callable[[Site], Phases]:
         if not names:
             raise UnavailableError(f"the host has no interface {device}")
         for name in names:
-            run(*inside(site.node.host.namespace, *(word.format(name) for word in command)))
+            run(*inside(site.node.host.namespace, *(argument.format(name) for argument in command)))
 
     return inject
 
@@ -173,7 +173,7 @@ def _reset_port_flags(site: Site) -> Phases:
 # --- commands of an operator ---
 
 
-def _forget(site: Site) -> Phases:
+def _forget_peer(site: Site) -> Phases:
     ends = [(site.node, site.other_node), (site.other_node, site.node)]
     targets = site.cluster.variant.targets
     dialling = [(node, peer) for node, peer in ends if peer.host.number in targets(node.host.number)]
@@ -209,9 +209,9 @@ def _rotate_password(site: Site) -> Phases:
             node.demand("POST", "/password/give?" + "&".join(f"peer={row['Name']}" for row in status["Lacking"]))
         return status["Peers"] == len(site.cluster.nodes) - 1 and node.ask("POST", "/password/finish").status == 200
 
-    wait_until("'weave password finish' succeeds", finish, _LIMIT_S, 0.5)
-    for each in site.cluster.nodes.values():
-        each.password = password
+    wait_until("'weave password finish' succeeds", finish, _TIMEOUT_S, 0.5)
+    for member in site.cluster.nodes.values():
+        member.password = password
 
 
 # --- the underlay ---
@@ -277,24 +277,24 @@ def _change_address(site: Site) -> Phases:
 
 _DELETE = ("ip", "link", "del", "{}")
 INJECTORS: dict[Kind, Callable[[Site], Phases]] = {
-    Kind.KILL: _restart,
-    Kind.STOP: _restart,
-    Kind.REPLACE: _replace,
+    Kind.KILL: _restart_router,
+    Kind.STOP: _restart_router,
+    Kind.REPLACE: _replace_router,
     Kind.OTHER_DATA_PATH: _change_data_path,
-    Kind.SUSPEND: _suspend,
-    Kind.REBOOT: _reboot,
+    Kind.SUSPEND: _suspend_router,
+    Kind.REBOOT: _reboot_host,
     Kind.STATE_LOST: _damage_state,
     Kind.STATE_OLD: _damage_state,
     Kind.DISK_FULL: _fill_disk,
     Kind.CLOCK: _skew_clock,
-    Kind.FLUSH_RULES: _remove("weave", "nft", "flush", "ruleset"),
-    Kind.REMOVE_VXLAN: _remove("vxlan-6784", *_DELETE),
-    Kind.REMOVE_QDISC: _remove("vxlan-6784", "tc", "qdisc", "del", "dev", "{}", "clsact"),
-    Kind.REMOVE_CONTROL_TAP: _remove("vethwe-ctl", *_DELETE),
-    Kind.REMOVE_SLEEVE_TAP: _remove("vethwe-sleeve", *_DELETE),
-    Kind.REMOVE_TRANSMIT: _remove("vethwe-w", *_DELETE),
+    Kind.FLUSH_RULES: _make_removal("weave", "nft", "flush", "ruleset"),
+    Kind.REMOVE_VXLAN: _make_removal("vxlan-6784", *_DELETE),
+    Kind.REMOVE_QDISC: _make_removal("vxlan-6784", "tc", "qdisc", "del", "dev", "{}", "clsact"),
+    Kind.REMOVE_CONTROL_TAP: _make_removal("vethwe-ctl", *_DELETE),
+    Kind.REMOVE_SLEEVE_TAP: _make_removal("vethwe-sleeve", *_DELETE),
+    Kind.REMOVE_TRANSMIT: _make_removal("vethwe-w", *_DELETE),
     Kind.RESET_PORT_FLAGS: _reset_port_flags,
-    Kind.FORGET: _forget,
+    Kind.FORGET: _forget_peer,
     Kind.RMPEER: _remove_peer,
     Kind.ROTATE_PASSWORD: _rotate_password,
     Kind.ISOLATE_HOST: _drop_packets,

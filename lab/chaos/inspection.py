@@ -17,21 +17,21 @@ from lab.net import inside, patience, run
 from lab.router import socket_in
 
 _TYPE_A, _TYPE_AAAA = 1, 28
-_DNS_LIMIT_S = 2.0
+_DNS_TIMEOUT_S = 2.0
 _CRASH = re.compile(r"^.*(Traceback \(most recent|panic:|Fatal Python error|was never (retrieved|awaited)).*", re.M)
 _PERMANENT_INTERFACES = {"lo", "eth0", "weave", "vethwe-sleeve"}
 _FAST_INTERFACES = {"vethwe-ctl", "vxlan-6784"}
 
 
 class Resources(NamedTuple):
-    """What a process uses."""
+    """The resource usage of a process."""
 
     descriptors: int
     threads: int
     megabytes: int
 
 
-# A router that has just started has no worker threads yet, and has not loaded the doctor or met all peers.
+# The tolerated growth. A new router has no worker threads yet, and has not loaded the doctor or met all peers.
 _GROWTH = Resources(descriptors=20, threads=10, megabytes=25)
 
 
@@ -49,7 +49,7 @@ class Inspector:
         """Query all routers."""
         reports, leases, unready = {}, {}, {}
         for host, node in self._cluster.nodes.items():
-            leases[host] = {ident: [cidr.partition("/")[0] for cidr in held] for ident, held in node.owned().items()}
+            leases[host] = {ident: [cidr.partition("/")[0] for cidr in cidrs] for ident, cidrs in node.owned().items()}
             reports[host] = node.report()
             if node.release is Release.CURRENT and (answer := node.ask("GET", "/ready")).status != 200:
                 unready[host] = answer.text.strip()
@@ -59,27 +59,32 @@ class Inspector:
 
     def check_answers(self, snapshot: Snapshot) -> Iterator[str]:
         """The name servers answer with the addresses of living containers in both families, and with no others."""
-        everyone = [*snapshot.living, *snapshot.lingering]
-        names = sorted({name for each in everyone for name in each.names | each.removed_names})
+        containers = [*snapshot.living, *snapshot.lingering]
+        names = sorted({name for container in containers for name in container.names | container.removed_names})
         for node in self._current:
             server = snapshot.reports[node.host.number]["DNS"]["Address"].partition(":")[0]
             if not server:
                 yield f"host {node.host.number} serves no names"
                 continue
             with socket_in(node.host.namespace, socket.SOCK_DGRAM) as sock:
-                sock.settimeout(_DNS_LIMIT_S * patience())
+                sock.settimeout(_DNS_TIMEOUT_S * patience())
                 sock.connect((server, 53))
                 for name in names:
-                    answered = _resolve(sock, name, _TYPE_A) | _resolve(sock, name, _TYPE_AAAA)
-                    wanted, allowed = (
-                        {address for each in group if name in each.names for address in each.named_addresses}
-                        for group in (snapshot.living, everyone)
+                    answered = _resolve_name(sock, name, _TYPE_A) | _resolve_name(sock, name, _TYPE_AAAA)
+                    expected, allowed = (
+                        {
+                            address
+                            for container in group
+                            if name in container.names
+                            for address in container.named_addresses
+                        }
+                        for group in (snapshot.living, containers)
                     )
-                    if not wanted <= answered <= allowed:
-                        yield f"host {node.host.number} answers {name} with {sorted(answered)}, not {sorted(wanted)}"
+                    if not expected <= answered <= allowed:
+                        yield f"host {node.host.number} answers {name} with {sorted(answered)}, not {sorted(expected)}"
 
     def check_kernel_objects(self, snapshot: Snapshot) -> Iterator[str]:
-        """Each host has its interfaces, port flags, programs and packet rules, and no interface too many."""
+        """Each host has exactly its interfaces, with their port flags, and its nftables rules."""
         for node in self._current:
             for problem in self._compare_kernel_objects(node, snapshot):
                 yield f"host {node.host.number}: {problem}"
@@ -89,10 +94,10 @@ class Inspector:
         fast = snapshot.has_fastdp(host)
         ports = {name for name in interfaces if name.startswith("vethwepl")}
         transmit = {name for name in interfaces if name.startswith("vethwe-w")}
-        # Where modules for tunnels are loaded, each namespace has their fallback devices, which are down.
+        # If tunnel modules are loaded, every namespace has their fallback devices, which are down.
         others = {name for name, link in interfaces.items() if "UP" in link["flags"] or name.startswith(("v", "weave"))}
-        wanted = _PERMANENT_INTERFACES | (_FAST_INTERFACES if fast else set())
-        if wrong := wanted ^ (others - ports - transmit):
+        expected = _PERMANENT_INTERFACES | (_FAST_INTERFACES if fast else set())
+        if wrong := expected ^ (others - ports - transmit):
             yield f"the interfaces {sorted(wrong)} are missing or left over"
             return
         if len(ports) != len(self._workload.list_containers(host)):
@@ -128,7 +133,7 @@ class Inspector:
             self._log_offsets[host] = log.rfind("\n") + 1
 
 
-def _resolve(sock: socket.socket, name: str, record_type: int) -> set[str]:
+def _resolve_name(sock: socket.socket, name: str, record_type: int) -> set[str]:
     """The addresses in the answer to one query. Source: RFC 1035, section 4.1."""
     labels = b"".join(bytes([len(label)]) + label.encode() for label in name.split("."))
     query = struct.pack(">6H", 1, 0x0100, 1, 0, 0, 0) + labels + struct.pack(">2H", record_type, 1)

@@ -1,4 +1,4 @@
-"""Turns a seed into a variant of the mesh and a list of steps. Pure data, no I/O.
+"""Turns a seed into a variant of the mesh and a list of steps. Sans-IO.
 
 A plan with fewer steps is a prefix of one with more, so a failure is repeated by its seed and the number of its step.
 """
@@ -78,17 +78,17 @@ class Verb(StrEnum):
     GROUP = "group"
 
 
-# The router does not answer while these last.
+# The router does not respond during these faults.
 ROUTER_AWAY = frozenset((
     Kind.KILL, Kind.STOP, Kind.OTHER_DATA_PATH, Kind.SUSPEND, Kind.REBOOT, Kind.STATE_LOST, Kind.STATE_OLD, Kind.RMPEER,
 ))  # fmt: skip
-# These leave the kernel's data path and the underlay intact.
+# These faults leave the kernel's data path and the underlay intact.
 ONLY_THE_PROCESS = frozenset((Kind.KILL, Kind.STOP, Kind.SUSPEND, Kind.REPLACE))
 PATH_MTU = frozenset((Kind.DROP_LARGE, Kind.LOWER_MTU))
 _NEED_FASTDP = frozenset(
     (Kind.REMOVE_VXLAN, Kind.REMOVE_QDISC, Kind.REMOVE_CONTROL_TAP, Kind.REMOVE_TRANSMIT, Kind.CUT_VXLAN)
 )
-# The router has to repair these by itself.
+# The router has to repair these faults by itself.
 REMOVALS = _NEED_FASTDP - {Kind.CUT_VXLAN} | {Kind.FLUSH_RULES, Kind.REMOVE_SLEEVE_TAP, Kind.RESET_PORT_FLAGS}
 _ON_A_LINK = frozenset((Kind.FORGET, Kind.ISOLATE_PAIR, Kind.CUT_LINK, Kind.CUT_UDP_ONE_WAY))
 # The other kinds test only the router that they hit, so they spare older routers.
@@ -108,7 +108,7 @@ LONGEST_S = 70
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """What the user fixes; the seed decides whatever is None. `beside`: older releases, each of which gets a host."""
+    """The user's choices; the seed decides each one that is None. Each older release in `beside` gets one host."""
 
     steps: int = 20
     longest_s: int = LONGEST_S
@@ -122,7 +122,7 @@ class Options:
 
 @dataclass(frozen=True, slots=True)
 class Variant:
-    """A mesh. Hosts are numbered from 1; `fast`: those that start with the kernel's data path."""
+    """The configuration of a mesh. Hosts are numbered from 1, and those in `fast` start with fastdp."""
 
     topology: Topology
     degree: int
@@ -138,7 +138,7 @@ class Variant:
         return self.releases[host - 1]
 
     def targets(self, host: int) -> list[int]:
-        """The peers on a router's command line."""
+        """Return the peers that are listed on a router's command line."""
         if self.topology is Topology.FULL:
             return [other for other in self.hosts if other != host]
         return [host - 1] if host > 1 else []
@@ -169,7 +169,7 @@ class Fault:
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """A change at a host. `other`: where a container moves to; `choice` selects among containers and groups."""
+    """A change of a host's containers. `other` is the target of a move; `choice` selects a container or group."""
 
     verb: Verb
     host: int
@@ -182,7 +182,7 @@ class Action:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """Faults that last for `seconds` and are healed in their order, and the actions meanwhile."""
+    """Faults that last for `seconds` and are then healed in order, and the actions that run meanwhile."""
 
     number: int
     faults: tuple[Fault, ...]
@@ -210,7 +210,7 @@ class Plan:
 
 
 def make_plan(seed: int, options: Options) -> Plan:
-    """The plan of a seed. Raises ValueError if none of the chosen kinds applies to the variant."""
+    """Return the plan of a seed. Raises ValueError if none of the chosen kinds applies to the variant."""
     variant = _choose_variant(random.Random(f"variant {seed}"), options)
     steps = _generate_steps(random.Random(f"steps {seed}"), variant, options)
     return Plan(seed, variant, tuple(next(steps) for _ in range(options.steps)))
@@ -256,7 +256,7 @@ def _generate_steps(rng: random.Random, variant: Variant, options: Options) -> I
 def _choose_faults(
     rng: random.Random, variant: Variant, fast: set[int], kind: Kind, kinds: Sequence[Kind]
 ) -> tuple[Fault, ...]:
-    """A fault of this kind, and often a second one at other hosts; none if the kind does not apply."""
+    """Choose a fault of this kind, and often a second one at other hosts. Empty if the kind does not apply."""
     first = _place_fault(rng, variant, fast, kind, set())
     if first is None:
         return ()
@@ -282,12 +282,12 @@ def _place_fault(rng: random.Random, variant: Variant, fast: set[int], kind: Kin
     hosts = [host for host in hosts if kind not in _NEED_FASTDP or host in fast]
     if kind in _ON_A_LINK:
         links = [(host, other) for host in hosts for other in variant.targets(host) if other in free]
-        places = links + [(other, host) for host, other in links]
+        placements = links + [(other, host) for host, other in links]
     elif kind is Kind.RMPEER:
-        places = [(host, other) for host in hosts for other in hosts if other != host]
+        placements = [(host, other) for host in hosts for other in hosts if other != host]
     else:
-        places = [(host, 0) for host in hosts]
-    return Fault(kind, *rng.choice(places), rng.choice(_AMOUNTS.get(kind, (0,)))) if places else None
+        placements = [(host, 0) for host in hosts]
+    return Fault(kind, *rng.choice(placements), rng.choice(_AMOUNTS.get(kind, (0,)))) if placements else None
 
 
 def _choose_actions(rng: random.Random, variant: Variant, faults: Sequence[Fault]) -> tuple[Action, ...]:
@@ -303,7 +303,7 @@ def _choose_actions(rng: random.Random, variant: Variant, faults: Sequence[Fault
     for _ in range(rng.randint(1, 3)):
         verb = rng.choice(verbs)
         possible = hosts if verb in (Verb.END, Verb.GROUP) else usable
-        # Changes at a host with a fault are the ones that get lost.
+        # Hosts with a fault are preferred, because their changes are the most likely to get lost.
         host = rng.choice(possible + 3 * [fault.host for fault in faults if fault.host in possible])
         other = rng.choice([other for other in usable if other != host] or [host])
         actions.append(Action(verb, host, other, rng.randrange(1000)))

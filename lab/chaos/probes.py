@@ -1,8 +1,8 @@
 """Sends numbered UDP datagrams between the containers and records each copy that arrives.
 
-One thread serves sockets that were made in the containers' namespaces. It always sends a thin stream of small unicast,
-broadcast and multicast frames. On request it also sends rounds: a datagram of the full MTU for every ordered pair in
-both families, and every kind of flood from every host.
+One thread serves sockets that were created in the containers' namespaces. It always sends a low-rate stream of small
+unicast, broadcast and multicast frames. On request it also sends rounds. A round is a datagram of the full MTU for
+every ordered pair in both address families, and every kind of flood from every host.
 """
 
 import contextlib
@@ -50,7 +50,7 @@ class Prober:
         self._may_fragment = False
         self._watched: Sequence[tuple[Endpoint, Endpoint]] = ()
         self._closing = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="probes", daemon=True)
+        self._thread = threading.Thread(target=self._run_ticks, name="probes", daemon=True)
         self._thread.start()
 
     def close(self) -> None:
@@ -64,7 +64,7 @@ class Prober:
     # --- containers ---
 
     def add(self, endpoint: Endpoint) -> None:
-        """Begin to probe a container, whose namespace has the endpoint's name."""
+        """Start probing a container. Its namespace must have the endpoint's name."""
         pair = _open_socket(endpoint.name, socket.AF_INET), _open_socket(endpoint.name, socket.AF_INET6)
         with self._lock:
             self._sockets[endpoint] = pair
@@ -86,21 +86,21 @@ class Prober:
     def toggle_group(self, endpoint: Endpoint, group: int) -> None:
         """Let a container join a group in both families, or leave it if it is a member."""
         with self._lock:
-            four, six = self._sockets[endpoint]
-            index = four.getsockopt(socket.SOL_SOCKET, _SO_BINDTOIFINDEX)
+            sock4, sock6 = self._sockets[endpoint]
+            index = sock4.getsockopt(socket.SOL_SOCKET, _SO_BINDTOIFINDEX)
             address, address6 = _group_addresses(group)
             leave = group in endpoint.groups
             request = struct.pack("4s4xi", socket.inet_aton(address), index)
             option = socket.IP_DROP_MEMBERSHIP if leave else socket.IP_ADD_MEMBERSHIP
-            four.setsockopt(socket.IPPROTO_IP, option, request)
+            sock4.setsockopt(socket.IPPROTO_IP, option, request)
             request = struct.pack("16si", socket.inet_pton(socket.AF_INET6, address6), index)
-            six.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_LEAVE_GROUP if leave else socket.IPV6_JOIN_GROUP, request)
+            sock6.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_LEAVE_GROUP if leave else socket.IPV6_JOIN_GROUP, request)
             endpoint.groups ^= {group}
 
     # --- measuring ---
 
     def watch(self, pairs: Sequence[tuple[Endpoint, Endpoint]]) -> None:
-        """Add unicast frames from the first to the second of each pair to every tick of the stream."""
+        """Send a unicast frame from the first to the second endpoint of each pair on every tick."""
         self._watched = pairs
 
     def begin_rounds(self, *, may_fragment: bool = False) -> None:
@@ -109,13 +109,13 @@ class Prober:
             self._rounds, self._sending_rounds, self._may_fragment = [], True, may_fragment
 
     def end_rounds(self) -> None:
-        """Send no more rounds, although none was complete."""
+        """Stop sending rounds, even if none was complete."""
         self._sending_rounds = False
 
     def find_completions(self) -> dict[Traffic, float]:
-        """For each class, when a round since `begin_rounds` was first complete; infinite if none was."""
+        """Return when each class first completed a round since `begin_rounds`, or infinity if it has not."""
         if not self._thread.is_alive():
-            raise RuntimeError("the thread of the probes has ended")
+            raise RuntimeError("the probe thread has exited")
         with self._lock:
             return {
                 traffic: min((find_completion(round_, traffic) for round_ in self._rounds), default=math.inf)
@@ -135,7 +135,7 @@ class Prober:
 
     # --- the thread ---
 
-    def _run(self) -> None:
+    def _run_ticks(self) -> None:
         for tick in itertools.count():
             with self._lock:
                 self._send_stream(tick)
@@ -145,9 +145,9 @@ class Prober:
             if self._closing.wait(_TICK_S):
                 return
             with self._lock:
-                self._receive()
+                self._receive_probes()
 
-    def _receive(self) -> None:
+    def _receive_probes(self) -> None:
         now = time.monotonic()
         for descriptor, _ in self._poll.poll(0):
             endpoint, sock = self._by_descriptor[descriptor]
@@ -174,9 +174,9 @@ class Prober:
             self._sending_rounds = False
             return
         mode = _PMTUDISC_WANT if self._may_fragment else _PMTUDISC_PROBE
-        for four, six in self._sockets.values():
-            four.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, mode)
-            six.setsockopt(socket.IPPROTO_IPV6, _IPV6_MTU_DISCOVER, mode)
+        for sock4, sock6 in self._sockets.values():
+            sock4.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, mode)
+            sock6.setsockopt(socket.IPPROTO_IPV6, _IPV6_MTU_DISCOVER, mode)
         unicasts = [
             self._send_unicast(sender, receiver, traffic, FULL_MTU)
             for sender, receiver in itertools.permutations(self._sockets, 2)
@@ -186,25 +186,25 @@ class Prober:
         self._rounds.append(unicasts + floods)
 
     def _choose_flood_senders(self) -> list[Endpoint]:
-        """A container of each host."""
+        """Choose a random container of each host."""
         shuffled = self._random.sample(list(self._sockets), len(self._sockets))
         return list({endpoint.host: endpoint for endpoint in shuffled}.values())
 
     def _send_unicast(self, sender: Endpoint, receiver: Endpoint, traffic: Traffic, size: int) -> Probe:
         destination = receiver.address6 if traffic is Traffic.IPV6 else receiver.address
-        return self._send(Probe(traffic, sender, destination, size, (receiver,), time.monotonic()))
+        return self._send_probe(Probe(traffic, sender, destination, size, (receiver,), time.monotonic()))
 
     def _send_flood(self, sender: Endpoint, destination: str, group: int) -> Probe:
         members = tuple(other for other in self._sockets if other is not sender and group in other.groups)
-        return self._send(Probe(Traffic.FLOODS, sender, destination, _SMALL_SIZE, members, time.monotonic()))
+        return self._send_probe(Probe(Traffic.FLOODS, sender, destination, _SMALL_SIZE, members, time.monotonic()))
 
-    def _send(self, probe: Probe) -> Probe:
-        number, six = next(self._numbers), ":" in probe.destination
+    def _send_probe(self, probe: Probe) -> Probe:
+        number, is_ipv6 = next(self._numbers), ":" in probe.destination
         self._probes[number] = probe
-        payload = _NUMBER.pack(number).ljust(probe.size - (48 if six else 28), b"\0")
+        payload = _NUMBER.pack(number).ljust(probe.size - (48 if is_ipv6 else 28), b"\0")
         # A frame that the kernel refuses counts as lost.
         with contextlib.suppress(OSError):
-            self._sockets[probe.sender][six].sendto(payload, (probe.destination, _PORT))
+            self._sockets[probe.sender][is_ipv6].sendto(payload, (probe.destination, _PORT))
         return probe
 
 

@@ -1,7 +1,7 @@
 """Executes the steps of a plan: injects the faults, runs the actions, heals, and checks the invariants.
 
-A check of the state is repeated until it holds or its time is up. Frames are judged from the record of the whole step:
-they have healed when a round was complete and no later frame was lost.
+A check of the state is repeated until it holds or times out. Frame delivery is evaluated from the record of the whole
+step: it has healed once a round was complete and no later frame was lost.
 """
 
 import contextlib
@@ -34,7 +34,7 @@ _DOCTOR_LIMIT_S = 20.0
 _LOAD_MARGIN_S = 5.0
 # A check that takes longer is shown with what it waited for.
 _SLOW_S = 15.0
-# From a change of the topology until the data paths have the new routes.
+# The time from a topology change until the data paths have the new routes.
 _ROUTES_S = 1.0
 _TRANSIT_S = 2.0
 _POLL_S = 0.5
@@ -43,7 +43,7 @@ _NO_ANSWER = (LabError, OSError, http.client.HTTPException)
 
 
 class Runner:
-    """A mesh under test. `strict`: the time limit for frames does not grow with the machine's load."""
+    """Runs a plan against a mesh. With `strict`, the time limit for frames does not grow with the machine's load."""
 
     def __init__(self, plan: Plan, programs: Programs, directory: Path, *, strict: bool) -> None:
         self._plan = plan
@@ -54,10 +54,10 @@ class Runner:
         self._workload = Workload(self._cluster, self._prober)
         self._inspector = Inspector(self._cluster, self._workload)
         self._snapshot: Snapshot | None = None
-        self._past: list[Fault] = []
+        self._past_faults: list[Fault] = []
         self._storm_drops = 0
         # The hosts that have used fastdp at some time during the present step.
-        self._fast: set[int] = set()
+        self._fastdp_hosts: set[int] = set()
 
     def run(self) -> Iterator[Outcome]:
         """Form the mesh, as step 0, and execute the steps. Ends early if a mesh does not recover from a violation."""
@@ -66,50 +66,52 @@ class Runner:
                 print(step, flush=True)
                 outcome = Outcome(step)
                 try:
-                    self._execute(step, outcome)
+                    self._execute_step(step, outcome)
                 except _NO_ANSWER as error:
                     outcome.record("commands", [f"{type(error).__name__}: {error}"])
                 outcome.record("logs", list(self._inspector.check_logs()))
                 if outcome.violations:
                     self._save_evidence(outcome)
                 yield outcome
-                if "commands" in outcome.violations or (math.inf in outcome.times.values() and not self._recover()):
+                if "commands" in outcome.violations or (
+                    math.inf in outcome.times.values() and not self._restart_mesh()
+                ):
                     print("The mesh is left in an unknown state, so the run ends here.")
                     return
         finally:
             self._prober.close()
             self._cluster.stop_all()
 
-    def _execute(self, step: Step, outcome: Outcome) -> None:
+    def _execute_step(self, step: Step, outcome: Outcome) -> None:
         if step.number % _STEPS_PER_BACKUP == 1:
             for node in self._cluster.nodes.values():
                 node.back_up_state()
-        self._fast = set(filter(self._snapshot.has_fastdp, self._cluster.nodes)) if self._snapshot else set()
+        self._fastdp_hosts = set(filter(self._snapshot.has_fastdp, self._cluster.nodes)) if self._snapshot else set()
         protected = self._choose_protected_pairs(step)
         self._prober.watch(protected)
         self._mark_logs(f"{step}")
         faults = [(fault, INJECTORS[fault.kind](Site(fault, self._cluster, self._workload))) for fault in step.faults]
-        self._advance(faults, outcome)
-        begun = time.monotonic()
+        self._advance_faults(faults, outcome)
+        started = time.monotonic()
         for index, action in enumerate(step.actions, 1):
-            _sleep_until(begun + step.seconds * index / (len(step.actions) + 1))
+            _sleep_until(started + step.seconds * index / (len(step.actions) + 1))
             self._workload.perform(action)
-        _sleep_until(begun + step.seconds)
+        _sleep_until(started + step.seconds)
         if not step.number:
             self._cluster.start_all()
         elif not outcome.unavailable:
             outcome.record("doctor", list(doctor.check_symptom(self._cluster, step)))
-        self._advance(faults, outcome)
+        self._advance_faults(faults, outcome)
         if not step.number:
             self._replenish_containers(2)
         self._cluster.redial_from_older_routers()
         healed = time.monotonic()
         self._prober.begin_rounds(may_fragment=bool(step.kinds & PATH_MTU))
         self._mark_logs("healed")
-        self._past += step.faults
+        self._past_faults += step.faults
         for fault in step.faults:
             self._workload.extend_grace(fault.host)
-        self._advance(faults, outcome)
+        self._advance_faults(faults, outcome)
         self._workload.repeat_failed_requests()
         self._replenish_containers(1)
         self._check_state(outcome, healed)
@@ -119,7 +121,7 @@ class Runner:
         outcome.record("leases", self._workload.conflicts)
         self._workload.conflicts = []
 
-    def _advance(self, faults: list[tuple[Fault, Phases]], outcome: Outcome) -> None:
+    def _advance_faults(self, faults: list[tuple[Fault, Phases]], outcome: Outcome) -> None:
         """Run the next phase of each fault."""
         for fault, phases in faults:
             try:
@@ -127,14 +129,14 @@ class Runner:
             except UnavailableError as error:
                 outcome.unavailable[fault.kind] = str(error)
 
-    def _replenish_containers(self, least: int) -> None:
+    def _replenish_containers(self, minimum: int) -> None:
         for host in self._cluster.nodes:
-            while len(self._workload.list_containers(host)) < least:
+            while len(self._workload.list_containers(host)) < minimum:
                 if self._workload.attach(host, timeout=_STATE_LIMIT_S) is None:
                     raise LabError(f"host {host} allocates no address")
 
     def _choose_protected_pairs(self, step: Step) -> list[tuple[Endpoint, Endpoint]]:
-        """Containers between which no unicast frame may be lost: the kernel alone carries it, to or from a fault."""
+        """Choose pairs that must lose no unicast frame, because only the kernel forwards it through the faulty host."""
         snapshot, variant = self._snapshot, self._plan.variant
         if snapshot is None or not step.kinds <= ONLY_THE_PROCESS:
             return []
@@ -174,12 +176,12 @@ class Runner:
         self._remove_abandoned_names(outcome)
         for polls in itertools.count():
             self._snapshot = snapshot = inspector.take_snapshot()
-            self._fast.update(filter(snapshot.has_fastdp, snapshot.reports))
+            self._fastdp_hosts.update(filter(snapshot.has_fastdp, snapshot.reports))
             elapsed = time.monotonic() - healed
             if "names" not in outcome.violations:
                 outcome.record("names", list(checks.find_outliving_names(snapshot)))
             for name, (check, limit) in list(pending.items()):
-                # These cost more, or hold vacuously, while links are missing.
+                # While links are missing, these checks are expensive or hold vacuously.
                 if name in ("paths", "agree", "kernel objects", "resources") and "links" in pending:
                     continue
                 lines = list(check(snapshot))
@@ -201,19 +203,21 @@ class Runner:
                 outcome.exempt[reason] += 1
 
     def _check_doctor(self, outcome: Outcome) -> None:
-        """Examine the hosts of the faults and one more in turn, since the command takes half a second; finally all."""
+        """Check the faulty hosts and one more in turn, since the command takes 0.5 s. The last step checks all."""
         step, nodes = outcome.step, self._cluster.nodes
         hosts = {fault.host for fault in step.faults} | {step.number % len(nodes) + 1}
         deadline = time.monotonic() + self._extend_limit(_DOCTOR_LIMIT_S)
         for host in nodes if step.number == len(self._plan.steps) else sorted(hosts):
             while nodes[host].release is Release.CURRENT:
                 orphans = nodes[host].owned().keys() & {container.name for container in self._workload.ended}
-                past = [fault for fault in self._past if fault.host == host]
-                found = doctor.select_false_findings(doctor.list_findings(nodes[host]), past, has_orphans=bool(orphans))
-                if not found or time.monotonic() > deadline:
-                    outcome.record("doctor", [f"host {host} reports: {finding}" for finding in found])
+                past = [fault for fault in self._past_faults if fault.host == host]
+                findings = doctor.select_false_findings(
+                    doctor.list_findings(nodes[host]), past, has_orphans=bool(orphans)
+                )
+                if not findings or time.monotonic() > deadline:
+                    outcome.record("doctor", [f"host {host} reports: {finding}" for finding in findings])
                     break
-                outcome.awaited["doctor"] = f"host {host} reports: {found[0]}"
+                outcome.awaited["doctor"] = f"host {host} reports: {findings[0]}"
                 time.sleep(4 * _POLL_S)
 
     def _check_frames(self, outcome: Outcome, healed: float, protected: list[tuple[Endpoint, Endpoint]]) -> None:
@@ -243,7 +247,9 @@ class Runner:
         for duplicate in sorted(delivery.find_duplicates(record), key=lambda duplicate: -duplicate.copies):
             unicast = duplicate.probe.traffic is not Traffic.FLOODS
             in_kernel = unicast and (duplicate.probe.sender, duplicate.receiver) in protected
-            if reason := exemptions.excuse_duplicate(variant, duplicate, linked, self._fast, protected=in_kernel):
+            if reason := exemptions.excuse_duplicate(
+                variant, duplicate, linked, self._fastdp_hosts, protected=in_kernel
+            ):
                 outcome.exempt[reason] += 1
             else:
                 outcome.record("duplicates", [duplicate.describe(healed)])
@@ -260,20 +266,20 @@ class Runner:
     # --- after a violation ---
 
     def _mark_logs(self, text: str) -> None:
-        """Write the course of the test into the routers' logs."""
+        """Write a marker of the test's progress into every router's log."""
         for node in self._cluster.nodes.values():
             with (node.directory / "weaver.log").open("a") as log:
                 log.write(f"CHAOS: {time.strftime('%Y/%m/%d %H:%M:%S')}.{int(time.time() % 1 * 1000):03d} {text}\n")
 
     def _save_evidence(self, outcome: Outcome) -> None:
         name = f"step{outcome.step.number}"
-        lines = [f"{check}: {line}\n" for check, found in outcome.violations.items() for line in found]
+        lines = [f"{check}: {line}\n" for check, violations in outcome.violations.items() for line in violations]
         (self._directory / f"{name}-violations.txt").write_text("".join(lines))
         for node in self._cluster.nodes.values():
             with contextlib.suppress(*_NO_ANSWER):
                 (node.directory / f"{name}-report.json").write_text(json.dumps(node.report(), indent=1))
 
-    def _recover(self) -> bool:
+    def _restart_mesh(self) -> bool:
         """Restart all routers, so that one lasting defect does not fail all later steps. Returns whether it helped."""
         print("    restarting all routers", flush=True)
         outcome = Outcome(Step(0, (), 0, ()))

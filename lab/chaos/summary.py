@@ -1,4 +1,4 @@
-"""The outcome of a step, and the table of healing times at the end of a run. No I/O."""
+"""The outcome of a step, and the table of healing times at the end of a run. Sans-IO."""
 
 import math
 import statistics
@@ -14,10 +14,10 @@ _COLUMNS = (*Traffic, "names", "ring", "links", "paths", "agree")
 
 @dataclass(slots=True)
 class Outcome:
-    """`times`: seconds from the healing until a check held, infinite if it never did; `violations`: lines by check.
+    """The result of one step. `times` has the seconds from the healing until each check held, or infinity.
 
-    `unavailable`: the faults that could not be injected, with the reason; `exempt`: counts by exemption;
-    `awaited`: the last deviation of each check that was slow to hold.
+    `violations` has the lines of each failed check, and `unavailable` the reason why a fault could not be injected.
+    `exempt` counts the uses of each exemption. `awaited` has the last deviation of each check that was slow to hold.
     """
 
     step: Step
@@ -38,9 +38,9 @@ class Outcome:
         lines += [f"    not run: {kind}: {reason}" for kind, reason in self.unavailable.items()]
         lines += [f"    exempt ({count} times): {reason}" for reason, count in self.exempt.items()]
         lines += [f"    slow {check}: {line}" for check, line in self.awaited.items() if check not in self.violations]
-        for check, found in self.violations.items():
-            lines += [f"    violation of {check}: {line}" for line in found[:3]]
-            lines += [f"    violation of {check}: {len(found) - 3} more"] if len(found) > 3 else []
+        for check, violations in self.violations.items():
+            lines += [f"    violation of {check}: {line}" for line in violations[:3]]
+            lines += [f"    violation of {check}: {len(violations) - 3} more"] if len(violations) > 3 else []
         return "\n".join(lines)
 
 
@@ -48,14 +48,19 @@ def format_summary(outcomes: Sequence[Outcome]) -> str:
     """Median and longest healing time for each kind of fault, and the counts. A step counts for each of its faults."""
     lines = ["Seconds from the healing, median / longest:", _format_row("fault", "steps", _COLUMNS)]
     for kind in Kind:
-        rows = [each for each in outcomes if kind in each.step.kinds and kind not in each.unavailable]
+        rows = [outcome for outcome in outcomes if kind in outcome.step.kinds and kind not in outcome.unavailable]
         if rows:
             columns = [[row.times[name] for row in rows if name in row.times] or [math.inf] for name in _COLUMNS]
             cells = [f"{_format_time(statistics.median(times))} / {_format_time(max(times))}" for times in columns]
             lines.append(_format_row(kind, str(len(rows)), cells))
-    lines += sorted({f"not run: {kind}: {why}" for each in outcomes for kind, why in each.unavailable.items()})
-    violations = Counter(check for each in outcomes for check in each.violations)
-    steps, faults = sum(each.step.number > 0 for each in outcomes), sum(len(each.step.faults) for each in outcomes)
+    lines += sorted(
+        {f"not run: {kind}: {reason}" for outcome in outcomes for kind, reason in outcome.unavailable.items()}
+    )
+    violations = Counter(check for outcome in outcomes for check in outcome.violations)
+    steps, faults = (
+        sum(outcome.step.number > 0 for outcome in outcomes),
+        sum(len(outcome.step.faults) for outcome in outcomes),
+    )
     details = "".join(f", {count} of {check}" for check, count in violations.most_common())
     return "\n".join([*lines, f"{steps} steps, {faults} faults, {violations.total()} violations{details}"])
 

@@ -1,4 +1,4 @@
-"""Drops packets on the underlay's switch, where no host can see or flush the rules, and limits the rate of a storm."""
+"""Drops packets on the underlay's switch, where no host can see or flush the rules, and rate-limits packet storms."""
 
 import itertools
 import re
@@ -21,7 +21,7 @@ class Switch:
     def drop(self, *matches: str) -> str:
         """Drop the IP packets that match any of these nft expressions; returns the argument for `restore`.
 
-        ARP still passes, as it does when the fault is beyond the first router.
+        ARP still passes, as it does when the fault is beyond the first-hop gateway.
         """
         table = f"fault{next(self._numbers)}"
         self._add_table(table, [f"ether type ip {match} drop" for match in matches])

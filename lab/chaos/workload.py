@@ -1,6 +1,6 @@
-"""Attaches, moves, names and ends containers as users do, and remembers what the mesh must therefore hold.
+"""Attaches, moves, names and ends containers as users do, and tracks the state that the mesh must therefore have.
 
-Interfaces are made by the real command line; addresses and names are requested by HTTP, which is cheaper.
+The real command line creates the interfaces. Addresses and names are requested over HTTP, which is cheaper.
 """
 
 import contextlib
@@ -16,15 +16,15 @@ from lab.chaos.probes import GROUPS, Prober
 from lab.net import LabError, plug, run
 from lab.router import RANGE
 
-_MOST_PER_HOST = 3
-# During a fault an allocation may have to wait for an unreachable peer. It is given up after this time.
-_ALLOCATION_S = 2.0
+_MAX_PER_HOST = 3
+# During a fault an allocation may have to wait for an unreachable peer, so it has this timeout.
+_ALLOCATION_TIMEOUT_S = 2.0
 _PREFIX_LENGTH, _PREFIX_LENGTH6 = RANGE.partition("/")[2], 96 + int(RANGE.partition("/")[2])
 
 
 @dataclass(eq=False, slots=True)
 class Container(Endpoint):
-    """`names`: those that it has, each for all `named_addresses`; `removed_names`: those that were taken from it."""
+    """A container. Each of its `names` resolves to all `named_addresses`; `removed_names` must no longer resolve."""
 
     named_addresses: tuple[str, ...] = ()
     names: set[str] = field(default_factory=set)
@@ -32,9 +32,9 @@ class Container(Endpoint):
 
 
 class Workload:
-    """`living`: the attached containers; `ended`: those that ended without a detach, and may still hold a lease.
+    """The containers: `living` ones are attached; `ended` ones exited without a detach and may still hold a lease.
 
-    `conflicts`: a line for each allocated address that a container had already.
+    `conflicts` has a line for each allocated address that was already in use by another container.
     """
 
     def __init__(self, cluster: Cluster, prober: Prober) -> None:
@@ -52,26 +52,26 @@ class Workload:
 
     def perform(self, action: Action) -> None:
         """Carry out an action, or its nearest substitute that leaves a host one to three containers."""
-        verb, here = action.verb, self.list_containers(action.host)
-        if not here:
+        verb, containers = action.verb, self.list_containers(action.host)
+        if not containers:
             return
-        chosen = here[action.choice % len(here)]
-        if verb in (Verb.DETACH, Verb.END, Verb.MOVE) and len(here) == 1:
+        chosen = containers[action.choice % len(containers)]
+        if verb in (Verb.DETACH, Verb.END, Verb.MOVE) and len(containers) == 1:
             verb = Verb.GROUP
-        elif verb is Verb.ATTACH and len(here) >= _MOST_PER_HOST:
+        elif verb is Verb.ATTACH and len(containers) >= _MAX_PER_HOST:
             verb = Verb.DETACH
         match verb:
             case Verb.ATTACH:
                 self.attach(action.host)
             case Verb.DETACH:
-                self._detach(chosen)
+                self._detach_container(chosen)
             case Verb.END:
                 self.end(chosen)
             case Verb.SHORT_LIVED:
                 if (job := self.attach(action.host)) is not None:
                     self.end(job)
             case Verb.MOVE | Verb.REPLACE:
-                self._detach(chosen)
+                self._detach_container(chosen)
                 target = action.other if verb is Verb.MOVE else action.host
                 if self.attach(target, chosen.address) is None:
                     self.attach(target)
@@ -84,7 +84,7 @@ class Workload:
 
     # --- containers ---
 
-    def attach(self, host: int, address: str = "", *, timeout: float = _ALLOCATION_S) -> Container | None:
+    def attach(self, host: int, address: str = "", *, timeout: float = _ALLOCATION_TIMEOUT_S) -> Container | None:
         """Attach a new container with a name, and with this address or any; None if the router gives no address."""
         node, number = self._cluster.nodes[host], next(self._numbers)
         name = self._cluster.underlay.container(number)
@@ -94,7 +94,7 @@ class Workload:
             else:
                 address = node.allocate(name, timeout=timeout).partition("/")[0]
         except LabError:
-            self._request(host, "DELETE", f"/ip/{name}")
+            self._try_request(host, "DELETE", f"/ip/{name}")
             run("ip", "netns", "del", name)
             return None
         container = Container(name, host, address, str(IPv6Address(PREFIX6) + int(IPv4Address(address))))
@@ -121,7 +121,7 @@ class Workload:
         self.ended.append(container)
         run("ip", "netns", "del", container.name)
 
-    def _detach(self, container: Container) -> None:
+    def _detach_container(self, container: Container) -> None:
         self._prober.remove(container)
         self.living.remove(container)
         node = self._cluster.nodes[container.host]
@@ -133,7 +133,7 @@ class Workload:
         run("ip", "netns", "del", container.name)
 
     def extend_grace(self, host: int) -> None:
-        """Restart the time in which a host must free the leases of ended containers, since its router was disturbed."""
+        """Restart the grace period in which a host must free the leases of ended containers, after a fault there."""
         for container in self.ended:
             if container.host == host:
                 container.until = time.monotonic()
@@ -144,12 +144,12 @@ class Workload:
         container.names.add(name)
         container.removed_names.discard(name)
         for address in container.named_addresses:
-            self._request(container.host, "PUT", f"/name/{container.name}/{address}?fqdn={name}&check-alive=true")
+            self._try_request(container.host, "PUT", f"/name/{container.name}/{address}?fqdn={name}&check-alive=true")
 
     def _remove_name(self, container: Container, name: str) -> None:
         container.names.discard(name)
         container.removed_names.add(name)
-        self._request(container.host, "DELETE", f"/name/{container.name}?fqdn={name}")
+        self._try_request(container.host, "DELETE", f"/name/{container.name}?fqdn={name}")
 
     def remove_names(self, container: Container) -> None:
         """Remove all names of a container."""
@@ -177,7 +177,7 @@ class Workload:
             failed, self._failed_requests = self._failed_requests, []
             raise LabError(f"requests still fail after the healing: {failed}")
 
-    def _request(self, host: int, method: str, path: str) -> None:
+    def _try_request(self, host: int, method: str, path: str) -> None:
         with contextlib.suppress(LabError):
             self._cluster.nodes[host].demand(method, path)
             return
