@@ -1,1 +1,1 @@
-"""Benchmarks: each module measures the product beside a named other program in the same run."""
+"""Benchmarks. Each one measures weave_py and a named reference program in the same run."""

@@ -1,10 +1,10 @@
-"""Measures interruptions of containers' traffic while hosts change over between routers, by UDP and by TCP.
+"""Measures interruptions of the containers' UDP and TCP traffic while hosts migrate from one router to another.
 
     WEAVE_NET_ROUTER=/path/to/weaver script/bench changeover [--only WORDS]
     WEAVE_NET_ROUTER=... WEAVE_GUEST_ACCEL=icount script/test-guest bench changeover      with Open vSwitch
 
-Three hosts with a container that talks each, and one beside it on the first host that only answers. One host after the
-other changes, and all pairs with an end there count. Without a Weave Net 2.8 router its rows are left out.
+Each of three hosts has a container that sends, and the first host has another one that only replies. The hosts migrate
+in turn, and every pair with an end on the migrating host counts. The rows of Weave Net 2.8 need its router.
 """
 
 import argparse
@@ -24,184 +24,183 @@ from lab.silence import Silences
 from tests.clusters import Attached, Cluster, cluster, mesh_links
 
 _HOSTS = (1, 2, 3)
-_ANSWERS = 11
-# Seconds of talk after a change before the next one: TCP's last retransmission may be as late.
-_AFTER = 3.0
-# A silence counts only once a pair has talked.
+_ANSWERER = 11
+# Seconds of traffic between one change and the next, because TCP's last retransmission may be that late.
+_AFTER_S = 3.0
+# A gap is recorded only after a pair has exchanged traffic.
 _BEFORE_S = 0.5
 
 
-def change(made: Cluster, number: int, *flags: str, real: bool, fastdp: bool) -> None:
-    """Another router in the place of a host's. Ours starts beside the one that runs, like 'weave launch --replace'."""
-    router = made.routers[number]
+def replace_router(lab: Cluster, number: int, *flags: str, weave_net: bool, fastdp: bool) -> None:
+    """Replace a host's router. A weave_py router starts beside the running one, like 'weave launch --replace'."""
+    router = lab.routers[number]
     others = [other for other in _HOSTS if other != number]
-    made.foreign = made.foreign | {number} if real else made.foreign - {number}
-    made.fastdp = fastdp
-    if real:
+    lab.foreign = lab.foreign | {number} if weave_net else lab.foreign - {number}
+    lab.fastdp = fastdp
+    if weave_net:
         if router.foreign is None:
-            # The command ends the router itself, as one that 'weave launch' started.
+            # The command stops the router itself, and finds it by the PID file that 'weave launch' would have written.
             (router.directory / "weaver.pid").write_text(str(router.pid))
             router.weave("stop", "--hand-back", "--db-prefix", str(router.directory / "weave"))
         router.stop()
-        made.start(number, others)
+        lab.start(number, others)
     else:
-        begun = len(router.log)
+        log_offset = len(router.log)
         os.environ["WEAVE_REPLACE"] = "1"
         try:
-            made.start(number, others, *flags, wait=False)
+            lab.start(number, others, *flags, wait=False)
         finally:
             del os.environ["WEAVE_REPLACE"]
-        wait_until("it waits for the other's end", lambda: "Waiting for the" in router.log[begun:], 60)
+        wait_until("the new router waits for the old one", lambda: "Waiting for the" in router.log[log_offset:], 60)
         router.stop()
-    wait_until("it answers", made.routers[number].answers, 60)
-    made.await_links(mesh_links(len(_HOSTS)))
+    wait_until("the new router answers", lab.routers[number].answers, 60)
+    lab.await_links(mesh_links(len(_HOSTS)))
 
 
 class Row:
-    """A kind of change: made on one host after the other."""
+    """A row of the table: one kind of change, which is applied to each host in turn."""
 
-    def __init__(self, name: str, act: Callable[[Cluster, int], None], *, real: bool = False) -> None:
+    def __init__(self, name: str, act: Callable[[Cluster, int], None], *, weave_net: bool = False) -> None:
         self.name = name
         self.act = act
-        self.needs_real = real
+        self.needs_weave_net = weave_net
         self.times: list[tuple[int, float, float]] = []
 
-    def do(self, made: Cluster) -> None:
+    def apply(self, lab: Cluster) -> None:
         for number in _HOSTS:
-            begun = time.monotonic()
-            self.act(made, number)
-            print(f"host {number}: {self.name}, after {time.monotonic() - begun:.1f} s", file=sys.stderr)
-            time.sleep(_AFTER)
-            self.times.append((number, begun - 0.2, time.monotonic()))
+            started = time.monotonic()
+            self.act(lab, number)
+            print(f"host {number}: {self.name}, after {time.monotonic() - started:.1f} s", file=sys.stderr)
+            time.sleep(_AFTER_S)
+            self.times.append((number, started - 0.2, time.monotonic()))
 
 
-def to(*, real: bool, fastdp: bool) -> Callable[[Cluster, int], None]:
-    """A change to this kind of router and data path."""
-    return lambda made, number: change(made, number, real=real, fastdp=fastdp)
+def make_migration(*, weave_net: bool, fastdp: bool) -> Callable[[Cluster, int], None]:
+    """Return a change to this kind of router and data path."""
+    return lambda lab, number: replace_router(lab, number, weave_net=weave_net, fastdp=fastdp)
 
 
-def rows() -> list[Row]:
-    """In this order each finds what it needs."""
+def list_rows() -> list[Row]:
+    """Return the rows in order: each one starts from the state that the previous one leaves."""
 
     return [
-        Row("Weave Net 2.8 restarted", to(real=True, fastdp=False), real=True),
-        Row("Weave Net 2.8 taken over", to(real=False, fastdp=False), real=True),
-        Row("restarted over sleeve, as an upgrade does", to(real=False, fastdp=False)),
-        Row("from sleeve to the kernel's data path", to(real=False, fastdp=True)),
-        Row("restarted over the kernel's data path", to(real=False, fastdp=True)),
-        Row("back to sleeve", to(real=False, fastdp=False)),
-        Row("given back to Weave Net 2.8", to(real=True, fastdp=False), real=True),
+        Row("Weave Net 2.8 restarted", make_migration(weave_net=True, fastdp=False), weave_net=True),
+        Row("Weave Net 2.8 taken over", make_migration(weave_net=False, fastdp=False), weave_net=True),
+        Row("restarted over sleeve, as an upgrade does", make_migration(weave_net=False, fastdp=False)),
+        Row("from sleeve to the kernel's data path", make_migration(weave_net=False, fastdp=True)),
+        Row("restarted over the kernel's data path", make_migration(weave_net=False, fastdp=True)),
+        Row("back to sleeve", make_migration(weave_net=False, fastdp=False)),
+        Row("given back to Weave Net 2.8", make_migration(weave_net=True, fastdp=False), weave_net=True),
     ]
 
 
-def rows_on_open_vswitch() -> list[Row]:
-    """The same for 2.8's fast path: a bridge is made for it or not, so these need hosts of their own."""
+def list_open_vswitch_rows() -> list[Row]:
+    """Return the rows for Weave Net's fast data path. They need separate hosts, because its bridge differs."""
     return [
-        Row("Weave Net 2.8 on Open vSwitch restarted", to(real=True, fastdp=True)),
-        Row("Weave Net 2.8 on Open vSwitch taken over", to(real=False, fastdp=True)),
+        Row("Weave Net 2.8 on Open vSwitch restarted", make_migration(weave_net=True, fastdp=True)),
+        Row("Weave Net 2.8 on Open vSwitch taken over", make_migration(weave_net=False, fastdp=True)),
     ]
 
 
 def has_open_vswitch() -> bool:
-    """Whether this kernel has it; 2.8 has its fast path there alone."""
+    """Whether this kernel has Open vSwitch, which the fast data path of Weave Net 2.8 needs."""
     with contextlib.suppress(FileNotFoundError):
         subprocess.run(["modprobe", "openvswitch"], capture_output=True, check=False)
     return Path("/sys/module/openvswitch").exists()
 
 
-def passwords(directory: Path) -> list[tuple[Row, tuple[str, ...]]]:
-    """The rounds by which a password is changed, and the flags with which a mesh begins."""
+def list_password_rows(directory: Path) -> list[tuple[Row, tuple[str, ...]]]:
+    """Return the rounds of a password rotation, each with the flags that the mesh starts with."""
 
-    def file(name: str, *lines: str) -> str:
+    def write_password_file(name: str, *lines: str) -> str:
         (directory / name).write_text("".join(f"{line}\n" for line in lines))
         return f"--password-file={directory / name}"
 
     rounds = {
-        "new password accepted": file("both", "old", "new"),
-        "new password used": file("turned", "new", "old"),
-        "old password dropped": file("new", "new"),
+        "new password accepted": write_password_file("both", "old", "new"),
+        "new password used": write_password_file("turned", "new", "old"),
+        "old password dropped": write_password_file("new", "new"),
     }
 
     def act(flag: str) -> Callable[[Cluster, int], None]:
-        return lambda made, number: change(made, number, flag, real=False, fastdp=False)
+        return lambda lab, number: replace_router(lab, number, flag, weave_net=False, fastdp=False)
 
     changes = [Row(name, act(flag)) for name, flag in rounds.items()]
-    changes.append(Row("'weave password rotate'", rotate))
-    return [(row, (file("old", "old"),)) for row in changes]
+    changes.append(Row("'weave password rotate'", rotate_password))
+    return [(row, (write_password_file("old", "old"),)) for row in changes]
 
 
-def rotate(made: Cluster, number: int) -> None:
-    """Change the password from one host, while all run."""
-    made.routers[number].weave("password", "rotate", "--finish")
+def rotate_password(lab: Cluster, number: int) -> None:
+    """Rotate the password from one host, without restarting any router."""
+    lab.routers[number].weave("password", "rotate", "--finish")
 
 
-def shown(name: str, silences: Sequence[float]) -> str:
-    """A line of the table."""
+def format_row(name: str, silences: Sequence[float]) -> str:
+    """Format a line of the table."""
     return f"{name:<44}{statistics.median(silences):8.2f} s{max(silences):8.2f} s{len(silences):6}"
 
 
 def main() -> None:
-    """The command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", default="", help="rows whose name has this word")
-    parser.add_argument("--pairs", action="store_true", help="every pair by itself as well")
+    parser.add_argument("--only", default="", help="run only the rows whose name contains this text")
+    parser.add_argument("--pairs", action="store_true", help="also print the result of each pair")
     options = parser.parse_args()
     require_root()
-    real = os.environ.get("WEAVE_NET_ROUTER", "")
-    if not real:
-        print("WEAVE_NET_ROUTER names no Weave Net 2.8 router: without its rows", file=sys.stderr)
+    weave_net = os.environ.get("WEAVE_NET_ROUTER", "")
+    if not weave_net:
+        print("WEAVE_NET_ROUTER is not set: the rows of Weave Net 2.8 are omitted", file=sys.stderr)
     print(f"{'silence between two containers':<44}{'median':>10}{'worst':>10}{'pairs':>6}")
-    chosen = [row for row in rows() if (real or not row.needs_real) and options.only in row.name]
-    if chosen:
-        with cluster(_HOSTS if real else (), real, ipam=RANGE) as made:
-            measure(made, chosen, every=options.pairs)
-    chosen = [row for row in rows_on_open_vswitch() if options.only in row.name]
-    if real and chosen and has_open_vswitch():
-        with cluster(_HOSTS, real, ipam=RANGE, fastdp=True) as made:
-            measure(made, chosen, every=options.pairs)
+    rows = [row for row in list_rows() if (weave_net or not row.needs_weave_net) and options.only in row.name]
+    if rows:
+        with cluster(_HOSTS if weave_net else (), weave_net, ipam=RANGE) as lab:
+            measure(lab, rows, each_pair=options.pairs)
+    rows = [row for row in list_open_vswitch_rows() if options.only in row.name]
+    if weave_net and rows and has_open_vswitch():
+        with cluster(_HOSTS, weave_net, ipam=RANGE, fastdp=True) as lab:
+            measure(lab, rows, each_pair=options.pairs)
     with tempfile.TemporaryDirectory(prefix="weave-bench-") as directory:
-        changes = [(row, flags) for row, flags in passwords(Path(directory)) if options.only in row.name]
+        changes = [(row, flags) for row, flags in list_password_rows(Path(directory)) if options.only in row.name]
         if changes:
-            with cluster(ipam=RANGE) as made:
-                measure(made, [row for row, _ in changes], *changes[0][1], every=options.pairs)
+            with cluster(ipam=RANGE) as lab:
+                measure(lab, [row for row, _ in changes], *changes[0][1], each_pair=options.pairs)
 
 
-def measure(made: Cluster, chosen: Sequence[Row], *flags: str, every: bool) -> None:
-    """Make these changes while containers talk, and print what they noticed."""
-    made.start_all(len(_HOSTS), *flags)
-    made.await_links(mesh_links(len(_HOSTS)))
-    talkers = [made.attach(number) for number in _HOSTS]
-    quiet = made.attach(1, container=_ANSWERS)
-    places = dict(zip((one.address for one in (*talkers, quiet)), (*_HOSTS, 1), strict=True))
-    silences = Silences(_ends(talkers), _ends([quiet]))
-    for row in chosen:
+def measure(lab: Cluster, rows: Sequence[Row], *flags: str, each_pair: bool) -> None:
+    """Apply these changes while the containers exchange traffic, and print the interruptions."""
+    lab.start_all(len(_HOSTS), *flags)
+    lab.await_links(mesh_links(len(_HOSTS)))
+    talkers = [lab.attach(number) for number in _HOSTS]
+    answerer = lab.attach(1, container=_ANSWERER)
+    host_by_address = dict(zip((container.address for container in (*talkers, answerer)), (*_HOSTS, 1), strict=True))
+    silences = Silences(_map_addresses(talkers), _map_addresses([answerer]))
+    for row in rows:
         # New connections: those that an earlier row interrupted have a small congestion window, and recover later.
         with silences:
             time.sleep(_BEFORE_S)
-            row.do(made)
-    report(chosen, silences, places, every=every)
+            row.apply(lab)
+    print_table(rows, silences, host_by_address, each_pair=each_pair)
 
 
-def _ends(containers: Sequence[Attached]) -> dict[str, str]:
-    return {one.namespace: one.address for one in containers}
+def _map_addresses(containers: Sequence[Attached]) -> dict[str, str]:
+    return {container.namespace: container.address for container in containers}
 
 
-def report(chosen: Sequence[Row], silences: Silences, places: dict[str, int], *, every: bool) -> None:
-    """The table. Pairs on one host are a row of their own: nothing should be noticed there."""
-    near: list[float] = []
-    for row in chosen:
+def print_table(rows: Sequence[Row], silences: Silences, host_by_address: dict[str, int], *, each_pair: bool) -> None:
+    """Print the table. Pairs on the same host get a separate row, because they should see no interruption."""
+    same_host: list[float] = []
+    for row in rows:
         by_kind: dict[str, list[float]] = {"UDP": [], "TCP": []}
-        for number, begun, ended in row.times:
-            for (one, other, kind), seconds in silences.longest(begun, ended).items():
-                if places[one] == places[other]:
-                    near.append(seconds)
-                elif number in (places[one], places[other]):
+        for number, started, ended in row.times:
+            for (one, other, kind), seconds in silences.longest(started, ended).items():
+                if host_by_address[one] == host_by_address[other]:
+                    same_host.append(seconds)
+                elif number in (host_by_address[one], host_by_address[other]):
                     by_kind[kind].append(seconds)
-                    if every:
+                    if each_pair:
                         print(f"    host {number} changed: {one} and {other}, {kind}: {seconds:.2f} s")
-        for kind, found in by_kind.items():
-            print(shown(f"{row.name}, {kind}", found))
-    print(shown("on one host, whatever changed", near))
+        for kind, gaps in by_kind.items():
+            print(format_row(f"{row.name}, {kind}", gaps))
+    print(format_row("on one host, whatever changed", same_host))
 
 
 if __name__ == "__main__":

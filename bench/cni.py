@@ -2,9 +2,9 @@
 
     script/bench cni [--pods N]
 
-WEAVE_NET_PLUGIN names Weave Net 2.8's program (it is called as `weave-net`, against a router of ours, which answers it
-on its HTTP API as 2.8's does); without it Debian's `bridge` with `host-local` is the other one, if it is installed.
-CPU is that of the plugin and all its children; ours also has what the router took for it in a column of its own.
+WEAVE_NET_PLUGIN is the path of Weave Net 2.8's plugin. It is called as `weave-net`, against a weave_py router, whose
+HTTP API is compatible. Debian's `bridge` with `host-local` is measured too, if it is installed. CPU is the time of the
+plugin and all its children; the router's CPU time for the call has a separate column.
 """
 
 import argparse
@@ -26,8 +26,8 @@ from lab.router import RANGE, Router
 from tests.clusters import Cluster, cluster
 from weave_py.cni.install import CNI_SHIM
 
-# Seconds in which what comes after the answer to a DEL is over: it must not burden the next call.
-_SETTLE = 0.15
+# Seconds for the cleanup that follows the response to a DEL, which must not slow down the next call.
+_SETTLE_S = 0.15
 _BRIDGE = Path("/usr/lib/cni/bridge")
 _WEAVE = {"cniVersion": "0.3.0", "name": "weave", "type": "weave-net", "hairpinMode": True}
 _DEBIAN = {
@@ -42,7 +42,7 @@ _DEBIAN = {
 
 @dataclass(slots=True)
 class Contender:
-    """A plugin: the program, its configuration, the router that serves it (if one does)."""
+    """A plugin under test: its program, its configuration, and the router that serves it, if any."""
 
     name: str
     program: Path
@@ -52,7 +52,7 @@ class Contender:
     environment: Mapping[str, str] = field(default_factory=dict)
 
     def call(self, command: str, number: int, pod: str) -> tuple[float, float, float]:
-        """Milliseconds of one call: wall, CPU of the plugin, CPU of the router."""
+        """Call the plugin. Returns the wall time, the plugin's CPU time and the router's, in milliseconds."""
         variables = {
             "CNI_COMMAND": command,
             "CNI_CONTAINERID": f"{number:08x}" * 8,
@@ -62,52 +62,52 @@ class Contender:
             "PATH": os.environ["PATH"],
             **self.environment,
         }
-        served = 0.0 if self.router is None else self.router.cpu_seconds()
-        before = _children()
-        begun = time.perf_counter()
-        # `ip netns exec` would cost as much as the plugin: the benchmark itself is in the node's namespace.
-        done = subprocess.run(
+        router_cpu = 0.0 if self.router is None else self.router.cpu_seconds()
+        before = _read_children_cpu()
+        started = time.perf_counter()
+        # `ip netns exec` would cost as much as the plugin, so the benchmark itself has entered the node's namespace.
+        process = subprocess.run(
             [self.program],
             input=json.dumps(self.configuration).encode(),
             capture_output=True,
             env=variables,
             check=False,
         )
-        wall = time.perf_counter() - begun
-        cpu = _children() - before
-        if done.returncode:
-            raise SystemExit(f"{self.name} {command}: {done.stdout.decode()} {done.stderr.decode()}")
-        served = 0.0 if self.router is None else self.router.cpu_seconds() - served
-        return wall * 1e3, cpu * 1e3, served * 1e3
+        wall = time.perf_counter() - started
+        cpu = _read_children_cpu() - before
+        if process.returncode:
+            raise SystemExit(f"{self.name} {command}: {process.stdout.decode()} {process.stderr.decode()}")
+        router_cpu = 0.0 if self.router is None else self.router.cpu_seconds() - router_cpu
+        return wall * 1e3, cpu * 1e3, router_cpu * 1e3
 
 
-def _children() -> float:
+def _read_children_cpu() -> float:
     used = resource.getrusage(resource.RUSAGE_CHILDREN)
     return used.ru_utime + used.ru_stime
 
 
-def _measure(contenders: list[Contender], pods: int) -> dict[tuple[str, str], list[tuple[float, float, float]]]:
-    found: dict[tuple[str, str], list[tuple[float, float, float]]] = {}
+def _measure_plugins(contenders: list[Contender], pods: int) -> dict[tuple[str, str], list[tuple[float, float, float]]]:
+    timings: dict[tuple[str, str], list[tuple[float, float, float]]] = {}
     for number in range(pods):
         for contender in contenders:
             pod = f"bench-pod-{os.getpid()}"
             run("ip", "netns", "add", pod)
             try:
-                with _node(contender.namespace):
+                with _enter_namespace(contender.namespace):
                     for command in ("ADD", "DEL"):
                         row = contender.call(command, number, pod)
-                        # The first pod of a node exposes it, which happens once.
+                        # The first ADD also exposes the node, which happens only once, so it is not counted.
                         if number:
-                            found.setdefault((contender.name, command), []).append(row)
-                        time.sleep(_SETTLE)
+                            timings.setdefault((contender.name, command), []).append(row)
+                        time.sleep(_SETTLE_S)
             finally:
                 run("ip", "netns", "del", pod)
-    return found
+    return timings
 
 
 @contextlib.contextmanager
-def _node(namespace: str) -> Iterator[None]:
-    """The benchmark's own thread is in a node meanwhile; children inherit that."""
+def _enter_namespace(namespace: str) -> Iterator[None]:
+    """Move this thread into a node's namespace within the `with` block. Child processes inherit the namespace."""
     with Path("/proc/self/ns/net").open("rb") as home, (NETNS / namespace).open("rb") as node:
         _setns(node.fileno())
         try:
@@ -121,54 +121,55 @@ def _setns(descriptor: int) -> None:
         raise SystemExit("unable to enter a namespace")
 
 
-def _contenders(made: Cluster) -> list[Contender]:
-    programs = made.directory / "bin"
+def _prepare_contenders(lab: Cluster) -> list[Contender]:
+    programs = lab.directory / "bin"
     programs.mkdir()
     (programs / "weave-net").symlink_to(CNI_SHIM)
-    socket = made.directory / "h1/weaver.sock"
-    made.start(1, [], "--socket", str(socket))
-    node = made.underlay.host(1).namespace
-    ours = {"WEAVE_CNI_SOCKET": str(socket), "WEAVE_CNI_SPOOL": str(made.directory / "h1/cni")}
-    found = [Contender("ours", programs / "weave-net", _WEAVE, node, made.routers[1], ours)]
-    both = made.directory / "h4/weaver.sock"
-    made.start(4, [], "--socket", str(both), "--ipalloc-range6", "auto")
-    fourth = made.underlay.host(4).namespace
-    ours = {"WEAVE_CNI_SOCKET": str(both), "WEAVE_CNI_SPOOL": str(made.directory / "h4/cni")}
-    found.append(Contender("ours, with IPv6", programs / "weave-net", _WEAVE, fourth, made.routers[4], ours))
-    theirs = os.environ.get("WEAVE_NET_PLUGIN")
-    if theirs:
-        made.start(2, [])
-        other = made.directory / "other"
+    socket = lab.directory / "h1/weaver.sock"
+    lab.start(1, [], "--socket", str(socket))
+    node = lab.underlay.host(1).namespace
+    environment = {"WEAVE_CNI_SOCKET": str(socket), "WEAVE_CNI_SPOOL": str(lab.directory / "h1/cni")}
+    contenders = [Contender("ours", programs / "weave-net", _WEAVE, node, lab.routers[1], environment)]
+    dual_stack_socket = lab.directory / "h4/weaver.sock"
+    lab.start(4, [], "--socket", str(dual_stack_socket), "--ipalloc-range6", "auto")
+    fourth = lab.underlay.host(4).namespace
+    environment = {"WEAVE_CNI_SOCKET": str(dual_stack_socket), "WEAVE_CNI_SPOOL": str(lab.directory / "h4/cni")}
+    contenders.append(Contender("ours, with IPv6", programs / "weave-net", _WEAVE, fourth, lab.routers[4], environment))
+    weave_net_plugin = os.environ.get("WEAVE_NET_PLUGIN")
+    if weave_net_plugin:
+        lab.start(2, [])
+        other = lab.directory / "other"
         other.mkdir()
-        (other / "weave-net").symlink_to(theirs)
-        second = made.underlay.host(2).namespace
-        found.append(Contender("Weave Net 2.8", other / "weave-net", _WEAVE, second, made.routers[2]))
+        (other / "weave-net").symlink_to(weave_net_plugin)
+        second = lab.underlay.host(2).namespace
+        contenders.append(Contender("Weave Net 2.8", other / "weave-net", _WEAVE, second, lab.routers[2]))
     if _BRIDGE.exists():
-        ipam = {"type": "host-local", "subnet": "10.200.0.0/16", "dataDir": str(made.directory / "host-local")}
-        third = made.underlay.host(3).namespace
-        found.append(Contender("bridge", _BRIDGE, {**_DEBIAN, "ipam": ipam}, third))
-    return found
+        ipam = {"type": "host-local", "subnet": "10.200.0.0/16", "dataDir": str(lab.directory / "host-local")}
+        third = lab.underlay.host(3).namespace
+        contenders.append(Contender("bridge", _BRIDGE, {**_DEBIAN, "ipam": ipam}, third))
+    return contenders
 
 
 def main() -> None:
-    """Print a table, and ratios to the first of the others."""
+    """Print the medians, and the ratios of weave_py to each other plugin."""
     parser = argparse.ArgumentParser(prog="bench.cni")
-    parser.add_argument("--pods", type=int, default=20, help="pods of each plugin (default 20)")
-    chosen = parser.parse_args()
+    parser.add_argument("--pods", type=int, default=20, help="number of pods for each plugin (default 20)")
+    options = parser.parse_args()
     require_root()
-    with cluster(ipam=RANGE) as made:
-        contenders = _contenders(made)
-        found = _measure(contenders, chosen.pods + 1)
-    print(f"{'':24}{'wall ms':>10}{'CPU ms':>10}{'router ms':>11}   (medians of {chosen.pods})")
-    middle = {}
-    for (name, command), rows in sorted(found.items(), key=lambda each: each[0][1]):
+    with cluster(ipam=RANGE) as lab:
+        contenders = _prepare_contenders(lab)
+        timings = _measure_plugins(contenders, options.pods + 1)
+    print(f"{'':24}{'wall ms':>10}{'CPU ms':>10}{'router ms':>11}   (medians of {options.pods})")
+    medians = {}
+    for (name, command), rows in sorted(timings.items(), key=lambda item: item[0][1]):
         wall, cpu, router = map(statistics.median, zip(*rows, strict=True))
-        middle[name, command] = wall, cpu + router
+        medians[name, command] = wall, cpu + router
         print(f"{name:18}{command:6}{wall:10.1f}{cpu:10.1f}{router:11.1f}")
     for other in contenders[1:]:
         for command in ("ADD", "DEL"):
             ratios = [
-                ours / theirs for ours, theirs in zip(middle["ours", command], middle[other.name, command], strict=True)
+                ours / theirs
+                for ours, theirs in zip(medians["ours", command], medians[other.name, command], strict=True)
             ]
             print(f"ours / {other.name} {command}: wall {ratios[0]:.2f}x, CPU with the router's {ratios[1]:.2f}x")
 

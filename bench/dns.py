@@ -1,13 +1,14 @@
 """Measures the DNS server: queries a second, CPU time of a query, and the 99th percentile of response times.
 
-    python -m bench.dns                              ours, beside knot, CoreDNS and a 2.8 router where they can be had
+    python -m bench.dns                              weave_py, and Knot, CoreDNS and Weave Net 2.8 if available
     python -m bench.dns --only ours --seconds 2
     WEAVE_NET_ROUTER=... python -m bench.dns
 
-All of it runs in one network namespace: the servers in turn, and an upstream server of our own whose answers must not
-be kept. dnsperf asks; server and dnsperf share the machine's cores. CPU is user and system time of the server alone.
-Waiting is measured apart, at 2,000 queries a second. Rounds are interleaved; the table shows medians, and their ratio
-to the 2.8 router with as many names. It takes minutes to learn 10,000: `--sizes 100` leaves that out.
+Everything runs in one network namespace: the servers in turn, and an upstream server whose answers have a TTL of 0.
+dnsperf sends the queries, and shares the machine's cores with the server. CPU is the user and system time of the
+server. Latency is measured separately, at 2,000 queries a second. Rounds are interleaved. The table shows medians, and
+their ratio to Weave Net 2.8 with as many names. That router takes minutes to register 10,000 names; `--sizes 100`
+avoids it.
 """
 
 import argparse
@@ -39,12 +40,12 @@ _KINDS = ("A", "PTR", "NXDOMAIN", "forwarded")
 
 
 def address(number: int) -> str:
-    """The address of name `number`."""
+    """Return the address of name `number`."""
     return f"10.32.{number // 250}.{number % 250 + 1}"
 
 
-def questions(kind: str, size: int, rng: random.Random) -> str:
-    """What dnsperf asks: lines of name and type."""
+def generate_queries(kind: str, size: int, rng: random.Random) -> str:
+    """Return the input of dnsperf: a name and a record type on each line."""
     numbers = rng.choices(range(size), k=20_000)
     if kind == "A":
         lines = [f"host{number}.weave.local A" for number in numbers]
@@ -70,20 +71,20 @@ class Server:
 
 
 def process_cpu(pid: int) -> float:
-    """User and system time of a process, seconds."""
+    """Return the user and system time of a process, in seconds."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
-# --- what runs in processes of its own ---
+# --- child processes ---
 
 
 async def serve_upstream() -> None:
-    """Answers every A question at once, with an answer that nobody may keep."""
+    """Answer every A query at once, with a TTL of 0 so that the answer cannot be cached."""
     sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
     sock.bind((_UPSTREAM, 53))
 
-    def readable() -> None:
+    def on_readable() -> None:
         with contextlib.suppress(BlockingIOError):
             while True:
                 query, source = sock.recvfrom(1500)
@@ -91,12 +92,12 @@ async def serve_upstream() -> None:
                 answer = b"\xc0\x0c\0\1\0\1\0\0\0\0\0\4\x0a\1\2\3"
                 sock.sendto(query[:2] + b"\x81\x80\0\1\0\1\0\0\0\0" + query[12:end] + answer, source)
 
-    asyncio.get_running_loop().add_reader(sock.fileno(), readable)
+    asyncio.get_running_loop().add_reader(sock.fileno(), on_readable)
     await asyncio.Event().wait()
 
 
-async def serve_ours(size: int, resolv_conf: str) -> None:
-    """The router's name service without the rest of the router."""
+async def serve_weave_py(size: int, resolv_conf: str) -> None:
+    """Run the router's DNS server without the rest of the router."""
     from dns.service import NameService, NameSettings
     from mesh.base.names import PeerName
 
@@ -115,18 +116,18 @@ async def serve_ours(size: int, resolv_conf: str) -> None:
     await asyncio.Event().wait()
 
 
-def child(words: list[str]) -> None:
-    """One of the servers above, in this process."""
+def run_child(arguments: list[str]) -> None:
+    """Run one of the servers above in this process."""
     import uvloop
 
-    uvloop.run(serve_upstream() if words[0] == "upstream" else serve_ours(int(words[1]), words[2]))
+    uvloop.run(serve_upstream() if arguments[0] == "upstream" else serve_weave_py(int(arguments[1]), arguments[2]))
 
 
 # --- servers under test ---
 
 
 class Bench:
-    """The namespace, and what is started in it."""
+    """The namespace of the benchmark, and the processes that run in it."""
 
     def __init__(self, directory: Path, seconds: float) -> None:
         self.directory = directory
@@ -161,12 +162,12 @@ class Bench:
             self.end(process)
         self.underlay.remove()
 
-    def ours(self, size: int) -> Server:
+    def start_weave_py(self, size: int) -> Server:
         process = self.start(sys.executable, "-m", "bench.dns", "--child", "ours", str(size), str(self.resolv_conf))
         return Server("ours", size, lambda: process_cpu(process.pid), lambda: self.end(process))
 
-    def weave_net(self, size: int) -> Server:
-        """A 2.8 router, told its names as its command line does it."""
+    def start_weave_net(self, size: int) -> Server:
+        """Start a Weave Net 2.8 router, and register the names as its command line does."""
         router = Router(self.host, self.directory / f"real{size}", foreign=os.environ["WEAVE_NET_ROUTER"], dns=True)
         router.start([], "--dns-listen-address", "127.0.0.1:53", "--resolv-conf", str(self.resolv_conf))
         wait_until("the router answers", router.answers, 30)
@@ -180,82 +181,84 @@ class Bench:
 
         return Server("2.8", size, router.cpu_seconds, stop)
 
-    def knot(self, size: int) -> Server:
-        """Knot DNS, authoritative, one worker."""
+    def start_knot(self, size: int) -> Server:
+        """Start Knot DNS as an authoritative server with one worker."""
         zones = {"weave.local": [f"host{number} 1 A {address(number)}" for number in range(size)]}
         zones["10.in-addr.arpa"] = [
             ".".join(reversed(address(number).split(".")[1:])) + f" 1 PTR host{number}.weave.local."
             for number in range(size)
         ]
-        own = self.directory / f"knot{size}"
-        own.mkdir()
-        listed = []
+        directory = self.directory / f"knot{size}"
+        directory.mkdir()
+        zone_entries = []
         for zone, records in zones.items():
             soa = "@ 1 SOA ns hostmaster 1 3600 600 86400 1\n@ 1 NS ns\n"
-            (own / zone).write_text(f"$ORIGIN {zone}.\n{soa}" + "\n".join(records) + "\n")
-            listed.append(f"  - domain: {zone}\n    file: {own / zone}\n")
-        server = f"server:\n  listen: 127.0.0.1@53\n  rundir: {own}\n  udp-workers: 1\n  tcp-workers: 1\n"
-        (own / "conf").write_text(f"{server}database:\n  storage: {own}\nzone:\n" + "".join(listed))
-        process = self.start("knotd", "-c", str(own / "conf"))
+            (directory / zone).write_text(f"$ORIGIN {zone}.\n{soa}" + "\n".join(records) + "\n")
+            zone_entries.append(f"  - domain: {zone}\n    file: {directory / zone}\n")
+        server = f"server:\n  listen: 127.0.0.1@53\n  rundir: {directory}\n  udp-workers: 1\n  tcp-workers: 1\n"
+        (directory / "conf").write_text(f"{server}database:\n  storage: {directory}\nzone:\n" + "".join(zone_entries))
+        process = self.start("knotd", "-c", str(directory / "conf"))
         cpu, stop = lambda: process_cpu(process.pid), lambda: self.end(process)
         return Server("knot", size, cpu, stop, ("A", "PTR", "NXDOMAIN"))
 
-    def coredns(self, size: int) -> Server:
-        """CoreDNS with its hosts plugin."""
-        own = self.directory / f"coredns{size}"
-        own.mkdir()
-        (own / "hosts").write_text("".join(f"{address(n)} host{n}.weave.local\n" for n in range(size)))
+    def start_coredns(self, size: int) -> Server:
+        """Start CoreDNS with its hosts plugin."""
+        directory = self.directory / f"coredns{size}"
+        directory.mkdir()
+        (directory / "hosts").write_text("".join(f"{address(n)} host{n}.weave.local\n" for n in range(size)))
         forward = f"forward . {_UPSTREAM}"
         zones = "weave.local:53 10.in-addr.arpa:53"
-        (own / "Corefile").write_text(
-            f"{zones} {{\n bind 127.0.0.1\n hosts {own}/hosts\n}}\n.:53 {{\n bind 127.0.0.1\n {forward}\n}}\n"
+        (directory / "Corefile").write_text(
+            f"{zones} {{\n bind 127.0.0.1\n hosts {directory}/hosts\n}}\n.:53 {{\n bind 127.0.0.1\n {forward}\n}}\n"
         )
-        process = self.start("coredns", "-conf", str(own / "Corefile"))
+        process = self.start("coredns", "-conf", str(directory / "Corefile"))
         return Server("CoreDNS", size, lambda: process_cpu(process.pid), lambda: self.end(process))
 
     # --- measuring ---
 
-    def dnsperf(self, file: Path, *flags: str) -> str:
+    def run_dnsperf(self, file: Path, *flags: str) -> str:
         command = inside(self.host.namespace, "dnsperf", "-s", "127.0.0.1", "-d", str(file), "-c", "8", *flags)
         return subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
     def await_answer(self, server: Server) -> None:
-        """Until it knows its last name."""
+        """Wait until the server resolves its last name."""
         file = self.directory / "questions"
         file.write_text(f"host{server.size - 1}.weave.local A\n")
-        wait_until(f"{server.name} answers", lambda: "NOERROR 1 " in self.dnsperf(file, "-n", "1", "-t", "1"), 60)
+        wait_until(f"{server.name} answers", lambda: "NOERROR 1 " in self.run_dnsperf(file, "-n", "1", "-t", "1"), 60)
 
     def measure(self, server: Server, rng: random.Random) -> None:
-        """One round of one server."""
+        """Measure one round of one server."""
         for kind in server.kinds:
             file = self.directory / "questions"
-            file.write_text(questions(kind, server.size, rng))
-            self.dnsperf(file, "-l", "0.5")
+            file.write_text(generate_queries(kind, server.size, rng))
+            self.run_dnsperf(file, "-l", "0.5")
             before = server.cpu()
-            output = self.dnsperf(file, "-l", str(self.seconds), "-q", "100")
+            output = self.run_dnsperf(file, "-l", str(self.seconds), "-q", "100")
             used = server.cpu() - before
-            completed = int(_found(r"Queries completed:\s+(\d+)", output))
-            wrong = "NXDOMAIN" if kind == "NXDOMAIN" else "NOERROR"
-            if not completed or f"{wrong} {completed} " not in output:
-                raise LabError(f"{server.name} did not answer all {kind} questions with {wrong}:\n{output}")
+            completed = int(_extract_figure(r"Queries completed:\s+(\d+)", output))
+            rcode = "NXDOMAIN" if kind == "NXDOMAIN" else "NOERROR"
+            if not completed or f"{rcode} {completed} " not in output:
+                raise LabError(f"{server.name} did not answer all {kind} queries with {rcode}:\n{output}")
             figures = server.figures
             figures.setdefault(f"{kind} cpu", []).append(used / completed * 1e6)
-            figures.setdefault(f"{kind} qps", []).append(float(_found(r"Queries per second:\s+([\d.]+)", output)))
-            slow = self.dnsperf(file, "-l", str(max(1.0, self.seconds / 2)), "-Q", "2000", "-v")
-            waits = sorted(float(wait) for wait in re.findall(r"^> \w+ .* ([\d.]+)$", slow, re.MULTILINE))
-            if waits:
-                figures.setdefault(f"{kind} p99", []).append(waits[len(waits) * 99 // 100] * 1e3)
+            figures.setdefault(f"{kind} qps", []).append(
+                float(_extract_figure(r"Queries per second:\s+([\d.]+)", output))
+            )
+            slow = self.run_dnsperf(file, "-l", str(max(1.0, self.seconds / 2)), "-Q", "2000", "-v")
+            latencies = sorted(float(wait) for wait in re.findall(r"^> \w+ .* ([\d.]+)$", slow, re.MULTILINE))
+            if latencies:
+                figures.setdefault(f"{kind} p99", []).append(latencies[len(latencies) * 99 // 100] * 1e3)
 
 
-def _found(pattern: str, text: str) -> str:
+def _extract_figure(pattern: str, text: str) -> str:
     match = re.search(pattern, text)
     if match is None:
-        raise LabError(f"dnsperf did not say {pattern}:\n{text}")
+        raise LabError(f"the output of dnsperf does not match {pattern}:\n{text}")
     return match[1]
 
 
-def table(rounds: dict[tuple[str, int], dict[str, list[float]]]) -> Iterator[str]:
-    """Lines of what was measured."""
+def format_table(rounds: dict[tuple[str, int], dict[str, list[float]]]) -> Iterator[str]:
+    """Yield the lines of the table of results."""
     yield f"{'server':10} {'names':>6}  " + "  ".join(f"{kind + ' us/query  qps  p99 ms':>38}" for kind in _KINDS)
     medians = {key: {what: statistics.median(v) for what, v in figures.items()} for key, figures in rounds.items()}
     for (name, size), figures in medians.items():
@@ -272,16 +275,15 @@ def table(rounds: dict[tuple[str, int], dict[str, list[float]]]) -> Iterator[str
 
 
 def main() -> None:
-    """The command line."""
     parser = argparse.ArgumentParser(description="DNS: queries a second and CPU per query")
     parser.add_argument("--child", nargs="+", help=argparse.SUPPRESS)
-    parser.add_argument("--seconds", type=float, default=2.0, help="of each measurement")
+    parser.add_argument("--seconds", type=float, default=2.0, help="duration of each measurement")
     parser.add_argument("--rounds", type=int, default=1)
-    parser.add_argument("--sizes", type=int, nargs="+", default=list(SIZES), help="how many names there are")
-    parser.add_argument("--only", nargs="+", choices=["ours", "2.8", "knot", "coredns"], help="these servers alone")
+    parser.add_argument("--sizes", type=int, nargs="+", default=list(SIZES), help="numbers of registered names")
+    parser.add_argument("--only", nargs="+", choices=["ours", "2.8", "knot", "coredns"], help="measure only these")
     options = parser.parse_args()
     if options.child:
-        child(options.child)
+        run_child(options.child)
         return
     require_root()
     if shutil.which("dnsperf") is None:
@@ -293,15 +295,20 @@ def main() -> None:
         "coredns": shutil.which("coredns") is None,
     }
     for name in [name for name in chosen if absent.get(name)]:
-        print(f"not measured: {name} is not here")
+        print(f"not measured: {name} is not installed")
     rng = random.Random(7)
     figures: dict[tuple[str, int], dict[str, list[float]]] = {}
-    with tempfile.TemporaryDirectory(prefix="weave-bench-") as made:
-        bench = Bench(Path(made), options.seconds)
-        starts = {"ours": bench.ours, "2.8": bench.weave_net, "knot": bench.knot, "coredns": bench.coredns}
+    with tempfile.TemporaryDirectory(prefix="weave-bench-") as temporary:
+        bench = Bench(Path(temporary), options.seconds)
+        starts = {
+            "ours": bench.start_weave_py,
+            "2.8": bench.start_weave_net,
+            "knot": bench.start_knot,
+            "coredns": bench.start_coredns,
+        }
         try:
             for number in range(options.rounds):
-                bench.directory = Path(made) / str(number)
+                bench.directory = Path(temporary) / str(number)
                 bench.directory.mkdir()
                 for size in options.sizes:
                     for name in chosen:
@@ -316,7 +323,7 @@ def main() -> None:
                             server.stop()
         finally:
             bench.close()
-    for line in table(figures):
+    for line in format_table(figures):
         print(line)
 
 

@@ -2,12 +2,12 @@
 
     python -m bench.fastdp [--rounds N] [--seconds S] [--netfilter on|off] [--bypass]
 
-Hosts and containers are namespaces, the underlay is veth, everybody shares the machine's cores. "wired" is what the
-kernel does without any program: a bridge, a VXLAN device of one identifier, one address to flood to. Ours has the
-packet rules that our router makes, one of which keeps VXLAN from being tracked as connections; wired has none. With
-`--netfilter on` bridged frames of both pass iptables too, and connections are tracked. With `--bypass` our containers
-pass by the bridge. The table shows medians, then medians and ranges of the ratios of each round. On a busy machine
-figures of time mean little: in a virtual machine that counts instructions they repeat.
+Hosts and containers are namespaces, the underlay is veth, and all share the machine's cores. "wired" is the baseline
+without eBPF: a bridge and a VXLAN device with one VNI and one remote VTEP. weave_py has its nftables rules, one of
+which exempts VXLAN from conntrack; "wired" has none. With `--netfilter on` the bridged frames of both also pass
+iptables, and connections are tracked. With `--bypass` the containers of weave_py bypass the bridge. The table shows
+medians, then the median and range of the ratios of each round. Times mean little on a busy machine, but are repeatable
+in a virtual machine that counts instructions.
 """
 
 import argparse
@@ -18,19 +18,19 @@ from collections.abc import Callable
 from pathlib import Path
 
 from bench import flows
-from bench.tunnels import Tunnel, sleeve
+from bench.tunnels import Tunnel, create_mesh
 from lab.net import Underlay, inside, require_root, run
 from lab.router import wait_until
 from lab.traffic import ping
 from weave_py.host.bridge import bypass
 
-WHATS = ("TCP Mbit/s", "64 B kpps", "echo us")
+METRICS = ("TCP Mbit/s", "64 B kpps", "echo us")
 _MTU = "1376"
 _ELSEWHERE = ("-s", "10.99.77.0/24")
 
 
-def wired(prefix: str) -> Tunnel:
-    """Two hosts, each with a container on a bridge with a VXLAN port."""
+def create_wired(prefix: str) -> Tunnel:
+    """Create the baseline: two hosts, each with a container on a bridge with a VXLAN port."""
     underlay = Underlay(prefix)
     ends = []
     for number in (1, 2):
@@ -53,15 +53,15 @@ def wired(prefix: str) -> Tunnel:
     return tunnel
 
 
-def ours(prefix: str, directory: Path) -> Tunnel:
-    """Two routers that carry frames in the kernel."""
-    made = sleeve(prefix, "ours", directory, fastdp=True)
-    wait_until("fastdp", lambda: all("fastdp" in router.get("/status/connections") for router in made.routers), 30)
-    return made
+def create_fastdp(prefix: str, directory: Path) -> Tunnel:
+    """Start two routers that use fastdp."""
+    tunnel = create_mesh(prefix, "ours", directory, fastdp=True)
+    wait_until("fastdp", lambda: all("fastdp" in router.get("/status/connections") for router in tunnel.routers), 30)
+    return tunnel
 
 
-def past_the_bridge(tunnel: Tunnel) -> Tunnel:
-    """The same, whose containers pass by the bridge."""
+def enable_bypass(tunnel: Tunnel) -> Tunnel:
+    """Make the containers of a tunnel bypass the bridge."""
     for router in tunnel.routers:
         host = router.host
         run("ip", "-n", host.namespace, "link", "set", f"vethwepl{host.number}", "alias", bypass.MARK)
@@ -70,18 +70,18 @@ def past_the_bridge(tunnel: Tunnel) -> Tunnel:
 
 
 def measure(tunnel: Tunnel, seconds: float) -> None:
-    """One round."""
-    *carried, took = flows.tcp(tunnel.ends, tunnel.address, seconds)
-    tunnel.note("TCP Mbit/s", sum(carried) * 8 / took / 1e6)
-    number, took = flows.flood(tunnel.ends, tunnel.address, seconds / 2)
-    tunnel.note("64 B kpps", number / max(took, 1e-9) / 1e3)
-    tunnel.note("echo us", flows.echo(tunnel.ends, tunnel.address, seconds / 2))
+    """Measure one round."""
+    *stream_bytes, elapsed = flows.measure_tcp(tunnel.ends, tunnel.address, seconds)
+    tunnel.record("TCP Mbit/s", sum(stream_bytes) * 8 / elapsed / 1e6)
+    number, elapsed = flows.measure_flood(tunnel.ends, tunnel.address, seconds / 2)
+    tunnel.record("64 B kpps", number / max(elapsed, 1e-9) / 1e3)
+    tunnel.record("echo us", flows.measure_echo(tunnel.ends, tunnel.address, seconds / 2))
 
 
 def set_netfilter(tunnel: Tunnel, *, on: bool) -> None:
-    """Whether what the bridges forward passes iptables; with rules that make it track connections.
+    """Set whether bridged frames pass iptables. Turning it on adds rules that enable conntrack.
 
-    Off comes first: whoever has been asked for a rule tracks connections from then on, those between the hosts too.
+    Measure with it off first: once a host has had these rules, it tracks all connections, including those of VXLAN.
     """
     for host in tunnel.underlay.hosts.values():
         command = inside(host.namespace, "sh", "-c", f"echo {int(on)} > /proc/sys/net/bridge/bridge-nf-call-iptables")
@@ -91,14 +91,14 @@ def set_netfilter(tunnel: Tunnel, *, on: bool) -> None:
             run(*inside(host.namespace, "iptables", "-A", "FORWARD", *_ELSEWHERE, "-j", "DROP"))
 
 
-def show(tunnels: list[Tunnel]) -> None:
-    """Medians, and ratios of the first to the second."""
+def print_table(tunnels: list[Tunnel]) -> None:
+    """Print the medians, and the ratios of the first tunnel to the second."""
     print(f"{'':12}" + "".join(f"{tunnel.name:>10}" for tunnel in tunnels) + "     ratio")
-    for what in WHATS:
-        values = [tunnel.figures[what] for tunnel in tunnels]
+    for metric in METRICS:
+        values = [tunnel.figures[metric] for tunnel in tunnels]
         ratios = [mine / theirs for mine, theirs in zip(*values, strict=True) if theirs]
-        medians = "".join(f"{statistics.median(got):10.1f}" for got in values)
-        print(f"{what:12}{medians}{statistics.median(ratios):10.3f}   ({min(ratios):.3f} to {max(ratios):.3f})")
+        medians = "".join(f"{statistics.median(samples):10.1f}" for samples in values)
+        print(f"{metric:12}{medians}{statistics.median(ratios):10.3f}   ({min(ratios):.3f} to {max(ratios):.3f})")
 
 
 def main() -> None:
@@ -112,21 +112,24 @@ def main() -> None:
     tag = f"bf{os.getpid()}"
     with tempfile.TemporaryDirectory(prefix="weave-bench-") as directory:
         tunnels: list[Tunnel] = []
-        makers: list[Callable[[], Tunnel]] = [lambda: ours(f"{tag}a", Path(directory)), lambda: wired(f"{tag}b")]
+        makers: list[Callable[[], Tunnel]] = [
+            lambda: create_fastdp(f"{tag}a", Path(directory)),
+            lambda: create_wired(f"{tag}b"),
+        ]
         try:
             for make in makers:
                 tunnels.append(make())
             if options.bypass:
-                past_the_bridge(tunnels[0])
+                enable_bypass(tunnels[0])
             for tunnel in tunnels:
                 set_netfilter(tunnel, on=options.netfilter == "on")
             for _ in range(options.rounds):
                 for tunnel in tunnels:
                     measure(tunnel, options.seconds)
-            show(tunnels)
+            print_table(tunnels)
         finally:
             for tunnel in tunnels:
-                tunnel.end()
+                tunnel.close()
 
 
 if __name__ == "__main__":

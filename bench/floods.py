@@ -1,11 +1,11 @@
-"""Measures the cost of a flood for each next hop in the kernel: the object with type information beside the plain one.
+"""Measures the kernel's cost of a flood for each next hop, for the eBPF object with BTF and the one without.
 
     python -m bench.floods [--rounds N] [--object PATH ...]
 
-Broadcasts go out of an external VXLAN device of a namespace, on whose underlay everything is thrown away. The figure is
-the difference between trees of 64 hops and of one, by 63. In a virtual machine that counts instructions
-(`WEAVE_GUEST_ACCEL=icount script/test-guest bench floods`) it is exact to a percent. Further objects, of other builds,
-are given by their paths. Also shown: what the kernel's verifier takes for `egress` and `ingress`.
+Broadcasts leave a namespace through an external VXLAN device whose underlay discards everything. The cost is the
+difference between flood trees of 64 hops and of one hop, divided by 63. In a virtual machine that counts instructions
+(`WEAVE_GUEST_ACCEL=icount script/test-guest bench floods`) it is accurate to 1 %. `--object` adds the objects of other
+builds. The table also shows the time that the kernel's verifier takes for `egress` and `ingress`.
 """
 
 import argparse
@@ -25,50 +25,50 @@ from linux.bpf.loader import Loaded, load
 from linux.netns import inside
 
 _FRAMES = 200
-_MOST = 64
-_OURSELF = 4000
+_MAX_HOPS = 64
+_LOCAL_SHORT_ID = 4000
 _DEVICE = "vxlan-6784"
 _BROADCAST = b"\xff" * 6 + bytes.fromhex("02aa00000100") + b"\x88\xb5" + bytes(50)
 
 
-def _prepared(content: Object) -> tuple[Loaded, float]:
-    """The programs on the device, and the milliseconds that the kernel took to verify them."""
-    begun = time.perf_counter()
+def _load_programs(content: Object) -> tuple[Loaded, float]:
+    """Load and attach the programs. Returns them and the milliseconds that the kernel took to verify them."""
+    started = time.perf_counter()
     loaded = load(content, only=tuple(tc.PARENTS))
-    took = (time.perf_counter() - begun) * 1e3
+    verify_ms = (time.perf_counter() - started) * 1e3
     device = socket.if_nametoindex(_DEVICE)
     tc.attach(device, loaded.programs)
-    loaded.maps["config"].set(KEY.pack(0), Config(_OURSELF, _OURSELF, 0, 0, device).pack())
-    for short in range(1, _MOST + 1):
-        route = Route(Kind.FAST, host("10.99.0.2"), host("10.99.0.1"), device, short)
-        loaded.maps["peers"].set(KEY.pack(short), route.pack())
-    return loaded, took
+    loaded.maps["config"].set(KEY.pack(0), Config(_LOCAL_SHORT_ID, _LOCAL_SHORT_ID, 0, 0, device).pack())
+    for short_id in range(1, _MAX_HOPS + 1):
+        route = Route(Kind.FAST, host("10.99.0.2"), host("10.99.0.1"), device, short_id)
+        loaded.maps["peers"].set(KEY.pack(short_id), route.pack())
+    return loaded, verify_ms
 
 
-def _milliseconds(loaded: Loaded, hops: int) -> float:
-    """For so many frames that go to so many hops."""
-    loaded.maps["trees"].set(KEY.pack(_OURSELF), Tree(tuple(range(1, hops + 1)), False).pack())
+def _time_floods(loaded: Loaded, hops: int) -> float:
+    """Return the milliseconds that it takes to flood `_FRAMES` frames to this many hops."""
+    loaded.maps["trees"].set(KEY.pack(_LOCAL_SHORT_ID), Tree(tuple(range(1, hops + 1)), False).pack())
     with socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as sock:
         sock.bind((_DEVICE, 0))
-        begun = time.perf_counter()
+        started = time.perf_counter()
         for _ in range(_FRAMES):
-            # The copies go; the frame itself is dropped, which the sender is told.
+            # The program sends clones and drops the original frame, which the sender sees as an error.
             with contextlib.suppress(OSError):
                 sock.send(_BROADCAST)
-        return (time.perf_counter() - begun) * 1e3
+        return (time.perf_counter() - started) * 1e3
 
 
 def measure(objects: dict[str, Object], rounds: int) -> None:
-    """All of them in turns, in this namespace."""
+    """Measure the objects in interleaved rounds, in this namespace."""
     costs: dict[str, list[float]] = {name: [] for name in objects}
     verified: dict[str, list[float]] = {name: [] for name in objects}
     for _ in range(rounds):
         for name, content in objects.items():
-            loaded, took = _prepared(content)
-            verified[name].append(took)
-            many, one = _milliseconds(loaded, _MOST), _milliseconds(loaded, 1)
-            costs[name].append((many - one) * 1e6 / _FRAMES / (_MOST - 1))
-            for descriptor in (*loaded.programs.values(), *(made.descriptor for made in loaded.maps.values())):
+            loaded, verify_ms = _load_programs(content)
+            verified[name].append(verify_ms)
+            many, one = _time_floods(loaded, _MAX_HOPS), _time_floods(loaded, 1)
+            costs[name].append((many - one) * 1e6 / _FRAMES / (_MAX_HOPS - 1))
+            for descriptor in (*loaded.programs.values(), *(bpf_map.descriptor for bpf_map in loaded.maps.values())):
                 os.close(descriptor)
     first = next(iter(objects))
     print(f"{'':28}{'ns a hop':>10}{'ratio':>8}{'verified, ms':>14}")
@@ -83,8 +83,8 @@ def main() -> None:
     parser.add_argument("--object", type=Path, action="append", default=[])
     options = parser.parse_args()
     require_root()
-    ours = Path(fastdp.__file__).parent
-    paths = [ours / "fastdp-plain.bpf.o", ours / "fastdp.bpf.o", *options.object]
+    package = Path(fastdp.__file__).parent
+    paths = [package / "fastdp-plain.bpf.o", package / "fastdp.bpf.o", *options.object]
     objects = {path.name: parse(path.read_bytes()) for path in paths}
     namespace = f"bfl{os.getpid()}"
     run("ip", "netns", "add", namespace)

@@ -1,6 +1,6 @@
-"""Traffic for the sleeve benchmark: TCP streams, floods of small datagrams, echoes. Each runs in its ends' namespaces.
+"""Traffic generators for the benchmarks: TCP streams, floods of small datagrams, and echoes, between two namespaces.
 
-Flood and echo are small programs of their own: iperf3 makes too few small packets to fill a tunnel.
+Flood and echo have their own small programs, because iperf3 sends too few small packets to saturate a tunnel.
 """
 
 import json
@@ -14,7 +14,7 @@ _PYTHON = (sys.executable, "-I", "-S", "-c")
 _PORT = 5002
 FLOOD_SIZE = 64
 
-# sendmmsg(2) and recvmmsg(2) by ctypes; struct mmsghdr is 64 octets, its last 8 the length received.
+# sendmmsg(2) and recvmmsg(2) through ctypes. struct mmsghdr has 64 bytes; the last 8 hold the received length.
 _MMSG = """
 import ctypes,socket,struct,sys,time
 libc=ctypes.CDLL(None,use_errno=True)
@@ -87,20 +87,20 @@ for address in sys.argv[3:]:
 """
 
 
-def _server(namespace: str, *command: str) -> "subprocess.Popen[str]":
+def _start_server(namespace: str, *command: str) -> "subprocess.Popen[str]":
     server = subprocess.Popen(inside(namespace, *command), stdout=subprocess.PIPE, text=True)
     assert server.stdout is not None
     server.stdout.readline()
     return server
 
 
-def _end(server: "subprocess.Popen[str]") -> None:
+def _stop_server(server: "subprocess.Popen[str]") -> None:
     server.kill()
     server.communicate()
 
 
-def tcp(ends: tuple[str, str], address: str, seconds: float, streams: int = 1, port: int = 5201) -> list[float]:
-    """Bytes that each stream carried, then the seconds it took."""
+def measure_tcp(ends: tuple[str, str], address: str, seconds: float, streams: int = 1, port: int = 5201) -> list[float]:
+    """Run iperf3. Returns the bytes that each stream carried, followed by the duration in seconds."""
     server = subprocess.Popen(
         inside(ends[1], "iperf3", "-s", "-1", "-p", str(port)), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
     )
@@ -111,35 +111,35 @@ def tcp(ends: tuple[str, str], address: str, seconds: float, streams: int = 1, p
     finally:
         server.terminate()
         server.wait()
-    carried = [float(stream["receiver"]["bytes"]) for stream in end["streams"]]
-    return [*carried, float(end["sum_received"]["seconds"])]
+    stream_bytes = [float(stream["receiver"]["bytes"]) for stream in end["streams"]]
+    return [*stream_bytes, float(end["sum_received"]["seconds"])]
 
 
-def short_streams(ends: tuple[str, str], addresses: list[str], seconds: float) -> list[float]:
-    """Bytes a second of one TCP stream to each address in turn, without the pauses and whole seconds of iperf3."""
-    server = _server(ends[1], *_PYTHON, _SINK, str(_PORT))
+def measure_short_streams(ends: tuple[str, str], addresses: list[str], seconds: float) -> list[float]:
+    """Return the bytes a second of a TCP stream to each address in turn, without iperf3's pauses and whole seconds."""
+    server = _start_server(ends[1], *_PYTHON, _SINK, str(_PORT))
     try:
         client = inside(ends[0], *_PYTHON, _STREAMS, str(_PORT), str(seconds), *addresses)
         return [float(line) for line in run(*client, timeout=2 * seconds * len(addresses) + 60).split()]
     finally:
-        _end(server)
+        _stop_server(server)
 
 
-def flood(ends: tuple[str, str], address: str, seconds: float) -> tuple[int, float]:
-    """Datagrams of 64 octets that arrived, and the seconds between the first and the last."""
-    server = _server(ends[1], *_PYTHON, _COUNT, str(_PORT), str(FLOOD_SIZE))
+def measure_flood(ends: tuple[str, str], address: str, seconds: float) -> tuple[int, float]:
+    """Return the number of 64-byte datagrams that arrived, and the seconds between the first and the last."""
+    server = _start_server(ends[1], *_PYTHON, _COUNT, str(_PORT), str(FLOOD_SIZE))
     try:
         run(*inside(ends[0], *_PYTHON, _FLOOD, address, str(_PORT), str(seconds), str(FLOOD_SIZE)), timeout=60)
-        number, took = server.communicate(timeout=30)[0].split()
+        number, elapsed = server.communicate(timeout=30)[0].split()
     finally:
-        _end(server)
-    return int(number), float(took)
+        _stop_server(server)
+    return int(number), float(elapsed)
 
 
-def echo(ends: tuple[str, str], address: str, seconds: float) -> float:
-    """Median microseconds from a datagram of 64 octets to its echo, one at a time."""
-    server = _server(ends[1], *_PYTHON, _ECHO_SERVER, str(_PORT + 1))
+def measure_echo(ends: tuple[str, str], address: str, seconds: float) -> float:
+    """Return the median round-trip time of 64-byte datagrams, sent one at a time, in microseconds."""
+    server = _start_server(ends[1], *_PYTHON, _ECHO_SERVER, str(_PORT + 1))
     try:
         return float(run(*inside(ends[0], *_PYTHON, _ECHO, address, str(_PORT + 1), str(seconds)), timeout=60))
     finally:
-        _end(server)
+        _stop_server(server)

@@ -1,8 +1,9 @@
-"""What the guard of a pod's port costs a packet: two containers on a bridge, one of them guarded and not, in turns.
+"""Measures the cost of a pod's anti-spoofing filter for each packet, between two containers on a bridge.
 
     python -m bench.guard [--rounds N]
 
-In a virtual machine that counts instructions (`WEAVE_GUEST_ACCEL=icount script/test-guest bench guard`) it is exact.
+Rounds with and without the filter are interleaved. The result is exact in a virtual machine that counts instructions
+(`WEAVE_GUEST_ACCEL=icount script/test-guest bench guard`).
 """
 
 import argparse
@@ -21,37 +22,37 @@ from weave_py.host.bridge.device import ensure_bridge
 from weave_py.host.containers.attach import Attachment, attach
 
 _PACKETS = 5000
-_ONE, _OTHER = IPv4Interface("10.32.0.1/12"), IPv4Interface("10.32.0.2/12")
+_SENDER, _RECEIVER = IPv4Interface("10.32.0.1/12"), IPv4Interface("10.32.0.2/12")
 
 
-def _nanoseconds() -> float:
-    """Of a datagram to the other container, which throws it away."""
+def _time_datagram() -> float:
+    """Return the nanoseconds that it takes to send a datagram to the other container, which discards it."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        sock.connect((str(_OTHER.ip), 9))
+        sock.connect((str(_RECEIVER.ip), 9))
         sock.send(b"first")
         time.sleep(0.1)
-        begun = time.perf_counter()
+        started = time.perf_counter()
         for _ in range(_PACKETS):
             with contextlib.suppress(ConnectionRefusedError):
                 sock.send(bytes(64))
-        return (time.perf_counter() - begun) * 1e9 / _PACKETS
+        return (time.perf_counter() - started) * 1e9 / _PACKETS
 
 
-def measure(namespace: str, made: Attachment, rounds: int) -> None:
-    """In the host's namespace."""
-    port = by_name(made.host_interface)
-    assert port is not None, "just made"
-    held = guard.put(port.index, bytes.fromhex(made.mac.replace(":", "")), [_ONE.ip])
-    taken: dict[bool, list[float]] = {True: [], False: []}
+def measure(namespace: str, attachment: Attachment, rounds: int) -> None:
+    """Measure and print the result. Must be called in the host's namespace."""
+    port = by_name(attachment.host_interface)
+    assert port is not None, "the port was just created"
+    port_filter = guard.put(port.index, bytes.fromhex(attachment.mac.replace(":", "")), [_SENDER.ip])
+    timings: dict[bool, list[float]] = {True: [], False: []}
     for _ in range(rounds):
-        for guarded in taken:
+        for filtered in timings:
             run("tc", "filter", "del", "dev", port.name, "ingress", check=False)
-            if guarded:
-                held.close()
-                held = guard.put(port.index, bytes.fromhex(made.mac.replace(":", "")), [_ONE.ip])
-            taken[guarded].append(inside(f"/run/netns/{namespace}", _nanoseconds))
-    with_, without = (statistics.median(taken[guarded]) for guarded in (True, False))
-    print(f"a packet of 64 octets: {without:.0f} ns, guarded {with_:.0f} ns, ratio {with_ / without:.3f}")
+            if filtered:
+                port_filter.close()
+                port_filter = guard.put(port.index, bytes.fromhex(attachment.mac.replace(":", "")), [_SENDER.ip])
+            timings[filtered].append(inside(f"/run/netns/{namespace}", _time_datagram))
+    with_, without = (statistics.median(timings[filtered]) for filtered in (True, False))
+    print(f"a packet of 64 bytes: {without:.0f} ns, with the filter {with_:.0f} ns, ratio {with_ / without:.3f}")
 
 
 def main() -> None:
@@ -59,19 +60,19 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5)
     options = parser.parse_args()
     require_root()
-    names = [f"bg{os.getpid()}-{what}" for what in ("host", "one", "other")]
+    names = [f"bg{os.getpid()}-{role}" for role in ("host", "one", "other")]
     for name in names:
         run("ip", "netns", "add", name)
     try:
-        host, one, other = names
+        host, sender, receiver = names
 
-        def work() -> None:
+        def attach_and_measure() -> None:
             ensure_bridge("weave", "0a:00:00:00:00:01", 1400)
-            made = attach(one, [_ONE])
-            attach(other, [_OTHER])
-            measure(one, made, options.rounds)
+            attachment = attach(sender, [_SENDER])
+            attach(receiver, [_RECEIVER])
+            measure(sender, attachment, options.rounds)
 
-        inside(f"/run/netns/{host}", work)
+        inside(f"/run/netns/{host}", attach_and_measure)
     finally:
         for name in names:
             run("ip", "netns", "del", name)

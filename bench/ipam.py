@@ -1,10 +1,10 @@
-"""Measures allocated addresses a second: of the service alone, and of whole routers over HTTP, ours and 2.8's.
+"""Measures address allocations a second: of the IPAM service alone, and of weave_py and Weave Net 2.8 over HTTP.
 
     python -m bench.ipam                     1 and 8 clients, 5 seconds each
     python -m bench.ipam --directory /var    on another disk
 
-Every address is durable before it is answered, so the disk's synchronous writes are part of it; their rate is shown.
-Routers run in network namespaces, hence root; 2.8's path is in WEAVE_NET_ROUTER, else its known figure stands in.
+Every allocation is durable before the response, so the disk's synchronous writes count too; their rate is shown. The
+routers run in network namespaces, which needs root. Without WEAVE_NET_ROUTER, a recorded rate stands in for Weave Net.
 """
 
 import argparse
@@ -29,14 +29,14 @@ from weave_py.ipam.service import Ipam
 from weave_py.store.ipam import IpamJournal
 from weave_py.store.store import Store
 
-_KNOWN = 108.0
+_WEAVE_NET_RATE = 108.0
 _CLIENTS = (1, 8)
-# The end of an answer: neither router adds a newline.
+# The end of a response. Neither router adds a newline.
 _ADDRESS = re.compile(rb"\r\n\r\n[0-9.]+/12$")
 
 
-class Alone:
-    """A mesh of one peer, and its gossip channel that reaches nobody."""
+class SinglePeerMesh:
+    """A mesh of one peer. Its gossip channel discards every message."""
 
     def knows(self, name: PeerName) -> bool:
         return False
@@ -51,30 +51,30 @@ class Alone:
         return 0
 
     def unicast(self, destination: PeerName, message: bytes) -> None:
-        """Nobody to tell."""
+        pass
 
     def broadcast(self, message: bytes) -> None:
-        """Nobody to tell."""
+        pass
 
     def neighbours(self, message: bytes) -> None:
-        """Nobody to tell."""
+        pass
 
 
-def synced_writes(directory: Path, seconds: float) -> float:
-    """Small appends a second that the disk confirms."""
-    done, begin = 0, time.monotonic()
+def measure_synced_writes(directory: Path, seconds: float) -> float:
+    """Return the number of small appends a second that the disk completes with fdatasync."""
+    done, started = 0, time.monotonic()
     with (directory / "probe").open("ab", buffering=0) as file:
-        while time.monotonic() - begin < seconds:
+        while time.monotonic() - started < seconds:
             file.write(bytes(4096))
             os.fdatasync(file.fileno())
             done += 1
-    return done / (time.monotonic() - begin)
+    return done / (time.monotonic() - started)
 
 
-async def by_service(directory: Path, clients: int, seconds: float) -> float:
-    """Allocations a second of the service with its real journal."""
+async def measure_service(directory: Path, clients: int, seconds: float) -> float:
+    """Return the allocations a second of the service with its real journal."""
     store = Store(str(directory / f"service-{clients}"))
-    mesh = Alone()
+    mesh = SinglePeerMesh()
     ipam = Ipam(
         PeerName(1),
         "bench",
@@ -91,63 +91,63 @@ async def by_service(directory: Path, clients: int, seconds: float) -> float:
     counts = [0] * clients
     end = time.monotonic() + seconds
 
-    async def client(number: int) -> None:
+    async def run_client(number: int) -> None:
         while time.monotonic() < end:
             await ipam.allocate(f"c{number}-{counts[number]}")
             counts[number] += 1
 
-    begin = time.monotonic()
-    await asyncio.gather(*map(client, range(clients)))
-    rate = sum(counts) / (time.monotonic() - begin)
+    started = time.monotonic()
+    await asyncio.gather(*map(run_client, range(clients)))
+    rate = sum(counts) / (time.monotonic() - started)
     await ipam.stop()
     store.close()
     return rate
 
 
-def by_router(directory: Path, foreign: str | None, seconds: float) -> list[float]:
-    """Allocations a second of a whole router over HTTP, for each number of clients."""
+def measure_router(directory: Path, foreign: str | None, seconds: float) -> list[float]:
+    """Return the allocations a second of a whole router over HTTP, for each number of clients."""
     underlay = Underlay(f"wi{os.getpid()}")
     router = Router(underlay.host(1), directory / ("real" if foreign else "ours"), foreign=foreign, ipam=RANGE)
     try:
         router.start([])
         wait_until("the router answers", router.answers, 60)
         router.prime()
-        return [in_parallel(clients, seconds, underlay.host(1).namespace) for clients in _CLIENTS]
+        return [measure_clients(clients, seconds, underlay.host(1).namespace) for clients in _CLIENTS]
     finally:
         router.stop(kill=True)
         underlay.remove()
 
 
-def in_parallel(clients: int, seconds: float, namespace: str) -> float:
-    """Allocations a second of as many threads, each with a connection of its own that costs next to nothing."""
+def measure_clients(clients: int, seconds: float, namespace: str) -> float:
+    """Return the allocations a second of `clients` threads, each with its own lightweight keep-alive connection."""
     counts = [0] * clients
-    connections = [connection_to(namespace) for _ in range(clients)]
-    begin = time.monotonic()
+    connections = [connect_to_api(namespace) for _ in range(clients)]
+    started = time.monotonic()
 
-    def client(number: int) -> None:
+    def run_client(number: int) -> None:
         connection = connections[number]
-        while time.monotonic() - begin < seconds:
+        while time.monotonic() - started < seconds:
             path = f"/ip/c{clients}-{number}-{counts[number]}"
             connection.sendall(f"POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\n\r\n".encode())
-            answer = connection.recv(4096)
-            while not _ADDRESS.search(answer):
+            response = connection.recv(4096)
+            while not _ADDRESS.search(response):
                 more = connection.recv(4096)
-                assert more and answer.startswith(b"HTTP/1.1 200 "), answer.decode()
-                answer += more
+                assert more and response.startswith(b"HTTP/1.1 200 "), response.decode()
+                response += more
             counts[number] += 1
 
-    threads = [threading.Thread(target=client, args=(number,)) for number in range(clients)]
+    threads = [threading.Thread(target=run_client, args=(number,)) for number in range(clients)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
     for connection in connections:
         connection.close()
-    return sum(counts) / (time.monotonic() - begin)
+    return sum(counts) / (time.monotonic() - started)
 
 
-def connection_to(namespace: str) -> socket.socket:
-    """The HTTP API of a namespace's router, for many requests."""
+def connect_to_api(namespace: str) -> socket.socket:
+    """Open a keep-alive connection to the HTTP API of the router in a namespace."""
     connection = socket_in(namespace)
     connection.settimeout(60)
     connection.connect(("127.0.0.1", 6784))
@@ -156,22 +156,23 @@ def connection_to(namespace: str) -> socket.socket:
 
 
 def main() -> None:
-    """The command line."""
     parser = argparse.ArgumentParser(prog="bench ipam", description=__doc__.splitlines()[0] if __doc__ else None)
     parser.add_argument("--seconds", type=float, default=5.0, help="how long each figure is measured")
-    parser.add_argument("--directory", default=None, help="where the state lies: on the disk to be measured")
+    parser.add_argument("--directory", default=None, help="directory for the state, on the disk to be measured")
     options = parser.parse_args()
     require_root()
-    real = os.environ.get("WEAVE_NET_ROUTER")
+    weave_net = os.environ.get("WEAVE_NET_ROUTER")
     with tempfile.TemporaryDirectory(prefix="weave-bench-", dir=options.directory) as name:
         directory = Path(name)
-        print(f"synchronous writes of the disk: {synced_writes(directory, 1.0):.0f}/s")
-        service = [asyncio.run(by_service(directory, clients, options.seconds)) for clients in _CLIENTS]
-        ours = by_router(directory, None, options.seconds)
-        theirs = by_router(directory, real, options.seconds) if real else [_KNOWN] * len(_CLIENTS)
+        print(f"synchronous writes of the disk: {measure_synced_writes(directory, 1.0):.0f}/s")
+        service = [asyncio.run(measure_service(directory, clients, options.seconds)) for clients in _CLIENTS]
+        ours = measure_router(directory, None, options.seconds)
+        theirs = (
+            measure_router(directory, weave_net, options.seconds) if weave_net else [_WEAVE_NET_RATE] * len(_CLIENTS)
+        )
     print(f"allocations/s  {'service':>10} {'ours, HTTP':>12} {'2.8, HTTP':>12} {'ours/2.8':>10}")
-    if not real:
-        print(f"  WEAVE_NET_ROUTER names no 2.8 router: {_KNOWN:.0f}/s is known of it on another disk")
+    if not weave_net:
+        print(f"  WEAVE_NET_ROUTER is not set: {_WEAVE_NET_RATE:.0f}/s was measured for Weave Net 2.8 on another disk")
     for row in zip(_CLIENTS, service, ours, theirs, strict=True):
         clients, alone, whole, reference = row
         print(f"  {clients} clients    {alone:10.0f} {whole:12.0f} {reference:12.0f} {whole / reference:10.1f}")

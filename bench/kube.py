@@ -3,8 +3,9 @@
     python -m bench.kube                      three rounds each
     python -m bench.kube --pods 1000 --rounds 1
 
-Beside it the same bytes over a plain asyncio stream and `json.loads`, which is what Python needs at least. Every round
-is a process of its own, so that memory is its own too; the server is another, and has all answers ready.
+The baseline, "bare", reads the same bytes with a plain asyncio stream and `json.loads`, which is the least that Python
+needs. Every round runs in its own process, so that its memory is separate. The server process precomputes its
+responses.
 """
 
 import argparse
@@ -27,8 +28,8 @@ _PAGE = 500
 _POD_SIZE = 2000
 
 
-def pod(number: int, version: int) -> dict[str, Any]:
-    """Of about 2 KB, most of which nobody keeps."""
+def build_pod(number: int, version: int) -> dict[str, Any]:
+    """Return a pod of about 2 KB, most of which the client discards."""
     namespace = f"team-{number % 40}"
     labels = {"app": f"app-{number % 500}", "tier": "web", "pod-template-hash": f"{number:010x}", "v": str(version)}
     pod_ip = f"10.{32 + number // 65536}.{number // 256 % 256}.{number % 256}"
@@ -58,16 +59,16 @@ async def serve(pods: int) -> None:
     pages = []
     for start in range(0, pods, _PAGE):
         meta = {"resourceVersion": "1000000"} | ({"continue": str(start + _PAGE)} if start + _PAGE < pods else {})
-        items = [pod(number, number + 1) for number in range(start, min(start + _PAGE, pods))]
+        items = [build_pod(number, number + 1) for number in range(start, min(start + _PAGE, pods))]
         pages.append(json.dumps({"kind": "PodList", "metadata": meta, "items": items}).encode())
     rng = Random(1)
     events = b""
     for number in range(_EVENTS):
-        found = {"kind": "Pod", "apiVersion": "v1"} | pod(rng.randrange(pods), 1000001 + number)
-        line = json.dumps({"type": "MODIFIED", "object": found}).encode() + b"\n"
+        document = {"kind": "Pod", "apiVersion": "v1"} | build_pod(rng.randrange(pods), 1000001 + number)
+        line = json.dumps({"type": "MODIFIED", "object": document}).encode() + b"\n"
         events += b"%x\r\n%s\r\n" % (len(line), line)
 
-    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(asyncio.IncompleteReadError, ConnectionError):
             while True:
                 head = await reader.readuntil(b"\r\n\r\n")
@@ -80,29 +81,29 @@ async def serve(pods: int) -> None:
                     writer.write(common + b"Content-Length: %d\r\n\r\n" % len(page) + page)
                 await writer.drain()
 
-    server = await asyncio.start_server(answer, "127.0.0.1", 0)
-    print(server.sockets[0].getsockname()[1], flush=True)
-    await server.serve_forever()
+    listener = await asyncio.start_server(respond, "127.0.0.1", 0)
+    print(listener.sockets[0].getsockname()[1], flush=True)
+    await listener.serve_forever()
 
 
 # --- a round, in a process of its own ---
 
 
 class Round:
-    """What is measured: seconds, bytes, and seconds of the processor an event."""
+    """The measurements of one round: seconds, bytes of memory, and CPU seconds for each event."""
 
     def __init__(self) -> None:
         self._wall = time.monotonic()
         self._cpu = 0.0
         self._events = 0
-        self.figures: dict[str, float] = {"import": _resident()}
+        self.figures: dict[str, float] = {"import": _read_rss()}
 
-    def listed(self) -> None:
-        self.figures |= {"list": time.monotonic() - self._wall, "list cpu": time.process_time(), "rss": _resident()}
+    def finish_list(self) -> None:
+        self.figures |= {"list": time.monotonic() - self._wall, "list cpu": time.process_time(), "rss": _read_rss()}
         self._cpu = time.process_time()
 
-    def event(self) -> bool:
-        """Whether that was the last one."""
+    def count_event(self) -> bool:
+        """Count an event, and return whether it was the last one."""
         self._events += 1
         if self._events < _EVENTS:
             return False
@@ -111,12 +112,12 @@ class Round:
         return True
 
 
-def _resident() -> float:
+def _read_rss() -> float:
     with open("/proc/self/statm") as file:
         return float(file.read().split()[1]) * os.sysconf("SC_PAGESIZE")
 
 
-async def ours(port: int) -> dict[str, float]:
+async def measure_client(port: int) -> dict[str, float]:
     from weave_py.kube.client import Client
     from weave_py.kube.config import Config
     from weave_py.kube.resource import PODS
@@ -129,34 +130,34 @@ async def ours(port: int) -> dict[str, float]:
         async with contextlib.aclosing(watch(client, PODS, POD.trim)) as events:
             async for event in events:
                 if isinstance(event, Synced):
-                    figures.listed()
+                    figures.finish_list()
                     synced = True
-                elif isinstance(event, Applied) and synced and figures.event():
+                elif isinstance(event, Applied) and synced and figures.count_event():
                     break
     return figures.figures
 
 
-async def bare(port: int) -> dict[str, float]:
+async def measure_baseline(port: int) -> dict[str, float]:
     from weave_py.npc.kinds import POD
 
     figures, trim = Round(), POD.trim
     reader, writer = await asyncio.open_connection("127.0.0.1", port, limit=1 << 20)
-    kept: dict[tuple[str, str], Any] = {}
+    pods: dict[tuple[str, str], Any] = {}
     token = "0"
     while token:
         writer.write(f"GET /?continue={token} HTTP/1.1\r\n\r\n".encode())
         head = await reader.readuntil(b"\r\n\r\n")
         page = json.loads(await reader.readexactly(int(head.rpartition(b"Length: ")[2])))
-        kept |= {(item["metadata"]["namespace"], item["metadata"]["name"]): trim(item) for item in page["items"]}
+        pods |= {(item["metadata"]["namespace"], item["metadata"]["name"]): trim(item) for item in page["items"]}
         token = page["metadata"].get("continue", "")
-    figures.listed()
+    figures.finish_list()
     writer.write(b"GET /?watch=1 HTTP/1.1\r\n\r\n")
     await reader.readuntil(b"\r\n\r\n")
     while True:
         size = int(await reader.readline(), 16)
-        found = json.loads(await reader.readexactly(size + 2))["object"]
-        kept[found["metadata"]["namespace"], found["metadata"]["name"]] = trim(found)
-        if figures.event():
+        document = json.loads(await reader.readexactly(size + 2))["object"]
+        pods[document["metadata"]["namespace"], document["metadata"]["name"]] = trim(document)
+        if figures.count_event():
             writer.close()
             return figures.figures
 
@@ -165,7 +166,7 @@ async def bare(port: int) -> dict[str, float]:
 
 
 @contextlib.contextmanager
-def server(pods: int) -> Iterator[int]:
+def run_server(pods: int) -> Iterator[int]:
     command = [sys.executable, "-m", "bench.kube", "--serve", "--pods", str(pods)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
@@ -187,28 +188,30 @@ def main() -> None:
     elif arguments.measure:
         import uvloop
 
-        who, port = arguments.measure
-        print(json.dumps(uvloop.run({"ours": ours, "bare": bare}[who](int(port)))))
+        contender, port = arguments.measure
+        print(json.dumps(uvloop.run({"ours": measure_client, "bare": measure_baseline}[contender](int(port)))))
     else:
-        _compare(arguments.pods, arguments.rounds)
+        _compare_clients(arguments.pods, arguments.rounds)
 
 
-def _compare(pods: int, rounds: int) -> None:
-    found: dict[str, list[dict[str, float]]] = {"bare": [], "ours": []}
-    with server(pods) as port:
+def _compare_clients(pods: int, rounds: int) -> None:
+    results: dict[str, list[dict[str, float]]] = {"bare": [], "ours": []}
+    with run_server(pods) as port:
         for _ in range(rounds):
-            for who, figures in found.items():
-                command = [sys.executable, "-m", "bench.kube", "--measure", who, str(port)]
-                done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=True)
-                figures.append(json.loads(done.stdout))
+            for contender, figures in results.items():
+                command = [sys.executable, "-m", "bench.kube", "--measure", contender, str(port)]
+                process = subprocess.run(command, capture_output=True, text=True, timeout=300, check=True)
+                figures.append(json.loads(process.stdout))
     print(f"{pods} pods in pages of {_PAGE}, {_EVENTS} events; medians of {rounds}; load {os.getloadavg()[0]:.1f}\n")
     print("client  import MB  list s  list cpu s  RSS after MB  peak MB  cpu an event us")
     medians = {}
-    for who, figures in found.items():
-        middle = medians[who] = {name: statistics.median(round_[name] for round_ in figures) for name in figures[0]}
+    for contender, figures in results.items():
+        median = medians[contender] = {
+            name: statistics.median(round_[name] for round_ in figures) for name in figures[0]
+        }
         print(
-            f"{who:<6}{middle['import'] / 1e6:>11.0f}{middle['list']:>8.2f}{middle['list cpu']:>12.2f}"
-            f"{middle['rss'] / 1e6:>14.0f}{middle['peak'] / 1e6:>9.0f}{middle['event'] * 1e6:>17.0f}"
+            f"{contender:<6}{median['import'] / 1e6:>11.0f}{median['list']:>8.2f}{median['list cpu']:>12.2f}"
+            f"{median['rss'] / 1e6:>14.0f}{median['peak'] / 1e6:>9.0f}{median['event'] * 1e6:>17.0f}"
         )
     ratios = {name: medians["ours"][name] / medians["bare"][name] for name in ("list", "rss", "event")}
     print(f"\nours / bare: list {ratios['list']:.2f}, RSS {ratios['rss']:.2f}, an event {ratios['event']:.2f}")

@@ -1,4 +1,4 @@
-"""A simulated router whose processor time and received bytes are counted apart from those of the others."""
+"""A simulated router whose CPU time and received bytes are counted separately from those of the others."""
 
 import time
 from collections.abc import Callable
@@ -9,7 +9,7 @@ from tests.mesh.sim import Network, Node
 
 
 class MeteredNode(Node):
-    """Decodes every entry itself, as it would alone, and is its router's scheduler."""
+    """Decodes every entry itself, as a real router does. It is its router's scheduler, so that timers are metered."""
 
     shares_entries = False
 
@@ -25,13 +25,13 @@ class MeteredNode(Node):
         return self.network.clock.now()
 
     def call_later(self, delay: float, call: Callable[[], None]) -> Timer:
-        return self.network.clock.call_later(delay, lambda: self.work(call))
+        return self.network.clock.call_later(delay, lambda: self.run_metered(call))
 
     def receive(self, connection: Connection, data: bytes) -> None:
         self.received_bytes += len(data)
-        self.work(lambda: connection.receive(data))
+        self.run_metered(lambda: connection.receive(data))
 
-    def work(self, call: Callable[[], None]) -> None:
-        began = time.process_time()
+    def run_metered(self, call: Callable[[], None]) -> None:
+        started = time.process_time()
         call()
-        self.cpu_s += time.process_time() - began
+        self.cpu_s += time.process_time() - started

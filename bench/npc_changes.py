@@ -1,4 +1,4 @@
-"""The changes that both benchmarks of network policy make, one at a time, and what Weave Net 2.8 takes for each."""
+"""The single changes that the network policy benchmarks apply, and the time that Weave Net 2.8 takes for each."""
 
 import argparse
 from collections.abc import Callable
@@ -8,34 +8,34 @@ from bench.npc_objects import NODE
 from weave_py.npc.kinds import NETWORK_POLICY, POD
 from weave_py.npc.model.cluster import Model
 
-# Milliseconds that Weave Net 2.8 takes: for a pod while there are policies, for a policy that is added.
-_POD_OF_28, _POLICY_OF_28 = 5.4, 32.0
+# The milliseconds that Weave Net 2.8 takes for a pod change while policies exist, and for an added policy.
+_WEAVE_NET_POD_MS, _WEAVE_NET_POLICY_MS = 5.4, 32.0
 
 Step = tuple[str, Callable[[int], None], float]
 
 
-def steps(model: Model, wanted: argparse.Namespace) -> tuple[Step, ...]:
-    """Each kind of change: its name, what makes the one of a number, milliseconds of 2.8."""
-    namespaces, pods = wanted.namespaces, wanted.pods
+def list_steps(model: Model, options: argparse.Namespace) -> tuple[Step, ...]:
+    """Return each kind of change: its name, a function that applies change number N, and Weave Net's milliseconds."""
+    namespaces, pods = options.namespaces, options.pods
 
-    def relabel(number: int) -> None:
-        node = NODE if number % pods < wanted.local else "node-1"
+    def relabel_pod(number: int) -> None:
+        node = NODE if number % pods < options.local else "node-1"
         POD.apply(model, npc_objects.pod(number % pods, namespaces, node, app=f"app-{number % 7}"))
 
-    def join(number: int) -> None:
+    def start_pod(number: int) -> None:
         POD.apply(model, npc_objects.pod(pods + number, namespaces, NODE))
 
-    def leave(number: int) -> None:
-        gone = npc_objects.pod(pods + number, namespaces, NODE)["metadata"]
-        model.delete_pod((gone["namespace"], gone["name"]))
+    def end_pod(number: int) -> None:
+        metadata = npc_objects.pod(pods + number, namespaces, NODE)["metadata"]
+        model.delete_pod((metadata["namespace"], metadata["name"]))
 
-    def repolicy(number: int) -> None:
-        number %= wanted.policies
+    def change_policy(number: int) -> None:
+        number %= options.policies
         NETWORK_POLICY.apply(model, npc_objects.policy(number, namespaces, number // namespaces + 1))
 
     return (
-        ("pod relabelled", relabel, _POD_OF_28),
-        ("pod of ours starts", join, _POD_OF_28),
-        ("pod of ours ends", leave, _POD_OF_28),
-        ("policy changed", repolicy, _POLICY_OF_28),
+        ("pod relabelled", relabel_pod, _WEAVE_NET_POD_MS),
+        ("pod of ours starts", start_pod, _WEAVE_NET_POD_MS),
+        ("pod of ours ends", end_pod, _WEAVE_NET_POD_MS),
+        ("policy changed", change_policy, _WEAVE_NET_POLICY_MS),
     )

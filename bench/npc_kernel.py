@@ -2,8 +2,8 @@
 
     python -m bench.npc_kernel              10,000 pods, 100 of them ours, 1,000 policies, 100 namespaces
 
-In a network namespace of its own, which goes when it ends. From the object to the rules in the kernel: model, plan,
-transaction. Beside it what Weave Net 2.8's controller takes for the same.
+It runs in a temporary network namespace, and times the way from an object to the rules in the kernel: model, plan and
+nftables transaction. The results are compared with recorded times of Weave Net 2.8's controller.
 """
 
 import argparse
@@ -15,8 +15,8 @@ from statistics import median, quantiles
 from typing import Any
 
 from bench import npc_objects
-from bench.npc import resident
-from bench.npc_changes import steps
+from bench.npc import read_rss
+from bench.npc_changes import list_steps
 from bench.npc_objects import NODE
 from lab.net import run
 from linux.netns import inside
@@ -28,27 +28,26 @@ from weave_py.npc.model.cluster import Model
 
 
 def main() -> None:
-    """Measure and print."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     for name, count in (("pods", 10_000), ("local", 100), ("policies", 1_000), ("namespaces", 100), ("changes", 300)):
         parser.add_argument(f"--{name}", type=int, default=count)
-    wanted = parser.parse_args()
+    options = parser.parse_args()
     name = f"bench-npc{os.getpid()}"
     run("ip", "netns", "add", name)
     try:
-        inside(f"/run/netns/{name}", lambda: measure(wanted))
+        inside(f"/run/netns/{name}", lambda: measure(options))
     finally:
         run("ip", "netns", "del", name)
 
 
-def measure(wanted: argparse.Namespace) -> None:
-    """All of it, in the namespace of the calling thread."""
-    kept: dict[Kind[Any, Any], Iterable[Any]] = {
-        NAMESPACE: npc_objects.namespaces(wanted.namespaces),
-        NETWORK_POLICY: npc_objects.policies(wanted.policies, wanted.namespaces),
-        POD: npc_objects.pods(wanted.pods, wanted.namespaces, wanted.local),
+def measure(options: argparse.Namespace) -> None:
+    """Run all measurements in the namespace of the calling thread."""
+    objects: dict[Kind[Any, Any], Iterable[Any]] = {
+        NAMESPACE: npc_objects.namespaces(options.namespaces),
+        NETWORK_POLICY: npc_objects.policies(options.policies, options.namespaces),
+        POD: npc_objects.pods(options.pods, options.namespaces, options.local),
     }
-    trimmed = {kind: [kind.trim(each) for each in documents] for kind, documents in kept.items()}
+    trimmed = {kind: [kind.trim(document) for document in documents] for kind, documents in objects.items()}
     table = Table()
     started = time.perf_counter()
     model = Model()
@@ -62,40 +61,40 @@ def measure(wanted: argparse.Namespace) -> None:
     written = time.perf_counter()
     table.replace(planner.plan)
     loaded = time.perf_counter()
-    print(f"{wanted.pods} pods ({wanted.local} here), {wanted.policies} policies, {wanted.namespaces} namespaces")
+    print(f"{options.pods} pods ({options.local} here), {options.policies} policies, {options.namespaces} namespaces")
     size = sum(len(message.body) for message in change.messages)
     print(f"  model and plan {planned - started:.2f} s, encoding {written - planned:.2f} s, encoding and commit "
           f"{loaded - written:.2f} s of {len(change.messages)} messages, {size / 1e6:.1f} MB")  # fmt: skip
     print(f"  from the lists to the rules in force {loaded - started - (written - planned):.2f} s")
     started = time.perf_counter()
     assert table.audit(planner.plan) == []
-    print(f"  an audit takes {time.perf_counter() - started:.2f} s; resident {resident():.0f} MB")
-    # As the daemon does once the cluster is known.
+    print(f"  an audit takes {time.perf_counter() - started:.2f} s; resident {read_rss():.0f} MB")
+    # The daemon does the same once it has listed the cluster.
     gc.collect()
     gc.freeze()
-    measure_changes(table, model, planner, wanted)
+    measure_changes(table, model, planner, options)
     table.remove()
 
 
-def measure_changes(table: Table, model: Model, planner: Planner, wanted: argparse.Namespace) -> None:
-    """One change at a time, of each kind, until the kernel has it."""
-    count = wanted.changes
+def measure_changes(table: Table, model: Model, planner: Planner, options: argparse.Namespace) -> None:
+    """Measure single changes of each kind, until the kernel has committed them."""
+    count = options.changes
 
-    def one(step: Callable[[int], None], number: int) -> tuple[float, float, float]:
-        began, processor = time.perf_counter(), time.process_time()
+    def time_change(step: Callable[[int], None], number: int) -> tuple[float, float, float]:
+        started, cpu_started = time.perf_counter(), time.process_time()
         step(number)
         change = planner.update(model.take_dirty())
         planned = time.perf_counter()
         if change:
             table.apply(change, planner.plan)
-        over = time.perf_counter()
-        return (over - began) * 1e3, (time.process_time() - processor) * 1e3, (over - planned) * 1e3
+        committed = time.perf_counter()
+        return (committed - started) * 1e3, (time.process_time() - cpu_started) * 1e3, (committed - planned) * 1e3
 
     print(f"{count} changes of each kind, milliseconds (median, p99): wall, CPU, of it encoding and commit")
-    for name, step, known in steps(model, wanted):
-        columns = list(zip(*(one(step, number) for number in range(count)), strict=True))
-        shown = "   ".join(f"{median(column):6.2f} {quantiles(column, n=100)[-1]:6.2f}" for column in columns)
-        print(f"  {name:20} {shown}   2.8: {known:.1f}, {known / median(columns[0]):.1f} times as much")
+    for name, step, weave_net_ms in list_steps(model, options):
+        columns = list(zip(*(time_change(step, number) for number in range(count)), strict=True))
+        cells = "   ".join(f"{median(column):6.2f} {quantiles(column, n=100)[-1]:6.2f}" for column in columns)
+        print(f"  {name:20} {cells}   2.8: {weave_net_ms:.1f}, {weave_net_ms / median(columns[0]):.1f} times as much")
     assert table.audit(planner.plan) == []
 
 

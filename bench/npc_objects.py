@@ -1,4 +1,4 @@
-"""A made-up cluster for the benchmark of network policy: objects as the API has them, policies of every kind."""
+"""A synthetic cluster for the network policy benchmarks: Kubernetes API objects, with policies of every kind."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -11,7 +11,7 @@ _TIERS = ("ui", "logic", "data")
 
 
 def namespaces(count: int) -> Iterator[Document]:
-    """Namespaces with the label of their name and one of five teams."""
+    """Yield namespaces that are labelled with their name and one of five teams."""
     for number in range(count):
         name = f"ns-{number:03}"
         labels = {"kubernetes.io/metadata.name": name, "team": f"team-{number % 5}"}
@@ -19,13 +19,13 @@ def namespaces(count: int) -> Iterator[Document]:
 
 
 def pods(count: int, namespaces: int, local: int) -> Iterator[Document]:
-    """Pods of both families, evenly over the namespaces; the first `local` of them are on our node."""
+    """Yield dual-stack pods, spread evenly over the namespaces. The first `local` of them are on our node."""
     for number in range(count):
         yield pod(number, namespaces, NODE if number < local else f"node-{1 + number % 99}")
 
 
 def pod(number: int, namespaces: int, node: str, **labels: str) -> Document:
-    """One pod, by its number; `labels` go over those it has."""
+    """Return the pod with this number. `labels` override its default labels."""
     app = number // namespaces % _APPS
     namespace = f"ns-{number % namespaces:03}"
     metadata = {
@@ -42,23 +42,23 @@ def pod(number: int, namespaces: int, node: str, **labels: str) -> Document:
     return {
         "metadata": metadata,
         "spec": {"nodeName": node, "containers": containers},
-        "status": {"phase": "Running", "podIP": addresses[0], "podIPs": [{"ip": each} for each in addresses]},
+        "status": {"phase": "Running", "podIP": addresses[0], "podIPs": [{"ip": address} for address in addresses]},
     }
 
 
 def policies(count: int, namespaces: int) -> Iterator[Document]:
-    """Policies, evenly over the namespaces, each namespace with all kinds of them."""
+    """Yield policies, spread evenly over the namespaces, so that each namespace has all kinds."""
     for number in range(count):
         yield policy(number, namespaces, number // namespaces)
 
 
 def policy(number: int, namespaces: int, kind: int) -> Document:
-    """One policy, by its number; what it says goes with `kind`."""
+    """Return the policy with this number. `kind` selects its spec."""
     metadata = {"name": f"policy-{number // namespaces}", "namespace": f"ns-{number % namespaces:03}"}
-    return {"metadata": metadata, "spec": _spec(kind, number % namespaces)}
+    return {"metadata": metadata, "spec": _build_spec(kind, number % namespaces)}
 
 
-def _spec(kind: int, namespace: int) -> Document:
+def _build_spec(kind: int, namespace: int) -> Document:
     def app(number: int) -> Document:
         return {"matchLabels": {"app": f"app-{number % _APPS}"}}
 

@@ -2,8 +2,8 @@
 
     script/bench peer_memory [--nodes N] [--degree D]
 
-The mesh has a few routers more than the degree at first, then all. One router traces its objects (`tracemalloc`); the
-size of the process, with what the allocators hold in reserve, is the median of the other early routers.
+The mesh starts with a few routers more than the degree, then the rest join. One router traces its Python objects
+(`tracemalloc`). The process size, which includes the allocators' reserves, is the median of the other early routers.
 """
 
 import argparse
@@ -13,7 +13,7 @@ import statistics
 import time
 from functools import partial
 
-from bench.cluster import agree, flags, routers, settling_s
+from bench.cluster import build_flags, has_converged, run_routers, settling_time_s
 from lab.net import require_root
 from lab.router import Router, wait_until
 
@@ -30,21 +30,21 @@ signal.signal(signal.SIGUSR2, write)
 """
 
 
-def trace(router: Router, degree: int) -> None:
-    """Start a router again, with the tracer."""
+def restart_traced(router: Router, degree: int) -> None:
+    """Restart a router with tracemalloc enabled."""
     router.stop()
     router.build = router.directory / "tracer"
     router.build.mkdir()
     (router.build / "sitecustomize.py").write_text(_TRACER)
-    router.start([], *flags(degree))
+    router.start([], *build_flags(degree))
     wait_until("the traced router answers", router.answers, 60)
 
 
-def traced_bytes(router: Router) -> int:
+def read_traced_bytes(router: Router) -> int:
     result = router.directory / "traced"
     result.unlink(missing_ok=True)
     os.kill(router.pid, signal.SIGUSR2)
-    wait_until("the traced router tells its size", lambda: router.answers() and result.exists(), 60)
+    wait_until("the traced router reports its size", lambda: router.answers() and result.exists(), 60)
     return int(result.read_text())
 
 
@@ -54,20 +54,27 @@ def main() -> None:
     parser.add_argument("--degree", type=int, default=16)
     options = parser.parse_args()
     require_root()
-    few, sizes = options.degree + 4, []
-    with routers(options.nodes, None, options.degree) as made:
-        hub, traced = made[:2]
-        trace(traced, options.degree)
-        for joined, count in ((1, few), (few, options.nodes)):
-            for router in made[joined:count]:
+    initial_count, sizes = options.degree + 4, []
+    with run_routers(options.nodes, None, options.degree) as routers:
+        hub, traced = routers[:2]
+        restart_traced(traced, options.degree)
+        for joined, count in ((1, initial_count), (initial_count, options.nodes)):
+            for router in routers[joined:count]:
                 router.post("/connect", f"peer={hub.host.address}")
-            wait_until(f"{count} routers agree", partial(agree, made[:count], options.degree), 300, interval=2.0)
-            time.sleep(settling_s(count))
-            sizes.append((traced_bytes(traced), statistics.median(router.resident_bytes() for router in made[2:few])))
-    print(f"from {few} to {options.nodes} routers of degree {options.degree}")
+            wait_until(
+                f"{count} routers agree", partial(has_converged, routers[:count], options.degree), 300, interval=2.0
+            )
+            time.sleep(settling_time_s(count))
+            sizes.append(
+                (
+                    read_traced_bytes(traced),
+                    statistics.median(router.resident_bytes() for router in routers[2:initial_count]),
+                )
+            )
+    print(f"from {initial_count} to {options.nodes} routers of degree {options.degree}")
     for what, before, after in zip(("objects", "process"), *sizes, strict=True):
-        each = (after - before) / (options.nodes - few)
-        print(f"  {what}: {before / 1e6:.1f} to {after / 1e6:.1f} MB, {each / 1e3:.1f} KB for each further peer")
+        per_peer = (after - before) / (options.nodes - initial_count)
+        print(f"  {what}: {before / 1e6:.1f} to {after / 1e6:.1f} MB, {per_peer / 1e3:.1f} KB for each further peer")
 
 
 if __name__ == "__main__":

@@ -1,10 +1,10 @@
-"""Measures what a join, the death of a tenth and a partition cost one router of a large simulated mesh.
+"""Measures what a join, the failure of 10 % of the peers and a partition cost one router of a large simulated mesh.
 
     script/bench scale --nodes 1000                every peer is a router
     script/bench scale --nodes 10000 --modelled    only its neighbours are (`bench.modelled_mesh`)
 
-Only the topology is gossiped. Time is virtual, with 10 ms from one peer to the next, and ends when all routers that
-reach each other have the same entries, and routes to all. CPU time and received bytes are those of one router.
+Only the topology is gossiped. Time is virtual, with a latency of 10 ms between peers. An event is over when all routers
+that reach each other have the same entries and routes to all. CPU time and received bytes are those of one router.
 """
 
 import argparse
@@ -18,13 +18,13 @@ from bench.modelled_mesh import ModelledMesh
 from mesh.base.config import LIMITS
 from tests.mesh.sim import Network
 
-# The peers that others are told of at the start.
+# The number of seed peers, one of which each router is given at its start.
 _SEEDS = 64
-_PATIENCE_S, _CALM_S, _IDLE_S = 600.0, 70.0, 60.0
+_TIMEOUT_S, _SETTLE_S, _IDLE_S = 600.0, 70.0, 60.0
 
 
 class Mesh(Protocol):
-    """Peers numbered from 1; the last one of the start is `metered`."""
+    """A mesh whose peers are numbered from 1. The last of the initial peers is `metered`."""
 
     metered: MeteredNode
 
@@ -33,7 +33,7 @@ class Mesh(Protocol):
     def partition(self, *groups: Sequence[int]) -> None: ...
 
     def settled(self) -> bool:
-        """Whether no news is to come but from routers."""
+        """Whether all updates from modelled peers have been delivered."""
 
 
 class WholeMesh:
@@ -62,7 +62,7 @@ class WholeMesh:
 
 
 def agreement(network: Network, group: Sequence[int]) -> Callable[[], bool]:
-    """A test of whether the routers among these peers know just them, alike, and have routes to them."""
+    """Return a test of whether the routers among these peers have converged: same topology, and routes to all."""
     routers = [network.nodes[number].router for number in group if number in network.nodes]
     return lambda: all(
         len(router.topology) == len(router.routes.unicast) == len(group)
@@ -73,7 +73,7 @@ def agreement(network: Network, group: Sequence[int]) -> Callable[[], bool]:
 
 def measure(count: int, degree: int, *, modelled: bool) -> None:
     """Print the table of one mesh."""
-    # A collection visits the objects of all routers, and would be counted for one.
+    # A garbage collection visits the objects of all routers, but would be charged to one.
     gc.disable()
     network = Network(5, limits=LIMITS._replace(peers=max(LIMITS.peers, 2 * count)))
     mesh: Mesh = (ModelledMesh if modelled else WholeMesh)(network, count, degree)
@@ -81,34 +81,33 @@ def measure(count: int, degree: int, *, modelled: bool) -> None:
     print(f"{count} peers of degree {degree}, {len(network.nodes)} routers, 1 of {os.cpu_count()} processors")
     print(f"  {'event':24}{'virtual s':>10}{'CPU ms':>10}{'kB':>10}")
 
-    def row(event: str, *groups: Sequence[int]) -> None:
-        """Run until each group agrees; without groups, idle."""
-        began, cpu_s, received = clock.now(), metered.cpu_s, metered.received_bytes
+    def measure_event(event: str, *groups: Sequence[int]) -> None:
+        """Run until each group has converged, and print the cost. Without groups, measure an idle period."""
+        started, cpu_s, received = clock.now(), metered.cpu_s, metered.received_bytes
         tests = [mesh.settled, *(agreement(network, group) for group in groups)]
-        done = clock.run(_PATIENCE_S, lambda: all(test() for test in tests), 0.1) if groups else clock.run(_IDLE_S)
-        taken = f"{clock.now() - began:.1f}" if done else "never"
+        done = clock.run(_TIMEOUT_S, lambda: all(test() for test in tests), 0.1) if groups else clock.run(_IDLE_S)
+        duration = f"{clock.now() - started:.1f}" if done else "never"
         cost = f"{(metered.cpu_s - cpu_s) * 1e3:10.1f}{(metered.received_bytes - received) / 1e3:10.1f}"
-        print(f"  {event:24}{taken:>10}{cost}", flush=True)
-        clock.run(_CALM_S)
+        print(f"  {event:24}{duration:>10}{cost}", flush=True)
+        clock.run(_SETTLE_S)
 
     alive = list(range(1, count + 1))
-    row("this router joins" if modelled else "all start", alive)
-    row("idle")
+    measure_event("this router joins" if modelled else "all start", alive)
+    measure_event("idle")
     alive.append(count + 1)
     mesh.join(count + 1)
-    row("another joins", alive)
+    measure_event("another joins", alive)
     dead = network.rng.sample(range(1, count), count // 10)
     alive = sorted(set(alive).difference(dead))
     mesh.kill(dead)
-    row("a tenth dies", alive)
+    measure_event("a tenth dies", alive)
     mesh.partition(alive[::2], alive[1::2])
-    row("partition in halves", alive[::2], alive[1::2])
+    measure_event("partition in halves", alive[::2], alive[1::2])
     mesh.partition()
-    row("healing", alive)
+    measure_event("healing", alive)
 
 
 def main() -> None:
-    """The command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--nodes", type=int, default=1000)
     parser.add_argument("--degree", type=int, default=16, help="the number of neighbours (--mesh-degree)")

@@ -1,11 +1,11 @@
 """Measures a router's start (CPU time, time to the first answer, memory), and the interruption by a restart.
 
-    python -m bench.start                           ours alone
-    WEAVE_NET_ROUTER=... python -m bench.start      the silence beside that of a 2.8 router, taken in turns
+    python -m bench.start                           weave_py only
+    WEAVE_NET_ROUTER=... python -m bench.start      also the interruption by a restart of Weave Net 2.8
 
-A first start makes the bridge and its devices, a restart finds them. Processor time is user and system time until the
-first answer of the HTTP API, which opens last. The silence is the longest gap between answers to a ping every 20 ms
-from one container to another, over sleeve, while the router of one of them is stopped and started.
+A first start creates the bridge and its devices, and a restart finds them. CPU is the user and system time until the
+first response of the HTTP API, which opens last. The "silence" is the longest gap between the replies to a ping every
+20 ms between two containers, over sleeve, while the router of one of them restarts.
 """
 
 import argparse
@@ -26,85 +26,85 @@ from lab.net import LabError, Underlay, inside, plug, require_root
 from lab.router import Router, socket_in, wait_until
 from lab.traffic import ping
 
-LIMIT = 20.0
-_POLL = 0.01
-_SETTLED = 2.0
+_TIMEOUT_S = 20.0
+_POLL_S = 0.01
+_SETTLE_S = 2.0
 
 
 @dataclass(slots=True)
 class Starts:
-    """Figures of several starts: seconds to the first answer, CPU seconds until then, megabytes a moment later."""
+    """Measurements of several starts: seconds and CPU seconds until the first response, and RSS in MB soon after."""
 
     answers: list[float] = field(default_factory=list)
     cpu: list[float] = field(default_factory=list)
     resident: list[float] = field(default_factory=list)
 
 
-def first_answer(router: Router) -> float:
-    """Seconds until the router answers; it is asked every few milliseconds over sockets made beforehand."""
+def time_first_response(router: Router) -> float:
+    """Start the router, and return the seconds until it responds. The first polls use sockets created beforehand."""
     waiting = [socket_in(router.host.namespace) for _ in range(3)]
-    begun = time.monotonic()
+    started = time.monotonic()
     router.start([])
-    while time.monotonic() - begun < LIMIT:
+    while time.monotonic() - started < _TIMEOUT_S:
         sock = waiting.pop() if waiting else socket_in(router.host.namespace)
         with sock:
             if sock.connect_ex(("127.0.0.1", 6784)) == 0:
                 sock.sendall(b"GET /status HTTP/1.0\r\n\r\n")
                 if sock.recv(64, socket.MSG_WAITALL).startswith(b"HTTP/1"):
-                    return time.monotonic() - begun
-        time.sleep(_POLL)
-    raise LabError(f"no answer within {LIMIT:.0f} s")
+                    return time.monotonic() - started
+        time.sleep(_POLL_S)
+    raise LabError(f"no answer within {_TIMEOUT_S:.0f} s")
 
 
-def start(router: Router, starts: Starts) -> None:
-    """One start, and its end."""
+def measure_start(router: Router, starts: Starts) -> None:
+    """Start the router, record its measurements, and stop it."""
     try:
-        starts.answers.append(first_answer(router))
+        starts.answers.append(time_first_response(router))
         starts.cpu.append(router.cpu_seconds())
-        time.sleep(_SETTLED)
+        time.sleep(_SETTLE_S)
         starts.resident.append(router.resident_bytes() / 1e6)
     finally:
         router.stop()
 
 
-def starts(rounds: int, *, fast: bool) -> tuple[Starts, Starts]:
-    """First starts, and restarts on the same host."""
-    first, again = Starts(), Starts()
+def measure_starts(rounds: int, *, fast: bool) -> tuple[Starts, Starts]:
+    """Measure first starts, and restarts on the same host."""
+    first, restarts = Starts(), Starts()
     for number in range(rounds):
         underlay = Underlay(f"wt{os.getpid()}-{number}{'f' if fast else ''}")
         with tempfile.TemporaryDirectory(prefix="weave-bench-") as directory:
             try:
                 router = Router(underlay.host(1), Path(directory) / "1", fastdp=fast)
-                start(router, first)
-                start(router, again)
+                measure_start(router, first)
+                measure_start(router, restarts)
             finally:
                 underlay.remove()
-    return first, again
+    return first, restarts
 
 
-def silences(rounds: int, foreign: str | None) -> list[float]:
-    """Seconds without an answer between two containers, for each restart of the router of one."""
+def measure_outages(rounds: int, foreign: str | None) -> list[float]:
+    """Return the longest gap in the traffic between two containers, in seconds, for each restart of one router."""
     underlay = Underlay(f"wr{os.getpid()}")
     with tempfile.TemporaryDirectory(prefix="weave-bench-") as directory:
-        routers = [Router(underlay.host(each), Path(directory) / str(each), foreign=foreign) for each in (1, 2)]
+        routers = [Router(underlay.host(number), Path(directory) / str(number), foreign=foreign) for number in (1, 2)]
         try:
             one, two = routers
             one.start([two.host.address])
             two.start([one.host.address])
             for router in routers:
-                wait_until("the router answers", router.answers, LIMIT)
+                wait_until("the router answers", router.answers, _TIMEOUT_S)
             for number, router in enumerate(routers, 1):
                 plug(router.host.namespace, underlay.container(number), number, [f"10.32.0.{number}/24"])
-            return [_silence(underlay.container(1), one, two) for _ in range(rounds)]
+            return [_measure_outage(underlay.container(1), one, two) for _ in range(rounds)]
         finally:
             for router in routers:
                 router.stop(kill=True)
             underlay.remove()
 
 
-def _silence(source: str, one: Router, two: Router) -> float:
+def _measure_outage(source: str, one: Router, two: Router) -> float:
     wait_until("containers reach each other", lambda: ping(source, "10.32.0.2", count=1), 60)
-    time.sleep(_SETTLED)
+    time.sleep(_SETTLE_S)
     command = inside(source, "ping", "-n", "-D", "-i", "0.02", "10.32.0.2")
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as pings:
         time.sleep(1)
@@ -118,62 +118,65 @@ def _silence(source: str, one: Router, two: Router) -> float:
     return max(later - earlier for earlier, later in pairwise(answers))
 
 
-def _children() -> float:
-    """CPU seconds of all processes that were waited for."""
+def _read_children_cpu() -> float:
+    """Return the CPU seconds of all child processes that were waited for."""
     used = resource.getrusage(resource.RUSAGE_CHILDREN)
     return used.ru_utime + used.ru_stime
 
 
-def command_cpu(rounds: int) -> list[float]:
-    """CPU seconds of `weave status`, where a router answers."""
+def measure_status_cpu(rounds: int) -> list[float]:
+    """Return the CPU seconds of each run of `weave status` against a running router."""
     underlay = Underlay(f"wc{os.getpid()}")
-    found = []
+    cpu_times = []
     with tempfile.TemporaryDirectory(prefix="weave-bench-") as directory:
         router = Router(underlay.host(1), Path(directory) / "1")
         try:
-            first_answer(router)
+            time_first_response(router)
             for _ in range(rounds):
-                before = _children()
+                before = _read_children_cpu()
                 command = inside(router.host.namespace, sys.executable, "-m", "weave_py.cli", "status")
                 subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
-                found.append(_children() - before)
+                cpu_times.append(_read_children_cpu() - before)
         finally:
             router.stop()
             underlay.remove()
-    return found
+    return cpu_times
 
 
-def show(what: str, figures: list[float], unit: str, target: str) -> None:
-    """Median, range and target."""
-    print(f"{what:44} {statistics.median(figures):6.2f} {unit:2}  ({min(figures):.2f} to {max(figures):.2f}; {target})")
+def print_row(label: str, figures: list[float], unit: str, target: str) -> None:
+    """Print the median, the range and the target."""
+    print(
+        f"{label:44} {statistics.median(figures):6.2f} {unit:2}  ({min(figures):.2f} to {max(figures):.2f}; {target})"
+    )
 
 
 def main() -> None:
-    """The command line."""
     parser = argparse.ArgumentParser(prog="bench start", description=__doc__.splitlines()[0] if __doc__ else None)
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--only", choices=("starts", "command", "silence"), help="one part")
+    parser.add_argument("--only", choices=("starts", "command", "silence"), help="run only this part")
     options = parser.parse_args()
     require_root()
-    # An installed router is compiled.
+    # An installed router has compiled bytecode, so this one must have it too.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     if options.only in (None, "starts"):
         for fast, name, targets in ((False, "sleeve alone", ("0.40", "0.28")), (True, "fast path", ("0.45", "0.33"))):
-            first, again = starts(options.rounds, fast=fast)
-            for kind, found, target in (("first start", first, targets[0]), ("restart", again, targets[1])):
-                show(f"{kind}, {name}: CPU to the first answer", found.cpu, "s", f"target {target}")
-                show("  first answer", found.answers, "s", "target 0.30")
-                show("  resident", found.resident, "MB", "target 50; 2.8: 50")
+            first, restarts = measure_starts(options.rounds, fast=fast)
+            for kind, starts, target in (("first start", first, targets[0]), ("restart", restarts, targets[1])):
+                print_row(f"{kind}, {name}: CPU to the first answer", starts.cpu, "s", f"target {target}")
+                print_row("  first answer", starts.answers, "s", "target 0.30")
+                print_row("  resident", starts.resident, "MB", "target 50; 2.8: 50")
     if options.only in (None, "command"):
-        show("weave status: CPU", command_cpu(options.rounds), "s", "target 0.05")
+        print_row("weave status: CPU", measure_status_cpu(options.rounds), "s", "target 0.05")
     if options.only in (None, "silence"):
-        ours = silences(options.rounds, None)
-        show("silence of a pair, sleeve router restarted", ours, "s", "target half of 2.8's")
+        ours = measure_outages(options.rounds, None)
+        print_row("silence of a pair, sleeve router restarted", ours, "s", "target half of 2.8's")
         if foreign := os.environ.get("WEAVE_NET_ROUTER"):
-            theirs = silences(options.rounds, foreign)
-            show("  the same with 2.8", theirs, "s", f"ratio {statistics.median(ours) / statistics.median(theirs):.2f}")
+            theirs = measure_outages(options.rounds, foreign)
+            print_row(
+                "  the same with 2.8", theirs, "s", f"ratio {statistics.median(ours) / statistics.median(theirs):.2f}"
+            )
         else:
-            print("  WEAVE_NET_ROUTER names no 2.8 router: no ratio")
+            print("  WEAVE_NET_ROUTER is not set: no ratio to Weave Net 2.8")
 
 
 if __name__ == "__main__":

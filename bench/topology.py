@@ -3,9 +3,9 @@
     python -m bench.topology                     1,000 peers of degree 50, the size the targets are for
     python -m bench.topology --peers 300 --degree 16
 
-Times are CPU milliseconds of one operation: the median of several, and the fastest. `same run` is the plain way of
-doing it in this process on the same data (the general gob decoder; a search over dictionaries), `2.8` is what Weave Net
-2.8 took on a machine of this kind at 1,000 peers of degree 50.
+Times are the CPU milliseconds of one operation: the median of several, and the fastest. "same run" is a naive
+implementation in this process on the same data (the generic gob decoder, or a search over dictionaries). "2.8" is what
+Weave Net 2.8 took on a similar machine with 1,000 peers of degree 50.
 """
 
 import argparse
@@ -27,27 +27,27 @@ CHUNK = 4 << 20
 CAP = 10 << 20
 
 
-def milliseconds(
+def measure_ms(
     work: Callable[[], object], prepare: Callable[[], object] | None = None, rounds: int = 15
 ) -> list[float]:
-    """CPU time of each round; `prepare` runs before a round and is not counted."""
+    """Return the CPU milliseconds of each round. `prepare` runs before each round and is not counted."""
     times = []
     for _ in range(rounds):
         if prepare is not None:
             prepare()
         gc.collect()
-        begun = time.process_time()
+        started = time.process_time()
         work()
-        times.append((time.process_time() - begun) * 1e3)
+        times.append((time.process_time() - started) * 1e3)
     return times
 
 
 class Peers:
-    """What a mesh of random links would gossip."""
+    """The topology entries that a mesh with random links would gossip."""
 
     def __init__(self, count: int, degree: int, rng: Random) -> None:
         self._rng = rng
-        # Ourselves are the last of them, with links like everybody's.
+        # The local peer is the last one, and has links like all others.
         names = [PeerName(0x020000000000 + rng.getrandbits(40)) for _ in range(count)]
         ends: dict[PeerName, dict[PeerName, Link]] = {name: {} for name in (*names, OURSELF)}
         listed = 0
@@ -64,58 +64,60 @@ class Peers:
             for number, (name, links) in enumerate(ends.items())
         }
         self.update = b""
-        self._guests: list[tuple[PeerName, PeerName]] = []
+        self._joined: list[tuple[PeerName, PeerName]] = []
 
     def encode(self) -> None:
-        """The whole of it as one update, in an order of its own like every sender's."""
+        """Encode all entries into `update`, shuffled, because every sender has its own order."""
         peers = list(self.said.values())
         self._rng.shuffle(peers)
         self.update = encoded(peers)
 
     def change_one(self) -> list[Described]:
-        """One peer loses a link, which its next version says."""
+        """Remove a link of one peer, and return its new entry."""
         name = self._rng.choice([name for name, peer in self.said.items() if peer.links])
         lost = self._rng.choice(list(self.said[name].links))
-        return [self._relink(name, {n: link for n, link in self.said[name].links.items() if n != lost})]
+        return [self._replace_links(name, {n: link for n, link in self.said[name].links.items() if n != lost})]
 
     def join(self) -> list[Described]:
-        """Somebody new, and the neighbour who lists the newcomer."""
+        """Add a peer, and return its entry and that of the neighbour that lists it."""
         name = PeerName(0x0A0000000000 + self._rng.getrandbits(40))
-        sponsor = self._rng.choice(list(self.said))
-        mine, theirs = Link(sponsor, "10.1.2.3:6783", True, True), Link(name, "10.3.2.1:40000", False, True)
+        neighbour = self._rng.choice(list(self.said))
+        mine, theirs = Link(neighbour, "10.1.2.3:6783", True, True), Link(name, "10.3.2.1:40000", False, True)
         uid, short_id = self._rng.getrandbits(64), self._rng.randrange(4096)
-        self._guests.append((sponsor, name))
-        newcomer = Described(name, "newcomer", uid, 1, short_id, True, {sponsor: mine})
-        return [newcomer, self._relink(sponsor, {**self.said[sponsor].links, name: theirs})]
+        self._joined.append((neighbour, name))
+        newcomer = Described(name, "newcomer", uid, 1, short_id, True, {neighbour: mine})
+        return [newcomer, self._replace_links(neighbour, {**self.said[neighbour].links, name: theirs})]
 
     def leave(self) -> list[Described]:
-        """The neighbour of one who joined lists it no more."""
-        sponsor, name = self._guests.pop()
-        return [self._relink(sponsor, {n: link for n, link in self.said[sponsor].links.items() if n != name})]
+        """Remove the peer that joined last, and return the new entry of its neighbour."""
+        neighbour, name = self._joined.pop()
+        return [
+            self._replace_links(neighbour, {n: link for n, link in self.said[neighbour].links.items() if n != name})
+        ]
 
-    def _relink(self, name: PeerName, links: dict[PeerName, Link]) -> Described:
+    def _replace_links(self, name: PeerName, links: dict[PeerName, Link]) -> Described:
         peer = self.said[name]
         self.said[name] = dataclasses.replace(peer, version=peer.version + 1, links=links)
         return self.said[name]
 
 
 def encoded(peers: list[Described]) -> bytes:
-    """An update."""
+    """Encode entries as a topology update."""
     return encode_stream(encode_messages(encode_pair(peer)) for peer in peers)
 
 
 def fresh(peers: Peers) -> Topology:
-    """A router that has its links and has heard nothing."""
-    made = Topology(OURSELF, "us", 99, rng=Random(1))
+    """Return the topology of a router that has its own links and has received no gossip."""
+    topology = Topology(OURSELF, "us", 99, rng=Random(1))
     for remote, link in peers.ours.items():
-        made.add_link(remote, link.address, link.outbound)
-        made.establish_link(remote)
-    return made
+        topology.add_link(remote, link.address, link.outbound)
+        topology.establish_link(remote)
+    return topology
 
 
-def search_plainly(made: Topology) -> None:
-    """Both unicast tables, the plain way."""
-    entries = {name: entry for name in made.names() if (entry := made.get(name)) is not None}
+def search_naively(topology: Topology) -> None:
+    """Compute both unicast route tables with a naive breadth-first search."""
+    entries = {name: entry for name in topology.names() if (entry := topology.get(name)) is not None}
     for symmetric in (True, False):
         reached = {OURSELF: OURSELF}
         level = [OURSELF]
@@ -134,88 +136,91 @@ def search_plainly(made: Topology) -> None:
 
 
 class Table:
-    """Prints one line an operation."""
+    """Prints one line for each operation."""
 
     def __init__(self, *, reference: bool) -> None:
         self._reference = reference
         print(f"{'':34}{'median':>9}{'fastest':>9}{'target':>9}{'':4}{'same run':>10}{'2.8':>9}")
 
-    def line(
+    def print_row(
         self,
-        what: str,
+        operation: str,
         times: list[float],
         target: float | None = None,
-        plain: float | None = None,
+        naive: float | None = None,
         reference: str = "",
     ) -> None:
         median = statistics.median(times)
         verdict = "" if target is None else " ok" if median < target else " OVER"
-        wanted = "" if target is None else f"< {target:g}"
-        ratio = "" if plain is None else f"{plain:.1f}"
-        known = reference if self._reference else ""
-        print(f"{what:34}{median:9.2f}{min(times):9.2f}{wanted:>9}{verdict:5}{ratio:>9}{known:>9}")
+        limit = "" if target is None else f"< {target:g}"
+        ratio = "" if naive is None else f"{naive:.1f}"
+        recorded = reference if self._reference else ""
+        print(f"{operation:34}{median:9.2f}{min(times):9.2f}{limit:>9}{verdict:5}{ratio:>9}{recorded:>9}")
 
 
 def bench_merge(table: Table, peers: Peers) -> Topology:
     peers.encode()
-    plain = statistics.median(milliseconds(lambda: decode_stream(peers.update), rounds=3))
-    made = fresh(peers)
+    naive = statistics.median(measure_ms(lambda: decode_stream(peers.update), rounds=3))
+    topology = fresh(peers)
 
-    def forget() -> None:
-        nonlocal made
-        made = fresh(peers)
+    def reset_topology() -> None:
+        nonlocal topology
+        topology = fresh(peers)
 
     def change() -> None:
         peers.change_one()
         peers.encode()
 
-    table.line("merge, all new", milliseconds(lambda: made.merge(peers.update), forget, 5), None, plain, "33-68")
-    table.line("merge, nothing changed", milliseconds(lambda: made.merge(peers.update)), 2.5, plain, "21-26")
-    table.line("merge, one peer changed", milliseconds(lambda: made.merge(peers.update), change), 2.5, plain, "14-22")
-    return made
+    table.print_row(
+        "merge, all new", measure_ms(lambda: topology.merge(peers.update), reset_topology, 5), None, naive, "33-68"
+    )
+    table.print_row("merge, nothing changed", measure_ms(lambda: topology.merge(peers.update)), 2.5, naive, "21-26")
+    table.print_row(
+        "merge, one peer changed", measure_ms(lambda: topology.merge(peers.update), change), 2.5, naive, "14-22"
+    )
+    return topology
 
 
-def bench_routes(table: Table, peers: Peers, made: Topology) -> None:
-    routes = Routes(made)
-    table.line("routes, from nothing", milliseconds(routes.recalculate, rounds=1))
-    plain = statistics.median(milliseconds(lambda: search_plainly(made), rounds=5))
-    change = milliseconds(routes.recalculate, lambda: made.merge(encoded(peers.change_one())))
-    table.line("routes after one change", change, 3, plain, "11-13")
-    join = milliseconds(routes.recalculate, lambda: made.merge(encoded(peers.join())))
-    table.line("routes after one joined", join, 3, plain, "11-13")
+def bench_routes(table: Table, peers: Peers, topology: Topology) -> None:
+    routes = Routes(topology)
+    table.print_row("routes, from nothing", measure_ms(routes.recalculate, rounds=1))
+    naive = statistics.median(measure_ms(lambda: search_naively(topology), rounds=5))
+    change = measure_ms(routes.recalculate, lambda: topology.merge(encoded(peers.change_one())))
+    table.print_row("routes after one change", change, 3, naive, "11-13")
+    join = measure_ms(routes.recalculate, lambda: topology.merge(encoded(peers.join())))
+    table.print_row("routes after one joined", join, 3, naive, "11-13")
 
     def leave() -> None:
-        made.merge(encoded(peers.leave()))
-        assert len(made.remove_unreachable()) == 1
+        topology.merge(encoded(peers.leave()))
+        assert len(topology.remove_unreachable()) == 1
 
-    table.line("routes after one left", milliseconds(routes.recalculate, leave), 3, plain, "11-13")
+    table.print_row("routes after one left", measure_ms(routes.recalculate, leave), 3, naive, "11-13")
     sources = list(peers.said)[:100]
 
     def all_sources() -> None:
         for source in sources:
             routes.broadcast(source)
 
-    each = [value / len(sources) for value in milliseconds(all_sources, routes.recalculate, rounds=5)]
-    table.line("one broadcast source", each)
+    per_source = [value / len(sources) for value in measure_ms(all_sources, routes.recalculate, rounds=5)]
+    table.print_row("one broadcast source", per_source)
 
 
-def bench_sending(table: Table, peers: Peers, made: Topology) -> None:
+def bench_sending(table: Table, peers: Peers, topology: Topology) -> None:
     def one_changed() -> None:
-        made.merge(encoded(peers.change_one()))
+        topology.merge(encoded(peers.change_one()))
 
-    table.line("collect after a change", milliseconds(made.remove_unreachable, one_changed))
-    table.line("collect, nothing happened", milliseconds(made.remove_unreachable, made.remove_unreachable))
+    table.print_row("collect after a change", measure_ms(topology.remove_unreachable, one_changed))
+    table.print_row("collect, nothing happened", measure_ms(topology.remove_unreachable, topology.remove_unreachable))
     chunks: list[bytes] = []
-    first = milliseconds(lambda: chunks.extend(made.encode_full(CHUNK)), rounds=1)
-    table.line("encode all, first time", first, None, None, "30-34")
-    table.line("encode all, again", milliseconds(lambda: list(made.encode_full(CHUNK))), None, None, "30-34")
+    first = measure_ms(lambda: chunks.extend(topology.encode_full(CHUNK)), rounds=1)
+    table.print_row("encode all, first time", first, None, None, "30-34")
+    table.print_row("encode all, again", measure_ms(lambda: list(topology.encode_full(CHUNK))), None, None, "30-34")
     sizes = [len(chunk) for chunk in chunks]
     largest = f"the largest {max(sizes) / 1e6:.2f} MB of {CAP / 1e6:.1f} allowed"
-    print(f"\n{len(made)} peers in {len(sizes)} frame(s), {largest}")
+    print(f"\n{len(topology)} peers in {len(sizes)} frame(s), {largest}")
 
 
 def main() -> None:
-    """The command line."""
     parser = argparse.ArgumentParser(prog="bench topology", description=__doc__.splitlines()[0] if __doc__ else None)
     parser.add_argument("--peers", type=int, default=1000)
     parser.add_argument("--degree", type=int, default=50)
@@ -224,9 +229,9 @@ def main() -> None:
     peers.encode()
     print(f"{options.peers} peers, degree {options.degree}, an update of {len(peers.update) / 1e6:.2f} MB; CPU ms\n")
     table = Table(reference=(options.peers, options.degree) == (1000, 50))
-    made = bench_merge(table, peers)
-    bench_routes(table, peers, made)
-    bench_sending(table, peers, made)
+    topology = bench_merge(table, peers)
+    bench_routes(table, peers, topology)
+    bench_sending(table, peers, topology)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The tunnels that the sleeve benchmark compares: ours, real routers', and others that are given by their paths."""
+"""The tunnels that the benchmarks compare: weave_py, and Weave Net, wireguard-go and nebula, given their paths."""
 
 import os
 import subprocess
@@ -13,7 +13,7 @@ from lab.traffic import ping
 
 @dataclass(slots=True)
 class Tunnel:
-    """Two ends that reach each other somehow; routers or other processes between them, if any."""
+    """Two connected namespaces (`ends`), the routers or other processes that connect them, and the measurements."""
 
     name: str
     underlay: Underlay
@@ -24,18 +24,20 @@ class Tunnel:
     figures: dict[str, list[float]] = field(default_factory=dict)
 
     @property
-    def works(self) -> bool:
-        """Whether somebody between the ends uses processor time of their own."""
+    def has_processes(self) -> bool:
+        """Whether a userspace process runs the tunnel, so that its CPU time can be measured."""
         return bool(self.routers or self.processes)
 
-    def cpu(self) -> float:
-        """User and system seconds so far, of both ends."""
-        return sum(router.cpu_seconds() for router in self.routers) + sum(_cpu(each.pid) for each in self.processes)
+    def cpu_seconds(self) -> float:
+        """Return the user and system time of both ends so far."""
+        return sum(router.cpu_seconds() for router in self.routers) + sum(
+            _read_cpu_seconds(process.pid) for process in self.processes
+        )
 
-    def note(self, what: str, value: float) -> None:
-        self.figures.setdefault(what, []).append(value)
+    def record(self, metric: str, value: float) -> None:
+        self.figures.setdefault(metric, []).append(value)
 
-    def end(self) -> None:
+    def close(self) -> None:
         for router in self.routers:
             router.stop(kill=True)
         for process in self.processes:
@@ -44,19 +46,19 @@ class Tunnel:
         self.underlay.remove()
 
 
-def _cpu(pid: int) -> float:
+def _read_cpu_seconds(pid: int) -> float:
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
-def raw(prefix: str) -> Tunnel:
-    """The underlay itself: veth, switch, veth."""
+def create_raw(prefix: str) -> Tunnel:
+    """Create the baseline without a tunnel: veth, switch, veth."""
     underlay = Underlay(prefix)
     one, two = underlay.host(1), underlay.host(2)
     return Tunnel("raw veth", underlay, (one.namespace, two.namespace), two.address)
 
 
-def sleeve(
+def create_mesh(
     prefix: str,
     name: str,
     directory: Path,
@@ -67,14 +69,14 @@ def sleeve(
     from_host: bool = False,
     fastdp: bool = False,
 ) -> Tunnel:
-    """Two hosts with a router each and a container, or none where the ends are the hosts themselves."""
+    """Create two hosts with a router and a container each. With `from_host` the hosts themselves are the ends."""
     tunnel = Tunnel(name, Underlay(prefix), ("", ""), "10.32.0.2")
     for number in (1, 2):
         add_router(tunnel, number, directory, foreign, password, implementation, [1] if number == 2 else [], fastdp)
     for router in tunnel.routers:
         wait_until("the router answers", router.answers, 30)
     wait_until("the connection", lambda: all(router.established() for router in tunnel.routers), 30)
-    one, two = (attach(router, from_host=from_host) for router in tunnel.routers)
+    one, two = (attach_endpoint(router, from_host=from_host) for router in tunnel.routers)
     tunnel.ends = (one, two)
     wait_until("a ping", lambda: ping(one, "10.32.0.2"), 30)
     return tunnel
@@ -90,11 +92,11 @@ def add_router(
     peers: list[int],
     fastdp: bool = False,
 ) -> Router:
-    """One more host with a router."""
+    """Add a host, and start its router."""
     host = tunnel.underlay.host(number)
     router = Router(host, directory / f"{tunnel.underlay.prefix}{number}", foreign=foreign, password=password)
     router.fastdp = fastdp
-    # A router inherits our environment.
+    # The router inherits this process's environment.
     os.environ["WEAVE_SLEEVE"] = implementation
     router.start([tunnel.underlay.host(peer).address for peer in peers])
     del os.environ["WEAVE_SLEEVE"]
@@ -102,8 +104,8 @@ def add_router(
     return router
 
 
-def attach(router: Router, *, from_host: bool = False) -> str:
-    """The namespace of a router's end."""
+def attach_endpoint(router: Router, *, from_host: bool = False) -> str:
+    """Give a router's host or a new container an address, and return the namespace of that end."""
     host = router.host
     cidr = f"10.32.0.{host.number}/12"
     if from_host:
@@ -113,15 +115,15 @@ def attach(router: Router, *, from_host: bool = False) -> str:
     run("ip", "netns", "add", container)
     run("ip", "-n", container, "link", "set", "lo", "up")
     if router.foreign or router.fastdp:
-        # Alike for all that the kernel carries, and without the packet rules that attaching makes in a container.
+        # All kernel data paths are attached alike, without the nftables rules that `weave attach` adds to a container.
         plug(host.namespace, container, host.number, [cidr], offload=router.fastdp)
     else:
         weave(host, "attach", cidr, container)
     return container
 
 
-def wireguard(prefix: str, directory: Path, program: str) -> Tunnel:
-    """Two hosts with wireguard-go; `wg` configures it."""
+def create_wireguard(prefix: str, directory: Path, program: str) -> Tunnel:
+    """Create two hosts with wireguard-go, which `wg` configures."""
     tunnel = Tunnel("wireguard-go", Underlay(prefix), ("", ""), "10.33.0.2")
     hosts = [tunnel.underlay.host(number) for number in (1, 2)]
     keys = []
@@ -130,12 +132,21 @@ def wireguard(prefix: str, directory: Path, program: str) -> Tunnel:
         file.write_text(run("wg", "genkey"))
         file.chmod(0o600)
         keys.append((file, run("wg", "pubkey", stdin=file.read_text()).strip()))
-    for host, (own, _), (_, theirs), other in zip(hosts, keys, keys[::-1], hosts[::-1], strict=True):
+    for host, (private_key, _), (_, peer_key), other in zip(hosts, keys, keys[::-1], hosts[::-1], strict=True):
         device = f"{prefix[-8:]}{host.number}"
         environment = {**os.environ, "WG_PROCESS_FOREGROUND": "1", "LOG_LEVEL": "error"}
         tunnel.processes.append(subprocess.Popen(inside(host.namespace, program, "-f", device), env=environment))
         wait_until("wireguard-go", lambda at=device: Path(f"/var/run/wireguard/{at}.sock").exists(), 10)  # type: ignore[misc]
-        options = ("listen-port", "7000", "private-key", str(own), "peer", theirs, "allowed-ips", "10.33.0.0/24")
+        options = (
+            "listen-port",
+            "7000",
+            "private-key",
+            str(private_key),
+            "peer",
+            peer_key,
+            "allowed-ips",
+            "10.33.0.0/24",
+        )
         run(*inside(host.namespace, "wg", "set", device, *options, "endpoint", f"{other.address}:7000"))
         run("ip", "-n", host.namespace, "addr", "add", f"10.33.0.{host.number}/24", "dev", device)
         run("ip", "-n", host.namespace, "link", "set", device, "mtu", "1420", "up")
@@ -157,8 +168,8 @@ firewall:
 """
 
 
-def nebula(prefix: str, directory: Path, program: str) -> Tunnel:
-    """Two hosts with nebula; `nebula-cert` beside it makes its certificates."""
+def create_nebula(prefix: str, directory: Path, program: str) -> Tunnel:
+    """Create two hosts with nebula. Its certificates come from `nebula-cert` in the same directory."""
     tunnel = Tunnel("nebula", Underlay(prefix), ("", ""), "10.34.0.2")
     certificates = str(Path(program).with_name("nebula-cert"))
     run(certificates, "ca", "-name", "bench", "-out-crt", f"{directory}/ca.crt", "-out-key", f"{directory}/ca.key")

@@ -1,11 +1,11 @@
-"""Measures what the view of the mesh costs: bytes and CPU time of idle routers with it and without it.
+"""Measures the cost of the mesh monitor: the bytes and CPU time of idle routers with and without it.
 
     python -m bench.view                     N = 20 and 100
     python -m bench.view --nodes 300         one size
     python -m bench.view --nodes 1000 --degree 16
 
-Routers run on virtual time in one process (`tests/mesh/sim.py`), each with the view of a running one. Figures are of a
-router that is idle for five minutes, received and sent together, headers included; the peer is the mesh without it.
+Routers run on virtual time in one process (`tests/mesh/sim.py`), each with a real mesh monitor. The figures are those
+of one router that is idle for five minutes. Bytes are received and sent together, including headers.
 """
 
 import argparse
@@ -23,7 +23,7 @@ _MINUTES = 5
 
 
 class _Service:
-    """A simulated router as the view sees a `mesh.tcp.MeshService`."""
+    """The part of a `mesh.tcp.MeshService` that the mesh monitor uses, for a simulated router."""
 
     def __init__(self, node: Node) -> None:
         self.router = node.router
@@ -33,7 +33,7 @@ class _Service:
         return b""
 
 
-class _Nothing:
+class _NoDataPaths:
     """The statistics of a router without data paths."""
 
     revision = 0
@@ -45,53 +45,52 @@ class _Nothing:
         return ""
 
 
-def add_view(network: Network, node: Node) -> MeshMonitor:
-    """The view of one router, on virtual time."""
-    nothing: Any = _Nothing()
+def add_monitor(network: Network, node: Node) -> MeshMonitor:
+    """Start the mesh monitor of one router, on virtual time."""
+    no_data_paths: Any = _NoDataPaths()
     service: Any = _Service(node)
     log = logging.getLogger("bench")
-    source = MonitorSources(service, nothing, None, None, nothing, list, "", PolicyPoller(expected=False))
-    view = MeshMonitor(source, Journal(None, log), log, lambda: 1e9 + network.clock.now(), network.clock.call_later)
-    view.open_channel()
+    source = MonitorSources(service, no_data_paths, None, None, no_data_paths, list, "", PolicyPoller(expected=False))
+    monitor = MeshMonitor(source, Journal(None, log), log, lambda: 1e9 + network.clock.now(), network.clock.call_later)
+    monitor.open_channel()
 
-    def turn() -> None:
-        view.tick()
-        network.clock.call_later(view.tick_interval, turn)
+    def on_tick() -> None:
+        monitor.tick()
+        network.clock.call_later(monitor.tick_interval, on_tick)
 
-    network.clock.call_later(network.rng.random(), turn)
-    return view
+    network.clock.call_later(network.rng.random(), on_tick)
+    return monitor
 
 
 def run(count: int, degree: int | None, *, viewed: bool) -> tuple[float, float, bool]:
-    """CPU seconds a second and bytes a second of one idle router, and whether all know all."""
+    """Return the CPU seconds and bytes a second of one idle router, and whether every monitor knows every peer."""
     network = Network(11)
     options: dict[str, object] = {"conn_limit": 0} | ({"mesh_degree": degree} if degree else {})
     nodes = [network.add(number, **options) for number in range(1, count + 1)]
     for node in nodes[1:]:
         node.connect(nodes[:1] if degree is None else [network.rng.choice(nodes[: min(node.number - 1, 64)])])
     network.clock.run(300, network.agree, check=2.0)
-    views = [add_view(network, node) for node in nodes] if viewed else []
+    monitors = [add_monitor(network, node) for node in nodes] if viewed else []
     network.clock.run(120)
-    sent, begun = network.bytes, time.process_time()
+    sent, started = network.bytes, time.process_time()
     network.clock.run(60 * _MINUTES)
-    took = time.process_time() - begun
-    known = all(len(view.entries.others) == count - 1 for view in views)
-    # What one sends another receives.
-    return took / 60 / _MINUTES / count, 2 * (network.bytes - sent) / 60 / _MINUTES / count, known
+    cpu_s = time.process_time() - started
+    converged = all(len(monitor.entries.others) == count - 1 for monitor in monitors)
+    # Every byte counts twice, since one router sends it and another receives it.
+    return cpu_s / 60 / _MINUTES / count, 2 * (network.bytes - sent) / 60 / _MINUTES / count, converged
 
 
 def main() -> None:
-    """The command line."""
     parser = argparse.ArgumentParser(prog="bench view", description=__doc__.splitlines()[0] if __doc__ else None)
     parser.add_argument("--nodes", type=int, action="append", help="a number of routers (repeatable)")
     parser.add_argument("--degree", type=int, help="bound the number of neighbours")
     options = parser.parse_args()
     for count in options.nodes or [20, 100]:
-        bare, viewed = (run(count, options.degree, viewed=viewed) for viewed in (False, True))
-        cpu, octets = viewed[0] - bare[0], viewed[1] - bare[1]
-        print(f"N = {count}: all know all: {viewed[2]}")
-        print(f"  CPU time    {100 * cpu:6.3f} % of a core for the view, {viewed[0] / bare[0]:.2f} x without it")
-        print(f"  traffic     {octets:6.0f} bytes/s for the view, {viewed[1] / bare[1]:.2f} x without it")
+        bare, monitored = (run(count, options.degree, viewed=viewed) for viewed in (False, True))
+        cpu, traffic = monitored[0] - bare[0], monitored[1] - bare[1]
+        print(f"N = {count}: monitors converged: {monitored[2]}")
+        print(f"  CPU time    {100 * cpu:6.3f} % of a core for the monitor, {monitored[0] / bare[0]:.2f} x without it")
+        print(f"  traffic     {traffic:6.0f} bytes/s for the monitor, {monitored[1] / bare[1]:.2f} x without it")
 
 
 if __name__ == "__main__":
