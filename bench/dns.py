@@ -222,14 +222,14 @@ class Bench:
 
     def await_answer(self, server: Server) -> None:
         """Wait until the server resolves its last name."""
-        file = self.directory / "questions"
+        file = self.directory / "queries"
         file.write_text(f"host{server.size - 1}.weave.local A\n")
         wait_until(f"{server.name} answers", lambda: "NOERROR 1 " in self.run_dnsperf(file, "-n", "1", "-t", "1"), 60)
 
     def measure(self, server: Server, rng: random.Random) -> None:
         """Measure one round of one server."""
         for kind in server.kinds:
-            file = self.directory / "questions"
+            file = self.directory / "queries"
             file.write_text(generate_queries(kind, server.size, rng))
             self.run_dnsperf(file, "-l", "0.5")
             before = server.cpu()

@@ -15,21 +15,21 @@ from lab.net import LabError, Underlay, inside
 _PROGRAM = """
 import json,signal,socket,sys
 s=socket.socket(socket.AF_PACKET,socket.SOCK_RAW,socket.htons(3));s.setsockopt(1,33,64<<20);s.bind((sys.argv[1],0))
-marks=[m.encode() for m in sys.argv[2:]];found={'esp':0,'clear':0,'marked':0,'sizes':{},'spis':{},'first':''};stop=[]
+marks=[m.encode() for m in sys.argv[2:]];counts={'esp':0,'clear':0,'marked':0,'sizes':{},'spis':{},'first':''};stop=[]
 signal.signal(signal.SIGTERM,lambda *_:stop.append(1));s.settimeout(.2);print('ready',flush=True)
 while not stop:
     try: p=s.recv(65600)
     except TimeoutError: continue
-    if any(m in p for m in marks): found['marked']+=1
+    if any(m in p for m in marks): counts['marked']+=1
     v6=p[12:14]==b'\\x86\\xdd'
     if not v6 and p[12:14]!=b'\\x08\\0': continue
     protocol,end=(p[20],54) if v6 else (p[23],14+4*(p[14]&15))
     if protocol==50:
-        found['esp']+=1;spi=p[end:end+4].hex();found['spis'][spi]=found['spis'].get(spi,0)+1
-        size=str(len(p)-14);found['sizes'][size]=found['sizes'].get(size,0)+1
+        counts['esp']+=1;spi=p[end:end+4].hex();counts['spis'][spi]=counts['spis'].get(spi,0)+1
+        size=str(len(p)-14);counts['sizes'][size]=counts['sizes'].get(size,0)+1
     elif protocol==17 and p[end+8:end+12]==b'\\x08\\0\\0\\0' and int.from_bytes(p[end+2:end+4],'big') in (6784,7001):
-        found['clear']+=1;found['first']=found['first'] or p.hex()[:200]
-print(json.dumps(found),flush=True)
+        counts['clear']+=1;counts['first']=counts['first'] or p.hex()[:200]
+print(json.dumps(counts),flush=True)
 """
 
 

@@ -285,7 +285,7 @@ def main() -> int:
         parser.error(f"--nodes {options.nodes} is out of range: choose from 2 to 20")
     try:
         require_root()
-        if options.remove_mesh:
+        if options.down:
             remove_mesh()
             return 0
         if options.watch:

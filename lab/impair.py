@@ -19,8 +19,8 @@ for s,name in zip((one,two),sys.argv[1:3]):
     s.setsockopt(1,33,16<<20);s.setsockopt(263,23,1)
     s.bind((name,0));s.setblocking(False)
 loss,twice,late=(float(a)/100 for a in sys.argv[3:6]);r=random.Random(int(sys.argv[6]))
-other={one:two,two:one};held=[];print('ready',flush=True)
-def give(s,p):
+other={one:two,two:one};delayed=[];print('ready',flush=True)
+def send(s,p):
     try: s.send(p)
     except OSError: pass
 while True:
@@ -30,11 +30,11 @@ while True:
             except BlockingIOError: break
             d=r.random()
             if d<loss: continue
-            if d<loss+twice: give(other[s],p)
-            if loss+twice<=d<loss+twice+late: held.append((time.monotonic()+r.random()*.004,other[s],p))
-            else: give(other[s],p)
-    now=time.monotonic();due=[h for h in held if h[0]<=now];held=[h for h in held if h[0]>now]
-    for _,s,p in due: give(s,p)
+            if d<loss+twice: send(other[s],p)
+            if loss+twice<=d<loss+twice+late: delayed.append((time.monotonic()+r.random()*.004,other[s],p))
+            else: send(other[s],p)
+    now=time.monotonic();due=[h for h in delayed if h[0]<=now];delayed=[h for h in delayed if h[0]>now]
+    for _,s,p in due: send(s,p)
 """
 
 

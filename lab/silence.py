@@ -18,22 +18,22 @@ from lab.net import LabError, inside
 _EXIT_TIMEOUT_S = 20.0
 _PROGRAM = """
 import json,selectors,signal,socket,sys,time
-own,silent,peers=sys.argv[1],sys.argv[2]=='answers',sys.argv[3:]
-PORT,PAUSE,NOTED=5010,0.05,0.1
-heard,gaps,links={},[],{}
-def hear(peer,kind):
-    now=time.monotonic();last=heard.get((peer,kind));heard[peer,kind]=now
-    if last is not None and now-last>NOTED: gaps.append([peer,kind,last,now])
+own,reply_only,peers=sys.argv[1],sys.argv[2]=='answers',sys.argv[3:]
+PORT,INTERVAL,MIN_GAP=5010,0.05,0.1
+last_seen,gaps,links={},[],{}
+def record_arrival(peer,kind):
+    now=time.monotonic();last=last_seen.get((peer,kind));last_seen[peer,kind]=now
+    if last is not None and now-last>MIN_GAP: gaps.append([peer,kind,last,now])
 def end(*_):
-    for peer,kind in list(heard): hear(peer,kind)
+    for peer,kind in list(last_seen): record_arrival(peer,kind)
     print(json.dumps(gaps),flush=True);sys.exit(0)
 signal.signal(signal.SIGTERM,end)
-chosen=selectors.DefaultSelector()
+selector=selectors.DefaultSelector()
 udp=socket.socket(socket.AF_INET,socket.SOCK_DGRAM);udp.bind((own,PORT));udp.setblocking(False)
 server=socket.socket();server.setsockopt(1,2,1);server.bind((own,PORT));server.listen(50);server.setblocking(False)
-chosen.register(udp,1,'udp');chosen.register(server,1,'server')
+selector.register(udp,1,'udp');selector.register(server,1,'server')
 def link(sock,peer):
-    sock.setblocking(False);sock.setsockopt(6,1,1);links[peer]=sock;chosen.register(sock,1,peer)
+    sock.setblocking(False);sock.setsockopt(6,1,1);links[peer]=sock;selector.register(sock,1,peer)
 def send(peer):
     try: udp.sendto(b'x'*64,(peer,PORT))
     except OSError: pass
@@ -47,7 +47,7 @@ for peer in peers:
 print('ready',flush=True)
 due=time.monotonic()
 while True:
-    for key,_ in chosen.select(max(0,due-time.monotonic())):
+    for key,_ in selector.select(max(0,due-time.monotonic())):
         if key.data=='server':
             sock,address=server.accept();link(sock,address[0]);continue
         try:
@@ -56,15 +56,15 @@ while True:
                 peer,kind=key.data,'TCP'
                 if not key.fileobj.recv(1<<16): raise OSError
         except OSError:
-            if key.data!='udp': chosen.unregister(key.fileobj)
+            if key.data!='udp': selector.unregister(key.fileobj)
             continue
-        hear(peer,kind)
-        if silent:
+        record_arrival(peer,kind)
+        if reply_only:
             try: udp.sendto(b'x',(peer,PORT)) if kind=='UDP' else key.fileobj.send(b'x')
             except OSError: pass
     if time.monotonic()>=due:
-        due=max(due+PAUSE,time.monotonic())
-        if not silent:
+        due=max(due+INTERVAL,time.monotonic())
+        if not reply_only:
             for peer in list(links): send(peer)
 """
 

@@ -69,7 +69,7 @@ while b:=c.recv(4096): c.sendall(b)
 _ECHO_CLIENT = """
 import signal,socket,sys,time
 c=socket.create_connection((sys.argv[1],int(sys.argv[2])),20);c.settimeout(300);stop=[];n=0;longest=0.
-signal.signal(signal.SIGTERM,lambda *_:stop.append(1));print('ready',flush=True);last=time.monotonic();said=0.
+signal.signal(signal.SIGTERM,lambda *_:stop.append(1));print('ready',flush=True);last=time.monotonic();shown=0.
 while not stop:
     b=b'%08d'%n;c.sendall(b);got=b''
     while len(got)<8:
@@ -77,7 +77,7 @@ while not stop:
         if not m: sys.exit('the other end closed')
         got+=m
     assert got==b;n+=1;now=time.monotonic();longest=max(longest,now-last);last=now;time.sleep(.05)
-    if now-said>.5: print(n,longest,flush=True);said=now
+    if now-shown>.5: print(n,longest,flush=True);shown=now
 print(n,longest,flush=True)
 """
 
