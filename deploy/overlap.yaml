@@ -1,6 +1,6 @@
-# Updates that pods hardly notice, also where frames go over sleeve (docs/kubernetes.md):
+# Rolling updates with almost no outage for pods, even over sleeve (docs/kubernetes.md):
 #   kubectl -n kube-system patch daemonset weave-net --patch-file deploy/overlap.yaml
-# A node's new pod starts beside the old one, loads everything, says that it is ready, and takes over when the old one ends.
+# A node's new pod starts beside the old one, reports ready, and waits on standby. It takes over when the old pod ends.
 spec:
   updateStrategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 1, maxUnavailable: 0}}
   template:
@@ -11,6 +11,6 @@ spec:
             - {name: WEAVE_STATUS_ADDR, value: "127.0.0.1:6786"}
           readinessProbe:
             httpGet: {host: 127.0.0.1, port: 6786, path: /ready}
-        # Weave Net's own has no such path, and its port until it ends.
+        # Weave Net's weave-npc has no readiness route, and holds the port until it ends.
         - name: weave-npc
           readinessProbe: null

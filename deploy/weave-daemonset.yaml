@@ -1,7 +1,7 @@
 # weave_py on Kubernetes 1.27 to 1.36: kubectl apply -f weave-daemonset.yaml
 #
-# Names and selector are Weave Net's, so this is also applied over an existing Weave Net (docs/kubernetes.md says how to
-# do that node by node, and how to go back). What a node keeps is in /var/lib/weave. All variables: docs/kubernetes.md.
+# The names and the selector are Weave Net's, so this manifest can be applied over an existing Weave Net. A node's state
+# is in /var/lib/weave. docs/kubernetes.md describes migration, rollback and all variables.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -15,14 +15,14 @@ metadata:
   name: weave-net
   labels: {name: weave-net}
 rules:
-  # Peers and their addresses; pods and namespaces that network policies select.
+  # Nodes are the peers. Network policies select pods and namespaces.
   - apiGroups: [""]
     resources: [pods, namespaces, nodes]
     verbs: [get, list, watch]
   - apiGroups: [networking.k8s.io]
     resources: [networkpolicies]
     verbs: [get, list, watch]
-  # The condition NetworkUnavailable of this node.
+  # To set the condition NetworkUnavailable of this node.
   - apiGroups: [""]
     resources: [nodes/status]
     verbs: [patch]
@@ -48,7 +48,7 @@ metadata:
   namespace: kube-system
   labels: {name: weave-net}
 rules:
-  # Who is in the mesh, and who takes over from nodes that are gone.
+  # The ConfigMap lists the peers, and records which peer reclaims the addresses of a deleted node.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [weave-net]
@@ -89,9 +89,9 @@ spec:
     metadata:
       labels: {name: weave-net}
       annotations:
-        # The default profile would keep the router from writing the settings of interfaces.
+        # The default AppArmor profile would prevent the router from writing the sysctls of interfaces.
         container.apparmor.security.beta.kubernetes.io/weave: unconfined
-        # For a Prometheus that finds pods by these; weave-npc has its own port, 6781 (docs/mesh-view.md).
+        # For Prometheus' discovery by annotation. weave-npc has its own port, 6781 (docs/mesh-view.md).
         prometheus.io/scrape: "true"
         prometheus.io/port: "6782"
     spec:
@@ -106,10 +106,10 @@ spec:
         - {effect: NoExecute, operator: Exists}
       securityContext:
         seLinuxOptions: {}
-        # Allows what the capabilities below are for. Privileged containers have none.
+        # This profile allows the system calls of the capabilities below. It does not apply to privileged containers.
         seccompProfile: {type: RuntimeDefault}
       initContainers:
-        # Loads modules, writes settings of the kernel, installs the CNI plugin and its configuration.
+        # Loads kernel modules, writes sysctls, and installs the CNI plugin and its configuration.
         - name: weave-init
           image: &image weave-py:0.1.0
           imagePullPolicy: IfNotPresent
@@ -117,7 +117,7 @@ spec:
           env:
             - {name: HOST_ROOT, value: /host}
             - {name: EXPECT_NPC, value: "1"}
-            # Runtimes that look for plugins elsewhere say so in their configuration there.
+            # The runtime's configuration on the node can name other directories for CNI plugins.
             - {name: NODE_ROOT, value: /node}
           securityContext: {privileged: true, readOnlyRootFilesystem: true}
           volumeMounts:
@@ -148,7 +148,7 @@ spec:
             httpGet: {host: 127.0.0.1, port: 6784, path: /ready}
             periodSeconds: 10
             timeoutSeconds: 5
-          # No liveness probe: a router that is restarted because it is slow is slower still.
+          # No liveness probe: restarting an overloaded router would only slow it down further.
           resources:
             requests: {cpu: 50m, memory: 100Mi}
           securityContext:
@@ -162,7 +162,7 @@ spec:
             - {name: netns, mountPath: /run/netns, mountPropagation: HostToContainer}
             - {name: machine-id, mountPath: /host/etc/machine-id, readOnly: true}
             - {name: dbus, mountPath: /host/var/lib/dbus, readOnly: true}
-            # For 'weave doctor': whether runtimes use the plugin.
+            # Lets 'weave doctor' check whether the runtime uses the plugin.
             - {name: cni-bin, mountPath: /host/opt/cni/bin, readOnly: true}
             - {name: cni-conf, mountPath: /host/etc/cni/net.d, readOnly: true}
             - {name: tun, mountPath: /dev/net/tun}
@@ -195,7 +195,7 @@ spec:
         - {name: node-root, hostPath: {path: /}}
         - {name: cni-bin, hostPath: {path: /opt/cni/bin, type: DirectoryOrCreate}}
         - {name: cni-conf, hostPath: {path: /etc/cni/net.d, type: DirectoryOrCreate}}
-        # Files that are part of the peer's name: their places are Weave Net's.
+        # The peer name is derived from these files, at the same paths as in Weave Net.
         - {name: machine-id, hostPath: {path: /etc/machine-id, type: FileOrCreate}}
         - {name: dbus, hostPath: {path: /var/lib/dbus, type: DirectoryOrCreate}}
         - {name: lib-modules, hostPath: {path: /lib/modules}}

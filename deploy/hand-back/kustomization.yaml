@@ -1,5 +1,5 @@
-# The way back to Weave Net 2.8 (docs/kubernetes.md): its own manifest beside this file, as weave-net.yaml, and before its
-# containers one of ours, which leaves state and node as it takes them.
+# Rollback to Weave Net 2.8 (docs/kubernetes.md). Save its manifest beside this file as weave-net.yaml. The patch adds
+# a weave_py init container, which converts the state and the node for Weave Net.
 resources: [weave-net.yaml]
 images:
   - {name: weave-py, newName: weave-py, newTag: 0.1.0}
@@ -8,7 +8,7 @@ patches:
     patch: |
       apiVersion: apps/v1
       kind: DaemonSet
-      # As saved, it names a version of an object that has changed since, or is gone.
+      # The saved manifest identifies a version of the DaemonSet that has since been changed or deleted.
       metadata: {name: weave-net, resourceVersion: null, uid: null}
       spec:
         updateStrategy: {type: OnDelete, rollingUpdate: null}
@@ -23,7 +23,7 @@ patches:
                   - {name: weavedb, mountPath: /weavedb}
                   - {name: hand-back-netns, mountPath: /run/netns, mountPropagation: HostToContainer}
             containers:
-              # Without the device `datapath` Weave Net refuses the bridge, unless it is told to do without.
+              # Without the device `datapath`, Weave Net refuses the bridge unless fastdp is turned off.
               - name: weave
                 command:
                   - sh
