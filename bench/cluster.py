@@ -192,12 +192,10 @@ def main() -> None:
     options = parser.parse_args()
     require_root()
     results = [measure("ours", options.nodes, None, options.idle, options.restarts, options.degree, options.addresses)]
-    weave_net = os.environ.get("WEAVE_NET_ROUTER")
-    if weave_net and options.degree is None:
-        results.append(
-            measure("2.8", options.nodes, weave_net, options.idle, options.restarts, None, options.addresses)
-        )
-    elif not weave_net:
+    foreign = os.environ.get("WEAVE_NET_ROUTER")
+    if foreign and options.degree is None:
+        results.append(measure("2.8", options.nodes, foreign, options.idle, options.restarts, None, options.addresses))
+    elif not foreign:
         print("WEAVE_NET_ROUTER is not set: no ratios to Weave Net 2.8")
     print_table(results, options.nodes)
 

@@ -167,10 +167,8 @@ def main() -> None:
         print(f"{name:18}{command:6}{wall:10.1f}{cpu:10.1f}{router:11.1f}")
     for other in contenders[1:]:
         for command in ("ADD", "DEL"):
-            ratios = [
-                ours / theirs
-                for ours, theirs in zip(medians["ours", command], medians[other.name, command], strict=True)
-            ]
+            pairs = zip(medians["ours", command], medians[other.name, command], strict=True)
+            ratios = [ours / theirs for ours, theirs in pairs]
             print(f"ours / {other.name} {command}: wall {ratios[0]:.2f}x, CPU with the router's {ratios[1]:.2f}x")
 
 

@@ -5,10 +5,9 @@
     WEAVE_NET_ROUTER=... python -m bench.dns
 
 Everything runs in one network namespace: the servers in turn, and an upstream server whose answers have a TTL of 0.
-dnsperf sends the queries, and shares the machine's cores with the server. CPU is the user and system time of the
-server. Latency is measured separately, at 2,000 queries a second. Rounds are interleaved. The table shows medians, and
-their ratio to Weave Net 2.8 with as many names. That router takes minutes to register 10,000 names; `--sizes 100`
-avoids it.
+dnsperf sends the queries, and shares the cores with the server. CPU is the server's user and system time. Latency is
+measured separately, at 2,000 queries a second. Rounds are interleaved. The table shows medians, and their ratio to
+Weave Net 2.8 with as many names. That router takes minutes to register 10,000 names; `--sizes 100` avoids it.
 """
 
 import argparse
@@ -30,6 +29,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from bench.tunnels import read_cpu_seconds
 from lab.net import LabError, Underlay, inside, require_root
 from lab.router import Router, wait_until
 
@@ -70,12 +70,6 @@ class Server:
     figures: dict[str, list[float]] = field(default_factory=dict)
 
 
-def process_cpu(pid: int) -> float:
-    """Return the user and system time of a process, in seconds."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
-
 # --- child processes ---
 
 
@@ -96,7 +90,7 @@ async def serve_upstream() -> None:
     await asyncio.Event().wait()
 
 
-async def serve_weave_py(size: int, resolv_conf: str) -> None:
+async def serve_ours(size: int, resolv_conf: str) -> None:
     """Run the router's DNS server without the rest of the router."""
     from dns.service import NameService, NameSettings
     from mesh.base.names import PeerName
@@ -120,7 +114,7 @@ def run_child(arguments: list[str]) -> None:
     """Run one of the servers above in this process."""
     import uvloop
 
-    uvloop.run(serve_upstream() if arguments[0] == "upstream" else serve_weave_py(int(arguments[1]), arguments[2]))
+    uvloop.run(serve_upstream() if arguments[0] == "upstream" else serve_ours(int(arguments[1]), arguments[2]))
 
 
 # --- servers under test ---
@@ -162,9 +156,9 @@ class Bench:
             self.end(process)
         self.underlay.remove()
 
-    def start_weave_py(self, size: int) -> Server:
+    def start_ours(self, size: int) -> Server:
         process = self.start(sys.executable, "-m", "bench.dns", "--child", "ours", str(size), str(self.resolv_conf))
-        return Server("ours", size, lambda: process_cpu(process.pid), lambda: self.end(process))
+        return Server("ours", size, lambda: read_cpu_seconds(process.pid), lambda: self.end(process))
 
     def start_weave_net(self, size: int) -> Server:
         """Start a Weave Net 2.8 router, and register the names as its command line does."""
@@ -198,7 +192,7 @@ class Bench:
         server = f"server:\n  listen: 127.0.0.1@53\n  rundir: {directory}\n  udp-workers: 1\n  tcp-workers: 1\n"
         (directory / "conf").write_text(f"{server}database:\n  storage: {directory}\nzone:\n" + "".join(zone_entries))
         process = self.start("knotd", "-c", str(directory / "conf"))
-        cpu, stop = lambda: process_cpu(process.pid), lambda: self.end(process)
+        cpu, stop = lambda: read_cpu_seconds(process.pid), lambda: self.end(process)
         return Server("knot", size, cpu, stop, ("A", "PTR", "NXDOMAIN"))
 
     def start_coredns(self, size: int) -> Server:
@@ -212,7 +206,7 @@ class Bench:
             f"{zones} {{\n bind 127.0.0.1\n hosts {directory}/hosts\n}}\n.:53 {{\n bind 127.0.0.1\n {forward}\n}}\n"
         )
         process = self.start("coredns", "-conf", str(directory / "Corefile"))
-        return Server("CoreDNS", size, lambda: process_cpu(process.pid), lambda: self.end(process))
+        return Server("CoreDNS", size, lambda: read_cpu_seconds(process.pid), lambda: self.end(process))
 
     # --- measuring ---
 
@@ -241,9 +235,8 @@ class Bench:
                 raise LabError(f"{server.name} did not answer all {kind} queries with {rcode}:\n{output}")
             figures = server.figures
             figures.setdefault(f"{kind} cpu", []).append(used / completed * 1e6)
-            figures.setdefault(f"{kind} qps", []).append(
-                float(_extract_figure(r"Queries per second:\s+([\d.]+)", output))
-            )
+            qps = float(_extract_figure(r"Queries per second:\s+([\d.]+)", output))
+            figures.setdefault(f"{kind} qps", []).append(qps)
             slow = self.run_dnsperf(file, "-l", str(max(1.0, self.seconds / 2)), "-Q", "2000", "-v")
             latencies = sorted(float(wait) for wait in re.findall(r"^> \w+ .* ([\d.]+)$", slow, re.MULTILINE))
             if latencies:
@@ -300,12 +293,8 @@ def main() -> None:
     figures: dict[tuple[str, int], dict[str, list[float]]] = {}
     with tempfile.TemporaryDirectory(prefix="weave-bench-") as temporary:
         bench = Bench(Path(temporary), options.seconds)
-        starts = {
-            "ours": bench.start_weave_py,
-            "2.8": bench.start_weave_net,
-            "knot": bench.start_knot,
-            "coredns": bench.start_coredns,
-        }
+        starts = {"ours": bench.start_ours, "2.8": bench.start_weave_net}
+        starts |= {"knot": bench.start_knot, "coredns": bench.start_coredns}
         try:
             for number in range(options.rounds):
                 bench.directory = Path(temporary) / str(number)

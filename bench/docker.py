@@ -16,12 +16,8 @@ from lab.net import require_root
 from lab.router import wait_until
 from tests.weave_py.docker.docker_host import DockerHost, docker_hosts, missing
 
-_BRIDGE, _CREATED, _WEAVE_PY, _WEAVE_NET = (
-    "Docker's default bridge",
-    "docker network create",
-    "weave_py",
-    "Weave Net 2.8",
-)
+_BRIDGE, _CREATED = "Docker's default bridge", "docker network create"
+_WEAVE_PY, _WEAVE_NET = "weave_py", "Weave Net 2.8"
 
 
 def prepare_host(host: DockerHost, weave_net: str) -> dict[str, str]:
@@ -69,9 +65,7 @@ def main() -> None:
             for name, row in rows.items():
                 timings[name].append(time_container(*row))
     print(f"{'network':24}answered after s  over the bridge s  removed after s")
-    medians = {
-        name: [statistics.median(column) for column in zip(*rounds, strict=True)] for name, rounds in timings.items()
-    }
+    medians = {name: list(map(statistics.median, zip(*rounds, strict=True))) for name, rounds in timings.items()}
     for name, (answered, removed) in medians.items():
         print(f"{name:24}{answered:16.3f}  {answered - medians[_BRIDGE][0]:+17.3f}  {removed:15.3f}")
 

@@ -14,7 +14,6 @@ import argparse
 import os
 import statistics
 import tempfile
-from collections.abc import Callable
 from pathlib import Path
 
 from bench import flows
@@ -112,13 +111,9 @@ def main() -> None:
     tag = f"bf{os.getpid()}"
     with tempfile.TemporaryDirectory(prefix="weave-bench-") as directory:
         tunnels: list[Tunnel] = []
-        makers: list[Callable[[], Tunnel]] = [
-            lambda: create_fastdp(f"{tag}a", Path(directory)),
-            lambda: create_wired(f"{tag}b"),
-        ]
         try:
-            for make in makers:
-                tunnels.append(make())
+            tunnels.append(create_fastdp(f"{tag}a", Path(directory)))
+            tunnels.append(create_wired(f"{tag}b"))
             if options.bypass:
                 enable_bypass(tunnels[0])
             for tunnel in tunnels:

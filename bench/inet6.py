@@ -28,9 +28,7 @@ def measure(path: str, password: str | None, rounds: int, seconds: float) -> Non
         # Each family is the first in half of the rounds.
         order = [address for number in range(rounds) for address in server.addresses[:: -1 if number % 2 else 1]]
         rates = flows.measure_short_streams((client.namespace, server.namespace), order, seconds)
-    mbits = [
-        [rate * 8e-6 for to, rate in zip(order, rates, strict=True) if to == address] for address in server.addresses
-    ]
+    mbits = [[rate * 8e-6 for to, rate in zip(order, rates, strict=True) if to == ip] for ip in server.addresses]
     mean4, mean6 = map(statistics.fmean, mbits)
     differences = [rate6 / mean6 - rate4 / mean4 for rate4, rate6 in zip(*mbits, strict=True)]
     error = mean6 / mean4 * statistics.stdev(differences) / len(differences) ** 0.5

@@ -167,9 +167,8 @@ def main() -> None:
         print(f"synchronous writes of the disk: {measure_synced_writes(directory, 1.0):.0f}/s")
         service = [asyncio.run(measure_service(directory, clients, options.seconds)) for clients in _CLIENTS]
         ours = measure_router(directory, None, options.seconds)
-        theirs = (
-            measure_router(directory, weave_net, options.seconds) if weave_net else [_WEAVE_NET_RATE] * len(_CLIENTS)
-        )
+        recorded = [_WEAVE_NET_RATE] * len(_CLIENTS)
+        theirs = measure_router(directory, weave_net, options.seconds) if weave_net else recorded
     print(f"allocations/s  {'service':>10} {'ours, HTTP':>12} {'2.8, HTTP':>12} {'ours/2.8':>10}")
     if not weave_net:
         print(f"  WEAVE_NET_ROUTER is not set: {_WEAVE_NET_RATE:.0f}/s was measured for Weave Net 2.8 on another disk")

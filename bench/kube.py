@@ -3,9 +3,8 @@
     python -m bench.kube                      three rounds each
     python -m bench.kube --pods 1000 --rounds 1
 
-The baseline, "bare", reads the same bytes with a plain asyncio stream and `json.loads`, which is the least that Python
-needs. Every round runs in its own process, so that its memory is separate. The server process precomputes its
-responses.
+The baseline, "bare", reads the same bytes with a plain asyncio stream and `json.loads`, the least that Python needs.
+Every round runs in its own process, so that its memory is separate. The server process precomputes its responses.
 """
 
 import argparse
@@ -206,9 +205,7 @@ def _compare_clients(pods: int, rounds: int) -> None:
     print("client  import MB  list s  list cpu s  RSS after MB  peak MB  cpu an event us")
     medians = {}
     for contender, figures in results.items():
-        median = medians[contender] = {
-            name: statistics.median(round_[name] for round_ in figures) for name in figures[0]
-        }
+        median = medians[contender] = {name: statistics.median(row[name] for row in figures) for name in figures[0]}
         print(
             f"{contender:<6}{median['import'] / 1e6:>11.0f}{median['list']:>8.2f}{median['list cpu']:>12.2f}"
             f"{median['rss'] / 1e6:>14.0f}{median['peak'] / 1e6:>9.0f}{median['event'] * 1e6:>17.0f}"

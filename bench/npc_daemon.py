@@ -21,13 +21,13 @@ from typing import Any
 
 from bench import npc_objects
 from bench.npc_objects import NODE
+from bench.tunnels import read_cpu_seconds
 from lab.net import run
 from lab.router import wait_until
 from linux.netns import inside
 
 _IDLE_S = 10.0
 _SINGLE_CHANGES, _CHANGE_INTERVAL_S = 300, 0.06
-_TICKS = os.sysconf("SC_CLK_TCK")
 
 
 def main() -> None:
@@ -152,12 +152,6 @@ def read_rss(pid: int) -> float:
     """Return the RSS of a process, in MB."""
     lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     return next(int(line.split()[1]) / 1024 for line in lines if line.startswith("VmRSS"))
-
-
-def read_cpu_seconds(pid: int) -> float:
-    """Return the CPU seconds of a process so far."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / _TICKS
 
 
 if __name__ == "__main__":

@@ -89,9 +89,8 @@ def main() -> None:
             if not password:
                 makers.insert(0, (_WIRED, create_wired))
             if weave_net:
-                makers.append(
-                    (_WEAVE_NET, _with_module(make_factory("real", directory / f"r{kind}", weave_net, password)))
-                )
+                make_weave_net = make_factory("real", directory / f"r{kind}", weave_net, password)
+                makers.append((_WEAVE_NET, _with_module(make_weave_net)))
             _compare_tunnels(kind, makers, options.rounds)
             run("modprobe", "-r", "openvswitch", check=False)
 

@@ -61,16 +61,11 @@ def main() -> None:
         for joined, count in ((1, initial_count), (initial_count, options.nodes)):
             for router in routers[joined:count]:
                 router.post("/connect", f"peer={hub.host.address}")
-            wait_until(
-                f"{count} routers agree", partial(has_converged, routers[:count], options.degree), 300, interval=2.0
-            )
+            converged = partial(has_converged, routers[:count], options.degree)
+            wait_until(f"{count} routers agree", converged, 300, interval=2.0)
             time.sleep(settling_time_s(count))
-            sizes.append(
-                (
-                    read_traced_bytes(traced),
-                    statistics.median(router.resident_bytes() for router in routers[2:initial_count]),
-                )
-            )
+            untraced = routers[2:initial_count]
+            sizes.append((read_traced_bytes(traced), statistics.median(router.resident_bytes() for router in untraced)))
     print(f"from {initial_count} to {options.nodes} routers of degree {options.degree}")
     for what, before, after in zip(("objects", "process"), *sizes, strict=True):
         per_peer = (after - before) / (options.nodes - initial_count)

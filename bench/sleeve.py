@@ -46,10 +46,8 @@ def print_table(tunnels: list[Tunnel]) -> None:
     print(f"\n{'':14}" + "".join(f"{tunnel.name:>14}" for tunnel in tunnels))
     for metric in METRICS:
         values = (tunnel.figures.get(metric) for tunnel in tunnels)
-        print(
-            f"{metric:14}"
-            + "".join(f"{statistics.median(samples):14.1f}" if samples else f"{'-':>14}" for samples in values)
-        )
+        cells = (f"{statistics.median(samples):14.1f}" if samples else f"{'-':>14}" for samples in values)
+        print(f"{metric:14}" + "".join(cells))
     for ours in (tunnel for tunnel in tunnels if tunnel.name.startswith("ours")):
         for other in tunnels:
             if other.name.startswith("ours") or (other.name == "2.8") == (ours.name == "ours host"):

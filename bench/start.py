@@ -143,11 +143,9 @@ def measure_status_cpu(rounds: int) -> list[float]:
     return cpu_times
 
 
-def print_row(label: str, figures: list[float], unit: str, target: str) -> None:
+def print_row(label: str, values: list[float], unit: str, target: str) -> None:
     """Print the median, the range and the target."""
-    print(
-        f"{label:44} {statistics.median(figures):6.2f} {unit:2}  ({min(figures):.2f} to {max(figures):.2f}; {target})"
-    )
+    print(f"{label:44} {statistics.median(values):6.2f} {unit:2}  ({min(values):.2f} to {max(values):.2f}; {target})")
 
 
 def main() -> None:
@@ -172,9 +170,8 @@ def main() -> None:
         print_row("silence of a pair, sleeve router restarted", ours, "s", "target half of 2.8's")
         if foreign := os.environ.get("WEAVE_NET_ROUTER"):
             theirs = measure_outages(options.rounds, foreign)
-            print_row(
-                "  the same with 2.8", theirs, "s", f"ratio {statistics.median(ours) / statistics.median(theirs):.2f}"
-            )
+            ratio = statistics.median(ours) / statistics.median(theirs)
+            print_row("  the same with 2.8", theirs, "s", f"ratio {ratio:.2f}")
         else:
             print("  WEAVE_NET_ROUTER is not set: no ratio to Weave Net 2.8")
 

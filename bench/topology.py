@@ -91,9 +91,8 @@ class Peers:
     def leave(self) -> list[Described]:
         """Remove the peer that joined last, and return the new entry of its neighbour."""
         neighbour, name = self._joined.pop()
-        return [
-            self._replace_links(neighbour, {n: link for n, link in self.said[neighbour].links.items() if n != name})
-        ]
+        links = {remote: link for remote, link in self.said[neighbour].links.items() if remote != name}
+        return [self._replace_links(neighbour, links)]
 
     def _replace_links(self, name: PeerName, links: dict[PeerName, Link]) -> Described:
         peer = self.said[name]
@@ -171,13 +170,12 @@ def bench_merge(table: Table, peers: Peers) -> Topology:
         peers.change_one()
         peers.encode()
 
-    table.print_row(
-        "merge, all new", measure_ms(lambda: topology.merge(peers.update), reset_topology, 5), None, naive, "33-68"
-    )
-    table.print_row("merge, nothing changed", measure_ms(lambda: topology.merge(peers.update)), 2.5, naive, "21-26")
-    table.print_row(
-        "merge, one peer changed", measure_ms(lambda: topology.merge(peers.update), change), 2.5, naive, "14-22"
-    )
+    def merge() -> None:
+        topology.merge(peers.update)
+
+    table.print_row("merge, all new", measure_ms(merge, reset_topology, 5), None, naive, "33-68")
+    table.print_row("merge, nothing changed", measure_ms(merge), 2.5, naive, "21-26")
+    table.print_row("merge, one peer changed", measure_ms(merge, change), 2.5, naive, "14-22")
     return topology
 
 

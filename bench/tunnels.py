@@ -30,9 +30,8 @@ class Tunnel:
 
     def cpu_seconds(self) -> float:
         """Return the user and system time of both ends so far."""
-        return sum(router.cpu_seconds() for router in self.routers) + sum(
-            _read_cpu_seconds(process.pid) for process in self.processes
-        )
+        processes = sum(read_cpu_seconds(process.pid) for process in self.processes)
+        return processes + sum(router.cpu_seconds() for router in self.routers)
 
     def record(self, metric: str, value: float) -> None:
         self.figures.setdefault(metric, []).append(value)
@@ -46,7 +45,8 @@ class Tunnel:
         self.underlay.remove()
 
 
-def _read_cpu_seconds(pid: int) -> float:
+def read_cpu_seconds(pid: int) -> float:
+    """Return the user and system time of a process so far."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
@@ -132,21 +132,13 @@ def create_wireguard(prefix: str, directory: Path, program: str) -> Tunnel:
         file.write_text(run("wg", "genkey"))
         file.chmod(0o600)
         keys.append((file, run("wg", "pubkey", stdin=file.read_text()).strip()))
-    for host, (private_key, _), (_, peer_key), other in zip(hosts, keys, keys[::-1], hosts[::-1], strict=True):
+    for host, (key_file, _), (_, peer_key), other in zip(hosts, keys, keys[::-1], hosts[::-1], strict=True):
         device = f"{prefix[-8:]}{host.number}"
         environment = {**os.environ, "WG_PROCESS_FOREGROUND": "1", "LOG_LEVEL": "error"}
         tunnel.processes.append(subprocess.Popen(inside(host.namespace, program, "-f", device), env=environment))
         wait_until("wireguard-go", lambda at=device: Path(f"/var/run/wireguard/{at}.sock").exists(), 10)  # type: ignore[misc]
-        options = (
-            "listen-port",
-            "7000",
-            "private-key",
-            str(private_key),
-            "peer",
-            peer_key,
-            "allowed-ips",
-            "10.33.0.0/24",
-        )
+        options = ["listen-port", "7000", "private-key", str(key_file), "peer", peer_key]
+        options += ["allowed-ips", "10.33.0.0/24"]
         run(*inside(host.namespace, "wg", "set", device, *options, "endpoint", f"{other.address}:7000"))
         run("ip", "-n", host.namespace, "addr", "add", f"10.33.0.{host.number}/24", "dev", device)
         run("ip", "-n", host.namespace, "link", "set", device, "mtu", "1420", "up")

@@ -25,10 +25,7 @@ def patience() -> float:
 
 
 def run(*command: str, check: bool = True, timeout: float = _COMMAND_TIMEOUT_S, stdin: str | None = None) -> str:
-    """Run a command and return its output.
-
-    Raises LabError if it fails or exceeds the timeout, which grows with the machine's load.
-    """
+    """Run a command and return its output. Raises LabError if it fails or times out; the timeout grows with load."""
     timeout *= patience()
     try:
         process = subprocess.run(command, capture_output=True, text=True, timeout=timeout, check=False, input=stdin)

@@ -120,12 +120,8 @@ class Router:
 
     def weave(self, *arguments: str, check: bool = True) -> str:
         """Run the `weave` command in this router's host, and return its output."""
-        variables = [
-            f"WEAVE_RUN_DIR={self.directory}",
-            f"WEAVE_LOG_DIR={self.directory}",
-            f"HOST_ROOT={self._root_directory}",
-        ]
-        variables.append(f"WEAVE_PASSWORD={self.password or ''}")
+        variables = [f"WEAVE_RUN_DIR={self.directory}", f"WEAVE_LOG_DIR={self.directory}"]
+        variables += [f"HOST_ROOT={self._root_directory}", f"WEAVE_PASSWORD={self.password or ''}"]
         command = inside(self.host.namespace, "env", *variables, sys.executable, "-m", "weave_py.cli", *arguments)
         return run(*command, check=check)
 

@@ -216,10 +216,7 @@ def datagrams(
     """
     group = to if ":" not in to and (int(to.split(".")[0]) >= 224 or to.endswith(".255")) else "-"
     expected = count * len(sizes)
-    servers = {
-        name: _start_server(name, _UDP_SERVER, _PORT, group, wait, address, expected)
-        for name, address in targets.items()
-    }
+    servers = {name: _start_server(name, _UDP_SERVER, _PORT, group, wait, ip, expected) for name, ip in targets.items()}
     if group != "-":
         # Other hosts learn of a new member of the group within 0.2 s.
         time.sleep(0.2 * patience())

@@ -114,9 +114,7 @@ def check_names(snapshot: Snapshot) -> Iterator[str]:
         for name, ident, address in sorted(expected - names):
             yield f"host {host} lacks {name} {address} of {ident}"
         for name, ident, address in sorted(names - expected):
-            if not any(
-                container.name == ident and _holds_lease(snapshot, container) for container in snapshot.lingering
-            ):
+            if not any(ended.name == ident and _holds_lease(snapshot, ended) for ended in snapshot.lingering):
                 yield f"host {host} still has {name} {address} of {ident}"
 
 

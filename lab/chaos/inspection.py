@@ -72,12 +72,7 @@ class Inspector:
                 for name in names:
                     answered = _resolve_name(sock, name, _TYPE_A) | _resolve_name(sock, name, _TYPE_AAAA)
                     expected, allowed = (
-                        {
-                            address
-                            for container in group
-                            if name in container.names
-                            for address in container.named_addresses
-                        }
+                        {ip for container in group if name in container.names for ip in container.named_addresses}
                         for group in (snapshot.living, containers)
                     )
                     if not expected <= answered <= allowed:

@@ -57,7 +57,7 @@ class Runner:
         self._past_faults: list[Fault] = []
         self._storm_drops = 0
         # The hosts that have used fastdp at some time during the present step.
-        self._fastdp_hosts: set[int] = set()
+        self._fastdp: set[int] = set()
 
     def run(self) -> Iterator[Outcome]:
         """Form the mesh, as step 0, and execute the steps. Ends early if a mesh does not recover from a violation."""
@@ -73,9 +73,8 @@ class Runner:
                 if outcome.violations:
                     self._save_evidence(outcome)
                 yield outcome
-                if "commands" in outcome.violations or (
-                    math.inf in outcome.times.values() and not self._restart_mesh()
-                ):
+                unhealed = math.inf in outcome.times.values()
+                if "commands" in outcome.violations or (unhealed and not self._restart_mesh()):
                     print("The mesh is left in an unknown state, so the run ends here.")
                     return
         finally:
@@ -86,7 +85,7 @@ class Runner:
         if step.number % _STEPS_PER_BACKUP == 1:
             for node in self._cluster.nodes.values():
                 node.back_up_state()
-        self._fastdp_hosts = set(filter(self._snapshot.has_fastdp, self._cluster.nodes)) if self._snapshot else set()
+        self._fastdp = set(filter(self._snapshot.has_fastdp, self._cluster.nodes)) if self._snapshot else set()
         protected = self._choose_protected_pairs(step)
         self._prober.watch(protected)
         self._mark_logs(f"{step}")
@@ -176,7 +175,7 @@ class Runner:
         self._remove_abandoned_names(outcome)
         for polls in itertools.count():
             self._snapshot = snapshot = inspector.take_snapshot()
-            self._fastdp_hosts.update(filter(snapshot.has_fastdp, snapshot.reports))
+            self._fastdp.update(filter(snapshot.has_fastdp, snapshot.reports))
             elapsed = time.monotonic() - healed
             if "names" not in outcome.violations:
                 outcome.record("names", list(checks.find_outliving_names(snapshot)))
@@ -211,9 +210,8 @@ class Runner:
             while nodes[host].release is Release.CURRENT:
                 orphans = nodes[host].owned().keys() & {container.name for container in self._workload.ended}
                 past = [fault for fault in self._past_faults if fault.host == host]
-                findings = doctor.select_false_findings(
-                    doctor.list_findings(nodes[host]), past, has_orphans=bool(orphans)
-                )
+                findings = doctor.list_findings(nodes[host])
+                findings = doctor.select_false_findings(findings, past, has_orphans=bool(orphans))
                 if not findings or time.monotonic() > deadline:
                     outcome.record("doctor", [f"host {host} reports: {finding}" for finding in findings])
                     break
@@ -247,9 +245,7 @@ class Runner:
         for duplicate in sorted(delivery.find_duplicates(record), key=lambda duplicate: -duplicate.copies):
             unicast = duplicate.probe.traffic is not Traffic.FLOODS
             in_kernel = unicast and (duplicate.probe.sender, duplicate.receiver) in protected
-            if reason := exemptions.excuse_duplicate(
-                variant, duplicate, linked, self._fastdp_hosts, protected=in_kernel
-            ):
+            if reason := exemptions.excuse_duplicate(variant, duplicate, linked, self._fastdp, protected=in_kernel):
                 outcome.exempt[reason] += 1
             else:
                 outcome.record("duplicates", [duplicate.describe(healed)])

@@ -53,14 +53,10 @@ def format_summary(outcomes: Sequence[Outcome]) -> str:
             columns = [[row.times[name] for row in rows if name in row.times] or [math.inf] for name in _COLUMNS]
             cells = [f"{_format_time(statistics.median(times))} / {_format_time(max(times))}" for times in columns]
             lines.append(_format_row(kind, str(len(rows)), cells))
-    lines += sorted(
-        {f"not run: {kind}: {reason}" for outcome in outcomes for kind, reason in outcome.unavailable.items()}
-    )
+    lines += sorted({f"not run: {kind}: {reason}" for row in outcomes for kind, reason in row.unavailable.items()})
     violations = Counter(check for outcome in outcomes for check in outcome.violations)
-    steps, faults = (
-        sum(outcome.step.number > 0 for outcome in outcomes),
-        sum(len(outcome.step.faults) for outcome in outcomes),
-    )
+    steps = sum(outcome.step.number > 0 for outcome in outcomes)
+    faults = sum(len(outcome.step.faults) for outcome in outcomes)
     details = "".join(f", {count} of {check}" for check, count in violations.most_common())
     return "\n".join([*lines, f"{steps} steps, {faults} faults, {violations.total()} violations{details}"])
 
