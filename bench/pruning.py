@@ -18,8 +18,8 @@ from collections.abc import Callable, Iterator
 from lab.net import require_root, run
 from lab.router import socket_in
 from tests.clusters import Cluster, cluster, mesh_links
-from tests.e2e.test_multicast import member
-from tests.e2e.test_neighbours import change, forget
+from tests.e2e.multicast import member
+from tests.e2e.neighbours import change, forget
 
 _PORT = 5010
 _ETH_P_ALL = 3

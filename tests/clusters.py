@@ -1,4 +1,4 @@
-"""Clusters for tests: hosts in network namespaces with routers and containers, removed at the end."""
+"""Test clusters: hosts in network namespaces, with routers and containers. Everything is removed afterwards."""
 
 import contextlib
 import itertools
@@ -10,17 +10,17 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from lab.net import LabError, Underlay, plug
+from lab.net import LabError, Underlay, patience, plug
 from lab.router import Router, peer_name, wait_until, weave
 
 _numbers = itertools.count(1)
-# Seconds for a router to start; emulated machines set a longer time.
-_START = float(os.environ.get("WEAVE_TEST_START", "60"))
+# Timeout in seconds for a router to start. Emulated machines set a longer one.
+_START_TIMEOUT_S = float(os.environ.get("WEAVE_TEST_START", "60"))
 
 
 @dataclass(frozen=True, slots=True)
 class Attached:
-    """A container on the bridge: its namespace, which is also its identifier, and its addresses without prefix."""
+    """An attached container: its namespace, which is also its identifier, and its addresses without prefix length."""
 
     namespace: str
     addresses: list[str]
@@ -32,9 +32,10 @@ class Attached:
 
 @dataclass(slots=True)
 class Cluster:
-    """Hosts numbered from 1, each with a router; containers are numbered, too, and identified by their namespace.
+    """Hosts numbered from 1, each with a router. Containers are numbered too, and identified by their namespace.
 
-    `ipam`: the address range, if addresses are allocated; `launched`: start our routers by `weave launch`.
+    `foreign` holds the hosts that run the Weave Net router at `foreign_path`. `ipam` is the allocation range, if any.
+    With `launched`, our routers are started by `weave launch`.
     """
 
     underlay: Underlay
@@ -57,7 +58,7 @@ class Cluster:
         build: Path | None = None,
         without: Sequence[str] = (),
     ) -> Router:
-        """Start host `number`'s router with these peers (numbers of hosts), and wait until it answers."""
+        """Start the router of host `number` with these peers (host numbers or addresses), and wait until it answers."""
         router = Router(
             self.underlay.host(number),
             self.directory / f"h{number}",
@@ -82,54 +83,52 @@ class Cluster:
     def _await_answer(self, number: int) -> None:
         router = self.routers[number]
         try:
-            wait_until(f"router {number} answers", lambda: router.answers() or router.ended(), _START)
+            wait_until(f"router {number} answers", lambda: router.answers() or router.ended(), _START_TIMEOUT_S)
         except LabError as error:
             raise LabError(f"{error}; its log ends: {router.log[-600:]}") from error
         if router.ended():
             raise LabError(f"router {number} ended; its log ends: {router.log[-600:]}")
 
     def start_all(self, count: int, *flags: str, chain: bool = False, password: str | None = None) -> None:
-        """Start a full mesh, in which each router gets all others as peers, or a chain, in which it gets the previous
-        one.
-        """
+        """Start a full mesh, or a chain in which each router has only the previous one as its peer."""
         for number in range(1, count + 1):
             peers = [other for other in range(1, count + 1) if other != number]
-            more = flags
+            host_flags = flags
             if chain:
-                peers, more = ([number - 1] if number > 1 else []), ("--no-discovery", *flags)
-            self.start(number, peers, *more, password=password, wait=False)
+                peers, host_flags = ([number - 1] if number > 1 else []), ("--no-discovery", *flags)
+            self.start(number, peers, *host_flags, password=password, wait=False)
         for number in self.routers:
             self._await_answer(number)
 
     def address(self, number: int) -> str:
-        """A host's address on the underlay."""
+        """Return a host's underlay address."""
         return self.underlay.host(number).address
 
     def attach(self, number: int, *addresses: str, container: int | None = None) -> Attached:
-        """Attach a container to a host, with any address or the given ones (`net:` or `ip:` forms)."""
-        router, which = self.routers[number], container or number
-        namespace = self.underlay.container(which)
+        """Attach a container to a host, with an allocated address or the given ones (`net:` or `ip:` forms)."""
+        router, container_number = self.routers[number], container or number
+        namespace = self.underlay.container(container_number)
         if number not in self.foreign:
             return Attached(namespace, router.weave("attach", *addresses, namespace).split())
-        cidrs = [_address(router, namespace, form) for form in addresses or ("net:default",)]
-        plug(router.host.namespace, namespace, which, cidrs)
+        cidrs = [_obtain_address(router, namespace, form) for form in addresses or ("net:default",)]
+        plug(router.host.namespace, namespace, container_number, cidrs)
         return Attached(namespace, [cidr.partition("/")[0] for cidr in cidrs])
 
     def reset(self, number: int) -> None:
-        """Leave the mesh for good: transfer the addresses, stop, remove the state."""
+        """Remove a host from the mesh permanently: transfer its ranges, stop its router and delete its state."""
         router = self.routers.pop(number)
         if router.launched is not None:
             router.weave("reset")
             router.launched = None
             return
         router.demand("DELETE", "/peer")
-        # Weave Net's own script waits as long, until the peers have received it.
-        time.sleep(0.5)
+        # Weave Net's own script also waits half a second for the peers to receive the transfer.
+        time.sleep(0.5 * patience())
         router.stop()
         router.forget()
 
     def container(self, number: int) -> str:
-        """Attach a container to a host; returns its namespace."""
+        """Attach a container with the address 10.32.0.`number` to that host, and return its namespace."""
         name = self.underlay.container(number)
         host = self.underlay.host(number)
         if number in self.foreign:
@@ -144,15 +143,15 @@ class Cluster:
         return {names[name] for name in self.routers[number].established() if name in names}
 
     def await_links(self, links: dict[int, set[int]], timeout: float = 60.0) -> float:
-        """Wait until every host has exactly these established connections; returns the seconds."""
+        """Wait until every host has exactly these established connections, and return the seconds waited."""
         return wait_until(
             f"connections {links}", lambda: all(self.neighbours(n) == others for n, others in links.items()), timeout
         )
 
     def await_routes(self, timeout: float = 40.0) -> float:
-        """Wait until every router has a route to every other, and all see the same links; returns the seconds.
+        """Wait until every router has a route to every other and all see the same links. Return the seconds waited.
 
-        A link is announced up to a second after it is established. Until then a relay may duplicate a flood.
+        A link is announced up to a second after it is established. Until then a relay may duplicate a flooded frame.
         """
 
         def settled() -> bool:
@@ -161,7 +160,7 @@ class Cluster:
                 len({seen_links(report) for report in reports}) == 1
             )
 
-        return wait_until("routes to everybody", settled, timeout)
+        return wait_until("all routers have routes to all peers", settled, timeout)
 
     def stop(self) -> None:
         for router in self.routers.values():
@@ -170,8 +169,8 @@ class Cluster:
         self.underlay.remove()
 
 
-def _address(router: Router, ident: str, form: str) -> str:
-    """The address for a form of the command line, from a router that our command line does not support."""
+def _obtain_address(router: Router, ident: str, form: str) -> str:
+    """Allocate or claim the address for a `net:` or `ip:` form over HTTP, for a Weave Net router."""
     kind, _, rest = form.rpartition(":")
     if kind == "net":
         return router.allocate(ident, "" if rest == "default" else rest)
@@ -180,7 +179,7 @@ def _address(router: Router, ident: str, form: str) -> str:
 
 
 def seen_links(report: Mapping[str, Any]) -> frozenset[tuple[str, str, bool]]:
-    """All links as one router sees them: from, to, and whether the first of the two lists it as established."""
+    """Return the links in one router's topology as (source, target, established according to the source)."""
     return frozenset(
         (peer["Name"], link["Name"], link["Established"])
         for peer in report["Peers"]
@@ -208,11 +207,11 @@ def cluster(
     launched: bool = False,
     fastdp: bool = False,
 ) -> Iterator[Cluster]:
-    """An empty cluster with its own namespaces."""
+    """Yield an empty cluster with its own namespaces."""
     with tempfile.TemporaryDirectory(prefix="weave-test-") as directory:
         underlay = Underlay(f"wt{os.getpid()}-{next(_numbers)}")
-        made = Cluster(underlay, Path(directory), frozenset(foreign), foreign_path, ipam, dns, launched, fastdp)
+        testbed = Cluster(underlay, Path(directory), frozenset(foreign), foreign_path, ipam, dns, launched, fastdp)
         try:
-            yield made
+            yield testbed
         finally:
-            made.stop()
+            testbed.stop()

@@ -1,4 +1,4 @@
-"""Isolates the run from the machine, selects the tests to run, and lists those that did not run with the reasons."""
+"""Isolates the run from the machine, selects the tests, and reports which tests did not run and why."""
 
 import os
 from collections import Counter
@@ -11,17 +11,16 @@ from lab.environment import reset_environment
 from tests.effort import THOROUGH
 from tests.sandbox import enter_sandbox
 
-# Routers and commands that tests start keep their compiled modules: else each start compiles 200 of them, which takes
-# longer than the start itself.
+# Let child processes cache bytecode. Otherwise each router compiles 200 modules, which takes longer than its start-up.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
-# Markers of tests that a plain run leaves out, why, and the option of script/test that runs them too.
+# Markers that a default run deselects, each with the reason and the command that includes those tests.
 _LEFT_OUT = {
     "long": ("takes minutes", "script/test --long"),
-    "slow": ("takes longer than a quick look is worth", "script/test --all"),
+    "slow": ("too slow for the quick run", "script/test --all"),
 }
 _COUNTED = "tests left out"
-# Tests that mostly wait, for routers, engines or browsers.
+# Tests that spend most of their time waiting for routers, container engines or browsers.
 _WAITING = (
     "tests/e2e/",
     "tests/weave_py/docker/",
@@ -39,7 +38,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Property tests try the same examples each time, and others with the long tests. A slow machine is no fault."""
+    """Configure Hypothesis: fixed examples (random with --long), and no deadlines, since the machine may be slow."""
     slow = [hypothesis.HealthCheck.too_slow]
     seeded = not config.option.run_long
     hypothesis.settings.register_profile("weave", deadline=None, derandomize=seeded, suppress_health_check=slow)
@@ -58,21 +57,21 @@ def pytest_sessionstart(session: pytest.Session) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leave out what takes long unless it is asked for. Counts go to the process that reports."""
-    wanted = {"slow": config.option.run_slow or config.option.run_long, "long": config.option.run_long}
-    kept: list[pytest.Item] = []
-    dropped: list[pytest.Item] = []
+    """Deselect slow and long tests unless they are requested, and pass the counts to the reporting process."""
+    requested = {"slow": config.option.run_slow or config.option.run_long, "long": config.option.run_long}
+    selected: list[pytest.Item] = []
+    deselected: list[pytest.Item] = []
     left_out: Counter[str] = Counter()
     for item in items:
-        mark = next((mark for mark in _LEFT_OUT if not wanted[mark] and item.get_closest_marker(mark)), None)
+        mark = next((mark for mark in _LEFT_OUT if not requested[mark] and item.get_closest_marker(mark)), None)
         if mark is None:
-            kept.append(item)
+            selected.append(item)
         else:
             left_out[mark] += 1
-            dropped.append(item)
-    if dropped:
-        config.hook.pytest_deselected(items=dropped)
-    items[:] = _spread(kept, int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")))
+            deselected.append(item)
+    if deselected:
+        config.hook.pytest_deselected(items=deselected)
+    items[:] = _distribute_tests(selected, int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")))
     output = getattr(config, "workeroutput", None)
     if output is None:
         config.stash[_LEFT] = left_out
@@ -80,10 +79,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         output[_COUNTED] = dict(left_out)
 
 
-def _spread(items: list[pytest.Item], workers: int) -> list[pytest.Item]:
-    """Each worker begins with a part of the tests that wait: others compute meanwhile, and no long one comes last.
+def _distribute_tests(items: list[pytest.Item], workers: int) -> list[pytest.Item]:
+    """Order the tests so that each xdist worker starts with a share of those that mostly wait.
 
-    Workers are given equal parts of the list, one after another.
+    Waiting then overlaps with computation, and no long test comes last. xdist gives each worker an equal, contiguous
+    part of the list.
     """
     waiting = [item for item in items if item.nodeid.startswith(_WAITING)]
     others = [item for item in items if not item.nodeid.startswith(_WAITING)]
@@ -93,29 +93,28 @@ def _spread(items: list[pytest.Item], workers: int) -> list[pytest.Item]:
 
 
 _LEFT = pytest.StashKey[Counter[str]]()
-_WORKERS = pytest.StashKey[list[int]]()
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_testnodedown(node: Any, error: object) -> None:
-    """A worker ended. All of them left out the same tests."""
+    """Take the deselection counts from a finished worker. All workers deselect the same tests."""
     counts = getattr(node, "workeroutput", {}).get(_COUNTED)
     if counts is not None:
         node.config.stash[_LEFT] = Counter(counts)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
-    """A row for each reason why tests were not run. A skip's reason reads `what is missing: what brings it`."""
+    """Print a row for each reason why tests did not run. A skip reason has the form `what is missing: remedy`."""
     rows: Counter[tuple[str, str]] = Counter()
     for report in terminalreporter.stats.get("skipped", []):
         text = report.longrepr[2] if isinstance(report.longrepr, tuple) else str(report.longrepr)
-        reason, _, cure = text.removeprefix("Skipped: ").partition(": ")
-        rows[reason, cure] += 1
+        reason, _, remedy = text.removeprefix("Skipped: ").partition(": ")
+        rows[reason, remedy] += 1
     for mark, count in config.stash.get(_LEFT, Counter()).items():
         rows[_LEFT_OUT[mark]] += count
     if not rows:
         return
     terminalreporter.section("not run")
     width = max(len(reason) for reason, _ in rows)
-    for (reason, cure), count in rows.most_common():
-        terminalreporter.write_line(f"{count:5}  {reason:{width}}  {cure}".rstrip())
+    for (reason, remedy), count in rows.most_common():
+        terminalreporter.write_line(f"{count:5}  {reason:{width}}  {remedy}".rstrip())

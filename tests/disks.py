@@ -1,4 +1,4 @@
-"""Small disks that tests can fill."""
+"""Small file systems that tests can fill up."""
 
 import contextlib
 import subprocess
@@ -9,18 +9,18 @@ PAGE = 4096
 
 
 @contextlib.contextmanager
-def small_disk(place: Path) -> Iterator[Path]:
-    """A directory with room for three megabytes, whole pages."""
-    place.mkdir(exist_ok=True)
-    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=3m", "none", place], check=True)
+def small_disk(directory: Path) -> Iterator[Path]:
+    """Mount a tmpfs of three megabytes on the directory."""
+    directory.mkdir(exist_ok=True)
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=3m", "none", directory], check=True)
     try:
-        yield place
+        yield directory
     finally:
-        subprocess.run(["umount", place], check=True)
+        subprocess.run(["umount", directory], check=True)
 
 
 def fill(ballast: Path) -> None:
-    """Fill the disk to its last page."""
+    """Append to the file until its file system is full."""
     with ballast.open("ab", buffering=0) as file, contextlib.suppress(OSError):
         while True:
             file.write(bytes(PAGE))

@@ -1,4 +1,4 @@
-"""Sends frames of a type that nobody uses between containers, and counts how often each one arrives."""
+"""Sends Ethernet frames of an experimental type between containers, and counts the copies that arrive."""
 
 import contextlib
 import selectors
@@ -10,34 +10,36 @@ from collections.abc import Iterable, Mapping
 from lab.net import patience
 from lab.router import socket_in
 
-# For experiments (IEEE 802, local experimental EtherType 1).
+# IEEE 802 local experimental EtherType 1.
 ETHERTYPE = 0x88B5
 _COUNT = 5
-# Flooded to a group and to an address that nobody has.
+# Destinations that are flooded: broadcast, multicast and unknown unicast.
 FLOODED = ("ffffffffffff", "0333aabbccdd", "02eeeeeeeeee")
 
 Sent = tuple[int, str]
 
 
-def _ear(namespace: str) -> socket.socket:
-    ear = socket_in(namespace, socket.SOCK_RAW, socket.AF_PACKET)
-    ear.bind(("ethwe", ETHERTYPE))
-    ear.setblocking(False)
-    return ear
+def _open_packet_socket(namespace: str) -> socket.socket:
+    sock = socket_in(namespace, socket.SOCK_RAW, socket.AF_PACKET)
+    sock.bind(("ethwe", ETHERTYPE))
+    sock.setblocking(False)
+    return sock
 
 
 def arrivals(containers: Mapping[int, str], sent: Iterable[Sent]) -> dict[int, Counter[Sent]]:
-    """Send five frames for each (number of a container, target address); what every other container received of each.
+    """Send five frames for each (container number, destination MAC), and count what every other container receives.
 
-    Frames may take three seconds. Half a second after the last one that is expected, copies would have come as well.
+    Frames may take three seconds to arrive. Duplicates are awaited for another half second.
     """
     sent = list(sent)
     with contextlib.ExitStack() as stack:
-        ears = {number: stack.enter_context(_ear(namespace)) for number, namespace in containers.items()}
-        found: dict[int, Counter[Sent]] = {number: Counter() for number in containers}
+        sockets = {
+            number: stack.enter_context(_open_packet_socket(namespace)) for number, namespace in containers.items()
+        }
+        received: dict[int, Counter[Sent]] = {number: Counter() for number in containers}
         selector = stack.enter_context(selectors.DefaultSelector())
-        for number, ear in ears.items():
-            selector.register(ear, selectors.EVENT_READ, number)
+        for number, sock in sockets.items():
+            selector.register(sock, selectors.EVENT_READ, number)
 
         def listen(seconds: float) -> None:
             end = time.monotonic() + seconds
@@ -46,24 +48,24 @@ def arrivals(containers: Mapping[int, str], sent: Iterable[Sent]) -> dict[int, C
                     frame = key.fileobj.recv(2000)  # type: ignore[union-attr]
                     # The bridge also returns flooded frames to the sender.
                     if frame[11] != key.data:
-                        found[key.data][frame[11], frame[:6].hex()] += 1
+                        received[key.data][frame[11], frame[:6].hex()] += 1
 
         for _ in range(_COUNT):
             for number, target in sent:
                 frame = bytes.fromhex(target) + b"\x02\xdd\xdd\xdd\0" + bytes((number,)) + ETHERTYPE.to_bytes(2, "big")
-                ears[number].send(frame + bytes(50))
+                sockets[number].send(frame + bytes(50))
             listen(0.02)
         end = time.monotonic() + 3 * patience()
         while time.monotonic() < end and any(
-            found[other][one] < _COUNT for one in sent for other in containers if other != one[0]
+            received[other][flow] < _COUNT for flow in sent for other in containers if other != flow[0]
         ):
             listen(0.05)
         listen(0.5)
-    return found
+    return received
 
 
 def each_once(containers: Mapping[int, str]) -> None:
-    """Flooded frames of every container arrive at every other one exactly once."""
+    """Assert that each container's flooded frames arrive at every other container exactly once."""
     sent = [(number, target) for number in containers for target in FLOODED]
-    for number, found in arrivals(containers, sent).items():
-        assert found == {one: _COUNT for one in sent if one[0] != number}, f"at {number}: {found}"
+    for number, received in arrivals(containers, sent).items():
+        assert received == {flow: _COUNT for flow in sent if flow[0] != number}, f"at {number}: {received}"

@@ -1,4 +1,4 @@
-"""Nodes of a cluster for tests: hosts of the lab with `weave-kube`, started like in its pod."""
+"""Kubernetes nodes for tests: lab hosts that run `weave-kube` as its pod does."""
 
 import contextlib
 import json
@@ -24,15 +24,15 @@ _PEERS = "kube-peers.weave.works/peers"
 
 
 def node(number: int) -> str:
-    """The name of host `number` as a node."""
+    """Return the node name of host `number`."""
     return f"node-{number}"
 
 
-def start_node(made: Cluster, number: int, *, wait: bool = True, **environment: str) -> Router:
-    """Start host `number`'s router as a node's, configured by environment variables."""
-    router = Router(made.underlay.host(number), made.directory / f"h{number}", ipam=made.ipam)
+def start_node(testbed: Cluster, number: int, *, wait: bool = True, **environment: str) -> Router:
+    """Start `weave-kube` on host `number`, configured by environment variables."""
+    router = Router(testbed.underlay.host(number), testbed.directory / f"h{number}", ipam=testbed.ipam)
     router.directory.mkdir(parents=True, exist_ok=True)
-    told = {
+    variables = {
         "HOSTNAME": node(number),
         "INIT_CONTAINER": "true",
         "HOST_ROOT": "",
@@ -43,17 +43,17 @@ def start_node(made: Cluster, number: int, *, wait: bool = True, **environment: 
         "EXTRA_ARGS": f"--name {peer_name(number)}",
         **environment,
     }
-    kept = {name: os.environ[name] for name in ("PATH", "HOME", "LANG") if name in os.environ}
+    inherited = {name: os.environ[name] for name in ("PATH", "HOME", "LANG") if name in os.environ}
     with (router.directory / "weaver.log").open("ab") as log:
         router.process = subprocess.Popen(
             [*inside(router.host.namespace), sys.executable, "-m", "weave_py.programs.kube.launch"],
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,
-            env={**kept, **told},
+            env={**inherited, **variables},
             start_new_session=True,
         )
-    made.routers[number] = router
+    testbed.routers[number] = router
     if wait:
         wait_until(f"node {number} answers", lambda: router.answers() or router.ended(), 60)
         assert not router.ended(), router.log[-1000:]
@@ -66,13 +66,13 @@ def await_ready(router: Router, timeout: float = 60.0) -> None:
 
 
 def quorum(router: Router) -> int:
-    """How many nodes must agree on the first ring. A node answers a moment before it asks for its own address."""
+    """Return the quorum for the first ring. Consensus starts shortly after the node begins to answer over HTTP."""
     wait_until("the node waits for a ring", lambda: router.report()["IPAM"]["Paxos"] is not None, 30)
     return int(router.report()["IPAM"]["Paxos"]["Quorum"])
 
 
 def allowed() -> list[dict[str, Any]]:
-    """The rules of the service account in the manifest."""
+    """Return the RBAC rules of the service account in the manifest."""
     rules: list[dict[str, Any]] = []
     for document in yaml.safe_load_all(MANIFEST.read_text()):
         if document["kind"] in ("ClusterRole", "Role"):
@@ -85,45 +85,45 @@ def allowed() -> list[dict[str, Any]]:
 class Kube:
     """A cluster of nodes and its API server."""
 
-    made: Cluster
+    testbed: Cluster
     api: ApiServer
     token: Path
 
     def add(self, number: int) -> None:
-        """Register host `number` as a node, like its kubelet."""
-        addresses = [{"type": "InternalIP", "address": self.made.address(number)}]
+        """Register host `number` as a node, as its kubelet would."""
+        addresses = [{"type": "InternalIP", "address": self.testbed.address(number)}]
         status = {"addresses": addresses, "conditions": [{"type": "Ready", "status": "True"}]}
         self.api.objects.put("nodes", {"metadata": {"name": node(number)}, "status": status})
 
     def start(self, number: int, *, wait: bool = True, **environment: str) -> Router:
         """Start the node's pod."""
-        told = {"WEAVE_KUBE_API": f"http://10.99.0.254:{PORT}", "WEAVE_KUBE_TOKEN_FILE": str(self.token)}
-        return start_node(self.made, number, wait=wait, **told, **environment)
+        variables = {"WEAVE_KUBE_API": f"http://10.99.0.254:{PORT}", "WEAVE_KUBE_TOKEN_FILE": str(self.token)}
+        return start_node(self.testbed, number, wait=wait, **variables, **environment)
 
     def listed(self) -> set[str]:
-        """Names of the peers in the cluster's list."""
+        """Return the peer names in the ConfigMap's peer list."""
         with contextlib.suppress(Exception):
             text = self.api.objects.get("configmaps", "weave-net", "kube-system")["metadata"]["annotations"][_PEERS]
             return {entry["PeerName"] for entry in json.loads(text)["Peers"]}
         return set()
 
     def condition(self, number: int) -> str:
-        """The node's condition NetworkUnavailable, `status reason`."""
+        """Return the node's NetworkUnavailable condition as `status reason`."""
         conditions = self.api.objects.get("nodes", node(number))["status"]["conditions"]
-        found = [one for one in conditions if one["type"] == "NetworkUnavailable"]
-        return f"{found[0]['status']} {found[0]['reason']}" if found else ""
+        matching = [condition for condition in conditions if condition["type"] == "NetworkUnavailable"]
+        return f"{matching[0]['status']} {matching[0]['reason']}" if matching else ""
 
 
 @contextlib.contextmanager
-def kubernetes(made: Cluster, directory: Path) -> Iterator[Kube]:
-    """An API server on the underlay's switch, for the hosts of a cluster."""
+def kubernetes(testbed: Cluster, directory: Path) -> Iterator[Kube]:
+    """Run a fake API server on the underlay's switch."""
     token = directory / "token"
     token.write_text("secret")
-    made.underlay.host(1)
-    run("ip", "-n", made.underlay.switch, "addr", "add", "10.99.0.254/24", "dev", "br0")
-    sock = socket_in(made.underlay.switch)
+    testbed.underlay.host(1)
+    run("ip", "-n", testbed.underlay.switch, "addr", "add", "10.99.0.254/24", "dev", "br0")
+    sock = socket_in(testbed.underlay.switch)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     sock.bind(("0.0.0.0", PORT))
     with serving(sock=sock) as api:
         api.allow("secret", "system:serviceaccount:kube-system:weave-net", allowed())
-        yield Kube(made, api, token)
+        yield Kube(testbed, api, token)

@@ -14,7 +14,7 @@ T = TypeVar("T")
 
 
 def run(*command: str, check: bool = True) -> str:
-    """A command's output, bounded in time."""
+    """Run a command with a timeout, and return its output."""
     done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
     if check and done.returncode:
         raise AssertionError(f"{' '.join(command)}: {done.stderr or done.stdout}")
@@ -23,7 +23,7 @@ def run(*command: str, check: bool = True) -> str:
 
 @contextlib.contextmanager
 def namespace() -> Iterator[str]:
-    """A new network namespace with its loopback up; yields its name."""
+    """Create a network namespace with its loopback interface up, and yield its name."""
     name = f"wp{os.getpid()}-{next(_numbers)}"
     run("ip", "netns", "add", name)
     try:

@@ -1,4 +1,4 @@
-"""Where `script/bootstrap --dev` puts Prometheus' programs on Debian."""
+"""The location of the Prometheus programs that `script/bootstrap --dev` installs on Debian."""
 
 from pathlib import Path
 

@@ -36,31 +36,36 @@ def enter_sandbox() -> Callable[[], None]:
     """
     if ctypes.CDLL(None).unshare(_CLONE_NEWNS):
         return lambda: None
-    _mount("--make-rslave", "/")
+    _run_mount("--make-rslave", "/")
     _hide_directories()
     NETNS.mkdir(exist_ok=True)
-    _mount("-t", "tmpfs", "--make-shared", "tmpfs", str(NETNS))
+    _run_mount("-t", "tmpfs", "--make-shared", "tmpfs", str(NETNS))
     return _start_reaper()
 
 
-def _mount(*arguments: str, descriptors: tuple[int, ...] = ()) -> None:
+def _run_mount(*arguments: str, descriptors: tuple[int, ...] = ()) -> None:
     subprocess.run(["mount", "--no-mtab", *arguments], check=True, pass_fds=descriptors)
 
 
 def _hide_directories() -> None:
-    """Cover them with empty ones, and keep what the run needs: resolv.conf is often a link into /run, for example."""
+    """Mount an empty tmpfs over each hidden directory, and bind back the paths that the run needs.
+
+    For example, resolv.conf is often a link into /run.
+    """
     hidden = [Path(name).resolve() for name in _HIDDEN if Path(name).is_dir()]
     needed = {Path(name).resolve() for name in ("/etc/resolv.conf", ".", sys.prefix, tempfile.gettempdir())}
     needed.add(Path(__file__).resolve().parents[1])
-    covered = [path for path in sorted(needed) if path.exists() and any(each in path.parents for each in hidden)]
-    kept = [(path, path.is_dir(), os.open(path, os.O_PATH)) for path in covered]
+    covered = [
+        path for path in sorted(needed) if path.exists() and any(directory in path.parents for directory in hidden)
+    ]
+    preserved = [(path, path.is_dir(), os.open(path, os.O_PATH)) for path in covered]
     for directory in hidden:
-        _mount("-t", "tmpfs", "-o", "mode=755", "tmpfs", str(directory))
-    for path, is_directory, descriptor in kept:
+        _run_mount("-t", "tmpfs", "-o", "mode=755", "tmpfs", str(directory))
+    for path, is_directory, descriptor in preserved:
         (path if is_directory else path.parent).mkdir(parents=True, exist_ok=True)
         if not is_directory:
             path.touch()
-        _mount("--no-canonicalize", "--bind", f"/proc/self/fd/{descriptor}", str(path), descriptors=(descriptor,))
+        _run_mount("--no-canonicalize", "--bind", f"/proc/self/fd/{descriptor}", str(path), descriptors=(descriptor,))
         os.close(descriptor)
 
 
@@ -89,14 +94,17 @@ def _start_reaper() -> Callable[[], None]:
 
 def _kill_leftover_processes() -> None:
     """Kill the processes in the sandbox's network namespaces; the kernel then frees the namespaces."""
-    ours = {_identify(path) for path in NETNS.iterdir()} - {None, _identify(Path("/proc/self/ns/net"))}
+    ours = {_identify_namespace(path) for path in NETNS.iterdir()} - {
+        None,
+        _identify_namespace(Path("/proc/self/ns/net")),
+    }
     for process in Path("/proc").glob("[0-9]*"):
-        if _identify(process / "ns/net") in ours:
+        if _identify_namespace(process / "ns/net") in ours:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(int(process.name), signal.SIGKILL)
 
 
-def _identify(namespace: Path) -> tuple[int, int] | None:
+def _identify_namespace(namespace: Path) -> tuple[int, int] | None:
     """The device and inode of a namespace; None if it is gone."""
     try:
         status = namespace.stat()

@@ -1,4 +1,4 @@
-"""Messages of our extensions keep their bytes, so that releases understand each other (docs/protocol/extensions.md)."""
+"""The wire format of our extensions is stable, so that releases interoperate (docs/protocol/extensions.md)."""
 
 import asyncio
 import socket
@@ -38,7 +38,7 @@ def notices() -> bytes:
     return bytes((ExtensionTag.SUMMARY, 1)) + record
 
 
-def namesake() -> bytes:
+def name_collision() -> bytes:
     sent: list[bytes] = []
     features = SimpleNamespace(raw={EXTENSIONS_FEATURE: name_collisions.COLLISION_EXTENSION})
     connection = SimpleNamespace(features=features, send=lambda tag, payload: sent.append(bytes((tag,)) + payload))
@@ -75,11 +75,11 @@ def bindings() -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("name", "made"),
+    ("name", "encode"),
     [
         ("topology-digest", digest),
         ("topology-notices", notices),
-        ("namesake", namesake),
+        ("namesake", name_collision),
         ("new-key", new_key),
         ("digests", state),
         ("digest-of-text", lambda: agreement.digest(["10.32.0.0 786432 02:00:00:00:00:01"]).value.to_bytes(8, "big")),
@@ -88,33 +88,33 @@ def bindings() -> bytes:
         ("password-change", lambda: encode_change(Change((b"new", b"s3cr3t"), frozenset((HOST2,))))),
     ],
 )
-def test_messages_keep_their_bytes(name: str, made: Any) -> None:
-    assert made().hex() == VECTORS[name].hex()
+def test_extension_message_matches_its_vector(name: str, encode: Any) -> None:
+    assert encode().hex() == VECTORS[name].hex()
 
 
-def test_groups_of_older_routers_are_relayed_and_we_want_all() -> None:
+def test_groups_of_older_routers_are_relayed_and_all_groups_are_requested() -> None:
     theirs, user = VECTORS["groups"], groups.GroupGossip(Node(Network(), HOST1, ENTRY.uid).router)
     assert user.on_broadcast(HOST2, theirs) == theirs
     assert theirs[:1] + b"\1" == groups.ALL_GROUPS, "the same format, and the flag for everything"
 
 
-async def test_aegis_datagrams_keep_their_bytes() -> None:
-    """The core's first datagram to a peer that it dialled."""
+async def test_aegis_datagram_matches_its_vector() -> None:
+    """The vector is the C extension's first datagram to a peer that it dialled."""
     native = pytest.importorskip("sleeve.native", reason="the core is not built: script/bootstrap")
     path = native.NativePath(asyncio.get_running_loop(), HOST1, "127.0.0.1", 0)
     if not path.cipher:
         path.close()
         pytest.skip("this processor has no AES instructions: another processor")
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as ear:
-        ear.bind(("127.0.0.1", 0))
-        ear.settimeout(10)
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as receiver:
+        receiver.bind(("127.0.0.1", 0))
+        receiver.settimeout(10)
         channel = path.channel(
             HOST2, 7, KEY, outbound=True, local="127.0.0.1", events=cast(Any, None), cipher=path.cipher
         )
-        channel.aim(ear.getsockname())
+        channel.aim(receiver.getsockname())
         channel.send_alone(HOST1, HOST2, bytes(14) + (7).to_bytes(8, "big"), True)
         path.flush()
-        datagram = await asyncio.to_thread(ear.recv, 2000)
+        datagram = await asyncio.to_thread(receiver.recv, 2000)
         channel.close()
         path.close()
     assert datagram.hex() == VECTORS["aegis-heartbeat"].hex()

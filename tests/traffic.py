@@ -1,4 +1,4 @@
-"""All kinds of traffic that must pass between the containers of a cluster."""
+"""Checks that every kind of traffic passes between the containers of a cluster."""
 
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -11,25 +11,25 @@ SIZES = [100, 1400, 8000]
 
 
 def everything_passes(containers: dict[int, str], size: int) -> None:
-    """Test pings, streams of `size` bytes, datagrams, broadcast, multicast and IPv6 between all pairs."""
+    """Check ping, TCP streams of `size` bytes, UDP, broadcast, multicast and IPv6 between all pairs."""
 
-    def stream(one: int, other: int) -> None:
-        tcp(containers[one], containers[other], f"10.32.0.{other}", size)
+    def stream(sender: int, receiver: int) -> None:
+        tcp(containers[sender], containers[receiver], f"10.32.0.{receiver}", size)
 
-    def echo(one: int, other: int) -> None:
-        assert ping(containers[one], f"10.32.0.{other}", count=5), f"ping {one} -> {other}"
+    def echo(sender: int, receiver: int) -> None:
+        assert ping(containers[sender], f"10.32.0.{receiver}", count=5), f"ping {sender} -> {receiver}"
 
-    def echo6(one: int, other: int) -> None:
-        shown = run("ip", "-n", containers[other], "-6", "-o", "addr", "show", "dev", "ethwe", "scope", "link")
+    def echo6(sender: int, receiver: int) -> None:
+        shown = run("ip", "-n", containers[receiver], "-6", "-o", "addr", "show", "dev", "ethwe", "scope", "link")
         link_local = shown.split()[3].partition("/")[0]
-        assert ping(containers[one], link_local, count=5, device="ethwe"), f"IPv6 {one} -> {other}"
+        assert ping(containers[sender], link_local, count=5, device="ethwe"), f"IPv6 {sender} -> {receiver}"
 
-    def packets(one: int, other: int) -> None:
-        target, address = containers[other], f"10.32.0.{other}"
-        got = datagrams(containers[one], {target: address}, address, SIZES)
-        assert sorted(got[target]) == sorted(SIZES * 5), f"datagrams {one} -> {other}"
+    def packets(sender: int, receiver: int) -> None:
+        target, address = containers[receiver], f"10.32.0.{receiver}"
+        sizes = datagrams(containers[sender], {target: address}, address, SIZES)
+        assert sorted(sizes[target]) == sorted(SIZES * 5), f"datagrams {sender} -> {receiver}"
 
-    # A stream takes all there is, and datagrams have no second try.
+    # Datagrams are sent before the streams, because a stream saturates the link and UDP does not retransmit.
     _for_all_pairs(list(containers), [echo, packets])
     for name in containers.values():
         shown = ("ip", "-n", name, "-6", "addr", "show", "dev", "ethwe", "tentative")
@@ -44,19 +44,19 @@ def everything_passes(containers: dict[int, str], size: int) -> None:
 
 
 def _for_all_pairs(numbers: Sequence[int], checks: Sequence[Callable[[int, int], None]]) -> None:
-    """Check each pair in both directions; at a time, each container is asked by one other."""
+    """Check each pair in both directions, in rounds in which each container is the target of only one other."""
     with ThreadPoolExecutor(len(numbers) * len(checks)) as pool:
         for distance in range(1, len(numbers)):
-            pairs = [(one, numbers[(at + distance) % len(numbers)]) for at, one in enumerate(numbers)]
+            pairs = [(sender, numbers[(at + distance) % len(numbers)]) for at, sender in enumerate(numbers)]
             for done in [pool.submit(check, *pair) for pair in pairs for check in checks]:
                 done.result()
 
 
 def arp_is_answered_anew(containers: dict[int, str]) -> None:
-    """Neighbours are found again by broadcast after their entries were deleted."""
+    """Check that ARP resolves every neighbour again after the neighbour caches are flushed."""
 
-    def ask(one: int, other: int) -> None:
-        run("ip", "-n", containers[one], "neigh", "flush", "all")
-        assert ping(containers[one], f"10.32.0.{other}", count=5), f"ARP {one} -> {other}"
+    def resolve_and_ping(sender: int, receiver: int) -> None:
+        run("ip", "-n", containers[sender], "neigh", "flush", "all")
+        assert ping(containers[sender], f"10.32.0.{receiver}", count=5), f"ARP {sender} -> {receiver}"
 
-    _for_all_pairs(list(containers), [ask])
+    _for_all_pairs(list(containers), [resolve_and_ping])

@@ -43,12 +43,12 @@ class Nodes:
 
     def everywhere(self, name: str) -> bool:
         """Whether both nodes know a name."""
-        return all(f"{name}.{_NAMESPACE}" in one.get("/status/dns") for one in self.kube.made.routers.values())
+        return all(f"{name}.{_NAMESPACE}" in one.get("/status/dns") for one in self.kube.testbed.routers.values())
 
 
 def serve(kube: Kube, number: int) -> None:
     """What kube-proxy does for the service on a node: here its only endpoint is the node itself."""
-    host = kube.made.underlay.host(number)
+    host = kube.testbed.underlay.host(number)
     rules = "".join(
         f"add rule ip service in ip daddr {_SERVICE} {protocol} dport 53 dnat to {host.address}:{_NAMES_PORT}\n"
         for protocol in ("udp", "tcp")
@@ -90,7 +90,7 @@ def test_pods_find_each_other_by_name(nodes: Nodes) -> None:
                 assert f"({found.address})" in output
     # Any node answers for pods of any other.
     for number in (1, 2):
-        server = (f"@{nodes.kube.made.address(number)}", "-p", str(_NAMES_PORT))
+        server = (f"@{nodes.kube.testbed.address(number)}", "-p", str(_NAMES_PORT))
         assert pods["web"].run("dig", "+short", *server, f"shelf.{_NAMESPACE}.weave.local").split() == [
             pods["shelf"].address
         ]

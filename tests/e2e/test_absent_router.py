@@ -16,7 +16,7 @@ from lab.net import inside, patience, run
 from lab.router import RANGE, peer_name, socket_in, wait_until
 from lab.traffic import ping
 from tests.clusters import cluster, mesh_links
-from tests.e2e.test_fastdp import all_fast, fastdp, started
+from tests.e2e.fast_links import all_fast, fastdp, started
 from tests.rings import await_one_ring
 
 PORT = 5012
@@ -62,16 +62,18 @@ def numbered_datagrams(containers, *, broadcast=False):
             thread.join()
 
 
-def retained(made, number):
-    return {peer["Name"] for peer in fastdp(made, number)["Peers"] or () if peer["Retained"]}
+def retained(testbed, number):
+    return {peer["Name"] for peer in fastdp(testbed, number)["Peers"] or () if peer["Retained"]}
 
 
-def await_return(made):
-    made.await_routes()
-    wait_until("all links are fast", lambda: all_fast(made) and not any(retained(made, n) for n in made.routers), 60)
+def await_return(testbed):
+    testbed.await_routes()
+    wait_until(
+        "all links are fast", lambda: all_fast(testbed) and not any(retained(testbed, n) for n in testbed.routers), 60
+    )
 
 
-def introduce(containers):
+def ping_all_pairs(containers):
     for one, other in itertools.permutations(containers, 2):
         assert ping(containers[one], f"10.32.0.{other}", count=1)
 
@@ -86,91 +88,95 @@ def introduce(containers):
         pytest.param("stop", False, 600, marks=[pytest.mark.long, pytest.mark.timeout(1200)]),
     ],
 )
-def test_containers_keep_their_network_while_a_router_is_away(how, chain, seconds):
-    with cluster(fastdp=True) as made:
-        containers = started(made, 4, chain=chain, within=60)
-        introduce(containers)
+def test_containers_keep_connectivity_while_a_router_is_absent(how, chain, seconds):
+    with cluster(fastdp=True) as testbed:
+        containers = started(testbed, 4, chain=chain, within=60)
+        ping_all_pairs(containers)
         with numbered_datagrams(containers) as copies:
             if how == "suspend":
-                made.routers[2].process.send_signal(signal.SIGSTOP)
+                testbed.routers[2].process.send_signal(signal.SIGSTOP)
             else:
-                made.routers[2].stop(kill=how == "kill")
+                testbed.routers[2].stop(kill=how == "kill")
             time.sleep(seconds)
-            wait_until("all others retain it", lambda: all(peer_name(2) in retained(made, n) for n in (1, 3, 4)), 30)
+            wait_until(
+                "all other hosts retain host 2",
+                lambda: all(peer_name(2) in retained(testbed, n) for n in (1, 3, 4)),
+                30,
+            )
             # New conversations need ARP requests in both directions.
             for container in containers.values():
                 run("ip", "-n", container, "neigh", "flush", "dev", "ethwe")
-            introduce(containers)
+            ping_all_pairs(containers)
             if how == "suspend":
-                made.routers[2].process.send_signal(signal.SIGCONT)
+                testbed.routers[2].process.send_signal(signal.SIGCONT)
             else:
-                made.start(2, [1, 3] if chain else [1, 3, 4], *["--no-discovery"] * chain)
-            await_return(made)
+                testbed.start(2, [1, 3] if chain else [1, 3, 4], *["--no-discovery"] * chain)
+            await_return(testbed)
         assert len(copies) > 12 and not {key: count for key, count in copies.items() if count != 1}
 
 
 @pytest.mark.parametrize("broadcast", [True, False], ids=["broadcast", "unicast"])
 @pytest.mark.parametrize("fast", [True, False], ids=["beside fastdp", "sleeve alone"])
-def test_the_restart_of_a_sleeve_router_multiplies_no_frame(fast, broadcast):
-    with cluster(fastdp=fast) as made:
+def test_restart_of_a_sleeve_router_duplicates_no_frame(fast, broadcast):
+    with cluster(fastdp=fast) as testbed:
         flags = ("--no-fastdp", "--mtu", "1376")
         for number in (1, 2, 3, 4):
-            made.start(number, range(1, number), *flags * (number == 4))
-        made.await_links(mesh_links(4))
-        containers = {number: made.container(number) for number in made.routers}
-        made.await_routes()
+            testbed.start(number, range(1, number), *flags * (number == 4))
+        testbed.await_links(mesh_links(4))
+        containers = {number: testbed.container(number) for number in testbed.routers}
+        testbed.await_routes()
         # The limit ends a storm before it takes the machine down.
-        for router in made.routers.values():
-            made.underlay._filter(router.host.number, "input", "meta l4proto udp limit rate over 3000/second drop")
+        for router in testbed.routers.values():
+            testbed.underlay._filter(router.host.number, "input", "meta l4proto udp limit rate over 3000/second drop")
         with numbered_datagrams(containers, broadcast=broadcast) as copies:
             for _ in range(3):
-                made.routers[4].stop()
-                made.await_links({1: {2, 3}, 2: {1, 3}, 3: {1, 2}})
-                made.start(4, [1, 2, 3], *flags)
-                made.await_links(mesh_links(4))
-                made.await_routes()
+                testbed.routers[4].stop()
+                testbed.await_links({1: {2, 3}, 2: {1, 3}, 3: {1, 2}})
+                testbed.start(4, [1, 2, 3], *flags)
+                testbed.await_links(mesh_links(4))
+                testbed.await_routes()
         assert max(copies.values()) == 1
 
 
 def test_a_restart_without_fastdp_duplicates_no_flood():
     """Host 3 does not link to the new router, and retains the previous one's data path."""
-    with cluster(fastdp=True) as made:
+    with cluster(fastdp=True) as testbed:
         for number, peers in {1: [], 2: [1], 3: [2]}.items():
-            made.start(number, peers, "--no-discovery")
-        made.routers[1].post("/connect", f"peer={made.address(3)}")
-        made.await_links(mesh_links(3))
-        containers = {number: made.container(number) for number in made.routers}
-        await_return(made)
+            testbed.start(number, peers, "--no-discovery")
+        testbed.routers[1].post("/connect", f"peer={testbed.address(3)}")
+        testbed.await_links(mesh_links(3))
+        containers = {number: testbed.container(number) for number in testbed.routers}
+        await_return(testbed)
         with numbered_datagrams(containers, broadcast=True) as copies:
-            made.routers[1].stop()
-            router = made.start(1, [], "--no-discovery", "--no-fastdp", "--mtu", "1376")
+            testbed.routers[1].stop()
+            router = testbed.start(1, [], "--no-discovery", "--no-fastdp", "--mtu", "1376")
             wait_until("the data path is removed", lambda: "Sleeve carries the frames" in router.log, 30)
-            wait_until("host 3 uses the relay", lambda: not retained(made, 3), 30)
+            wait_until("host 3 uses the relay", lambda: not retained(testbed, 3), 30)
         assert max(copies.values()) == 1
-        introduce(containers)
+        ping_all_pairs(containers)
 
 
 def test_a_removed_peer_is_dropped_although_its_kernel_answers():
-    with cluster(fastdp=True, ipam=RANGE) as made:
-        made.start_all(3)
-        made.await_links(mesh_links(3))
-        attached = {number: made.attach(number) for number in made.routers}
-        await_one_ring(made)
-        await_return(made)
-        made.routers[3].stop()
-        wait_until("it is retained", lambda: retained(made, 1) == retained(made, 2) == {peer_name(3)}, 30)
+    with cluster(fastdp=True, ipam=RANGE) as testbed:
+        testbed.start_all(3)
+        testbed.await_links(mesh_links(3))
+        attached = {number: testbed.attach(number) for number in testbed.routers}
+        await_one_ring(testbed)
+        await_return(testbed)
+        testbed.routers[3].stop()
+        wait_until("host 3 is retained", lambda: retained(testbed, 1) == retained(testbed, 2) == {peer_name(3)}, 30)
         assert ping(attached[2].namespace, attached[3].address, count=1)
-        wait_until("it has left", lambda: len(made.routers[1].report()["Router"]["Peers"]) == 2, 30)
-        made.routers[1].remove_peer(peer_name(3))
-        wait_until("both drop it", lambda: not retained(made, 1) and not retained(made, 2), 10)
+        wait_until("host 3 has left the topology", lambda: len(testbed.routers[1].report()["Router"]["Peers"]) == 2, 30)
+        testbed.routers[1].remove_peer(peer_name(3))
+        wait_until("both hosts drop host 3", lambda: not retained(testbed, 1) and not retained(testbed, 2), 10)
         answer = run(*inside(attached[2].namespace, "ping", "-c", "1", "-W", "1", attached[3].address), check=False)
         assert " 0 received" in answer
 
 
 def test_a_withdrawn_password_ends_the_retention_of_an_absent_peer():
-    with cluster(fastdp=True) as made:
-        started(made, 2, "--trusted-subnets", "10.99.0.0/24", password="first", within=60)
-        made.routers[2].stop()
-        wait_until("it is retained", lambda: retained(made, 1) == {peer_name(2)}, 30)
-        made.routers[1].weave("password", "rotate", "--finish")
-        wait_until("it is dropped", lambda: not retained(made, 1), 10)
+    with cluster(fastdp=True) as testbed:
+        started(testbed, 2, "--trusted-subnets", "10.99.0.0/24", password="first", within=60)
+        testbed.routers[2].stop()
+        wait_until("host 2 is retained", lambda: retained(testbed, 1) == {peer_name(2)}, 30)
+        testbed.routers[1].weave("password", "rotate", "--finish")
+        wait_until("host 2 is dropped", lambda: not retained(testbed, 1), 10)

@@ -60,26 +60,26 @@ class Scraper:
         assert [line for line in done.stderr.splitlines() if not line.startswith(LINT_EXCEPTIONS)] == []
 
 
-def test_counters_of_the_router() -> None:
-    with cluster(ipam=RANGE, dns=True, fastdp=True) as made, namespace() as pod:
-        path = made.directory / "h1/weaver.sock"
-        first = made.start(1, [], "--socket", str(path))
+def test_router_counters_never_decrease() -> None:
+    with cluster(ipam=RANGE, dns=True, fastdp=True) as testbed, namespace() as pod:
+        path = testbed.directory / "h1/weaver.sock"
+        first = testbed.start(1, [], "--socket", str(path))
         first.prime()
-        made.start(2, [1])
-        made.await_links(mesh_links(2))
-        scraper, plugin = Scraper(lambda: first.get("/metrics")), Plugin(made.directory, path, path.parent / "cni")
+        testbed.start(2, [1])
+        testbed.await_links(mesh_links(2))
+        scraper, plugin = Scraper(lambda: first.get("/metrics")), Plugin(testbed.directory, path, path.parent / "cni")
         gateway = plugin.add("a" * 64, pod)["ips"][0]["gateway"]
         run("ip", "-n", pod, "address", "add", "10.47.0.9/32", "dev", "eth0")
         with (
             socket_in(pod, socket.SOCK_DGRAM) as forged,
             socket_in(pod, socket.SOCK_DGRAM) as honest,
-            socket_in(made.underlay.host(2).namespace, socket.SOCK_DGRAM) as peer,
+            socket_in(testbed.underlay.host(2).namespace, socket.SOCK_DGRAM) as peer,
         ):
             forged.bind(("10.47.0.9", 0))
             datagram = bytes.fromhex(peer_name(2).replace(":", "")) + b"\xff" * 20
             scraper.await_rise("weave_container_drops", "to-mesh-ports", lambda: honest.sendto(b"x", (gateway, 6783)))
             scraper.await_rise("weave_container_drops", "source-ipv4", lambda: forged.sendto(b"x", (gateway, 9)))
-            sleeve = made.address(1), 6783
+            sleeve = testbed.address(1), 6783
             scraper.await_rise("weave_sleeve_events", "foreign-address", lambda: peer.sendto(datagram, sleeve))
         scraper.check_with_promtool()
 
@@ -88,15 +88,15 @@ def test_counters_of_the_router() -> None:
         scraper.scrape()
         plugin.delete("a" * 64, pod)
         wait_until("the pod has ended", lambda: bool(scraper.scrape()) and "a" * 64 not in first.get("/ip"), 30)
-        scraper.await_rise("weave_connection_terminations", "", made.routers[2].stop)
+        scraper.await_rise("weave_connection_terminations", "", testbed.routers[2].stop)
         assert scraper.read_sum("weave_sleeve_events", "foreign-address") > 0, "the series outlives the link"
-        made.start(2, [1])
+        testbed.start(2, [1])
         scraper.await_rise("weave_connection_bytes", peer_name(2), lambda: None)
-        made.await_links(mesh_links(2))
+        testbed.await_links(mesh_links(2))
         scraper.scrape()
 
 
-def test_counters_of_the_policy_controller() -> None:
+def test_policy_controller_counters_never_decrease() -> None:
     with populated() as place, api_server(place) as (server, url), daemons(place, url, nodes=["n1"]) as (daemon,):
         scraper, isolating = Scraper(lambda: daemon.fetch("/metrics")[1]), policy("front", {})
 

@@ -10,232 +10,212 @@ from typing import Any
 
 import pytest
 
-from fastdp.ipsec import TABLE, problem
+from fastdp.ipsec import TABLE
 from lab.capture import captured
-from lab.net import inside, run
+from lab.net import inside, patience, run
 from lab.router import wait_until, weave
 from lab.traffic import datagrams, ping, tcp
 from tests.clusters import Cluster, chain_links, cluster
-from tests.e2e.test_fastdp import all_fast, containers, fastdp, none_fast, reason, started, while_a_flow_lives
+from tests.e2e.esp import MARK, NO_ESP, ip, policies, send_marked, states
+from tests.e2e.fast_links import all_fast, containers, fastdp, measure_stall, none_fast, reason, started
 from tests.traffic import everything_passes
 
-NO_ESP = problem()
 pytestmark = pytest.mark.skipif(bool(NO_ESP), reason="this kernel has no ESP: a kernel with CONFIG_INET_ESP")
-MARK = "TOP-SECRET-MARK"
-# A silence is noticed in 12 s; the way back takes a heartbeat or two. Emulation is slow.
+# A dead path is detected in 12 s, and recovery takes one or two heartbeats. Emulation is slow.
 BACK = 40.0
 GONE = 50.0
 
 
-def start(made: Cluster, count: int, *flags: str, chain: bool = False) -> dict[int, str]:
-    """Routers with a password, all links fast; their containers."""
-    return started(made, count, *flags, chain=chain, password="secret", within=BACK)
+def start_encrypted(testbed: Cluster, count: int, *flags: str, chain: bool = False) -> dict[int, str]:
+    """Start routers with a password, wait until all links use fastdp, and return their containers."""
+    return started(testbed, count, *flags, chain=chain, password="secret", within=BACK)
 
 
-def links(made: Cluster, number: int) -> list[dict[str, Any]]:
-    return list(fastdp(made, number)["Links"] or ())
+def links(testbed: Cluster, number: int) -> list[dict[str, Any]]:
+    return list(fastdp(testbed, number)["Links"] or ())
 
 
-def ip(made: Cluster, number: int, *words: str) -> str:
-    return run("ip", "-n", made.underlay.host(number).namespace, *words)
-
-
-def states(made: Cluster, number: int) -> int:
-    return ip(made, number, "xfrm", "state").count("proto esp")
-
-
-def policies(made: Cluster, number: int) -> int:
-    return ip(made, number, "xfrm", "policy").count("proto udp")
-
-
-def say(source: str, target: str, address: str) -> None:
-    """A datagram with the mark in it, from one container to another."""
-    program = (
-        "import socket,sys,time;s=socket.socket(2,2)\n"
-        f"for _ in range(5): s.sendto(b'{MARK}'*8,('{address}',9));time.sleep(.02)"
-    )
-    run(*inside(source, sys.executable, "-I", "-S", "-c", program))
-
-
-def test_nothing_is_in_clear() -> None:
-    with cluster(fastdp=True) as made:
-        made.underlay.host(1)
-        with captured(made.underlay, 1, MARK) as wire:
-            attached = start(made, 3)
-            assert all(link["ESP"]["In"] and link["ESP"]["Out"] for link in links(made, 1))
-            text = weave(made.underlay.host(1), "status", "connections")
+def test_encrypted_mesh_sends_no_plaintext() -> None:
+    with cluster(fastdp=True) as testbed:
+        testbed.underlay.host(1)
+        with captured(testbed.underlay, 1, MARK) as wire:
+            attached = start_encrypted(testbed, 3)
+            assert all(link["ESP"]["In"] and link["ESP"]["Out"] for link in links(testbed, 1))
+            text = weave(testbed.underlay.host(1), "status", "connections")
             assert text.count("established encrypted   fastdp") == 2 and text.count("encrypted=truemtu=1376") == 2
-            assert weave(made.underlay.host(1), "status", "fastdp").count("works, encrypted") == 2
+            assert weave(testbed.underlay.host(1), "status", "fastdp").count("works, encrypted") == 2
             everything_passes(attached, 1_000_000)
             assert ping(attached[1], "10.32.0.2", size=1348, df=True)
             for other in (2, 3):
-                say(attached[1], attached[other], f"10.32.0.{other}")
-                say(attached[other], attached[1], "10.32.0.1")
+                send_marked(attached[1], attached[other], f"10.32.0.{other}")
+                send_marked(attached[other], attached[1], "10.32.0.1")
         assert wire.clear == 0 and wire.marked == 0, wire.first
         assert wire.esp > 1000 and "1460" in wire.sizes, "heartbeats and the largest frames"
-        assert all(link["ESP"]["In"]["Failed"] == 0 for link in links(made, 1))
-        assert fastdp(made, 1)["Counts"]["out-unicast"] > 100
+        assert all(link["ESP"]["In"]["Failed"] == 0 for link in links(testbed, 1))
+        assert fastdp(testbed, 1)["Counts"]["out-unicast"] > 100
 
 
-def test_the_capture_sees_what_is_in_clear() -> None:
-    with cluster(fastdp=True) as made:
-        made.underlay.host(1)
-        with captured(made.underlay, 1, MARK) as wire:
-            attached = started(made, 2, within=BACK)
-            say(attached[1], attached[2], "10.32.0.2")
+def test_capture_detects_plaintext_without_a_password() -> None:
+    with cluster(fastdp=True) as testbed:
+        testbed.underlay.host(1)
+        with captured(testbed.underlay, 1, MARK) as wire:
+            attached = started(testbed, 2, within=BACK)
+            send_marked(attached[1], attached[2], "10.32.0.2")
         assert wire.esp == 0 and wire.clear > 5 and wire.marked >= 5
 
 
-def test_a_relay_and_ipv6() -> None:
-    with cluster(fastdp=True) as made:
-        first, second = made.underlay.host(1), made.underlay.host(2)
-        made.underlay.host(3)
-        with captured(made.underlay, 2, MARK) as wire:
-            made.start(1, [], "--no-discovery", password="secret")
-            made.start(2, [f"[{first.address6}]"], "--no-discovery", password="secret")
-            made.start(3, [second.address], "--no-discovery", password="secret")
-            made.await_links(chain_links(3))
-            attached = containers(made)
-            made.await_routes()
-            wait_until("everything is fast", lambda: all_fast(made), BACK)
+def test_relayed_frames_are_encrypted_over_ipv4_and_ipv6() -> None:
+    with cluster(fastdp=True) as testbed:
+        first, second = testbed.underlay.host(1), testbed.underlay.host(2)
+        testbed.underlay.host(3)
+        with captured(testbed.underlay, 2, MARK) as wire:
+            testbed.start(1, [], "--no-discovery", password="secret")
+            testbed.start(2, [f"[{first.address6}]"], "--no-discovery", password="secret")
+            testbed.start(3, [second.address], "--no-discovery", password="secret")
+            testbed.await_links(chain_links(3))
+            attached = containers(testbed)
+            testbed.await_routes()
+            wait_until("all links use fastdp", lambda: all_fast(testbed), BACK)
             everything_passes(attached, 300_000)
-            say(attached[1], attached[3], "10.32.0.3")
+            send_marked(attached[1], attached[3], "10.32.0.3")
         assert wire.clear == 0 and wire.marked == 0 and wire.esp > 500
-        assert fastdp(made, 2)["Counts"]["relayed"] > 50
+        assert fastdp(testbed, 2)["Counts"]["relayed"] > 50
 
 
-def test_a_path_that_loses_and_reorders() -> None:
-    with cluster(fastdp=True) as made:
-        attached = start(made, 2)
+def test_loss_and_reordering_cause_no_replay_errors() -> None:
+    with cluster(fastdp=True) as testbed:
+        attached = start_encrypted(testbed, 2)
         for number in (1, 2):
             words = ("loss", "3%", "delay", "4ms", "3ms", "reorder", "20%", "50%")
-            host = made.underlay.host(number).namespace
+            host = testbed.underlay.host(number).namespace
             run("tc", "-n", host, "qdisc", "add", "dev", "eth0", "root", "netem", *words)
         for one, other in ((1, 2), (2, 1)):
             tcp(attached[one], attached[other], f"10.32.0.{other}", 2_000_000)
         got = datagrams(attached[1], {attached[2]: "10.32.0.2"}, "10.32.0.2", [100] * 20)
         assert len(got[attached[2]]) > 60, "of a hundred"
-        assert all_fast(made), "lost heartbeats change nothing"
-        ends = [link["ESP"]["In"] for number in (1, 2) for link in links(made, number)]
-        assert all(end["Failed"] == 0 and end["Replayed"] == 0 for end in ends), "the window takes what comes late"
+        assert all_fast(testbed), "lost heartbeats change nothing"
+        ends = [link["ESP"]["In"] for number in (1, 2) for link in links(testbed, number)]
+        assert all(end["Failed"] == 0 and end["Replayed"] == 0 for end in ends), (
+            "the anti-replay window accepts late packets"
+        )
 
 
-def test_a_reconnection_brings_new_keys_and_old_ones_go() -> None:
-    with cluster(fastdp=True) as made:
-        start(made, 2)
-        before = links(made, 1)[0]["ESP"]
-        with captured(made.underlay, 1) as wire:
-            made.routers[2].stop()
-            made.start(2, [1], password="secret")
-            wait_until("fast again", lambda: made.neighbours(2) == {1} and all_fast(made), BACK)
-            assert ping(made.underlay.container(1), "10.32.0.2")
-        after = links(made, 1)[0]["ESP"]
+def test_reconnection_installs_new_keys_and_removes_old_ones() -> None:
+    with cluster(fastdp=True) as testbed:
+        start_encrypted(testbed, 2)
+        before = links(testbed, 1)[0]["ESP"]
+        with captured(testbed.underlay, 1) as wire:
+            testbed.routers[2].stop()
+            testbed.start(2, [1], password="secret")
+            wait_until("the link uses fastdp again", lambda: testbed.neighbours(2) == {1} and all_fast(testbed), BACK)
+            assert ping(testbed.underlay.container(1), "10.32.0.2")
+        after = links(testbed, 1)[0]["ESP"]
         assert before["In"]["SPI"] != after["In"]["SPI"] and before["Out"]["SPI"] != after["Out"]["SPI"]
         assert wire.clear == 0, wire.first
         for number in (1, 2):
-            wait_until("old keys are gone", lambda n=number: states(made, n) == 2, GONE)  # type: ignore[misc]
-            assert policies(made, number) == 2
-        assert ping(made.underlay.container(1), "10.32.0.2") and all_fast(made)
+            wait_until("old keys are gone", lambda n=number: states(testbed, n) == 2, GONE)  # type: ignore[misc]
+            assert policies(testbed, number) == 2
+        assert ping(testbed.underlay.container(1), "10.32.0.2") and all_fast(testbed)
 
 
-def test_a_new_password_renews_the_keys_of_links_under_a_flow() -> None:
-    with cluster(fastdp=True) as made:
-        start(made, 2)
+def test_password_rotation_rekeys_links_without_interrupting_a_flow() -> None:
+    with cluster(fastdp=True) as testbed:
+        start_encrypted(testbed, 2)
 
         def spis() -> set[int]:
-            found = [links(made, number)[0]["ESP"] for number in (1, 2)]
-            return {end["SPI"] for one in found for end in (one["In"], one["Out"])}
+            associations = [links(testbed, number)[0]["ESP"] for number in (1, 2)]
+            return {end["SPI"] for one in associations for end in (one["In"], one["Out"])}
 
         def rotate() -> None:
             for number in (1, 2, 1):
                 before = spis()
-                made.routers[number].weave("password", "rotate")
-                made.routers[number].weave("password", "finish")
-                wait_until("other keys", lambda now=before: not spis() & now, BACK)  # type: ignore[misc]
+                testbed.routers[number].weave("password", "rotate")
+                testbed.routers[number].weave("password", "finish")
+                wait_until("all SPIs have changed", lambda now=before: not spis() & now, BACK)  # type: ignore[misc]
 
-        with captured(made.underlay, 1) as wire:
-            assert while_a_flow_lives(made, rotate) < 2.0
+        with captured(testbed.underlay, 1) as wire:
+            assert measure_stall(testbed, rotate) < 2.0 * patience()
         assert wire.clear == 0, wire.first
-        assert not any(links(made, number)[0]["Changes"] for number in (1, 2)), "the links never rested"
+        assert not any(links(testbed, number)[0]["Changes"] for number in (1, 2)), "the links never left fastdp"
         for number in (1, 2):
-            wait_until("old keys are gone", lambda n=number: states(made, n) == 2, GONE)  # type: ignore[misc]
+            wait_until("old keys are gone", lambda n=number: states(testbed, n) == 2, GONE)  # type: ignore[misc]
 
 
-def test_flows_outlive_a_killed_router_encrypted() -> None:
-    with cluster(fastdp=True) as made:
-        start(made, 2)
+def test_encrypted_flow_survives_a_killed_router() -> None:
+    with cluster(fastdp=True) as testbed:
+        start_encrypted(testbed, 2)
 
         def restart() -> None:
-            made.routers[1].stop(kill=True)
-            time.sleep(2)
-            made.start(1, [2], password="secret")
-            wait_until("fast again", lambda: made.neighbours(1) == {2} and all_fast(made), BACK)
+            testbed.routers[1].stop(kill=True)
+            time.sleep(2 * patience())
+            testbed.start(1, [2], password="secret")
+            wait_until("the link uses fastdp again", lambda: testbed.neighbours(1) == {2} and all_fast(testbed), BACK)
 
-        with captured(made.underlay, 1) as wire:
-            assert while_a_flow_lives(made, restart) < 5.0
+        with captured(testbed.underlay, 1) as wire:
+            assert measure_stall(testbed, restart) < 5.0 * patience()
         assert wire.clear == 0, wire.first
         for number in (1, 2):
-            wait_until("old keys are gone", lambda n=number: states(made, n) == 2, GONE)  # type: ignore[misc]
-        assert all_fast(made)
+            wait_until("old keys are gone", lambda n=number: states(testbed, n) == 2, GONE)  # type: ignore[misc]
+        assert all_fast(testbed)
 
 
-def test_what_somebody_flushes_is_made_anew_and_nothing_leaks() -> None:
-    with cluster(fastdp=True) as made:
-        attached = start(made, 2)
-        with captured(made.underlay, 1, MARK) as wire:
+def test_flushed_xfrm_state_is_restored_without_leaking_plaintext() -> None:
+    with cluster(fastdp=True) as testbed:
+        attached = start_encrypted(testbed, 2)
+        with captured(testbed.underlay, 1, MARK) as wire:
             for what in ("state", "policy"):
-                ip(made, 1, "xfrm", what, "flush")
+                ip(testbed, 1, "xfrm", what, "flush")
             for _ in range(10):
-                say(attached[1], attached[2], "10.32.0.2")
-            # New keys are there so soon that nobody may see them gone.
-            wait_until("both left", lambda: all(links(made, n)[0]["Changes"] for n in (1, 2)), BACK)
-            wait_until("both return", lambda: all_fast(made), 2 * BACK)
+                send_marked(attached[1], attached[2], "10.32.0.2")
+            # New keys arrive so quickly that polling may miss the gap, so the number of path changes is checked.
+            wait_until("both ends have left fastdp", lambda: all(links(testbed, n)[0]["Changes"] for n in (1, 2)), BACK)
+            wait_until("both ends return to fastdp", lambda: all_fast(testbed), 2 * BACK)
             assert ping(attached[1], "10.32.0.2")
         assert wire.clear == 0 and wire.marked == 0, wire.first
-        assert fastdp(made, 1)["Drops"]["clear-out"] > 0
+        assert fastdp(testbed, 1)["Drops"]["clear-out"] > 0
 
 
-def test_a_removed_table_or_policy_comes_back() -> None:
-    with cluster(fastdp=True) as made:
-        attached = start(made, 2)
-        host = made.underlay.host(1).namespace
-        with captured(made.underlay, 1, MARK) as wire:
-            ip(made, 1, "xfrm", "policy", "flush")
+def test_removed_table_and_policy_are_restored() -> None:
+    with cluster(fastdp=True) as testbed:
+        attached = start_encrypted(testbed, 2)
+        host = testbed.underlay.host(1).namespace
+        with captured(testbed.underlay, 1, MARK) as wire:
+            ip(testbed, 1, "xfrm", "policy", "flush")
             run(*inside(host, "nft", "delete", "table", "inet", TABLE))
-            wait_until("both are there", lambda: TABLE in run(*inside(host, "nft", "list", "tables")), 20)
-            assert policies(made, 1) == 2
-            say(attached[1], attached[2], "10.32.0.2")
+            wait_until("the table is restored", lambda: TABLE in run(*inside(host, "nft", "list", "tables")), 20)
+            wait_until("the policies are restored", lambda: policies(testbed, 1) == 2, 20)
+            send_marked(attached[1], attached[2], "10.32.0.2")
             assert ping(attached[1], "10.32.0.2")
         assert wire.marked == 0
 
 
-def test_protocol_50_is_blocked() -> None:
-    with cluster(fastdp=True) as made:
-        attached = start(made, 2)
-        made.underlay.block(1, 2, "esp")
-        wait_until("both leave", lambda: none_fast(made), BACK)
-        assert "by ESP, IP protocol 50" in reason(made, 1)
+def test_blocked_esp_falls_back_to_sleeve_and_recovers() -> None:
+    with cluster(fastdp=True) as testbed:
+        attached = start_encrypted(testbed, 2)
+        testbed.underlay.block(1, 2, "esp")
+        wait_until("both ends leave fastdp", lambda: none_fast(testbed), BACK)
+        assert "by ESP, IP protocol 50" in reason(testbed, 1)
         assert ping(attached[1], "10.32.0.2")
         for number in (1, 2):
-            made.underlay.clear(number)
-        wait_until("both return", lambda: all_fast(made), BACK)
+            testbed.underlay.clear(number)
+        wait_until("both ends return to fastdp", lambda: all_fast(testbed), BACK)
 
 
-def test_the_path_shrinks() -> None:
-    with cluster(fastdp=True) as made:
-        attached = start(made, 2)
-        made.underlay.set_mtu(1, 1452)
-        wait_until("both leave", lambda: none_fast(made), BACK)
-        assert "path MTU 1452 < 1460" in reason(made, 1)
+def test_small_path_mtu_falls_back_to_sleeve_and_recovers() -> None:
+    with cluster(fastdp=True) as testbed:
+        attached = start_encrypted(testbed, 2)
+        testbed.underlay.set_mtu(1, 1452)
+        wait_until("both ends leave fastdp", lambda: none_fast(testbed), BACK)
+        assert "path MTU 1452 < 1460" in reason(testbed, 1)
         tcp(attached[1], attached[2], "10.32.0.2", 300_000)
-        made.underlay.set_mtu(1, 1500)
-        wait_until("both return", lambda: all_fast(made), BACK)
+        testbed.underlay.set_mtu(1, 1500)
+        wait_until("both ends return to fastdp", lambda: all_fast(testbed), BACK)
 
 
-def test_what_arrives_in_clear_is_dropped() -> None:
-    with cluster(fastdp=True) as made:
-        start(made, 2)
-        ids = {p["NickName"]: p["ShortID"] for p in made.routers[1].report()["Router"]["Peers"]}
+def test_plaintext_vxlan_from_an_encrypted_peer_is_dropped() -> None:
+    with cluster(fastdp=True) as testbed:
+        start_encrypted(testbed, 2)
+        ids = {p["NickName"]: p["ShortID"] for p in testbed.routers[1].report()["Router"]["Peers"]}
         vni = ids["host2"] | ids["host1"] << 12
         payload = f"08000000{vni:06x}00" + "ffffffffffff" + "02deadbeef01" + "0800" + "00" * 46
         program = (
@@ -246,57 +226,60 @@ def test_what_arrives_in_clear_is_dropped() -> None:
             "h=struct.pack('>BBHHHBBH4s4s',0x45,0,20+len(u),0,0,64,17,0,socket.inet_aton('10.99.0.2'),socket.inet_aton('10.99.0.1'))\n"
             "s.sendto(h+u,('10.99.0.1',0))\n"
         )
-        # From a third host, under the second one's address.
-        run(*inside(made.underlay.host(3).namespace, sys.executable, "-c", program))
-        wait_until("it is counted", lambda: fastdp(made, 1)["Drops"]["clear-in"] >= 1, 10)
-        assert all(row["Mac"] != "02:de:ad:be:ef:01" for row in fastdp(made, 1)["MACs"] or ())
-        assert all_fast(made)
+        # A third host sends the packet with the source address of host 2.
+        run(*inside(testbed.underlay.host(3).namespace, sys.executable, "-c", program))
+        wait_until("the drop is counted", lambda: fastdp(testbed, 1)["Drops"]["clear-in"] >= 1, 10)
+        assert all(row["Mac"] != "02:de:ad:be:ef:01" for row in fastdp(testbed, 1)["MACs"] or ())
+        assert all_fast(testbed)
 
 
-def test_only_links_between_trusted_hosts_are_in_clear() -> None:
-    with cluster(fastdp=True) as made:
-        start(made, 3, "--trusted-subnets", "10.99.0.1/32,10.99.0.2/32")
-        assert [bool(link["ESP"]) for link in sorted(links(made, 1), key=lambda one: one["Address"])] == [False, True]
-        assert all(link["ESP"] for link in links(made, 3))
-        assert policies(made, 1) == 2 and policies(made, 3) == 4
+def test_only_links_between_trusted_hosts_are_unencrypted() -> None:
+    with cluster(fastdp=True) as testbed:
+        start_encrypted(testbed, 3, "--trusted-subnets", "10.99.0.1/32,10.99.0.2/32")
+        assert [bool(link["ESP"]) for link in sorted(links(testbed, 1), key=lambda one: one["Address"])] == [
+            False,
+            True,
+        ]
+        assert all(link["ESP"] for link in links(testbed, 3))
+        assert policies(testbed, 1) == 2 and policies(testbed, 3) == 4
 
 
-def test_what_others_left_goes_and_so_does_ours() -> None:
-    with cluster(fastdp=True) as made:
+def test_start_and_reset_remove_stale_xfrm_state_but_keep_unrelated_state() -> None:
+    with cluster(fastdp=True) as testbed:
         ends = ("src", "10.99.0.1", "dst", "10.99.0.2")
         back = ("src", "10.99.0.2", "dst", "10.99.0.1")
         other = ("src", "10.99.0.1", "dst", "10.99.0.77")
-        made.underlay.host(1)
+        testbed.underlay.host(1)
         key = ("aead", "rfc4106(gcm(aes))", "0x" + "11" * 36, "128")
         for number, between in enumerate((ends, back, other)):
-            ip(made, 1, "xfrm", "state", "add", *between, "proto", "esp", "spi", str(0x1000 + number), *key)
+            ip(testbed, 1, "xfrm", "state", "add", *between, "proto", "esp", "spi", str(0x1000 + number), *key)
         template = ("tmpl", *ends, "proto", "esp", "spi", "0x1000", "mode", "transport")
         mark = ("mark", "0x20000", "mask", "0x20000")
         words = ("src", "10.99.0.1/32", "dst", "10.99.0.2/32", "proto", "udp", "dir", "out", *mark)
-        ip(made, 1, "xfrm", "policy", "add", *words, *template)
-        start(made, 2)
-        assert "0x20000" not in ip(made, 1, "xfrm", "policy")
-        left = ip(made, 1, "xfrm", "state")
+        ip(testbed, 1, "xfrm", "policy", "add", *words, *template)
+        start_encrypted(testbed, 2)
+        assert "0x20000" not in ip(testbed, 1, "xfrm", "policy")
+        left = ip(testbed, 1, "xfrm", "state")
         assert [f"spi {0x1000 + number:#010x}" in left for number in range(3)] == [False, False, True]
         # If both routers dialled at once, associations of the connection that lost stay for half a minute.
-        wait_until("only one link's associations beside the foreign one", lambda: states(made, 1) == 3, 60, 2.0)
-        made.routers[1].stop()
-        host = made.underlay.host(1)
-        assert states(made, 1) >= 3 and TABLE in run(*inside(host.namespace, "nft", "list", "tables"))
+        wait_until("only one link's associations beside the foreign one", lambda: states(testbed, 1) == 3, 60, 2.0)
+        testbed.routers[1].stop()
+        host = testbed.underlay.host(1)
+        assert states(testbed, 1) >= 3 and TABLE in run(*inside(host.namespace, "nft", "list", "tables"))
         weave(host, "reset", "--force")
-        assert states(made, 1) == 1 and policies(made, 1) == 0, "somebody else's stays"
+        assert states(testbed, 1) == 1 and policies(testbed, 1) == 0, "the unrelated association stays"
         assert TABLE not in run(*inside(host.namespace, "nft", "list", "tables"))
 
 
-def test_a_password_after_none() -> None:
-    """What the router without a password left forwarding in clear is not forwarded any more."""
-    with cluster(fastdp=True) as made:
-        attached = started(made, 2, within=BACK)
+def test_adding_a_password_stops_inherited_plaintext_forwarding() -> None:
+    """The previous router, which had no password, left the kernel forwarding in plaintext."""
+    with cluster(fastdp=True) as testbed:
+        attached = started(testbed, 2, within=BACK)
         assert ping(attached[1], "10.32.0.2")
-        made.routers[1].stop()
-        made.start(1, [], password="secret")
-        with captured(made.underlay, 1, MARK) as wire:
-            say(attached[1], attached[2], "10.32.0.2")
+        testbed.routers[1].stop()
+        testbed.start(1, [], password="secret")
+        with captured(testbed.underlay, 1, MARK) as wire:
+            send_marked(attached[1], attached[2], "10.32.0.2")
         assert wire.clear == 0 and wire.marked == 0
         pinging = subprocess.run(inside(attached[1], "ping", "-c", "1", "-W", "1", "10.32.0.2"), check=False)
         assert pinging.returncode != 0

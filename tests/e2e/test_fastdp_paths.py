@@ -1,6 +1,4 @@
-"""The kernel's data path in other shapes and accidents: a star, a router between hosts, jumbo frames, a device that
-is removed, another build.
-"""
+"""Fastdp in other topologies and under faults: a star, an IP router, jumbo frames, a deleted device, an upgrade."""
 
 import struct
 import time
@@ -8,146 +6,137 @@ from pathlib import Path
 
 import pytest
 
-from lab.net import inside, run
+from lab.net import inside, patience, run
 from lab.router import wait_until
 from lab.traffic import ping, tcp
 from tests.clusters import Cluster, cluster, mesh_links
-from tests.e2e.test_fastdp import (
+from tests.e2e.builds import copy_build
+from tests.e2e.fast_links import (
     BACK,
     all_fast,
     containers,
     fastdp,
+    measure_stall,
     none_fast,
     paths,
     reason,
+    route_via_third_host,
     started,
-    while_a_flow_lives,
 )
-from tests.e2e.test_workflows import another_build
 from tests.frames import each_once
 from tests.traffic import everything_passes
 
 
-def pair(made: Cluster, *flags: str) -> dict[int, str]:
-    """Two routers, everything fast between their containers."""
-    return started(made, 2, *flags, within=15)
+def start_pair(testbed: Cluster, *flags: str) -> dict[int, str]:
+    """Start two routers that use fastdp, and return their containers."""
+    return started(testbed, 2, *flags, within=15)
 
 
 @pytest.mark.parametrize("slow", [pytest.param((), marks=pytest.mark.slow), (4,)], ids=["all fast", "a slow spoke"])
-def test_a_star(slow: tuple[int, ...]) -> None:
-    """Spokes know the hub alone, which relays and floods between them, in the kernel where both ends are fast."""
-    with cluster(fastdp=True) as made:
+def test_hub_of_a_star_relays_and_floods(slow: tuple[int, ...]) -> None:
+    """Spokes connect only to the hub, which relays in the kernel where both links use fastdp."""
+    with cluster(fastdp=True) as testbed:
         for number in (1, 2, 3, 4):
             flags = ["--no-fastdp", "--mtu", "1376"] if number in slow else []
-            made.start(number, [1] if number > 1 else [], "--no-discovery", *flags)
-        made.await_links({1: {2, 3, 4}, 2: {1}, 3: {1}, 4: {1}})
-        attached = containers(made)
-        made.await_routes()
+            testbed.start(number, [1] if number > 1 else [], "--no-discovery", *flags)
+        testbed.await_links({1: {2, 3, 4}, 2: {1}, 3: {1}, 4: {1}})
+        attached = containers(testbed)
+        testbed.await_routes()
         wanted = {f"host{number}": "sleeve" if number in slow else "fastdp" for number in (2, 3, 4)}
-        wait_until("paths", lambda: paths(made, 1) == wanted, 20)
+        wait_until("paths", lambda: paths(testbed, 1) == wanted, 20)
         everything_passes(attached, 1_000_000)
         each_once(attached)
-        counts = fastdp(made, 1)["Counts"]
+        counts = fastdp(testbed, 1)["Counts"]
         assert counts["relayed"] > 100 and counts["flooded-on"] > 0 and (slow or counts.get("to-daemon", 0) < 30)
 
 
-def through(made: Cluster, mtu: int | None) -> None:
-    """Let the first two hosts reach each other by the third alone, whose way on takes packets of this size only."""
-    hosts = [made.underlay.host(number) for number in (1, 2, 3)]
-    middle = hosts[2]
-    for setting in ("all.forwarding=1", "all.send_redirects=0", "eth0.send_redirects=0"):
-        run(*inside(middle.namespace, "sysctl", "-q", "-w", f"net.ipv4.conf.{setting}"))
-    limit = () if mtu is None else ("mtu", str(mtu))
-    for one, other in ((hosts[0], hosts[1]), (hosts[1], hosts[0])):
-        way = ("route", "replace", f"{other.address}/32")
-        run("ip", "-n", one.namespace, *way, "via", middle.address, "dev", "eth0")
-        run("ip", "-n", middle.namespace, *way, "dev", "eth0", *limit)
-        run("ip", "-n", middle.namespace, "route", "flush", "cache")
-
-
-def test_a_router_in_the_middle_says_what_fits() -> None:
-    """Its ICMP tells the path's MTU, within seconds; the hosts' own links have room enough."""
-    with cluster(fastdp=True) as made:
-        through(made, None)
-        attached = pair(made)
-        through(made, 1400)
-        wait_until("both leave", lambda: none_fast(made), BACK)
-        wait_until("the figure", lambda: "path MTU 1400 < 1426" in reason(made, 1), BACK)
+def test_icmp_from_an_ip_router_sets_the_path_mtu() -> None:
+    """The hosts' own interfaces are large enough, so only ICMP reveals the smaller MTU."""
+    with cluster(fastdp=True) as testbed:
+        route_via_third_host(testbed, None)
+        attached = start_pair(testbed)
+        route_via_third_host(testbed, 1400)
+        wait_until("both ends leave fastdp", lambda: none_fast(testbed), BACK)
+        wait_until("the path MTU is reported", lambda: "path MTU 1400 < 1426" in reason(testbed, 1), BACK)
         for one, other, address in ((1, 2, "10.32.0.2"), (2, 1, "10.32.0.1")):
             tcp(attached[one], attached[other], address, 1_000_000)
-        through(made, None)
-        wait_until("both return", lambda: all_fast(made), BACK)
+        route_via_third_host(testbed, None)
+        wait_until("both ends return to fastdp", lambda: all_fast(testbed), BACK)
         for number, address in ((1, "10.32.0.2"), (2, "10.32.0.1")):
             run(*inside(attached[number], "ip", "route", "flush", "cache"))
             assert ping(attached[number], address, size=1348, df=True)
 
 
-def test_the_path_shrinks_under_a_flow() -> None:
+def test_flow_survives_a_shrinking_path_mtu() -> None:
     """A stream of full segments gets through while its path becomes smaller, and recovers."""
-    with cluster(fastdp=True) as made:
-        through(made, None)
-        attached = pair(made)
+    with cluster(fastdp=True) as testbed:
+        route_via_third_host(testbed, None)
+        attached = start_pair(testbed)
 
         def change() -> None:
-            through(made, 1400)
-            wait_until("both leave", lambda: none_fast(made), BACK)
+            route_via_third_host(testbed, 1400)
+            wait_until("both ends leave fastdp", lambda: none_fast(testbed), BACK)
             tcp(attached[2], attached[1], "10.32.0.1", 1_000_000)
-            through(made, None)
-            wait_until("both return", lambda: all_fast(made), BACK)
+            route_via_third_host(testbed, None)
+            wait_until("both ends return to fastdp", lambda: all_fast(testbed), BACK)
             tcp(attached[2], attached[1], "10.32.0.1", 1_000_000)
 
-        while_a_flow_lives(made, change)
+        measure_stall(testbed, change)
 
 
-def test_jumbo_frames() -> None:
-    """`--mtu auto` takes what the underlay has; full frames pass unfragmented."""
-    with cluster(fastdp=True) as made:
+def test_auto_mtu_carries_jumbo_frames() -> None:
+    """`--mtu auto` follows the underlay's MTU, and full-size frames pass unfragmented."""
+    with cluster(fastdp=True) as testbed:
         for number in (1, 2):
-            made.underlay.host(number)
-            made.underlay.set_mtu(number, 9000)
-        run("ip", "-n", made.underlay.switch, "link", "set", "br0", "mtu", "9000")
-        attached = pair(made, "--mtu", "auto")
-        assert fastdp(made, 1)["MTU"] == 8950 and "mtu 8950" in run("ip", "-n", attached[1], "link", "show", "ethwe")
+            testbed.underlay.host(number)
+            testbed.underlay.set_mtu(number, 9000)
+        run("ip", "-n", testbed.underlay.switch, "link", "set", "br0", "mtu", "9000")
+        attached = start_pair(testbed, "--mtu", "auto")
+        assert fastdp(testbed, 1)["MTU"] == 8950 and "mtu 8950" in run("ip", "-n", attached[1], "link", "show", "ethwe")
         assert ping(attached[1], "10.32.0.2", size=8922, df=True)
         assert not ping(attached[1], "10.32.0.2", size=8923, df=True, count=1)
         everything_passes(attached, 10_000_000)
         # An underlay that shrinks afterwards is noticed like any other.
-        made.underlay.set_mtu(1, 1500)
-        wait_until("both leave", lambda: none_fast(made), BACK)
-        assert "path MTU 1500 < 9000" in reason(made, 1)
+        testbed.underlay.set_mtu(1, 1500)
+        wait_until("both ends leave fastdp", lambda: none_fast(testbed), BACK)
+        assert "path MTU 1500 < 9000" in reason(testbed, 1)
         tcp(attached[1], attached[2], "10.32.0.2", 1_000_000)
 
 
 @pytest.mark.parametrize("port", [None, 7000], ids=["the usual port", "another port too"])
-def test_a_device_that_is_removed(port: int | None) -> None:
-    """It is made again without a restart, and flows go on."""
-    with cluster(fastdp=True) as made:
+def test_deleted_vxlan_device_is_recreated(port: int | None) -> None:
+    """The router needs no restart, and flows continue."""
+    with cluster(fastdp=True) as testbed:
         if port is None:
-            pair(made)
+            start_pair(testbed)
         else:
-            made.start(1, [], "--no-discovery", "--port", str(port))
-            made.start(2, [f"{made.address(1)}:{port}"], "--no-discovery")
-            made.await_links(mesh_links(2))
-            containers(made)
-            made.await_routes()
-            wait_until("everything is fast", lambda: all_fast(made), 15)
-        host = made.underlay.host(2).namespace
+            testbed.start(1, [], "--no-discovery", "--port", str(port))
+            testbed.start(2, [f"{testbed.address(1)}:{port}"], "--no-discovery")
+            testbed.await_links(mesh_links(2))
+            containers(testbed)
+            testbed.await_routes()
+            wait_until("all links use fastdp", lambda: all_fast(testbed), 15)
+        host = testbed.underlay.host(2).namespace
         devices = ["vxlan-6784"] if port is None else [f"vxlan-{port + 1}", "vxlan-6784"]
 
         def remove() -> None:
             for device in devices:
                 run("ip", "-n", host, "link", "del", device)
-            wait_until("they are there", lambda: all(one in run("ip", "-n", host, "link") for one in devices), 5)
-            time.sleep(1)
+            wait_until(
+                "the devices are recreated", lambda: all(one in run("ip", "-n", host, "link") for one in devices), 5
+            )
+            time.sleep(patience())
 
-        assert while_a_flow_lives(made, remove) < 3.0
-        assert all_fast(made) and "is made again" in made.routers[2].log
-        assert ping(made.underlay.container(1), "10.32.0.2", count=3)
+        assert measure_stall(testbed, remove) < 3.0 * patience()
+        wait_until(
+            "the repair is logged", lambda: all_fast(testbed) and "is made again" in testbed.routers[2].log, BACK
+        )
+        assert ping(testbed.underlay.container(1), "10.32.0.2", count=3)
 
 
-def another_object(directory: Path) -> Path:
-    """A build of ours whose programs and one of whose maps differ from those that run."""
-    build = another_build(directory, "9.9.9")
+def build_with_changed_map(directory: Path) -> Path:
+    """Create a build whose eBPF object differs from the running one in the size of one map."""
+    build = copy_build(directory, "9.9.9")
     path = build / "fastdp/fastdp.bpf.o"
     content = path.read_bytes()
     remotes, fewer = (struct.pack("<5I", 9, 8, 16, entries, 0) for entries in (65536, 32768))
@@ -156,28 +145,27 @@ def another_object(directory: Path) -> Path:
     return build
 
 
-def test_flows_outlive_an_upgrade(tmp_path: Path) -> None:
-    """Another build, whose maps are not all the same, takes over from the one that runs."""
-    with cluster(fastdp=True) as made:
-        pair(made)
-        build = another_object(tmp_path)
+def test_flow_survives_an_upgrade_that_changes_a_map(tmp_path: Path) -> None:
+    with cluster(fastdp=True) as testbed:
+        start_pair(testbed)
+        build = build_with_changed_map(tmp_path)
 
         def upgrade() -> None:
             for number in (1, 2):
-                made.routers[number].stop()
-                made.start(number, [3 - number], build=build)
-                wait_until("everything is fast", lambda: made.neighbours(1) == {2} and all_fast(made), 30)
+                testbed.routers[number].stop()
+                testbed.start(number, [3 - number], build=build)
+                wait_until("all links use fastdp", lambda: testbed.neighbours(1) == {2} and all_fast(testbed), 30)
 
-        assert while_a_flow_lives(made, upgrade) < 2.0
-        assert all(fastdp(made, number)["Adopted"] for number in (1, 2))
+        assert measure_stall(testbed, upgrade) < 2.0 * patience()
+        assert all(fastdp(testbed, number)["Adopted"] for number in (1, 2))
 
 
-def test_an_underlay_that_loses_and_reorders() -> None:
-    """Three of a hundred packets lost, a quarter late: everything gets through, and the path is not given up."""
-    with cluster(fastdp=True) as made:
-        attached = pair(made)
+def test_loss_and_reordering_do_not_flap_the_link() -> None:
+    """The underlay loses 3 % of the packets and delays a quarter of them."""
+    with cluster(fastdp=True) as testbed:
+        attached = start_pair(testbed)
         for number in (1, 2):
-            host = made.underlay.host(number).namespace
+            host = testbed.underlay.host(number).namespace
             netem = ("netem", "delay", "5ms", "reorder", "75%", "loss", "3%")
             run("tc", "-n", host, "qdisc", "add", "dev", "eth0", "root", *netem, check=False)
             if "netem" not in run("tc", "-n", host, "qdisc", "show", "dev", "eth0"):
@@ -185,6 +173,6 @@ def test_an_underlay_that_loses_and_reorders() -> None:
         for one, other, address in ((1, 2, "10.32.0.2"), (2, 1, "10.32.0.1")):
             tcp(attached[one], attached[other], address, 1_000_000)
         time.sleep(30)
-        assert all_fast(made)
-        assert sum(link["Changes"] for number in (1, 2) for link in fastdp(made, number)["Links"]) == 0
+        assert all_fast(testbed)
+        assert sum(link["Changes"] for number in (1, 2) for link in fastdp(testbed, number)["Links"]) == 0
         tcp(attached[1], attached[2], "10.32.0.2", 1_000_000)

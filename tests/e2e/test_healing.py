@@ -14,26 +14,26 @@ from tests.frames import each_once
 HEALS_WITHIN_S = 5.0
 
 
-def drop(made: Cluster, sender: int, receiver: int, protocol: str) -> None:
+def drop(testbed: Cluster, sender: int, receiver: int, protocol: str) -> None:
     """Drop one protocol in one direction, until `Underlay.clear(receiver)`."""
     script = f"""
         add table inet lab
         add chain inet lab input {{ type filter hook input priority 0 ; }}
-        add rule inet lab input ip saddr {made.underlay.host(sender).address} meta l4proto {protocol} drop
+        add rule inet lab input ip saddr {testbed.underlay.host(sender).address} meta l4proto {protocol} drop
     """
-    run(*inside(made.underlay.host(receiver).namespace, "nft", "-f", "-"), stdin=script)
+    run(*inside(testbed.underlay.host(receiver).namespace, "nft", "-f", "-"), stdin=script)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fastdp", [False, True], ids=["sleeve", "fastdp"])
 def test_floods_take_the_relay_while_udp_is_dropped_in_one_direction(fastdp: bool) -> None:
-    with cluster(fastdp=fastdp) as made:
-        drop(made, 2, 1, "udp")
-        made.start(2, [], "--no-discovery")
-        made.start(3, [2], "--no-discovery")
-        made.start(1, [2, 3], "--no-discovery")
-        containers = {number: made.container(number) for number in made.routers}
-        made.await_routes()
+    with cluster(fastdp=fastdp) as testbed:
+        drop(testbed, 2, 1, "udp")
+        testbed.start(2, [], "--no-discovery")
+        testbed.start(3, [2], "--no-discovery")
+        testbed.start(1, [2, 3], "--no-discovery")
+        containers = {number: testbed.container(number) for number in testbed.routers}
+        testbed.await_routes()
         for _ in range(5):
             each_once(containers)
         assert ping(containers[1], "10.32.0.2")
@@ -47,12 +47,12 @@ def test_floods_take_the_relay_while_udp_is_dropped_in_one_direction(fastdp: boo
 )
 def test_update_that_waited_in_a_cut_stream_arrives_within_seconds() -> None:
     """With the kernel's own back-off, the retransmission after the one at 13 s would come at 26 s."""
-    with cluster() as made:
-        made.start_all(2, chain=True)
-        made.await_links(chain_links(2))
-        drop(made, 2, 1, "tcp")
-        made.start(3, [2], "--no-discovery")
-        wait_until("host 3 is linked", lambda: made.neighbours(2) == {1, 3}, 20)
+    with cluster() as testbed:
+        testbed.start_all(2, chain=True)
+        testbed.await_links(chain_links(2))
+        drop(testbed, 2, 1, "tcp")
+        testbed.start(3, [2], "--no-discovery")
+        wait_until("host 3 is linked", lambda: testbed.neighbours(2) == {1, 3}, 20)
         time.sleep(15)
-        made.underlay.clear(1)
-        made.await_routes(HEALS_WITHIN_S * patience())
+        testbed.underlay.clear(1)
+        testbed.await_routes(HEALS_WITHIN_S * patience())

@@ -30,11 +30,11 @@ VALID = {"ip": "10.32.0.9", "prefixlen": "12"}
 
 @pytest.fixture(scope="module")
 def mesh() -> Iterator[Cluster]:
-    with cluster(ipam=RANGE, dns=True) as made:
-        made.start_all(2)
-        made.await_links(mesh_links(2))
-        made.routers[1].prime()
-        yield made
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        testbed.start_all(2)
+        testbed.await_links(mesh_links(2))
+        testbed.routers[1].prime()
+        yield testbed
 
 
 def list_targets(path: str, value: str) -> Iterator[str]:

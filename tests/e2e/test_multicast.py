@@ -5,9 +5,6 @@ import itertools
 import os
 import select
 import socket
-import struct
-import time
-from collections.abc import Iterator
 
 import pytest
 
@@ -15,88 +12,38 @@ from lab.net import patience, run
 from lab.router import socket_in, wait_until
 from lab.traffic import ping
 from tests.clusters import Cluster, cluster
-from tests.frames import ETHERTYPE
+from tests.e2e.multicast import GROUP, MAC, MAC6, Site, member
 from tests.namespaces import within
 from weave_py.host.bridge.tap import open_control
 
-GROUP, GROUP6 = "239.7.7.7", "ff05::1:77"
-MAC, MAC6 = "01005e070707", "333300010077"
 
-
-@contextlib.contextmanager
-def member(container: str, group: str = GROUP) -> Iterator[socket.socket]:
-    """A process that has joined a group."""
-    six = ":" in group
-    family = socket.AF_INET6 if six else socket.AF_INET
-    with socket_in(container, socket.SOCK_DGRAM, family) as sock:
-        sock.bind(("", 5010))
-        if six:
-            wanted = socket.inet_pton(family, group) + struct.pack("@I", 0)
-            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_JOIN_GROUP, wanted)
-        else:
-            wanted = socket.inet_aton(group) + bytes(4)
-            sock.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, wanted)
-        yield sock
-
-
-class Site:
-    """Hosts with a container each that hears all frames of a type, which reach it only if its host gets them."""
-
-    def __init__(self, made: Cluster, stack: contextlib.ExitStack) -> None:
-        self.containers = {number: made.container(number) for number in made.routers}
-        self.ears = {}
-        for number, name in self.containers.items():
-            ear = stack.enter_context(socket_in(name, socket.SOCK_RAW, socket.AF_PACKET))
-            ear.bind(("ethwe", ETHERTYPE))
-            ear.setblocking(False)
-            self.ears[number] = ear
-
-    def reached(self, source: int, mac: str) -> set[int]:
-        """The other hosts that get a frame for a group."""
-        for ear in self.ears.values():
-            with contextlib.suppress(BlockingIOError):
-                while True:
-                    ear.recv(2000)
-        frame = bytes.fromhex(mac) + b"\x02\xdd\xdd\xdd\0" + bytes((source,)) + ETHERTYPE.to_bytes(2, "big")
-        self.ears[source].send(frame + bytes(50))
-        time.sleep(0.15)
-        found = set()
-        for number, ear in self.ears.items():
-            with contextlib.suppress(BlockingIOError):
-                while number != source:
-                    ear.recv(2000)
-                    assert number not in found, f"two copies at {number}"
-                    found.add(number)
-        return found
-
-
-def start(made: Cluster, peers: dict[int, list[int]], slow: tuple[int, ...]) -> None:
+def start(testbed: Cluster, peers: dict[int, list[int]], slow: tuple[int, ...]) -> None:
     for number, others in peers.items():
-        made.start(number, others, "--no-discovery", *(["--no-fastdp", "--mtu", "1376"] if number in slow else []))
-    made.await_links({n: {m for m in peers if m in peers[n] or n in peers[m]} for n in peers})
-    made.await_routes()
+        testbed.start(number, others, "--no-discovery", *(["--no-fastdp", "--mtu", "1376"] if number in slow else []))
+    testbed.await_links({n: {m for m in peers if m in peers[n] or n in peers[m]} for n in peers})
+    testbed.await_routes()
 
 
 @pytest.mark.parametrize("slow", [(), (2,), (1, 2, 3, 4, 5)], ids=["kernel", "the relay by sleeve", "sleeve"])
 def test_every_host_receives_a_group_once_without_a_join(slow: tuple[int, ...]) -> None:
     """Host 2 is between 1, 3 and 4; host 5 is behind 1."""
-    with cluster(fastdp=True) as made, contextlib.ExitStack() as stack:
-        start(made, {1: [], 2: [1], 3: [2], 4: [2], 5: [1]}, slow)
-        site = Site(made, stack)
+    with cluster(fastdp=True) as testbed, contextlib.ExitStack() as stack:
+        start(testbed, {1: [], 2: [1], 3: [2], 4: [2], 5: [1]}, slow)
+        site = Site(testbed, stack)
         for source, mac in itertools.product((1, 3, 5), (MAC, MAC6, "ffffffffffff")):
-            others = made.routers.keys() - {source}
+            others = testbed.routers.keys() - {source}
             wait_until("all others receive it", lambda s=source, m=mac, o=others: site.reached(s, m) == o, 30)
 
 
 @pytest.fixture(scope="module", params=[(), (1, 2)], ids=["kernel", "sleeve"])
 def pair(request):
     """The namespaces of a container on host 1, one on host 2, and of host 2, after the routers have settled."""
-    with cluster(fastdp=True) as made:
-        start(made, {1: [], 2: [1]}, request.param)
-        one, two = made.container(1), made.container(2)
+    with cluster(fastdp=True) as testbed:
+        start(testbed, {1: [], 2: [1]}, request.param)
+        one, two = testbed.container(1), testbed.container(2)
         assert ping(one, "10.32.0.2")
-        wait_until("both routers have scanned", lambda: made.routers[1].report()["Bindings"]["Known"] == 2, 60)
-        yield one, two, made.routers[2].host.namespace
+        wait_until("both routers have scanned", lambda: testbed.routers[1].report()["Bindings"]["Known"] == 2, 60)
+        yield one, two, testbed.routers[2].host.namespace
 
 
 def receive(sock: socket.socket) -> bytes:
@@ -145,9 +92,9 @@ def test_a_virtual_machine_behind_a_tap_receives_a_group(pair):
 
 def test_sleeve_carries_multicast_above_its_path_mtu():
     """The containers' MTU is 65521, so they set DF and never fragment."""
-    with cluster() as made:
-        start(made, {1: [], 2: [1], 3: [2]}, ())
-        one, three = made.container(1), made.container(3)
+    with cluster() as testbed:
+        start(testbed, {1: [], 2: [1], 3: [2]}, ())
+        one, three = testbed.container(1), testbed.container(3)
         assert ping(one, "10.32.0.3")
         with member(three) as listener, socket_in(one, socket.SOCK_DGRAM) as sender:
             listener.settimeout(10 * patience())

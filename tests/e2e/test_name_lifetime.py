@@ -20,11 +20,11 @@ def hostnames(router: Router) -> list[str]:
 
 
 def test_freed_address_loses_its_names_on_all_hosts() -> None:
-    with cluster(ipam=RANGE, dns=True) as made:
-        made.start_all(2, *FLAGS)
-        made.await_links(mesh_links(2))
-        one, two = made.routers[1], made.routers[2]
-        job = made.attach(1)
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        testbed.start_all(2, *FLAGS)
+        testbed.await_links(mesh_links(2))
+        one, two = testbed.routers[1], testbed.routers[2]
+        job = testbed.attach(1)
         one.weave("dns-add", job.namespace, "-h", "job.weave.local")
         one.add_name("label.weave.local", "label", job.address)
         one.weave("dns-add", "192.0.2.7", job.address, "-h", "static.weave.local")
@@ -36,37 +36,37 @@ def test_freed_address_loses_its_names_on_all_hosts() -> None:
 
 def test_stored_names_end_in_the_transaction_that_frees_the_address() -> None:
     """A router without the name service makes no second write, like one that crashes after the first."""
-    with cluster(ipam=RANGE, dns=True) as made:
-        router = made.start(1, [], *FLAGS)
-        job = made.attach(1)
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [], *FLAGS)
+        job = testbed.attach(1)
         router.weave("dns-add", job.namespace, "-h", "job.weave.local")
         router.weave("dns-add", job.address, "-h", "static.weave.local")
         router.stop()
-        made.dns = False
-        router = made.start(1, [], *FLAGS[:2])
+        testbed.dns = False
+        router = testbed.start(1, [], *FLAGS[:2])
         router.demand("DELETE", f"/ip/{job.namespace}")
         router.stop(kill=True)
         with closing(sqlite3.connect(router.directory / "weavedata.sqlite")) as state:
             assert state.execute("SELECT hostname FROM names").fetchall() == [("static.weave.local.",)]
 
 
-def test_bridge_wins_over_an_old_state_file() -> None:
-    with cluster(ipam=RANGE, dns=True) as made:
-        router = made.start(1, [], *FLAGS)
-        kept, job, ended = (made.attach(1, container=number) for number in (1, 2, 3))
+def test_addresses_on_the_bridge_override_a_stale_state_file() -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [], *FLAGS)
+        kept, job, ended = (testbed.attach(1, container=number) for number in (1, 2, 3))
         for name, container in (("kept", kept), ("job", job), ("ended", ended)):
             router.weave("dns-add", container.namespace, "-h", f"{name}.weave.local")
         router.stop()
-        copy = shutil.copytree(router.directory, made.directory / "copy")
-        router = made.start(1, [], *FLAGS)
+        copy = shutil.copytree(router.directory, testbed.directory / "copy")
+        router = testbed.start(1, [], *FLAGS)
         for container in (job, ended):
             router.weave("detach", container.namespace)
-        successor = made.attach(1, container=4)
+        successor = testbed.attach(1, container=4)
         assert successor.addresses == job.addresses
         router.stop()
         shutil.rmtree(router.directory)
         copy.rename(router.directory)
-        router = made.start(1, [], *FLAGS)
+        router = testbed.start(1, [], *FLAGS)
         assert hostnames(router) == ["kept", "kept"]
         owned = router.owned()
         assert job.namespace not in owned
@@ -76,9 +76,9 @@ def test_bridge_wins_over_an_old_state_file() -> None:
 @pytest.mark.slow
 def test_container_that_ends_between_two_scans_loses_its_names() -> None:
     """Without address allocation no lease ends. A running container keeps its name even if it is not attached."""
-    with cluster(dns=True) as made:
-        router = made.start(1, [], *FLAGS[2:])
-        running, job = made.underlay.container(1), made.underlay.container(2)
+    with cluster(dns=True) as testbed:
+        router = testbed.start(1, [], *FLAGS[2:])
+        running, job = testbed.underlay.container(1), testbed.underlay.container(2)
         router.weave("dns-add", "192.0.2.1", running, "-h", "running.weave.local")
         router.weave("dns-add", "192.0.2.2", job, "-h", "job.weave.local")
         run("ip", "netns", "del", job)

@@ -29,10 +29,10 @@ def hairpin_modes(host: str) -> dict[str, bool]:
 
 @pytest.mark.slow
 def test_nested_container_reaches_the_mesh_and_other_ports_keep_hairpin_mode() -> None:
-    with cluster() as made:
-        router = made.start(1, [])
-        made.attach(1, "ip:10.32.0.1/12", container=1)
-        outer, nested = made.attach(1, "ip:10.32.0.2/12", container=2).namespace, made.underlay.container(3)
+    with cluster() as testbed:
+        router = testbed.start(1, [])
+        testbed.attach(1, "ip:10.32.0.1/12", container=1)
+        outer, nested = testbed.attach(1, "ip:10.32.0.2/12", container=2).namespace, testbed.underlay.container(3)
         for command in (
             "link add br0 up type bridge",
             f"link add inner up master br0 type veth peer name eth0 netns {nested}",

@@ -13,9 +13,7 @@ from lab.net import inside, run
 from lab.router import RANGE, Router, wait_until
 from lab.traffic import ping, tcp
 from tests.clusters import cluster, mesh_links
-from tests.e2e.test_fastdp import all_fast, containers, started
-from tests.e2e.test_fastdp_bypass import past
-from tests.e2e.test_fastdp_direct import NO_BPF
+from tests.e2e.fast_links import NO_BPF, all_fast, attach_bypassing, containers, started
 from tests.namespaces import namespace
 from tests.weave_py.cni.plugin import Plugin
 
@@ -72,9 +70,9 @@ def read_offloads(router: Router) -> list[int]:
 
 
 def test_the_objects_of_the_fast_data_path_are_restored() -> None:
-    with cluster(fastdp=True) as made:
-        attached, router = started(made, 2), made.routers[1]
-        bypassing = past(made, 1, 5)
+    with cluster(fastdp=True) as testbed:
+        attached, router = started(testbed, 2), testbed.routers[1]
+        bypassing = attach_bypassing(testbed, 1, 5)
         (port,) = router.report()["Router"]["Fastdp"]["Bypass"]
         wait_until("a transmit device", lambda: "vethwe-w0" in execute(router, "ip link show up"), RECOVERED_S)
         lost = "had lost its BPF program for"
@@ -98,16 +96,16 @@ def test_the_objects_of_the_fast_data_path_are_restored() -> None:
         assert "bpf" in execute(router, "tc filter show dev vethwe-w0 ingress")
         assert "bpf" in execute(router, f"tc filter show dev {port} ingress")
         # A new link becomes fast only by heartbeats, which pass both programs and vethwe-ctl.
-        made.start(3, [1])
-        made.await_links(mesh_links(3))
-        wait_until("every link is fast", lambda: all_fast(made), RECOVERED_S)
+        testbed.start(3, [1])
+        testbed.await_links(mesh_links(3))
+        wait_until("every link is fast", lambda: all_fast(testbed), RECOVERED_S)
         tcp(bypassing, attached[2], "10.32.0.2", 1_000_000)
         assert "Traceback" not in router.log
 
 
-def test_an_object_that_cannot_be_restored_is_named() -> None:
-    with cluster(fastdp=True) as made:
-        attached, router = started(made, 2), made.routers[1]
+def test_object_that_cannot_be_restored_is_reported() -> None:
+    with cluster(fastdp=True) as testbed:
+        attached, router = started(testbed, 2), testbed.routers[1]
         for name in ("vethwe-ctl", "vethwe-sleeve", "weave"):
             with suspended(router):
                 execute(router, f"ip link del {name}")
@@ -121,26 +119,26 @@ def test_an_object_that_cannot_be_restored_is_named() -> None:
         assert_named(router, "vxlan-6784")
         execute(router, "ip link del obstacle")
         await_ready(router)
-        wait_until("frames pass", lambda: all_fast(made) and ping(attached[1], "10.32.0.2"), RECOVERED_S)
+        wait_until("frames pass", lambda: all_fast(testbed) and ping(attached[1], "10.32.0.2"), RECOVERED_S)
 
 
 def test_a_foreign_ingress_qdisc_is_replaced() -> None:
-    with cluster(fastdp=True) as made:
-        attached, router = started(made, 2), made.routers[1]
+    with cluster(fastdp=True) as testbed:
+        attached, router = started(testbed, 2), testbed.routers[1]
         with suspended(router):
             execute(router, "tc qdisc del dev vxlan-6784 clsact")
             execute(router, "tc qdisc add dev vxlan-6784 ingress")
         wait_until("clsact is back", lambda: "clsact" in execute(router, "tc qdisc show dev vxlan-6784"), RESTORED_S)
-        wait_until("frames pass", lambda: all_fast(made) and ping(attached[1], "10.32.0.2"), RECOVERED_S)
+        wait_until("frames pass", lambda: all_fast(testbed) and ping(attached[1], "10.32.0.2"), RECOVERED_S)
 
 
-@pytest.mark.parametrize("core", ["native", "python"])
-def test_the_tap_of_sleeve_is_restored(core: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("WEAVE_SLEEVE", core)
-    with cluster() as made:
-        made.start_all(2)
-        made.await_links(mesh_links(2))
-        attached, router = containers(made), made.routers[1]
+@pytest.mark.parametrize("implementation", ["native", "python"])
+def test_sleeve_tap_is_restored(implementation: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("WEAVE_SLEEVE", implementation)
+    with cluster() as testbed:
+        testbed.start_all(2)
+        testbed.await_links(mesh_links(2))
+        attached, router = containers(testbed), testbed.routers[1]
         offloads = read_offloads(router)
         for _ in range(2):
             damage(router, "ip link del vethwe-sleeve", "vethwe-sleeve was gone")
@@ -152,10 +150,10 @@ def test_the_tap_of_sleeve_is_restored(core: str, monkeypatch: pytest.MonkeyPatc
 
 
 def test_the_device_of_a_direct_peer_returns_to_the_bridge() -> None:
-    with cluster(fastdp=True) as made:
-        router = made.start(1, [], without=NO_BPF)
-        made.start(2, [1], without=NO_BPF)
-        attached = containers(made)
+    with cluster(fastdp=True) as testbed:
+        router = testbed.start(1, [], without=NO_BPF)
+        testbed.start(2, [1], without=NO_BPF)
+        attached = containers(testbed)
         wait_until("a port", lambda: "vxlan-p" in execute(router, "ip link show master weave"), RECOVERED_S)
         (port,) = re.findall(r"vxlan-p\w+", execute(router, "ip -brief link show master weave"))
         for command, fault in (
@@ -168,11 +166,11 @@ def test_the_device_of_a_direct_peer_returns_to_the_bridge() -> None:
             wait_until(f"frames pass after '{command}'", lambda: ping(attached[1], "10.32.0.2"), RECOVERED_S)
 
 
-def test_the_guard_of_a_pod_is_restored() -> None:
-    with cluster(ipam=RANGE) as made, namespace() as pod:
-        socket = made.directory / "h1/weaver.sock"
-        router = made.start(1, [], "--socket", str(socket))
-        Plugin(made.directory, socket, made.directory / "h1/cni").add("guarded", pod)
+def test_anti_spoofing_filter_of_a_pod_is_restored() -> None:
+    with cluster(ipam=RANGE) as testbed, namespace() as pod:
+        socket = testbed.directory / "h1/weaver.sock"
+        router = testbed.start(1, [], "--socket", str(socket))
+        Plugin(testbed.directory, socket, testbed.directory / "h1/cni").add("guarded", pod)
         (row,) = router.report()["CNI"]["Guards"]["Ports"]
         damage(router, f"tc qdisc del dev {row['Port']} clsact", f"{row['Port']} had lost its anti-spoofing program")
         assert "source" in execute(router, f"tc filter show dev {row['Port']} ingress")

@@ -8,49 +8,49 @@ import pytest
 from lab.router import wait_until
 from lab.traffic import ping
 from tests.clusters import Cluster, cluster, mesh_links
-from tests.e2e.test_fastdp import BACK, all_fast, filter_vxlan, started
+from tests.e2e.fast_links import BACK, all_fast, filter_vxlan, started
 
 
-def pull_the_cable(made: Cluster) -> Callable[[], None]:
-    made.underlay.cut(2)
-    return lambda: made.underlay.cut(2, down=False)
+def pull_the_cable(testbed: Cluster) -> Callable[[], None]:
+    testbed.underlay.cut(2)
+    return lambda: testbed.underlay.cut(2, down=False)
 
 
-def lose_everything(made: Cluster) -> Callable[[], None]:
-    """Somewhere between the hosts, so that neither hears a word of it."""
-    made.underlay.separate([2], [1, 3])
+def lose_everything(testbed: Cluster) -> Callable[[], None]:
+    """Drop all packets between the hosts, without any signal to either of them."""
+    testbed.underlay.separate([2], [1, 3])
 
     def end() -> None:
-        for number in made.routers:
-            made.underlay.clear(number)
+        for number in testbed.routers:
+            testbed.underlay.clear(number)
 
     return end
 
 
-def lose_most(made: Cluster) -> Callable[[], None]:
-    for number in made.routers:
-        filter_vxlan(made, number, "numgen random mod 100 < 90 drop")
+def lose_most(testbed: Cluster) -> Callable[[], None]:
+    for number in testbed.routers:
+        filter_vxlan(testbed, number, "numgen random mod 100 < 90 drop")
 
     def end() -> None:
-        for number in made.routers:
-            filter_vxlan(made, number)
+        for number in testbed.routers:
+            filter_vxlan(testbed, number)
 
     return end
 
 
-def kill_it(made: Cluster) -> Callable[[], None]:
-    """It comes back knowing nobody: the others have to find it."""
-    made.routers[2].stop(kill=True)
+def kill_router(testbed: Cluster) -> Callable[[], None]:
+    """The router restarts without peers, so the others must reconnect to it."""
+    testbed.routers[2].stop(kill=True)
 
     def end() -> None:
-        made.start(2, [])
+        testbed.start(2, [])
 
     return end
 
 
-def fast(made: Cluster) -> bool:
-    links = mesh_links(len(made.routers))
-    return all(made.neighbours(number) == others for number, others in links.items()) and all_fast(made)
+def fast(testbed: Cluster) -> bool:
+    links = mesh_links(len(testbed.routers))
+    return all(testbed.neighbours(number) == others for number, others in links.items()) and all_fast(testbed)
 
 
 _LONG = (pytest.mark.long, pytest.mark.timeout(600))
@@ -60,28 +60,30 @@ _LONG = (pytest.mark.long, pytest.mark.timeout(600))
     ("cause", "seconds"),
     [
         (pull_the_cable, 20),
-        (kill_it, 5),
-        # As long as a control connection may stay silent afterwards, whose next packet is then far away.
+        (kill_router, 5),
+        # The control connection survives these durations, but its next TCP retransmission is then far away.
         pytest.param(lose_everything, 30, marks=pytest.mark.slow),
         pytest.param(lose_everything, 45, marks=pytest.mark.slow),
         pytest.param(lose_most, 30, marks=pytest.mark.slow),
-        # Longer than control connections live.
+        # These durations exceed the timeout of the control connection.
         pytest.param(pull_the_cable, 75, marks=pytest.mark.slow),
-        pytest.param(kill_it, 120, marks=_LONG),
+        pytest.param(kill_router, 120, marks=_LONG),
         pytest.param(pull_the_cable, 180, marks=_LONG),
         pytest.param(lose_everything, 180, marks=_LONG),
         pytest.param(pull_the_cable, 420, marks=(pytest.mark.long, pytest.mark.timeout(900))),
     ],
     ids=lambda value: getattr(value, "__name__", f"{value} s"),
 )
-def test_back_in_time(cause: Callable[[Cluster], Callable[[], None]], seconds: int) -> None:
-    with cluster(fastdp=True) as made:
-        attached = started(made, 3, within=20)
-        end = cause(made)
+def test_fastdp_returns_within_15_seconds_after_a_fault(
+    cause: Callable[[Cluster], Callable[[], None]], seconds: int
+) -> None:
+    with cluster(fastdp=True) as testbed:
+        attached = started(testbed, 3, within=20)
+        end = cause(testbed)
         time.sleep(seconds)
-        if cause is not kill_it:
-            assert not all_fast(made)
+        if cause is not kill_router:
+            assert not all_fast(testbed)
         end()
-        wait_until("everything is fast again", lambda: fast(made), BACK)
+        wait_until("all links use fastdp again", lambda: fast(testbed), BACK)
         for number in (1, 3):
             assert ping(attached[number], "10.32.0.2")

@@ -25,14 +25,14 @@ print(len(held),flush=True);sys.stdin.read()
 """
 
 
-def test_silent_callers_keep_nobody_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    with cluster() as made:
+def test_idle_connections_do_not_lock_out_peers(monkeypatch: pytest.MonkeyPatch) -> None:
+    with cluster() as testbed:
         program = Router._program
         with monkeypatch.context() as few:
             few.setattr(Router, "_program", lambda router: ["prlimit", f"--nofile={FILES}:{FILES}", *program(router)])
-            made.start(1, [], "--metrics-addr", "0.0.0.0:6782")
+            testbed.start(1, [], "--metrics-addr", "0.0.0.0:6782")
         caller = subprocess.Popen(
-            inside(made.underlay.host(2).namespace, sys.executable, "-I", "-S", "-c", _CALLER, made.address(1)),
+            inside(testbed.underlay.host(2).namespace, sys.executable, "-I", "-S", "-c", _CALLER, testbed.address(1)),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -40,12 +40,12 @@ def test_silent_callers_keep_nobody_out(monkeypatch: pytest.MonkeyPatch) -> None
         try:
             assert caller.stdout is not None
             assert int(caller.stdout.readline()) > 1000
-            made.start(3, [1])
-            took = made.await_links({1: {3}, 3: {1}})
-            one, _ = made.container(1), made.container(3)
-            made.await_routes()
+            testbed.start(3, [1])
+            took = testbed.await_links({1: {3}, 3: {1}})
+            one, _ = testbed.container(1), testbed.container(3)
+            testbed.await_routes()
             assert ping(one, "10.32.0.3")
-            report = made.routers[1].report()
+            report = testbed.routers[1].report()
             assert report["Router"]["Guards"]["callers-replaced"] + report["Router"]["Guards"]["calls-refused"] >= 300
             assert report["HTTP"]["Refused"]["connections"] >= 900
             print(f"a peer came in after {took:.1f} s beside 1,400 silent connections")

@@ -10,54 +10,53 @@ from tests.clusters import chain_links, cluster, mesh_links
 from tests.rings import await_one_ring, no_address_twice
 
 
-def test_restarted_in_place() -> None:
-    """A killed router goes on with the peers it had, a stopped one with those it is given."""
-    with cluster() as made:
-        made.start(1, [])
-        made.start(2, [])
-        weave(made.underlay.host(1), "connect", made.address(2))
-        made.await_links(mesh_links(2))
-        made.routers[1].stop(kill=True)
-        made.start(1, [])
-        made.await_links(mesh_links(2))
-        assert f"Restart/resume detected - using persisted peer list: [{made.address(2)}]" in made.routers[1].log
-        assert made.routers[1].stop() == 0
-        made.start(1, [])
-        assert weave(made.underlay.host(1), "status", "targets") == ""
+def test_only_a_killed_router_resumes_its_stored_peers() -> None:
+    """After a clean stop, the router uses the peers on its command line."""
+    with cluster() as testbed:
+        testbed.start(1, [])
+        testbed.start(2, [])
+        weave(testbed.underlay.host(1), "connect", testbed.address(2))
+        testbed.await_links(mesh_links(2))
+        testbed.routers[1].stop(kill=True)
+        testbed.start(1, [])
+        testbed.await_links(mesh_links(2))
+        assert f"Restart/resume detected - using persisted peer list: [{testbed.address(2)}]" in testbed.routers[1].log
+        assert testbed.routers[1].stop() == 0
+        testbed.start(1, [])
+        assert weave(testbed.underlay.host(1), "status", "targets") == ""
 
 
-def test_who_holds_the_same() -> None:
-    """Over a relay too: everybody says the same of the topology, and a change is known to all a moment later."""
-    with cluster() as made:
-        made.start_all(3, chain=True)
-        made.await_links(chain_links(3))
+def test_peers_agree_across_a_relay_and_forget_a_dead_peer() -> None:
+    with cluster() as testbed:
+        testbed.start_all(3, chain=True)
+        testbed.await_links(chain_links(3))
 
-        def said(number: int) -> dict[str, list[str]]:
-            found = json.loads(made.routers[number].get("/status/agree", "application/json"))
-            return {peer["NickName"]: peer["Says"] for peer in found["Peers"] if not peer["Differs"]}
+        def agreed_subjects(number: int) -> dict[str, list[str]]:
+            agreement = json.loads(testbed.routers[number].get("/status/agree", "application/json"))
+            return {peer["NickName"]: peer["Says"] for peer in agreement["Peers"] if not peer["Differs"]}
 
         subjects = ["topology", "bindings", "view"]
 
         def all_agree() -> bool:
             return all(
-                said(number) == {f"host{other}": subjects for other in (1, 2, 3) if other != number}
+                agreed_subjects(number) == {f"host{other}": subjects for other in (1, 2, 3) if other != number}
                 for number in (1, 2, 3)
             )
 
-        wait_until("everybody hears that all agree", all_agree, 60)
-        text = weave(made.underlay.host(1), "status", "agree")
+        wait_until("all routers report agreement", all_agree, 60)
+        text = weave(testbed.underlay.host(1), "status", "agree")
         assert text.startswith("topology 2 agree with us (3 entries)\n")
-        made.routers[3].stop(kill=True)
-        wait_until("the one that is gone is forgotten", lambda: said(1) == {"host2": subjects}, 60)
+        testbed.routers[3].stop(kill=True)
+        wait_until("the dead peer is forgotten", lambda: agreed_subjects(1) == {"host2": subjects}, 60)
 
 
-def test_a_second_router_on_the_same_state() -> None:
-    with cluster() as made:
-        first = made.start(1, [])
-        made.start(2, [])
+def test_second_router_on_the_same_state_file_exits() -> None:
+    with cluster() as testbed:
+        first = testbed.start(1, [])
+        testbed.start(2, [])
         command = [sys.executable, "-m", "weave_py.programs.weaver", "--db-prefix", str(first.directory / "weave")]
-        host = made.underlay.host(2)
-        made.routers[2].stop()
+        host = testbed.underlay.host(2)
+        testbed.routers[2].stop()
         done = subprocess.run(inside(host.namespace, *command), capture_output=True, text=True, check=False, timeout=99)
         assert done.returncode == 1
         assert done.stderr.splitlines()[-1].endswith(
@@ -65,38 +64,36 @@ def test_a_second_router_on_the_same_state() -> None:
         )
 
 
-def test_the_doctor() -> None:
-    """A healthy mesh has nothing; a host that is given another password is told so."""
-    with cluster(ipam=RANGE, dns=True) as made:
-        made.start_all(2, "--dns-upstream", "192.0.2.53", password="secret")
-        made.await_links(mesh_links(2))
-        made.await_routes()
+def test_doctor_passes_a_healthy_mesh_and_reports_a_password_mismatch() -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        testbed.start_all(2, "--dns-upstream", "192.0.2.53", password="secret")
+        testbed.await_links(mesh_links(2))
+        testbed.await_routes()
         for number in (1, 2):
-            made.routers[number].weave("attach", made.underlay.container(number))
+            testbed.routers[number].weave("attach", testbed.underlay.container(number))
 
         def findings(number: int) -> list[str]:
-            router = made.routers[number]
+            router = testbed.routers[number]
             words = ("doctor", "--db-prefix", str(router.directory / "weave"), "--json")
             document = json.loads(router.weave(*words, check=False))
             assert document["NotChecked"] == {}
-            # Not every kernel encrypts for the fast path, which is said as well.
+            # A kernel without ESP causes a finding of its own.
             rows = (row for row in document["Findings"] if row["Check"] != "kernel")
             return [f"{row['Check']}: {row['Remedy']}" for row in rows]
 
-        wait_until("all is well", lambda: findings(1) == findings(2) == [], 60)
-        made.start(3, [1], "--dns-upstream", "192.0.2.53", password="another")
+        wait_until("the doctor has no findings", lambda: findings(1) == findings(2) == [], 60)
+        testbed.start(3, [1], "--dns-upstream", "192.0.2.53", password="another")
         expected = "connections: the passwords differ: give both the same"
-        wait_until("it is said what is wrong", lambda: expected in findings(3), 60)
+        wait_until("the doctor reports the mismatch", lambda: expected in findings(3), 60)
 
 
-def test_a_damaged_file() -> None:
-    """It is moved aside and named. Nothing is given out before the ring is known again; what containers have is kept
-    for them, and names that were registered in the meantime on other hosts are there."""
-    with cluster(ipam=RANGE) as made:
-        first, second = made.start(1, []), made.start(2, [1])
-        made.await_links(mesh_links(2))
-        held = [made.attach(1), made.attach(1, container=3), made.attach(2)]
-        await_one_ring(made)
+def test_damaged_state_file_is_moved_aside_and_leases_are_recovered() -> None:
+    """No address is allocated until the ring is known again, and running containers keep their addresses."""
+    with cluster(ipam=RANGE) as testbed:
+        first, second = testbed.start(1, []), testbed.start(2, [1])
+        testbed.await_links(mesh_links(2))
+        held = [testbed.attach(1), testbed.attach(1, container=3), testbed.attach(2)]
+        await_one_ring(testbed)
         first.stop(kill=True)
         second.stop()
         path = first.directory / "weavedata.sqlite"
@@ -104,23 +101,23 @@ def test_a_damaged_file() -> None:
         for beside in path.parent.glob("weavedata.sqlite-*"):
             beside.unlink()
 
-        # Alone it knows nothing, and says so.
-        made.start(1, [2])
+        # Without a peer the router has no ring, and reports the loss.
+        testbed.start(1, [2])
         assert [aside.read_bytes()[:8] for aside in path.parent.glob("weavedata.sqlite.*")] == [b"not what"]
         lost = first.report()["State"]["Lost"]
         assert "weavedata.sqlite." in lost
-        answer = made.routers[1].ask("POST", "/ip/early?timeout=2")
+        answer = testbed.routers[1].ask("POST", "/ip/early?timeout=2")
         assert answer.status == 503
-        assert lost in made.routers[1].log
+        assert lost in testbed.routers[1].log
 
-        # With the other it knows the ring again; the containers' addresses are theirs.
-        made.start(2, [1])
-        await_one_ring(made)
-        owned = made.routers[1].owned()
+        # The peer supplies the ring, and the containers' addresses are claimed again.
+        testbed.start(2, [1])
+        await_one_ring(testbed)
+        owned = testbed.routers[1].owned()
         for container in held[:2]:
             assert [cidr.partition("/")[0] for cidr in owned[container.namespace]] == container.addresses
-        given = {made.routers[1].allocate(f"late{number}").partition("/")[0] for number in range(20)}
+        given = {testbed.routers[1].allocate(f"late{number}").partition("/")[0] for number in range(20)}
         assert len(given) == 20
         assert not given & {address for container in held for address in container.addresses}
-        no_address_twice(made)
-        wait_until("the loss is over", lambda: made.routers[1].report()["State"]["Lost"] is None, 30)
+        no_address_twice(testbed)
+        wait_until("the state is recovered", lambda: testbed.routers[1].report()["State"]["Lost"] is None, 30)

@@ -1,6 +1,6 @@
 """Address allocation over HTTP while routers are killed, the disk is full, or the state file is damaged.
 
-What the router answered is true whatever happens to it; what it did not answer may be either.
+Every answered request is durable. An unanswered request may or may not have taken effect.
 """
 
 import contextlib
@@ -27,20 +27,20 @@ CLIENTS = 4
 
 
 class Client(threading.Thread):
-    """Asks for addresses and gives some back, for as long as it is answered; remembers what it was told."""
+    """Allocates addresses and frees some until the router stops answering, and records the answers."""
 
     def __init__(self, router: Router, number: int, begun: int) -> None:
         super().__init__(daemon=True)
         self.router = router
         self.number = number
         self.count = begun
-        # What the router answered, by identifier; None where it said that the address is free again.
-        self.told: dict[str, str | None] = {}
-        # What was asked when the router died: either is right.
+        # The router's answers by identifier; None means that the address was freed.
+        self.acknowledged: dict[str, str | None] = {}
+        # The identifier of the request in flight. If the router dies, either outcome is correct.
         self.open = ""
 
     def run(self) -> None:
-        # One connection for many requests: to make one costs more than an address.
+        # Reuse one connection, because opening one costs more than an allocation.
         connection = http.client.HTTPConnection("127.0.0.1", 6784, timeout=20)
         connection.auto_open = 0
         try:
@@ -49,18 +49,18 @@ class Client(threading.Thread):
             while True:
                 self.count += 1
                 self.open = f"c{self.number}-{self.count}"
-                self.told[self.open] = self._ask(connection, "POST")
+                self.acknowledged[self.open] = self._send_request(connection, "POST")
                 before = f"c{self.number}-{self.count - 1}"
-                if self.count % 3 == 0 and before in self.told:
+                if self.count % 3 == 0 and before in self.acknowledged:
                     self.open = before
-                    self._ask(connection, "DELETE")
-                    self.told[self.open] = None
+                    self._send_request(connection, "DELETE")
+                    self.acknowledged[self.open] = None
         except (OSError, http.client.HTTPException, LabError):
             return
         finally:
             connection.close()
 
-    def _ask(self, connection: http.client.HTTPConnection, method: str) -> str:
+    def _send_request(self, connection: http.client.HTTPConnection, method: str) -> str:
         connection.request(method, f"/ip/{self.open}")
         response = connection.getresponse()
         answer = response.read().decode()
@@ -68,8 +68,8 @@ class Client(threading.Thread):
         return answer
 
 
-def anybody_told(clients: list[Client]) -> bool:
-    return any(client.told for client in clients)
+def have_answers(clients: list[Client]) -> bool:
+    return sum(len(client.acknowledged) for client in clients) > 10
 
 
 def owned(router: Router) -> dict[str, list[str]]:
@@ -77,46 +77,46 @@ def owned(router: Router) -> dict[str, list[str]]:
     return {row["containerid"]: row["addrs"] for row in rows}
 
 
-def kill_again_and_again(made: Cluster, times: int) -> int:
-    """The number of answers that were held against what was there afterwards."""
+def kill_repeatedly(testbed: Cluster, times: int) -> int:
+    """Kill the router repeatedly under load, and return the number of answers that were checked against its state."""
     rng = random.Random(5)
-    told: dict[str, str | None] = {}
+    acknowledged: dict[str, str | None] = {}
     answers = 0
     for _ in range(times):
-        router = made.routers.get(1) or made.start(1, [], "--ipalloc-init", "consensus=1")
+        router = testbed.routers.get(1) or testbed.start(1, [], "--ipalloc-init", "consensus=1")
         clients = [Client(router, number, answers) for number in range(CLIENTS)]
         for client in clients:
             client.start()
-        wait_until("somebody was answered", partial(anybody_told, clients), 20, 0.01)
+        wait_until("more than ten requests are answered", partial(have_answers, clients), 20, 0.01)
         time.sleep(rng.uniform(0, 0.4))
         router.stop(kill=True)
         for client in clients:
             client.join()
-        told |= {ident: address for client in clients for ident, address in client.told.items()}
+        acknowledged |= {ident: address for client in clients for ident, address in client.acknowledged.items()}
         undecided = {client.open for client in clients}
-        answers += sum(len(client.told) for client in clients)
-        router = made.start(1, [], "--ipalloc-init", "consensus=1")
-        there = owned(router)
-        for ident, address in told.items():
+        answers += sum(len(client.acknowledged) for client in clients)
+        router = testbed.start(1, [], "--ipalloc-init", "consensus=1")
+        leases = owned(router)
+        for ident, address in acknowledged.items():
             if ident not in undecided:
-                assert there.get(ident, []) == ([address] if address else []), f"{ident} was told {address}"
-        assert set(there) <= set(told) | undecided
-        addresses = [address for held in there.values() for address in held]
+                assert leases.get(ident, []) == ([address] if address else []), f"{ident} was given {address}"
+        assert set(leases) <= set(acknowledged) | undecided
+        addresses = [address for held in leases.values() for address in held]
         assert len(addresses) == len(set(addresses)), "an address was given out twice"
-        told = {ident: held[0] for ident, held in there.items()}
+        acknowledged = {ident: held[0] for ident, held in leases.items()}
     return answers
 
 
 @pytest.mark.parametrize("times", [10, pytest.param(200, marks=[pytest.mark.long, pytest.mark.timeout(1800)])])
-def test_killed_under_load(times: int) -> None:
-    with cluster(ipam=RANGE) as made:
-        assert kill_again_and_again(made, times) > 10 * times
+def test_answered_allocations_survive_kills(times: int) -> None:
+    with cluster(ipam=RANGE) as testbed:
+        assert kill_repeatedly(testbed, times) > 10 * times
 
 
-def test_a_full_disk(tmp_path: Path) -> None:
-    """Whoever asks is told; the router lives on, and so do the addresses; with room it goes on."""
-    with small_disk(tmp_path / "small") as disk, cluster(ipam=RANGE) as made:
-        router = made.start(1, [], "--ipalloc-init", "consensus=1", "--db-prefix", f"{disk}/weave")
+def test_full_disk_fails_requests_until_space_is_freed(tmp_path: Path) -> None:
+    """Clients get an error, while the router keeps running and keeps its leases."""
+    with small_disk(tmp_path / "small") as disk, cluster(ipam=RANGE) as testbed:
+        router = testbed.start(1, [], "--ipalloc-init", "consensus=1", "--db-prefix", f"{disk}/weave")
         first = router.ask("POST", "/ip/first")
         assert first.status == 200
         ballast = disk / "ballast"
@@ -134,28 +134,27 @@ def test_a_full_disk(tmp_path: Path) -> None:
         assert router.ask("DELETE", "/ip/first").status != 204, "what cannot be stored is not done"
         assert owned(router) == before
         ballast.unlink()
-        wait_until("it goes on", lambda: router.ask("POST", "/ip/again").status == 200, 10)
+        wait_until("allocation works again", lambda: router.ask("POST", "/ip/again").status == 200, 10)
         assert router.ask("DELETE", "/ip/first").status == 204
         now = owned(router)
         router.stop(kill=True)
-        router = made.start(1, [], "--db-prefix", f"{disk}/weave")
+        router = testbed.start(1, [], "--db-prefix", f"{disk}/weave")
         assert owned(router) == now
 
 
-def test_a_damaged_file() -> None:
-    """Nothing is given out before the ring is known again and what containers here have is claimed; and this outlives
-    a restart before that."""
-    with cluster(ipam=RANGE) as made:
-        made.start_all(2)
-        made.await_links(mesh_links(2))
-        router = made.routers[2]
-        container = made.underlay.container(2)
+def test_router_with_damaged_state_allocates_nothing_until_it_has_the_ring() -> None:
+    """It also claims its containers' addresses first. Both hold across restarts."""
+    with cluster(ipam=RANGE) as testbed:
+        testbed.start_all(2)
+        testbed.await_links(mesh_links(2))
+        router = testbed.routers[2]
+        container = testbed.underlay.container(2)
         address = router.weave("attach", container).strip()
         for number in range(5):
             router.post(f"/ip/c{number}")
         divided = router.report()["IPAM"]["Entries"]
         router.stop(kill=True)
-        made.routers[1].stop()
+        testbed.routers[1].stop()
         path = router.directory / "weavedata.sqlite"
         # If the write-ahead log has a copy of the first page, SQLite never reads the damaged one.
         with contextlib.closing(sqlite3.connect(path)) as connection:
@@ -163,8 +162,8 @@ def test_a_damaged_file() -> None:
         path.write_bytes(b"\0" * 100 + path.read_bytes()[100:])
 
         for _ in range(2):
-            # Alone it waits, however often it is started: it must not make a ring of its own.
-            router = made.start(2, [1], "--ipalloc-init", "consensus=1")
+            # Without a peer it waits, however often it restarts: it must not create a ring of its own.
+            router = testbed.start(2, [1], "--ipalloc-init", "consensus=1")
             assert ".damaged-" in router.report()["State"]["Lost"]
             with pytest.raises(OSError, match="timed out"):
                 router.ask("POST", "/ip/new", timeout=3)
@@ -173,10 +172,10 @@ def test_a_damaged_file() -> None:
         assert aside.read_bytes()[:100] == b"\0" * 100
         assert ".damaged-" in router.log and "ERRO" in router.log
 
-        made.start(1, [2])
-        router = made.start(2, [1], "--ipalloc-init", "consensus=1")
-        made.await_links(mesh_links(2))
-        wait_until("what was lost is known again", lambda: router.report()["State"]["Lost"] is None, 30)
+        testbed.start(1, [2])
+        router = testbed.start(2, [1], "--ipalloc-init", "consensus=1")
+        testbed.await_links(mesh_links(2))
+        wait_until("the state is recovered", lambda: router.report()["State"]["Lost"] is None, 30)
         tokens = {(entry["Token"], entry["Peer"]) for entry in divided}
         assert {(entry["Token"], entry["Peer"]) for entry in router.report()["IPAM"]["Entries"]} == tokens
         held = [cidr.partition("/")[0] for cidrs in owned(router).values() for cidr in cidrs]
@@ -185,7 +184,7 @@ def test_a_damaged_file() -> None:
         assert len(given) == 10 and address not in given
 
 
-def test_a_later_schema_ends_the_start(tmp_path: Path) -> None:
+def test_newer_schema_version_stops_the_router(tmp_path: Path) -> None:
     Store(f"{tmp_path}/weave").close()
     with sqlite3.connect(f"{tmp_path}/weavedata.sqlite") as connection:
         connection.execute("PRAGMA user_version=7")

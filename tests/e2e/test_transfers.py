@@ -52,7 +52,7 @@ print('same' if answer==h.digest() else 'different')
 
 
 def transfer(source: str, target: str, address: str, size: int, seed: int) -> dict[str, int]:
-    """Send that many bytes, and datagrams meanwhile; what arrived of the latter."""
+    """Send a stream of `size` bytes with concurrent datagrams, and return the receiver's counts."""
     python = (sys.executable, "-I", "-S", "-c")
     server = subprocess.Popen(
         inside(target, *python, _SERVER, "6" if ":" in address else "4"), stdout=subprocess.PIPE, text=True
@@ -60,28 +60,28 @@ def transfer(source: str, target: str, address: str, size: int, seed: int) -> di
     try:
         assert server.stdout is not None
         assert server.stdout.readline() == "ready\n"
-        said = run(*inside(source, *python, _CLIENT, address, str(size), str(seed)), timeout=400)
-        assert said == "same\n"
+        output = run(*inside(source, *python, _CLIENT, address, str(size), str(seed)), timeout=400)
+        assert output == "same\n"
         return dict(json.loads(server.communicate(timeout=300)[0]))
     finally:
         server.kill()
         server.communicate()
 
 
-def pair(made: Cluster, password: str | None) -> tuple[str, str]:
-    """Two routers, connected; their containers, which have IPv6 as well."""
-    made.start_all(2, password=password)
-    made.await_links(mesh_links(2))
-    containers = (made.container(1), made.container(2))
+def pair(testbed: Cluster, password: str | None) -> tuple[str, str]:
+    """Start two connected routers, and return their dual-stack containers."""
+    testbed.start_all(2, password=password)
+    testbed.await_links(mesh_links(2))
+    containers = (testbed.container(1), testbed.container(2))
     for number, container in enumerate(containers, 1):
         run("ip", "-n", container, "addr", "add", f"fd32::{number}/64", "dev", "ethwe", "nodad")
-    made.await_routes()
+    testbed.await_routes()
     return containers
 
 
-def malformed(made: Cluster) -> dict[int, list[int]]:
+def malformed(testbed: Cluster) -> dict[int, list[int]]:
     """Malformed datagrams of each router's links."""
-    reports = {number: router.report()["Router"]["Sleeve"]["Links"] for number, router in made.routers.items()}
+    reports = {number: router.report()["Router"]["Sleeve"]["Links"] for number, router in testbed.routers.items()}
     return {number: [link["Counts"].get("malformed", 0) for link in links] for number, links in reports.items()}
 
 
@@ -93,10 +93,10 @@ def both_ways(containers: tuple[str, str], size: int) -> None:
         with ThreadPoolExecutor(2) as pool:
             runs = [pool.submit(transfer, *way, size, seed) for seed, way in enumerate((first, second), 1)]
             for done in runs:
-                got = done.result()
-                assert got["bad"] == 0
-                assert got["bytes"] == size
-                assert got["datagrams"] > 0
+                counts = done.result()
+                assert counts["bad"] == 0
+                assert counts["bytes"] == size
+                assert counts["datagrams"] > 0
 
 
 @pytest.mark.parametrize(
@@ -108,13 +108,13 @@ def both_ways(containers: tuple[str, str], size: int) -> None:
     ],
 )
 def test_bytes_arrive_as_sent(password: str | None, size: int) -> None:
-    with cluster() as made:
-        containers = pair(made, password)
-        # Both dial at the same time: datagrams of the connection that gives way do not fit the other's key.
-        before = malformed(made)
+    with cluster() as testbed:
+        containers = pair(testbed, password)
+        # Both routers dial at once, and datagrams of the losing connection do not match the winner's key.
+        before = malformed(testbed)
         both_ways(containers, size)
-        assert malformed(made) == before
-        for router in made.routers.values():
+        assert malformed(testbed) == before
+        for router in testbed.routers.values():
             sleeve = router.report()["Router"]["Sleeve"]
             assert sleeve["Counts"].get("tap-write-error", 0) == 0
             assert sleeve["Counts"].get("tap-malformed", 0) == 0
@@ -129,14 +129,14 @@ def test_bytes_arrive_as_sent(password: str | None, size: int) -> None:
         pytest.param("secret", 200_000_000, marks=[pytest.mark.long, pytest.mark.timeout(3000)]),
     ],
 )
-def test_bytes_arrive_as_sent_over_a_bad_cable(password: str | None, size: int) -> None:
-    with cluster() as made:
-        containers = pair(made, password)
-        with impaired(made.underlay, 1, 2, loss=0.5, twice=1, late=2):
+def test_bytes_arrive_as_sent_despite_loss_duplication_and_reordering(password: str | None, size: int) -> None:
+    with cluster() as testbed:
+        containers = pair(testbed, password)
+        with impaired(testbed.underlay, 1, 2, loss=0.5, twice=1, late=2):
             both_ways(containers, size)
             replayed = sum(
                 link["Counts"].get("replayed", 0)
-                for router in made.routers.values()
+                for router in testbed.routers.values()
                 for link in router.report()["Router"]["Sleeve"]["Links"]
             )
-            assert replayed > 0 or password is None, "what came twice was taken once"
+            assert replayed > 0 or password is None, "duplicates are rejected as replays"

@@ -37,7 +37,9 @@ def load_targets(selection: list[str]) -> dict[str, "Target"]:
             defined = importlib.import_module(f"tests.fuzz.targets.{area}").TARGETS
         if name and name not in defined:
             sys.exit(f"unknown target {word!r}: {area} has {', '.join(defined)}")
-        targets |= {f"{area}.{each}": target for each, target in defined.items() if name in ("", each)}
+        targets |= {
+            f"{area}.{target_name}": target for target_name, target in defined.items() if name in ("", target_name)
+        }
     return targets
 
 
@@ -56,7 +58,7 @@ def _reward_cost(share: float) -> None:
 
 
 def main() -> None:
-    """Run until a finding, or for as long as the flags say."""
+    """Run until there is a finding or a limit in the flags is reached."""
     flags = [word for word in sys.argv[1:] if word.startswith("-") or "/" in word]
     targets = load_targets([word for word in sys.argv[1:] if word not in flags] or _AREAS)
     names = list(targets)

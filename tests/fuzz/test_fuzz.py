@@ -29,7 +29,7 @@ NO_ATHERIS = pytest.mark.skipif(
         pytest.param("-max_total_time=300", marks=[pytest.mark.long, pytest.mark.timeout(600)]),
     ],
 )
-def test_the_core_and_plain_python_agree(flag: str, tmp_path: Path) -> None:
+def test_c_extension_and_python_agree_on_fuzzed_input(flag: str, tmp_path: Path) -> None:
     pytest.importorskip("sleeve._sleeve", reason=NO_CORE)
     corpus = tmp_path / "seeds"
     corpus.mkdir()
@@ -65,21 +65,21 @@ def test_target_with_quadratic_cost_is_a_finding() -> None:
 
 @pytest.fixture(scope="module")
 def core_target(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The core itself with libFuzzer and the sanitizers."""
+    """Build sleeve's C code with libFuzzer and the sanitizers."""
     if shutil.which("clang") is None:
         pytest.skip("no libFuzzer: apt-get install clang libclang-rt-14-dev")
-    made = tmp_path_factory.mktemp("target") / "core_fuzz"
+    executable = tmp_path_factory.mktemp("target") / "core_fuzz"
     sources = sorted(str(path) for path in (ROOT / "sleeve" / "core").glob("*.c"))
     command = ["clang", "-g", "-O1", "-D_GNU_SOURCE", "-fsanitize=fuzzer,address,undefined"]
     command += ["-fno-sanitize-recover=undefined", *sources, str(ROOT / "tests" / "fuzz" / "core_fuzz.c")]
     done = subprocess.run(
-        [*command, "-lsodium", "-pthread", "-o", str(made)],
+        [*command, "-lsodium", "-pthread", "-o", str(executable)],
         capture_output=True, text=True, timeout=300, check=False,
     )  # fmt: skip
     if done.returncode and "cannot find" in done.stderr:
         pytest.skip("no libFuzzer: apt-get install clang libclang-rt-14-dev")
     assert done.returncode == 0, done.stderr[-2000:]
-    return made
+    return executable
 
 
 @pytest.mark.slow
@@ -90,7 +90,7 @@ def core_target(tmp_path_factory: pytest.TempPathFactory) -> Path:
         pytest.param("-max_total_time=300", marks=[pytest.mark.long, pytest.mark.timeout(600)]),
     ],
 )
-def test_the_core_loses_and_changes_nothing(core_target: Path, flag: str, tmp_path: Path) -> None:
+def test_c_extension_loses_and_changes_no_frame(core_target: Path, flag: str, tmp_path: Path) -> None:
     corpus = tmp_path / "seeds"
     corpus.mkdir()
     for number in range(20):

@@ -20,24 +20,24 @@ pytestmark = [
 
 
 @pytest.mark.parametrize("foreign", [[1], [2]], ids=["the-removed-is-real", "the-remover-is-real"])
-def test_removed_while_it_lived(foreign: list[int]) -> None:
-    with cluster(foreign, REAL, ipam="10.32.0.0/24") as made:
-        made.start_all(3)
-        made.await_links(mesh_links(3))
-        held = {number: router.allocate("own") for number, router in made.routers.items()}
-        await_one_ring(made)
-        made.underlay.cut(1)
-        wait_until("host 1 is out of reach", lambda: "- unreachable!" in made.routers[2].get("/status/ipam"), 120)
-        made.routers[2].remove_peer("host1")
-        made.underlay.cut(1, down=False)
-        made.await_links(mesh_links(3))
-        await_one_ring(made)
-        assert {number: router.owned()["own"] for number, router in made.routers.items()} == {
+def test_peer_removed_while_alive_returns_with_its_addresses(foreign: list[int]) -> None:
+    with cluster(foreign, REAL, ipam="10.32.0.0/24") as testbed:
+        testbed.start_all(3)
+        testbed.await_links(mesh_links(3))
+        held = {number: router.allocate("own") for number, router in testbed.routers.items()}
+        await_one_ring(testbed)
+        testbed.underlay.cut(1)
+        wait_until("host 1 is out of reach", lambda: "- unreachable!" in testbed.routers[2].get("/status/ipam"), 120)
+        testbed.routers[2].remove_peer("host1")
+        testbed.underlay.cut(1, down=False)
+        testbed.await_links(mesh_links(3))
+        await_one_ring(testbed)
+        assert {number: router.owned()["own"] for number, router in testbed.routers.items()} == {
             number: [address] for number, address in held.items()
         }
-        assert made.routers[1].allocate("more") not in held.values()
-        assert 1 in owners(made.routers[3])
-        assert peer_name(1) in made.routers[3].established()
-        no_address_twice(made)
-        for number, router in made.routers.items():
+        assert testbed.routers[1].allocate("more") not in held.values()
+        assert 1 in owners(testbed.routers[3])
+        assert peer_name(1) in testbed.routers[3].established()
+        no_address_twice(testbed)
+        for number, router in testbed.routers.items():
             assert number in foreign or not router.report()["IPAM"]["Disputes"]

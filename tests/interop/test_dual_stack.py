@@ -1,4 +1,4 @@
-"""IPv6 out of the ring between two of ours, by a real Weave Net 2.8 router in the middle that knows nothing of it."""
+"""IPv6 between two of our routers, relayed by a Weave Net 2.8 router that has no IPv6 support."""
 
 import os
 
@@ -12,17 +12,17 @@ pytestmark = pytest.mark.skipif(not REAL, reason="no Weave Net 2.8 router: WEAVE
 
 
 @pytest.mark.parametrize("password", [None, "secret"], ids=["plain", "encrypted"])
-def test_a_real_router_carries_it(password: str | None) -> None:
-    with cluster([2], REAL, ipam="10.32.0.0/12") as made:
-        made.start(2, [], "--no-discovery", password=password)
+def test_weave_net_relays_ipv6_between_our_routers(password: str | None) -> None:
+    with cluster([2], REAL, ipam="10.32.0.0/12") as testbed:
+        testbed.start(2, [], "--no-discovery", password=password)
         for number in (1, 3):
-            made.start(number, [2], "--no-discovery", "--ipalloc-range6", "auto", password=password)
-        made.await_links(chain_links(3))
-        made.routers[1].prime()
-        made.await_routes()
-        one, two, three = made.attach(1), made.attach(2), made.attach(3)
-        # Who shares a ring has the same prefix, also through a router that has none.
-        assert len({made.routers[number].report()["IPAM"]["Range6"] for number in (1, 3)}) == 1
+            testbed.start(number, [2], "--no-discovery", "--ipalloc-range6", "auto", password=password)
+        testbed.await_links(chain_links(3))
+        testbed.routers[1].prime()
+        testbed.await_routes()
+        one, two, three = testbed.attach(1), testbed.attach(2), testbed.attach(3)
+        # Routers that share a ring derive the same prefix, even across a router that has none.
+        assert len({testbed.routers[number].report()["IPAM"]["Range6"] for number in (1, 3)}) == 1
         assert (len(one.addresses), len(two.addresses), len(three.addresses)) == (2, 1, 2)
         for address in three.addresses:
             assert ping(one.namespace, address, count=1)
@@ -30,6 +30,6 @@ def test_a_real_router_carries_it(password: str | None) -> None:
             got = datagrams(one.namespace, {three.namespace: address}, address, [100, 8000])
             assert sorted(got[three.namespace]) == sorted([100, 8000] * 5)
         assert ping(one.namespace, two.address)
-        # 2.8 knows who holds what, and frees it as ever.
-        made.routers[1].weave("detach", one.namespace)
-        assert made.attach(1).addresses[0] == one.address
+        # The lease is an ordinary IPv4 lease for Weave Net, and is freed as usual.
+        testbed.routers[1].weave("detach", one.namespace)
+        assert testbed.attach(1).addresses[0] == one.address

@@ -19,33 +19,33 @@ pytestmark = [
     pytest.mark.long,
     pytest.mark.timeout(SECONDS + 300),
 ]
-# Seconds in which something must arrive: a stream recovers from lost packets within them, not from a lost link.
+# Seconds within which data must arrive. TCP recovers from packet loss in that time, but not from a lost link.
 _STEP = 5
 
 
-def connections(made: Cluster) -> list[tuple[str, str, str, int]]:
-    """Each router's connection: its ends, which a new one would change, how it stands, and how many have ended."""
-    found = []
-    for router in made.routers.values():
+def connections(testbed: Cluster) -> list[tuple[str, str, str, int]]:
+    """Return each router's connection: address (which a reconnection changes), state, info and termination count."""
+    rows = []
+    for router in testbed.routers.values():
         report = router.report()["Router"]
         [row] = report["Connections"]
-        found.append((row["Address"], row["State"], row["Info"], report["TerminationCount"]))
-    return found
+        rows.append((row["Address"], row["State"], row["Info"], report["TerminationCount"]))
+    return rows
 
 
 def listens(namespace: str) -> bool:
-    """Whether the other end of the streams is there."""
+    """Return whether the iperf3 server is listening."""
     return ":5201" in run(*inside(namespace, "ss", "-Hltn"))
 
 
 @pytest.mark.parametrize("password", [None, "secret"], ids=["plain", "encrypted"])
-def test_full_streams_both_ways(password: str | None) -> None:
-    with cluster([1], REAL) as made:
-        made.start_all(2, password=password)
-        made.await_links(mesh_links(2))
-        ends = made.container(1), made.container(2)
-        made.await_routes()
-        before = connections(made)
+def test_link_survives_saturating_streams_in_both_directions(password: str | None) -> None:
+    with cluster([1], REAL) as testbed:
+        testbed.start_all(2, password=password)
+        testbed.await_links(mesh_links(2))
+        ends = testbed.container(1), testbed.container(2)
+        testbed.await_routes()
+        before = connections(testbed)
         assert all(state == "established" and "sleeve" in info for _, state, info, _ in before)
         server = subprocess.Popen(inside(ends[1], "iperf3", "-s", "-1"), stdout=subprocess.DEVNULL)
         try:
@@ -54,14 +54,14 @@ def test_full_streams_both_ways(password: str | None) -> None:
             with ThreadPoolExecutor(1) as pool:
                 streams = pool.submit(run, *client, timeout=SECONDS + 60)
                 while not streams.done():
-                    assert connections(made) == before
+                    assert connections(testbed) == before
                     time.sleep(2)
             carried = json.loads(streams.result())
         finally:
             server.kill()
             server.wait()
-        assert connections(made) == before
-        assert all("heartbeat" not in router.log for router in made.routers.values()), "no link was lost"
+        assert connections(testbed) == before
+        assert all("heartbeat" not in router.log for router in testbed.routers.values()), "no link was lost"
         for way in ("sum", "sum_bidir_reverse"):
             steps = [step[way]["bits_per_second"] / 1e6 for step in carried["intervals"] if step[way]["seconds"] > 1]
             print(f"{way}: {sum(steps) / len(steps):.0f} Mbit/s, in the worst {_STEP} s {min(steps):.0f}")

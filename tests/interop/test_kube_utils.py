@@ -1,7 +1,7 @@
 """Nodes with Weave Net 2.8 and with our router in one cluster share the list of peers.
 
-Its `kube-utils` runs as in its pod: token and authority are mounted, in a mount namespace of its own; its router is one
-that only notes what it is asked.
+Weave Net's `kube-utils` runs as in its pod, with the token and the CA certificate in a mount namespace of its own.
+Its router is a fake that records the requests.
 """
 
 import asyncio
@@ -46,7 +46,7 @@ exec "$@"
 
 
 class Routers:
-    """The HTTP API of a router of 2.8: says which peers were removed, and holds answers back while `held`."""
+    """A fake of Weave Net's HTTP API. It records removed peers, and delays its answers while `free` is not set."""
 
     def __init__(self) -> None:
         self.removed: Counter[str] = Counter()
@@ -77,7 +77,7 @@ class Routers:
                 self.wfile.write(body)
 
             def log_message(self, format: str, *args: object) -> None:
-                """Nobody reads it."""
+                """Suppress the access log."""
 
         self.server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         self.address = f"127.0.0.1:{self.server.server_address[1]}"
@@ -95,22 +95,22 @@ class Routers:
 
 @pytest.fixture
 def routers() -> Iterator[Routers]:
-    made = Routers()
-    thread = threading.Thread(target=made.server.serve_forever, daemon=True)
+    fake = Routers()
+    thread = threading.Thread(target=fake.server.serve_forever, daemon=True)
     thread.start()
-    yield made
-    made.free.set()
-    made.server.shutdown()
-    made.server.server_close()
+    yield fake
+    fake.free.set()
+    fake.server.shutdown()
+    fake.server.server_close()
 
 
 @pytest.fixture
 def server(tmp_path: Path) -> Iterator[ApiServer]:
     _, context = self_signed(tmp_path)
     (tmp_path / "token").write_text("secret")
-    with serving(tls=context) as made:
-        made.allow("secret")
-        yield made
+    with serving(tls=context) as fake:
+        fake.allow("secret")
+        yield fake
 
 
 class Pods:
@@ -152,7 +152,7 @@ class Pods:
             yield Registry(client, own, rng=Random(own.peer), sleep=lambda seconds: asyncio.sleep(seconds / 20))
 
     async def remove(self, peer: str) -> None:
-        """What our router does, so long as theirs would take."""
+        """Record a peer removal by our router, taking about as long as one by Weave Net."""
         self.routers.begin(peer)
         await asyncio.sleep(0.02)
         self.routers.end(peer)
@@ -180,8 +180,8 @@ def put(pods: Pods, *numbers: int) -> None:
         pods.server.objects.put("nodes", node(f"node-{number}", ("InternalIP", f"203.0.113.{number}")))
 
 
-async def test_both_write_the_same(pods: Pods) -> None:
-    """What theirs wrote, ours reads, and the other way; what is ours alone, theirs keep."""
+async def test_both_implementations_read_and_write_the_same_peer_list(pods: Pods) -> None:
+    """`kube-utils` also preserves the annotations that only we write."""
     put(pods, 1, 2)
     async with pods.ours(named(1)) as ours:
         await ours.consensus(pods.server.objects.all("nodes"))
@@ -199,13 +199,13 @@ async def test_both_write_the_same(pods: Pods) -> None:
         assert pods.annotations()["kube-peers.weave.works/peers"] == by_theirs
 
 
-async def test_theirs_make_the_object_where_there_is_none(pods: Pods) -> None:
+async def test_kube_utils_creates_a_missing_config_map(pods: Pods) -> None:
     assert await pods.kube_utils(named(1), "-check-peer-new") == 0
     async with pods.ours(named(1)) as ours:
         assert not await ours.lacks_us()
 
 
-async def test_ours_leave_a_peer_to_theirs_that_is_at_it(pods: Pods) -> None:
+async def test_our_node_skips_a_peer_that_kube_utils_is_reclaiming(pods: Pods) -> None:
     put(pods, 1, 2)
     async with pods.ours(named(1)) as ours, pods.ours(named(9)) as gone:
         await gone.add()
@@ -221,7 +221,7 @@ async def test_ours_leave_a_peer_to_theirs_that_is_at_it(pods: Pods) -> None:
     assert pods.routers.removed == {named(9).peer: 1}
 
 
-async def test_theirs_leave_a_peer_to_ours_that_is_at_it(pods: Pods) -> None:
+async def test_kube_utils_skips_a_peer_that_our_node_is_reclaiming(pods: Pods) -> None:
     put(pods, 1, 2)
     done: list[int] = []
 
@@ -238,8 +238,8 @@ async def test_theirs_leave_a_peer_to_ours_that_is_at_it(pods: Pods) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-async def test_two_of_each_race(pods: Pods, seed: int) -> None:
-    """Three peers are gone, two of theirs and two of ours start at once: each is removed, by one at a time."""
+async def test_concurrent_reclaims_remove_each_peer_once(pods: Pods, seed: int) -> None:
+    """Three peers are gone, and two nodes of each kind start at once."""
     put(pods, 1, 2, 3, 4)
     for number in (20, 21, 22):
         async with pods.ours(named(number)) as gone:
@@ -260,8 +260,8 @@ async def test_two_of_each_race(pods: Pods, seed: int) -> None:
     assert not pods.routers.collisions
 
 
-async def test_theirs_follow_nodes_of_the_stand_in(pods: Pods) -> None:
-    """Their informer lists and watches; a node that goes has its peer removed, and the rest is dialled."""
+async def test_kube_utils_watches_nodes_on_the_fake_api_server(pods: Pods) -> None:
+    """When a node is deleted, its peer is removed and the remaining nodes are dialled."""
     put(pods, 1, 2, 3)
     for number in (2, 3):
         async with pods.ours(named(number)) as ours:
@@ -275,10 +275,10 @@ async def test_theirs_follow_nodes_of_the_stand_in(pods: Pods) -> None:
     assert "203.0.113.3" in pods.routers.forms[0] and "replace=true" in pods.routers.forms[0]
 
 
-async def test_the_condition_is_the_same(pods: Pods) -> None:
+async def test_kube_utils_sets_the_same_node_condition(pods: Pods) -> None:
     put(pods, 1)
     assert await pods.kube_utils(named(1), "-set-node-status") == 0
     theirs = condition_of(pods.server.objects.get("nodes", "node-1"), CONDITION)
     assert theirs is not None
-    said = {key: theirs[key] for key in ("status", "reason", "message")}
-    assert said == {"status": "False", "reason": "WeaveIsUp", "message": "Weave pod has set this"}
+    fields = {key: theirs[key] for key in ("status", "reason", "message")}
+    assert fields == {"status": "False", "reason": "WeaveIsUp", "message": "Weave pod has set this"}

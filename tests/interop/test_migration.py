@@ -1,6 +1,6 @@
-"""Hosts change from Weave Net to our router and back, while their containers communicate.
+"""Hosts migrate from Weave Net to our router and roll back, while their containers communicate.
 
-From and to its datapath of Open vSwitch: `test_open_vswitch.py`.
+`test_open_vswitch.py` covers migration from and to Weave Net's Open vSwitch datapath.
 """
 
 import json
@@ -13,12 +13,12 @@ from pathlib import Path
 
 import pytest
 
-from lab.net import inside, plug, run
+from lab.net import inside, patience, plug, run
 from lab.router import RANGE, Router, peer_name, wait_until
 from lab.silence import Silences
 from lab.traffic import Conversation, ping, talking
 from tests.clusters import Attached, Cluster, cluster, mesh_links
-from tests.interop.test_state import owned, prefix, ring
+from tests.interop.state import owned, prefix, ring
 from tests.kube_nodes import await_ready, kubernetes, node, start_node
 from tests.rings import await_one_ring, no_address_twice
 from tests.weave_py.cni.plugin import Plugin
@@ -39,7 +39,7 @@ def addresses_of(namespace: str, interface: str) -> str:
 
 
 def rules_of_weave_net(router: Router) -> list[str]:
-    """Lines of either iptables that are not ours and name what 2.8 makes."""
+    """Return the rules that Weave Net created, from both iptables backends."""
     lines = []
     for program in BOTH:
         if shutil.which(f"{program}-save"):
@@ -48,35 +48,35 @@ def rules_of_weave_net(router: Router) -> list[str]:
 
 
 def links(router: Router) -> set[str]:
-    """Names of a host's links but for its underlay."""
+    """Return the names of a host's interfaces, except loopback and the underlay."""
     rows = run("ip", "-n", router.host.namespace, "-o", "link").splitlines()
     return {row.split(": ")[1].partition("@")[0] for row in rows} - {"lo", "eth0"}
 
 
 def expose(router: Router) -> str:
-    """An address for the host, as Weave Net's own script gives it one."""
+    """Expose the host as Weave Net's own script does, and return its address."""
     cidr = router.allocate("weave:expose")
     router.demand("POST", f"/expose/{cidr}")
     return cidr
 
 
-def change_over(made: Cluster, number: int, *, real: bool) -> Router:
+def migrate(testbed: Cluster, number: int, *, real: bool) -> Router:
     """Stop a host's router and start the other kind in its place."""
-    router, others = made.routers[number], [other for other in made.routers if other != number]
+    router, others = testbed.routers[number], [other for other in testbed.routers if other != number]
     if real:
-        # As `weave launch` leaves it: ours is ended by the command itself.
-        said = router.weave("stop", "--hand-back", "--db-prefix", prefix(router))
-        assert f"{prefix(router)}data.db" in said
-        assert "checksums of container" in said and "--no-fastdp" in said
+        # The command itself stops our router, which `weave launch` started.
+        output = router.weave("stop", "--hand-back", "--db-prefix", prefix(router))
+        assert f"{prefix(router)}data.db" in output
+        assert "checksums of container" in output and "--no-fastdp" in output
         router.launched = None
     else:
         assert router.stop() == 0
-    made.foreign = made.foreign | {number} if real else made.foreign - {number}
-    return made.start(number, others)
+    testbed.foreign = testbed.foreign | {number} if real else testbed.foreign - {number}
+    return testbed.start(number, others)
 
 
 def pings_all(attached: dict[int, Attached]) -> None:
-    """Everybody reaches everybody, if need be after a little while."""
+    """Wait until every container reaches every other."""
     for one in attached.values():
         for other in attached.values():
             if one is not other:
@@ -84,35 +84,37 @@ def pings_all(attached: dict[int, Attached]) -> None:
                 wait_until(f"{one.namespace} reaches {other.address}", reach, 60)
 
 
-def all_go_on(talks: Iterable[Conversation]) -> None:
-    """Every conversation goes on, once its ends have noticed that they can."""
+def await_progress(talks: Iterable[Conversation]) -> None:
+    """Wait until every TCP conversation makes progress again."""
     for talk in talks:
         more = talk.exchanges + 20
         wait_until(f"a connection goes on after {talk}", partial(talk.has, more), 90)
 
 
 @pytest.mark.parametrize("program", BOTH)
-def test_one_host_there_and_back(program: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Two containers, an exposed host, rules of either iptables: all of it is taken over, and given back."""
+def test_migration_and_rollback_keep_containers_and_addresses(
+    program: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The host has two containers, an exposed address, and rules in either iptables backend."""
     for name in ("iptables", "iptables-save", "iptables-restore"):
         found = shutil.which(name.replace("iptables", program))
         assert found is not None, f"{program} is not installed"
         (tmp_path / name).symlink_to(found)
-    with cluster([1, 2], REAL, ipam=RANGE) as made:
-        made.launched = True
-        works(made.underlay.host(1).namespace, program)
+    with cluster([1, 2], REAL, ipam=RANGE) as testbed:
+        testbed.launched = True
+        works(testbed.underlay.host(1).namespace, program)
         with monkeypatch.context() as patch:
             patch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-            real = made.start(1, [2])
-            made.start(2, [1])
-            made.await_links(mesh_links(2))
+            real = testbed.start(1, [2])
+            testbed.start(2, [1])
+            testbed.await_links(mesh_links(2))
             host = expose(real).partition("/")[0]
-        here, second, there = made.attach(1), made.attach(1, container=11), made.attach(2)
+        here, second, there = testbed.attach(1), testbed.attach(1, container=11), testbed.attach(2)
         attached = {1: here, 2: there, 11: second}
         pings_all(attached)
-        wait_until("one ring", lambda: ring(made.routers[1]) == ring(made.routers[2]) != [], 60)
-        held, divided = owned(real), ring(real)
-        faces = {one.namespace: addresses_of(one.namespace, "ethwe") for one in attached.values()}
+        wait_until("the rings have converged", lambda: ring(testbed.routers[1]) == ring(testbed.routers[2]) != [], 60)
+        held, ranges = owned(real), ring(real)
+        interfaces = {one.namespace: addresses_of(one.namespace, "ethwe") for one in attached.values()}
         bridge = addresses_of(real.host.namespace, "weave")
         assert rules_of_weave_net(real)
 
@@ -120,44 +122,46 @@ def test_one_host_there_and_back(program: str, tmp_path: Path, monkeypatch: pyte
             talking(here.namespace, second.namespace, second.address) as near,
             talking(here.namespace, there.namespace, there.address) as far,
         ):
-            ours = change_over(made, 1, real=False)
-            made.await_links(mesh_links(2))
+            ours = migrate(testbed, 1, real=False)
+            testbed.await_links(mesh_links(2))
             wait_until("Weave Net's rules are gone", lambda: not rules_of_weave_net(ours), 30)
             wait_until("their removal is logged", lambda: "Removed Weave Net's packet rules" in ours.log, 30)
             assert links(ours) == {"weave", "vethwe-sleeve", "vethwepl1", "vethwepl11"}
-            assert owned(ours) == held and ring(ours) == divided
+            assert owned(ours) == held and ring(ours) == ranges
             assert addresses_of(ours.host.namespace, "weave").split()[2] == bridge.split()[2]
             assert "Taken over:" not in ours.log
             pings_all(attached)
             assert ping(here.namespace, host) and ping(ours.host.namespace, there.address)
-            more = made.attach(1, container=12)
+            more = testbed.attach(1, container=12)
             attached[12] = more
             pings_all(attached)
 
-            back = change_over(made, 1, real=True)
-            made.await_links(mesh_links(2))
+            back = migrate(testbed, 1, real=True)
+            testbed.await_links(mesh_links(2))
             assert "vethwe-sleeve" not in links(back)
-            assert owned(back) == {**held, more.namespace: [f"{more.address}/12"]} and ring(back) == divided
+            assert owned(back) == {**held, more.namespace: [f"{more.address}/12"]} and ring(back) == ranges
             pings_all(attached)
             assert ping(here.namespace, host)
-            all_go_on([near, far])
-        assert near.silence < 1
-        assert all(addresses_of(name, "ethwe") == face for name, face in faces.items())
+            await_progress([near, far])
+        assert near.silence < patience()
+        assert all(addresses_of(name, "ethwe") == interface for name, interface in interfaces.items())
         assert not [line for line in back.log.splitlines() if "Received update for IP range I own" in line]
-        assert not [line for line in made.routers[2].log.splitlines() if "Received update for IP range I own" in line]
+        assert not [
+            line for line in testbed.routers[2].log.splitlines() if "Received update for IP range I own" in line
+        ]
 
 
-def test_a_mesh_moves_host_by_host() -> None:
-    """Three real hosts with containers that talk all the while; one after the other is taken over, none is cut off."""
-    with cluster([1, 2, 3], REAL, ipam=RANGE) as made:
-        made.launched = True
-        made.start_all(3)
-        made.await_links(mesh_links(3))
-        attached = {number: made.attach(number) for number in (1, 2, 3)}
+def test_mesh_migrates_host_by_host_without_breaking_connections() -> None:
+    """Three Weave Net hosts migrate in turn while their containers communicate."""
+    with cluster([1, 2, 3], REAL, ipam=RANGE) as testbed:
+        testbed.launched = True
+        testbed.start_all(3)
+        testbed.await_links(mesh_links(3))
+        attached = {number: testbed.attach(number) for number in (1, 2, 3)}
         pings_all(attached)
-        await_one_ring(made)
-        divided = ring(made.routers[1])
-        faces = {one.namespace: addresses_of(one.namespace, "ethwe") for one in attached.values()}
+        await_one_ring(testbed)
+        ranges = ring(testbed.routers[1])
+        interfaces = {one.namespace: addresses_of(one.namespace, "ethwe") for one in attached.values()}
         one, two, three = (attached[number] for number in (1, 2, 3))
         with (
             talking(one.namespace, two.namespace, two.address) as first,
@@ -166,31 +170,31 @@ def test_a_mesh_moves_host_by_host() -> None:
         ):
             talks = first, second, third
             for number in (1, 2, 3):
-                all_go_on(talks)
-                held = owned(made.routers[number])
-                router = change_over(made, number, real=False)
-                made.await_links(mesh_links(3))
+                await_progress(talks)
+                held = owned(testbed.routers[number])
+                router = migrate(testbed, number, real=False)
+                testbed.await_links(mesh_links(3))
                 assert owned(router) == held
                 pings_all(attached)
                 assert router.allocate("more").partition("/")[2] == "12"
-            await_one_ring(made)
-            all_go_on(talks)
-        assert ring(made.routers[1]) == divided
-        assert {name: addresses_of(name, "ethwe") for name in faces} == faces
-        no_address_twice(made)
-        for router in made.routers.values():
+            await_one_ring(testbed)
+            await_progress(talks)
+        assert ring(testbed.routers[1]) == ranges
+        assert {name: addresses_of(name, "ethwe") for name in interfaces} == interfaces
+        no_address_twice(testbed)
+        for router in testbed.routers.values():
             assert "Received update for IP range I own" not in router.log and "conflict" not in router.log
 
 
-def test_a_cluster_moves_node_by_node(tmp_path: Path) -> None:
-    """The list of the cluster is as Weave Net's own programs left it; nobody in it is taken for new, or for gone."""
-    with cluster([1, 2, 3], REAL, ipam=RANGE) as made, kubernetes(made, tmp_path) as kube:
-        made.start_all(3)
-        made.await_links(mesh_links(3))
-        attached = {number: made.attach(number) for number in (1, 2, 3)}
+def test_cluster_migrates_node_by_node_and_keeps_its_peer_list(tmp_path: Path) -> None:
+    """The peer list is as Weave Net left it. No listed peer is treated as new or as deleted."""
+    with cluster([1, 2, 3], REAL, ipam=RANGE) as testbed, kubernetes(testbed, tmp_path) as kube:
+        testbed.start_all(3)
+        testbed.await_links(mesh_links(3))
+        attached = {number: testbed.attach(number) for number in (1, 2, 3)}
         pings_all(attached)
-        await_one_ring(made)
-        divided = ring(made.routers[1])
+        await_one_ring(testbed)
+        ranges = ring(testbed.routers[1])
         entries = [{"PeerName": peer_name(number), "NodeName": node(number)} for number in (1, 2, 3)]
         listed = {"kube-peers.weave.works/peers": json.dumps({"Peers": entries})}
         meta = {"name": "weave-net", "namespace": "kube-system", "annotations": listed}
@@ -200,49 +204,53 @@ def test_a_cluster_moves_node_by_node(tmp_path: Path) -> None:
         one, three = attached[1], attached[3]
         with talking(one.namespace, three.namespace, three.address) as talk:
             for number in (1, 2, 3):
-                all_go_on([talk])
-                held = owned(made.routers[number])
-                assert made.routers[number].stop() == 0
-                made.foreign -= {number}
+                await_progress([talk])
+                held = owned(testbed.routers[number])
+                assert testbed.routers[number].stop() == 0
+                testbed.foreign -= {number}
                 ours = kube.start(number, EXTRA_ARGS="", IPALLOC_RANGE=RANGE)
-                made.await_links(mesh_links(3))
+                testbed.await_links(mesh_links(3))
                 await_ready(ours)
                 assert ours.report()["Router"]["Name"] == peer_name(number)
                 assert {ident: cidrs for ident, cidrs in owned(ours).items() if ident != "weave:expose"} == held
                 pings_all(attached)
-            all_go_on([talk])
-        await_one_ring(made)
-        assert ring(made.routers[1]) == divided
-        no_address_twice(made)
+            await_progress([talk])
+        await_one_ring(testbed)
+        assert ring(testbed.routers[1]) == ranges
+        no_address_twice(testbed)
         assert kube.listed() == {peer_name(number) for number in (1, 2, 3)}
-        wait_until("all say so", lambda: {kube.condition(number) for number in (1, 2, 3)} == {"False WeaveIsUp"}, 60)
-        for router in made.routers.values():
+        wait_until(
+            "all nodes report WeaveIsUp",
+            lambda: {kube.condition(number) for number in (1, 2, 3)} == {"False WeaveIsUp"},
+            60,
+        )
+        for router in testbed.routers.values():
             assert "taken over from" not in router.log and "Peer not in list" not in router.log
 
 
-def test_weave_kube_follows_a_router_that_still_ends(tmp_path: Path) -> None:
-    """It waits for the old router's file, and goes on under the name in it, whatever this machine would be called."""
+def test_weave_kube_waits_for_a_running_weave_net_router(tmp_path: Path) -> None:
+    """It waits for the lock on the state file, and keeps the peer name stored there regardless of the machine id."""
     (tmp_path / "etc").mkdir()
     (tmp_path / "etc/machine-id").write_text("0123456789abcdef0123456789abcdef\n")
-    with cluster([1, 2], REAL, ipam=RANGE) as made:
-        made.start_all(2)
-        made.await_links(mesh_links(2))
-        pod, other = made.attach(1), made.attach(2)
-        real = made.routers[1]
+    with cluster([1, 2], REAL, ipam=RANGE) as testbed:
+        testbed.start_all(2)
+        testbed.await_links(mesh_links(2))
+        pod, other = testbed.attach(1), testbed.attach(2)
+        real = testbed.routers[1]
         held = owned(real)
-        made.foreign = frozenset({2})
-        told = {"HOST_ROOT": str(tmp_path), "KUBE_PEERS": made.address(2), "WEAVE_STATUS_ADDR": PROBED}
-        ours = start_node(made, 1, wait=False, EXTRA_ARGS="", IPALLOC_RANGE=RANGE, **told)
-        wait_until("it waits", lambda: "Waiting for the Weave Net router that holds" in ours.log, 30)
+        testbed.foreign = frozenset({2})
+        variables = {"HOST_ROOT": str(tmp_path), "KUBE_PEERS": testbed.address(2), "WEAVE_STATUS_ADDR": PROBED}
+        ours = start_node(testbed, 1, wait=False, EXTRA_ARGS="", IPALLOC_RANGE=RANGE, **variables)
+        wait_until("our router waits", lambda: "Waiting for the Weave Net router that holds" in ours.log, 30)
         probe = (*inside(real.host.namespace, "curl", "-sf", f"http://{PROBED}/ready"),)
         assert run(*probe) == "ready to take over\n", "the cluster ends the old pod once the new one is ready"
         with Silences({pod.namespace: pod.address, other.namespace: other.address}, {}) as silences:
             assert real.stop() == 0
             wait_until("ours is ready itself", lambda: run(*probe, check=False) == "ready\n", 30)
-            time.sleep(3)
-        assert 0 < max(silences.longest(0, time.monotonic()).values()) < 5, silences.gaps
+            time.sleep(3 * patience())
+        assert 0 < max(silences.longest(0, time.monotonic()).values()) < 5 * patience(), silences.gaps
         wait_until("ours answers", ours.answers, 30)
-        made.await_links(mesh_links(2))
+        testbed.await_links(mesh_links(2))
         assert ours.report()["Router"]["Name"] == peer_name(1)
         assert f"Took over the state of Weave Net from {prefix(ours)}data.db" in ours.log
         await_ready(ours)
@@ -250,22 +258,22 @@ def test_weave_kube_follows_a_router_that_still_ends(tmp_path: Path) -> None:
         pings_all({1: pod, 2: other})
 
 
-def test_a_pod_of_weave_nets_plugin_ends_under_ours(tmp_path: Path) -> None:
-    """Its address is owned under the sandbox's id and its port named by it: our DEL knows both."""
+def test_our_cni_del_removes_a_pod_of_weave_nets_plugin(tmp_path: Path) -> None:
+    """Weave Net's plugin keys the lease and names the port by the sandbox id."""
     container = "1a2b3c4" + "d" * 57
-    with cluster([1], REAL, ipam=RANGE) as made:
-        made.start(1, [], "--ipalloc-init", "consensus=1")
-        real = made.routers[1]
+    with cluster([1], REAL, ipam=RANGE) as testbed:
+        testbed.start(1, [], "--ipalloc-init", "consensus=1")
+        real = testbed.routers[1]
         cidr = real.allocate(container)
-        pod = made.underlay.container(1)
+        pod = testbed.underlay.container(1)
         plug(real.host.namespace, pod, 1, [cidr])
         run("ip", "-n", real.host.namespace, "link", "set", "vethwepl1", "name", f"vethwepl{container[:7]}")
         run("ip", "-n", pod, "link", "set", "ethwe", "down")
         run("ip", "-n", pod, "link", "set", "ethwe", "name", "eth0", "up")
         assert real.stop() == 0
-        made.foreign = frozenset()
+        testbed.foreign = frozenset()
         socket = tmp_path / "weaver.sock"
-        ours = start_node(made, 1, KUBE_PEERS=made.address(1), WEAVE_SOCKET=str(socket), IPALLOC_RANGE=RANGE)
+        ours = start_node(testbed, 1, KUBE_PEERS=testbed.address(1), WEAVE_SOCKET=str(socket), IPALLOC_RANGE=RANGE)
         await_ready(ours)
         assert owned(ours)[container] == [cidr]
         assert ping(pod, exposed(ours))

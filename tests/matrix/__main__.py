@@ -1,10 +1,10 @@
 """Runs the router with components that users have, and prints a table of versions and results.
 
-    script/test-matrix                    all of it, which takes an hour; what was made stays for the next time
-    script/test-matrix systemd python     rows whose name begins so
+    script/test-matrix                    all rows, which takes an hour; downloads and builds are cached
+    script/test-matrix systemd python     rows whose name starts with one of these words
 
-To add a component, give it a row in ROWS: its name, a function that says its version (and makes what it needs), and the
-tests that are to pass, as words for pytest. Tests that need a Debian of their own are in tests/matrix, and begin with
+To add a component, add a row to ROWS: its name, a function that installs it and returns its version, and the pytest
+arguments that select its tests. Tests that need their own Debian system are in tests/matrix and use
 `tests.matrix.machine`.
 """
 
@@ -23,11 +23,10 @@ from tests.matrix.machine import PLACE, ROOT, disk, run
 
 _LIMIT_S = 3000
 _LINE = "{:<26} {:<36} {}"
-# What differs between versions of Python: the language, the standard library, extensions; and a router that starts.
+# Tests of what differs between Python versions (language, standard library, extensions), and of a router's start.
 _CORE = (
     "tests/mesh",
     "tests/weave_py/ipam",
-    "tests/mesh/overlay",
     "tests/linux/nft",
     "tests/weave_py/config/test_settings.py",
 )
@@ -37,7 +36,7 @@ _START = (
     "tests/weave_py/docker/test_networks.py",
 )
 _WITH_ENGINE = ("engine", "compose", "options_engine", "unit")
-# Where script/debian-release puts them.
+# The cache of script/debian-release.
 _RELEASES = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "weave_py/debian")
 _PYTHON_LIBRARIES = (
     "libc6", "libexpat1", "libssl3t64", "libffi8", "libsqlite3-0", "zlib1g", "libbz2-1.0", "liblzma5", "libuuid1",
@@ -48,7 +47,7 @@ _FOR_TESTS = ("pytest", "pytest-asyncio", "pytest-timeout", "pytest-xdist", "hyp
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One component. `python` runs the tests; `script` does in its place where it is given."""
+    """One component. `python` runs the tests, unless `script` is given, which then runs instead."""
 
     name: str
     version: Callable[[], str]
@@ -59,12 +58,12 @@ class Row:
 
 
 def package(name: str) -> str:
-    """The version of a package of the machines' disk."""
+    """Return the version of a package in the machines' root file system."""
     return run("dpkg-query", f"--admindir={disk()}/var/lib/dpkg", "-W", "-f", "${Version}", name)
 
 
 def program(*command: str) -> str:
-    """What a program of this host says of its version."""
+    """Return the version that a program of this host prints."""
     return run(*command).split()[1]
 
 
@@ -74,51 +73,51 @@ def interpreter(version: str) -> Path | None:
     pyenv = Path(os.environ.get("PYENV_ROOT", "/root/.pyenv"), "versions")
     candidates = [*([Path(found)] if found else []), *sorted(pyenv.glob(f"{version}.*/bin/python"))]
     for candidate in candidates:
-        # A shim of pyenv may be there for a version that is not.
+        # A pyenv shim may exist for a version that is not installed.
         if version in run(str(candidate), "--version", check=False):
             return candidate
-    return _unpacked(version)
+    return _unpack_python(version)
 
 
-def _unpacked(version: str) -> Path | None:
-    """The same of Debian sid, unpacked; None where it has none."""
+def _unpack_python(version: str) -> Path | None:
+    """Unpack this Python version from Debian sid. Return None if sid does not have it."""
     name = f"python{version}"
     parts = [name, f"{name}-minimal", *(f"lib{name}-{part}" for part in ("minimal", "stdlib", "dev"))]
     try:
-        place = Path(run("script/debian-release", "sid", *parts, *_PYTHON_LIBRARIES, timeout=900).strip())
+        directory = Path(run("script/debian-release", "sid", *parts, *_PYTHON_LIBRARIES, timeout=900).strip())
     except AssertionError:
         return None
     # An interpreter finds its library and headers beside its own directory.
     for beside in ("lib", "include"):
-        if not (place / beside).is_symlink():
-            (place / beside).symlink_to(f"root/usr/{beside}")
-    return place / "bin" / name
+        if not (directory / beside).is_symlink():
+            (directory / beside).symlink_to(f"root/usr/{beside}")
+    return directory / "bin" / name
 
 
 def environment(version: str) -> Path:
     """An environment of this Python with this checkout in it."""
-    place = PLACE / f"python{version}"
-    if not (place / "made").exists():
+    directory = PLACE / f"python{version}"
+    if not (directory / "made").exists():
         python = interpreter(version)
-        assert python is not None, "looked at for the version"
-        shutil.rmtree(place, ignore_errors=True)
-        run(str(python), "-m", "venv", "--without-pip", str(place), timeout=300)
+        assert python is not None, "the version check found this interpreter"
+        shutil.rmtree(directory, ignore_errors=True)
+        run(str(python), "-m", "venv", "--without-pip", str(directory), timeout=300)
         # The pip of Debian 12 does not run on later Pythons.
-        packages = place / f"lib/python{version}/site-packages"
+        packages = directory / f"lib/python{version}/site-packages"
         run(sys.executable, "-m", "pip", "install", "-q", "--target", str(packages), "pip", timeout=300)
-        (place / "made").touch()
+        (directory / "made").touch()
     # Every time, since the environment may have been made for another checkout, or for older C sources.
-    run(str(place / "bin/python"), "-m", "pip", "install", "-q", "-e", str(ROOT), *_FOR_TESTS, timeout=1200)
-    return place / "bin/python"
+    run(str(directory / "bin/python"), "-m", "pip", "install", "-q", "-e", str(ROOT), *_FOR_TESTS, timeout=1200)
+    return directory / "bin/python"
 
 
 def python_version(version: str) -> str:
-    """The whole version; blank where there is none."""
+    """Return the full version, or an empty string if this Python is unavailable."""
     found = interpreter(version)
     return "" if found is None else run(str(found), "--version").split()[1]
 
 
-def _kernel(release: str, version: str) -> Row:
+def _kernel_row(release: str, version: str) -> Row:
     script = ("script/test-guest",)
     return Row(
         f"linux-{version}",
@@ -129,48 +128,48 @@ def _kernel(release: str, version: str) -> Row:
     )
 
 
-def _released(suite: str, program: str, *packages: str) -> str:
+def _released_version(suite: str, program: str, *packages: str) -> str:
     """The version of a program of another Debian release, which is unpacked first."""
-    place = run("script/debian-release", suite, *packages, timeout=600).strip()
-    said = run(f"{place}/bin/{program}", "--version")
-    found = re.search(r"\d+\.\d+\S*", said)
-    assert found is not None, said
+    directory = run("script/debian-release", suite, *packages, timeout=600).strip()
+    output_text = run(f"{directory}/bin/{program}", "--version")
+    found = re.search(r"\d+\.\d+\S*", output_text)
+    assert found is not None, output_text
     return f"{found[0]} of {suite}"
 
 
-def _plugins(suite: str) -> str:
-    """The version of a release's CNI plugins, which are unpacked first. They do not know it themselves."""
+def _plugins_version(suite: str) -> str:
+    """Unpack a release's CNI plugins, and return their version from the changelog, since they do not print it."""
     package = "containernetworking-plugins"
-    place = run("script/debian-release", suite, package, timeout=600).strip()
-    with gzip.open(f"{place}/root/usr/share/doc/{package}/changelog.Debian.gz", "rt") as lines:
+    directory = run("script/debian-release", suite, package, timeout=600).strip()
+    with gzip.open(f"{directory}/root/usr/share/doc/{package}/changelog.Debian.gz", "rt") as lines:
         found = re.search(r"\((\d+\.\d+\.\d+)", next(lines))
     assert found is not None, f"{package} of {suite} has no version"
     return found[1]
 
 
-def _runtime(name: str, suite: str, plugins: str) -> Row:
+def _containerd_row(name: str, suite: str, plugins: str) -> Row:
     """containerd of one release with the CNI plugins of another, as a node of ours has them."""
 
     def version() -> str:
-        return f"{_released(suite, 'containerd', 'containerd')}, plugins {_plugins(plugins)}"
+        return f"{_released_version(suite, 'containerd', 'containerd')}, plugins {_plugins_version(plugins)}"
 
     places = {"WEAVE_TEST_CONTAINERD": str(_RELEASES / suite), "WEAVE_TEST_PLUGINS": str(_RELEASES / plugins)}
     return Row(name, version, ("tests/cri/test_pods.py", "-k", "sleeve"), environment=places)
 
 
-def _podman(name: str, suite: str, *packages: str) -> Row:
+def _podman_row(name: str, suite: str, *packages: str) -> Row:
     return Row(
         name,
-        partial(_released, suite, "podman", "podman", "conmon", *packages),
+        partial(_released_version, suite, "podman", "podman", "conmon", *packages),
         ("tests/cri/test_podman.py",),
         environment={"WEAVE_TEST_PODMAN": str(_RELEASES / suite)},
     )
 
 
-def _docker(name: str, suite: str, *packages: str) -> Row:
+def _docker_row(name: str, suite: str, *packages: str) -> Row:
     return Row(
         name,
-        partial(_released, suite, "dockerd", "docker.io", *packages),
+        partial(_released_version, suite, "dockerd", "docker.io", *packages),
         ("--all", "-n", "4", *(f"tests/weave_py/docker/test_{name}.py" for name in _WITH_ENGINE)),
         environment={"WEAVE_TEST_DOCKER": str(_RELEASES / suite)} if packages else {},
     )
@@ -180,14 +179,14 @@ def _docker(name: str, suite: str, *packages: str) -> Row:
 _NEW_LIBRARIES = ("libc6", "libglib2.0-0t64", "libgpgme45", "libsubid6", "libassuan9", "libgpg-error0", "netavark")
 
 ROWS = (
-    _runtime("containerd-1.6", "bookworm", "bookworm"),
-    _runtime("containerd-1.6-new-plugins", "bookworm", "sid"),
-    _runtime("containerd-2", "sid", "sid"),
-    _runtime("containerd-2-old-plugins", "sid", "bookworm"),
-    _podman("podman-4", "bookworm", "libgpgme11", "libassuan0", "libsubid4"),
-    _podman("podman-5", "sid", *_NEW_LIBRARIES),
-    _docker("docker-20", "bookworm"),
-    _docker("docker-newest", "sid", "docker-cli", "containerd", "libc6"),
+    _containerd_row("containerd-1.6", "bookworm", "bookworm"),
+    _containerd_row("containerd-1.6-new-plugins", "bookworm", "sid"),
+    _containerd_row("containerd-2", "sid", "sid"),
+    _containerd_row("containerd-2-old-plugins", "sid", "bookworm"),
+    _podman_row("podman-4", "bookworm", "libgpgme11", "libassuan0", "libsubid4"),
+    _podman_row("podman-5", "sid", *_NEW_LIBRARIES),
+    _docker_row("docker-20", "bookworm"),
+    _docker_row("docker-newest", "sid", "docker-cli", "containerd", "libc6"),
     Row("systemd", partial(package, "systemd"), ("tests/matrix/test_systemd.py",)),
     Row("firewalld", partial(package, "firewalld"), ("tests/matrix/test_firewalls.py", "-k", "firewalld")),
     Row("first-minutes", lambda: "a firewall, a VPN", ("tests/matrix/test_first_minutes.py",)),
@@ -206,14 +205,14 @@ ROWS = (
         Row(f"python-{version}", partial(python_version, version), (*_CORE, *_START), partial(environment, version))
         for version in ("3.11", "3.12", "3.13", "3.14")
     ),
-    _kernel("bullseye", "5.10"),
-    _kernel("bookworm", "6.1"),
-    _kernel("trixie", "6.12"),
+    _kernel_row("bullseye", "5.10"),
+    _kernel_row("bookworm", "6.1"),
+    _kernel_row("trixie", "6.12"),
 )
 
 
-def tried(row: Row) -> tuple[str, str, bool]:
-    """(version, what passed, whether all did)."""
+def run_row(row: Row) -> tuple[str, str, bool]:
+    """Run a row, and return (version, summary, success)."""
     try:
         version = row.version()
     except (AssertionError, OSError) as error:
@@ -231,24 +230,24 @@ def tried(row: Row) -> tuple[str, str, bool]:
         except subprocess.TimeoutExpired:
             return version, f"not within {_LIMIT_S} s; {log}", False
     summary = re.findall(r"(?m)^(?:=+ )?((?:\d+ \w+, )*\d+ \w+) in [\d.]+s", log.read_text())
-    said = summary[-1] if summary else f"exit code {code}"
-    return version, said if code == 0 else f"{said}; {log}", code == 0
+    output_text = summary[-1] if summary else f"exit code {code}"
+    return version, output_text if code == 0 else f"{output_text}; {log}", code == 0
 
 
-def main(wanted: Sequence[str]) -> int:
+def main(prefixes: Sequence[str]) -> int:
     """Run the rows; 1 if something failed."""
-    rows = [row for row in ROWS if not wanted or any(row.name.startswith(word) for word in wanted)]
+    rows = [row for row in ROWS if not prefixes or any(row.name.startswith(word) for word in prefixes)]
     if not rows:
         print(f"test-matrix: no component begins so; there are {', '.join(row.name for row in ROWS)}", file=sys.stderr)
         return 2
     PLACE.mkdir(parents=True, exist_ok=True)
     print(_LINE.format("component", "version", "passed"), flush=True)
-    good = True
+    all_passed = True
     for row in rows:
-        version, said, passed = tried(row)
-        print(_LINE.format(row.name, version, said), flush=True)
-        good = good and passed
-    return 0 if good else 1
+        version, output_text, passed = run_row(row)
+        print(_LINE.format(row.name, version, output_text), flush=True)
+        all_passed = all_passed and passed
+    return 0 if all_passed else 1
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -23,7 +23,7 @@ PACKAGES = (
     "systemd", "systemd-sysv", "dbus", "python3", "iproute2", "iputils-ping", "nftables", "procps", "kmod", "iptables",
     "libsodium23", "bind9-dnsutils", "firewalld", "ufw",
 )  # fmt: skip
-# Of the development environment, what no router needs.
+# Packages of the development environment that a router does not need.
 _LEFT_OUT = (
     "mypy*", "*mypyc*", "ruff*", "*fuzzer*", "atheris*", "__editable__*", "pip", "*.pth", "grpc*",
     "kubernetes_validate*", "hypothesis*", "*pytest*", "kubectl*", "numpy*",
@@ -59,19 +59,19 @@ exec python3 -P -m {module} "$@"
 
 
 def disk() -> Path:
-    """The directory that all machines begin with; made in some minutes the first time."""
-    made, root = PLACE / "made", PLACE / "root"
+    """Return the base root file system of all machines. Creating it takes several minutes the first time."""
+    stamp, root = PLACE / "made", PLACE / "root"
     wanted = " ".join(PACKAGES)
-    if not made.exists() or made.read_text() != wanted:
+    if not stamp.exists() or stamp.read_text() != wanted:
         PLACE.mkdir(parents=True, exist_ok=True)
-        made.unlink(missing_ok=True)
+        stamp.unlink(missing_ok=True)
         shutil.rmtree(root, ignore_errors=True)
         print(f"matrix: making a Debian 12 in {root}", file=sys.stderr)
         run("mmdebstrap", "--variant=minbase", f"--include={','.join(PACKAGES)}", "bookworm", str(root), timeout=900)
         # They are enabled by the tests that are about them.
         for unit in ("firewalld", "ufw", "nftables"):
             run("systemctl", f"--root={root}", "disable", unit)
-        made.write_text(wanted)
+        stamp.write_text(wanted)
     return root
 
 
@@ -99,7 +99,7 @@ class Machine:
         return self.directory / "root"
 
     def boot(self) -> None:
-        """Start it, and wait until systemd is done."""
+        """Start the machine, and wait until systemd has finished booting."""
         self.cgroup.mkdir(exist_ok=True)
         join = f'echo $$ > {self.cgroup}/cgroup.procs; exec "$@"'
         spaces = ("unshare", "--mount", "--pid", "--fork", "--uts", "--ipc", "--net", "--cgroup")
@@ -123,7 +123,7 @@ class Machine:
         return run("nsenter", "--target", str(self.init), *spaces, "--", *command, check=check, timeout=timeout)
 
     def shut_down(self, *, orderly: bool = True) -> None:
-        """Off: as by its button, or as by its plug."""
+        """Power the machine off, by an orderly shutdown or by killing it."""
         if self.process is None:
             return
         if self.init:
@@ -143,7 +143,7 @@ class Machine:
                 group.rmdir()
 
     def install(self, version: str = "") -> None:
-        """Put the router, of this checkout, where the unit expects it, and the unit where systemd does."""
+        """Install this checkout's router in /opt/weave, and its systemd unit."""
         place = self.root / "opt/weave"
         shutil.rmtree(place, ignore_errors=True)
         (place / "bin").mkdir(parents=True)
@@ -173,7 +173,7 @@ class Machine:
 
 @contextlib.contextmanager
 def machine() -> Iterator[Machine]:
-    """A machine that is off; gone afterwards."""
+    """Yield a machine that is powered off, and delete it afterwards."""
     base, name = disk(), f"m{os.getpid()}-{next(_numbers)}"
     directory = PLACE / name
     for part in ("layer", "work", "root"):
@@ -181,17 +181,12 @@ def machine() -> Iterator[Machine]:
     layers = f"lowerdir={base},upperdir={directory}/layer,workdir={directory}/work"
     run("mount", "-t", "overlay", "overlay", "-o", layers, str(directory / "root"))
     unified = next(place for place in reversed(_CGROUPS) if (place / "cgroup.procs").exists())
-    made = Machine(directory, unified / f"weave-matrix-{name}", name)
+    instance = Machine(directory, unified / f"weave-matrix-{name}", name)
     try:
-        yield made
+        yield instance
     finally:
-        made.shut_down(orderly=False)
+        instance.shut_down(orderly=False)
         with contextlib.suppress(FileNotFoundError):
-            made.cgroup.rmdir()
+            instance.cgroup.rmdir()
         run("umount", str(directory / "root"))
         shutil.rmtree(directory)
-
-
-def words_of(lines: str) -> Sequence[str]:
-    """Not blank lines, stripped."""
-    return [line.strip() for line in lines.splitlines() if line.strip()]

@@ -7,7 +7,7 @@ import pytest
 from lab.router import wait_until
 from tests.matrix.machine import Machine, machine
 
-# As their manuals say, with the mesh's ports opened as ours does.
+# Commands that enable each firewall and open the mesh's ports, as the manuals describe.
 ON = {
     "firewalld": (
         "systemctl start firewalld",
@@ -24,22 +24,22 @@ SOON = 60.0
 
 @pytest.fixture(params=ON)
 def host(request: pytest.FixtureRequest) -> Iterator[Machine]:
-    """A machine with the firewall on, then the router, then two containers, as somebody would do it."""
-    with machine() as made:
-        made.install()
-        made.boot()
+    """A machine on which the firewall, the router and two containers are started in that order."""
+    with machine() as instance:
+        instance.install()
+        instance.boot()
         for line in ON[request.param]:
-            made.run(*line.split(), timeout=120)
-        made.run("systemctl", "start", "weave", timeout=120)
+            instance.run(*line.split(), timeout=120)
+        instance.run("systemctl", "start", "weave", timeout=120)
         for name in ("web", "db"):
-            made.run("ip", "netns", "add", name)
-            made.weave("attach", name)
-        made.weave("expose")
-        made.weave("dns-add", "db", "-h", "db.weave.local")
-        yield made
+            instance.run("ip", "netns", "add", name)
+            instance.weave("attach", name)
+        instance.weave("expose")
+        instance.weave("dns-add", "db", "-h", "db.weave.local")
+        yield instance
 
 
-def test_containers_talk_and_find_names(host: Machine) -> None:
+def test_containers_communicate_and_resolve_names_behind_a_firewall(host: Machine) -> None:
     address = host.weave("dns-lookup", "db.weave.local").strip()
     server = host.weave("report", "-f", "{{.DNS.Address}}").partition(":")[0]
 
@@ -51,10 +51,10 @@ def test_containers_talk_and_find_names(host: Machine) -> None:
     try:
         wait_until("containers talk and find names", talk, 15)
     except Exception:
-        # Where rules of ours cannot let them, a person is told what to type, and that helps.
+        # Where our rules cannot admit the traffic, the doctor must name a command that does.
         document = host.weave("doctor", check=False)
         remedies = [line.partition("remedy: ")[2] for line in document.splitlines() if "remedy: " in line]
-        assert remedies, "nothing works, and nobody says why"
+        assert remedies, "traffic is blocked, and the doctor names no remedy"
         for remedy in remedies:
             host.run("sh", "-c", remedy, check=False)
         wait_until(f"they do after: {remedies}", talk, 15)

@@ -1,6 +1,6 @@
-"""The first minutes of somebody whose host has a firewall, a VPN and an old network's file: pods that talk in the end.
+"""A first installation on a host with a firewall, a VPN and a leftover CNI configuration ends with working pods.
 
-What keeps them from it is named by `weave setup-cni` and `weave doctor`, with the command to type.
+`weave setup-cni` and `weave doctor` name each obstacle and the command that removes it.
 """
 
 import itertools
@@ -30,8 +30,8 @@ import json, os, pathlib, subprocess, sys
 kinds = (".conf", ".conflist", ".json")
 first = min(path for path in pathlib.Path("/etc/cni/net.d").iterdir() if path.suffix in kinds)
 network, result = json.loads(first.read_text()), None
-told = {"CNI_COMMAND": "ADD", "CNI_CONTAINERID": sys.argv[1], "CNI_NETNS": "/run/netns/" + sys.argv[1]}
-environment = {**os.environ, **told, "CNI_IFNAME": "eth0", "CNI_PATH": "/opt/cni/bin"}
+cni = {"CNI_COMMAND": "ADD", "CNI_CONTAINERID": sys.argv[1], "CNI_NETNS": "/run/netns/" + sys.argv[1]}
+environment = {**os.environ, **cni, "CNI_IFNAME": "eth0", "CNI_PATH": "/opt/cni/bin"}
 for plugin in network["plugins"]:
     given = {**plugin, "name": network["name"], "cniVersion": network["cniVersion"], "prevResult": result}
     text = json.dumps({key: value for key, value in given.items() if value is not None})
@@ -47,17 +47,17 @@ _names = itertools.count(1)
 
 @pytest.fixture
 def host() -> Iterator[Machine]:
-    """A machine as a stranger has it, with the router installed as the manual says."""
+    """A machine with these obstacles, and with the router installed as documented."""
     unpacked = run("script/debian-release", "bookworm", "containernetworking-plugins", timeout=600).strip()
-    with machine() as made:
-        made.install()
-        shutil.copytree(f"{unpacked}/root/usr/lib/cni", made.root / "opt/cni/bin")
-        (made.root / "etc/cni/net.d").mkdir(parents=True)
-        (made.root / "etc/cni/net.d/10-flannel.conflist").write_text(FLANNEL)
-        made.boot()
-        made.run("systemctl", "start", "firewalld", timeout=120)
-        made.run("sh", "-ec", VPN)
-        yield made
+    with machine() as instance:
+        instance.install()
+        shutil.copytree(f"{unpacked}/root/usr/lib/cni", instance.root / "opt/cni/bin")
+        (instance.root / "etc/cni/net.d").mkdir(parents=True)
+        (instance.root / "etc/cni/net.d/10-flannel.conflist").write_text(FLANNEL)
+        instance.boot()
+        instance.run("systemctl", "start", "firewalld", timeout=120)
+        instance.run("sh", "-ec", VPN)
+        yield instance
 
 
 def pod(host: Machine) -> tuple[str, str]:
@@ -68,7 +68,7 @@ def pod(host: Machine) -> tuple[str, str]:
 
 
 def obstacle(host: Machine) -> str:
-    """What new pods lack: an address of ours, each other, or this host; blank if nothing."""
+    """Start two pods, and describe the first connectivity problem. Return an empty string if there is none."""
     (name, address), (_, other) = pod(host), pod(host)
     if ip_address(address) not in ip_network(RANGE):
         return f"{address} is of another network"
@@ -80,16 +80,16 @@ def obstacle(host: Machine) -> str:
 
 
 @pytest.mark.parametrize("repair", [False, True], ids=["typed", "fixed"])
-def test_what_is_in_the_way_is_said_and_then_pods_talk(host: Machine, repair: bool) -> None:
+def test_doctor_remedies_remove_every_obstacle(host: Machine, repair: bool) -> None:
     host.weave("launch", "--name", "0a:00:00:00:00:01")
     host.weave("expose")
-    said = host.run("sh", "-c", "/opt/weave/bin/weave setup-cni 2>&1")
-    assert "10-flannel.conflist" in said
-    assert obstacle(host), "nothing is in the way: this machine tries nothing"
+    output = host.run("sh", "-c", "/opt/weave/bin/weave setup-cni 2>&1")
+    assert "10-flannel.conflist" in output
+    assert obstacle(host), "the machine has no obstacle, so the test would prove nothing"
     if repair:
-        said = host.weave("doctor", "--fix", check=False)
-        assert "fixed: firewalld has weave in no zone" in said
-        assert "fixed: what this host sends to containers" in said
+        output = host.weave("doctor", "--fix", check=False)
+        assert "fixed: firewalld has weave in no zone" in output
+        assert "fixed: what this host sends to containers" in output
     typed = []
     for _ in range(4):
         lines = host.weave("doctor", check=False).splitlines()

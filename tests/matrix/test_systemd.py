@@ -8,40 +8,40 @@ from lab.router import wait_until
 from tests.matrix.machine import Machine, machine
 
 SOON = 60.0
-# It begins a ring by itself, though it is given a peer.
+# The router creates a ring by itself, although it is given a peer.
 ALONE = 'WEAVE_FLAGS="--ipalloc-range 10.32.0.0/12 --ipalloc-init consensus=1"\n'
 
 
 @pytest.fixture(scope="module")
 def host() -> Iterator[Machine]:
     """A machine with the router as a service."""
-    with machine() as made:
-        made.install()
-        (made.root / "etc/default/weave").write_text(f'PEERS="192.0.2.9"\nWEAVE_PASSWORD=secret\n{ALONE}')
-        made.boot()
-        made.run("systemctl", "enable", "--now", "weave", timeout=120)
-        yield made
+    with machine() as instance:
+        instance.install()
+        (instance.root / "etc/default/weave").write_text(f'PEERS="192.0.2.9"\nWEAVE_PASSWORD=secret\n{ALONE}')
+        instance.boot()
+        instance.run("systemctl", "enable", "--now", "weave", timeout=120)
+        yield instance
 
 
 def property_of(host: Machine, name: str) -> str:
     return host.run("systemctl", "show", "weave", f"--property={name}", "--value").strip()
 
 
-def main(host: Machine) -> str:
+def main_pid(host: Machine) -> str:
     return property_of(host, "MainPID")
 
 
-def anew(host: Machine, former: str) -> None:
-    """Another process runs, and has said that it is ready."""
+def await_new_router(host: Machine, previous_pid: str) -> None:
+    """Wait until a new router process has notified systemd that it is ready."""
 
     def ready() -> bool:
-        return main(host) not in ("0", former) and property_of(host, "SubState") == "running"
+        return main_pid(host) not in ("0", previous_pid) and property_of(host, "SubState") == "running"
 
     wait_until("a new router is ready", ready, SOON)
     assert "Service: router" in host.weave("status")
 
 
-def test_it_starts_and_says_when_it_is_ready(host: Machine) -> None:
+def test_service_is_active_once_the_router_answers(host: Machine) -> None:
     assert property_of(host, "ActiveState") == "active"
     # Type=notify: systemctl came back when the router answered.
     assert "Service: router" in host.weave("status")
@@ -50,7 +50,7 @@ def test_it_starts_and_says_when_it_is_ready(host: Machine) -> None:
     assert not host.run("journalctl", "-u", "weave", "-p", "err", "-o", "cat", "-g", "Traceback|unable to", check=False)
 
 
-def test_state_is_private(host: Machine) -> None:
+def test_state_directory_is_private(host: Machine) -> None:
     assert host.run("stat", "-c", "%a", "/var/lib/weave", "/var/lib/weave/weavedata.sqlite").split() == ["700", "600"]
 
 
@@ -67,10 +67,10 @@ def test_a_killed_router_is_restarted_and_containers_stay(host: Machine) -> None
     host.run("ip", "netns", "add", "web")
     address = host.weave("attach", "10.32.0.9/12", "web").strip()
     host.weave("expose", "10.32.0.1/12")
-    former = main(host)
-    host.run("kill", "-KILL", former)
+    previous_pid = main_pid(host)
+    host.run("kill", "-KILL", previous_pid)
     host.run("ping", "-c1", "-W5", address)
-    anew(host, former)
+    await_new_router(host, previous_pid)
     assert "web" in host.weave("ps")
     host.run("ping", "-c1", "-W5", address)
 
@@ -80,25 +80,25 @@ def test_a_router_that_hangs_is_restarted(host: Machine) -> None:
     host.run("sh", "-c", "printf '[Service]\\nWatchdogSec=3\\n' > /run/systemd/system/weave.service.d/quick.conf")
     host.run("systemctl", "daemon-reload")
     host.run("systemctl", "restart", "weave", timeout=120)
-    former = main(host)
-    host.run("kill", "-STOP", former)
-    anew(host, former)
+    previous_pid = main_pid(host)
+    host.run("kill", "-STOP", previous_pid)
+    await_new_router(host, previous_pid)
     assert "watchdog" in host.run("journalctl", "-u", "weave", "-o", "cat", "-g", "(?i)watchdog").lower()
     host.run("rm", "-r", "/run/systemd/system/weave.service.d")
     host.run("systemctl", "daemon-reload")
 
 
-def test_a_new_version_takes_over(host: Machine) -> None:
-    """Containers talk on, also while no router runs."""
+def test_restart_runs_the_updated_version(host: Machine) -> None:
+    """Containers are still reachable afterwards."""
     host.install("9.9.9")
-    former, address = main(host), "10.32.0.9"
+    previous_pid, address = main_pid(host), "10.32.0.9"
     host.run("systemctl", "restart", "weave", timeout=120)
-    anew(host, former)
+    await_new_router(host, previous_pid)
     assert host.weave("version") == "weave 9.9.9\n"
     host.run("ping", "-c1", "-W5", address)
 
 
-def test_it_survives_a_boot(host: Machine) -> None:
+def test_service_and_state_survive_a_reboot(host: Machine) -> None:
     host.shut_down()
     host.boot()
     wait_until("it runs", lambda: property_of(host, "SubState") == "running", SOON)
@@ -106,12 +106,16 @@ def test_it_survives_a_boot(host: Machine) -> None:
     assert host.weave("status", "targets") == "192.0.2.9\n"
 
 
-def test_stop_and_a_flag_that_is_wrong(host: Machine) -> None:
+def test_stop_ends_the_service_and_a_bad_flag_is_logged(host: Machine) -> None:
     """`weave stop` ends the service; what systemd shows of a failed start names the reason."""
     host.weave("stop")
     assert property_of(host, "ActiveState") == "inactive"
     (host.root / "etc/default/weave").write_text('WEAVE_FLAGS="--iprnage=10.32.0.0/12"\n')
     host.run("systemctl", "start", "--no-block", "weave")
-    said = "flag provided but not defined: --iprnage"
-    wait_until("it is said", lambda: said in host.run("journalctl", "-u", "weave", "-o", "cat", "-n", "20"), SOON)
+    message = "flag provided but not defined: --iprnage"
+    wait_until(
+        "the error is in the journal",
+        lambda: message in host.run("journalctl", "-u", "weave", "-o", "cat", "-n", "20"),
+        SOON,
+    )
     host.run("systemctl", "stop", "weave")

@@ -1,4 +1,4 @@
-"""Captures and other bytes of real routers, in a folder for each package, and functions to load them."""
+"""Test vectors captured from real routers, in a folder for each package, and functions that load them."""
 
 import json
 from pathlib import Path
@@ -9,14 +9,14 @@ import pytest
 ROOT = Path(__file__).parent
 
 
-def load(room: str, file: str) -> list[dict[str, Any]]:
-    """The vectors of one file, each a dictionary with a `name`."""
-    document = json.loads((ROOT / room / file).read_text())
+def load(folder: str, file: str) -> list[dict[str, Any]]:
+    """Return the vectors of one file. Each is a dictionary with a `name`."""
+    document = json.loads((ROOT / folder / file).read_text())
     vectors = document["vectors"]
-    assert vectors, f"{room}/{file} holds no vectors"
+    assert vectors, f"{folder}/{file} holds no vectors"
     return list(vectors)
 
 
-def vectors(room: str, file: str) -> pytest.MarkDecorator:
+def vectors(folder: str, file: str) -> pytest.MarkDecorator:
     """Parametrise a test by the vectors of a file: the test takes an argument `vector`."""
-    return pytest.mark.parametrize("vector", [pytest.param(v, id=str(v["name"])) for v in load(room, file)])
+    return pytest.mark.parametrize("vector", [pytest.param(v, id=str(v["name"])) for v in load(folder, file)])

@@ -10,11 +10,11 @@ from weave_py.status.template_fill import ExecutionError, render
 _REPORT = {"Version": "1", "Router": {"Peers": [{"Name": "a", "UID": 5, "Connections": None}] * 3, "Name": "a"}}
 
 
-async def _nothing(request: Request) -> Response:
+async def _empty_handler(request: Request) -> Response:
     return Response()
 
 
-def _request(data: bytes) -> None:
+def _parse_request(data: bytes) -> None:
     """Three lines: a target, a host, a type; then a body."""
     target, host, kind, body = (data.split(b"\n", 3) + [b""] * 3)[:4]
     headers = {"host": host.decode("latin-1"), "origin": host.decode("latin-1"), "content-type": kind.decode("latin-1")}
@@ -25,7 +25,7 @@ def _request(data: bytes) -> None:
     request.form()
     gate: Gate[int] = Gate()
     routes = Routes()
-    routes.add("POST", "/ip/{ident}/{ip}", _nothing)
+    routes.add("POST", "/ip/{ident}/{ip}", _empty_handler)
     for check in (lambda: gate.check_browser(headers), lambda: routes.find(request)):
         try:
             check()
@@ -48,14 +48,14 @@ def _parse_connection(data: bytes, size: int, max_bytes: int) -> list[object]:
     return [event for event in events if isinstance(event, Received)]
 
 
-def _connection(data: bytes) -> None:
+def _check_fragmentation(data: bytes) -> None:
     """The first byte gives the size of the pieces, on which the requests must not depend."""
     size, stream = 1 + sum(data[:1]), data[1:]
     _parse_connection(stream, size, 64)
     assert _parse_connection(stream, size, 1 << 20) == _parse_connection(stream, 1 << 20, 1 << 20)
 
 
-def _template(data: bytes) -> None:
+def _render_template(data: bytes) -> None:
     assert len(render(data.decode(errors="replace"), _REPORT)) < 2 << 20
 
 
@@ -74,8 +74,8 @@ _TEMPLATE = (
 )
 
 TARGETS = {
-    "connection": Target(_connection, seeds=_CONNECTIONS),
-    "request": Target(_request, (HttpError,), _REQUESTS),
+    "connection": Target(_check_fragmentation, seeds=_CONNECTIONS),
+    "request": Target(_parse_request, (HttpError,), _REQUESTS),
     # A template is a program with loops. The interpreter's own limit bounds its cost, not its size.
-    "template": Target(_template, (TemplateError, ExecutionError), [_TEMPLATE], fixed_steps=50_000_000),
+    "template": Target(_render_template, (TemplateError, ExecutionError), [_TEMPLATE], fixed_steps=50_000_000),
 }

@@ -28,7 +28,7 @@ _CONFIGURATION = {
 }
 
 
-def _configuration(content: bytes) -> None:
+def _parse_configuration(content: bytes) -> None:
     version, document = version_of(content)
     parse(version, select_ipam_fields(document), "", "weave")
     read_ipam_options(document, "")
@@ -38,20 +38,22 @@ def _configuration(content: bytes) -> None:
     check_addresses("a", "eth0", {"1.1.1.1"}, network.previous)
 
 
-def _arguments(content: bytes) -> None:
+def _parse_arguments(content: bytes) -> None:
     text = content.decode(errors="replace")
     parse("1.1.0", {}, text, "weave")
     read_options("1.1.0", _PERMITTED, text)
 
 
-def _annotation(content: bytes) -> None:
+def _parse_annotation(content: bytes) -> None:
     annotations = {ANNOTATION: content.decode(errors="surrogateescape")}
     read_exemption({**_PERMITTED, "runtimeConfig": {POD_ANNOTATIONS: annotations}}, "web")
 
 
 TARGETS = {
-    "configuration": Target(_configuration, (CniError,), (json.dumps(_CONFIGURATION).encode(),)),
-    "arguments": Target(_arguments, (CniError,), (b"IgnoreUnknown=1;IP=10.32.0.9,fd00::9/64;MAC=02:00:00:00:00:42",)),
-    "annotation": Target(_annotation, (CniError,), (b"10.48.0.5, fd00::/80 00:00:5e:00:01:07",)),
+    "configuration": Target(_parse_configuration, (CniError,), (json.dumps(_CONFIGURATION).encode(),)),
+    "arguments": Target(
+        _parse_arguments, (CniError,), (b"IgnoreUnknown=1;IP=10.32.0.9,fd00::9/64;MAC=02:00:00:00:00:42",)
+    ),
+    "annotation": Target(_parse_annotation, (CniError,), (b"10.48.0.5, fd00::/80 00:00:5e:00:01:07",)),
     "request": Target(decode_request, (WireError,), (encode_request(Request(Role.NET, {"CNI_ARGS": "a=b"}, b"{}")),)),
 }

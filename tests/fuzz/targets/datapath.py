@@ -12,7 +12,7 @@ from tests.fuzz.target import Target
 from tests.vectors import ROOT as VECTORS
 
 
-def _frames(data: bytes) -> None:
+def _parse_datagram(data: bytes) -> None:
     for session in (PlainSession(PeerName(1)), SealedSession(PeerName(1), bytes(32), outbound=True)):
         body = session.open(data)
         for _, _, frame in decode_frames(body or b""):
@@ -25,6 +25,6 @@ def _frames(data: bytes) -> None:
 _DATAGRAMS = json.loads((VECTORS / "overlay" / "sleeve-plain.json").read_text())["encode"]
 
 TARGETS = {
-    "sleeve": Target(_frames, (DatagramError,), [bytes.fromhex(case["datagram"]) for case in _DATAGRAMS]),
+    "sleeve": Target(_parse_datagram, (DatagramError,), [bytes.fromhex(case["datagram"]) for case in _DATAGRAMS]),
     "esp": Target(unpack_body, (BodyError,)),
 }

@@ -11,7 +11,7 @@ from weave_py.ipam.ranges import Subnet
 from weave_py.ipam.ring import Ring, RingError
 
 
-def _addresses(data: bytes) -> None:
+def _merge_gossip(data: bytes) -> None:
     universe = Subnet.parse("10.32.0.0/12")
     ours = Ring(universe).seeded([PeerName(1), PeerName(2)])
     used = universe.start + 5
@@ -25,4 +25,4 @@ def _addresses(data: bytes) -> None:
 
 _GOSSIP = json.loads((VECTORS / "ipam" / "gossip_messages.json").read_text())["gossip"]
 
-TARGETS = {"gossip": Target(_addresses, (RingError,), [bytes.fromhex(case["payload_hex"]) for case in _GOSSIP[5:9]])}
+TARGETS = {"gossip": Target(_merge_gossip, (RingError,), [bytes.fromhex(case["payload_hex"]) for case in _GOSSIP[5:9]])}

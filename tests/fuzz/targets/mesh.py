@@ -18,7 +18,7 @@ from weave_py.status.agreement import decode as decode_digests
 from weave_py.status.agreement import decode_unicast as decode_digests_query
 
 
-def _introduce(data: bytes, password: bool, version: int) -> None:
+def _run_handshake(data: bytes, password: bool, version: int) -> None:
     machine = Handshake(
         outbound=bool(data[:1] > b"\x80"),
         name=PeerName(1),
@@ -35,14 +35,14 @@ def _introduce(data: bytes, password: bool, version: int) -> None:
     machine.receive(b"weave\x01\x02" + data, 0.0)
 
 
-def _gob(data: bytes) -> None:
+def _decode_gob(data: bytes) -> None:
     decoder = gob.Decoder(data)
     while not decoder.at_end():
         kind, value = decoder.next_any()
         del kind, value
 
 
-def _topology(data: bytes) -> None:
+def _merge_topology(data: bytes) -> None:
     topology = Topology(PeerName(1), "us", 9, rng=Random(1))
     topology.merge(data)
     topology.remove_unreachable()
@@ -50,7 +50,7 @@ def _topology(data: bytes) -> None:
         pass
 
 
-def _renewal(data: bytes) -> None:
+def _renew_key(data: bytes) -> None:
     for outbound in (False, True):
         machine = KeyRenewal(bytes(32), outbound=outbound, entropy=lambda size: b"\1" * size, now=0.0)
         machine.offer()
@@ -58,8 +58,8 @@ def _renewal(data: bytes) -> None:
         machine.received(data[32:], 0.0)
 
 
-def _member(data: bytes) -> None:
-    """What an admitted peer says: a tag, two bytes with the size, and the payload, again and again."""
+def _send_as_peer(data: bytes) -> None:
+    """Send messages as an authenticated peer. The input repeats a tag, a two-byte length and a payload."""
     network = Network(1)
     one, two = (network.add(number, passwords=(b"p",)) for number in (1, 2))
     rotation = PasswordRotation(one.router, lambda passwords: None, lambda size: b"\1" * size)
@@ -75,24 +75,29 @@ def _member(data: bytes) -> None:
     one.router.status(str)
 
 
-def _vectors(file: str) -> list[bytes]:
+def _load_vectors(file: str) -> list[bytes]:
     return [bytes.fromhex(vector["hex"]) for vector in load("mesh", file)]
 
 
 _FRAMES = [bytes.fromhex(vector["hex"]) for vector in load("mesh", "messages.json") if "payload" in vector]
-_GOB = [*_vectors("features.json")[:3], *_vectors("gob-generic.json"), *_FRAMES, *(frame[5:] for frame in _FRAMES)]
+_GOB = [
+    *_load_vectors("features.json")[:3],
+    *_load_vectors("gob-generic.json"),
+    *_FRAMES,
+    *(frame[5:] for frame in _FRAMES),
+]
 _TAGGED = [frame[4:5] + (len(frame) - 5).to_bytes(2, "big") + frame[5:] for frame in _FRAMES] + [
     bytes((tag, 0, len(payload))) + payload
     for tag, payload in ((200, bytes(12)), (201, b"\1" + bytes(44)), (202, bytes(6)), (203, b"\0" + b"10.0.0.1"))
 ]
 
 TARGETS = {
-    "handshake": Target(lambda data: _introduce(data, password=False, version=2), seeds=_GOB),
-    "handshake_password": Target(lambda data: _introduce(data, password=True, version=2), seeds=_GOB),
-    "handshake_v1": Target(lambda data: _introduce(data, password=False, version=1), seeds=_GOB),
-    "handshake_v1_password": Target(lambda data: _introduce(data, password=True, version=1), seeds=_GOB),
+    "handshake": Target(lambda data: _run_handshake(data, password=False, version=2), seeds=_GOB),
+    "handshake_password": Target(lambda data: _run_handshake(data, password=True, version=2), seeds=_GOB),
+    "handshake_v1": Target(lambda data: _run_handshake(data, password=False, version=1), seeds=_GOB),
+    "handshake_v1_password": Target(lambda data: _run_handshake(data, password=True, version=1), seeds=_GOB),
     "features": Target(lambda data: parse_features(gob.decode(data, FEATURE_MAP)), seeds=_GOB),
-    "gob": Target(_gob, seeds=_GOB),
+    "gob": Target(_decode_gob, seeds=_GOB),
     "frames": Target(lambda data: FrameCodec(None, None).feed(data), seeds=_FRAMES),
     "gob_stream": Target(lambda data: GobStreamCodec(None, None).feed(data), seeds=_GOB),
     "encrypted_frames": Target(
@@ -100,9 +105,9 @@ TARGETS = {
     ),
     "gossip": Target(decode_gossip, seeds=_GOB),
     "gossip_unicast": Target(decode_gossip_unicast, seeds=_GOB),
-    "topology": Target(_topology, seeds=_vectors("topology.json")[:5]),
-    "key_renewal": Target(_renewal),
+    "topology": Target(_merge_topology, seeds=_load_vectors("topology.json")[:5]),
+    "key_renewal": Target(_renew_key),
     "digests": Target(decode_digests),
     "digests_query": Target(decode_digests_query),
-    "member": Target(_member, seeds=_TAGGED, fixed_steps=500_000),
+    "member": Target(_send_as_peer, seeds=_TAGGED, fixed_steps=500_000),
 }

@@ -1,4 +1,4 @@
-"""Fuzz targets for the replicated tables: the view of the mesh and the bindings."""
+"""Fuzz targets for the replicated tables: the mesh monitor and the bindings."""
 
 import json
 import zlib
@@ -20,7 +20,7 @@ from weave_py.monitor.mesh import build_node
 _ONE, _TWO = PeerName(1), PeerName(2)
 
 
-def _view(data: bytes) -> None:
+def _apply_monitor_update(data: bytes) -> None:
     """The input is JSON, which is compressed here, or a whole message."""
     codec, entries = ViewCodec(_ONE), Entries(_ONE, 1, float)
     for message in (b"\1" + zlib.compress(data), data):
@@ -52,14 +52,14 @@ def _show_parts(parts: wire.Fields) -> None:
     json.dumps([documents, search.search_mesh("1", nodes, (), ()), paths.find_pod(nodes, "1")], allow_nan=False)
 
 
-def _answer(data: bytes) -> None:
+def _merge_event_reply(data: bytes) -> None:
     """The input is the JSON of a node's events."""
     reply = wire.decode(b"\1" + zlib.compress(b'{"reply":1,"clock":1,"answer":%s}' % data))
     if isinstance(reply, wire.Reply):
         json.dumps(journal.merge_events(str, [(_TWO, reply.answer, 0.0)], []), allow_nan=False)
 
 
-def _bindings(data: bytes) -> None:
+def _apply_bindings(data: bytes) -> None:
     table, codec = BindingTable(PeerName(1)), BindingCodec()
     message = codec.decode(PeerName(2), data)
     updates = message.updates if isinstance(message, Updates) else []
@@ -89,7 +89,7 @@ _BINDINGS = [
 ]
 
 TARGETS = {
-    "view": Target(_view, seeds=_VIEWS),
-    "answer": Target(_answer, seeds=[b'[[1.5,"link","00:00:00:00:00:01","up","",""]]']),
-    "bindings": Target(_bindings, seeds=_BINDINGS),
+    "view": Target(_apply_monitor_update, seeds=_VIEWS),
+    "answer": Target(_merge_event_reply, seeds=[b'[[1.5,"link","00:00:00:00:00:01","up","",""]]']),
+    "bindings": Target(_apply_bindings, seeds=_BINDINGS),
 }
