@@ -38,17 +38,17 @@ PAGE = (ROOT / "docs/security.md").read_text()
 @pytest.mark.parametrize(
     "stated",
     [
-        f"{LIMITS.pending_handshakes} callers in the handshake, {LIMITS.pending_handshakes_per_source} from one source",
-        f"{LIMITS.accept_burst} calls of a source at once, then {LIMITS.accept_rate:.0f} a second",
-        f"{MESH_TIMING.header_timeout:.0f} s to the first bytes, "
+        f"{LIMITS.pending_handshakes} pending handshakes, {LIMITS.pending_handshakes_per_source} from one source",
+        f"{LIMITS.accept_burst} connections from one source in a burst, then {LIMITS.accept_rate:.0f} a second",
+        f"{MESH_TIMING.header_timeout:.0f} s for the protocol header, "
         f"{MAX_HANDSHAKE_BYTES >> 10} KiB and {MESH_TIMING.handshake_timeout:.0f} s for",
-        f"A client gets {clients.QUESTIONS_PER_S:,} answers a second from memory, "
+        f"A client gets {clients.QUESTIONS_PER_S:,} responses a second from memory, "
         f"or {clients.QUESTIONS_PER_S // clients.COST_OTHER:,} others",
         f"{gate._MAX_LOCAL} each for root's sockets",
         f"{gate._MAX_REMOTE} from other hosts, {gate._MAX_PER_SOURCE} from one source",
         f"| buffers | {gate.MAX_BUFFERED_BYTES >> 20} MiB each",
         f"they wait at least {('no', 'one', 'two', 'three')[gate.PAUSE_FACTOR]} times as long as it took",
-        f"{http_server.TIMING.first_request:.0f} s to the first one, "
+        f"{http_server.TIMING.first_request:.0f} s until the first request, "
         f"{http_server._MAX_HEAD_BYTES >> 10} KiB of headers",
         f"{http_server._MAX_BODY_BYTES >> 10} KiB of body, {http._MAX_FIELDS:,} fields",
         f"(`/ui`) | {routes._MAX_STREAMS} each for root",
@@ -56,21 +56,21 @@ PAGE = (ROOT / "docs/security.md").read_text()
         f"| {1 / MONITOR_TIMING.query_interval:.0f} a second for root",
         f"links of one peer | {LIMITS.peers:,} each |",
         f"links of all peers together | {LIMITS.all_links:,} |",
-        f"to reach peers | {LIMITS.targets:,}, of them {LIMITS.dials:,} at a time |",
-        f"gossip that waits for a slow peer | {LIMITS.outbox_bytes >> 20} MiB",
-        f"{MOST_WAITING:,} waiting queries",
+        f"discovered from peers | {LIMITS.targets:,}, with {LIMITS.dials:,} concurrent dials |",
+        f"gossip queued for a slow peer | {LIMITS.outbox_bytes >> 20} MiB",
+        f"{MOST_WAITING:,} pending queries",
         f"{MAX_QUERY_BYTES:,} bytes for a query",
-        f"{OUR_SIZE:,} bytes for a query, and for an answer",
+        f"{OUR_SIZE:,} bytes for a query, and for a response",
         f"{service.QUERIES_PER_S} a second from one peer, {service.QUERIES_OF_ALL_PER_S} from all",
         f"{MAX_PER_HOST:,} of one peer, {MAX_IN_ALL:,} in all",
         f"At most {MAX_ADDRESSES} addresses",
         f"log files have mode {PRIVATE_FILE:04o}",
         f"`weave-npc` remembers {drops._MAX_FLOWS:,} connections",
         f"names | {MAX_NAMES:,} |",
-        f"the ring of addresses | {MAX_PARTS:,} parts |",
-        f"report of themselves | {MAX_ALL_FIELDS:,} values",
+        f"the address ring | {MAX_PARTS:,} parts |",
+        f"mesh monitor | {MAX_ALL_FIELDS:,} values",
         f"{MAX_BYTES >> 20} MiB of one node, {MAX_ALL_BYTES >> 20} MiB in all",
-        f"a message about addresses | {MAX_STATE_BYTES >> 20} MiB |",
+        f"an IPAM message | {MAX_STATE_BYTES >> 20} MiB |",
         f"one message | {MAX_MESSAGE_BYTES >> 20} MiB |",
         f"for a slow peer | {LIMITS.unsent_bytes >> 20} MiB",
         f"{mac.MAX_PER_PEER:,} behind one peer, {mac.MAX_REMOTE:,} in all",
