@@ -37,24 +37,34 @@ class _Meta(NamedTuple):
 
 
 def parse(content: bytes) -> Bucket:
-    """The buckets of a file, by name. Raises BoltError."""
-    metas = [meta for size in _PAGE_SIZES for meta in (_meta(content, 0, size), _meta(content, size, size)) if meta]
+    """Parse a file into its buckets, by name. Raises BoltError."""
+    metas = [
+        meta
+        for size in _PAGE_SIZES
+        for meta in (_parse_meta(content, 0, size), _parse_meta(content, size, size))
+        if meta
+    ]
     if not metas:
         raise BoltError("it has no valid meta page")
     meta = max(metas, key=lambda meta: meta.transaction)
-    return _Reader(content, meta.page_size).bucket(meta.root, 0)
+    return _Reader(content, meta.page_size).read_bucket(meta.root, 0)
 
 
-def _meta(content: bytes, start: int, page_size: int) -> _Meta | None:
-    """The meta page at an offset, if there is a valid one for this page size."""
+def _parse_meta(content: bytes, start: int, page_size: int) -> _Meta | None:
+    """Parse the meta page at an offset; None unless it is valid for this page size."""
     fields_at = start + _PAGE.size
     end = fields_at + _META.size
     if end + _SUM.size > len(content):
         return None
     magic, format_version, size, _, root, _, _, _, transaction = _META.unpack_from(content, fields_at)
-    (wanted,) = _SUM.unpack_from(content, end)
-    sound = (magic, format_version, size, wanted) == (_MAGIC, _VERSION, page_size, _fnv1a(content[fields_at:end]))
-    return _Meta(page_size, root, transaction) if sound else None
+    (checksum,) = _SUM.unpack_from(content, end)
+    valid = (magic, format_version, size, checksum) == (
+        _MAGIC,
+        _VERSION,
+        page_size,
+        _hash_fnv1a(content[fields_at:end]),
+    )
+    return _Meta(page_size, root, transaction) if valid else None
 
 
 class _Reader:
@@ -67,27 +77,27 @@ class _Reader:
         # The keys of an inline bucket count twice: as part of the outer page, and as keys.
         self._budget = 2 * len(content)
 
-    def bucket(self, page: int, depth: int) -> Bucket:
-        found: Bucket = {}
-        self._tree(page, depth, found)
-        return found
+    def read_bucket(self, page: int, depth: int) -> Bucket:
+        entries: Bucket = {}
+        self._read_tree(page, depth, entries)
+        return entries
 
-    def _tree(self, page: int, depth: int, found: Bucket) -> None:
+    def _read_tree(self, page: int, depth: int, entries: Bucket) -> None:
         if depth > _MAX_DEPTH:
-            raise BoltError("its pages form no tree")
-        span = self._page(page)
+            raise BoltError("its pages do not form a tree")
+        span = self._read_page(page)
         _, flags, count, _ = _PAGE.unpack_from(span)
         if flags & _IS_LEAF:
-            self._leaf(span, count, depth, found)
+            self._read_leaf(span, count, depth, entries)
         elif flags & _IS_BRANCH:
             for index in range(count):
-                _, _, child = _BRANCH.unpack_from(span, self._element(span, index, _BRANCH.size))
-                self._tree(child, depth + 1, found)
+                _, _, child = _BRANCH.unpack_from(span, self._locate_element(span, index, _BRANCH.size))
+                self._read_tree(child, depth + 1, entries)
         else:
             raise BoltError(f"page {page} is neither branch nor leaf")
 
-    def _page(self, page: int) -> memoryview:
-        """A page with its overflow pages."""
+    def _read_page(self, page: int) -> memoryview:
+        """Return a page with its overflow pages."""
         start = page * self._page_size
         if page in self._seen or start + self._page_size > len(self._content):
             raise BoltError(f"page {page} is {'used twice' if page in self._seen else 'beyond the end'}")
@@ -98,73 +108,73 @@ class _Reader:
         self._seen.update(range(page, page + overflow + 1))
         return self._content[start:end]
 
-    def _leaf(self, span: memoryview, count: int, depth: int | None, found: Bucket) -> None:
+    def _read_leaf(self, span: memoryview, count: int, depth: int | None, entries: Bucket) -> None:
         """Read the elements of a leaf page. `depth` is None for an inline bucket, which contains only values."""
         for index in range(count):
-            at = self._element(span, index, _LEAF.size)
-            flags, position, key_size, value_size = _LEAF.unpack_from(span, at)
-            value_at = at + position + key_size
+            offset = self._locate_element(span, index, _LEAF.size)
+            flags, position, key_size, value_size = _LEAF.unpack_from(span, offset)
+            value_at = offset + position + key_size
             end = value_at + value_size
             self._budget -= key_size + value_size
             if end > len(span) or self._budget < 0:
                 raise BoltError("an element is larger than its page")
-            key, value = bytes(span[at + position : value_at]), span[value_at:end]
+            key, value = bytes(span[offset + position : value_at]), span[value_at:end]
             if not flags & _IS_BUCKET:
-                found[key] = bytes(value)
+                entries[key] = bytes(value)
             elif depth is None:
                 # Bolt never creates these, and they could multiply the data to read.
                 raise BoltError("an inline bucket holds a bucket")
             else:
-                found[key] = self._inner(value, depth + 1)
+                entries[key] = self._read_nested_bucket(value, depth + 1)
 
-    def _inner(self, value: memoryview, depth: int) -> Bucket:
-        """A nested bucket: the number of its root page, or the page itself."""
+    def _read_nested_bucket(self, value: memoryview, depth: int) -> Bucket:
+        """Read a nested bucket, whose value is the number of its root page, or an inline page."""
         if len(value) < _BUCKET.size:
             raise BoltError("a bucket is cut short")
         root, _ = _BUCKET.unpack_from(value)
         if root:
-            return self.bucket(root, depth)
+            return self.read_bucket(root, depth)
         inline = value[_BUCKET.size :]
         if len(inline) < _PAGE.size:
             raise BoltError("a bucket is cut short")
         _, flags, count, _ = _PAGE.unpack_from(inline)
         if not flags & _IS_LEAF:
-            raise BoltError("an inline bucket is no leaf")
-        found: Bucket = {}
-        self._leaf(inline, count, None, found)
-        return found
+            raise BoltError("an inline bucket is not a leaf")
+        entries: Bucket = {}
+        self._read_leaf(inline, count, None, entries)
+        return entries
 
     @staticmethod
-    def _element(span: memoryview, index: int, size: int) -> int:
-        at = _PAGE.size + index * size
-        if at + size > len(span):
+    def _locate_element(span: memoryview, index: int, size: int) -> int:
+        offset = _PAGE.size + index * size
+        if offset + size > len(span):
             raise BoltError("a page has more elements than fit")
-        return at
+        return offset
 
 
 def build(buckets: Mapping[bytes, Mapping[bytes, bytes]]) -> bytes:
-    """A file with these buckets in Bolt's layout: two meta pages, an empty freelist, a leaf page for each bucket."""
+    """Build a file with these buckets: two meta pages, an empty freelist, and a leaf page for each bucket."""
     free, root = 2, 3
     pages: list[bytes] = []
     names: dict[bytes, bytes] = {}
     for name, values in buckets.items():
         number = root + 1 + sum(len(page) for page in pages) // _PAGE_SIZE
         names[name] = _BUCKET.pack(number, 0)
-        pages.append(_leaf_page(number, values, 0))
-    top = _leaf_page(root, names, _IS_BUCKET)
+        pages.append(_build_leaf_page(number, values, 0))
+    top = _build_leaf_page(root, names, _IS_BUCKET)
     if len(top) > _PAGE_SIZE:
         raise BoltError("more buckets than a page holds")
     count = root + 1 + sum(len(page) for page in pages) // _PAGE_SIZE
-    metas = [_meta_page(number, root, free, count) for number in (0, 1)]
-    return b"".join([*metas, _padded(_PAGE.pack(free, _IS_FREELIST, 0, 0)), top, *pages])
+    metas = [_build_meta_page(number, root, free, count) for number in (0, 1)]
+    return b"".join([*metas, _pad_page(_PAGE.pack(free, _IS_FREELIST, 0, 0)), top, *pages])
 
 
-def _meta_page(number: int, root: int, free: int, count: int) -> bytes:
+def _build_meta_page(number: int, root: int, free: int, count: int) -> bytes:
     fields = _META.pack(_MAGIC, _VERSION, _PAGE_SIZE, 0, root, 0, free, count, number)
-    return _padded(_PAGE.pack(number, _IS_META, 0, 0) + fields + _SUM.pack(_fnv1a(fields)))
+    return _pad_page(_PAGE.pack(number, _IS_META, 0, 0) + fields + _SUM.pack(_hash_fnv1a(fields)))
 
 
-def _leaf_page(number: int, values: Mapping[bytes, bytes], flags: int) -> bytes:
+def _build_leaf_page(number: int, values: Mapping[bytes, bytes], flags: int) -> bytes:
     elements, content = [], b""
     for index, (key, value) in enumerate(sorted(values.items())):
         position = (len(values) - index) * _LEAF.size + len(content)
@@ -172,14 +182,14 @@ def _leaf_page(number: int, values: Mapping[bytes, bytes], flags: int) -> bytes:
         content += key + value
     size = _PAGE.size + len(elements) * _LEAF.size + len(content)
     head = _PAGE.pack(number, _IS_LEAF, len(elements), (size - 1) // _PAGE_SIZE)
-    return _padded(head + b"".join(elements) + content)
+    return _pad_page(head + b"".join(elements) + content)
 
 
-def _padded(page: bytes) -> bytes:
+def _pad_page(page: bytes) -> bytes:
     return page + bytes(-len(page) % _PAGE_SIZE)
 
 
-def _fnv1a(content: bytes) -> int:
+def _hash_fnv1a(content: bytes) -> int:
     """The 64-bit checksum of a meta page's fields."""
     total = 0xCBF29CE484222325
     for byte in content:

@@ -1,8 +1,8 @@
 """The table of events in the state file, limited in size and age.
 
 The table is not part of the versions in `schema`: earlier releases open the file and ignore it. Its rows have no
-checksums, so a damaged event never makes the file count as damaged. Events are written only when nothing else is. So an
-important commit waits for at most one event to be written to disk, and never lacks the space.
+checksums, so a damaged event never makes the file count as damaged. Events are written only while the file is idle and
+the disk has space, so an important commit waits for at most one write of events, and never lacks space because of them.
 """
 
 import os
@@ -17,8 +17,8 @@ _TABLE = (
     " peer TEXT NOT NULL, text TEXT NOT NULL, before TEXT NOT NULL, after TEXT NOT NULL)"
 )
 KEPT, KEPT_S = 5000, 14 * 86400.0
-_QUIET_S = 1.0
-_LEAST_FREE_BYTES = 16 << 20
+_IDLE_S = 1.0
+_MIN_FREE_BYTES = 16 << 20
 
 
 class Row(NamedTuple):
@@ -43,10 +43,10 @@ class Events:
 
         Raises StoreError.
         """
-        if time.monotonic() - self._file.written < _QUIET_S:
+        if time.monotonic() - self._file.written < _IDLE_S:
             return False
         free = os.statvfs(os.path.dirname(self._file.path) or ".")
-        if free.f_bavail * free.f_frsize < _LEAST_FREE_BYTES:
+        if free.f_bavail * free.f_frsize < _MIN_FREE_BYTES:
             raise StoreError(f"too little space is left for events beside {self._file.path}")
         with self._file.transaction() as connection:
             connection.execute(_TABLE)
@@ -60,10 +60,10 @@ class Events:
         return True
 
     def read(self, since: float, most: int) -> list[Row]:
-        """The newest events after a time, the oldest first. Raises StoreError."""
-        if not self._file.rows_aside("SELECT 1 FROM sqlite_master WHERE name = 'events'"):
+        """Return the newest events after a time, the oldest first. Raises StoreError."""
+        if not self._file.query_unlocked("SELECT 1 FROM sqlite_master WHERE name = 'events'"):
             return []
         query = (
             "SELECT at, kind, peer, text, before, after FROM events WHERE at >= ? ORDER BY at DESC, number DESC LIMIT ?"
         )
-        return [Row(*row) for row in reversed(self._file.rows_aside(query, since, most))]
+        return [Row(*row) for row in reversed(self._file.query_unlocked(query, since, most))]

@@ -1,8 +1,8 @@
 """The SQLite file of the store: its lock, transactions, and the replacement of a damaged file.
 
-One process at a time uses it, by a lock that ends with the process. With WAL and synchronous=FULL, committed data is on
-the disk. A new file is complete before it gets its name, so an empty one was not made here. A damaged file is renamed,
-never overwritten, and its successor records the loss until the lost state has been learned again.
+One process at a time uses it, under a lock that ends with the process. With WAL and synchronous=FULL, committed data is
+on the disk. A new file is complete before it is renamed into place, so an empty one counts as damaged. A damaged file
+is renamed, never overwritten, and its successor records the loss until the state has been recovered from peers.
 All files have mode 0600: SQLite gives its log and index the mode of the database.
 Source: SQLite, "Write-Ahead Logging", "How To Corrupt An SQLite Database File".
 """
@@ -19,14 +19,14 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from linux.files import PRIVATE_DIRECTORY, make_private, open_private, rename_durably, sync, write_new
-from weave_py.store.schema import LATEST, climb, damage, version
-from weave_py.store.wal import passed_over
+from weave_py.store.schema import LATEST, damage, migrate, version
+from weave_py.store.wal import count_skipped_commits
 
 # Wait this long for SQLite's own lock, since a person may be reading the file with a tool.
-_LOCK_LIMIT_S = 2.0
-_DAMAGED = frozenset((sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR, sqlite3.SQLITE_FORMAT))
+_BUSY_TIMEOUT_S = 2.0
+_DAMAGE_CODES = frozenset((sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR, sqlite3.SQLITE_FORMAT))
 _UNREADABLE = (sqlite3.Error, UnicodeError, OverflowError)
-_ASIDE = ".damaged-"
+_DAMAGED_SUFFIX = ".damaged-"
 Fill = Callable[[sqlite3.Connection, str | None], None]
 
 
@@ -41,26 +41,26 @@ class _DamagedError(Exception):
 class StateFile:
     """The file `prefix` + `data.sqlite`, created if missing.
 
-    `fill(connection, lost)` writes the initial content of a new file in the transaction that creates it; `lost` tells
-    what happened to an earlier file that could not be read. All methods raise StoreError.
-    `unprotected`: the files that other users can still open, each with the reason.
+    `fill(connection, lost)` writes the initial content of a new file in the transaction that creates it; `lost`
+    describes what happened to an earlier file that could not be read. All methods raise StoreError.
+    `unprotected` lists the files that other users can still open, each with the reason.
     """
 
     def __init__(self, prefix: str, fill: Fill) -> None:
         self.path = f"{prefix}data.sqlite"
         self._fill = fill
-        self._turn = threading.RLock()
+        self._mutex = threading.RLock()
         # When the last transaction ended, on the monotonic clock.
         self.written = 0.0
         self._directory = os.path.dirname(self.path) or "."
         try:
             os.makedirs(self._directory, PRIVATE_DIRECTORY, exist_ok=True)
         except OSError as error:
-            raise StoreError(f"unable to open {self.path}: {_reason(error)}") from error
+            raise StoreError(f"unable to open {self.path}: {_describe_error(error)}") from error
         self.unprotected = _protect_files(prefix)
-        self._lock = _locked(f"{prefix}data.lock", self.path)
+        self._lock = _acquire_lock(f"{prefix}data.lock", self.path)
         try:
-            self._connection = self._opened()
+            self._connection = self._open_or_replace()
         except BaseException:
             os.close(self._lock)
             raise
@@ -68,144 +68,144 @@ class StateFile:
     # --- use ---
 
     def rows(self, query: str, *values: Any) -> list[tuple[Any, ...]]:
-        """The rows of a query."""
-        with self._turn:
+        """Run a query and return its rows."""
+        with self._mutex:
             try:
                 return self._connection.execute(query, values).fetchall()
             except _UNREADABLE as error:
-                raise StoreError(f"unable to read {self.path}: {_reason(error)}") from error
+                raise StoreError(f"unable to read {self.path}: {_describe_error(error)}") from error
 
-    def rows_aside(self, query: str, *values: Any) -> list[tuple[Any, ...]]:
-        """The rows of a query that takes its time: no other call waits for it. Raises StoreError."""
+    def query_unlocked(self, query: str, *values: Any) -> list[tuple[Any, ...]]:
+        """Run a slow query on a connection of its own, so that no other call waits for it."""
         try:
-            with contextlib.closing(_connect(self.path, "ro")) as connection:
+            with contextlib.closing(_open_connection(self.path, "ro")) as connection:
                 return connection.execute(query, values).fetchall()
         except _UNREADABLE as error:
-            raise StoreError(f"unable to read {self.path}: {_reason(error)}") from error
+            raise StoreError(f"unable to read {self.path}: {_describe_error(error)}") from error
 
     @contextlib.contextmanager
     def transaction(self) -> Iterator[sqlite3.Connection]:
         """A transaction, durable at its end. May be called from any thread; one at a time."""
-        with self._turn:
+        with self._mutex:
             try:
-                with _transaction(self._connection):
+                with _run_transaction(self._connection):
                     yield self._connection
                 self.written = time.monotonic()
             except _UNREADABLE as error:
-                raise StoreError(f"unable to write {self.path}: {_reason(error)}") from error
+                raise StoreError(f"unable to write {self.path}: {_describe_error(error)}") from error
 
-    def copy(self, word: str) -> str:
-        """Copy the file to a new one beside it, whose name ends in `word`; returns its path."""
-        with self._turn:
-            name, count = f"{self.path}.{word}", 1
+    def copy(self, suffix: str) -> str:
+        """Back up the file to a new one beside it, whose name ends in `suffix`; returns its path."""
+        with self._mutex:
+            name, count = f"{self.path}.{suffix}", 1
             while os.path.lexists(name):
-                name, count = f"{self.path}.{word}.{count}", count + 1
+                name, count = f"{self.path}.{suffix}.{count}", count + 1
             try:
                 write_new(name, b"")
                 self._connection.execute("VACUUM INTO ?", (name,))
                 sync(name)
                 sync(self._directory)
             except (OSError, *_UNREADABLE) as error:
-                raise StoreError(f"unable to write {name}: {_reason(error)}") from error
+                raise StoreError(f"unable to write {name}: {_describe_error(error)}") from error
             return name
 
     def close(self) -> None:
         """Close the file and release the lock."""
-        with self._turn:
+        with self._mutex:
             self._connection.close()
             os.close(self._lock)
 
     # --- opening ---
 
-    def _opened(self) -> sqlite3.Connection:
+    def _open_or_replace(self) -> sqlite3.Connection:
         try:
-            for leftover in self._siblings(".new"):
+            for leftover in self._list_siblings(".new"):
                 os.unlink(leftover)
             if not os.path.exists(self.path):
-                self._make(self._lost_before())
+                self._create_file(self._find_earlier_loss())
             try:
-                return self._checked()
+                return self._open_checked()
             except _DamagedError as error:
-                self._make(f"{self.path} was damaged ({error}) and is now {self._move_aside()}")
-            return self._checked()
+                self._create_file(f"{self.path} was damaged ({error}) and is now {self._move_aside()}")
+            return self._open_checked()
         except (OSError, sqlite3.Error, _DamagedError) as error:
-            raise StoreError(f"unable to open {self.path}: {_reason(error)}") from error
+            raise StoreError(f"unable to open {self.path}: {_describe_error(error)}") from error
 
-    def _checked(self) -> sqlite3.Connection:
-        """The open file, checked for its schema and damage. Raises _DamagedError, StoreError, sqlite3.Error."""
+    def _open_checked(self) -> sqlite3.Connection:
+        """Open, check and upgrade the file. Raises _DamagedError, StoreError, sqlite3.Error."""
         try:
             # Read-only, since closing a damaged file would otherwise merge and delete its log.
-            with contextlib.closing(_connect(self.path, "ro")) as connection:
-                self._examine(connection)
-            connection = _connect(self.path)
+            with contextlib.closing(_open_connection(self.path, "ro")) as connection:
+                self._check_integrity(connection)
+            connection = _open_connection(self.path)
             try:
                 connection.execute("PRAGMA journal_mode=WAL")
                 connection.execute("PRAGMA synchronous=FULL")
                 if version(connection) < LATEST:
-                    with _transaction(connection):
-                        climb(connection)
+                    with _run_transaction(connection):
+                        migrate(connection)
             except BaseException:
                 connection.close()
                 raise
         except UnicodeError as error:
             raise _DamagedError("it holds text that is none") from error
         except sqlite3.Error as error:
-            if _code(error) in _DAMAGED:
+            if _primary_code(error) in _DAMAGE_CODES:
                 raise _DamagedError(str(error)) from error
             raise
         return connection
 
-    def _examine(self, connection: sqlite3.Connection) -> None:
-        at = version(connection)
-        if at > LATEST:
+    def _check_integrity(self, connection: sqlite3.Connection) -> None:
+        schema = version(connection)
+        if schema > LATEST:
             raise StoreError(
-                f"{self.path} was written by a later version (its schema is {at}, the latest known here is {LATEST}): "
-                f"start that version, or give its state back with its 'weave hand-back --schema {LATEST}'"
+                f"{self.path} was written by a later version (its schema is {schema}, the latest known here is "
+                f"{LATEST}): start that version, or downgrade the file with its 'weave hand-back --schema {LATEST}'"
             )
-        # Files get their schema before their name, so one without a schema was not made here.
-        found = "it is empty" if at == 0 else damage(connection, at)
-        if found is None and passed_over(self.path) > 1:
-            found = "its log is broken in the middle"
-        if found is not None:
-            raise _DamagedError(found)
+        # A file gets its schema before it is renamed into place, so one without a schema was not created here.
+        problem = "it is empty" if schema == 0 else damage(connection, schema)
+        if problem is None and count_skipped_commits(self.path) > 1:
+            problem = "its log is broken in the middle"
+        if problem is not None:
+            raise _DamagedError(problem)
 
-    def _make(self, lost: str | None) -> None:
-        """Create a new file durably, and then give it its name."""
+    def _create_file(self, lost: str | None) -> None:
+        """Create a new file durably, and then rename it into place."""
         write_new(f"{self.path}.new", b"")
         connection = sqlite3.connect(f"{self.path}.new", isolation_level=None)
         try:
             connection.execute("PRAGMA synchronous=FULL")
-            with _transaction(connection):
-                climb(connection)
+            with _run_transaction(connection):
+                migrate(connection)
                 self._fill(connection, lost)
         finally:
             connection.close()
         rename_durably(f"{self.path}.new", self.path)
 
-    def _siblings(self, suffix: str) -> list[str]:
-        """The sorted paths that begin with this file's path and the suffix."""
+    def _list_siblings(self, suffix: str) -> list[str]:
+        """List the paths that begin with this file's path and the suffix, sorted."""
         directory, start = os.path.split(self.path + suffix)
         return sorted(os.path.join(directory, name) for name in os.listdir(directory or ".") if name.startswith(start))
 
-    def _lost_before(self) -> str | None:
-        """The loss that an earlier start recorded by renaming a damaged file, if it ended before making a new one."""
+    def _find_earlier_loss(self) -> str | None:
+        """Describe the loss if an earlier start renamed a damaged file, but ended before it had created a new one."""
         if os.path.exists(f"{self.path}-wal"):
             # SQLite would apply this log to the next file.
             self._move_aside()
-        aside = self._siblings(_ASIDE)
-        return f"{self.path} is gone; what was there before is {aside[-1]}" if aside else None
+        damaged_files = self._list_siblings(_DAMAGED_SUFFIX)
+        return f"{self.path} is gone; what was there before is {damaged_files[-1]}" if damaged_files else None
 
     def _move_aside(self) -> str:
         """Rename a damaged or outdated file and its log; returns the new name."""
-        name = base = f"{self.path}{_ASIDE}{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
+        name = base = f"{self.path}{_DAMAGED_SUFFIX}{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
         count = 1
         while os.path.lexists(name) or os.path.lexists(f"{name}-wal"):
             name, count = f"{base}.{count}", count + 1
-        # The file first: without its log it could look valid but be old.
+        # Rename the database first: without its log it could look valid but be outdated.
         for suffix in ("", "-wal"):
             with contextlib.suppress(FileNotFoundError):
                 rename_durably(self.path + suffix, name + suffix)
-        # An index of the log, which SQLite creates again.
+        # The WAL index needs no backup, since SQLite creates it again.
         with contextlib.suppress(FileNotFoundError):
             os.unlink(f"{self.path}-shm")
         return name
@@ -224,18 +224,18 @@ def _protect_files(prefix: str) -> list[str]:
         try:
             make_private(path)
         except OSError as error:
-            failures.append(f"{path} ({_reason(error)})")
+            failures.append(f"{path} ({_describe_error(error)})")
     return failures
 
 
-def _connect(path: str, mode: str = "rw") -> sqlite3.Connection:
+def _open_connection(path: str, mode: str = "rw") -> sqlite3.Connection:
     """Open an existing file; mode `ro` or `rw`."""
     address = f"file:{urllib.parse.quote(os.path.abspath(path))}?mode={mode}"
-    return sqlite3.connect(address, uri=True, timeout=_LOCK_LIMIT_S, isolation_level=None, check_same_thread=False)
+    return sqlite3.connect(address, uri=True, timeout=_BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False)
 
 
 @contextlib.contextmanager
-def _transaction(connection: sqlite3.Connection) -> Iterator[None]:
+def _run_transaction(connection: sqlite3.Connection) -> Iterator[None]:
     connection.execute("BEGIN IMMEDIATE")
     try:
         yield
@@ -247,19 +247,19 @@ def _transaction(connection: sqlite3.Connection) -> Iterator[None]:
         raise
 
 
-def _locked(path: str, of: str) -> int:
+def _acquire_lock(path: str, database: str) -> int:
     """Lock a file until the process ends or closes it. Raises StoreError."""
     try:
         descriptor = open_private(path, os.O_RDWR | os.O_CREAT)
     except OSError as error:
-        raise StoreError(f"unable to open {of}: {_reason(error)}") from error
+        raise StoreError(f"unable to open {database}: {_describe_error(error)}") from error
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
         holder = os.pread(descriptor, 20, 0).decode(errors="replace").strip()
         os.close(descriptor)
-        who = f"another router (pid {holder})" if holder.isdecimal() else "another router"
-        raise StoreError(f"{of} is in use by {who}: stop it first, or choose another --db-prefix") from error
+        owner = f"another router (pid {holder})" if holder.isdecimal() else "another router"
+        raise StoreError(f"{database} is in use by {owner}: stop it first, or choose another --db-prefix") from error
     # The pid serves only that message, so a full disk is no reason to fail.
     with contextlib.suppress(OSError):
         os.ftruncate(descriptor, 0)
@@ -267,19 +267,19 @@ def _locked(path: str, of: str) -> int:
     return descriptor
 
 
-def _code(error: sqlite3.Error) -> int:
-    """SQLite's primary error code."""
+def _primary_code(error: sqlite3.Error) -> int:
+    """Return SQLite's primary error code."""
     return int(getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR)) & 0xFF
 
 
-def _reason(error: BaseException) -> str:
+def _describe_error(error: BaseException) -> str:
     if isinstance(error, OSError) and error.strerror:
         return error.strerror.lower()
     if isinstance(error, sqlite3.Error):
-        # The index of the log is created first, so it is the first thing that a full disk prevents.
+        # The WAL index is created first, so it is the first thing that a full disk prevents.
         no_index = getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_IOERR_SHMSIZE
-        if no_index or _code(error) == sqlite3.SQLITE_FULL:
+        if no_index or _primary_code(error) == sqlite3.SQLITE_FULL:
             return "no space left on the disk; nothing was changed; free some space"
-        if _code(error) in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
+        if _primary_code(error) in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
             return f"{error}; the next start of the router moves the file aside"
     return str(error)

@@ -1,6 +1,6 @@
-"""Stores the ring and the holders of addresses (`weave_py.ipam.interfaces.Journal`).
+"""Stores the IPAM ring and the owners of addresses (`weave_py.ipam.interfaces.Journal`).
 
-Each change is one transaction, so ring, holders and the names of their addresses always match.
+Each change is one transaction, so the ring, the owners and the DNS names of their addresses always match.
 """
 
 from collections.abc import Callable, Iterable
@@ -17,7 +17,7 @@ class IpamJournal:
     """
 
     def __init__(
-        self, store: Store, with_derived: Callable[[Iterable[Address]], Iterable[str]] = lambda each: map(str, each)
+        self, store: Store, with_derived: Callable[[Iterable[Address]], Iterable[str]] = lambda batch: map(str, batch)
     ) -> None:
         self._with_derived = with_derived
         self._store = store
@@ -25,15 +25,15 @@ class IpamJournal:
     def load(self) -> Saved | None:
         """The last committed state; None if there is none."""
         try:
-            ring, held = self._store.ring(), self._store.owned()
+            ring, allocations = self._store.ring(), self._store.owned()
         except StoreError as error:
             raise JournalError(str(error)) from error
-        if ring is None and not held:
+        if ring is None and not allocations:
             return None
         try:
             owned = {
-                ident: Owned(who.is_container, tuple(Cidr.parse(cidr) for cidr in who.cidrs))
-                for ident, who in held.items()
+                ident: Owned(allocation.is_container, tuple(Cidr.parse(cidr) for cidr in allocation.cidrs))
+                for ident, allocation in allocations.items()
             }
         except IpamError as error:
             raise JournalError(f"unable to read {self._store.path}: {error}") from error
@@ -41,12 +41,12 @@ class IpamJournal:
 
     def commit(self, change: Change) -> None:
         """Store a change, all or nothing; it is durable on return."""
-        held = {
+        allocations = {
             ident: None if owned is None else Held(owned.is_container, tuple(map(str, owned.cidrs)))
             for ident, owned in change.owned.items()
         }
         released = self._with_derived(change.released)
         try:
-            self._store.commit_addresses(change.ring, held, rejoins=change.rejoins, released=released)
+            self._store.commit_addresses(change.ring, allocations, rejoins=change.rejoins, released=released)
         except StoreError as error:
             raise JournalError(str(error)) from error

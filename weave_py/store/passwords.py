@@ -1,4 +1,4 @@
-"""Stores the passwords that a running router received, beside its state, readable for root only.
+"""Stores the passwords that a running router received by rotation, beside its state and readable only by root.
 
 They are used as long as the router is started with the same password as before, or with one of them. Any other password
 is the operator's new choice and replaces them.
@@ -15,7 +15,7 @@ from weave_py.config.passwords import PasswordError
 
 
 class KeptPasswords:
-    """The file beside a state file. `given`: the passwords from the command line, a file or the environment."""
+    """The password file beside a state file. `given` are those from the command line, a file or the environment."""
 
     def __init__(self, state: str, given: Sequence[bytes]) -> None:
         self.path = Path(f"{state}.passwords")
@@ -25,28 +25,37 @@ class KeptPasswords:
         """The passwords to use, the preferred one first. Raises PasswordError if the file cannot be read."""
         if not self._given:
             return ()
-        kept, begun = _read(self.path)
-        return kept if begun == _mark(self._given) or (kept and set(self._given) <= set(kept)) else self._given
+        stored, started_with = _read_passwords(self.path)
+        return (
+            stored
+            if started_with == _hash_passwords(self._given) or (stored and set(self._given) <= set(stored))
+            else self._given
+        )
 
     def keep(self, passwords: Sequence[bytes]) -> None:
         """Write the passwords durably. Raises OSError."""
-        text = json.dumps({"begun": _mark(self._given), "passwords": [b64encode(one).decode() for one in passwords]})
+        text = json.dumps(
+            {
+                "begun": _hash_passwords(self._given),
+                "passwords": [b64encode(password).decode() for password in passwords],
+            }
+        )
         # A fixed name that begins with the state file's, so that a leftover is removed with the state.
-        fresh = f"{self.path}.new"
-        write_new(fresh, text.encode())
-        rename_durably(fresh, self.path)
+        temporary = f"{self.path}.new"
+        write_new(temporary, text.encode())
+        rename_durably(temporary, self.path)
 
 
 def newest(state: str) -> bytes | None:
     """The newest password that a router stored there; None if there is none. Raises PasswordError."""
-    kept, _ = _read(Path(f"{state}.passwords"))
-    return kept[0] if kept else None
+    stored, _ = _read_passwords(Path(f"{state}.passwords"))
+    return stored[0] if stored else None
 
 
-def _read(path: Path) -> tuple[tuple[bytes, ...], str]:
+def _read_passwords(path: Path) -> tuple[tuple[bytes, ...], str]:
     try:
         document = json.loads(path.read_bytes())
-        return tuple(b64decode(one) for one in document["passwords"]), str(document["begun"])
+        return tuple(b64decode(password) for password in document["passwords"]), str(document["begun"])
     except FileNotFoundError:
         return (), ""
     except OSError as error:
@@ -55,7 +64,7 @@ def _read(path: Path) -> tuple[tuple[bytes, ...], str]:
         raise PasswordError(f"{path} is damaged: remove it, and start with the mesh's newest password") from None
 
 
-def _mark(passwords: Sequence[bytes]) -> str:
-    """A hash that identifies a list of passwords, slow to compute so that they are hard to guess from it."""
-    joined = b"".join(len(one).to_bytes(4, "big") + one for one in passwords)
+def _hash_passwords(passwords: Sequence[bytes]) -> str:
+    """Hash a list of passwords. The hash is slow to compute, so that they are hard to guess from it."""
+    joined = b"".join(len(password).to_bytes(4, "big") + password for password in passwords)
     return hashlib.scrypt(joined, salt=b"weave", n=1 << 12, r=8, p=1, dklen=16).hex()

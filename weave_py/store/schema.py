@@ -1,4 +1,4 @@
-"""The schemas of the store's tables, as steps from one version to the next and back.
+"""The store's schemas, as migration steps from one version to the next and back.
 
 A released step never changes; later changes are new steps. Since schema 2 every row has a checksum of its values,
 because SQLite detects a damaged page but not a changed value.
@@ -11,19 +11,19 @@ from typing import NamedTuple
 Value = str | int | bytes
 
 
-class Step(NamedTuple):
+class Migration(NamedTuple):
     """The SQL statements of one step, up and down."""
 
     up: tuple[str, ...]
     down: tuple[str, ...]
 
 
-STEPS = (
-    Step(
+MIGRATIONS = (
+    Migration(
         up=("CREATE TABLE direct_peers (position INTEGER PRIMARY KEY, peer TEXT NOT NULL)",),
         down=("DROP TABLE direct_peers",),
     ),
-    Step(
+    Migration(
         up=(
             "CREATE TABLE facts (name TEXT PRIMARY KEY, value NOT NULL, sum INTEGER NOT NULL) WITHOUT ROWID",
             "CREATE TABLE owned (ident TEXT PRIMARY KEY, is_container INTEGER NOT NULL, cidrs TEXT NOT NULL,"
@@ -35,8 +35,8 @@ STEPS = (
         down=("DROP TABLE exposed", "DROP TABLE names", "DROP TABLE owned", "DROP TABLE facts"),
     ),
 )
-LATEST = len(STEPS)
-_SUMMED = ("facts", "owned", "names", "exposed")
+LATEST = len(MIGRATIONS)
+_CHECKSUMMED_TABLES = ("facts", "owned", "names", "exposed")
 
 
 def checksum(*values: Value) -> int:
@@ -54,31 +54,31 @@ def checksum(*values: Value) -> int:
 
 
 def version(connection: sqlite3.Connection) -> int:
-    """The schema version of a file; 0 if it has none."""
+    """Return the schema version of a file; 0 if it has none."""
     return int(connection.execute("PRAGMA user_version").fetchone()[0])
 
 
-def climb(connection: sqlite3.Connection, to: int = LATEST) -> None:
+def migrate(connection: sqlite3.Connection, target: int = LATEST) -> None:
     """Upgrade or downgrade to a schema, within the caller's transaction. Raises sqlite3.Error."""
-    at = version(connection)
-    statements = [statement for step in STEPS[at:to] for statement in step.up]
-    statements += [statement for step in reversed(STEPS[to:at]) for statement in step.down]
+    current = version(connection)
+    statements = [statement for step in MIGRATIONS[current:target] for statement in step.up]
+    statements += [statement for step in reversed(MIGRATIONS[target:current]) for statement in step.down]
     for statement in statements:
         connection.execute(statement)
     # This is part of the transaction, as is the file's header.
-    connection.execute(f"PRAGMA user_version={to:d}")
+    connection.execute(f"PRAGMA user_version={target:d}")
 
 
 def damage(connection: sqlite3.Connection, schema: int) -> str | None:
-    """What is damaged in a file with this schema, or None. Raises sqlite3.Error."""
+    """Describe the damage in a file with this schema, or return None. Raises sqlite3.Error."""
     # SQLite finds damaged pages, the checksums find damaged values.
     verdict = connection.execute("PRAGMA integrity_check(1)").fetchone()[0]
     if verdict != "ok":
         return str(verdict).splitlines()[-1]
-    there = {row[0] for row in connection.execute("SELECT sql FROM sqlite_master")}
-    if not there.issuperset(statement for step in STEPS[:schema] for statement in step.up):
+    definitions = {row[0] for row in connection.execute("SELECT sql FROM sqlite_master")}
+    if not definitions.issuperset(statement for step in MIGRATIONS[:schema] for statement in step.up):
         return "its tables are not the ones that were made"
-    for table in _SUMMED if schema > 1 else ():
+    for table in _CHECKSUMMED_TABLES if schema > 1 else ():
         for row in connection.execute(f"SELECT * FROM {table}"):
             if row[-1] != checksum(*row[:-1]):
                 return f"a row of {table} does not have its sum"

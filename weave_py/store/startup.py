@@ -1,6 +1,6 @@
 """Determines from the stored state how a router starts: its name and the peers to dial.
 
-Without its state a router would give out used addresses again, so it does not start if the state cannot be opened.
+Without its state a router would allocate used addresses again, so it does not start if the state cannot be opened.
 """
 
 import contextlib
@@ -29,12 +29,12 @@ def open_store(settings: Settings, log: logging.Logger) -> Store:
     if store.lost is not None:
         log.error("%s; no address is allocated before the ring is known again", store.lost)
     if store.weave_net_wrote:
-        log.error("Weave Net wrote %s after %s had begun; 'weave doctor' says more", store.weave_net_wrote, store.path)
+        log.error("Weave Net wrote %s after %s was created; run 'weave doctor'", store.weave_net_wrote, store.path)
     return store
 
 
 def known_name(settings: Settings) -> PeerName:
-    """The name under which a router would start here. Raises HostError."""
+    """Return the peer name under which a router would start here. Raises HostError."""
     if settings.name is not None:
         return settings.name
     prefix = settings.db_prefix or default_prefix()
@@ -45,43 +45,43 @@ def known_name(settings: Settings) -> PeerName:
             store = Store(prefix)
             stored = store.peer_name()
             store.close()
-    return _found_name(settings) if stored is None else stored
+    return _derive_name(settings) if stored is None else stored
 
 
-def _found_name(settings: Settings) -> PeerName:
+def _derive_name(settings: Settings) -> PeerName:
     return parse_peer_name(bridge_mac(settings.bridge) or system_name(settings.host_root))
 
 
 def choose_name(settings: Settings, store: Store, log: logging.Logger) -> PeerName:
-    """The given name, else that of the state, the existing bridge, or the machine. Raises HostError.
+    """Choose the peer name: the given one, else that of the state, the existing bridge, or the machine.
 
-    Ring and addresses belong to a name, so a name once chosen stays, whatever happens to the bridge or the machine's
-    id.
+    The ring and the addresses belong to a name, so a chosen name stays even if the bridge or the machine ID changes.
+    Raises HostError.
     """
     stored = store.peer_name()
     if settings.name is not None:
         name = settings.name
     else:
-        found = _found_name(settings)
-        name = found if stored is None else stored
-        if name != found:
+        derived = _derive_name(settings)
+        name = derived if stored is None else stored
+        if name != derived:
             log.warning(
-                "going on as %s, the name of the state in %s, though this host would be %s; if it is a copy of another "
-                "host, 'weave reset' it",
-                *(format_peer_name(name), store.path, format_peer_name(found)),
+                "keeping the peer name %s from the state in %s, though this host's would be %s; if it is a clone of "
+                "another host, run 'weave reset'",
+                *(format_peer_name(name), store.path, format_peer_name(derived)),
             )
     if name != stored:
         copy = store.set_peer_name(name)
         if copy is not None and stored is not None:
-            former = format_peer_name(stored)
-            log.warning("Deleting persisted data for peername %s; a copy of the state is %s", former, copy)
+            previous = format_peer_name(stored)
+            log.warning("Deleting persisted data for peername %s; a copy of the state is %s", previous, copy)
     return name
 
 
 def leave_former_range(settings: Settings, store: Store, log: logging.Logger) -> None:
-    """If the address range has changed, copy the state and delete ring and addresses.
+    """If the address range has changed, back up the state and delete the ring and the addresses.
 
-    This host's own addresses of the old range leave the bridge. An unreadable ring is reported by address allocation.
+    This host's own addresses in the old range are removed from the bridge. IPAM reports a ring that cannot be read.
     Raises StoreError, HostError.
     """
     universe, ring = settings.ipalloc_range, store.ring()
@@ -92,20 +92,20 @@ def leave_former_range(settings: Settings, store: Store, log: logging.Logger) ->
     except GobError:
         return
     if bounds != universe.range:
-        former = wire.bounds_text(bounds)
-        copy = store.forget_addresses(former.replace("/", "-"))
+        previous = wire.bounds_text(bounds)
+        copy = store.forget_addresses(previous.replace("/", "-"))
         text = "Deleting persisted data for IPAM range %s; our range is %s; a copy of the state is %s"
-        log.warning(text, former, universe, copy)
+        log.warning(text, previous, universe, copy)
         for row in store.exposed():
             if bounds.holds(int(IPv4Interface(row.cidr).ip)):
                 store.remove_exposed(row.cidr)
         for address in on_bridge(settings.bridge):
             if bounds.holds(int(address.ip)) and remove_address(settings.bridge, address):
-                log.warning("Took %s from bridge %s: it is from the former range", address, settings.bridge)
+                log.warning("Took %s from bridge %s: it is in the previous range", address, settings.bridge)
 
 
 def choose_peers(settings: Settings, store: Store, log: logging.Logger) -> Sequence[str]:
-    """The stored peers after a crash or with `--resume`, else the given ones."""
+    """Choose the peers to dial: the stored ones after a crash or with `--resume`, else the given ones."""
     if settings.resume or store.was_running():
         peers: Sequence[str] = store.direct_peers()
         log.info("Restart/resume detected - using persisted peer list: [%s]", " ".join(peers))

@@ -1,4 +1,4 @@
-"""Detects a damaged write-ahead log, which SQLite would silently cut.
+"""Detects a damaged write-ahead log (WAL), which SQLite would silently truncate.
 
 SQLite reads a log up to the first invalid frame and takes that for its end, since a power failure may interrupt the
 last transaction. But each transaction here is on the disk before the next one begins. So if two or more commits follow
@@ -17,18 +17,15 @@ _LAST_FRAME = struct.Struct("=I")
 _LAST_FRAME_AT = 16
 
 
-def passed_over(path: str) -> int:
-    """The number of commits in the log of `path` that SQLite skipped.
-
-    The file must be open, so that the index exists.
-    """
+def count_skipped_commits(path: str) -> int:
+    """Count the commits in the log of `path` that SQLite skipped. The file must be open, so that the index exists."""
     log, index = Path(f"{path}-wal"), Path(f"{path}-shm")
     if not log.exists() or log.stat().st_size <= _HEADER.size or not index.exists():
         return 0
     content = log.read_bytes()
     magic, _, page_size, _, salt1, salt2, sum1, sum2 = _HEADER.unpack_from(content)
-    taken = _LAST_FRAME.unpack_from(index.read_bytes(), _LAST_FRAME_AT)[0]
-    if magic & ~1 != _MAGIC or _sum(content[: _HEADER.size - 8], bool(magic & 1)) != (sum1, sum2):
+    valid_frames = _LAST_FRAME.unpack_from(index.read_bytes(), _LAST_FRAME_AT)[0]
+    if magic & ~1 != _MAGIC or _compute_checksum(content[: _HEADER.size - 8], bool(magic & 1)) != (sum1, sum2):
         # The header itself is damaged. Its frames still agree in their salts, and have the file's page size.
         page_size = int.from_bytes(Path(path).read_bytes()[16:18], "big")
         page_size = 65536 if page_size == 1 else page_size
@@ -37,19 +34,19 @@ def passed_over(path: str) -> int:
         salt1, salt2 = _FRAME.unpack_from(content, _HEADER.size)[2:4]
     size = _FRAME.size + page_size
     count = 0
-    for at in range(_HEADER.size + taken * size, len(content) - size + 1, size):
-        _, pages, frame_salt1, frame_salt2, _, _ = _FRAME.unpack_from(content, at)
+    for offset in range(_HEADER.size + valid_frames * size, len(content) - size + 1, size):
+        _, pages, frame_salt1, frame_salt2, _, _ = _FRAME.unpack_from(content, offset)
         # The following frames are from an earlier use of the log and were merged long ago.
         if (frame_salt1, frame_salt2) == (salt1, salt2):
             count += pages > 0
     return count
 
 
-def _sum(content: bytes, big_endian: bool) -> tuple[int, int]:
-    """The checksum that the log uses."""
+def _compute_checksum(content: bytes, big_endian: bool) -> tuple[int, int]:
+    """Compute the checksum that the log uses."""
     first = second = 0
     words = struct.unpack(f"{'>' if big_endian else '<'}{len(content) // 4}I", content)
-    for one, two in zip(words[::2], words[1::2], strict=True):
-        first = (first + one + second) & 0xFFFFFFFF
-        second = (second + two + first) & 0xFFFFFFFF
+    for even, odd in zip(words[::2], words[1::2], strict=True):
+        first = (first + even + second) & 0xFFFFFFFF
+        second = (second + odd + first) & 0xFFFFFFFF
     return first, second

@@ -1,7 +1,7 @@
-"""Converts the state from and to Weave Net's Bolt file, for hosts that change over or go back.
+"""Converts the state from and to Weave Net's Bolt file, for migration and rollback.
 
-Reading changes nothing, and is refused while a router has locked the file. Writing creates a complete new file before
-it gets its name, and keeps the old one. The ring is copied unchanged, since both use the same encoding.
+Reading changes nothing, and is refused while a router has locked the file. Writing completes a new file before it is
+renamed into place, and keeps the old one. The ring is copied unchanged, since both use the same encoding.
 """
 
 import contextlib
@@ -21,10 +21,10 @@ _TOP = b"top"
 _FLAG = "flag:"
 _VERSION = b"\x01\x00"
 _NEW, _BEFORE = ".new", ".before"
-_LARGEST_FILE_BYTES = 1 << 30
+_MAX_FILE_BYTES = 1 << 30
 _NAME_LIMIT = 1 << 48
-# How the identifiers of `weave_py.docker.allocation` and `weave_py.docker.reservations` begin.
-_DOCKER_HOLDERS = ("docker:", "weave:gateway:", "weave:aux:")
+# The prefixes of the identifiers of `weave_py.docker.allocation` and `weave_py.docker.reservations`.
+_DOCKER_PREFIXES = ("docker:", "weave:gateway:", "weave:aux:")
 
 
 class WeaveNetError(Exception):
@@ -73,28 +73,28 @@ _RING = gob.Struct(
 )
 
 
-def holders(owned: Mapping[str, Held]) -> dict[str, Held]:
-    """The addresses under identifiers that Weave Net keeps.
+def convert_docker_owners(owned: Mapping[str, Held]) -> dict[str, Held]:
+    """Return the addresses under identifiers that Weave Net will not free.
 
     At its start it frees the addresses of containers whose identifier Docker does not know. Its own network plugin
     uses each address as its identifier.
     """
-    found: dict[str, Held] = {}
-    for ident, held in owned.items():
-        if ident.startswith(_DOCKER_HOLDERS):
-            found |= {cidr.partition("/")[0]: Held(False, (cidr,)) for cidr in held.cidrs}
+    converted: dict[str, Held] = {}
+    for ident, allocation in owned.items():
+        if ident.startswith(_DOCKER_PREFIXES):
+            converted |= {cidr.partition("/")[0]: Held(False, (cidr,)) for cidr in allocation.cidrs}
         else:
-            found[ident] = held
-    return found
+            converted[ident] = allocation
+    return converted
 
 
 def read(path: str) -> WeaveNetState:
     """Read the state. Raises WeaveNetError if the file is in use, or is not Weave Net's."""
     try:
-        with open(path, "rb") as file, _held(file.fileno(), fcntl.LOCK_SH, path):
-            content = file.read(_LARGEST_FILE_BYTES + 1)
-        if len(content) > _LARGEST_FILE_BYTES:
-            raise bolt.BoltError(f"it is larger than {_LARGEST_FILE_BYTES >> 20} MiB")
+        with open(path, "rb") as file, _hold_lock(file.fileno(), fcntl.LOCK_SH, path):
+            content = file.read(_MAX_FILE_BYTES + 1)
+        if len(content) > _MAX_FILE_BYTES:
+            raise bolt.BoltError(f"it is larger than {_MAX_FILE_BYTES >> 20} MiB")
         return decode(bolt.parse(content))
     except OSError as error:
         raise WeaveNetError(f"unable to read {path}: {(error.strerror or str(error)).lower()}") from error
@@ -105,24 +105,24 @@ def read(path: str) -> WeaveNetState:
 def write(path: str, state: WeaveNetState, ready: Callable[[], None] = lambda: None) -> None:
     """Write a new file; an existing one becomes `path` + `.before`. Raises WeaveNetError.
 
-    `ready` is called when everything is on the disk and only the name is missing. As long as `is_prepared`, the old
-    file is in force.
+    `ready` is called when the new file is on the disk and only the rename remains. As long as `is_prepared`, the old
+    file is the valid one.
     """
     content = bolt.build({_TOP: encode(state)})
     try:
         with contextlib.ExitStack() as stack:
             if os.path.exists(path):
-                standing = stack.enter_context(open(path, "rb"))
-                stack.enter_context(_held(standing.fileno(), fcntl.LOCK_EX, path))
-            _prepare(path, content)
+                existing = stack.enter_context(open(path, "rb"))
+                stack.enter_context(_hold_lock(existing.fileno(), fcntl.LOCK_EX, path))
+            _write_new_file(path, content)
             ready()
-            _replace(path)
+            _replace_file(path)
     except OSError as error:
         raise WeaveNetError(f"unable to write {path}: {(error.strerror or str(error)).lower()}") from error
 
 
 def is_prepared(path: str) -> bool:
-    """Whether a new file was written but has not got its name."""
+    """Whether a new file was written but not yet renamed into place."""
     return os.path.exists(path + _NEW)
 
 
@@ -130,7 +130,7 @@ def decode(buckets: bolt.Bucket) -> WeaveNetState:
     """Interpret the buckets. Raises ValueError, GobError."""
     values = buckets.get(_TOP, {})
     if not isinstance(values, dict) or not all(isinstance(value, bytes) for value in values.values()):
-        raise ValueError("its bucket 'top' is none of Weave Net")
+        raise ValueError("its bucket 'top' is not Weave Net's")
     top = {key: value for key, value in values.items() if isinstance(value, bytes)}
     version = top.get(b"version", _VERSION)
     if version[:1] != _VERSION[:1]:
@@ -145,7 +145,8 @@ def decode(buckets: bolt.Bucket) -> WeaveNetState:
         peer_name=None if peer_name is None else PeerName(peer_name),
         ring=top.get(b"ring"),
         owned={
-            ident: Held(held.is_container, tuple(_text(cidr) for cidr in held.cidrs)) for ident, held in owned.items()
+            ident: Held(allocation.is_container, tuple(_format_cidr(cidr) for cidr in allocation.cidrs))
+            for ident, allocation in owned.items()
         },
         direct_peers=tuple(gob.decode(top[b"directPeers"], _PEERS)) if b"directPeers" in top else (),
         flags={
@@ -157,13 +158,13 @@ def decode(buckets: bolt.Bucket) -> WeaveNetState:
 
 
 def encode(state: WeaveNetState) -> dict[bytes, bytes]:
-    """The values of the bucket `top`. IPv6 addresses, which Weave Net cannot store, are left out."""
+    """Encode the values of the bucket `top`. IPv6 addresses, which Weave Net cannot store, are left out."""
     owned = {}
-    for ident, held in state.owned.items():
-        cidrs = [ip_interface(cidr) for cidr in held.cidrs]
-        kept = [_Cidr(int(cidr.ip), cidr.network.prefixlen) for cidr in cidrs if isinstance(cidr, IPv4Interface)]
-        if kept:
-            owned[ident] = _Owned(held.is_container, kept)
+    for ident, allocation in state.owned.items():
+        cidrs = [ip_interface(cidr) for cidr in allocation.cidrs]
+        ipv4_cidrs = [_Cidr(int(cidr.ip), cidr.network.prefixlen) for cidr in cidrs if isinstance(cidr, IPv4Interface)]
+        if ipv4_cidrs:
+            owned[ident] = _Owned(allocation.is_container, ipv4_cidrs)
     values = {
         b"version": _VERSION,
         b"ownedAddresses": gob.encode(_OWNED, owned),
@@ -178,14 +179,14 @@ def encode(state: WeaveNetState) -> dict[bytes, bytes]:
     return values
 
 
-def _text(cidr: _Cidr) -> str:
+def _format_cidr(cidr: _Cidr) -> str:
     if not 0 <= cidr.prefix_length <= 32:
         raise ValueError(f"it holds an address with prefix length {cidr.prefix_length}")
     return f"{IPv4Address(cidr.address)}/{cidr.prefix_length}"
 
 
 @contextlib.contextmanager
-def _held(descriptor: int, mode: int, path: str) -> Iterator[None]:
+def _hold_lock(descriptor: int, mode: int, path: str) -> Iterator[None]:
     """Hold Bolt's own lock on the file."""
     try:
         fcntl.flock(descriptor, mode | fcntl.LOCK_NB)
@@ -197,16 +198,16 @@ def _held(descriptor: int, mode: int, path: str) -> Iterator[None]:
         fcntl.flock(descriptor, fcntl.LOCK_UN)
 
 
-def _prepare(path: str, content: bytes) -> None:
+def _write_new_file(path: str, content: bytes) -> None:
     with open(path + _NEW, "wb", opener=open_private) as file:
         file.write(content)
     sync(path + _NEW)
     sync(os.path.dirname(path) or ".")
 
 
-def _replace(path: str) -> None:
+def _replace_file(path: str) -> None:
     if os.path.exists(path):
-        # Make a second name first, so that the file exists at every moment.
+        # Link the backup first, so that the file exists at every moment.
         with contextlib.suppress(FileNotFoundError):
             os.unlink(path + _BEFORE)
         os.link(path, path + _BEFORE)

@@ -18,7 +18,7 @@ DUMP = ROOT / "api" / "boltdb-sample-host2.dump.txt"
 
 
 def dumped() -> dict[bytes, bytes]:
-    """The values of the sample, from a hex dump that another program made."""
+    """The values of the sample, from a hex dump by another program."""
     values: dict[bytes, bytes] = {}
     for line in DUMP.read_text().splitlines():
         if line.startswith("key"):
@@ -29,7 +29,7 @@ def dumped() -> dict[bytes, bytes]:
     return values
 
 
-def test_the_sample() -> None:
+def test_sample_file_parses_to_its_dumped_values() -> None:
     assert bolt.parse(SAMPLE.read_bytes()) == {b"top": dumped()}
 
 
@@ -41,7 +41,7 @@ def fnv1a(fields: bytes) -> int:
 
 
 class Layout:
-    """Writes buckets as Bolt might: pages anywhere, split where chance says so, small buckets inline or not."""
+    """Writes buckets as Bolt might: pages anywhere, split at random, small buckets inline or not."""
 
     def __init__(self, rng: random.Random, page_size: int) -> None:
         self.rng = rng
@@ -52,10 +52,10 @@ class Layout:
         root = self.bucket(tree)
         newest, rng = self.rng.randrange(2), self.rng
         for number in (0, 1):
-            # The older meta may speak of a root that is no more.
+            # The older meta page may point to a root that no longer exists.
             self.meta(number, root if number == newest else rng.randrange(5), 8 + (number == newest))
         if rng.random() < 0.5:
-            # One of them was being written when the power went: the other counts.
+            # One of them was being written during a power failure, so the other one is valid.
             self.meta(1 - newest, root, 8)
             self.content[rng.randrange(2) * self.page_size + 16 + rng.randrange(64)] ^= 1 << rng.randrange(8)
         return bytes(self.content)
@@ -71,7 +71,7 @@ class Layout:
         self.content[number * self.page_size : number * self.page_size + len(page)] = page
 
     def bucket(self, tree: Bucket) -> int:
-        """Write it; its root page."""
+        """Write a bucket; returns its root page."""
         elements = [(key, *self.element(value)) for key, value in sorted(tree.items())]
         leaves: list[tuple[bytes, int]] = []
         while elements or not leaves:
@@ -96,7 +96,7 @@ class Layout:
         return 1, struct.pack("<QQ", self.bucket(value), 7)
 
     def page(self, flags: int, body: bytes, count: int) -> int:
-        """Write a page somewhere behind, with what a deleted page left in between."""
+        """Write a page at a later position, with the remains of a deleted page in between."""
         self.content += self.rng.randbytes(self.page_size * self.rng.choice((0, 0, 1, 3)))
         number = len(self.content) // self.page_size
         size = 16 + len(body)
@@ -132,19 +132,19 @@ ROOTS = st.dictionaries(st.binary(min_size=1, max_size=8), TREES, max_size=4)
 
 @settings(max_examples=effort(150, 25), deadline=None)
 @given(ROOTS, st.integers(0, 1 << 32), st.sampled_from((512, 1024, 4096, 16384, 65536)))
-def test_any_layout(tree: Bucket, seed: int, page_size: int) -> None:
+def test_every_valid_layout_is_parsed(tree: Bucket, seed: int, page_size: int) -> None:
     assert bolt.parse(Layout(random.Random(seed), page_size).file(tree)) == tree
 
 
 @settings(max_examples=effort(60, 20), deadline=None)
 @given(st.dictionaries(st.binary(min_size=1, max_size=8), FLAT, max_size=5))
-def test_what_we_write_we_read(tree: dict[bytes, dict[bytes, bytes]]) -> None:
+def test_built_file_parses_to_the_same_buckets(tree: dict[bytes, dict[bytes, bytes]]) -> None:
     content = bolt.build(tree)
     assert bolt.parse(content) == tree
     assert len(content) % 4096 == 0 and len(content) >= 4 * 4096
 
 
-def test_more_buckets_than_fit() -> None:
+def test_building_more_buckets_than_fit_a_page_fails() -> None:
     with pytest.raises(BoltError, match="more buckets"):
         bolt.build({b"%d" % number * 100: {} for number in range(50)})
 
@@ -154,24 +154,24 @@ def test_more_buckets_than_fit() -> None:
     [b"", b"\0", bytes(4096), bytes(65536 * 2), b"SQLite format 3\0" * 1000],
     ids=["nothing", "a byte", "a page of zeros", "zeros", "another format"],
 )
-def test_no_bolt_file(content: bytes) -> None:
+def test_file_of_another_format_is_refused(content: bytes) -> None:
     with pytest.raises(BoltError, match="it has no valid meta page"):
         bolt.parse(content)
 
 
 def outcome(content: bytes) -> Bucket | str:
-    """What a file says, or the one line why it says nothing."""
+    """The content of a file, or the message of its error."""
     try:
         return bolt.parse(content)
     except BoltError as error:
         return str(error)
 
 
-def test_cut_anywhere() -> None:
+def test_truncated_file_is_refused_or_read_correctly() -> None:
     whole = SAMPLE.read_bytes()
     for length in (*range(0, len(whole), 97), *range(0, len(whole), 4096)):
-        found = outcome(whole[:length])
-        assert isinstance(found, str) or found == {b"top": dumped()}
+        result = outcome(whole[:length])
+        assert isinstance(result, str) or result == {b"top": dumped()}
 
 
 def test_loops_and_overlaps_are_refused() -> None:
@@ -198,8 +198,8 @@ def test_loops_and_overlaps_are_refused() -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_bad_bytes(seed: int) -> None:
-    """One clear line, or a value: never another error, and never for long."""
+def test_corrupted_file_raises_only_bolt_error(seed: int) -> None:
+    """Parsing quickly ends in a value or a one-line BoltError, never in another exception."""
     rng = random.Random(seed)
     tree: Bucket = {b"top": {b"k%d" % n: rng.randbytes(rng.choice((3, 50, 5000))) for n in range(60)}, b"b": {b"c": {}}}
     originals = [SAMPLE.read_bytes(), Layout(rng, 512).file(tree), Layout(rng, 4096).file(tree)]
@@ -207,11 +207,11 @@ def test_bad_bytes(seed: int) -> None:
     for _ in range(1500):
         bad = bytearray(rng.choice(originals))
         for _ in range(rng.choice((1, 1, 2, 8))):
-            # Numbers stand at the beginnings of pages; metas stay, or nothing would be read.
-            place = rng.choice(
+            # Numbers are at the start of pages. The meta pages stay intact, or nothing would be read.
+            offset = rng.choice(
                 (rng.randrange(1024, len(bad)), rng.randrange(len(bad) // 512) * 512 + rng.randrange(64))
             )
-            bad[place] = rng.choice((0, 1, 0x7F, 0xFF, rng.randrange(256)))
-        found = outcome(bytes(bad))
-        assert not isinstance(found, str) or "\n" not in found
+            bad[offset] = rng.choice((0, 1, 0x7F, 0xFF, rng.randrange(256)))
+        result = outcome(bytes(bad))
+        assert not isinstance(result, str) or "\n" not in result
     assert time.thread_time() - begun < 60

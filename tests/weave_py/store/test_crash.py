@@ -1,7 +1,7 @@
 """The store survives a crash at any moment, and a full disk.
 
-A death is SIGKILL to a process of its own; what it was told is committed, it tells by a pipe. A full disk is a small
-tmpfs of a mount namespace of its own.
+A crash is SIGKILL to a child process, which reports each completed commit through a pipe. A full disk is a small tmpfs
+in a private mount namespace.
 """
 
 import os
@@ -20,45 +20,16 @@ import pytest
 
 from lab.net import patience
 from tests.effort import effort
+from tests.weave_py.store.changes import change, check
 from weave_py.store import weave_net
 from weave_py.store.store import Exposed, Store, StoreError
-from weave_py.store.weave_net import Held, WeaveNetState
+from weave_py.store.weave_net import WeaveNetState
 
 KILLS = effort(200, 60)
-HOLDERS = 3
 
 
-def change(count: int) -> tuple[bytes, dict[str, Held | None]]:
-    """The change number `count`: every holder speaks of the same number as the ring, one is new, one goes."""
-    held: dict[str, Held | None] = {f"holder-{n}": Held(True, (f"10.32.{n}.1/12", f"n{count}")) for n in range(HOLDERS)}
-    held[f"at-{count}"] = Held(True, (f"n{count}",))
-    held[f"at-{count - 5}"] = None
-    return b"%d " % count * 2000, held
-
-
-def check(store: Store, answered: dict[str, int]) -> int:
-    """What must hold after any death; the number of the last change that is there."""
-    ring, owned = store.ring(), store.owned()
-    assert store.lost is None
-    if ring is None:
-        assert not owned and "ring" not in answered
-        return 0
-    count = int(ring.split()[0])
-    assert ring == b"%d " % count * 2000, "the ring is half of one and half of another"
-    expected = {ident: held for ident, held in change(count)[1].items() if held is not None}
-    expected |= {f"at-{n}": Held(True, (f"n{n}",)) for n in range(max(1, count - 4), count)}
-    assert owned == expected, "ring and holders are of different changes"
-    assert answered.get("ring", 0) <= count, "an answered change is gone"
-    names, exposed = store.names(), store.exposed()
-    assert len(names) >= answered.get("name", 0)
-    assert {name.container for name in names} == {str(number) for number in range(1, len(names) + 1)}
-    assert len(exposed) <= 1
-    assert not exposed or int(exposed[0].cidr.split(".")[3].split("/")[0]) >= answered.get("exposed", 0) % 250
-    return count
-
-
-def load(prefix: str, begun: int, named: int, answers: int) -> None:
-    """The life of a victim: one thread commits addresses, another names and exposure; each answer is told."""
+def write_until_killed(prefix: str, begun: int, named: int, answers: int) -> None:
+    """Commit addresses in one thread, names and exposure in another, and report each commit, until killed."""
     store = Store(prefix)
     os.write(answers, b"open 0\n")
 
@@ -77,8 +48,8 @@ def load(prefix: str, begun: int, named: int, answers: int) -> None:
         os.write(answers, b"name %d\n" % number)
 
 
-def victim(work: Callable[[int], None]) -> tuple[int, int]:
-    """A process that does some work with the end of a pipe to tell of it; its pid, and the other end."""
+def fork_worker(work: Callable[[int], None]) -> tuple[int, int]:
+    """Fork a process that works with the write end of a pipe; returns its pid and the read end."""
     reading, writing = os.pipe()
     pid = os.fork()
     if pid == 0:
@@ -91,18 +62,18 @@ def victim(work: Callable[[int], None]) -> tuple[int, int]:
     return pid, reading
 
 
-def test_killed_at_any_moment(tmp_path: Path) -> None:
+def test_sigkill_at_any_moment_loses_no_commit(tmp_path: Path) -> None:
     prefix = str(tmp_path / "weave")
     rng = random.Random(20)
     count, named, changes, opened = 0, 0, 0, 0
     for _ in range(KILLS):
-        pid, reading = victim(partial(load, prefix, count, named))
+        pid, reading = fork_worker(partial(write_until_killed, prefix, count, named))
         time.sleep(rng.uniform(0, 0.08 * patience()))
         os.kill(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
-        with open(reading, "rb") as told:
+        with open(reading, "rb") as pipe:
             answered = {
-                kind: int(number) for kind, number in (line.split() for line in told.read().decode().splitlines())
+                kind: int(number) for kind, number in (line.split() for line in pipe.read().decode().splitlines())
             }
         opened += answered.pop("open", 1)
         store = Store(prefix)
@@ -110,12 +81,12 @@ def test_killed_at_any_moment(tmp_path: Path) -> None:
         named = len(store.names())
         changes += count - before
         store.close()
-    # It was alive, and under load, in most lives.
+    # Most processes were killed while they were under load.
     assert KILLS - opened > KILLS / 2 and changes > KILLS
 
 
-def dies_at(monkeypatch: pytest.MonkeyPatch, name: str, call: int) -> None:
-    """Make this process end at the n-th call of a function of the operating system."""
+def exit_at_call(monkeypatch: pytest.MonkeyPatch, name: str, call: int) -> None:
+    """Make this process exit at the n-th call of a function of `os`."""
     real, left = getattr(os, name), [call]
 
     def deadly(*arguments: object, **options: object) -> object:
@@ -128,8 +99,10 @@ def dies_at(monkeypatch: pytest.MonkeyPatch, name: str, call: int) -> None:
 
 
 @pytest.mark.parametrize("name", ["rename", "fsync", "unlink"])
-def test_death_while_a_damaged_file_is_moved_aside(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
-    """However far it came: no file of ours is left that looks like a first start."""
+def test_crash_while_moving_a_damaged_file_still_records_the_loss(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    """Wherever the crash happens, the next start must not look like a first start."""
     died = 0
     for call in range(6):
         prefix = str(tmp_path / str(call) / "weave")
@@ -143,20 +116,20 @@ def test_death_while_a_damaged_file_is_moved_aside(tmp_path: Path, monkeypatch: 
         weave_net.write(f"{prefix}data.db", WeaveNetState(ring=None, direct_peers=("older",)))
 
         def work(answers: int, prefix: str = prefix, call: int = call) -> None:
-            dies_at(monkeypatch, name, call)
+            exit_at_call(monkeypatch, name, call)
             Store(prefix)
             os._exit(0)
 
-        pid, reading = victim(work)
+        pid, reading = fork_worker(work)
         os.close(reading)
         died += os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 77
         store = Store(prefix)
         assert store.lost is not None and ".damaged-" in store.lost
         assert (store.ring(), store.direct_peers(), store.imported) == (None, [], None)
-        (kept,) = path.parent.glob("*.damaged-*-wal")
-        assert kept.read_bytes() == committed[:-1]
+        (saved_log,) = path.parent.glob("*.damaged-*-wal")
+        assert saved_log.read_bytes() == committed[:-1]
         store.close()
-        # The fact outlives further starts.
+        # The record of the loss survives further starts.
         store = Store(prefix)
         assert store.lost is not None
         store.clear_lost()
@@ -168,8 +141,8 @@ def test_death_while_a_damaged_file_is_moved_aside(tmp_path: Path, monkeypatch: 
 
 
 @pytest.mark.parametrize("name", ["rename", "fsync", "unlink", "link"])
-def test_death_while_handing_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
-    """Whichever of the two files is then believed says the same."""
+def test_crash_during_hand_back_keeps_the_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    """Whichever of the two files is used afterwards has the same state."""
     for call in range(4):
         prefix = str(tmp_path / str(call) / "weave")
         os.makedirs(tmp_path / str(call))
@@ -181,11 +154,11 @@ def test_death_while_handing_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 
         def work(answers: int, prefix: str = prefix, call: int = call) -> None:
             store = Store(prefix)
-            dies_at(monkeypatch, name, call)
+            exit_at_call(monkeypatch, name, call)
             store.hand_back()
             os._exit(0)
 
-        pid, reading = victim(work)
+        pid, reading = fork_worker(work)
         os.close(reading)
         os.waitpid(pid, 0)
         assert weave_net.read(f"{prefix}data.db").direct_peers in (("first",), ("second",))
@@ -197,7 +170,7 @@ def test_death_while_handing_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 FULL = """
     import os, sys
     from pathlib import Path
-    from tests.weave_py.store.test_crash import change, check
+    from tests.weave_py.store.changes import change, check
     from weave_py.store.store import Store, StoreError
 
     prefix = sys.argv[1] + "/weave"
@@ -224,7 +197,7 @@ FULL = """
         except StoreError as error:
             refused.append(str(error))
         count = answered
-        # What cannot be written says so, every time; what is there can be read, and is whole.
+        # Every write fails with an error; the existing state stays readable and complete.
         assert check(store, {"ring": count}) == count
         if round == 1:
             store.close()
@@ -261,7 +234,7 @@ FULL = """
 """
 
 
-def test_a_full_disk(tmp_path: Path) -> None:
+def test_full_disk_fails_writes_and_keeps_the_state(tmp_path: Path) -> None:
     script = f'mount -t tmpfs -o size=12m none {tmp_path} && exec {sys.executable} -c "$0" {tmp_path}'
     done = subprocess.run(
         ["unshare", "-m", "sh", "-c", script, textwrap.dedent(FULL)], capture_output=True, text=True, check=False
@@ -274,7 +247,7 @@ def test_a_full_disk(tmp_path: Path) -> None:
         assert line.startswith(f"unable to write {tmp_path}/weavedata.sqlite: no space left on the disk"), line
 
 
-def test_a_file_that_may_not_be_changed(tmp_path: Path) -> None:
+def test_unwritable_file_is_reported(tmp_path: Path) -> None:
     prefix = f"{tmp_path}/weave"
     store = Store(prefix)
     store.set_exposed("10.32.0.1/12", True)

@@ -10,7 +10,7 @@ import pytest
 
 from mesh.base.names import PeerName
 from tests.effort import effort
-from tests.weave_py.store.test_crash import change, check
+from tests.weave_py.store.changes import change, check
 from weave_py.store import weave_net
 from weave_py.store.store import Store, StoreError
 from weave_py.store.weave_net import Held, WeaveNetState
@@ -18,8 +18,8 @@ from weave_py.store.weave_net import Held, WeaveNetState
 TRIES = effort(300, 60)
 
 
-def filled(prefix: str) -> tuple[object, ...]:
-    """A store with something of everything; what it holds."""
+def fill_store(prefix: str) -> tuple[object, ...]:
+    """Fill a store with every kind of state; returns its content."""
     store = Store(prefix)
     store.set_peer_name(PeerName(0x0123_4567_89AB))
     store.set_direct_peers(["10.0.0.2"])
@@ -35,13 +35,13 @@ def filled(prefix: str) -> tuple[object, ...]:
 
 
 def content(store: Store) -> tuple[object, ...]:
-    """All that a store holds, but the list of peers: whoever is asked in vain costs nothing."""
+    """The content of a store, except the list of peers, in which a wrong entry does no harm."""
     return store.peer_name(), store.ring(), store.owned(), store.names(), store.exposed()
 
 
-def moved(path: Path) -> Path:
-    """Where a damaged file is now."""
-    (aside,) = (found for found in path.parent.glob(f"{path.name}.damaged-*") if not found.name.endswith("-wal"))
+def find_damaged_file(path: Path) -> Path:
+    """The path to which a damaged file was moved."""
+    (aside,) = (sibling for sibling in path.parent.glob(f"{path.name}.damaged-*") if not sibling.name.endswith("-wal"))
     return aside
 
 
@@ -56,16 +56,16 @@ def moved(path: Path) -> Path:
     ],
     ids=["empty", "something else", "cut short", "one page", "zeros"],
 )
-def test_moved_aside(tmp_path: Path, spoil: object) -> None:
+def test_damaged_file_is_moved_aside(tmp_path: Path, spoil: object) -> None:
     prefix = str(tmp_path / "weave")
-    filled(prefix)
+    fill_store(prefix)
     path = Path(f"{prefix}data.sqlite")
     assert callable(spoil)
     spoil(path)
     damaged = path.read_bytes()
     weave_net.write(f"{prefix}data.db", WeaveNetState(direct_peers=("what Weave Net once knew",)))
     store = Store(prefix)
-    aside = moved(path)
+    aside = find_damaged_file(path)
     assert aside.read_bytes() == damaged
     assert store.lost is not None and store.lost.startswith(f"{path} was damaged (")
     assert store.lost.endswith(f") and is now {aside}")
@@ -86,8 +86,8 @@ def test_moved_aside(tmp_path: Path, spoil: object) -> None:
     store.close()
 
 
-def test_the_log_goes_along(tmp_path: Path) -> None:
-    """What was committed and not yet carried into the file may be all that can be saved."""
+def test_wal_is_moved_aside_with_its_damaged_file(tmp_path: Path) -> None:
+    """Commits in the log that were not checkpointed yet may be all that can be recovered."""
     prefix = str(tmp_path / "weave")
     store = Store(prefix)
     store.commit_addresses(b"ring" * 3000, {})
@@ -104,7 +104,7 @@ def test_the_log_goes_along(tmp_path: Path) -> None:
     store.close()
 
 
-def test_a_log_without_its_file(tmp_path: Path) -> None:
+def test_wal_without_its_database_is_moved_aside(tmp_path: Path) -> None:
     log = tmp_path / "weavedata.sqlite-wal"
     log.write_bytes(b"somebody removed the file alone")
     store = Store(str(tmp_path / "weave"))
@@ -114,22 +114,22 @@ def test_a_log_without_its_file(tmp_path: Path) -> None:
     assert aside.read_bytes() == b"somebody removed the file alone"
 
 
-def test_any_wrong_byte_is_found(tmp_path: Path) -> None:
-    """Either nothing that we stored is different, or it is said: nothing wrong is ever believed."""
+def test_bit_flip_in_the_database_is_detected_or_harmless(tmp_path: Path) -> None:
+    """Either the stored state is unchanged, or the damage is reported: wrong state is never used."""
     original = tmp_path / "original"
-    held = filled(str(original / "weave"))
+    held = fill_store(str(original / "weave"))
     rng = random.Random(4)
     size = (original / "weavedata.sqlite").stat().st_size
-    # The first hundred bytes decide most; the rest are drawn.
-    places = [*range(100), *(rng.randrange(size) for _ in range(TRIES))]
+    # The first hundred bytes matter most; the others are chosen at random.
+    offsets = [*range(100), *(rng.randrange(size) for _ in range(TRIES))]
     unchanged = lost = 0
     refused: list[str] = []
-    for number, place in enumerate(places):
+    for number, offset in enumerate(offsets):
         here = tmp_path / str(number)
         shutil.copytree(original, here)
         path = here / "weavedata.sqlite"
         bad = bytearray(path.read_bytes())
-        bad[place] ^= 1 << rng.randrange(8)
+        bad[offset] ^= 1 << rng.randrange(8)
         path.write_bytes(bad)
         try:
             store = Store(str(here / "weave"))
@@ -138,10 +138,10 @@ def test_any_wrong_byte_is_found(tmp_path: Path) -> None:
             assert path.read_bytes() == bad
             continue
         if store.lost is None:
-            assert content(store) == held, f"byte {place} is wrong and believed"
+            assert content(store) == held, f"byte {offset} is wrong and believed"
             unchanged += 1
         else:
-            assert moved(path).read_bytes() == bad
+            assert find_damaged_file(path).read_bytes() == bad
             lost += 1
         store.close()
         shutil.rmtree(here)
@@ -150,9 +150,8 @@ def test_any_wrong_byte_is_found(tmp_path: Path) -> None:
     assert all("data.sqlite" in line and "\n" not in line for line in refused)
 
 
-def test_any_wrong_byte_in_the_log_is_found(tmp_path: Path) -> None:
-    """After a death the log is what was answered last: nothing of it may go unsaid but the very last transaction,
-    which might not have been answered."""
+def test_bit_flip_in_the_wal_is_detected_unless_in_the_last_commit(tmp_path: Path) -> None:
+    """Only the last transaction may be lost without a report, because it might not have been acknowledged."""
     commits = 8
     original = tmp_path / "original"
     store = Store(str(tmp_path / "weave"))
@@ -165,18 +164,18 @@ def test_any_wrong_byte_in_the_log_is_found(tmp_path: Path) -> None:
     size = (original / "weavedata.sqlite-wal").stat().st_size
     rng = random.Random(7)
     outcomes: Counter[str] = Counter()
-    for place in (*range(32), *(rng.randrange(size) for _ in range(TRIES))):
-        here = tmp_path / str(place)
+    for offset in (*range(32), *(rng.randrange(size) for _ in range(TRIES))):
+        here = tmp_path / str(offset)
         shutil.copytree(original, here, dirs_exist_ok=True)
         log = here / "weavedata.sqlite-wal"
         bad = bytearray(log.read_bytes())
-        bad[place] ^= 1 << rng.randrange(8)
+        bad[offset] ^= 1 << rng.randrange(8)
         log.write_bytes(bad)
         store = Store(str(here / "weave"))
         if store.lost is None:
             outcomes[f"{check(store, {}) - commits}"] += 1
         else:
-            assert log.with_name(f"{moved(here / 'weavedata.sqlite').name}-wal").read_bytes() == bad
+            assert log.with_name(f"{find_damaged_file(here / 'weavedata.sqlite').name}-wal").read_bytes() == bad
             outcomes["lost"] += 1
         store.close()
         shutil.rmtree(here)
@@ -184,9 +183,9 @@ def test_any_wrong_byte_in_the_log_is_found(tmp_path: Path) -> None:
     assert outcomes["lost"] > TRIES / 2
 
 
-def test_a_value_changed_with_a_tool(tmp_path: Path) -> None:
+def test_value_changed_with_a_tool_fails_its_checksum(tmp_path: Path) -> None:
     prefix = str(tmp_path / "weave")
-    filled(prefix)
+    fill_store(prefix)
     with sqlite3.connect(f"{prefix}data.sqlite") as connection:
         connection.execute("UPDATE owned SET cidrs = '10.32.0.99/12' WHERE ident = 'container-7'")
     connection.close()
@@ -195,8 +194,8 @@ def test_a_value_changed_with_a_tool(tmp_path: Path) -> None:
     store.close()
 
 
-def test_damage_under_a_running_router(tmp_path: Path) -> None:
-    """What SQLite has not at hand any more: a ring larger than its cache."""
+def test_damage_to_an_open_store_is_reported(tmp_path: Path) -> None:
+    """The ring is larger than SQLite's cache, so it must be read from the damaged file."""
     prefix = str(tmp_path / "weave")
     store = Store(prefix)
     store.commit_addresses(bytes(8 << 20), {})

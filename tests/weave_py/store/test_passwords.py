@@ -9,7 +9,7 @@ from weave_py.config.passwords import PasswordError
 from weave_py.store.passwords import KeptPasswords, newest
 
 
-def test_they_count_until_the_operator_chooses_another(tmp_path: Path) -> None:
+def test_stored_passwords_apply_until_the_operator_gives_another(tmp_path: Path) -> None:
     state = str(tmp_path / "data.sqlite")
     first = KeptPasswords(state, [b"old\n"])
     assert first.current() == (b"old\n",)
@@ -28,7 +28,7 @@ def test_they_count_until_the_operator_chooses_another(tmp_path: Path) -> None:
         assert KeptPasswords(state, given).current() == current
 
 
-def test_a_damaged_file_is_named(tmp_path: Path) -> None:
+def test_damaged_password_file_is_named_in_the_error(tmp_path: Path) -> None:
     state = str(tmp_path / "data.sqlite")
     Path(f"{state}.passwords").write_text("{")
     with pytest.raises(PasswordError, match="is damaged: remove it"):

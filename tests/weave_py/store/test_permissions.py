@@ -41,9 +41,9 @@ def create_all_files(prefix: str) -> Store:
 
 def test_new_files_are_private(tmp_path: Path) -> None:
     with closing(create_all_files(f"{tmp_path}/state/")):
-        found = modes(tmp_path / "state")
-    assert {"data.sqlite-wal", "data.sqlite-shm", "data.sqlite.copy", "data.db.before", "data.lock"} < set(found)
-    assert set(found.values()) == {0o600}
+        file_modes = modes(tmp_path / "state")
+    assert {"data.sqlite-wal", "data.sqlite-shm", "data.sqlite.copy", "data.db.before", "data.lock"} < set(file_modes)
+    assert set(file_modes.values()) == {0o600}
     assert modes(tmp_path) == {"state": 0o700}
 
 

@@ -1,4 +1,4 @@
-"""What a start takes from the previous run's state."""
+"""A start with another address range backs up the state and discards the ring."""
 
 import logging
 from ipaddress import IPv4Interface
@@ -23,28 +23,28 @@ US = PeerName(1)
 LOG = logging.getLogger("begin")
 
 
-def begin(store: Store, universe: str) -> None:
+def start_with_range(store: Store, universe: str) -> None:
     leave_former_range(Settings(["--ipalloc-range", universe], {}), store, LOG)
 
 
-def test_another_range_leaves_a_copy_of_the_state(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_changed_range_leaves_a_backup_of_the_state(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     store = Store(f"{tmp_path}/weave")
     ring = wire.encode_ring(Ring(Subnet.parse("10.32.0.0/12")).seeded([US]), US)
     store.set_peer_name(US)
     store.commit_addresses(ring, {"c": Held(True, ("10.32.0.1/12",))})
     store.set_direct_peers(["10.0.0.2"])
 
-    begin(store, "10.32.0.0/12")
+    start_with_range(store, "10.32.0.0/12")
     assert (store.ring(), list(store.owned()), caplog.messages) == (ring, ["c"], [])
 
-    begin(store, "10.64.0.0/16")
+    start_with_range(store, "10.64.0.0/16")
     copy = f"{tmp_path}/weavedata.sqlite.10.32.0.0-12"
     assert caplog.messages == [
         f"Deleting persisted data for IPAM range 10.32.0.0/12; our range is 10.64.0.0/16; a copy of the state is {copy}"
     ]
     assert (store.peer_name(), store.ring(), store.owned(), store.direct_peers()) == (US, None, {}, ["10.0.0.2"])
 
-    begin(store, "10.128.0.0/16")
+    start_with_range(store, "10.128.0.0/16")
     assert len(caplog.messages) == 1, "there is nothing to discard"
     store.close()
     Path(copy).rename(tmp_path / "againdata.sqlite")
@@ -53,7 +53,7 @@ def test_another_range_leaves_a_copy_of_the_state(tmp_path: Path, caplog: pytest
     store.close()
 
 
-def test_this_hosts_addresses_of_another_range_leave_the_bridge(tmp_path: Path) -> None:
+def test_changed_range_removes_old_addresses_from_the_bridge(tmp_path: Path) -> None:
     with namespace() as host:
         within(host, lambda: ensure_bridge("weave", "02:00:00:00:00:01", 1400))
         for address in ("10.32.0.1/12", "192.168.200.1/24"):
@@ -62,7 +62,7 @@ def test_this_hosts_addresses_of_another_range_leave_the_bridge(tmp_path: Path) 
         store.commit_addresses(wire.encode_ring(Ring(Subnet.parse("10.32.0.0/12")).seeded([US]), US), {})
         store.set_exposed("10.32.0.1/12", True)
         store.set_exposed("192.168.200.1/24", True)
-        within(host, lambda: begin(store, "10.64.0.0/16"))
+        within(host, lambda: start_with_range(store, "10.64.0.0/16"))
         assert [row.cidr for row in store.exposed()] == ["192.168.200.1/24"]
         assert addresses(host, "weave") == {"192.168.200.1/24"}
         store.close()
@@ -71,6 +71,6 @@ def test_this_hosts_addresses_of_another_range_leave_the_bridge(tmp_path: Path) 
 def test_a_ring_that_cannot_be_read_is_not_discarded(tmp_path: Path) -> None:
     store = Store(f"{tmp_path}/weave")
     store.commit_addresses(b"ring", {})
-    begin(store, "10.64.0.0/16")
+    start_with_range(store, "10.64.0.0/16")
     assert store.ring() == b"ring"
     store.close()

@@ -11,7 +11,7 @@ import pytest
 from mesh.base.names import PeerName
 from weave_py.ipam.interfaces import Change, Cidr, JournalError, Owned, Saved
 from weave_py.store.ipam import IpamJournal
-from weave_py.store.schema import LATEST, climb
+from weave_py.store.schema import LATEST, migrate
 from weave_py.store.store import Exposed, Name, Store, StoreError
 from weave_py.store.weave_net import Held
 
@@ -21,7 +21,7 @@ def prefix(tmp_path: Path) -> str:
     return str(tmp_path / "weave")
 
 
-def test_the_list_survives(tmp_path: Path) -> None:
+def test_peer_list_survives_reopening(tmp_path: Path) -> None:
     prefix = str(tmp_path / "deep" / "weave")
     store = Store(prefix)
     assert store.direct_peers() == []
@@ -34,7 +34,7 @@ def test_the_list_survives(tmp_path: Path) -> None:
     assert (tmp_path / "deep" / "weavedata.sqlite").exists()
 
 
-def test_everything_survives(prefix: str) -> None:
+def test_all_state_survives_reopening(prefix: str) -> None:
     store = Store(prefix)
     assert (store.peer_name(), store.ring(), store.owned(), store.names(), store.exposed()) == (None, None, {}, [], [])
     store.set_peer_name(PeerName(0xFFFF_FFFF_FFFF))
@@ -70,19 +70,19 @@ def test_everything_survives(prefix: str) -> None:
     store.close()
 
 
-def test_the_journal(prefix: str) -> None:
+def test_journal_loads_what_was_committed(prefix: str) -> None:
     store = Store(prefix)
     journal = IpamJournal(store)
     assert journal.load() is None
-    one, six = Cidr.parse("10.32.0.1/12"), Cidr.parse("fd00::1/64")
-    journal.commit(Change(owned={"c1": Owned(True, (one, six)), "c2": Owned(False, ())}))
-    assert journal.load() == Saved(None, {"c1": Owned(True, (one, six)), "c2": Owned(False, ())})
+    ipv4, ipv6 = Cidr.parse("10.32.0.1/12"), Cidr.parse("fd00::1/64")
+    journal.commit(Change(owned={"c1": Owned(True, (ipv4, ipv6)), "c2": Owned(False, ())}))
+    assert journal.load() == Saved(None, {"c1": Owned(True, (ipv4, ipv6)), "c2": Owned(False, ())})
     journal.commit(Change(ring=b"ring", owned={"c2": None}))
     journal.commit(Change())
     store.close()
     store = Store(prefix)
     journal = IpamJournal(store)
-    assert journal.load() == Saved(b"ring", {"c1": Owned(True, (one, six))})
+    assert journal.load() == Saved(b"ring", {"c1": Owned(True, (ipv4, ipv6))})
     store.commit_addresses(None, {"odd": Held(True, ("10.32.0.1/99",))})
     with pytest.raises(JournalError, match=r"unable to read .*data\.sqlite: invalid CIDR address: 10\.32\.0\.1/99"):
         journal.load()
@@ -106,7 +106,7 @@ def test_a_discarded_ring_is_lost_until_that_of_others_is_known(prefix: str) -> 
     store.close()
 
 
-def test_addresses_belong_to_a_name(prefix: str) -> None:
+def test_changed_peer_name_deletes_ring_and_addresses(prefix: str) -> None:
     store = Store(prefix)
     assert store.set_peer_name(PeerName(1)) is None
     store.commit_addresses(b"ring", {"c": Held(True, ("10.32.0.1/12",))})
@@ -126,10 +126,10 @@ def test_addresses_belong_to_a_name(prefix: str) -> None:
     store.close()
 
 
-def test_the_restart_marker(prefix: str) -> None:
+def test_restart_marker_counts_only_with_a_peer_list(prefix: str) -> None:
     store = Store(prefix)
     store.set_running(True)
-    assert not store.was_running(), "a marker without a list says nothing"
+    assert not store.was_running(), "a marker without a peer list is ignored"
     store.set_direct_peers(["10.0.0.2"])
     store.close()
     store = Store(prefix)
@@ -141,7 +141,7 @@ def test_the_restart_marker(prefix: str) -> None:
     store.close()
 
 
-def test_threads_take_turns(prefix: str) -> None:
+def test_writes_from_several_threads_are_serialized(prefix: str) -> None:
     store = Store(prefix)
 
     def work(number: int) -> None:
@@ -179,7 +179,7 @@ def test_a_second_router_is_refused(prefix: str) -> None:
     Store(prefix).close()
 
 
-def test_a_tool_that_holds_the_file_is_said(prefix: str) -> None:
+def test_file_locked_by_a_tool_is_reported(prefix: str) -> None:
     store = Store(prefix)
     with sqlite3.connect(prefix + "data.sqlite") as other:
         other.execute("BEGIN IMMEDIATE")
@@ -191,7 +191,7 @@ def test_a_tool_that_holds_the_file_is_said(prefix: str) -> None:
     store.close()
 
 
-def test_what_cannot_be_stored_is_said(prefix: str) -> None:
+def test_unstorable_value_raises_store_error(prefix: str) -> None:
     store = Store(prefix)
     with pytest.raises(StoreError, match="unable to write"):
         store.add_name("lone \ud800 surrogate", "c", "10.32.0.1")
@@ -199,7 +199,7 @@ def test_what_cannot_be_stored_is_said(prefix: str) -> None:
     store.close()
 
 
-def test_a_directory_that_is_none(tmp_path: Path) -> None:
+def test_prefix_below_a_regular_file_is_reported(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(StoreError, match=r"unable to open .*data\.sqlite: (not a directory|file exists)"):
         Store(str(tmp_path / "file" / "weave"))
@@ -214,12 +214,12 @@ def test_a_later_schema_is_left_alone(prefix: str) -> None:
         Store(prefix)
     assert str(refused.value) == (
         f"{prefix}data.sqlite was written by a later version (its schema is 99, the latest known here is {LATEST}): "
-        f"start that version, or give its state back with its 'weave hand-back --schema {LATEST}'"
+        f"start that version, or downgrade the file with its 'weave hand-back --schema {LATEST}'"
     )
     assert Path(prefix + "data.sqlite").read_bytes() == before
 
 
-def test_up_from_schema_1_and_down_again(prefix: str) -> None:
+def test_schema_1_is_upgraded_and_can_be_downgraded(prefix: str) -> None:
     with sqlite3.connect(prefix + "data.sqlite") as connection:
         connection.execute("PRAGMA journal_mode=WAL")
         connection.executescript(
@@ -243,19 +243,19 @@ def test_up_from_schema_1_and_down_again(prefix: str) -> None:
     connection.close()
 
 
-def test_every_step_goes_back() -> None:
+def test_every_migration_is_reversible() -> None:
     connection = sqlite3.connect(":memory:", isolation_level=None)
     shapes = []
     for schema in range(LATEST + 1):
-        climb(connection, schema)
+        migrate(connection, schema)
         shapes.append(connection.execute("SELECT sql FROM sqlite_master ORDER BY name").fetchall())
     for schema in range(LATEST, -1, -1):
-        climb(connection, schema)
+        migrate(connection, schema)
         assert connection.execute("SELECT sql FROM sqlite_master ORDER BY name").fetchall() == shapes[schema]
 
 
 @pytest.mark.parametrize("schema", [0, LATEST + 1])
-def test_no_such_schema(prefix: str, schema: int) -> None:
+def test_downgrade_to_an_unknown_schema_is_refused(prefix: str, schema: int) -> None:
     store = Store(prefix)
     with pytest.raises(StoreError, match=f"there is no schema {schema}"):
         store.go_down(schema)

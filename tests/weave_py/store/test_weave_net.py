@@ -25,7 +25,7 @@ VALUES = json.loads((ROOT / "ipam" / "persistence_values.json").read_text())["va
 
 
 def as_expected(state: WeaveNetState) -> dict[str, Any]:
-    """A state in the words of the sample's description."""
+    """A state in the form of the sample's description."""
     return {
         "directPeers": list(state.direct_peers),
         "owned_readable": {
@@ -35,16 +35,16 @@ def as_expected(state: WeaveNetState) -> dict[str, Any]:
     }
 
 
-def test_the_sample() -> None:
+def test_sample_file_is_read_as_described() -> None:
     state = weave_net.read(str(SAMPLE))
-    found = as_expected(state)
-    assert found == {key: EXPECTED[key] for key in found}
+    actual = as_expected(state)
+    assert actual == {key: EXPECTED[key] for key in actual}
     top = bolt.parse(SAMPLE.read_bytes())[b"top"]
     assert isinstance(top, dict) and state.ring == top[b"ring"]
 
 
 @pytest.mark.parametrize("value", VALUES, ids=[f"{n}-{value['key']}" for n, value in enumerate(VALUES)])
-def test_stored_values(value: dict[str, Any]) -> None:
+def test_stored_values_match_those_of_weave_net(value: dict[str, Any]) -> None:
     content, key = bytes.fromhex(value["hex"]), value["key"]
     state = weave_net.decode({b"top": {b"version": b"\1\0", key.encode(): content}})
     again = weave_net.decode({b"top": dict(weave_net.encode(state))})
@@ -69,15 +69,15 @@ def test_stored_values(value: dict[str, Any]) -> None:
         ({b"peername": b"\x03\x06\x00"}, "gob: "),
         ({b"ring": b"no gob"}, "gob: "),
         ({b"ownedAddresses": gob.encode(gob.STRING, "text")}, "gob: "),
-        ({b"directPeers": {}}, "its bucket 'top' is none of Weave Net"),
+        ({b"directPeers": {}}, "its bucket 'top' is not Weave Net's"),
     ],
 )
-def test_values_that_are_none(values: bolt.Bucket, reason: str) -> None:
+def test_invalid_values_are_refused(values: bolt.Bucket, reason: str) -> None:
     with pytest.raises((ValueError, gob.GobError), match=reason):
         weave_net.decode({b"top": values})
 
 
-def test_a_prefix_that_is_none() -> None:
+def test_invalid_prefix_length_is_refused() -> None:
     fields = [gob.StructField("Addr", "Addr", gob.UINT), gob.StructField("PrefixLen", "PrefixLen", gob.INT)]
     cidr = gob.Struct("CIDR", fields)
     held = gob.Struct("ownedData", [gob.StructField("Cidrs", "Cidrs", gob.ListOf(cidr))])
@@ -86,14 +86,14 @@ def test_a_prefix_that_is_none() -> None:
         weave_net.decode({b"top": {b"ownedAddresses": content}})
 
 
-def test_imported_at_the_first_start_and_only_then(tmp_path: Path) -> None:
+def test_file_is_imported_only_at_the_first_start(tmp_path: Path) -> None:
     prefix = str(tmp_path / "weave")
     shutil.copy(SAMPLE, f"{prefix}data.db")
     before = Path(f"{prefix}data.db").stat()
     store = Store(prefix)
     assert store.imported == f"{prefix}data.db"
-    found = as_expected(store.weave_net_state())
-    assert found == {key: EXPECTED[key] for key in found}
+    actual = as_expected(store.weave_net_state())
+    assert actual == {key: EXPECTED[key] for key in actual}
     assert store.ring() == weave_net.read(str(SAMPLE)).ring
     assert not store.was_running() and store.lost is None
     after = Path(f"{prefix}data.db").stat()
@@ -107,7 +107,7 @@ def test_imported_at_the_first_start_and_only_then(tmp_path: Path) -> None:
     store.close()
 
 
-def test_a_file_with_nothing_in_it(tmp_path: Path) -> None:
+def test_file_without_state_is_accepted(tmp_path: Path) -> None:
     """The image of Weave Net ships one."""
     (tmp_path / "weavedata.db").write_bytes(bolt.build({b"top": {b"version": b"\1\0"}}))
     store = Store(str(tmp_path / "weave"))
@@ -123,7 +123,7 @@ def test_a_file_that_cannot_be_read_stops_the_first_start(tmp_path: Path) -> Non
         with pytest.raises(StoreError) as refused:
             Store(str(tmp_path / "weave"))
         assert str(refused.value) == (
-            f"unable to read {path}: it has no valid meta page; move it away to start without what it holds"
+            f"unable to read {path}: it has no valid meta page; move it away to start without its state"
         )
     assert path.read_bytes() == b"garbage" * 1000
     path.unlink()
@@ -144,7 +144,7 @@ def test_a_running_weave_net_router_is_left_alone(tmp_path: Path) -> None:
     store.close()
 
 
-def test_there_and_back_again(tmp_path: Path) -> None:
+def test_hand_back_and_import_preserve_the_state(tmp_path: Path) -> None:
     prefix = str(tmp_path / "weave")
     shutil.copy(SAMPLE, f"{prefix}data.db")
     store = Store(prefix)
@@ -168,7 +168,7 @@ def test_there_and_back_again(tmp_path: Path) -> None:
     }
     assert list(theirs.direct_peers) == EXPECTED["directPeers"]
 
-    # Weave Net runs and changes it; whoever comes back begins with what it says now.
+    # Weave Net runs and changes the file; the next weave_py router imports its new content.
     later = WeaveNetState(PeerName(2), ring, {"theirs": Held(True, ("10.38.0.9/12",))}, ("192.168.77.14",))
     weave_net.write(f"{prefix}data.db", later)
     store = Store(prefix)
@@ -181,8 +181,8 @@ def test_there_and_back_again(tmp_path: Path) -> None:
     store.close()
 
 
-def test_weave_net_ran_here_since(tmp_path: Path) -> None:
-    """Somebody went back without a hand-back: nothing is taken, and nothing is kept quiet."""
+def test_file_written_by_weave_net_after_the_import_is_reported(tmp_path: Path) -> None:
+    """After a rollback without a hand-back, nothing is imported, and the conflict is reported."""
     prefix = str(tmp_path / "weave")
     shutil.copy(SAMPLE, f"{prefix}data.db")
     for _ in range(2):
@@ -215,7 +215,7 @@ def test_addresses_of_the_docker_plugin_are_their_own_holders_for_weave_net(tmp_
     assert theirs.owned == {f"10.38.0.{host}": Held(False, (f"10.38.0.{host}/12",)) for host in (1, 2, 7)}
 
 
-def test_handed_back_and_gone(tmp_path: Path) -> None:
+def test_missing_file_after_hand_back_counts_as_lost_state(tmp_path: Path) -> None:
     store = Store(str(tmp_path / "weave"))
     store.commit_addresses(weave_net.read(str(SAMPLE)).ring, {})
     path = store.hand_back()
@@ -253,12 +253,12 @@ def test_nothing_is_handed_back_into_a_full_disk(tmp_path: Path) -> None:
         print(store.direct_peers())
     """
     done = subprocess.run(["unshare", "-m", "sh", "-c", script, code], capture_output=True, text=True, check=False)
-    said, theirs, ours = done.stdout.splitlines()
-    assert "unable to write" in said and "no space left on" in said
+    message, theirs, ours = done.stdout.splitlines()
+    assert "unable to write" in message and "no space left on" in message
     assert (theirs, ours) == ("('first',)", "['second']")
 
 
-def test_addresses_are_what_they_say() -> None:
+def test_addresses_survive_encoding() -> None:
     state = WeaveNetState(owned={"a": Held(True, ("255.255.255.255/32", "0.0.0.0/0"))})
     assert weave_net.decode({b"top": dict(weave_net.encode(state))}).owned == state.owned
     assert all(ip_interface(cidr) for cidr in state.owned["a"].cidrs)
