@@ -1,7 +1,7 @@
-"""Builds the native core for `setup.py`: C through cffi's API mode, linked to libsodium.
+"""Builds sleeve's C extension for `setup.py`, through cffi's API mode and linked to libsodium.
 
-Without a compiler or the headers of libsodium and Python, the installation succeeds without the core, and sleeve runs
-in plain Python. If all of them are present, a compiler error fails the build.
+Without a compiler or the headers of libsodium and Python, the installation succeeds without the extension, and sleeve
+runs in Python. If all of them are present, a compiler error fails the build.
 WEAVE_SANITIZE=1 adds the address and undefined-behaviour sanitizers.
 """
 

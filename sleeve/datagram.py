@@ -1,8 +1,8 @@
-"""Sleeve datagrams: the sender's name, then frames, each with its source and destination peer; in clear or sealed.
+"""Sleeve datagrams: the sender's name, then frames, each with its source and destination peer; plain or encrypted.
 
-In front of a sealed body are 8 bytes of sequence number, whose highest bit tells the two counters apart (packets with
-DF, packets without). PyNaCl's own functions copy and check more than they encrypt, so its libsodium is called directly,
-with buffers of ours. Source: docs/protocol/sleeve.md, "Datagram" and "Encryption"; NaCl, secretbox.
+An encrypted (sealed) body follows an 8-byte sequence number, whose highest bit selects one of two counters: for packets
+with DF, or without. PyNaCl's wrappers spend more time on copies and checks than on encryption, so its libsodium is
+called directly, with our own buffers. Source: docs/protocol/sleeve.md, "Datagram" and "Encryption"; NaCl, secretbox.
 """
 
 import struct
@@ -41,35 +41,32 @@ class ForeignAddressError(DatagramError):
 
 
 def frame_header(source: PeerName, destination: PeerName, size: int) -> bytes:
-    """The header of a frame in a datagram."""
+    """Encode the header of a frame in a datagram."""
     return FRAME_HEADER.pack(peer_name_to_bytes(source), peer_name_to_bytes(destination), size)
 
 
 @lru_cache(1024)
-def _described(header: bytes) -> tuple[PeerName, PeerName, int]:
-    """The decoded header of a frame, cached, since most frames have the header of the one before."""
+def _decode_header(header: bytes) -> tuple[PeerName, PeerName, int]:
+    """Decode the header of a frame. It is cached, since most frames have the same header as the previous one."""
     source, destination, size = FRAME_HEADER.unpack(header)
     return PeerName(int.from_bytes(source, "big")), PeerName(int.from_bytes(destination, "big")), size
 
 
 def decode_frames(body: bytes) -> Iterable[tuple[PeerName, PeerName, bytes]]:
-    """Yield (source, destination, frame) for each frame of a body.
-
-    Raises DatagramError at the end of a malformed one.
-    """
+    """Yield (source, destination, frame) for each frame of a body. Raises DatagramError where it is malformed."""
     if len(body) >= FRAME_OVERHEAD:
-        source, destination, size = _described(body[:FRAME_OVERHEAD])
+        source, destination, size = _decode_header(body[:FRAME_OVERHEAD])
         if size == len(body) - FRAME_OVERHEAD:
             return ((source, destination, body[FRAME_OVERHEAD:]),)
-    return _decode(body)
+    return _decode_several(body)
 
 
-def _decode(body: bytes) -> Iterator[tuple[PeerName, PeerName, bytes]]:
+def _decode_several(body: bytes) -> Iterator[tuple[PeerName, PeerName, bytes]]:
     position, end = 0, len(body)
     while position < end:
         if end - position < FRAME_OVERHEAD:
             raise DatagramError(f"{end - position} octets of trailing garbage")
-        source, destination, size = _described(body[position : position + FRAME_OVERHEAD])
+        source, destination, size = _decode_header(body[position : position + FRAME_OVERHEAD])
         position += FRAME_OVERHEAD
         if size > end - position:
             raise DatagramError(f"too short; expected frame of length {size}, got {end - position}")
@@ -78,7 +75,7 @@ def _decode(body: bytes) -> Iterator[tuple[PeerName, PeerName, bytes]]:
 
 
 class PlainSession:
-    """Unencrypted datagrams. A body is frames with their headers, joined."""
+    """Unencrypted datagrams. A body is a sequence of frames with their headers."""
 
     overhead = PLAIN_OVERHEAD
     encrypted = False
@@ -110,8 +107,8 @@ class SealedSession:
 
     def __init__(self, ourself: PeerName, key: bytes, *, outbound: bool) -> None:
         self._key = key
-        # The next key before it is used, the previous key afterwards: datagrams overtake the messages that change keys.
-        self._other = b""
+        # The next key before it is used, the previous key afterwards: datagrams overtake the messages of rekeying.
+        self._other_key = b""
         self._sealed, self._opened = (ffi.new("unsigned char[]", _BUFFER_BYTES) for _ in "12")
         self._sealed_body = self._sealed + SEALED_HEADER
         self._sealed_view, self._opened_view = ffi.buffer(self._sealed), ffi.buffer(self._opened)
@@ -120,28 +117,27 @@ class SealedSession:
         self._nonce_in = bytes((0 if outbound else _DIALER,)) + bytes(15)
         self._sequence = {True: DF_BIT, False: 0}
         self._windows = {True: ReplayWindow(), False: ReplayWindow()}
-        self.replayed = 0
 
     def seal(self, body: bytes, df: bool) -> bytes:
-        """The datagram for a body, at most 65535 bytes. Each call uses up a sequence number."""
+        """Encrypt a body into a datagram of at most 65535 bytes. Each call uses up a sequence number."""
         return self.seal_all((body,), df)[0]
 
     def seal_all(self, bodies: Iterable[bytes], df: bool) -> list[bytes]:
-        """A datagram for each body; common parts are looked up once."""
-        view, into, key, prefix = self._sealed_view, self._sealed_body, self._key, self._nonce_out
-        made: list[bytes] = []
+        """Encrypt each body into a datagram; this is faster than one call for each."""
+        view, output, key, prefix = self._sealed_view, self._sealed_body, self._key, self._nonce_out
+        datagrams: list[bytes] = []
         for number, body in enumerate(bodies, self._sequence[df]):
             size = len(body)
             if size + SEALED_OVERHEAD > _BUFFER_BYTES:
-                raise ValueError(f"{size} bytes are no datagram")
+                raise ValueError(f"a body of {size} bytes does not fit into a datagram")
             self._sequence[df] = number + 1
             view[NAME_SIZE:SEALED_HEADER] = sequence = SEQUENCE.pack(number)
-            lib.crypto_secretbox_easy(into, body, size, prefix + sequence, key)
-            made.append(view[: size + SEALED_OVERHEAD])
-        return made
+            lib.crypto_secretbox_easy(output, body, size, prefix + sequence, key)
+            datagrams.append(view[: size + SEALED_OVERHEAD])
+        return datagrams
 
     def open(self, datagram: bytes) -> bytes | None:
-        """The body of a datagram; None if its number was seen before. Raises DatagramError."""
+        """Decrypt a datagram and return its body; None for a replay. Raises DatagramError."""
         size = len(datagram) - SEALED_HEADER
         if size < 0:
             size += SEQUENCE.size
@@ -150,32 +146,34 @@ class SealedSession:
         nonce, sealed = self._nonce_in + sequence, datagram[SEALED_HEADER:]
         if size > _BUFFER_BYTES or (
             lib.crypto_secretbox_open_easy(self._opened, sealed, size, nonce, self._key)
-            and (not self._other or lib.crypto_secretbox_open_easy(self._opened, sealed, size, nonce, self._other))
+            and (
+                not self._other_key
+                or lib.crypto_secretbox_open_easy(self._opened, sealed, size, nonce, self._other_key)
+            )
         ):
             raise DatagramError("UDP packet decryption failed")
         number = int.from_bytes(sequence, "big")
         if not self._windows[number >= DF_BIT].accept(number & _COUNTER):
-            self.replayed += 1
             return None
         body: bytes = self._opened_view[: size - TAG_SIZE]
         return body
 
-    def new_key(self, key: bytes) -> None:
+    def accept_new_key(self, key: bytes) -> None:
         """Accept datagrams with this key, too. Sequence numbers continue, so that none is accepted twice."""
-        self._other = key
+        self._other_key = key
 
-    def use_key(self) -> None:
+    def send_with_new_key(self) -> None:
         """Encrypt with the new key."""
-        self._key, self._other = self._other, self._key
+        self._key, self._other_key = self._other_key, self._key
 
     def forget_key(self) -> None:
         """Accept datagrams with the current key only."""
-        self._other = b""
+        self._other_key = b""
 
     def close(self) -> None:
         """Overwrite the key and the last plaintext."""
         self._key = bytes(len(self._key))
-        self._other = b""
+        self._other_key = b""
         self._opened_view[:] = bytes(_BUFFER_BYTES)
 
 

@@ -20,9 +20,10 @@ from mesh.overlay.icmp import IPV6_MIN_MTU, frag_needed, packet_too_big
 from mesh.overlay.interfaces import ForwarderEvents, ForwardingTable, FrameSink, LinkTraffic, Topology
 from sleeve.datagram import FRAME_OVERHEAD, DatagramError
 from sleeve.fragment import fragment, fragment6
-from sleeve.link import SLOW_HEARTBEAT_S, Address, SleeveLink
-from sleeve.path import Channel, PacketPath
+from sleeve.link import Address, SleeveLink
+from sleeve.path import PacketChannel, PacketPath
 from sleeve.pmtu import MIN_MTU, PathMtu
+from sleeve.timing import TIMING
 from sleeve.udp import interface_mtu, path_mtu
 
 if TYPE_CHECKING:
@@ -30,16 +31,10 @@ if TYPE_CHECKING:
 
 # The handshake feature that names a cipher other than secretbox. The cipher is used if both ends announce it.
 CIPHER_FEATURE = "SleeveCipher"
-# After rekeying, the previous key is accepted for this time. A peer that has not confirmed the new key by then is gone.
-_OLD_KEY_S = 60.0
-# The next round of heartbeats comes within this time, even if its timer is late.
-_NEXT_ROUND_S = 1.5 * SLOW_HEARTBEAT_S
 # Each round checks the path MTU of all links in use, and of this many idle ones, which take turns.
 _IDLE_CHECKS = 4
-# Oversize frames wait this long for a check of a reduced path MTU, and at most this many of them wait.
-_OVERSIZE_WAIT_S, _OVERSIZE_FRAMES = 1.0, 64
-# After such a check, further oversize frames are refused without another one for this time.
-_OVERSIZE_CHECK_S = 0.02
+# At most this many oversize frames wait for a check of a reduced path MTU.
+_OVERSIZE_FRAMES = 64
 _UDP_HEADER = 8
 _IPV4_HEADER = 20
 _IPV6_HEADER = 40
@@ -54,23 +49,15 @@ class SleeveForwarder:
         self.peer = params.remote
         self._label = peer_label(params.remote, params.remote_nickname)
         self._local = params.local_address[0]
-        cipher = path.packets.cipher
-        self._channel = path.packets.channel(
-            params.remote,
-            params.connection_uid,
-            params.session_key,
-            outbound=params.outbound,
-            local=params.local_address[0],
-            events=self,
-            cipher=cipher if params.features.get(CIPHER_FEATURE) == cipher else "",
-        )
+        cipher = path.packets.cipher if params.features.get(CIPHER_FEATURE) == path.packets.cipher else ""
+        self._channel = path.packets.open_channel(params, self, cipher)
         headers = (_IPV6_HEADER if ":" in params.remote_address[0] else _IPV4_HEADER) + _UDP_HEADER
         self.mtu = PathMtu(headers + self._channel.overhead + FRAME_OVERHEAD + ETHERNET_HEADER, headers)
         remote = params.remote_address if params.outbound else None
-        self.link = SleeveLink(self, params.remote, params.connection_uid, self.mtu, remote)
+        self.link = SleeveLink(self, params.connection_uid, self.mtu, remote)
         if remote is not None:
-            self._channel.aim(remote)
-        self._link_timer = LinkTimer(path.loop, self.link, self._apply_link_state, _NEXT_ROUND_S)
+            self._channel.set_remote(remote)
+        self._link_timer = LinkTimer(path.loop, self.link, self._apply_link_state, TIMING.round_deadline)
         # The path's limits, as last passed to the channel.
         self._limits: tuple[int, int, bool] | None = None
         self._stopped = False
@@ -83,7 +70,7 @@ class SleeveForwarder:
         self._refused_at = -inf
 
     @property
-    def channel(self) -> Channel:
+    def channel(self) -> PacketChannel:
         """The link's channel, as the forwarding table refers to it."""
         return self._channel
 
@@ -114,7 +101,7 @@ class SleeveForwarder:
     def control_message(self, tag: int, payload: bytes) -> None:
         if self._stopped:
             return
-        self.link.control(tag, payload, self._path.now())
+        self.link.on_control(tag, payload, self._path.now())
         self._apply_link_state()
 
     def selected(self) -> None:
@@ -126,13 +113,13 @@ class SleeveForwarder:
         if self._old_key_timer is not None:
             self._old_key_timer.cancel()
         if not self._stopped:
-            self._channel.new_key(key)
+            self._channel.accept_new_key(key)
 
     def use_key(self) -> None:
         if not self._stopped:
-            self._channel.use_key()
+            self._channel.send_with_new_key()
             self._sealed_before += self.sealed()
-            self._old_key_timer = self._path.loop.call_later(_OLD_KEY_S, self._channel.forget_key)
+            self._old_key_timer = self._path.loop.call_later(TIMING.previous_key_lifetime, self._channel.forget_key)
 
     def sealed(self) -> int:
         counts = self._channel.counts
@@ -157,7 +144,7 @@ class SleeveForwarder:
 
     @property
     def reason(self) -> str:
-        return self.link.trouble
+        return self.link.reason
 
     def attrs(self) -> Mapping[str, AttrValue]:
         attrs: dict[str, AttrValue] = {"name": "sleeve", "mtu": self.mtu.mtu}
@@ -170,11 +157,11 @@ class SleeveForwarder:
         channel = self._channel
         if self._stopped or self.link.remote is None:
             for _ in frames_of(frame):
-                channel.note("awaiting-contact")
+                channel.count_event("awaiting-contact")
             return
         if is_special(frame):
             # The peer would mistake such a frame for one of our heartbeats or probes.
-            channel.note("foreign-special")
+            channel.count_event("foreign-special")
             return
         if len(frame) <= self.mtu.mtu + ETHERNET_HEADER:
             self._send_fitting(source, destination, frame)
@@ -205,7 +192,7 @@ class SleeveForwarder:
             if len(self._oversize) < _OVERSIZE_FRAMES:
                 self._oversize.append((source, destination, frame, broadcast))
             else:
-                channel.note("too-big")
+                channel.count_event("too-big")
         elif header is None:
             if refused:
                 self._send_icmp_error(source, destination, packet_too_big(frame, max(mtu, IPV6_MIN_MTU)))
@@ -220,7 +207,7 @@ class SleeveForwarder:
         else:
             for piece in fragment(frame, mtu):
                 channel.send(source, destination, piece, df=True)
-            self.link.fragmented(self._path.now())
+            self.link.on_frame_fragmented(self._path.now())
 
     def _await_check(self) -> bool:
         """Check a reduced path MTU before a frame is refused. Return whether the frame has to wait for the result.
@@ -228,11 +215,11 @@ class SleeveForwarder:
         A sender caches an ICMP error for ten minutes, so none may report the size of a path that has healed.
         """
         now = self._path.now()
-        if self._oversize_timer is None and now - self._refused_at >= _OVERSIZE_CHECK_S:
+        if self._oversize_timer is None and now - self._refused_at >= TIMING.oversize_holdoff:
             self.link.read_kernel_mtus(now)
             if self.mtu.reduced:
                 self.link.check_mtu(now)
-                self._oversize_timer = self._path.loop.call_later(_OVERSIZE_WAIT_S, self._release_oversize)
+                self._oversize_timer = self._path.loop.call_later(TIMING.oversize_wait, self._release_oversize)
             else:
                 self._refused_at = now
         return self._oversize_timer is not None
@@ -249,7 +236,7 @@ class SleeveForwarder:
         """Return an ICMP error to the frame's source, as if its destination had sent it."""
         if icmp_error is None:
             return
-        self._channel.note("too-big")
+        self._channel.count_event("too-big")
         ourself = self._path.ourself
         if source == ourself:
             self._path.sink.received(destination, source, icmp_error)
@@ -267,17 +254,17 @@ class SleeveForwarder:
     def send_control(self, tag: int, payload: bytes) -> None:
         self._events.send_control(tag, payload)
 
-    def established(self) -> None:
+    def on_established(self) -> None:
         self._path.revision += 1
         self._events.established()
 
-    def healthy(self, health: bool) -> None:
+    def on_health_changed(self, healthy: bool) -> None:
         self._path.revision += 1
-        if health:
+        if healthy:
             self._log_event("works again")
-        self._events.healthy(health)
+        self._events.healthy(healthy)
 
-    def kernel_mtus(self) -> tuple[int, int] | None:
+    def query_kernel_mtus(self) -> tuple[int, int] | None:
         remote = self.link.remote
         if remote is None:
             return None
@@ -288,20 +275,20 @@ class SleeveForwarder:
                 return interface_mtu(remote, local) or cached, cached
         return None
 
-    def mtu_verified(self, mtu: int) -> None:
+    def on_mtu_verified(self, mtu: int) -> None:
         self._log_event("Effective MTU verified at %d", mtu)
 
-    def moved(self, remote: Address) -> None:
-        self._channel.aim(remote)
+    def set_remote(self, remote: Address) -> None:
+        self._channel.set_remote(remote)
 
-    def silence(self) -> float:
-        return self._channel.silence()
+    def heartbeat_age(self) -> float:
+        return self._channel.heartbeat_age()
 
     # --- calls from the data path's round ---
 
     def send_round_heartbeat(self, now: float) -> bool:
         """Send a heartbeat. Return whether the frames since the last round may have filled a large datagram."""
-        self.link.heartbeat_round(now)
+        self.link.on_heartbeat_round(now)
         self._link_timer.arm()
         sent = self._channel.counts.get("bytes-out", 0)
         in_use, self._bytes_accounted = sent - self._bytes_accounted > MIN_MTU, sent
@@ -314,22 +301,22 @@ class SleeveForwarder:
 
     # --- events of the channel ---
 
-    def special(self, source: PeerName, destination: PeerName, frame: bytes, sender: Address) -> None:
+    def on_special_frame(self, source: PeerName, destination: PeerName, frame: bytes, sender: Address) -> None:
         if source != self.peer or destination != self._path.ourself or self._stopped:
-            self._channel.note("foreign-special")
+            self._channel.count_event("foreign-special")
             return
-        self.link.special(frame, sender, self._path.now())
+        self.link.on_special_frame(frame, sender, self._path.now())
         self._apply_link_state()
 
-    def too_big(self, path_mtu: int) -> None:
+    def on_datagram_too_big(self, path_mtu: int) -> None:
         if not self._stopped:
             self.link.read_kernel_mtus(self._path.now())
             self._apply_link_state()
 
-    def malformed(self, error: DatagramError, sender: Address, number: int) -> None:
+    def on_malformed(self, error: DatagramError, sender: Address, number: int) -> None:
         self._log_event("%s from %s (%d so far)", error, _format_address(sender), number)
 
-    def trouble(self, reason: str | None) -> None:
+    def on_send_status(self, reason: str | None) -> None:
         if reason is None:
             self._log_event("sending works again")
         else:
@@ -346,7 +333,7 @@ class SleeveForwarder:
         if limits != self._limits:
             self._limits = limits
             self._path.revision += 1
-            self._channel.limit(*limits)
+            self._channel.set_limits(*limits)
         if self._oversize and not self.mtu.probing:
             self._release_oversize()
         self._link_timer.arm()
@@ -358,12 +345,7 @@ class SleeveDataPath:
     name = "sleeve"
 
     def __init__(
-        self,
-        loop: asyncio.AbstractEventLoop,
-        topology: Topology,
-        packets: PacketPath,
-        *,
-        log: logging.Logger,
+        self, loop: asyncio.AbstractEventLoop, topology: Topology, packets: PacketPath, *, log: logging.Logger
     ) -> None:
         self.loop = loop
         self.ourself = topology.ourself
@@ -398,7 +380,7 @@ class SleeveDataPath:
 
     def prepare(self, params: ConnectionParams, events: ForwarderEvents) -> SleeveForwarder:
         address = params.remote_address[0]
-        if not self.packets.reaches(address):
+        if not self.packets.can_reach(address):
             raise OverlayError(f"no UDP socket of ours reaches {address}")
         return SleeveForwarder(self, params, events)
 
@@ -456,7 +438,7 @@ class SleeveDataPath:
             link.check_mtu(now)
 
     def _schedule_round(self) -> None:
-        self._round_timer = self.loop.call_later(until_aligned_tick(SLOW_HEARTBEAT_S, time.time()), self._run_round)
+        self._round_timer = self.loop.call_later(until_aligned_tick(TIMING.heartbeat, time.time()), self._run_round)
 
     def close(self) -> None:
         if self._round_timer is not None:

@@ -28,20 +28,16 @@ def fragment(frame: bytes, mtu: int) -> list[bytes]:
     if step <= 0:
         return []
     flags = int.from_bytes(ip[6:8], "big")
-    pieces = []
+    fragments = []
     for position in range(0, len(payload), step):
         part = payload[position : position + step]
         last = position + step >= len(payload)
-        field = (
-            ((flags & ~_OFFSET) | (flags & _OFFSET) + position // 8)
-            if last
-            else ((flags & ~_OFFSET) | _MF | (flags & _OFFSET) + position // 8)
-        )
-        new = ip[:2] + (len(ip) + len(part)).to_bytes(2, "big") + ip[4:6] + field.to_bytes(2, "big") + ip[8:]
-        new = new[:10] + b"\0\0" + new[12:]
-        new = new[:10] + checksum(new).to_bytes(2, "big") + new[12:]
-        pieces.append((ethernet + new + part).ljust(_MIN_FRAME, b"\0"))
-    return pieces
+        field = (flags & ~_OFFSET) | (0 if last else _MF) | ((flags & _OFFSET) + position // 8)
+        new_header = ip[:2] + (len(ip) + len(part)).to_bytes(2, "big") + ip[4:6] + field.to_bytes(2, "big") + ip[8:]
+        new_header = new_header[:10] + b"\0\0" + new_header[12:]
+        new_header = new_header[:10] + checksum(new_header).to_bytes(2, "big") + new_header[12:]
+        fragments.append((ethernet + new_header + part).ljust(_MIN_FRAME, b"\0"))
+    return fragments
 
 
 def fragment6(frame: bytes, mtu: int) -> list[bytes]:
@@ -66,11 +62,11 @@ def fragment6(frame: bytes, mtu: int) -> list[bytes]:
     if offset + len(payload) > 0xFFFF:
         return []
     headers[field] = _FRAGMENT
-    pieces = []
+    fragments = []
     for position in range(0, len(payload), step):
         part = payload[position : position + step]
         flags = offset + position | (more if position + step >= len(payload) else 1)
         headers[4:6] = (start - IPV6_HEADER + _FRAGMENT_HEADER.size + len(part)).to_bytes(2, "big")
         fragment_header = _FRAGMENT_HEADER.pack(protocol, flags, identification)
-        pieces.append(frame[:ETHERNET_HEADER] + headers + fragment_header + part)
-    return pieces
+        fragments.append(frame[:ETHERNET_HEADER] + headers + fragment_header + part)
+    return fragments

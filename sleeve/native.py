@@ -1,9 +1,8 @@
-"""The packet path in C: its threads run without the interpreter lock and pass to Python only what they cannot decide.
+"""The packet path in C: its threads run without the GIL, and pass to Python only what they cannot decide.
 
-The core (`sleeve/core/`, built as `sleeve._sleeve`) forwards frames by the table that `NativeTable` writes. Special
-frames, errors of the kernel, and frames that the table does not cover wait in rings; an eventfd announces them. Events
-are handled before frames, and frames in limited numbers, so a flood of unknown frames delays no heartbeat. Decisions
-are made in `datapath.py` and `mesh/overlay/forwarding.py`. Source: docs/protocol/sleeve.md.
+The C extension (`sleeve._sleeve`; theory of operation in sleeve/core/core.h) forwards frames by the table that
+`NativeTable` writes. Its upcalls wait in rings. Events are handled before frames, and frames in limited numbers, so a
+flood of unknown frames delays no heartbeat. `datapath.py` and `mesh/overlay/forwarding.py` decide about them.
 """
 
 import asyncio
@@ -18,6 +17,7 @@ from typing import Any
 
 from nacl import _sodium
 
+from mesh.base.interfaces import ConnectionParams
 from mesh.base.names import UNKNOWN, PeerName
 from mesh.overlay.interfaces import Forwarder, FrameSink, PeerRoute
 from sleeve._sleeve import ffi, lib
@@ -26,7 +26,7 @@ from sleeve.datapath import SleeveForwarder
 from sleeve.link import Address
 from sleeve.path import SECRETBOX, ChannelEvents
 from sleeve.tap import TCP_OFFLOADS, UDP_OFFLOADS, TapPort
-from sleeve.udp import path_mtu, sending_twin, udp_sockets
+from sleeve.udp import bind_second_socket, bind_sockets, path_mtu
 
 _SESSION_COUNTS = (
     "frames-out", "datagrams-out", "bytes-out", "frames-in", "datagrams-in", "bytes-in", "replayed", "malformed",
@@ -44,13 +44,12 @@ AEGIS = "aegis-256"
 _EVENT_RINGS = (lib.EVENTS_PYTHON, lib.EVENTS_TX, lib.EVENTS_RX)
 _FRAME_RINGS = (lib.FRAMES_TX, lib.FRAMES_RX)
 _MAX_RECORDS_PER_TURN = 64
-# With this many cores or fewer both loops run in one thread: waking a second one costs more time than it saves
-# (bench/sleeve).
-_FEW_CORES = 2
+# With at most this many CPUs both loops share a thread: waking a second one costs more than it saves (bench/sleeve).
+_SINGLE_THREAD_CPUS = 2
 
 
 def _enable_aegis() -> bool:
-    """Pass the AEGIS-256 function of PyNaCl's libsodium to the core; returns whether the cipher can be used."""
+    """Pass the AEGIS-256 function of PyNaCl's libsodium to the C extension; returns whether the cipher can be used."""
     encrypt = _sodium.ffi.addressof(_sodium.lib, "crypto_aead_aegis256_encrypt")
     return bool(lib.core_enable_aegis(ffi.cast("aegis_function *", encrypt)))
 
@@ -58,16 +57,16 @@ def _enable_aegis() -> bool:
 _AEGIS_WORKS = _enable_aegis()
 
 
-def _numbers(names: Sequence[str]) -> dict[str, int]:
-    """The core's number of each counter."""
+def _index_counters(names: Sequence[str]) -> dict[str, int]:
+    """Map the name of each counter to its index in the C extension."""
     return {name: int(getattr(lib, name.upper().replace("-", "_"))) for name in names}
 
 
-_SESSION_NUMBERS, _CORE_NUMBERS = _numbers(_SESSION_COUNTS), _numbers(_CORE_COUNTS)
+_SESSION_INDEXES, _CORE_INDEXES = _index_counters(_SESSION_COUNTS), _index_counters(_CORE_COUNTS)
 
 
-def _packed(host: str) -> tuple[bytes, int]:
-    """An address as 4 or 16 bytes, and the index of its scope."""
+def _pack_address(host: str) -> tuple[bytes, int]:
+    """Return an address as 4 or 16 bytes, and the index of its scope."""
     address, _, scope = host.partition("%")
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     if not scope:
@@ -75,58 +74,47 @@ def _packed(host: str) -> tuple[bytes, int]:
     return socket.inet_pton(family, address), int(scope) if scope.isdecimal() else socket.if_nametoindex(scope)
 
 
-def _sender(record: Any) -> Address:
-    """The sender of a record, in the form of the socket module."""
-    octets = bytes(record.address)
+def _decode_sender(record: Any) -> Address:
+    """Return the sender of a record, in the form of the socket module."""
+    packed = bytes(record.address)
     if record.family == socket.AF_INET:
-        return socket.inet_ntop(socket.AF_INET, octets[:4]), record.port
-    text = socket.inet_ntop(socket.AF_INET6, octets)
+        return socket.inet_ntop(socket.AF_INET, packed[:4]), record.port
+    text = socket.inet_ntop(socket.AF_INET6, packed)
     if record.scope:
         with contextlib.suppress(OSError):
             text += f"%{socket.if_indextoname(record.scope)}"
     return text, record.port
 
 
-def _error(record: Any) -> DatagramError:
-    """The error of a datagram, as `sleeve.datagram` raises it."""
+def _decode_error(record: Any) -> DatagramError:
+    """Return the error of a bad datagram, as `sleeve.datagram` raises it. `record.source` holds its kind."""
     if record.source == lib.TOO_SHORT:
-        return DatagramError(f"encrypted UDP packet too short; expected length >= 8, got {record.first}")
-    if record.source == lib.NOT_OPENED:
+        return DatagramError(f"encrypted UDP packet too short; expected length >= 8, got {record.value}")
+    if record.source == lib.DECRYPTION_FAILED:
         return DatagramError("UDP packet decryption failed")
     if record.source == lib.NOT_FROM_PEER:
         return ForeignAddressError()
     if record.source == lib.TRAILING_GARBAGE:
-        return DatagramError(f"{record.first} octets of trailing garbage")
-    return DatagramError(f"too short; expected frame of length {record.first}, got {record.second}")
+        return DatagramError(f"{record.value} octets of trailing garbage")
+    return DatagramError(f"too short; expected frame of length {record.value}, got {record.detail}")
 
 
 class NativeChannel:
-    """One link's session in the core (`sleeve.path.Channel`)."""
+    """One link's session in the C extension (`sleeve.path.PacketChannel`)."""
 
-    def __init__(
-        self,
-        path: "NativePath",
-        peer: PeerName,
-        uid: int,
-        key: bytes | None,
-        *,
-        outbound: bool,
-        local: str,
-        events: ChannelEvents,
-        cipher: str,
-    ) -> None:
+    def __init__(self, path: "NativePath", params: ConnectionParams, events: ChannelEvents, cipher: str) -> None:
         self._path = path
         self.serial = path.next_serial()
-        secret, aegis = ffi.NULL if key is None else key, cipher == AEGIS
-        self.session = lib.session_new(path.core, self.serial, peer, uid, secret, outbound, aegis)
+        self.peer, key = params.remote, params.session_key
+        secret, uid = ffi.NULL if key is None else key, params.connection_uid
+        self.session = lib.session_new(path.core, self.serial, self.peer, uid, secret, params.outbound, cipher == AEGIS)
         if self.session == ffi.NULL:
-            raise MemoryError("no memory for a session")
-        self.peer = peer
+            raise MemoryError("no memory for a sleeve session")
         self.events = events
-        self._local = local
+        self._local = params.local_address[0]
         self._remote: Address | None = None
-        self._noted: Counter[str] = Counter()
-        self._last: Counter[str] = Counter()
+        self._python_counts: Counter[str] = Counter()
+        self._final_counts: Counter[str] = Counter()
         self.encrypted = key is not None
         self.cipher = "" if key is None else cipher or SECRETBOX
         self.overhead = PLAIN_OVERHEAD if key is None else SEALED_OVERHEAD
@@ -136,42 +124,36 @@ class NativeChannel:
     def counts(self) -> Counter[str]:
         """A copy of the counters."""
         if self.session is None:
-            return self._last + self._noted
-        found = {name: lib.session_count(self.session, number) for name, number in _SESSION_NUMBERS.items()}
-        counts = Counter({name: number for name, number in found.items() if number})
+            return self._final_counts + self._python_counts
+        values = {name: lib.session_count(self.session, number) for name, number in _SESSION_INDEXES.items()}
+        counts = Counter({name: number for name, number in values.items() if number})
         # Adding counters takes longer than reading them.
-        return counts + self._noted if self._noted else counts
+        return counts + self._python_counts if self._python_counts else counts
 
     def listen(self) -> None:
         if self.session is not None:
             lib.session_listen(self._path.core, self.session)
 
-    def aim(self, remote: Address) -> None:
+    def set_remote(self, remote: Address) -> None:
         if self.session is None:
             return
         self._remote = remote
-        address, scope = _packed(remote[0])
+        address, scope = _pack_address(remote[0])
         v6 = ":" in remote[0]
-        lib.session_aim(self._path.core, self.session, v6, address, remote[1], scope)
-        self.answer_from(self._local)
-
-    def answer_from(self, local: str) -> None:
-        if self._remote is None or self.session is None:
-            return
-        v6 = ":" in self._remote[0]
-        if self._path.bound_to_any(v6) and (":" in local) == v6:
+        lib.session_set_remote(self._path.core, self.session, v6, address, remote[1], scope)
+        if self._path.is_bound_to_any(v6) and (":" in self._local) == v6:
             with contextlib.suppress(OSError):
-                lib.session_origin(self._path.core, self.session, v6, _packed(local)[0])
+                lib.session_set_source(self._path.core, self.session, v6, _pack_address(self._local)[0])
 
-    def limit(self, max_payload: int, mtu: int, fragments_pass: bool) -> None:
+    def set_limits(self, max_payload: int, mtu: int, fragments_pass: bool) -> None:
         if self.session is not None:
-            lib.session_limit(self._path.core, self.session, max_payload, mtu, fragments_pass)
+            lib.session_set_limits(self._path.core, self.session, max_payload, mtu, fragments_pass)
 
-    def new_key(self, key: bytes) -> None:
+    def accept_new_key(self, key: bytes) -> None:
         if self.session is not None:
             lib.session_new_key(self._path.core, self.session, key)
 
-    def use_key(self) -> None:
+    def send_with_new_key(self) -> None:
         if self.session is not None:
             lib.session_use_key(self._path.core, self.session)
 
@@ -179,76 +161,78 @@ class NativeChannel:
         if self.session is not None:
             lib.session_forget_key(self._path.core, self.session)
 
-    def note(self, what: str) -> None:
-        self._noted[what] += 1
+    def count_event(self, name: str) -> None:
+        self._python_counts[name] += 1
 
     def send(self, source: PeerName, destination: PeerName, frame: bytes, df: bool) -> None:
         if self.session is None:
-            self._noted["closed"] += 1
+            self._python_counts["closed"] += 1
             return
         lib.session_send(self._path.core, self.session, source, destination, frame, len(frame), df)
-        self._path.waiting()
+        self._path.request_flush()
 
     def send_alone(self, source: PeerName, destination: PeerName, frame: bytes, df: bool) -> None:
         if self.session is not None:
             lib.session_send_alone(self._path.core, self.session, source, destination, frame, len(frame), df)
-            self._path.take_own()
+            self._path.handle_send_events()
 
-    def silence(self) -> float:
-        silence = -1.0 if self.session is None else lib.session_silence(self.session)
-        return inf if silence < 0 else silence
+    def heartbeat_age(self) -> float:
+        age = -1.0 if self.session is None else lib.session_heartbeat_age(self.session)
+        return inf if age < 0 else age
 
     def close(self) -> None:
         if self.session is not None:
-            self._last = self.counts - self._noted
+            self._final_counts = self.counts - self._python_counts
             self._path.unregister(self)
             lib.session_close(self._path.core, self.session)
             self.session = None
 
-    # --- records from the core ---
+    # --- upcalls ---
 
-    def told(self, record: Any, frame: bytes) -> None:
+    def handle_record(self, record: Any, frame: bytes) -> None:
         """Handle a record about this session."""
         if record.kind == lib.SPECIAL:
-            self.events.special(PeerName(record.source), PeerName(record.destination), frame, _sender(record))
+            self.events.on_special_frame(
+                PeerName(record.source), PeerName(record.destination), frame, _decode_sender(record)
+            )
         elif record.kind == lib.PATH_MTU:
-            self._too_big()
-        elif record.kind == lib.TROUBLE:
-            names = (name for name, number in _SESSION_NUMBERS.items() if number == record.first)
-            self.events.trouble(next(names, None) if record.first else None)
+            self._report_too_big()
+        elif record.kind == lib.SEND_STATUS:
+            names = (name for name, number in _SESSION_INDEXES.items() if number == record.value)
+            self.events.on_send_status(next(names, None) if record.value else None)
         elif record.kind == lib.BAD_DATAGRAM:
-            self.events.malformed(_error(record), _sender(record), record.number)
+            self.events.on_malformed(_decode_error(record), _decode_sender(record), record.number)
 
-    def _too_big(self) -> None:
+    def _report_too_big(self) -> None:
         if self._remote is not None:
-            mtu = path_mtu(self._remote, self._local if self._path.bound_to_any(":" in self._remote[0]) else None)
+            mtu = path_mtu(self._remote, self._local if self._path.is_bound_to_any(":" in self._remote[0]) else None)
             if mtu is not None:
-                self.events.too_big(mtu)
+                self.events.on_datagram_too_big(mtu)
 
 
 class NativeTap(TapPort):
-    """The TAP port, read by the core. Frames that the core's table does not cover arrive here."""
+    """The TAP port, which the C extension reads. Frames that its table does not cover arrive here."""
 
     def __init__(self, path: "NativePath", loop: asyncio.AbstractEventLoop, descriptor: int) -> None:
         super().__init__(loop, descriptor, path.python_counts)
         self._path = path
 
     def start(self, captured: Callable[[bytes], None], batch_done: Callable[[], None]) -> None:
-        self._path.capture(self._descriptor, bool(self._request_offloads() & UDP_OFFLOADS), captured)
+        self._path.start_capture(self._descriptor, bool(self._request_offloads() & UDP_OFFLOADS), captured)
 
     def resume(self) -> None:
-        # The core pauses and resumes reading by itself.
+        # The C extension pauses and resumes reading by itself.
         self._request_offloads()
 
     def _request_offloads(self) -> int:
-        return self.ask_for(TCP_OFFLOADS | UDP_OFFLOADS, TCP_OFFLOADS, 0)
+        return self.enable_offloads(TCP_OFFLOADS | UDP_OFFLOADS, TCP_OFFLOADS, 0)
 
     def close(self) -> None:
         os.close(self._descriptor)
 
 
 class NativeTable:
-    """The core's table (`mesh.overlay.interfaces.ForwardingTable`)."""
+    """The C extension's forwarding table (`mesh.overlay.interfaces.ForwardingTable`)."""
 
     def __init__(self, path: "NativePath") -> None:
         self._path = path
@@ -257,33 +241,33 @@ class NativeTable:
         if self._path.closed:
             return
         if owner is None:
-            lib.table_no_mac(self._path.core, mac)
+            lib.table_remove_mac(self._path.core, mac)
         else:
-            lib.table_mac(self._path.core, mac, owner)
+            lib.table_set_mac(self._path.core, mac, owner)
 
     def seen(self, mac: bytes) -> float:
-        return 0.0 if self._path.closed else float(lib.table_seen(self._path.core, mac))
+        return 0.0 if self._path.closed else float(lib.table_last_seen(self._path.core, mac))
 
     def routes(self, peers: Sequence[PeerRoute]) -> Collection[PeerName]:
         if not self._path.closed:
             core = self._path.core
             lib.table_begin(core, len(peers))
             for name, forwarder, upstream in peers:
-                lib.table_peer(core, name, self._session(forwarder), upstream or UNKNOWN)
-            lib.table_end(core)
+                lib.table_add_peer(core, name, self._find_session(forwarder), upstream or UNKNOWN)
+            lib.table_commit(core)
         return ()
 
     def flood(self, source: PeerName, hops: Mapping[PeerName, Forwarder]) -> None:
         if self._path.closed:
             return
-        sessions = [self._session(forwarder) for forwarder in hops.values()]
+        sessions = [self._find_session(forwarder) for forwarder in hops.values()]
         if ffi.NULL in sessions:
-            lib.table_no_flood(self._path.core, source)
+            lib.table_clear_flood(self._path.core, source)
         else:
-            lib.table_flood(self._path.core, source, sessions, len(sessions))
+            lib.table_set_flood(self._path.core, source, sessions, len(sessions))
 
-    def _session(self, forwarder: Forwarder | None) -> Any:
-        """The core's session of a sleeve link; NULL for other links, whose frames Python forwards."""
+    def _find_session(self, forwarder: Forwarder | None) -> Any:
+        """Return the C session of a sleeve link; NULL for other links, whose frames Python forwards."""
         if isinstance(forwarder, SleeveForwarder) and isinstance(forwarder.channel, NativeChannel):
             return forwarder.channel.session or ffi.NULL
         return ffi.NULL
@@ -299,7 +283,7 @@ class NativePath:
         self.closed = False
         self.core = lib.core_new(ourself)
         if self.core == ffi.NULL:
-            raise MemoryError("no memory for the core")
+            raise MemoryError("no memory for sleeve's C extension")
         self.python_counts: Counter[str] = Counter()
         self.table = NativeTable(self)
         self._sink: FrameSink | None = None
@@ -307,21 +291,21 @@ class NativePath:
         self._channels: dict[int, NativeChannel] = {}
         self._serial = 0
         self._threads: list[threading.Thread] = []
-        self._flush_scheduled = self._turn_scheduled = False
-        self._taking_own = False
-        self._one_loop = len(os.sched_getaffinity(0)) <= _FEW_CORES
+        self._flush_scheduled = self._drain_scheduled = False
+        self._handling_send_events = False
+        self._single_thread = len(os.sched_getaffinity(0)) <= _SINGLE_THREAD_CPUS
         try:
-            self._sockets = self._bind(host, port)
+            self._sockets = self._bind_sockets(host, port)
         except BaseException:
             lib.core_free(self.core)
             raise
-        self._wake = lib.core_wake_fd(self.core)
-        loop.add_reader(self._wake, self._woken)
+        self._wake_fd = lib.core_wake_fd(self.core)
+        loop.add_reader(self._wake_fd, self._on_wakeup)
 
-    def _bind(self, host: str, port: int) -> list[tuple[socket.socket, socket.socket]]:
-        pairs = [(sock, sending_twin(sock)) for sock in udp_sockets(host, port)]
-        for sock, twin in pairs:
-            lib.core_socket(self.core, sock.family == socket.AF_INET6, sock.fileno(), twin.fileno())
+    def _bind_sockets(self, host: str, port: int) -> list[tuple[socket.socket, socket.socket]]:
+        pairs = [(sock, bind_second_socket(sock)) for sock in bind_sockets(host, port)]
+        for sock, df_sock in pairs:
+            lib.core_set_sockets(self.core, sock.family == socket.AF_INET6, sock.fileno(), df_sock.fileno())
         return pairs
 
     # --- calls from the data path ---
@@ -331,17 +315,17 @@ class NativePath:
         """A copy of the counters."""
         if self.closed:
             return Counter(self.python_counts)
-        found = {name: lib.core_count(self.core, number) for name, number in _CORE_NUMBERS.items()}
-        return Counter({name: number for name, number in found.items() if number}) + self.python_counts
+        values = {name: lib.core_count(self.core, number) for name, number in _CORE_INDEXES.items()}
+        return Counter({name: number for name, number in values.items() if number}) + self.python_counts
 
     def attach(self, sink: FrameSink) -> None:
         self._sink = sink
-        if self._one_loop:
-            self._run("sleeve", lib.RUN_TX | lib.RUN_RX)
+        if self._single_thread:
+            self._start_thread("sleeve", lib.RUN_TX | lib.RUN_RX)
         else:
-            self._run("sleeve-rx", lib.RUN_RX)
+            self._start_thread("sleeve-rx", lib.RUN_RX)
 
-    def reaches(self, host: str) -> bool:
+    def can_reach(self, host: str) -> bool:
         return any((sock.family == socket.AF_INET6) == (":" in host) for sock, _ in self._sockets)
 
     def port(self, descriptor: int) -> NativeTap:
@@ -351,29 +335,19 @@ class NativePath:
     def cipher(self) -> str:
         return AEGIS if _AEGIS_WORKS else ""
 
-    def channel(
-        self,
-        peer: PeerName,
-        uid: int,
-        key: bytes | None,
-        *,
-        outbound: bool,
-        local: str,
-        events: ChannelEvents,
-        cipher: str = "",
-    ) -> NativeChannel:
-        return NativeChannel(self, peer, uid, key, outbound=outbound, local=local, events=events, cipher=cipher)
+    def open_channel(self, params: ConnectionParams, events: ChannelEvents, cipher: str) -> NativeChannel:
+        return NativeChannel(self, params, events, cipher)
 
     def flush(self) -> None:
         self._flush_scheduled = False
         if not self.closed:
             lib.core_flush(self.core)
-            self.take_own()
+            self.handle_send_events()
 
     def close(self) -> None:
         if self.closed:
             return
-        self._loop.remove_reader(self._wake)
+        self._loop.remove_reader(self._wake_fd)
         lib.core_stop(self.core)
         for thread in self._threads:
             thread.join()
@@ -398,14 +372,14 @@ class NativePath:
     def unregister(self, channel: NativeChannel) -> None:
         self._channels.pop(channel.serial, None)
 
-    def bound_to_any(self, v6: bool) -> bool:
+    def is_bound_to_any(self, v6: bool) -> bool:
         """Whether the socket of this family is bound to no particular address."""
         return any(
             (sock.family == socket.AF_INET6) == v6 and sock.getsockname()[0] in ("0.0.0.0", "::")
             for sock, _ in self._sockets
         )
 
-    def waiting(self) -> None:
+    def request_flush(self) -> None:
         """A channel has frames to send: flush after this batch, or after this turn of the event loop."""
         if not self._flush_scheduled:
             self._flush_scheduled = True
@@ -413,55 +387,55 @@ class NativePath:
 
     # --- calls from the TAP port ---
 
-    def capture(self, descriptor: int, merge_udp: bool, captured: Callable[[bytes], None]) -> None:
+    def start_capture(self, descriptor: int, udp_gro: bool, captured: Callable[[bytes], None]) -> None:
         """Begin to read and write this TAP."""
         self._captured = captured
-        lib.core_tap(self.core, descriptor, merge_udp)
-        if not self._one_loop:
-            self._run("sleeve-tx", lib.RUN_TX)
+        lib.core_set_tap(self.core, descriptor, udp_gro)
+        if not self._single_thread:
+            self._start_thread("sleeve-tx", lib.RUN_TX)
 
-    def _run(self, name: str, loops: int) -> None:
+    def _start_thread(self, name: str, loops: int) -> None:
         thread = threading.Thread(target=lib.core_run, args=(self.core, loops), name=name, daemon=True)
         thread.start()
         self._threads.append(thread)
 
-    # --- records ---
+    # --- upcalls ---
 
-    def _woken(self) -> None:
+    def _on_wakeup(self) -> None:
         with contextlib.suppress(BlockingIOError):
-            os.read(self._wake, 8)
-        self._turn()
+            os.read(self._wake_fd, 8)
+        self._drain_rings()
 
-    def _turn(self) -> None:
+    def _drain_rings(self) -> None:
         """Handle all events and some frames; the rest follows in the next turn of the event loop."""
-        self._turn_scheduled = False
+        self._drain_scheduled = False
         if self.closed:
             return
         for ring in _EVENT_RINGS:
-            while self._take(ring):
+            while self._handle_next_record(ring):
                 pass
-        left = _MAX_RECORDS_PER_TURN
+        budget = _MAX_RECORDS_PER_TURN
         for ring in _FRAME_RINGS:
-            while left and self._take(ring):
-                left -= 1
+            while budget and self._handle_next_record(ring):
+                budget -= 1
         self.flush()
-        if not left and not self._turn_scheduled:
-            self._turn_scheduled = True
-            self._loop.call_soon(self._turn)
+        if not budget and not self._drain_scheduled:
+            self._drain_scheduled = True
+            self._loop.call_soon(self._drain_rings)
 
-    def take_own(self) -> None:
+    def handle_send_events(self) -> None:
         """Handle the events that our own sending caused."""
-        if self._taking_own:
+        if self._handling_send_events:
             # This send is itself part of handling an event; the outer call handles the new ones.
             return
-        self._taking_own = True
+        self._handling_send_events = True
         try:
-            while not self.closed and self._take(lib.EVENTS_PYTHON):
+            while not self.closed and self._handle_next_record(lib.EVENTS_PYTHON):
                 pass
         finally:
-            self._taking_own = False
+            self._handling_send_events = False
 
-    def _take(self, ring: int) -> bool:
+    def _handle_next_record(self, ring: int) -> bool:
         """Handle one record; False if the ring is empty."""
         record = lib.ring_next(self.core, ring)
         if record == ffi.NULL:
@@ -473,7 +447,7 @@ class NativePath:
         if copy.kind == lib.CAPTURED:
             self._captured(frame)
         elif channel is not None and copy.kind != lib.RECEIVED:
-            channel.told(copy, frame)
+            channel.handle_record(copy, frame)
         elif channel is not None and self._sink is not None:
             self._sink.received(PeerName(copy.source), PeerName(copy.destination), frame, channel.peer)
         return True

@@ -15,6 +15,8 @@ is bytes of UDP payload. Source: docs/protocol/sleeve.md, "Path MTU".
 
 from enum import Enum, auto
 
+from sleeve.timing import TIMING
+
 UNKNOWN_MTU = 65535
 UNKNOWN_PAYLOAD = 65507
 MIN_MTU = 552
@@ -24,13 +26,9 @@ _MAX_MTU = 59986
 _MAX_ROUNDS, _PROBES_PER_ROUND = 6, 4
 _MARKER_SIZES = range(64, 320)
 _MARKERS_PER_ROUND = 2
-# The pause after a lost round, so that a short burst of congestion does not take all rounds.
-_PAUSE_S = 0.02
-# The wait for any acknowledgement before the next round. It doubles while none comes.
-_FIRST_WAIT_S, _MAX_WAIT_S = 0.1, 1.0
 
 
-class Phase(Enum):
+class ProbePhase(Enum):
     """What the current probe is for."""
 
     CONFIRMING = auto()
@@ -52,14 +50,14 @@ class PathMtu:
         self.max_payload = UNKNOWN_PAYLOAD
         self.verified = False
         self.probe_at: float | None = None
-        self._phase = Phase.COMPLETE
+        self._phase = ProbePhase.COMPLETE
         # The limit of our interface (MAX_PLPMTU), and the kernel's path MTU, which may be outdated.
         self._max_mtu = self._kernel_mtu = UNKNOWN_MTU
         # The bounds of a search: the largest size that was acknowledged, and the smallest that failed.
         self._good = self._bad = 0
         self._size = 0
         self._lost_rounds = 0
-        self._wait_s = _FIRST_WAIT_S
+        self._unanswered_rounds = 0
         self._first_probe = False
         self._rounds = 0
         # The markers of the rounds for `_size` that have no result yet.
@@ -67,7 +65,7 @@ class PathMtu:
 
     @property
     def probing(self) -> bool:
-        return self._phase is not Phase.COMPLETE
+        return self._phase is not ProbePhase.COMPLETE
 
     @property
     def reduced(self) -> bool:
@@ -75,22 +73,22 @@ class PathMtu:
         return self.mtu < self._max_mtu < UNKNOWN_MTU
 
     def set_kernel_mtus(self, interface_mtu: int, path_mtu: int, now: float) -> None:
-        """Take the kernel's current values. A size that the interface does not carry is given up at once."""
+        """Apply the kernel's current values. A size that the interface does not carry is given up at once."""
         self._max_mtu = min(max(interface_mtu - self._overhead, _MARKER_SIZES.stop), _MAX_MTU)
         self._kernel_mtu = path_mtu - self._overhead
         if self._max_mtu < self.mtu or (self.probing and self._max_mtu < self._size):
-            self._use(min(self.mtu, self._max_mtu), verified=False)
-            self._probe(Phase.CONFIRMING, self.mtu, now)
+            self._set_mtu(min(self.mtu, self._max_mtu), verified=False)
+            self._start_probe(ProbePhase.CONFIRMING, self.mtu, now)
 
     def check(self, now: float) -> None:
         """Confirm the size in use and try a larger one, unless probes are under way."""
         if not self.probing and self.mtu != UNKNOWN_MTU:
-            self._probe(Phase.CONFIRMING, self.mtu, now)
+            self._start_probe(ProbePhase.CONFIRMING, self.mtu, now)
 
-    def take_probes(self, now: float, least_wait_s: float = 0.0) -> list[int]:
-        """The sizes of the probes to send now, in order; `least_wait_s` is the least time until they are repeated."""
-        self.probe_at = now + max(self._wait_s, least_wait_s)
-        self._wait_s = min(2 * self._wait_s, _MAX_WAIT_S)
+    def take_probes(self, now: float, min_wait_s: float = 0.0) -> list[int]:
+        """Return the sizes of the probes to send now, in order. They are not repeated within `min_wait_s`."""
+        self._unanswered_rounds += 1
+        self.probe_at = now + max(TIMING.probe_retry.delay(self._unanswered_rounds), min_wait_s)
         if self._first_probe:
             # Nearly all confirmations succeed, and cost one probe.
             self._first_probe = False
@@ -100,74 +98,74 @@ class PathMtu:
         self._markers.add(marker)
         return [self._size] * _PROBES_PER_ROUND + [marker] * _MARKERS_PER_ROUND
 
-    def acknowledged(self, size: int, now: float) -> None:
+    def on_acknowledged(self, size: int, now: float) -> None:
         """The peer received a probe of this size."""
         if not self.probing:
             return
         if size == self._size:
-            self._passed(now)
+            self._on_probe_passed(now)
         elif size in self._markers:
             self._markers.remove(size)
-            self._lost_round(now)
+            self._on_round_lost(now)
 
     def stop(self) -> None:
         """Send no more probes until the next check."""
-        self._phase, self.probe_at = Phase.COMPLETE, None
+        self._phase, self.probe_at = ProbePhase.COMPLETE, None
 
-    def _passed(self, now: float) -> None:
+    def _on_probe_passed(self, now: float) -> None:
         if self._size >= self.mtu:
-            self._use(self._size, verified=True)
-        if self._phase is Phase.CONFIRMING:
-            self._raise(now)
-        elif self._phase is Phase.RAISING and self.reduced:
+            self._set_mtu(self._size, verified=True)
+        if self._phase is ProbePhase.CONFIRMING:
+            self._probe_larger_size(now)
+        elif self._phase is ProbePhase.RAISING and self.reduced:
             # A path that has healed usually carries all that the interface does.
             self._good, self._bad = self._size, self._max_mtu + 1
-            self._probe(Phase.SEARCHING, self._max_mtu, now)
-        elif self._phase is Phase.RAISING:
+            self._start_probe(ProbePhase.SEARCHING, self._max_mtu, now)
+        elif self._phase is ProbePhase.RAISING:
             self.stop()
         else:
             self._good = self._size
-            self._search(now)
+            self._continue_search(now)
 
-    def _lost_round(self, now: float) -> None:
+    def _on_round_lost(self, now: float) -> None:
         self._lost_rounds += 1
-        if self._phase is Phase.RAISING:
+        if self._phase is ProbePhase.RAISING:
             # Random loss only postpones the raise to the next check.
             self.stop()
         elif self._lost_rounds < _MAX_ROUNDS:
-            self._wait_s = _FIRST_WAIT_S
-            self.probe_at = now + _PAUSE_S
+            self._unanswered_rounds = 0
+            self.probe_at = now + TIMING.lost_round_pause
         else:
-            if self._phase is Phase.CONFIRMING:
+            if self._phase is ProbePhase.CONFIRMING:
                 self._good, self.verified = MIN_MTU - 1, False
             self._bad = self._size
-            self._search(now)
+            self._continue_search(now)
 
-    def _search(self, now: float) -> None:
+    def _continue_search(self, now: float) -> None:
         if self._good + 1 < self._bad:
             # If a router on the path has sent an ICMP error, the kernel's value and the next size end the search.
             hints = (size for size in (self._kernel_mtu, self._kernel_mtu + 1) if self._good < size < self._bad)
-            self._probe(Phase.SEARCHING, next(hints, (self._good + self._bad) // 2), now)
+            self._start_probe(ProbePhase.SEARCHING, next(hints, (self._good + self._bad) // 2), now)
         elif self._good >= MIN_MTU:
-            self._use(self._good, verified=True)
+            self._set_mtu(self._good, verified=True)
             # The path may have changed again during the search.
-            self._raise(now)
+            self._probe_larger_size(now)
         else:
-            self._use(self._bad, verified=False)
+            self._set_mtu(self._bad, verified=False)
             self.stop()
 
-    def _raise(self, now: float) -> None:
+    def _probe_larger_size(self, now: float) -> None:
         if self.reduced:
-            self._probe(Phase.RAISING, self.mtu + 1, now)
+            self._start_probe(ProbePhase.RAISING, self.mtu + 1, now)
         else:
             self.stop()
 
-    def _probe(self, phase: Phase, size: int, now: float) -> None:
+    def _start_probe(self, phase: ProbePhase, size: int, now: float) -> None:
         self._phase, self._size, self.probe_at = phase, size, now
-        self._first_probe = phase is Phase.CONFIRMING
-        self._lost_rounds, self._wait_s = 0, _FIRST_WAIT_S
+        self._first_probe = phase is ProbePhase.CONFIRMING
+        self._lost_rounds = self._unanswered_rounds = 0
         self._markers.clear()
 
-    def _use(self, mtu: int, *, verified: bool) -> None:
+    def _set_mtu(self, mtu: int, *, verified: bool) -> None:
         self.mtu, self.verified = mtu, verified
         self.max_payload = mtu + self._overhead - self._headers

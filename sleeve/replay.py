@@ -1,4 +1,4 @@
-"""The replay window: accepts every sequence number once, in any order, within two windows of 2^20.
+"""The anti-replay window: accepts every sequence number once, in any order, within two windows of 2^20.
 
 A block-wise window like that of RFC 6479, with Weave Net's sizes: two sets of bits, for the current window and the one
 before. Source: docs/protocol/sleeve.md, "Replay window".
@@ -24,7 +24,7 @@ class ReplayWindow:
         number = sequence >> WINDOW_BITS
         seen = self._current
         if number != self._number or seen is None:
-            seen = self._window(number)
+            seen = self._select_window(number)
             if seen is None:
                 return False
         offset = sequence & _OFFSET
@@ -34,8 +34,8 @@ class ReplayWindow:
         seen[byte] |= bit
         return True
 
-    def _window(self, number: int) -> bytearray | None:
-        """The window of a number, which becomes the current one if it is newer; None if it is too old."""
+    def _select_window(self, number: int) -> bytearray | None:
+        """Return the bitmap of a window, which becomes the current one if it is newer; None if it is too old."""
         if number > self._number:
             self._previous = self._current if number == self._number + 1 else None
             self._current = None

@@ -1,6 +1,6 @@
-"""Chooses the packet path: the native core if it was built and works, else plain Python.
+"""Chooses the packet path: the C extension if it was built and loads, else Python.
 
-WEAVE_SLEEVE=python selects plain Python; WEAVE_SLEEVE=native fails without the core.
+WEAVE_SLEEVE=python selects Python; WEAVE_SLEEVE=native fails without the C extension.
 """
 
 import asyncio
@@ -8,7 +8,8 @@ import logging
 import os
 
 from mesh.base.names import PeerName
-from sleeve.path import PacketPath, PlainPath
+from sleeve.path import PacketPath
+from sleeve.python_path import PythonPath
 
 VARIABLE = "WEAVE_SLEEVE"
 
@@ -17,16 +18,16 @@ def packet_path(
     loop: asyncio.AbstractEventLoop, ourself: PeerName, host: str, port: int, log: logging.Logger
 ) -> PacketPath:
     """The packet path, bound to its port. Raises OSError if that is taken, ValueError for another WEAVE_SLEEVE."""
-    wanted = os.environ.get(VARIABLE, "")
-    if wanted not in ("", "native", "python"):
-        raise ValueError(f"{VARIABLE}={wanted}: there are native and python")
-    if wanted != "python":
+    requested = os.environ.get(VARIABLE, "")
+    if requested not in ("", "native", "python"):
+        raise ValueError(f"{VARIABLE}={requested}: expected 'native' or 'python'")
+    if requested != "python":
         try:
             from sleeve.native import NativePath
         except ImportError as error:
-            if wanted:
-                raise ValueError(f"{VARIABLE}=native: the core cannot be loaded: {error}") from error
-            log.warning("sleeve runs in plain Python, which is slow: its core cannot be loaded (%s)", error)
+            if requested:
+                raise ValueError(f"{VARIABLE}=native: the C extension cannot be loaded: {error}") from error
+            log.warning("sleeve runs in plain Python, which is slow: its C extension cannot be loaded (%s)", error)
         else:
             return NativePath(loop, ourself, host, port)
-    return PlainPath(loop, ourself, host, port)
+    return PythonPath(loop, ourself, host, port)

@@ -1,7 +1,7 @@
 """The TAP port on the bridge: reads and writes frames with virtio-net headers.
 
-The kernel splits frames and fills in checksums that containers left to their offloads, much faster than Python could.
-In the other direction it gets the frames of one flow as one. Source: docs/protocol/sleeve.md; Linux, tuntap.rst.
+Segmentation and checksum offloads are off, so the kernel does that work, much faster than Python could. Frames of one
+flow are coalesced (GRO) before they are written. Source: docs/protocol/sleeve.md; Linux, tuntap.rst.
 """
 
 import asyncio
@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable
 
 from mesh.overlay.frames import Run, runs_of
-from sleeve.offload import NO_OFFLOAD, VNET, written
+from sleeve.offload import NO_OFFLOAD, VNET, coalesce_frames
 
 # <linux/if_tun.h>
 _TUNSETOFFLOAD = 0x400454D0
@@ -39,8 +39,8 @@ class TapPort:
         self._descriptor = descriptor
         self._counts = counts
         self._batch_begins = batch_begins
-        self._captured: Callable[[bytes], None] | None = None
-        self._batch_done: Callable[[], None] | None = None
+        self._captured: Callable[[bytes], None] = lambda frame: None
+        self._batch_done: Callable[[], None] = lambda: None
 
     def start(self, captured: Callable[[bytes], None], batch_done: Callable[[], None]) -> None:
         """Begin to read."""
@@ -54,12 +54,12 @@ class TapPort:
 
     def resume(self) -> None:
         """Request the offloads of a new device, and read from it."""
-        self.ask_for(0)
-        self._loop.add_reader(self._descriptor, self._readable)
+        self.enable_offloads(0)
+        self._loop.add_reader(self._descriptor, self._on_readable)
 
-    def ask_for(self, *wishes: int) -> int:
+    def enable_offloads(self, *candidates: int) -> int:
         """Request the first of these sets of offloads that the kernel supports; returns it."""
-        for flags in wishes:
+        for flags in candidates:
             try:
                 fcntl.ioctl(self._descriptor, _TUNSETOFFLOAD, flags)
             except OSError:
@@ -74,15 +74,13 @@ class TapPort:
 
     def inject(self, frame: bytes) -> None:
         """Put a frame on the bridge. If the queue is full or the device down, it is dropped and counted."""
-        for parts in written(frame.frames) if isinstance(frame, Run) else ((NO_OFFLOAD, frame),):
+        for parts in coalesce_frames(frame.frames) if isinstance(frame, Run) else ((NO_OFFLOAD, frame),):
             try:
                 os.writev(self._descriptor, parts)
             except OSError:
                 self._counts["tap-write-error"] += 1
 
-    def _readable(self) -> None:
-        assert self._captured is not None
-        assert self._batch_done is not None
+    def _on_readable(self) -> None:
         frames: list[bytes] = []
         read, descriptor, header = os.read, self._descriptor, VNET.size
         try:

@@ -1,8 +1,8 @@
-"""Sleeve's UDP sockets: one port for packets with and without DF; datagrams are sent and received in runs.
+"""Sleeve's UDP sockets: one port for packets with and without DF; datagrams are sent and received in batches.
 
 One socket for each address family serves both send paths, so that NAT sees one mapping. The socket option that sets DF
 is changed when the next datagram needs it. Datagrams of one size pass to and from the kernel in one call if it supports
-that (UDP_SEGMENT, UDP_GRO); the packets on the network are the same.
+UDP GSO and GRO; the packets on the network are the same.
 Source: docs/protocol/sleeve.md; ip(7), ipv6(7), udp(7).
 """
 
@@ -37,10 +37,10 @@ _GRO_SPACE = socket.CMSG_SPACE(_GRO_SIZE.size)
 _BUFFER_BYTES = 4 << 20
 _BATCH_DATAGRAMS = 64
 _MAX_DATAGRAM = 65535
-MAX_RUN = 65507
+MAX_GSO_BYTES = 65507
 MAX_SEGMENTS = 64
-_LARGEST_PAYLOAD = bytes(MAX_RUN)
-# Errors of a send that may pass; the link's own time-out decides whether the link has failed.
+_LARGEST_PAYLOAD = bytes(MAX_GSO_BYTES)
+# Send errors that may be transient; the link's own timeout decides whether the link has failed.
 _REASONS = {
     errno.EAGAIN: "send-queue-full",
     errno.ENOBUFS: "no-buffers",
@@ -52,36 +52,30 @@ _REASONS = {
     errno.EINVAL: "invalid-address",
     errno.EADDRNOTAVAIL: "address-not-available",
 }
-_FULL = (errno.EAGAIN, errno.ENOBUFS)
+_QUEUE_FULL = (errno.EAGAIN, errno.ENOBUFS)
 # Kernels differ in the error for a source address that the host does not have.
-_NOT_OURS = (errno.EINVAL, errno.ENETUNREACH, errno.EADDRNOTAVAIL)
+_BAD_SOURCE = (errno.EINVAL, errno.ENETUNREACH, errno.EADDRNOTAVAIL)
 
 Ancillary = tuple[int, int, bytes]
 
 
-class Origin(NamedTuple):
-    """The local address that a peer sends to: a host with several must answer from it."""
+class SourceAddress(NamedTuple):
+    """The local address that a peer sends to: a multihomed host must answer from it."""
 
     address: str
     ancillary: list[Ancillary]
 
 
-class Refused(NamedTuple):
-    """The kernel refused a datagram. `path_mtu`: bytes of IP packet, if it was too big.
-
-    `lasting`: the cause was not a full queue.
-    """
+class SendFailure(NamedTuple):
+    """A datagram that the kernel refused, with the path MTU (bytes of IP packet) if it was too big."""
 
     reason: str
     path_mtu: int | None = None
-    lasting: bool = True
+    persistent: bool = True  # the cause was not a full queue
 
 
 class UdpSocket:
-    """The socket of one address family.
-
-    `received(datagrams, source)` is called for each run, `batch_done` after a batch.
-    """
+    """The socket of one address family. `received` gets the datagrams of each read; `batch_done` follows a batch."""
 
     def __init__(
         self,
@@ -99,122 +93,127 @@ class UdpSocket:
         self.v6 = sock.family == socket.AF_INET6
         self._level = socket.IPPROTO_IPV6 if self.v6 else socket.IPPROTO_IP
         self._discover = _IPV6_MTU_DISCOVER if self.v6 else _IP_MTU_DISCOVER
-        self._any = ip_address(sock.getsockname()[0]).is_unspecified
+        self._bound_to_any = ip_address(sock.getsockname()[0]).is_unspecified
         self._df: bool | None = None
-        self._segments = True
+        self._gso = True
         try:
             sock.setsockopt(_SOL_UDP, _UDP_GRO, 1)
         except OSError:
             # An older kernel: datagrams arrive one by one.
             counts["no-receive-offload"] = 1
-        loop.add_reader(sock.fileno(), self._readable)
+        loop.add_reader(sock.fileno(), self._on_readable)
 
     def close(self) -> None:
         self._loop.remove_reader(self._sock.fileno())
         self._sock.close()
 
-    def origin(self, local: str) -> Origin | None:
-        """How to send from `local`; None if the socket is bound to one address, or `local` is not ours."""
-        if not self._any or (":" in local) != self.v6:
+    def prepare_source(self, local: str) -> SourceAddress | None:
+        """Prepare to send from `local`; None if the socket is bound to one address, or `local` is not ours."""
+        if not self._bound_to_any or (":" in local) != self.v6:
             return None
         try:
             packed = socket.inet_pton(self._sock.family, local)
         except OSError:
             return None
         if self.v6:
-            return Origin(local, [(self._level, _IPV6_PKTINFO, _PKTINFO6.pack(packed, 0))])
-        return Origin(local, [(self._level, _IP_PKTINFO, _PKTINFO4.pack(0, packed, bytes(4)))])
+            return SourceAddress(local, [(self._level, _IPV6_PKTINFO, _PKTINFO6.pack(packed, 0))])
+        return SourceAddress(local, [(self._level, _IP_PKTINFO, _PKTINFO4.pack(0, packed, bytes(4)))])
 
-    def send(self, run: list[bytes], to: Address, df: bool, origin: Origin | None, fits: int) -> Refused | None:
-        """Send datagrams in order; returns the last refusal, or None.
+    def send(
+        self, batch: list[bytes], to: Address, df: bool, source: SourceAddress | None, max_segment: int
+    ) -> SendFailure | None:
+        """Send datagrams in order; returns the last failure, or None.
 
-        Only datagrams of up to `fits` bytes may be sent together, since the kernel has to fragment larger ones singly.
+        Only datagrams of up to `max_segment` bytes may be sent together, since the kernel has to fragment larger ones
+        singly.
         """
         if df is not self._df:
             self._sock.setsockopt(self._level, self._discover, _PMTUDISC_PROBE if df else _PMTUDISC_DONT)
             self._df = df
-        refused = None
+        failure = None
         position = 0
-        while position < len(run):
-            count = self._equal(run, position) if self._segments and len(run[position]) <= fits else 1
-            part = run[position : position + count]
-            if count == 1 or not self._send_segments(part, to, origin):
-                for datagram in part:
-                    refused = self._send_one(datagram, to, origin) or refused
-                    if refused is not None and refused.path_mtu is not None:
+        while position < len(batch):
+            count = (
+                self._count_gso_segments(batch, position) if self._gso and len(batch[position]) <= max_segment else 1
+            )
+            segments = batch[position : position + count]
+            if count == 1 or not self._send_segments(segments, to, source):
+                for datagram in segments:
+                    failure = self._send_datagram(datagram, to, source) or failure
+                    if failure is not None and failure.path_mtu is not None:
                         # The rest of this part is as large, so it would be refused, too.
                         break
             position += count
-        return refused
+        return failure
 
     @staticmethod
-    def _equal(run: list[bytes], start: int) -> int:
-        """The number of datagrams from `start` on that fit one call. All have one size; the last may be shorter."""
-        size = total = len(run[start])
+    def _count_gso_segments(batch: list[bytes], start: int) -> int:
+        """Count the datagrams from `start` on that fit one GSO call. All have one size; the last may be shorter."""
+        size = total = len(batch[start])
         count = 1
-        for datagram in run[start + 1 : start + MAX_SEGMENTS]:
+        for datagram in batch[start + 1 : start + MAX_SEGMENTS]:
             total += len(datagram)
-            if len(datagram) > size or total > MAX_RUN:
+            if len(datagram) > size or total > MAX_GSO_BYTES:
                 break
             count += 1
             if len(datagram) < size:
                 break
         return count
 
-    def _send_segments(self, part: list[bytes], to: Address, origin: Origin | None) -> bool:
+    def _send_segments(self, segments: list[bytes], to: Address, source: SourceAddress | None) -> bool:
         """Send several datagrams in one call. False if they must be sent singly, which also shows the error of each."""
-        ancillary = [(_SOL_UDP, _UDP_SEGMENT, _SEGMENT.pack(len(part[0])))]
-        if origin is not None:
-            ancillary += origin.ancillary
+        ancillary = [(_SOL_UDP, _UDP_SEGMENT, _SEGMENT.pack(len(segments[0])))]
+        if source is not None:
+            ancillary += source.ancillary
         try:
-            self._sock.sendmsg(part, ancillary, 0, to)
+            self._sock.sendmsg(segments, ancillary, 0, to)
         except OSError as error:
             if error.errno in (errno.EIO, errno.ENOPROTOOPT, errno.EOPNOTSUPP):
                 # The device cannot compute checksums, or the kernel does not know UDP_SEGMENT.
-                self._segments = False
+                self._gso = False
                 self._counts["no-send-offload"] = 1
             return False
         return True
 
-    def _send_one(self, datagram: bytes, to: Address, origin: Origin | None) -> Refused | None:
+    def _send_datagram(self, datagram: bytes, to: Address, source: SourceAddress | None) -> SendFailure | None:
         try:
-            if origin is None or not origin.ancillary:
+            if source is None or not source.ancillary:
                 self._sock.sendto(datagram, to)
             else:
-                self._sock.sendmsg((datagram,), origin.ancillary, 0, to)
+                self._sock.sendmsg((datagram,), source.ancillary, 0, to)
         except OSError as error:
             if error.errno == errno.EMSGSIZE:
-                local = origin.address if origin is not None and origin.ancillary else None
-                return Refused("over-path-mtu", path_mtu(to, local))
-            if error.errno in _NOT_OURS and origin is not None and origin.ancillary:
+                local = source.address if source is not None and source.ancillary else None
+                return SendFailure("over-path-mtu", path_mtu(to, local))
+            if error.errno in _BAD_SOURCE and source is not None and source.ancillary:
                 # The source address may no longer be ours: let the kernel choose one.
-                refused = self._send_one(datagram, to, None)
-                if refused is None:
-                    origin.ancillary.clear()
-                return refused
+                failure = self._send_datagram(datagram, to, None)
+                if failure is None:
+                    source.ancillary.clear()
+                return failure
             reason = _REASONS.get(error.errno or 0, "send-error")
-            return Refused(reason, lasting=error.errno not in _FULL)
+            return SendFailure(reason, persistent=error.errno not in _QUEUE_FULL)
         return None
 
-    def _readable(self) -> None:
+    def _on_readable(self) -> None:
         receive = self._sock.recvmsg
         handled = 0
         while handled < _BATCH_DATAGRAMS:
             try:
-                data, ancillary, _, source = receive(_MAX_DATAGRAM, _GRO_SPACE)
+                payload, ancillary, _, sender = receive(_MAX_DATAGRAM, _GRO_SPACE)
             except BlockingIOError:
                 break
             except OSError:
-                # An ICMP error caused by an earlier packet. The send counted it, or the link's time-out will notice.
+                # An ICMP error caused by an earlier packet. The send counted it, or the link's timeout will notice.
                 self._counts["receive-error"] += 1
                 handled += 1
                 continue
             size = _GRO_SIZE.unpack(ancillary[0][2])[0] if ancillary else 0
-            if 0 < size < len(data):
-                datagrams = [data[position : position + size] for position in range(0, len(data), size)]
+            if 0 < size < len(payload):
+                datagrams = [payload[position : position + size] for position in range(0, len(payload), size)]
             else:
-                datagrams = [data]
-            self._received(datagrams, (source[0], source[1]))
+                datagrams = [payload]
+            self._received(datagrams, (sender[0], sender[1]))
             handled += len(datagrams)
         self._batch_done()
 
@@ -254,18 +253,18 @@ def interface_mtu(to: Address, local: str | None) -> int | None:
     return int(_ERROR_MTU.unpack_from(ancillary[0][2])[0]) if ancillary else None
 
 
-def sending_twin(sock: socket.socket) -> socket.socket:
-    """A second socket on the address and port of a bound one, so that each send path has its own. Raises OSError.
+def bind_second_socket(sock: socket.socket) -> socket.socket:
+    """Bind a second socket to the address and port of one, so that each send path has its own. Raises OSError.
 
     The port becomes shared only after it was bound exclusively. Arriving datagrams are spread over both sockets.
     """
     twin = socket.socket(sock.family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
     try:
-        for each in (sock, twin):
-            each.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+        for shared in (sock, twin):
+            shared.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         if sock.family == socket.AF_INET6:
             twin.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-        _enlarge(twin)
+        _enlarge_buffers(twin)
         twin.bind(sock.getsockname())
     except OSError:
         twin.close()
@@ -273,8 +272,8 @@ def sending_twin(sock: socket.socket) -> socket.socket:
     return twin
 
 
-def udp_sockets(host: str, port: int) -> list[socket.socket]:
-    """Bound, non-blocking sockets: IPv4 and, if the host has it, IPv6; or the family of `host` only.
+def bind_sockets(host: str, port: int) -> list[socket.socket]:
+    """Bind non-blocking sockets: IPv4 and, if the host has it, IPv6; or only the family of `host`.
 
     Raises OSError if the port is taken.
     """
@@ -293,7 +292,7 @@ def udp_sockets(host: str, port: int) -> list[socket.socket]:
             sockets.append(sock)
             if family == socket.AF_INET6:
                 sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-            _enlarge(sock)
+            _enlarge_buffers(sock)
             sock.bind((host, port))
     except OSError:
         for sock in sockets:
@@ -302,7 +301,7 @@ def udp_sockets(host: str, port: int) -> list[socket.socket]:
     return sockets
 
 
-def _enlarge(sock: socket.socket) -> None:
+def _enlarge_buffers(sock: socket.socket) -> None:
     for force, plain in ((_SO_SNDBUFFORCE, socket.SO_SNDBUF), (_SO_RCVBUFFORCE, socket.SO_RCVBUF)):
         try:
             sock.setsockopt(socket.SOL_SOCKET, force, _BUFFER_BYTES)

@@ -10,36 +10,36 @@
 
 #if defined(__x86_64__) && defined(__GNUC__)
 #include <immintrin.h>
-#define HERE __attribute__((target("aes,avx")))
+#define AES_TARGET __attribute__((target("aes,avx")))
 #define AES_ROUND(from, key) ((block)_mm_aesenc_si128((__m128i)(from), (__m128i)(key)))
 #elif defined(__aarch64__) && defined(__GNUC__)
 #include <arm_neon.h>
 #include <asm/hwcap.h>
 #include <sys/auxv.h>
-#define HERE __attribute__((target("+crypto")))
+#define AES_TARGET __attribute__((target("+crypto")))
 #define AES_ROUND(from, key) ((block)vaesmcq_u8(vaeseq_u8((uint8x16_t)(from), vdupq_n_u8(0))) ^ (key))
 #endif
 
 bool aegis_works(void)
 {
-#if defined(__x86_64__) && defined(HERE)
+#if defined(__x86_64__) && defined(AES_TARGET)
     return __builtin_cpu_supports("aes") && __builtin_cpu_supports("avx");
-#elif defined(HERE)
+#elif defined(AES_TARGET)
     return getauxval(AT_HWCAP) & HWCAP_AES;
 #else
     return false;
 #endif
 }
 
-#ifdef HERE
+#ifdef AES_TARGET
 
-#define SIZE 16
-#define PARTS 6
+#define BLOCK_SIZE 16
+#define STATE_BLOCKS 6
 
-typedef uint8_t block __attribute__((vector_size(SIZE)));
-typedef uint8_t block_anywhere __attribute__((vector_size(SIZE), aligned(1), may_alias));
+typedef uint8_t block __attribute__((vector_size(BLOCK_SIZE)));
+typedef uint8_t unaligned_block __attribute__((vector_size(BLOCK_SIZE), aligned(1), may_alias));
 typedef struct {
-    block part[PARTS];
+    block blocks[STATE_BLOCKS];
 } state;
 
 static const block FIBONACCI[2] = {
@@ -47,69 +47,69 @@ static const block FIBONACCI[2] = {
     {0xdb, 0x3d, 0x18, 0x55, 0x6d, 0xc2, 0x2f, 0xf1, 0x20, 0x11, 0x31, 0x42, 0x73, 0xb5, 0x28, 0xdd},
 };
 
-static inline HERE block get(const uint8_t *from) { return *(const block_anywhere *)from; }
-static inline HERE void put(uint8_t *to, block b) { *(block_anywhere *)to = b; }
+static inline AES_TARGET block load_block(const uint8_t *from) { return *(const unaligned_block *)from; }
+static inline AES_TARGET void store_block(uint8_t *to, block b) { *(unaligned_block *)to = b; }
 
-static inline HERE void absorb(state *s, block b)
+static inline AES_TARGET void absorb(state *s, block b)
 {
-    block last = s->part[PARTS - 1];
-    _Pragma("GCC unroll 5") for (int place = PARTS - 1; place; place--)
-        s->part[place] = AES_ROUND(s->part[place - 1], s->part[place]);
-    s->part[0] = AES_ROUND(last, s->part[0] ^ b);
+    block last = s->blocks[STATE_BLOCKS - 1];
+    _Pragma("GCC unroll 5") for (int i = STATE_BLOCKS - 1; i; i--)
+        s->blocks[i] = AES_ROUND(s->blocks[i - 1], s->blocks[i]);
+    s->blocks[0] = AES_ROUND(last, s->blocks[0] ^ b);
 }
 
 /* The keystream for the next block. */
-static inline HERE block mask(const state *s)
+static inline AES_TARGET block keystream(const state *s)
 {
-    return s->part[1] ^ s->part[4] ^ s->part[5] ^ (s->part[2] & s->part[3]);
+    return s->blocks[1] ^ s->blocks[4] ^ s->blocks[5] ^ (s->blocks[2] & s->blocks[3]);
 }
 
-static inline HERE state begin(const uint8_t key[32], const uint8_t sequence[8])
+static inline AES_TARGET state initialize_state(const uint8_t key[32], const uint8_t sequence[8])
 {
-    uint8_t nonce[SIZE] = {0};
+    uint8_t nonce[BLOCK_SIZE] = {0};
     memcpy(nonce, sequence, 8);
-    block first = get(key), second = get(key + SIZE), mixed = first ^ get(nonce);
+    block first = load_block(key), second = load_block(key + BLOCK_SIZE), mixed = first ^ load_block(nonce);
     state s = {{mixed, second, FIBONACCI[1], FIBONACCI[0], first ^ FIBONACCI[0], second ^ FIBONACCI[1]}};
-    for (int time = 0; time < 4; time++)
+    for (int round = 0; round < 4; round++)
         absorb(&s, first), absorb(&s, second), absorb(&s, mixed), absorb(&s, second);
     return s;
 }
 
-static inline HERE block end(state *s, uint32_t size)
+static inline AES_TARGET block finalize_tag(state *s, uint32_t size)
 {
     uint64_t bits[2] = {0, UINT64_C(8) * size};
-    block last = s->part[3] ^ get((const uint8_t *)bits);
-    for (int time = 0; time < 7; time++)
+    block last = s->blocks[3] ^ load_block((const uint8_t *)bits);
+    for (int round = 0; round < 7; round++)
         absorb(s, last);
-    return s->part[0] ^ s->part[1] ^ s->part[2] ^ s->part[3] ^ s->part[4] ^ s->part[5];
+    return s->blocks[0] ^ s->blocks[1] ^ s->blocks[2] ^ s->blocks[3] ^ s->blocks[4] ^ s->blocks[5];
 }
 
-HERE bool aegis_open(const uint8_t key[32], const uint8_t *datagram, uint32_t size, uint8_t *plain)
+AES_TARGET bool aegis_open(const uint8_t key[32], const uint8_t *datagram, uint32_t size, uint8_t *plain)
 {
-    const uint8_t *at = datagram + SEALED_HEAD;
-    uint8_t right[TAG_SIZE];
-    uint32_t length = size - SEALED_HEAD, left = length;
-    state s = begin(key, datagram + NAME_SIZE);
-    for (; left >= SIZE; left -= SIZE, at += SIZE, plain += SIZE) {
-        block opened = get(at) ^ mask(&s);
-        put(plain, opened);
-        absorb(&s, opened);
+    const uint8_t *at = datagram + SEALED_HEADER;
+    uint8_t expected_tag[TAG_SIZE];
+    uint32_t length = size - SEALED_HEADER, remaining = length;
+    state s = initialize_state(key, datagram + NAME_SIZE);
+    for (; remaining >= BLOCK_SIZE; remaining -= BLOCK_SIZE, at += BLOCK_SIZE, plain += BLOCK_SIZE) {
+        block decrypted = load_block(at) ^ keystream(&s);
+        store_block(plain, decrypted);
+        absorb(&s, decrypted);
     }
-    if (left) {
-        uint8_t rest[SIZE] = {0};
-        memcpy(rest, at, left);
-        put(rest, get(rest) ^ mask(&s));
-        memset(rest + left, 0, SIZE - left);
-        memcpy(plain, rest, left);
-        absorb(&s, get(rest));
+    if (remaining) {
+        uint8_t rest[BLOCK_SIZE] = {0};
+        memcpy(rest, at, remaining);
+        store_block(rest, load_block(rest) ^ keystream(&s));
+        memset(rest + remaining, 0, BLOCK_SIZE - remaining);
+        memcpy(plain, rest, remaining);
+        absorb(&s, load_block(rest));
         sodium_memzero(rest, sizeof rest);
     }
-    put(right, end(&s, length));
-    if (crypto_verify_16(datagram + SEALED_HEAD - TAG_SIZE, right) == 0)
+    store_block(expected_tag, finalize_tag(&s, length));
+    if (crypto_verify_16(datagram + SEALED_HEADER - TAG_SIZE, expected_tag) == 0)
         return true;
     /* Unverified plaintext reveals the keystream of this sequence number, so it must not stay in memory. */
-    sodium_memzero(plain - (length - left), length);
-    sodium_memzero(right, sizeof right);
+    sodium_memzero(plain - (length - remaining), length);
+    sodium_memzero(expected_tag, sizeof expected_tag);
     return false;
 }
 

@@ -1,8 +1,7 @@
-/* The core's interface to Python, read by cffi: plain declarations without preprocessor conditions.
+/* The C extension's interface to Python, read by cffi: plain declarations without preprocessor conditions.
  *
- * Peer names are numbers (48 bits), as in Python. `const uint8_t *` without a length points to the 6 octets of a MAC
- * address, 16 of an IP address (IPv4 in the first four) or 32 of a key. One thread of Python makes all calls but
- * core_run.
+ * Peer names are 48-bit numbers, as in Python. A `const uint8_t *` without a length points to a MAC address (6 bytes),
+ * an IP address (16; IPv4 in the first four) or a key (32). Python's main thread makes all calls except core_run.
  */
 
 /* Counters of a session. */
@@ -14,28 +13,28 @@ enum {
     SESSION_COUNTS
 };
 
-/* Counters of the whole core. */
+/* Counters that belong to no session. */
 enum {
-    UNKNOWN_SENDER, RECEIVE_ERROR, NO_RECEIVE_OFFLOAD, NO_SEND_OFFLOAD, TAP_READ_ERROR, TAP_WRITE_ERROR, TAP_MALFORMED, TAP_QUEUE_FULL,
-    CORE_LOCAL, CORE_SENT, CORE_FLOODED, CORE_RELAYED, CORE_INJECTED, CORE_MERGED, CORE_TO_PYTHON, CORE_NOT_TO_PYTHON,
-    DUPLICATE_FLOOD, REVERSE_PATH,
+    UNKNOWN_SENDER, RECEIVE_ERROR, NO_RECEIVE_OFFLOAD, NO_SEND_OFFLOAD, TAP_READ_ERROR, TAP_WRITE_ERROR, TAP_MALFORMED,
+    TAP_QUEUE_FULL, CORE_LOCAL, CORE_SENT, CORE_FLOODED, CORE_RELAYED, CORE_INJECTED, CORE_MERGED, CORE_TO_PYTHON,
+    CORE_NOT_TO_PYTHON, DUPLICATE_FLOOD, REVERSE_PATH,
     CORE_COUNTS
 };
 
 /* Kinds of records in the rings, and the rings in the order in which Python empties them. */
-enum { CAPTURED, RECEIVED, SPECIAL, PATH_MTU, TROUBLE, BAD_DATAGRAM };
+enum { CAPTURED, RECEIVED, SPECIAL, PATH_MTU, SEND_STATUS, BAD_DATAGRAM };
 enum { EVENTS_PYTHON, EVENTS_TX, EVENTS_RX, FRAMES_TX, FRAMES_RX, RINGS };
 
 /* Loops to run in one thread. */
 enum { RUN_TX = 1, RUN_RX = 2 };
 
 /* Errors of a datagram. */
-enum { TOO_SHORT = 1, NOT_OPENED, TRAILING_GARBAGE, FRAME_CUT, NOT_FROM_PEER };
+enum { TOO_SHORT = 1, DECRYPTION_FAILED, TRAILING_GARBAGE, FRAME_TRUNCATED, NOT_FROM_PEER };
 
 typedef struct core core;
 typedef struct session session;
 
-/* A record: an event, with `length` octets of a frame behind it. */
+/* An upcall to Python: an event, followed by `length` bytes of frame. */
 typedef struct {
     uint32_t size;
     uint32_t length;
@@ -43,8 +42,8 @@ typedef struct {
     uint64_t destination;
     uint32_t serial;
     uint32_t kind;
-    uint32_t first;
-    uint32_t second;
+    uint32_t value;
+    uint32_t detail;
     uint64_t number;
     uint32_t family;
     uint32_t port;
@@ -55,8 +54,8 @@ typedef struct {
 core *core_new(uint64_t ourself);
 void core_free(core *);
 int core_wake_fd(core *);
-void core_socket(core *, int v6, int fd, int df_fd);
-void core_tap(core *, int fd, int merge_udp);
+void core_set_sockets(core *, int v6, int fd, int df_fd);
+void core_set_tap(core *, int fd, int udp_gro);
 void core_run(core *, int loops);
 int core_step_tx(core *);
 int core_step_rx(core *);
@@ -71,24 +70,25 @@ typedef int aegis_function(
     const uint8_t *key);
 /* Call once, before any session with `aegis`. Returns whether this processor can use AEGIS-256. */
 int core_enable_aegis(aegis_function *encrypt);
-/* `uid`: of the connection. Heartbeats with it are accepted from any address. */
+/* `uid` identifies the connection. Heartbeats that carry it are accepted from any address. */
 session *session_new(
     core *, uint32_t serial, uint64_t peer, uint64_t uid, const uint8_t *key, int outbound, int aegis);
 void session_close(core *, session *);
-/* Open by a new key as well; seal by it, and open by the one before as well; open by the present one alone. */
+/* The steps of rekeying: accept the next key too; encrypt with it and still accept the previous one; forget that. */
 void session_new_key(core *, session *, const uint8_t *key);
 void session_use_key(core *, session *);
 void session_forget_key(core *, session *);
 void session_listen(core *, session *);
-void session_aim(core *, session *, int v6, const uint8_t *address, int port, uint32_t scope);
-void session_origin(core *, session *, int v6, const uint8_t *address);
-void session_limit(core *, session *, uint32_t max_payload, uint32_t mtu, int fragments_pass);
-void session_send(core *, session *, uint64_t source, uint64_t destination, const uint8_t *frame, uint32_t size, int df);
+void session_set_remote(core *, session *, int v6, const uint8_t *address, int port, uint32_t scope);
+void session_set_source(core *, session *, int v6, const uint8_t *address);
+void session_set_limits(core *, session *, uint32_t max_payload, uint32_t mtu, int fragments_pass);
+void session_send(
+    core *, session *, uint64_t source, uint64_t destination, const uint8_t *frame, uint32_t size, int df);
 void session_send_alone(
     core *, session *, uint64_t source, uint64_t destination, const uint8_t *frame, uint32_t size, int df);
 uint64_t session_count(session *, int which);
-/* Seconds since the last heartbeat that was not handed up; negative where there was none. */
-double session_silence(session *);
+/* Seconds since the last heartbeat from the peer's address; negative if there was none. */
+double session_heartbeat_age(session *);
 
 record *ring_next(core *, int ring);
 uint8_t *ring_frame(record *);
@@ -96,10 +96,10 @@ void ring_done(core *, int ring);
 
 void table_begin(core *, uint32_t peers);
 /* `upstream`: the neighbour from which frames of this peer are accepted; 0 for none. */
-void table_peer(core *, uint64_t peer, session *hop, uint64_t upstream);
-void table_end(core *);
-void table_flood(core *, uint64_t source, session **hops, uint32_t count);
-void table_no_flood(core *, uint64_t source);
-void table_mac(core *, const uint8_t *mac, uint64_t owner);
-void table_no_mac(core *, const uint8_t *mac);
-double table_seen(core *, const uint8_t *mac);
+void table_add_peer(core *, uint64_t peer, session *hop, uint64_t upstream);
+void table_commit(core *);
+void table_set_flood(core *, uint64_t source, session **hops, uint32_t count);
+void table_clear_flood(core *, uint64_t source);
+void table_set_mac(core *, const uint8_t *mac, uint64_t owner);
+void table_remove_mac(core *, const uint8_t *mac);
+double table_last_seen(core *, const uint8_t *mac);

@@ -1,19 +1,19 @@
-/* Internet checksums (RFC 1071), added in words of 32 bits, two at once.
+/* Internet checksums (RFC 1071), added in 32-bit words, two at once.
  *
- * Two words are added as one of 64 bits. The upper words are also added separately, which tells the sum of the lower
- * ones despite carries. Vectors have 16 octets, which all processors support; the compiler splits wider ones through
- * memory.
+ * Two words are added as one of 64 bits. The upper words are also added separately, which gives the sum of the lower
+ * ones despite carries. Vectors have 16 bytes, which all CPUs support; the compiler splits wider ones through memory.
  */
 #include <arpa/inet.h>
 
 #include "core.h"
 
-typedef uint64_t wide __attribute__((vector_size(16)));
+typedef uint64_t vector __attribute__((vector_size(16)));
 
-/* `to`: copy the octets there while adding them, or NULL. */
-static inline __attribute__((always_inline)) uint64_t add(uint64_t start, uint8_t *to, const uint8_t *at, size_t size)
+/* Add `size` bytes to a sum, and copy them to `to` unless that is NULL. */
+static inline __attribute__((always_inline)) uint64_t add_words(
+    uint64_t start, uint8_t *to, const uint8_t *at, size_t size)
 {
-    wide all = {0}, high = {0}, words;
+    vector all = {0}, high = {0}, words;
     size_t whole = size / sizeof words * sizeof words;
     _Pragma("GCC unroll 4") for (size_t done = 0; done < whole; done += sizeof words) {
         memcpy(&words, at + done, sizeof words);
@@ -37,11 +37,14 @@ static inline __attribute__((always_inline)) uint64_t add(uint64_t start, uint8_
     return (start & 0xffffffff) + (start >> 32) + total + rest;
 }
 
-uint64_t sum(uint64_t start, const void *from, size_t size) { return add(start, NULL, from, size); }
+uint64_t csum_partial(uint64_t start, const void *from, size_t size) { return add_words(start, NULL, from, size); }
 
-uint64_t copy_sum(uint64_t start, uint8_t *to, const uint8_t *from, size_t size) { return add(start, to, from, size); }
+uint64_t csum_copy(uint64_t start, uint8_t *to, const uint8_t *from, size_t size)
+{
+    return add_words(start, to, from, size);
+}
 
-uint16_t fold(uint64_t total)
+uint16_t csum_fold(uint64_t total)
 {
     total = (total & 0xffffffff) + (total >> 32);
     total = (total & 0xffffffff) + (total >> 32);
@@ -50,8 +53,8 @@ uint16_t fold(uint64_t total)
     return (uint16_t)total;
 }
 
-uint64_t pseudo_sum(const uint8_t *ip, bool v6, uint8_t protocol, uint32_t size)
+uint64_t csum_pseudo_header(const uint8_t *ip, bool v6, uint8_t protocol, uint32_t size)
 {
-    uint64_t total = v6 ? sum(0, ip + 8, 32) : sum(0, ip + 12, 8);
+    uint64_t total = v6 ? csum_partial(0, ip + 8, 32) : csum_partial(0, ip + 12, 8);
     return total + htonl(size) + htons(protocol);
 }

@@ -20,19 +20,19 @@ int core_enable_aegis(aegis_function *encrypt)
 
 session_keys cipher_keys(const session *s, const uint8_t key[32])
 {
-    session_keys made;
+    session_keys keys;
     if (s->aegis) {
         /* Secretbox never computes these keys, since its inputs to HSalsa20 end in zeros. */
         uint8_t input[16] = {s->outbound ? DIALER : 0};
         memcpy(input + 1, "sleeve aegis256", sizeof input - 1);
-        crypto_core_hsalsa20(made.out, input, key, NULL);
+        crypto_core_hsalsa20(keys.out, input, key, NULL);
         input[0] ^= DIALER;
-        crypto_core_hsalsa20(made.in, input, key, NULL);
+        crypto_core_hsalsa20(keys.in, input, key, NULL);
     } else {
-        memcpy(made.out, key, sizeof made.out);
-        memcpy(made.in, key, sizeof made.in);
+        memcpy(keys.out, key, sizeof keys.out);
+        memcpy(keys.in, key, sizeof keys.in);
     }
-    return made;
+    return keys;
 }
 
 static void write_box_nonce(uint8_t nonce[crypto_secretbox_NONCEBYTES], bool from_dialer, const uint8_t *datagram)
@@ -44,8 +44,8 @@ static void write_box_nonce(uint8_t nonce[crypto_secretbox_NONCEBYTES], bool fro
 
 void cipher_seal(const session *s, uint64_t sequence, uint8_t *datagram, uint32_t size)
 {
-    uint8_t *body = datagram + SEALED_HEAD, *tag = body - TAG_SIZE, nonce[32] = {0};
-    uint32_t length = size - SEALED_HEAD;
+    uint8_t *body = datagram + SEALED_HEADER, *tag = body - TAG_SIZE, nonce[32] = {0};
+    uint32_t length = size - SEALED_HEADER;
     put32(datagram + NAME_SIZE, (uint32_t)(sequence >> 32));
     put32(datagram + NAME_SIZE + 4, (uint32_t)sequence);
     if (s->aegis) {
@@ -54,8 +54,8 @@ void cipher_seal(const session *s, uint64_t sequence, uint8_t *datagram, uint32_
         memcpy(nonce, datagram + NAME_SIZE, SEQUENCE_SIZE);
         aegis_encrypt(body, NULL, body, length, NULL, 0, NULL, nonce, s->keys.out);
         /* libsodium appends the 256-bit tag. By the specification, the 128-bit tag is the XOR of its halves. */
-        for (int place = 0; place < TAG_SIZE; place++)
-            short_tag[place] = long_tag[place] ^ long_tag[TAG_SIZE + place];
+        for (int i = 0; i < TAG_SIZE; i++)
+            short_tag[i] = long_tag[i] ^ long_tag[TAG_SIZE + i];
         memcpy(tag, short_tag, TAG_SIZE);
     } else {
         write_box_nonce(nonce, s->outbound, datagram);
@@ -65,10 +65,10 @@ void cipher_seal(const session *s, uint64_t sequence, uint8_t *datagram, uint32_
 
 bool cipher_open(const session *s, const session_keys *keys, const uint8_t *datagram, uint32_t size, uint8_t *plain)
 {
-    const uint8_t *body = datagram + SEALED_HEAD;
+    const uint8_t *body = datagram + SEALED_HEADER;
     uint8_t nonce[crypto_secretbox_NONCEBYTES];
     if (s->aegis)
         return aegis_open(keys->in, datagram, size, plain);
     write_box_nonce(nonce, !s->outbound, datagram);
-    return crypto_secretbox_open_detached(plain, body, body - TAG_SIZE, size - SEALED_HEAD, nonce, keys->in) == 0;
+    return crypto_secretbox_open_detached(plain, body, body - TAG_SIZE, size - SEALED_HEADER, nonce, keys->in) == 0;
 }

@@ -1,8 +1,8 @@
-/* Creates and ends the core: its sockets, its loops, and the eventfd that wakes Python for new records.
+/* Creates and frees the extension's state, and runs its loops. `wake_fd` wakes Python; `loop_fd` wakes the loops.
  *
- * Waking a thread takes longer than forwarding a frame. If single frames follow each other quickly, which means that a
- * program waits for each answer, a loop polls for a moment before it sleeps, as the kernel's haltpoll does. Between two
- * polls it yields the processor. Streams and idle routers do not cause polling.
+ * Adaptive busy polling: waking a thread takes longer than forwarding a frame. When single frames follow each other
+ * quickly, as in request/response traffic, a loop polls briefly before it sleeps, like the kernel's haltpoll. Between
+ * two polls it yields the CPU. Bulk transfers and idle routers cause no polling.
  */
 #include <errno.h>
 #include <sched.h>
@@ -14,43 +14,39 @@
 
 #include "core.h"
 
-#ifndef UDP_GRO
-#define UDP_GRO 104
-#endif
-#define SOL_UDP_ 17
 #define EVENTS_BYTES (1u << 20)
 #define FRAMES_BYTES (4u << 20)
-#define PAUSE_MS 100
-/* Time to poll in nanoseconds; frames in one turn. */
-#define SOON 250000
-#define OFTEN 300
-#define FEW 2
+#define TAP_RETRY_MS 100
+/* Poll for up to BUSY_POLL_NS after BUSY_POLL_STREAK quick arrivals in a row, each of few frames. */
+#define BUSY_POLL_NS 250000
+#define BUSY_POLL_STREAK 300
+#define BUSY_POLL_MAX_FRAMES 2
 
 core *core_new(uint64_t ourself)
 {
-    pthread_rwlockattr_t fair;
+    pthread_rwlockattr_t attributes;
     core *c = calloc(1, sizeof *c);
     if (c == NULL || sodium_init() < 0) {
         free(c);
         return NULL;
     }
     /* Prefer writers: the loops release the lock only briefly, and Python would wait long. */
-    pthread_rwlockattr_init(&fair);
-    pthread_rwlockattr_setkind_np(&fair, PTHREAD_RWLOCK_PREFER_WRITER_NONRECURSIVE_NP);
-    pthread_rwlock_init(&c->lock, &fair);
-    pthread_rwlockattr_destroy(&fair);
+    pthread_rwlockattr_init(&attributes);
+    pthread_rwlockattr_setkind_np(&attributes, PTHREAD_RWLOCK_PREFER_WRITER_NONRECURSIVE_NP);
+    pthread_rwlock_init(&c->lock, &attributes);
+    pthread_rwlockattr_destroy(&attributes);
     randombytes_buf(c->hash_key, sizeof c->hash_key);
     c->ourself = ourself;
-    c->segments = true;
+    c->udp_gso = true;
     c->tap = c->udp[0][0] = c->udp[0][1] = c->udp[1][0] = c->udp[1][1] = -1;
-    c->wake = eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC);
-    c->bell = eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC);
-    bool made = c->wake >= 0 && c->bell >= 0;
-    for (int place = 0; place < RINGS && made; place++)
-        made = ring_make(&c->rings[place], place < FRAMES_TX ? EVENTS_BYTES : FRAMES_BYTES);
-    if (made)
-        made = out_make(&c->python, c, 2, &c->rings[EVENTS_PYTHON]) && (c->rx = rx_make(c)) && (c->tx = tx_make(c));
-    if (!made) {
+    c->wake_fd = eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC);
+    c->loop_fd = eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC);
+    bool ok = c->wake_fd >= 0 && c->loop_fd >= 0;
+    for (int i = 0; i < RINGS && ok; i++)
+        ok = ring_init(&c->rings[i], i < FRAMES_TX ? EVENTS_BYTES : FRAMES_BYTES);
+    if (ok)
+        ok = outbox_init(&c->python, c, 2, &c->rings[EVENTS_PYTHON]) && (c->rx = rx_new(c)) && (c->tx = tx_new(c));
+    if (!ok) {
         core_free(c);
         return NULL;
     }
@@ -63,128 +59,128 @@ void core_free(core *c)
         session_close(c, c->sessions);
     rx_free(c->rx);
     tx_free(c->tx);
-    out_free(&c->python);
+    outbox_free(&c->python);
     table_free(c);
-    for (int place = 0; place < RINGS; place++)
-        free(c->rings[place].buffer);
-    if (c->wake >= 0)
-        close(c->wake);
-    if (c->bell >= 0)
-        close(c->bell);
+    for (int i = 0; i < RINGS; i++)
+        free(c->rings[i].buffer);
+    if (c->wake_fd >= 0)
+        close(c->wake_fd);
+    if (c->loop_fd >= 0)
+        close(c->loop_fd);
     pthread_rwlock_destroy(&c->lock);
     free(c);
 }
 
-int core_wake_fd(core *c) { return c->wake; }
+int core_wake_fd(core *c) { return c->wake_fd; }
 
-void core_wake(core *c, ring *one, ring *other)
+void wake_python(core *c, ring *events, ring *frames)
 {
-    uint64_t bell = 1;
-    if (!one->rang && !other->rang)
+    uint64_t increment = 1;
+    if (!events->needs_wakeup && !frames->needs_wakeup)
         return;
-    one->rang = other->rang = false;
-    if (write(c->wake, &bell, sizeof bell) < 0 && errno != EAGAIN)
-        count(c->counts, CORE_NOT_TO_PYTHON, 1);
+    events->needs_wakeup = frames->needs_wakeup = false;
+    if (write(c->wake_fd, &increment, sizeof increment) < 0 && errno != EAGAIN)
+        counter_add(c->counts, CORE_NOT_TO_PYTHON, 1);
 }
 
-void core_socket(core *c, int v6, int fd, int df_fd)
+void core_set_sockets(core *c, int v6, int fd, int df_fd)
 {
     int level = v6 ? IPPROTO_IPV6 : IPPROTO_IP, option = v6 ? IPV6_MTU_DISCOVER : IP_MTU_DISCOVER, on = 1;
     /* PROBE ignores the kernel's cached path MTU, which would block larger probes for ten minutes. */
-    int with = v6 ? IPV6_PMTUDISC_PROBE : IP_PMTUDISC_PROBE;
-    int without = v6 ? IPV6_PMTUDISC_DONT : IP_PMTUDISC_DONT;
-    setsockopt(fd, level, option, &without, sizeof without);
-    setsockopt(df_fd, level, option, &with, sizeof with);
-    if (setsockopt(fd, SOL_UDP_, UDP_GRO, &on, sizeof on) | setsockopt(df_fd, SOL_UDP_, UDP_GRO, &on, sizeof on))
+    int with_df = v6 ? IPV6_PMTUDISC_PROBE : IP_PMTUDISC_PROBE;
+    int without_df = v6 ? IPV6_PMTUDISC_DONT : IP_PMTUDISC_DONT;
+    setsockopt(fd, level, option, &without_df, sizeof without_df);
+    setsockopt(df_fd, level, option, &with_df, sizeof with_df);
+    if (setsockopt(fd, IPPROTO_UDP, UDP_GRO, &on, sizeof on) | setsockopt(df_fd, IPPROTO_UDP, UDP_GRO, &on, sizeof on))
         c->counts[NO_RECEIVE_OFFLOAD] = 1;
     c->udp[v6 ? 1 : 0][0] = fd;
     c->udp[v6 ? 1 : 0][1] = df_fd;
 }
 
-static void ring_bell(core *c)
+static void wake_loops(core *c)
 {
-    uint64_t once = 1;
-    if (write(c->bell, &once, sizeof once) < 0)
-        count(c->counts, RECEIVE_ERROR, 1);
+    uint64_t increment = 1;
+    if (write(c->loop_fd, &increment, sizeof increment) < 0)
+        counter_add(c->counts, RECEIVE_ERROR, 1);
 }
 
-void core_tap(core *c, int fd, int merge_udp)
+void core_set_tap(core *c, int fd, int udp_gro)
 {
-    c->merge_udp = merge_udp;
+    c->udp_gro = udp_gro;
     __atomic_store_n(&c->tap, fd, __ATOMIC_RELEASE);
-    ring_bell(c);
+    wake_loops(c);
 }
 
 void core_stop(core *c)
 {
     __atomic_store_n(&c->stopping, true, __ATOMIC_RELEASE);
-    ring_bell(c);
+    wake_loops(c);
 }
 
-static uint64_t carried(core *c)
+static uint64_t count_forwarded(core *c)
 {
     return core_count(c, CORE_SENT) + core_count(c, CORE_INJECTED) + core_count(c, CORE_RELAYED);
 }
 
-static uint64_t exactly_now(void)
+static uint64_t precise_time_ns(void)
 {
     struct timespec time;
     clock_gettime(CLOCK_MONOTONIC, &time);
     return (uint64_t)time.tv_sec * UINT64_C(1000000000) + (uint64_t)time.tv_nsec;
 }
 
-/* `soon`: how many times in a row something arrived shortly after the last. Polling in vain resets it. */
-static int await(struct pollfd *wanted, nfds_t number, uint32_t *soon)
+/* Wait for input. `streak` counts the consecutive arrivals that came quickly; polling in vain resets it. */
+static int wait_for_input(struct pollfd *fds, nfds_t fd_count, uint32_t *streak)
 {
-    uint64_t begun = exactly_now();
-    while (*soon >= OFTEN) {
-        int ready = poll(wanted, number, 0);
+    uint64_t started = precise_time_ns();
+    while (*streak >= BUSY_POLL_STREAK) {
+        int ready = poll(fds, fd_count, 0);
         if (ready)
             return ready;
-        if (exactly_now() - begun > SOON)
-            *soon = 0;
+        if (precise_time_ns() - started > BUSY_POLL_NS)
+            *streak = 0;
         sched_yield();
     }
-    int ready = poll(wanted, number, -1);
-    *soon = exactly_now() - begun > SOON ? 0 : *soon + 1;
+    int ready = poll(fds, fd_count, -1);
+    *streak = precise_time_ns() - started > BUSY_POLL_NS ? 0 : *streak + 1;
     return ready;
 }
 
 void core_run(core *c, int loops)
 {
-    uint64_t before = 0;
-    uint32_t soon = 0;
-    struct pollfd wanted[6] = {{c->bell, POLLIN, 0}};
-    int number = 1 + (loops & RUN_RX ? rx_sockets(c, wanted + 1) : 0), left = 0;
+    uint64_t forwarded_before = 0;
+    uint32_t streak = 0;
+    struct pollfd fds[6] = {{c->loop_fd, POLLIN, 0}};
+    int tap_index = 1 + (loops & RUN_RX ? rx_sockets(c, fds + 1) : 0), tx_pending = 0;
     for (;;) {
         int tap = loops & RUN_TX ? __atomic_load_n(&c->tap, __ATOMIC_ACQUIRE) : -1;
-        /* A device that is down or deleted is always readable: leave it out, and try it once in each turn. */
-        wanted[number] = (struct pollfd){left < 0 ? -1 : tap, POLLIN, 0};
-        uint64_t after = carried(c);
-        soon = after - before > FEW ? 0 : soon;
-        before = after;
-        int ready = left ? poll(wanted, (nfds_t)number + 1, left < 0 ? PAUSE_MS : 0)
-                         : await(wanted, (nfds_t)number + 1, &soon);
+        /* A TAP that is down or deleted is always readable, so it is not polled, but retried in each iteration. */
+        fds[tap_index] = (struct pollfd){tx_pending < 0 ? -1 : tap, POLLIN, 0};
+        uint64_t forwarded = count_forwarded(c);
+        streak = forwarded - forwarded_before > BUSY_POLL_MAX_FRAMES ? 0 : streak;
+        forwarded_before = forwarded;
+        int ready = tx_pending ? poll(fds, (nfds_t)tap_index + 1, tx_pending < 0 ? TAP_RETRY_MS : 0)
+                         : wait_for_input(fds, (nfds_t)tap_index + 1, &streak);
         if (ready < 0 && errno != EINTR)
             return;
-        if (ready > 0 && wanted[0].revents) {
-            uint64_t rung;
+        if (ready > 0 && fds[0].revents) {
+            uint64_t wakeups;
             /* The eventfd stays readable, so that the other loop stops as well. */
             if (__atomic_load_n(&c->stopping, __ATOMIC_ACQUIRE))
                 return;
-            if (read(c->bell, &rung, sizeof rung) < 0 && errno != EAGAIN)
+            if (read(c->loop_fd, &wakeups, sizeof wakeups) < 0 && errno != EAGAIN)
                 return;
         }
-        int came = ready > 0 && number > 1 ? rx_step(c, wanted + 1, number - 1) : 0;
-        /* A frame put on the bridge is usually answered at once. */
-        if (tap >= 0 && (left || came || wanted[number].revents))
-            left = core_step_tx(c);
+        int received = ready > 0 && tap_index > 1 ? rx_step(c, fds + 1, tap_index - 1) : 0;
+        /* A frame that was delivered to the bridge is usually answered at once. */
+        if (tap >= 0 && (tx_pending || received || fds[tap_index].revents))
+            tx_pending = core_step_tx(c);
     }
 }
 
-uint64_t core_count(core *c, int which) { return __atomic_load_n(&c->counts[which], __ATOMIC_RELAXED); }
+uint64_t core_count(core *c, int counter) { return __atomic_load_n(&c->counts[counter], __ATOMIC_RELAXED); }
 
-uint64_t now(void)
+uint64_t coarse_time_ns(void)
 {
     struct timespec time;
     clock_gettime(CLOCK_MONOTONIC_COARSE, &time);

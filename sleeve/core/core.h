@@ -1,9 +1,26 @@
-/* The core's own types, and the functions that its files share. Python's interface is in api.h.
+/* Sleeve's C extension: its types, and the functions that its files share. Python's interface is in api.h.
  *
- * Two loops run here, from the TAP to UDP (tx.c) and from UDP to the TAP (rx.c), in one thread each or both in one;
- * Python's thread sends, too. Python changes the shared table and sessions under the write lock. A loop holds the read
- * lock for one batch and keeps no pointer beyond it. Each of the three senders has its own outbox (out.c) and rings
- * (ring.c). The core decides nothing: frames that the table does not cover go to Python unchanged.
+ * Theory of operation. The extension forwards frames between the bridge's TAP port and UDP sockets, by a table that
+ * Python writes. It learns nothing and runs no timers; whatever the table does not cover is Python's decision.
+ *
+ * Threads. Python starts a send loop and a receive loop (core.c), in one thread each or, with few CPUs, both in one.
+ * They run without the GIL and work in batches. Python's own thread sends, too: heartbeats, probes, frames it decided.
+ *
+ * Send path (tx.c): 1. read frames from the TAP into fair queues (queue.c); 2. look up the next hop (table.c);
+ * 3. segment GSO frames and fill in checksums (gso.c), straight into datagrams (send.c); 4. encrypt each full datagram
+ * (cipher.c); 5. pass datagrams of equal size to the kernel in one call (UDP GSO).
+ *
+ * Receive path (rx.c): 1. read datagrams with recvmmsg and UDP GRO; 2. find the session by the sender's name;
+ * 3. decrypt (cipher.c) and check the replay window (replay.c); 4. check each frame's reverse path (RPF); 5. relay it
+ * (send.c), deliver it, or both for a flood; 6. coalesce delivered frames of one flow (gro.c), write them to the TAP.
+ *
+ * Upcalls. Python gets frames that the table does not cover or that exceed the path MTU, special frames (heartbeats and
+ * probes), send errors and reports of bad datagrams. They are records in rings (ring.c), announced by an eventfd.
+ * Events have rings of their own, so a flood of frames cannot displace a heartbeat.
+ *
+ * Locking. One rwlock protects the table and the sessions. Python changes them under the write lock. A loop holds the
+ * read lock for one batch, flushes its outbox, and keeps no pointer beyond that. Each of the three sending threads has
+ * its own outbox and rings; what several threads write under the read lock (counters, sequence numbers) is atomic.
  */
 #pragma once
 
@@ -20,10 +37,10 @@
 #include "api.h"
 
 #define NAME_SIZE 6
-#define FRAME_HEAD 14
+#define FRAME_HEADER 14
 #define ETHERNET 14
-#define PLAIN_HEAD 6
-#define SEALED_HEAD 30
+#define PLAIN_HEADER 6
+#define SEALED_HEADER 30
 #define HEARTBEAT_SIZE (ETHERNET + 8)
 #define SEQUENCE_SIZE 8
 #define TAG_SIZE 16
@@ -31,29 +48,33 @@
 #define MAX_FRAME 65600
 #define UNKNOWN_MTU 65535
 #define DF_BIT (UINT64_C(1) << 63)
-/* Room behind a datagram that is being encrypted, where libsodium writes the 256-bit tag of AEGIS. */
-#define SLACK 32
+/* Spare bytes behind a datagram that is being encrypted, where libsodium writes the 256-bit tag of AEGIS. */
+#define TAG_TAILROOM 32
 #define MAX_SEGMENTS 64
 #define MAX_FRAMES 100
-#define LANES 16
-#define NO_OWNER UINT64_MAX
+#define OUTBOX_BATCHES 16
+#ifndef UDP_GRO
+#define UDP_SEGMENT 103
+#define UDP_GRO 104
+#endif
 
 typedef struct __attribute__((packed)) {
     uint8_t flags, gso_type;
     uint16_t header, gso_size, csum_start, csum_offset;
-} vnet;
+} vnet_header;
 
 enum { VNET_NEEDS_CSUM = 1, VNET_NONE = 0, VNET_TCP4 = 1, VNET_TCP6 = 4, VNET_UDP = 5, VNET_ECN = 0x80 };
+enum { FIN = 0x01, PSH = 0x08, ACK = 0x10, ECE = 0x40, CWR = 0x80 };
 
 /* --- replay.c --- */
 
 typedef struct {
     uint64_t number;
     uint64_t *current, *previous;
-} window;
+} replay_window;
 
-bool window_accept(window *, uint64_t sequence);
-void window_free(window *);
+bool window_accept(replay_window *, uint64_t sequence);
+void window_free(replay_window *);
 
 /* --- table.c --- */
 
@@ -63,30 +84,30 @@ typedef struct {
 
 struct session {
     uint32_t serial;
-    uint64_t peer, uid, said_at;
-    /* When the peer's last heartbeat came, 0: the next one goes up. */
-    uint64_t heard_at;
-    bool sealed, aegis, outbound, listening;
-    uint32_t head;
-    session_keys keys, other;
-    /* Whether `other` is one: the next key, or the one before. */
-    bool changing;
-    uint64_t next[2];
-    window seen[2];
-    bool has_remote, v6, has_origin;
+    uint64_t peer, uid, reported_at;
+    /* When the peer's last heartbeat arrived. While this is 0, the next heartbeat goes to Python. */
+    uint64_t heartbeat_at;
+    bool encrypted, aegis, outbound, listening;
+    uint32_t header_size;
+    /* While `rekeying`, `other_keys` are accepted too: first the next keys, then the previous ones. */
+    session_keys keys, other_keys;
+    bool rekeying;
+    uint64_t next_sequence[2];
+    replay_window windows[2];
+    bool has_remote, v6, has_source;
     struct sockaddr_storage remote;
     socklen_t remote_size;
-    uint8_t origin[16];
+    uint8_t source_address[16];
     uint32_t max_payload, mtu;
     bool fragments_pass;
-    int trouble;
-    uint8_t lane[3][2];
-    session *following;
+    int send_errno;
+    uint8_t batch_index[3][2];
+    session *next;
     uint64_t counts[SESSION_COUNTS];
 };
 
-/* A known peer: the next hop of frames to it (`hop`, NULL: ask Python), and the next hops of its floods (`flooding`:
- * the list is complete). `upstream`: our parent in its broadcast tree.
+/* A peer. `hop`: the next hop of frames to it, NULL to ask Python. `flood`: the next hops of its floods, which are
+ * complete if `flooding`. `upstream`: our parent in its broadcast tree. `link`: the session for its own datagrams.
  */
 typedef struct {
     uint64_t name, upstream;
@@ -96,13 +117,13 @@ typedef struct {
 } peer_row;
 
 typedef struct {
-    uint64_t mac, owner, seen;
+    uint64_t mac, owner, last_seen;
     uint8_t state;
 } mac_row;
 
 typedef struct {
-    peer_row *peers, *fresh;
-    uint32_t peer_mask, peer_count, fresh_mask;
+    peer_row *peers, *staged;
+    uint32_t peer_mask, peer_count, staged_mask;
     mac_row *macs;
     uint32_t mac_mask, mac_used;
 } tables;
@@ -117,17 +138,17 @@ typedef struct {
     uint8_t *buffer;
     uint64_t head, tail, reserved;
     uint32_t size;
-    bool rang;
+    bool needs_wakeup;
 } ring;
 
-bool ring_make(ring *, uint32_t size);
-/* Room for a record with a frame of `length`; NULL if the ring is full. `ring_push` publishes the record. */
-record *ring_record(ring *, uint32_t kind, uint32_t length);
-void ring_push(ring *);
+bool ring_init(ring *, uint32_t size);
+/* Reserve a record with a frame of `length` bytes; NULL if the ring is full. `ring_publish` makes it visible. */
+record *ring_reserve(ring *, uint32_t kind, uint32_t length);
+void ring_publish(ring *);
 
 /* --- cipher.c --- */
 
-/* The keys of both directions for a session key. */
+/* Derive the keys of both directions from a session key. */
 session_keys cipher_keys(const session *, const uint8_t key[32]);
 /* Encrypt the body in place, and write sequence number and tag. Overwrites up to SLACK bytes behind the datagram. */
 void cipher_seal(const session *, uint64_t sequence, uint8_t *datagram, uint32_t size);
@@ -140,83 +161,83 @@ bool cipher_open(const session *, const session_keys *, const uint8_t *datagram,
 bool aegis_works(void);
 bool aegis_open(const uint8_t key[32], const uint8_t *datagram, uint32_t size, uint8_t *plain);
 
-/* --- out.c --- */
+/* --- send.c --- */
 
-/* Datagrams of one session and one send path: finished ones in a row, and the one being filled. */
+/* The datagrams of one session and one send path (DF or not): finished ones in a row, then the one being filled. */
 typedef struct {
     session *to;
     int df;
     uint32_t start, end, frames, count;
     uint32_t sizes[MAX_SEGMENTS];
     uint8_t *buffer;
-} lane;
+} send_batch;
 
 typedef struct {
     core *core;
     ring *events;
     int index;
     uint32_t used, victim;
-    lane lanes[LANES];
+    send_batch batches[OUTBOX_BATCHES];
 } outbox;
 
-bool out_make(outbox *, core *, int index, ring *events);
-void out_free(outbox *);
-/* Room for a frame of `size` octets in a session's datagram; NULL if it cannot be sent. */
-uint8_t *out_frame(outbox *, session *, uint64_t source, uint64_t destination, uint32_t size, int df);
-void out_flush(outbox *);
-void out_forget(outbox *, session *);
-/* The send path for a frame that begins with `head`: 1 with DF, 0 without, -1 if Python must decide. */
-int out_path(const session *, const uint8_t *head, uint32_t head_size, uint32_t size);
+bool outbox_init(outbox *, core *, int index, ring *events);
+void outbox_free(outbox *);
+/* Reserve space for a frame of `size` bytes in a session's datagram; NULL if it cannot be sent. */
+uint8_t *outbox_reserve(outbox *, session *, uint64_t source, uint64_t destination, uint32_t size, int df);
+void outbox_flush(outbox *);
+void outbox_forget(outbox *, session *);
+/* The send path for a frame of `size` bytes that begins with `head`: 1 with DF, 0 without, -1 if Python must decide. */
+int choose_send_path(const session *, const uint8_t *head, uint32_t head_size, uint32_t size);
 
 /* --- queue.c --- */
 
-typedef struct waiting waiting;
+typedef struct queued_frame queued_frame;
 typedef struct queue queue;
 
-/* A frame behind its virtio-net header, `size` octets in total. */
-struct waiting {
-    waiting *next;
+/* A frame behind its virtio-net header, `size` bytes in total. */
+struct queued_frame {
+    queued_frame *next;
     uint32_t size;
     uint8_t *data;
 };
 
-queue *queue_make(void);
+queue *queue_new(void);
 void queue_free(queue *);
-/* Room to read the next frame into; frames of the longest queue are dropped if needed. `queue_put` follows unless
- * nothing was read.
+/* Reserve a buffer for the next frame, dropping frames of the longest queue if necessary. `queue_commit` must follow,
+ * or `queue_cancel` if nothing was read.
  */
-uint8_t *queue_room(queue *, uint32_t *dropped);
-void queue_put(queue *, uint32_t size);
-void queue_no_frame(queue *);
+uint8_t *queue_reserve(queue *, uint32_t *dropped);
+void queue_commit(queue *, uint32_t size);
+void queue_cancel(queue *);
 /* The next frame, valid until the following call; NULL if the queue is empty. */
-waiting *queue_take(queue *);
+queued_frame *queue_pop(queue *);
 bool queue_empty(const queue *);
 
-/* --- segment.c --- */
+/* --- gso.c --- */
 
-/* A frame from the TAP: a whole one, or several segments that share a header. */
+/* A frame from the TAP: a single packet, or `count` segments that share a header. */
 typedef struct {
     const uint8_t *frame;
     uint32_t size, header, l3, l4, gso_size, count;
     bool v6, udp;
-} super;
+} gso_frame;
 
-bool super_read(super *, const vnet *, uint8_t *frame, uint32_t size);
-uint32_t super_size(const super *, uint32_t number);
-void super_write(const super *, uint32_t number, uint8_t *to);
+bool gso_parse(gso_frame *, const vnet_header *, uint8_t *frame, uint32_t size);
+uint32_t gso_segment_size(const gso_frame *, uint32_t number);
+void gso_write_segment(const gso_frame *, uint32_t number, uint8_t *to);
 
 /* --- checksum.c --- */
 
 /* Sums are of 16-bit words in host byte order, not folded. */
-uint64_t sum(uint64_t start, const void *from, size_t size);
-uint64_t copy_sum(uint64_t start, uint8_t *to, const uint8_t *from, size_t size);
-uint16_t fold(uint64_t total);
-uint64_t pseudo_sum(const uint8_t *ip, bool v6, uint8_t protocol, uint32_t size);
+uint64_t csum_partial(uint64_t start, const void *from, size_t size);
+uint64_t csum_copy(uint64_t start, uint8_t *to, const uint8_t *from, size_t size);
+uint16_t csum_fold(uint64_t total);
+uint64_t csum_pseudo_header(const uint8_t *ip, bool v6, uint8_t protocol, uint32_t size);
 
-/* --- merge.c --- */
+/* --- gro.c --- */
 
-#define FLOWS 32
-#define MAX_MERGED 64
+#define GRO_FLOWS 32
+#define GRO_MAX_SEGMENTS 64
 
 typedef struct {
     uint8_t *frame;
@@ -225,18 +246,18 @@ typedef struct {
     int id_step;
     bool v6, udp, closed;
     uint8_t last_flags;
-    struct iovec pieces[MAX_MERGED + 1];
-} flow;
+    struct iovec iov[GRO_MAX_SEGMENTS + 1];
+} gro_flow;
 
 typedef struct {
     core *core;
     uint32_t used;
-    flow flows[FLOWS];
-} merger;
+    gro_flow flows[GRO_FLOWS];
+} gro_table;
 
-/* The frame must stay in memory, and may be changed, until `merge_flush`. */
-void merge_frame(merger *, uint8_t *frame, uint32_t size);
-void merge_flush(merger *);
+/* Deliver a frame to the TAP. It must stay in memory, and may be changed, until `gro_flush`. */
+void gro_deliver(gro_table *, uint8_t *frame, uint32_t size);
+void gro_flush(gro_table *);
 
 /* --- rx.c, tx.c, core.c --- */
 
@@ -246,10 +267,10 @@ typedef struct tx tx;
 struct core {
     pthread_rwlock_t lock;
     uint64_t ourself, hash_key[2];
-    int wake, bell;
+    int wake_fd, loop_fd;
     bool stopping;
     int tap;
-    bool merge_udp, segments;
+    bool udp_gro, udp_gso;
     int udp[2][2];
     session *sessions;
     tables table;
@@ -260,21 +281,21 @@ struct core {
     uint64_t counts[CORE_COUNTS];
 };
 
-rx *rx_make(core *);
+rx *rx_new(core *);
 void rx_free(rx *);
 void rx_forget(rx *, session *);
-/* Fill `into` with the sockets, at most four, marked as ready; and receive one run from each ready socket. */
+/* `rx_sockets` lists the sockets, at most four, marked as ready. `rx_step` receives one batch from each ready one. */
 int rx_sockets(const core *, struct pollfd *into);
 int rx_step(core *, const struct pollfd *ready, int sockets);
-tx *tx_make(core *);
+tx *tx_new(core *);
 void tx_free(tx *);
 void tx_forget(tx *, session *);
-void core_wake(core *, ring *first, ring *second);
-uint64_t now(void);
+void wake_python(core *, ring *first, ring *second);
+uint64_t coarse_time_ns(void);
 
-static inline void count(uint64_t *counts, int which, uint64_t more)
+static inline void counter_add(uint64_t *counts, int counter, uint64_t amount)
 {
-    __atomic_fetch_add(&counts[which], more, __ATOMIC_RELAXED);
+    __atomic_fetch_add(&counts[counter], amount, __ATOMIC_RELAXED);
 }
 
 static inline uint64_t get48(const uint8_t *from)
@@ -285,8 +306,8 @@ static inline uint64_t get48(const uint8_t *from)
 
 static inline void put48(uint8_t *to, uint64_t value)
 {
-    for (int place = 0; place < NAME_SIZE; place++)
-        to[place] = (uint8_t)(value >> (40 - 8 * place));
+    for (int i = 0; i < NAME_SIZE; i++)
+        to[i] = (uint8_t)(value >> (40 - 8 * i));
 }
 
 static inline uint16_t get16(const uint8_t *from) { return (uint16_t)(from[0] << 8 | from[1]); }

@@ -1,9 +1,9 @@
-/* Fair queuing of frames from the TAP: each flow has a queue, and queues take turns of some octets each.
+/* Fair queuing of frames from the TAP, by deficit round robin (DRR) over one queue for each flow.
  *
- * The TAP has one queue for all flows, so it is emptied into these. A busy flow waits behind its own frames, and the
- * longest queue loses frames when there is no more room. A flow that had nothing waiting goes first, for one quantum;
- * this keeps its round trips short, by which TCP decides how large its super-frames are. Flows to one host have their
- * turns one after another, so that the host is woken once for many datagrams.
+ * The TAP has a single queue for all flows, so it is drained into these. A busy flow waits behind its own frames, and
+ * the longest queue drops frames when memory runs out. A flow that had nothing queued goes first, for one quantum; this
+ * keeps its round trips short, from which TCP derives the size of its GSO frames. Flows to one host are served one
+ * after another, so that the host is woken once for many datagrams.
  * Source: Shreedhar, Varghese, "Efficient fair queuing using deficit round robin"; RFC 8290 §4.1 (the longest queue
  * loses), §4.2 (new flows first); Linux, net/ipv4/tcp_output.c, tcp_tso_autosize.
  */
@@ -12,46 +12,44 @@
 
 #include "core.h"
 
-#define FRAMES 1024
-#define ROOM (sizeof(vnet) + MAX_FRAME)
+#define CAPACITY 1024
+#define FRAME_BYTES (sizeof(vnet_header) + MAX_FRAME)
 #define MAX_BYTES (8u << 20)
 #define QUANTUM (1 << 17)
-#define HEADS 1024
+#define BUCKETS 1024
 #define MAC_SIZE 6
 
-enum { FRESH, OLD, LISTS };
+enum { NEW, OLD, LISTS };
 
-typedef struct lined lined;
+typedef struct flow_queue flow_queue;
 
-/* A flow with waiting frames. It is in a ring of flows that take turns, and in the hash list of `head`. `host` is a
- * hash of the destination host.
- */
-struct lined {
-    lined *before, *after, *same;
+/* A flow with queued frames, linked into a round-robin list and a hash chain. `host` is a hash of its destination. */
+struct flow_queue {
+    flow_queue *previous, *next, *hash_next;
     uint32_t hash, host, bytes;
-    int32_t credit;
+    int32_t deficit;
     int list;
-    waiting *first, *last;
+    queued_frame *first, *last;
 };
 
-/* `lead`: octets that new flows may still send before an old flow has its turn. */
+/* `new_flow_budget`: the bytes that new flows may still send before an old flow is served. */
 struct queue {
     uint32_t seed, bytes, used_frames, used_flows;
-    int32_t lead;
+    int32_t new_flow_budget;
     uint8_t *buffer;
-    waiting *room, *taken, *free_frames, frames[FRAMES];
-    lined *turns[LISTS], *free_flows, flows[FRAMES], *heads[HEADS];
+    queued_frame *reserved, *taken, *free_frames, frames[CAPACITY];
+    flow_queue *lists[LISTS], *free_flows, flows[CAPACITY], *buckets[BUCKETS];
 };
 
-queue *queue_make(void)
+queue *queue_new(void)
 {
     queue *q = calloc(1, sizeof *q);
-    if (q == NULL || (q->buffer = malloc(FRAMES * ROOM)) == NULL) {
+    if (q == NULL || (q->buffer = malloc(CAPACITY * FRAME_BYTES)) == NULL) {
         free(q);
         return NULL;
     }
     q->seed = randombytes_random();
-    q->lead = QUANTUM;
+    q->new_flow_budget = QUANTUM;
     return q;
 }
 
@@ -62,7 +60,7 @@ void queue_free(queue *q)
     free(q);
 }
 
-static uint32_t mix(uint32_t hash, uint32_t word)
+static uint32_t mix_hash(uint32_t hash, uint32_t word)
 {
     uint64_t product = (hash ^ word) * UINT64_C(0x9e3779b97f4a7c15);
     return (uint32_t)(product >> 32) ^ (uint32_t)product;
@@ -71,7 +69,7 @@ static uint32_t mix(uint32_t hash, uint32_t word)
 /* A hash of the host that a frame goes to. */
 static uint32_t host_hash(uint32_t hash, const uint8_t *frame, uint32_t size)
 {
-    return size < MAC_SIZE ? hash : mix(mix(hash, get32(frame)), get16(frame + 4));
+    return size < MAC_SIZE ? hash : mix_hash(mix_hash(hash, get32(frame)), get16(frame + 4));
 }
 
 /* A hash that is equal for frames whose order must be kept. It leaves out ports for fragments, as only the first has
@@ -80,7 +78,7 @@ static uint32_t host_hash(uint32_t hash, const uint8_t *frame, uint32_t size)
 static uint32_t flow_hash(uint32_t hash, const uint8_t *frame, uint32_t size)
 {
     for (uint32_t at = MAC_SIZE; at < 2 * MAC_SIZE && at + 2 <= size; at += 2)
-        hash = mix(hash, get16(frame + at));
+        hash = mix_hash(hash, get16(frame + at));
     uint16_t type = size < ETHERNET + 44 ? 0 : get16(frame + 12);
     if (type != 0x0800 && type != 0x86dd)
         return hash;
@@ -88,164 +86,164 @@ static uint32_t flow_hash(uint32_t hash, const uint8_t *frame, uint32_t size)
     bool v6 = type == 0x86dd;
     uint8_t protocol = v6 ? ip[6] : ip[9];
     for (uint32_t at = v6 ? 8 : 12; at < (v6 ? 40 : 20); at += 4)
-        hash = mix(hash, get32(ip + at));
+        hash = mix_hash(hash, get32(ip + at));
     bool ports = (protocol == 6 || protocol == 17) && (v6 || (ip[0] == 0x45 && (get16(ip + 6) & 0x3fff) == 0));
-    return ports ? mix(hash, get32(ip + (v6 ? 40 : 20))) : hash;
+    return ports ? mix_hash(hash, get32(ip + (v6 ? 40 : 20))) : hash;
 }
 
-/* Append a flow to a ring; among old flows, behind the last one to the same host. */
-static void join(queue *q, lined *f, int list)
+/* Append a flow to a round-robin list; among old flows, behind the last one to the same host. */
+static void link_flow(queue *q, flow_queue *f, int list)
 {
-    lined *first = q->turns[list];
+    flow_queue *first = q->lists[list];
     f->list = list;
     if (first == NULL) {
-        q->turns[list] = f->before = f->after = f;
+        q->lists[list] = f->previous = f->next = f;
         return;
     }
-    lined *at = first->before;
+    flow_queue *at = first->previous;
     while (list == OLD && at->host != f->host && at != first)
-        at = at->before;
+        at = at->previous;
     if (at->host != f->host)
-        at = first->before;
-    f->before = at;
-    f->after = at->after;
-    f->before->after = f->after->before = f;
+        at = first->previous;
+    f->previous = at;
+    f->next = at->next;
+    f->previous->next = f->next->previous = f;
 }
 
-static void part(queue *q, lined *f)
+static void unlink_flow(queue *q, flow_queue *f)
 {
-    if (q->turns[f->list] == f)
-        q->turns[f->list] = f->after == f ? NULL : f->after;
-    f->before->after = f->after;
-    f->after->before = f->before;
+    if (q->lists[f->list] == f)
+        q->lists[f->list] = f->next == f ? NULL : f->next;
+    f->previous->next = f->next;
+    f->next->previous = f->previous;
 }
 
-static void leave(queue *q, lined *f)
+static void release_flow(queue *q, flow_queue *f)
 {
-    lined **at = &q->heads[f->hash % HEADS];
+    flow_queue **at = &q->buckets[f->hash % BUCKETS];
     while (*at != f)
-        at = &(*at)->same;
-    *at = f->same;
-    part(q, f);
-    f->same = q->free_flows;
+        at = &(*at)->hash_next;
+    *at = f->hash_next;
+    unlink_flow(q, f);
+    f->hash_next = q->free_flows;
     q->free_flows = f;
 }
 
-static waiting *pop(queue *q, lined *f)
+static queued_frame *pop_frame(queue *q, flow_queue *f)
 {
-    waiting *w = f->first;
-    f->first = w->next;
-    f->bytes -= w->size;
-    q->bytes -= w->size;
+    queued_frame *queued = f->first;
+    f->first = queued->next;
+    f->bytes -= queued->size;
+    q->bytes -= queued->size;
     if (f->first == NULL)
-        leave(q, f);
-    return w;
+        release_flow(q, f);
+    return queued;
 }
 
-static void give_back(queue *q, waiting *w)
+static void release_frame(queue *q, queued_frame *queued)
 {
-    w->next = q->free_frames;
-    q->free_frames = w;
+    queued->next = q->free_frames;
+    q->free_frames = queued;
 }
 
-static lined *longest(lined *first, lined *than)
+static flow_queue *find_longest(flow_queue *first, flow_queue *longest)
 {
-    lined *f = first;
+    flow_queue *f = first;
     if (f)
         do {
-            if (than == NULL || f->bytes > than->bytes)
-                than = f;
-        } while ((f = f->after) != first);
-    return than;
+            if (longest == NULL || f->bytes > longest->bytes)
+                longest = f;
+        } while ((f = f->next) != first);
+    return longest;
 }
 
-static void drop_one(queue *q)
+static void drop_from_longest(queue *q)
 {
-    give_back(q, pop(q, longest(q->turns[OLD], longest(q->turns[FRESH], NULL))));
+    release_frame(q, pop_frame(q, find_longest(q->lists[OLD], find_longest(q->lists[NEW], NULL))));
 }
 
-uint8_t *queue_room(queue *q, uint32_t *dropped)
+uint8_t *queue_reserve(queue *q, uint32_t *dropped)
 {
-    for (*dropped = 0; q->bytes > MAX_BYTES || (q->used_frames == FRAMES && q->free_frames == NULL); ++*dropped)
-        drop_one(q);
-    if ((q->room = q->free_frames)) {
-        q->free_frames = q->room->next;
+    for (*dropped = 0; q->bytes > MAX_BYTES || (q->used_frames == CAPACITY && q->free_frames == NULL); ++*dropped)
+        drop_from_longest(q);
+    if ((q->reserved = q->free_frames)) {
+        q->free_frames = q->reserved->next;
     } else {
-        q->room = &q->frames[q->used_frames];
-        q->room->data = q->buffer + ROOM * q->used_frames++;
+        q->reserved = &q->frames[q->used_frames];
+        q->reserved->data = q->buffer + FRAME_BYTES * q->used_frames++;
     }
-    return q->room->data;
+    return q->reserved->data;
 }
 
-static lined *find(queue *q, uint32_t hash, uint32_t host)
+static flow_queue *ensure_flow(queue *q, uint32_t hash, uint32_t host)
 {
-    lined *f = q->heads[hash % HEADS];
+    flow_queue *f = q->buckets[hash % BUCKETS];
     while (f && f->hash != hash)
-        f = f->same;
+        f = f->hash_next;
     if (f)
         return f;
     if ((f = q->free_flows))
-        q->free_flows = f->same;
+        q->free_flows = f->hash_next;
     else
         f = &q->flows[q->used_flows++];
-    *f = (lined){.hash = hash, .host = host, .credit = QUANTUM, .same = q->heads[hash % HEADS]};
-    q->heads[hash % HEADS] = f;
-    join(q, f, FRESH);
+    *f = (flow_queue){.hash = hash, .host = host, .deficit = QUANTUM, .hash_next = q->buckets[hash % BUCKETS]};
+    q->buckets[hash % BUCKETS] = f;
+    link_flow(q, f, NEW);
     return f;
 }
 
-void queue_put(queue *q, uint32_t size)
+void queue_commit(queue *q, uint32_t size)
 {
-    waiting *w = q->room;
-    uint32_t header = size < sizeof(vnet) ? size : sizeof(vnet);
-    uint32_t host = host_hash(q->seed, w->data + header, size - header);
-    lined *f = find(q, flow_hash(host, w->data + header, size - header), host);
-    w->size = size;
-    w->next = NULL;
+    queued_frame *queued = q->reserved;
+    uint32_t header = size < sizeof(vnet_header) ? size : sizeof(vnet_header);
+    uint32_t host = host_hash(q->seed, queued->data + header, size - header);
+    flow_queue *f = ensure_flow(q, flow_hash(host, queued->data + header, size - header), host);
+    queued->size = size;
+    queued->next = NULL;
     if (f->first)
-        f->last->next = w;
+        f->last->next = queued;
     else
-        f->first = w;
-    f->last = w;
+        f->first = queued;
+    f->last = queued;
     f->bytes += size;
     q->bytes += size;
-    q->room = NULL;
+    q->reserved = NULL;
 }
 
-void queue_no_frame(queue *q)
+void queue_cancel(queue *q)
 {
-    give_back(q, q->room);
-    q->room = NULL;
+    release_frame(q, q->reserved);
+    q->reserved = NULL;
 }
 
-waiting *queue_take(queue *q)
+queued_frame *queue_pop(queue *q)
 {
     if (q->taken)
-        give_back(q, q->taken);
+        release_frame(q, q->taken);
     q->taken = NULL;
     for (;;) {
-        int list = q->turns[FRESH] && (q->lead > 0 || q->turns[OLD] == NULL) ? FRESH : OLD;
-        lined *f = q->turns[list];
+        int list = q->lists[NEW] && (q->new_flow_budget > 0 || q->lists[OLD] == NULL) ? NEW : OLD;
+        flow_queue *f = q->lists[list];
         if (f == NULL)
             return NULL;
-        if (f->credit > 0) {
+        if (f->deficit > 0) {
             int32_t size = (int32_t)f->first->size;
-            f->credit -= size;
-            /* Old flows get at least half the octets, however many new flows arrive. */
+            f->deficit -= size;
+            /* Old flows get at least half the bytes, however many new flows arrive. */
             if (list == OLD)
-                q->lead = q->lead + size < QUANTUM ? q->lead + size : QUANTUM;
-            else if (q->turns[OLD])
-                q->lead -= size;
-            return q->taken = pop(q, f);
+                q->new_flow_budget = q->new_flow_budget + size < QUANTUM ? q->new_flow_budget + size : QUANTUM;
+            else if (q->lists[OLD])
+                q->new_flow_budget -= size;
+            return q->taken = pop_frame(q, f);
         }
-        f->credit += QUANTUM;
+        f->deficit += QUANTUM;
         if (list == OLD) {
-            q->turns[OLD] = f->after;
+            q->lists[OLD] = f->next;
         } else {
-            part(q, f);
-            join(q, f, OLD);
+            unlink_flow(q, f);
+            link_flow(q, f, OLD);
         }
     }
 }
 
-bool queue_empty(const queue *q) { return q->turns[FRESH] == NULL && q->turns[OLD] == NULL; }
+bool queue_empty(const queue *q) { return q->lists[NEW] == NULL && q->lists[OLD] == NULL; }

@@ -1,6 +1,4 @@
-/* The replay window of one counter: accepts every number once, within two windows of 2^20. Same rules as
- * sleeve/replay.py.
- */
+/* The anti-replay window of one counter, as in sleeve/replay.py: accepts each number once, in two windows of 2^20. */
 #include <stdlib.h>
 
 #include "core.h"
@@ -8,7 +6,7 @@
 #define BITS 20
 #define WORDS (1u << (BITS - 6))
 
-bool window_accept(window *w, uint64_t sequence)
+bool window_accept(replay_window *w, uint64_t sequence)
 {
     uint64_t number = sequence >> BITS;
     if (number > w->number) {
@@ -21,17 +19,17 @@ bool window_accept(window *w, uint64_t sequence)
     } else if (w->number > number + 1) {
         return false;
     }
-    uint64_t **set = number == w->number ? &w->current : &w->previous;
-    if (*set == NULL && (*set = calloc(WORDS, sizeof **set)) == NULL)
+    uint64_t **bitmap = number == w->number ? &w->current : &w->previous;
+    if (*bitmap == NULL && (*bitmap = calloc(WORDS, sizeof **bitmap)) == NULL)
         return false;
     uint64_t offset = sequence & ((1u << BITS) - 1), bit = UINT64_C(1) << (offset & 63);
-    if ((*set)[offset >> 6] & bit)
+    if ((*bitmap)[offset >> 6] & bit)
         return false;
-    (*set)[offset >> 6] |= bit;
+    (*bitmap)[offset >> 6] |= bit;
     return true;
 }
 
-void window_free(window *w)
+void window_free(replay_window *w)
 {
     free(w->current);
     free(w->previous);

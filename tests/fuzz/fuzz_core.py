@@ -1,9 +1,9 @@
-"""Coverage-guided fuzzing that compares sleeve's core with plain Python (`tests.sleeve.differ`).
+"""Coverage-guided fuzzing that compares sleeve's C extension with Python (`tests.sleeve.differ`).
 
     python -m tests.fuzz.fuzz_core -max_total_time=300         libFuzzer's flags
 
-The fuzzer's bytes are what is drawn; it sees the branches that plain Python takes, which are the core's. The core's own
-memory is watched by the sanitizers of `tests/sleeve/test_core_differs.py`, with which libFuzzer does not get along.
+The fuzzer's bytes replace the random numbers. It sees the branches that Python takes, which mirror those in C. Memory
+errors are left to the sanitizers of `tests/sleeve/test_core_differs.py`, which do not work together with libFuzzer.
 """
 
 import sys
@@ -11,15 +11,15 @@ from random import Random
 
 import atheris
 
-with atheris.instrument_imports(include=["overlay", "sleeve"]):
+with atheris.instrument_imports(include=["mesh.overlay", "sleeve"]):
     from tests.sleeve import differ, stacks
 
 assert stacks, "it is imported late, and must be instrumented"
 _STEPS = 4
 
 
-class Drawn(Random):
-    """Chance out of bytes; zeros when there are no more."""
+class FuzzedRandom(Random):
+    """Random numbers taken from the fuzzer's bytes; zeros when those run out."""
 
     def __init__(self, data: bytes) -> None:
         super().__init__(0)
@@ -37,15 +37,15 @@ class Drawn(Random):
 
 
 def one_input(data: bytes) -> None:
-    """What the fuzzer calls."""
+    """Run the differential test on one input of the fuzzer."""
     if not data:
         return
-    made = differ.Differ(data[0] & 1, Drawn(data[1:]))
+    comparison = differ.Differ(data[0] & 1, FuzzedRandom(data[1:]))
     try:
         for _ in range(_STEPS):
-            made.step()
+            comparison.step()
     finally:
-        made.close()
+        comparison.close()
 
 
 def main() -> None:

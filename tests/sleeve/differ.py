@@ -1,11 +1,12 @@
-"""Compares the core with plain Python on the same valid, damaged and random input.
+"""Differential test: compares the C extension with Python on the same valid, damaged and random input.
 
     python -m tests.sleeve.differ --seeds 500 --seed 1
-    python -m tests.sleeve.differ --core DIR            a core built elsewhere, with sanitizers for example
+    python -m tests.sleeve.differ --core DIR            an extension built elsewhere, for example with sanitizers
 
-Three whole nodes (`tests.sleeve.stacks`: plain Python frame by frame, the core, plain Python with runs) get the same
-datagrams of peers and strangers, and frames of the TAP, finished ones or not. Compared: frames on the bridge and at
-each neighbour, with their path and in the order of their flow; and the counts. What is drawn depends on the seed alone.
+Three whole nodes (`tests.sleeve.stacks`: Python frame by frame, the C extension, Python with GRO) get the same
+datagrams from peers and foreign addresses, and the same frames from the TAP, with or without offloads. Their counters
+must agree, and so must the frames on the bridge and at each neighbour, in send path and in the order of each flow.
+The input depends only on the seed.
 """
 
 import argparse
@@ -33,23 +34,23 @@ _EDGES = (0, 1, 2, 13, 14, 15, 20, 33, 34, 54, 59, 60, 64, 255, 256, 1386, 1400,
 
 
 class Differ:
-    """Two nodes and what they are fed with."""
+    """Three nodes and the generator of their input."""
 
     def __init__(self, seed: int, random: Random | None = None) -> None:
         from tests.sleeve import stacks
 
         self.stacks = stacks
         self.random = random or Random(seed)
-        # Where addresses wander between peers, frames are Python's by turns and overtake each other: one at a time.
-        self.calm = seed % 2 == 0
+        # When MAC addresses move between peers, upcalled frames overtake others, so they are sent one at a time.
+        self.stable_macs = seed % 2 == 0
         passing = self.random.random() < 0.7
         self.plain = stacks.Stack("python", fragments_pass=passing, single=True)
         self.core = stacks.Stack("native", fragments_pass=passing)
-        self.joining = stacks.Stack("python", fragments_pass=passing)
-        self.macs = [stacks.LOCAL, stacks.LOCAL2, stacks.REMOTE, stacks.FAR, stacks.STRANGER, b"\xff" * 6]
+        self.python_gro = stacks.Stack("python", fragments_pass=passing)
+        self.macs = [stacks.LOCAL, stacks.LOCAL2, stacks.REMOTE, stacks.FAR, stacks.UNKNOWN_MAC, b"\xff" * 6]
         self.macs += [bytes(6), b"\x01\x80\xc2\0\0\0", b"\x33\x33\0\0\0\1"]
-        self.kept: list[tuple[int, bytes]] = []
-        # How far the change of a neighbour's key has come.
+        self.earlier: list[tuple[int, bytes]] = []
+        # The stage of rekeying of each neighbour.
         self.stages: Counter[int] = Counter()
 
     def close(self) -> None:
@@ -57,12 +58,12 @@ class Differ:
             stack.close()
 
     def all(self) -> tuple["Stack", "Stack", "Stack"]:
-        return self.plain, self.core, self.joining
+        return self.plain, self.core, self.python_gro
 
-    # --- what is drawn ---
+    # --- generated input ---
 
     def mac(self, *likely: bytes) -> bytes:
-        return self.random.choice(likely if self.calm or self.random.random() < 0.8 else self.macs)
+        return self.random.choice(likely if self.stable_macs or self.random.random() < 0.8 else self.macs)
 
     def size(self) -> int:
         draw = self.random.random()
@@ -89,7 +90,7 @@ class Differ:
         )
 
     def frame(self, destination: bytes, source: bytes) -> bytes:
-        """Any frame, mostly a sound one."""
+        """Any frame, usually a valid one."""
         random = self.random
         draw = random.random()
         if draw < 0.1:
@@ -98,18 +99,18 @@ class Differ:
             return bytes(random.choice((14, 22, 100, 1414)))
         if draw < 0.2:
             return (b"\xff" * 6 + source + b"\x08\x06" + random.randbytes(8)).ljust(60, b"\0")
-        made = bytearray(self.packet(destination, source, self.size() % 9000).octets())
+        built = bytearray(self.packet(destination, source, self.size() % 9000).to_bytes())
         if random.random() < 0.15:
             for _ in range(random.randrange(1, 4)):
-                made[random.randrange(14 if self.calm else 0, len(made))] ^= 1 << random.randrange(8)
+                built[random.randrange(14 if self.stable_macs else 0, len(built))] ^= 1 << random.randrange(8)
         if random.random() < 0.05:
-            made += bytes(random.randrange(1, 30))
+            built += bytes(random.randrange(1, 30))
         if random.random() < 0.05:
-            del made[random.randrange(len(made)) :]
-        return bytes(made)
+            del built[random.randrange(len(built)) :]
+        return bytes(built)
 
     def stream(self, destination: bytes, source: bytes) -> list[bytes]:
-        """Frames of one flow, as a bulk transfer has them, with now and then one that is different."""
+        """Frames of one flow, as in a bulk transfer, with an occasional different one."""
         random = self.random
         first = self.packet(destination, source, 0)
         size = random.choice((1, 64, 500, 1300))
@@ -125,91 +126,91 @@ class Differ:
             elif random.random() < 0.15:
                 length = random.randrange(0, 2 * size)
             fields = {name: getattr(first, name) for name in first.__slots__}
-            made = bytearray(Packet(**{**fields, "payload": bytes((number,)) * length, **changed}).octets())
+            built = bytearray(Packet(**{**fields, "payload": bytes((number,)) * length, **changed}).to_bytes())
             if first.udp and random.random() < 0.1:
-                made[first.l4 + 6 : first.l4 + 8] = b"\0\0"
+                built[first.l4 + 6 : first.l4 + 8] = b"\0\0"
             if random.random() < 0.05:
-                made[-1] ^= 1
-            frames.append(bytes(made))
+                built[-1] ^= 1
+            frames.append(bytes(built))
             sequence += length
             ident += random.choice((1, 1, 1, 1, 0))
         return frames
 
-    # --- what is done ---
+    # --- steps ---
 
-    def datagrams(self) -> None:
-        """Datagrams of a neighbour, some of them damaged, repeated or a stranger's."""
+    def send_datagrams(self) -> None:
+        """Send datagrams of a neighbour, some of them damaged, replayed or from a foreign address."""
         random, stacks = self.random, self.stacks
         peer = random.choice(list(stacks.NEIGHBOURS))
-        for _ in range(random.randrange(1, 4) if self.calm else 1):
+        for _ in range(random.randrange(1, 4) if self.stable_macs else 1):
             body = b""
-            while random.random() < 0.7 and len(body) < (30000 if self.calm else 1):
+            while random.random() < 0.7 and len(body) < (30000 if self.stable_macs else 1):
                 # Most frames are of a source whose parent this neighbour is; the others fail the reverse path check.
                 behind = [source for source, hop in stacks.HOPS.items() if hop == peer and source in (2, 4)] * 3
-                source = random.choice((*behind, 2, 4) if self.calm else (*behind, peer, 2, 3, 4, 5, 9, 1))
+                source = random.choice((*behind, 2, 4) if self.stable_macs else (*behind, peer, 2, 3, 4, 5, 9, 1))
                 to = random.choice((1, 1, 1, 1, 2, 3, 5, 9))
-                mac = {2: stacks.REMOTE, 4: stacks.FAR}.get(source, stacks.STRANGER)
+                mac = {2: stacks.REMOTE, 4: stacks.FAR}.get(source, stacks.UNKNOWN_MAC)
                 destination, sender = self.mac(stacks.LOCAL, stacks.LOCAL2, b"\xff" * 6), self.mac(mac)
                 draw = random.random()
-                made = self.stream(destination, sender) if draw < 0.5 else [self.frame(destination, sender)]
-                for frame in made:
+                built = self.stream(destination, sender) if draw < 0.5 else [self.frame(destination, sender)]
+                for frame in built:
                     body += frame_header(PeerName(source), PeerName(to), len(frame)) + frame
             if random.random() < 0.05:
                 body += random.randbytes(random.randrange(20))
-            self._deliver(peer, body[:60000])
+            self._send_body(peer, body[:60000])
 
-    def _deliver(self, peer: int, body: bytes) -> None:
+    def _send_body(self, peer: int, body: bytes) -> None:
         random = self.random
         df = random.random() < 0.5
         datagram = b""
         for stack in self.all():
-            datagram = stack.ears[peer].session.seal(body, df)
+            datagram = stack.neighbours[peer].session.seal(body, df)
         draw = random.random()
-        if draw < 0.1 and not (self.calm and self.stacks.NEIGHBOURS[peer] is None):
-            # Nobody sees that a plain one was damaged: its frames may come from elsewhere then.
+        if draw < 0.1 and not (self.stable_macs and self.stacks.NEIGHBOURS[peer] is None):
+            # Damage to an unencrypted datagram goes unnoticed, and may change the source of its frames.
             damaged = bytearray(datagram)
             damaged[random.randrange(len(damaged))] ^= 1 << random.randrange(8)
             datagram = bytes(damaged)
         elif draw < 0.15:
             datagram = datagram[: random.randrange(len(datagram) + 1)]
-        elif draw < 0.2 and any(of == peer for of, _ in self.kept):
-            datagram = random.choice([kept for of, kept in self.kept if of == peer])
+        elif draw < 0.2 and any(sender == peer for sender, _ in self.earlier):
+            datagram = random.choice([earlier for sender, earlier in self.earlier if sender == peer])
         elif draw < 0.25:
-            self.kept = [*self.kept[-20:], (peer, datagram)]
-        # A sealed one would be taken, and may come on another socket than those before it.
-        strange = self.stacks.NEIGHBOURS[peer] is None and random.random() < 0.05
+            self.earlier = [*self.earlier[-20:], (peer, datagram)]
+        # An encrypted datagram would be accepted, and might overtake earlier ones on the other socket.
+        foreign = self.stacks.NEIGHBOURS[peer] is None and random.random() < 0.05
         for stack in self.all():
-            ear = stack.ears[peer]
-            (ear.stranger if strange else ear.sock).sendto(datagram, ear.to)
+            neighbour = stack.neighbours[peer]
+            (neighbour.foreign_sock if foreign else neighbour.sock).sendto(datagram, neighbour.to)
 
-    def keys(self) -> None:
-        """One step of a change of keys: both open by the new one, the peer seals by it, we do, the old one goes."""
+    def step_rekeying(self) -> None:
+        """One step of rekeying: both accept the new key, the peer uses it, we use it, the old one is dropped."""
         peer = self.random.choice([peer for peer, key in self.stacks.NEIGHBOURS.items() if key is not None])
         key, stage = self.random.randbytes(32), self.stages[peer]
         self.stages[peer] = (stage + 1) % 4
         for stack in self.all():
             ours = next(link.channel for link in stack.data_path.links() if link.peer == peer)
-            theirs = stack.ears[peer].session
+            theirs = stack.neighbours[peer].session
             if stage == 0:
-                ours.new_key(key)
-                theirs.new_key(key)
+                ours.accept_new_key(key)
+                theirs.accept_new_key(key)
             elif stage == 1:
-                theirs.use_key()
+                theirs.send_with_new_key()
             elif stage == 2:
-                ours.use_key()
+                ours.send_with_new_key()
             else:
                 ours.forget_key()
                 theirs.forget_key()
 
-    def captures(self) -> None:
-        """Frames from the bridge: to the plain node as the kernel finishes them, to the core as it hands them over."""
+    def send_captured_frames(self) -> None:
+        """Send frames from the bridge: segmented to the Python nodes, with offloads to the C extension."""
         random, stacks = self.random, self.stacks
         for _ in range(random.randrange(1, 6)):
             destination = self.mac(stacks.REMOTE, stacks.FAR, b"\xff" * 6)
             source = self.mac(stacks.LOCAL, stacks.LOCAL2)
             if random.random() < 0.5:
                 frame = self.frame(destination, source)
-                self._capture(Vnet(), frame)
+                self._send_to_taps(Vnet(), frame)
                 continue
             packet = self.packet(destination, source, random.randrange(1, 20000))
             fields = {name: getattr(packet, name) for name in packet.__slots__}
@@ -218,50 +219,50 @@ class Differ:
             if gso and len(packet.payload) // gso > 60:
                 gso = 0
             raw = packet.unfinished(gso)
-            self._capture(Vnet.read(raw), raw[Vnet.SIZE :])
+            self._send_to_taps(Vnet.read(raw), raw[Vnet.SIZE :])
 
-    def _capture(self, head: Vnet, frame: bytes) -> None:
+    def _send_to_taps(self, head: Vnet, frame: bytes) -> None:
         pieces = cut(head, frame)
-        self.core.tap.send(head.octets() + frame)
-        # At most so much is read at a time.
-        if not self.calm:
+        self.core.tap.send(head.to_bytes() + frame)
+        # The number of frames that are read at a time is limited.
+        if not self.stable_macs:
             self.core.settle()
         for piece in pieces:
-            # Plain Python has the kernel finish frames.
-            self.joining.tap.send(Vnet().octets() + piece)
-        self.joining.settle()
+            # The Python path leaves segmentation and checksums to the kernel.
+            self.python_gro.tap.send(Vnet().to_bytes() + piece)
+        self.python_gro.settle()
         for piece in pieces:
-            self.plain.tap.send(Vnet().octets() + piece)
+            self.plain.tap.send(Vnet().to_bytes() + piece)
             self.plain.settle()
 
     def step(self) -> None:
         """One round. Raises AssertionError where the nodes differ."""
         if self.random.random() < 0.1:
-            self.keys()
+            self.step_rekeying()
         if self.random.random() < 0.6:
-            self.datagrams()
+            self.send_datagrams()
         else:
-            self.captures()
+            self.send_captured_frames()
         bridges: list[list[bytes]] = [[], [], []]
         neighbours: list[list[Sent]] = [[], [], []]
         end = time.monotonic() + _LATE_S
         while True:
             for stack, bridge, sent in zip(self.all(), bridges, neighbours, strict=True):
                 stack.settle()
-                bridge += map(_settled, stack.injected())
-                sent += stack.heard()
+                bridge += map(_normalize_frame, stack.injected())
+                sent += stack.read_sent()
             try:
-                self._same("core", self.core, bridges[1], bridges[0], neighbours[1], neighbours[0])
-                self._same("joining", self.joining, bridges[2], bridges[0], neighbours[2], neighbours[0])
+                self._assert_same("core", self.core, bridges[1], bridges[0], neighbours[1], neighbours[0])
+                self._assert_same("joining", self.python_gro, bridges[2], bridges[0], neighbours[2], neighbours[0])
             except AssertionError:
-                # On a busy machine the kernel takes its time, also with what stays on it.
+                # A busy kernel is slow to deliver, even on loopback.
                 if time.monotonic() > end:
                     raise
                 time.sleep(0.002)
             else:
                 return
 
-    def _same(
+    def _assert_same(
         self,
         who: str,
         stack: "Stack",
@@ -270,54 +271,54 @@ class Differ:
         sent: "list[Sent]",
         expected: "list[Sent]",
     ) -> None:
-        assert Counter(bridge) == Counter(plain), _difference(f"{who}, bridge", bridge, plain)
-        assert _by_flow(bridge) == _by_flow(plain), f"{who}: the order of a flow on the bridge"
-        assert Counter(sent) == Counter(expected), _difference(f"{who}, neighbours", sent, expected)
+        assert Counter(bridge) == Counter(plain), _describe_difference(f"{who}, bridge", bridge, plain)
+        assert _group_by_flow(bridge) == _group_by_flow(plain), f"{who}: the order of a flow on the bridge"
+        assert Counter(sent) == Counter(expected), _describe_difference(f"{who}, neighbours", sent, expected)
         assert stack.counts == self.plain.counts, (who, stack.counts, self.plain.counts)
         for mac, owner, _ in self.plain.router.macs.rows():
             assert stack.router.macs.owner(mac) == owner, f"{who}: {mac.hex(':')}"
         assert len(stack.router.macs) == len(self.plain.router.macs)
 
-    def junk(self) -> None:
-        """Virtio-net headers that no kernel writes: they must cost nothing but themselves."""
+    def send_bad_headers(self) -> None:
+        """Send virtio-net headers that no kernel writes: they must affect no other frame."""
         random = self.random
         kinds, numbers = [random.choice((0, 1, 5, 0x80, 0x84)) for _ in "12"], [random.choice(_EDGES) for _ in "1234"]
         head = Vnet(*kinds, *numbers)
-        frame = head.octets()[: random.choice((3, 10, 10, 10))] + self.frame(self.macs[2], self.macs[0])
-        for stack in (self.core, self.joining):
+        frame = head.to_bytes()[: random.choice((3, 10, 10, 10))] + self.frame(self.macs[2], self.macs[0])
+        for stack in (self.core, self.python_gro):
             stack.tap.send(frame)
             stack.settle()
             stack.injected()
-            stack.heard()
+            stack.read_sent()
 
 
-def _settled(frame: bytes) -> bytes:
-    """A frame without what merging may change: the identification of a packet that is never fragmented (RFC 6864)."""
+def _normalize_frame(frame: bytes) -> bytes:
+    """Clear what GRO may change: the identification of a packet that is never fragmented (RFC 6864)."""
     if frame[12:15] != b"\x08\0\x45" or frame[20:22] != b"\x40\0" or ones_complement(frame[14:34]) != 0xFFFF:
         return frame
     return frame[:18] + bytes(2) + frame[20:24] + bytes(2) + frame[26:]
 
 
-def _by_flow(frames: list[bytes]) -> dict[bytes, list[bytes]]:
-    """Frames by Ethernet header and, where they are IP's, protocol, addresses and what follows: ports, mostly."""
+def _group_by_flow(frames: list[bytes]) -> dict[bytes, list[bytes]]:
+    """Group frames by Ethernet header and, for IP, by protocol, addresses and the next bytes (usually ports)."""
     flows: dict[bytes, list[bytes]] = defaultdict(list)
     for frame in frames:
         if len(frame) > 1414:
-            # Where it is to be flooded further, Python must say how: it may be late.
+            # An oversize flood is relayed by Python, so it may be late.
             continue
         key = {b"\x08\0": frame[23:24] + frame[26:38], b"\x86\xdd": frame[20:21] + frame[22:58]}.get(frame[12:14], b"")
         flows[frame[:14] + key].append(frame)
     return flows
 
 
-def _difference(where: str, core: Sequence[Hashable], plain: Sequence[Hashable]) -> str:
+def _describe_difference(where: str, core: Sequence[Hashable], plain: Sequence[Hashable]) -> str:
     more, less = Counter(core) - Counter(plain), Counter(plain) - Counter(core)
-    shown = [repr(item)[:300] for found in (more, less) for item in list(found)[:1]]
+    shown = [repr(item)[:300] for surplus in (more, less) for item in list(surplus)[:1]]
     return f"{where}: {sum(more.values())} more, {sum(less.values())} less than plain Python: {shown}"
 
 
 def load_core(directory: str) -> None:
-    """Use the core of this directory instead of the installed one."""
+    """Load the C extension from this directory instead of the installed one."""
     path = next(Path(directory).glob("sleeve/_sleeve*.so"))
     loader = importlib.machinery.ExtensionFileLoader("sleeve._sleeve", str(path))
     spec = importlib.util.spec_from_file_location("sleeve._sleeve", path, loader=loader)
@@ -328,7 +329,7 @@ def load_core(directory: str) -> None:
 
 
 def run(seed: int, steps: int) -> None:
-    """So many rounds on two fresh nodes."""
+    """Run `steps` rounds on fresh nodes."""
     differ = Differ(seed)
     try:
         for number in range(steps):
@@ -336,15 +337,15 @@ def run(seed: int, steps: int) -> None:
                 differ.step()
             except AssertionError as error:
                 raise AssertionError(f"seed {seed}, step {number}: {error}") from error
-        # Last: these change what the core counts.
+        # These come last, because they change the C extension's counters.
         for _ in range(steps // 4):
-            differ.junk()
+            differ.send_bad_headers()
     finally:
         differ.close()
 
 
 def main() -> None:
-    """Seeds one after another, as many as given."""
+    """Run the given number of consecutive seeds."""
     parser = argparse.ArgumentParser(prog="tests.sleeve.differ")
     parser.add_argument("--seeds", type=int, default=30)
     parser.add_argument("--seed", type=int, default=1)

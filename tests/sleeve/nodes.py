@@ -10,13 +10,14 @@ from mesh.base.interfaces import ConnectionParams
 from mesh.base.names import PeerName
 from mesh.overlay.frames import frames_of
 from sleeve.datapath import SleeveDataPath, SleeveForwarder
-from sleeve.path import PacketPath, PlainPath
+from sleeve.path import PacketPath
+from sleeve.python_path import PythonPath
 from tests.namespaces import namespace, run, within
 
 PORT = 6783
 UID = 0x0102030405060708
 KEY = bytes(range(32))
-NO_CORE = "the native core is not built: apt-get install gcc libsodium-dev; script/bootstrap --dev"
+NO_CORE = "sleeve's C extension is not built: apt-get install gcc libsodium-dev; script/bootstrap --dev"
 MAC = {1: b"\2\0\0\0\0\1", 2: b"\2\0\0\0\0\2"}
 
 
@@ -35,7 +36,7 @@ def frame6(size: int) -> bytes:
 
 
 class Peers:
-    """A topology in which everybody is known; the data path asks it only who we are."""
+    """A topology in which every peer is known; the data path reads only our name from it."""
 
     def __init__(self, ourself: int) -> None:
         self.ourself = PeerName(ourself)
@@ -63,7 +64,7 @@ class Peers:
 
 
 class Lines(logging.Handler):
-    """What was logged."""
+    """Records log messages."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -75,12 +76,12 @@ class Lines(logging.Handler):
 
 @dataclass(slots=True)
 class Node:
-    """One end: its data path and everything that it told anybody."""
+    """One end of a link: its data path and everything that it reported."""
 
     path: SleeveDataPath
     log: Lines
     frames: list[tuple[int, int, bytes]] = field(default_factory=list)
-    heard: list[str] = field(default_factory=list)
+    events: list[str] = field(default_factory=list)
     controls: list[tuple[int, bytes]] = field(default_factory=list)
     link: SleeveForwarder | None = None
     peer: "Node | None" = None
@@ -90,24 +91,24 @@ class Node:
         assert self.link is not None
         return self.link
 
-    # What the frame router would be.
+    # In place of the frame router.
 
     def captured(self, frame: bytes) -> None:
         raise AssertionError("nothing is captured here")
 
     def received(self, source: PeerName, destination: PeerName, frame: bytes, by: PeerName | None = None) -> None:
-        self.frames += [(source, destination, each) for each in frames_of(frame)]
+        self.frames += [(source, destination, single) for single in frames_of(frame)]
 
-    # What the switch and the mesh would be.
+    # In place of the data path selection and the mesh.
 
     def established(self) -> None:
-        self.heard.append("established")
+        self.events.append("established")
 
     def failed(self, error: Exception) -> None:
-        self.heard.append(str(error))
+        self.events.append(str(error))
 
     def healthy(self, health: bool) -> None:
-        self.heard.append(self.forwarder.reason or "healthy")
+        self.events.append(self.forwarder.reason or "healthy")
 
     def send_control(self, tag: int, payload: bytes) -> None:
         self.controls.append((tag, payload))
@@ -121,15 +122,15 @@ def make(number: int, host: str, port: int = PORT, packets: str = "python") -> N
     lines = Lines()
     log.addHandler(lines)
     loop = asyncio.get_running_loop()
-    path = _path(packets, loop, PeerName(number), host, port)
+    path = _create_path(packets, loop, PeerName(number), host, port)
     node = Node(SleeveDataPath(loop, Peers(number), path, log=log), lines)
     node.path.attach(node)
     return node
 
 
-def _path(packets: str, loop: asyncio.AbstractEventLoop, ourself: PeerName, host: str, port: int) -> PacketPath:
+def _create_path(packets: str, loop: asyncio.AbstractEventLoop, ourself: PeerName, host: str, port: int) -> PacketPath:
     if packets == "python":
-        return PlainPath(loop, ourself, host, port)
+        return PythonPath(loop, ourself, host, port)
     from sleeve.native import NativePath
 
     return NativePath(loop, ourself, host, port)
@@ -146,7 +147,7 @@ def join(one: Node, two: Node, addresses: tuple[tuple[str, int], tuple[str, int]
 
 
 async def until(condition: Callable[[], object], seconds: float = 8.0) -> None:
-    """Wait for something that must come to pass."""
+    """Wait until a condition holds; fail on timeout."""
     async with asyncio.timeout(seconds * patience()):
         while not condition():
             await asyncio.sleep(0.005)
@@ -154,7 +155,7 @@ async def until(condition: Callable[[], object], seconds: float = 8.0) -> None:
 
 def up(node: Node) -> bool:
     """Established, path MTU known."""
-    return "established" in node.heard and node.forwarder.mtu.verified
+    return "established" in node.events and node.forwarder.mtu.verified
 
 
 Scenario = Callable[[Node, Node], Awaitable[None]]

@@ -36,7 +36,7 @@ class Vnet:
     def read(cls, data: bytes) -> "Vnet":
         return cls(*struct.unpack_from("=BBHHHH", data))
 
-    def octets(self) -> bytes:
+    def to_bytes(self) -> bytes:
         return struct.pack(
             "=BBHHHH", self.flags, self.gso_type, self.header, self.gso_size, self.csum_start, self.csum_offset
         )
@@ -49,7 +49,7 @@ def pseudo(frame: bytes, l3: int, protocol: int, size: int) -> bytes:
     return frame[l3 + 12 : l3 + 20] + struct.pack(">HH", protocol, size)
 
 
-def _put(frame: bytes, at: int, value: int) -> bytes:
+def _put_uint16(frame: bytes, at: int, value: int) -> bytes:
     return frame[:at] + value.to_bytes(2, "big") + frame[at + 2 :]
 
 
@@ -60,7 +60,7 @@ def cut(head: Vnet, frame: bytes) -> list[bytes]:
         if not head.flags & NEEDS_CSUM:
             return [frame]
         check = ones_complement(frame[head.csum_start :]) ^ 0xFFFF
-        return [_put(frame, head.csum_start + head.csum_offset, check or 0xFFFF)]
+        return [_put_uint16(frame, head.csum_start + head.csum_offset, check or 0xFFFF)]
     assert head.flags & NEEDS_CSUM
     l3, l4 = 14, head.csum_start
     while frame[l3 - 2 : l3] in (b"\x81\0", b"\x88\xa8"):
@@ -74,14 +74,14 @@ def cut(head: Vnet, frame: bytes) -> list[bytes]:
     for number, part in enumerate(parts):
         piece = frame[:header] + part
         if frame[l3] >> 4 == 6:
-            piece = _put(piece, l3 + 4, len(piece) - l3 - 40)
+            piece = _put_uint16(piece, l3 + 4, len(piece) - l3 - 40)
         else:
-            piece = _put(piece, l3 + 2, len(piece) - l3)
-            piece = _put(piece, l3 + 4, (int.from_bytes(piece[l3 + 4 : l3 + 6], "big") + number) & 0xFFFF)
-            piece = _put(piece, l3 + 10, 0)
-            piece = _put(piece, l3 + 10, ones_complement(piece[l3:l4]) ^ 0xFFFF)
+            piece = _put_uint16(piece, l3 + 2, len(piece) - l3)
+            piece = _put_uint16(piece, l3 + 4, (int.from_bytes(piece[l3 + 4 : l3 + 6], "big") + number) & 0xFFFF)
+            piece = _put_uint16(piece, l3 + 10, 0)
+            piece = _put_uint16(piece, l3 + 10, ones_complement(piece[l3:l4]) ^ 0xFFFF)
         if udp:
-            piece = _put(piece, l4 + 4, 8 + len(part))
+            piece = _put_uint16(piece, l4 + 4, 8 + len(part))
         else:
             sequence = (int.from_bytes(piece[l4 + 4 : l4 + 8], "big") + number * head.gso_size) & 0xFFFFFFFF
             flags = piece[l4 + 13]
@@ -92,9 +92,9 @@ def cut(head: Vnet, frame: bytes) -> list[bytes]:
             piece = piece[: l4 + 4] + sequence.to_bytes(4, "big") + piece[l4 + 8 :]
             piece = piece[: l4 + 13] + bytes((flags,)) + piece[l4 + 14 :]
         field = l4 + (6 if udp else 16)
-        piece = _put(piece, field, 0)
+        piece = _put_uint16(piece, field, 0)
         check = ones_complement(pseudo(piece, l3, protocol, len(piece) - l4) + piece[l4:]) ^ 0xFFFF
-        pieces.append(_put(piece, field, check or (0xFFFF if udp else 0)))
+        pieces.append(_put_uint16(piece, field, check or (0xFFFF if udp else 0)))
     return pieces
 
 
@@ -123,7 +123,7 @@ class Packet:
     def l4(self) -> int:
         return 14 + len(self.vlan) + (40 if self.v6 else 20)
 
-    def octets(self) -> bytes:
+    def to_bytes(self) -> bytes:
         if self.udp:
             head = struct.pack(">HHHH", *self.ports, (8 + len(self.payload)) & 0xFFFF, 0)
         else:
@@ -142,18 +142,18 @@ class Packet:
                 0x45, self.tos, (20 + len(body)) & 0xFFFF, self.ident, 0x4000 if self.df else 0, 64, protocol, 0,
                 b"\x0a\x20\0\1", b"\x0a\x20\0\2",
             )  # fmt: skip
-            ip = _put(ip, 10, ones_complement(ip) ^ 0xFFFF)
+            ip = _put_uint16(ip, 10, ones_complement(ip) ^ 0xFFFF)
         frame = self.destination + self.source + self.vlan + (b"\x86\xdd" if self.v6 else b"\x08\0") + ip + body
         field = self.l4 + (6 if self.udp else 16)
         head_sum = pseudo(frame, 14 + len(self.vlan), protocol, len(body))
         if not self.checksum:
-            return _put(frame, field, ones_complement(head_sum))
+            return _put_uint16(frame, field, ones_complement(head_sum))
         check = ones_complement(head_sum + frame[self.l4 :]) ^ 0xFFFF
-        return _put(frame, field, check or (0xFFFF if self.udp else 0))
+        return _put_uint16(frame, field, check or (0xFFFF if self.udp else 0))
 
     def unfinished(self, gso_size: int = 0) -> bytes:
         """The frame as a TAP hands it over: with its header, checksum and segments left to do."""
         kind = 0 if not gso_size else UDP if self.udp else TCP6 if self.v6 else TCP4
         head = Vnet(NEEDS_CSUM, kind, 0, gso_size, self.l4, 6 if self.udp else 16)
-        frame = self.octets()
-        return head.octets() + frame
+        frame = self.to_bytes()
+        return head.to_bytes() + frame

@@ -1,7 +1,7 @@
-"""A whole node from TAP to UDP that runs step by step, to compare the core with plain Python.
+"""A whole node from TAP to UDP that runs step by step, to compare the C extension with Python.
 
-The TAP is a pair of sockets that keep messages apart, the underlay is loopback, and peers are ears of ours that seal
-and open. Nothing runs in the background: `settle` lets a node work until it has nothing more to do.
+The TAP is a SOCK_SEQPACKET pair, the underlay is loopback, and each `Neighbour` is a socket with a session. Nothing
+runs in the background: `settle` lets a node work until it is idle.
 """
 
 import contextlib
@@ -20,15 +20,16 @@ from mesh.overlay.frames import frames_of
 from mesh.overlay.table import TableWriter
 from sleeve.datagram import PlainSession, SealedSession, Session, decode_frames
 from sleeve.datapath import SleeveDataPath, SleeveForwarder
-from sleeve.path import PacketPath, PlainPath
+from sleeve.path import PacketPath
+from sleeve.python_path import PythonPath
 from tests.sleeve.offload import Vnet, cut
 
 OURSELF = PeerName(0x1)
-# Peers 2 and 3 are neighbours, 4 and 5 lie behind 3; 9 is known to nobody.
+# Peers 2 and 3 are neighbours, 4 and 5 lie behind 3; 9 is unknown.
 NEIGHBOURS = {2: bytes(range(32)), 3: None, 6: bytes(range(1, 33))}
 HOPS = {2: 2, 3: 3, 4: 3, 5: 3, 6: 6}
 FLOODS = {1: [2, 3, 6], 2: [3], 3: [2, 6], 4: [], 5: [6], 6: []}
-LOCAL, LOCAL2, REMOTE, FAR, STRANGER = (bytes((2, 0, 0, 0, 0, n)) for n in (1, 2, 3, 4, 5))
+LOCAL, LOCAL2, REMOTE, FAR, UNKNOWN_MAC = (bytes((2, 0, 0, 0, 0, n)) for n in (1, 2, 3, 4, 5))
 OWNERS = {REMOTE: 2, FAR: 4}
 MTU = 1400
 
@@ -36,7 +37,7 @@ Sent = tuple[int, bool, int, int, bytes]
 
 
 class Loop:
-    """An event loop that turns when it is told to."""
+    """An event loop that runs only in `turn`."""
 
     def __init__(self) -> None:
         self.readers: dict[int, Callable[[], None]] = {}
@@ -65,7 +66,7 @@ class Loop:
         return self.now
 
     def turn(self) -> bool:
-        """Run what is due; whether anything was."""
+        """Run what is due; returns whether anything was."""
         due, self.soon = self.soon, []
         for callback, arguments in due:
             callback(*arguments)
@@ -102,8 +103,8 @@ class Topology:
         return None
 
 
-class Silent:
-    """Nobody listens to the connection's events."""
+class IgnoredEvents:
+    """Ignores the connection's events."""
 
     def established(self) -> None: ...
 
@@ -112,16 +113,16 @@ class Silent:
     def send_control(self, tag: int, payload: bytes) -> None: ...
 
 
-class Ear:
-    """A neighbour: where it listens, and its side of the session."""
+class Neighbour:
+    """A neighbour's socket, and its side of the session."""
 
     def __init__(self, name: int, key: bytes | None, port: int) -> None:
         self.name = name
         self.sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 << 20)
         self.sock.bind(("127.0.0.1", 0))
-        # Whoever else sends under the neighbour's name.
-        self.stranger = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        # Sends with the neighbour's name from another address.
+        self.foreign_sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self.to = ("127.0.0.1", port)
         self.session: Session = (
             PlainSession(PeerName(name)) if key is None else SealedSession(PeerName(name), key, outbound=False)
@@ -135,9 +136,9 @@ class Ear:
 
     def close(self) -> None:
         self.sock.close()
-        self.stranger.close()
+        self.foreign_sock.close()
 
-    def heard(self) -> tuple[list[Sent], int]:
+    def read_sent(self) -> tuple[list[Sent], int]:
         """Frames that arrived, each with whether it came on the path with DF, and the number of datagrams."""
         frames: list[Sent] = []
         datagrams = 0
@@ -153,21 +154,21 @@ class Ear:
         return frames, datagrams
 
 
-def _path(packets: str, loop: Any) -> PacketPath:
+def _create_path(packets: str, loop: Any) -> PacketPath:
     if packets == "python":
-        return PlainPath(loop, OURSELF, "127.0.0.1", 0)
+        return PythonPath(loop, OURSELF, "127.0.0.1", 0)
     from sleeve.native import NativePath
 
     class Stepped(NativePath):
         """Without threads."""
 
-        def _run(self, name: str, loops: int) -> None: ...
+        def _start_thread(self, name: str, loops: int) -> None: ...
 
     return Stepped(loop, OURSELF, "127.0.0.1", 0)
 
 
 class Stack:
-    """A node with the packet path of this name. `single`: each frame is put on the bridge by itself, never as a run."""
+    """A node with the named packet path. With `single`, frames are written to the bridge without GRO."""
 
     def __init__(self, packets: str, *, fragments_pass: bool = True, single: bool = False) -> None:
         self.packets = packets
@@ -175,7 +176,7 @@ class Stack:
         log = logging.Logger("stack")
         log.addHandler(logging.NullHandler())
         loop: Any = self.loop
-        self.path = _path(packets, loop)
+        self.path = _create_path(packets, loop)
         self.data_path = SleeveDataPath(loop, Topology(), self.path, log=log)
         switch = DataPathSelection([self.data_path], log=log, peer_gone=lambda name: None)
         self.tap, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
@@ -184,20 +185,20 @@ class Stack:
         port = self.path.port(theirs.detach())
         writer = None
         if self.path.table is not None:
-            # The core stamps addresses with the machine's uptime. Translate that to the fake clock, which stands still.
+            # The C extension stamps addresses with the uptime. Translate that to the fake clock, which stands still.
             seen = self.path.table.seen
             self.path.table.seen = lambda mac: self.loop.now if seen(mac) else 0.0
             writer = TableWriter(Topology(), switch.link, self.path.table, self.loop.call_soon)
             switch.changed = writer.request
         self.router = FrameRouter(Topology(), port, switch.link, clock=lambda: self.loop.now, log=log, writer=writer)
         if single:
-            self._split(port)
+            self._disable_gro(port)
         self.data_path.attach(self.router)
         port.start(self.router.captured, self.data_path.flush)
         self.port = port
-        self.ears: dict[int, Ear] = {}
+        self.neighbours: dict[int, Neighbour] = {}
         for name, key in NEIGHBOURS.items():
-            self._connect(switch, name, key, fragments_pass)
+            self._connect_neighbour(switch, name, key, fragments_pass)
         for mac in (LOCAL, LOCAL2):
             self.router.macs.learn_local(mac, 0.0)
         for mac, owner in OWNERS.items():
@@ -208,26 +209,26 @@ class Stack:
         self.settle()
 
     @staticmethod
-    def _split(port: Any) -> None:
-        """Have the port's runs come to it frame by frame."""
+    def _disable_gro(port: Any) -> None:
+        """Make the port inject runs frame by frame."""
         inject = port.inject
 
         def split(frame: bytes) -> None:
-            for each in frames_of(frame):
-                inject(each)
+            for single_frame in frames_of(frame):
+                inject(single_frame)
 
         port.inject = split
 
-    def _connect(self, switch: DataPathSelection, name: int, key: bytes | None, fragments_pass: bool) -> None:
+    def _connect_neighbour(self, switch: DataPathSelection, name: int, key: bytes | None, fragments_pass: bool) -> None:
         if self.packets == "python":
             ours = self.path._sockets[0]._sock.getsockname()[1]  # type: ignore[attr-defined]
         else:
             ours = self.path._sockets[0][0].getsockname()[1]  # type: ignore[attr-defined]
-        ear = self.ears[name] = Ear(name, key, ours)
-        there = ear.sock.getsockname()
+        neighbour = self.neighbours[name] = Neighbour(name, key, ours)
+        there = neighbour.sock.getsockname()
         features = {"Overlays": "sleeve"}
         params = ConnectionParams(PeerName(name), "", 7, key, ("127.0.0.1", 1), there, True, features)
-        connection = switch.prepare_connection(params, Silent())
+        connection = switch.prepare_connection(params, IgnoredEvents())
         connection.confirm()
         forwarder = connection.forwarder
         assert isinstance(forwarder, SleeveForwarder)
@@ -249,7 +250,7 @@ class Stack:
                 return
 
     def injected(self) -> list[bytes]:
-        """Frames on the bridge, cut where they had been merged."""
+        """Read the frames on the bridge, segmenting coalesced ones."""
         frames: list[bytes] = []
         with contextlib.suppress(BlockingIOError):
             while True:
@@ -257,19 +258,19 @@ class Stack:
                 frames += cut(Vnet.read(written), written[Vnet.SIZE :])
         return frames
 
-    def heard(self) -> list[Sent]:
-        """Frames at the neighbours, specials left out."""
-        found = [ear.heard()[0] for ear in self.ears.values()]
-        return [sent for sents in found for sent in sents if any(sent[4][:14])]
+    def read_sent(self) -> list[Sent]:
+        """Read the frames at the neighbours, except special frames."""
+        batches = [neighbour.read_sent()[0] for neighbour in self.neighbours.values()]
+        return [sent for sents in batches for sent in sents if any(sent[4][:14])]
 
     @property
     def counts(self) -> Counter[str]:
-        """What both kinds of path count alike."""
-        kept = ("replayed", "malformed", "frames-in", "datagrams-in", "bytes-in", "too-big-for-datagram")
-        kept += ("foreign-address",)
+        """The counters that both packet paths keep in the same way."""
+        shared = ("replayed", "malformed", "frames-in", "datagrams-in", "bytes-in", "too-big-for-datagram")
+        shared += ("foreign-address",)
         total: Counter[str] = Counter()
         for link in self.data_path.links():
-            total.update({name: number for name, number in link.counts.items() if name in kept})
+            total.update({name: number for name, number in link.counts.items() if name in shared})
         return total
 
     def close(self) -> None:
@@ -279,5 +280,5 @@ class Stack:
         with contextlib.suppress(OSError):
             self.port.close()
         self.tap.close()
-        for ear in self.ears.values():
-            ear.close()
+        for neighbour in self.neighbours.values():
+            neighbour.close()

@@ -1,4 +1,4 @@
-"""The core's AEGIS-256 datagrams are those of libsodium, and a forged one leaves no plaintext."""
+"""The C extension's AEGIS-256 datagrams are those of libsodium, and a forged one leaves no plaintext."""
 
 import asyncio
 import ctypes
@@ -12,6 +12,7 @@ from typing import Any, cast
 import pytest
 from nacl.bindings import crypto_aead_aegis256_encrypt
 
+from mesh.base.interfaces import ConnectionParams
 from mesh.base.names import PeerName, peer_name_to_bytes
 from sleeve.datagram import DF_BIT, frame_header
 from tests.sleeve.nodes import NO_CORE
@@ -64,19 +65,18 @@ def test_changed_datagram_is_refused_and_its_plaintext_overwritten(program: Path
 
 
 @pytest.mark.parametrize("outbound", [False, True])
-async def test_core_encrypts_every_length_as_libsodium_does(outbound: bool) -> None:
+async def test_c_extension_encrypts_every_length_as_libsodium_does(outbound: bool) -> None:
     key = ctypes.create_string_buffer(32)
     label = bytes((0x80 * outbound,)) + b"sleeve aegis256"
     ctypes.CDLL(ctypes.util.find_library("sodium")).crypto_core_hsalsa20(key, label, KEY, None)
     path = native.NativePath(asyncio.get_running_loop(), SENDER, "127.0.0.1", 0)
-    channel = path.channel(
-        RECEIVER, 7, KEY, outbound=outbound, local="127.0.0.1", events=cast(Any, None), cipher=path.cipher
-    )
+    params = ConnectionParams(RECEIVER, "", 7, KEY, ("127.0.0.1", 0), ("127.0.0.1", 0), outbound, {})
+    channel = path.open_channel(params, cast(Any, None), path.cipher)
     try:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as receiver:
             receiver.bind(("127.0.0.1", 0))
             receiver.settimeout(10)
-            channel.aim(receiver.getsockname())
+            channel.set_remote(receiver.getsockname())
             for sequence, size in enumerate(SIZES):
                 frame = Random(size).randbytes(size)
                 channel.send_alone(SENDER, RECEIVER, frame, False)

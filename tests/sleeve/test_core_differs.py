@@ -1,4 +1,4 @@
-"""The core behaves exactly like plain Python, also with sanitizers."""
+"""The C extension behaves exactly like the Python path, also with sanitizers."""
 
 import os
 import subprocess
@@ -10,14 +10,14 @@ import pytest
 from mesh.base.names import PeerName
 from sleeve.datagram import SealedSession, frame_header
 from tests.sleeve.nodes import KEY, NO_CORE
-from tests.sleeve.stacks import FAR, REMOTE, STRANGER, Stack
+from tests.sleeve.stacks import FAR, REMOTE, UNKNOWN_MAC, Stack
 
 pytest.importorskip("sleeve._sleeve", reason=NO_CORE)
 ROOT = Path(__file__).parents[2]
 
 
 def differ(*arguments: str, **environment: str) -> str:
-    """What the comparison says; it must end well."""
+    """Run the differential test, which must succeed; returns its output."""
     command = [sys.executable, "-m", "tests.sleeve.differ", *arguments]
     done = subprocess.run(
         command, capture_output=True, text=True, timeout=500, check=False, cwd=ROOT, env={**os.environ, **environment}
@@ -26,20 +26,20 @@ def differ(*arguments: str, **environment: str) -> str:
     return done.stdout
 
 
-def test_the_core_does_what_plain_python_does() -> None:
+def test_c_extension_matches_python_on_random_input() -> None:
     assert "no difference" in differ("--seeds", "12", "--seed", "1")
 
 
 @pytest.mark.parametrize("now", [1.0, 1e9], ids=["before the uptime", "after the uptime"])
 def test_the_comparison_does_not_depend_on_the_uptime(now):
-    """A frame from the bridge with an address that the core has just seen at a peer is a reflection."""
+    """A frame from the bridge with an address that the C extension has just seen at a peer is a reflection."""
     stack = Stack("native")
     try:
         stack.loop.now = now
         frame = b"\xff" * 6 + REMOTE + bytes(50)
         # The first flood goes to Python, which writes the tree for the second one.
         for _ in range(2):
-            stack.ears[2].send(frame_header(PeerName(2), PeerName(1), len(frame)) + frame)
+            stack.neighbours[2].send(frame_header(PeerName(2), PeerName(1), len(frame)) + frame)
             stack.settle()
         assert stack.router.macs._seen(REMOTE) == now
         stack.tap.send(bytes(10) + frame)
@@ -55,34 +55,34 @@ def test_the_comparison_does_not_depend_on_the_uptime(now):
     [
         pytest.param(2, 2, 3, b"\xff" * 6, 1, 2, "duplicate-flood", id="flood of a neighbour"),
         pytest.param(4, 3, 2, b"\xff" * 6, 1, 1, "duplicate-flood", id="flood of a distant peer"),
-        pytest.param(4, 3, 2, STRANGER, 6, 1, "reverse-path", id="relayed frame"),
+        pytest.param(4, 3, 2, UNKNOWN_MAC, 6, 1, "reverse-path", id="relayed frame"),
     ],
 )
-def test_only_the_parent_is_accepted(packets, source, parent, other, target, destination, passed, counter):
+def test_rpf_accepts_frames_only_from_the_parent(packets, source, parent, other, target, destination, passed, counter):
     stack = Stack(packets)
     try:
         frame = target + {2: REMOTE, 4: FAR}[source] + bytes(50)
         body = frame_header(PeerName(source), PeerName(destination), len(frame)) + frame
         for sender, expected in ((other, 0), (parent, passed)):
-            stack.ears[sender].send(body)
+            stack.neighbours[sender].send(body)
             stack.settle()
-            assert len(stack.injected()) + len(stack.heard()) == expected
+            assert len(stack.injected()) + len(stack.read_sent()) == expected
         assert (stack.path.counts if packets == "native" else stack.router.counts)[counter] == 1
     finally:
         stack.close()
 
 
-def test_sealed_bytes_are_those_of_secretbox_for_every_length() -> None:
+def test_c_extension_encrypts_every_length_as_secretbox_does() -> None:
     stack = Stack("native")
     try:
-        ear = stack.ears[2]
-        ear.heard()
+        neighbour = stack.neighbours[2]
+        neighbour.read_sent()
         channel = next(link for link in stack.data_path.links() if link.peer == 2).channel
         other = SealedSession(PeerName(1), KEY, outbound=True)
         for size in [*range(14, 3000), 8191, 8192, 40000, 65463]:
             frame = bytes((size & 0xFF,)) * size
             channel.send_alone(PeerName(1), PeerName(2), frame, False)
-            datagram = ear.sock.recv(65536)
+            datagram = neighbour.sock.recv(65536)
             other._sequence[False] = int.from_bytes(datagram[6:14], "big")
             assert datagram == other.seal(frame_header(PeerName(1), PeerName(2), size) + frame, False)
     finally:
@@ -91,7 +91,7 @@ def test_sealed_bytes_are_those_of_secretbox_for_every_length() -> None:
 
 @pytest.fixture(scope="module")
 def sanitized(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A core built with the address and undefined-behaviour sanitizers."""
+    """The C extension, built with the address and undefined-behaviour sanitizers."""
     directory = tmp_path_factory.mktemp("sanitized")
     command = [sys.executable, "setup.py", "-q", "build_ext", "--build-lib", str(directory)]
     command += ["--build-temp", str(directory / "temp")]
@@ -112,7 +112,7 @@ def runtime(name: str) -> str:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seeds", ["10", pytest.param("200", marks=[pytest.mark.long, pytest.mark.timeout(600)])])
-def test_no_sanitizer_finds_anything(sanitized: Path, seeds: str) -> None:
+def test_sanitizers_report_no_error_on_random_input(sanitized: Path, seeds: str) -> None:
     output = differ(
         "--seeds", seeds, "--seed", "100000", "--core", str(sanitized),
         LD_PRELOAD=f"{runtime('libasan.so')} {runtime('libubsan.so')}",
@@ -121,11 +121,11 @@ def test_no_sanitizer_finds_anything(sanitized: Path, seeds: str) -> None:
     assert "no difference" in output
 
 
-def test_what_a_closed_link_left_behind_changes_no_other_frame() -> None:
+def test_frames_queued_on_a_closed_link_do_not_corrupt_another_link() -> None:
     stack = Stack("native")
     try:
         closed, other = (next(link for link in stack.data_path.links() if link.peer == peer).channel for peer in (2, 6))
-        stack.ears[6].heard()
+        stack.neighbours[6].read_sent()
         for size in (700, 1300, 1300):
             closed.send(PeerName(1), PeerName(2), bytes(size), True)
         closed.close()
@@ -133,6 +133,6 @@ def test_what_a_closed_link_left_behind_changes_no_other_frame() -> None:
         frame = bytes(range(250)) * 5
         other.send(PeerName(1), PeerName(6), frame, True)
         stack.settle()
-        assert [sent[4] for sent in stack.ears[6].heard()[0]] == [frame]
+        assert [sent[4] for sent in stack.neighbours[6].read_sent()[0]] == [frame]
     finally:
         stack.close()

@@ -4,6 +4,7 @@ import asyncio
 import os
 import re
 import socket
+from dataclasses import replace
 
 import pytest
 
@@ -13,6 +14,7 @@ from mesh.overlay.frames import ipv4_header
 from sleeve import datapath
 from sleeve.datagram import SealedSession, frame_header
 from sleeve.fragment import fragment
+from sleeve.timing import TIMING
 from tests.namespaces import run
 from tests.sleeve.nodes import (
     ADDRESSES,
@@ -60,7 +62,7 @@ def test_a_link_comes_up_and_carries_frames(packets: tuple[str, str], family: in
         for node in (one, two):
             expected = {"name": "sleeve", "mtu": mtu}
             assert node.forwarder.attrs() == (expected | {"encrypted": True} if key else expected)
-            assert node.heard == ["established"]
+            assert node.events == ["established"]
             assert [tag for tag, _ in node.controls].count(1) == 1, "sent once"
         assert not one.forwarder.link.fragments_pass, "nobody asked yet"
         send(one, frame(8000, df=False))
@@ -81,7 +83,7 @@ def test_a_link_comes_up_and_carries_frames(packets: tuple[str, str], family: in
 
 def test_established_link_keeps_sending_heartbeats(packets: tuple[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
     """The data path sends them for all its links together."""
-    monkeypatch.setattr(datapath, "SLOW_HEARTBEAT_S", 0.1)
+    monkeypatch.setattr(datapath, "TIMING", replace(TIMING, heartbeat=0.1))
 
     async def scenario(one: Node, two: Node) -> None:
         for node in (one, two):
@@ -91,21 +93,20 @@ def test_established_link_keeps_sending_heartbeats(packets: tuple[str, str], mon
     play(scenario, packets)
 
 
-def test_a_silent_link_fails_though_its_timer_is_set_late(packets, monkeypatch) -> None:
-    monkeypatch.setattr(datapath, "SLOW_HEARTBEAT_S", 0.1)
-    monkeypatch.setattr(datapath, "_NEXT_ROUND_S", 0.3)
-    monkeypatch.setattr("sleeve.link.HEARTBEAT_TIMEOUT_S", 2.0)
-    monkeypatch.setattr("sleeve.link._GRACE_S", 0.5)
+def test_silent_link_goes_on_hold_though_its_timer_is_armed_late(packets, monkeypatch) -> None:
+    timing = replace(TIMING, heartbeat=0.1, round_deadline=0.3, hold_time=2.0, hold_grace=0.5)
+    monkeypatch.setattr(datapath, "TIMING", timing)
+    monkeypatch.setattr("sleeve.link.TIMING", timing)
 
     async def scenario(one: Node, two: Node) -> None:
         two.forwarder.stop()
-        await until(lambda: len(one.heard) > 1)
-        assert one.heard == ["established", "timed out waiting for UDP heartbeat"]
+        await until(lambda: len(one.events) > 1)
+        assert one.events == ["established", "timed out waiting for UDP heartbeat"]
 
     play(scenario, packets)
 
 
-def test_keys_change_without_a_gap(packets: tuple[str, str]) -> None:
+def test_rekeying_loses_no_frame(packets: tuple[str, str]) -> None:
     """The acceptor knows the new key first and uses it last; datagrams under way are sealed by either."""
 
     async def scenario(one: Node, two: Node) -> None:
@@ -277,7 +278,7 @@ def test_link_comes_up_and_keeps_order_with_half_of_all_packets_lost(packets: tu
         run("nft", rules + "add rule ip t c numgen random mod 2 == 0 drop")
         for node in (one, two):
             node.forwarder.confirm()
-        await until(lambda: all(node.heard and node.forwarder.mtu.verified for node in (one, two)), 30.0)
+        await until(lambda: all(node.events and node.forwarder.mtu.verified for node in (one, two)), 30.0)
         for number in range(200):
             send(one, frame(1000, number=number))
             one.path.flush()
@@ -301,7 +302,7 @@ def test_sending_that_fails_for_a_while_does_not_end_the_link(packets: tuple[str
         run("nft", "flush ruleset")
         send(one, frame(100, number=9))
         await until(lambda: two.frames)
-        assert one.heard == ["established"]
+        assert one.events == ["established"]
 
     play(scenario, packets)
 
@@ -377,7 +378,7 @@ def test_stopped_link_receives_and_sends_nothing(packets: tuple[str, str]) -> No
     play(scenario, packets)
 
 
-def test_a_younger_link_to_the_same_peer_takes_over(packets: tuple[str, str]) -> None:
+def test_newer_link_to_the_same_peer_replaces_the_older_one(packets: tuple[str, str]) -> None:
     async def scenario(one: Node, two: Node) -> None:
         older = two.forwarder
         params = ConnectionParams(PeerName(1), "one", UID + 1, None, ADDRESSES[4][1], ("127.0.0.1", 1), False, {})
@@ -464,7 +465,7 @@ def test_bad_datagrams_are_logged_once_a_minute(packets: tuple[str, str]) -> Non
     play(scenario, packets)
 
 
-def test_a_host_of_several_addresses_answers_from_the_right_one(packets: tuple[str, str]) -> None:
+def test_multihomed_host_answers_from_the_dialled_address(packets: tuple[str, str]) -> None:
     async def scenario(_one: Node, _two: Node) -> None:
         one = make(1, "127.0.0.1", 7000, packets[0])
         two = make(2, "", 7001, packets[1])
@@ -475,7 +476,8 @@ def test_a_host_of_several_addresses_answers_from_the_right_one(packets: tuple[s
         assert one.forwarder.link.remote == ("127.0.0.9", 7001)
         # An address that went away is no reason to be silent.
         link = two.forwarder
-        link.channel.answer_from("192.0.2.1")
+        link.channel._local = "192.0.2.1"
+        link.channel.set_remote(link.link.remote)
         send(two, frame(100, source=2, destination=1))
         await until(lambda: one.frames)
         for node in (one, two):
@@ -496,7 +498,7 @@ def test_datagrams_are_the_same_with_and_without_offload() -> None:
             [b"a" * 1000, b"b" * 1000, b"c" * 10, b"d" * 1000, b"e", b"f", b"g" * 2000, b"h" * 3000],
         ]
         for segments in (True, False):
-            udp._segments = segments
+            udp._gso = segments
             for payload in runs:
                 for df in (True, False):
                     fitting = [datagram for datagram in payload if not df or len(datagram) <= 1472]

@@ -1,4 +1,4 @@
-"""Plain Python keeps frames of one flow together, and joins those of one TCP flow for the bridge."""
+"""The Python path groups frames of one flow, and coalesces those of one TCP flow for the bridge (GRO)."""
 
 import itertools
 from collections.abc import Callable
@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from mesh.overlay.frames import frames_of, ipv4_header, runs_of
 from sleeve import offload
-from sleeve.offload import written
+from sleeve.offload import coalesce_frames
 from tests.sleeve.offload import Packet, Vnet, cut
 
 A, B = b"\2\0\0\0\0\1", b"\2\0\0\0\0\2"
@@ -39,48 +39,48 @@ def numbers(request: pytest.FixtureRequest) -> object:
     if request.param == "numpy":
         yield pytest.importorskip("numpy", reason="numpy is not installed: pip install '.[fast]'")
         return
-    found, offload.load_numpy = offload.load_numpy, lambda: None
+    original, offload.load_numpy = offload.load_numpy, lambda: None
     yield
-    offload.load_numpy = found
+    offload.load_numpy = original
 
 
 def segments(packet: Packet, size: int) -> list[bytes]:
-    """The frames that a packet's payload makes, `size` octets each."""
+    """Segment a packet into frames with `size` bytes of payload each."""
     raw = packet.unfinished(size)
     return cut(Vnet.read(raw), raw[Vnet.SIZE :])
 
 
 def on_the_bridge(frames: list[bytes]) -> list[list[bytes]]:
-    """What the kernel makes of each write."""
-    writes = [b"".join(parts) for parts in written(frames)]
+    """The frames into which the kernel segments each write."""
+    writes = [b"".join(parts) for parts in coalesce_frames(frames)]
     return [cut(Vnet.read(write), write[Vnet.SIZE :]) for write in writes]
 
 
 def counts(frames: list[bytes]) -> list[int]:
-    """How many frames each write stands for; they must arrive unchanged and in order."""
-    made = on_the_bridge(frames)
-    assert [frame for group in made for frame in group] == frames
-    return [len(group) for group in made]
+    """Count the frames in each write; they must arrive unchanged and in order."""
+    groups = on_the_bridge(frames)
+    assert [frame for group in groups for frame in group] == frames
+    return [len(group) for group in groups]
 
 
 @given(packets, st.integers(100, 2000))
-def test_segments_of_a_flow_arrive_as_they_were(packet: Packet, size: int) -> None:
+def test_coalesced_segments_are_unchanged_after_segmentation(packet: Packet, size: int) -> None:
     frames = segments(packet, size)
-    made = counts(frames)
+    groups = counts(frames)
     if packet.flags == 0x10 and len(frames) > 1:
-        # A number that starts again at zero begins another.
-        assert len(made) <= 3, "they were joined indeed"
+        # A number that wraps around to zero begins another write.
+        assert len(groups) <= 3, "they were joined indeed"
 
 
 @pytest.mark.parametrize("v6", [False, True])
 @pytest.mark.parametrize("size", [1, 2, 3, 999, 1000, 1001, 1388])
-def test_a_run_of_any_size_goes_as_one_with_its_shorter_end(size: int, v6: bool) -> None:
+def test_shorter_last_segment_is_coalesced_with_its_flow(size: int, v6: bool) -> None:
     payload = bytes(range(256)) * 50
     packet = Packet(A, B, payload[: 9 * size + (size + 1) // 2], v6=v6, flags=0x18, checksum=False)
     assert counts(segments(packet, size)) == [10]
 
 
-def test_what_is_not_of_the_flow_ends_a_run() -> None:
+def test_frame_that_does_not_continue_the_flow_ends_coalescing() -> None:
     flow = Packet(A, B, bytes(8000), checksum=False)
     frames = segments(flow, 1000)
     other = segments(replace(flow, ports=(7, 8)), 1000)
@@ -90,12 +90,12 @@ def test_what_is_not_of_the_flow_ends_a_run() -> None:
     assert counts([*frames[:3], *frames[4:]]) == [3, 4], "one is missing"
 
 
-@pytest.mark.parametrize("place", [14 + 8, 14 + 10, 34 + 16, 34 + 20, -1])
+@pytest.mark.parametrize("offset", [14 + 8, 14 + 10, 34 + 16, 34 + 20, -1])
 @pytest.mark.parametrize("which", [0, 3, 7])
-def test_a_frame_that_was_damaged_is_left_alone_and_so_are_those_around(place: int, which: int) -> None:
+def test_corrupted_frame_and_its_neighbours_are_not_coalesced(offset: int, which: int) -> None:
     frames = segments(Packet(A, B, bytes(7500), checksum=False), 1000)
     damaged = bytearray(frames[which])
-    damaged[place] ^= 1
+    damaged[offset] ^= 1
     frames[which] = bytes(damaged)
     assert frames[which] in [group[0] for group in on_the_bridge(frames) if len(group) == 1]
     counts(frames)
@@ -112,25 +112,25 @@ def test_a_frame_that_was_damaged_is_left_alone_and_so_are_those_around(place: i
     ],
     ids=["urgent", "syn", "vlan", "empty", "udp"],
 )
-def test_what_is_never_joined(change: Callable[[Packet], Packet]) -> None:
+def test_ineligible_frames_are_never_coalesced(change: Callable[[Packet], Packet]) -> None:
     packet = change(Packet(A, B, bytes(1000)))
     payload = len(packet.payload)
-    frames = [replace(packet, sequence=number * payload, ident=number).octets() for number in range(4)]
+    frames = [replace(packet, sequence=number * payload, ident=number).to_bytes() for number in range(4)]
     assert counts(frames) == [1] * 4
 
 
 frame = st.one_of(
     st.binary(max_size=80),
-    packets.map(Packet.octets),
+    packets.map(Packet.to_bytes),
     st.builds(lambda head, rest: A + B + head + rest, st.sampled_from([b"\x08\0\x45", b"\x08\0\x46", b"\x86\xdd\x60"]),
               st.binary(max_size=40)),
 )  # fmt: skip
 
 
 @given(st.lists(frame, max_size=12))
-def test_what_is_in_a_run_goes_one_way(frames: list[bytes]) -> None:
+def test_frames_of_a_run_share_one_forwarding_decision(frames: list[bytes]) -> None:
     runs = [frames_of(run) for run in runs_of(frames)]
-    assert [each for run in runs for each in run] == frames
+    assert [frame for run in runs for frame in run] == frames
     for first, *others in runs:
         for other in others:
             assert other[:14] == first[:14]
@@ -139,7 +139,7 @@ def test_what_is_in_a_run_goes_one_way(frames: list[bytes]) -> None:
             assert [header and header.df for header in headers] in ([None, None], [True, True], [False, False])
 
 
-def test_frames_of_one_way_are_one_run() -> None:
+def test_frames_with_the_same_addresses_form_one_run() -> None:
     frames = segments(Packet(A, B, bytes(7500), checksum=False), 1000)
-    back = Packet(B, A, b"").octets()
+    back = Packet(B, A, b"").to_bytes()
     assert [len(frames_of(run)) for run in runs_of([*frames, back, *frames])] == [8, 1, 8]

@@ -1,4 +1,4 @@
-"""Without the hash's key nobody can make the core's table of addresses slow."""
+"""The C extension's MAC table resists hash flooding."""
 
 import time
 
@@ -11,19 +11,19 @@ COUNT = 12_000
 
 
 def seconds(macs: list[bytes]) -> float:
-    """Processor time to learn addresses that a container chose."""
-    made = core.lib.core_new(1)
+    """Measure the CPU time for learning addresses that a container chose."""
+    state = core.lib.core_new(1)
     try:
-        begun = time.thread_time()
+        started = time.thread_time()
         for mac in macs:
-            core.lib.table_mac(made, mac, 1)
-        return time.thread_time() - begun
+            core.lib.table_set_mac(state, mac, 1)
+        return time.thread_time() - started
     finally:
-        core.lib.core_free(made)
+        core.lib.core_free(state)
 
 
-def test_chosen_addresses_make_no_long_chain() -> None:
-    # A multiplicative hash without a key, as many tables have, puts all of these into one place.
+def test_chosen_mac_addresses_do_not_slow_down_the_table() -> None:
+    # An unkeyed multiplicative hash, as many tables have, puts all of these into one bucket.
     inverse = pow(0x9E3779B97F4A7C15, -1, 1 << 48)
     chosen = [(number * inverse % (1 << 48)).to_bytes(6, "big") for number in range(COUNT)]
     others = [number.to_bytes(6, "big") for number in range(COUNT)]

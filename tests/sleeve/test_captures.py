@@ -45,14 +45,14 @@ def by_text(case: dict[str, Any]) -> str:
 
 
 @pytest.mark.parametrize("case", document("sleeve-plain.json")["encode"], ids=by_text)
-def test_plain_encoding(case: dict[str, Any]) -> None:
+def test_unencrypted_datagrams_are_encoded_as_captured(case: dict[str, Any]) -> None:
     datagram = bytes.fromhex(case["datagram"])
     session = PlainSession(PeerName(int.from_bytes(datagram[:6], "big")))
     assert session.seal(body(case["frames"]), df=True) == datagram
 
 
 @pytest.mark.parametrize("case", document("sleeve-plain.json")["decode"], ids=by_text)
-def test_plain_decoding(case: dict[str, Any]) -> None:
+def test_captured_unencrypted_datagrams_decode_to_their_frames(case: dict[str, Any]) -> None:
     got, error = [], ""
     try:
         for source, destination, frame in decode_frames(bytes.fromhex(case["body_after_sender_name"])):
@@ -64,7 +64,7 @@ def test_plain_decoding(case: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("case", document("sleeve-nacl.json")["cases"], ids=by_text)
-def test_sealed_datagrams(case: dict[str, Any]) -> None:
+def test_encrypted_datagrams_match_the_captures(case: dict[str, Any]) -> None:
     datagram = bytes.fromhex(case["datagram"])
     outbound = case.get("sender_outbound", "outbound=true" in case["description"])
     key = bytes.fromhex(case["session_key"])
@@ -80,7 +80,7 @@ def test_sealed_datagrams(case: dict[str, Any]) -> None:
         opening.open(datagram[:-1] + bytes((datagram[-1] ^ 1,)))
 
 
-def test_overheads() -> None:
+def test_header_sizes_match_weave_net() -> None:
     expected = document("sleeve-nacl.json")["overheads"]
     assert expected["frame"] == FRAME_OVERHEAD
     assert expected["plain_packet"] == PLAIN_OVERHEAD
@@ -88,14 +88,14 @@ def test_overheads() -> None:
 
 
 @pytest.mark.parametrize("case", document("replay-window.json")["sequences"], ids=by_text)
-def test_replay_window(case: dict[str, Any]) -> None:
+def test_replay_window_decides_as_weave_net_does(case: dict[str, Any]) -> None:
     windows = {True: ReplayWindow(), False: ReplayWindow()}
     for step in case["steps"]:
         assert windows[step["df"]].accept(int(step["seq"]) & ~DF_BIT) == step["accept"], step
 
 
 @pytest.mark.parametrize("case", document("replay-window.json")["errors"], ids=by_text)
-def test_what_does_not_open(case: dict[str, Any]) -> None:
+def test_undecryptable_datagram_raises_weave_nets_error(case: dict[str, Any]) -> None:
     session = SealedSession(PeerName(1), bytes(32), outbound=True)
     with pytest.raises(DatagramError) as caught:
         session.open(bytes(6) + bytes.fromhex(case["body_after_sender_name"]))
@@ -103,7 +103,7 @@ def test_what_does_not_open(case: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("case", document("fragmentation.json")["cases"], ids=by_text)
-def test_fragmentation(case: dict[str, Any]) -> None:
+def test_ipv4_fragments_match_the_captures(case: dict[str, Any]) -> None:
     pieces = fragment(bytes.fromhex(case["frame"]), case["mtu"])
     assert [piece.hex() for piece in pieces] == case["fragments"]
 
@@ -133,7 +133,7 @@ SESSIONS = ["sleeve-plain-session.json", "sleeve-encrypted-session.json", "sleev
 
 @pytest.mark.parametrize("file", SESSIONS)
 def test_recorded_sessions_decode(file: str) -> None:
-    """Every datagram of real routers opens, once, and carries what the capture says."""
+    """Every captured datagram of real routers decrypts, once, to the captured frames."""
     session = document(file)
     key = session.get("session_key")
     outbound = session.get("outbound_peer", "").replace(":", "")
@@ -159,7 +159,7 @@ def test_recorded_sessions_decode(file: str) -> None:
 
 
 @given(st.binary(max_size=200))
-def test_garbage_costs_only_a_datagram_error(data: bytes) -> None:
+def test_random_bytes_raise_only_datagram_error(data: bytes) -> None:
     for opener in (PlainSession(PeerName(1)), SealedSession(PeerName(1), bytes(32), outbound=True)):
         try:
             plain = opener.open(data)

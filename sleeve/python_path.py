@@ -1,0 +1,331 @@
+"""Sleeve's packet path in Python: the fallback without the C extension, and the reference that it is tested against.
+
+Frames wait at most until the end of the batch that brought them. Memory is bounded: each channel and send path holds
+one datagram being filled and 256 KiB of finished ones, or one run of frames (`mesh.overlay.frames.Run`), which is
+routed, packed and encrypted together. Source: docs/protocol/sleeve.md.
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import Sequence
+from itertools import groupby
+from math import inf
+from operator import itemgetter
+
+from mesh.base.interfaces import ConnectionParams
+from mesh.base.names import NAME_SIZE, PeerName, peer_name_to_bytes
+from mesh.overlay.frames import ETHERNET_HEADER, frames_of, is_special, runs_of
+from mesh.overlay.interfaces import FrameSink
+from sleeve.datagram import (
+    FRAME_OVERHEAD,
+    DatagramError,
+    ForeignAddressError,
+    PlainSession,
+    SealedSession,
+    Session,
+    decode_frames,
+    frame_header,
+)
+from sleeve.link import HEARTBEAT_SIZE, Address, build_heartbeat
+from sleeve.path import SECRETBOX, ChannelEvents
+from sleeve.pmtu import UNKNOWN_PAYLOAD
+from sleeve.tap import TapPort
+from sleeve.timing import TIMING
+from sleeve.udp import MAX_GSO_BYTES, SourceAddress, UdpSocket, bind_sockets
+
+_MAX_FRAMES = 100
+_MAX_WAITING = 4 * MAX_GSO_BYTES
+_sender_of = itemgetter(slice(NAME_SIZE))
+
+
+class _SendQueue:
+    """One send path of a channel: the datagram being filled (`frames` with their headers), and finished ones."""
+
+    __slots__ = ("batch", "batch_size", "frames", "size")
+
+    def __init__(self) -> None:
+        self.clear()
+
+    def clear(self) -> None:
+        self.frames: list[bytes] = []
+        self.size = 0
+        self.batch: list[bytes] = []
+        self.batch_size = 0
+
+
+class PythonChannel:
+    """A link's packet processing in Python (`sleeve.path.PacketChannel`)."""
+
+    def __init__(self, path: "PythonPath", params: ConnectionParams, events: ChannelEvents) -> None:
+        ourself, peer, key = path.ourself, params.remote, params.session_key
+        session = PlainSession(ourself) if key is None else SealedSession(ourself, key, outbound=params.outbound)
+        self._path = path
+        self._session: Session = session
+        self._events = events
+        self._local = params.local_address[0]
+        self._peer = peer
+        self.wire_name = peer_name_to_bytes(peer)
+        self.counts: Counter[str] = Counter()
+        self.encrypted = session.encrypted
+        self.cipher = SECRETBOX if session.encrypted else ""
+        self.overhead = session.overhead
+        self._remote: Address | None = None
+        self._source: SourceAddress | None = None
+        self._socket: UdpSocket | None = None
+        self._max_payload = UNKNOWN_PAYLOAD
+        self._queues = {True: _SendQueue(), False: _SendQueue()}
+        self._send_error: str | None = None
+        self._closed = False
+        self._heartbeat = frame_header(peer, ourself, HEARTBEAT_SIZE) + build_heartbeat(params.connection_uid)
+        self._reported_at = -inf
+        # Received frames that await delivery, and their source and destination peer. After a datagram with a single
+        # frame, the next one usually has the same length and headers, and then needs no parsing.
+        self._frames: list[bytes] = []
+        self._peers = (peer, peer)
+        self._last_length, self._last_headers = -1, b""
+
+    def listen(self) -> None:
+        self._path.register(self)
+
+    def set_remote(self, remote: Address) -> None:
+        self._remote = remote
+        self._socket = self._path.socket_for(remote[0])
+        self._source = None if self._socket is None else self._socket.prepare_source(self._local)
+
+    def set_limits(self, max_payload: int, mtu: int, fragments_pass: bool) -> None:
+        self._max_payload = max_payload
+
+    def accept_new_key(self, key: bytes) -> None:
+        if isinstance(self._session, SealedSession):
+            self._session.accept_new_key(key)
+
+    def send_with_new_key(self) -> None:
+        if isinstance(self._session, SealedSession):
+            self._session.send_with_new_key()
+
+    def forget_key(self) -> None:
+        if isinstance(self._session, SealedSession):
+            self._session.forget_key()
+
+    def heartbeat_age(self) -> float:
+        return inf
+
+    def count_event(self, name: str) -> None:
+        self.counts[name] += 1
+
+    def close(self) -> None:
+        self._closed = True
+        self._path.unregister(self)
+        for queue in self._queues.values():
+            queue.clear()
+        self._session.close()
+
+    # --- sending ---
+
+    def send(self, source: PeerName, destination: PeerName, frame: bytes, df: bool) -> None:
+        frames, max_frame = frames_of(frame), UNKNOWN_PAYLOAD - self.overhead - FRAME_OVERHEAD
+        if self._closed:
+            self.counts["closed"] += len(frames)
+            return
+        if len(frame) > max_frame:
+            # The first frame of a run is the longest.
+            self.counts["too-big-for-datagram"] += sum(len(single) > max_frame for single in frames)
+            frames = [single for single in frames if len(single) <= max_frame]
+        queue = self._queues[df]
+        capacity, packed, size = self._max_payload - self.overhead, queue.frames, queue.size
+        bodies: list[bytes] = []
+        header, entry_size = b"", 0
+        for single in frames:
+            if FRAME_OVERHEAD + len(single) != entry_size:
+                header, entry_size = frame_header(source, destination, len(single)), FRAME_OVERHEAD + len(single)
+            if packed and (size + entry_size > capacity or len(packed) >= _MAX_FRAMES):
+                bodies.append(b"".join(packed))
+                packed, size = [], 0
+            packed.append(header + single)
+            size += entry_size
+        queue.frames, queue.size = packed, size
+        self.counts["frames-out"] += len(frames)
+        if bodies:
+            self._queue_datagrams(queue, bodies, df)
+        self._path.request_flush(self)
+
+    def send_alone(self, source: PeerName, destination: PeerName, frame: bytes, df: bool) -> None:
+        if self._closed:
+            return
+        datagram = self._session.seal(frame_header(source, destination, len(frame)) + frame, df)
+        if self._send_datagrams([datagram], df) and self._send_error is not None:
+            self._send_error = None
+            self._events.on_send_status(None)
+
+    def flush(self) -> None:
+        """Send the waiting frames of both send paths."""
+        for df, queue in self._queues.items():
+            if queue.frames:
+                last = b"".join(queue.frames)
+                queue.frames, queue.size = [], 0
+                self._queue_datagrams(queue, (last,), df)
+            if queue.batch:
+                self._send_batch(queue, df)
+
+    def _queue_datagrams(self, queue: _SendQueue, bodies: Sequence[bytes], df: bool) -> None:
+        """Encrypt datagrams and queue them: with UDP GSO, a batch costs the kernel little more than one datagram."""
+        datagrams = self._session.seal_all(bodies, df)
+        queue.batch += datagrams
+        queue.batch_size += sum(map(len, datagrams))
+        if queue.batch_size >= _MAX_WAITING:
+            self._send_batch(queue, df)
+
+    def _send_batch(self, queue: _SendQueue, df: bool) -> None:
+        batch, queue.batch, queue.batch_size = queue.batch, [], 0
+        self._send_datagrams(batch, df)
+
+    def _send_datagrams(self, batch: list[bytes], df: bool) -> bool:
+        """Pass datagrams to the kernel; returns whether it accepted them all."""
+        if self._socket is None or self._remote is None:
+            self.counts["awaiting-contact"] += len(batch)
+            return False
+        self.counts["datagrams-out"] += len(batch)
+        self.counts["bytes-out"] += sum(map(len, batch))
+        failure = self._socket.send(batch, self._remote, df, self._source, self._max_payload)
+        if failure is None:
+            return True
+        self.counts[failure.reason] += 1
+        if failure.path_mtu is not None:
+            self._events.on_datagram_too_big(failure.path_mtu)
+        elif failure.persistent and failure.reason != self._send_error:
+            self._send_error = failure.reason
+            self._events.on_send_status(failure.reason)
+        return False
+
+    # --- receiving ---
+
+    def on_datagrams(self, datagrams: Sequence[bytes], sender: Address, sink: FrameSink) -> None:
+        """Handle datagrams with our peer's name that came from one address."""
+        counts = self.counts
+        counts["datagrams-in"] += len(datagrams)
+        counts["bytes-in"] += sum(map(len, datagrams))
+        for datagram in datagrams:
+            try:
+                if not self.encrypted and sender != self._remote and datagram[NAME_SIZE:] != self._heartbeat:
+                    raise ForeignAddressError
+                body = self._session.open(datagram)
+                if body is None:
+                    counts["replayed"] += 1
+                elif len(body) == self._last_length and body.startswith(self._last_headers):
+                    self._frames.append(body[FRAME_OVERHEAD:])
+                else:
+                    self._parse_body(body, sender, sink)
+            except DatagramError as error:
+                self._count_bad_datagram(error, sender)
+            if self._closed:
+                break
+        self._deliver_frames(sink)
+
+    def _count_bad_datagram(self, error: DatagramError, sender: Address) -> None:
+        counter = "foreign-address" if isinstance(error, ForeignAddressError) else "malformed"
+        self.counts[counter] += 1
+        now, count = self._path.now(), self.counts[counter]
+        # Rate-limit the reports, so that forged datagrams do not fill the log.
+        if (count in (1, 10, 100) or count % 1000 == 0) and now - self._reported_at >= TIMING.bad_datagram_report:
+            self._reported_at = now
+            self._events.on_malformed(error, sender, count)
+
+    def _parse_body(self, body: bytes, sender: Address, sink: FrameSink) -> None:
+        """Sort the frames of a datagram into special frames and frames to deliver. Raises DatagramError."""
+        for source, destination, frame in decode_frames(body):
+            if is_special(frame):
+                self.counts["frames-in"] += 1
+                self._events.on_special_frame(source, destination, frame, sender)
+                continue
+            if (source, destination) != self._peers:
+                self._deliver_frames(sink)
+                self._peers = (source, destination)
+            self._frames.append(frame)
+            if len(body) == FRAME_OVERHEAD + len(frame):
+                self._last_length, self._last_headers = len(body), body[: FRAME_OVERHEAD + ETHERNET_HEADER]
+
+    def _deliver_frames(self, sink: FrameSink) -> None:
+        """Deliver the collected frames, which have the same source and destination peer."""
+        frames, self._frames, self._last_length = self._frames, [], -1
+        self.counts["frames-in"] += len(frames)
+        for run in runs_of(frames):
+            sink.received(*self._peers, run, self._peer)
+
+
+class PythonPath:
+    """The packet path in Python (`sleeve.path.PacketPath`). Binds its UDP port; raises OSError if it is taken."""
+
+    name = "python"
+    table = None
+    cipher = ""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, ourself: PeerName, host: str, port: int) -> None:
+        self._loop = loop
+        self.ourself = ourself
+        self.counts: Counter[str] = Counter()
+        self._sink: FrameSink | None = None
+        self._channels: dict[bytes, PythonChannel] = {}
+        self._waiting: set[PythonChannel] = set()
+        self._flush_scheduled = False
+        self._sockets = [
+            UdpSocket(loop, sock, self._on_datagrams, self.flush, self.counts) for sock in bind_sockets(host, port)
+        ]
+
+    def port(self, descriptor: int) -> TapPort:
+        return TapPort(self._loop, descriptor, self.counts, self._on_batch_start)
+
+    def attach(self, sink: FrameSink) -> None:
+        self._sink = sink
+
+    def can_reach(self, host: str) -> bool:
+        return self.socket_for(host) is not None
+
+    def open_channel(self, params: ConnectionParams, events: ChannelEvents, cipher: str) -> PythonChannel:
+        return PythonChannel(self, params, events)
+
+    def flush(self) -> None:
+        self._flush_scheduled = False
+        while self._waiting:
+            self._waiting.pop().flush()
+
+    def close(self) -> None:
+        for sock in self._sockets:
+            sock.close()
+
+    # --- calls from channels ---
+
+    def now(self) -> float:
+        return self._loop.time()
+
+    def socket_for(self, host: str) -> UdpSocket | None:
+        """The socket for an address; None if this host lacks the address family."""
+        v6 = ":" in host
+        return next((sock for sock in self._sockets if sock.v6 == v6), None)
+
+    def register(self, channel: PythonChannel) -> None:
+        self._channels[channel.wire_name] = channel
+
+    def unregister(self, channel: PythonChannel) -> None:
+        if self._channels.get(channel.wire_name) is channel:
+            del self._channels[channel.wire_name]
+        self._waiting.discard(channel)
+
+    def request_flush(self, channel: PythonChannel) -> None:
+        """A channel has frames to send: flush after this batch, or after this turn of the event loop."""
+        self._waiting.add(channel)
+        if not self._flush_scheduled:
+            self._flush_scheduled = True
+            self._loop.call_soon(self.flush)
+
+    def _on_batch_start(self) -> None:
+        # Readers of batches flush after each, so no call needs to be scheduled.
+        self._flush_scheduled = True
+
+    def _on_datagrams(self, datagrams: Sequence[bytes], sender: Address) -> None:
+        self._on_batch_start()
+        for name, group in groupby(datagrams, _sender_of):
+            channel = self._channels.get(name)
+            if channel is None or self._sink is None:
+                self.counts["unknown-sender"] += len(list(group))
+            else:
+                channel.on_datagrams(list(group), sender, self._sink)
