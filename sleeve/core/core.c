@@ -160,7 +160,7 @@ void core_run(core *c, int loops)
         streak = forwarded - forwarded_before > BUSY_POLL_MAX_FRAMES ? 0 : streak;
         forwarded_before = forwarded;
         int ready = tx_pending ? poll(fds, (nfds_t)tap_index + 1, tx_pending < 0 ? TAP_RETRY_MS : 0)
-                         : wait_for_input(fds, (nfds_t)tap_index + 1, &streak);
+                               : wait_for_input(fds, (nfds_t)tap_index + 1, &streak);
         if (ready < 0 && errno != EINTR)
             return;
         if (ready > 0 && fds[0].revents) {

@@ -150,7 +150,7 @@ void ring_publish(ring *);
 
 /* Derive the keys of both directions from a session key. */
 session_keys cipher_keys(const session *, const uint8_t key[32]);
-/* Encrypt the body in place, and write sequence number and tag. Overwrites up to SLACK bytes behind the datagram. */
+/* Encrypt the body in place, and write sequence number and tag. Overwrites up to TAG_TAILROOM bytes behind it. */
 void cipher_seal(const session *, uint64_t sequence, uint8_t *datagram, uint32_t size);
 /* Write the decrypted body to `plain`. If the tag is wrong, returns false and leaves no plaintext there. */
 bool cipher_open(const session *, const session_keys *, const uint8_t *datagram, uint32_t size, uint8_t *plain);
@@ -223,8 +223,8 @@ typedef struct {
 } gso_frame;
 
 bool gso_parse(gso_frame *, const vnet_header *, uint8_t *frame, uint32_t size);
-uint32_t gso_segment_size(const gso_frame *, uint32_t number);
-void gso_write_segment(const gso_frame *, uint32_t number, uint8_t *to);
+uint32_t gso_segment_size(const gso_frame *, uint32_t segment);
+void gso_write_segment(const gso_frame *, uint32_t segment, uint8_t *to);
 
 /* --- checksum.c --- */
 
