@@ -11,13 +11,13 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from weave_py.store.file import StateFile, StoreError
+from weave_py.store.timing import TIMING
 
 _TABLE = (
     "CREATE TABLE IF NOT EXISTS events (number INTEGER PRIMARY KEY, at REAL NOT NULL, kind TEXT NOT NULL,"
     " peer TEXT NOT NULL, text TEXT NOT NULL, before TEXT NOT NULL, after TEXT NOT NULL)"
 )
-KEPT, KEPT_S = 5000, 14 * 86400.0
-_IDLE_S = 1.0
+MAX_EVENTS = 5000
 _MIN_FREE_BYTES = 16 << 20
 
 
@@ -43,7 +43,7 @@ class Events:
 
         Raises StoreError.
         """
-        if time.monotonic() - self._file.written < _IDLE_S:
+        if time.monotonic() - self._file.written < TIMING.idle_before_events:
             return False
         free = os.statvfs(os.path.dirname(self._file.path) or ".")
         if free.f_bavail * free.f_frsize < _MIN_FREE_BYTES:
@@ -55,7 +55,7 @@ class Events:
             )
             connection.execute(
                 "DELETE FROM events WHERE at < ? OR number <= (SELECT max(number) FROM events) - ?",
-                (now - KEPT_S, KEPT),
+                (now - TIMING.event_retention, MAX_EVENTS),
             )
         return True
 

@@ -20,10 +20,9 @@ from typing import Any
 
 from linux.files import PRIVATE_DIRECTORY, make_private, open_private, rename_durably, sync, write_new
 from weave_py.store.schema import LATEST, damage, migrate, version
+from weave_py.store.timing import TIMING
 from weave_py.store.wal import count_skipped_commits
 
-# Wait this long for SQLite's own lock, since a person may be reading the file with a tool.
-_BUSY_TIMEOUT_S = 2.0
 _DAMAGE_CODES = frozenset((sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR, sqlite3.SQLITE_FORMAT))
 _UNREADABLE = (sqlite3.Error, UnicodeError, OverflowError)
 _DAMAGED_SUFFIX = ".damaged-"
@@ -231,7 +230,9 @@ def _protect_files(prefix: str) -> list[str]:
 def _open_connection(path: str, mode: str = "rw") -> sqlite3.Connection:
     """Open an existing file; mode `ro` or `rw`."""
     address = f"file:{urllib.parse.quote(os.path.abspath(path))}?mode={mode}"
-    return sqlite3.connect(address, uri=True, timeout=_BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False)
+    return sqlite3.connect(
+        address, uri=True, timeout=TIMING.busy_timeout, isolation_level=None, check_same_thread=False
+    )
 
 
 @contextlib.contextmanager

@@ -16,6 +16,7 @@ from weave_py.store import events
 from weave_py.store.events import Events, Row
 from weave_py.store.schema import damage, version
 from weave_py.store.store import Store, StoreError
+from weave_py.store.timing import TIMING
 
 NOW = 1_800_000_000.0
 UP = ("established", "fastdp", "", 1376, "", "10.0.0.2:6783")
@@ -58,7 +59,7 @@ def quiet(store: Store) -> None:
 
 
 def test_the_table_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(events, "KEPT", 10)
+    monkeypatch.setattr(events, "MAX_EVENTS", 10)
     store = Store(f"{tmp_path}/")
     table = Events(store.file)
     assert table.read(0, 100) == []
@@ -69,7 +70,7 @@ def test_the_table_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     assert [row.text for row in table.read(NOW + 22, 100)] == ["22", "23", "24"]
     assert [row.text for row in table.read(0, 2)] == ["23", "24"]
     quiet(store)
-    table.add([Row(NOW + events.KEPT_S + 23.5, "link", "b", "new")], NOW + events.KEPT_S + 23.5)
+    table.add([Row(NOW + TIMING.event_retention + 23.5, "link", "b", "new")], NOW + TIMING.event_retention + 23.5)
     assert [row.text for row in table.read(0, 100)] == ["24", "new"]
     store.close()
 
