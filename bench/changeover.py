@@ -20,7 +20,7 @@ from pathlib import Path
 
 from lab.net import require_root
 from lab.router import RANGE, wait_until
-from lab.silence import Silences
+from lab.silence import OutageMeter
 from tests.clusters import Attached, Cluster, cluster, mesh_links
 
 _HOSTS = (1, 2, 3)
@@ -53,7 +53,7 @@ def replace_router(lab: Cluster, number: int, *flags: str, weave_net: bool, fast
             del os.environ["WEAVE_REPLACE"]
         wait_until("the new router waits for the old one", lambda: "Waiting for the" in router.log[log_offset:], 60)
         router.stop()
-    wait_until("the new router answers", lab.routers[number].answers, 60)
+    wait_until("the new router answers", lab.routers[number].is_responding, 60)
     lab.await_links(mesh_links(len(_HOSTS)))
 
 
@@ -172,7 +172,7 @@ def measure(lab: Cluster, rows: Sequence[Row], *flags: str, each_pair: bool) -> 
     talkers = [lab.attach(number) for number in _HOSTS]
     answerer = lab.attach(1, container=_ANSWERER)
     host_by_address = dict(zip((container.address for container in (*talkers, answerer)), (*_HOSTS, 1), strict=True))
-    silences = Silences(_map_addresses(talkers), _map_addresses([answerer]))
+    silences = OutageMeter(_map_addresses(talkers), _map_addresses([answerer]))
     for row in rows:
         # New connections: those that an earlier row interrupted have a small congestion window, and recover later.
         with silences:
@@ -185,7 +185,9 @@ def _map_addresses(containers: Sequence[Attached]) -> dict[str, str]:
     return {container.namespace: container.address for container in containers}
 
 
-def print_table(rows: Sequence[Row], silences: Silences, host_by_address: dict[str, int], *, each_pair: bool) -> None:
+def print_table(
+    rows: Sequence[Row], silences: OutageMeter, host_by_address: dict[str, int], *, each_pair: bool
+) -> None:
     """Print the table. Pairs on the same host get a separate row, because they should see no interruption."""
     same_host: list[float] = []
     for row in rows:

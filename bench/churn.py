@@ -16,7 +16,7 @@ import statistics
 import time
 from collections import deque
 
-from lab.net import plug, require_root, run
+from lab.net import attach_veth, require_root, run
 from lab.router import RANGE
 from lab.traffic import ping
 from tests.clusters import Cluster, cluster, mesh_links
@@ -35,7 +35,7 @@ def run_cycle(lab: Cluster, target: str) -> None:
     numbers = range(_FIRST_CONTAINER, _FIRST_CONTAINER + _CONTAINERS)
     for number, cidr in zip(numbers, cidrs.values(), strict=False):
         container = lab.underlay.container(number)
-        plug(router.host.namespace, container, number, [cidr], offload=True)
+        attach_veth(router.host.namespace, container, number, [cidr], offload=True)
         assert ping(container, target, count=1), f"no answer to {cidr}"
     lab.routers[3].stop()
     lab.start(3, [1, 2])
@@ -43,8 +43,8 @@ def run_cycle(lab: Cluster, target: str) -> None:
     for number in numbers:
         run("ip", "-n", lab.underlay.container(number), "link", "del", "ethwe")
     for ident in cidrs:
-        router.demand("DELETE", f"/name/{ident}")
-        router.demand("DELETE", f"/ip/{ident}")
+        router.request_ok("DELETE", f"/name/{ident}")
+        router.request_ok("DELETE", f"/ip/{ident}")
 
 
 def sample_memory(lab: Cluster, end: float) -> list[list[int]]:

@@ -60,7 +60,7 @@ def run_routers(count: int, foreign: str | None, degree: int | None = None) -> I
         try:
             for number in range(1, count + 1):
                 underlay.host(number)
-            underlay.know_each_other()
+            underlay.add_static_neighbours()
             # The switch runs on its senders' CPU time, so it must not call iptables if br_netfilter is loaded.
             run(*inside(underlay.switch, "sysctl", "-qw", "net.bridge.bridge-nf-call-iptables=0"), check=False)
             for number in range(1, count + 1):
@@ -68,9 +68,9 @@ def run_routers(count: int, foreign: str | None, degree: int | None = None) -> I
                 routers.append(router)
                 router.start([], *build_flags(degree))
                 if number % _START_BATCH == 0:
-                    wait_until(f"router {number} answers", router.answers, 60)
+                    wait_until(f"router {number} answers", router.is_responding, 60)
             for router in routers:
-                wait_until(f"router {router.host.number} answers", router.answers, 60)
+                wait_until(f"router {router.host.number} answers", router.is_responding, 60)
             yield routers
         finally:
             for router in routers:
@@ -115,7 +115,7 @@ def has_converged(routers: list[Router], degree: int | None = None) -> bool:
 
 def _read_peers_line(router: Router) -> str:
     """Return the "Peers:" line of the status. The hub gets no more CPU than the others, so it may respond slowly."""
-    status = router.ask("GET", "/status", timeout=_RESPONSE_TIMEOUT_S).text
+    status = router.request("GET", "/status", timeout=_RESPONSE_TIMEOUT_S).text
     return next(line.strip() for line in status.splitlines() if "Peers:" in line)
 
 
@@ -158,7 +158,7 @@ def measure(
         for victim in victims:
             victim.start([first], *build_flags(degree))
         for victim in victims:
-            wait_until("the restarted router answers", victim.answers, 60)
+            wait_until("the restarted router answers", victim.is_responding, 60)
         before = take_sample(routers)
         wait_until(f"{count} routers agree again", lambda: has_converged(routers, degree), 120, interval=1.0)
         record_phase("one restart" if restarts == 1 else f"{restarts} restarts at once", before)

@@ -92,7 +92,8 @@ async def serve_upstream() -> None:
 
 async def serve_ours(size: int, resolv_conf: str) -> None:
     """Run the router's DNS server without the rest of the router."""
-    from dns.service import NameService, NameSettings
+    from dns.service import NameService
+    from dns.settings import NameSettings
     from mesh.base.names import PeerName
 
     service = NameService(
@@ -164,14 +165,14 @@ class Bench:
         """Start a Weave Net 2.8 router, and register the names as its command line does."""
         router = Router(self.host, self.directory / f"real{size}", foreign=os.environ["WEAVE_NET_ROUTER"], dns=True)
         router.start([], "--dns-listen-address", "127.0.0.1:53", "--resolv-conf", str(self.resolv_conf))
-        wait_until("the router answers", router.answers, 30)
+        wait_until("the router answers", router.is_responding, 30)
         for number in range(size):
             name = f"/name/{'0123456789ab' * 5}/{address(number)}?fqdn=host{number}.weave.local"
-            router.ask("PUT", name)
+            router.request("PUT", name)
 
         def stop() -> None:
             router.stop()
-            router.forget()
+            router.reset_host()
 
         return Server("2.8", size, router.cpu_seconds, stop)
 

@@ -17,12 +17,12 @@ import time
 from pathlib import Path
 
 import fastdp
-from fastdp.maps import KEY, Config, Kind, Route, Tree, host
+from fastdp.maps import KEY, FloodTree, KernelRoute, PathKind, ProgramConfig, pack_host
 from lab.net import require_root, run
 from linux.bpf import tc
-from linux.bpf.elf import Object, parse
-from linux.bpf.loader import Loaded, load
-from linux.netns import inside
+from linux.bpf.elf import BpfObject, parse_object
+from linux.bpf.loader import LoadedObject, load_object
+from linux.netns import run_in_namespace
 
 _FRAMES = 200
 _MAX_HOPS = 64
@@ -31,23 +31,23 @@ _DEVICE = "vxlan-6784"
 _BROADCAST = b"\xff" * 6 + bytes.fromhex("02aa00000100") + b"\x88\xb5" + bytes(50)
 
 
-def _load_programs(content: Object) -> tuple[Loaded, float]:
+def _load_programs(content: BpfObject) -> tuple[LoadedObject, float]:
     """Load and attach the programs. Returns them and the milliseconds that the kernel took to verify them."""
     started = time.perf_counter()
-    loaded = load(content, only=tuple(tc.PARENTS))
+    loaded = load_object(content, only=tuple(tc.PARENTS))
     verify_ms = (time.perf_counter() - started) * 1e3
     device = socket.if_nametoindex(_DEVICE)
     tc.attach(device, loaded.programs)
-    loaded.maps["config"].set(KEY.pack(0), Config(_LOCAL_SHORT_ID, _LOCAL_SHORT_ID, 0, 0, device).pack())
+    loaded.maps["config"].set(KEY.pack(0), ProgramConfig(_LOCAL_SHORT_ID, _LOCAL_SHORT_ID, 0, 0, device).pack())
     for short_id in range(1, _MAX_HOPS + 1):
-        route = Route(Kind.FAST, host("10.99.0.2"), host("10.99.0.1"), device, short_id)
+        route = KernelRoute(PathKind.FAST, pack_host("10.99.0.2"), pack_host("10.99.0.1"), device, short_id)
         loaded.maps["peers"].set(KEY.pack(short_id), route.pack())
     return loaded, verify_ms
 
 
-def _time_floods(loaded: Loaded, hops: int) -> float:
+def _time_floods(loaded: LoadedObject, hops: int) -> float:
     """Return the milliseconds that it takes to flood `_FRAMES` frames to this many hops."""
-    loaded.maps["trees"].set(KEY.pack(_LOCAL_SHORT_ID), Tree(tuple(range(1, hops + 1)), False).pack())
+    loaded.maps["trees"].set(KEY.pack(_LOCAL_SHORT_ID), FloodTree(tuple(range(1, hops + 1)), False).pack())
     with socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as sock:
         sock.bind((_DEVICE, 0))
         started = time.perf_counter()
@@ -58,7 +58,7 @@ def _time_floods(loaded: Loaded, hops: int) -> float:
         return (time.perf_counter() - started) * 1e3
 
 
-def measure(objects: dict[str, Object], rounds: int) -> None:
+def measure(objects: dict[str, BpfObject], rounds: int) -> None:
     """Measure the objects in interleaved rounds, in this namespace."""
     costs: dict[str, list[float]] = {name: [] for name in objects}
     verified: dict[str, list[float]] = {name: [] for name in objects}
@@ -85,7 +85,7 @@ def main() -> None:
     require_root()
     package = Path(fastdp.__file__).parent
     paths = [package / "fastdp-plain.bpf.o", package / "fastdp.bpf.o", *options.object]
-    objects = {path.name: parse(path.read_bytes()) for path in paths}
+    objects = {path.name: parse_object(path.read_bytes()) for path in paths}
     namespace = f"bfl{os.getpid()}"
     run("ip", "netns", "add", namespace)
     try:
@@ -96,7 +96,7 @@ def main() -> None:
         run(*ip, "neigh", "add", "10.99.0.2", "lladdr", "02:00:00:00:00:02", "dev", "under")
         run(*ip, "link", "add", _DEVICE, "type", "vxlan", "external", "dstport", "6784")
         run(*ip, "link", "set", _DEVICE, "up")
-        inside(f"/run/netns/{namespace}", lambda: measure(objects, options.rounds))
+        run_in_namespace(f"/run/netns/{namespace}", lambda: measure(objects, options.rounds))
     finally:
         run("ip", "netns", "del", namespace)
 

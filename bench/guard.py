@@ -16,8 +16,8 @@ from ipaddress import IPv4Interface
 
 from fastdp import anti_spoofing as guard
 from lab.net import require_root, run
-from linux.netlink.links import by_name
-from linux.netns import inside
+from linux.netlink.links import get_link
+from linux.netns import run_in_namespace
 from weave_py.host.bridge.device import ensure_bridge
 from weave_py.host.containers.attach import Attachment, attach
 
@@ -40,17 +40,19 @@ def _time_datagram() -> float:
 
 def measure(namespace: str, attachment: Attachment, rounds: int) -> None:
     """Measure and print the result. Must be called in the host's namespace."""
-    port = by_name(attachment.host_interface)
+    port = get_link(attachment.host_interface)
     assert port is not None, "the port was just created"
-    port_filter = guard.put(port.index, bytes.fromhex(attachment.mac.replace(":", "")), [_SENDER.ip])
+    port_filter = guard.attach_filter(port.index, bytes.fromhex(attachment.mac.replace(":", "")), [_SENDER.ip])
     timings: dict[bool, list[float]] = {True: [], False: []}
     for _ in range(rounds):
         for filtered in timings:
             run("tc", "filter", "del", "dev", port.name, "ingress", check=False)
             if filtered:
                 port_filter.close()
-                port_filter = guard.put(port.index, bytes.fromhex(attachment.mac.replace(":", "")), [_SENDER.ip])
-            timings[filtered].append(inside(f"/run/netns/{namespace}", _time_datagram))
+                port_filter = guard.attach_filter(
+                    port.index, bytes.fromhex(attachment.mac.replace(":", "")), [_SENDER.ip]
+                )
+            timings[filtered].append(run_in_namespace(f"/run/netns/{namespace}", _time_datagram))
     with_, without = (statistics.median(timings[filtered]) for filtered in (True, False))
     print(f"a packet of 64 bytes: {without:.0f} ns, with the filter {with_:.0f} ns, ratio {with_ / without:.3f}")
 
@@ -72,7 +74,7 @@ def main() -> None:
             attach(receiver, [_RECEIVER])
             measure(sender, attachment, options.rounds)
 
-        inside(f"/run/netns/{host}", attach_and_measure)
+        run_in_namespace(f"/run/netns/{host}", attach_and_measure)
     finally:
         for name in names:
             run("ip", "netns", "del", name)

@@ -23,7 +23,7 @@ from random import Random
 from lab.net import Underlay, require_root
 from lab.router import RANGE, Router, socket_in, wait_until
 from mesh.base.names import PeerName
-from weave_py.ipam.bootstrap import Init
+from weave_py.ipam.bootstrap import BootstrapMode
 from weave_py.ipam.ranges import Subnet
 from weave_py.ipam.service import Ipam
 from weave_py.store.ipam import IpamJournal
@@ -56,7 +56,7 @@ class SinglePeerMesh:
     def broadcast(self, message: bytes) -> None:
         pass
 
-    def neighbours(self, message: bytes) -> None:
+    def send_to_neighbours(self, message: bytes) -> None:
         pass
 
 
@@ -79,7 +79,7 @@ async def measure_service(directory: Path, clients: int, seconds: float) -> floa
         PeerName(1),
         "bench",
         Subnet.parse(RANGE),
-        init=Init(quorum=1),
+        init=BootstrapMode(quorum=1),
         uid=1,
         mesh=mesh,
         journal=IpamJournal(store),
@@ -87,7 +87,7 @@ async def measure_service(directory: Path, clients: int, seconds: float) -> floa
         log=logging.getLogger("bench"),
     )
     await ipam.start(mesh)
-    await ipam.prime()
+    await ipam.wait_for_ring()
     counts = [0] * clients
     end = time.monotonic() + seconds
 
@@ -110,8 +110,8 @@ def measure_router(directory: Path, foreign: str | None, seconds: float) -> list
     router = Router(underlay.host(1), directory / ("real" if foreign else "ours"), foreign=foreign, ipam=RANGE)
     try:
         router.start([])
-        wait_until("the router answers", router.answers, 60)
-        router.prime()
+        wait_until("the router answers", router.is_responding, 60)
+        router.await_ring()
         return [measure_clients(clients, seconds, underlay.host(1).namespace) for clients in _CLIENTS]
     finally:
         router.stop(kill=True)

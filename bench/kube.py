@@ -117,14 +117,14 @@ def _read_rss() -> float:
 
 
 async def measure_client(port: int) -> dict[str, float]:
-    from weave_py.kube.client import Client
-    from weave_py.kube.config import Config
+    from weave_py.kube.client import KubeClient
+    from weave_py.kube.config import ApiConfig
     from weave_py.kube.resource import PODS
     from weave_py.kube.watch import Applied, Synced, watch
     from weave_py.npc.kinds import POD
 
     figures = Round()
-    async with Client(Config(f"http://127.0.0.1:{port}")) as client:
+    async with KubeClient(ApiConfig(f"http://127.0.0.1:{port}")) as client:
         synced = False
         async with contextlib.aclosing(watch(client, PODS, POD.trim)) as events:
             async for event in events:

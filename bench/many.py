@@ -21,9 +21,9 @@ def measure(tag: str, directory: Path, rounds: int, seconds: float) -> None:
         for number in range(1, PEERS + 2):
             add_router(tunnel, number, directory, None, "bench", "", [1] if number > 1 else [])
         for router in tunnel.routers:
-            wait_until("the router answers", router.answers, 60)
+            wait_until("the router answers", router.is_responding, 60)
         ready = "connections of the first host"
-        wait_until(ready, lambda: len(tunnel.routers[0].established()) == PEERS, 60)
+        wait_until(ready, lambda: len(tunnel.routers[0].list_established_peers()) == PEERS, 60)
         ends = [attach_endpoint(router) for router in tunnel.routers]
         for number in range(2, PEERS + 2):
             address = f"10.32.0.{number}"

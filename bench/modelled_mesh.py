@@ -17,15 +17,15 @@ from mesh.base.names import UNKNOWN, PeerName
 from mesh.session.connection import Connection
 from mesh.session.messages import Tag, encode_gossip
 from mesh.topology.gossip import TOPOLOGY_CHANNEL
-from mesh.topology.links import Link
-from mesh.topology.peers import Merge
+from mesh.topology.links import ListedLink
+from mesh.topology.peers import TopologyMerge
 from mesh.topology.short_ids import SHORT_IDS
-from mesh.topology.wire import Described, encode_messages, encode_pair, encode_stream
+from mesh.topology.wire import DecodedEntry, encode_entry, encode_messages, encode_stream
 from tests.mesh.sim import Network, Node, address_of
 
 # Stands for a neighbour's connections to modelled peers.
 _MODEL = cast(Connection, SimpleNamespace(name=UNKNOWN, speaks_summaries=False))
-_OWN_CHANGE = Merge(frozenset(), frozenset(), our_version_bumped=True, short_id_lost=False)
+_OWN_CHANGE = TopologyMerge(frozenset(), frozenset(), our_version_bumped=True, short_id_lost=False)
 # Entries that arrive within this time share a message.
 _STEP_S = 0.1
 _SETTLING_S = 60.0
@@ -146,10 +146,10 @@ class ModelledMesh:
             return self._neighbours[number].router.topology.ourself.messages
         if number not in self._encoded:
             remotes = map(PeerName, self._links[number])
-            links = {remote: Link(remote, address_of(remote), number < remote, True) for remote in remotes}
+            links = {remote: ListedLink(remote, address_of(remote), number < remote, True) for remote in remotes}
             version = self._versions[number]
-            peer = Described(PeerName(number), f"n{number}", number, version, number % SHORT_IDS, True, links)
-            self._encoded[number] = encode_messages(encode_pair(peer))
+            peer = DecodedEntry(PeerName(number), f"n{number}", number, version, number % SHORT_IDS, True, links)
+            self._encoded[number] = encode_messages(encode_entry(peer))
         return self._encoded[number]
 
 

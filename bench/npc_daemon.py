@@ -24,7 +24,7 @@ from bench.npc_objects import NODE
 from bench.tunnels import read_cpu_seconds
 from lab.net import run
 from lab.router import wait_until
-from linux.netns import inside
+from linux.netns import run_in_namespace
 
 _IDLE_S = 10.0
 _SINGLE_CHANGES, _CHANGE_INTERVAL_S = 300, 0.06
@@ -41,7 +41,7 @@ def main() -> None:
         run("ip", "-n", name, "link", "set", "lo", "up")
         run("ip", "-n", name, "link", "add", "weave", "type", "bridge")
         with tempfile.TemporaryDirectory(prefix="bench-npc-") as directory:
-            inside(f"/run/netns/{name}", lambda: measure(options, Path(directory)))
+            run_in_namespace(f"/run/netns/{name}", lambda: measure(options, Path(directory)))
     finally:
         run("ip", "netns", "del", name)
 

@@ -19,10 +19,10 @@ from bench.npc import read_rss
 from bench.npc_changes import list_steps
 from bench.npc_objects import NODE
 from lab.net import run
-from linux.netns import inside
+from linux.netns import run_in_namespace
 from weave_py.npc.compiler import nft_rules as rules
 from weave_py.npc.compiler.planner import Planner
-from weave_py.npc.kernel.table import Table
+from weave_py.npc.kernel.table import PolicyTable
 from weave_py.npc.kinds import NAMESPACE, NETWORK_POLICY, POD, Kind
 from weave_py.npc.model.cluster import Model
 
@@ -35,7 +35,7 @@ def main() -> None:
     name = f"bench-npc{os.getpid()}"
     run("ip", "netns", "add", name)
     try:
-        inside(f"/run/netns/{name}", lambda: measure(options))
+        run_in_namespace(f"/run/netns/{name}", lambda: measure(options))
     finally:
         run("ip", "netns", "del", name)
 
@@ -48,7 +48,7 @@ def measure(options: argparse.Namespace) -> None:
         POD: npc_objects.pods(options.pods, options.namespaces, options.local),
     }
     trimmed = {kind: [kind.trim(document) for document in documents] for kind, documents in objects.items()}
-    table = Table()
+    table = PolicyTable()
     started = time.perf_counter()
     model = Model()
     for kind, documents in trimmed.items():
@@ -76,7 +76,7 @@ def measure(options: argparse.Namespace) -> None:
     table.remove()
 
 
-def measure_changes(table: Table, model: Model, planner: Planner, options: argparse.Namespace) -> None:
+def measure_changes(table: PolicyTable, model: Model, planner: Planner, options: argparse.Namespace) -> None:
     """Measure single changes of each kind, until the kernel has committed them."""
     count = options.changes
 

@@ -37,14 +37,14 @@ def restart_traced(router: Router, degree: int) -> None:
     router.build.mkdir()
     (router.build / "sitecustomize.py").write_text(_TRACER)
     router.start([], *build_flags(degree))
-    wait_until("the traced router answers", router.answers, 60)
+    wait_until("the traced router answers", router.is_responding, 60)
 
 
 def read_traced_bytes(router: Router) -> int:
     result = router.directory / "traced"
     result.unlink(missing_ok=True)
     os.kill(router.pid, signal.SIGUSR2)
-    wait_until("the traced router reports its size", lambda: router.answers() and result.exists(), 60)
+    wait_until("the traced router reports its size", lambda: router.is_responding() and result.exists(), 60)
     return int(result.read_text())
 
 

@@ -61,7 +61,7 @@ class WholeMesh:
         return True
 
 
-def agreement(network: Network, group: Sequence[int]) -> Callable[[], bool]:
+def make_convergence_test(network: Network, group: Sequence[int]) -> Callable[[], bool]:
     """Return a test of whether the routers among these peers have converged: same topology, and routes to all."""
     routers = [network.nodes[number].router for number in group if number in network.nodes]
     return lambda: all(
@@ -84,7 +84,7 @@ def measure(count: int, degree: int, *, modelled: bool) -> None:
     def measure_event(event: str, *groups: Sequence[int]) -> None:
         """Run until each group has converged, and print the cost. Without groups, measure an idle period."""
         started, cpu_s, received = clock.now(), metered.cpu_s, metered.received_bytes
-        tests = [mesh.settled, *(agreement(network, group) for group in groups)]
+        tests = [mesh.settled, *(make_convergence_test(network, group) for group in groups)]
         done = clock.run(_TIMEOUT_S, lambda: all(test() for test in tests), 0.1) if groups else clock.run(_IDLE_S)
         duration = f"{clock.now() - started:.1f}" if done else "never"
         cost = f"{(metered.cpu_s - cpu_s) * 1e3:10.1f}{(metered.received_bytes - received) / 1e3:10.1f}"

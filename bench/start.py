@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
 
-from lab.net import LabError, Underlay, inside, plug, require_root
+from lab.net import LabError, Underlay, attach_veth, inside, require_root
 from lab.router import Router, socket_in, wait_until
 from lab.traffic import ping
 
@@ -92,9 +92,9 @@ def measure_outages(rounds: int, foreign: str | None) -> list[float]:
             one.start([two.host.address])
             two.start([one.host.address])
             for router in routers:
-                wait_until("the router answers", router.answers, _TIMEOUT_S)
+                wait_until("the router answers", router.is_responding, _TIMEOUT_S)
             for number, router in enumerate(routers, 1):
-                plug(router.host.namespace, underlay.container(number), number, [f"10.32.0.{number}/24"])
+                attach_veth(router.host.namespace, underlay.container(number), number, [f"10.32.0.{number}/24"])
             return [_measure_outage(underlay.container(1), one, two) for _ in range(rounds)]
         finally:
             for router in routers:

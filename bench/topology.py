@@ -17,10 +17,10 @@ from collections.abc import Callable
 from random import Random
 
 from mesh.base.names import PeerName
-from mesh.topology.links import Link
+from mesh.topology.links import ListedLink
 from mesh.topology.peers import Topology
 from mesh.topology.routes import Routes
-from mesh.topology.wire import Described, decode_stream, encode_messages, encode_pair, encode_stream
+from mesh.topology.wire import DecodedEntry, decode_stream, encode_entry, encode_messages, encode_stream
 
 OURSELF = PeerName(1)
 CHUNK = 4 << 20
@@ -42,25 +42,25 @@ def measure_ms(
     return times
 
 
-class Peers:
+class RandomMesh:
     """The topology entries that a mesh with random links would gossip."""
 
     def __init__(self, count: int, degree: int, rng: Random) -> None:
         self._rng = rng
         # The local peer is the last one, and has links like all others.
         names = [PeerName(0x020000000000 + rng.getrandbits(40)) for _ in range(count)]
-        ends: dict[PeerName, dict[PeerName, Link]] = {name: {} for name in (*names, OURSELF)}
+        ends: dict[PeerName, dict[PeerName, ListedLink]] = {name: {} for name in (*names, OURSELF)}
         listed = 0
         while listed < count * degree:
             dialler, listener = rng.sample((*names, OURSELF), 2)
             if listener not in ends[dialler]:
                 address = f"10.{rng.randrange(256)}.{rng.randrange(256)}.{rng.randrange(1, 255)}"
-                ends[dialler][listener] = Link(listener, f"{address}:6783", True, True)
-                ends[listener][dialler] = Link(dialler, f"{address}:{rng.randrange(32768, 61000)}", False, True)
+                ends[dialler][listener] = ListedLink(listener, f"{address}:6783", True, True)
+                ends[listener][dialler] = ListedLink(dialler, f"{address}:{rng.randrange(32768, 61000)}", False, True)
                 listed += 2
         self.ours = ends.pop(OURSELF)
-        self.said = {
-            name: Described(name, f"host-{number}", rng.getrandbits(64), 20, rng.randrange(4096), True, links)
+        self.entries = {
+            name: DecodedEntry(name, f"host-{number}", rng.getrandbits(64), 20, rng.randrange(4096), True, links)
             for number, (name, links) in enumerate(ends.items())
         }
         self.update = b""
@@ -68,44 +68,47 @@ class Peers:
 
     def encode(self) -> None:
         """Encode all entries into `update`, shuffled, because every sender has its own order."""
-        peers = list(self.said.values())
+        peers = list(self.entries.values())
         self._rng.shuffle(peers)
-        self.update = encoded(peers)
+        self.update = encode_entries(peers)
 
-    def change_one(self) -> list[Described]:
+    def change_one(self) -> list[DecodedEntry]:
         """Remove a link of one peer, and return its new entry."""
-        name = self._rng.choice([name for name, peer in self.said.items() if peer.links])
-        lost = self._rng.choice(list(self.said[name].links))
-        return [self._replace_links(name, {n: link for n, link in self.said[name].links.items() if n != lost})]
+        name = self._rng.choice([name for name, peer in self.entries.items() if peer.links])
+        lost = self._rng.choice(list(self.entries[name].links))
+        return [self._replace_links(name, {n: link for n, link in self.entries[name].links.items() if n != lost})]
 
-    def join(self) -> list[Described]:
+    def join(self) -> list[DecodedEntry]:
         """Add a peer, and return its entry and that of the neighbour that lists it."""
         name = PeerName(0x0A0000000000 + self._rng.getrandbits(40))
-        neighbour = self._rng.choice(list(self.said))
-        mine, theirs = Link(neighbour, "10.1.2.3:6783", True, True), Link(name, "10.3.2.1:40000", False, True)
+        neighbour = self._rng.choice(list(self.entries))
+        mine, theirs = (
+            ListedLink(neighbour, "10.1.2.3:6783", True, True),
+            ListedLink(name, "10.3.2.1:40000", False, True),
+        )
         uid, short_id = self._rng.getrandbits(64), self._rng.randrange(4096)
         self._joined.append((neighbour, name))
-        newcomer = Described(name, "newcomer", uid, 1, short_id, True, {neighbour: mine})
-        return [newcomer, self._replace_links(neighbour, {**self.said[neighbour].links, name: theirs})]
+        newcomer = DecodedEntry(name, "newcomer", uid, 1, short_id, True, {neighbour: mine})
+        return [newcomer, self._replace_links(neighbour, {**self.entries[neighbour].links, name: theirs})]
 
-    def leave(self) -> list[Described]:
+    def leave(self) -> list[DecodedEntry]:
         """Remove the peer that joined last, and return the new entry of its neighbour."""
         neighbour, name = self._joined.pop()
-        links = {remote: link for remote, link in self.said[neighbour].links.items() if remote != name}
+        links = {remote: link for remote, link in self.entries[neighbour].links.items() if remote != name}
         return [self._replace_links(neighbour, links)]
 
-    def _replace_links(self, name: PeerName, links: dict[PeerName, Link]) -> Described:
-        peer = self.said[name]
-        self.said[name] = dataclasses.replace(peer, version=peer.version + 1, links=links)
-        return self.said[name]
+    def _replace_links(self, name: PeerName, links: dict[PeerName, ListedLink]) -> DecodedEntry:
+        peer = self.entries[name]
+        self.entries[name] = dataclasses.replace(peer, version=peer.version + 1, links=links)
+        return self.entries[name]
 
 
-def encoded(peers: list[Described]) -> bytes:
+def encode_entries(peers: list[DecodedEntry]) -> bytes:
     """Encode entries as a topology update."""
-    return encode_stream(encode_messages(encode_pair(peer)) for peer in peers)
+    return encode_stream(encode_messages(encode_entry(peer)) for peer in peers)
 
 
-def fresh(peers: Peers) -> Topology:
+def create_topology(peers: RandomMesh) -> Topology:
     """Return the topology of a router that has its own links and has received no gossip."""
     topology = Topology(OURSELF, "us", 99, rng=Random(1))
     for remote, link in peers.ours.items():
@@ -157,14 +160,14 @@ class Table:
         print(f"{operation:34}{median:9.2f}{min(times):9.2f}{limit:>9}{verdict:5}{ratio:>9}{recorded:>9}")
 
 
-def bench_merge(table: Table, peers: Peers) -> Topology:
+def bench_merge(table: Table, peers: RandomMesh) -> Topology:
     peers.encode()
     naive = statistics.median(measure_ms(lambda: decode_stream(peers.update), rounds=3))
-    topology = fresh(peers)
+    topology = create_topology(peers)
 
     def reset_topology() -> None:
         nonlocal topology
-        topology = fresh(peers)
+        topology = create_topology(peers)
 
     def change() -> None:
         peers.change_one()
@@ -179,21 +182,21 @@ def bench_merge(table: Table, peers: Peers) -> Topology:
     return topology
 
 
-def bench_routes(table: Table, peers: Peers, topology: Topology) -> None:
+def bench_routes(table: Table, peers: RandomMesh, topology: Topology) -> None:
     routes = Routes(topology)
     table.print_row("routes, from nothing", measure_ms(routes.recalculate, rounds=1))
     naive = statistics.median(measure_ms(lambda: search_naively(topology), rounds=5))
-    change = measure_ms(routes.recalculate, lambda: topology.merge(encoded(peers.change_one())))
+    change = measure_ms(routes.recalculate, lambda: topology.merge(encode_entries(peers.change_one())))
     table.print_row("routes after one change", change, 3, naive, "11-13")
-    join = measure_ms(routes.recalculate, lambda: topology.merge(encoded(peers.join())))
+    join = measure_ms(routes.recalculate, lambda: topology.merge(encode_entries(peers.join())))
     table.print_row("routes after one joined", join, 3, naive, "11-13")
 
     def leave() -> None:
-        topology.merge(encoded(peers.leave()))
+        topology.merge(encode_entries(peers.leave()))
         assert len(topology.remove_unreachable()) == 1
 
     table.print_row("routes after one left", measure_ms(routes.recalculate, leave), 3, naive, "11-13")
-    sources = list(peers.said)[:100]
+    sources = list(peers.entries)[:100]
 
     def all_sources() -> None:
         for source in sources:
@@ -203,9 +206,9 @@ def bench_routes(table: Table, peers: Peers, topology: Topology) -> None:
     table.print_row("one broadcast source", per_source)
 
 
-def bench_sending(table: Table, peers: Peers, topology: Topology) -> None:
+def bench_sending(table: Table, peers: RandomMesh, topology: Topology) -> None:
     def one_changed() -> None:
-        topology.merge(encoded(peers.change_one()))
+        topology.merge(encode_entries(peers.change_one()))
 
     table.print_row("collect after a change", measure_ms(topology.remove_unreachable, one_changed))
     table.print_row("collect, nothing happened", measure_ms(topology.remove_unreachable, topology.remove_unreachable))
@@ -223,7 +226,7 @@ def main() -> None:
     parser.add_argument("--peers", type=int, default=1000)
     parser.add_argument("--degree", type=int, default=50)
     options = parser.parse_args()
-    peers = Peers(options.peers, options.degree, Random(7))
+    peers = RandomMesh(options.peers, options.degree, Random(7))
     peers.encode()
     print(f"{options.peers} peers, degree {options.degree}, an update of {len(peers.update) / 1e6:.2f} MB; CPU ms\n")
     table = Table(reference=(options.peers, options.degree) == (1000, 50))

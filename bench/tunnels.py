@@ -6,7 +6,7 @@ import time
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from lab.net import Underlay, inside, plug, run
+from lab.net import Underlay, attach_veth, inside, run
 from lab.router import Router, wait_until, weave
 from lab.traffic import ping
 
@@ -74,8 +74,8 @@ def create_mesh(
     for number in (1, 2):
         add_router(tunnel, number, directory, foreign, password, implementation, [1] if number == 2 else [], fastdp)
     for router in tunnel.routers:
-        wait_until("the router answers", router.answers, 30)
-    wait_until("the connection", lambda: all(router.established() for router in tunnel.routers), 30)
+        wait_until("the router answers", router.is_responding, 30)
+    wait_until("the connection", lambda: all(router.list_established_peers() for router in tunnel.routers), 30)
     one, two = (attach_endpoint(router, from_host=from_host) for router in tunnel.routers)
     tunnel.ends = (one, two)
     wait_until("a ping", lambda: ping(one, "10.32.0.2"), 30)
@@ -116,7 +116,7 @@ def attach_endpoint(router: Router, *, from_host: bool = False) -> str:
     run("ip", "-n", container, "link", "set", "lo", "up")
     if router.foreign or router.fastdp:
         # All kernel data paths are attached alike, without the nftables rules that `weave attach` adds to a container.
-        plug(host.namespace, container, host.number, [cidr], offload=router.fastdp)
+        attach_veth(host.namespace, container, host.number, [cidr], offload=router.fastdp)
     else:
         weave(host, "attach", cidr, container)
     return container

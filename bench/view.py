@@ -62,7 +62,7 @@ def add_monitor(network: Network, node: Node) -> MeshMonitor:
     return monitor
 
 
-def run(count: int, degree: int | None, *, viewed: bool) -> tuple[float, float, bool]:
+def measure(count: int, degree: int | None, *, monitored: bool) -> tuple[float, float, bool]:
     """Return the CPU seconds and bytes a second of one idle router, and whether every monitor knows every peer."""
     network = Network(11)
     options: dict[str, object] = {"conn_limit": 0} | ({"mesh_degree": degree} if degree else {})
@@ -70,12 +70,12 @@ def run(count: int, degree: int | None, *, viewed: bool) -> tuple[float, float, 
     for node in nodes[1:]:
         node.connect(nodes[:1] if degree is None else [network.rng.choice(nodes[: min(node.number - 1, 64)])])
     network.clock.run(300, network.agree, check=2.0)
-    monitors = [add_monitor(network, node) for node in nodes] if viewed else []
+    monitors = [add_monitor(network, node) for node in nodes] if monitored else []
     network.clock.run(120)
     sent, started = network.bytes, time.process_time()
     network.clock.run(60 * _MINUTES)
     cpu_s = time.process_time() - started
-    converged = all(len(monitor.entries.others) == count - 1 for monitor in monitors)
+    converged = all(len(monitor.store.others) == count - 1 for monitor in monitors)
     # Every byte counts twice, since one router sends it and another receives it.
     return cpu_s / 60 / _MINUTES / count, 2 * (network.bytes - sent) / 60 / _MINUTES / count, converged
 
@@ -86,7 +86,7 @@ def main() -> None:
     parser.add_argument("--degree", type=int, help="bound the number of neighbours")
     options = parser.parse_args()
     for count in options.nodes or [20, 100]:
-        bare, monitored = (run(count, options.degree, viewed=viewed) for viewed in (False, True))
+        bare, monitored = (measure(count, options.degree, monitored=viewed) for viewed in (False, True))
         cpu, traffic = monitored[0] - bare[0], monitored[1] - bare[1]
         print(f"N = {count}: monitors converged: {monitored[2]}")
         print(f"  CPU time    {100 * cpu:6.3f} % of a core for the monitor, {monitored[0] / bare[0]:.2f} x without it")

@@ -24,7 +24,7 @@ from dns.message import (
     HEADER,
     IN,
     MAX_NAME_BYTES,
-    MIN_SIZE,
+    MIN_PAYLOAD_BYTES,
     NOERROR,
     NS,
     NXDOMAIN,
@@ -43,7 +43,7 @@ from dns.message import (
     encode_record,
     response_flags,
 )
-from dns.reachability import UNKNOWN, Addresses, Scope
+from dns.reachability import UNKNOWN_SCOPE, NameAddresses, Scope
 from dns.table import NameTable
 
 # The owner name of every answer is a compression pointer to the QNAME.
@@ -93,7 +93,7 @@ class Zone:
         self._multiple: dict[bytes, _CachedResponse] = {}
         self._scoped: dict[bytes, dict[Scope | None, _CachedResponse]] = {}
         # A client's networks by its packed address; None if they are not known yet.
-        self.get_scope: Callable[[bytes], Scope | None] = lambda client: UNKNOWN
+        self.get_scope: Callable[[bytes], Scope | None] = lambda client: UNKNOWN_SCOPE
         self._heads: dict[tuple[int, int, int], dict[bytes, bytes]] = {}
         self._ns = b"\x02ns" + wire
         # The lower-cased names below the apex that have an address, in wire format.
@@ -108,7 +108,9 @@ class Zone:
         self._nxdomain_heads = self._map_headers(NXDOMAIN, 0, 1)
         self._nxdomain_suffixes = tuple(self.wire + rtype.to_bytes(2, "big") + _IN for rtype in (A, AAAA))
         self._nxdomain_soa = encode_record(b"", SOA, ttl, self._soa)
-        self._nxdomain_max_bytes = min(MAX_NAME_BYTES + 4, MIN_SIZE - HEADER.size - 2 - len(self._nxdomain_soa))
+        self._nxdomain_max_bytes = min(
+            MAX_NAME_BYTES + 4, MIN_PAYLOAD_BYTES - HEADER.size - 2 - len(self._nxdomain_soa)
+        )
 
     def set_tables(self, v4: NameTable, v6: NameTable) -> None:
         """Set the tables that the responses are built from."""
@@ -177,7 +179,7 @@ class Zone:
         if opt is None:
             return None
         response = self.try_fast_path(datagram[:11] + b"\0" + datagram[12:-_OPT_SIZE], client)
-        if response is None or len(response) + _OPT_SIZE > MIN_SIZE:
+        if response is None or len(response) + _OPT_SIZE > MIN_PAYLOAD_BYTES:
             return None
         return b"".join((response[:11], b"\1", response[12:], opt))
 
@@ -250,11 +252,11 @@ class Zone:
             )
         scope = None
         has_records = {A: v4, AAAA: v6, ANY: v4 or v6}.get(query.rtype)
-        if has_records and Addresses(v4, v6).depend_on_client(ipv6=query.rtype == AAAA):
+        if has_records and NameAddresses(v4, v6).depend_on_client(ipv6=query.rtype == AAAA):
             if (scope := known_scope or self.get_scope(client)) is None:
                 return None
             static = self._v4.static_addresses(lower) | self._v6.static_addresses(lower)
-            v4, v6 = Addresses(v4, v6).select(scope, static)
+            v4, v6 = NameAddresses(v4, v6).select(scope, static)
         answers: list[bytes] = []
         # ANY is answered with a single type of record (RFC 8482 §4.1).
         if query.rtype == A or (query.rtype == ANY and v4):
@@ -294,7 +296,7 @@ class Zone:
     ) -> bytes:
         """Build a response about an existing name. A cacheable one is stored for one `scope` or for all clients."""
         size = HEADER.size + len(query.question) + sum(map(len, answers)) + sum(map(len, authority))
-        if cacheable and size <= MIN_SIZE and query.question.endswith(_IN):
+        if cacheable and size <= MIN_PAYLOAD_BYTES and query.question.endswith(_IN):
             question = query.question.lower()
             if len(answers) == 1 and not authority and scope is None:
                 self._single[question] = answers[0]

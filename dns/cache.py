@@ -1,7 +1,7 @@
 """The cache of upstream responses. When it is full, the client that added the most loses its oldest one."""
 
 from dns.shares import Shares
-from dns.upstream_reply import UpstreamResponse
+from dns.upstream_response import UpstreamResponse
 
 MAX_RESPONSES = 1000
 _MAX_BODY_BYTES = 4096

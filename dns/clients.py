@@ -13,8 +13,8 @@ from dns.timing import TIMING
 from mesh.base.rate_limit import TokenBucket
 
 # The rate limit of one client for queries on the fast path. Other queries cost ten times as much.
-QUESTIONS_PER_S = 10_000
-COST_FAST_PATH, COST_OTHER = 1, 10
+QUERIES_PER_S = 10_000
+COST_FAST_PATH, COST_SLOW_PATH = 1, 10
 _RESPONSE_BYTES_PER_TOKEN = 128
 _MAX_REPORTED = 8
 _LOOPBACK4, _LOOPBACK6 = 127, (1).to_bytes(16, "big")
@@ -22,7 +22,7 @@ _LOOPBACK4, _LOOPBACK6 = 127, (1).to_bytes(16, "big")
 Network = IPv4Network | IPv6Network
 
 
-class Neighbourhood(NamedTuple):
+class HostNetworks(NamedTuple):
     """The packed addresses of this host, and the networks of its containers."""
 
     own: frozenset[bytes] = frozenset()
@@ -45,12 +45,12 @@ def pack_address(host: str) -> bytes:
     return ip_address(host.partition("%")[0]).packed
 
 
-class Clients:
+class ClientPolicy:
     """Admits or refuses queries. `scan` finds this host's networks; those in `configured` are served in any case."""
 
     def __init__(
         self,
-        scan: Callable[[], Neighbourhood],
+        scan: Callable[[], HostNetworks],
         configured: Sequence[Network],
         now: Callable[[], float],
         counts: Counter[str],
@@ -81,7 +81,7 @@ class Clients:
                 self._counts["refused-clients"] += count
                 _remember_client(self._refused, client)
                 return False
-            self._buckets[client] = None if self._is_host(client) else TokenBucket(QUESTIONS_PER_S, 0)
+            self._buckets[client] = None if self._is_host(client) else TokenBucket(QUERIES_PER_S, 0)
         bucket = self._buckets[client]
         if bucket is None or bucket.take(now, cost * count):
             return True

@@ -26,7 +26,7 @@ class Identity(NamedTuple):
     address: int
 
 
-class Entry(NamedTuple):
+class NameEntry(NamedTuple):
     """A name as registered by its origin: fully qualified, with the final dot, in the original spelling.
 
     `tombstone`: the Unix time of its removal in seconds, or 0 while it is live.
@@ -53,23 +53,23 @@ class Entry(NamedTuple):
         text = f"{self.hostname} {self.origin} {self.container} {self.address} {self.version}"
         return int.from_bytes(hashlib.blake2b(text.encode("utf-8", "surrogatepass"), digest_size=8).digest(), "big")
 
-    def supersedes(self, other: "Entry") -> bool:
+    def supersedes(self, other: "NameEntry") -> bool:
         """Whether this version replaces the other."""
         return self[4:] > other[4:]
 
-    def as_tombstone(self, now: int) -> "Entry":
+    def as_tombstone(self, now: int) -> "NameEntry":
         """The tombstone for a removal of this entry at `now`."""
         return self._replace(version=self.version + 1, tombstone=now)
 
 
-def table_order(entry: Entry) -> tuple[str, int, str, int, str]:
+def table_order(entry: NameEntry) -> tuple[str, int, str, int, str]:
     """The sort key for status. Reverse lookups return the first name of an address in this order."""
     return entry.hostname.lower(), entry.origin, entry.container, entry.address, entry.hostname
 
 
-def merge_entries(entries: Iterable[Entry]) -> list[Entry]:
+def merge_entries(entries: Iterable[NameEntry]) -> list[NameEntry]:
     """The winning version of each entry, in wire order. A duplicate in a message would crash a Weave Net router."""
-    best: dict[Identity, Entry] = {}
+    best: dict[Identity, NameEntry] = {}
     for entry in entries:
         known = best.setdefault(entry.identity, entry)
         if entry.supersedes(known):

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from dns.cache import ResponseCache
-from dns.interfaces import Client
+from dns.interfaces import DnsClient
 from dns.message import (
     AUTHENTIC_DATA,
     CHECKING_DISABLED,
@@ -37,13 +37,13 @@ from dns.message import (
     build_response,
     encode_opt,
 )
-from dns.resolv_conf import Server
+from dns.resolv_conf import UpstreamServer
 from dns.shares import Shares
 from dns.timing import TIMING
-from dns.upstream_reply import UpstreamResponse, failure_response, parse_response
+from dns.upstream_response import UpstreamResponse, failure_response, parse_response
 from mesh.base.timers import Scheduler, Timer
 
-MOST_WAITING = 1000
+MAX_WAITING = 1000
 MAX_TCP, MAX_TCP_PER_CLIENT = 256, 64
 MAX_TRANSMISSIONS = 6
 _FAILURES = (FORMERR, SERVFAIL, NOTIMP, REFUSED)
@@ -58,13 +58,13 @@ BUCKETS_S = (0.002, 0.01, 0.05, 0.2, 1.0, 5.0)
 class Upstream(Protocol):
     """The sockets that a forwarder uses."""
 
-    def send(self, server: Server, query_id: int, message: bytes) -> None:
+    def send(self, server: UpstreamServer, query_id: int, message: bytes) -> None:
         """Send a datagram from the source port of this query ID. Responses and errors are reported to the forwarder."""
 
     def release(self, query_id: int) -> None:
         """Close the source port of a query ID."""
 
-    def query_over_tcp(self, server: Server, message: bytes, done: Callable[[bytes | None], None]) -> None:
+    def query_over_tcp(self, server: UpstreamServer, message: bytes, done: Callable[[bytes | None], None]) -> None:
         """Send one query over TCP; `done` is called once, with the response or None."""
 
 
@@ -77,19 +77,19 @@ class _Resolution:
 
     key: bytes
     query: Query
-    servers: Sequence[Server]
+    servers: Sequence[UpstreamServer]
     started_at: float
     retransmit_at: float
     waiters: list["_Waiter"]
-    outstanding: dict[int, Server]
+    outstanding: dict[int, UpstreamServer]
     transmissions: int = 0
     tcp_exchanges: int = 0
-    rejected_edns: tuple[Server, ...] = ()
+    rejected_edns: tuple[UpstreamServer, ...] = ()
     rcode: int = SERVFAIL
 
 
 # A client's query that waits for a resolution. It is a plain tuple, since one is made for every query.
-_Waiter = tuple[Client, Query, _Resolution]
+_Waiter = tuple[DnsClient, Query, _Resolution]
 
 
 class Forwarder:
@@ -109,7 +109,7 @@ class Forwarder:
         counts: Counter[str],
         log: logging.Logger,
         charge: Callable[[bytes, int], None],
-        max_waiting: int = MOST_WAITING,
+        max_waiting: int = MAX_WAITING,
     ) -> None:
         self._upstream = upstream
         self._scheduler = scheduler
@@ -122,12 +122,12 @@ class Forwarder:
         self._charge = charge
         self._max_waiting = max_waiting
         self._random_ids: list[int] = []
-        self.servers: tuple[Server, ...] = ()
-        self._slow_until: dict[Server, float] = {}
-        self._responded_at: dict[Server, float] = {}
-        self._no_edns_until: dict[Server, float] = {}
-        self._looped_at: dict[Server, float] = {}
-        self._probes: dict[bytes, Server] = {}
+        self.servers: tuple[UpstreamServer, ...] = ()
+        self._slow_until: dict[UpstreamServer, float] = {}
+        self._responded_at: dict[UpstreamServer, float] = {}
+        self._no_edns_until: dict[UpstreamServer, float] = {}
+        self._looped_at: dict[UpstreamServer, float] = {}
+        self._probes: dict[bytes, UpstreamServer] = {}
         self._probe_at = 0.0
         self._resolutions: dict[bytes, _Resolution] = {}
         self._by_id: dict[int, _Resolution] = {}
@@ -141,7 +141,7 @@ class Forwarder:
 
     # --- servers ---
 
-    def set_servers(self, servers: Sequence[Server]) -> None:
+    def set_servers(self, servers: Sequence[UpstreamServer]) -> None:
         """Use these servers from now on."""
         if tuple(servers) != self.servers:
             self.servers = tuple(servers)
@@ -152,7 +152,7 @@ class Forwarder:
             self._probe_at = self._now()
 
     @property
-    def loops(self) -> list[Server]:
+    def loops(self) -> list[UpstreamServer]:
         """The servers that are not used because they forward our queries back to us."""
         oldest = self._now() - TIMING.loop_memory_s
         return [server for server in self.servers if self._looped_at.get(server, oldest) > oldest]
@@ -187,20 +187,20 @@ class Forwarder:
             # Only the probe's return as a query matters, not the response.
             self._upstream.release(query_id)
 
-    def _rank_servers(self, now: float) -> list[Server]:
+    def _rank_servers(self, now: float) -> list[UpstreamServer]:
         """The usable servers, slow ones last."""
         loops = self.loops
         servers = [server for server in self.servers if server not in loops]
         return sorted(servers, key=lambda server: self._slow_until.get(server, 0.0) > now)
 
-    def _mark_slow(self, server: Server) -> None:
+    def _mark_slow(self, server: UpstreamServer) -> None:
         if server not in self._slow_until:
             self._log.info("upstream DNS server %s does not answer", server)
         self._slow_until[server] = self._now() + TIMING.slow_server_s
 
     # --- queries ---
 
-    def resolve(self, query: Query, client: Client, rcode: int) -> None:
+    def resolve(self, query: Query, client: DnsClient, rcode: int) -> None:
         """Answer a client's valid query, at once or later; with `rcode` if there is no upstream server."""
         # Only the name is lower-cased: the bytes of a type, such as HTTPS (65), may be letters.
         dnssec_ok = query.edns is not None and query.edns.dnssec_ok
@@ -234,7 +234,7 @@ class Forwarder:
         resolution.waiters.append(waiter)
         self._waiters.add(client.address, waiter)
 
-    def _evict_waiter(self, client: Client) -> bool:
+    def _evict_waiter(self, client: DnsClient) -> bool:
         """Fail the oldest query of the client with the most. Returns False if `client` has the most itself."""
         self._counts["too-many-pending"] += 1
         waiter = self._waiters.choose_victim(client.address)
@@ -248,7 +248,7 @@ class Forwarder:
         victim.send(build_response(query, victim.tcp, rcode=SERVFAIL))
         return True
 
-    def _uses_edns(self, resolution: _Resolution, server: Server) -> bool:
+    def _uses_edns(self, resolution: _Resolution, server: UpstreamServer) -> bool:
         """Whether to send an OPT record. DNSSEC needs one, so its queries always try it first (RFC 6891 §6.2.2)."""
         if server in resolution.rejected_edns:
             return False
@@ -256,7 +256,7 @@ class Forwarder:
             return True
         return resolution.query.edns is not None and resolution.query.edns.dnssec_ok
 
-    def _encode_query(self, resolution: _Resolution, server: Server, query_id: int) -> bytes:
+    def _encode_query(self, resolution: _Resolution, server: UpstreamServer, query_id: int) -> bytes:
         query = resolution.query
         head = _ID_AND_FLAGS.pack(query_id, query.flags & _FORWARDED_FLAGS)
         if (self._no_edns_until or resolution.rejected_edns) and not self._uses_edns(resolution, server):
@@ -273,13 +273,13 @@ class Forwarder:
             if query_id not in self._by_id:
                 return query_id
 
-    def _transmit_query(self, resolution: _Resolution, server: Server, query_id: int) -> None:
+    def _transmit_query(self, resolution: _Resolution, server: UpstreamServer, query_id: int) -> None:
         resolution.transmissions += 1
         resolution.outstanding[query_id] = server
         self._by_id[query_id] = resolution
         self._upstream.send(server, query_id, self._encode_query(resolution, server, query_id))
 
-    def _retransmit_query(self, resolution: _Resolution, server: Server | None = None) -> bool:
+    def _retransmit_query(self, resolution: _Resolution, server: UpstreamServer | None = None) -> bool:
         """Query `server` again, or else the next one. Returns False if all were queried often enough."""
         count, servers = resolution.transmissions, resolution.servers
         if count >= MAX_TRANSMISSIONS or (server is None and count >= 2 * len(servers)):
@@ -290,7 +290,7 @@ class Forwarder:
         self._transmit_query(resolution, server, query_ids[0] if query_ids else self._choose_id())
         return True
 
-    def _release_id(self, query_id: int) -> Server:
+    def _release_id(self, query_id: int) -> UpstreamServer:
         """Stop waiting for the response with this ID; returns its server."""
         self._upstream.release(query_id)
         return self._by_id.pop(query_id).outstanding.pop(query_id)
@@ -323,7 +323,7 @@ class Forwarder:
             self._mark_slow(self._release_id(query_id))
             self._fail_over(resolution)
 
-    def _retry_over_tcp(self, resolution: _Resolution, server: Server, truncated: bytes) -> None:
+    def _retry_over_tcp(self, resolution: _Resolution, server: UpstreamServer, truncated: bytes) -> None:
         client = min((client.address for client, _, _ in resolution.waiters), key=self._tcp.count)
         if self._tcp.total >= MAX_TCP or self._tcp.count(client) >= MAX_TCP_PER_CLIENT:
             self._counts["too-many-tcp"] += 1
@@ -346,7 +346,7 @@ class Forwarder:
         self._tcp.add(client, on_done)
         self._upstream.query_over_tcp(server, self._encode_query(resolution, server, query_id), on_done)
 
-    def _handle_response(self, resolution: _Resolution, server: Server, message: bytes, now: float) -> None:
+    def _handle_response(self, resolution: _Resolution, server: UpstreamServer, message: bytes, now: float) -> None:
         """Deliver a response, unless it is an error and another server may have a better one."""
         try:
             response = parse_response(message, 12 + len(resolution.query.question) * message[5])

@@ -9,25 +9,25 @@ from collections.abc import Sequence
 from enum import Enum
 from typing import NamedTuple
 
-from dns.entries import Entry
+from dns.entries import NameEntry
 from mesh import gob
 from mesh.base.names import PeerName
 
 CHANNEL_V4, CHANNEL_V6 = "nameserver", "nameserver6"
 
 
-class Family(Enum):
+class NameFamily(Enum):
     """An address family, with its gossip channel."""
 
     V4 = CHANNEL_V4
     V6 = CHANNEL_V6
 
 
-class Message(NamedTuple):
+class NamesMessage(NamedTuple):
     """Entries, and the time in Unix seconds at which they were first sent."""
 
     timestamp: int
-    entries: list[Entry]
+    entries: list[NameEntry]
 
 
 class _Entry(NamedTuple):
@@ -77,9 +77,9 @@ _MESSAGE_ID = b"\xff\x82\1"
 _DELTAS = [bytes((number,)) for number in range(8)]
 
 
-def encode(family: Family, message: Message) -> bytes:
+def encode(family: NameFamily, message: NamesMessage) -> bytes:
     """Encode a message. Its entries must differ in identity (`dns.entries.merge_entries`)."""
-    if family is Family.V4:
+    if family is NameFamily.V4:
         return wrap_entries(message.timestamp, encode_entries(message.entries))
     entries = [
         _Entry6(e.container, e.origin, e.address.to_bytes(16, "big"), e.hostname, e.version, e.tombstone)
@@ -88,7 +88,7 @@ def encode(family: Family, message: Message) -> bytes:
     return gob.encode(_V6, _Message(message.timestamp, entries))
 
 
-def encode_entries(entries: Sequence[Entry]) -> bytes:
+def encode_entries(entries: Sequence[NameEntry]) -> bytes:
     """Encode the entries of a `nameserver` message, to be passed to `wrap_entries`."""
     if not entries:
         return b"\0"
@@ -115,7 +115,7 @@ def unwrap_entries(payload: bytes) -> tuple[int, bytes] | None:
         return None
 
 
-def _encode_entry(entry: Entry) -> bytes:
+def _encode_entry(entry: NameEntry) -> bytes:
     """Encode an entry as a gob struct: each nonzero field has the delta to the previous one, then its value."""
     values = (
         gob.encode_string(entry.container) if entry.container else b"",
@@ -137,15 +137,15 @@ def _encode_entry(entry: Entry) -> bytes:
     return b"".join(parts)
 
 
-def decode(family: Family, payload: bytes) -> Message:
+def decode(family: NameFamily, payload: bytes) -> NamesMessage:
     """Decode a message. Raises GobError."""
-    record = gob.decode(payload, _V4 if family is Family.V4 else _V6)
+    record = gob.decode(payload, _V4 if family is NameFamily.V4 else _V6)
     entries = []
     for e in record.entries:
         address = e.address
-        if family is Family.V6:
+        if family is NameFamily.V6:
             if len(address) != 16:
                 raise gob.GobError(f"IPv6 address of {len(address)} bytes")
             address = int.from_bytes(address, "big")
-        entries.append(Entry(e.hostname, PeerName(e.origin), e.container, address, e.version, e.tombstone))
-    return Message(record.timestamp, entries)
+        entries.append(NameEntry(e.hostname, PeerName(e.origin), e.container, address, e.version, e.tombstone))
+    return NamesMessage(record.timestamp, entries)

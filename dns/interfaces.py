@@ -6,7 +6,7 @@ from typing import Protocol
 from dns.reachability import Scope
 
 # The container of static names, which stay until a user removes them.
-EXTERNAL = "weave:extern"
+STATIC_CONTAINER = "weave:extern"
 
 
 class NameJournal(Protocol):
@@ -25,7 +25,7 @@ class NameJournal(Protocol):
         """Remove a row durably; no error if it is missing."""
 
 
-class Client(Protocol):
+class DnsClient(Protocol):
     """The client of one query. It is hashable by identity."""
 
     @property

@@ -18,7 +18,7 @@ IN = 1
 RESPONSE, AUTHORITATIVE, TRUNCATED, RECURSION_DESIRED, RECURSION_AVAILABLE = 0x8000, 0x0400, 0x0200, 0x0100, 0x0080
 AUTHENTIC_DATA, CHECKING_DISABLED, OPCODE, RCODE = 0x0020, 0x0010, 0x7800, 0x000F
 # The UDP payload size that every client accepts, and the one that we advertise with EDNS.
-MIN_SIZE, OUR_SIZE = 512, 1232
+MIN_PAYLOAD_BYTES, EDNS_PAYLOAD_BYTES = 512, 1232
 MAX_NAME_BYTES = 255
 # This limit holds over TCP, too. A query with the longest name, a cookie and padding needs less than half of it.
 MAX_QUERY_BYTES = 1232
@@ -72,7 +72,9 @@ class Query:
             return 65535
         # Our limit holds whatever the client advertises. Larger responses are fragmented, which often fails, and would
         # serve amplification attacks with spoofed sources.
-        return MIN_SIZE if self.edns is None else min(max(MIN_SIZE, self.edns.size), OUR_SIZE)
+        return (
+            MIN_PAYLOAD_BYTES if self.edns is None else min(max(MIN_PAYLOAD_BYTES, self.edns.size), EDNS_PAYLOAD_BYTES)
+        )
 
 
 def parse_query(datagram: bytes) -> Query | None:
@@ -199,7 +201,7 @@ def response_flags(flags: int, rcode: int, authoritative: bool) -> int:
 
 def encode_opt(dnssec_ok: bool, rcode: int = 0) -> bytes:
     """Encode our OPT record, with the upper bits of an extended `rcode`."""
-    return _OPT_FIXED.pack(0, OPT, OUR_SIZE, rcode >> 4, 0, _DNSSEC_OK if dnssec_ok else 0, 0)
+    return _OPT_FIXED.pack(0, OPT, EDNS_PAYLOAD_BYTES, rcode >> 4, 0, _DNSSEC_OK if dnssec_ok else 0, 0)
 
 
 def build_response(

@@ -11,8 +11,8 @@ from hashlib import blake2b
 from itertools import islice
 from typing import Any
 
-from dns.entries import MAX_SKEW_S, Entry, merge_entries
-from dns.gossip_wire import Family, Message, decode, encode, encode_entries, unwrap_entries, wrap_entries
+from dns.entries import MAX_SKEW_S, NameEntry, merge_entries
+from dns.gossip_wire import NameFamily, NamesMessage, decode, encode, encode_entries, unwrap_entries, wrap_entries
 from dns.table import MAX_NAMES, MergeResult, NameTable
 from dns.timing import TIMING
 from mesh.base.interfaces import Gossip, GossipError
@@ -29,7 +29,7 @@ class NameChannel:
 
     def __init__(
         self,
-        family: Family,
+        family: NameFamily,
         table: NameTable,
         now: Callable[[], int],
         soon: Callable[[Callable[[], None]], Any],
@@ -41,7 +41,7 @@ class NameChannel:
         self._soon = soon
         self._log = log
         self.sender: Gossip | None = None
-        self._pending: list[Entry] = []
+        self._pending: list[NameEntry] = []
         # The table's encoded entries, and hashes of payloads without updates, both valid for this generation of it.
         self._generation = -1
         self._encoded: list[bytes] | None = None
@@ -56,7 +56,7 @@ class NameChannel:
         now = self._now()
         return {name: skew for name, (skew, seen) in self._skews.items() if abs(now - seen) <= TIMING.skew_memory_s}
 
-    def announce(self, entries: list[Entry]) -> None:
+    def announce(self, entries: list[NameEntry]) -> None:
         """Broadcast entries of our own at the end of this turn, together with others."""
         if entries and not self._pending:
             self._soon(self._broadcast_pending)
@@ -66,7 +66,7 @@ class NameChannel:
         entries, self._pending = merge_entries(self._pending), []
         if self.sender is not None:
             for part in _split_entries(entries):
-                self.sender.broadcast(encode(self._family, Message(self._now(), part)))
+                self.sender.broadcast(encode(self._family, NamesMessage(self._now(), part)))
 
     # --- received messages ---
 
@@ -82,10 +82,10 @@ class NameChannel:
             return None
         if received.accepted == theirs.entries:
             return message
-        return encode(self._family, Message(theirs.timestamp, merge_entries(received.accepted)))
+        return encode(self._family, NamesMessage(theirs.timestamp, merge_entries(received.accepted)))
 
     def on_gossip(self, message: bytes) -> bytes | None:
-        envelope = unwrap_entries(message) if self._family is Family.V4 else None
+        envelope = unwrap_entries(message) if self._family is NameFamily.V4 else None
         digest = b"" if envelope is None else blake2b(envelope[1], digest_size=16).digest()
         self._invalidate_caches()
         if envelope is not None and digest in self._seen and abs(envelope[0] - self._now()) <= MAX_SKEW_S:
@@ -98,12 +98,12 @@ class NameChannel:
             if len(self._seen) >= _MAX_SEEN:
                 self._seen.pop()
             self._seen.add(digest)
-        return encode(self._family, Message(self._now(), received.updates)) if received.updates else None
+        return encode(self._family, NamesMessage(self._now(), received.updates)) if received.updates else None
 
     def gossip(self) -> bytes | list[bytes] | None:
         """The whole table, for anti-entropy. An empty IPv4 table is sent, too, as Weave Net does."""
-        if self._family is Family.V6:
-            encoded = [encode(self._family, Message(self._now(), part)) for part in _split_entries(self._table)]
+        if self._family is NameFamily.V6:
+            encoded = [encode(self._family, NamesMessage(self._now(), part)) for part in _split_entries(self._table)]
             return encoded[0] if len(encoded) == 1 else encoded or None
         self._invalidate_caches()
         if self._encoded is None:
@@ -123,7 +123,7 @@ class NameChannel:
         self._skews.pop(name, None)
         self._table.peer_gone(name)
 
-    def _decode_message(self, payload: bytes, source: PeerName | None) -> Message | None:
+    def _decode_message(self, payload: bytes, source: PeerName | None) -> NamesMessage | None:
         """Decode a message; None if the peer's clock differs too much. Raises GossipError if it is malformed."""
         try:
             message = decode(self._family, payload)
@@ -152,13 +152,13 @@ class NameChannel:
             self._log.debug("names ignored: host clock skew of %ds exceeds %ds limit", skew, MAX_SKEW_S)
         return None
 
-    def _merge_message(self, message: Message) -> MergeResult:
+    def _merge_message(self, message: NamesMessage) -> MergeResult:
         received = self._table.receive(message.entries, self._now())
         self.announce(received.ours)
         return received
 
 
-def _split_entries(entries: Iterable[Entry]) -> Iterator[list[Entry]]:
+def _split_entries(entries: Iterable[NameEntry]) -> Iterator[list[NameEntry]]:
     """Split entries into lists for one message each, sorted as Weave Net requires."""
     remaining = iter(entries)
     while part := sorted(islice(remaining, _MAX_ENTRIES)):

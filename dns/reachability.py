@@ -22,10 +22,10 @@ class Scope(NamedTuple):
     v6: frozenset[tuple[int, int]] = frozenset()
 
 
-UNKNOWN = Scope()
+UNKNOWN_SCOPE = Scope()
 
 
-class Addresses(NamedTuple):
+class NameAddresses(NamedTuple):
     """The addresses of one name."""
 
     v4: list[int]
@@ -37,7 +37,7 @@ class Addresses(NamedTuple):
             return True
         return len(self.v4) + len([address for address in self.v6 if address & _LOW_32_BITS not in self.v4[:1]]) > 1
 
-    def select(self, scope: Scope, static: Collection[int]) -> "Addresses":
+    def select(self, scope: Scope, static: Collection[int]) -> "NameAddresses":
         """The addresses for a client. The `static` ones belong to no container and are always included."""
         reachable4 = {address for address in self.v4 if _is_in_networks(scope.v4, address)}
         all4 = set(self.v4)
@@ -57,8 +57,8 @@ class Addresses(NamedTuple):
                 for address in self.v6
                 if scope.v4 and _is_in_networks(scope.v6, address) and address not in static
             }
-            return Addresses(self.v4, [address for address in self.v6 if address not in foreign])
-        return Addresses(
+            return NameAddresses(self.v4, [address for address in self.v6 if address not in foreign])
+        return NameAddresses(
             [address for address in self.v4 if address in reachable4 or address in static],
             [address for address in self.v6 if address in reachable6 or address in static],
         )

@@ -9,9 +9,9 @@ from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
-from dns.entries import VALID_TEXT, Entry, is_valid_text, qualify_name
-from dns.gossip_wire import Family
-from dns.interfaces import EXTERNAL, NameJournal
+from dns.entries import VALID_TEXT, NameEntry, is_valid_text, qualify_name
+from dns.gossip_wire import NameFamily
+from dns.interfaces import STATIC_CONTAINER, NameJournal
 from dns.journal import JournalWriter, Row
 from dns.names_channel import NameChannel
 from dns.table import NameTable
@@ -48,8 +48,8 @@ class NameRegistry:
         self._tables = self._v4, self._v6 = [
             NameTable(ourself, domain, known, partial(on_change, size=size)) for size in (4, 16)
         ]
-        self._channel4 = NameChannel(Family.V4, self._v4, self._now, self._loop.call_soon, log)
-        self._channel6 = NameChannel(Family.V6, self._v6, self._now, self._loop.call_soon, log)
+        self._channel4 = NameChannel(NameFamily.V4, self._v4, self._now, self._loop.call_soon, log)
+        self._channel6 = NameChannel(NameFamily.V6, self._v6, self._now, self._loop.call_soon, log)
         self._channels = {self._v4: self._channel4, self._v6: self._channel6}
         self._journal = JournalWriter(journal, log)
         # The rows of the journal that were not registered again since the start.
@@ -59,9 +59,9 @@ class NameRegistry:
         self._purge_timer: asyncio.TimerHandle | None = None
 
     def attach(self, open_channel: Callable[[str, Gossiper], Gossip]) -> None:
-        """Open our gossip channels (`MeshService.channel`)."""
-        self._channel4.sender = open_channel(Family.V4.value, self)
-        self._channel6.sender = open_channel(Family.V6.value, self._channel6)
+        """Open our gossip channels (`MeshService.open_channel`)."""
+        self._channel4.sender = open_channel(NameFamily.V4.value, self)
+        self._channel6.sender = open_channel(NameFamily.V6.value, self._channel6)
 
     async def restore_names(self) -> None:
         """Register the stored names. Call it before the mesh starts, or we would delete them when peers gossip them."""
@@ -117,7 +117,7 @@ class NameRegistry:
         """Remove the names of addresses whose leases ended, except static names."""
         for address in addresses:
             table, number = self._parse_address(address)
-            for container in {entry.container for entry in table.own_at(number)} - {EXTERNAL}:
+            for container in {entry.container for entry in table.own_at(number)} - {STATIC_CONTAINER}:
                 self.delete(container=container, address=address)
 
     def own_names(self) -> list[Row]:
@@ -137,7 +137,7 @@ class NameRegistry:
             if not container.startswith(_RESERVED_PREFIX) and container not in containers and address not in addresses
         )
 
-    def supersede(self, container: str, names: Collection[tuple[str, str]]) -> int:
+    def remove_superseded_names(self, container: str, names: Collection[tuple[str, str]]) -> int:
         """Remove the inherited names of a container that was restarted while the router was down; returns their number.
 
         It was restarted if its current `names`, each (hostname, address), have none of the inherited addresses.
@@ -148,11 +148,11 @@ class NameRegistry:
             return 0
         return sum(self.delete(container=container, address=address) for address in previous)
 
-    async def settled(self) -> str | None:
+    async def flush_journal(self) -> str | None:
         """Wait until all changes are stored. Returns the error message if some were not, else None."""
         return await self._journal.flush()
 
-    def _publish_entries(self, table: NameTable, entries: list[Entry]) -> None:
+    def _publish_entries(self, table: NameTable, entries: list[NameEntry]) -> None:
         """Broadcast and store changed entries of our own."""
         self._channels[table].announce(entries)
         for entry in entries:
@@ -170,7 +170,7 @@ class NameRegistry:
             ip = ip.ipv4_mapped
         return self._v4 if ip.version == 4 else self._v6, int(ip)
 
-    def _format_address(self, table: NameTable, entry: Entry) -> str:
+    def _format_address(self, table: NameTable, entry: NameEntry) -> str:
         return str(IPv6Address(entry.address) if table is self._v6 else IPv4Address(entry.address))
 
     # --- gossip ---

@@ -12,7 +12,7 @@ PORT = 53
 _MAX_SERVERS = 16
 
 
-class Server(NamedTuple):
+class UpstreamServer(NamedTuple):
     """An upstream server. `host` is an IP address; an IPv6 address may have a scope."""
 
     host: str
@@ -25,7 +25,7 @@ class Server(NamedTuple):
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
-def parse_resolv_conf(text: str, own_host: str) -> list[Server]:
+def parse_resolv_conf(text: str, own_host: str) -> list[UpstreamServer]:
     """At most 16 servers in order, without duplicates and without our own address."""
     hosts: list[str] = []
     for line in text.splitlines():
@@ -37,15 +37,15 @@ def parse_resolv_conf(text: str, own_host: str) -> list[Server]:
             and not _is_same_address(fields[1], own_host)
         ):
             hosts.append(fields[1])
-    return [Server(host) for host in dict.fromkeys(hosts)][:_MAX_SERVERS]
+    return [UpstreamServer(host) for host in dict.fromkeys(hosts)][:_MAX_SERVERS]
 
 
-def parse_servers(texts: Iterable[str]) -> list[Server]:
+def parse_servers(texts: Iterable[str]) -> list[UpstreamServer]:
     """Parse the value of `--dns-upstream`: IP, IP:PORT, [IP6]:PORT. Raises ValueError with the error message."""
     return list(dict.fromkeys(_parse_server(text.strip()) for text in texts if text.strip()))[:_MAX_SERVERS]
 
 
-def _parse_server(text: str) -> Server:
+def _parse_server(text: str) -> UpstreamServer:
     host, port = text, str(PORT)
     if text.startswith("[") or text.count(":") == 1:
         host, _, port = text.rpartition(":")
@@ -54,7 +54,7 @@ def _parse_server(text: str) -> Server:
             host, port = text[1:-1], str(PORT)
     if not _is_address(host) or not port.isdecimal() or not 0 < int(port) < 65536:
         raise ValueError(f'invalid DNS upstream "{text}", should be IP[:PORT]')
-    return Server(host, int(port))
+    return UpstreamServer(host, int(port))
 
 
 def _is_same_address(first: str, second: str) -> bool:

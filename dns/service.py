@@ -15,17 +15,16 @@ from random import Random
 from typing import TYPE_CHECKING, NamedTuple
 
 from dns.authoritative import NotAuthoritative, Zone
-from dns.clients import Clients, Neighbourhood, parse_networks
-from dns.forwarder import BUCKETS_S, MAX_TRANSMISSIONS, MOST_WAITING, Forwarder
-from dns.interfaces import Client, ClientNetworks, NameJournal
+from dns.clients import ClientPolicy, HostNetworks, parse_networks
+from dns.forwarder import BUCKETS_S, MAX_TRANSMISSIONS, MAX_WAITING, Forwarder
+from dns.interfaces import ClientNetworks, DnsClient, NameJournal
 from dns.message import MessageError, Query, build_response, error_response, parse_query
 from dns.reachability import Scope
 from dns.registry import NameRegistry
-from dns.resolv_conf import Server, parse_servers
-from dns.settings import NameSettings as NameSettings
-from dns.settings import listen_address as listen_address
+from dns.resolv_conf import UpstreamServer, parse_servers
+from dns.settings import NameSettings
 from dns.tcp import TcpServer
-from dns.udp import UdpServer, server_sockets
+from dns.udp import UdpServer, open_server_sockets
 from dns.upstream import ResolvConf, UpstreamSockets
 from mesh.base.names import PeerName, format_peer_name
 from mesh.tcp import LoopScheduler
@@ -34,7 +33,7 @@ if TYPE_CHECKING:
     from dns.report_types import DnsEntry, DnsReport
 
 
-class Listed(NamedTuple):
+class StatusEntry(NamedTuple):
     """An entry of the registry as status shows it, with its address as text."""
 
     hostname: str
@@ -60,7 +59,7 @@ class _Endpoint(NamedTuple):
 
 
 @dataclass(slots=True)
-class NameFigures:
+class DnsMetrics:
     """Values for metrics: the numbers of our own and of all live entries, and the server's counters since its start.
 
     `pending`: the resolutions in progress. `latency`: a histogram of upstream response times, as the upper bound and
@@ -92,7 +91,7 @@ class NameService(NameRegistry):
         rng: Random,
         journal: NameJournal | None,
         log: logging.Logger,
-        look: Callable[[], Neighbourhood] = Neighbourhood,
+        scan_networks: Callable[[], HostNetworks] = HostNetworks,
         networks: ClientNetworks | None = None,
     ) -> None:
         self.zone = Zone(settings.domain, settings.ttl, rng, lambda name: self._forwarder.on_probe(name))
@@ -100,7 +99,7 @@ class NameService(NameRegistry):
         self.zone.set_tables(self._v4, self._v6)
         self._settings = settings
         self.counts: Counter[str] = Counter()
-        self.clients = Clients(look, parse_networks(settings.clients), self._loop.time, self.counts)
+        self.clients = ClientPolicy(scan_networks, parse_networks(settings.clients), self._loop.time, self.counts)
         self._networks = networks
         if networks is not None:
             self.zone.get_scope = networks.get_scope
@@ -115,14 +114,14 @@ class NameService(NameRegistry):
             log=log,
             charge=self.clients.charge_response,
             # Each transmission may have a socket, and half of the descriptors must remain for the rest of the router.
-            max_waiting=min(MOST_WAITING, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // (2 * MAX_TRANSMISSIONS)),
+            max_waiting=min(MAX_WAITING, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // (2 * MAX_TRANSMISSIONS)),
         )
         self._sockets.forwarder = self._forwarder
         self._resolv_conf: ResolvConf | None = None
         self._endpoints: dict[tuple[str, int], _Endpoint] = {}
         self.address: tuple[str, int] | None = None
         # The reason why the server does not listen although it should; else empty.
-        self.problem = ""
+        self.listen_error = ""
 
     # --- start and stop ---
 
@@ -148,13 +147,13 @@ class NameService(NameRegistry):
         first = next((self._endpoints[address].address for address in addresses if address not in errors), None)
         if first is not None and first != self.address:
             self._choose_upstream(first[0])
-        self.address, self.problem = first, ""
+        self.address, self.listen_error = first, ""
         for address, failure in errors.items():
-            self.problem = format_listen_error(address, failure)
+            self.listen_error = format_listen_error(address, failure)
             raise failure
 
     async def _open_endpoint(self, address: tuple[str, int]) -> _Endpoint:
-        udp_sock, tcp_sock = server_sockets(*address)
+        udp_sock, tcp_sock = open_server_sockets(*address)
         port = udp_sock.getsockname()[1]
         udp = UdpServer(self._loop, udp_sock, self.zone.try_fast_path, self._handle_message, self.clients, self.counts)
         tcp = TcpServer(self._handle_message, self.clients, self.counts)
@@ -162,14 +161,14 @@ class NameService(NameRegistry):
 
     async def serve_isolated(self, udp: socket.socket, tcp: socket.socket, client: IPv4Address) -> Callable[[], None]:
         """Serve one container on sockets in its namespace, without forwarding. Returns the call that closes them."""
-        clients = Clients(Neighbourhood, [IPv4Network(client)], self._loop.time, self.counts)
+        clients = ClientPolicy(HostNetworks, [IPv4Network(client)], self._loop.time, self.counts)
         handle = partial(self._handle_message, forward=False)
         tcp_server = TcpServer(handle, clients, self.counts, client.packed)
         listener = await self._loop.create_server(tcp_server, sock=tcp)
         udp_server = UdpServer(self._loop, udp, self.zone.try_fast_path, handle, clients, self.counts, client.packed)
         return _Endpoint(udp.getsockname(), udp_server, tcp_server, listener).close
 
-    def silence(self) -> None:
+    def stop_listening(self) -> None:
         """Close the server's sockets until `listen` is called again."""
         while self._endpoints:
             self._endpoints.popitem()[1].close()
@@ -177,29 +176,29 @@ class NameService(NameRegistry):
 
     async def stop(self) -> None:
         """Stop the server, and wait until all changes are stored."""
-        self.silence()
+        self.stop_listening()
         self._forwarder.stop()
         self._sockets.close()
         await super().stop()
 
-    def follow(self, servers: Sequence[Server]) -> None:
+    def set_upstream(self, servers: Sequence[UpstreamServer]) -> None:
         """Use these upstream servers from now on."""
         self._forwarder.set_servers(servers)
 
     def _choose_upstream(self, own_host: str) -> None:
         if self._settings.upstream:
-            self.follow(parse_servers(self._settings.upstream))
+            self.set_upstream(parse_servers(self._settings.upstream))
         elif self._settings.resolv_conf:
             self._resolv_conf = ResolvConf(self._settings.resolv_conf, own_host, self._log)
             self._reload_resolv_conf()
 
     def _reload_resolv_conf(self) -> None:
         if self._resolv_conf is not None and self._resolv_conf.reload_if_changed(self._loop.time()):
-            self.follow(self._resolv_conf.servers)
+            self.set_upstream(self._resolv_conf.servers)
 
     # --- queries ---
 
-    def _handle_message(self, message: bytes, client: Client, forward: bool = True) -> bool:
+    def _handle_message(self, message: bytes, client: DnsClient, forward: bool = True) -> bool:
         """The slow path: parse a query and answer it. Returns False if the message is no query."""
         try:
             query = parse_query(message)
@@ -213,7 +212,7 @@ class NameService(NameRegistry):
         self._answer_query(query, client, forward)
         return True
 
-    def _answer_query(self, query: Query, client: Client, forward: bool, scope: Scope | None = None) -> None:
+    def _answer_query(self, query: Query, client: DnsClient, forward: bool, scope: Scope | None = None) -> None:
         answer = self.zone.answer(query, client.tcp, client.address, scope)
         if answer is None:
             assert self._networks is not None, "otherwise every scope is known"
@@ -228,10 +227,10 @@ class NameService(NameRegistry):
 
     # --- status ---
 
-    def entries(self, *, removed: bool = True) -> list[Listed]:
+    def entries(self, *, removed: bool = True) -> list[StatusEntry]:
         """The entries of the mesh in table order; `removed` includes tombstones."""
         rows = [
-            Listed(e.hostname, e.origin, e.container, self._format_address(table, e), e.version, e.tombstone)
+            StatusEntry(e.hostname, e.origin, e.container, self._format_address(table, e), e.version, e.tombstone)
             for table in self._tables
             for e in table.entries(removed=removed)
         ]
@@ -254,7 +253,7 @@ class NameService(NameRegistry):
             "ClockSkews": {format_peer_name(name): skew for name, skew in sorted(skews.items())},
             "UpstreamLoops": [str(server) for server in self._forwarder.loops] or None,
             "Counts": dict(sorted(self.counts.items())),
-            "Error": self.problem or None,
+            "Error": self.listen_error or None,
             "RefusedClients": self.clients.refused_clients() or None,
             "LimitedClients": self.clients.limited_clients() or None,
         }
@@ -269,11 +268,11 @@ class NameService(NameRegistry):
         self._reload_resolv_conf()
         return [str(server) for server in self._forwarder.servers]
 
-    def metrics(self) -> NameFigures:
+    def metrics(self) -> DnsMetrics:
         self._count_refused_names()
         own, forwarder = len(self._v4.own()) + len(self._v6.own()), self._forwarder
         latency = list(zip((*BUCKETS_S, math.inf), forwarder.latency, strict=True))
-        return NameFigures(own, self.digest()[1], dict(self.counts), forwarder.pending, latency, forwarder.latency_sum)
+        return DnsMetrics(own, self.digest()[1], dict(self.counts), forwarder.pending, latency, forwarder.latency_sum)
 
     def _count_refused_names(self) -> None:
         if refused := self._v4.refused + self._v6.refused:
@@ -289,7 +288,7 @@ def format_listen_error(address: tuple[str, int], error: OSError) -> str:
     )
 
 
-def _report_entry(entry: Listed) -> "DnsEntry":
+def _report_entry(entry: StatusEntry) -> "DnsEntry":
     return {
         "Hostname": entry.hostname,
         "Origin": format_peer_name(entry.origin),

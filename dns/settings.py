@@ -34,7 +34,7 @@ class NameSettings:
         parse_networks(self.clients)
 
 
-def listen_address(text: str) -> tuple[str, int]:
+def parse_listen_address(text: str) -> tuple[str, int]:
     """Parse `IP:PORT`, `[IP6]:PORT` or `:PORT`. Raises ValueError with the error message."""
     invalid = f'invalid DNS listen address "{text}": '
     host, colon, port = text.rpartition(":")

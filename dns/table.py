@@ -11,15 +11,15 @@ from typing import TypeVar
 
 from dns.entries import (
     TOMBSTONE_LIFE_S,
-    Entry,
     Identity,
+    NameEntry,
     is_below,
     is_valid_text,
     merge_entries,
     qualify_name,
     table_order,
 )
-from dns.interfaces import EXTERNAL
+from dns.interfaces import STATIC_CONTAINER
 from dns.tombstones import Tombstones
 from mesh.base.names import PeerName
 
@@ -40,9 +40,9 @@ class MergeResult:
     mesh.
     """
 
-    accepted: list[Entry] = field(default_factory=list)
-    updates: list[Entry] = field(default_factory=list)
-    ours: list[Entry] = field(default_factory=list)
+    accepted: list[NameEntry] = field(default_factory=list)
+    updates: list[NameEntry] = field(default_factory=list)
+    ours: list[NameEntry] = field(default_factory=list)
     unknown_origins: int = 0
 
 
@@ -55,7 +55,7 @@ class NameTable:
         self.knows = known
         self._on_change = invalidate
         # The live entries, and their indexes.
-        self._entries: dict[Identity, Entry] = {}
+        self._entries: dict[Identity, NameEntry] = {}
         self._by_name: dict[str, dict[Identity, None]] = {}
         self._by_address: dict[int, dict[Identity, None]] = {}
         self._by_origin: dict[PeerName, dict[Identity, None]] = {}
@@ -76,20 +76,20 @@ class NameTable:
 
     # --- lookups ---
 
-    def entries(self, *, removed: bool = True) -> list[Entry]:
+    def entries(self, *, removed: bool = True) -> list[NameEntry]:
         """The entries in table order; `removed` includes tombstones."""
         return sorted(self if removed else self._entries.values(), key=table_order)
 
-    def __iter__(self) -> Iterator[Entry]:
+    def __iter__(self) -> Iterator[NameEntry]:
         """All entries, in an order that is the same for equal tables."""
         yield from sorted(self._entries.values())
         yield from self._tombstones
 
-    def own(self) -> list[Entry]:
+    def own(self) -> list[NameEntry]:
         """Our own live entries."""
         return [self._entries[identity] for identity in self._by_origin.get(self._ourself, ())]
 
-    def own_at(self, address: int) -> list[Entry]:
+    def own_at(self, address: int) -> list[NameEntry]:
         """Our own live entries for an address."""
         return [
             self._entries[identity]
@@ -107,7 +107,7 @@ class NameTable:
 
     def static_addresses(self, name: str) -> set[int]:
         """The addresses of a lower-cased name that were registered without a container."""
-        return {identity.address for identity in self._by_name.get(name, ()) if identity.container == EXTERNAL}
+        return {identity.address for identity in self._by_name.get(name, ()) if identity.container == STATIC_CONTAINER}
 
     def hostnames(self, address: int) -> list[str]:
         """The names of an address, in table order."""
@@ -116,12 +116,12 @@ class NameTable:
 
     # --- own entries: each method returns the entries to broadcast ---
 
-    def add(self, hostname: str, container: str, address: int) -> list[Entry]:
+    def add(self, hostname: str, container: str, address: int) -> list[NameEntry]:
         """Register a name. Returns nothing, and does nothing, if it is not below the domain."""
         hostname = qualify_name(hostname)
         if not is_below(hostname, self.domain):
             return []
-        entry = Entry(hostname, self._ourself, container, address)
+        entry = NameEntry(hostname, self._ourself, container, address)
         known = self._find_entry(entry.identity)
         if known is None:
             self._store_entry(entry)
@@ -133,7 +133,7 @@ class NameTable:
 
     def delete(
         self, now: int, *, hostname: str | None = None, container: str | None = None, address: int | None = None
-    ) -> list[Entry]:
+    ) -> list[NameEntry]:
         """Remove our entries that match all given selectors. Hostnames match in any case."""
         lowered = None if hostname is None else qualify_name(hostname).lower()
         tombstones = []
@@ -148,7 +148,7 @@ class NameTable:
 
     # --- entries of other peers ---
 
-    def receive(self, entries: Sequence[Entry], now: int) -> MergeResult:
+    def receive(self, entries: Sequence[NameEntry], now: int) -> MergeResult:
         """Merge the entries of a message. If it has two versions of an entry, the higher one counts."""
         received = MergeResult()
         for theirs in merge_entries(entries):
@@ -176,11 +176,11 @@ class NameTable:
                 received.updates.append(entry)
         return received
 
-    def _accepts_entry(self, entry: Entry) -> bool:
+    def _accepts_entry(self, entry: NameEntry) -> bool:
         """Whether a new name is accepted: it is valid, and the table is below its limit."""
         return len(self) < MAX_NAMES and is_valid_text(entry.hostname) and is_valid_text(entry.container)
 
-    def _refute_entry(self, theirs: Entry, now: int) -> Entry:
+    def _refute_entry(self, theirs: NameEntry, now: int) -> NameEntry:
         """The version that refutes a received entry of our own; the entry itself if none is needed."""
         known = self._find_entry(theirs.identity)
         if known is None:
@@ -205,10 +205,10 @@ class NameTable:
         self._tombstones.drop_before(now - TOMBSTONE_LIFE_S)
         self.generation += len(self) != before
 
-    def _find_entry(self, identity: Identity) -> Entry | None:
+    def _find_entry(self, identity: Identity) -> NameEntry | None:
         return self._entries.get(identity) or self._tombstones.get(identity)
 
-    def _store_entry(self, entry: Entry) -> None:
+    def _store_entry(self, entry: NameEntry) -> None:
         identity = entry.identity
         if identity in self._entries:
             self._remove_live(identity)
@@ -219,7 +219,7 @@ class NameTable:
             self._tombstones.put(entry)
         self.generation += 1
 
-    def _add_live(self, identity: Identity, entry: Entry) -> None:
+    def _add_live(self, identity: Identity, entry: NameEntry) -> None:
         name = identity.hostname.lower()
         self._entries[identity] = entry
         self._by_name.setdefault(name, {})[identity] = None

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import cast
 
-from dns.clients import COST_OTHER, Clients, pack_address
+from dns.clients import COST_SLOW_PATH, ClientPolicy, pack_address
 from dns.shares import Shares
 from dns.timing import TIMING
 
@@ -22,7 +22,7 @@ _WRITE_BUFFER_BYTES = 128 << 10
 
 
 class TcpClient:
-    """The client of one query on a connection (`dns.interfaces.Client`)."""
+    """The client of one query on a connection (`dns.interfaces.DnsClient`)."""
 
     __slots__ = ("_connection", "_unanswered", "address")
     tcp = True
@@ -46,7 +46,7 @@ class TcpServer:
     """Creates the protocol object of each accepted connection. `only_client`: as for `dns.udp.UdpServer`."""
 
     def __init__(
-        self, handle_message: MessageHandler, clients: Clients, counts: Counter[str], only_client: bytes = b""
+        self, handle_message: MessageHandler, clients: ClientPolicy, counts: Counter[str], only_client: bytes = b""
     ) -> None:
         self.only_client = only_client
         self.handle_message = handle_message
@@ -65,7 +65,7 @@ class TcpServer:
     def admit_connection(self, connection: "_Connection") -> bool:
         """Register a new connection; returns False if it must be refused."""
         client = connection.address
-        if not self.clients.admit(client, COST_OTHER):
+        if not self.clients.admit(client, COST_SLOW_PATH):
             return False
         if self._connections.count(client) < _MAX_PER_SOURCE and self._connections.total >= _MAX_CONNECTIONS:
             victim = self._connections.choose_victim(client)
@@ -180,7 +180,7 @@ class _Connection(asyncio.Protocol):
             self._waiting += 1
             self._active_at = self._loop.time()
             self._server.counts["tcp-queries"] += 1
-            if not self._server.clients.admit(self.address, COST_OTHER) or not self._server.handle_message(
+            if not self._server.clients.admit(self.address, COST_SLOW_PATH) or not self._server.handle_message(
                 query, TcpClient(self)
             ):
                 self.abort()

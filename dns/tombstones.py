@@ -7,7 +7,7 @@ status read them. A packed one takes about 200 bytes, a quarter of an entry with
 from collections.abc import Iterator
 from functools import lru_cache
 
-from dns.entries import Entry, Identity
+from dns.entries import Identity, NameEntry
 from mesh.base.names import PeerName
 
 
@@ -22,18 +22,18 @@ class Tombstones:
     def __len__(self) -> int:
         return self._count
 
-    def __iter__(self) -> Iterator[Entry]:
+    def __iter__(self) -> Iterator[NameEntry]:
         """Unpack the entries one by one, in an order that is the same for equal contents."""
         for origin, removals in sorted(self._by_origin.items()):
             for key in sorted(removals):
                 address, length, texts = key.split(" ", 2)
-                yield Entry(texts[: int(length)], origin, texts[int(length) :], int(address, 16), *removals[key])
+                yield NameEntry(texts[: int(length)], origin, texts[int(length) :], int(address, 16), *removals[key])
 
-    def get(self, identity: Identity) -> Entry | None:
+    def get(self, identity: Identity) -> NameEntry | None:
         removal = self._by_origin.get(identity.origin, {}).get(_pack_identity(identity))
-        return None if removal is None else Entry(*identity, *removal)
+        return None if removal is None else NameEntry(*identity, *removal)
 
-    def put(self, entry: Entry) -> None:
+    def put(self, entry: NameEntry) -> None:
         """Add a removed entry, or replace an earlier version of it."""
         removals, key = self._by_origin.setdefault(entry.origin, {}), _pack_identity(entry.identity)
         self._count += key not in removals

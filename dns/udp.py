@@ -12,8 +12,8 @@ from collections.abc import Callable
 from ipaddress import ip_address
 from typing import Any
 
-from dns.clients import COST_FAST_PATH, COST_OTHER, Clients, pack_address
-from dns.message import MAX_QUERY_BYTES, OUR_SIZE, TRUNCATED
+from dns.clients import COST_FAST_PATH, COST_SLOW_PATH, ClientPolicy, pack_address
+from dns.message import EDNS_PAYLOAD_BYTES, MAX_QUERY_BYTES, TRUNCATED
 from dns.mmsg import Batch
 
 # Not in the socket module: <linux/in.h>.
@@ -24,7 +24,7 @@ _BIND_ATTEMPTS = 16
 
 
 class UdpClient:
-    """The client of one query (`dns.interfaces.Client`). `source` tells the server where to send the response."""
+    """The client of one query (`dns.interfaces.DnsClient`). `source` tells the server where to send the response."""
 
     __slots__ = ("_server", "_source", "address")
     tcp = False
@@ -50,7 +50,7 @@ class UdpServer:
         sock: socket.socket,
         fast_path: Callable[[bytes, bytes], bytes | None],
         slow_path: Callable[[bytes, UdpClient], object],
-        clients: Clients,
+        clients: ClientPolicy,
         counts: Counter[str],
         only_client: bytes = b"",
     ) -> None:
@@ -67,7 +67,7 @@ class UdpServer:
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
         elif self._wildcard:
             sock.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
-        self._batch = Batch(sock, _BATCH_DATAGRAMS, max(MAX_QUERY_BYTES, OUR_SIZE))
+        self._batch = Batch(sock, _BATCH_DATAGRAMS, max(MAX_QUERY_BYTES, EDNS_PAYLOAD_BYTES))
         # Responses with their destinations; None while no call of `_flush_responses` is due.
         self._outbox: list[tuple[bytes, bytes]] | None = None
         self._in_burst = False
@@ -135,7 +135,7 @@ class UdpServer:
                         outbox.append((response, source))
                     else:
                         misses.append((query, UdpClient(self, client, source)))
-                if misses and admit(client, COST_OTHER, len(misses)):
+                if misses and admit(client, COST_SLOW_PATH, len(misses)):
                     for query, udp_client in misses:
                         self._slow_path(query, udp_client)
         finally:
@@ -159,7 +159,7 @@ class UdpServer:
             response = self._fast_path(query, client)
             if response is not None:
                 self.send(response, source)
-            elif self._clients.admit(client, COST_OTHER):
+            elif self._clients.admit(client, COST_SLOW_PATH):
                 self._slow_path(query, UdpClient(self, client, source))
 
 
@@ -171,7 +171,7 @@ def _reverse_pktinfo(level: int, kind: int, value: bytes) -> tuple[int, int, byt
     return level, kind, value
 
 
-def server_sockets(host: str, port: int) -> tuple[socket.socket, socket.socket]:
+def open_server_sockets(host: str, port: int) -> tuple[socket.socket, socket.socket]:
     """A bound UDP socket and a listening TCP socket on one port; 0 chooses a port free for both. Raises OSError."""
     attempts = 1 if port else _BIND_ATTEMPTS
     while True:

@@ -19,7 +19,7 @@ from typing import Any
 
 from dns.forwarder import Forwarder
 from dns.mmsg import disconnect
-from dns.resolv_conf import Server, parse_resolv_conf
+from dns.resolv_conf import UpstreamServer, parse_resolv_conf
 from dns.timing import TIMING
 
 _MAX_IDLE_SOCKETS = 128
@@ -50,12 +50,12 @@ class UpstreamSockets:
         self._by_descriptor: dict[int, _QuerySocket] = {}
         self._by_id: dict[int, _QuerySocket] = {}
         self._pools: dict[int, list[_QuerySocket]] = {socket.AF_INET: [], socket.AF_INET6: []}
-        self._outbox: list[tuple[Server, int, bytes]] = []
+        self._outbox: list[tuple[UpstreamServer, int, bytes]] = []
         # The sockets that were released while responses are handled; None at other times.
         self._released: list[_QuerySocket] | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def send(self, server: Server, query_id: int, message: bytes) -> None:
+    def send(self, server: UpstreamServer, query_id: int, message: bytes) -> None:
         self._outbox.append((server, query_id, message))
         if not self._by_id:
             # With no other query outstanding, a batch is unlikely to follow.
@@ -93,7 +93,7 @@ class UpstreamSockets:
         else:
             self._released.append(entry)
 
-    def query_over_tcp(self, server: Server, message: bytes, done: Callable[[bytes | None], None]) -> None:
+    def query_over_tcp(self, server: UpstreamServer, message: bytes, done: Callable[[bytes | None], None]) -> None:
         task = self._loop.create_task(self._exchange_over_tcp(server, message, done))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -156,7 +156,7 @@ class UpstreamSockets:
                 else:
                     self._close_socket(entry)
 
-    async def _connect_stream(self, server: Server) -> socket.socket:
+    async def _connect_stream(self, server: UpstreamServer) -> socket.socket:
         """Connect to a server without the event loop's help, since uvloop does not support addresses with a scope."""
         family, address = _resolve_scope(server)
         sock = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
@@ -176,7 +176,9 @@ class UpstreamSockets:
             raise
         return sock
 
-    async def _exchange_over_tcp(self, server: Server, message: bytes, done: Callable[[bytes | None], None]) -> None:
+    async def _exchange_over_tcp(
+        self, server: UpstreamServer, message: bytes, done: Callable[[bytes | None], None]
+    ) -> None:
         response: bytes | None = None
         writer: asyncio.StreamWriter | None = None
         try:
@@ -194,7 +196,7 @@ class UpstreamSockets:
             done(response)
 
 
-def _resolve_scope(server: Server) -> tuple[int, Any]:
+def _resolve_scope(server: UpstreamServer) -> tuple[int, Any]:
     """A server's address family and socket address. Router advertisements name servers with a scope: `fe80::1%eth0`."""
     flags = socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
     family, _, _, _, address = socket.getaddrinfo(server.host, server.port, type=socket.SOCK_DGRAM, flags=flags)[0]
@@ -215,7 +217,7 @@ class ResolvConf:
         self._version: tuple[int, int, int] | None = None
         self._error = ""
         self._check_at = 0.0
-        self.servers: Sequence[Server] = ()
+        self.servers: Sequence[UpstreamServer] = ()
 
     def reload_if_changed(self, now: float) -> bool:
         """Read the file if it changed and a check is due; returns whether it was read. `now` is a monotonic time."""

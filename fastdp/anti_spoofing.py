@@ -15,9 +15,9 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from linux.bpf import tc
-from linux.bpf.elf import Object, parse
-from linux.bpf.loader import Loaded, load, maps_of
-from linux.bpf.syscall import Map, ProgramInfo, program_by_id, program_info
+from linux.bpf.elf import BpfObject, parse_object
+from linux.bpf.loader import LoadedObject, load_object, open_program_maps
+from linux.bpf.syscall import BpfMap, ProgramInfo, get_program_info, open_program
 
 PROGRAM, _MAP, _PREFIXES = "source", "guard", "prefixes"
 # The kinds of dropped frames, in the order of `enum kind`: a foreign MAC, then a foreign address in each protocol.
@@ -36,7 +36,7 @@ Address = IPv4Address | IPv6Address
 Source = IPv4Network | IPv6Network | bytes
 
 
-class Origin(IntFlag):
+class SourceOrigin(IntFlag):
     """Why a further source is permitted. The sources of each origin are replaced together."""
 
     OWN = 1
@@ -45,7 +45,7 @@ class Origin(IntFlag):
     KERNEL = 8
 
 
-class Guard(NamedTuple):
+class FilterState(NamedTuple):
     """The pod's MAC and first addresses, whether it may use `any_source`, and the drop counters (`struct guard`).
 
     `started` is when the pod was connected, in nanoseconds of the monotonic clock; 0 once its MAC address is final.
@@ -66,7 +66,7 @@ class Guard(NamedTuple):
         return _VALUE.pack(self.mac, self.any_source, packed[4], packed[6], *counts, *unused, self.started)
 
     @classmethod
-    def unpack(cls, value: bytes) -> "Guard":
+    def unpack(cls, value: bytes) -> "FilterState":
         mac, any_source, ipv4, ipv6, *counts, started = _VALUE.unpack(value)
         addresses: list[Address] = [IPv4Address(ipv4[offset : offset + 4]) for offset in range(0, len(ipv4), 4)]
         addresses += [IPv6Address(ipv6[offset : offset + 16]) for offset in range(0, len(ipv6), 16)]
@@ -74,44 +74,44 @@ class Guard(NamedTuple):
         return cls(mac, used, bool(any_source), dict(zip(KINDS, counts, strict=False)), started)
 
 
-def link_local(mac: bytes) -> IPv6Address:
+def derive_link_local(mac: bytes) -> IPv6Address:
     """Return the link-local address that an interface derives from its MAC (EUI-64, RFC 4291, appendix A)."""
     return IPv6Address(_LINK_LOCAL + bytes((mac[0] ^ 2,)) + mac[1:3] + b"\xff\xfe" + mac[3:])
 
 
-class Port:
+class PortFilter:
     """The filter of a port, held open by its maps. Methods raise BpfError.
 
     The filter of an earlier release has no map of prefixes until `restore` has replaced its program.
     """
 
-    def __init__(self, maps: Mapping[str, Map]) -> None:
+    def __init__(self, maps: Mapping[str, BpfMap]) -> None:
         self._maps = maps
 
-    def read(self) -> Guard:
+    def read(self) -> FilterState:
         """Return the first permitted sources and the counters."""
-        return Guard.unpack(self._maps[_MAP].get(_KEY) or bytes(_VALUE.size))
+        return FilterState.unpack(self._maps[_MAP].get(_KEY) or bytes(_VALUE.size))
 
-    def write(self, value: Guard) -> None:
+    def write(self, value: FilterState) -> None:
         """Replace what `read` returns."""
         self._maps[_MAP].set(_KEY, value.pack())
 
-    def open_to_any(self) -> None:
+    def permit_any_source(self) -> None:
         """Permit every source for the rest of the port's life."""
         self.write(self.read()._replace(any_source=True))
 
-    def permit(self, origin: Origin, sources: Iterable[Source]) -> None:
+    def permit(self, origin: SourceOrigin, sources: Iterable[Source]) -> None:
         """Replace the further sources of one origin. A MAC address includes its link-local address."""
         desired = set()
         for source in sources:
             if isinstance(source, bytes):
-                desired |= {_pack_prefix(source), _pack_prefix(link_local(source).packed)}
+                desired |= {_pack_prefix(source), _pack_prefix(derive_link_local(source).packed)}
             else:
                 desired.add(_pack_prefix(source.network_address.packed, source.prefixlen))
         prefixes = self._maps.get(_PREFIXES)
         if prefixes is None:
             return
-        current = {key: (prefixes.get(key) or b"\0")[0] for key in prefixes.all_keys()}
+        current = {key: (prefixes.get(key) or b"\0")[0] for key in prefixes.list_keys()}
         for key in current.keys() | desired:
             origins = current.get(key, 0) & ~int(origin) | (origin if key in desired else 0)
             if not origins:
@@ -137,10 +137,10 @@ class Port:
         program = _find_program(index)
         if program is not None and program.tag == _read_current_tag():
             return False
-        loaded = load(_read_object(), existing=self._maps)
+        loaded = load_object(_read_object(), existing=self._maps)
         self._maps = loaded.maps
         try:
-            tc.attach(index, {"ingress": loaded.programs[PROGRAM]}, tc.FIRST, PROGRAM)
+            tc.attach(index, {"ingress": loaded.programs[PROGRAM]}, tc.FIRST_PRIORITY, PROGRAM)
         finally:
             os.close(loaded.programs[PROGRAM])
         return True
@@ -151,37 +151,39 @@ class Port:
             bpf_map.close()
 
 
-def find(index: int) -> Port | None:
+def find_filter(index: int) -> PortFilter | None:
     """Return the filter of the port with this ifindex, or None if it has none. Raises OSError."""
     program = _find_program(index)
-    return None if program is None else Port(maps_of([program.id]))
+    return None if program is None else PortFilter(open_program_maps([program.id]))
 
 
 def _find_program(index: int) -> ProgramInfo | None:
-    program_id = tc.program_at(index, "ingress", tc.FIRST)
+    program_id = tc.get_program_id(index, "ingress", tc.FIRST_PRIORITY)
     program = None if program_id is None else _describe_program(program_id)
     return program if program is not None and program.name == PROGRAM else None
 
 
-def prepare() -> Loaded:
+def load_filter() -> LoadedObject:
     """Load a filter that has no port yet. This is the slow part of setting up a filter. Raises OSError."""
-    return load(_read_object())
+    return load_object(_read_object())
 
 
-def put(index: int, mac: bytes, addresses: Sequence[Address], prepared: Loaded | None = None) -> Port:
+def attach_filter(
+    index: int, mac: bytes, addresses: Sequence[Address], prepared: LoadedObject | None = None
+) -> PortFilter:
     """Attach a filter to a port: the `prepared` one, which is then used up, or a new one. Raises OSError."""
-    loaded = prepared or prepare()
-    port, permitted = Port(loaded.maps), (*addresses, link_local(mac))
+    loaded = prepared or load_filter()
+    port, permitted = PortFilter(loaded.maps), (*addresses, derive_link_local(mac))
     compared = [
         address
         for version, count in _COMPARED.items()
         for address in [candidate for candidate in permitted if candidate.version == version][:count]
     ]
     try:
-        port.write(Guard(mac, tuple(compared)))
+        port.write(FilterState(mac, tuple(compared)))
         if len(compared) < len(permitted):
-            port.permit(Origin.OWN, [ip_network(address) for address in permitted if address not in compared])
-        tc.attach(index, {"ingress": loaded.programs[PROGRAM]}, tc.FIRST, PROGRAM)
+            port.permit(SourceOrigin.OWN, [ip_network(address) for address in permitted if address not in compared])
+        tc.attach(index, {"ingress": loaded.programs[PROGRAM]}, tc.FIRST_PRIORITY, PROGRAM)
     except OSError:
         port.close()
         raise
@@ -196,25 +198,25 @@ def _pack_prefix(address: bytes, bits: int | None = None) -> bytes:
 
 
 @cache
-def _read_object() -> Object:
-    return parse(Path(__file__).with_name("anti_spoofing.bpf.o").read_bytes())
+def _read_object() -> BpfObject:
+    return parse_object(Path(__file__).with_name("anti_spoofing.bpf.o").read_bytes())
 
 
 @cache
 def _read_current_tag() -> bytes:
     """Return the kernel's digest of this release's program. Raises OSError."""
-    loaded = prepare()
+    loaded = load_filter()
     try:
-        return program_info(loaded.programs[PROGRAM]).tag
+        return get_program_info(loaded.programs[PROGRAM]).tag
     finally:
         os.close(loaded.programs[PROGRAM])
-        Port(loaded.maps).close()
+        PortFilter(loaded.maps).close()
 
 
 def _describe_program(program_id: int) -> ProgramInfo:
-    descriptor = program_by_id(program_id)
+    descriptor = open_program(program_id)
     try:
-        return program_info(descriptor)
+        return get_program_info(descriptor)
     finally:
         os.close(descriptor)
 

@@ -12,7 +12,7 @@ _VXLAN_HEADER_BYTES = 8
 _OUTER_HEADERS_BYTES = 20 + 8
 OVERHEAD_BYTES = _OUTER_HEADERS_BYTES + _VXLAN_HEADER_BYTES + ETHERNET_HEADER
 # The additional bytes of an outer IPv6 header.
-IPV6_MORE_BYTES = 20
+IPV6_EXTRA_BYTES = 20
 DEFAULT_MTU = 1376
 _VXLAN_HEADER = struct.Struct(">II")
 _VNI_VALID_FLAG = 0x08000000
@@ -44,7 +44,7 @@ class HoldCause(IntEnum):
     MUST_RELAY = 1
 
 
-def vni(source: int, destination: int) -> int:
+def make_vni(source: int, destination: int) -> int:
     """Return the VXLAN network identifier (VNI) for a frame between two short ids."""
     return source | destination << 12
 
@@ -56,7 +56,7 @@ def split_vni(vni: int) -> tuple[int, int]:
 
 def encode_packet(source: int, destination: int, frame: bytes) -> bytes:
     """Return the UDP payload that carries a frame."""
-    return _VXLAN_HEADER.pack(_VNI_VALID_FLAG, vni(source, destination) << 8) + frame
+    return _VXLAN_HEADER.pack(_VNI_VALID_FLAG, make_vni(source, destination) << 8) + frame
 
 
 def encode_heartbeat(connection_uid: int, mtu: int, receiving: bool | None = None) -> bytes:

@@ -9,7 +9,7 @@ import logging
 import os
 from collections.abc import Mapping, Sequence
 
-from fastdp.codec import parse_probe_reply, split_vni, vni
+from fastdp.codec import make_vni, parse_probe_reply, split_vni
 from fastdp.diagnostics import describe_path, describe_programs
 from fastdp.forwarder import (
     BATCH_FRAMES,
@@ -25,13 +25,13 @@ from fastdp.kernel import AttachedPrograms, KernelError
 from fastdp.maps import (
     MAX_HOPS,
     NO_SHORT_ID,
-    UPCALL,
-    Kind,
+    UPCALL_SIZE,
+    KernelRoute,
     LinkCounters,
-    Route,
+    PathKind,
     UpcallReason,
     format_host,
-    host,
+    pack_host,
     unpack_address,
     unpack_upcall,
 )
@@ -41,10 +41,10 @@ from fastdp.timing import TIMING
 from fastdp.transmit_devices import TransmitBackend, TransmitPool
 from mesh.base.interfaces import ConnectionParams, OverlayError
 from mesh.base.names import PeerName
-from mesh.overlay.interfaces import Forwarder, ForwarderEvents, KernelSink, Topology
+from mesh.overlay.interfaces import Forwarder, ForwarderEvents, ForwardingTopology, KernelSink
 
 
-class FastDataPath(VxlanDataPath):
+class EbpfDataPath(VxlanDataPath):
     """All links that the eBPF programs serve (`mesh.overlay.interfaces.DataPath`)."""
 
     _sink: KernelSink
@@ -52,7 +52,7 @@ class FastDataPath(VxlanDataPath):
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        topology: Topology,
+        topology: ForwardingTopology,
         kernel: AttachedPrograms,
         *,
         port: int,
@@ -87,8 +87,10 @@ class FastDataPath(VxlanDataPath):
         if not self._encryption.required or self._encryption.problem:
             return None, self._encryption.problem
         try:
-            served = [format_host(address) for address in self.kernel.maps["sources"].all_keys()]
-            return Ipsec(served, self.loop.call_later, self.log, lambda peer: self.table.is_admitted(host(peer))), ""
+            served = [format_host(address) for address in self.kernel.maps["sources"].list_keys()]
+            return Ipsec(
+                served, self.loop.call_later, self.log, lambda peer: self.table.is_admitted(pack_host(peer))
+            ), ""
         except IpsecError as error:
             self.log.warning("encrypted links are carried over sleeve only: %s", error)
             return None, str(error)
@@ -112,7 +114,7 @@ class FastDataPath(VxlanDataPath):
         self._sink = sink
         self.loop.add_reader(self.kernel.control_fd, self.read_upcalls)
         self._lost_events = self.kernel.read_counts()["event-lost"]
-        self.table.on_outdated, self.table.on_relearned = sink.rewrite_tables, sink.learned
+        self.table.on_outdated, self.table.on_relearned = sink.rewrite_tables, sink.on_mac_learned
         # The kernel reports an address only once, and may have reported it to the previous router.
         self._learn_map("locals")
         self._poll_kernel()
@@ -129,7 +131,7 @@ class FastDataPath(VxlanDataPath):
         try:
             device = self.kernel.ensure_device(self.choose_port(params))
             per_peer = params.features.get(PER_PEER_FEATURE) == "1"
-            route = Route(Kind.FAST, host(remote), host(local), device, per_peer=per_peer)
+            route = KernelRoute(PathKind.FAST, pack_host(remote), pack_host(local), device, per_peer=per_peer)
             return FastForwarder(self, params, events, route, self._create_session(params))
         except (KernelError, IpsecError, OSError, ValueError) as error:
             raise OverlayError(str(error)) from error
@@ -189,8 +191,8 @@ class FastDataPath(VxlanDataPath):
                 upcall = os.read(self.kernel.control_fd, MAX_FRAME_BYTES)
             except OSError:
                 return
-            if len(upcall) > UPCALL:
-                self._handle_upcall(*unpack_upcall(upcall), upcall[UPCALL:])
+            if len(upcall) > UPCALL_SIZE:
+                self._handle_upcall(*unpack_upcall(upcall), upcall[UPCALL_SIZE:])
 
     def _handle_upcall(self, reason: int, vni: int, sender: bytes, frame: bytes) -> None:
         source_id, destination_id = split_vni(vni)
@@ -204,9 +206,9 @@ class FastDataPath(VxlanDataPath):
             if link is None or link.route.next_hop != sender or not link.on_heartbeat(frame):
                 self.counts["foreign-heartbeat"] += 1
         elif reason == UpcallReason.RELAY and destination is not None:
-            self._sink.received(source, destination, frame)
+            self._sink.on_received(source, destination, frame)
         elif reason in (UpcallReason.FLOOD_SLEEVE, UpcallReason.FLOOD_ALL):
-            self._sink.flooded(source, frame, served=reason == UpcallReason.FLOOD_SLEEVE)
+            self._sink.on_flood_upcall(source, frame, served=reason == UpcallReason.FLOOD_SLEEVE)
 
     def _poll_kernel(self) -> None:
         """Repair devices, and read the MAC addresses that the kernel has learned."""
@@ -224,21 +226,21 @@ class FastDataPath(VxlanDataPath):
             self._learn_map("remotes")
 
     def _learn_map(self, name: str) -> None:
-        for key in self.kernel.maps[name].all_keys():
+        for key in self.kernel.maps[name].list_keys():
             if (value := self.kernel.maps[name].get(key)) is not None:
                 self._learn_mac(key[:6], unpack_address(value)[1])
 
     def _learn_mac(self, mac: bytes, short_id: int) -> None:
         peer = self.ourself if short_id == NO_SHORT_ID else self.table.owners.get(short_id)
         if peer is not None:
-            self._sink.learned(mac, peer)
+            self._sink.on_mac_learned(mac, peer)
 
     def _reconcile_tx_devices(self) -> None:
         """Give every neighbour on an established, unencrypted link a transmit device."""
         own_id, tunnels = self.short_id(self.ourself), []
         for link in self._links.values():
             if link.link.established and own_id is not None and (peer_id := self.short_id(link.peer)) is not None:
-                tunnels.append(link.describe_tunnel(vni(own_id, peer_id)))
+                tunnels.append(link.describe_tunnel(make_vni(own_id, peer_id)))
         self.tx_devices.reconcile(list(filter(None, tunnels)), self.table.list_used_tx_ifindexes())
 
     def _recreate_device(self, port: int) -> None:
@@ -259,5 +261,5 @@ class FastDataPath(VxlanDataPath):
         self.table.replace_device(old_ifindex, new_ifindex)
 
 
-def _resolve_link(forwarder: Forwarder) -> tuple[PeerName, Route] | None:
+def _resolve_link(forwarder: Forwarder) -> tuple[PeerName, KernelRoute] | None:
     return (forwarder.peer, forwarder.route) if isinstance(forwarder, FastForwarder) else None

@@ -9,7 +9,7 @@ from fastdp.kernel import AttachedPrograms, interface_name
 from fastdp.maps import DROPS, NO_SHORT_ID, format_host, unpack_address
 from fastdp.table import KernelTable
 from fastdp.transmit_devices import MAX_DEVICES, TransmitPool
-from linux.netlink.xfrm import State
+from linux.netlink.xfrm import XfrmState
 from mesh.base.names import format_peer_name
 
 if TYPE_CHECKING:
@@ -89,22 +89,22 @@ def _describe_esp(link: FastForwarder) -> "EspReport | None":
     return {"In": _describe_association(inbound), "Out": _describe_association(outbound)}
 
 
-def _describe_association(state: State | None) -> "AssociationReport | None":
+def _describe_association(state: XfrmState | None) -> "AssociationReport | None":
     if state is None:
         return None
     return {
         "SPI": f"{state.spi:08x}",
         "Packets": state.packets,
-        "Bytes": state.octets,
+        "Bytes": state.byte_count,
         "Replayed": state.replayed,
-        "Failed": state.failed,
+        "Failed": state.integrity_failures,
     }
 
 
 def _describe_macs(path: VxlanDataPath, kernel: AttachedPrograms, table: KernelTable) -> Iterator["FastdpMac"]:
     now = path.loop.time()
     for name in ("locals", "remotes"):
-        for key in kernel.maps[name].first_keys(_MAX_MACS_PER_MAP):
+        for key in kernel.maps[name].list_first_keys(_MAX_MACS_PER_MAP):
             if (value := kernel.maps[name].get(key)) is not None:
                 last_seen, short_id = unpack_address(value)
                 peer = path.ourself if name == "locals" else table.owners.get(short_id)

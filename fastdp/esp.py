@@ -24,7 +24,7 @@ MAX_OVERHEAD_BYTES = _HEADER + _IV + _BLOCK - 1 + _TRAILER + _ICV
 _UDP_AND_VXLAN = 8 + 8 + 14
 
 
-class BodyError(Exception):
+class KeyMessageError(Exception):
     """A peer's key exchange message is malformed."""
 
 
@@ -38,15 +38,15 @@ def derive_key(session_key: bytes, nonce: bytes, receiver: PeerName) -> bytes:
     return output[:KEY_BYTES]
 
 
-def pack_body(nonce: bytes, spi: int) -> bytes:
+def pack_key_message(nonce: bytes, spi: int) -> bytes:
     """Return the control message that announces our nonce and SPI."""
     return _BODY.pack(nonce, spi)
 
 
-def unpack_body(payload: bytes) -> tuple[bytes, int]:
+def unpack_key_message(payload: bytes) -> tuple[bytes, int]:
     """Return nonce and SPI. Raises BodyError."""
     if len(payload) != _BODY.size:
-        raise BodyError(f"the peer's key message has {len(payload)} bytes instead of {_BODY.size}")
+        raise KeyMessageError(f"the peer's key message has {len(payload)} bytes instead of {_BODY.size}")
     nonce, spi = _BODY.unpack(payload)
     return nonce, spi
 

@@ -14,11 +14,11 @@ from collections.abc import Mapping, Sequence
 
 from fastdp import udp
 from fastdp.codec import ControlTag, encode_heartbeat, encode_packet
-from fastdp.esp import BodyError, packet_overhead
+from fastdp.esp import KeyMessageError, packet_overhead
 from fastdp.ipsec import EspSession, IpsecError
 from fastdp.kernel import KernelError
 from fastdp.link import FastLink
-from fastdp.maps import LinkCounters, Route, format_host
+from fastdp.maps import KernelRoute, LinkCounters, format_host
 from fastdp.transmit_devices import Tunnel
 from mesh.base.interfaces import AttrValue, ConnectionParams, OverlayError
 from mesh.base.names import PeerName, peer_label
@@ -84,7 +84,7 @@ class FastForwarder:
         path: VxlanDataPath,
         params: ConnectionParams,
         events: ForwarderEvents,
-        route: Route,
+        route: KernelRoute,
         esp: EspSession | None = None,
     ) -> None:
         self._path = path
@@ -119,7 +119,7 @@ class FastForwarder:
             key_message = None if self.esp is None else self.esp.open()
             self.route = self.route._replace(link=self._path.register(self))
         except (KernelError, IpsecError) as error:
-            self._events.failed(OverlayError(str(error)))
+            self._events.on_failed(OverlayError(str(error)))
             return
         self._counters_at_start = self._path.read_link_counters(self.route.link)
         self.link.confirm(self._path.loop.time())
@@ -127,7 +127,7 @@ class FastForwarder:
             self._events.send_control(ControlTag.INIT_SA_REMOTE, key_message)
         self._timer.arm()
 
-    def control_message(self, tag: int, payload: bytes) -> None:
+    def on_control_message(self, tag: int, payload: bytes) -> None:
         if self._stopped:
             return
         if tag != ControlTag.INIT_SA_REMOTE:
@@ -135,22 +135,22 @@ class FastForwarder:
         elif self.esp is not None:
             try:
                 self.esp.install_outbound_key(payload)
-            except (BodyError, IpsecError) as error:
-                self._events.failed(OverlayError(str(error)))
+            except (KeyMessageError, IpsecError) as error:
+                self._events.on_failed(OverlayError(str(error)))
             else:
                 self.link.on_key_installed(self._path.loop.time())
         self._timer.arm()
 
-    def new_key(self, key: bytes) -> None:
+    def accept_new_key(self, key: bytes) -> None:
         if self.esp is not None and not self._stopped:
             self.esp.key = key
             self.rekey()
 
-    def use_key(self) -> None:
+    def send_with_new_key(self) -> None:
         if self.esp is not None:
             self.esp.use_key()
 
-    def sealed(self) -> int:
+    def count_encrypted_packets(self) -> int:
         if self.esp is None or self._stopped:
             return 0
         try:
@@ -237,11 +237,11 @@ class FastForwarder:
         self._events.send_control(tag, payload)
 
     def on_established(self) -> None:
-        self._events.established()
+        self._events.on_established()
 
     def on_health_changed(self, healthy: bool) -> None:
         self._log_event("works again" if healthy else f"on hold: {self.link.reason}")
-        self._events.healthy(healthy)
+        self._events.on_health_changed(healthy)
 
     def on_mtu_recovered(self) -> None:
         """Flush the kernel's cached path MTU, which it would otherwise use for ten minutes."""

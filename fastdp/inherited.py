@@ -3,9 +3,9 @@
 import socket
 from typing import NamedTuple
 
-from fastdp.maps import KEY, NO_LINK, ROUTER, Config, Route, format_host
+from fastdp.maps import KEY, NO_LINK, ROUTER, KernelRoute, ProgramConfig, format_host
 from linux.bpf import tc
-from linux.bpf.loader import maps_of
+from linux.bpf.loader import open_program_maps
 
 _FOREVER_NS = 1 << 62
 
@@ -20,12 +20,12 @@ class InheritedPrograms(NamedTuple):
 def find_inherited(device: str) -> InheritedPrograms | None:
     """Return the programs on a VXLAN device, or None if they are not ours or exchange frames with nobody."""
     try:
-        maps = maps_of(tc.attached(socket.if_nametoindex(device)))
+        maps = open_program_maps(tc.list_program_ids(socket.if_nametoindex(device)))
     except OSError:
         return None
     try:
-        config = Config.unpack(maps["config"].get(KEY.pack(0)))
-        hosts = frozenset(format_host(address) for address in maps["sources"].all_keys())
+        config = ProgramConfig.unpack(maps["config"].get(KEY.pack(0)))
+        hosts = frozenset(format_host(address) for address in maps["sources"].list_keys())
     except (KeyError, OSError):
         return None
     finally:
@@ -36,15 +36,15 @@ def find_inherited(device: str) -> InheritedPrograms | None:
 
 def stop_flooding(device: str) -> None:
     """Restrict the programs on a VXLAN device to unicast, since sleeve floods from now on. Raises OSError."""
-    maps = maps_of(tc.attached(socket.if_nametoindex(device)))
+    maps = open_program_maps(tc.list_program_ids(socket.if_nametoindex(device)))
     try:
-        for key in maps["trees"].all_keys():
+        for key in maps["trees"].list_keys():
             maps["trees"].delete(key)
         # Without a parent no flood is accepted, while retained routes still relay unicast.
         for short_id, value in enumerate(maps["peers"].values()):
             if any(value):
                 maps["peers"].set(
-                    KEY.pack(short_id), Route.unpack(value)._replace(upstream=NO_LINK, retained=True).pack()
+                    KEY.pack(short_id), KernelRoute.unpack(value)._replace(upstream=NO_LINK, retained=True).pack()
                 )
         # Peers must prefer their routes to the new router, so probe replies no longer report it as away.
         if "router" in maps and (record := maps["router"].get(KEY.pack(0))) is not None:

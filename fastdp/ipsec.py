@@ -16,10 +16,19 @@ from typing import NamedTuple
 
 from fastdp import esp
 from fastdp.timing import TIMING
-from linux.netlink.xfrm import Direction, Policy, State, Xfrm, XfrmError
+from linux.netlink.xfrm import Xfrm, XfrmDirection, XfrmError, XfrmPolicy, XfrmState
 from linux.nft import readback
 from linux.nft.elements import Key
-from linux.nft.expressions import Field, Protocol, came_in_clear, counter, drop, goes_in_clear, protocol, within
+from linux.nft.expressions import (
+    PacketField,
+    TransportProtocol,
+    arrived_unencrypted,
+    counter,
+    drop,
+    in_set,
+    leaves_unencrypted,
+    protocol,
+)
 from linux.nft.ruleset import Hook, Transaction
 from linux.nft.wire import NftError
 from mesh.base.names import PeerName
@@ -28,17 +37,17 @@ TABLE = "weave_esp"
 # Identifies our associations and policies: "weav" as a number.
 REQID = 0x77656176
 # The mark of Weave Net 2.8's policies: value and mask.
-OLD_MARK = (0x20000, 0x20000)
+WEAVE_NET_MARK = (0x20000, 0x20000)
 # How long the associations of an ended link are kept at least, and the interval at which that is checked again.
 _LINGER_S = TIMING.grace + 1.0
 _PORTS, _PEERS = "ports", {4: "peers", 6: "peers6"}
 _KEYS = {4: Key.IPV4, 6: Key.IPV6}
 _PEER_FIELDS = {
-    Hook.INPUT: {4: Field.SOURCE4, 6: Field.SOURCE6},
-    Hook.OUTPUT: {4: Field.DESTINATION4, 6: Field.DESTINATION6},
+    Hook.INPUT: {4: PacketField.SOURCE4, 6: PacketField.SOURCE6},
+    Hook.OUTPUT: {4: PacketField.DESTINATION4, 6: PacketField.DESTINATION6},
 }
 _NOBODY = PeerName(0)
-_IS_CLEARTEXT = {Hook.INPUT: came_in_clear(), Hook.OUTPUT: goes_in_clear()}
+_IS_CLEARTEXT = {Hook.INPUT: arrived_unencrypted(), Hook.OUTPUT: leaves_unencrypted()}
 
 
 class IpsecError(Exception):
@@ -52,15 +61,15 @@ class Selector(NamedTuple):
     remote: str
     port: int
 
-    def inbound(self) -> Policy:
+    def inbound(self) -> XfrmPolicy:
         """Return the policy for incoming packets, which accepts any of our associations."""
-        return Policy(Direction.IN, self.remote, self.local, self.port, 0, REQID)
+        return XfrmPolicy(XfrmDirection.IN, self.remote, self.local, self.port, 0, REQID)
 
-    def outbound(self, spi: int) -> Policy:
+    def outbound(self, spi: int) -> XfrmPolicy:
         """Return the policy for outgoing packets: they use this association (0: any of ours), or are dropped."""
-        return Policy(Direction.OUT, self.local, self.remote, self.port, spi, REQID)
+        return XfrmPolicy(XfrmDirection.OUT, self.local, self.remote, self.port, spi, REQID)
 
-    def policies(self, spi: int) -> tuple[Policy, Policy]:
+    def policies(self, spi: int) -> tuple[XfrmPolicy, XfrmPolicy]:
         return self.inbound(), self.outbound(spi)
 
 
@@ -78,8 +87,8 @@ class EspSession:
     peer_key: bytes = b""
     ourself: PeerName = _NOBODY
     peer: PeerName = _NOBODY
-    inbound: list[State] = field(default_factory=list)
-    outbound: State | None = None
+    inbound: list[XfrmState] = field(default_factory=list)
+    outbound: XfrmState | None = None
     ended: bool = False
 
     def open(self) -> bytes:
@@ -91,13 +100,13 @@ class EspSession:
         """Create a key for incoming packets, and return the message for the peer. The current key stays valid."""
         xfrm, selector, nonce = self.ipsec.xfrm, self.selector, secrets.token_bytes(esp.NONCE_BYTES)
         with _translate_errors():
-            xfrm.set(selector.inbound())
-            spi = xfrm.allocate(selector.remote, selector.local, REQID)
-            state = State(selector.remote, selector.local, spi, REQID)
+            xfrm.set_policy(selector.inbound())
+            spi = xfrm.allocate_spi(selector.remote, selector.local, REQID)
+            state = XfrmState(selector.remote, selector.local, spi, REQID)
             self.inbound.append(state)
-            xfrm.update(state, esp.derive_key(self.key, nonce, self.ourself))
+            xfrm.update_sa(state, esp.derive_key(self.key, nonce, self.ourself))
             self._prune_inbound()
-        return esp.pack_body(nonce, spi)
+        return esp.pack_key_message(nonce, spi)
 
     def _prune_inbound(self) -> None:
         """Keep the latest association and one older one: the last that received packets, or else the first.
@@ -110,23 +119,23 @@ class EspSession:
             survivor = used[-1] if used else older[0]
             for state in older:
                 if state is not survivor:
-                    self.ipsec.xfrm.remove(state)
+                    self.ipsec.xfrm.delete_sa(state)
             self.inbound = [survivor, latest]
 
-    def _has_received(self, state: State) -> bool:
-        current = self.ipsec.xfrm.find(state)
+    def _has_received(self, state: XfrmState) -> bool:
+        current = self.ipsec.xfrm.get_sa(state)
         return current is not None and current.packets > 0
 
     def install_outbound_key(self, payload: bytes) -> None:
         """Use the key in the peer's message for outgoing packets. Also raises esp.BodyError."""
-        nonce, spi = esp.unpack_body(payload)
-        state, previous = State(self.selector.local, self.selector.remote, spi, REQID), self.outbound
+        nonce, spi = esp.unpack_key_message(payload)
+        state, previous = XfrmState(self.selector.local, self.selector.remote, spi, REQID), self.outbound
         with _translate_errors():
-            self.ipsec.xfrm.add(state, esp.derive_key(self.peer_key, nonce, self.peer))
+            self.ipsec.xfrm.add_sa(state, esp.derive_key(self.peer_key, nonce, self.peer))
             self.outbound = state
             self.ipsec.set_outbound_spi(self.selector, spi)
             if previous is not None:
-                self.ipsec.xfrm.remove(previous)
+                self.ipsec.xfrm.delete_sa(previous)
 
     def use_key(self) -> None:
         """Finish rekeying: the peer has the new session key too. Packets under the old one arrive for a while."""
@@ -137,17 +146,17 @@ class EspSession:
         *older, latest = self.inbound
         if self._has_received(latest) and not self.ended:
             for state in older:
-                self.ipsec.xfrm.remove(state)
+                self.ipsec.xfrm.delete_sa(state)
             self.inbound = [latest]
 
     def close(self) -> None:
         self.ipsec.end_session(self)
 
-    def read_associations(self) -> tuple[State | None, State | None]:
+    def read_associations(self) -> tuple[XfrmState | None, XfrmState | None]:
         """Return the inbound and the outbound association with their counters, or None for one that is missing."""
         states = (self.inbound[-1] if self.inbound else None, self.outbound)
         with _translate_errors():
-            inbound, outbound = (None if state is None else self.ipsec.xfrm.find(state) for state in states)
+            inbound, outbound = (None if state is None else self.ipsec.xfrm.get_sa(state) for state in states)
         return inbound, outbound
 
 
@@ -159,17 +168,17 @@ class _SelectorState:
     spi: int = 0
 
 
-def problem() -> str:
+def find_esp_problem() -> str:
     """Return why the kernel cannot encrypt, or "". This loads the kernel modules, so that no link waits for them."""
-    probe = State("127.0.0.1", "127.0.0.1", 0, REQID)
+    probe = XfrmState("127.0.0.1", "127.0.0.1", 0, REQID)
     try:
         with Xfrm() as xfrm:
-            state = State(probe.source, probe.target, xfrm.allocate(probe.source, probe.target, REQID), REQID)
+            state = XfrmState(probe.source, probe.target, xfrm.allocate_spi(probe.source, probe.target, REQID), REQID)
             try:
-                xfrm.update(state, bytes(esp.KEY_BYTES))
+                xfrm.update_sa(state, bytes(esp.KEY_BYTES))
             finally:
-                xfrm.remove(state)
-            xfrm.policies()
+                xfrm.delete_sa(state)
+            xfrm.list_policies()
     except (XfrmError, OSError) as error:
         return str(error)
     return ""
@@ -214,11 +223,11 @@ class Ipsec:
         self._later(TIMING.ipsec_check, self._restore_state)
         try:
             with _translate_errors():
-                installed = frozenset(self.xfrm.policies())
+                installed = frozenset(self.xfrm.list_policies())
                 missing = [policy for policy in self._list_policies() if policy not in installed]
                 for policy in missing:
-                    self.xfrm.set(policy)
-                flushed = TABLE not in readback.tables()
+                    self.xfrm.set_policy(policy)
+                flushed = TABLE not in readback.list_tables()
                 if flushed:
                     self._write_rules()
         except IpsecError as error:
@@ -227,29 +236,29 @@ class Ipsec:
             if missing or flushed:
                 self._log.warning("another program removed IPsec policies or table inet %s: restored", TABLE)
 
-    def _list_policies(self) -> list[Policy]:
+    def _list_policies(self) -> list[XfrmPolicy]:
         return [policy for selector, entry in self._selectors.items() for policy in selector.policies(entry.spi)]
 
     def _adopt_state(self, served: frozenset[str]) -> None:
         """Keep the previous router's state for the hosts that the kernel still forwards to, and remove the rest."""
-        own_policies = [policy for policy in self.xfrm.policies() if policy.reqid == REQID]
+        own_policies = [policy for policy in self.xfrm.list_policies() if policy.reqid == REQID]
         for policy in own_policies:
-            if policy.direction is Direction.OUT and policy.target in served:
+            if policy.direction is XfrmDirection.OUT and policy.target in served:
                 selector = Selector(policy.source, policy.target, policy.port)
-                outbound = State(selector.local, selector.remote, policy.spi, REQID) if policy.spi else None
+                outbound = XfrmState(selector.local, selector.remote, policy.spi, REQID) if policy.spi else None
                 self._selectors[selector] = _SelectorState([EspSession(self, selector, outbound=outbound)], policy.spi)
         needed = set(self._list_policies())
         for policy in own_policies:
             if policy not in needed:
-                self.xfrm.unset(policy)
-        for state in self.xfrm.states():
+                self.xfrm.delete_policy(policy)
+        for state in self.xfrm.list_sas():
             if state.reqid == REQID and not self._adopt_association(state):
-                self.xfrm.remove(state)
+                self.xfrm.delete_sa(state)
         for selector, entry in self._selectors.items():
-            self.xfrm.set(selector.inbound())
+            self.xfrm.set_policy(selector.inbound())
             self._retire_session(entry.sessions[0])
 
-    def _adopt_association(self, state: State) -> bool:
+    def _adopt_association(self, state: XfrmState) -> bool:
         """Assign an inherited association to its session. Return False if it belongs to none."""
         for selector, entry in self._selectors.items():
             if (state.source, state.target) == (selector.remote, selector.local):
@@ -282,12 +291,12 @@ class Ipsec:
         self._selectors[selector] = _SelectorState([session])
         with _translate_errors():
             self._write_rules()
-            self.xfrm.set(selector.outbound(0))
+            self.xfrm.set_policy(selector.outbound(0))
 
     def set_outbound_spi(self, selector: Selector, spi: int) -> None:
         """Send a selector's packets through this association. Raises XfrmError, OSError."""
         entry = self._selectors[selector]
-        self.xfrm.set(selector.outbound(spi))
+        self.xfrm.set_policy(selector.outbound(spi))
         entry.spi = spi
 
     def end_session(self, session: EspSession) -> None:
@@ -332,12 +341,12 @@ class Ipsec:
         if not entry.sessions:
             del self._selectors[selector]
             for policy in selector.policies(entry.spi):
-                self.xfrm.unset(policy)
+                self.xfrm.delete_policy(policy)
             self._write_rules()
         else:
             self._choose_outbound(selector, entry)
         for state in (*session.inbound, *([session.outbound] if session.outbound else ())):
-            self.xfrm.remove(state)
+            self.xfrm.delete_sa(state)
 
     def _choose_outbound(self, selector: Selector, entry: _SelectorState) -> None:
         """Choose the association for outgoing packets: that of a current session, as the peer may lack others."""
@@ -346,7 +355,7 @@ class Ipsec:
         spis = [session.outbound.spi for session in current if session.outbound is not None]
         if entry.spi not in spis:
             entry.spi = spis[-1] if spis else 0
-            self.xfrm.set(selector.outbound(entry.spi))
+            self.xfrm.set_policy(selector.outbound(entry.spi))
 
     # --- packet rules ---
 
@@ -365,8 +374,12 @@ class Ipsec:
                 chain = hook.name.lower()
                 transaction.add_chain(chain, hook)
                 for version, address_field in fields.items():
-                    udp = (protocol(Protocol.UDP), _IS_CLEARTEXT[hook], within((Field.DESTINATION_PORT,), _PORTS))
-                    peers = within((address_field,), _PEERS[version])
+                    udp = (
+                        protocol(TransportProtocol.UDP),
+                        _IS_CLEARTEXT[hook],
+                        in_set((PacketField.DESTINATION_PORT,), _PORTS),
+                    )
+                    peers = in_set((address_field,), _PEERS[version])
                     transaction.add_rule(chain, *udp, peers, counter(), drop(), comment=f"in clear, IPv{version}")
 
 
@@ -374,18 +387,18 @@ def count_cleartext_drops() -> dict[str, int]:
     """Return the numbers of cleartext packets that were dropped since the rules were last written."""
     try:
         return {
-            f"clear-{where}": sum(rule.packets for rule in readback.rules(TABLE, hook.name.lower()))
+            f"clear-{where}": sum(rule.packets for rule in readback.list_rules(TABLE, hook.name.lower()))
             for hook, where in ((Hook.INPUT, "in"), (Hook.OUTPUT, "out"))
         }
     except (NftError, OSError):
         return {}
 
 
-def clean() -> list[str]:
+def remove_ipsec_state() -> list[str]:
     """Remove all IPsec state of weave_py and of Weave Net 2.8, and describe what was removed. Raises IpsecError."""
     with _translate_errors():
         removed = []
-        if TABLE in readback.tables():
+        if TABLE in readback.list_tables():
             with Transaction(TABLE) as change:
                 change.delete_table()
             removed.append(f"table inet {TABLE}")
@@ -395,12 +408,12 @@ def clean() -> list[str]:
             return removed
         with xfrm:
             weave_net_count = _remove_weave_net_state(xfrm)
-            policies = [policy for policy in xfrm.policies() if policy.reqid == REQID]
-            states = [state for state in xfrm.states() if state.reqid == REQID]
+            policies = [policy for policy in xfrm.list_policies() if policy.reqid == REQID]
+            states = [state for state in xfrm.list_sas() if state.reqid == REQID]
             for policy in policies:
-                xfrm.unset(policy)
+                xfrm.delete_policy(policy)
             for state in states:
-                xfrm.remove(state)
+                xfrm.delete_sa(state)
         if weave_net_count + len(policies) + len(states):
             removed.append("IPsec associations and policies")
         return removed
@@ -408,15 +421,15 @@ def clean() -> list[str]:
 
 def _remove_weave_net_state(xfrm: Xfrm) -> int:
     """Remove Weave Net 2.8's policies, found by their mark, and the associations of their hosts. Return the count."""
-    old = [policy for policy in xfrm.policies() if policy.mark == OLD_MARK]
+    old = [policy for policy in xfrm.list_policies() if policy.mark == WEAVE_NET_MARK]
     host_pairs = {frozenset((policy.source, policy.target)) for policy in old}
     states = [
-        state for state in xfrm.states() if not state.reqid and frozenset((state.source, state.target)) in host_pairs
+        state for state in xfrm.list_sas() if not state.reqid and frozenset((state.source, state.target)) in host_pairs
     ]
     for policy in old:
-        xfrm.unset(policy)
+        xfrm.delete_policy(policy)
     for state in states:
-        xfrm.remove(state)
+        xfrm.delete_sa(state)
     return len(old) + len(states)
 
 

@@ -12,12 +12,12 @@ from collections.abc import Callable, Container, Iterator, Mapping
 from pathlib import Path
 
 from fastdp.anti_spoofing import program_name
-from fastdp.maps import KEY, Config, LinkCounters, unpack_counts, unpack_learned
+from fastdp.maps import KEY, LinkCounters, ProgramConfig, unpack_counts, unpack_learned
 from linux.bpf import tc
-from linux.bpf.elf import Object, ObjectError, parse
-from linux.bpf.loader import Loaded, check, load, maps_of
-from linux.bpf.syscall import BpfError, Map, program_info
-from linux.netlink.links import by_index
+from linux.bpf.elf import BpfObject, ObjectError, parse_object
+from linux.bpf.loader import LoadedObject, check_bpf_support, load_object, open_program_maps
+from linux.bpf.syscall import BpfError, BpfMap, get_program_info
+from linux.netlink.links import get_link_by_index
 from linux.netlink.rtnetlink import Rtnetlink
 
 _OBJECT, _PLAIN_OBJECT = "fastdp.bpf.o", "fastdp-plain.bpf.o"
@@ -36,7 +36,7 @@ def interface_name(index: int) -> str:
         return ""
 
 
-def present(index: int) -> bool:
+def interface_exists(index: int) -> bool:
     """Return whether an interface exists."""
     return bool(interface_name(index))
 
@@ -51,23 +51,23 @@ def _find_missing_programs(index: int, programs: Mapping[str, int], position: in
     return [
         direction
         for direction, program in programs.items()
-        if tc.program_at(index, direction, position) != program_info(program).id
+        if tc.get_program_id(index, direction, position) != get_program_info(program).id
     ]
 
 
-def _read_object(name: str) -> Object:
-    return parse(Path(__file__).with_name(name).read_bytes())
+def _read_object(name: str) -> BpfObject:
+    return parse_object(Path(__file__).with_name(name).read_bytes())
 
 
-def load_programs(only: Container[str], existing: Mapping[str, Map]) -> Loaded:
+def load_programs(only: Container[str], existing: Mapping[str, BpfMap]) -> LoadedObject:
     """Load the programs with these names, reusing the existing maps that fit. Raises BpfError, ObjectError."""
-    return load(_read_object(_OBJECT), existing=existing, only=only, plain=lambda: _read_object(_PLAIN_OBJECT))
+    return load_object(_read_object(_OBJECT), existing=existing, only=only, plain=lambda: _read_object(_PLAIN_OBJECT))
 
 
-class Programs:
+class LoadedPrograms:
     """The programs, verified but not attached, with the `existing` maps that fit. Raises BpfError, ObjectError."""
 
-    def __init__(self, existing: Mapping[str, Map]) -> None:
+    def __init__(self, existing: Mapping[str, BpfMap]) -> None:
         self.forwarding, self.maps = load_programs((*tc.PARENTS, _REFUSE), existing)
         for name, unused in existing.items():
             if self.maps.get(name) is not unused:
@@ -92,7 +92,7 @@ class AttachedPrograms:
         control_fd: int,
         sleeve_name: str,
         control_name: str,
-        preloaded: Programs | None = None,
+        preloaded: LoadedPrograms | None = None,
     ) -> None:
         self._create_device = create_device
         self.control_fd = control_fd
@@ -103,11 +103,11 @@ class AttachedPrograms:
         self._lock = threading.Lock()
         with self._translate_errors():
             # Check first: if loading is impossible, an existing data path must stay unchanged.
-            check()
+            check_bpf_support()
             index = create_device(port)
-            self.adopted = bool(tc.attached(index))
-            inherited_maps = maps_of(tc.attached(index))
-            self.loaded = Programs(inherited_maps) if inherited_maps or preloaded is None else preloaded
+            self.adopted = bool(tc.list_program_ids(index))
+            inherited_maps = open_program_maps(tc.list_program_ids(index))
+            self.loaded = LoadedPrograms(inherited_maps) if inherited_maps or preloaded is None else preloaded
             self._programs: Mapping[str, int] = {name: self.loaded.forwarding[name] for name in tc.PARENTS}
             self._refuse = self.loaded.forwarding[_REFUSE]
             self._bypass: int | None = None
@@ -118,7 +118,7 @@ class AttachedPrograms:
             self.vxlan_ifindex = index
             self.sleeve_ifindex = socket.if_nametoindex(sleeve_name)
             self.control_ifindex = socket.if_nametoindex(control_name)
-            config = Config.unpack(self.maps["config"].get(KEY.pack(0)))
+            config = ProgramConfig.unpack(self.maps["config"].get(KEY.pack(0)))
             # The short id of the previous router; None if there was none.
             self.previous_short_id = config.ourself if self.adopted and config.vxlan_ifindex else None
             self._attach_programs(index)
@@ -129,10 +129,10 @@ class AttachedPrograms:
 
         Earlier releases put their data path or ARP suppression first, and replace ours after a rollback.
         """
-        tc.attach(device, self._programs, tc.SECOND)
+        tc.attach(device, self._programs, tc.SECOND_PRIORITY)
         for direction in tc.PARENTS:
-            if tc.program_at(device, direction, tc.FIRST) is not None:
-                tc.detach(device, direction, tc.FIRST)
+            if tc.get_program_id(device, direction, tc.FIRST_PRIORITY) is not None:
+                tc.detach(device, direction, tc.FIRST_PRIORITY)
 
     def ensure_device(self, port: int) -> int:
         """Return the ifindex of a UDP port's VXLAN device, with the programs attached. Raises KernelError."""
@@ -146,7 +146,7 @@ class AttachedPrograms:
 
     def list_lost_ports(self) -> list[int]:
         """Return the UDP ports whose devices were removed by other programs."""
-        return [port for port, index in self._devices.items() if not present(index)]
+        return [port for port, index in self._devices.items() if not interface_exists(index)]
 
     def recreate_device(self, port: int) -> tuple[int, int]:
         """Replace a removed device. Return the old and the new ifindex. Raises KernelError."""
@@ -185,10 +185,12 @@ class AttachedPrograms:
         """
         repairs, failures = [], []
         with self._lock:
-            expected = [(index, self._programs, tc.SECOND) for index in tuple(self._devices.values())]
-            expected += [(index, {"ingress": self._refuse}, tc.FIRST) for index in tuple(self._tx_devices)]
+            expected = [(index, self._programs, tc.SECOND_PRIORITY) for index in tuple(self._devices.values())]
+            expected += [(index, {"ingress": self._refuse}, tc.FIRST_PRIORITY) for index in tuple(self._tx_devices)]
             if self._bypass is not None:
-                expected += [(index, {"ingress": self._bypass}, tc.SECOND) for index in tuple(self._bypass_ports)]
+                expected += [
+                    (index, {"ingress": self._bypass}, tc.SECOND_PRIORITY) for index in tuple(self._bypass_ports)
+                ]
             for index, programs, position in expected:
                 name = interface_name(index)
                 if not name:
@@ -198,7 +200,7 @@ class AttachedPrograms:
                 try:
                     repairs += [f"{name} {fault}" for fault in self._restore_interface(index, programs, position)]
                 except OSError as error:
-                    if present(index):
+                    if interface_exists(index):
                         failures.append(f"{name} lacks its BPF program: {error.strerror}")
         yield from repairs
         if failures:
@@ -211,10 +213,10 @@ class AttachedPrograms:
             if _find_missing_programs(index, programs, position):
                 # A foreign qdisc or filter is in the way. A container's port is not ours to clear.
                 if index not in self._bypass_ports:
-                    tc.remove_discipline(index)
+                    tc.delete_qdisc(index)
                 tc.attach(index, programs, position)
             yield f"had lost its BPF program for {' and '.join(missing)}"
-        if index in self._tx_devices and not ((link := by_index(index)) and link.up):
+        if index in self._tx_devices and not ((link := get_link_by_index(index)) and link.up):
             _set_link_up(index)
             yield "was down"
 
@@ -231,11 +233,11 @@ class AttachedPrograms:
                 self._bypass = programs[_BYPASS]
                 for device in self._devices.values():
                     self._attach_programs(device)
-            tc.attach(index, {"ingress": self._bypass}, tc.SECOND)
+            tc.attach(index, {"ingress": self._bypass}, tc.SECOND_PRIORITY)
             # The first filter is the port's anti-spoofing filter. Earlier releases put this program there.
-            first_program = tc.program_at(index, "ingress", tc.FIRST)
+            first_program = tc.get_program_id(index, "ingress", tc.FIRST_PRIORITY)
             if first_program is not None and program_name(first_program) == _BYPASS:
-                tc.detach(index, "ingress", tc.FIRST)
+                tc.detach(index, "ingress", tc.FIRST_PRIORITY)
             self._bypass_ports.add(index)
 
     def list_bypass_ports(self) -> list[str]:

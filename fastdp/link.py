@@ -25,7 +25,7 @@ backoff may delay that connection for as long again as a fault lasted. Source: d
 
 from typing import Protocol
 
-from fastdp.codec import IPV6_MORE_BYTES, OVERHEAD_BYTES, ControlTag, HoldCause, is_heartbeat, parse_reception
+from fastdp.codec import IPV6_EXTRA_BYTES, OVERHEAD_BYTES, ControlTag, HoldCause, is_heartbeat, parse_reception
 from fastdp.timing import TIMING
 from mesh.base.timers import HoldTimer
 
@@ -89,7 +89,7 @@ class FastLink:
         self._hold_cause = self._peer_hold_cause = HoldCause.NONE
         self._fitting_heartbeats = 0
         # Both count the bytes of the outer IP packet. `path_mtu` is None unless it is too small.
-        self.required_mtu = mtu + OVERHEAD_BYTES + (IPV6_MORE_BYTES if v6 else 0) + (esp_overhead or 0)
+        self.required_mtu = mtu + OVERHEAD_BYTES + (IPV6_EXTRA_BYTES if v6 else 0) + (esp_overhead or 0)
         self.path_mtu: int | None = None
         self.confirmed = self.established = False
         self.health_changes = 0

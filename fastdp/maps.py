@@ -32,7 +32,7 @@ _TRAFFIC = struct.Struct("=4Q")
 _COUNTS = struct.Struct("=32Q")
 _LINKS = _COUNTS.size + 2 * 56
 _UPCALL = struct.Struct(">B3xI16s")
-UPCALL = _UPCALL.size
+UPCALL_SIZE = _UPCALL.size
 CPU_SIZE = _LINKS + MAX_LINKS * _TRAFFIC.size
 TREE_SIZE = _TREE.size + 2 * MAX_HOPS
 
@@ -50,7 +50,7 @@ DROPS = (
 )  # fmt: skip
 
 
-class Kind(IntEnum):
+class PathKind(IntEnum):
     """The data path that carries frames to a peer."""
 
     NONE = 0
@@ -67,7 +67,7 @@ class UpcallReason(IntEnum):
     FLOOD_ALL = 4
 
 
-class Config(NamedTuple):
+class ProgramConfig(NamedTuple):
     """Our short id, that of the previous incarnation, and the interfaces that the programs redirect to."""
 
     ourself: int
@@ -80,15 +80,15 @@ class Config(NamedTuple):
         return _CONFIG.pack(*self)
 
     @classmethod
-    def unpack(cls, value: bytes | None) -> "Config":
+    def unpack(cls, value: bytes | None) -> "ProgramConfig":
         """Decode the map's value. A missing one gives zeros."""
         return cls(*_CONFIG.unpack(bytes(_CONFIG.size) if value is None else value))
 
 
-class Route(NamedTuple):
+class KernelRoute(NamedTuple):
     """The kernel's route to a peer (`struct peer`)."""
 
-    kind: Kind
+    kind: PathKind
     next_hop: bytes = bytes(16)
     local: bytes = bytes(16)
     device: int = 0  # the ifindex of the external VXLAN device
@@ -109,11 +109,11 @@ class Route(NamedTuple):
         return _PEER.pack(self.next_hop, self.local, self.device, flags, self.tx_ifindex, *kinds, self.link, upstream)
 
     @classmethod
-    def unpack(cls, value: bytes) -> "Route":
+    def unpack(cls, value: bytes) -> "KernelRoute":
         next_hop, local, device, _, tx_ifindex, kind, per_peer, _, is_neighbour, link, upstream = _PEER.unpack(value)
         retained = bool(upstream & _RETAINED)
         return cls(
-            Kind(kind),
+            PathKind(kind),
             next_hop,
             local,
             device,
@@ -126,10 +126,10 @@ class Route(NamedTuple):
         )
 
 
-NO_ROUTE = Route(Kind.NONE)
+NO_ROUTE = KernelRoute(PathKind.NONE)
 
 
-class Tree(NamedTuple):
+class FloodTree(NamedTuple):
     """The next hops for the floods of one source, as short ids. `sleeve` is set if further ones use sleeve."""
 
     hops: tuple[int, ...]
@@ -140,7 +140,7 @@ class Tree(NamedTuple):
         return _TREE.pack(count, self.sleeve) + struct.pack(f"={count}H", *self.hops).ljust(2 * MAX_HOPS, b"\0")
 
     @classmethod
-    def unpack(cls, value: bytes) -> "Tree":
+    def unpack(cls, value: bytes) -> "FloodTree":
         count, sleeve = _TREE.unpack_from(value)
         return cls(struct.unpack_from(f"={count}H", value, _TREE.size), bool(sleeve))
 
@@ -189,7 +189,7 @@ def unpack_learned(value: bytes) -> tuple[bytes, int]:
     return mac, short_id
 
 
-def host(text: str) -> bytes:
+def pack_host(text: str) -> bytes:
     """Pack a host's address, given without a scope. Raises ValueError."""
     address = ip_address(text)
     return _HOST_V4.pack(int(address)) if isinstance(address, IPv4Address) else address.packed

@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
-from fastdp.codec import HoldCause, vni
+from fastdp.codec import HoldCause, make_vni
 from fastdp.diagnostics import describe_path
 from fastdp.forwarder import (
     BATCH_FRAMES,
@@ -25,14 +25,14 @@ from fastdp.forwarder import (
     VxlanDataPath,
     is_weave_py,
 )
-from fastdp.kernel import KernelError, present
-from fastdp.maps import Kind, LinkCounters, Route, format_host, host
+from fastdp.kernel import KernelError, interface_exists
+from fastdp.maps import KernelRoute, LinkCounters, PathKind, format_host, pack_host
 from fastdp.timing import TIMING
 from linux.bpf import socket_filter
 from linux.interface_counters import read_interface_counters
 from mesh.base.interfaces import ConnectionParams, OverlayError
 from mesh.base.names import PeerName
-from mesh.overlay.interfaces import Forwarder, ForwarderEvents, KernelSink, PeerRoute, Topology
+from mesh.overlay.interfaces import Forwarder, ForwarderEvents, ForwardingTopology, KernelSink, PeerRoute
 
 _ETH_P_ALL = 3
 _SOL_PACKET, _PACKET_IGNORE_OUTGOING = 263, 23
@@ -97,7 +97,7 @@ class _PeerDevice:
     peer_removed: bool = False
 
 
-class DirectDataPath(VxlanDataPath):
+class PerPeerDataPath(VxlanDataPath):
     """All links on per-peer VXLAN (`mesh.overlay.interfaces.DataPath`, and its own `KernelForwardingTable`).
 
     `problem` is the reason why this host runs no eBPF programs.
@@ -108,7 +108,7 @@ class DirectDataPath(VxlanDataPath):
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        topology: Topology,
+        topology: ForwardingTopology,
         backend: PerPeerBackend,
         *,
         port: int,
@@ -141,7 +141,9 @@ class DirectDataPath(VxlanDataPath):
         if params.session_key is not None:
             raise OverlayError(f"the connection is encrypted, and {self._problem}")
         try:
-            return FastForwarder(self, params, events, Route(Kind.FAST, host(remote), host(local), per_peer=True))
+            return FastForwarder(
+                self, params, events, KernelRoute(PathKind.FAST, pack_host(remote), pack_host(local), per_peer=True)
+            )
         except (OSError, ValueError) as error:
             raise OverlayError(str(error)) from error
 
@@ -202,7 +204,7 @@ class DirectDataPath(VxlanDataPath):
         if device is None or device.ends != ends:
             if device is not None:
                 self._remove_device(device)
-            ifindex = self._backend.create_device(ends, (vni(peer_id, own_id), vni(own_id, peer_id)))
+            ifindex = self._backend.create_device(ends, (make_vni(peer_id, own_id), make_vni(own_id, peer_id)))
             device = self._devices[peer_id] = _PeerDevice(ends, ifindex, joined=False, expires_at=None)
         device.expires_at, device.peer = None, link.peer
         if device.heartbeat_socket is None:
@@ -227,7 +229,7 @@ class DirectDataPath(VxlanDataPath):
         for device in list(self._devices.values()):
             if self._is_abandoned(device):
                 self._remove_device(device)
-            elif not present(device.ifindex):
+            elif not interface_exists(device.ifindex):
                 self._remove_device(device)
                 link = next((link for link in self.links() if self.short_id(link.peer) == device.ends.peer_id), None)
                 with self._count_errors():
@@ -268,26 +270,26 @@ class DirectDataPath(VxlanDataPath):
 
     # --- forwarding table ---
 
-    def address(self, mac: bytes, owner: PeerName | None) -> None:
+    def set_mac_owner(self, mac: bytes, owner: PeerName | None) -> None:
         """Do nothing: the bridge learns addresses in its own FDB."""
 
-    def seen(self, mac: bytes) -> float:
+    def read_last_seen(self, mac: bytes) -> float:
         return 0.0
 
-    def flood(self, source: PeerName, hops: Mapping[PeerName, Forwarder]) -> None:
+    def set_flood_hops(self, source: PeerName, hops: Mapping[PeerName, Forwarder]) -> None:
         """Do nothing: the bridge floods to all its ports."""
 
-    def serves(self, source: PeerName, hop: PeerName) -> bool:
+    def floods_to(self, source: PeerName, hop: PeerName) -> bool:
         device = self._find_device(hop)
         return source == self.ourself and device is not None and device.joined
 
-    def routes(self, peers: Sequence[PeerRoute]) -> Collection[PeerName]:
+    def set_routes(self, peers: Sequence[PeerRoute]) -> Collection[PeerName]:
         for link in self.links():
             link.link.set_hold_cause(HoldCause.MUST_RELAY if self._topology.broadcast(link.peer) else HoldCause.NONE)
         forwarders = {name: forwarder for name, forwarder, _ in peers if forwarder is not None}
         for device in list(self._devices.values()):
             self._update_bridge_port(device, forwarders)
-        return {peer.name for peer in peers if self.serves(self.ourself, peer.name)}
+        return {peer.name for peer in peers if self.floods_to(self.ourself, peer.name)}
 
     def _update_bridge_port(self, device: _PeerDevice, forwarders: Mapping[PeerName, Forwarder]) -> None:
         """Keep a device on the bridge exactly while its link carries the peer's frames. Without a route it stays."""
@@ -301,7 +303,7 @@ class DirectDataPath(VxlanDataPath):
             if selected and not device.joined:
                 self._backend.join_bridge(device.ends.name)
                 # The bridge learns the peer's addresses now. An entry in our MAC table would cause a second copy.
-                self._sink.forget(peer)
+                self._sink.forget_peer_macs(peer)
             elif not selected and device.joined:
                 self._backend.leave_bridge(device.ends.name)
             device.joined = selected

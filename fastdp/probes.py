@@ -13,7 +13,7 @@ from fastdp import udp
 from fastdp.codec import encode_packet, encode_probe_request
 from fastdp.forwarder import FastForwarder
 from fastdp.kernel import AttachedPrograms, interface_name
-from fastdp.maps import KEY, ROUTER, Route, format_host
+from fastdp.maps import KEY, ROUTER, KernelRoute, format_host
 from fastdp.table import KernelTable
 from fastdp.timing import TIMING
 from mesh.base.names import PeerName
@@ -85,7 +85,7 @@ class KernelProbes:
         for short_id, route in targets.items():
             self._send_probe(short_id, route)
 
-    def _count_traffic(self, retained: dict[int, Route]) -> None:
+    def _count_traffic(self, retained: dict[int, KernelRoute]) -> None:
         """Count frames from a neighbour as an answer: kernels of earlier releases, or without eBPF, give no other."""
         previous = self._frames_in
         neighbours = {short_id: route for short_id, route in retained.items() if route.is_neighbour}
@@ -96,7 +96,7 @@ class KernelProbes:
             if frames > previous.get(short_id, frames):
                 self._table.retention.record_answer(short_id, None, router_away=False)
 
-    def _send_probe(self, short_id: int, route: Route) -> None:
+    def _send_probe(self, short_id: int, route: KernelRoute) -> None:
         own_id = self._table.short_id(self._ourself)
         # A device is named after its UDP port.
         port = interface_name(route.device).rpartition("-")[2]

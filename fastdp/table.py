@@ -8,7 +8,7 @@ Source: docs/protocol/vxlan.md; docs/protocol/topology.md, "Routes".
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Protocol
 
-from fastdp.codec import SHORT_ID_MASK, vni
+from fastdp.codec import SHORT_ID_MASK, make_vni
 from fastdp.maps import (
     KEY,
     MAX_HOPS,
@@ -16,10 +16,10 @@ from fastdp.maps import (
     NO_LINK,
     NO_ROUTE,
     NO_SHORT_ID,
-    Config,
-    Kind,
-    Route,
-    Tree,
+    FloodTree,
+    KernelRoute,
+    PathKind,
+    ProgramConfig,
     mac_key,
     pack_address,
     unpack_address,
@@ -27,14 +27,14 @@ from fastdp.maps import (
 from fastdp.retention import RetainedEntry, Retention
 from fastdp.timing import TIMING
 from mesh.base.names import PeerName
-from mesh.overlay.interfaces import Forwarder, PeerRoute, Topology
+from mesh.overlay.interfaces import Forwarder, ForwardingTopology, PeerRoute
 
 # The entry of a source whose floods have no next hop.
-_LEAF = Tree((), sleeve=False)
+_LEAF = FloodTree((), sleeve=False)
 
 
 class KernelMap(Protocol):
-    """A map in the kernel (`linux.bpf.syscall.Map`)."""
+    """A map in the kernel (`linux.bpf.syscall.BpfMap`)."""
 
     def get(self, key: bytes) -> bytes | None: ...
 
@@ -44,7 +44,7 @@ class KernelMap(Protocol):
 
     def delete(self, key: bytes) -> None: ...
 
-    def all_keys(self) -> list[bytes]: ...
+    def list_keys(self) -> list[bytes]: ...
 
 
 class KernelTable:
@@ -57,8 +57,8 @@ class KernelTable:
     def __init__(
         self,
         maps: Mapping[str, KernelMap],
-        topology: Topology,
-        resolve_link: Callable[[Forwarder], tuple[PeerName, Route] | None],
+        topology: ForwardingTopology,
+        resolve_link: Callable[[Forwarder], tuple[PeerName, KernelRoute] | None],
         *,
         clock: Callable[[], float],
         later: Callable[[float, Callable[[], None]], object],
@@ -86,7 +86,7 @@ class KernelTable:
         self._ended: set[bytes] = set()
         self.retention = Retention()
         # Routes and trees from before the latest change of the topology, and when routes were last written.
-        self._settled: tuple[dict[int, Route], dict[int, Tree]] = {}, {}
+        self._settled: tuple[dict[int, KernelRoute], dict[int, FloodTree]] = {}, {}
         self._written_at = self._settled_at = clock()
         # The short ids of peers with MAC addresses that only the kernel knows.
         self._unlearned: set[int] = set()
@@ -97,29 +97,29 @@ class KernelTable:
 
     def _adopt_entries(self, may_inherit: Callable[[bytes], bool]) -> None:
         """Adopt the entries of the previous router, except those of next hops that `may_inherit` rejects."""
-        self._config = Config.unpack(self._maps["config"].get(KEY.pack(0)))
-        self._routes: dict[int, Route] = {}
+        self._config = ProgramConfig.unpack(self._maps["config"].get(KEY.pack(0)))
+        self._routes: dict[int, KernelRoute] = {}
         # A router writes the configuration first: without one, the maps are new.
         for short_id, value in enumerate(self._maps["peers"].values() if self._config.vxlan_ifindex else ()):
             if value != bytes(len(value)):
-                route = self._routes[short_id] = Route.unpack(value)
-                if route.kind is Kind.FAST and not may_inherit(route.next_hop):
+                route = self._routes[short_id] = KernelRoute.unpack(value)
+                if route.kind is PathKind.FAST and not may_inherit(route.next_hop):
                     del self._routes[short_id]
                     self._maps["peers"].set(KEY.pack(short_id), NO_ROUTE.pack())
         self._trees = {}
-        for key in self._maps["trees"].all_keys():
+        for key in self._maps["trees"].list_keys():
             tree = self._maps["trees"].get(key)
             # Earlier releases stored the trees of multicast groups under numbers that are no short ids.
             if KEY.unpack(key)[0] > SHORT_ID_MASK:
                 self._maps["trees"].delete(key)
             elif tree is not None:
-                self._trees[KEY.unpack(key)[0]] = Tree.unpack(tree)
+                self._trees[KEY.unpack(key)[0]] = FloodTree.unpack(tree)
         self._unlearned = set(self._routes)
         for short_id, route in self._routes.items():
-            if route.kind is Kind.FAST:
+            if route.kind is PathKind.FAST:
                 self.retention.entries[short_id] = RetainedEntry(None, _find_trees_with(short_id, self._trees))
         self._clear_tx_devices(lambda route: route.tx_ifindex not in self._list_tx_ifindexes())
-        for address in self._maps["sources"].all_keys():
+        for address in self._maps["sources"].list_keys():
             if may_inherit(address):
                 self._link_counts[address] = 0
                 self._counter_indexes[address] = KEY.unpack(self._maps["sources"].get(address) or KEY.pack(0))[0]
@@ -132,9 +132,9 @@ class KernelTable:
         # A peer that has just joined is not in the table yet.
         return self._short_ids[name] if name in self._short_ids else self._topology.short_id(name)
 
-    def serves(self, source: PeerName, hop: PeerName) -> bool:
+    def floods_to(self, source: PeerName, hop: PeerName) -> bool:
         tree, short_id = self._trees.get(self._short_ids.get(source, NO_SHORT_ID)), self._short_ids.get(hop)
-        return tree is not None and short_id in tree.hops and self._routes.get(short_id, NO_ROUTE).kind is Kind.FAST
+        return tree is not None and short_id in tree.hops and self._routes.get(short_id, NO_ROUTE).kind is PathKind.FAST
 
     # --- permitted senders ---
 
@@ -180,7 +180,7 @@ class KernelTable:
         previous = self._config.ourself
         ourself = self._topology.short_id(self._topology.ourself)
         own_id = previous if ourself is None else ourself
-        self._set_config(Config(own_id, previous, sleeve_ifindex, control_ifindex, vxlan_ifindex))
+        self._set_config(ProgramConfig(own_id, previous, sleeve_ifindex, control_ifindex, vxlan_ifindex))
 
     def replace_device(self, device: int, new_device: int) -> None:
         """Update all entries, also of peers without a link, after a VXLAN device was recreated."""
@@ -199,23 +199,23 @@ class KernelTable:
         """Return the transmit devices that entries refer to."""
         return {route.tx_ifindex for route in self._routes.values()}
 
-    def _clear_tx_devices(self, matches: Callable[[Route], bool]) -> None:
+    def _clear_tx_devices(self, matches: Callable[[KernelRoute], bool]) -> None:
         """Remove the transmit device from the matching routes."""
         for short_id, route in self._routes.items():
             if route.tx_ifindex and matches(route):
                 self._routes[short_id] = route._replace(tx_ifindex=0)
                 self._write_route(short_id, self._routes[short_id])
 
-    def _set_config(self, config: Config) -> None:
+    def _set_config(self, config: ProgramConfig) -> None:
         if config != self._config:
             self._config = config
             self._maps["config"].set(KEY.pack(0), config.pack())
 
-    def routes(self, peers: Sequence[PeerRoute]) -> Collection[PeerName]:
+    def set_routes(self, peers: Sequence[PeerRoute]) -> Collection[PeerName]:
         self._remember_settled()
         previous_owners = self.owners
         self._update_short_ids([peer.name for peer in peers])
-        desired: dict[int, Route] = {}
+        desired: dict[int, KernelRoute] = {}
         for name, forwarder, upstream in peers:
             short_id = self._short_ids.get(name)
             if short_id is not None and forwarder is not None and name != self._topology.ourself:
@@ -242,16 +242,16 @@ class KernelTable:
         address = None if neighbour is None else self._addresses.get(neighbour)
         return NO_LINK if address is None else self._counter_indexes[address] or NO_LINK
 
-    def _build_route(self, name: PeerName, short_id: int, forwarder: Forwarder) -> Route:
+    def _build_route(self, name: PeerName, short_id: int, forwarder: Forwarder) -> KernelRoute:
         """Return the entry for a peer that is reached over a link."""
         resolved = self._resolve_link(forwarder)
         if resolved is None:
-            return Route(Kind.SLEEVE)
+            return KernelRoute(PathKind.SLEEVE)
         hop, route = resolved
         if hop == name:
-            tx_ifindex = self._find_tx_ifindex(forwarder, vni(self._config.ourself, short_id))
+            tx_ifindex = self._find_tx_ifindex(forwarder, make_vni(self._config.ourself, short_id))
             return route._replace(tx_ifindex=tx_ifindex, is_neighbour=True)
-        return Route(Kind.SLEEVE) if route.per_peer else route
+        return KernelRoute(PathKind.SLEEVE) if route.per_peer else route
 
     def _update_short_ids(self, names: Sequence[PeerName]) -> None:
         """Update the owners of short ids; if several peers claim one, the lowest name owns it."""
@@ -274,7 +274,7 @@ class KernelTable:
                 if name in changed and name != self._topology.ourself:
                     self._write_remote(mac, name)
 
-    def flood(self, source: PeerName, hops: Mapping[PeerName, Forwarder]) -> None:
+    def set_flood_hops(self, source: PeerName, hops: Mapping[PeerName, Forwarder]) -> None:
         short_id = self._short_ids.get(source)
         if short_id is None or short_id in self.retention.entries:
             return
@@ -287,9 +287,11 @@ class KernelTable:
         retained = self.retention.entries
         served += [hop for hop, entry in retained.items() if short_id in entry.trees and hop not in served]
         del served[MAX_HOPS:]
-        self._write_tree(short_id, Tree(tuple(served), not {self._short_ids.get(hop) for hop in hops} <= set(served)))
+        self._write_tree(
+            short_id, FloodTree(tuple(served), not {self._short_ids.get(hop) for hop in hops} <= set(served))
+        )
 
-    def _write_tree(self, short_id: int, tree: Tree) -> None:
+    def _write_tree(self, short_id: int, tree: FloodTree) -> None:
         previous = self._trees.get(short_id)
         if previous != tree:
             self._trees[short_id] = tree
@@ -302,17 +304,17 @@ class KernelTable:
             self._maps["trees"].delete(KEY.pack(short_id))
             self._update_leaf_flag(short_id, previous)
 
-    def _update_leaf_flag(self, short_id: int, previous: Tree | None) -> None:
+    def _update_leaf_flag(self, short_id: int, previous: FloodTree | None) -> None:
         """Update a peer's `leaf` flag if its flood tree has become empty, or has ceased to be."""
         if short_id in self._routes and (previous == _LEAF) != (self._trees.get(short_id) == _LEAF):
             self._write_route(short_id, self._routes[short_id])
 
-    def _write_route(self, short_id: int, route: Route) -> None:
+    def _write_route(self, short_id: int, route: KernelRoute) -> None:
         self._maps["peers"].set(KEY.pack(short_id), route.pack(leaf=self._trees.get(short_id) == _LEAF))
 
     # --- peers whose routers are away ---
 
-    def list_retained(self) -> dict[int, Route]:
+    def list_retained(self) -> dict[int, KernelRoute]:
         """Return the retained entries by short id."""
         return {short_id: self._routes[short_id] for short_id in self.retention.entries}
 
@@ -327,7 +329,9 @@ class KernelTable:
             self._settled, self._settled_at = (dict(self._routes), dict(self._trees)), now
         self._written_at = now
 
-    def _retain_routes(self, desired: Mapping[int, Route], previous_owners: Mapping[int, PeerName]) -> dict[int, Route]:
+    def _retain_routes(
+        self, desired: Mapping[int, KernelRoute], previous_owners: Mapping[int, PeerName]
+    ) -> dict[int, KernelRoute]:
         """Return the entries to retain instead of the `desired` ones. `previous_owners` has the short ids' owners."""
         entries, retained = self.retention.entries, self.list_retained()
         for short_id, route in self._routes.items():
@@ -347,7 +351,7 @@ class KernelTable:
                 retained[short_id] = route._replace(upstream=desired[short_id].upstream)
         return {short_id: route._replace(retained=True) for short_id, route in retained.items()}
 
-    def _find_last_route(self, short_id: int, route: Route, desired: Route | None) -> Route | None:
+    def _find_last_route(self, short_id: int, route: KernelRoute, desired: KernelRoute | None) -> KernelRoute | None:
         """Return the route to retain for a peer that has lost its link or route, or None if it had no working one."""
         if route.is_neighbour:
             return route._replace(upstream=0) if desired is None or route.next_hop in self._ended else None
@@ -355,12 +359,12 @@ class KernelTable:
             return None
         routes, trees = self._settled
         settled = routes.get(short_id, NO_ROUTE)
-        if settled.kind is Kind.FAST and self.is_admitted(settled.next_hop) and not settled.is_neighbour:
+        if settled.kind is PathKind.FAST and self.is_admitted(settled.next_hop) and not settled.is_neighbour:
             self._write_tree(short_id, trees.get(short_id, _LEAF))
             return settled
-        return route if route.kind is Kind.FAST else None
+        return route if route.kind is PathKind.FAST else None
 
-    def _is_replaced(self, short_id: int, retained: Mapping[int, Route], desired: Route | None) -> bool:
+    def _is_replaced(self, short_id: int, retained: Mapping[int, KernelRoute], desired: KernelRoute | None) -> bool:
         """Return whether a retained entry gives way to the topology's route at once."""
         owner = self.owners.get(short_id)
         if owner is not None and self.retention.entries[short_id].name not in (None, owner):
@@ -369,14 +373,14 @@ class KernelTable:
             return False
         if not retained[short_id].is_neighbour:
             retained_neighbours = {route.next_hop for route in retained.values() if route.is_neighbour}
-            return desired.kind is Kind.FAST or retained[short_id].next_hop not in retained_neighbours
+            return desired.kind is PathKind.FAST or retained[short_id].next_hop not in retained_neighbours
         # Sleeve is established first, so a neighbour with a fastdp link is worth a short wait.
         has_fast_link = owner in self._addresses and self._link_counts[self._addresses[owner]] > 0
         return desired.is_neighbour or (self._topology.unicast(owner) == owner and not has_fast_link)
 
     # --- MAC addresses ---
 
-    def address(self, mac: bytes, owner: PeerName | None) -> None:
+    def set_mac_owner(self, mac: bytes, owner: PeerName | None) -> None:
         if owner is None:
             previous = self._mac_owners.pop(mac, None)
             if previous in self._short_ids and not self._topology.knows(previous):
@@ -403,7 +407,7 @@ class KernelTable:
         decided = self._unlearned - self.retention.entries.keys()
         self._unlearned -= decided
         remotes = self._maps["remotes"]
-        for key in remotes.all_keys() if decided else ():
+        for key in remotes.list_keys() if decided else ():
             value = remotes.get(key)
             short_id = NO_SHORT_ID if value is None else unpack_address(value)[1]
             if short_id in decided and short_id in self._routes:
@@ -411,7 +415,7 @@ class KernelTable:
             elif short_id in decided and key[:6] not in self._mac_owners:
                 remotes.delete(key)
 
-    def seen(self, mac: bytes) -> float:
+    def read_last_seen(self, mac: bytes) -> float:
         for name in ("remotes", "locals"):
             value = self._maps[name].get(mac_key(mac))
             if value is not None:
@@ -420,12 +424,12 @@ class KernelTable:
 
     # --- status ---
 
-    def list_entries(self) -> list[tuple[int, PeerName | None, Route]]:
+    def list_entries(self) -> list[tuple[int, PeerName | None, KernelRoute]]:
         """Return short id, owner and route of every peer in the table."""
         names = {short_id: entry.name for short_id, entry in self.retention.entries.items()} | self.owners
         return [(short_id, names.get(short_id), route) for short_id, route in sorted(self._routes.items())]
 
 
-def _find_trees_with(hop: int, trees: Mapping[int, Tree]) -> frozenset[int]:
+def _find_trees_with(hop: int, trees: Mapping[int, FloodTree]) -> frozenset[int]:
     """Return the sources whose floods go to this next hop."""
     return frozenset(source for source, tree in trees.items() if hop in tree.hops)

@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import NamedTuple, Protocol
 
-from fastdp.kernel import KernelError, present
+from fastdp.kernel import KernelError, interface_exists
 from fastdp.timing import TIMING
 
 # Further neighbours get no device, since each one shows up in every list of interfaces and takes some kilobytes.
@@ -94,7 +94,7 @@ class TransmitPool:
 
     def reconcile(self, desired: Collection[Tunnel], in_use: Collection[int]) -> None:
         """Take one step towards the `desired` devices. `in_use` has the ifindexes that routes still refer to."""
-        lost = [tunnel for tunnel, device in self._devices.items() if not present(device.ifindex)]
+        lost = [tunnel for tunnel, device in self._devices.items() if not interface_exists(device.ifindex)]
         for tunnel in lost:
             del self._devices[tunnel]
         self._lost = {tunnel for tunnel in (*self._lost, *lost) if tunnel in desired and tunnel not in self._devices}

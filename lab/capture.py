@@ -34,7 +34,7 @@ print(json.dumps(counts),flush=True)
 
 
 @dataclass(slots=True)
-class Wire:
+class PacketCounts:
     """Counts of captured packets: ESP, unencrypted VXLAN (`clear`), and those that contain a marker (`marked`).
 
     `first` is the start of the first VXLAN packet, in hex. `sizes` counts ESP packets by IP length, `spis` by SPI.
@@ -49,11 +49,11 @@ class Wire:
 
 
 @contextlib.contextmanager
-def captured(underlay: Underlay, number: int, *marks: str) -> Iterator[Wire]:
+def capture_packets(underlay: Underlay, number: int, *marks: str) -> Iterator[PacketCounts]:
     """Capture at a host's switch port within the `with` block. The counts are filled in when the block ends."""
     command = inside(underlay.switch, sys.executable, "-I", "-S", "-c", _PROGRAM, f"p{number}", *marks)
     sniffer = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
-    wire = Wire()
+    wire = PacketCounts()
     try:
         assert sniffer.stdout is not None
         if sniffer.stdout.readline() != "ready\n":

@@ -111,7 +111,9 @@ def _attach_container(underlay: Underlay, router: Router) -> Container:
 def _await_mesh(routers: list[Router]) -> None:
     _print(_format_bold("Waiting for the mesh"))
     expected = len(routers) * (len(routers) - 1)
-    _await_count("connections established", expected, lambda: sum(len(router.established()) for router in routers))
+    _await_count(
+        "connections established", expected, lambda: sum(len(router.list_established_peers()) for router in routers)
+    )
 
 
 def _await_names(routers: list[Router], containers: list[Container]) -> None:
@@ -173,7 +175,7 @@ def _measure_rtt(source: Container, target: Container) -> str:
 
 def check_dns(routers: list[Router], containers: list[Container]) -> bool:
     """Resolve every name in every container with `dig`. Returns whether all answers were correct."""
-    servers = {router.host.number: router.name_server() for router in routers}
+    servers = {router.host.number: router.await_dns_address() for router in routers}
     names = [*(container.name for container in containers), SERVICE]
 
     def compute_cell(source: Container, column: int) -> str:

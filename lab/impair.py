@@ -39,8 +39,8 @@ while True:
 
 
 @contextlib.contextmanager
-def impaired(
-    underlay: Underlay, one: int, two: int, *, loss: float = 0, twice: float = 0, late: float = 0, seed: int = 1
+def impair_link(
+    underlay: Underlay, one: int, two: int, *, loss: float = 0, duplicate: float = 0, delay: float = 0, seed: int = 1
 ) -> Iterator[None]:
     """Connect two hosts only through the relay, within the `with` block.
 
@@ -52,7 +52,7 @@ def impaired(
         for namespace, device in ((underlay.switch, port), (underlay.host(number).namespace, "eth0")):
             for offload in _OFFLOADS:
                 run(*inside(namespace, "ethtool", "-K", device, offload, "off"), check=False)
-    numbers = [str(value) for value in (loss, twice, late, seed)]
+    numbers = [str(value) for value in (loss, duplicate, delay, seed)]
     command = inside(underlay.switch, sys.executable, "-I", "-S", "-c", _PROGRAM, *ports, *numbers)
     relay = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
     try:

@@ -19,14 +19,14 @@ class LabError(Exception):
     """A command of the lab failed. The message contains its error output."""
 
 
-def patience() -> float:
+def load_factor() -> float:
     """Return the factor by which timeouts grow under load: the load average per core, at least 1."""
     return max(1.0, os.getloadavg()[0] / (os.cpu_count() or 1))
 
 
 def run(*command: str, check: bool = True, timeout: float = _COMMAND_TIMEOUT_S, stdin: str | None = None) -> str:
     """Run a command and return its output. Raises LabError if it fails or times out; the timeout grows with load."""
-    timeout *= patience()
+    timeout *= load_factor()
     try:
         process = subprocess.run(command, capture_output=True, text=True, timeout=timeout, check=False, input=stdin)
     except subprocess.TimeoutExpired as error:
@@ -96,7 +96,7 @@ class Underlay:
             run("ip", "-n", name, "link", "set", "lo", "up")
         return name
 
-    def know_each_other(self) -> None:
+    def add_static_neighbours(self) -> None:
         """Give all hosts each other's MAC addresses as permanent neighbour (ARP) entries.
 
         The kernel's neighbour table holds 1,024 learned entries for all namespaces, enough for fewer than 40 hosts.
@@ -114,16 +114,16 @@ class Underlay:
             ]
             run("ip", "-n", host.namespace, "-batch", "-", stdin="\n".join(lines))
 
-    def separate(self, here: Sequence[int], there: Sequence[int]) -> None:
+    def partition(self, here: Sequence[int], there: Sequence[int]) -> None:
         """Partition the underlay: drop all packets between the hosts of two groups."""
         for one in here:
             for other in there:
                 for receiver, sender in ((one, other), (other, one)):
-                    self._filter(receiver, "input", f"ip saddr {self.host(sender).address} drop")
+                    self._add_filter_rule(receiver, "input", f"ip saddr {self.host(sender).address} drop")
 
-    def shield(self, number: int) -> None:
+    def block_inbound(self, number: int) -> None:
         """Put a host behind a firewall that accepts no new connections from others."""
-        self._filter(number, "input", "iifname eth0 meta l4proto { tcp, udp } ct state new drop")
+        self._add_filter_rule(number, "input", "iifname eth0 meta l4proto { tcp, udp } ct state new drop")
 
     def cut(self, number: int, *, down: bool = True) -> None:
         """Unplug a host's cable, or plug it in again."""
@@ -137,21 +137,21 @@ class Underlay:
     def block(self, number: int, other: int, protocol: str = "udp") -> None:
         """Silently drop the packets of one protocol between two hosts, at the receiver."""
         for here, there in ((number, other), (other, number)):
-            self._filter(here, "input", f"ip saddr {self.host(there).address} meta l4proto {protocol} drop")
+            self._add_filter_rule(here, "input", f"ip saddr {self.host(there).address} meta l4proto {protocol} drop")
 
-    def refuse(self, number: int, protocol: str = "udp") -> None:
+    def drop_outgoing(self, number: int, protocol: str = "udp") -> None:
         """Drop a host's outgoing packets of one protocol, so that the sender gets EPERM."""
-        self._filter(number, "output", f"oifname eth0 meta l4proto {protocol} drop")
+        self._add_filter_rule(number, "output", f"oifname eth0 meta l4proto {protocol} drop")
 
-    def lose(self, number: int, percent: int) -> None:
+    def drop_udp(self, number: int, percent: int) -> None:
         """Drop this percentage of the UDP packets that a host receives."""
-        self._filter(number, "input", f"meta l4proto udp numgen random mod 100 < {percent} drop")
+        self._add_filter_rule(number, "input", f"meta l4proto udp numgen random mod 100 < {percent} drop")
 
     def clear(self, number: int) -> None:
         """Remove the packet filter rules that the methods above have added to a host."""
         run(*inside(self.host(number).namespace, "nft", "delete table inet lab"), check=False)
 
-    def _filter(self, number: int, hook: str, rule: str) -> None:
+    def _add_filter_rule(self, number: int, hook: str, rule: str) -> None:
         script = [
             "add table inet lab",
             f"add chain inet lab {hook} {{ type filter hook {hook} priority 0 ; }}",
@@ -180,7 +180,7 @@ def require_root() -> None:
         raise LabError("this creates network namespaces: run it as root (sudo)")
 
 
-def plug(host: str, container: str, number: int, cidrs: Sequence[str], *, offload: bool = False) -> None:
+def attach_veth(host: str, container: str, number: int, cidrs: Sequence[str], *, offload: bool = False) -> None:
     """Attach a container to the bridge without our command line, as for another router: a veth pair and addresses.
 
     `offload` leaves TX checksum offload on, which only a kernel data path supports.

@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from lab.net import Host, LabError, inside, patience, run
+from lab.net import Host, LabError, inside, load_factor, run
 
 _HTTP_ADDRESS = "127.0.0.1:6784"
 RANGE = "10.32.0.0/12"
@@ -39,7 +39,7 @@ def peer_name(number: int) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class Response:
     """A response of the HTTP API."""
 
     status: int
@@ -153,7 +153,7 @@ class Router:
         children = Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children").read_text().split()
         return [int(child) for child in children] or [self.process.pid]
 
-    def ended(self) -> bool:
+    def has_exited(self) -> bool:
         """Whether the started process has exited by itself."""
         return self.process is not None and self.process.poll() is not None
 
@@ -181,7 +181,7 @@ class Router:
             except ProcessLookupError:
                 continue
         try:
-            return self.process.wait(timeout * patience())
+            return self.process.wait(timeout * load_factor())
         except subprocess.TimeoutExpired:
             self.process.kill()
             self.process.wait(timeout)
@@ -189,7 +189,7 @@ class Router:
         finally:
             self.process = None
 
-    def forget(self) -> None:
+    def reset_host(self) -> None:
         """Remove what a stopped router left on its host: its state, and the bridge with all ports."""
         for path in self.directory.glob("weave*"):
             if path.name != "weaver.log":
@@ -213,64 +213,64 @@ class Router:
 
     def get(self, path: str, accept: str = "*/*") -> str:
         """Send a GET request and return the response body. Raises OSError while the router does not listen."""
-        return self.ask("GET", path, accept=accept).text
+        return self.request("GET", path, accept=accept).text
 
     def post(self, path: str, body: str = "") -> str:
         """Send a POST request and return the response body."""
-        return self.ask("POST", path, body=body).text
+        return self.request("POST", path, body=body).text
 
-    def ask(
+    def request(
         self, method: str, path: str, *, body: str = "", accept: str = "*/*", timeout: float = _RESPONSE_TIMEOUT_S
-    ) -> Answer:
+    ) -> Response:
         """Send a request. Some responses wait for other peers and need a longer `timeout` (seconds). Raises OSError."""
-        connection = _HostConnection(self.host.namespace, timeout * patience())
+        connection = _HostConnection(self.host.namespace, timeout * load_factor())
         headers = {"Accept": accept, "Content-Type": "application/x-www-form-urlencoded"}
         try:
             connection.request(method, path, body or None, headers)
             response = connection.getresponse()
-            return Answer(response.status, response.read().decode())
+            return Response(response.status, response.read().decode())
         finally:
             connection.close()
 
-    def demand(self, method: str, path: str, *, timeout: float = _START_TIMEOUT_S) -> str:
+    def request_ok(self, method: str, path: str, *, timeout: float = _START_TIMEOUT_S) -> str:
         """Send a request that must succeed, and return the response body. Raises LabError with the error text."""
         try:
-            response = self.ask(method, path, timeout=timeout)
+            response = self.request(method, path, timeout=timeout)
         except TimeoutError as error:
             raise LabError(f"host {self.host.number}: {method} {path}: no answer within {timeout:.0f} s") from error
         if not 200 <= response.status < 300:
             raise LabError(f"host {self.host.number}: {method} {path}: {response.status} {response.text.strip()}")
         return response.text
 
-    def prime(self, *, timeout: float = _START_TIMEOUT_S) -> None:
+    def await_ring(self, *, timeout: float = _START_TIMEOUT_S) -> None:
         """Wait until the IPAM ring exists."""
-        self.demand("GET", "/ring", timeout=timeout)
+        self.request_ok("GET", "/ring", timeout=timeout)
 
     def allocate(self, ident: str, subnet: str = "", *, timeout: float = _START_TIMEOUT_S) -> str:
         """Allocate an address in `subnet` (or the default subnet) for an identifier. Returns it in CIDR notation."""
-        return self.demand("POST", f"/ip/{ident}/{subnet}".rstrip("/"), timeout=timeout)
+        return self.request_ok("POST", f"/ip/{ident}/{subnet}".rstrip("/"), timeout=timeout)
 
     def claim(self, ident: str, cidr: str) -> None:
         """Claim this address for an identifier."""
-        self.demand("PUT", f"/ip/{ident}/{cidr}")
+        self.request_ok("PUT", f"/ip/{ident}/{cidr}")
 
-    def owned(self) -> dict[str, list[str]]:
+    def list_allocations(self) -> dict[str, list[str]]:
         """Return the allocated addresses by identifier."""
-        rows = json.loads(self.demand("GET", "/ip"))["owned"] or []
+        rows = json.loads(self.request_ok("GET", "/ip"))["owned"] or []
         return {row["containerid"]: sorted(row["addrs"]) for row in rows}
 
     def add_name(self, hostname: str, ident: str, address: str) -> None:
         """Register a name for an identifier's address."""
-        self.demand("PUT", f"/name/{ident}/{address}?{urllib.parse.urlencode({'fqdn': hostname})}")
+        self.request_ok("PUT", f"/name/{ident}/{address}?{urllib.parse.urlencode({'fqdn': hostname})}")
 
-    def name_server(self) -> str:
+    def await_dns_address(self) -> str:
         """Wait until the DNS server has an address, which may come from IPAM, and return it."""
-        wait_until("names are served", lambda: self.ask("GET", "/dns-address").status == 200, _START_TIMEOUT_S)
+        wait_until("names are served", lambda: self.request("GET", "/dns-address").status == 200, _START_TIMEOUT_S)
         return self.get("/dns-address")
 
     def remove_peer(self, peer: str) -> str:
         """Take over a dead peer's address ranges (`weave rmpeer`), and return the response."""
-        return self.demand("DELETE", f"/peer/{peer}")
+        return self.request_ok("DELETE", f"/peer/{peer}")
 
     def metric(self, name: str) -> float:
         """Return the value of a metric that has no labels."""
@@ -283,11 +283,11 @@ class Router:
         """Return the router's report."""
         return dict(json.loads(self.get("/report", accept="application/json")))
 
-    def established(self) -> set[str]:
+    def list_established_peers(self) -> set[str]:
         """Return the names of the peers to which a connection is established."""
         return set(re.findall(r" established .*?((?:[0-9a-f]{2}:){5}[0-9a-f]{2})\(", self.get("/status/connections")))
 
-    def answers(self) -> bool:
+    def is_responding(self) -> bool:
         """Whether the HTTP API responds."""
         try:
             self.get("/status")
@@ -345,7 +345,7 @@ def wait_until(what: str, holds: Callable[[], bool], timeout: float, interval: f
     Raises LabError, which names `what`, after the timeout. The timeout grows with the machine's load.
     """
     started = time.monotonic()
-    while time.monotonic() - started < timeout * patience():
+    while time.monotonic() - started < timeout * load_factor():
         if holds():
             return time.monotonic() - started
         time.sleep(interval)

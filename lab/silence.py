@@ -80,7 +80,7 @@ class Gap:
     ended: float
 
 
-class Silences:
+class OutageMeter:
     """Runs the traffic within the `with` block. `talkers` and `answerers` map namespaces to their addresses."""
 
     def __init__(self, talkers: Mapping[str, str], answerers: Mapping[str, str]) -> None:

@@ -14,7 +14,7 @@ import time
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
-from lab.net import LabError, inside, patience, run
+from lab.net import LabError, inside, load_factor, run
 
 _PYTHON = (sys.executable, "-I", "-S", "-c")
 _PORT = 5001
@@ -83,19 +83,19 @@ print(n,longest,flush=True)
 
 
 @dataclass(slots=True)
-class Conversation:
+class EchoSession:
     """A TCP connection under test: the number of exchanges, and the longest interruption in seconds."""
 
     exchanges: int = 0
-    silence: float = 0.0
+    longest_gap: float = 0.0
 
     def read_progress(self, lines: Iterable[str]) -> None:
         """Update the counters from the client's output, until it exits."""
         for line in lines:
             exchanges, silence = line.split()
-            self.exchanges, self.silence = int(exchanges), float(silence)
+            self.exchanges, self.longest_gap = int(exchanges), float(silence)
 
-    def has(self, exchanges: int) -> bool:
+    def has_exchanged(self, exchanges: int) -> bool:
         """Whether this many exchanges have succeeded."""
         return self.exchanges >= exchanges
 
@@ -116,7 +116,7 @@ def _start_server(namespace: str, program: str, *arguments: object) -> "subproce
 
 
 def _await_output(process: "subprocess.Popen[str]", timeout: float) -> str:
-    timeout *= patience()
+    timeout *= load_factor()
     try:
         output, errors = process.communicate(timeout=timeout)
     except subprocess.TimeoutExpired:
@@ -153,14 +153,14 @@ def pinging(source: str, address: str) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def talking(source: str, target: str, address: str) -> Iterator[Conversation]:
+def run_echo_session(source: str, target: str, address: str) -> Iterator[EchoSession]:
     """Exchange data over one TCP connection twenty times a second within the `with` block.
 
     Raises LabError if the connection breaks.
     """
     server = _start_server(target, _ECHO_SERVER, _PORT + 1)
     client = _start_server(source, _ECHO_CLIENT, address, _PORT + 1)
-    conversation = Conversation()
+    conversation = EchoSession()
     assert client.stdout is not None and client.stderr is not None
     reader = threading.Thread(target=conversation.read_progress, args=(client.stdout,), daemon=True)
     reader.start()
@@ -186,7 +186,7 @@ def lookup(source: str, name: str, server: str, *, kind: str = "A") -> list[str]
     return sorted(line for line in output.splitlines() if not line.startswith(";"))
 
 
-def tcp(source: str, target: str, address: str, size: int, timeout: float = 120.0) -> float:
+def send_tcp_stream(source: str, target: str, address: str, size: int, timeout: float = 120.0) -> float:
     """Stream `size` bytes to `address` in `target`, and return the seconds. Raises LabError if they are corrupted."""
     server = _start_server(target, _TCP_SERVER, _PORT, int(socket.AF_INET6 if ":" in address else socket.AF_INET))
     try:
@@ -200,7 +200,7 @@ def tcp(source: str, target: str, address: str, size: int, timeout: float = 120.
     return float(sent[1])
 
 
-def datagrams(
+def send_datagrams(
     source: str,
     targets: dict[str, str],
     to: str,
@@ -219,7 +219,7 @@ def datagrams(
     servers = {name: _start_server(name, _UDP_SERVER, _PORT, group, wait, ip, expected) for name, ip in targets.items()}
     if group != "-":
         # Other hosts learn of a new member of the group within 0.2 s.
-        time.sleep(0.2 * patience())
+        time.sleep(0.2 * load_factor())
     source_address = run(*inside(source, "ip", "-4", "-o", "addr", "show", "dev", "ethwe")).split()[3].partition("/")[0]
     sizes_text = ",".join(map(str, sizes))
     _await_output(_spawn_program(source, _UDP_CLIENT, to, _PORT, sizes_text, count, source_address, 2 if df else 0), 60)

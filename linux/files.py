@@ -57,10 +57,10 @@ def write_new(path: str | Path, content: bytes, mode: int = PRIVATE_FILE) -> Non
 def rename_durably(old: str | Path, new: str | Path) -> None:
     """Rename a file within its directory, replacing `new`, and fsync the directory. Raises OSError."""
     os.rename(old, new)
-    sync(Path(new).parent)
+    fsync_path(Path(new).parent)
 
 
-def sync(path: str | Path) -> None:
+def fsync_path(path: str | Path) -> None:
     """Flush a file's content, or a directory's entries, to the disk. Raises OSError."""
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:

@@ -41,7 +41,7 @@ _CLONE_NEWNET = 0x40000000
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-class Namespace(NamedTuple):
+class OpenNamespace(NamedTuple):
     """An open network namespace of a container. The name of its port on the host is derived from `identity`."""
 
     descriptor: int
@@ -49,14 +49,14 @@ class Namespace(NamedTuple):
 
 
 @contextlib.contextmanager
-def opened(target: str | int) -> Iterator[Namespace]:
+def open_namespace(target: str | int) -> Iterator[OpenNamespace]:
     """Open a namespace by PID, name or path, or by a container's ID or name if its runtime is present.
 
     A namespace that has no path here can be given as an open descriptor. Raises HostError.
     """
     if isinstance(target, int):
         _check_namespace(target, "the container")
-        yield Namespace(target, str(os.fstat(target).st_ino))
+        yield OpenNamespace(target, str(os.fstat(target).st_ino))
         return
     path, identity = _resolve_target(target)
     try:
@@ -65,7 +65,7 @@ def opened(target: str | int) -> Iterator[Namespace]:
         raise HostError(f"unable to open the network namespace of {target!r}: {error.strerror}") from error
     try:
         _check_namespace(descriptor, repr(target))
-        yield Namespace(descriptor, identity)
+        yield OpenNamespace(descriptor, identity)
     finally:
         os.close(descriptor)
 
@@ -142,7 +142,7 @@ def _run_inspect(container: str, command: Sequence[str], keys: Sequence[str]) ->
 
 
 @contextlib.contextmanager
-def lock_namespace(namespace: Namespace) -> Iterator[None]:
+def lock_namespace(namespace: OpenNamespace) -> Iterator[None]:
     """Lock a namespace against other attaches and detaches. Raises HostError after a timeout."""
     deadline = time.monotonic() + TIMING.namespace_lock_timeout_s
     while True:
@@ -159,7 +159,7 @@ def lock_namespace(namespace: Namespace) -> Iterator[None]:
         fcntl.flock(namespace.descriptor, fcntl.LOCK_UN)
 
 
-def inside(namespace: str | int, work: Callable[[], T]) -> T:
+def run_in_namespace(namespace: str | int, work: Callable[[], T]) -> T:
     """Call `work` in a thread that has entered the network or UTS namespace with this path or descriptor.
 
     Returns or raises what `work` does. Raises HostError if the namespace cannot be entered.
@@ -167,7 +167,7 @@ def inside(namespace: str | int, work: Callable[[], T]) -> T:
     return _run_in_thread(lambda: _enter_namespace(namespace), work)
 
 
-def apart(work: Callable[[], T]) -> T:
+def run_in_new_namespace(work: Callable[[], T]) -> T:
     """Call `work` in a new, empty network namespace, which is destroyed afterwards. Raises HostError."""
 
     def unshare_network() -> None:

@@ -19,10 +19,10 @@ def tune_neighbours(interface: str) -> None:
     for setting, value in _NEIGHBOUR_TIMERS.items():
         for family in ("ipv4", "ipv6"):
             write(f"{family}/neigh/{interface}/{setting}", value)
-    refuse_advertisements(interface)
+    disable_accept_ra(interface)
 
 
-def refuse_advertisements(interface: str) -> None:
+def disable_accept_ra(interface: str) -> None:
     """Accept neither addresses nor routes from IPv6 router advertisements (RAs)."""
     write(f"ipv6/conf/{interface}/accept_ra", "0")
 

@@ -20,7 +20,7 @@ import struct
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from mesh.base.counters import Guard
+from mesh.base.counters import RefusalReason
 from mesh.base.errors import ProtocolError
 from mesh.base.interfaces import Gossip, GossipError
 from mesh.base.names import PeerName, format_peer_name, peer_name_from_bytes, peer_name_to_bytes
@@ -37,7 +37,7 @@ class RotationError(Exception):
     """The change is not possible now; the text is one line."""
 
 
-class Change(NamedTuple):
+class PasswordChange(NamedTuple):
     """Passwords that are added to a peer's own or replace them (`exclusive`), and the peers that have the first."""
 
     passwords: tuple[bytes, ...]
@@ -45,14 +45,14 @@ class Change(NamedTuple):
     exclusive: bool = False
 
 
-def encode_change(change: Change) -> bytes:
+def encode_change(change: PasswordChange) -> bytes:
     """Encode an ADD or ONLY message."""
     parts = [bytes((_ONLY if change.exclusive else _ADD, len(change.passwords)))]
     parts += [struct.pack(">H", len(password)) + password for password in change.passwords]
     return b"".join([*parts, *map(peer_name_to_bytes, sorted(change.holders))])
 
 
-def decode_change(message: bytes, *, exclusive: bool = False) -> Change:
+def decode_change(message: bytes, *, exclusive: bool = False) -> PasswordChange:
     """Decode an ADD or ONLY message without its first byte. Raises ProtocolError."""
     count, position = message[0] if message else 0, 1
     passwords = []
@@ -67,10 +67,10 @@ def decode_change(message: bytes, *, exclusive: bool = False) -> Change:
     if not 0 < count <= MAX_PASSWORDS or len(set(passwords)) != count or len(rest) % _NAME_BYTES:
         raise ProtocolError("malformed password change")
     names = (peer_name_from_bytes(rest[at : at + _NAME_BYTES]) for at in range(0, len(rest), _NAME_BYTES))
-    return Change(tuple(passwords), frozenset(names), exclusive)
+    return PasswordChange(tuple(passwords), frozenset(names), exclusive)
 
 
-def proof(password: bytes, nonce: bytes, name: PeerName) -> bytes:
+def compute_proof(password: bytes, nonce: bytes, name: PeerName) -> bytes:
     """A proof, for a peer with the same password, that `name` has it. It is too short to help in guessing it."""
     return hashlib.blake2b(nonce + peer_name_to_bytes(name), digest_size=_PROOF_BYTES, key=password[:64]).digest()
 
@@ -110,7 +110,7 @@ class PasswordRotation:
 
     # --- operators' requests ---
 
-    def ask(self) -> None:
+    def query_peers(self) -> None:
         """Query all peers for their passwords; `holders` grows with their responses."""
         self._nonce = self._entropy(_NONCE_BYTES)
         self._proved.clear()
@@ -131,15 +131,15 @@ class PasswordRotation:
             raise RotationError(f"a password has 1 to {MAX_PASSWORD_BYTES} bytes")
         self._check_relays()
         self._adopt_passwords((password, *current), frozenset())
-        return self.give(self._other_peers())
+        return self.send_newest_password(self._other_peers())
 
-    def give(self, peers: Iterable[PeerName]) -> list[PeerName]:
+    def send_newest_password(self, peers: Iterable[PeerName]) -> list[PeerName]:
         """Send the newest password to those of the peers that have proved a password; `ask` comes first.
 
         Returns the peers that can be reached. Raises RotationError.
         """
         self._check_relays()
-        change = Change(self._router.passwords[:1], frozenset(self.holders()))
+        change = PasswordChange(self._router.passwords[:1], frozenset(self.holders()))
         return self._send_to_peers(self._peers_with(self._router.passwords).intersection(peers), encode_change(change))
 
     def finish(self, *, force: bool = False) -> list[PeerName]:
@@ -147,10 +147,10 @@ class PasswordRotation:
 
         Peers without it are locked out, so without `force` every member must be reachable and have it.
         """
-        lacking = self.lacking()
+        lacking = self.peers_without_newest()
         if not force:
             self._check_relays()
-            if away := self.away():
+            if away := self.unreachable_members():
                 labels = ", ".join(f"{format_peer_name(name)}({nickname})" for name, nickname in away.items())
                 raise RotationError(
                     f"unreachable hosts would be locked out: {labels}; start them and run 'weave password give', "
@@ -160,7 +160,9 @@ class PasswordRotation:
                 raise RotationError(f"{len(lacking)} peers lack the new password")
         newest, holders = self._router.passwords[:1], frozenset((*self.holders(), self._router.ourself))
         # Peers that have the newest password come first: the route to them may lead over one that is cut off.
-        self._send_to_peers(holders - {self._router.ourself}, encode_change(Change(newest, holders, exclusive=True)))
+        self._send_to_peers(
+            holders - {self._router.ourself}, encode_change(PasswordChange(newest, holders, exclusive=True))
+        )
         self._adopt_passwords(newest, holders)
         return lacking
 
@@ -168,21 +170,21 @@ class PasswordRotation:
         """Peers that have proved the newest password, by their response or by their connection to us."""
         return self._peers_with(self._router.passwords[:1])
 
-    def lacking(self) -> list[PeerName]:
+    def peers_without_newest(self) -> list[PeerName]:
         """Peers that have not proved the newest password."""
         holders = self.holders()
         return sorted(name for name in self._other_peers() if name not in holders)
 
-    def away(self) -> dict[PeerName, str]:
+    def unreachable_members(self) -> dict[PeerName, str]:
         """Members that are not in the topology, with their nicknames."""
         knows = self._router.topology.knows
         return {name: nickname for name, nickname in sorted(self._members().items()) if not knows(name)}
 
-    def unfinished(self) -> list[PeerName]:
+    def peers_with_retired_password(self) -> list[PeerName]:
         """Peers that still accept a password that we have retired: they missed the change or could not store it."""
         return sorted(self._with_several & self.holders()) if len(self._router.passwords) == 1 else []
 
-    def answered(self) -> bool:
+    def all_responded(self) -> bool:
         """Whether every peer that could be queried has responded."""
         return all(name in self._proved for name in self._queried)
 
@@ -220,7 +222,7 @@ class PasswordRotation:
         except (ProtocolError, OSError):
             # A password that cannot be stored would be lost at a restart, so it is refused; the sender learns that we
             # lack it.
-            self._router.guards[Guard.CHANGES_REFUSED] += 1
+            self._router.refusals[RefusalReason.CHANGES_REFUSED] += 1
 
     def on_broadcast(self, source: PeerName, message: bytes) -> None:
         """This channel has no broadcasts."""
@@ -233,11 +235,11 @@ class PasswordRotation:
 
     def _answer_query(self, sender: PeerName, nonce: bytes) -> None:
         ourself = self._router.ourself
-        proofs = b"".join(proof(password, nonce, ourself) for password in self._router.passwords)
+        proofs = b"".join(compute_proof(password, nonce, ourself) for password in self._router.passwords)
         self._send_to_peers([sender], bytes((_RESPONSE,)) + nonce + proofs)
 
     def _on_response(self, name: PeerName, proofs: bytes) -> None:
-        ours = {proof(password, self._nonce, name): password for password in self._router.passwords}
+        ours = {compute_proof(password, self._nonce, name): password for password in self._router.passwords}
         end = min(len(proofs), _PROOF_BYTES * MAX_PASSWORDS)
         theirs = (proofs[at : at + _PROOF_BYTES] for at in range(0, end, _PROOF_BYTES))
         if self._router.topology.knows(name):

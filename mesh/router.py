@@ -13,14 +13,14 @@ from mesh.base import errors
 from mesh.base.config import LIMITS, MAX_PROTOCOL_VERSION, Limits, MeshConfig
 from mesh.base.congestion import Congestion
 from mesh.base.context import Context
-from mesh.base.counters import Guard, zeroed_counters
+from mesh.base.counters import RefusalReason, zeroed_counters
 from mesh.base.errors import MeshError
 from mesh.base.interfaces import Gossiper, Overlay
 from mesh.base.names import PeerName, peer_label
 from mesh.base.status import MeshStatus, PeerCounts
 from mesh.base.timers import CoalescedCall, Scheduler, Timer, until_aligned_tick
 from mesh.base.timing import TIMING, Timing
-from mesh.gossip.channels import Channel, Channels
+from mesh.gossip.channels import Channels, GossipChannel
 from mesh.gossip.membership import REPLICATION_EXTENSION
 from mesh.peering import admission
 from mesh.peering.connection_maker import ConnectionMaker, LostConnection
@@ -30,9 +30,9 @@ from mesh.session.connection import Connection, Wire, address_text
 from mesh.session.features import EXTENSIONS_FEATURE, has_extension
 from mesh.session.handshake import VERSIONS_FEATURE, Handshake
 from mesh.session.messages import ExtensionTag, Tag
-from mesh.session.rekeying import KEY_EXTENSION, KeyRenewal
+from mesh.session.rekeying import KEY_EXTENSION, Rekeying
 from mesh.topology.gossip import EARLY_ENTRY_EXTENSION, SUMMARY_EXTENSION, TopologyGossip
-from mesh.topology.peers import Merge, Topology
+from mesh.topology.peers import Topology, TopologyMerge
 from mesh.topology.routes import Routes
 
 _EXTENSIONS = (SUMMARY_EXTENSION, COLLISION_EXTENSION, KEY_EXTENSION, EARLY_ENTRY_EXTENSION, REPLICATION_EXTENSION)
@@ -45,10 +45,10 @@ class _OverlayEvents:
         self._router = router
         self._connection = connection
 
-    def established(self) -> None:
+    def on_established(self) -> None:
         self._router.on_established(self._connection)
 
-    def failed(self, error: Exception) -> None:
+    def on_failed(self, error: Exception) -> None:
         self._connection.close(error)
 
     def send_control(self, tag: int, payload: bytes) -> None:
@@ -85,15 +85,15 @@ class Router:
         self._handshaking: set[Connection] = set()
         self._pending_handshakes = PendingHandshakes(limits)
         self._congestion = Congestion(timing)
-        self.guards = zeroed_counters()
-        self.namesakes = NameCollisions(config, self.guards, context)
+        self.refusals = zeroed_counters()
+        self.name_collisions = NameCollisions(config, self.refusals, context)
         self._overlay: Overlay | None = None
         self.termination_count = 0
         # Called with the peer and the reason when an established link ends.
-        self.link_ended: Callable[[PeerName, Exception], None] = lambda name, error: None
+        self.on_link_ended: Callable[[PeerName, Exception], None] = lambda name, error: None
         self._topology_gossip = TopologyGossip(self, context)
         self._channels = Channels(self, self._topology_gossip, context)
-        self.maker = ConnectionMaker(self, dial, context)
+        self.connection_maker = ConnectionMaker(self, dial, context)
         self._recalculation = CoalescedCall(
             scheduler, timing.route_delay.base, self._recalculate_routes, prompt=timing.prompt_delay
         )
@@ -122,12 +122,12 @@ class Router:
         self.routes.recalculate()
         self._schedule_heartbeats()
         self._gossip_timer = self._scheduler.call_later(self._timing.periodic_gossip, self._gossip_periodically)
-        self.maker.evaluate_targets()
+        self.connection_maker.evaluate_targets()
 
     def stop(self) -> None:
         """Close every connection and cancel all timers."""
         self._stopped = True
-        self.maker.stop()
+        self.connection_maker.stop()
         for connection in list(self.all_connections()):
             connection.close(MeshError("router is stopping"))
         self._recalculation.cancel()
@@ -137,11 +137,11 @@ class Router:
             if timer is not None:
                 timer.cancel()
 
-    def open_channel(self, name: str, gossiper: Gossiper, *, digest: bool = False) -> Channel:
+    def open_channel(self, name: str, gossiper: Gossiper, *, digest: bool = False) -> GossipChannel:
         """Register the gossiper of a gossip channel (`Channels.open`)."""
         return self._channels.open(name, gossiper, digest=digest)
 
-    def listen(self, listener: Callable[[PeerName, str, bytes], None]) -> None:
+    def set_state_listener(self, listener: Callable[[PeerName, str, bytes], None]) -> None:
         """Have `listener(neighbour, channel, message)` called after a neighbour's own state was merged."""
         self._channels.listener = listener
 
@@ -156,7 +156,7 @@ class Router:
         """Connections that are part of the mesh, by peer."""
         return self._connections
 
-    # Look-ups for each forwarded frame (`mesh.overlay.interfaces.Topology`).
+    # Look-ups for each forwarded frame (`mesh.overlay.interfaces.ForwardingTopology`).
 
     def knows(self, name: PeerName) -> bool:
         return self.topology.knows(name)
@@ -206,7 +206,7 @@ class Router:
         if not outbound:
             connection.log("connection accepted", logging.DEBUG)
             if (victim := self._pending_handshakes.add(connection)) is not None:
-                self.guards[Guard.CALLERS_REPLACED] += 1
+                self.refusals[RefusalReason.CALLERS_REPLACED] += 1
                 victim.close(MeshError("dropped for a newer connection"))
         connection.start()
         return connection
@@ -214,7 +214,7 @@ class Router:
     def may_accept(self, host: str) -> bool:
         """Whether the rate limit allows another connection from this host now."""
         allowed = self._pending_handshakes.may_accept(host, self._scheduler.now())
-        self.guards[Guard.CALLS_REFUSED] += not allowed
+        self.refusals[RefusalReason.CALLS_REFUSED] += not allowed
         return allowed
 
     def change_passwords(self, passwords: tuple[bytes, ...], holders: Collection[PeerName]) -> None:
@@ -240,14 +240,14 @@ class Router:
         for connection in list(self.all_connections()):
             if connection.local[0] in lost:
                 if connection.active:
-                    self.maker.on_local_address_lost(connection)
+                    self.connection_maker.on_local_address_lost(connection)
                 connection.close(errors.AddressGoneError(f"this host no longer has the address {connection.local[0]}"))
-        self.maker.redial_lost_peers()
+        self.connection_maker.redial_lost_peers()
 
     def _make_handshake(self, remote: tuple[str, int], outbound: bool, attempt: int) -> Handshake:
         config = self.config
         passwords = self.passwords
-        replaced = self.maker.lost_connection(address_text(remote)) if outbound else LostConnection()
+        replaced = self.connection_maker.lost_connection(address_text(remote)) if outbound else LostConnection()
         if passwords and outbound:
             # Each attempt begins with another of the valid passwords, since the last one may have been refused.
             first = (attempt - 1) % len(passwords)
@@ -284,14 +284,14 @@ class Router:
         connection.supports_digests = has_extension(features, SUMMARY_EXTENSION)
         connection.supports_early_entries = has_extension(features, EARLY_ENTRY_EXTENSION)
         if connection.session_key is not None and has_extension(features, KEY_EXTENSION):
-            connection.rekeying = KeyRenewal(
+            connection.rekeying = Rekeying(
                 connection.session_key, outbound=connection.outbound, entropy=self._entropy, now=self._scheduler.now()
             )
-        self.maker.on_identified(connection)
+        self.connection_maker.on_identified(connection)
         admission.check_identity(connection, self.topology.ourself)
         name = connection.name
         entry = self.topology.get(name)
-        if entry is None and connection.outbound and not self.maker.is_direct(connection.address):
+        if entry is None and connection.outbound and not self.connection_maker.is_direct(connection.address):
             raise MeshError(f"Found unknown remote name: {connection.label} at {connection.address}")
         restarted = entry is not None and entry.uid not in (0, features.uid)
         reachable = name in self.routes.unicast_all
@@ -317,13 +317,13 @@ class Router:
             self._channels.send_full_state(connection)
         self._recalculation.request()
         self._topology_gossip.announce(name)
-        self.maker.on_connected(connection)
+        self.connection_maker.on_connected(connection)
         if connection.overlay is not None and connection.active:
             connection.overlay.confirm()
 
     def _check_room(self, connection: Connection) -> None:
         existing = self._connections.get(connection.name)
-        if existing is not None and not self.namesakes.replace_if_restarted(existing, connection):
+        if existing is not None and not self.name_collisions.replace_if_restarted(existing, connection):
             admission.check_duplicate(connection, existing, self.topology.ourself)
         relayed = connection.name in self.routes.unicast_all
         admission.check_room(connection, len(self._connections), self.config, self._limits, relayed=relayed)
@@ -333,11 +333,11 @@ class Router:
             self._channels.on_message(connection, tag, payload)
         elif tag == Tag.OVERLAY_CONTROL or Tag.SLEEVE_ESTABLISHED <= tag <= Tag.SLEEVE_MTU_VERIFIED:
             if connection.overlay is not None:
-                connection.overlay.control_message(tag, payload)
+                connection.overlay.on_control_message(tag, payload)
         elif ExtensionTag.DIGEST <= tag <= ExtensionTag.WANT or tag == ExtensionTag.EARLY_ENTRY:
             self._topology_gossip.on_extension(connection, tag, payload)
         elif tag == ExtensionTag.NAME_COLLISION:
-            self.namesakes.on_notice(payload)
+            self.name_collisions.on_notice(payload)
         else:
             connection.log(f"ignoring unknown tag {tag}", logging.DEBUG)
 
@@ -351,7 +351,7 @@ class Router:
         connection.log(f"{text}: {error}", logging.DEBUG)
         if self._stopped:
             return
-        self.guards[Guard.CALLERS_REFUSED] += 1
+        self.refusals[RefusalReason.CALLERS_REFUSED] += 1
         if self._pending_handshakes.may_log(connection.remote[0], self._scheduler.now()):
             connection.log(f"{text}: {errors.unquoted_text(error)}")
 
@@ -359,20 +359,20 @@ class Router:
         """Update the topology, and schedule the next attempt at the connection's target."""
         self._handshaking.discard(connection)
         self._pending_handshakes.remove(connection)
-        self.guards[Guard.VERSIONS_LOWERED] += isinstance(error, errors.DowngradeError)
+        self.refusals[RefusalReason.VERSIONS_LOWERED] += isinstance(error, errors.DowngradeError)
         if connection.features is not None and self._connections.get(connection.name) is connection:
             name = connection.name
             malformed = isinstance(error, errors.ProtocolError) and not isinstance(error, errors.PeerTimeoutError)
-            self.guards[Guard.MESSAGES_REFUSED] += malformed
-            self.guards[Guard.SLOW_PEERS] += isinstance(error, errors.SlowPeerError)
+            self.refusals[RefusalReason.MESSAGES_REFUSED] += malformed
+            self.refusals[RefusalReason.SLOW_PEERS] += isinstance(error, errors.SlowPeerError)
             del self._connections[name]
-            self.maker.on_disconnected(connection)
+            self.connection_maker.on_disconnected(connection)
             self._channels.on_closed(connection)
             self.topology.delete_link(name)
             self.topology.release(name)
             connection.log("connection deleted")
             if connection.established:
-                self.link_ended(name, error)
+                self.on_link_ended(name, error)
             if not self._stopped:
                 self._remove_unreachable_peers()
                 self._recalculation.request()
@@ -381,7 +381,7 @@ class Router:
             connection.overlay.stop()
         if not isinstance(error, admission.SelfConnectionError):
             self.termination_count += 1
-        self.maker.on_closed(connection, error, permanent=isinstance(error, admission.PermanentError))
+        self.connection_maker.on_closed(connection, error, permanent=isinstance(error, admission.PermanentError))
 
     def on_established(self, connection: Connection) -> None:
         """The overlay now carries frames on this connection."""
@@ -398,12 +398,12 @@ class Router:
 
     # --- topology ---
 
-    def on_merge(self, merge: Merge, stale_entries: set[PeerName]) -> None:
+    def on_merge(self, merge: TopologyMerge, stale_entries: set[PeerName]) -> None:
         """React to a topology update. Routes and dialling follow on timers, so many updates cost one recalculation.
 
         `stale_entries` are peers that the update brought back with an entry that we had just removed.
         """
-        self.guards[Guard.PEERS_REFUSED] = self.topology.refused
+        self.refusals[RefusalReason.PEERS_REFUSED] = self.topology.refused
         if merge.our_version_bumped:
             # Neighbours that still had the entry of our previous incarnation have ignored ours so far.
             established = (name for name, connection in self._connections.items() if connection.established)
@@ -414,7 +414,7 @@ class Router:
             self._unlinked_peers.setdefault(name, self._scheduler.now() + grace)
         if merge.new or merge.our_version_bumped:
             self._recalculation.request()
-            self.maker.request_search()
+            self.connection_maker.request_search()
         if merge.short_id_lost:
             self._choose_short_id()
         self._removal.request()
@@ -433,12 +433,12 @@ class Router:
             self._log.info("Removed unreachable peer %s", peer_label(entry.name, entry.nickname))
             self._topology_gossip.add_tombstone(entry.name, entry.uid, entry.version)
             if self._overlay is not None:
-                self._overlay.peer_gone(entry.name)
+                self._overlay.on_peer_removed(entry.name)
         if self._unlinked_peers:
             self._removal.request()
         if removed:
             self._recalculation.request()
-            self.maker.request_search()
+            self.connection_maker.request_search()
             if self.topology.lacks_short_id:
                 self._choose_short_id()
 
@@ -449,7 +449,7 @@ class Router:
             del self._unlinked_peers[name]
         self._recalculation.delay = self._timing.route_delay.for_peers(len(self.topology))
         if self._overlay is not None:
-            self._overlay.routes_changed()
+            self._overlay.on_routes_changed()
         self._channels.membership.refresh()
 
     def _send_heartbeats(self) -> None:
@@ -495,9 +495,9 @@ class Router:
             peers=(),
             unicast_routes=(),
             broadcast_routes=(),
-            connections=(*rows, *self.maker.rows(format_time)),
+            connections=(*rows, *self.connection_maker.status_rows(format_time)),
             termination_count=self.termination_count,
-            targets=self.maker.targets,
+            targets=self.connection_maker.direct_peers,
             overlay_diagnostics={},
             trusted_subnets=tuple(str(subnet) for subnet in config.trusted_subnets),
             counts=PeerCounts(len(self.topology), *self.topology.count_links()),

@@ -25,7 +25,7 @@ from mesh.base.interfaces import Gossiper, Overlay
 from mesh.base.rate_limit import TokenBucket
 from mesh.base.status import MeshStatus
 from mesh.base.timing import TIMING, Timing
-from mesh.gossip.channels import Channel
+from mesh.gossip.channels import GossipChannel
 from mesh.peering.connection_maker import DirectPeer
 from mesh.router import Router
 from mesh.session.connection import Connection, address_text
@@ -225,7 +225,7 @@ class MeshService:
         """Set the overlay that carries frames. Call it before `start`."""
         self.router.attach_overlay(overlay)
 
-    def channel(self, name: str, gossiper: Gossiper) -> Channel:
+    def open_channel(self, name: str, gossiper: Gossiper) -> GossipChannel:
         """Open a gossip channel."""
         return self.router.open_channel(name, gossiper)
 
@@ -259,12 +259,12 @@ class MeshService:
         results = await asyncio.gather(*(self._resolve_peer(peer) for peer in peers))
         errors = [result for result in results if isinstance(result, str)]
         resolved = [result for result in results if isinstance(result, DirectPeer)]
-        self.router.maker.add_direct_peers(resolved, replace=replace)
+        self.router.connection_maker.add_direct_peers(resolved, replace=replace)
         return errors
 
     def forget(self, peers: Sequence[str]) -> None:
         """Stop dialling these direct peers."""
-        self.router.maker.remove_direct_peers(peers)
+        self.router.connection_maker.remove_direct_peers(peers)
 
     def flush_soon(self, stream: _TcpStream) -> None:
         """Have a stream send its batch at the end of this iteration of the event loop."""
@@ -345,7 +345,7 @@ class MeshService:
         except (OSError, ValueError) as error:
             reason = "i/o timeout" if isinstance(error, TimeoutError) else _connect_error_text(error)
             source = ":0" if local is None else address_text(local)
-            self.router.maker.on_dial_failed(address, MeshError(f"dial tcp {source}->{address}: {reason}"))
+            self.router.connection_maker.on_dial_failed(address, MeshError(f"dial tcp {source}->{address}: {reason}"))
 
     # --- accepting ---
 

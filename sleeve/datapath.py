@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING
 from mesh.base.interfaces import AttrValue, ConnectionParams, OverlayError
 from mesh.base.names import PeerName, format_peer_name, peer_label
 from mesh.base.timers import LinkTimer, until_aligned_tick
-from mesh.overlay.frames import ETHERNET_HEADER, frames_of, ipv4_header, is_ipv6, is_special
-from mesh.overlay.icmp import IPV6_MIN_MTU, frag_needed, packet_too_big
-from mesh.overlay.interfaces import ForwarderEvents, ForwardingTable, FrameSink, LinkTraffic, Topology
+from mesh.overlay.frames import ETHERNET_HEADER, is_ipv6, is_special, parse_ipv4_header, split_run
+from mesh.overlay.icmp import IPV6_MIN_MTU, build_frag_needed, build_packet_too_big
+from mesh.overlay.interfaces import ForwarderEvents, ForwardingTable, ForwardingTopology, FrameSink, LinkTraffic
 from sleeve.datagram import FRAME_OVERHEAD, DatagramError
 from sleeve.fragment import fragment, fragment6
 from sleeve.link import Address, SleeveLink
@@ -98,30 +98,30 @@ class SleeveForwarder:
         self.link.confirm(self._path.now())
         self._link_timer.arm()
 
-    def control_message(self, tag: int, payload: bytes) -> None:
+    def on_control_message(self, tag: int, payload: bytes) -> None:
         if self._stopped:
             return
         self.link.on_control(tag, payload, self._path.now())
         self._apply_link_state()
 
-    def selected(self) -> None:
+    def on_selected(self) -> None:
         # Another data path may have failed because the path MTU has shrunk.
         if self.link.established and not self._stopped:
             self.check_mtu(self._path.now())
 
-    def new_key(self, key: bytes) -> None:
+    def accept_new_key(self, key: bytes) -> None:
         if self._old_key_timer is not None:
             self._old_key_timer.cancel()
         if not self._stopped:
             self._channel.accept_new_key(key)
 
-    def use_key(self) -> None:
+    def send_with_new_key(self) -> None:
         if not self._stopped:
             self._channel.send_with_new_key()
-            self._sealed_before += self.sealed()
+            self._sealed_before += self.count_encrypted_packets()
             self._old_key_timer = self._path.loop.call_later(TIMING.previous_key_lifetime, self._channel.forget_key)
 
-    def sealed(self) -> int:
+    def count_encrypted_packets(self) -> int:
         counts = self._channel.counts
         return counts.get("datagrams-out", 0) + counts.get("datagrams-in", 0) - self._sealed_before
 
@@ -156,7 +156,7 @@ class SleeveForwarder:
         """Send one frame; its DF flag and size choose the send path (docs/protocol/sleeve.md, "Oversize frames")."""
         channel = self._channel
         if self._stopped or self.link.remote is None:
-            for _ in frames_of(frame):
+            for _ in split_run(frame):
                 channel.count_event("awaiting-contact")
             return
         if is_special(frame):
@@ -166,14 +166,14 @@ class SleeveForwarder:
         if len(frame) <= self.mtu.mtu + ETHERNET_HEADER:
             self._send_fitting(source, destination, frame)
             return
-        for single in frames_of(frame):
+        for single in split_run(frame):
             self._send_any_size(source, destination, single, broadcast, may_wait=True)
         self._apply_link_state()
 
     # --- frames that may exceed the path MTU ---
 
     def _send_fitting(self, source: PeerName, destination: PeerName, frame: bytes) -> None:
-        header = ipv4_header(frame)
+        header = parse_ipv4_header(frame)
         df = header is not None and (header.df or not self.link.fragments_pass)
         self._channel.send(source, destination, frame, df=df)
 
@@ -184,7 +184,7 @@ class SleeveForwarder:
         if size <= mtu:
             self._send_fitting(source, destination, frame)
             return
-        header, v6 = ipv4_header(frame), is_ipv6(frame)
+        header, v6 = parse_ipv4_header(frame), is_ipv6(frame)
         # IPv6 senders go no lower than its minimum: a smaller link has to fragment (RFC 8200, section 5).
         # A flood is carried in any case, since no ICMP error may answer a packet to a group (RFC 1122, 3.2.2).
         refused = not broadcast and (header.df if header is not None else v6 and size > IPV6_MIN_MTU)
@@ -195,13 +195,13 @@ class SleeveForwarder:
                 channel.count_event("too-big")
         elif header is None:
             if refused:
-                self._send_icmp_error(source, destination, packet_too_big(frame, max(mtu, IPV6_MIN_MTU)))
+                self._send_icmp_error(source, destination, build_packet_too_big(frame, max(mtu, IPV6_MIN_MTU)))
             # The kernel fragments datagrams to the size that it knows, which a reduced path may not carry.
             pieces = fragment6(frame, mtu) if v6 and (self.mtu.reduced or mtu < IPV6_MIN_MTU) else []
             for piece in pieces or (frame,):
                 channel.send(source, destination, piece, df=False)
         elif refused:
-            self._send_icmp_error(source, destination, frag_needed(frame, mtu))
+            self._send_icmp_error(source, destination, build_frag_needed(frame, mtu))
         elif self.link.fragments_pass:
             channel.send(source, destination, frame, df=False)
         else:
@@ -239,10 +239,10 @@ class SleeveForwarder:
         self._channel.count_event("too-big")
         ourself = self._path.ourself
         if source == ourself:
-            self._path.sink.received(destination, source, icmp_error)
+            self._path.sink.on_received(destination, source, icmp_error)
         else:
             # From the destination, it could fail an RPF check. Our peer name is also our bridge's MAC address.
-            self._path.sink.received(ourself, source, icmp_error[:6] + ourself.to_bytes(6, "big") + icmp_error[12:])
+            self._path.sink.on_received(ourself, source, icmp_error[:6] + ourself.to_bytes(6, "big") + icmp_error[12:])
 
     # --- effects of the link's state machine ---
 
@@ -256,13 +256,13 @@ class SleeveForwarder:
 
     def on_established(self) -> None:
         self._path.revision += 1
-        self._events.established()
+        self._events.on_established()
 
     def on_health_changed(self, healthy: bool) -> None:
         self._path.revision += 1
         if healthy:
             self._log_event("works again")
-        self._events.healthy(healthy)
+        self._events.on_health_changed(healthy)
 
     def query_kernel_mtus(self) -> tuple[int, int] | None:
         remote = self.link.remote
@@ -345,7 +345,7 @@ class SleeveDataPath:
     name = "sleeve"
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, topology: Topology, packets: PacketPath, *, log: logging.Logger
+        self, loop: asyncio.AbstractEventLoop, topology: ForwardingTopology, packets: PacketPath, *, log: logging.Logger
     ) -> None:
         self.loop = loop
         self.ourself = topology.ourself

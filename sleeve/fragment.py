@@ -6,7 +6,7 @@ Source: docs/protocol/sleeve.md, "Oversize frames"; RFC 791; RFC 8200, section 4
 import struct
 import zlib
 
-from mesh.overlay.frames import ETHERNET_HEADER, IPV6_HEADER, checksum, ipv4_header
+from mesh.overlay.frames import ETHERNET_HEADER, IPV6_HEADER, checksum, parse_ipv4_header
 
 _MF = 0x2000
 _OFFSET = 0x1FFF
@@ -18,7 +18,7 @@ _FRAGMENT_HEADER = struct.Struct(">BxHI")
 
 def fragment(frame: bytes, mtu: int) -> list[bytes]:
     """The fragments of an IPv4 frame, each at most `mtu` bytes of IP packet; empty if it cannot be fragmented."""
-    header = ipv4_header(frame)
+    header = parse_ipv4_header(frame)
     if header is None:
         return []
     ethernet = frame[:ETHERNET_HEADER]

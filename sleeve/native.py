@@ -237,7 +237,7 @@ class NativeTable:
     def __init__(self, path: "NativePath") -> None:
         self._path = path
 
-    def address(self, mac: bytes, owner: PeerName | None) -> None:
+    def set_mac_owner(self, mac: bytes, owner: PeerName | None) -> None:
         if self._path.closed:
             return
         if owner is None:
@@ -245,10 +245,10 @@ class NativeTable:
         else:
             lib.table_set_mac(self._path.core, mac, owner)
 
-    def seen(self, mac: bytes) -> float:
+    def read_last_seen(self, mac: bytes) -> float:
         return 0.0 if self._path.closed else float(lib.table_last_seen(self._path.core, mac))
 
-    def routes(self, peers: Sequence[PeerRoute]) -> Collection[PeerName]:
+    def set_routes(self, peers: Sequence[PeerRoute]) -> Collection[PeerName]:
         if not self._path.closed:
             core = self._path.core
             lib.table_begin(core, len(peers))
@@ -257,7 +257,7 @@ class NativeTable:
             lib.table_commit(core)
         return ()
 
-    def flood(self, source: PeerName, hops: Mapping[PeerName, Forwarder]) -> None:
+    def set_flood_hops(self, source: PeerName, hops: Mapping[PeerName, Forwarder]) -> None:
         if self._path.closed:
             return
         sessions = [self._find_session(forwarder) for forwarder in hops.values()]
@@ -328,7 +328,7 @@ class NativePath:
     def can_reach(self, host: str) -> bool:
         return any((sock.family == socket.AF_INET6) == (":" in host) for sock, _ in self._sockets)
 
-    def port(self, descriptor: int) -> NativeTap:
+    def open_port(self, descriptor: int) -> NativeTap:
         return NativeTap(self, self._loop, descriptor)
 
     @property
@@ -449,5 +449,5 @@ class NativePath:
         elif channel is not None and copy.kind != lib.RECEIVED:
             channel.handle_record(copy, frame)
         elif channel is not None and self._sink is not None:
-            self._sink.received(PeerName(copy.source), PeerName(copy.destination), frame, channel.peer)
+            self._sink.on_received(PeerName(copy.source), PeerName(copy.destination), frame, channel.peer)
         return True

@@ -11,7 +11,7 @@ from typing import Protocol
 
 from mesh.base.interfaces import ConnectionParams
 from mesh.base.names import PeerName
-from mesh.overlay.interfaces import Bridge, ForwardingTable, FrameSink
+from mesh.overlay.interfaces import BridgePort, ForwardingTable, FrameSink
 from sleeve.datagram import DatagramError
 from sleeve.link import Address
 
@@ -95,7 +95,7 @@ class PacketChannel(Protocol):
         """Forget the key; waiting frames are lost."""
 
 
-class Port(Bridge, Protocol):
+class SleevePort(BridgePort, Protocol):
     """The bridge's TAP port."""
 
     def start(self, captured: Callable[[bytes], None], batch_done: Callable[[], None]) -> None:
@@ -129,7 +129,7 @@ class PacketPath(Protocol):
     def table(self) -> ForwardingTable | None:
         """The table by which frames are forwarded without Python; None if Python decides about every frame."""
 
-    def port(self, descriptor: int) -> Port:
+    def open_port(self, descriptor: int) -> SleevePort:
         """Wrap the descriptor of the TAP port. Close the port after the path."""
 
     def attach(self, sink: FrameSink) -> None:

@@ -1,7 +1,7 @@
 """Sleeve's packet path in Python: the fallback without the C extension, and the reference that it is tested against.
 
 Frames wait at most until the end of the batch that brought them. Memory is bounded: each channel and send path holds
-one datagram being filled and 256 KiB of finished ones, or one run of frames (`mesh.overlay.frames.Run`), which is
+one datagram being filled and 256 KiB of finished ones, or one run of frames (`mesh.overlay.frames.FrameRun`), which is
 routed, packed and encrypted together. Source: docs/protocol/sleeve.md.
 """
 
@@ -14,7 +14,7 @@ from operator import itemgetter
 
 from mesh.base.interfaces import ConnectionParams
 from mesh.base.names import NAME_SIZE, PeerName, peer_name_to_bytes
-from mesh.overlay.frames import ETHERNET_HEADER, frames_of, is_special, runs_of
+from mesh.overlay.frames import ETHERNET_HEADER, group_into_runs, is_special, split_run
 from mesh.overlay.interfaces import FrameSink
 from sleeve.datagram import (
     FRAME_OVERHEAD,
@@ -123,7 +123,7 @@ class PythonChannel:
     # --- sending ---
 
     def send(self, source: PeerName, destination: PeerName, frame: bytes, df: bool) -> None:
-        frames, max_frame = frames_of(frame), UNKNOWN_PAYLOAD - self.overhead - FRAME_OVERHEAD
+        frames, max_frame = split_run(frame), UNKNOWN_PAYLOAD - self.overhead - FRAME_OVERHEAD
         if self._closed:
             self.counts["closed"] += len(frames)
             return
@@ -248,8 +248,8 @@ class PythonChannel:
         """Deliver the collected frames, which have the same source and destination peer."""
         frames, self._frames, self._last_length = self._frames, [], -1
         self.counts["frames-in"] += len(frames)
-        for run in runs_of(frames):
-            sink.received(*self._peers, run, self._peer)
+        for run in group_into_runs(frames):
+            sink.on_received(*self._peers, run, self._peer)
 
 
 class PythonPath:
@@ -271,7 +271,7 @@ class PythonPath:
             UdpSocket(loop, sock, self._on_datagrams, self.flush, self.counts) for sock in bind_sockets(host, port)
         ]
 
-    def port(self, descriptor: int) -> TapPort:
+    def open_port(self, descriptor: int) -> TapPort:
         return TapPort(self._loop, descriptor, self.counts, self._on_batch_start)
 
     def attach(self, sink: FrameSink) -> None:

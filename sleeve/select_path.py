@@ -14,7 +14,7 @@ from sleeve.python_path import PythonPath
 VARIABLE = "WEAVE_SLEEVE"
 
 
-def packet_path(
+def open_packet_path(
     loop: asyncio.AbstractEventLoop, ourself: PeerName, host: str, port: int, log: logging.Logger
 ) -> PacketPath:
     """The packet path, bound to its port. Raises OSError if that is taken, ValueError for another WEAVE_SLEEVE."""

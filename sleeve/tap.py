@@ -10,7 +10,7 @@ import os
 from collections import Counter
 from collections.abc import Callable
 
-from mesh.overlay.frames import Run, runs_of
+from mesh.overlay.frames import FrameRun, group_into_runs
 from sleeve.offload import NO_OFFLOAD, VNET, coalesce_frames
 
 # <linux/if_tun.h>
@@ -23,7 +23,7 @@ _MAX_FRAME = 65536 + 64
 
 
 class TapPort:
-    """The bridge's TAP port (`mesh.overlay.interfaces.Bridge`).
+    """The bridge's TAP port (`mesh.overlay.interfaces.BridgePort`).
 
     `captured` gets each frame or run; `batch_begins` is called before those of a batch, `batch_done` after them.
     """
@@ -74,7 +74,7 @@ class TapPort:
 
     def inject(self, frame: bytes) -> None:
         """Put a frame on the bridge. If the queue is full or the device down, it is dropped and counted."""
-        for parts in coalesce_frames(frame.frames) if isinstance(frame, Run) else ((NO_OFFLOAD, frame),):
+        for parts in coalesce_frames(frame.frames) if isinstance(frame, FrameRun) else ((NO_OFFLOAD, frame),):
             try:
                 os.writev(self._descriptor, parts)
             except OSError:
@@ -92,6 +92,6 @@ class TapPort:
             # The device is down; reading continues when it is up again.
             self._counts["tap-read-error"] += 1
         self._batch_begins()
-        for run in runs_of(frames):
+        for run in group_into_runs(frames):
             self._captured(run)
         self._batch_done()

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from lab.net import LabError, Underlay, patience, plug
+from lab.net import LabError, Underlay, attach_veth, load_factor
 from lab.router import Router, peer_name, wait_until, weave
 
 _numbers = itertools.count(1)
@@ -83,10 +83,12 @@ class Cluster:
     def _await_answer(self, number: int) -> None:
         router = self.routers[number]
         try:
-            wait_until(f"router {number} answers", lambda: router.answers() or router.ended(), _START_TIMEOUT_S)
+            wait_until(
+                f"router {number} answers", lambda: router.is_responding() or router.has_exited(), _START_TIMEOUT_S
+            )
         except LabError as error:
             raise LabError(f"{error}; its log ends: {router.log[-600:]}") from error
-        if router.ended():
+        if router.has_exited():
             raise LabError(f"router {number} ended; its log ends: {router.log[-600:]}")
 
     def start_all(self, count: int, *flags: str, chain: bool = False, password: str | None = None) -> None:
@@ -111,7 +113,7 @@ class Cluster:
         if number not in self.foreign:
             return Attached(namespace, router.weave("attach", *addresses, namespace).split())
         cidrs = [_obtain_address(router, namespace, form) for form in addresses or ("net:default",)]
-        plug(router.host.namespace, namespace, container_number, cidrs)
+        attach_veth(router.host.namespace, namespace, container_number, cidrs)
         return Attached(namespace, [cidr.partition("/")[0] for cidr in cidrs])
 
     def reset(self, number: int) -> None:
@@ -121,18 +123,18 @@ class Cluster:
             router.weave("reset")
             router.launched = None
             return
-        router.demand("DELETE", "/peer")
+        router.request_ok("DELETE", "/peer")
         # Weave Net's own script also waits half a second for the peers to receive the transfer.
-        time.sleep(0.5 * patience())
+        time.sleep(0.5 * load_factor())
         router.stop()
-        router.forget()
+        router.reset_host()
 
     def container(self, number: int) -> str:
         """Attach a container with the address 10.32.0.`number` to that host, and return its namespace."""
         name = self.underlay.container(number)
         host = self.underlay.host(number)
         if number in self.foreign:
-            plug(host.namespace, name, number, [f"10.32.0.{number}/12"])
+            attach_veth(host.namespace, name, number, [f"10.32.0.{number}/12"])
         else:
             weave(host, "attach", f"10.32.0.{number}/12", name)
         return name
@@ -140,7 +142,7 @@ class Cluster:
     def neighbours(self, number: int) -> set[int]:
         """The hosts to which a host has an established connection."""
         names = {peer_name(other): other for other in self.routers}
-        return {names[name] for name in self.routers[number].established() if name in names}
+        return {names[name] for name in self.routers[number].list_established_peers() if name in names}
 
     def await_links(self, links: dict[int, set[int]], timeout: float = 60.0) -> float:
         """Wait until every host has exactly these established connections, and return the seconds waited."""

@@ -7,7 +7,7 @@ import time
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
-from lab.net import patience
+from lab.net import load_factor
 from lab.router import socket_in
 
 # IEEE 802 local experimental EtherType 1.
@@ -26,7 +26,7 @@ def _open_packet_socket(namespace: str) -> socket.socket:
     return sock
 
 
-def arrivals(containers: Mapping[int, str], sent: Iterable[Sent]) -> dict[int, Counter[Sent]]:
+def count_arrivals(containers: Mapping[int, str], sent: Iterable[Sent]) -> dict[int, Counter[Sent]]:
     """Send five frames for each (container number, destination MAC), and count what every other container receives.
 
     Frames may take three seconds to arrive. Duplicates are awaited for another half second.
@@ -55,7 +55,7 @@ def arrivals(containers: Mapping[int, str], sent: Iterable[Sent]) -> dict[int, C
                 frame = bytes.fromhex(target) + b"\x02\xdd\xdd\xdd\0" + bytes((number,)) + ETHERTYPE.to_bytes(2, "big")
                 sockets[number].send(frame + bytes(50))
             listen(0.02)
-        end = time.monotonic() + 3 * patience()
+        end = time.monotonic() + 3 * load_factor()
         while time.monotonic() < end and any(
             received[other][flow] < _COUNT for flow in sent for other in containers if other != flow[0]
         ):
@@ -64,8 +64,8 @@ def arrivals(containers: Mapping[int, str], sent: Iterable[Sent]) -> dict[int, C
     return received
 
 
-def each_once(containers: Mapping[int, str]) -> None:
+def assert_floods_arrive_once(containers: Mapping[int, str]) -> None:
     """Assert that each container's flooded frames arrive at every other container exactly once."""
     sent = [(number, target) for number in containers for target in FLOODED]
-    for number, received in arrivals(containers, sent).items():
+    for number, received in count_arrivals(containers, sent).items():
         assert received == {flow: _COUNT for flow in sent if flow[0] != number}, f"at {number}: {received}"

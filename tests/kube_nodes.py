@@ -55,14 +55,14 @@ def start_node(testbed: Cluster, number: int, *, wait: bool = True, **environmen
         )
     testbed.routers[number] = router
     if wait:
-        wait_until(f"node {number} answers", lambda: router.answers() or router.ended(), 60)
-        assert not router.ended(), router.log[-1000:]
+        wait_until(f"node {number} answers", lambda: router.is_responding() or router.has_exited(), 60)
+        assert not router.has_exited(), router.log[-1000:]
     return router
 
 
 def await_ready(router: Router, timeout: float = 60.0) -> None:
     """Wait until the readiness probe succeeds."""
-    wait_until("the node is ready", lambda: router.ask("GET", "/ready").status == 200, timeout)
+    wait_until("the node is ready", lambda: router.request("GET", "/ready").status == 200, timeout)
 
 
 def quorum(router: Router) -> int:
@@ -71,7 +71,7 @@ def quorum(router: Router) -> int:
     return int(router.report()["IPAM"]["Paxos"]["Quorum"])
 
 
-def allowed() -> list[dict[str, Any]]:
+def read_rbac_rules() -> list[dict[str, Any]]:
     """Return the RBAC rules of the service account in the manifest."""
     rules: list[dict[str, Any]] = []
     for document in yaml.safe_load_all(MANIFEST.read_text()):
@@ -125,5 +125,5 @@ def kubernetes(testbed: Cluster, directory: Path) -> Iterator[Kube]:
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     sock.bind(("0.0.0.0", PORT))
     with serving(sock=sock) as api:
-        api.allow("secret", "system:serviceaccount:kube-system:weave-net", allowed())
+        api.allow("secret", "system:serviceaccount:kube-system:weave-net", read_rbac_rules())
         yield Kube(testbed, api, token)

@@ -7,7 +7,7 @@ import subprocess
 from collections.abc import Callable, Iterator
 from typing import TypeVar
 
-from linux.netns import inside
+from linux.netns import run_in_namespace
 
 _numbers = itertools.count(1)
 T = TypeVar("T")
@@ -35,4 +35,4 @@ def namespace() -> Iterator[str]:
 
 def within(name: str, work: Callable[[], T]) -> T:
     """Call a function inside a namespace."""
-    return inside(f"/run/netns/{name}", work)
+    return run_in_namespace(f"/run/netns/{name}", work)

@@ -14,7 +14,7 @@ T = TypeVar("T")
 _background_pool = ThreadPoolExecutor(max_workers=16, thread_name_prefix="waiting")
 
 
-def meanwhile(work: Callable[[], T]) -> "Future[T]":
+def run_in_background(work: Callable[[], T]) -> "Future[T]":
     """Run a blocking call in a background thread. The call must have its own timeout."""
     return _background_pool.submit(work)
 
@@ -70,15 +70,17 @@ def await_ready(testbed: Cluster) -> None:
     await_each(testbed, "IPAM is ready", lambda router: ipam_status(router) == "ready")
 
 
-def everything_owned(testbed: Cluster) -> list[str]:
+def list_allocated_addresses(testbed: Cluster) -> list[str]:
     """Return the allocated addresses of all hosts without prefix length, including duplicates."""
-    owned = [cidr for router in testbed.routers.values() for cidrs in router.owned().values() for cidr in cidrs]
+    owned = [
+        cidr for router in testbed.routers.values() for cidrs in router.list_allocations().values() for cidr in cidrs
+    ]
     return sorted(cidr.partition("/")[0] for cidr in owned)
 
 
-def no_address_twice(testbed: Cluster) -> None:
+def assert_unique_addresses(testbed: Cluster) -> None:
     """Assert that no address is allocated twice anywhere in the cluster."""
-    used = everything_owned(testbed)
+    used = list_allocated_addresses(testbed)
     assert len(used) == len(set(used)), f"in use twice: {[address for address in set(used) if used.count(address) > 1]}"
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from tests.weave_py.daemon.api.control import Captured
 from weave_py.daemon import api
-from weave_py.daemon.api.server import Api
+from weave_py.daemon.api.server import StatusApi
 from weave_py.daemon.monitor import routes as monitor_routes
 
 ROOT = Path(__file__).parents[1]
@@ -57,7 +57,7 @@ def test_citations_in_code_resolve() -> None:
 
 def list_routes() -> set[str]:
     """`METHOD /path` of every route: those of each module of the API, and any that the daemon adds with literals."""
-    routes = Api(Captured()).routes(read_only=False)
+    routes = StatusApi(Captured()).build_routes(read_only=False)
     modules = [import_module(f"{api.__name__}.{module.name}") for module in pkgutil.iter_modules(api.__path__)]
     for add_routes in (module.add_routes for module in (*modules, monitor_routes) if hasattr(module, "add_routes")):
         add_routes(routes, **dict.fromkeys(list(inspect.signature(add_routes).parameters)[1:]))

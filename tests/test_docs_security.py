@@ -6,15 +6,15 @@ from pathlib import Path
 import pytest
 
 from dns import clients
-from dns.forwarder import MOST_WAITING
-from dns.message import MAX_QUERY_BYTES, OUR_SIZE
+from dns.forwarder import MAX_WAITING
+from dns.message import EDNS_PAYLOAD_BYTES, MAX_QUERY_BYTES
 from dns.table import MAX_NAMES
 from linux.files import PRIVATE_FILE
 from mesh.base.config import LIMITS
 from mesh.base.text import MAX_TEXT_CHARACTERS
 from mesh.base.timing import TIMING as MESH_TIMING
 from mesh.overlay import mac
-from mesh.overlay.bindings import MAX_IN_ALL
+from mesh.overlay.bindings import MAX_REMOTE_BINDINGS
 from mesh.overlay.bindings_wire import MAX_PER_HOST
 from mesh.session.handshake import MAX_HANDSHAKE_BYTES
 from mesh.session.messages import MAX_MESSAGE_BYTES
@@ -25,9 +25,9 @@ from weave_py.docker.requested_cidrs import MAX_ADDRESSES
 from weave_py.http import messages as http
 from weave_py.http import request_policy as gate
 from weave_py.http import server as http_server
-from weave_py.ipam.merge import MAX_PARTS
+from weave_py.ipam.merge import MAX_RING_ENTRIES
 from weave_py.ipam.wire import MAX_STATE_BYTES
-from weave_py.monitor.entries import MAX_ALL_BYTES, MAX_ALL_FIELDS, MAX_BYTES
+from weave_py.monitor.store import MAX_ALL_BYTES, MAX_ALL_FIELDS, MAX_BYTES
 from weave_py.monitor.timing import TIMING as MONITOR_TIMING
 from weave_py.npc.kernel import drops
 
@@ -42,8 +42,8 @@ PAGE = (ROOT / "docs/security.md").read_text()
         f"{LIMITS.accept_burst} connections from one source in a burst, then {LIMITS.accept_rate:.0f} a second",
         f"{MESH_TIMING.header_timeout:.0f} s for the protocol header, "
         f"{MAX_HANDSHAKE_BYTES >> 10} KiB and {MESH_TIMING.handshake_timeout:.0f} s for",
-        f"A client gets {clients.QUESTIONS_PER_S:,} responses a second from memory, "
-        f"or {clients.QUESTIONS_PER_S // clients.COST_OTHER:,} others",
+        f"A client gets {clients.QUERIES_PER_S:,} responses a second from memory, "
+        f"or {clients.QUERIES_PER_S // clients.COST_SLOW_PATH:,} others",
         f"{gate._MAX_LOCAL} each for root's sockets",
         f"{gate._MAX_REMOTE} from other hosts, {gate._MAX_PER_SOURCE} from one source",
         f"| buffers | {gate.MAX_BUFFERED_BYTES >> 20} MiB each",
@@ -58,16 +58,16 @@ PAGE = (ROOT / "docs/security.md").read_text()
         f"links of all peers together | {LIMITS.all_links:,} |",
         f"discovered from peers | {LIMITS.targets:,}, with {LIMITS.dials:,} concurrent dials |",
         f"gossip queued for a slow peer | {LIMITS.outbox_bytes >> 20} MiB",
-        f"{MOST_WAITING:,} pending queries",
+        f"{MAX_WAITING:,} pending queries",
         f"{MAX_QUERY_BYTES:,} bytes for a query",
-        f"{OUR_SIZE:,} bytes for a query, and for a response",
+        f"{EDNS_PAYLOAD_BYTES:,} bytes for a query, and for a response",
         f"{service.QUERIES_PER_S} a second from one peer, {service.QUERIES_OF_ALL_PER_S} from all",
-        f"{MAX_PER_HOST:,} of one peer, {MAX_IN_ALL:,} in all",
+        f"{MAX_PER_HOST:,} of one peer, {MAX_REMOTE_BINDINGS:,} in all",
         f"At most {MAX_ADDRESSES} addresses",
         f"log files have mode {PRIVATE_FILE:04o}",
         f"`weave-npc` remembers {drops._MAX_FLOWS:,} connections",
         f"names | {MAX_NAMES:,} |",
-        f"the address ring | {MAX_PARTS:,} parts |",
+        f"the address ring | {MAX_RING_ENTRIES:,} parts |",
         f"mesh monitor | {MAX_ALL_FIELDS:,} values",
         f"{MAX_BYTES >> 20} MiB of one node, {MAX_ALL_BYTES >> 20} MiB in all",
         f"an IPAM message | {MAX_STATE_BYTES >> 20} MiB |",

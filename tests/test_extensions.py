@@ -8,16 +8,16 @@ from typing import Any, cast
 import pytest
 
 from mesh.base.names import PeerName, peer_name_to_bytes
-from mesh.gossip.replication import Replica, Request, Update, Updates
+from mesh.gossip.replication import RepairRequest, Replica, Update, Updates
 from mesh.overlay.bindings import BindingTable
 from mesh.overlay.bindings_wire import CHANNEL, BindingCodec
-from mesh.password_rotation import Change, encode_change, proof
+from mesh.password_rotation import PasswordChange, compute_proof, encode_change
 from mesh.peering import name_collisions
 from mesh.session.features import EXTENSIONS_FEATURE
 from mesh.session.messages import ExtensionTag
-from mesh.session.rekeying import KeyRenewal
+from mesh.session.rekeying import Rekeying
 from mesh.topology import gossip as topology_gossip
-from mesh.topology.peers import Entry
+from mesh.topology.peers import PeerEntry
 from tests.mesh.sim import Network, Node
 from tests.vectors import load
 from weave_py.daemon.components import groups
@@ -25,7 +25,7 @@ from weave_py.status import agreement
 
 VECTORS = {vector["name"]: bytes.fromhex(vector["hex"]) for vector in load("mesh", "extensions.json")}
 HOST1, HOST2 = PeerName(0x020000000001), PeerName(0x020000000002)
-ENTRY = Entry(HOST1, "host1", 111, 2, 1, True)
+ENTRY = PeerEntry(HOST1, "host1", 111, 2, 1, True)
 KEY = bytes(range(32))
 
 
@@ -48,20 +48,20 @@ def name_collision() -> bytes:
 
 def new_key() -> bytes:
     """The dialer's public key, the acceptor's, and the key that both compute."""
-    dialer = KeyRenewal(KEY, outbound=True, entropy=lambda size: b"\1" * size, now=0)
-    acceptor = KeyRenewal(KEY, outbound=False, entropy=lambda size: b"\2" * size, now=0)
-    offer = dialer.offer()
+    dialer = Rekeying(KEY, outbound=True, entropy=lambda size: b"\1" * size, now=0)
+    acceptor = Rekeying(KEY, outbound=False, entropy=lambda size: b"\2" * size, now=0)
+    offer = dialer.make_offer()
     assert offer is not None
-    answer = acceptor.received(offer, 0).reply
+    answer = acceptor.on_message(offer, 0).reply
     assert answer is not None
-    confirmed = dialer.received(answer, 0)
-    assert acceptor.received(b"", 0).key == confirmed.key
+    confirmed = dialer.on_message(answer, 0)
+    assert acceptor.on_message(b"", 0).key == confirmed.key
     return offer + answer + confirmed.key
 
 
 def state() -> bytes:
-    record = agreement.Record(111, 1_700_000_000_000, {"topology": agreement.Digest(ENTRY.fingerprint, 1)})
-    return agreement.encode(record)
+    record = agreement.DigestRecord(111, 1_700_000_000_000, {"topology": agreement.SubjectDigest(ENTRY.fingerprint, 1)})
+    return agreement.encode_record(record)
 
 
 def bindings() -> bytes:
@@ -70,7 +70,7 @@ def bindings() -> bytes:
     replica = Replica(CHANNEL, Node(Network(), HOST1, ENTRY.uid).router.open_channel, codec, table)
     changes = table.set_own({bytes((10, 32, 0, 1)): bytes.fromhex("02aa00000001")})
     replica.publish(changes)
-    update, request = Updates([Update(replica.version, 0, changes)]), Request([replica.version])
+    update, request = Updates([Update(replica.version, 0, changes)]), RepairRequest([replica.version])
     return codec.encode(update) + replica.gossip() + codec.encode(request)
 
 
@@ -82,10 +82,13 @@ def bindings() -> bytes:
         ("namesake", name_collision),
         ("new-key", new_key),
         ("digests", state),
-        ("digest-of-text", lambda: agreement.digest(["10.32.0.0 786432 02:00:00:00:00:01"]).value.to_bytes(8, "big")),
+        (
+            "digest-of-text",
+            lambda: agreement.compute_digest(["10.32.0.0 786432 02:00:00:00:00:01"]).value.to_bytes(8, "big"),
+        ),
         ("bindings", bindings),
-        ("password-answer", lambda: b"\1" + bytes(range(16)) + proof(b"s3cr3t", bytes(range(16)), HOST1)),
-        ("password-change", lambda: encode_change(Change((b"new", b"s3cr3t"), frozenset((HOST2,))))),
+        ("password-answer", lambda: b"\1" + bytes(range(16)) + compute_proof(b"s3cr3t", bytes(range(16)), HOST1)),
+        ("password-change", lambda: encode_change(PasswordChange((b"new", b"s3cr3t"), frozenset((HOST2,))))),
     ],
 )
 def test_extension_message_matches_its_vector(name: str, encode: Any) -> None:

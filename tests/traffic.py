@@ -5,16 +5,16 @@ from concurrent.futures import ThreadPoolExecutor
 
 from lab.net import run
 from lab.router import wait_until
-from lab.traffic import datagrams, ping, tcp
+from lab.traffic import ping, send_datagrams, send_tcp_stream
 
 SIZES = [100, 1400, 8000]
 
 
-def everything_passes(containers: dict[int, str], size: int) -> None:
+def assert_all_traffic_passes(containers: dict[int, str], size: int) -> None:
     """Check ping, TCP streams of `size` bytes, UDP, broadcast, multicast and IPv6 between all pairs."""
 
     def stream(sender: int, receiver: int) -> None:
-        tcp(containers[sender], containers[receiver], f"10.32.0.{receiver}", size)
+        send_tcp_stream(containers[sender], containers[receiver], f"10.32.0.{receiver}", size)
 
     def echo(sender: int, receiver: int) -> None:
         assert ping(containers[sender], f"10.32.0.{receiver}", count=5), f"ping {sender} -> {receiver}"
@@ -26,7 +26,7 @@ def everything_passes(containers: dict[int, str], size: int) -> None:
 
     def packets(sender: int, receiver: int) -> None:
         target, address = containers[receiver], f"10.32.0.{receiver}"
-        sizes = datagrams(containers[sender], {target: address}, address, SIZES)
+        sizes = send_datagrams(containers[sender], {target: address}, address, SIZES)
         assert sorted(sizes[target]) == sorted(SIZES * 5), f"datagrams {sender} -> {receiver}"
 
     # Datagrams are sent before the streams, because a stream saturates the link and UDP does not retransmit.
@@ -39,7 +39,7 @@ def everything_passes(containers: dict[int, str], size: int) -> None:
     for first, source in containers.items():
         others = {name: f"10.32.0.{number}" for number, name in containers.items() if number != first}
         for group in ("239.1.2.3", "10.47.255.255"):
-            received = datagrams(source, others, group, [500])
+            received = send_datagrams(source, others, group, [500])
             assert all(sizes == [500] * 5 for sizes in received.values()), f"{group} from {first}: {received}"
 
 
@@ -52,7 +52,7 @@ def _for_all_pairs(numbers: Sequence[int], checks: Sequence[Callable[[int, int],
                 done.result()
 
 
-def arp_is_answered_anew(containers: dict[int, str]) -> None:
+def assert_arp_resolves_again(containers: dict[int, str]) -> None:
     """Check that ARP resolves every neighbour again after the neighbour caches are flushed."""
 
     def resolve_and_ping(sender: int, receiver: int) -> None:

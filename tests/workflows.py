@@ -13,18 +13,18 @@ from lab.traffic import lookup, ping
 from tests.clusters import Attached, Cluster, mesh_links
 from tests.rings import (
     GOSSIP,
+    assert_unique_addresses,
     await_each,
     await_gone,
     await_names,
     await_one_ring,
     await_ready,
     connection_rows,
-    everything_owned,
     ipam_status,
-    meanwhile,
-    no_address_twice,
+    list_allocated_addresses,
     owners,
     ring,
+    run_in_background,
 )
 
 SIZE = 1 << 20
@@ -36,11 +36,11 @@ def attach_everywhere(testbed: Cluster) -> dict[int, Attached]:
     attached = {number: testbed.attach(number) for number in testbed.routers}
     addresses = [one.address for one in attached.values()]
     assert len(set(addresses)) == len(addresses)
-    no_address_twice(testbed)
+    assert_unique_addresses(testbed)
     return attached
 
 
-def everybody_pings(testbed: Cluster, attached: dict[int, Attached]) -> None:
+def await_full_connectivity(testbed: Cluster, attached: dict[int, Attached]) -> None:
     """Wait until every container can ping every other."""
     testbed.await_routes(GOSSIP)
     for one, source in attached.items():
@@ -53,11 +53,11 @@ def everybody_pings(testbed: Cluster, attached: dict[int, Attached]) -> None:
 def w01_interactive(testbed: Cluster, count: int) -> None:
     for number in range(1, count + 1):
         testbed.start(number, range(1, number))
-        testbed.routers[number].prime()
+        testbed.routers[number].await_ring()
         assert ipam_status(testbed.routers[number]) == "ready"
     testbed.await_links(mesh_links(count))
     await_one_ring(testbed)
-    everybody_pings(testbed, attach_everywhere(testbed))
+    await_full_connectivity(testbed, attach_everywhere(testbed))
     await_one_ring(testbed)
     await_ready(testbed)
 
@@ -69,7 +69,7 @@ def w02_uniform_fixed(testbed: Cluster, count: int) -> None:
     for number in early:
         testbed.start(number, everybody)
     await_each(testbed, "the routers detect their own address", _has_dialled_itself, among=early)
-    waiting = meanwhile(testbed.routers[1].prime)
+    waiting = run_in_background(testbed.routers[1].await_ring)
     expected = f"awaiting consensus (quorum: {quorum}, known: {len(early)})"
     wait_until(f"host 1 is {expected}", lambda: ipam_status(testbed.routers[1]) == expected, GOSSIP)
     for number in everybody[quorum - 1 :]:
@@ -78,7 +78,7 @@ def w02_uniform_fixed(testbed: Cluster, count: int) -> None:
     testbed.await_links(mesh_links(count))
     await_each(testbed, "the routers detect their own address", _has_dialled_itself)
     for number in everybody:
-        testbed.routers[number].prime()
+        testbed.routers[number].await_ring()
         text = testbed.routers[number].get("/status/connections")
         assert text.count("cannot connect to ourself") == 1
         assert len(testbed.routers[number].report()["Router"]["Peers"]) == count
@@ -100,11 +100,11 @@ def w03_uniform_dynamic(testbed: Cluster, count: int) -> None:
     everybody = list(range(1, count + 1))
     seeds = "seed=" + ",".join(f"a::{number}" for number in (3, 1, 2))
     near, far = everybody[:1] + everybody[3:4], everybody[1:3] + everybody[4:]
-    testbed.underlay.separate(near, far)
+    testbed.underlay.partition(near, far)
     for number in everybody:
         testbed.start(number, everybody, "--ipalloc-init", seeds, wait=False)
     for number in everybody:
-        wait_until(f"router {number} answers", testbed.routers[number].answers, 60)
+        wait_until(f"router {number} answers", testbed.routers[number].is_responding, 60)
     for group in (near, far):
         testbed.await_links({number: {other for other in group if other != number} for number in group})
     addresses = [testbed.routers[number].allocate(f"early{number}") for number in everybody]
@@ -118,7 +118,7 @@ def w03_uniform_dynamic(testbed: Cluster, count: int) -> None:
     shares = owners(testbed.routers[1])
     assert sum(shares.values()) == SIZE
     assert shares[1] >= SIZE // 4 and {1, 2, 3} <= set(shares)
-    no_address_twice(testbed)
+    assert_unique_addresses(testbed)
 
 
 def _token_sort_key(row: tuple[str, str, int]) -> list[int]:
@@ -131,7 +131,9 @@ def w04_autoscaling(testbed: Cluster, count: int) -> None:
     for number in observers:
         testbed.start(number, [1, 2], "--ipalloc-init", "observer")
         assert ipam_status(testbed.routers[number]) == "idle"
-    asking = [meanwhile(partial(testbed.routers[number].allocate, "asks", timeout=GOSSIP)) for number in observers]
+    asking = [
+        run_in_background(partial(testbed.routers[number].allocate, "asks", timeout=GOSSIP)) for number in observers
+    ]
     await_each(testbed, "the observers are priming", lambda router: ipam_status(router) == "priming")
     for number in (1, 2):
         testbed.start(number, [3 - number], "--ipalloc-init", "consensus=2")
@@ -205,12 +207,12 @@ def w07_stop_and_launch(testbed: Cluster, stops: int) -> None:
     testbed.await_links(mesh_links(3))
     attach_everywhere(testbed)
     await_one_ring(testbed)
-    leases, share = router.owned(), owners(router)[stops]
+    leases, share = router.list_allocations(), owners(router)[stops]
     router.stop()
     await_gone(testbed, stops)
     for peers, flags in (([first, added], []), ([], ["--resume"])):
         router = testbed.start(stops, peers, *flags)
-        assert router.owned() == leases
+        assert router.list_allocations() == leases
         targets = router.weave("status", "targets").split()
         assert sorted(targets) == sorted([testbed.address(first), testbed.address(added)])
         testbed.await_links(mesh_links(3))
@@ -232,16 +234,16 @@ def w08_crash_and_restart(testbed: Cluster, crashes: int) -> None:
     router.weave("forget", testbed.address(others[0]))
     testbed.await_links(mesh_links(3))
     attach_everywhere(testbed)
-    leases = router.owned()
+    leases = router.list_allocations()
     for round_ in range(2):
         router.stop(kill=True)
         router = testbed.start(crashes, others[:1])
         assert router.weave("status", "targets") == f"{testbed.address(others[1])}\n"
         assert f"Restart/resume detected - using persisted peer list: [{testbed.address(others[1])}]" in router.log
-        assert leases.items() <= router.owned().items()
+        assert leases.items() <= router.list_allocations().items()
         for number in testbed.routers:
             testbed.routers[number].allocate(f"round{round_}")
-        no_address_twice(testbed)
+        assert_unique_addresses(testbed)
     testbed.await_links(mesh_links(3))
     await_one_ring(testbed)
 
@@ -258,7 +260,7 @@ def w10_encryption(testbed: Cluster) -> None:
             clear = {number, other} == {1, 2}
             shown = r"unencrypted sleeve +\S+ mtu=\d+" if clear else r"encrypted   sleeve +\S+ encrypted=truemtu=\d+"
             assert re.fullmatch(rf"(->|<-) \S+ +established {shown}", line), line
-    everybody_pings(testbed, attach_everywhere(testbed))
+    await_full_connectivity(testbed, attach_everywhere(testbed))
 
 
 WRONG_PASSWORD = "Unable to decrypt TCP msg|connection reset by peer|EOF|broken pipe"
@@ -283,7 +285,7 @@ def w11_wrong_password(testbed: Cluster, wrong: int) -> None:
         router.stop()
     testbed.start(wrong, others, password="secret")
     testbed.await_links(mesh_links(3))
-    everybody_pings(testbed, attach_everywhere(testbed))
+    await_full_connectivity(testbed, attach_everywhere(testbed))
 
 
 def w12_partition(testbed: Cluster, alone: int, seconds: float) -> None:
@@ -297,7 +299,7 @@ def w12_partition(testbed: Cluster, alone: int, seconds: float) -> None:
         testbed.routers[number].add_name(f"c{number}.weave.local", one.namespace, one.address)
     await_names(testbed, {"c1", "c2", "c3"})
     terminations = {n: router.report()["Router"]["TerminationCount"] for n, router in testbed.routers.items()}
-    testbed.underlay.separate([alone], others)
+    testbed.underlay.partition([alone], others)
     wait_until("the partition is detected", lambda: not testbed.neighbours(alone), 150, interval=1)
     testbed.await_links({others[0]: {others[1]}, others[1]: {others[0]}}, timeout=150)
     await_names(testbed, {f"c{alone}"}, among=[alone])
@@ -316,8 +318,8 @@ def w12_partition(testbed: Cluster, alone: int, seconds: float) -> None:
     testbed.await_links(mesh_links(3), timeout=GOSSIP)
     await_names(testbed, {"c1", "c2", "c3"})
     await_one_ring(testbed)
-    no_address_twice(testbed)
-    everybody_pings(testbed, attached)
+    assert_unique_addresses(testbed)
+    await_full_connectivity(testbed, attached)
     after = {n: router.report()["Router"]["TerminationCount"] for n, router in testbed.routers.items()}
     assert all(after[number] > terminations[number] for number in testbed.routers)
 
@@ -346,5 +348,5 @@ def exhaust(testbed: Cluster, at_most: int) -> list[str]:
     with ThreadPoolExecutor(len(testbed.routers)) as pool:
         list(pool.map(ask, testbed.routers))
     assert len(given) <= at_most
-    assert sorted(cidr.partition("/")[0] for cidr in given) == everything_owned(testbed)
+    assert sorted(cidr.partition("/")[0] for cidr in given) == list_allocated_addresses(testbed)
     return given

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from linux.files import make_private, open_private
 from mesh.base.rate_limit import SourceLimiter
-from mesh.base.text import legible
+from mesh.base.text import sanitise_text
 
 _LEVELS = {"debug": 10, "info": 20, "warning": 30, "warn": 30, "error": 40, "fatal": 50, "panic": 50}
 # Names the file behind standard output and error, if it is to be rotated.
@@ -33,13 +33,13 @@ _ADDRESS = re.compile(r"\[?([0-9a-f.:]*[.:][0-9a-f.:]*)\]?:[0-9]+")
 _ESCAPE_CHARACTERS = 6
 
 
-def printable(text: str) -> str:
+def escape_unprintable(text: str) -> str:
     """Return the whole text, with control characters, direction marks and bytes that are not UTF-8 escaped."""
-    return legible(text, _ESCAPE_CHARACTERS * len(text))
+    return sanitise_text(text, _ESCAPE_CHARACTERS * len(text))
 
 
 def _escape_argument(value: object) -> object:
-    return value if isinstance(value, int | float) else printable(str(value))
+    return value if isinstance(value, int | float) else escape_unprintable(str(value))
 
 
 @lru_cache(maxsize=1)
@@ -147,7 +147,7 @@ def _on_sighup(file: LogFile | None) -> None:
     os.write(2, f"{Formatter().format(record)}\n".encode())
 
 
-def set_up(level: str) -> logging.Logger:
+def configure_logging(level: str) -> logging.Logger:
     """Set up the program's logger, which writes to stderr."""
     path = os.environ.get(FILE_VARIABLE)
     file = LogFile(Path(path)) if path else None
@@ -171,7 +171,7 @@ def count_suppressed(logger: logging.Logger) -> int:
     return sum(log_filter.count for log_filter in filters if isinstance(log_filter, RateLimitFilter))
 
 
-def options_line(given: Mapping[str, str]) -> str:
+def format_options_line(given: Mapping[str, str]) -> str:
     """Return the line `Command line options: map[...]`, sorted. The caller has replaced secrets."""
     return "Command line options: map[" + " ".join(f"{name}:{value}" for name, value in sorted(given.items())) + "]"
 
@@ -189,7 +189,7 @@ class _PrefixFilter(logging.Filter):
         return True
 
 
-def prefixed(log: logging.Logger, prefix: str) -> logging.Logger:
+def create_prefixed_logger(log: logging.Logger, prefix: str) -> logging.Logger:
     """Return a logger whose lines begin with a subsystem's name, such as `[allocator 00:00:00:00:00:01]`."""
     child = log.getChild(prefix)
     child.filters = [_PrefixFilter(prefix)]

@@ -30,14 +30,14 @@ def watchdog_interval() -> float | None:
     return int(limit) / 2e6 if is_for_us and limit.isdecimal() and int(limit) else None
 
 
-def sockets_are_passed() -> bool:
+def is_socket_activated() -> bool:
     """Return whether systemd has passed sockets to this process."""
     return os.environ.get("LISTEN_PID") == str(os.getpid())
 
 
 def take_passed_sockets() -> dict[str, socket.socket]:
     """Return the unix sockets that a socket unit opened for this process, by path. Call this only once."""
-    passed, count = sockets_are_passed(), os.environ.pop("LISTEN_FDS", "")
+    passed, count = is_socket_activated(), os.environ.pop("LISTEN_FDS", "")
     os.environ.pop("LISTEN_PID", None)
     if not passed or not count.isdecimal():
         return {}

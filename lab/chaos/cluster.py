@@ -74,8 +74,8 @@ class Node(Router):
     def await_answer(self) -> None:
         """Wait for the first answer of the HTTP API. Raises LabError."""
         condition = f"router {self.host.number} answers"
-        wait_until(condition, lambda: self.ended() or self.answers(), _START_TIMEOUT_S, _START_POLL_S)
-        if self.ended():
+        wait_until(condition, lambda: self.has_exited() or self.is_responding(), _START_TIMEOUT_S, _START_POLL_S)
+        if self.has_exited():
             raise LabError(f"router {self.host.number} exited during startup: {self.log[-300:]}")
 
     def back_up_state(self) -> None:
@@ -154,7 +154,7 @@ class Cluster:
         for number, node in self.nodes.items():
             peers = "&".join(f"peer={self.nodes[other].host.address}" for other in self.variant.targets(number))
             if peers and node.release is not Release.CURRENT:
-                node.demand("POST", f"/connect?{peers}")
+                node.request_ok("POST", f"/connect?{peers}")
 
     def power_off(self, number: int) -> None:
         """Kill a router, and discard the kernel state of its host."""

@@ -178,12 +178,12 @@ def _forget_peer(site: Site) -> Phases:
     targets = site.cluster.variant.targets
     dialling = [(node, peer) for node, peer in ends if peer.host.number in targets(node.host.number)]
     for node, peer in dialling:
-        node.demand("POST", f"/forget?peer={peer.host.address}")
+        node.request_ok("POST", f"/forget?peer={peer.host.address}")
     rules = site.cluster.switch.drop(*_match_between([site.host], [site.fault.other]))
     yield
     site.cluster.switch.restore(rules)
     for node, peer in dialling:
-        node.demand("POST", f"/connect?peer={peer.host.address}")
+        node.request_ok("POST", f"/connect?peer={peer.host.address}")
 
 
 def _remove_peer(site: Site) -> Phases:
@@ -191,7 +191,7 @@ def _remove_peer(site: Site) -> Phases:
     # The other fault of the step may keep the peer from noticing the stop, or from storing the result.
     with contextlib.suppress(LabError):
         path = f"/peer/{peer_name(site.host)}"
-        wait_until("rmpeer succeeds", lambda: site.other_node.ask("DELETE", path).status < 300, 5.0)
+        wait_until("rmpeer succeeds", lambda: site.other_node.request("DELETE", path).status < 300, 5.0)
     yield
     site.cluster.start(site.host)
 
@@ -199,15 +199,15 @@ def _remove_peer(site: Site) -> Phases:
 def _rotate_password(site: Site) -> Phases:
     """Some hosts miss the new password, since the step's other fault was injected before."""
     node, password = site.node, f"{site.node.password}!"
-    node.demand("POST", f"/password?{urllib.parse.urlencode({'password': password})}")
+    node.request_ok("POST", f"/password?{urllib.parse.urlencode({'password': password})}")
     yield
     yield
 
     def finish() -> bool:
-        status = json.loads(node.demand("GET", "/password"))
+        status = json.loads(node.request_ok("GET", "/password"))
         if status["Lacking"]:
-            node.demand("POST", "/password/give?" + "&".join(f"peer={row['Name']}" for row in status["Lacking"]))
-        return status["Peers"] == len(site.cluster.nodes) - 1 and node.ask("POST", "/password/finish").status == 200
+            node.request_ok("POST", "/password/give?" + "&".join(f"peer={row['Name']}" for row in status["Lacking"]))
+        return status["Peers"] == len(site.cluster.nodes) - 1 and node.request("POST", "/password/finish").status == 200
 
     wait_until("'weave password finish' succeeds", finish, _TIMEOUT_S, 0.5)
     for member in site.cluster.nodes.values():

@@ -13,7 +13,7 @@ from lab.chaos.checks import RELEASE_LIMIT_S, Snapshot
 from lab.chaos.cluster import Cluster, Node
 from lab.chaos.plan import Release
 from lab.chaos.workload import Workload
-from lab.net import inside, patience, run
+from lab.net import inside, load_factor, run
 from lab.router import socket_in
 
 _TYPE_A, _TYPE_AAAA = 1, 28
@@ -49,11 +49,13 @@ class Inspector:
         """Query all routers."""
         reports, leases, unready = {}, {}, {}
         for host, node in self._cluster.nodes.items():
-            leases[host] = {ident: [cidr.partition("/")[0] for cidr in cidrs] for ident, cidrs in node.owned().items()}
+            leases[host] = {
+                ident: [cidr.partition("/")[0] for cidr in cidrs] for ident, cidrs in node.list_allocations().items()
+            }
             reports[host] = node.report()
-            if node.release is Release.CURRENT and (answer := node.ask("GET", "/ready")).status != 200:
+            if node.release is Release.CURRENT and (answer := node.request("GET", "/ready")).status != 200:
                 unready[host] = answer.text.strip()
-        since = time.monotonic() - RELEASE_LIMIT_S * patience()
+        since = time.monotonic() - RELEASE_LIMIT_S * load_factor()
         lingering = [container for container in self._workload.ended if container.until > since]
         return Snapshot(self._cluster.variant, reports, leases, unready, list(self._workload.living), lingering)
 
@@ -67,7 +69,7 @@ class Inspector:
                 yield f"host {node.host.number} serves no names"
                 continue
             with socket_in(node.host.namespace, socket.SOCK_DGRAM) as sock:
-                sock.settimeout(_DNS_TIMEOUT_S * patience())
+                sock.settimeout(_DNS_TIMEOUT_S * load_factor())
                 sock.connect((server, 53))
                 for name in names:
                     answered = _resolve_name(sock, name, _TYPE_A) | _resolve_name(sock, name, _TYPE_AAAA)

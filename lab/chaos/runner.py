@@ -23,7 +23,7 @@ from lab.chaos.plan import ONLY_THE_PROCESS, PATH_MTU, Fault, Plan, Release, Ste
 from lab.chaos.probes import Prober
 from lab.chaos.summary import Outcome
 from lab.chaos.workload import Workload
-from lab.net import LabError, patience
+from lab.net import LabError, load_factor
 
 Check = Callable[[Snapshot], Iterable[str]]
 _FRAMES_LIMIT_S = 5.0
@@ -153,7 +153,7 @@ class Runner:
     # --- checks ---
 
     def _extend_limit(self, seconds: float) -> float:
-        return seconds + (_LOAD_MARGIN_S if self._strict else seconds) * (patience() - 1)
+        return seconds + (_LOAD_MARGIN_S if self._strict else seconds) * (load_factor() - 1)
 
     def _check_state(self, outcome: Outcome, healed: float) -> None:
         inspector = self._inspector
@@ -208,7 +208,7 @@ class Runner:
         deadline = time.monotonic() + self._extend_limit(_DOCTOR_LIMIT_S)
         for host in nodes if step.number == len(self._plan.steps) else sorted(hosts):
             while nodes[host].release is Release.CURRENT:
-                orphans = nodes[host].owned().keys() & {container.name for container in self._workload.ended}
+                orphans = nodes[host].list_allocations().keys() & {container.name for container in self._workload.ended}
                 past = [fault for fault in self._past_faults if fault.host == host]
                 findings = doctor.list_findings(nodes[host])
                 findings = doctor.select_false_findings(findings, past, has_orphans=bool(orphans))
@@ -223,12 +223,12 @@ class Runner:
         # Now that the state has settled, frames must pass at the full MTU without exception.
         settled = time.monotonic()
         self._prober.begin_rounds()
-        last = self._await_round(settled + _FRAMES_LIMIT_S * patience())
+        last = self._await_round(settled + _FRAMES_LIMIT_S * load_factor())
         until = time.monotonic()
-        while not self._prober.has_arrived(settled, until) and time.monotonic() < until + _TRANSIT_S * patience():
+        while not self._prober.has_arrived(settled, until) and time.monotonic() < until + _TRANSIT_S * load_factor():
             time.sleep(0.1)
         record, variant = self._prober.take_record(until), self._plan.variant
-        limit = _FRAMES_LIMIT_S * (1.0 if self._strict else patience())
+        limit = _FRAMES_LIMIT_S * (1.0 if self._strict else load_factor())
         losses = list(delivery.find_losses(record))
         for traffic in Traffic:
             late = [loss for loss in losses if loss.probe.traffic is traffic and loss.probe.sent > healed]
@@ -241,7 +241,7 @@ class Runner:
         lost = [loss for loss in losses if loss.probe.traffic is not Traffic.FLOODS]
         lost = [loss for loss in lost if (loss.probe.sender, loss.receiver) in protected]
         outcome.record("unicast without a router", [loss.describe(healed) for loss in lost])
-        linked = min(settled, healed + outcome.times["links"] + _ROUTES_S * patience())
+        linked = min(settled, healed + outcome.times["links"] + _ROUTES_S * load_factor())
         for duplicate in sorted(delivery.find_duplicates(record), key=lambda duplicate: -duplicate.copies):
             unicast = duplicate.probe.traffic is not Traffic.FLOODS
             in_kernel = unicast and (duplicate.probe.sender, duplicate.receiver) in protected

@@ -13,7 +13,7 @@ from lab.chaos.cluster import PREFIX6, Cluster
 from lab.chaos.delivery import Endpoint
 from lab.chaos.plan import Action, Release, Verb
 from lab.chaos.probes import GROUPS, Prober
-from lab.net import LabError, plug, run
+from lab.net import LabError, attach_veth, run
 from lab.router import RANGE
 
 _MAX_PER_HOST = 3
@@ -90,7 +90,7 @@ class Workload:
         name = self._cluster.underlay.container(number)
         try:
             if address:
-                node.demand("PUT", f"/ip/{name}/{address}/{_PREFIX_LENGTH}", timeout=timeout)
+                node.request_ok("PUT", f"/ip/{name}/{address}/{_PREFIX_LENGTH}", timeout=timeout)
             else:
                 address = node.allocate(name, timeout=timeout).partition("/")[0]
         except LabError:
@@ -104,7 +104,7 @@ class Workload:
         cidr = f"{address}/{_PREFIX_LENGTH}"
         if node.release is Release.WEAVE_NET:
             container.named_addresses = (address,)
-            plug(node.host.namespace, name, number, [cidr])
+            attach_veth(node.host.namespace, name, number, [cidr])
             run("ip", "-n", name, "addr", "add", f"{container.address6}/{_PREFIX_LENGTH6}", "dev", "ethwe", "nodad")
         else:
             container.named_addresses = (address, container.address6)
@@ -172,13 +172,13 @@ class Workload:
                 self.register_names_again(host)
             else:
                 # The identifier may have no address, which is an error.
-                self._cluster.nodes[host].ask(method, path)
+                self._cluster.nodes[host].request(method, path)
         if self._failed_requests:
             failed, self._failed_requests = self._failed_requests, []
             raise LabError(f"requests still fail after the healing: {failed}")
 
     def _try_request(self, host: int, method: str, path: str) -> None:
         with contextlib.suppress(LabError):
-            self._cluster.nodes[host].demand(method, path)
+            self._cluster.nodes[host].request_ok(method, path)
             return
         self._failed_requests.append((host, method, path))

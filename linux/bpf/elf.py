@@ -42,7 +42,7 @@ class MapSpec(NamedTuple):
     flags: int
 
 
-class Program(NamedTuple):
+class BpfProgram(NamedTuple):
     """A program's instructions, 8 bytes each. `references` has the index of each instruction that loads a map.
 
     `functions` has the first instruction and the BTF type ID of the program and its callees, if the object has BTF.
@@ -64,10 +64,10 @@ class Program(NamedTuple):
         return bytes(code)
 
 
-class Object(NamedTuple):
+class BpfObject(NamedTuple):
     """The contents of an object. `types` is its BTF data, or empty."""
 
-    programs: dict[str, Program]
+    programs: dict[str, BpfProgram]
     maps: dict[str, MapSpec]
     licence: str
     types: bytes = b""
@@ -98,7 +98,7 @@ class _Code(NamedTuple):
     functions: dict[str, int]
 
 
-def parse(image: bytes) -> Object:
+def parse_object(image: bytes) -> BpfObject:
     """Parse an ELF object. Raises ObjectError."""
     try:
         return _parse_object(image)
@@ -106,7 +106,7 @@ def parse(image: bytes) -> Object:
         raise ObjectError(f"the object is damaged: {error}") from error
 
 
-def _parse_object(image: bytes) -> Object:
+def _parse_object(image: bytes) -> BpfObject:
     if image[:6] != _MAGIC:
         raise ObjectError("this is not a 64-bit little-endian ELF object")
     sections = _parse_sections(image)
@@ -128,7 +128,7 @@ def _parse_object(image: bytes) -> Object:
     types = contents.get(_BTF_SECTION, b"")
     type_ids = btf.parse_function_types(types) if types else {}
     programs = {name: _link_program(name, own, callees, type_ids) for name, own in code.items()}
-    return Object(programs, maps, contents.get("license", b"").rstrip(b"\0").decode(), types)
+    return BpfObject(programs, maps, contents.get("license", b"").rstrip(b"\0").decode(), types)
 
 
 def _parse_sections(image: bytes) -> list[_Section]:
@@ -182,7 +182,7 @@ def _parse_code(number: int, sections: list[_Section], symbols: list[_Symbol], m
     return _Code(section.content, tuple(references), tuple(calls), functions)
 
 
-def _link_program(name: str, own: _Code, callees: _Code | None, types: dict[str, int]) -> Program:
+def _link_program(name: str, own: _Code, callees: _Code | None, types: dict[str, int]) -> BpfProgram:
     """Append the functions that a program calls to it, and relocate the calls."""
     parts = [(0, own)]
     if own.calls and callees is not None:
@@ -196,4 +196,4 @@ def _link_program(name: str, own: _Code, callees: _Code | None, types: dict[str,
             struct.pack_into("<i", code, (start + index) * 8 + 4, starts[function] - (start + index) - 1)
     references = tuple((start + index, map_name) for start, part in parts for index, map_name in part.references)
     typed = sorted((first, types[function]) for function, first in starts.items()) if types else ()
-    return Program(name, bytes(code), references, tuple(typed))
+    return BpfProgram(name, bytes(code), references, tuple(typed))

@@ -8,17 +8,17 @@ import os
 from collections.abc import Callable, Container, Iterable, Mapping
 from typing import NamedTuple
 
-from linux.bpf.elf import MapSpec, Object
+from linux.bpf.elf import BpfObject, MapSpec
 from linux.bpf.syscall import (
     BpfError,
+    BpfMap,
     FunctionTypes,
-    Map,
     MapInfo,
+    get_program_info,
     load_btf,
     load_program,
     open_map,
-    program_by_id,
-    program_info,
+    open_program,
 )
 
 SCHED_CLS = 3
@@ -26,25 +26,25 @@ SCHED_CLS = 3
 _EMPTY_PROGRAM = bytes.fromhex("b7000000000000009500000000000000")
 
 
-class Loaded(NamedTuple):
+class LoadedObject(NamedTuple):
     """The descriptors of the loaded programs by section name, and their maps by name."""
 
     programs: Mapping[str, int]
-    maps: Mapping[str, Map]
+    maps: Mapping[str, BpfMap]
 
 
-def check(kind: int = SCHED_CLS) -> None:
+def check_bpf_support(kind: int = SCHED_CLS) -> None:
     """Check that the kernel lets this process load programs. Raises BpfError."""
     os.close(load_program(kind, "check", _EMPTY_PROGRAM, "GPL"))
 
 
-def load(
-    content: Object,
+def load_object(
+    content: BpfObject,
     kind: int = SCHED_CLS,
-    existing: Mapping[str, Map] | None = None,
+    existing: Mapping[str, BpfMap] | None = None,
     only: Container[str] | None = None,
-    plain: Callable[[], Object] | None = None,
-) -> Loaded:
+    plain: Callable[[], BpfObject] | None = None,
+) -> LoadedObject:
     """Load all maps, and the programs named in `only`, by default all. Maps in `existing` are reused if they match.
 
     `plain` returns a fallback object with the same maps and programs, which is loaded if the kernel refuses the
@@ -57,10 +57,12 @@ def load(
         if plain is None:
             raise
         programs = _load_programs(plain(), kind, maps, only)
-    return Loaded(programs, maps)
+    return LoadedObject(programs, maps)
 
 
-def _load_programs(content: Object, kind: int, maps: Mapping[str, Map], only: Container[str] | None) -> dict[str, int]:
+def _load_programs(
+    content: BpfObject, kind: int, maps: Mapping[str, BpfMap], only: Container[str] | None
+) -> dict[str, int]:
     descriptors = {name: bpf_map.descriptor for name, bpf_map in maps.items()}
     types = load_btf(content.types) if content.types else None
     programs: dict[str, int] = {}
@@ -80,22 +82,22 @@ def _load_programs(content: Object, kind: int, maps: Mapping[str, Map], only: Co
     return programs
 
 
-def _ensure_map(spec: MapSpec, existing: Map | None) -> Map:
+def _ensure_map(spec: MapSpec, existing: BpfMap | None) -> BpfMap:
     parameters = MapInfo(spec.kind, spec.key_size, spec.value_size, spec.max_entries, spec.flags, spec.name[:15])
     if existing is not None and existing.info == parameters:
         return existing
     try:
-        return Map.create(parameters)
+        return BpfMap.create(parameters)
     except BpfError as error:
         raise BpfError(error.errno, f"map {spec.name}: {error.strerror}") from error
 
 
-def maps_of(programs: Iterable[int]) -> dict[str, Map]:
+def open_program_maps(programs: Iterable[int]) -> dict[str, BpfMap]:
     """Open the maps of loaded programs, given by their IDs, and return them by name. Raises BpfError."""
-    maps: dict[str, Map] = {}
+    maps: dict[str, BpfMap] = {}
     for program_id in programs:
-        descriptor = program_by_id(program_id)
-        for map_id in program_info(descriptor).map_ids:
+        descriptor = open_program(program_id)
+        for map_id in get_program_info(descriptor).map_ids:
             bpf_map = open_map(map_id)
             if maps.setdefault(bpf_map.info.name, bpf_map) is not bpf_map:
                 bpf_map.close()

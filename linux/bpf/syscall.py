@@ -97,7 +97,7 @@ def _encode_name(text: str) -> bytes:
     return text.encode()[:_NAME_SIZE]
 
 
-class Map:
+class BpfMap:
     """An open eBPF map. Keys and values are bytes, and errors are raised as BpfError."""
 
     __slots__ = ("_key", "_value", "descriptor", "info")
@@ -112,7 +112,7 @@ class Map:
         self._value = ctypes.create_string_buffer(size)
 
     @classmethod
-    def create(cls, info: MapInfo) -> "Map":
+    def create(cls, info: MapInfo) -> "BpfMap":
         """Create a map. Raises BpfError."""
         attributes = _MAP_CREATE.pack(
             info.kind, info.key_size, info.value_size, info.max_entries, info.flags, 0, 0, _encode_name(info.name)
@@ -169,11 +169,11 @@ class Map:
             if error.errno != errno.ENOENT:
                 raise
 
-    def all_keys(self) -> list[bytes]:
+    def list_keys(self) -> list[bytes]:
         """Return all keys; those that change meanwhile may be missing."""
-        return self.first_keys(self.info.max_entries)
+        return self.list_first_keys(self.info.max_entries)
 
-    def first_keys(self, limit: int) -> list[bytes]:
+    def list_first_keys(self, limit: int) -> list[bytes]:
         """Return at most `limit` keys."""
         keys: list[bytes] = []
         next_key = ctypes.create_string_buffer(self.info.key_size)
@@ -206,17 +206,17 @@ def _get_object_info(descriptor: int, size: int, content: bytes = b"") -> bytes:
     return buffer.raw
 
 
-def open_map(map_id: int) -> Map:
+def open_map(map_id: int) -> BpfMap:
     """Open an existing map. Raises BpfError."""
-    return Map(_call(_Command.MAP_FD_BY_ID, _U32.pack(map_id) + bytes(8)))
+    return BpfMap(_call(_Command.MAP_FD_BY_ID, _U32.pack(map_id) + bytes(8)))
 
 
-def program_by_id(program_id: int) -> int:
+def open_program(program_id: int) -> int:
     """Open a loaded program, and return its descriptor. Raises BpfError."""
     return _call(_Command.PROG_FD_BY_ID, _U32.pack(program_id) + bytes(8))
 
 
-def program_info(descriptor: int) -> ProgramInfo:
+def get_program_info(descriptor: int) -> ProgramInfo:
     """Return the parameters of a loaded program. Raises BpfError."""
     ids = (ctypes.c_uint32 * _MAX_MAPS)()
     request = _PROG_INFO.pack(0, 0, bytes(8), 0, 0, 0, 0, 0, 0, _MAX_MAPS, ctypes.addressof(ids), bytes(16))

@@ -26,7 +26,7 @@ from linux.netlink.rtnetlink import Rtnetlink
 from linux.netlink.rtnetlink.events import RTM_DELQDISC, RTM_DELTFILTER
 
 PARENTS = {"ingress": 0xFFFFFFF2, "egress": 0xFFFFFFF3}
-FIRST, SECOND = 1, 2
+FIRST_PRIORITY, SECOND_PRIORITY = 1, 2
 _TC_H_CLSACT, _CLSACT_HANDLE = 0xFFFFFFF1, 0xFFFF0000
 _ETH_P_ALL = 0x0003
 _RTM_NEWQDISC, _RTM_NEWTFILTER, _RTM_GETTFILTER = 36, 44, 46
@@ -49,7 +49,7 @@ class BpfFilter(NamedTuple):
     name: str
 
 
-def attach(index: int, programs: Mapping[str, int], place: int = FIRST, name: str = "") -> None:
+def attach(index: int, programs: Mapping[str, int], priority: int = FIRST_PRIORITY, name: str = "") -> None:
     """Attach programs (descriptors by direction), replacing those with this priority. Raises AttachError.
 
     `name` is the name of the filters, by default their direction.
@@ -62,7 +62,7 @@ def attach(index: int, programs: Mapping[str, int], place: int = FIRST, name: st
             for direction, descriptor in programs.items():
                 options = u32(_TCA_BPF_CLASSID, 1) + u32(_TCA_BPF_FD, descriptor)
                 options += string(_TCA_BPF_NAME, name or direction) + u32(_TCA_BPF_FLAGS, _DIRECT_ACTION)
-                payload = _TCMSG.pack(0, index, 1, PARENTS[direction], place << 16 | socket.htons(_ETH_P_ALL))
+                payload = _TCMSG.pack(0, index, 1, PARENTS[direction], priority << 16 | socket.htons(_ETH_P_ALL))
                 payload += string(_TCA_KIND, "bpf") + attribute(_TCA_OPTIONS, options)
                 netlink.execute(_RTM_NEWTFILTER, payload, NLM_F_CREATE | NLM_F_REPLACE)
     except OSError as error:
@@ -83,12 +83,12 @@ def list_filters(index: int, direction: str) -> list[BpfFilter]:
     return filters
 
 
-def attached(index: int) -> list[int]:
+def list_program_ids(index: int) -> list[int]:
     """Return the IDs of the programs on an interface."""
     return [entry.program_id for direction in PARENTS for entry in list_filters(index, direction)]
 
 
-def program_at(index: int, direction: str, priority: int) -> int | None:
+def get_program_id(index: int, direction: str, priority: int) -> int | None:
     """Return the ID of the program with this priority; None if there is none."""
     return next((entry.program_id for entry in list_filters(index, direction) if entry.priority == priority), None)
 
@@ -98,7 +98,7 @@ def detach(index: int, direction: str, priority: int) -> None:
         netlink.execute(RTM_DELTFILTER, _TCMSG.pack(0, index, 0, PARENTS[direction], priority << 16))
 
 
-def remove_discipline(index: int) -> None:
+def delete_qdisc(index: int) -> None:
     """Delete the clsact or ingress qdisc of an interface, with all its filters."""
     with Rtnetlink() as netlink:
         netlink.execute(RTM_DELQDISC, _TCMSG.pack(0, index, 0, _TC_H_CLSACT, 0))

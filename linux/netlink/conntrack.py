@@ -72,7 +72,7 @@ class Conntrack(Session):
         return True
 
 
-def active() -> bool:
+def is_active() -> bool:
     """Return whether the kernel tracks any connection in this namespace."""
     try:
         return int(_COUNT_SYSCTL.read_text()) > 0
@@ -80,7 +80,7 @@ def active() -> bool:
         return False
 
 
-def forget_udp(port: int) -> int:
+def delete_udp_entries(port: int) -> int:
     """Delete the entries of all UDP flows to a port; return their number, or 0 without conntrack or permission.
 
     This is done for the mesh's port when the router stops. NAT rules apply only to new connections, so an old entry

@@ -9,7 +9,7 @@ import errno
 import os
 from ipaddress import IPv4Network, IPv6Network
 
-from linux.netlink.links import by_name
+from linux.netlink.links import get_link
 from linux.netlink.rtnetlink.address import FAMILY_BY_VERSION
 
 # The bucket must hold a few frames, or nothing would pass. Kubernetes passes a burst of 2^32 - 1 bits for "no limit",
@@ -25,7 +25,7 @@ def limit_rate(interface: str, bits_per_s: int, burst_bits: int) -> None:
     rate = bits_per_s // 8
     burst = max(min(burst_bits // 8, rate * _MAX_BURST_S), _MIN_BURST_BYTES)
     queue = min(burst + int(rate * _QUEUE_LATENCY_S), _MAX_QUEUE_BYTES)
-    link = by_name(interface)
+    link = get_link(interface)
     if link is None:
         raise OSError(errno.ENODEV, os.strerror(errno.ENODEV))
     _call_pyroute2("tc", "replace", "tbf", link.index, _ROOT_HANDLE, rate=rate, burst=burst, limit=queue)

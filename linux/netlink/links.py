@@ -3,45 +3,45 @@
 from linux.netlink.rtnetlink import Link, Rtnetlink
 
 
-def links() -> tuple[Link, ...]:
+def list_links() -> tuple[Link, ...]:
     with Rtnetlink() as netlink:
-        return netlink.links()
+        return netlink.list_links()
 
 
-def by_name(name: str) -> Link | None:
+def get_link(name: str) -> Link | None:
     with Rtnetlink() as netlink:
-        return netlink.link(name)
+        return netlink.get_link(name)
 
 
-def by_index(index: int) -> Link | None:
+def get_link_by_index(index: int) -> Link | None:
     with Rtnetlink() as netlink:
-        return netlink.link_at(index)
+        return netlink.get_link_by_index(index)
 
 
-def exists(name: str) -> bool:
-    return by_name(name) is not None
+def link_exists(name: str) -> bool:
+    return get_link(name) is not None
 
 
-def addresses(index: int) -> list[str]:
+def list_addresses(index: int) -> list[str]:
     """Return the addresses of an interface as `ip/prefix`, except link-local ones."""
     with Rtnetlink() as netlink:
-        return netlink.addresses(index)
+        return netlink.list_addresses(index)
 
 
-def own_addresses() -> frozenset[str]:
+def list_host_addresses() -> frozenset[str]:
     """Return all addresses of this host, without prefix lengths."""
     with Rtnetlink() as netlink:
-        return frozenset(cidr.partition("/")[0] for cidr in netlink.addresses())
+        return frozenset(cidr.partition("/")[0] for cidr in netlink.list_addresses())
 
 
-def ports(bridge: str) -> tuple[Link, ...]:
+def list_bridge_ports(bridge: str) -> tuple[Link, ...]:
     """Return the ports of a bridge; none if it does not exist."""
-    all_links = links()
+    all_links = list_links()
     master = next((link.index for link in all_links if link.name == bridge), None)
     return () if master is None else tuple(link for link in all_links if link.master == master)
 
 
-def namespace_number(descriptor: int) -> int | None:
+def get_nsid(descriptor: int) -> int | None:
     """Return the nsid of the namespace with this file descriptor; None if it has not been assigned one."""
     with Rtnetlink() as netlink:
-        return netlink.namespace_number(descriptor)
+        return netlink.get_nsid(descriptor)

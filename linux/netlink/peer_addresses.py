@@ -10,7 +10,7 @@ from linux.netlink.rtnetlink import Address, Rtnetlink
 from linux.netlink.rtnetlink.address import RT_SCOPE_LINK
 
 # A container with CAP_NET_ADMIN can give itself any number of addresses.
-MOST_ADDRESSES = 64
+MAX_ADDRESSES = 64
 
 
 class PeerAddress(NamedTuple):
@@ -21,22 +21,22 @@ class PeerAddress(NamedTuple):
 
 
 def list_peer_addresses(bridge: str) -> list[list[PeerAddress]]:
-    """Return the global addresses of each namespace that has at most `MOST_ADDRESSES`. Raises OSError."""
+    """Return the global addresses of each namespace that has at most `MAX_ADDRESSES`. Raises OSError."""
     with Rtnetlink() as host:
-        links = host.links()
+        links = host.list_links()
         master = next((link.index for link in links if link.name == bridge), -1)
         peers_by_nsid: dict[int, set[int | None]] = {}
         for link in links:
-            if link.master == master and link.peer_namespace is not None:
-                peers_by_nsid.setdefault(link.peer_namespace, set()).add(link.peer)
+            if link.master == master and link.peer_nsid is not None:
+                peers_by_nsid.setdefault(link.peer_nsid, set()).add(link.peer)
         namespaces = []
         for nsid, peers in peers_by_nsid.items():
             try:
                 global_entries = (entry for entry in host.dump_addresses(0, nsid) if entry.scope < RT_SCOPE_LINK)
-                entries = list(islice(global_entries, MOST_ADDRESSES + 1))
+                entries = list(islice(global_entries, MAX_ADDRESSES + 1))
             except OSError:
                 # The container has exited meanwhile, or keeps changing its addresses.
                 continue
-            if len(entries) <= MOST_ADDRESSES:
+            if len(entries) <= MAX_ADDRESSES:
                 namespaces.append([PeerAddress(entry.cidr, entry.ifindex in peers) for entry in entries])
         return namespaces

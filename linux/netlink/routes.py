@@ -15,21 +15,21 @@ _MIN_PREFIX_BITS = 8
 _SUGGESTIONS = tuple(map(IPv4Interface, ("10.32.0.0/12", "172.30.0.0/16", "10.200.0.0/16", "192.168.192.0/18")))
 
 
-class Overlap(NamedTuple):
+class RouteOverlap(NamedTuple):
     """A requested network or address for which this host already has routes. `network` is that of the first route.
 
     `routes` are all of them, as `ip route` shows them; another overlay may have left one for each of its hosts.
     """
 
-    wanted: IPv4Interface
+    requested: IPv4Interface
     network: IPv4Network
     routes: tuple[str, ...]
     suggestion: str = ""
 
     def __str__(self) -> str:
         """Return the message that Weave Net prints."""
-        kind = "Network" if _is_network(self.wanted) else "Address"
-        return f"{kind} {self.wanted} overlaps with existing route {self.network} on host"
+        kind = "Network" if _is_network(self.requested) else "Address"
+        return f"{kind} {self.requested} overlaps with existing route {self.network} on host"
 
     @property
     def remedy(self) -> str:
@@ -44,7 +44,7 @@ class Overlap(NamedTuple):
         return " && ".join(dict.fromkeys(map(_format_removal, self.routes)))
 
 
-def overlap(cidr: IPv4Interface, bridge: str) -> Overlap | None:
+def find_route_overlap(cidr: IPv4Interface, bridge: str) -> RouteOverlap | None:
     """Find the routes that collide with a network or, if `cidr` has host bits, with an address.
 
     The default route is ignored, and so are routes through the bridge, which are the overlay's own.
@@ -54,7 +54,7 @@ def overlap(cidr: IPv4Interface, bridge: str) -> Overlap | None:
     if not colliding:
         return None
     free = (candidate for candidate in _SUGGESTIONS if not any(_collides_with(candidate, used) for used, _ in routes))
-    return Overlap(cidr, colliding[0][0], tuple(text for _, text in colliding), str(next(free, "")))
+    return RouteOverlap(cidr, colliding[0][0], tuple(text for _, text in colliding), str(next(free, "")))
 
 
 def _format_removal(route: str) -> str:
@@ -73,20 +73,20 @@ def _collides_with(cidr: IPv4Interface, network: IPv4Network) -> bool:
 def _list_foreign_routes(bridge: str) -> list[tuple[IPv4Network, str]]:
     """Return destination and text of each route that does not use the bridge."""
     with Rtnetlink() as host:
-        link = host.link(bridge)
+        link = host.get_link(bridge)
         return [
-            (IPv4Network(entry.way.destination), _format_route(entry))
-            for entry in host.routes()
-            if entry.way.destination.prefixlen >= _MIN_PREFIX_BITS
+            (IPv4Network(entry.route.destination), _format_route(entry))
+            for entry in host.list_routes()
+            if entry.route.destination.prefixlen >= _MIN_PREFIX_BITS
             # A blackhole or unreachable route has no interface.
             and (link is None or entry.index != link.index)
         ]
 
 
 def _format_route(entry: RouteEntry) -> str:
-    fields = [REJECT_TYPES.get(entry.kind, ""), str(entry.way.destination)]
-    if entry.way.gateway is not None:
-        fields += ["via", str(entry.way.gateway)]
+    fields = [REJECT_TYPES.get(entry.kind, ""), str(entry.route.destination)]
+    if entry.route.gateway is not None:
+        fields += ["via", str(entry.route.gateway)]
     if entry.index is not None and entry.kind not in REJECT_TYPES:
         fields += ["dev", socket.if_indextoname(entry.index)]
     return " ".join(filter(None, fields))

@@ -3,16 +3,16 @@
 import socket
 from ipaddress import IPv6Network
 
-from linux.netlink.links import by_name
+from linux.netlink.links import get_link
 from linux.netlink.rtnetlink import Rtnetlink
 
 # Larger networks are parts of a default route, or exist on every interface (fe80::/10, ff00::/8).
 _MIN_PREFIX_BITS = 16
 
 
-def overlap6(prefix: IPv6Network, bridge: str) -> str:
+def describe_route_overlap6(prefix: IPv6Network, bridge: str) -> str:
     """Describe the route that overlaps with a prefix, with the remedy; return an empty string if there is none."""
-    link = by_name(bridge)
+    link = get_link(bridge)
     for network, index in _list_routes():
         is_own = link is not None and index == link.index
         if network.prefixlen >= _MIN_PREFIX_BITS and network.overlaps(prefix) and not is_own:
@@ -24,11 +24,11 @@ def overlap6(prefix: IPv6Network, bridge: str) -> str:
     return ""
 
 
-def has_default6() -> bool:
+def has_default_route6() -> bool:
     return any(network.prefixlen == 0 and index for network, index in _list_routes())
 
 
 def _list_routes() -> list[tuple[IPv6Network, int | None]]:
     with Rtnetlink() as host:
-        entries = host.routes(socket.AF_INET6)
-    return [(IPv6Network(entry.way.destination), entry.index or entry.first_hop_index) for entry in entries]
+        entries = host.list_routes(socket.AF_INET6)
+    return [(IPv6Network(entry.route.destination), entry.index or entry.first_hop_index) for entry in entries]

@@ -19,7 +19,7 @@ _TCP_CLOSE, _TCP_LISTEN = 7, 10
 _UCRED = struct.Struct("=iII")
 
 
-def of_tcp(client: tuple[str, int], server: tuple[str, int]) -> int | None:
+def find_tcp_client_uid(client: tuple[str, int], server: tuple[str, int]) -> int | None:
     """Return the UID that owns the client's socket of a loopback connection; None if no process has that socket."""
     addresses = [ip_address(end[0].partition("%")[0]).packed for end in (client, server)]
     family = socket.AF_INET if len(addresses[0]) == 4 else socket.AF_INET6
@@ -36,10 +36,10 @@ def of_tcp(client: tuple[str, int], server: tuple[str, int]) -> int | None:
     return None if inode == 0 or state == _TCP_LISTEN else int(uid)
 
 
-def of_accepted(connection: socket.socket) -> int | None:
+def find_tcp_peer_uid(connection: socket.socket) -> int | None:
     """Return the UID at the other end of a TCP connection; None unless a process on this host has that end."""
     try:
-        uid = of_tcp(connection.getpeername(), connection.getsockname())
+        uid = find_tcp_client_uid(connection.getpeername(), connection.getsockname())
         # After a reset, another user's connection may have the same ports.
         state = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0]
     except OSError:
@@ -47,6 +47,6 @@ def of_accepted(connection: socket.socket) -> int | None:
     return None if state == _TCP_CLOSE else uid
 
 
-def of_unix(connection: socket.socket) -> int:
+def get_unix_peer_uid(connection: socket.socket) -> int:
     """Return the UID that connected to a Unix socket."""
     return int(_UCRED.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size))[1])

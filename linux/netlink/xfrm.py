@@ -53,33 +53,33 @@ class XfrmError(Exception):
         self.errno = number
 
 
-class Direction(IntEnum):
+class XfrmDirection(IntEnum):
     """The direction of the packets that a policy applies to."""
 
     IN = 0
     OUT = 1
 
 
-class State(NamedTuple):
+class XfrmState(NamedTuple):
     """The SA for packets from `source` to `target` with this SPI, and its counters. `reqid` identifies its owner."""
 
     source: str
     target: str
     spi: int
     reqid: int = 0
-    octets: int = 0
+    byte_count: int = 0
     packets: int = 0
     replayed: int = 0
-    failed: int = 0
+    integrity_failures: int = 0
 
 
-class Policy(NamedTuple):
+class XfrmPolicy(NamedTuple):
     """UDP packets from `source` to `target` need the SA with this SPI or, if the SPI is 0, any SA with this `reqid`.
 
     `port` is the destination port, 0 for any. `mark` is a value and a mask, which Weave Net 2.8's policies use.
     """
 
-    direction: Direction
+    direction: XfrmDirection
     source: str
     target: str
     port: int
@@ -97,33 +97,35 @@ class Xfrm(Session):
 
     # --- security associations ---
 
-    def allocate(self, source: str, target: str, reqid: int) -> int:
+    def allocate_spi(self, source: str, target: str, reqid: int) -> int:
         """Allocate an SPI for packets from `source` to `target`. Its SA expires after 30 s without `update`."""
         with _as_xfrm_error("unable to allocate an SPI"):
-            return _parse_state(self.query(_ALLOCSPI, _encode_state(State(source, target, 0, reqid)) + _SPI_RANGE)).spi
+            return _parse_state(
+                self.query(_ALLOCSPI, _encode_state(XfrmState(source, target, 0, reqid)) + _SPI_RANGE)
+            ).spi
 
-    def update(self, state: State, key: bytes) -> None:
+    def update_sa(self, state: XfrmState, key: bytes) -> None:
         """Set the key of an allocated SA."""
         with _as_xfrm_error(f"unable to update the association {state.spi:08x}"):
             self.execute(_UPDSA, _encode_keyed_state(state, key))
 
-    def add(self, state: State, key: bytes) -> None:
+    def add_sa(self, state: XfrmState, key: bytes) -> None:
         """Add an SA. Fails if one with the same target and SPI exists."""
         with _as_xfrm_error(f"unable to add the association {state.spi:08x}"):
             self.execute(_NEWSA, _encode_keyed_state(state, key), NLM_F_CREATE | NLM_F_EXCL)
 
-    def remove(self, state: State) -> None:
+    def delete_sa(self, state: XfrmState) -> None:
         """Delete an SA, if it exists."""
         with _as_xfrm_error(f"unable to delete the association {state.spi:08x}", missing_ok=True):
             self.execute(_DELSA, _encode_state_id(state))
 
-    def find(self, state: State) -> State | None:
+    def get_sa(self, state: XfrmState) -> XfrmState | None:
         """Return an SA with its current counters; None if it does not exist."""
         with _as_xfrm_error(f"unable to read the association {state.spi:08x}", missing_ok=True):
             return _parse_state(self.query(_GETSA, _encode_state_id(state)))
         return None
 
-    def states(self) -> list[State]:
+    def list_sas(self) -> list[XfrmState]:
         """Return all SAs for ESP."""
         with _as_xfrm_error("unable to read the associations"):
             replies = self.dump(_GETSA, b"")
@@ -131,19 +133,19 @@ class Xfrm(Session):
 
     # --- policies ---
 
-    def set(self, policy: Policy) -> None:
+    def set_policy(self, policy: XfrmPolicy) -> None:
         """Add a policy, replacing one with the same selector."""
         payload = _POLICY.pack(_encode_selector(policy), _UNLIMITED_LIFETIME, 0, 0, policy.direction, 0, 0, 0)
         with _as_xfrm_error(f"unable to set a policy for {policy.source} to {policy.target}"):
             self.execute(_UPDPOLICY, payload + attribute(_XFRMA_TMPL, _encode_template(policy)))
 
-    def unset(self, policy: Policy) -> None:
+    def delete_policy(self, policy: XfrmPolicy) -> None:
         """Delete a policy, if it exists."""
         mark = attribute(_XFRMA_MARK, _MARK.pack(*policy.mark)) if any(policy.mark) else b""
         with _as_xfrm_error(f"unable to delete a policy for {policy.source} to {policy.target}", missing_ok=True):
             self.execute(_DELPOLICY, _POLICY_ID.pack(_encode_selector(policy), 0, policy.direction) + mark)
 
-    def policies(self) -> list[Policy]:
+    def list_policies(self) -> list[XfrmPolicy]:
         """Return all policies that require ESP for UDP between two hosts."""
         with _as_xfrm_error("unable to read the policies"):
             return [policy for policy in map(_parse_policy, self.dump(_GETPOLICY, b"")) if policy is not None]
@@ -173,11 +175,11 @@ def _get_family(address: str) -> int:
     return socket.AF_INET6 if ":" in address else socket.AF_INET
 
 
-def _encode_state_id(state: State) -> bytes:
+def _encode_state_id(state: XfrmState) -> bytes:
     return _STATE_ID.pack(_encode_address(state.target), state.spi.to_bytes(4, "big"), _get_family(state.target), _ESP)
 
 
-def _encode_state(state: State, flags: int = 0) -> bytes:
+def _encode_state(state: XfrmState, flags: int = 0) -> bytes:
     family, source = _get_family(state.target), _encode_address(state.source)
     any_packet = _SELECTOR.pack(bytes(16), bytes(16), bytes(8), family, 0, 0, 0, 0, 0)
     xfrm_id = _ID.pack(_encode_address(state.target), state.spi.to_bytes(4, "big"), _ESP)
@@ -187,22 +189,22 @@ def _encode_state(state: State, flags: int = 0) -> bytes:
     )
 
 
-def _encode_keyed_state(state: State, key: bytes) -> bytes:
+def _encode_keyed_state(state: XfrmState, key: bytes) -> bytes:
     aead = attribute(_XFRMA_ALG_AEAD, _AEAD_HEADER.pack(_ALGORITHM, 8 * len(key), _ICV_BITS) + key)
     replay = _REPLAY_STATE.pack(_REPLAY_WINDOW_PACKETS // 32, 0, 0, 0, 0, _REPLAY_WINDOW_PACKETS)
     return _encode_state(state, _STATE_ESN) + aead + attribute(_XFRMA_REPLAY_ESN_VAL, replay)
 
 
-def _parse_state(payload: bytes) -> State:
+def _parse_state(payload: bytes) -> XfrmState:
     fields = _STATE.unpack_from(payload)
     target, spi, _ = _ID.unpack(fields[1])
     byte_count, packets = fields[4:6]
     _window, replayed, failed, _sequence, reqid, family = fields[8:14]
     addresses = _decode_address(fields[2], family), _decode_address(target, family)
-    return State(*addresses, decode_be(spi), reqid, byte_count, packets, replayed, failed)
+    return XfrmState(*addresses, decode_be(spi), reqid, byte_count, packets, replayed, failed)
 
 
-def _encode_selector(policy: Policy) -> bytes:
+def _encode_selector(policy: XfrmPolicy) -> bytes:
     family = _get_family(policy.target)
     prefixlen = 128 if family == socket.AF_INET6 else 32
     ports = _PORTS.pack(policy.port, 0xFFFF if policy.port else 0, 0, 0)
@@ -210,16 +212,16 @@ def _encode_selector(policy: Policy) -> bytes:
     return _SELECTOR.pack(*addresses, ports, family, prefixlen, prefixlen, _UDP, 0, 0)
 
 
-def _encode_template(policy: Policy) -> bytes:
+def _encode_template(policy: XfrmPolicy) -> bytes:
     target, source = _encode_address(policy.target), _encode_address(policy.source)
     spi, family = policy.spi.to_bytes(4, "big"), _get_family(policy.target)
     return _TEMPLATE.pack(target, spi, _ESP, family, source, policy.reqid, _MODE_TRANSPORT, 0, 0, *_ANY_ALGORITHMS)
 
 
-def _parse_policy(payload: bytes) -> Policy | None:
+def _parse_policy(payload: bytes) -> XfrmPolicy | None:
     selector, _lifetime, _priority, _index, direction, action, _flags, _share = _POLICY.unpack_from(payload)
     target, source, ports, family, target_length, source_length, protocol, _, _ = _SELECTOR.unpack(selector)
-    if protocol != _UDP or min(target_length, source_length) < 32 or direction not in tuple(Direction):
+    if protocol != _UDP or min(target_length, source_length) < 32 or direction not in tuple(XfrmDirection):
         return None
     attributes = parse_attributes(payload, _POLICY.size)
     if action or _XFRMA_TMPL not in attributes:
@@ -229,4 +231,6 @@ def _parse_policy(payload: bytes) -> Policy | None:
         return None
     mark, mask = _MARK.unpack_from(attributes.get(_XFRMA_MARK, bytes(_MARK.size)))
     addresses = _decode_address(source, family), _decode_address(target, family)
-    return Policy(Direction(direction), *addresses, _PORTS.unpack(ports)[0], decode_be(spi), reqid, (mark, mask))
+    return XfrmPolicy(
+        XfrmDirection(direction), *addresses, _PORTS.unpack(ports)[0], decode_be(spi), reqid, (mark, mask)
+    )

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from linux.netlink.codec import Attributes, decode_be, decode_string, parse_attributes, split_attributes, string
 from linux.nft.readback import GETCHAIN, GETELEMENT, GETOBJ, GETRULE, GETSET, parse_expressions
 from linux.nft.ruleset import DELTABLE, NEWCHAIN, NEWELEMENT, NEWOBJ, NEWRULE, NEWSET, Family
-from linux.nft.wire import Channel, Message, NftError
+from linux.nft.wire import NftError, NftMessage, NftSession
 
 _SET_ANONYMOUS, _SET_FLAGS_MASK = 0x1, 0xFF
 # The attributes of an expression that hold a value or a verdict.
@@ -24,7 +24,7 @@ NormalExpression = tuple[str, object]
 
 
 @dataclass(slots=True)
-class Contents:
+class TableContents:
     """A table in a form that can be compared; `missing` if it does not exist.
 
     Chains map to hook, priority, policy and type (empty without a hook); sets map to flags, key type and key size.
@@ -34,19 +34,19 @@ class Contents:
     chains: dict[str, tuple[bytes, ...]] = field(default_factory=dict)
     rules: dict[str, list[tuple[NormalExpression, ...]]] = field(default_factory=dict)
     sets: dict[str, tuple[int, int, int]] = field(default_factory=dict)
-    entries: dict[str, frozenset[NormalElement]] = field(default_factory=dict)
+    elements: dict[str, frozenset[NormalElement]] = field(default_factory=dict)
     counters: frozenset[str] = frozenset()
 
 
-def intended(messages: Iterable[Message]) -> Contents:
+def replay_messages(messages: Iterable[NftMessage]) -> TableContents:
     """Return the table that these messages create, starting from an empty one."""
-    contents = Contents()
+    contents = TableContents()
     elements: dict[str, set[NormalElement]] = {}
     counters: set[str] = set()
     for message in messages:
         attributes = parse_attributes(message.body)
         if message.kind == DELTABLE:
-            contents, elements, counters = Contents(), {}, set()
+            contents, elements, counters = TableContents(), {}, set()
         elif message.kind == NEWCHAIN:
             _record_chain(contents, attributes)
         elif message.kind == NEWRULE:
@@ -61,12 +61,12 @@ def intended(messages: Iterable[Message]) -> Contents:
             elements.setdefault(name, set()).update(_normalize_elements(attributes))
         elif message.kind == NEWOBJ:
             counters.add(decode_string(attributes[2]))
-    contents.entries = {name: frozenset(elements.get(name, ())) for name in contents.sets}
+    contents.elements = {name: frozenset(elements.get(name, ())) for name in contents.sets}
     contents.counters = frozenset(counters)
     return contents
 
 
-def read(channel: Channel, table: str, family: Family = Family.INET) -> Contents:
+def read_table(channel: NftSession, table: str, family: Family = Family.INET) -> TableContents:
     """Read a table from the kernel. Raises NftError."""
     selector = string(1, table)
 
@@ -86,20 +86,20 @@ def read(channel: Channel, table: str, family: Family = Family.INET) -> Contents
     except NftError as error:
         if error.errno != errno.ENOENT:
             raise
-        return Contents(missing=True)
-    contents = Contents(missing=not chains and not sets)
+        return TableContents(missing=True)
+    contents = TableContents(missing=not chains and not sets)
     for chain in chains:
         _record_chain(contents, chain)
     for rule in rules:
         _record_rule(contents, rule, elements)
     for name, attributes in sets.items():
         if not decode_be(attributes.get(3)) & _SET_ANONYMOUS:
-            contents.sets[name], contents.entries[name] = _normalize_set(attributes), frozenset(elements[name])
+            contents.sets[name], contents.elements[name] = _normalize_set(attributes), frozenset(elements[name])
     contents.counters = frozenset(decode_string(counter[2]) for counter in counters)
     return contents
 
 
-def differences(expected: Contents, actual: Contents) -> list[str]:
+def list_differences(expected: TableContents, actual: TableContents) -> list[str]:
     """Describe each object that differs."""
     if actual.missing:
         return ["the table is gone"]
@@ -110,8 +110,8 @@ def differences(expected: Contents, actual: Contents) -> list[str]:
     lines += [
         f"rules of chain {name}" for name in actual.rules if name in expected.chains and name not in expected.rules
     ]
-    for name, elements in expected.entries.items():
-        present = actual.entries.get(name, elements)
+    for name, elements in expected.elements.items():
+        present = actual.elements.get(name, elements)
         if present != elements:
             lines.append(f"set {name}: {len(elements - present)} elements missing, {len(present - elements)} too many")
     lines += [f"counter {name}: missing" for name in sorted(expected.counters - actual.counters)]
@@ -128,12 +128,12 @@ def _diff_objects(kind: str, expected: Mapping[str, object], actual: Mapping[str
             yield f"{kind} {name}: changed"
 
 
-def _record_chain(contents: Contents, chain: Attributes) -> None:
+def _record_chain(contents: TableContents, chain: Attributes) -> None:
     hook = parse_attributes(chain.get(4, b""))
     contents.chains[decode_string(chain[3])] = (hook[1], hook[2], chain.get(5, b""), chain.get(7, b"")) if hook else ()
 
 
-def _record_rule(contents: Contents, rule: Attributes, elements: Mapping[str, Iterable[NormalElement]]) -> None:
+def _record_rule(contents: TableContents, rule: Attributes, elements: Mapping[str, Iterable[NormalElement]]) -> None:
     expressions = tuple(_normalize_expression(name, options, elements) for name, options in parse_expressions(rule))
     contents.rules.setdefault(decode_string(rule[2]), []).append(expressions)
 

@@ -11,7 +11,7 @@ from ipaddress import ip_address, ip_network
 from typing import NamedTuple
 
 from linux.netlink.codec import attribute, be32, nested
-from linux.nft.expressions import Verdict, encode_ifname, encode_verdict_data
+from linux.nft.expressions import NftVerdict, encode_ifname, encode_verdict_data
 
 INTERVAL_END = 1
 # The largest list of elements in bytes: an attribute's length has 16 bits, and the list is not alone in its message.
@@ -47,7 +47,7 @@ class Member(NamedTuple):
 
     key: bytes
     last: bytes = b""
-    verdict: Verdict | None = None
+    verdict: NftVerdict | None = None
     comment: str = ""
 
 

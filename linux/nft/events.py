@@ -28,7 +28,7 @@ class TableChange:
     table: str
 
 
-class Events(Session):
+class RulesetMonitor(Session):
     """A monitor in the namespace of the creating thread. Its descriptor is readable when there are changes."""
 
     def __init__(self, own_port: int) -> None:
@@ -42,7 +42,7 @@ class Events(Session):
         socket_filter.attach(self.socket, program)
         self.subscribe(_NFNLGRP_NFTABLES)
 
-    def read(self) -> Iterator[TableChange]:
+    def read_changes(self) -> Iterator[TableChange]:
         """Yield one change for each notification since the last call, without blocking."""
         for kind, payload, _ in self.read_notifications():
             if kind == NLMSG_OVERRUN:

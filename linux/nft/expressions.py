@@ -43,14 +43,14 @@ _COUNTER_OBJECT = 1
 _CT_STATE = 0
 
 
-class Protocol(IntEnum):
+class TransportProtocol(IntEnum):
     """Transport protocols with ports."""
 
     TCP = 6
     UDP = 17
 
 
-class State(IntFlag):
+class ConntrackState(IntFlag):
     """The conntrack state of a packet."""
 
     INVALID = 0x1
@@ -59,19 +59,19 @@ class State(IntFlag):
     NEW = 0x8
 
 
-class Verdict(NamedTuple):
+class NftVerdict(NamedTuple):
     """A verdict: its code in nf_tables, and the target chain for `jump` and `goto`."""
 
     code: int
     chain: str = ""
 
 
-ACCEPT, DROP, RETURN = Verdict(1), Verdict(0), Verdict(-5)
+ACCEPT, DROP, RETURN = NftVerdict(1), NftVerdict(0), NftVerdict(-5)
 
 
-def to(chain: str) -> Verdict:
+def goto(chain: str) -> NftVerdict:
     """Return the verdict `goto`: continue in another chain and do not come back."""
-    return Verdict(-4, chain)
+    return NftVerdict(-4, chain)
 
 
 class _FieldLocation(NamedTuple):
@@ -83,7 +83,7 @@ class _FieldLocation(NamedTuple):
     version: int = 0
 
 
-class Field(Enum):
+class PacketField(Enum):
     """Packet fields that can be looked up in a set, alone or as a concatenation."""
 
     SOURCE4 = _FieldLocation(_NETWORK_HEADER, 12, 4, 4)
@@ -96,7 +96,7 @@ class Field(Enum):
     ICMPV6_TYPE = _FieldLocation(_TRANSPORT_HEADER, 0, 1)
 
 
-class Anonymous(NamedTuple):
+class AnonymousSet(NamedTuple):
     """An anonymous set, which belongs to one rule. Its number is valid within its transaction."""
 
     number: int
@@ -172,12 +172,12 @@ def xt_established_or_related() -> Expression:
     )
 
 
-def source_port(protocol: Protocol, port: int) -> Expression:
+def source_port(protocol: TransportProtocol, port: int) -> Expression:
     """TCP or UDP packets from this port."""
     return _match_port(protocol, 0, port)
 
 
-def destination_port(protocol: Protocol, port: int) -> Expression:
+def destination_port(protocol: TransportProtocol, port: int) -> Expression:
     """TCP or UDP packets to this port."""
     return _match_port(protocol, 2, port)
 
@@ -187,7 +187,7 @@ def destination_in(name: str, version: int, *, negate: bool = False) -> Expressi
     return _match_family(version) + _load_payload(_NETWORK_HEADER, *_DESTINATION[version]) + _match_set(name, negate)
 
 
-def state(states: State) -> Expression:
+def ct_state(states: ConntrackState) -> Expression:
     """Packets in one of these conntrack states."""
     load = _encode_expression("ct", be32(1, _REGISTER), be32(2, _CT_STATE))
     return load + _mask_register(_pack_native(states)) + _compare_register(bytes(4), negate=True)
@@ -208,22 +208,22 @@ def icmpv6(kind: int) -> Expression:
     return protocol(_ICMPV6) + _load_payload(_TRANSPORT_HEADER, 0, 1) + _compare_register(bytes((kind,)))
 
 
-def came_in_clear() -> Expression:
+def arrived_unencrypted() -> Expression:
     """Arriving packets that IPsec did not decrypt."""
     return _load_meta(_META_SECPATH) + _compare_register(bytes(1))
 
 
-def goes_in_clear() -> Expression:
+def leaves_unencrypted() -> Expression:
     """Outgoing packets that IPsec will not encrypt."""
     return _encode_expression("rt", be32(1, _REGISTER), be32(2, _RT_XFRM)) + _compare_register(bytes(1))
 
 
-def within(fields: Sequence[Field], members: str | Anonymous, *, negate: bool = False) -> Expression:
+def in_set(fields: Sequence[PacketField], members: str | AnonymousSet, *, negate: bool = False) -> Expression:
     """Packets whose concatenated fields are in a set. Packets of another IP version do not match."""
     return _load_fields(fields) + _match_set(members, negate)
 
 
-def verdict_by(fields: Sequence[Field], name: str) -> Expression:
+def verdict_map(fields: Sequence[PacketField], name: str) -> Expression:
     """Look up these fields in a verdict map and apply the verdict; packets without an entry continue."""
     options = (string(1, name), be32(2, _REGISTER), be32(3, _VERDICT_REGISTER))
     return _load_fields(fields) + _encode_expression("lookup", *options)
@@ -244,12 +244,12 @@ def drop() -> Expression:
 
 def reset() -> Expression:
     """Reject a TCP packet with a reset; other packets do not match."""
-    return protocol(Protocol.TCP) + _encode_expression("reject", be32(1, _TCP_RESET), attribute(2, bytes(1)))
+    return protocol(TransportProtocol.TCP) + _encode_expression("reject", be32(1, _TCP_RESET), attribute(2, bytes(1)))
 
 
 def jump(chain: str) -> Expression:
     """Continue in another chain of the table, then return here."""
-    return _encode_verdict(Verdict(-3, chain))
+    return _encode_verdict(NftVerdict(-3, chain))
 
 
 def return_to_caller() -> Expression:
@@ -262,7 +262,7 @@ def counter() -> Expression:
     return _encode_expression("counter")
 
 
-def count(name: str) -> Expression:
+def named_counter(name: str) -> Expression:
     """Count packets and bytes in a named counter of the table."""
     return _encode_expression("objref", be32(1, _COUNTER_OBJECT), string(2, name))
 
@@ -318,7 +318,7 @@ def _load_payload(base: int, offset: int, size: int, register: int = _REGISTER) 
     return _encode_expression("payload", be32(1, register), be32(2, base), be32(3, offset), be32(4, size))
 
 
-def _load_fields(fields: Sequence[Field]) -> Expression:
+def _load_fields(fields: Sequence[PacketField]) -> Expression:
     """Load fields into consecutive registers, after checking the packet's IP version."""
     version = next((field.value.version for field in fields if field.value.version), 0)
     expressions, position = [_match_family(version)] if version else [], 0
@@ -339,9 +339,9 @@ def _mask_register(mask: bytes) -> Expression:
     return _encode_expression("bitwise", be32(1, _REGISTER), be32(2, _REGISTER), be32(3, len(mask)), masked, zero)
 
 
-def _match_set(members: str | Anonymous, negate: bool) -> Expression:
+def _match_set(members: str | AnonymousSet, negate: bool) -> Expression:
     inverted = (be32(5, _LOOKUP_INVERTED),) if negate else ()
-    if isinstance(members, Anonymous):
+    if isinstance(members, AnonymousSet):
         return _encode_expression(
             "lookup", string(1, ANONYMOUS_NAME), be32(2, _REGISTER), be32(4, members.number), *inverted
         )
@@ -360,17 +360,17 @@ def _match_address(network: str, field: dict[int, tuple[int, int]], negate: bool
     return loaded + masked + _compare_register(net.network_address.packed, negate)
 
 
-def _match_port(transport: Protocol, offset: int, number: int) -> Expression:
+def _match_port(transport: TransportProtocol, offset: int, number: int) -> Expression:
     return (
         protocol(transport) + _load_payload(_TRANSPORT_HEADER, offset, 2) + _compare_register(number.to_bytes(2, "big"))
     )
 
 
-def encode_verdict_data(verdict: Verdict) -> bytes:
+def encode_verdict_data(verdict: NftVerdict) -> bytes:
     """Encode a verdict for a rule or a map element."""
     chain = (string(2, verdict.chain),) if verdict.chain else ()
     return nested(2, be32(1, verdict.code), *chain)
 
 
-def _encode_verdict(verdict: Verdict) -> Expression:
+def _encode_verdict(verdict: NftVerdict) -> Expression:
     return _encode_expression("immediate", be32(1, _VERDICT_REGISTER), nested(2, encode_verdict_data(verdict)))

@@ -16,7 +16,7 @@ _MEMBARRIER_CMD_GLOBAL = 1
 _libc = ctypes.CDLL(None)
 
 
-def wait_for_packets() -> None:
+def wait_for_grace_period() -> None:
     """Block until the kernel has finished with the packets that it is processing now, which takes about 10 ms."""
     number = _SYS_MEMBARRIER.get(os.uname().machine)
     if number is None or _libc.syscall(number, _MEMBARRIER_CMD_GLOBAL, 0, 0) != 0:

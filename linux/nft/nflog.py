@@ -48,7 +48,7 @@ class PacketLog(Session):
     def __init__(self, group: int = GROUP, snaplen: int = 96) -> None:
         """Raises NftError, with EBUSY if another program uses the group."""
         super().__init__(NETLINK_NETFILTER)
-        self.lost = 0
+        self.overflows = 0
         mode = attribute(_CFG_MODE, snaplen.to_bytes(4, "big") + bytes((_COPY_PACKET, 0)))
         flushing = be32(_CFG_TIMEOUT, _FLUSH_CENTISECONDS) + be32(_CFG_QTHRESH, _FLUSH_PACKETS)
         try:
@@ -60,11 +60,11 @@ class PacketLog(Session):
             self.close()
             raise
 
-    def read(self) -> Iterator[LoggedPacket]:
+    def read_packets(self) -> Iterator[LoggedPacket]:
         """Yield the packets that were logged since the last call, without blocking."""
         for kind, payload, _ in self.read_notifications():
             if kind == NLMSG_OVERRUN:
-                self.lost += 1
+                self.overflows += 1
             elif kind == _NFULNL_MSG_PACKET:
                 attributes = parse_attributes(payload, NFGENMSG_SIZE)
                 prefix = decode_string(attributes.get(_NFULA_PREFIX, b""))

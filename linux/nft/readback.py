@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 from linux.netlink.codec import Attributes, decode_be, decode_string, parse_attributes, split_attributes, string
 from linux.nft.elements import INTERVAL_END
-from linux.nft.ruleset import Family, Hook, Policy
-from linux.nft.wire import Channel, NftError, dump
+from linux.nft.ruleset import ChainPolicy, Family, Hook
+from linux.nft.wire import NftError, NftSession, dump
 
 GETTABLE, GETCHAIN, GETRULE, GETSET, GETELEMENT, GETOBJ = 1, 4, 7, 10, 13, 19
 _USERDATA_COMMENT = 0
@@ -28,7 +28,7 @@ _DIRECTIONS = {6: "in ", 7: "out "}
 ParsedExpression = tuple[str, Attributes]
 
 
-class Rule(NamedTuple):
+class RuleSummary(NamedTuple):
     """A summary of a rule. `expressions` are their names in order; `packets` and `octets` are from its first counter.
 
     `interfaces`: its conditions on interfaces, as `in x`, `out x` or `not out x`. `verdict`: accept, drop, return, the
@@ -41,7 +41,7 @@ class Rule(NamedTuple):
     expressions: tuple[str, ...]
     comment: str
     packets: int
-    octets: int
+    byte_count: int
     interfaces: tuple[str, ...]
     verdict: str
     port: int
@@ -56,7 +56,7 @@ class BaseChain(NamedTuple):
     table: str
     name: str
     hook: Hook
-    policy: Policy
+    policy: ChainPolicy
 
 
 class Element(NamedTuple):
@@ -66,29 +66,29 @@ class Element(NamedTuple):
     interval_end: bool
 
 
-def tables(family: Family = Family.INET, channel: Channel | None = None) -> tuple[str, ...]:
+def list_tables(family: Family = Family.INET, channel: NftSession | None = None) -> tuple[str, ...]:
     """Return the names of a family's tables, in the namespace of `channel` or of the calling thread."""
     dump_objects = dump if channel is None else channel.dump
     return tuple(decode_string(table[1]) for table in dump_objects(GETTABLE, family, b"", "the tables"))
 
 
-def chains(table: str, family: Family = Family.INET) -> tuple[str, ...]:
+def list_chains(table: str, family: Family = Family.INET) -> tuple[str, ...]:
     """Return the names of a table's chains."""
     replies = dump(GETCHAIN, family, string(1, table), f"the chains of table {family.name.lower()} {table}")
     return tuple(decode_string(chain[3]) for chain in replies if decode_string(chain[1]) == table)
 
 
-def base_chains(hook: Hook) -> tuple[BaseChain, ...]:
+def list_base_chains(hook: Hook) -> tuple[BaseChain, ...]:
     """Return the chains at a hook, from all tables that IP packets pass."""
     return tuple(
-        BaseChain(family, decode_string(chain[1]), decode_string(chain[3]), hook, Policy(decode_be(chain[5])))
+        BaseChain(family, decode_string(chain[1]), decode_string(chain[3]), hook, ChainPolicy(decode_be(chain[5])))
         for family in Family
         for chain in dump(GETCHAIN, family, b"", f"the chains of family {family.name.lower()}")
         if 4 in chain and decode_be(parse_attributes(chain[4])[1]) == hook
     )
 
 
-def rules(table: str, chain: str, family: Family = Family.INET) -> tuple[Rule, ...]:
+def list_rules(table: str, chain: str, family: Family = Family.INET) -> tuple[RuleSummary, ...]:
     """Return the rules of a chain, in order."""
     description = f"the rules of chain {family.name.lower()} {table} {chain}"
     replies = _dump_if_exists(GETRULE, family, string(1, table) + string(2, chain), description)
@@ -104,7 +104,7 @@ def list_elements(table: str, name: str, family: Family = Family.INET) -> tuple[
     return tuple(_parse_element(item) for reply in replies for _, item in split_attributes(reply.get(3, b"")))
 
 
-def counters(channel: Channel, table: str) -> dict[str, tuple[int, int]]:
+def read_counters(channel: NftSession, table: str) -> dict[str, tuple[int, int]]:
     """Return packets and bytes of each named counter."""
     replies = _dump_if_exists(GETOBJ, Family.INET, string(1, table), f"the counters of table inet {table}", channel)
     own = (counter for counter in replies if decode_string(counter[1]) == table)
@@ -118,7 +118,7 @@ def parse_expressions(rule: Attributes) -> list[ParsedExpression]:
 
 
 def _dump_if_exists(
-    kind: int, family: Family, body: bytes, description: str, channel: Channel | None = None
+    kind: int, family: Family, body: bytes, description: str, channel: NftSession | None = None
 ) -> list[Attributes]:
     try:
         return (dump if channel is None else channel.dump)(kind, family, body, description)
@@ -128,16 +128,16 @@ def _dump_if_exists(
         raise
 
 
-def _parse_rule(rule: Attributes) -> Rule:
+def _parse_rule(rule: Attributes) -> RuleSummary:
     expressions = parse_expressions(rule)
     packets, byte_count = _parse_counter(next((options for name, options in expressions if name == "counter"), {}))
-    return Rule(
+    return RuleSummary(
         chain=decode_string(rule[2]),
         handle=decode_be(rule[3]),
         expressions=tuple(name for name, _ in expressions),
         comment=_parse_comment(rule.get(7, b"")) or _find_iptables_comment(expressions),
         packets=packets,
-        octets=byte_count,
+        byte_count=byte_count,
         interfaces=tuple(_find_interfaces(expressions)),
         verdict=next((_parse_verdict(options) for name, options in expressions if name == "immediate"), ""),
         port=_find_port(expressions),

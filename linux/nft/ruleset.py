@@ -27,8 +27,8 @@ from linux.nft.elements import (
     parse_interval,
     split_key_type,
 )
-from linux.nft.expressions import ANONYMOUS_NAME, Anonymous, Expression
-from linux.nft.wire import Message, commit
+from linux.nft.expressions import ANONYMOUS_NAME, AnonymousSet, Expression
+from linux.nft.wire import NftMessage, commit
 
 NEWTABLE, DELTABLE, NEWCHAIN, DELCHAIN, NEWRULE, DELRULE = 0, 2, 3, 5, 6, 8
 NEWSET, DELSET, NEWELEMENT, DELELEMENT = 9, 11, 12, 14
@@ -65,7 +65,7 @@ class ChainType(Enum):
     NAT = "nat"
 
 
-class Policy(IntEnum):
+class ChainPolicy(IntEnum):
     """The verdict of a base chain for packets that reach its end."""
 
     DROP = 0
@@ -78,11 +78,11 @@ class Transaction:
     def __init__(self, table: str, family: Family = Family.INET) -> None:
         self._table = table
         self._family = family
-        self._messages: list[Message] = []
+        self._messages: list[NftMessage] = []
         self._set_ids = itertools.count(1)
 
     @property
-    def messages(self) -> Sequence[Message]:
+    def messages(self) -> Sequence[NftMessage]:
         """The messages to be sent, in order."""
         return self._messages
 
@@ -94,7 +94,7 @@ class Transaction:
             commit(self._messages)
 
     def _add_message(self, kind: int, flags: int, body: bytes, description: str) -> None:
-        self._messages.append(Message(kind, self._family, flags, string(1, self._table) + body, description))
+        self._messages.append(NftMessage(kind, self._family, flags, string(1, self._table) + body, description))
 
     def _describe_object(self, description: str, *names: str) -> str:
         return " ".join((description, self._family.name.lower(), self._table, *names))
@@ -128,7 +128,7 @@ class Transaction:
         priority: int = 0,
         *,
         kind: ChainType = ChainType.FILTER,
-        policy: Policy = Policy.ACCEPT,
+        policy: ChainPolicy = ChainPolicy.ACCEPT,
         comment: str = "",
     ) -> None:
         """Create a base chain, or a regular chain if there is no hook. An existing chain keeps its rules."""
@@ -155,15 +155,15 @@ class Transaction:
         self._add_message(NEWRULE, flags, body, self._describe_object("a rule of chain", chain))
 
     def delete_rule(self, chain: str, handle: int) -> None:
-        """Delete the rule with a handle from `linux.nft.readback.rules`."""
+        """Delete the rule with a handle from `linux.nft.readback.list_rules`."""
         body = string(2, chain) + be64(3, handle)
         self._add_message(DELRULE, 0, body, self._describe_object(f"rule {handle} of chain", chain))
 
     # --- counters ---
 
-    def add_counter(self, name: str, packets: int = 0, octets: int = 0, *, comment: str = "") -> None:
+    def add_counter(self, name: str, packets: int = 0, byte_count: int = 0, *, comment: str = "") -> None:
         """Create a named counter for rules of the table; an existing one keeps its values."""
-        initial_values = nested(4, be64(1, octets), be64(2, packets))
+        initial_values = nested(4, be64(1, byte_count), be64(2, packets))
         body = string(2, name) + be32(3, _COUNTER_OBJECT) + initial_values + encode_comment(8, comment)
         self._add_message(NEWOBJ, NLM_F_CREATE, body, self._describe_object("counter", name))
 
@@ -186,14 +186,14 @@ class Transaction:
         """Create a map from keys to verdicts unless it exists."""
         self._add_set(name, key, _SET_MAP | (_SET_INTERVAL if interval else 0), comment)
 
-    def add_anonymous(self, key: KeyType, members: Iterable[Member], *, interval: bool = False) -> Anonymous:
+    def add_anonymous_set(self, key: KeyType, members: Iterable[Member], *, interval: bool = False) -> AnonymousSet:
         """Create an anonymous set for one rule of this transaction; the kernel deletes it with the rule."""
         set_id = self._add_set(ANONYMOUS_NAME, key, _ANONYMOUS_CONSTANT | (_SET_INTERVAL if interval else 0), "")
         items = encode_members(members, key, interval=interval)
         for chunk in chunk_elements(items):
             body = string(2, ANONYMOUS_NAME) + be32(4, set_id) + nested(3, *chunk)
             self._add_message(NEWELEMENT, NLM_F_CREATE, body, self._describe_object("elements of a rule"))
-        return Anonymous(set_id)
+        return AnonymousSet(set_id)
 
     def _add_set(self, name: str, key: KeyType, flags: int, comment: str, timeout: float = 0.0) -> int:
         set_id = next(self._set_ids)

@@ -44,7 +44,7 @@ class NftError(Exception):
         self.name = name
 
 
-class Message(NamedTuple):
+class NftMessage(NamedTuple):
     """One request of a transaction. `description` names its object in error messages."""
 
     kind: int
@@ -54,7 +54,7 @@ class Message(NamedTuple):
     description: str
 
 
-class Channel:
+class NftSession:
     """An nf_tables session in the namespace of the thread that creates it.
 
     Methods block while the kernel works, and retry requests that concurrent transactions disturb. Without
@@ -73,7 +73,7 @@ class Channel:
         """Our netlink port ID, which the notifications of our own changes carry as their sender."""
         return int(self._session.socket.getsockname()[0])
 
-    def __enter__(self) -> "Channel":
+    def __enter__(self) -> "NftSession":
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -82,7 +82,7 @@ class Channel:
     def close(self) -> None:
         self._session.close()
 
-    def commit(self, messages: Sequence[Message]) -> None:
+    def commit(self, messages: Sequence[NftMessage]) -> None:
         """Send messages as one transaction. Raises NftError, which names the refused object, if nothing was applied."""
         if not messages:
             return
@@ -113,7 +113,7 @@ class Channel:
             reply = self._session.query(NFNL_SUBSYS_NFTABLES << 8 | _GETGEN, encode_nfgenmsg(0))
             return decode_be(parse_attributes(reply, NFGENMSG_SIZE)[_NFTA_GEN_ID])
 
-    def _send_batch(self, messages: Sequence[Message]) -> None:
+    def _send_batch(self, messages: Sequence[NftMessage]) -> None:
         marker = encode_nfgenmsg(0, NFNL_SUBSYS_NFTABLES)
         requests = [(_BATCH_BEGIN, 0, marker)]
         for position, (kind, family, flags, body, _) in enumerate(messages, 1):
@@ -140,14 +140,14 @@ def as_nft_error(message: str) -> Iterator[None]:
         raise NftError(f"{message}: {error.strerror or error}", error.errno or 0) from error
 
 
-def commit(messages: Sequence[Message]) -> None:
+def commit(messages: Sequence[NftMessage]) -> None:
     """Call `Channel.commit` in a session of its own. Blocks for a few seconds at most."""
     if messages:
-        with Channel() as channel:
+        with NftSession() as channel:
             channel.commit(messages)
 
 
 def dump(kind: int, family: int, body: bytes, description: str) -> list[Attributes]:
     """Call `Channel.dump` in a session of its own."""
-    with Channel() as channel:
+    with NftSession() as channel:
         return channel.dump(kind, family, body, description)

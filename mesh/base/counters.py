@@ -4,7 +4,7 @@ from collections import Counter
 from enum import StrEnum
 
 
-class Guard(StrEnum):
+class RefusalReason(StrEnum):
     """A reason for which the router refused a connection or a message. The values are the report's keys."""
 
     # Inbound connections that ended before the handshake was complete.
@@ -16,11 +16,11 @@ class Guard(StrEnum):
     # Handshakes whose versions or features were altered in transit.
     VERSIONS_LOWERED = "versions-lowered"
     # Name collisions: connections from a second host with a peer's name.
-    NAMESAKES_REFUSED = "namesakes-refused"
+    NAME_COLLISIONS = "namesakes-refused"
     # Peers in gossip beyond the limit of known peers.
     PEERS_REFUSED = "peers-refused"
     # States of nodes that did not fit into the mesh monitor.
-    VIEWS_REFUSED = "views-refused"
+    MONITOR_STATES_REFUSED = "views-refused"
     # Connections of peers that ended because of a malformed message, or one beyond a limit.
     MESSAGES_REFUSED = "messages-refused"
     # Connections that ended because the peer did not read what it was sent.
@@ -29,5 +29,5 @@ class Guard(StrEnum):
     CHANGES_REFUSED = "changes-refused"
 
 
-def zeroed_counters() -> Counter[Guard]:
-    return Counter(dict.fromkeys(Guard, 0))
+def zeroed_counters() -> Counter[RefusalReason]:
+    return Counter(dict.fromkeys(RefusalReason, 0))

@@ -37,10 +37,10 @@ class ConnectionParams(NamedTuple):
 class ConnectionEvents(Protocol):
     """What an overlay reports about one connection. May be called at any time, also after stop."""
 
-    def established(self) -> None:
+    def on_established(self) -> None:
         """The overlay carries frames to this peer. Further calls have no effect."""
 
-    def failed(self, error: Exception) -> None:
+    def on_failed(self, error: Exception) -> None:
         """The overlay failed permanently: the mesh closes the connection with this error."""
 
     def send_control(self, tag: int, payload: bytes) -> None:
@@ -56,16 +56,16 @@ class OverlayConnection(Protocol):
     def confirm(self) -> None:
         """The connection was added to the mesh: start sending."""
 
-    def control_message(self, tag: int, payload: bytes) -> None:
+    def on_control_message(self, tag: int, payload: bytes) -> None:
         """Mesh message 1, 2, 3 or 7 arrived. `payload` is everything after the tag, unchecked."""
 
-    def new_key(self, key: bytes) -> None:
+    def accept_new_key(self, key: bytes) -> None:
         """Rekeying: accept frames with this new session key, but do not encrypt with it before `use_key`."""
 
-    def use_key(self) -> None:
+    def send_with_new_key(self) -> None:
         """The peer encrypts its control messages with the new key: encrypt frames with it from now on."""
 
-    def sealed(self) -> int:
+    def count_encrypted_packets(self) -> int:
         """The number of packets encrypted with the current key, in both directions."""
 
     def stop(self) -> None:
@@ -84,10 +84,10 @@ class Overlay(Protocol):
     def prepare_connection(self, params: ConnectionParams, events: ConnectionEvents) -> OverlayConnection:
         """Prepare for a connection without sending anything. Raises OverlayError."""
 
-    def routes_changed(self) -> None:
+    def on_routes_changed(self) -> None:
         """Routes or the set of known peers changed; the overlay reads what it needs from the topology."""
 
-    def peer_gone(self, name: PeerName) -> None:
+    def on_peer_removed(self, name: PeerName) -> None:
         """A peer was removed from the topology: forget its MAC addresses."""
 
     def diagnostics(self) -> Mapping[str, object]:
@@ -126,5 +126,5 @@ class Gossip(Protocol):
     def broadcast(self, message: bytes) -> None:
         """Send to every peer, along our broadcast tree."""
 
-    def neighbours(self, message: bytes) -> None:
+    def send_to_neighbours(self, message: bytes) -> None:
         """Send to a random subset of neighbours, which relay what is new to them."""

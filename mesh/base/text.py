@@ -13,7 +13,7 @@ MAX_QUOTED_CHARACTERS = 80
 _UNPRINTABLE = re.compile("[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 
 
-def legible(text: str, limit: int = MAX_TEXT_CHARACTERS) -> str:
+def sanitise_text(text: str, limit: int = MAX_TEXT_CHARACTERS) -> str:
     """The text with unsafe characters escaped, truncated to `limit` characters."""
     if len(text) <= limit and text.isprintable():
         return text
@@ -23,7 +23,7 @@ def legible(text: str, limit: int = MAX_TEXT_CHARACTERS) -> str:
 
 def quoted(text: str) -> str:
     """The text, sanitised and short enough for an error message."""
-    return legible(text, MAX_QUOTED_CHARACTERS)
+    return sanitise_text(text, MAX_QUOTED_CHARACTERS)
 
 
 def _escape_match(match: re.Match[str]) -> str:

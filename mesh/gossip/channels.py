@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partial
 
 from mesh.base.context import Context
-from mesh.base.counters import Guard
+from mesh.base.counters import RefusalReason
 from mesh.base.errors import MeshError, ProtocolError
 from mesh.base.interfaces import Gossiper, GossipError
 from mesh.base.names import PeerName, format_peer_name
@@ -27,7 +27,7 @@ from mesh.topology.local_router import LocalRouter
 PASSWORDS_CHANNEL = "passwords"
 
 
-class Channel:
+class GossipChannel:
     """The sending side of one channel (`mesh.base.interfaces.Gossip`)."""
 
     __slots__ = ("_channels", "name")
@@ -50,7 +50,7 @@ class Channel:
     def broadcast(self, message: bytes) -> None:
         self._channels.broadcast(self.name, message)
 
-    def neighbours(self, message: bytes) -> None:
+    def send_to_neighbours(self, message: bytes) -> None:
         self._channels.gossip_to_neighbours(self.name, message, exclude=None)
 
 
@@ -72,7 +72,7 @@ class Channels:
         self.membership = MeshMembership(router, partial(self.broadcast, MIXED_CHANNEL), context)
         self.open(MIXED_CHANNEL, self.membership)
 
-    def open(self, name: str, gossiper: Gossiper, *, digest: bool = False) -> Channel:
+    def open(self, name: str, gossiper: Gossiper, *, digest: bool = False) -> GossipChannel:
         """Register the only gossiper of a channel.
 
         With `digest`, its state is a digest, which is sent to the few neighbours that get the topology's digest.
@@ -83,7 +83,7 @@ class Channels:
         if digest:
             self._digest_channels.append(name)
         self._surrogates.pop(name, None)
-        return Channel(self, name)
+        return GossipChannel(self, name)
 
     # --- receiving ---
 
@@ -124,7 +124,7 @@ class Channels:
     def _on_unicast(self, connection: Connection, payload: bytes) -> None:
         name, origin, destination, data = decode_gossip_unicast(payload)
         if not _may_carry(connection, name):
-            self._router.guards[Guard.CHANGES_REFUSED] += 1
+            self._router.refusals[RefusalReason.CHANGES_REFUSED] += 1
             return
         if destination != self._ourself:
             try:

@@ -29,7 +29,7 @@ from mesh.base.errors import ProtocolError
 from mesh.base.interfaces import GossipError
 from mesh.base.names import PeerName
 from mesh.base.timers import CoalescedCall
-from mesh.gossip.channels import Channel
+from mesh.gossip.channels import GossipChannel
 from mesh.session.messages import MAX_MESSAGE_BYTES
 
 Content = TypeVar("Content")
@@ -46,7 +46,7 @@ class Version(NamedTuple):
     """A state of an origin: the UID of its incarnation, and the number of changes in that incarnation."""
 
     origin: PeerName
-    run: int
+    incarnation: int
     number: int
 
     def pack(self) -> bytes:
@@ -69,14 +69,14 @@ class Updates(Generic[Content]):
     updates: list[Update[Content]]
 
 
-class Digest(NamedTuple):
+class VersionDigest(NamedTuple):
     """The sum of the hashes of all versions that the sender holds."""
 
     sender: PeerName
     value: int
 
 
-class Request(NamedTuple):
+class RepairRequest(NamedTuple):
     """Requests all states that are newer than these versions; with None only the receiver's own state."""
 
     versions: list[Version] | None
@@ -85,22 +85,22 @@ class Request(NamedTuple):
 class Codec(Protocol[Content]):
     """The wire format of a channel."""
 
-    def encode(self, message: Digest | Request | Updates[Content]) -> bytes: ...
+    def encode(self, message: VersionDigest | RepairRequest | Updates[Content]) -> bytes: ...
 
-    def decode(self, sender: PeerName, message: bytes) -> Digest | Request | Updates[Content] | None:
+    def decode(self, sender: PeerName, message: bytes) -> VersionDigest | RepairRequest | Updates[Content] | None:
         """None for a message of another kind. Raises ProtocolError."""
 
 
-class Store(Protocol[Content]):
+class ReplicaStore(Protocol[Content]):
     """The states of all origins."""
 
     def apply(self, update: Update[Content]) -> None:
         """Store another origin's update, which is a full state or follows the stored one."""
 
-    def whole(self, origin: PeerName) -> Content | None:
+    def full_state(self, origin: PeerName) -> Content | None:
         """The state of an origin, this router included; None if it was too large to keep."""
 
-    def unchanged(self) -> Content:
+    def empty_update(self) -> Content:
         """The content of an update of this router that changes nothing."""
 
     def drop(self, origin: PeerName) -> None:
@@ -113,10 +113,12 @@ class Advertiser:
     Both return None while there is nothing to send.
     """
 
-    def __init__(self, channel: Channel, whole: Callable[[], bytes | None], beacon: Callable[[], bytes | None]) -> None:
+    def __init__(
+        self, channel: GossipChannel, full_state: Callable[[], bytes | None], beacon: Callable[[], bytes | None]
+    ) -> None:
         self._channel = channel
         self._membership = channel.membership
-        self._make_full_state = whole
+        self._make_full_state = full_state
         self._make_beacon = beacon
         # The notice that the mesh is mixed may come after the peers, so they are kept until a heartbeat.
         self._appeared: dict[PeerName, float] = {}
@@ -152,9 +154,9 @@ class Replica(Generic[Content]):
     def __init__(
         self,
         name: str,
-        open_channel: Callable[..., Channel],
+        open_channel: Callable[..., GossipChannel],
         codec: Codec[Content],
-        store: Store[Content],
+        store: ReplicaStore[Content],
         other_unicast: Callable[[PeerName, bytes], None] = lambda sender, message: None,
     ) -> None:
         self._codec = codec
@@ -194,7 +196,7 @@ class Replica(Generic[Content]):
     def summary(self) -> tuple[int, int]:
         """A digest of the incarnations whose state is current here, and their number. Updates do not change it."""
         current = [version for origin, version in self._versions.items() if origin not in self._missing]
-        return sum(version.run ^ version.origin for version in current) & _MASK, len(current)
+        return sum(version.incarnation ^ version.origin for version in current) & _MASK, len(current)
 
     def publish(self, changes: Content) -> None:
         """Broadcast changes of this router's state, which the store has already."""
@@ -214,13 +216,13 @@ class Replica(Generic[Content]):
     def on_gossip(self, message: bytes) -> None:
         digest = self._decode_message(self._ourself, message)
         # A relay that does not use the channel passes a digest on, also back to its sender.
-        if isinstance(digest, Digest) and digest.sender != self._ourself and digest.value != self._digest:
+        if isinstance(digest, VersionDigest) and digest.sender != self._ourself and digest.value != self._digest:
             self._differing[digest.sender] = digest.value
             self._next_request.request(self._membership.convergence_time)
 
     def on_unicast(self, sender: PeerName, message: bytes) -> None:
         match self._decode_message(sender, message):
-            case Request(versions):
+            case RepairRequest(versions):
                 self._answer_request(sender, versions)
             case Updates(updates):
                 before = self._digest
@@ -232,7 +234,9 @@ class Replica(Generic[Content]):
             case None:
                 self._other_unicast(sender, message)
 
-    def _decode_message(self, sender: PeerName, message: bytes) -> Digest | Request | Updates[Content] | None:
+    def _decode_message(
+        self, sender: PeerName, message: bytes
+    ) -> VersionDigest | RepairRequest | Updates[Content] | None:
         try:
             return self._codec.decode(sender, message)
         except ProtocolError as error:
@@ -286,7 +290,7 @@ class Replica(Generic[Content]):
     def _held_number(self, version: Version) -> int:
         """The version number that we hold of this version's incarnation."""
         held = self._versions.get(version.origin)
-        return held.number if held is not None and held.run == version.run else 0
+        return held.number if held is not None and held.incarnation == version.incarnation else 0
 
     def _set_version(self, version: Version) -> None:
         self._remove_version(version.origin)
@@ -319,10 +323,10 @@ class Replica(Generic[Content]):
     # --- repair ---
 
     def gossip(self) -> bytes:
-        return self._codec.encode(Digest(self._ourself, self._digest))
+        return self._codec.encode(VersionDigest(self._ourself, self._digest))
 
     def _send_digest(self) -> None:
-        self.channel.neighbours(self.gossip())
+        self.channel.send_to_neighbours(self.gossip())
 
     def on_heartbeat(self) -> None:
         self._drop_ended_incarnations()
@@ -368,7 +372,7 @@ class Replica(Generic[Content]):
             self._send_request(peer)
 
     def _send_request(self, peer: PeerName) -> None:
-        self._send_unicast(peer, self._codec.encode(Request(list(self._versions.values()))))
+        self._send_unicast(peer, self._codec.encode(RepairRequest(list(self._versions.values()))))
 
     def _send_updates(self, peer: PeerName, updates: list[Update[Content]]) -> None:
         """Send states in messages that are small enough, since one beyond the mesh's limit ends the connection."""
@@ -385,7 +389,7 @@ class Replica(Generic[Content]):
             self.channel.unicast(peer, message)
 
     def _full_states(self, versions: Iterable[Version]) -> list[Update[Content]]:
-        states = ((version, self._store.whole(version.origin)) for version in versions if version.number)
+        states = ((version, self._store.full_state(version.origin)) for version in versions if version.number)
         return [Update(version, 0, state) for version, state in states if state is not None]
 
     def _encode_own_state(self) -> bytes | None:
@@ -395,7 +399,7 @@ class Replica(Generic[Content]):
     def _make_beacon(self) -> bytes | None:
         """An update without changes, by which a receiver notices that it missed one."""
         version = self.version
-        update = Update(version, version.number, self._store.unchanged())
+        update = Update(version, version.number, self._store.empty_update())
         return self._codec.encode(Updates([update])) if version.number else None
 
 

@@ -1,4 +1,4 @@
-"""The IP-to-MAC bindings of all hosts (`mesh.gossip.replication.Store`).
+"""The IP-to-MAC bindings of all hosts (`mesh.gossip.replication.ReplicaStore`).
 
 Routers use bindings to detect duplicate addresses, and addresses that have moved. Routers of a41a6b5 also answer ARP
 and neighbour discovery from them (ARP suppression). Weave Net 2.8 advertises none. Addresses are packed, 4 or 16 bytes.
@@ -14,7 +14,7 @@ from mesh.gossip.replication import Update
 from mesh.overlay.bindings_wire import MAX_BINDINGS, MAX_PER_HOST, WITHDRAWN, Macs
 
 # The limit for other hosts' bindings, which leaves room for our own.
-MAX_IN_ALL = MAX_BINDINGS - MAX_PER_HOST
+MAX_REMOTE_BINDINGS = MAX_BINDINGS - MAX_PER_HOST
 
 
 class Binding(NamedTuple):
@@ -49,7 +49,7 @@ class BindingTable:
 
     def own(self) -> Macs:
         """Return the MAC addresses of this host, by IP address."""
-        return self.whole(self.ourself)
+        return self.full_state(self.ourself)
 
     def set_own(self, macs: Macs) -> Macs:
         """Replace this host's bindings. Return the changes, which the caller publishes if there are any."""
@@ -61,16 +61,18 @@ class BindingTable:
 
     def apply(self, update: Update[Macs]) -> None:
         host = update.version.origin
-        self._apply_changes(host, update.content if update.base else _diff_bindings(self.whole(host), update.content))
+        self._apply_changes(
+            host, update.content if update.base else _diff_bindings(self.full_state(host), update.content)
+        )
 
-    def whole(self, origin: PeerName) -> Macs:
+    def full_state(self, origin: PeerName) -> Macs:
         return self._hosts.get(origin, {})
 
-    def unchanged(self) -> Macs:
+    def empty_update(self) -> Macs:
         return {}
 
     def drop(self, origin: PeerName) -> None:
-        self._apply_changes(origin, _diff_bindings(self.whole(origin), {}))
+        self._apply_changes(origin, _diff_bindings(self.full_state(origin), {}))
         del self._hosts[origin]
 
     def _apply_changes(self, host: PeerName, changes: Macs) -> None:
@@ -87,7 +89,7 @@ class BindingTable:
                     self._claims[address] = others
             elif address in macs:
                 macs[address] = mac
-            elif host == self.ourself or (len(macs) < MAX_PER_HOST and self._claimed < MAX_IN_ALL):
+            elif host == self.ourself or (len(macs) < MAX_PER_HOST and self._claimed < MAX_REMOTE_BINDINGS):
                 macs[address] = mac
                 self._claims[address] = (*self.claims(address), host)
                 self._claimed += 1

@@ -7,7 +7,7 @@ from enum import IntEnum
 from mesh.base.config import LIMITS
 from mesh.base.errors import ProtocolError
 from mesh.base.names import PeerName
-from mesh.gossip.replication import VERSION, Digest, Request, Update, Updates, Version
+from mesh.gossip.replication import VERSION, RepairRequest, Update, Updates, Version, VersionDigest
 
 CHANNEL = "bindings"
 # MAC addresses by packed IP address.
@@ -33,28 +33,28 @@ class _MessageKind(IntEnum):
 class BindingCodec:
     """The channel's `mesh.gossip.replication.Codec`."""
 
-    def encode(self, message: Digest | Request | Updates[Macs]) -> bytes:
+    def encode(self, message: VersionDigest | RepairRequest | Updates[Macs]) -> bytes:
         match message:
-            case Digest():
+            case VersionDigest():
                 kind, body = _MessageKind.DIGEST, _DIGEST.pack(*message)
-            case Request(versions):
+            case RepairRequest(versions):
                 kind, body = _MessageKind.REQUEST, b"".join(map(Version.pack, versions or ()))
             case Updates(updates):
                 kind, body = _MessageKind.UPDATES, b"".join(map(_pack_update, updates))
         return bytes((_FORMAT, kind)) + body
 
-    def decode(self, sender: PeerName, message: bytes) -> Digest | Request | Updates[Macs] | None:
+    def decode(self, sender: PeerName, message: bytes) -> VersionDigest | RepairRequest | Updates[Macs] | None:
         try:
             wire_format, kind = struct.unpack_from("BB", message)
             if wire_format == _FORMAT and len(message) > _MAX_MESSAGE_BYTES:
                 raise ProtocolError(f"a message of {len(message)} bytes is larger than all bindings")
             match kind if wire_format == _FORMAT else None:
                 case _MessageKind.DIGEST:
-                    return Digest(*_DIGEST.unpack(message[2:]))
+                    return VersionDigest(*_DIGEST.unpack(message[2:]))
                 case _MessageKind.REQUEST:
                     if len(message) - 2 > LIMITS.peers * VERSION.size:
                         raise ProtocolError(f"a request has more than {LIMITS.peers} versions")
-                    return Request(list(map(Version._make, VERSION.iter_unpack(message[2:]))))
+                    return RepairRequest(list(map(Version._make, VERSION.iter_unpack(message[2:]))))
                 case _MessageKind.UPDATES:
                     return Updates(list(_parse_updates(message, 2)))
         except struct.error:

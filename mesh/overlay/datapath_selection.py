@@ -32,7 +32,7 @@ _MAX_FORWARDERS = 256
 class Standby(Protocol):
     """A forwarder that has work to do when it takes over from another."""
 
-    def selected(self) -> None:
+    def on_selected(self) -> None:
         """The forwarder carries the connection's frames from now on."""
 
 
@@ -52,7 +52,7 @@ class Slot:
         return self.forwarder is not None and not self.on_hold
 
 
-def common_overlays(ours: Sequence[str], feature: str) -> list[str]:
+def find_common_overlays(ours: Sequence[str], feature: str) -> list[str]:
     """Return the names that both ends announce, in our order. Raises OverlayError if there is none."""
     theirs = set(feature.split(" ")) - {""}
     common = [name for name in ours if name in theirs][:_MAX_FORWARDERS]
@@ -76,13 +76,13 @@ class _SlotEvents:
         self._connection = connection
         self._index = index
 
-    def established(self) -> None:
+    def on_established(self) -> None:
         self._connection.on_slot_established(self._index)
 
-    def failed(self, error: Exception) -> None:
+    def on_failed(self, error: Exception) -> None:
         self._connection.on_slot_failed(self._index, error)
 
-    def healthy(self, health: bool) -> None:
+    def on_health_changed(self, health: bool) -> None:
         self._connection.on_slot_health(self._index, health)
 
     def send_control(self, tag: int, payload: bytes) -> None:
@@ -102,7 +102,7 @@ class DataPathConnection:
         self._confirmed = False
         self._best: int | None = None
         self._logged_choice: str | None = None
-        names = ["sleeve"] if self._legacy else common_overlays(selection.names, params.features[OVERLAYS_FEATURE])
+        names = ["sleeve"] if self._legacy else find_common_overlays(selection.names, params.features[OVERLAYS_FEATURE])
         self.slots: list[Slot] = [Slot(name, None) for name in names]
         for index, name in enumerate(names):
             try:
@@ -130,30 +130,30 @@ class DataPathConnection:
             if slot.forwarder is not None:
                 slot.forwarder.confirm()
 
-    def control_message(self, tag: int, payload: bytes) -> None:
+    def on_control_message(self, tag: int, payload: bytes) -> None:
         if self._stopped or not self._confirmed:
             return
         if self._legacy:
             if tag in LEGACY_TAGS and self.slots[0].forwarder is not None:
-                self.slots[0].forwarder.control_message(tag, payload)
+                self.slots[0].forwarder.on_control_message(tag, payload)
             return
         # Malformed control messages are ignored.
         if tag != CONTROL_TAG or len(payload) < 2 or payload[0] >= len(self.slots):
             return
         forwarder = self.slots[payload[0]].forwarder
         if forwarder is not None:
-            forwarder.control_message(payload[1], payload[2:])
+            forwarder.on_control_message(payload[1], payload[2:])
 
-    def new_key(self, key: bytes) -> None:
+    def accept_new_key(self, key: bytes) -> None:
         for forwarder in self._list_forwarders():
-            forwarder.new_key(key)
+            forwarder.accept_new_key(key)
 
-    def use_key(self) -> None:
+    def send_with_new_key(self) -> None:
         for forwarder in self._list_forwarders():
-            forwarder.use_key()
+            forwarder.send_with_new_key()
 
-    def sealed(self) -> int:
-        return max((forwarder.sealed() for forwarder in self._list_forwarders()), default=0)
+    def count_encrypted_packets(self) -> int:
+        return max((forwarder.count_encrypted_packets() for forwarder in self._list_forwarders()), default=0)
 
     def _list_forwarders(self) -> list[Forwarder]:
         return [slot.forwarder for slot in self.slots if slot.forwarder is not None]
@@ -195,7 +195,7 @@ class DataPathConnection:
             return
         slot.established = True
         self._update_choice()
-        self._events.established()
+        self._events.on_established()
 
     def on_slot_failed(self, index: int, error: Exception) -> None:
         slot = self.slots[index]
@@ -229,15 +229,15 @@ class DataPathConnection:
         best = choose_best(self.slots)
         if best is None:
             self._best = None
-            self._selection.changed()
-            self._events.failed(OverlayError(f"no working forwarders to {self.label}"))
+            self._selection.on_changed()
+            self._events.on_failed(OverlayError(f"no working forwarders to {self.label}"))
             return
         slot = self.slots[best]
         if best != self._best:
             self._best = best
-            self._selection.changed()
+            self._selection.on_changed()
             if isinstance(slot.forwarder, Standby):
-                slot.forwarder.selected()
+                slot.forwarder.on_selected()
         if slot.established and slot.name != self._logged_choice:
             self._logged_choice = slot.name
             self._selection.log.info("overlay_switch ->[%s] using %s", self.label, slot.name)
@@ -274,7 +274,7 @@ class DataPathSelection:
         self.unavailable_reason = unavailable_reason
         self._connections: dict[PeerName, DataPathConnection] = {}
         # Called when frames may have to take another route.
-        self.changed: Callable[[], None] = lambda: None
+        self.on_changed: Callable[[], None] = lambda: None
 
     @property
     def names(self) -> list[str]:
@@ -295,10 +295,10 @@ class DataPathSelection:
     def prepare_connection(self, params: ConnectionParams, events: ConnectionEvents) -> DataPathConnection:
         return DataPathConnection(self, params, events)
 
-    def routes_changed(self) -> None:
-        self.changed()
+    def on_routes_changed(self) -> None:
+        self.on_changed()
 
-    def peer_gone(self, name: PeerName) -> None:
+    def on_peer_removed(self, name: PeerName) -> None:
         self._peer_gone(name)
 
     def diagnostics(self) -> Mapping[str, object]:
@@ -308,13 +308,13 @@ class DataPathSelection:
     def register(self, connection: DataPathConnection) -> None:
         """Add a confirmed connection. It replaces an older one to the same peer, which is about to end."""
         self._connections[connection.remote] = connection
-        self.changed()
+        self.on_changed()
 
     def unregister(self, connection: DataPathConnection) -> None:
         if self._connections.get(connection.remote) is connection:
             del self._connections[connection.remote]
-            self.changed()
+            self.on_changed()
 
-    def link(self, hop: PeerName) -> DataPathConnection | None:
+    def find_connection(self, hop: PeerName) -> DataPathConnection | None:
         """Return the connection to a neighbour."""
         return self._connections.get(hop)

@@ -19,9 +19,9 @@ from typing import Protocol
 
 from mesh.base.names import PeerName, format_peer_name, peer_label
 from mesh.base.rate_limit import TokenBucket
-from mesh.overlay.frames import ETHERNET_HEADER, frames_of, is_special
-from mesh.overlay.interfaces import Bridge, Topology
-from mesh.overlay.mac import Learned, MacTable
+from mesh.overlay.frames import ETHERNET_HEADER, is_special, split_run
+from mesh.overlay.interfaces import BridgePort, ForwardingTopology
+from mesh.overlay.mac import LearnResult, MacTable
 from mesh.overlay.table import TableWriter
 
 _STP = b"\x01\x80\xc2\x00\x00\x00"
@@ -44,8 +44,8 @@ class FrameRouter:
 
     def __init__(
         self,
-        topology: Topology,
-        bridge: Bridge,
+        topology: ForwardingTopology,
+        bridge: BridgePort,
         link: Callable[[PeerName], LinkSender | None],
         *,
         clock: Callable[[], float],
@@ -69,14 +69,14 @@ class FrameRouter:
         if writer is None:
             self.macs = MacTable(self._ourself)
         else:
-            self.macs = MacTable(self._ourself, changed=writer.table.address, seen=writer.table.seen)
+            self.macs = MacTable(self._ourself, changed=writer.table.set_mac_owner, seen=writer.table.read_last_seen)
         self.counts: Counter[str] = Counter()
         # These rate limits keep forged addresses from filling the log, or from causing a netlink request each.
         self._discovery_log_limit = TokenBucket(100, 1)
         self._reflection_log_limit = TokenBucket(10, 0.1)
         self._eviction_limit = TokenBucket(100, 20)
 
-    def captured(self, frame: bytes) -> None:
+    def on_captured(self, frame: bytes) -> None:
         if len(frame) < ETHERNET_HEADER or is_special(frame):
             self.counts["malformed"] += 1
             return
@@ -84,11 +84,11 @@ class FrameRouter:
         if not source[0] & _GROUP:
             now = self._clock()
             learned = self.macs.learn_local(source, now)
-            if learned is Learned.REFUSED:
-                self.counts["reflected"] += len(frames_of(frame))
+            if learned is LearnResult.REFUSED:
+                self.counts["reflected"] += len(split_run(frame))
                 self._log_reflection(source, destination, now)
                 return
-            if learned is not Learned.KNOWN:
+            if learned is not LearnResult.KNOWN:
                 self._count_learned(learned)
                 if self._discovery_log_limit.take(now):
                     self._log.debug("Discovered local MAC %s", source.hex(":"))
@@ -105,11 +105,11 @@ class FrameRouter:
             was_in_fdb = self._eviction_limit.take(self._clock()) and self._evict_from_fdb(destination)
             self._flood_frame(self._ourself, frame, served=not was_in_fdb)
         elif owner == self._ourself:
-            self.counts["local"] += len(frames_of(frame))
+            self.counts["local"] += len(split_run(frame))
         else:
             self._relay_frame(self._ourself, owner, frame)
 
-    def received(self, source: PeerName, destination: PeerName, frame: bytes, by: PeerName | None = None) -> None:
+    def on_received(self, source: PeerName, destination: PeerName, frame: bytes, by: PeerName | None = None) -> None:
         if len(frame) < ETHERNET_HEADER or is_special(frame):
             self.counts["malformed"] += 1
             return
@@ -119,34 +119,34 @@ class FrameRouter:
         if source == self._ourself and by is not None:
             self.counts["from-ourself"] += 1
         if by is not None and by != self._upstream(source):
-            self.counts["duplicate-flood" if frame[0] & _GROUP else "reverse-path"] += len(frames_of(frame))
+            self.counts["duplicate-flood" if frame[0] & _GROUP else "reverse-path"] += len(split_run(frame))
             return
         if destination != self._ourself:
             self._relay_frame(source, destination, frame)
             return
         self._learn_remote(frame[6:12], source)
         self._bridge.inject(frame)
-        self.counts["injected"] += len(frames_of(frame))
+        self.counts["injected"] += len(split_run(frame))
         target = frame[:6]
         if target[0] & _GROUP or self.macs.owner(target) != self._ourself:
             self._flood_frame(source, frame)
 
-    def learned(self, mac: bytes, peer: PeerName) -> None:
+    def on_mac_learned(self, mac: bytes, peer: PeerName) -> None:
         if peer != self._ourself:
             self._learn_remote(mac, peer)
         elif not mac[0] & _GROUP:
             learned = self.macs.learn_local(mac, self._clock())
-            if learned in (Learned.NEW, Learned.MOVED):
+            if learned in (LearnResult.NEW, LearnResult.MOVED):
                 self._count_learned(learned)
 
     def rewrite_tables(self) -> None:
         if self.writer is not None:
-            self.writer.request()
+            self.writer.request_write()
 
-    def forget(self, peer: PeerName) -> None:
+    def forget_peer_macs(self, peer: PeerName) -> None:
         self.macs.forget_peer(peer)
 
-    def flooded(self, source: PeerName, frame: bytes, *, served: bool) -> None:
+    def on_flood_upcall(self, source: PeerName, frame: bytes, *, served: bool) -> None:
         if not self._topology.knows(source):
             self.counts["unknown-peer"] += 1
         else:
@@ -157,14 +157,14 @@ class FrameRouter:
             return
         now = self._clock()
         learned = self.macs.learn_remote(mac, peer, now)
-        if learned is not Learned.KNOWN:
+        if learned is not LearnResult.KNOWN:
             self._count_learned(learned)
             if self._discovery_log_limit.take(now):
                 label = peer_label(peer, self._topology.nickname(peer))
                 self._log.info("Discovered remote MAC %s at %s", mac.hex(":"), label)
 
-    def _count_learned(self, learned: Learned) -> None:
-        self.counts["mac-moved" if learned is Learned.MOVED else "mac-new"] += 1
+    def _count_learned(self, learned: LearnResult) -> None:
+        self.counts["mac-moved" if learned is LearnResult.MOVED else "mac-new"] += 1
         if self.macs.evicted:
             self.counts["mac-evicted"] = self.macs.evicted
 
@@ -182,20 +182,20 @@ class FrameRouter:
         hop = self._topology.unicast(destination)
         link = self._find_link(hop) if hop is not None else None
         if link is None:
-            self.counts["no-route"] += len(frames_of(frame))
+            self.counts["no-route"] += len(split_run(frame))
             return
         self._log_packet("relay", source, destination, frame)
         link.send(source, destination, frame, broadcast=False)
 
     def _flood_frame(self, source: PeerName, frame: bytes, *, served: bool = False) -> None:
         if self.writer is not None:
-            self.writer.flooded(source)
+            self.writer.ensure_flood_tree(source)
         for hop in self._topology.broadcast(source):
             if served and self._kernel_floods(source, hop):
                 continue
             link = self._find_link(hop)
             if link is None:
-                self.counts["no-route"] += len(frames_of(frame))
+                self.counts["no-route"] += len(split_run(frame))
             else:
                 self._log_packet("flood", source, hop, frame)
                 link.send(source, hop, frame, broadcast=True)
@@ -204,5 +204,5 @@ class FrameRouter:
         if self._packet_debug:
             peers = f"{format_peer_name(source)} -> {format_peer_name(destination)}"
             macs = f"{frame[6:12].hex(':')} -> {frame[:6].hex(':')}"
-            for single in frames_of(frame):
+            for single in split_run(frame):
                 self._log.debug("%s %s: %s, %d bytes", action, peers, macs, len(single))

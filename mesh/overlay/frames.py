@@ -22,7 +22,7 @@ _MIN_LENGTH = ETHERNET_HEADER + _MIN_IPV4
 _MIN_TOTAL = _MIN_IPV4.to_bytes(2, "big")
 
 
-class Run(bytes):
+class FrameRun(bytes):
     """Consecutive frames of one flow that are forwarded together. As bytes it is the first, which is the longest."""
 
     frames: list[bytes]
@@ -37,12 +37,12 @@ class Run(bytes):
         return run
 
 
-def frames_of(frame: bytes) -> list[bytes]:
+def split_run(frame: bytes) -> list[bytes]:
     """Return the frames of a run, or a list of the single frame."""
-    return frame.frames if isinstance(frame, Run) else [frame]
+    return frame.frames if isinstance(frame, FrameRun) else [frame]
 
 
-def runs_of(frames: list[bytes]) -> Iterator[bytes]:
+def group_into_runs(frames: list[bytes]) -> Iterator[bytes]:
     """Combine consecutive frames with the same destination into runs, so that they are forwarded by one decision.
 
     These are IP frames between the same two addresses, for IPv4 with the same DF. Other frames stay single.
@@ -60,12 +60,12 @@ def runs_of(frames: list[bytes]) -> Iterator[bytes]:
             run.append(frame)
             continue
         if run:
-            yield Run.of(run)
+            yield FrameRun.of(run)
         run = [frame]
         joinable = frame[12:15] in _RUN_TYPES and len(frame) >= _MIN_LENGTH and frame[16:18] >= _MIN_TOTAL
         flow_prefix, df, longest = frame[:15], frame[20:21], len(frame) if joinable else 0
     if run:
-        yield Run.of(run)
+        yield FrameRun.of(run)
 
 
 def is_special(frame: bytes) -> bool:
@@ -81,7 +81,7 @@ class IPv4Header(NamedTuple):
     df: bool
 
 
-def ipv4_header(frame: bytes) -> IPv4Header | None:
+def parse_ipv4_header(frame: bytes) -> IPv4Header | None:
     """Return the IPv4 header of a frame, or None if it has no complete one."""
     if frame[12:14] != ETHERTYPE_IPV4 or len(frame) < ETHERNET_HEADER + _MIN_IPV4:
         return None

@@ -6,7 +6,7 @@ Their source address is the frame's destination. Source: docs/protocol/sleeve.md
 
 import struct
 
-from mesh.overlay.frames import ETHERNET_HEADER, IPV6_HEADER, checksum, ipv4_header, is_ipv6
+from mesh.overlay.frames import ETHERNET_HEADER, IPV6_HEADER, checksum, is_ipv6, parse_ipv4_header
 
 _IPV4 = struct.Struct(">BBHHHBBH4s4s")
 _ICMP = struct.Struct(">BBHHH")
@@ -20,9 +20,9 @@ IPV6_MIN_MTU = 1280
 _ICMPV6_ERRORS = range(128)
 
 
-def frag_needed(frame: bytes, mtu: int) -> bytes | None:
+def build_frag_needed(frame: bytes, mtu: int) -> bytes | None:
     """Return the error for an IPv4 frame with DF whose packet exceeds `mtu` bytes, or None for other frames."""
-    header = ipv4_header(frame)
+    header = parse_ipv4_header(frame)
     if header is None:
         return None
     packet = frame[ETHERNET_HEADER:]
@@ -36,7 +36,7 @@ def frag_needed(frame: bytes, mtu: int) -> bytes | None:
     return _reverse_ethernet_header(frame) + ip + icmp
 
 
-def packet_too_big(frame: bytes, mtu: int) -> bytes | None:
+def build_packet_too_big(frame: bytes, mtu: int) -> bytes | None:
     """Return the error for an IPv6 frame whose packet exceeds `mtu` bytes.
 
     Return None for other frames, for ICMP errors, and if `mtu` is below the minimum of IPv6.

@@ -12,7 +12,7 @@ from mesh.base.interfaces import AttrValue, ConnectionParams
 from mesh.base.names import PeerName
 
 
-class Topology(Protocol):
+class ForwardingTopology(Protocol):
     """The mesh's topology as forwarding uses it. Every method is a dictionary look-up, since it runs for each frame."""
 
     @property
@@ -43,12 +43,12 @@ class Topology(Protocol):
 class ForwarderEvents(Protocol):
     """The events of a forwarder. They may come at any time, also after `stop`."""
 
-    def established(self) -> None: ...
+    def on_established(self) -> None: ...
 
-    def failed(self, error: Exception) -> None:
+    def on_failed(self, error: Exception) -> None:
         """The forwarder has failed permanently on this connection."""
 
-    def healthy(self, health: bool) -> None:
+    def on_health_changed(self, health: bool) -> None:
         """False puts the forwarder on hold, and True releases it."""
 
     def send_control(self, tag: int, payload: bytes) -> None:
@@ -83,16 +83,16 @@ class Forwarder(Protocol):
 
     def confirm(self) -> None: ...
 
-    def control_message(self, tag: int, payload: bytes) -> None:
+    def on_control_message(self, tag: int, payload: bytes) -> None:
         """Handle a private control message from the peer's forwarder. It is unchecked; ignore unknown tags."""
 
-    def new_key(self, key: bytes) -> None:
+    def accept_new_key(self, key: bytes) -> None:
         """Begin rekeying: also accept packets under this key (`mesh.base.interfaces.OverlayConnection`)."""
 
-    def use_key(self) -> None:
+    def send_with_new_key(self) -> None:
         """Encrypt with the new key from now on."""
 
-    def sealed(self) -> int:
+    def count_encrypted_packets(self) -> int:
         """Return the number of packets under the current key, in both directions."""
 
     def stop(self) -> None: ...
@@ -166,10 +166,10 @@ class DataPath(Protocol):
 class FrameSink(Protocol):
     """The frame router, as data paths and the TAP port use it."""
 
-    def captured(self, frame: bytes) -> None:
+    def on_captured(self, frame: bytes) -> None:
         """Handle a frame or a `Run` from the local bridge."""
 
-    def received(self, source: PeerName, destination: PeerName, frame: bytes, by: PeerName | None = None) -> None:
+    def on_received(self, source: PeerName, destination: PeerName, frame: bytes, by: PeerName | None = None) -> None:
         """Handle a frame or a `Run` from a link. It was captured at `source` and is addressed to `destination`.
 
         `by` is the neighbour that sent it. None skips the RPF check, for frames that the kernel has checked or that
@@ -180,20 +180,20 @@ class FrameSink(Protocol):
 class KernelSink(FrameSink, Protocol):
     """The frame router, as data paths in the kernel use it."""
 
-    def learned(self, mac: bytes, peer: PeerName) -> None:
+    def on_mac_learned(self, mac: bytes, peer: PeerName) -> None:
         """The kernel has seen a new source MAC address at a peer, or at ourselves."""
 
     def rewrite_tables(self) -> None:
         """Write the routes again soon, since the kernel's table would decide differently now."""
 
-    def forget(self, peer: PeerName) -> None:
+    def forget_peer_macs(self, peer: PeerName) -> None:
         """Forget a peer's MAC addresses: the kernel forwards its frames alone from now on, and reports none."""
 
-    def flooded(self, source: PeerName, frame: bytes, *, served: bool) -> None:
+    def on_flood_upcall(self, source: PeerName, frame: bytes, *, served: bool) -> None:
         """Flood a frame that is already on the bridge. `served` means that the kernel's links have received it."""
 
 
-class Bridge(Protocol):
+class BridgePort(Protocol):
     """The local bridge, as the frame router uses it: the TAP port."""
 
     def inject(self, frame: bytes) -> None:
@@ -203,16 +203,16 @@ class Bridge(Protocol):
 class ForwardingTable(Protocol):
     """A table by which the kernel or C code forwards frames. Frames that it does not cover go to the frame router."""
 
-    def address(self, mac: bytes, owner: PeerName | None) -> None:
+    def set_mac_owner(self, mac: bytes, owner: PeerName | None) -> None:
         """Set the peer behind a MAC address, which may be ourselves. None removes the address."""
 
-    def seen(self, mac: bytes) -> float:
+    def read_last_seen(self, mac: bytes) -> float:
         """Return when a frame from this address was last forwarded, in the clock's seconds, or 0 for never."""
 
-    def routes(self, peers: Sequence[PeerRoute]) -> Collection[PeerName]:
+    def set_routes(self, peers: Sequence[PeerRoute]) -> Collection[PeerName]:
         """Replace all routes. Return the neighbours whose frames are accepted directly, whatever their `upstream`."""
 
-    def flood(self, source: PeerName, hops: Mapping[PeerName, Forwarder]) -> None:
+    def set_flood_hops(self, source: PeerName, hops: Mapping[PeerName, Forwarder]) -> None:
         """Set the next hops for floods of `source`. The next `routes` may remove them."""
 
 
@@ -220,5 +220,5 @@ class ForwardingTable(Protocol):
 class KernelForwardingTable(ForwardingTable, Protocol):
     """A table in the kernel. It gets every flood tree in advance, and floods without the frame router."""
 
-    def serves(self, source: PeerName, hop: PeerName) -> bool:
+    def floods_to(self, source: PeerName, hop: PeerName) -> bool:
         """Return whether the kernel sends the floods of a source to this neighbour."""

@@ -18,12 +18,12 @@ from enum import Enum, auto
 from mesh.base.names import PeerName
 
 MAX_AGE_S = 600.0
-REFLECTION_GUARD_S = 0.5
+REFLECTION_WINDOW_S = 0.5
 MAX_PER_PEER = 8192
 MAX_REMOTE = 65536
 
 
-class Learned(Enum):
+class LearnResult(Enum):
     """The result of learning a source address."""
 
     KNOWN = auto()
@@ -72,25 +72,25 @@ class MacTable:
         entry = self._addresses.get(mac)
         return None if entry is None else entry.owner
 
-    def learn_local(self, mac: bytes, now: float) -> Learned:
+    def learn_local(self, mac: bytes, now: float) -> LearnResult:
         """Learn the source of a frame from the local bridge. REFUSED means that it is a reflection to be dropped."""
         entry = self._addresses.get(mac)
         if entry is not None and entry.owner == self._ourself:
             entry.last_seen = now
-            return Learned.KNOWN
-        if entry is not None and now - self._last_seen(mac, entry) < REFLECTION_GUARD_S:
-            return Learned.REFUSED
+            return LearnResult.KNOWN
+        if entry is not None and now - self._last_seen(mac, entry) < REFLECTION_WINDOW_S:
+            return LearnResult.REFUSED
         return self._set_owner(mac, self._ourself, now)
 
-    def learn_remote(self, mac: bytes, peer: PeerName, now: float) -> Learned:
+    def learn_remote(self, mac: bytes, peer: PeerName, now: float) -> LearnResult:
         """Learn the source of a frame from a peer."""
         entry = self._addresses.get(mac)
         if entry is not None and entry.owner == peer:
             entry.last_seen = now
-            return Learned.KNOWN
+            return LearnResult.KNOWN
         return self._set_owner(mac, peer, now)
 
-    def _set_owner(self, mac: bytes, peer: PeerName, now: float) -> Learned:
+    def _set_owner(self, mac: bytes, peer: PeerName, now: float) -> LearnResult:
         old = self._addresses.pop(mac, None)
         if old is not None:
             del self._by_peer[old.owner][mac]
@@ -98,7 +98,7 @@ class MacTable:
         self._addresses[mac] = _MacEntry(peer, now)
         self._by_peer.setdefault(peer, {})[mac] = now
         self._changed(mac, peer)
-        return Learned.NEW if old is None else Learned.MOVED
+        return LearnResult.NEW if old is None else LearnResult.MOVED
 
     def _last_seen(self, mac: bytes, entry: _MacEntry) -> float:
         entry.last_seen = max(entry.last_seen, self._seen(mac))
@@ -142,7 +142,7 @@ class MacTable:
             del self._by_peer[entry.owner][mac]
             self._changed(mac, None)
 
-    def rows(self) -> Iterator[tuple[bytes, PeerName, float]]:
+    def list_entries(self) -> Iterator[tuple[bytes, PeerName, float]]:
         """Yield each address with its peer and the time when it was last seen."""
         for mac, entry in sorted(self._addresses.items()):
             yield mac, entry.owner, self._last_seen(mac, entry)

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Protocol
 
 from mesh.base.names import PeerName
-from mesh.overlay.interfaces import Forwarder, ForwardingTable, KernelForwardingTable, PeerRoute, Topology
+from mesh.overlay.interfaces import Forwarder, ForwardingTable, ForwardingTopology, KernelForwardingTable, PeerRoute
 
 
 class NeighbourLink(Protocol):
@@ -25,7 +25,7 @@ class TableWriter:
 
     def __init__(
         self,
-        topology: Topology,
+        topology: ForwardingTopology,
         link: Callable[[PeerName], NeighbourLink | None],
         table: ForwardingTable,
         later: Callable[[Callable[[], None]], object],
@@ -41,13 +41,13 @@ class TableWriter:
         self._flood_sources: dict[PeerName, None] = {}
         self._upstream: dict[PeerName, PeerName | None] = {}
 
-    def request(self) -> None:
+    def request_write(self) -> None:
         """Schedule a write, because routes or links have changed."""
         if not self._pending:
             self._pending = True
             self._later(self._write_routes)
 
-    def flooded(self, source: PeerName) -> None:
+    def ensure_flood_tree(self, source: PeerName) -> None:
         """Write the flood tree of a source that is flooding, unless the table has it."""
         if source not in self._flood_sources and not self._pending and self._topology.knows(source):
             self._flood_sources[source] = None
@@ -67,7 +67,7 @@ class TableWriter:
         peers = [
             PeerRoute(name, self._find_forwarder(topology.unicast(name)), topology.upstream(name)) for name in names
         ]
-        direct = self.table.routes(peers)
+        direct = self.table.set_routes(peers)
         self._upstream = {peer.name: peer.name if peer.name in direct else peer.upstream for peer in peers}
         self._flood_sources = dict.fromkeys(names if self._all_trees else filter(topology.knows, self._flood_sources))
         for name in self._flood_sources:
@@ -75,7 +75,7 @@ class TableWriter:
 
     def _write_flood(self, source: PeerName) -> None:
         hops = ((hop, self._find_forwarder(hop)) for hop in self._topology.broadcast(source))
-        self.table.flood(source, {hop: forwarder for hop, forwarder in hops if forwarder is not None})
+        self.table.set_flood_hops(source, {hop: forwarder for hop, forwarder in hops if forwarder is not None})
 
     def _find_forwarder(self, hop: PeerName | None) -> Forwarder | None:
         link = None if hop is None else self._find_link(hop)
@@ -96,26 +96,26 @@ class TableChain:
         }
         self._ourself = ourself
 
-    def address(self, mac: bytes, owner: PeerName | None) -> None:
+    def set_mac_owner(self, mac: bytes, owner: PeerName | None) -> None:
         for table in self.tables:
-            table.address(mac, owner)
+            table.set_mac_owner(mac, owner)
 
-    def seen(self, mac: bytes) -> float:
-        return max(table.seen(mac) for table in self.tables)
+    def read_last_seen(self, mac: bytes) -> float:
+        return max(table.read_last_seen(mac) for table in self.tables)
 
-    def routes(self, peers: Sequence[PeerRoute]) -> Collection[PeerName]:
+    def set_routes(self, peers: Sequence[PeerRoute]) -> Collection[PeerName]:
         direct: set[PeerName] = set()
         for table in self.tables:
             # If two tables accepted a source from different neighbours, a flood could loop.
             peers = [peer._replace(upstream=peer.name) if peer.name in direct else peer for peer in peers]
-            direct.update(table.routes(peers))
+            direct.update(table.set_routes(peers))
         return direct
 
-    def flood(self, source: PeerName, hops: Mapping[PeerName, Forwarder]) -> None:
+    def set_flood_hops(self, source: PeerName, hops: Mapping[PeerName, Forwarder]) -> None:
         for position, table in enumerate(self.tables):
-            table.flood(source, hops)
+            table.set_flood_hops(source, hops)
             if source == self._ourself and (kernel := self._kernel_tables.get(position)):
-                hops = {hop: forwarder for hop, forwarder in hops.items() if not kernel.serves(source, hop)}
+                hops = {hop: forwarder for hop, forwarder in hops.items() if not kernel.floods_to(source, hop)}
 
-    def serves(self, source: PeerName, hop: PeerName) -> bool:
-        return any(table.serves(source, hop) for table in self._kernel_tables.values())
+    def floods_to(self, source: PeerName, hop: PeerName) -> bool:
+        return any(table.floods_to(source, hop) for table in self._kernel_tables.values())

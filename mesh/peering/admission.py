@@ -8,7 +8,7 @@ from mesh.base.errors import MeshError
 from mesh.base.interfaces import ConnectionEvents, ConnectionParams, Overlay, OverlayError
 from mesh.base.names import peer_label
 from mesh.session.connection import Connection
-from mesh.topology.peers import Entry
+from mesh.topology.peers import PeerEntry
 
 # The feature that names the connection which a new one replaces. The receiver may not know yet that it is dead.
 REPLACES_FEATURE = "Replaces"
@@ -27,7 +27,7 @@ def break_tie(existing_uid: int, new_uid: int) -> tuple[bool, bool]:
     return existing_uid < new_uid, new_uid < existing_uid
 
 
-def check_identity(connection: Connection, ours: Entry) -> None:
+def check_identity(connection: Connection, ours: PeerEntry) -> None:
     """Raises NeverAgainError if the peer has our name."""
     features = connection.features
     assert features is not None
@@ -39,7 +39,7 @@ def check_identity(connection: Connection, ours: Entry) -> None:
     raise PermanentError(f'local "{ourselves}" and remote "{connection.label}" peer names collision')
 
 
-def check_duplicate(connection: Connection, existing: Connection, ours: Entry) -> None:
+def check_duplicate(connection: Connection, existing: Connection, ours: PeerEntry) -> None:
     """Close the existing connection to the same peer if it loses. Raises MeshError if the new one does."""
     error = MeshError(f"Multiple connections to {connection.label} added to {peer_label(ours.name, ours.nickname)}")
     keep_existing, keep_new = break_tie(existing.uid, connection.uid)

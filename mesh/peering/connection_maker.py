@@ -15,7 +15,7 @@ from mesh.base.context import Context
 from mesh.base.errors import AddressGoneError, PeerTimeoutError
 from mesh.base.status import ConnectionRow
 from mesh.base.timers import CoalescedCall, Timer
-from mesh.peering.candidates import Discovery, host_of, with_port
+from mesh.peering.discovery import Discovery, host_of, with_port
 from mesh.peering.targets import Target, TargetState
 from mesh.session.connection import Connection
 from mesh.topology.local_router import LocalRouter
@@ -105,11 +105,11 @@ class ConnectionMaker:
         return {address for peer in self._direct_peers.values() for address in peer.addresses}
 
     @property
-    def targets(self) -> tuple[str, ...]:
+    def direct_peers(self) -> tuple[str, ...]:
         """The direct peers as the operator gave them."""
         return tuple(self._direct_peers)
 
-    def tried_direct_peers(self) -> int:
+    def count_quorum_peers(self) -> int:
         """The number of direct peers that the default quorum counts: not ourselves, and none that is never retried."""
         return sum(
             any(target is None or target.try_after is not None for target in map(self._targets.get, peer.addresses))
@@ -368,7 +368,7 @@ class ConnectionMaker:
         self._continuation.cancel()
         self._cancel_timer()
 
-    def rows(self, format_time: Callable[[float], str]) -> Iterator[ConnectionRow]:
+    def status_rows(self, format_time: Callable[[float], str]) -> Iterator[ConnectionRow]:
         """The status rows of targets that are not connected."""
         for address, target in sorted(self._targets.items()):
             error = target.last_error

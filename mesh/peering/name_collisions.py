@@ -9,10 +9,10 @@ from collections import Counter, OrderedDict
 
 from mesh.base.config import MeshConfig
 from mesh.base.context import Context
-from mesh.base.counters import Guard
+from mesh.base.counters import RefusalReason
 from mesh.base.errors import MeshError, NameCollisionError, ProtocolError
 from mesh.base.names import PeerName, peer_label
-from mesh.base.text import legible
+from mesh.base.text import sanitise_text
 from mesh.session.connection import Connection
 from mesh.session.features import has_extension
 from mesh.session.messages import ExtensionTag
@@ -24,14 +24,14 @@ _MAX_NAMES, _MAX_UIDS, _ADDRESS_BYTES = 1024, 8, 100
 class NameCollisions:
     """Remembers the replaced UIDs of each peer, and the names that several hosts have."""
 
-    def __init__(self, config: MeshConfig, refusals: Counter[Guard], context: Context) -> None:
+    def __init__(self, config: MeshConfig, refusals: Counter[RefusalReason], context: Context) -> None:
         self._name, self._label = config.name, peer_label(config.name, config.nickname)
         self._scheduler, _, self._timing, _, self._log = context
         self._refusals = refusals
         self._previous_uids: OrderedDict[PeerName, list[int]] = OrderedDict()
         self._collisions: dict[PeerName, tuple[float, tuple[str, ...]]] = {}
 
-    def found(self) -> dict[PeerName, tuple[str, ...]]:
+    def current_collisions(self) -> dict[PeerName, tuple[str, ...]]:
         """The addresses of hosts that share a name; for this host's own name, those of the others."""
         since = self._scheduler.now() - self._timing.collision_memory
         self._collisions = {name: entry for name, entry in self._collisions.items() if entry[0] > since}
@@ -49,7 +49,7 @@ class NameCollisions:
         if existing.features.uid == uid:
             return False
         if uid in self._previous_uids.get(name, ()):
-            self._refusals[Guard.NAMESAKES_REFUSED] += 1
+            self._refusals[RefusalReason.NAME_COLLISIONS] += 1
             first_host, second_host = existing.remote[0], new.remote[0]
             self._record_collision(name, first_host, second_host)
             _notify_peer(existing, second_host, refused=False)
@@ -66,7 +66,7 @@ class NameCollisions:
         """Handle a peer's notice of another host with our name. Raises NameCollisionError if the peer refuses us."""
         if not 1 < len(payload) <= _ADDRESS_BYTES:
             raise ProtocolError(f"name collision notice with an address of {len(payload) - 1} bytes")
-        address = legible(payload[1:].decode(errors="replace"))
+        address = sanitise_text(payload[1:].decode(errors="replace"))
         self._record_collision(self._name, address)
         text = f"peer names collision: {address} is {self._label} too"
         if payload[0]:

@@ -30,7 +30,7 @@ from mesh.session.features import Features
 from mesh.session.handshake import FrameCodec, Handshake, HandshakeResult, MessageCodec
 from mesh.session.messages import ExtensionTag, Tag
 from mesh.session.outbox import Outbox
-from mesh.session.rekeying import KeyRenewal
+from mesh.session.rekeying import Rekeying
 
 
 class Wire(Protocol):
@@ -111,7 +111,7 @@ class Connection:
         self.uid = 0
         self.session_key: bytes | None = None
         # None unless the connection is encrypted and the peer supports rekeying.
-        self.rekeying: KeyRenewal | None = None
+        self.rekeying: Rekeying | None = None
         # The password that the peer proved.
         self.password = b""
         self.version = 0
@@ -267,7 +267,7 @@ class Connection:
 
     def renew_key(self) -> None:
         """Start rekeying, if this end dialled and the peer supports it."""
-        offer = None if self.rekeying is None else self.rekeying.offer()
+        offer = None if self.rekeying is None else self.rekeying.make_offer()
         if offer is not None:
             self.send(ExtensionTag.KEY, offer)
 
@@ -275,7 +275,7 @@ class Connection:
         codec, overlay = self._codec, self.overlay
         if self.rekeying is None or overlay is None or not isinstance(codec, FrameCodec):
             return
-        step = self.rekeying.received(message, self._scheduler.now())
+        step = self.rekeying.on_message(message, self._scheduler.now())
         if step.reply is not None:
             self.send(ExtensionTag.KEY, step.reply)
             codec.set_send_key(step.key, dialer=self.outbound)
@@ -284,9 +284,9 @@ class Connection:
         if not self.encrypted_overlay:
             return
         if step.reply is not None:
-            overlay.new_key(step.key)
+            overlay.accept_new_key(step.key)
         if step.peer_switched:
-            overlay.use_key()
+            overlay.send_with_new_key()
 
     @property
     def closed(self) -> bool:
@@ -366,7 +366,7 @@ class Connection:
             return
         self.send(Tag.HEARTBEAT)
         if self.rekeying is not None:
-            packets = 0 if self.overlay is None else self.overlay.sealed()
+            packets = 0 if self.overlay is None else self.overlay.count_encrypted_packets()
             if self.rekeying.is_due(packets, self._scheduler.now(), self._timing.key_lifetime):
                 self.renew_key()
 

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from mesh import gob
 from mesh.base.errors import ProtocolError, QuotingError
 from mesh.base.names import InvalidPeerNameError, PeerName, format_peer_name, parse_peer_name
-from mesh.base.text import legible, quoted
+from mesh.base.text import quoted, sanitise_text
 
 FLAVOUR = "mac"
 # Names of extensions that a peer supports, separated by spaces (docs/protocol/extensions.md).
@@ -75,7 +75,7 @@ def parse_features(raw: Mapping[str, str]) -> Features:
         raise _malformed_error(str(InvalidPeerNameError(quoted(raw["Name"])))) from None
     return Features(
         name=name,
-        nickname=legible(raw["NickName"]),
+        nickname=sanitise_text(raw["NickName"]),
         uid=_parse_unsigned(raw["UID"], 64),
         conn_id=_parse_unsigned(raw["ConnID"], 64),
         short_id=_parse_unsigned(raw["ShortID"], 12) if "ShortID" in raw else None,

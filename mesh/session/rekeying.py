@@ -28,7 +28,7 @@ class RekeyStep(NamedTuple):
     peer_switched: bool
 
 
-class KeyRenewal:
+class Rekeying:
     """The rekeying state of one end of a connection. `entropy` returns secret random bytes."""
 
     __slots__ = ("_entropy", "_key_since", "_next_key", "_offered_pair", "_outbound", "count", "key")
@@ -48,14 +48,14 @@ class KeyRenewal:
         """Whether this end is the dialer and has to start rekeying."""
         return self._outbound and (now - self._key_since >= lifetime or packets >= KEY_PACKETS)
 
-    def offer(self) -> bytes | None:
+    def make_offer(self) -> bytes | None:
         """The dialer's first message; None if rekeying is in progress, or if this end is the acceptor."""
         if self._offered_pair is not None or not self._outbound:
             return None
         self._offered_pair = KeyPair(self._entropy(KEY_SIZE))
         return self._offered_pair.public
 
-    def received(self, message: bytes, now: float) -> RekeyStep:
+    def on_message(self, message: bytes, now: float) -> RekeyStep:
         """Process a peer's message. Raises ProtocolError."""
         if self._outbound and self._offered_pair is not None and len(message) == KEY_SIZE:
             key, self._offered_pair = self._offered_pair.session_key(message, self.key), None

@@ -38,7 +38,7 @@ from mesh.base.timers import CoalescedCall
 from mesh.session.connection import Connection
 from mesh.session.messages import ExtensionTag, Tag, encode_gossip
 from mesh.topology.local_router import LocalRouter
-from mesh.topology.peers import Merge
+from mesh.topology.peers import TopologyMerge
 from mesh.topology.requests import Stamp, TopologyRequests
 
 TOPOLOGY_CHANNEL = "topology"
@@ -255,7 +255,7 @@ class TopologyGossip:
         else:
             self._on_early_entry(connection, payload)
 
-    def _merge_update(self, connection: Connection, data: bytes) -> Merge:
+    def _merge_update(self, connection: Connection, data: bytes) -> TopologyMerge:
         merge = self._topology.merge(data)
         returned = filter(None, map(self._topology.get, self._tombstones.keys() & merge.new))
         stale_entries = {entry.name for entry in returned if self._is_stale(entry.name, (entry.version, entry.uid))}

@@ -26,7 +26,7 @@ _PENDING = frozenset(raw for raw, (_, established) in FLAGS.items() if not estab
 _intern_name = lru_cache(maxsize=LIMITS.peers)(peer_name_from_bytes)
 
 
-class Link(NamedTuple):
+class ListedLink(NamedTuple):
     """One connection, as a peer lists it. `address` is `ip:port` of the remote end."""
 
     remote: PeerName
@@ -35,7 +35,7 @@ class Link(NamedTuple):
     established: bool
 
 
-class PackedLinks(Mapping[PeerName, Link]):
+class PackedLinks(Mapping[PeerName, ListedLink]):
     """Links by their remote ends, made by `pack_links`. `pending`: the ends of those that are not established."""
 
     __slots__ = ("_names", "_offsets", "_raw", "pending")
@@ -57,28 +57,28 @@ class PackedLinks(Mapping[PeerName, Link]):
     def __contains__(self, name: object) -> bool:
         return name in self._names
 
-    def __getitem__(self, name: PeerName) -> Link:
+    def __getitem__(self, name: PeerName) -> ListedLink:
         """This is a linear search; for many links, use `links_to` or `items`."""
         try:
             return self.link_at(self._names.index(name))
         except ValueError:
             raise KeyError(name) from None
 
-    def link_at(self, index: int) -> Link:
+    def link_at(self, index: int) -> ListedLink:
         """The link at this index of the list."""
         match = _LINK.match(self._raw, self._offsets[index])
         assert match is not None, "pack_links matched a link at this offset"
-        return Link(self._names[index], match[4].decode(), *FLAGS[match[5]])
+        return ListedLink(self._names[index], match[4].decode(), *FLAGS[match[5]])
 
-    def items(self) -> ItemsView[PeerName, Link]:
+    def items(self) -> ItemsView[PeerName, ListedLink]:
         return self._decode_all().items()
 
-    def values(self) -> ValuesView[Link]:
+    def values(self) -> ValuesView[ListedLink]:
         return self._decode_all().values()
 
-    def _decode_all(self) -> dict[PeerName, Link]:
+    def _decode_all(self) -> dict[PeerName, ListedLink]:
         rows = zip(self._names, _LINK.findall(self._raw, self._offsets[0]), strict=True)
-        return {name: Link(name, row[3].decode(), *FLAGS[row[4]]) for name, row in rows}
+        return {name: ListedLink(name, row[3].decode(), *FLAGS[row[4]]) for name, row in rows}
 
 
 def pack_links(raw: bytes, count: int) -> PackedLinks | None:
@@ -98,14 +98,14 @@ def pack_links(raw: bytes, count: int) -> PackedLinks | None:
     return PackedLinks(raw, names, offsets, pending)
 
 
-def pending_ends(links: Mapping[PeerName, Link]) -> tuple[PeerName, ...]:
+def pending_ends(links: Mapping[PeerName, ListedLink]) -> tuple[PeerName, ...]:
     """The remote ends of the links that are not established."""
     if isinstance(links, PackedLinks):
         return links.pending
     return tuple(name for name, link in links.items() if not link.established)
 
 
-def links_to(links: Mapping[PeerName, Link], names: set[PeerName]) -> list[Link]:
+def links_to(links: Mapping[PeerName, ListedLink], names: set[PeerName]) -> list[ListedLink]:
     """The links that lead to one of these peers."""
     if names.isdisjoint(links):
         return []

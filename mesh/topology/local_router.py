@@ -5,10 +5,10 @@ from collections.abc import Iterable, Mapping
 from typing import Protocol
 
 from mesh.base.config import MeshConfig
-from mesh.base.counters import Guard
+from mesh.base.counters import RefusalReason
 from mesh.base.names import PeerName
 from mesh.session.connection import Connection
-from mesh.topology.peers import Merge, Topology
+from mesh.topology.peers import Topology, TopologyMerge
 from mesh.topology.routes import Routes
 
 
@@ -18,7 +18,7 @@ class LocalRouter(Protocol):
     config: MeshConfig
     topology: Topology
     routes: Routes
-    guards: Counter[Guard]
+    refusals: Counter[RefusalReason]
 
     @property
     def connections(self) -> Mapping[PeerName, Connection]: ...
@@ -29,4 +29,4 @@ class LocalRouter(Protocol):
 
     def congestion_delay(self) -> float: ...
 
-    def on_merge(self, merge: Merge, stale_entries: set[PeerName]) -> None: ...
+    def on_merge(self, merge: TopologyMerge, stale_entries: set[PeerName]) -> None: ...

@@ -13,19 +13,19 @@ from typing import NamedTuple
 
 from mesh.base.config import LIMITS, Limits
 from mesh.base.names import PeerName
-from mesh.topology.links import Link, pending_ends
+from mesh.topology.links import ListedLink, pending_ends
 from mesh.topology.short_ids import ShortIds
 from mesh.topology.wire import (
-    Described,
+    DecodedEntry,
     EncodedEntry,
     count_links,
-    decode_pair,
+    decode_entry,
     decode_stream,
+    encode_entry,
     encode_messages,
-    encode_pair,
     encode_stream,
     encode_summary,
-    split_pairs,
+    split_entries,
 )
 
 _FINGERPRINT = struct.Struct(">QQQI")
@@ -35,7 +35,7 @@ MAX_SHORT_ID = 4095
 MAX_PREVIOUS_VERSION = 1 << 63
 
 
-class Entry:
+class PeerEntry:
     """The latest known state of one peer. It is immutable, and shared between the topologies of one process."""
 
     __slots__ = (
@@ -51,7 +51,7 @@ class Entry:
         version: int = 0,
         short_id: int = 0,
         has_short_id: bool = False,
-        links: Mapping[PeerName, Link] | None = None,
+        links: Mapping[PeerName, ListedLink] | None = None,
     ) -> None:
         self.name = name
         self.nickname = nickname
@@ -59,19 +59,19 @@ class Entry:
         self.version = version
         self.short_id = short_id
         self.has_short_id = has_short_id
-        self.links: Mapping[PeerName, Link] = {} if links is None else links
+        self.links: Mapping[PeerName, ListedLink] = {} if links is None else links
         self._pair: EncodedEntry | None = None
         self._summary: bytes | None = None
         self._fingerprint: int | None = None
         self._pending: tuple[PeerName, ...] | None = None
 
     def with_changes(
-        self, *, version: int, short_id: int | None = None, links: Mapping[PeerName, Link] | None = None
-    ) -> "Entry":
+        self, *, version: int, short_id: int | None = None, links: Mapping[PeerName, ListedLink] | None = None
+    ) -> "PeerEntry":
         """A copy with another version, short id or links."""
         short_id, has_short_id = (self.short_id, self.has_short_id) if short_id is None else (short_id, True)
         links = self.links if links is None else links
-        return Entry(self.name, self.nickname, self.uid, version, short_id, has_short_id, links)
+        return PeerEntry(self.name, self.nickname, self.uid, version, short_id, has_short_id, links)
 
     @property
     def pending(self) -> tuple[PeerName, ...]:
@@ -84,7 +84,7 @@ class Entry:
     def pair(self) -> EncodedEntry:
         """The entry's bytes in our own encoding."""
         if self._pair is None:
-            self._pair = encode_pair(self._describe_with(self.links))
+            self._pair = encode_entry(self._describe_with(self.links))
         return self._pair
 
     @property
@@ -94,8 +94,8 @@ class Entry:
             self._summary = encode_summary(self._describe_with({})) if self._pair is None else self._pair.summary
         return self._summary
 
-    def _describe_with(self, links: Mapping[PeerName, Link]) -> Described:
-        return Described(self.name, self.nickname, self.uid, self.version, self.short_id, self.has_short_id, links)
+    def _describe_with(self, links: Mapping[PeerName, ListedLink]) -> DecodedEntry:
+        return DecodedEntry(self.name, self.nickname, self.uid, self.version, self.short_id, self.has_short_id, links)
 
     @property
     def messages(self) -> bytes:
@@ -113,7 +113,7 @@ class Entry:
         return self._fingerprint
 
 
-class Merge(NamedTuple):
+class TopologyMerge(NamedTuple):
     """The result of an update.
 
     `new`: entries created with a description, or replaced; `described`: all peers in the update; `placeholders`:
@@ -137,7 +137,7 @@ class Topology:
         uid: int,
         *,
         rng: Random,
-        cache: MutableMapping[EncodedEntry, Entry] | None = None,
+        cache: MutableMapping[EncodedEntry, PeerEntry] | None = None,
         short_id: int | None = None,
         limits: Limits = LIMITS,
     ) -> None:
@@ -146,7 +146,7 @@ class Topology:
         self.refused = 0
         self.short_ids = ShortIds()
         self._cache = cache
-        self._peers: dict[PeerName, Entry] = {}
+        self._peers: dict[PeerName, PeerEntry] = {}
         self._names_by_summary: dict[bytes, PeerName] = {}
         self._references: Counter[PeerName] = Counter()
         # Links of all peers together.
@@ -160,21 +160,21 @@ class Topology:
         if short_id is None:
             short_id = self.short_ids.choose(rng)
         assert short_id is not None, "nobody claims one yet"
-        self._store_entry(Entry(name, nickname, uid, 0, short_id, True))
+        self._store_entry(PeerEntry(name, nickname, uid, 0, short_id, True))
 
     # --- look-ups ---
 
     @property
-    def ourself(self) -> Entry:
+    def ourself(self) -> PeerEntry:
         return self._peers[self._name]
 
-    def get(self, name: PeerName) -> Entry | None:
+    def get(self, name: PeerName) -> PeerEntry | None:
         return self._peers.get(name)
 
     def names(self) -> KeysView[PeerName]:
         return self._peers.keys()
 
-    def entries(self) -> ValuesView[Entry]:
+    def entries(self) -> ValuesView[PeerEntry]:
         return self._peers.values()
 
     def __len__(self) -> int:
@@ -210,7 +210,7 @@ class Topology:
 
     def add_link(self, remote: PeerName, address: str, outbound: bool) -> None:
         """List a connection that was added to the mesh, and is not established yet."""
-        self._change_links({**self.ourself.links, remote: Link(remote, address, outbound, False)})
+        self._change_links({**self.ourself.links, remote: ListedLink(remote, address, outbound, False)})
 
     def establish_link(self, remote: PeerName) -> None:
         """List the link as established: the overlay works on it."""
@@ -220,7 +220,7 @@ class Topology:
     def delete_link(self, remote: PeerName) -> None:
         self._change_links({name: link for name, link in self.ourself.links.items() if name != remote})
 
-    def _change_links(self, links: Mapping[PeerName, Link]) -> None:
+    def _change_links(self, links: Mapping[PeerName, ListedLink]) -> None:
         self._store_entry(self.ourself.with_changes(version=self.ourself.version + 1, links=links))
 
     def choose_short_id(self, rng: Random) -> bool:
@@ -240,7 +240,7 @@ class Topology:
         """
         known = self._peers.get(name)
         if known is None:
-            self._store_entry(Entry(name, nickname, uid, 0, short_id or 0, short_id is not None))
+            self._store_entry(PeerEntry(name, nickname, uid, 0, short_id or 0, short_id is not None))
         elif short_id is not None and known.uid not in (0, uid) and known.short_id != short_id:
             self._store_entry(known.with_changes(version=known.version, short_id=short_id))
 
@@ -254,9 +254,9 @@ class Topology:
             del self._references[name]
             self._all_reachable = False
 
-    def merge(self, data: bytes) -> Merge:
+    def merge(self, data: bytes) -> TopologyMerge:
         """Merge an update. Raises GobError and changes nothing if it is malformed."""
-        split = split_pairs(data, self._names_by_summary)
+        split = split_entries(data, self._names_by_summary)
         if split is None:
             peers = decode_stream(data)
             entries = [_make_entry(peer) for peer in peers if len(peer.links) <= self._limits.links]
@@ -272,32 +272,32 @@ class Topology:
         new, bumped = self._apply_entries(entries)
         placeholders = self._add_placeholders(entries, new)
         short_id_lost = bool(new or bumped) and self.lacks_short_id
-        return Merge(frozenset(new), frozenset(described), bumped, short_id_lost, placeholders)
+        return TopologyMerge(frozenset(new), frozenset(described), bumped, short_id_lost, placeholders)
 
     def matches(self, data: bytes) -> bool | None:
         """Whether a message with all peers equals our state; None if it lacks a peer that we know.
 
         Only entries that differ are decoded. Raises GobError.
         """
-        split = split_pairs(data, self._names_by_summary)
+        split = split_entries(data, self._names_by_summary)
         if split is None:
             return None
-        differing = {decode_pair(pair).name for pair in split.unknown}
+        differing = {decode_entry(pair).name for pair in split.unknown}
         if len(differing.union(split.known)) < sum(1 for entry in self._peers.values() if entry.uid):
             return None
         return not differing
 
-    def _decode_entry(self, pair: EncodedEntry) -> Entry:
+    def _decode_entry(self, pair: EncodedEntry) -> PeerEntry:
         if self._cache is not None:
             cached = self._cache.get(pair)
             if cached is not None:
                 return cached
-        entry = _make_entry(decode_pair(pair))
+        entry = _make_entry(decode_entry(pair))
         if self._cache is not None:
             self._cache[pair] = entry
         return entry
 
-    def _apply_entries(self, entries: list[Entry]) -> tuple[set[PeerName], bool]:
+    def _apply_entries(self, entries: list[PeerEntry]) -> tuple[set[PeerName], bool]:
         new: set[PeerName] = set()
         bumped = False
         for entry in entries:
@@ -308,19 +308,19 @@ class Topology:
                 self._store_entry(entry)
         return new, bumped
 
-    def _add_placeholders(self, entries: list[Entry], new: set[PeerName]) -> frozenset[PeerName]:
+    def _add_placeholders(self, entries: list[PeerEntry], new: set[PeerName]) -> frozenset[PeerName]:
         """Add the unknown peers that these entries list. Returns those that are listed by a `new` one."""
         added: list[PeerName] = []
         for entry in sorted(entries, key=lambda entry: entry.name not in new):
             for remote in set(entry.links).difference(self._peers):
-                placeholder = Entry(remote)
+                placeholder = PeerEntry(remote)
                 if self._has_room(placeholder):
                     self._store_entry(placeholder)
                     if entry.name in new:
                         added.append(remote)
         return frozenset(added)
 
-    def _has_room(self, entry: Entry) -> bool:
+    def _has_room(self, entry: PeerEntry) -> bool:
         """Whether an entry from gossip may be added, or replace an older one."""
         known = self._peers.get(entry.name)
         added_links = len(entry.links) - (0 if known is None else len(known.links))
@@ -329,7 +329,7 @@ class Topology:
         self.refused += not room
         return room
 
-    def _supersede_previous_entry(self, entry: Entry) -> bool:
+    def _supersede_previous_entry(self, entry: PeerEntry) -> bool:
         """Exceed the version of our previous incarnation's entry, since peers ignore lower ones."""
         ours = self.ourself
         if entry.uid == ours.uid or not ours.version <= entry.version <= MAX_PREVIOUS_VERSION:
@@ -337,7 +337,7 @@ class Topology:
         self._store_entry(ours.with_changes(version=entry.version + 1))
         return True
 
-    def _is_newer(self, entry: Entry) -> bool:
+    def _is_newer(self, entry: PeerEntry) -> bool:
         known = self._peers.get(entry.name)
         if known is None:
             return True
@@ -347,7 +347,7 @@ class Topology:
             return entry.uid > known.uid
         return entry.has_short_id and not known.has_short_id
 
-    def _store_entry(self, entry: Entry) -> None:
+    def _store_entry(self, entry: PeerEntry) -> None:
         old = self._peers.get(entry.name)
         if old is not None:
             self._names_by_summary.pop(old.summary, None)
@@ -362,7 +362,7 @@ class Topology:
         if self._all_reachable and (old is None or not set(entry.links).issuperset(old.links)):
             self._all_reachable = False
 
-    def _remove_entry(self, entry: Entry) -> None:
+    def _remove_entry(self, entry: PeerEntry) -> None:
         del self._peers[entry.name]
         self._names_by_summary.pop(entry.summary, None)
         self.all_links -= len(entry.links)
@@ -370,7 +370,7 @@ class Topology:
         self._update_short_id_claim(entry.name, entry, None)
         self.changed.add(entry.name)
 
-    def _update_short_id_claim(self, name: PeerName, old: Entry | None, new: Entry | None) -> None:
+    def _update_short_id_claim(self, name: PeerName, old: PeerEntry | None, new: PeerEntry | None) -> None:
         """Update the claims after a change of short id; nothing to do if the entry keeps its own."""
         before = old.short_id if old is not None and old.has_short_id else None
         after = new.short_id if new is not None and new.has_short_id else None
@@ -381,7 +381,7 @@ class Topology:
         if after is not None:
             self.short_ids.add(after, name)
 
-    def remove_unreachable(self, spared: Collection[PeerName] = ()) -> list[Entry]:
+    def remove_unreachable(self, spared: Collection[PeerName] = ()) -> list[PeerEntry]:
         """Forget every peer that no chain of listed links and no local connection leads to, except the spared ones."""
         if self._all_reachable:
             return []
@@ -432,7 +432,7 @@ class Topology:
         level = [peers[name] for name in reached]
         while level:
             yield from (entry.name for entry in level)
-            next_level: list[Entry] = []
+            next_level: list[PeerEntry] = []
             for entry in level:
                 if len(reached) == len(peers):
                     break
@@ -444,7 +444,7 @@ class Topology:
             level = next_level
 
 
-def _make_entry(peer: Described) -> Entry:
-    entry = Entry(peer.name, peer.nickname, peer.uid, peer.version, peer.short_id, peer.has_short_id, peer.links)
+def _make_entry(peer: DecodedEntry) -> PeerEntry:
+    entry = PeerEntry(peer.name, peer.nickname, peer.uid, peer.version, peer.short_id, peer.has_short_id, peer.links)
     entry._pair = peer.pair
     return entry

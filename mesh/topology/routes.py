@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from random import Random
 
 from mesh.base.names import UNKNOWN, PeerName
-from mesh.topology.peers import Entry, Topology
+from mesh.topology.peers import PeerEntry, Topology
 
 
 def _set_bits(row: int) -> Iterator[int]:
@@ -173,7 +173,7 @@ class Routes:
             if name < ourself:
                 self._lower_names |= 1 << number
 
-    def _set_row(self, number: int, entry: Entry) -> None:
+    def _set_row(self, number: int, entry: PeerEntry) -> None:
         listed = self._row_of(entry.links)
         if listed.bit_count() < len(entry.links):
             self._incomplete.add(entry.name)

@@ -15,7 +15,7 @@ SHORT_IDS = 4096
 _RANDOM_ATTEMPTS = 10
 
 
-def usual(name: PeerName) -> int:
+def default_short_id(name: PeerName) -> int:
     """The id with which a router of this name starts, unless it inherits one."""
     digest = hashlib.blake2b(str(int(name)).encode(), digest_size=8).digest()
     return int.from_bytes(digest, "big") % SHORT_IDS

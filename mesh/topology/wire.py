@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 from mesh import gob
 from mesh.base.names import NAME_SIZE, PeerName, peer_name_from_bytes, peer_name_to_bytes
-from mesh.base.text import MAX_TEXT_CHARACTERS, legible
+from mesh.base.text import MAX_TEXT_CHARACTERS, sanitise_text
 from mesh.gob import GobError
-from mesh.topology.links import FLAGS, Link, pack_links
+from mesh.topology.links import FLAGS, ListedLink, pack_links
 
 
 class _Summary(NamedTuple):
@@ -52,7 +52,7 @@ class EncodedEntry(NamedTuple):
 
 
 @dataclass(slots=True)
-class Described:
+class DecodedEntry:
     """A peer as gossip describes it. `pair`: the bytes it was read from, if our own encoding is the same."""
 
     name: PeerName
@@ -61,7 +61,7 @@ class Described:
     version: int
     short_id: int
     has_short_id: bool
-    links: Mapping[PeerName, Link] = field(default_factory=dict)
+    links: Mapping[PeerName, ListedLink] = field(default_factory=dict)
     pair: EncodedEntry | None = field(default=None, compare=False, repr=False)
 
 
@@ -170,7 +170,7 @@ class SplitUpdate(NamedTuple):
 _NO_SUMMARIES: Mapping[bytes, PeerName] = {}
 
 
-def split_pairs(stream: bytes, known: Mapping[bytes, PeerName] = _NO_SUMMARIES) -> SplitUpdate | None:
+def split_entries(stream: bytes, known: Mapping[bytes, PeerName] = _NO_SUMMARIES) -> SplitUpdate | None:
     """Split a stream of the standard layout into pairs; None if the general decoder is needed. Raises GobError.
 
     `known` holds summaries, in our encoding, that need not be decoded again; their links are skipped.
@@ -195,7 +195,7 @@ def split_pairs(stream: bytes, known: Mapping[bytes, PeerName] = _NO_SUMMARIES) 
         start, stop = next(spans, (-1, -1))
         if start < 0:
             # A summary without links changes nothing, but must be valid.
-            decode_pair(EncodedEntry(summary, b"\0"))
+            decode_entry(EncodedEntry(summary, b"\0"))
         elif not stream.startswith(links_prefix, start, stop):
             return None
         elif summary in known:
@@ -210,7 +210,7 @@ def _decode_name(raw: bytes) -> PeerName:
     return peer_name_from_bytes(raw[-NAME_SIZE:])
 
 
-def decode_stream(stream: bytes) -> list[Described]:
+def decode_stream(stream: bytes) -> list[DecodedEntry]:
     """Decode any valid stream with the general decoder. Raises GobError."""
     decoder = gob.Decoder(stream)
     peers = []
@@ -219,26 +219,27 @@ def decode_stream(stream: bytes) -> list[Described]:
         if decoder.at_end():
             break
         links: list[_LinkSummary] = decoder.next(_LINKS)
-        described = Described(
+        described = DecodedEntry(
             _decode_name(summary.name),
-            legible(summary.nickname),
+            sanitise_text(summary.nickname),
             summary.uid,
             summary.version,
             summary.short_id,
             summary.has_short_id,
         )
         listed = (
-            Link(_decode_name(link.name), legible(link.address), link.outbound, link.established) for link in links
+            ListedLink(_decode_name(link.name), sanitise_text(link.address), link.outbound, link.established)
+            for link in links
         )
         described.links = {link.remote: link for link in listed}
         peers.append(described)
     return peers
 
 
-def decode_pair(pair: EncodedEntry) -> Described:
+def decode_entry(pair: EncodedEntry) -> DecodedEntry:
     """Decode one peer of a stream in the standard layout. Raises GobError."""
     cursor = gob.Cursor(pair.summary)
-    described = Described(PeerName(0), "", 0, 0, 0, False)
+    described = DecodedEntry(PeerName(0), "", 0, 0, 0, False)
     number = -1
     while delta := cursor.uint():
         number += delta
@@ -262,7 +263,7 @@ def decode_pair(pair: EncodedEntry) -> Described:
     if canonical and len(described.nickname) <= MAX_TEXT_CHARACTERS and pair.summary == encode_summary(described):
         described.pair = pair
     # The entry is relayed as received; only the displayed text is sanitised.
-    described.nickname = legible(described.nickname)
+    described.nickname = sanitise_text(described.nickname)
     return described
 
 
@@ -271,7 +272,7 @@ def count_links(pair: EncodedEntry) -> int:
     return gob.Cursor(pair.links).count()
 
 
-def _decode_links(raw: bytes) -> tuple[Mapping[PeerName, Link], bool]:
+def _decode_links(raw: bytes) -> tuple[Mapping[PeerName, ListedLink], bool]:
     """The links, and whether our encoding of them is the same bytes."""
     cursor = gob.Cursor(raw)
     count = cursor.count()
@@ -279,9 +280,9 @@ def _decode_links(raw: bytes) -> tuple[Mapping[PeerName, Link], bool]:
     return (_decode_links_slowly(cursor, count), False) if links is None else (links, True)
 
 
-def _decode_links_slowly(cursor: gob.Cursor, count: int) -> dict[PeerName, Link]:
+def _decode_links_slowly(cursor: gob.Cursor, count: int) -> dict[PeerName, ListedLink]:
     """Links with any address, and with fields in any valid encoding."""
-    links: dict[PeerName, Link] = {}
+    links: dict[PeerName, ListedLink] = {}
     for _ in range(count):
         name, address, outbound, established = b"", "", False, False
         number = -1
@@ -290,7 +291,7 @@ def _decode_links_slowly(cursor: gob.Cursor, count: int) -> dict[PeerName, Link]
             if number == 0:
                 name = cursor.read_bytes()
             elif number == 1:
-                address = legible(cursor.read_bytes().decode("utf-8", "surrogateescape"))
+                address = sanitise_text(cursor.read_bytes().decode("utf-8", "surrogateescape"))
             elif number == 2:
                 outbound = cursor.uint() != 0
             elif number == 3:
@@ -298,14 +299,14 @@ def _decode_links_slowly(cursor: gob.Cursor, count: int) -> dict[PeerName, Link]
             else:
                 raise GobError("gob: field number out of range")
         remote = _decode_name(name)
-        links[remote] = Link(remote, address, outbound, established)
+        links[remote] = ListedLink(remote, address, outbound, established)
     return links
 
 
 _FLAG_BYTES = {flags: raw for raw, flags in FLAGS.items()}
 
 
-def encode_summary(peer: Described) -> bytes:
+def encode_summary(peer: DecodedEntry) -> bytes:
     """Encode a peer without its links."""
     summary = b"\1\6" + peer_name_to_bytes(peer.name)
     last = 0
@@ -322,13 +323,13 @@ def encode_summary(peer: Described) -> bytes:
     return summary + b"\0"
 
 
-def encode_pair(peer: Described) -> EncodedEntry:
+def encode_entry(peer: DecodedEntry) -> EncodedEntry:
     """Encode one peer."""
     links = gob.encode_uint(len(peer.links)) + b"".join(map(_encode_link, peer.links.values()))
     return EncodedEntry(encode_summary(peer), links)
 
 
-def _encode_link(link: Link) -> bytes:
+def _encode_link(link: ListedLink) -> bytes:
     name = b"\1\6" + peer_name_to_bytes(link.remote)
     if link.address:
         flags = _FLAG_BYTES[link.outbound, link.established]

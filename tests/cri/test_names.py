@@ -69,7 +69,7 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
             kube.start(number, wait=False, WEAVE_SOCKET=flags(made, number)[1], **variables)
             serve(kube, number)
         for router in made.routers.values():
-            wait_until("it answers", router.answers, 60)
+            wait_until("it answers", router.is_responding, 60)
         made.await_links(mesh_links(2))
         for router in made.routers.values():
             await_ready(router)

@@ -21,8 +21,8 @@ from lab.router import RANGE, wait_until
 from tests.clusters import Cluster, cluster
 from tests.cri.runtime import PLUGINS, pause_image
 from tests.weave_py.cni.plugin import CNI_SHIM
-from weave_py.cli.netavark import install
-from weave_py.cni.install import configuration
+from weave_py.cli.netavark import install_driver
+from weave_py.cni.install import render_configuration
 
 MANUAL = Path(__file__).parents[2] / "docs/podman.md"
 _RELEASE = os.environ.get("WEAVE_TEST_PODMAN", "")
@@ -93,10 +93,10 @@ def podman(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Podman]:
             f"exec {found.directory}/weave-net\n"
         )
         (plugins / "weave-net").chmod(0o755)
-        (networks / "10-weave.conflist").write_text(configuration(True))
+        (networks / "10-weave.conflist").write_text(render_configuration(True))
         cni = f'network_backend = "cni"\nnetwork_config_dir = "{networks}"\ncni_plugin_dirs = ["{plugins}"]\n'
         # netavark's plugin finds the router by variables, too.
-        own = install(found.directory / "netavark")
+        own = install_driver(found.directory / "netavark")
         own.write_text(
             f"#!/bin/sh\nexport WEAVE_CNI_SOCKET={here}/weaver.sock WEAVE_CNI_SPOOL={here}/cni\n"
             f"{own.read_text().partition(chr(10))[2]}"
@@ -202,7 +202,7 @@ def test_podman_passes_network_options_to_the_netavark_plugin(podman: Podman) ->
     assert re.search("mtu 1300 .* 02:00:00:00:41:05", run(*enter, "ip", "-o", "link", "show", "back0"))
     routes = run(*enter, "ip", "route")
     assert "default" not in routes and "192.0.2.0/24 via 10.41.0.9 dev back0" in routes
-    assert f"nameserver {router.name_server()}" in Path(container["ResolvConfPath"]).read_text()
+    assert f"nameserver {router.await_dns_address()}" in Path(container["ResolvConfPath"]).read_text()
     assert router.weave("dns-lookup", "store") == "10.41.0.5\n"
     with pytest.raises(LabError, match="host_interface_name: the router"):
         podman("run", "-d", "--network", "back:host_interface_name=port7", image)

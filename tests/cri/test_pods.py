@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from lab.router import RANGE, wait_until
-from linux.netns import inside
+from linux.netns import run_in_namespace
 from tests.clusters import cluster
 from tests.cri.nodes import Nodes, flags, node, paths
 from tests.cri.runtime import Runtime, Sandbox, missing
@@ -69,8 +69,8 @@ def test_pod_connection_survives_a_router_restart(nodes: Nodes, pods: tuple[Sand
     """A connection between pods outlives a restart of the router, and the next pod comes as before."""
     one, two = pods
     made = nodes.cluster
-    with inside(one.namespace, lambda: socket.create_server(("", PORT))) as listener:
-        caller = inside(two.namespace, lambda: socket.create_connection((one.address, PORT), timeout=30))
+    with run_in_namespace(one.namespace, lambda: socket.create_server(("", PORT))) as listener:
+        caller = run_in_namespace(two.namespace, lambda: socket.create_connection((one.address, PORT), timeout=30))
         with caller, listener.accept()[0] as called:
             made.routers[1].stop()
             caller.sendall(b"sent while there was no router")

@@ -5,7 +5,7 @@ import socket
 import threading
 from collections.abc import Iterator
 
-from linux.netns import inside
+from linux.netns import run_in_namespace
 from tests.cri.runtime import Sandbox
 
 PORT = 8080
@@ -15,7 +15,7 @@ PORT = 8080
 def serving(pod: Sandbox, address: str = "") -> Iterator[None]:
     """Run a server in a pod that sends each client its source address."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
-    listener = inside(pod.namespace, lambda: socket.create_server((address, PORT), family=family))
+    listener = run_in_namespace(pod.namespace, lambda: socket.create_server((address, PORT), family=family))
 
     def serve() -> None:
         with contextlib.suppress(OSError):
@@ -41,4 +41,4 @@ def call(namespace: str, address: str, port: int) -> str:
         with socket.create_connection((address, port), timeout=10) as connection:
             return connection.recv(100).decode()
 
-    return inside(namespace, connect)
+    return run_in_namespace(namespace, connect)

@@ -10,8 +10,8 @@ from ipaddress import IPv4Address, ip_address, ip_network
 from random import Random
 from typing import Any
 
-from dns.clients import Clients, Neighbourhood, parse_networks
-from dns.entries import Entry
+from dns.clients import ClientPolicy, HostNetworks, parse_networks
+from dns.entries import NameEntry
 from dns.interfaces import ClientNetworks
 from dns.service import NameService
 from dns.settings import NameSettings
@@ -30,9 +30,9 @@ def cases(file: str) -> list[dict[str, Any]]:
     return list(listed)
 
 
-def entry(shown: Mapping[str, Any]) -> Entry:
+def entry(shown: Mapping[str, Any]) -> NameEntry:
     """An entry as a vector shows it."""
-    return Entry(
+    return NameEntry(
         shown["hostname"],
         parse_peer_name(shown["origin"]),
         shown["container_id"],
@@ -42,7 +42,7 @@ def entry(shown: Mapping[str, Any]) -> Entry:
     )
 
 
-def entries(shown: Iterable[Mapping[str, Any]] | None) -> list[Entry]:
+def entries(shown: Iterable[Mapping[str, Any]] | None) -> list[NameEntry]:
     return [entry(one) for one in shown or ()]
 
 
@@ -58,7 +58,7 @@ class FakeChannel:
     def broadcast(self, message: bytes) -> None:
         self.broadcasts.append(message)
 
-    def neighbours(self, message: bytes) -> None:
+    def send_to_neighbours(self, message: bytes) -> None:
         raise AssertionError("the mesh relays updates by itself")
 
 
@@ -147,12 +147,12 @@ class FakeHost:
         self.looks = 0
         self.networks = ["172.17.0.0/16", "fd00::/64"]
         self.counts: Counter[str] = Counter()
-        self.clients = Clients(self.look, parse_networks(always), lambda: self.now, self.counts)
+        self.clients = ClientPolicy(self.look, parse_networks(always), lambda: self.now, self.counts)
 
-    def look(self) -> Neighbourhood:
+    def look(self) -> HostNetworks:
         self.looks += 1
         own = frozenset(ip_address(text).packed for text in ("192.0.2.1", "::1"))
-        return Neighbourhood(own, tuple(map(ip_network, self.networks)))
+        return HostNetworks(own, tuple(map(ip_network, self.networks)))
 
     def admits(self, host: str, cost: int = 1) -> bool:
         return self.clients.admit(ip_address(host).packed, cost)

@@ -3,7 +3,7 @@
 from ipaddress import IPv4Address
 from typing import Any
 
-from dns.gossip_wire import Family, Message, decode
+from dns.gossip_wire import NameFamily, NamesMessage, decode
 from dns.names_channel import NameChannel
 from dns.table import NameTable
 from mesh.base.names import PeerName, parse_peer_name
@@ -26,17 +26,17 @@ class Scenario:
             self.known.__contains__,
             lambda name, _: self.changed.add(name),
         )
-        self.channel = NameChannel(Family.V4, self.table, lambda: self.now, self.due.append, LOG)
+        self.channel = NameChannel(NameFamily.V4, self.table, lambda: self.now, self.due.append, LOG)
         self.sent = FakeChannel()
         self.channel.sender = self.sent
 
-    def take_broadcasts(self) -> list[Message]:
+    def take_broadcasts(self) -> list[NamesMessage]:
         """What was broadcast by this step."""
         for call in self.due:
             call()
         self.due.clear()
         announced, self.sent.broadcasts = self.sent.broadcasts, []
-        return [decode(Family.V4, message) for message in announced]
+        return [decode(NameFamily.V4, message) for message in announced]
 
     def do(self, step: dict[str, Any]) -> Any:
         """One step; what it returns."""

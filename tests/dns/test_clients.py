@@ -10,14 +10,14 @@ from random import Random
 import pytest
 from dnslib import DNSRecord
 
-from dns.clients import COST_OTHER, QUESTIONS_PER_S
+from dns.clients import COST_SLOW_PATH, QUERIES_PER_S
 from dns.settings import NameSettings
 from mesh.base.names import PeerName
 from mesh.topology.peers import Topology
 from tests.dns.messages import make_query, send_query
 from tests.dns.names import FakeHost, serving
 from tests.namespaces import namespace, run, within
-from weave_py.daemon.components.dns_clients import mesh_hosts, neighbourhood
+from weave_py.daemon.components.dns_clients import list_mesh_hosts, scan_client_networks
 from weave_py.ipam.ranges import Subnet
 
 
@@ -54,12 +54,13 @@ def test_refused_clients_trigger_at_most_one_scan_a_second() -> None:
 
 def test_rate_limit_applies_to_containers_but_not_to_the_host() -> None:
     fake_host = FakeHost()
-    assert sum(fake_host.admits("172.17.0.2") for _ in range(QUESTIONS_PER_S + 50)) == QUESTIONS_PER_S
+    assert sum(fake_host.admits("172.17.0.2") for _ in range(QUERIES_PER_S + 50)) == QUERIES_PER_S
     assert (fake_host.counts["rate-limited"], fake_host.clients.limited_clients()) == (50, ["172.17.0.2"])
     assert (
-        sum(fake_host.admits("172.17.0.3", COST_OTHER) for _ in range(QUESTIONS_PER_S)) == QUESTIONS_PER_S // COST_OTHER
+        sum(fake_host.admits("172.17.0.3", COST_SLOW_PATH) for _ in range(QUERIES_PER_S))
+        == QUERIES_PER_S // COST_SLOW_PATH
     )
-    assert all(fake_host.admits("192.0.2.1", COST_OTHER) for _ in range(2 * QUESTIONS_PER_S))
+    assert all(fake_host.admits("192.0.2.1", COST_SLOW_PATH) for _ in range(2 * QUERIES_PER_S))
     fake_host.now += 1
     assert fake_host.admits("172.17.0.2")
 
@@ -99,7 +100,7 @@ def in_a_host(work: Callable[[], None]) -> None:
 @pytest.mark.skipif(os.geteuid() != 0, reason="makes network namespaces: needs root")
 def test_scan_finds_the_container_networks_of_a_host() -> None:
     def look() -> None:
-        found = neighbourhood("weave", Subnet.parse("10.32.0.0/12"))
+        found = scan_client_networks("weave", Subnet.parse("10.32.0.0/12"))
         assert {str(network) for network in found.networks} == {
             "172.17.0.0/16", "fd00:5::/64", "10.40.1.0/24", "10.32.0.0/12"
         }  # fmt: skip
@@ -150,4 +151,4 @@ def test_hosts_of_the_mesh_are_served() -> None:
     topology.add_link(PeerName(3), "[fd99::3]:40123", outbound=False)
     for number, text in enumerate(("", "no address:1", "10.0.0.0/8:6783", "::/0:1", "0.0.0.0/0"), 4):
         topology.add_link(PeerName(number), text, outbound=True)
-    assert mesh_hosts(topology) == {ip_network("10.99.0.2"), ip_network("fd99::3")}
+    assert list_mesh_hosts(topology) == {ip_network("10.99.0.2"), ip_network("fd99::3")}

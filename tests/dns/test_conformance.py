@@ -8,10 +8,10 @@ from asyncio import to_thread
 import pytest
 from dnslib import QTYPE, RCODE, DNSRecord
 
-from dns.entries import Entry
-from dns.gossip_wire import Family, Message, decode, encode
+from dns.entries import NameEntry
+from dns.gossip_wire import NameFamily, NamesMessage, decode, encode
 from dns.message import MAX_QUERY_BYTES, MessageError, parse_query
-from dns.upstream_reply import parse_response
+from dns.upstream_response import parse_response
 from mesh.base.names import PeerName
 from tests.dns.messages import make_query, send_query
 from tests.dns.names import NOW, Node, serving
@@ -146,8 +146,8 @@ async def test_malformed_names_of_a_peer_do_not_affect_other_names() -> None:
         node.service.add("web.weave.local", "c1", "10.32.0.1")
         assert await resolve(node, "web.weave.local", "TXT") == ("NOERROR", 1, [])
         hostnames = ["\udcff.weave.local.", "web.weave.local", "", ".", "a..weave.local.", "a" * 64 + ".weave.local."]
-        entries = sorted(Entry(hostname, PeerName(2), "c2", 0x0A200001) for hostname in hostnames)
-        node.service.on_broadcast(PeerName(2), encode(Family.V4, Message(NOW, entries)))
+        entries = sorted(NameEntry(hostname, PeerName(2), "c2", 0x0A200001) for hostname in hostnames)
+        node.service.on_broadcast(PeerName(2), encode(NameFamily.V4, NamesMessage(NOW, entries)))
         assert node.service.report()["Counts"]["names-refused"] == 1
         assert await resolve(node, "web.weave.local") == ("NOERROR", 1, ["10.32.0.1"])
         assert await resolve(node, "1.0.32.10.in-addr.arpa", "PTR") == ("NOERROR", 1, ["web.weave.local."])
@@ -156,12 +156,12 @@ async def test_malformed_names_of_a_peer_do_not_affect_other_names() -> None:
 async def test_own_name_that_returns_with_the_highest_version_can_still_be_sent() -> None:
     node = Node(1)
     node.service.add("web.weave.local", "c1", "10.32.0.1")
-    forged = [Entry(f"{name}.weave.local.", PeerName(1), "c1", 0x0A200001, 2**63 - 1) for name in ("db", "web")]
-    node.service.on_broadcast(PeerName(2), encode(Family.V4, Message(NOW, forged)))
+    forged = [NameEntry(f"{name}.weave.local.", PeerName(1), "c1", 0x0A200001, 2**63 - 1) for name in ("db", "web")]
+    node.service.on_broadcast(PeerName(2), encode(NameFamily.V4, NamesMessage(NOW, forged)))
     whole = node.service.gossip()
     assert isinstance(whole, bytes)
-    assert [entry.hostname for entry in decode(Family.V4, whole).entries] == ["web.weave.local."]
-    assert all(decode(Family.V4, message).entries for message in await node.take_broadcasts())
+    assert [entry.hostname for entry in decode(NameFamily.V4, whole).entries] == ["web.weave.local."]
+    assert all(decode(NameFamily.V4, message).entries for message in await node.take_broadcasts())
 
 
 @pytest.mark.parametrize("target", ["c1/10.32.0.1?fqdn=%ff.weave.local", "%ff/10.32.0.1?fqdn=a.weave.local"])

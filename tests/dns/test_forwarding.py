@@ -9,9 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dns.cache import ResponseCache
-from dns.forwarder import MOST_WAITING
+from dns.forwarder import MAX_WAITING
 from dns.message import MessageError, Query, build_response, encode_record, error_response, parse_query
-from dns.upstream_reply import failure_response, parse_response
+from dns.upstream_response import failure_response, parse_response
 from tests.dns.messages import make_query, make_response, texts
 from tests.dns.upstreams import ONE, TWO, ForwarderHarness
 
@@ -144,18 +144,18 @@ def test_negative_response_is_cached_for_the_ttl_of_its_soa() -> None:
 
 def test_identical_queries_are_forwarded_once() -> None:
     net = ForwarderHarness(ONE)
-    clients = [net.ask() for _ in range(MOST_WAITING + 5)]
+    clients = [net.ask() for _ in range(MAX_WAITING + 5)]
     assert net.asked() == [ONE]
-    assert [client.reply.header.rcode for client in clients[MOST_WAITING:]] == [2] * 5
+    assert [client.reply.header.rcode for client in clients[MAX_WAITING:]] == [2] * 5
     net.answer("a.example.com 60 A 10.1.2.3")
-    assert all(texts(client.reply) == ["10.1.2.3"] for client in clients[:MOST_WAITING])
+    assert all(texts(client.reply) == ["10.1.2.3"] for client in clients[:MAX_WAITING])
 
 
 def test_waiting_queries_are_limited() -> None:
     net = ForwarderHarness(ONE)
-    clients = [net.ask(f"n{number}.example.com") for number in range(MOST_WAITING + 5)]
-    assert len(net.sent) == MOST_WAITING
-    assert [client.reply.header.rcode for client in clients[MOST_WAITING:]] == [2] * 5
+    clients = [net.ask(f"n{number}.example.com") for number in range(MAX_WAITING + 5)]
+    assert len(net.sent) == MAX_WAITING
+    assert [client.reply.header.rcode for client in clients[MAX_WAITING:]] == [2] * 5
     net.clock.run(6)
     assert net.forwarder.pending == 0
 

@@ -11,8 +11,8 @@ from dnslib import DNSRecord
 
 from dns import tcp
 from dns.cache import MAX_RESPONSES
-from dns.clients import QUESTIONS_PER_S
-from dns.forwarder import MAX_TCP_PER_CLIENT, MOST_WAITING
+from dns.clients import QUERIES_PER_S
+from dns.forwarder import MAX_TCP_PER_CLIENT, MAX_WAITING
 from dns.settings import NameSettings
 from dns.timing import Timing
 from tests.dns.messages import LOOPS, Run, make_query, make_response, send_query, texts
@@ -29,12 +29,12 @@ def answer_last(net: ForwarderHarness, *records: str, **header: Any) -> None:
     net.receive(make_response(DNSRecord.parse(net.sent.pop()[1]), *records, **header))
 
 
-@pytest.mark.parametrize("names", [MOST_WAITING, 1], ids=["many names", "the same name"])
+@pytest.mark.parametrize("names", [MAX_WAITING, 1], ids=["many names", "the same name"])
 def test_client_is_served_while_another_fills_all_upstream_slots(names: int) -> None:
     net = ForwarderHarness(ONE)
     net.ask(client=GREEDY)
     first = net.sent[0][1]
-    flood = [net.ask(f"n{n}.example.com" if names > 1 else "a.example.com") for n in range(MOST_WAITING)]
+    flood = [net.ask(f"n{n}.example.com" if names > 1 else "a.example.com") for n in range(MAX_WAITING)]
     other = net.ask(client=OTHER)
     late = net.ask("late.example.com", client=GREEDY)
     assert (other.replies, late.reply.header.rcode, flood[-1].reply.header.rcode) == ([], 2, 2)
@@ -48,7 +48,7 @@ def test_client_is_served_while_another_fills_all_upstream_slots(names: int) -> 
 def test_eviction_keeps_a_resolution_that_another_client_waits_for() -> None:
     net = ForwarderHarness(ONE)
     evicted, other = net.ask(client=GREEDY), net.ask(client=OTHER)
-    for number in range(MOST_WAITING - 2):
+    for number in range(MAX_WAITING - 2):
         net.ask(f"n{number}.example.com", client=GREEDY)
     net.ask("b.example.com", client=OTHER)
     net.answer(RECORD)
@@ -83,7 +83,7 @@ def test_client_cannot_take_all_upstream_connections_and_pays_for_large_replies(
     while fake_host.admits("172.17.0.2"):
         fake_host.clients.charge_response(socket.inet_aton("172.17.0.2"), 65535)
         admitted += 1
-    assert admitted < QUESTIONS_PER_S // 100
+    assert admitted < QUERIES_PER_S // 100
 
 
 @pytest.mark.parametrize("opt", [True, False])

@@ -11,10 +11,10 @@ from ipaddress import ip_address, ip_network
 import pytest
 from dnslib import RCODE, DNSRecord
 
-from dns.interfaces import EXTERNAL
-from dns.reachability import UNKNOWN, Scope, make_scope
+from dns.interfaces import STATIC_CONTAINER
+from dns.reachability import UNKNOWN_SCOPE, Scope, make_scope
 from dns.settings import NameSettings
-from linux.netlink.peer_addresses import MOST_ADDRESSES
+from linux.netlink.peer_addresses import MAX_ADDRESSES
 from tests.dns.messages import make_query, send_query
 from tests.dns.names import LOG, Node
 from tests.dns.upstreams import LoopbackServer
@@ -23,7 +23,7 @@ from tests.weave_py.ipam.hub import until
 from weave_py.daemon.components import dns_internal, dns_networks
 from weave_py.daemon.components.dns_internal import InternalNetworks
 from weave_py.daemon.components.dns_networks import ContainerNetworks, scan_scopes
-from weave_py.host.containers.docker_port import DockerPort, port_name
+from weave_py.host.containers.docker_port import DockerPort, derive_port_name
 
 NEEDS_ROOT = pytest.mark.skipif(os.geteuid() != 0, reason="makes network namespaces: needs root")
 SHOP, BLOG, BLOG6, LEGACY = "10.40.0.2", "10.41.0.2", "fd12::a29:2", "192.0.2.7"
@@ -42,7 +42,7 @@ class FixedNetworks:
     """Every client has `scope`, which is known only on request unless `current`."""
 
     def __init__(self) -> None:
-        self.scope, self.current, self.requests = UNKNOWN, True, 0
+        self.scope, self.current, self.requests = UNKNOWN_SCOPE, True, 0
 
     def get_scope(self, client: bytes) -> Scope | None:
         return self.scope if self.current else None
@@ -58,7 +58,13 @@ async def test_answer_has_the_addresses_in_the_client_s_networks(current: bool) 
     networks.current = current
     node = Node(1, networks=networks)
     await node.service.start(("127.0.0.1", 0))
-    for container, address in (("shop", SHOP), ("blog", BLOG), ("blog", BLOG6), ("six", "fd99::1"), (EXTERNAL, LEGACY)):
+    for container, address in (
+        ("shop", SHOP),
+        ("blog", BLOG),
+        ("blog", BLOG6),
+        ("six", "fd99::1"),
+        (STATIC_CONTAINER, LEGACY),
+    ):
         node.service.add("db.weave.local", container, address)
     everything = {SHOP, BLOG, BLOG6, "fd99::1", LEGACY}
     cases = [
@@ -68,7 +74,7 @@ async def test_answer_has_the_addresses_in_the_client_s_networks(current: bool) 
         (scope_of("10.40.0.0/24", "10.41.0.0/24"), {SHOP, BLOG, BLOG6, LEGACY}),
         (scope_of("fd99::/64"), {"fd99::1", LEGACY}),
         (scope_of("10.42.0.0/24"), everything),
-        (UNKNOWN, everything),
+        (UNKNOWN_SCOPE, everything),
     ]
     # The second round is answered from memory; the third follows a removal.
     for removed in ("", "", "fd99::1"):
@@ -108,7 +114,7 @@ async def test_shared_ipv6_prefix_does_not_lead_to_another_project() -> None:
         (scope_of("10.40.0.0/24", "fd12::a20:0/108"), set()),
         (scope_of("10.40.0.0/24", "fd12::a28:0/120"), {BLOG6}),
         (scope_of("fd12::/64"), {BLOG6}),
-        (UNKNOWN, {BLOG6}),
+        (UNKNOWN_SCOPE, {BLOG6}),
     ]
     # The second round is answered from memory.
     for networks.scope, expected in cases * 2:
@@ -128,7 +134,7 @@ def ip(name: str, *lines: str) -> None:
 @contextlib.contextmanager
 def container(host: str, endpoint: str, cidr: str, docker_address: str = "") -> Iterator[str]:
     """A container as Docker's plugin connects it; without `docker_address` its network is internal."""
-    port = port_name(endpoint)
+    port = derive_port_name(endpoint)
     with namespace() as name:
         ip(host, f"link add {port} master weave up type veth peer ethwe0 netns {name}")
         run("ip", "-n", host, "link", "set", port, "alias", DockerPort("n1", endpoint, cidr).alias())
@@ -223,7 +229,7 @@ def test_scan_ignores_duplicate_addresses_and_containers_with_too_many(host: str
             "10.40.0.9": scope_of("10.40.0.0/24"),
             "10.41.0.9": scope_of("10.41.0.0/24"),
         }
-        ip(one, *(f"addr add 10.50.{number}.1/24 dev ethwe0" for number in range(MOST_ADDRESSES)))
+        ip(one, *(f"addr add 10.50.{number}.1/24 dev ethwe0" for number in range(MAX_ADDRESSES)))
         assert ip_address("10.40.0.9").packed not in within(host, lambda: scan_scopes("weave"))
 
 
@@ -248,7 +254,7 @@ def test_internal_container_resolves_only_the_mesh_s_names(host: str, monkeypatc
                 ip(name, "link del eth0")
                 await await_answer(name, {SHOP})
 
-                ip(host, f"link set {port_name('e1')} nomaster alias none")
+                ip(host, f"link set {derive_port_name('e1')} nomaster alias none")
                 await until(lambda: not run("ss", "-N", name, "-Hltun"))
 
     run_on(host, scenario)

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dns import journal
-from dns.settings import NameSettings, listen_address
+from dns.settings import NameSettings, parse_listen_address
 from dns.timing import Timing
 from mesh.base.names import PeerName
 from tests.dns.names import NOW, Node, Rows, serving
@@ -73,7 +73,7 @@ async def test_names_survive_a_restart() -> None:
         before.service.add("web.weave.local", "c1", "10.32.0.1")
         before.service.add("old.weave.local", "c1", "10.32.0.3")
         before.service.delete(hostname="OLD.weave.local")
-        assert await before.service.settled() is None
+        assert await before.service.flush_journal() is None
         await exchange(before, other)
     async with serving(journal=rows) as after:
         # A peer that remembers cannot bury them.
@@ -83,7 +83,7 @@ async def test_names_survive_a_restart() -> None:
         assert after.service.reconcile([], ["10.32.0.7"]) == 1
         await exchange(after, other)
         assert after.names() == other.names() == [("ext.weave.local.", "192.0.2.1")]
-        await after.service.settled()
+        await after.service.flush_journal()
     assert rows.rows == [("ext.weave.local.", "weave:extern", "192.0.2.1")]
 
 
@@ -104,11 +104,11 @@ async def test_journal_failure_is_reported_and_names_still_resolve() -> None:
     rows.broken = True
     async with serving(journal=rows) as node:
         assert node.service.add("web.weave.local", "c1", "10.32.0.1")
-        assert await node.service.settled() == "no space left on device"
+        assert await node.service.flush_journal() == "no space left on device"
         assert node.names() == [("web.weave.local.", "10.32.0.1")]
         rows.broken = False
         node.service.add("web.weave.local", "c1", "10.32.0.1")
-        assert await node.service.settled() is None
+        assert await node.service.flush_journal() is None
     assert rows.rows == [("web.weave.local.", "c1", "10.32.0.1")]
 
 
@@ -119,7 +119,7 @@ async def test_failed_removal_fails_again_until_it_is_stored() -> None:
         for broken, answer in ((True, "no space left on device"), (True, "no space left on device"), (False, None)):
             rows.broken = broken
             node.service.delete(hostname="web.weave.local")
-            assert await node.service.settled() == answer
+            assert await node.service.flush_journal() == answer
         assert rows.rows == []
 
 
@@ -130,7 +130,7 @@ async def test_failed_writes_are_repeated_without_a_client(monkeypatch: pytest.M
     async with serving(journal=rows) as node:
         node.service.container_died("c1")
         node.service.add("new.weave.local", "c2", "10.32.0.1")
-        assert await node.service.settled() is not None
+        assert await node.service.flush_journal() is not None
         rows.broken = False
         await until(lambda: rows.rows == [("new.weave.local.", "c2", "10.32.0.1")])
 
@@ -232,15 +232,15 @@ def own_names(node: Node, name: int) -> list[Any]:
 
 
 def test_listen_address_is_parsed_or_refused() -> None:
-    assert listen_address("172.17.0.1:53") == ("172.17.0.1", 53)
-    assert listen_address(":53") == ("0.0.0.0", 53)
-    assert listen_address("[fd00::1]:5353") == ("fd00::1", 5353)
+    assert parse_listen_address("172.17.0.1:53") == ("172.17.0.1", 53)
+    assert parse_listen_address(":53") == ("0.0.0.0", 53)
+    assert parse_listen_address("[fd00::1]:5353") == ("fd00::1", 5353)
     line = 'invalid DNS listen address "foo": address foo: missing port in address'
     with pytest.raises(ValueError, match=f"^{line}$"):
-        listen_address("foo")
+        parse_listen_address("foo")
     for wrong in ("foo:53", "1.2.3.4:x", "1.2.3.4:99999", ""):
         with pytest.raises(ValueError, match="invalid DNS listen address"):
-            listen_address(wrong)
+            parse_listen_address(wrong)
 
 
 @pytest.mark.parametrize(

@@ -12,8 +12,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dns.entries import MAX_SKEW_S, TOMBSTONE_LIFE_S, Entry, merge_entries
-from dns.gossip_wire import Family, Message, decode, encode
+from dns.entries import MAX_SKEW_S, TOMBSTONE_LIFE_S, NameEntry, merge_entries
+from dns.gossip_wire import NameFamily, NamesMessage, decode, encode
 from dns.tombstones import Tombstones
 from mesh.base.interfaces import GossipError
 from mesh.base.names import PeerName
@@ -53,16 +53,16 @@ def test_table_follows_the_scenarios_recorded_from_weave_net(case: dict[str, Any
             assert (result or "error: Not found") == step["result"]
 
 
-def shown(message: bytes | None) -> tuple[int, list[Entry]] | None:
+def shown(message: bytes | None) -> tuple[int, list[NameEntry]] | None:
     """A message that we made: its time and its entries, the order of which means nothing."""
     if message is None:
         return None
-    decoded = decode(Family.V4, message)
+    decoded = decode(NameFamily.V4, message)
     assert decoded.entries == merge_entries(decoded.entries)
     return decoded.timestamp, decoded.entries
 
 
-def expected(message: dict[str, Any] | None) -> tuple[int, list[Entry]] | None:
+def expected(message: dict[str, Any] | None) -> tuple[int, list[NameEntry]] | None:
     """The same of a message in a vector."""
     return None if message is None else (message["timestamp"], sorted(entries(message["entries"])))
 
@@ -90,10 +90,10 @@ def test_duplicate_entry_in_a_message_counts_once() -> None:
 
 def test_repeated_gossip_yields_no_update() -> None:
     scenario = Scenario(cases("entry_operations.json")[0])
-    entry = Entry("a.weave.local.", OTHER, "c", 1)
+    entry = NameEntry("a.weave.local.", OTHER, "c", 1)
 
-    def receive(seconds: int, *announced: Entry) -> tuple[int, list[Entry]] | None:
-        return shown(scenario.channel.on_gossip(encode(Family.V4, Message(NOW + seconds, list(announced)))))
+    def receive(seconds: int, *announced: NameEntry) -> tuple[int, list[NameEntry]] | None:
+        return shown(scenario.channel.on_gossip(encode(NameFamily.V4, NamesMessage(NOW + seconds, list(announced)))))
 
     assert receive(0, entry) == (NOW, [entry])
     for seconds in range(5):
@@ -109,7 +109,7 @@ def test_repeated_gossip_yields_no_update() -> None:
 
 def test_expired_tombstone_is_not_accepted_again() -> None:
     scenario = Scenario(cases("entry_operations.json")[0])
-    old = Entry("a.weave.local.", OTHER, "c", 1, 1, NOW - 1801)
+    old = NameEntry("a.weave.local.", OTHER, "c", 1, 1, NOW - 1801)
     assert scenario.table.receive([old], NOW).updates == []
     assert scenario.table.receive([old._replace(tombstone=NOW - 1800)], NOW).updates != []
 
@@ -117,7 +117,7 @@ def test_expired_tombstone_is_not_accepted_again() -> None:
 @pytest.mark.parametrize("skew", [MAX_SKEW_S + 1, -MAX_SKEW_S - 1, -(10**9)])
 def test_clock_skew_drops_the_message_but_keeps_the_connection(skew: int) -> None:
     scenario = Scenario(cases("entry_operations.json")[0])
-    message = encode(Family.V4, Message(NOW + skew, [Entry("a.weave.local.", OTHER, "c", 1)]))
+    message = encode(NameFamily.V4, NamesMessage(NOW + skew, [NameEntry("a.weave.local.", OTHER, "c", 1)]))
     assert scenario.channel.on_gossip(message) is None
     # Weave Net peers would close their connection to us over it.
     assert scenario.channel.on_broadcast(OTHER, message) is None
@@ -125,7 +125,7 @@ def test_clock_skew_drops_the_message_but_keeps_the_connection(skew: int) -> Non
     assert scenario.channel.skews == {OTHER: skew}
     scenario.channel.on_broadcast(PeerName(99), message)
     assert scenario.channel.skews == {OTHER: skew}, "nothing is kept of peers that nobody knows"
-    scenario.channel.on_broadcast(OTHER, encode(Family.V4, Message(NOW, [])))
+    scenario.channel.on_broadcast(OTHER, encode(NameFamily.V4, NamesMessage(NOW, [])))
     assert scenario.channel.skews == {}
 
 
@@ -140,21 +140,28 @@ def test_pending_announcements_are_merged_into_one_message(case: dict[str, Any])
 
 @pytest.mark.parametrize("vector", json.loads((ROOT / "dns" / "gossip_messages.json").read_text())["gossip"])
 def test_encoded_messages_equal_the_bytes_of_weave_net(vector: dict[str, Any]) -> None:
-    message: Message = decode(Family.V4, bytes.fromhex(vector["payload_hex"]))
+    message: NamesMessage = decode(NameFamily.V4, bytes.fromhex(vector["payload_hex"]))
     assert tuple(message) == (vector["decoded"]["timestamp"], entries(vector["decoded"]["entries"]))
-    assert encode(Family.V4, Message(message.timestamp, merge_entries(message.entries))).hex() == vector["payload_hex"]
+    assert (
+        encode(NameFamily.V4, NamesMessage(message.timestamp, merge_entries(message.entries))).hex()
+        == vector["payload_hex"]
+    )
 
 
 @given(st.binary(max_size=300))
 def test_arbitrary_bytes_raise_only_gossip_errors(data: bytes) -> None:
     channel = Scenario(cases("entry_operations.json")[0]).channel
-    for message in (data, encode(Family.V4, Message(NOW, [])) + data, encode(Family.V4, Message(NOW, []))[:-1] + data):
+    for message in (
+        data,
+        encode(NameFamily.V4, NamesMessage(NOW, [])) + data,
+        encode(NameFamily.V4, NamesMessage(NOW, []))[:-1] + data,
+    ):
         with contextlib.suppress(GossipError):
             channel.on_gossip(message)
 
 
 views = st.builds(
-    Entry,
+    NameEntry,
     st.sampled_from(["a.weave.local.", "A.weave.local.", "b.weave.local."]),
     st.just(OTHER),
     st.sampled_from(["c1", "c2"]),
@@ -165,7 +172,7 @@ views = st.builds(
 
 
 @given(st.lists(st.lists(views, max_size=4), max_size=6), st.randoms(use_true_random=False))
-def test_tables_converge_in_any_order_of_messages(messages: list[list[Entry]], rng: Random) -> None:
+def test_tables_converge_in_any_order_of_messages(messages: list[list[NameEntry]], rng: Random) -> None:
     """Merging is commutative, associative and idempotent."""
     orders = [messages, [*messages, *messages], rng.sample(messages, len(messages))]
     tables = []
@@ -223,7 +230,7 @@ def test_churn_of_names_takes_bounded_memory() -> None:
         for cycle in range(20):
             scenario.now += TOMBSTONE_LIFE_S // 9
             numbers = range(300 * cycle, 300 * (cycle + 1))
-            names = [Entry(f"{number:012x}.weave.local.", OTHER, f"{number:064x}", number) for number in numbers]
+            names = [NameEntry(f"{number:012x}.weave.local.", OTHER, f"{number:064x}", number) for number in numbers]
             for entries_ in (names, [name.as_tombstone(scenario.now) for name in names]):
                 scenario.table.receive(entries_, scenario.now)
             scenario.table.purge(scenario.now)
@@ -238,8 +245,10 @@ def test_churn_of_names_takes_bounded_memory() -> None:
     assert sizes[19] < 1.02 * sizes[9]
 
 
-@given(st.lists(st.builds(Entry, st.text(), st.just(OTHER), st.text(), st.integers(0, 2**128 - 1), st.integers(0, 3))))
-def test_packed_tombstones_round_trip(names: list[Entry]) -> None:
+@given(
+    st.lists(st.builds(NameEntry, st.text(), st.just(OTHER), st.text(), st.integers(0, 2**128 - 1), st.integers(0, 3)))
+)
+def test_packed_tombstones_round_trip(names: list[NameEntry]) -> None:
     removed = {name.identity: name.as_tombstone(NOW) for name in names}
     tombstones = Tombstones()
     for name in names:
@@ -251,16 +260,16 @@ def test_packed_tombstones_round_trip(names: list[Entry]) -> None:
 def test_each_part_of_a_large_table_is_sorted() -> None:
     """Weave Net refuses a message that is not. Existing and removed names are kept apart, but travel together."""
     scenario = Scenario(cases("entry_operations.json")[0])
-    names = [Entry(f"n{number}.weave.local.", OTHER, "c", number, 1, number % 2 * NOW) for number in range(2500)]
+    names = [NameEntry(f"n{number}.weave.local.", OTHER, "c", number, 1, number % 2 * NOW) for number in range(2500)]
     scenario.table.receive(names, NOW)
-    parts = [decode(Family.V4, message).entries for message in scenario.channel.gossip()]
+    parts = [decode(NameFamily.V4, message).entries for message in scenario.channel.gossip()]
     assert len(parts) == 3 and all(part == sorted(part) for part in parts)
     assert sorted(name for part in parts for name in part) == sorted(names)
 
 
 @given(views)
-def test_messages_of_both_families_round_trip(view: Entry) -> None:
+def test_messages_of_both_families_round_trip(view: NameEntry) -> None:
     six = view._replace(address=int(IPv6Address("fd00::1")) + view.address)
-    assert decode(Family.V6, encode(Family.V6, Message(NOW, [six]))) == (NOW, [six])
+    assert decode(NameFamily.V6, encode(NameFamily.V6, NamesMessage(NOW, [six]))) == (NOW, [six])
     with pytest.raises(GobError):
-        decode(Family.V4, b"\x05hello")
+        decode(NameFamily.V4, b"\x05hello")

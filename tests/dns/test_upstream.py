@@ -14,7 +14,7 @@ from dnslib import DNSRecord
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dns.resolv_conf import Server, parse_resolv_conf, parse_servers
+from dns.resolv_conf import UpstreamServer, parse_resolv_conf, parse_servers
 from dns.settings import NameSettings
 from dns.upstream import ResolvConf, UpstreamSockets
 from tests.dns.messages import make_query, send_query, texts
@@ -52,7 +52,10 @@ def test_upstream_flag_is_parsed_or_refused() -> None:
 def test_link_local_server_keeps_its_scope() -> None:
     text = "nameserver fe80::1%eth0\nnameserver 2001:DB8::0:1\nnameserver 2001:db8::2\n"
     assert [server.host for server in parse_resolv_conf(text, "2001:db8::1")] == ["fe80::1%eth0", "2001:db8::2"]
-    assert parse_servers(["fe80::1%eth0", "[fe80::1%eth0]:54"]) == [Server("fe80::1%eth0"), Server("fe80::1%eth0", 54)]
+    assert parse_servers(["fe80::1%eth0", "[fe80::1%eth0]:54"]) == [
+        UpstreamServer("fe80::1%eth0"),
+        UpstreamServer("fe80::1%eth0", 54),
+    ]
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="makes network namespaces: needs root")
@@ -129,7 +132,7 @@ async def test_forwarding_to_ourselves_is_detected_as_a_loop() -> None:
     async with serving() as node:
         assert node.service.address is not None
         host, port = node.service.address
-        node.service.follow([Server(host, port)])
+        node.service.set_upstream([UpstreamServer(host, port)])
         reply = DNSRecord.parse(await send_query(node, make_query("a.example.com")))
         assert reply.header.rcode == 2
         assert node.service.report()["UpstreamLoops"] == [f"{host}:{port}"]

@@ -12,17 +12,17 @@ from dnslib import DNSRecord
 
 from dns.forwarder import Forwarder
 from dns.message import parse_query
-from dns.resolv_conf import Server
-from dns.udp import server_sockets
+from dns.resolv_conf import UpstreamServer
+from dns.udp import open_server_sockets
 from tests.dns.messages import make_query, make_response
 from tests.mesh.sim import Clock
 
-ONE, TWO = Server("192.0.2.1"), Server("192.0.2.2")
+ONE, TWO = UpstreamServer("192.0.2.1"), UpstreamServer("192.0.2.2")
 
 
 @dataclass(eq=False)
 class FakeClient:
-    """A client (`dns.interfaces.Client`)."""
+    """A client (`dns.interfaces.DnsClient`)."""
 
     tcp: bool = False
     address: bytes = b"\x0a\0\0\1"
@@ -40,11 +40,11 @@ class FakeClient:
 class ForwarderHarness:
     """A forwarder, and what it sends (`dns.forwarder.Upstream`). Probes for loops are apart."""
 
-    def __init__(self, *servers: Server, timeout: float = 5.0) -> None:
+    def __init__(self, *servers: UpstreamServer, timeout: float = 5.0) -> None:
         self.clock = Clock()
-        self.sent: list[tuple[Server, bytes]] = []
-        self.probes: list[tuple[Server, bytes]] = []
-        self.tcp: list[tuple[Server, bytes, Callable[[bytes | None], None]]] = []
+        self.sent: list[tuple[UpstreamServer, bytes]] = []
+        self.probes: list[tuple[UpstreamServer, bytes]] = []
+        self.tcp: list[tuple[UpstreamServer, bytes, Callable[[bytes | None], None]]] = []
         self.counts: Counter[str] = Counter()
         self.charged: Counter[bytes] = Counter()
         self.ports: set[int] = set()
@@ -63,11 +63,11 @@ class ForwarderHarness:
     def release(self, number: int) -> None:
         self.ports.remove(number)
 
-    def send(self, server: Server, number: int, message: bytes) -> None:
+    def send(self, server: UpstreamServer, number: int, message: bytes) -> None:
         self.ports.add(number)
         (self.probes if b"weave-loop-" in message else self.sent).append((server, message))
 
-    def query_over_tcp(self, server: Server, message: bytes, done: Callable[[bytes | None], None]) -> None:
+    def query_over_tcp(self, server: UpstreamServer, message: bytes, done: Callable[[bytes | None], None]) -> None:
         self.tcp.append((server, message, done))
 
     def ask(
@@ -82,11 +82,11 @@ class ForwarderHarness:
         self.forwarder.resolve(query, requester, 2)
         return requester
 
-    def asked(self) -> list[Server]:
+    def asked(self) -> list[UpstreamServer]:
         """The servers of the queries that `take` has not removed yet."""
         return [server for server, _ in self.sent]
 
-    def take(self) -> tuple[Server, DNSRecord]:
+    def take(self) -> tuple[UpstreamServer, DNSRecord]:
         """Remove and return the oldest outstanding query."""
         server, message = self.sent.pop(0)
         return server, DNSRecord.parse(message)
@@ -110,7 +110,7 @@ class LoopbackServer(asyncio.DatagramProtocol):
         self.ports: list[int] = []
 
     async def start(self, host: str = "127.0.0.1") -> str:
-        udp, tcp = server_sockets(host, 0)
+        udp, tcp = open_server_sockets(host, 0)
         self.transport, _ = await asyncio.get_running_loop().create_datagram_endpoint(lambda: self, sock=udp)
         self.tcp = await asyncio.start_server(self.connected, sock=tcp)
         port = udp.getsockname()[1]

@@ -2,11 +2,11 @@
 
 import sys
 
-from fastdp.ipsec import problem
+from fastdp.ipsec import find_esp_problem
 from lab.net import inside, run
 from tests.clusters import Cluster
 
-NO_ESP = problem()
+NO_ESP = find_esp_problem()
 MARK = "TOP-SECRET-MARK"
 
 

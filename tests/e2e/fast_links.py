@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from lab.net import inside, patience, run
+from lab.net import inside, load_factor, run
 from lab.router import wait_until, weave
 from tests.clusters import Cluster, chain_links, mesh_links
 
@@ -111,7 +111,7 @@ def measure_stall(testbed: Cluster, change: Callable[[], None]) -> float:
 def restart(testbed: Cluster, *, kill: bool) -> None:
     """Stop the first of two routers, and start its successor after a pause."""
     testbed.routers[1].stop(kill=kill)
-    time.sleep(2 * patience())
+    time.sleep(2 * load_factor())
     testbed.start(1, [2])
     wait_until("all links use fastdp again", lambda: testbed.neighbours(1) == {2} and all_fast(testbed), 20)
 

@@ -7,7 +7,7 @@ import struct
 import time
 from collections.abc import Iterator
 
-from lab.net import patience
+from lab.net import load_factor
 from lab.router import socket_in
 from tests.clusters import Cluster
 from tests.frames import ETHERTYPE
@@ -51,7 +51,7 @@ class Site:
         # The sequence number tells a duplicate from a late frame of a previous call.
         frame = header + next(self._sequence).to_bytes(50, "big")
         self.sockets[source].send(frame)
-        time.sleep(0.15 * patience())
+        time.sleep(0.15 * load_factor())
         receivers = set()
         for number, sock in self.sockets.items():
             with contextlib.suppress(BlockingIOError):

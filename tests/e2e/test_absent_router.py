@@ -12,7 +12,7 @@ from collections import Counter
 import pytest
 
 from fastdp.timing import TIMING
-from lab.net import inside, patience, run
+from lab.net import inside, load_factor, run
 from lab.router import RANGE, peer_name, socket_in, wait_until
 from lab.traffic import ping
 from tests.clusters import cluster, mesh_links
@@ -51,7 +51,7 @@ def numbered_datagrams(containers, *, broadcast=False):
                 receive(0)
                 if ended.wait(0.05):
                     break
-            receive(0.3 * patience())
+            receive(0.3 * load_factor())
 
         thread = threading.Thread(target=send)
         thread.start()
@@ -127,7 +127,9 @@ def test_restart_of_a_sleeve_router_duplicates_no_frame(fast, broadcast):
         testbed.await_routes()
         # The limit ends a storm before it takes the machine down.
         for router in testbed.routers.values():
-            testbed.underlay._filter(router.host.number, "input", "meta l4proto udp limit rate over 3000/second drop")
+            testbed.underlay._add_filter_rule(
+                router.host.number, "input", "meta l4proto udp limit rate over 3000/second drop"
+            )
         with numbered_datagrams(containers, broadcast=broadcast) as copies:
             for _ in range(3):
                 testbed.routers[4].stop()

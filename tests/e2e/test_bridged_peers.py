@@ -57,7 +57,7 @@ def test_router_in_a_container_is_a_peer_only_after_weave_connect() -> None:
         move_into_container(testbed, 2, outer=1)
         testbed.start(2, ["172.30.0.1"])
         wait_until("its connection is dropped", lambda: count_drops(outer) > 0, SOON)
-        assert outer.established() == set()
+        assert outer.list_established_peers() == set()
         outer.weave("connect", "172.30.0.2")
         testbed.await_links({1: {2}, 2: {1}})
         outer.weave("forget", "172.30.0.2")

@@ -13,7 +13,7 @@ from tests.namespaces import namespace, run
 from tests.prometheus import PROGRAMS, needed
 from tests.weave_py.cni.plugin import Plugin
 from tests.weave_py.npc.cases import policy
-from tests.weave_py.npc.daemons import STRANGER, daemons, nft, reaches
+from tests.weave_py.npc.daemons import DENIED_CLIENT, daemons, nft, reaches
 from tests.weave_py.npc.daemons import cluster as api_server
 from tests.weave_py.npc.populated import populated
 
@@ -64,7 +64,7 @@ def test_router_counters_never_decrease() -> None:
     with cluster(ipam=RANGE, dns=True, fastdp=True) as testbed, namespace() as pod:
         path = testbed.directory / "h1/weaver.sock"
         first = testbed.start(1, [], "--socket", str(path))
-        first.prime()
+        first.await_ring()
         testbed.start(2, [1])
         testbed.await_links(mesh_links(2))
         scraper, plugin = Scraper(lambda: first.get("/metrics")), Plugin(testbed.directory, path, path.parent / "cni")
@@ -84,7 +84,7 @@ def test_router_counters_never_decrease() -> None:
         scraper.check_with_promtool()
 
         # Another exposed address rewrites the packet rules, and with them their counter.
-        first.demand("POST", "/expose/10.99.0.1/24")
+        first.request_ok("POST", "/expose/10.99.0.1/24")
         scraper.scrape()
         plugin.delete("a" * 64, pod)
         wait_until("the pod has ended", lambda: bool(scraper.scrape()) and "a" * 64 not in first.get("/ip"), 30)
@@ -102,7 +102,7 @@ def test_policy_controller_counters_never_decrease() -> None:
 
         def count_drops() -> None:
             for _ in range(2):
-                scraper.await_rise("weavenpc_drops", "front", lambda: reaches(place, STRANGER))
+                scraper.await_rise("weavenpc_drops", "front", lambda: reaches(place, DENIED_CLIENT))
 
         isolating["spec"]["ingress"] = []
         server.objects.put("networkpolicies", isolating)

@@ -8,7 +8,7 @@ import pytest
 
 from lab.net import run
 from lab.router import wait_until
-from lab.traffic import datagrams, lookup, ping, tcp
+from lab.traffic import lookup, ping, send_datagrams, send_tcp_stream
 from tests.clusters import Cluster, cluster, mesh_links
 from tests.e2e.fast_links import all_fast
 from tests.namespaces import within
@@ -23,7 +23,7 @@ def start_pair(testbed: Cluster, *flags: str, password: str | None = None) -> No
     """Start two hosts and wait for their ring and routes."""
     testbed.start_all(2, *flags, password=password)
     testbed.await_links(mesh_links(2))
-    testbed.routers[1].prime()
+    testbed.routers[1].await_ring()
     testbed.await_routes()
 
 
@@ -43,8 +43,8 @@ def test_tcp_udp_and_multicast_pass_in_both_families(mesh: Cluster) -> None:
         for address in other.addresses:
             # Even the first packet must pass: no address is tentative.
             assert ping(here.namespace, address, count=1), address
-            tcp(here.namespace, other.namespace, address, 3_000_000)
-            got = datagrams(here.namespace, {other.namespace: address}, address, SIZES)
+            send_tcp_stream(here.namespace, other.namespace, address, 3_000_000)
+            got = send_datagrams(here.namespace, {other.namespace: address}, address, SIZES)
             assert sorted(got[other.namespace]) == sorted(SIZES * 5), address
         assert send_multicast(here.namespace, other.namespace) == [500] * 5
 
@@ -60,7 +60,7 @@ def send_multicast(source: str, target: str) -> list[int]:
         sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_JOIN_GROUP, member)
         return sock
 
-    def send_datagrams() -> None:
+    def send_probes() -> None:
         with socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as sock:
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_IF, socket.if_nametoindex("ethwe"))
             for _ in range(5):
@@ -69,7 +69,7 @@ def send_multicast(source: str, target: str) -> list[int]:
     with within(target, join) as member:
         member.settimeout(10)
         port = member.getsockname()[1]
-        within(source, send_datagrams)
+        within(source, send_probes)
         return [len(member.recv(2048)) for _ in range(5)]
 
 
@@ -84,7 +84,7 @@ def test_dns_and_exposed_hosts_work_in_both_families() -> None:
         assert f'weave_ipv6{{prefix="{prefix}"}} 1.0' in testbed.routers[1].get("/metrics")
         for number, attached in ((1, one), (2, two)):
             testbed.routers[number].weave("dns-add", attached.namespace, "-h", f"c{number}.weave.local")
-        server = testbed.routers[1].name_server()
+        server = testbed.routers[1].await_dns_address()
         wait_until(
             "the name has propagated", lambda: lookup(one.namespace, "c2.weave.local", server, kind="AAAA") != [], 30
         )
@@ -108,7 +108,7 @@ def test_dns_and_exposed_hosts_work_in_both_families() -> None:
         assert testbed.routers[1].weave("hide").split() == exposed
         assert exposed[1] not in run("ip", "-n", testbed.underlay.host(1).namespace, "-6", "addr")
         assert testbed.routers[1].weave("detach", one.namespace).split() == one.addresses
-        assert one.namespace not in testbed.routers[1].owned()
+        assert one.namespace not in testbed.routers[1].list_allocations()
 
 
 @pytest.mark.parametrize("path", ["fastdp", "sleeve"])
@@ -121,7 +121,7 @@ def test_ipv6_only_containers_communicate_over_an_ipv6_only_underlay(path: str) 
         for number in (1, 2):
             testbed.start(number, [f"[{testbed.underlay.host(3 - number).address6}]"], *flags)
         testbed.await_links(mesh_links(2))
-        testbed.routers[1].prime()
+        testbed.routers[1].await_ring()
         testbed.await_routes()
         one, two = testbed.attach(1), testbed.attach(2)
         assert all(":" in address for address in (*one.addresses, *two.addresses))
@@ -129,20 +129,22 @@ def test_ipv6_only_containers_communicate_over_an_ipv6_only_underlay(path: str) 
         if path == "fastdp":
             wait_until("the kernel carries frames", lambda: all_fast(testbed), 30)
         assert ping(one.namespace, two.address, count=1)
-        tcp(one.namespace, two.namespace, two.address, 1_000_000)
+        send_tcp_stream(one.namespace, two.namespace, two.address, 1_000_000)
         testbed.routers[2].weave("dns-add", two.namespace, "-h", "two.weave.local")
-        server = testbed.routers[1].name_server()
+        server = testbed.routers[1].await_dns_address()
         assert ":" in server
         wait_until(
             "the name has propagated", lambda: lookup(one.namespace, "two.weave.local", server, kind="AAAA") != [], 30
         )
         # A router that lost its state recovers the leases from its containers' addresses.
-        held = testbed.routers[1].owned()[one.namespace]
+        held = testbed.routers[1].list_allocations()[one.namespace]
         testbed.routers[1].stop()
         for path in testbed.routers[1].directory.glob("weavedata*"):
             path.unlink()
         testbed.start(1, [f"[{testbed.underlay.host(2).address6}]"], *flags)
-        wait_until("the address is claimed", lambda: testbed.routers[1].owned().get(one.namespace) == held, 60)
+        wait_until(
+            "the address is claimed", lambda: testbed.routers[1].list_allocations().get(one.namespace) == held, 60
+        )
         assert testbed.routers[1].weave("detach", one.namespace).split() == one.addresses
 
 

@@ -11,14 +11,14 @@ from typing import Any
 import pytest
 
 from fastdp.ipsec import TABLE
-from lab.capture import captured
-from lab.net import inside, patience, run
+from lab.capture import capture_packets
+from lab.net import inside, load_factor, run
 from lab.router import wait_until, weave
-from lab.traffic import datagrams, ping, tcp
+from lab.traffic import ping, send_datagrams, send_tcp_stream
 from tests.clusters import Cluster, chain_links, cluster
 from tests.e2e.esp import MARK, NO_ESP, ip, policies, send_marked, states
 from tests.e2e.fast_links import all_fast, containers, fastdp, measure_stall, none_fast, reason, started
-from tests.traffic import everything_passes
+from tests.traffic import assert_all_traffic_passes
 
 pytestmark = pytest.mark.skipif(bool(NO_ESP), reason="this kernel has no ESP: a kernel with CONFIG_INET_ESP")
 # A dead path is detected in 12 s, and recovery takes one or two heartbeats. Emulation is slow.
@@ -38,13 +38,13 @@ def links(testbed: Cluster, number: int) -> list[dict[str, Any]]:
 def test_encrypted_mesh_sends_no_plaintext() -> None:
     with cluster(fastdp=True) as testbed:
         testbed.underlay.host(1)
-        with captured(testbed.underlay, 1, MARK) as wire:
+        with capture_packets(testbed.underlay, 1, MARK) as wire:
             attached = start_encrypted(testbed, 3)
             assert all(link["ESP"]["In"] and link["ESP"]["Out"] for link in links(testbed, 1))
             text = weave(testbed.underlay.host(1), "status", "connections")
             assert text.count("established encrypted   fastdp") == 2 and text.count("encrypted=truemtu=1376") == 2
             assert weave(testbed.underlay.host(1), "status", "fastdp").count("works, encrypted") == 2
-            everything_passes(attached, 1_000_000)
+            assert_all_traffic_passes(attached, 1_000_000)
             assert ping(attached[1], "10.32.0.2", size=1348, df=True)
             for other in (2, 3):
                 send_marked(attached[1], attached[other], f"10.32.0.{other}")
@@ -58,7 +58,7 @@ def test_encrypted_mesh_sends_no_plaintext() -> None:
 def test_capture_detects_plaintext_without_a_password() -> None:
     with cluster(fastdp=True) as testbed:
         testbed.underlay.host(1)
-        with captured(testbed.underlay, 1, MARK) as wire:
+        with capture_packets(testbed.underlay, 1, MARK) as wire:
             attached = started(testbed, 2, within=BACK)
             send_marked(attached[1], attached[2], "10.32.0.2")
         assert wire.esp == 0 and wire.clear > 5 and wire.marked >= 5
@@ -68,7 +68,7 @@ def test_relayed_frames_are_encrypted_over_ipv4_and_ipv6() -> None:
     with cluster(fastdp=True) as testbed:
         first, second = testbed.underlay.host(1), testbed.underlay.host(2)
         testbed.underlay.host(3)
-        with captured(testbed.underlay, 2, MARK) as wire:
+        with capture_packets(testbed.underlay, 2, MARK) as wire:
             testbed.start(1, [], "--no-discovery", password="secret")
             testbed.start(2, [f"[{first.address6}]"], "--no-discovery", password="secret")
             testbed.start(3, [second.address], "--no-discovery", password="secret")
@@ -76,7 +76,7 @@ def test_relayed_frames_are_encrypted_over_ipv4_and_ipv6() -> None:
             attached = containers(testbed)
             testbed.await_routes()
             wait_until("all links use fastdp", lambda: all_fast(testbed), BACK)
-            everything_passes(attached, 300_000)
+            assert_all_traffic_passes(attached, 300_000)
             send_marked(attached[1], attached[3], "10.32.0.3")
         assert wire.clear == 0 and wire.marked == 0 and wire.esp > 500
         assert fastdp(testbed, 2)["Counts"]["relayed"] > 50
@@ -90,8 +90,8 @@ def test_loss_and_reordering_cause_no_replay_errors() -> None:
             host = testbed.underlay.host(number).namespace
             run("tc", "-n", host, "qdisc", "add", "dev", "eth0", "root", "netem", *words)
         for one, other in ((1, 2), (2, 1)):
-            tcp(attached[one], attached[other], f"10.32.0.{other}", 2_000_000)
-        got = datagrams(attached[1], {attached[2]: "10.32.0.2"}, "10.32.0.2", [100] * 20)
+            send_tcp_stream(attached[one], attached[other], f"10.32.0.{other}", 2_000_000)
+        got = send_datagrams(attached[1], {attached[2]: "10.32.0.2"}, "10.32.0.2", [100] * 20)
         assert len(got[attached[2]]) > 60, "of a hundred"
         assert all_fast(testbed), "lost heartbeats change nothing"
         ends = [link["ESP"]["In"] for number in (1, 2) for link in links(testbed, number)]
@@ -104,7 +104,7 @@ def test_reconnection_installs_new_keys_and_removes_old_ones() -> None:
     with cluster(fastdp=True) as testbed:
         start_encrypted(testbed, 2)
         before = links(testbed, 1)[0]["ESP"]
-        with captured(testbed.underlay, 1) as wire:
+        with capture_packets(testbed.underlay, 1) as wire:
             testbed.routers[2].stop()
             testbed.start(2, [1], password="secret")
             wait_until("the link uses fastdp again", lambda: testbed.neighbours(2) == {1} and all_fast(testbed), BACK)
@@ -133,8 +133,8 @@ def test_password_rotation_rekeys_links_without_interrupting_a_flow() -> None:
                 testbed.routers[number].weave("password", "finish")
                 wait_until("all SPIs have changed", lambda now=before: not spis() & now, BACK)  # type: ignore[misc]
 
-        with captured(testbed.underlay, 1) as wire:
-            assert measure_stall(testbed, rotate) < 2.0 * patience()
+        with capture_packets(testbed.underlay, 1) as wire:
+            assert measure_stall(testbed, rotate) < 2.0 * load_factor()
         assert wire.clear == 0, wire.first
         assert not any(links(testbed, number)[0]["Changes"] for number in (1, 2)), "the links never left fastdp"
         for number in (1, 2):
@@ -147,12 +147,12 @@ def test_encrypted_flow_survives_a_killed_router() -> None:
 
         def restart() -> None:
             testbed.routers[1].stop(kill=True)
-            time.sleep(2 * patience())
+            time.sleep(2 * load_factor())
             testbed.start(1, [2], password="secret")
             wait_until("the link uses fastdp again", lambda: testbed.neighbours(1) == {2} and all_fast(testbed), BACK)
 
-        with captured(testbed.underlay, 1) as wire:
-            assert measure_stall(testbed, restart) < 5.0 * patience()
+        with capture_packets(testbed.underlay, 1) as wire:
+            assert measure_stall(testbed, restart) < 5.0 * load_factor()
         assert wire.clear == 0, wire.first
         for number in (1, 2):
             wait_until("old keys are gone", lambda n=number: states(testbed, n) == 2, GONE)  # type: ignore[misc]
@@ -162,7 +162,7 @@ def test_encrypted_flow_survives_a_killed_router() -> None:
 def test_flushed_xfrm_state_is_restored_without_leaking_plaintext() -> None:
     with cluster(fastdp=True) as testbed:
         attached = start_encrypted(testbed, 2)
-        with captured(testbed.underlay, 1, MARK) as wire:
+        with capture_packets(testbed.underlay, 1, MARK) as wire:
             for what in ("state", "policy"):
                 ip(testbed, 1, "xfrm", what, "flush")
             for _ in range(10):
@@ -179,7 +179,7 @@ def test_removed_table_and_policy_are_restored() -> None:
     with cluster(fastdp=True) as testbed:
         attached = start_encrypted(testbed, 2)
         host = testbed.underlay.host(1).namespace
-        with captured(testbed.underlay, 1, MARK) as wire:
+        with capture_packets(testbed.underlay, 1, MARK) as wire:
             ip(testbed, 1, "xfrm", "policy", "flush")
             run(*inside(host, "nft", "delete", "table", "inet", TABLE))
             wait_until("the table is restored", lambda: TABLE in run(*inside(host, "nft", "list", "tables")), 20)
@@ -207,7 +207,7 @@ def test_small_path_mtu_falls_back_to_sleeve_and_recovers() -> None:
         testbed.underlay.set_mtu(1, 1452)
         wait_until("both ends leave fastdp", lambda: none_fast(testbed), BACK)
         assert "path MTU 1452 < 1460" in reason(testbed, 1)
-        tcp(attached[1], attached[2], "10.32.0.2", 300_000)
+        send_tcp_stream(attached[1], attached[2], "10.32.0.2", 300_000)
         testbed.underlay.set_mtu(1, 1500)
         wait_until("both ends return to fastdp", lambda: all_fast(testbed), BACK)
 
@@ -278,7 +278,7 @@ def test_adding_a_password_stops_inherited_plaintext_forwarding() -> None:
         assert ping(attached[1], "10.32.0.2")
         testbed.routers[1].stop()
         testbed.start(1, [], password="secret")
-        with captured(testbed.underlay, 1, MARK) as wire:
+        with capture_packets(testbed.underlay, 1, MARK) as wire:
             send_marked(attached[1], attached[2], "10.32.0.2")
         assert wire.clear == 0 and wire.marked == 0
         pinging = subprocess.run(inside(attached[1], "ping", "-c", "1", "-W", "1", "10.32.0.2"), check=False)

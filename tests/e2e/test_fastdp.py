@@ -4,10 +4,10 @@ import time
 
 import pytest
 
-from fastdp.ipsec import problem
-from lab.net import inside, patience, run
+from fastdp.ipsec import find_esp_problem
+from lab.net import inside, load_factor, run
 from lab.router import wait_until, weave
-from lab.traffic import ping, talking, tcp
+from lab.traffic import ping, run_echo_session, send_tcp_stream
 from tests.clusters import Cluster, chain_links, cluster, mesh_links
 from tests.e2e.fast_links import (
     BACK,
@@ -23,14 +23,14 @@ from tests.e2e.fast_links import (
     restart,
     started,
 )
-from tests.frames import each_once
-from tests.traffic import everything_passes
+from tests.frames import assert_floods_arrive_once
+from tests.traffic import assert_all_traffic_passes
 
 
 def test_full_mesh_carries_and_counts_all_traffic_in_the_kernel() -> None:
     with cluster(fastdp=True) as testbed:
         attached = started(testbed, 3)
-        everything_passes(attached, 10_000_000)
+        assert_all_traffic_passes(attached, 10_000_000)
         assert ping(attached[1], "10.32.0.2", size=1348, df=True)
         text = weave(testbed.underlay.host(1), "status", "connections")
         assert text.count("established fastdp") == 2 and text.count("mtu=1376\n") == 2
@@ -69,7 +69,7 @@ def assert_counters_agree(testbed: Cluster, size: int) -> None:
 def test_chain_relays_frames_in_the_kernel() -> None:
     with cluster(fastdp=True) as testbed:
         attached = started(testbed, 3, chain=True)
-        everything_passes(attached, 10_000_000)
+        assert_all_traffic_passes(attached, 10_000_000)
         counts = fastdp(testbed, 2)["Counts"]
         assert counts["relayed"] > 100 and counts["flooded-on"] > 0
         assert counts.get("to-daemon", 0) < 20
@@ -87,7 +87,7 @@ def test_chain_of_fastdp_and_sleeve_links_carries_all_traffic(slow: int) -> None
         wait_until(
             "the relay uses both data paths", lambda: sorted(paths(testbed, 2).values()) == ["fastdp", "sleeve"], 10
         )
-        everything_passes(attached, 1_000_000)
+        assert_all_traffic_passes(attached, 1_000_000)
         assert "does not speak fastdp" in "".join(
             str(row["Attrs"].get("reason")) for row in testbed.routers[2].report()["Router"]["Connections"]
         )
@@ -103,11 +103,11 @@ def test_blocked_vxlan_port_falls_back_to_sleeve_and_recovers() -> None:
         wait_until("both ends leave fastdp", lambda: none_fast(testbed), BACK)
         wait_until("the reason is reported", lambda: "nothing is received on UDP port 6784" in reason(testbed, 1), BACK)
         assert "(no fastdp: nothing is received on UDP port 6784" in testbed.routers[1].get("/status/connections")
-        everything_passes(attached, 1_000_000)
+        assert_all_traffic_passes(attached, 1_000_000)
         for number in (1, 2):
             filter_vxlan(testbed, number)
         wait_until("both ends return to fastdp", lambda: all_fast(testbed), BACK)
-        everything_passes(attached, 1_000_000)
+        assert_all_traffic_passes(attached, 1_000_000)
         assert testbed.routers[1].report()["Router"]["TerminationCount"] == ended
 
 
@@ -126,10 +126,10 @@ def test_port_blocked_at_start_uses_sleeve_until_it_opens() -> None:
         for number in (1, 2):
             filter_vxlan(testbed, number)
         wait_until("both ends use fastdp", lambda: all_fast(testbed), BACK)
-        everything_passes(attached, 1_000_000)
+        assert_all_traffic_passes(attached, 1_000_000)
 
 
-@pytest.mark.skipif(not problem(), reason="this kernel has ESP: a kernel without CONFIG_INET_ESP")
+@pytest.mark.skipif(not find_esp_problem(), reason="this kernel has ESP: a kernel without CONFIG_INET_ESP")
 def test_kernel_without_esp_is_reported_as_the_reason_for_sleeve() -> None:
     with cluster(fastdp=True) as testbed:
         testbed.start_all(2, password="secret")
@@ -173,8 +173,8 @@ def test_small_path_mtu_falls_back_to_sleeve_and_recovers() -> None:
         testbed.underlay.set_mtu(1, 1400)
         wait_until("both ends leave fastdp", lambda: none_fast(testbed), BACK)
         assert "path MTU 1400 < 1426" in reason(testbed, 1)
-        tcp(attached[1], attached[2], "10.32.0.2", 1_000_000)
-        tcp(attached[2], attached[1], "10.32.0.1", 1_000_000)
+        send_tcp_stream(attached[1], attached[2], "10.32.0.2", 1_000_000)
+        send_tcp_stream(attached[2], attached[1], "10.32.0.1", 1_000_000)
         testbed.underlay.set_mtu(1, 1500)
         wait_until("both ends return to fastdp", lambda: all_fast(testbed), BACK)
         for number, address in ((1, "10.32.0.2"), (2, "10.32.0.1")):
@@ -212,7 +212,7 @@ def test_flow_survives_a_router_restart(kill: bool) -> None:
         before = testbed.routers[1].report()["Router"]["Peers"]
 
         # The limit is the pause in `restart`, so a flow that waited for the router would exceed it.
-        assert measure_stall(testbed, lambda: restart(testbed, kill=kill)) < 2.0 * patience()
+        assert measure_stall(testbed, lambda: restart(testbed, kill=kill)) < 2.0 * load_factor()
         assert fastdp(testbed, 1)["Adopted"]
         ids = {peer["Name"]: peer["ShortID"] for peer in before}
         assert {p["Name"]: p["ShortID"] for p in testbed.routers[1].report()["Router"]["Peers"]} == ids
@@ -228,17 +228,17 @@ def test_killed_router_does_not_stall_flows(count: int, victim: int, ends: tuple
     chain = count > 3
     with cluster(fastdp=True) as testbed:
         attached = started(testbed, count, chain=chain)
-        with talking(attached[ends[0]], attached[ends[1]], f"10.32.0.{ends[1]}") as talk:
-            wait_until("the flow runs", lambda: talk.has(20), 20)
+        with run_echo_session(attached[ends[0]], attached[ends[1]], f"10.32.0.{ends[1]}") as talk:
+            wait_until("the flow runs", lambda: talk.has_exchanged(20), 20)
             testbed.routers[victim].stop(kill=True)
-            time.sleep(5 * patience())
+            time.sleep(5 * load_factor())
             links = chain_links(count) if chain else mesh_links(count)
             testbed.start(victim, sorted(links[victim]), *(["--no-discovery"] if chain else []))
             testbed.await_links(links)
             wait_until("all links use fastdp again", lambda: all_fast(testbed), 20)
             wanted = talk.exchanges + 20
-            wait_until("the flow continues", lambda: talk.has(wanted), 20)
-        assert talk.silence < 2.0 * patience()
+            wait_until("the flow continues", lambda: talk.has_exchanged(wanted), 20)
+        assert talk.longest_gap < 2.0 * load_factor()
 
 
 def test_chain_over_an_ipv6_underlay_relays_in_the_kernel() -> None:
@@ -250,7 +250,7 @@ def test_chain_over_an_ipv6_underlay_relays_in_the_kernel() -> None:
         attached = containers(testbed)
         testbed.await_routes()
         wait_until("all links use fastdp", lambda: all_fast(testbed), 10)
-        everything_passes(attached, 1_000_000)
+        assert_all_traffic_passes(attached, 1_000_000)
         assert "fd99::2" in weave(testbed.underlay.host(1), "status", "fastdp")
         assert fastdp(testbed, 2)["Counts"]["relayed"] > 100
 
@@ -266,8 +266,8 @@ def test_dialer_adds_a_vxlan_device_for_the_acceptors_port() -> None:
         testbed.await_routes()
         wait_until("all links use fastdp", lambda: all_fast(testbed), 10)
         assert [fastdp(testbed, number)["Ports"] for number in (1, 2, 3)] == [[7001], [6784, 7001], [6784]]
-        everything_passes(attached, 1_000_000)
-        each_once(attached)
+        assert_all_traffic_passes(attached, 1_000_000)
+        assert_floods_arrive_once(attached)
 
 
 def test_vxlan_packet_with_a_spoofed_source_is_dropped() -> None:
@@ -326,7 +326,7 @@ def test_flooded_frames_arrive_exactly_once(slow: tuple[int, ...]) -> None:
             ),
             15,
         )
-        each_once(attached)
+        assert_floods_arrive_once(attached)
 
 
 @pytest.mark.slow
@@ -336,7 +336,7 @@ def test_mesh_of_five_delivers_unicast_and_floods() -> None:
         for one, namespace in attached.items():
             for other in attached.keys() - {one}:
                 assert ping(namespace, f"10.32.0.{other}"), f"{one} -> {other}"
-        each_once(attached)
+        assert_floods_arrive_once(attached)
 
 
 def test_chain_of_four_recovers_from_a_cut_link() -> None:
@@ -344,8 +344,8 @@ def test_chain_of_four_recovers_from_a_cut_link() -> None:
         attached = started(testbed, 4, chain=True, within=20)
         for one, other in ((1, 4), (4, 1), (2, 4), (1, 3)):
             assert ping(attached[one], f"10.32.0.{other}"), f"{one} -> {other}"
-        tcp(attached[1], attached[4], "10.32.0.4", 50_000_000)
-        each_once(attached)
+        send_tcp_stream(attached[1], attached[4], "10.32.0.4", 50_000_000)
+        assert_floods_arrive_once(attached)
         # The cable in the middle is pulled, and plugged in again.
         testbed.underlay.cut(3)
         wait_until("the link leaves fastdp", lambda: "fastdp" not in paths(testbed, 2).get("host3", ""), BACK)

@@ -2,12 +2,12 @@
 
 import pytest
 
-from lab.net import inside, patience, run
+from lab.net import inside, load_factor, run
 from lab.router import wait_until, weave
-from lab.traffic import ping, tcp
+from lab.traffic import ping, send_tcp_stream
 from tests.clusters import Cluster, cluster
 from tests.e2e.fast_links import attach_bypassing, fastdp, measure_stall, none_fast, restart, started
-from tests.traffic import arp_is_answered_anew, everything_passes
+from tests.traffic import assert_all_traffic_passes, assert_arp_resolves_again
 from weave_py.host.bridge.bypass import MARK
 
 
@@ -34,8 +34,8 @@ def test_bypass_carries_all_traffic_and_skips_netfilter() -> None:
             6: attach_bypassing(testbed, 1, 6),
             7: attach_bypassing(testbed, 2, 7),
         }
-        everything_passes(attached, 3_000_000)
-        arp_is_answered_anew(attached)
+        assert_all_traffic_passes(attached, 3_000_000)
+        assert_arp_resolves_again(attached)
         assert count_bypassed(testbed, 1) > 100 and count_bypassed(testbed, 2) > 100
         shown = weave(testbed.underlay.host(1), "status", "fastdp")
         assert shown.count("vethwepl") == 2 and "past the bridge: vethwepl" in shown
@@ -50,10 +50,10 @@ def test_bypass_survives_a_killed_router() -> None:
         started(testbed, 2)
         five, seven = attach_bypassing(testbed, 1, 5), attach_bypassing(testbed, 2, 7)
 
-        assert measure_stall(testbed, lambda: restart(testbed, kill=True)) < 2.0 * patience()
+        assert measure_stall(testbed, lambda: restart(testbed, kill=True)) < 2.0 * load_factor()
         before = count_bypassed(testbed, 1)
-        tcp(five, seven, "10.32.0.7", 1_000_000)
-        tcp(seven, five, "10.32.0.5", 1_000_000)
+        send_tcp_stream(five, seven, "10.32.0.7", 1_000_000)
+        send_tcp_stream(seven, five, "10.32.0.5", 1_000_000)
         assert count_bypassed(testbed, 1) > before and fastdp(testbed, 1)["Bypass"]
 
 
@@ -66,7 +66,7 @@ def test_bypass_containers_use_the_bridge_without_fastdp() -> None:
         testbed.start(1, [2], "--no-fastdp", "--mtu", "1376")
         wait_until("over sleeve", lambda: testbed.neighbours(1) == {2} and none_fast(testbed), 30)
         wait_until("a ping", lambda: ping(five, "10.32.0.7"), 15)
-        tcp(seven, five, "10.32.0.5", 1_000_000)
+        send_tcp_stream(seven, five, "10.32.0.5", 1_000_000)
         eight = testbed.underlay.container(8)
         host = testbed.underlay.host(1)
         # The container is attached anyway, with a warning.

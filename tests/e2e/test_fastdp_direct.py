@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from lab.net import patience, run
+from lab.net import load_factor, run
 from lab.router import wait_until, weave
 from lab.traffic import ping
 from tests.clusters import Cluster, chain_links, cluster, mesh_links
@@ -21,8 +21,8 @@ from tests.e2e.fast_links import (
     paths,
     reason,
 )
-from tests.frames import each_once
-from tests.traffic import everything_passes
+from tests.frames import assert_floods_arrive_once
+from tests.traffic import assert_all_traffic_passes
 
 
 def start(testbed: Cluster, number: int, peers: Sequence[int], *flags: str, bpf: bool = False) -> None:
@@ -42,9 +42,9 @@ def test_per_peer_vxlan_carries_all_traffic_in_a_full_mesh(programs: tuple[int, 
         attached = containers(testbed)
         testbed.await_routes()
         wait_until("all links use fastdp", lambda: all_fast(testbed), 15)
-        everything_passes(attached, 10_000_000)
+        assert_all_traffic_passes(attached, 10_000_000)
         assert ping(attached[1], "10.32.0.2", size=1348, df=True)
-        each_once(attached)
+        assert_floods_arrive_once(attached)
         assert fastdp(testbed, 1)["Mode"] == "a device per peer"
         shown = weave(testbed.underlay.host(1), "status", "fastdp")
         assert "a device per peer: no BPF" in shown and shown.count("works") == 2
@@ -60,8 +60,8 @@ def test_per_peer_vxlan_works_at_the_end_of_a_chain() -> None:
         attached = containers(testbed)
         testbed.await_routes()
         wait_until("all links use fastdp", lambda: all_fast(testbed), 15)
-        everything_passes(attached, 1_000_000)
-        each_once(attached)
+        assert_all_traffic_passes(attached, 1_000_000)
+        assert_floods_arrive_once(attached)
         assert all_fast(testbed)
 
 
@@ -75,8 +75,8 @@ def test_relay_without_ebpf_uses_sleeve_while_it_relays() -> None:
         testbed.await_routes()
         wait_until("sleeve", lambda: none_fast(testbed), 15)
         assert "have to be relayed here" in reason(testbed, 2) and "the peer has to relay" in reason(testbed, 1)
-        everything_passes(attached, 1_000_000)
-        each_once(attached)
+        assert_all_traffic_passes(attached, 1_000_000)
+        assert_floods_arrive_once(attached)
         testbed.routers[3].stop()
         wait_until("fastdp, without the third", lambda: paths(testbed, 1) == {"host2": "fastdp"}, 60)
         assert ping(attached[1], "10.32.0.2")
@@ -93,12 +93,12 @@ def test_blocked_vxlan_port_falls_back_to_sleeve_and_recovers() -> None:
         for number in (1, 2):
             filter_vxlan(testbed, number, "drop")
         wait_until("both ends leave fastdp", lambda: none_fast(testbed), BACK)
-        everything_passes(attached, 1_000_000)
+        assert_all_traffic_passes(attached, 1_000_000)
         for number in (1, 2):
             filter_vxlan(testbed, number)
         wait_until("both ends return to fastdp", lambda: all_fast(testbed), BACK)
-        everything_passes(attached, 1_000_000)
-        each_once(attached)
+        assert_all_traffic_passes(attached, 1_000_000)
+        assert_floods_arrive_once(attached)
 
 
 def test_flow_survives_a_killed_router() -> None:
@@ -112,11 +112,11 @@ def test_flow_survives_a_killed_router() -> None:
 
         def restart() -> None:
             testbed.routers[1].stop(kill=True)
-            time.sleep(2 * patience())
+            time.sleep(2 * load_factor())
             start(testbed, 1, [2])
             wait_until("all links use fastdp again", lambda: testbed.neighbours(1) == {2} and all_fast(testbed), 20)
 
-        assert measure_stall(testbed, restart) < 5.0 * patience()
+        assert measure_stall(testbed, restart) < 5.0 * load_factor()
         assert fastdp(testbed, 1)["Adopted"]
 
 
@@ -132,7 +132,7 @@ def test_switching_data_paths_leaves_no_stale_device() -> None:
             attached = attached or containers(testbed)
             testbed.await_routes()
             wait_until("all links use fastdp", lambda: all_fast(testbed), 15)
-            everything_passes(attached, 100_000)
+            assert_all_traffic_passes(attached, 100_000)
             if not bpf:
                 # These are the device's own counters, which count GSO packets before segmentation.
                 counters = testbed.routers[1].report()["Router"]["Connections"][0]["Counters"]
@@ -161,7 +161,7 @@ def test_deleted_per_peer_device_is_recreated() -> None:
         def remove() -> None:
             run("ip", "-n", host, "link", "del", device)
             wait_until("the device is recreated", lambda: device in run("ip", "-n", host, "link"), 5)
-            time.sleep(patience())
+            time.sleep(load_factor())
 
-        assert measure_stall(testbed, remove) < 5.0 * patience()
+        assert measure_stall(testbed, remove) < 5.0 * load_factor()
         wait_until("all links use fastdp", lambda: all_fast(testbed), BACK)

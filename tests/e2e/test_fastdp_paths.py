@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from lab.net import inside, patience, run
+from lab.net import inside, load_factor, run
 from lab.router import wait_until
-from lab.traffic import ping, tcp
+from lab.traffic import ping, send_tcp_stream
 from tests.clusters import Cluster, cluster, mesh_links
 from tests.e2e.builds import copy_build
 from tests.e2e.fast_links import (
@@ -23,8 +23,8 @@ from tests.e2e.fast_links import (
     route_via_third_host,
     started,
 )
-from tests.frames import each_once
-from tests.traffic import everything_passes
+from tests.frames import assert_floods_arrive_once
+from tests.traffic import assert_all_traffic_passes
 
 
 def start_pair(testbed: Cluster, *flags: str) -> dict[int, str]:
@@ -44,8 +44,8 @@ def test_hub_of_a_star_relays_and_floods(slow: tuple[int, ...]) -> None:
         testbed.await_routes()
         wanted = {f"host{number}": "sleeve" if number in slow else "fastdp" for number in (2, 3, 4)}
         wait_until("paths", lambda: paths(testbed, 1) == wanted, 20)
-        everything_passes(attached, 1_000_000)
-        each_once(attached)
+        assert_all_traffic_passes(attached, 1_000_000)
+        assert_floods_arrive_once(attached)
         counts = fastdp(testbed, 1)["Counts"]
         assert counts["relayed"] > 100 and counts["flooded-on"] > 0 and (slow or counts.get("to-daemon", 0) < 30)
 
@@ -59,7 +59,7 @@ def test_icmp_from_an_ip_router_sets_the_path_mtu() -> None:
         wait_until("both ends leave fastdp", lambda: none_fast(testbed), BACK)
         wait_until("the path MTU is reported", lambda: "path MTU 1400 < 1426" in reason(testbed, 1), BACK)
         for one, other, address in ((1, 2, "10.32.0.2"), (2, 1, "10.32.0.1")):
-            tcp(attached[one], attached[other], address, 1_000_000)
+            send_tcp_stream(attached[one], attached[other], address, 1_000_000)
         route_via_third_host(testbed, None)
         wait_until("both ends return to fastdp", lambda: all_fast(testbed), BACK)
         for number, address in ((1, "10.32.0.2"), (2, "10.32.0.1")):
@@ -76,10 +76,10 @@ def test_flow_survives_a_shrinking_path_mtu() -> None:
         def change() -> None:
             route_via_third_host(testbed, 1400)
             wait_until("both ends leave fastdp", lambda: none_fast(testbed), BACK)
-            tcp(attached[2], attached[1], "10.32.0.1", 1_000_000)
+            send_tcp_stream(attached[2], attached[1], "10.32.0.1", 1_000_000)
             route_via_third_host(testbed, None)
             wait_until("both ends return to fastdp", lambda: all_fast(testbed), BACK)
-            tcp(attached[2], attached[1], "10.32.0.1", 1_000_000)
+            send_tcp_stream(attached[2], attached[1], "10.32.0.1", 1_000_000)
 
         measure_stall(testbed, change)
 
@@ -95,12 +95,12 @@ def test_auto_mtu_carries_jumbo_frames() -> None:
         assert fastdp(testbed, 1)["MTU"] == 8950 and "mtu 8950" in run("ip", "-n", attached[1], "link", "show", "ethwe")
         assert ping(attached[1], "10.32.0.2", size=8922, df=True)
         assert not ping(attached[1], "10.32.0.2", size=8923, df=True, count=1)
-        everything_passes(attached, 10_000_000)
+        assert_all_traffic_passes(attached, 10_000_000)
         # An underlay that shrinks afterwards is noticed like any other.
         testbed.underlay.set_mtu(1, 1500)
         wait_until("both ends leave fastdp", lambda: none_fast(testbed), BACK)
         assert "path MTU 1500 < 9000" in reason(testbed, 1)
-        tcp(attached[1], attached[2], "10.32.0.2", 1_000_000)
+        send_tcp_stream(attached[1], attached[2], "10.32.0.2", 1_000_000)
 
 
 @pytest.mark.parametrize("port", [None, 7000], ids=["the usual port", "another port too"])
@@ -125,9 +125,9 @@ def test_deleted_vxlan_device_is_recreated(port: int | None) -> None:
             wait_until(
                 "the devices are recreated", lambda: all(one in run("ip", "-n", host, "link") for one in devices), 5
             )
-            time.sleep(patience())
+            time.sleep(load_factor())
 
-        assert measure_stall(testbed, remove) < 3.0 * patience()
+        assert measure_stall(testbed, remove) < 3.0 * load_factor()
         wait_until(
             "the repair is logged", lambda: all_fast(testbed) and "is made again" in testbed.routers[2].log, BACK
         )
@@ -156,7 +156,7 @@ def test_flow_survives_an_upgrade_that_changes_a_map(tmp_path: Path) -> None:
                 testbed.start(number, [3 - number], build=build)
                 wait_until("all links use fastdp", lambda: testbed.neighbours(1) == {2} and all_fast(testbed), 30)
 
-        assert measure_stall(testbed, upgrade) < 2.0 * patience()
+        assert measure_stall(testbed, upgrade) < 2.0 * load_factor()
         assert all(fastdp(testbed, number)["Adopted"] for number in (1, 2))
 
 
@@ -171,8 +171,8 @@ def test_loss_and_reordering_do_not_flap_the_link() -> None:
             if "netem" not in run("tc", "-n", host, "qdisc", "show", "dev", "eth0"):
                 pytest.skip("this kernel has no netem: script/test-guest tests/e2e/test_fastdp_paths.py")
         for one, other, address in ((1, 2, "10.32.0.2"), (2, 1, "10.32.0.1")):
-            tcp(attached[one], attached[other], address, 1_000_000)
+            send_tcp_stream(attached[one], attached[other], address, 1_000_000)
         time.sleep(30)
         assert all_fast(testbed)
         assert sum(link["Changes"] for number in (1, 2) for link in fastdp(testbed, number)["Links"]) == 0
-        tcp(attached[1], attached[2], "10.32.0.2", 1_000_000)
+        send_tcp_stream(attached[1], attached[2], "10.32.0.2", 1_000_000)

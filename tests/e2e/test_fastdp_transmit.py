@@ -3,12 +3,12 @@
 import re
 import time
 
-from lab.net import patience, run
+from lab.net import load_factor, run
 from lab.router import wait_until, weave
-from lab.traffic import ping, tcp
+from lab.traffic import ping, send_tcp_stream
 from tests.clusters import Cluster, cluster, mesh_links
 from tests.e2e.fast_links import all_fast, fastdp, measure_stall, started
-from tests.traffic import everything_passes
+from tests.traffic import assert_all_traffic_passes
 
 
 def devices(testbed: Cluster, number: int) -> dict[str, int]:
@@ -36,7 +36,7 @@ def test_only_neighbours_have_a_transmit_device() -> None:
         assert set(one) == {testbed.address(2)} and set(used(testbed, 2)) == {testbed.address(1), testbed.address(3)}
         shown = weave(testbed.underlay.host(1), "status", "fastdp")
         assert f"via {testbed.address(2)} by vethwe-w0\n" in shown and shown.count(" by ") == 1
-        everything_passes(attached, 1_000_000)
+        assert_all_traffic_passes(attached, 1_000_000)
         # Frames for host 3 get their tunnel metadata one by one, and do not use the device.
         before = sent(testbed, 1, "vethwe-w0")
         assert before > 10
@@ -58,16 +58,16 @@ def test_transmit_devices_survive_a_restart_but_not_reset_or_no_fastdp() -> None
 
         def restart() -> None:
             testbed.routers[1].stop(kill=True)
-            time.sleep(2 * patience())
+            time.sleep(2 * load_factor())
             assert devices(testbed, 1) == before
             # The kernel keeps sending without a router.
             assert sent(testbed, 1, "vethwe-w0") > sent_before
             testbed.start(1, [2])
             wait_until("all links use fastdp again", lambda: testbed.neighbours(1) == {2} and all_fast(testbed), 20)
 
-        assert measure_stall(testbed, restart) < 2.0 * patience()
+        assert measure_stall(testbed, restart) < 2.0 * load_factor()
         assert devices(testbed, 1) == before and list(used(testbed, 1).values()) == list(before)
-        tcp(attached[1], attached[2], "10.32.0.2", 1_000_000)
+        send_tcp_stream(attached[1], attached[2], "10.32.0.2", 1_000_000)
         # Host 2 may have created a new device, since its neighbour was absent.
         wait_until("its device", lambda: bool(used(testbed, 2)), 15)
         testbed.routers[2].stop()
@@ -89,9 +89,9 @@ def test_deleted_transmit_device_is_recreated() -> None:
         def remove() -> None:
             run("ip", "-n", testbed.underlay.host(1).namespace, "link", "del", "vethwe-w0")
             wait_until("the device is recreated", lambda: bool(used(testbed, 1)) and devices(testbed, 1) != before, 5)
-            time.sleep(0.5 * patience())
+            time.sleep(0.5 * load_factor())
 
-        assert measure_stall(testbed, remove) < 3.0 * patience()
+        assert measure_stall(testbed, remove) < 3.0 * load_factor()
         assert sent(testbed, 1, "vethwe-w0") > 0
 
 

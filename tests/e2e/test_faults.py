@@ -1,7 +1,7 @@
 """Routers with a faulty underlay: blocked and lossy UDP, refused packets, a relay that fails."""
 
 from lab.router import wait_until, weave
-from lab.traffic import ping, tcp
+from lab.traffic import ping, send_tcp_stream
 from tests.clusters import chain_links, cluster, mesh_links
 from tests.e2e.fast_links import terminations
 
@@ -15,7 +15,7 @@ def test_blocked_udp_is_relayed_around() -> None:
         one, two = testbed.container(1), testbed.container(2)
         testbed.await_routes()
         assert ping(one, "10.32.0.2", count=10)
-        tcp(two, one, "10.32.0.1", 1_000_000)
+        send_tcp_stream(two, one, "10.32.0.1", 1_000_000)
         shown = weave(testbed.underlay.host(1), "status", "connections")
         assert "pending     encrypted   sleeve" in shown
         for number in (1, 2):
@@ -34,9 +34,9 @@ def test_packet_loss_ends_no_connection() -> None:
         # Simultaneous dialling ends one of two connections. From here on, none may end.
         ended = terminations(testbed)
         for number in (1, 2):
-            testbed.underlay.lose(number, 5)
-        tcp(one, two, "10.32.0.2", 500_000)
-        tcp(two, one, "10.32.0.1", 500_000)
+            testbed.underlay.drop_udp(number, 5)
+        send_tcp_stream(one, two, "10.32.0.2", 500_000)
+        send_tcp_stream(two, one, "10.32.0.1", 500_000)
         assert testbed.neighbours(1) == {2}
         assert terminations(testbed) == ended
 
@@ -49,7 +49,7 @@ def test_refused_sends_drop_frames_but_keep_the_connection() -> None:
         testbed.await_routes()
         assert ping(one, "10.32.0.2", count=10)
         ended = terminations(testbed)
-        testbed.underlay.refuse(1)
+        testbed.underlay.drop_outgoing(1)
         assert not ping(one, "10.32.0.2", count=3)
         testbed.underlay.clear(1)
         assert ping(one, "10.32.0.2", count=10)
@@ -70,4 +70,4 @@ def test_chain_recovers_after_its_relay_is_killed() -> None:
         testbed.await_links(chain_links(3))
         testbed.await_routes()
         assert ping(one, "10.32.0.3", count=10)
-        tcp(three, one, "10.32.0.1", 1_000_000)
+        send_tcp_stream(three, one, "10.32.0.1", 1_000_000)

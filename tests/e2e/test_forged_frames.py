@@ -6,14 +6,14 @@ import struct
 
 import pytest
 
-from fastdp.codec import vni
-from fastdp.ipsec import problem
-from lab.net import inside, patience, run
+from fastdp.codec import make_vni
+from fastdp.ipsec import find_esp_problem
+from lab.net import inside, load_factor, run
 from lab.router import peer_name, socket_in, wait_until, weave
 from tests.clusters import Cluster, cluster
 from tests.e2e.fast_links import started
 
-NO_ESP = problem()
+NO_ESP = find_esp_problem()
 FORGED = b"\xff" * 6 + bytes.fromhex("02aabbccddee") + b"\x88\xb5" + b"forged" * 10
 # Emulated machines are slow.
 BACK = 40.0
@@ -27,7 +27,7 @@ def arrives(testbed: Cluster, source: str, target: str, identifier: int) -> bool
         socket_in(source, socket.SOCK_DGRAM) as sender,
     ):
         receiver.bind(("ethwe", _ETH_P_ALL))
-        receiver.settimeout(0.1 * patience())
+        receiver.settimeout(0.1 * load_factor())
         packet = struct.pack(">II", 0x08000000, identifier << 8) + FORGED
         for _ in range(10):
             sender.sendto(packet, (testbed.underlay.host(2).address, 6784))
@@ -49,7 +49,7 @@ def test_container_cannot_inject_vxlan_with_its_hosts_address(password: str | No
         weave(host, "expose", "10.32.0.254/12")
         run("ip", "-n", attached[1], "route", "replace", "default", "via", "10.32.0.254")
         short_ids = {peer["Name"]: peer["ShortID"] for peer in testbed.routers[1].report()["Router"]["Peers"]}
-        identifier = vni(short_ids[peer_name(1)], short_ids[peer_name(2)])
+        identifier = make_vni(short_ids[peer_name(1)], short_ids[peer_name(2)])
         assert not arrives(testbed, attached[1], attached[2], identifier)
         assert testbed.routers[1].report()["Exposure"]["Drops"]["to-mesh-ports"] >= 5
 

@@ -5,11 +5,11 @@ import time
 
 import pytest
 
-from lab.net import inside, patience, run
+from lab.net import inside, load_factor, run
 from lab.router import wait_until
 from lab.traffic import ping
 from tests.clusters import Cluster, chain_links, cluster
-from tests.frames import each_once
+from tests.frames import assert_floods_arrive_once
 
 HEALS_WITHIN_S = 5.0
 
@@ -35,7 +35,7 @@ def test_floods_take_the_relay_while_udp_is_dropped_in_one_direction(fastdp: boo
         containers = {number: testbed.container(number) for number in testbed.routers}
         testbed.await_routes()
         for _ in range(5):
-            each_once(containers)
+            assert_floods_arrive_once(containers)
         assert ping(containers[1], "10.32.0.2")
         assert ping(containers[2], "10.32.0.1")
 
@@ -55,4 +55,4 @@ def test_update_that_waited_in_a_cut_stream_arrives_within_seconds() -> None:
         wait_until("host 3 is linked", lambda: testbed.neighbours(2) == {1, 3}, 20)
         time.sleep(15)
         testbed.underlay.clear(1)
-        testbed.await_routes(HEALS_WITHIN_S * patience())
+        testbed.await_routes(HEALS_WITHIN_S * load_factor())

@@ -33,7 +33,7 @@ def mesh() -> Iterator[Cluster]:
     with cluster(ipam=RANGE, dns=True) as testbed:
         testbed.start_all(2)
         testbed.await_links(mesh_links(2))
-        testbed.routers[1].prime()
+        testbed.routers[1].await_ring()
         yield testbed
 
 
@@ -51,7 +51,7 @@ def test_invalid_values_cause_no_internal_error(mesh: Cluster) -> None:
     for method, path in map(str.split, ROUTES):
         for value in VALUES:
             for target in list_targets(path, value):
-                if router.ask(method, f"{target}&check-alive=true").status == 500:
+                if router.request(method, f"{target}&check-alive=true").status == 500:
                     failed.append(f"{method} {target[:120]}")
     assert len(ROUTES) > 30 and failed == []
     for path in ("/status", "/status/connections", "/status/targets", "/status/dns", "/status/mesh", "/metrics"):

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from lab.net import patience, run
+from lab.net import load_factor, run
 from lab.router import RANGE, peer_name, wait_until
 from lab.traffic import lookup, ping
 from tests.clusters import cluster, mesh_links
-from tests.kube_nodes import Kube, allowed, await_ready, kubernetes, node, quorum
+from tests.kube_nodes import Kube, await_ready, kubernetes, node, quorum, read_rbac_rules
 from tests.rings import await_one_ring, owners
 
 pytestmark = pytest.mark.timeout(300)
@@ -30,7 +30,7 @@ def test_nodes_that_start_together_form_one_ring_and_become_ready(kube: Kube) ->
     for number in (1, 2, 3):
         kube.start(number, wait=False)
     for router in kube.testbed.routers.values():
-        wait_until("the router answers", router.answers, 60)
+        wait_until("the router answers", router.is_responding, 60)
     kube.testbed.await_links(mesh_links(3))
     for router in kube.testbed.routers.values():
         await_ready(router)
@@ -40,7 +40,7 @@ def test_nodes_that_start_together_form_one_ring_and_become_ready(kube: Kube) ->
     wait_until("all nodes report WeaveIsUp", lambda: all(kube.condition(number) == well for number in (1, 2, 3)), 60)
     asked = {(one.verb, one.resource) for one in kube.api.requests if one.resource}
     assert asked >= {("list", "nodes"), ("watch", "nodes"), ("get", "configmaps"), ("update", "configmaps")}
-    granted = {(verb, name) for rule in allowed() for name in rule["resources"] for verb in rule["verbs"]}
+    granted = {(verb, name) for rule in read_rbac_rules() for name in rule["resources"] for verb in rule["verbs"]}
     assert asked <= granted
     assert not [line for one in kube.testbed.routers.values() for line in one.log.splitlines() if "unexpected" in line]
 
@@ -80,7 +80,7 @@ def test_added_node_is_dialled_and_deleted_node_is_reclaimed(kube: Kube) -> None
     assert "Peer not in list; removing persisted data" in third.log
     kube.testbed.await_links(mesh_links(3))
     await_ready(third)
-    assert "pod" not in third.owned()
+    assert "pod" not in third.list_allocations()
     for router in kube.testbed.routers.values():
         assert "conflict" not in router.log
 
@@ -90,12 +90,12 @@ def test_partitioned_nodes_do_not_create_separate_rings(kube: Kube) -> None:
     for number in (1, 2):
         kube.testbed.underlay.host(number)
         kube.add(number)
-    kube.testbed.underlay.separate([1], [2])
+    kube.testbed.underlay.partition([1], [2])
     for number in (1, 2):
         kube.start(number)
     for router in kube.testbed.routers.values():
         assert quorum(router) == 2
-        assert router.ask("GET", "/ready").status == 503
+        assert router.request("GET", "/ready").status == 503
         assert not owners(router)
     for number in (1, 2):
         kube.testbed.underlay.clear(number)
@@ -119,15 +119,15 @@ def test_api_server_outage_blocks_only_a_node_without_a_ring(kube: Kube) -> None
     kube.start(2)
     kube.testbed.await_links(mesh_links(2))
     await_ready(first)
-    held = first.owned()
+    held = first.list_allocations()
     assert first.stop() == 0
     kube.api.fail(503, times=100_000)
     begun = time.monotonic()
     again = kube.start(1)
-    assert time.monotonic() - begun < 50 * patience()
+    assert time.monotonic() - begun < 50 * load_factor()
     assert f"continuing with the stored peers: {kube.testbed.address(2)}" in again.log
     kube.testbed.await_links(mesh_links(2))
-    assert again.owned() == held
+    assert again.list_allocations() == held
     wait_until("the doctor reports the outage", lambda: "(503" in again.weave("doctor", "--json", check=False), 30)
     assert "this node does not learn of changes in its cluster" in again.weave("doctor", check=False)
 
@@ -140,7 +140,7 @@ def test_pod_name_resolves_on_another_node_while_the_pod_runs(kube: Kube) -> Non
     for number in (1, 2):
         kube.start(number, wait=False, WEAVE_KUBE_DNS_NAMES="1", HOST_IP=kube.testbed.address(number))
     for router in kube.testbed.routers.values():
-        wait_until("the router answers", router.answers, 60)
+        wait_until("the router answers", router.is_responding, 60)
     kube.testbed.await_links(mesh_links(2))
     pod, other = kube.testbed.attach(1), kube.testbed.attach(2)
     wait_until("pods reach each other", lambda: ping(other.namespace, pod.address, count=1), 60)

@@ -2,7 +2,7 @@
 
 import time
 
-from lab.net import inside, patience, run
+from lab.net import inside, load_factor, run
 from lab.router import RANGE, wait_until
 from lab.traffic import ping
 from tests.clusters import cluster, mesh_links
@@ -21,7 +21,7 @@ def test_nodes_with_given_peers_become_ready_and_stop_cleanly() -> None:
     with cluster(ipam=RANGE) as testbed:
         peers = f"{testbed.address(1)} {testbed.address(2)}"
         first = start_node(testbed, 1, KUBE_PEERS=peers)
-        answer = first.ask("GET", "/ready")
+        answer = first.request("GET", "/ready")
         assert (answer.status, answer.text) == (
             503,
             "no addresses are available yet: 'weave status ipam' shows the reason\n",
@@ -39,7 +39,7 @@ def test_nodes_with_given_peers_become_ready_and_stop_cleanly() -> None:
         wait_until("pods reach each other", lambda: ping(pod.namespace, other.address, count=1), 30)
         begun = time.monotonic()
         assert first.stop() == 0
-        assert time.monotonic() - begun < 10 * patience()
+        assert time.monotonic() - begun < 10 * load_factor()
 
 
 def test_restarted_node_uses_the_given_peers_and_keeps_its_addresses() -> None:
@@ -47,13 +47,13 @@ def test_restarted_node_uses_the_given_peers_and_keeps_its_addresses() -> None:
     with cluster(ipam=RANGE) as testbed:
         first = start_node(testbed, 1, KUBE_PEERS="192.0.2.1 192.0.2.2", IPALLOC_INIT="consensus=1")
         wait_until("the host is exposed", lambda: bridge(first.host.namespace) != "", 60)
-        before, held = bridge(first.host.namespace), first.owned()
+        before, held = bridge(first.host.namespace), first.list_allocations()
         first.stop(kill=True)
         again = start_node(testbed, 1, KUBE_PEERS="192.0.2.3", IPALLOC_INIT="consensus=1")
         assert again.get("/status/targets").split() == ["192.0.2.3"]
-        wait_until("the leases are restored", lambda: again.owned() == held, 30)
+        wait_until("the leases are restored", lambda: again.list_allocations() == held, 30)
         assert bridge(again.host.namespace) == before
-        assert again.ask("GET", "/ready").text == "none of 1 known peers was reached yet\n"
+        assert again.request("GET", "/ready").text == "none of 1 known peers was reached yet\n"
         assert again.stop() == 0
         store = Store(str(again.directory / "weave"))
         assert not store.was_running()
@@ -65,5 +65,5 @@ def test_range_that_overlaps_a_host_route_stops_the_node() -> None:
         host = testbed.underlay.host(1)
         run("ip", "-n", host.namespace, "route", "add", "10.40.0.0/16", "dev", "eth0")
         router = start_node(testbed, 1, wait=False, KUBE_PEERS="192.0.2.1")
-        wait_until("the router exits", router.ended, 30)
+        wait_until("the router exits", router.has_exited, 30)
         assert "Network 10.32.0.0/12 overlaps with existing route 10.40.0.0/16 on host: choose another" in router.log

@@ -11,9 +11,9 @@ import pytest
 from lab.demo import PREFIX
 from lab.net import LabError, inside, run
 from lab.router import wait_until, weave
-from lab.traffic import ping, tcp
+from lab.traffic import ping, send_tcp_stream
 from tests.clusters import chain_links, cluster, mesh_links
-from tests.traffic import everything_passes
+from tests.traffic import assert_all_traffic_passes
 
 ROOT = Path(__file__).parents[2]
 HOLD_PORT = "import socket,time;s=socket.socket(2,2);s.bind(('',6783));print('held',flush=True);time.sleep(60)"
@@ -26,7 +26,7 @@ def test_full_mesh_carries_all_traffic_over_sleeve(password: str | None) -> None
         testbed.await_links(mesh_links(3))
         containers = {number: testbed.container(number) for number in testbed.routers}
         testbed.await_routes()
-        everything_passes(containers, 10_000_000)
+        assert_all_traffic_passes(containers, 10_000_000)
         report = testbed.routers[1].report()["Router"]
         assert {peer["NickName"] for peer in report["Peers"]} == {"host1", "host2", "host3"}
         mtu = 1414 if password else 1438
@@ -45,7 +45,7 @@ def test_chain_relays_all_traffic_over_sleeve(password: str | None) -> None:
         testbed.await_links(chain_links(3))
         containers = {number: testbed.container(number) for number in testbed.routers}
         testbed.await_routes()
-        everything_passes(containers, 3_000_000)
+        assert_all_traffic_passes(containers, 3_000_000)
         assert testbed.neighbours(1) == {2}
 
 
@@ -57,7 +57,7 @@ def test_sleeve_works_over_an_ipv6_underlay() -> None:
         one, two = testbed.container(1), testbed.container(2)
         testbed.await_routes()
         assert ping(one, "10.32.0.2", count=10)
-        tcp(one, two, "10.32.0.2", 3_000_000)
+        send_tcp_stream(one, two, "10.32.0.2", 3_000_000)
         assert "[fd99::2]" in weave(testbed.underlay.host(1), "status", "connections")
         attrs = testbed.routers[1].report()["Router"]["Connections"][0]["Attrs"]
         assert attrs["mtu"] == 1438 - 20
@@ -88,7 +88,7 @@ def test_second_router_on_a_host_exits_with_one_line() -> None:
         )
         assert done.returncode == 1
         assert "vethwe-sleeve is in use: another router runs here" in done.stderr.splitlines()[-1]
-        assert router.answers()
+        assert router.is_responding()
 
 
 def test_occupied_port_is_reported_in_one_line() -> None:
@@ -146,7 +146,7 @@ def test_running_router_obeys_commands_and_signals() -> None:
         assert one.process is not None
         one.process.send_signal(signal.SIGQUIT)
         wait_until("the stacks are in the log", lambda: "Current thread" in one.log, 10)
-        assert one.answers()
+        assert one.is_responding()
         assert testbed.routers[2].stop() == 0
         assert "=== received SIGINT/SIGTERM ===\n*** exiting" in (testbed.directory / "h2" / "weaver.log").read_text()
 
@@ -200,11 +200,11 @@ def test_streams_pass_after_the_underlay_mtu_shrinks() -> None:
         one, two = testbed.container(1), testbed.container(2)
         testbed.await_routes()
         assert ping(one, "10.32.0.2", count=10)
-        tcp(one, two, "10.32.0.2", 3_000_000)
+        send_tcp_stream(one, two, "10.32.0.2", 3_000_000)
         for number in (1, 2):
             testbed.underlay.set_mtu(number, 1300)
-        tcp(one, two, "10.32.0.2", 3_000_000)
-        tcp(two, one, "10.32.0.1", 3_000_000)
+        send_tcp_stream(one, two, "10.32.0.2", 3_000_000)
+        send_tcp_stream(two, one, "10.32.0.1", 3_000_000)
 
         def verified() -> bool:
             rows = testbed.routers[1].report()["Router"]["Connections"]

@@ -8,7 +8,7 @@ import socket
 
 import pytest
 
-from lab.net import patience, run
+from lab.net import load_factor, run
 from lab.router import socket_in, wait_until
 from lab.traffic import ping
 from tests.clusters import Cluster, cluster
@@ -47,7 +47,7 @@ def pair(request):
 
 
 def receive(sock: socket.socket) -> bytes:
-    sock.settimeout(10 * patience())
+    sock.settimeout(10 * load_factor())
     return sock.recv(2000)
 
 
@@ -97,7 +97,7 @@ def test_sleeve_carries_multicast_above_its_path_mtu():
         one, three = testbed.container(1), testbed.container(3)
         assert ping(one, "10.32.0.3")
         with member(three) as listener, socket_in(one, socket.SOCK_DGRAM) as sender:
-            listener.settimeout(10 * patience())
+            listener.settimeout(10 * load_factor())
             for size in (1411, 4000, 4001, 20000):
                 sender.sendto(bytes(size), (GROUP, 5010))
                 assert len(listener.recv(65536)) == size

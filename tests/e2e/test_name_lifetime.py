@@ -29,7 +29,7 @@ def test_freed_address_loses_its_names_on_all_hosts() -> None:
         one.add_name("label.weave.local", "label", job.address)
         one.weave("dns-add", "192.0.2.7", job.address, "-h", "static.weave.local")
         wait_until("the names arrive", lambda: hostnames(two) == ["job", "job", "label", "static", "static"], 60)
-        one.demand("DELETE", f"/ip/{job.namespace}")
+        one.request_ok("DELETE", f"/ip/{job.namespace}")
         assert hostnames(one) == ["static", "static"]
         wait_until("the names are removed", lambda: hostnames(two) == ["static", "static"], 60)
 
@@ -44,7 +44,7 @@ def test_stored_names_end_in_the_transaction_that_frees_the_address() -> None:
         router.stop()
         testbed.dns = False
         router = testbed.start(1, [], *FLAGS[:2])
-        router.demand("DELETE", f"/ip/{job.namespace}")
+        router.request_ok("DELETE", f"/ip/{job.namespace}")
         router.stop(kill=True)
         with closing(sqlite3.connect(router.directory / "weavedata.sqlite")) as state:
             assert state.execute("SELECT hostname FROM names").fetchall() == [("static.weave.local.",)]
@@ -68,7 +68,7 @@ def test_addresses_on_the_bridge_override_a_stale_state_file() -> None:
         copy.rename(router.directory)
         router = testbed.start(1, [], *FLAGS)
         assert hostnames(router) == ["kept", "kept"]
-        owned = router.owned()
+        owned = router.list_allocations()
         assert job.namespace not in owned
         assert owned[successor.namespace] == [f"{job.address}/12"]
 

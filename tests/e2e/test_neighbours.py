@@ -9,16 +9,16 @@ from ipaddress import ip_address
 import pytest
 
 from fastdp import anti_spoofing as guard
-from lab.net import inside, patience, run
+from lab.net import inside, load_factor, run
 from lab.router import peer_name, socket_in, wait_until, weave
 from lab.traffic import ping
 from linux import netns
-from linux.netlink.links import links
+from linux.netlink.links import list_links
 from tests.clusters import Cluster, cluster, mesh_links
 from tests.e2e.fast_links import all_fast
 from tests.e2e.neighbours import await_bindings, cached, change, forget, mac_of, pin_neighbour_cache
-from weave_py.doctor.check import Host
-from weave_py.doctor.mesh import duplicate_addresses
+from weave_py.doctor.check import CheckedHost
+from weave_py.doctor.mesh import find_duplicate_addresses
 from weave_py.host.containers.discovery import is_container_port
 
 _ALL, _IPV4, _OUTGOING = 3, 0x0800, 4
@@ -34,7 +34,7 @@ def count_solicitations(container: str, address: str) -> Iterator[list[int]]:
     counts: list[int] = []
     try:
         yield counts
-        time.sleep(0.3 * patience())
+        time.sleep(0.3 * load_factor())
         sock.setblocking(False)
         count = 0
         while True:
@@ -138,10 +138,12 @@ def test_a_pod_cannot_have_its_host_claim_a_foreign_address() -> None:
         mac = bytes.fromhex(mac_of(spoofer).replace(":", ""))
 
         def attach_filter() -> None:
-            (port,) = filter(is_container_port, links())
-            guard.put(port.index, mac, [ip_address(text) for text in ("10.32.0.3", "fd32::3", "10.32.0.33")]).close()
+            (port,) = filter(is_container_port, list_links())
+            guard.attach_filter(
+                port.index, mac, [ip_address(text) for text in ("10.32.0.3", "fd32::3", "10.32.0.33")]
+            ).close()
 
-        netns.inside(f"/run/netns/{testbed.routers[3].host.namespace}", attach_filter)
+        netns.run_in_namespace(f"/run/netns/{testbed.routers[3].host.namespace}", attach_filter)
         for address in ("10.32.0.2", "10.32.0.33"):
             change(spoofer, "add", address)
         await_bindings(testbed, 7)
@@ -160,7 +162,7 @@ def test_a_router_without_the_capability_reports_it() -> None:
 
 
 def doctor_findings(testbed: Cluster, number: int) -> list[str]:
-    return [finding.what for finding in duplicate_addresses(Host(testbed.routers[number].report()))]
+    return [finding.what for finding in find_duplicate_addresses(CheckedHost(testbed.routers[number].report()))]
 
 
 @pytest.mark.slow

@@ -12,11 +12,11 @@ from lab.router import wait_until
 from lab.traffic import ping
 from tests.clusters import cluster
 from tests.namespaces import namespace, within
-from weave_py.daemon.components.docker import Networks
+from weave_py.daemon.components.docker import StoredNetworks
 from weave_py.docker.endpoint import KernelEndpoints
-from weave_py.docker.plugin import Plugin
+from weave_py.docker.plugin import NetworkDriver
 from weave_py.host.bridge.device import ensure_bridge
-from weave_py.host.containers.docker_port import port_name
+from weave_py.host.containers.docker_port import derive_port_name
 from weave_py.store.store import Store
 
 
@@ -56,12 +56,12 @@ async def test_docker_network_without_hairpin_mode(tmp_path: Path) -> None:
 
     store = Store(str(tmp_path / "weave"))
     no_engine: Any = None
-    plugin = Plugin(None, Endpoints("weave"), Networks(store, no_engine), logging.getLogger("plugin"))
+    plugin = NetworkDriver(None, Endpoints("weave"), StoredNetworks(store, no_engine), logging.getLogger("plugin"))
     with namespace() as host:
         within(host, lambda: ensure_bridge("weave", "0a:00:00:00:00:01", 1400))
         for name, options in (("plain", {}), ("nested", {"works.weave.hairpin": "false"})):
             for verb, given in (("CreateNetwork", options), ("CreateEndpoint", {})):
                 call = json.dumps({"NetworkID": name, "EndpointID": name, "Options": given, "Interface": {}}).encode()
-                assert (await plugin.answer(f"NetworkDriver.{verb}", call))[0] == 200
-        assert hairpin_modes(host) == {port_name("plain"): True, port_name("nested"): False}
+                assert (await plugin.handle_call(f"NetworkDriver.{verb}", call))[0] == 200
+        assert hairpin_modes(host) == {derive_port_name("plain"): True, derive_port_name("nested"): False}
     store.close()

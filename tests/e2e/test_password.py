@@ -8,7 +8,7 @@ import pytest
 
 from lab.net import LabError
 from lab.router import RANGE, peer_name, wait_until
-from lab.traffic import ping, talking, tcp
+from lab.traffic import ping, run_echo_session, send_tcp_stream
 from tests.clusters import Cluster, cluster, mesh_links
 from tests.rings import await_one_ring
 
@@ -29,11 +29,11 @@ def test_three_changes_under_load_end_nothing(hosts: int) -> None:
         testbed.await_routes(120)
         ended = [router.report()["Router"]["TerminationCount"] for router in testbed.routers.values()]
         talks = [
-            stack.enter_context(talking(one, containers[at - 1], f"10.32.0.{at or hosts}"))
+            stack.enter_context(run_echo_session(one, containers[at - 1], f"10.32.0.{at or hosts}"))
             for at, one in enumerate(containers)
         ]
         for change, author in enumerate((1, hosts, 2), 1):
-            stream = streams.submit(tcp, containers[0], containers[2], "10.32.0.3", 30_000_000)
+            stream = streams.submit(send_tcp_stream, containers[0], containers[2], "10.32.0.3", 30_000_000)
             exchanges = [talk.exchanges for talk in talks]
             answer = json.loads(testbed.routers[author].weave("password", "rotate", "--json"))
             assert (answer["Peers"], answer["Lacking"], answer["Valid"]) == (hosts - 1, [], 2)
@@ -42,10 +42,12 @@ def test_three_changes_under_load_end_nothing(hosts: int) -> None:
             assert len(renewals(testbed)) == hosts * (hosts - 1)
             assert stream.result() > 0
             wait_until(
-                "all flows continue", lambda h=exchanges: all(t.has(n + 5) for t, n in zip(talks, h, strict=True)), 60
+                "all flows continue",
+                lambda h=exchanges: all(t.has_exchanged(n + 5) for t, n in zip(talks, h, strict=True)),
+                60,
             )  # type: ignore[misc]
         assert [router.report()["Router"]["TerminationCount"] for router in testbed.routers.values()] == ended
-        print(f"{hosts} routers, 3 changes; the longest silence of a stream: {max(t.silence for t in talks):.2f} s")
+        print(f"{hosts} routers, 3 changes; the longest silence of a stream: {max(t.longest_gap for t in talks):.2f} s")
 
 
 def test_rotated_password_reaches_all_peers_and_survives_a_restart() -> None:

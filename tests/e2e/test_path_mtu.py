@@ -8,7 +8,7 @@ import pytest
 
 from lab.net import inside, run
 from lab.router import peer_name, wait_until
-from lab.traffic import ping, tcp
+from lab.traffic import ping, send_tcp_stream
 from tests.clusters import Cluster, cluster, mesh_links
 from tests.e2e.fast_links import (
     all_fast,
@@ -61,7 +61,7 @@ def attach_dual_stack(testbed: Cluster) -> dict[int, str]:
 def stream_in_both_families(attached: dict[int, str], one: int = 1, other: int = 2) -> None:
     for source, target in ((one, other), (other, one)):
         for address in (f"10.32.0.{target}", f"fd32::{target}"):
-            tcp(attached[source], attached[target], address, 500_000, timeout=30)
+            send_tcp_stream(attached[source], attached[target], address, 500_000, timeout=30)
 
 
 def await_full_size(attached: dict[int, str], target: int = 2) -> None:

@@ -8,13 +8,13 @@ import time
 
 import pytest
 
-from lab.net import inside, patience, run
+from lab.net import inside, load_factor, run
 from lab.router import RANGE, wait_until
-from lab.silence import Silences
+from lab.silence import OutageMeter
 from lab.traffic import ping
 from tests.clusters import cluster, mesh_links
 from tests.e2e.fast_links import started
-from tests.frames import each_once
+from tests.frames import assert_floods_arrive_once
 
 
 def test_replacement_keeps_state_and_interrupts_traffic_only_briefly() -> None:
@@ -24,24 +24,24 @@ def test_replacement_keeps_state_and_interrupts_traffic_only_briefly() -> None:
         testbed.await_links(mesh_links(2))
         one, two = testbed.attach(1), testbed.attach(2)
         router = testbed.routers[1]
-        held, before = router.owned(), router.launched
-        with Silences({one.namespace: one.address, two.namespace: two.address}, {}) as silences:
+        held, before = router.list_allocations(), router.launched
+        with OutageMeter({one.namespace: one.address, two.namespace: two.address}, {}) as silences:
             router.launched = int(router.weave("launch", "--replace", *router.flags()))
             assert router.launched != before
             testbed.await_links(mesh_links(2))
-            time.sleep(3 * patience())
-        assert router.owned() == held
+            time.sleep(3 * load_factor())
+        assert router.list_allocations() == held
         log = router.log
         assert "Restart/resume detected - using persisted peer list: [10.99.0.2]" in log
         assert log.index("Waiting for the router that holds") < log.index("=== received SIGINT/SIGTERM ===")
-        assert 0 < max(silences.longest(0, time.monotonic()).values()) < 10 * patience()
+        assert 0 < max(silences.longest(0, time.monotonic()).values()) < 10 * load_factor()
         wait_until("the router stops", lambda: router.stop() == 0, 20)
 
 
 def test_replace_starts_a_router_if_none_runs() -> None:
     with cluster(ipam=RANGE, launched=True) as testbed:
         router = testbed.start(1, [], "--replace")
-        assert router.answers()
+        assert router.is_responding()
 
 
 def test_containers_follow_a_smaller_mtu() -> None:
@@ -99,4 +99,4 @@ def test_sleeve_router_takes_over_from_a_fastdp_router() -> None:
         wait_until("the kernel has stopped", lambda: "Sleeve carries the frames" in router.log, 60)
         assert "vxlan" not in run("ip", "-n", router.host.namespace, "link")
         wait_until("they reach each other", lambda: ping(attached[1], "10.32.0.2"), 30)
-        each_once(attached)
+        assert_floods_arrive_once(attached)

@@ -11,7 +11,7 @@ import pytest
 
 from lab.net import inside, run
 from lab.router import RANGE, Router, wait_until
-from lab.traffic import ping, tcp
+from lab.traffic import ping, send_tcp_stream
 from tests.clusters import cluster, mesh_links
 from tests.e2e.fast_links import NO_BPF, all_fast, attach_bypassing, containers, started
 from tests.namespaces import namespace
@@ -48,13 +48,13 @@ def suspended(router: Router) -> Iterator[None]:
 
 
 def assert_named(router: Router, name: str) -> None:
-    wait_until(f"/ready names {name}", lambda: name in router.ask("GET", "/ready").text, RESTORED_S)
-    assert router.ask("GET", "/ready").status == 503
+    wait_until(f"/ready names {name}", lambda: name in router.request("GET", "/ready").text, RESTORED_S)
+    assert router.request("GET", "/ready").status == 503
     assert name in router.weave("doctor", check=False)
 
 
 def await_ready(router: Router) -> None:
-    wait_until("the router is ready", lambda: router.ask("GET", "/ready").status == 200, RESTORED_S)
+    wait_until("the router is ready", lambda: router.request("GET", "/ready").status == 200, RESTORED_S)
 
 
 def read_offloads(router: Router) -> list[int]:
@@ -99,7 +99,7 @@ def test_the_objects_of_the_fast_data_path_are_restored() -> None:
         testbed.start(3, [1])
         testbed.await_links(mesh_links(3))
         wait_until("every link is fast", lambda: all_fast(testbed), RECOVERED_S)
-        tcp(bypassing, attached[2], "10.32.0.2", 1_000_000)
+        send_tcp_stream(bypassing, attached[2], "10.32.0.2", 1_000_000)
         assert "Traceback" not in router.log
 
 
@@ -144,9 +144,9 @@ def test_sleeve_tap_is_restored(implementation: str, monkeypatch: pytest.MonkeyP
             damage(router, "ip link del vethwe-sleeve", "vethwe-sleeve was gone")
             wait_until("frames pass", lambda: ping(attached[1], "10.32.0.2"), RESTORED_S)
         assert read_offloads(router) == offloads
-        tcp(attached[1], attached[2], "10.32.0.2", 1_000_000)
-        tcp(attached[2], attached[1], "10.32.0.1", 1_000_000)
-        assert router.ask("GET", "/ready").status == 200
+        send_tcp_stream(attached[1], attached[2], "10.32.0.2", 1_000_000)
+        send_tcp_stream(attached[2], attached[1], "10.32.0.1", 1_000_000)
+        assert router.request("GET", "/ready").status == 200
 
 
 def test_the_device_of_a_direct_peer_returns_to_the_bridge() -> None:

@@ -18,7 +18,7 @@ def pull_the_cable(testbed: Cluster) -> Callable[[], None]:
 
 def lose_everything(testbed: Cluster) -> Callable[[], None]:
     """Drop all packets between the hosts, without any signal to either of them."""
-    testbed.underlay.separate([2], [1, 3])
+    testbed.underlay.partition([2], [1, 3])
 
     def end() -> None:
         for number in testbed.routers:

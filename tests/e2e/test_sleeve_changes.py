@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from lab.router import peer_name, wait_until
-from lab.traffic import tcp
+from lab.traffic import send_tcp_stream
 from tests.clusters import Cluster, cluster, mesh_links
 from tests.e2e.fast_links import terminations
 
@@ -18,7 +18,10 @@ def while_streams_run(testbed: Cluster, change: Callable[[], None]) -> None:
     """Apply a change while TCP streams run in both directions between containers 1 and 2."""
     one, two = (router.host.namespace.replace("-h", "-c") for router in (testbed.routers[1], testbed.routers[2]))
     with ThreadPoolExecutor(2) as pool:
-        runs = [pool.submit(tcp, one, two, "10.32.0.2", SIZE), pool.submit(tcp, two, one, "10.32.0.1", SIZE)]
+        runs = [
+            pool.submit(send_tcp_stream, one, two, "10.32.0.2", SIZE),
+            pool.submit(send_tcp_stream, two, one, "10.32.0.1", SIZE),
+        ]
         # Wait for both streams, because one that is still connecting would fail during the change.
         wait_until(
             "both streams flow", lambda: min(bytes_out(testbed, 1), bytes_out(testbed, 2)) > SIZE // 50, 30, 0.05
@@ -79,7 +82,7 @@ def test_link_uses_the_best_cipher_that_both_ends_support(monkeypatch: pytest.Mo
                 links = testbed.routers[here].report()["Router"]["Sleeve"]["Links"]
                 name = peer_name(there)
                 assert {link["Cipher"] for link in links if link["Peer"] == name} == {cipher}
-            tcp(ends[one - 1], ends[other - 1], f"10.32.0.{other}", 1_000_000)
+            send_tcp_stream(ends[one - 1], ends[other - 1], f"10.32.0.{other}", 1_000_000)
 
 
 def test_streams_survive_reconnections_with_new_keys() -> None:
@@ -107,7 +110,7 @@ def test_relay_forwards_streams_in_the_c_extension() -> None:
             testbed.container(number)
         testbed.await_routes()
         one, three = (testbed.routers[number].host.namespace.replace("-h", "-c") for number in (1, 3))
-        tcp(one, three, "10.32.0.3", 20_000_000)
+        send_tcp_stream(one, three, "10.32.0.3", 20_000_000)
         counts = testbed.routers[2].report()["Router"]["Sleeve"]["Counts"]
         assert counts["core-relayed"] > 10_000
         assert counts["core-to-python"] < 1000, "the C extension relays without Python"

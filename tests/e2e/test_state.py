@@ -7,7 +7,7 @@ import sys
 from lab.net import inside
 from lab.router import RANGE, wait_until, weave
 from tests.clusters import chain_links, cluster, mesh_links
-from tests.rings import await_one_ring, no_address_twice
+from tests.rings import assert_unique_addresses, await_one_ring
 
 
 def test_only_a_killed_router_resumes_its_stored_peers() -> None:
@@ -106,18 +106,18 @@ def test_damaged_state_file_is_moved_aside_and_leases_are_recovered() -> None:
         assert [aside.read_bytes()[:8] for aside in path.parent.glob("weavedata.sqlite.*")] == [b"not what"]
         lost = first.report()["State"]["Lost"]
         assert "weavedata.sqlite." in lost
-        answer = testbed.routers[1].ask("POST", "/ip/early?timeout=2")
+        answer = testbed.routers[1].request("POST", "/ip/early?timeout=2")
         assert answer.status == 503
         assert lost in testbed.routers[1].log
 
         # The peer supplies the ring, and the containers' addresses are claimed again.
         testbed.start(2, [1])
         await_one_ring(testbed)
-        owned = testbed.routers[1].owned()
+        owned = testbed.routers[1].list_allocations()
         for container in held[:2]:
             assert [cidr.partition("/")[0] for cidr in owned[container.namespace]] == container.addresses
         given = {testbed.routers[1].allocate(f"late{number}").partition("/")[0] for number in range(20)}
         assert len(given) == 20
         assert not given & {address for container in held for address in container.addresses}
-        no_address_twice(testbed)
+        assert_unique_addresses(testbed)
         wait_until("the state is recovered", lambda: testbed.routers[1].report()["State"]["Lost"] is None, 30)

@@ -117,13 +117,13 @@ def test_full_disk_fails_requests_until_space_is_freed(tmp_path: Path) -> None:
     """Clients get an error, while the router keeps running and keeps its leases."""
     with small_disk(tmp_path / "small") as disk, cluster(ipam=RANGE) as testbed:
         router = testbed.start(1, [], "--ipalloc-init", "consensus=1", "--db-prefix", f"{disk}/weave")
-        first = router.ask("POST", "/ip/first")
+        first = router.request("POST", "/ip/first")
         assert first.status == 200
         ballast = disk / "ballast"
         fill(ballast)
         refused = None
         for number in range(3000):
-            answer = router.ask("POST", f"/ip/more-{number}")
+            answer = router.request("POST", f"/ip/more-{number}")
             if answer.status != 200:
                 refused = answer
                 break
@@ -131,11 +131,11 @@ def test_full_disk_fails_requests_until_space_is_freed(tmp_path: Path) -> None:
         assert "no space left on the disk" in refused.text and refused.text.count("\n") == 1
         before = owned(router)
         assert before["first"] == [first.text] and len(before) == number + 1
-        assert router.ask("DELETE", "/ip/first").status != 204, "what cannot be stored is not done"
+        assert router.request("DELETE", "/ip/first").status != 204, "what cannot be stored is not done"
         assert owned(router) == before
         ballast.unlink()
-        wait_until("allocation works again", lambda: router.ask("POST", "/ip/again").status == 200, 10)
-        assert router.ask("DELETE", "/ip/first").status == 204
+        wait_until("allocation works again", lambda: router.request("POST", "/ip/again").status == 200, 10)
+        assert router.request("DELETE", "/ip/first").status == 204
         now = owned(router)
         router.stop(kill=True)
         router = testbed.start(1, [], "--db-prefix", f"{disk}/weave")
@@ -166,7 +166,7 @@ def test_router_with_damaged_state_allocates_nothing_until_it_has_the_ring() -> 
             router = testbed.start(2, [1], "--ipalloc-init", "consensus=1")
             assert ".damaged-" in router.report()["State"]["Lost"]
             with pytest.raises(OSError, match="timed out"):
-                router.ask("POST", "/ip/new", timeout=3)
+                router.request("POST", "/ip/new", timeout=3)
             router.stop()
         (aside,) = [found for found in router.directory.glob("*.damaged-*") if not found.name.endswith("-wal")]
         assert aside.read_bytes()[:100] == b"\0" * 100
@@ -180,7 +180,7 @@ def test_router_with_damaged_state_allocates_nothing_until_it_has_the_ring() -> 
         assert {(entry["Token"], entry["Peer"]) for entry in router.report()["IPAM"]["Entries"]} == tokens
         held = [cidr.partition("/")[0] for cidrs in owned(router).values() for cidr in cidrs]
         assert address in held, "a container on this host has it"
-        given = {router.ask("POST", f"/ip/new{number}").text.partition("/")[0] for number in range(10)}
+        given = {router.request("POST", f"/ip/new{number}").text.partition("/")[0] for number in range(10)}
         assert len(given) == 10 and address not in given
 
 

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from lab.impair import impaired
+from lab.impair import impair_link
 from lab.net import inside, run
 from tests.clusters import Cluster, cluster, mesh_links
 
@@ -132,7 +132,7 @@ def test_bytes_arrive_as_sent(password: str | None, size: int) -> None:
 def test_bytes_arrive_as_sent_despite_loss_duplication_and_reordering(password: str | None, size: int) -> None:
     with cluster() as testbed:
         containers = pair(testbed, password)
-        with impaired(testbed.underlay, 1, 2, loss=0.5, twice=1, late=2):
+        with impair_link(testbed.underlay, 1, 2, loss=0.5, duplicate=1, delay=2):
             both_ways(containers, size)
             replayed = sum(
                 link["Counts"].get("replayed", 0)

@@ -17,12 +17,12 @@ from tests.clusters import cluster, mesh_links
 from tests.e2e.builds import copy_build
 from tests.rings import (
     GOSSIP,
+    assert_unique_addresses,
     await_direct_routes,
     await_each,
     await_names,
     await_one_ring,
     await_ready,
-    no_address_twice,
     ring,
     section,
 )
@@ -37,7 +37,7 @@ def test_w01_hosts_launched_in_turn_share_one_ring() -> None:
     """
     with cluster(ipam=RANGE, dns=True, launched=True) as testbed:
         workflows.w01_interactive(testbed, 3)
-        server = testbed.routers[1].name_server()
+        server = testbed.routers[1].await_dns_address()
         assert not ping(testbed.underlay.container(1), server), "the DNS address serves only DNS"
         attached = {number: testbed.attach(number, container=10 + number) for number in testbed.routers}
         for number, one in attached.items():
@@ -115,23 +115,23 @@ def test_w09_rolling_upgrade_keeps_state_and_traffic(tmp_path: Path) -> None:
         for version in ("9.9.9", None):
             build = copy_build(tmp_path, version) if version else None
             for number in (1, 2, 3):
-                leases = testbed.routers[number].owned()
+                leases = testbed.routers[number].list_allocations()
                 one, other = others = [other for other in (1, 2, 3) if other != number]
                 # Routes lag behind connections. Until they settle, the next router to stop may be a relay.
                 await_direct_routes(testbed)
-                workflows.everybody_pings(testbed, attached)
+                workflows.await_full_connectivity(testbed, attached)
                 with pinging(attached[one].namespace, attached[other].address):
                     testbed.routers[number].stop()
                     testbed.await_links({one: {other}, other: {one}})
                     router = testbed.start(number, others, build=build)
                     testbed.await_links(mesh_links(3))
                 assert version is None or f"Version: {version} " in router.get("/status")
-                assert router.owned() == leases
+                assert router.list_allocations() == leases
                 router.allocate(f"with-{version}")
             await_one_ring(testbed)
             assert ring(testbed.routers[1]) == before
-        workflows.everybody_pings(testbed, attached)
-        no_address_twice(testbed)
+        workflows.await_full_connectivity(testbed, attached)
+        assert_unique_addresses(testbed)
 
 
 def test_w10_only_links_in_trusted_subnets_are_unencrypted() -> None:
@@ -158,7 +158,7 @@ def test_w13_host_behind_a_firewall_joins_by_dialling_out() -> None:
     with cluster(ipam=RANGE) as testbed:
         testbed.start_all(2)
         testbed.await_links(mesh_links(2))
-        testbed.underlay.shield(3)
+        testbed.underlay.block_inbound(3)
         testbed.start(3, [])
         testbed.routers[1].weave("connect", testbed.address(3))
         await_each(
@@ -170,7 +170,7 @@ def test_w13_host_behind_a_firewall_joins_by_dialling_out() -> None:
         assert testbed.neighbours(1) == {2}
         testbed.routers[3].weave("connect", testbed.address(1))
         testbed.await_links(mesh_links(3))
-        workflows.everybody_pings(testbed, workflows.attach_everywhere(testbed))
+        workflows.await_full_connectivity(testbed, workflows.attach_everywhere(testbed))
         await_one_ring(testbed)
 
 
@@ -181,13 +181,13 @@ def _connection_status(router: Router) -> str:
 def test_w14_frames_addresses_and_names_cross_a_relay() -> None:
     """Two hosts that cannot reach each other exchange frames, addresses and names by way of a third."""
     with cluster(ipam=RANGE, dns=True) as testbed:
-        testbed.underlay.separate([1], [3])
+        testbed.underlay.partition([1], [3])
         for number, peers in ((2, []), (1, [2]), (3, [2])):
             testbed.start(number, peers)
         links = {1: {2}, 2: {1, 3}, 3: {2}}
         testbed.await_links(links)
         attached = workflows.attach_everywhere(testbed)
-        workflows.everybody_pings(testbed, attached)
+        workflows.await_full_connectivity(testbed, attached)
         await_one_ring(testbed)
         tree = testbed.routers[1].weave("status", "peers")
         assert len(re.findall(r"^\S+\(host[123]\)$", tree, re.MULTILINE)) == 3
@@ -220,7 +220,7 @@ def test_w15_subnets_isolate_containers() -> None:
             assert not ping(here[subnet].namespace, here[other].address)
         assert [address.rpartition(".")[0] for address in both.addresses] == ["10.32.1", "10.32.2"]
         assert all(ping(here[subnet].namespace, both.addresses[index]) for index, subnet in enumerate((one, two)))
-        no_address_twice(testbed)
+        assert_unique_addresses(testbed)
 
 
 def _list_rules(host: str) -> str:
@@ -302,9 +302,9 @@ def test_w17_incompatible_rings_are_reported_and_not_merged(flags: tuple[str, ..
     """Both routers name both sides of the conflict, and each keeps its own ring."""
     with cluster(ipam=RANGE) as testbed:
         testbed.start(1, [], "--ipalloc-init", "seed=a::1")
-        testbed.routers[1].prime()
+        testbed.routers[1].await_ring()
         testbed.start(2, [], "--ipalloc-init", "seed=a::1", *flags)
-        testbed.routers[2].prime()
+        testbed.routers[2].await_ring()
         rings = [ring(router) for router in testbed.routers.values()]
         testbed.routers[2].weave("connect", testbed.address(1))
         await_each(testbed, "both routers log the reason", lambda router: message in router.log)
@@ -323,7 +323,7 @@ def test_w17_router_without_leases_rejoins_another_ring() -> None:
     with cluster(ipam=RANGE, dns=True) as testbed:
         for number in (1, 2):
             testbed.start(number, [], "--ipalloc-init", f"seed=a::{number}")
-            testbed.routers[number].prime()
+            testbed.routers[number].await_ring()
         two = testbed.routers[2]
         held = two.allocate("c")
         one = testbed.routers[1]
@@ -331,7 +331,7 @@ def test_w17_router_without_leases_rejoins_another_ring() -> None:
         assert _names_address(one) == _names_address(two)
         with pytest.raises(LabError, match=f"in use: {held.partition('/')[0]} \\(c\\)"):
             two.weave("rejoin")
-        two.ask("DELETE", "/ip/c")
+        two.request("DELETE", "/ip/c")
         two.weave("rejoin")
         assert "discarded" in two.report()["State"]["Lost"]
         assert not _names_address(two)
@@ -379,7 +379,7 @@ def test_concurrent_allocation_exhausts_the_range_without_duplicates() -> None:
         testbed.await_links(mesh_links(3))
         given = workflows.exhaust(testbed, 14)
         assert len(given) >= 12, "only a network or broadcast address may remain unused"
-        no_address_twice(testbed)
+        assert_unique_addresses(testbed)
 
 
 def test_detach_frees_address_and_names_and_claims_are_exclusive() -> None:
@@ -387,9 +387,9 @@ def test_detach_frees_address_and_names_and_claims_are_exclusive() -> None:
         router = testbed.start(1, [], "--dns-listen-address", "127.0.0.1:53")
         one = testbed.attach(1)
         router.weave("dns-add", one.namespace, "-h", "one.weave.local")
-        assert router.owned() == {one.namespace: [f"{one.address}/12"]}
+        assert router.list_allocations() == {one.namespace: [f"{one.address}/12"]}
         assert router.weave("detach", one.namespace).split() == one.addresses
-        assert router.owned() == {}
+        assert router.list_allocations() == {}
         await_names(testbed, set())
         fixed = testbed.attach(1, "ip:10.32.0.2/12", container=2)
         assert fixed.addresses == ["10.32.0.2"]
@@ -414,5 +414,9 @@ def test_container_that_ended_during_router_downtime_is_cleaned_up() -> None:
         run("ip", "netns", "del", ends.namespace)
         router = testbed.start(1, [], *flags)
         await_names(testbed, {"stays", "outside"})
-        wait_until("its address is free", lambda: router.owned() == {stays.namespace: [f"{stays.address}/12"]}, GOSSIP)
+        wait_until(
+            "its address is free",
+            lambda: router.list_allocations() == {stays.namespace: [f"{stays.address}/12"]},
+            GOSSIP,
+        )
         assert router.weave("dns-lookup", "outside") == "192.0.2.7\n"

@@ -8,21 +8,21 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from fastdp.codec import vni
+from fastdp.codec import make_vni
 from fastdp.kernel import AttachedPrograms
 from fastdp.maps import (
     KEY,
     NO_SHORT_ID,
-    UPCALL,
-    Config,
-    Kind,
-    Route,
-    Tree,
+    UPCALL_SIZE,
+    FloodTree,
+    KernelRoute,
+    PathKind,
+    ProgramConfig,
     UpcallReason,
     format_host,
-    host,
     mac_key,
     pack_address,
+    pack_host,
     unpack_upcall,
 )
 from lab.net import Underlay, inside, run
@@ -86,28 +86,28 @@ class Lab:
                 return found
             reason, vni, remote = unpack_upcall(data)
             if reason in list(UpcallReason) and format_host(remote).startswith("10.99.0."):
-                found.append((reason, vni, data[UPCALL:]))
+                found.append((reason, vni, data[UPCALL_SIZE:]))
 
     def write(self, name: str, key: int, value: bytes) -> None:
         self.kernel.maps[name].set(KEY.pack(key), value)
 
     def tunnel(self, number: int, hop: str, short: int) -> int:
         """A transmit device of the second host, for what it captured for a peer; its index."""
-        aim = transmit.Aim("10.99.0.2", hop, PORT, vni(OURSELF, short))
+        aim = transmit.TunnelTarget("10.99.0.2", hop, PORT, make_vni(OURSELF, short))
 
         def make() -> int:
-            index = transmit.make(number, "a test", aim, LISTENS, 1376)
+            index = transmit.create_device(number, "a test", aim, LISTENS, 1376)
             self.kernel.activate_tx_device(index)
             return index
 
         return within(self.underlay.host(2).namespace, make)
 
-    def route(self, short: int, kind: Kind, hop: str = "0.0.0.0", tx_ifindex: int = 0) -> None:
+    def route(self, short: int, kind: PathKind, hop: str = "0.0.0.0", tx_ifindex: int = 0) -> None:
         # Traffic with a host is counted under its number.
-        route = Route(
+        route = KernelRoute(
             kind,
-            host(hop),
-            host("10.99.0.2"),
+            pack_host(hop),
+            pack_host("10.99.0.2"),
             self.kernel.vxlan_ifindex,
             int(hop.rpartition(".")[2]),
             tx_ifindex=tx_ifindex,
@@ -123,7 +123,7 @@ def open_lab() -> Iterator[Lab]:
 
         def start() -> tuple[AttachedPrograms, int]:
             ensure_bridge("weave", RELAY, 1376)
-            tap, control = open_tap("weave", 1376, unknown=False), open_control(65521)
+            tap, control = open_tap("weave", 1376, flood_unknown=False), open_control(65521)
             return AttachedPrograms(
                 lambda port: ensure_vxlan("weave", port, 1376, floods=True), PORT, control, TAP_NAME, CONTROL_NAME
             ), tap
@@ -141,16 +141,16 @@ def open_lab() -> Iterator[Lab]:
         made = Lab(underlay, kernel, tap, senders, listeners)
         kernel.maps["config"].set(
             KEY.pack(0),
-            Config(OURSELF, OURSELF, kernel.sleeve_ifindex, kernel.control_ifindex, kernel.vxlan_ifindex).pack(),
+            ProgramConfig(OURSELF, OURSELF, kernel.sleeve_ifindex, kernel.control_ifindex, kernel.vxlan_ifindex).pack(),
         )
         for address in listeners:
-            kernel.maps["sources"].set(host(address), KEY.pack(int(address.rpartition(".")[2])))
-        made.route(ONE, Kind.FAST, "10.99.0.1")
+            kernel.maps["sources"].set(pack_host(address), KEY.pack(int(address.rpartition(".")[2])))
+        made.route(ONE, PathKind.FAST, "10.99.0.1")
         for short in (THREE, FOUR):
-            made.route(short, Kind.FAST, "10.99.0.3")
+            made.route(short, PathKind.FAST, "10.99.0.3")
         for source, hop in ((ONE, THREE), (THREE, ONE), (FOUR, ONE)):
-            made.write("trees", source, Tree((hop,), False).pack())
-        made.write("trees", OURSELF, Tree((ONE, THREE), False).pack())
+            made.write("trees", source, FloodTree((hop,), False).pack())
+        made.write("trees", OURSELF, FloodTree((ONE, THREE), False).pack())
         kernel.maps["locals"].set(mac_key(LOCAL), pack_address(0, NO_SHORT_ID))
         yield made
         for sock in (*listeners.values(), *senders.values()):

@@ -12,21 +12,21 @@ from pathlib import Path
 import pytest
 
 from fastdp import anti_spoofing as guard
-from fastdp.anti_spoofing import Guard, Origin
+from fastdp.anti_spoofing import FilterState, SourceOrigin
 from fastdp.kernel import load_programs
 from lab.router import socket_in
 from linux.bpf import tc
-from linux.bpf.elf import parse
-from linux.bpf.loader import load
-from linux.bpf.syscall import program_by_id, program_info
-from linux.netlink.links import by_name, ports
+from linux.bpf.elf import parse_object
+from linux.bpf.loader import load_object
+from linux.bpf.syscall import get_program_info, open_program
+from linux.netlink.links import get_link, list_bridge_ports
 from linux.netlink.rtnetlink import Rtnetlink
 from tests.namespaces import namespace, run, within
 from weave_py.cli import anti_spoofing as guards
-from weave_py.daemon.components.anti_spoofing import SourceGuard
+from weave_py.daemon.components.anti_spoofing import PodFilters
 from weave_py.daemon.components.filter_updates import FilterUpdates
 from weave_py.host.bridge import bypass
-from weave_py.host.bridge.address_monitor import Interface
+from weave_py.host.bridge.address_monitor import InterfaceAddresses
 from weave_py.host.bridge.device import ensure_bridge
 from weave_py.host.containers.attach import attach
 from weave_py.host.containers.pod_port import PodPort
@@ -49,7 +49,7 @@ class Site:
     mac: bytes
     sender: socket.socket
     listener: socket.socket
-    guards: SourceGuard
+    guards: PodFilters
 
     def passes(self, *frames: bytes) -> list[bool]:
         """Which of these the other container gets."""
@@ -74,13 +74,13 @@ def site() -> Iterator[Site]:
         alias = PodPort("weave", "c0ffee", "ethwe", f"{OWN}/12").alias()
         made = within(host, lambda: attach(pod, [IPv4Interface(f"{OWN}/12")], alias=alias))
         within(host, lambda: attach(other, [IPv4Interface(f"{OTHER}/12")]))
-        link = within(host, lambda: by_name(made.host_interface))
+        link = within(host, lambda: get_link(made.host_interface))
         assert link is not None
         ends = [socket_in(place, socket.SOCK_RAW, socket.AF_PACKET) for place in (pod, other)]
         for end in ends:
             end.bind(("ethwe", _EVERY))
             end.settimeout(10)
-        guards = SourceGuard("weave", logging.getLogger("test"), None)
+        guards = PodFilters("weave", logging.getLogger("test"), None)
         mac = bytes.fromhex(made.mac.replace(":", ""))
         yield Site(host, pod, link.index, mac, ends[0], ends[1], guards)
         for end in ends:
@@ -88,7 +88,7 @@ def site() -> Iterator[Site]:
 
 
 def cover(site: Site) -> None:
-    assert within(site.host, site.guards._cover) == ""
+    assert within(site.host, site.guards._protect_all_ports) == ""
 
 
 def ipv4(mac: bytes, source: IPv4Address, text: bytes = b"text") -> bytes:
@@ -126,7 +126,7 @@ def test_removed_filter_is_restored_with_its_counters(site: Site, removal: str) 
 
 
 def test_filter_passes_only_frames_with_the_pods_own_addresses(site: Site) -> None:
-    own6, far6 = guard.link_local(site.mac), IPv6Address("fe80::1")
+    own6, far6 = guard.derive_link_local(site.mac), IPv6Address("fe80::1")
     honest = [
         ipv4(site.mac, OWN),
         ipv4(site.mac, IPv4Address(0)),
@@ -172,7 +172,7 @@ def tag(frame: bytes, *kinds: int) -> bytes:
 
 
 def test_hidden_neighbour_discovery_is_dropped(site: Site) -> None:
-    own6 = guard.link_local(site.mac)
+    own6 = guard.derive_link_local(site.mac)
     forged, echo = advertisement(IPv6Address("fe80::1"), site.mac), b"\x80" + bytes(7)
 
     def packet(next_header: int, *parts: bytes) -> bytes:
@@ -215,7 +215,7 @@ def test_hidden_neighbour_discovery_is_dropped(site: Site) -> None:
 
 
 def test_ordinary_fragments_and_extension_headers_pass(site: Site) -> None:
-    own6, echo = guard.link_local(site.mac), b"\x80" + bytes(7)
+    own6, echo = guard.derive_link_local(site.mac), b"\x80" + bytes(7)
     # Bytes that would be an advertisement at the beginning of an ICMPv6 message.
     payload = b"\x88" * 64
     bodies = [
@@ -237,9 +237,11 @@ def test_ordinary_fragments_and_extension_headers_pass(site: Site) -> None:
 
 
 def test_filter_of_an_earlier_release_is_replaced_with_its_counters(site: Site) -> None:
-    previous = load(parse(PREVIOUS_OBJECT.read_bytes()))
-    within(site.host, lambda: guard.put(site.port, site.mac, [OWN], previous)).close()
-    hidden = ipv6(site.mac, guard.link_local(site.mac), 44, fragment(58) + advertisement(IPv6Address(1), site.mac))
+    previous = load_object(parse_object(PREVIOUS_OBJECT.read_bytes()))
+    within(site.host, lambda: guard.attach_filter(site.port, site.mac, [OWN], previous)).close()
+    hidden = ipv6(
+        site.mac, guard.derive_link_local(site.mac), 44, fragment(58) + advertisement(IPv6Address(1), site.mac)
+    )
     site.passes(hidden, ipv4(site.mac, OTHER))
     cover(site)
     assert site.dropped() == {"ipv4": 1}
@@ -262,22 +264,22 @@ def test_filter_of_an_earlier_release_is_replaced_with_its_counters(site: Site) 
 def test_one_unused_mac_is_adopted_while_the_pod_starts(
     site: Site, router_started: int, now: int, owner: str, adopted: bool
 ) -> None:
-    held = within(site.host, lambda: guard.put(site.port, site.mac, [OWN]))
+    held = within(site.host, lambda: guard.attach_filter(site.port, site.mac, [OWN]))
     held.write(held.read()._replace(started=1000 * 10**9))
     held.close()
     updates, second = FilterUpdates(lambda mac, port: owner, router_started), b"\2" * 6
 
     def update(mac: bytes) -> bool:
         with Rtnetlink() as host:
-            return updates.select_permitted(host, site.port, Interface(mac, ()), now) is not None
+            return updates.select_permitted(host, site.port, InterfaceAddresses(mac, ()), now) is not None
 
     assert within(site.host, lambda: [update(FOREIGN_MAC), update(second)]) == [adopted, False]
     assert site.passes(ipv4(FOREIGN_MAC, OWN), ipv4(second, OWN)) == [adopted, False]
 
 
 def test_mac_that_an_earlier_release_blocked_is_reconsidered(site: Site) -> None:
-    previous = load(parse(PREVIOUS_OBJECT.read_bytes()))
-    held = within(site.host, lambda: guard.put(site.port, FOREIGN_MAC, [OWN], previous))
+    previous = load_object(parse_object(PREVIOUS_OBJECT.read_bytes()))
+    held = within(site.host, lambda: guard.attach_filter(site.port, FOREIGN_MAC, [OWN], previous))
     cover(site)
     assert held.read().started
     held.close()
@@ -285,11 +287,11 @@ def test_mac_that_an_earlier_release_blocked_is_reconsidered(site: Site) -> None
 
 def test_further_sources_pass_until_their_last_origin_withdraws_them(site: Site) -> None:
     cover(site)
-    held = within(site.host, lambda: guard.find(site.port))
+    held = within(site.host, lambda: guard.find_filter(site.port))
     assert held is not None
-    inside6, foreign6 = IPv6Address("fd00::1:9"), guard.link_local(FOREIGN_MAC)
-    held.permit(Origin.CONFIGURATION, [ip_network("10.32.0.10/31"), ip_network("fd00::1:0/112"), FOREIGN_MAC])
-    held.permit(Origin.OTHER_INTERFACE, [ip_network("10.32.0.10/31")])
+    inside6, foreign6 = IPv6Address("fd00::1:9"), guard.derive_link_local(FOREIGN_MAC)
+    held.permit(SourceOrigin.CONFIGURATION, [ip_network("10.32.0.10/31"), ip_network("fd00::1:0/112"), FOREIGN_MAC])
+    held.permit(SourceOrigin.OTHER_INTERFACE, [ip_network("10.32.0.10/31")])
     frames = [
         arp(site.mac, site.mac, OTHER + 1),
         ipv4(FOREIGN_MAC, OTHER),
@@ -299,33 +301,33 @@ def test_further_sources_pass_until_their_last_origin_withdraws_them(site: Site)
         ipv6(site.mac, IPv6Address(OTHER.packed + bytes(12)), 59, b""),
     ]
     assert site.passes(*frames) == [True, True, True, False, False, False]
-    held.permit(Origin.CONFIGURATION, [])
+    held.permit(SourceOrigin.CONFIGURATION, [])
     assert site.passes(*frames[:3]) == [True, False, False]
-    held.permit(Origin.OTHER_INTERFACE, [])
+    held.permit(SourceOrigin.OTHER_INTERFACE, [])
     assert site.passes(frames[0]) == [False]
     held.close()
 
 
 def test_filter_outlives_its_router_and_is_opened_on_demand(site: Site) -> None:
     cover(site)
-    first = within(site.host, lambda: tc.program_at(site.port, "ingress", tc.FIRST))
-    again = SourceGuard("weave", logging.getLogger("test"), None)
-    within(site.host, again._cover)
-    assert within(site.host, lambda: tc.program_at(site.port, "ingress", tc.FIRST)) == first
+    first = within(site.host, lambda: tc.get_program_id(site.port, "ingress", tc.FIRST_PRIORITY))
+    again = PodFilters("weave", logging.getLogger("test"), None)
+    within(site.host, again._protect_all_ports)
+    assert within(site.host, lambda: tc.get_program_id(site.port, "ingress", tc.FIRST_PRIORITY)) == first
     assert site.passes(ipv4(site.mac, OTHER)) == [False]
-    held = within(site.host, lambda: guard.find(site.port))
+    held = within(site.host, lambda: guard.find_filter(site.port))
     assert held is not None and held.read().dropped["ipv4"] == 1
-    held.open_to_any()
+    held.permit_any_source()
     assert site.passes(ipv4(FOREIGN_MAC, OTHER), arp(FOREIGN_MAC, FOREIGN_MAC, OTHER)) == [True, True]
     assert again.report()["Ports"][0]["AnySource"]
 
 
 def test_new_pod_gets_a_filter_without_touching_other_ports(site: Site) -> None:
     def names() -> dict[int, str]:
-        return {port.index: port.name for port in ports("weave")}
+        return {port.index: port.name for port in list_bridge_ports("weave")}
 
     mine = within(site.host, names)[site.port]
-    assert within(site.host, lambda: site.guards._cover_one(mine)) == ""
+    assert within(site.host, lambda: site.guards._protect_port(mine)) == ""
     assert site.passes(ipv4(site.mac, OWN), ipv4(site.mac, OTHER)) == [True, False]
     assert site.dropped() == {"ipv4": 1}
     run("ip", "-n", site.host, "link", "del", mine)
@@ -334,29 +336,29 @@ def test_new_pod_gets_a_filter_without_touching_other_ports(site: Site) -> None:
 
 
 def test_new_pod_gets_the_preloaded_filter(site: Site) -> None:
-    site.guards._prepare()
+    site.guards._load_spare_program()
     assert site.guards._spare is not None
-    spare = program_info(site.guards._spare.programs[guard.PROGRAM]).map_ids
+    spare = get_program_info(site.guards._spare.programs[guard.PROGRAM]).map_ids
     cover(site)
-    (number,) = within(site.host, lambda: tc.attached(site.port))
-    descriptor = program_by_id(number)
-    assert program_info(descriptor).map_ids == spare
+    (number,) = within(site.host, lambda: tc.list_program_ids(site.port))
+    descriptor = open_program(number)
+    assert get_program_info(descriptor).map_ids == spare
     os.close(descriptor)
     assert site.passes(ipv4(site.mac, OWN), ipv4(site.mac, OTHER)) == [True, False]
     assert site.guards._spare is None, "each pod has a guard of its own"
 
 
-@pytest.mark.parametrize("place", [tc.FIRST, tc.SECOND], ids=["as earlier releases did", "now"])
+@pytest.mark.parametrize("place", [tc.FIRST_PRIORITY, tc.SECOND_PRIORITY], ids=["as earlier releases did", "now"])
 def test_port_that_bypasses_the_bridge_is_filtered(site: Site, place: int) -> None:
     """The program that bypasses the bridge comes second, whichever was there first."""
     program = load_programs(("bypass",), {}).programs["bypass"]
     within(site.host, lambda: tc.attach(site.port, {"ingress": program}, place))
     cover(site)
-    within(site.host, lambda: tc.attach(site.port, {"ingress": program}, tc.SECOND))
+    within(site.host, lambda: tc.attach(site.port, {"ingress": program}, tc.SECOND_PRIORITY))
     assert site.passes(ipv4(site.mac, OWN), ipv4(site.mac, OTHER)) == [True, False]
 
     def programs() -> list[str]:
-        return [guard.program_name(number) for number in tc.attached(site.port)]
+        return [guard.program_name(number) for number in tc.list_program_ids(site.port)]
 
     def end() -> None:
         with Rtnetlink() as links:
@@ -371,16 +373,18 @@ def test_port_that_bypasses_the_bridge_is_filtered(site: Site, place: int) -> No
 def test_command_exempts_a_pod_and_reports_its_drops(site: Site) -> None:
     cover(site)
     assert site.passes(ipv4(site.mac, OTHER)) == [False]
-    (line,) = within(site.host, guards.drops)
+    (line,) = within(site.host, guards.describe_drops)
     assert line.endswith("of pod c0ffee dropped 1 frame under addresses that are not the pod's: ipv4 1")
-    assert within(site.host, lambda: guards.let_off(f"/run/netns/{site.pod}"))
+    assert within(site.host, lambda: guards.allow_any_source(f"/run/netns/{site.pod}"))
     assert site.passes(ipv4(site.mac, OTHER)) == [True]
     with namespace() as nobody:
-        assert not within(site.host, lambda: guards.let_off(f"/run/netns/{nobody}"))
+        assert not within(site.host, lambda: guards.allow_any_source(f"/run/netns/{nobody}"))
 
 
 def test_filter_state_survives_encoding() -> None:
-    one = Guard(FOREIGN_MAC, (OWN, OTHER, IPv6Address("fd00::1")), True, {"mac": 1, "ipv4": 2, "arp": 0, "ipv6": 0})
-    read = Guard.unpack(one.pack())
+    one = FilterState(
+        FOREIGN_MAC, (OWN, OTHER, IPv6Address("fd00::1")), True, {"mac": 1, "ipv4": 2, "arp": 0, "ipv6": 0}
+    )
+    read = FilterState.unpack(one.pack())
     assert (read.mac, read.addresses, read.any_source) == (one.mac, one.addresses, True)
     assert read.dropped == {**one.dropped, "neighbour-discovery": 0}

@@ -7,13 +7,13 @@ from typing import cast
 
 import pytest
 
-from fastdp.maps import Kind, Route, host
+from fastdp.maps import KernelRoute, PathKind, pack_host
 from fastdp.table import KernelTable
 from lab.net import run
 from lab.router import socket_in
 from linux.bpf import syscall
 from mesh.base.names import PeerName
-from mesh.overlay.interfaces import Forwarder, PeerRoute, Topology
+from mesh.overlay.interfaces import Forwarder, ForwardingTopology, PeerRoute
 from tests.fastdp.hosts import Lab
 
 US, FAR = PeerName(4026), PeerName(2639)
@@ -40,13 +40,16 @@ Hops = list[PeerRoute]
 
 def tables(made: Lab, tunnels: dict[str, int]) -> tuple[KernelTable, Callable[[str], Hops]]:
     """A table over the programs' maps that knows a peer's addresses, and a function that returns its routes."""
-    hops = {one: Route(Kind.FAST, host(one), host("10.99.0.2"), made.kernel.vxlan_ifindex) for one in made.listeners}
+    hops = {
+        one: KernelRoute(PathKind.FAST, pack_host(one), pack_host("10.99.0.2"), made.kernel.vxlan_ifindex)
+        for one in made.listeners
+    }
 
-    def neighbour(forwarder: Forwarder) -> tuple[PeerName, Route]:
+    def neighbour(forwarder: Forwarder) -> tuple[PeerName, KernelRoute]:
         return FAR, hops[cast(str, forwarder)]
 
     table = KernelTable(
-        made.kernel.maps, cast(Topology, World()), neighbour, clock=time.monotonic, later=lambda *rest: None,
+        made.kernel.maps, cast(ForwardingTopology, World()), neighbour, clock=time.monotonic, later=lambda *rest: None,
         find_tx_ifindex=lambda forwarder, number: tunnels.get(cast(str, forwarder), 0),
         list_tx_ifindexes=lambda: set(tunnels.values()),
     )  # fmt: skip
@@ -56,9 +59,9 @@ def tables(made: Lab, tunnels: dict[str, int]) -> tuple[KernelTable, Callable[[s
         rest = [PeerRoute(name, "10.99.0.1", FAR) for name in OTHERS]
         return [PeerRoute(US, None, None), PeerRoute(FAR, hop, FAR), *rest]
 
-    table.routes(towards("10.99.0.1"))
+    table.set_routes(towards("10.99.0.1"))
     for number in range(ADDRESSES):
-        table.address(address(number), FAR)
+        table.set_mac_owner(address(number), FAR)
     return table, towards
 
 
@@ -81,7 +84,7 @@ def test_change_of_the_next_hop_loses_no_frame(lab: Lab, use_tx_devices: bool, m
             if number % 20 == 10:
                 hop = ("10.99.0.1", "10.99.0.3")[number // 20 % 2]
                 begun = time.perf_counter()
-                table.routes(towards(hop))
+                table.set_routes(towards(hop))
                 took.append(time.perf_counter() - begun)
             if number % 50 == 0:
                 for receiver, _ in lab.read_sent(0.0):

@@ -8,7 +8,7 @@ import pytest
 
 from fastdp import esp
 from fastdp.codec import DEFAULT_MTU
-from fastdp.esp import BodyError
+from fastdp.esp import KeyMessageError
 from mesh.base.names import parse_peer_name
 from tests.vectors import ROOT
 
@@ -25,14 +25,14 @@ def test_derived_keys_match_weave_nets(vector: dict[str, str]) -> None:
 @pytest.mark.parametrize("vector", VECTORS["init_sa_remote"], ids=lambda vector: vector["spi"])
 def test_key_messages_match_weave_nets(vector: dict[str, str]) -> None:
     nonce, spi = bytes.fromhex(vector["nonce"]), int(vector["spi"], 16)
-    assert esp.pack_body(nonce, spi).hex() == vector["body"]
-    assert esp.unpack_body(bytes.fromhex(vector["body"])) == (nonce, spi)
+    assert esp.pack_key_message(nonce, spi).hex() == vector["body"]
+    assert esp.unpack_key_message(bytes.fromhex(vector["body"])) == (nonce, spi)
 
 
 @pytest.mark.parametrize("vector", VECTORS["init_sa_remote_rejected"], ids=lambda vector: str(vector["len"]))
 def test_key_message_of_another_length_is_rejected(vector: dict[str, int]) -> None:
-    with pytest.raises(BodyError):
-        esp.unpack_body(bytes(vector["len"]))
+    with pytest.raises(KeyMessageError):
+        esp.unpack_key_message(bytes(vector["len"]))
 
 
 @pytest.mark.parametrize("association", SESSION["security_associations"], ids=lambda one: one["spi"])

@@ -10,13 +10,13 @@ from dataclasses import dataclass, field
 import pytest
 
 from fastdp import esp
-from fastdp.ipsec import TABLE, EspSession, Ipsec, Selector, clean, problem
-from linux.netlink.xfrm import Direction, Policy, Xfrm
+from fastdp.ipsec import TABLE, EspSession, Ipsec, Selector, find_esp_problem, remove_ipsec_state
+from linux.netlink.xfrm import Xfrm, XfrmDirection, XfrmPolicy
 from linux.nft import readback
 from mesh.base.names import PeerName
 from tests.namespaces import namespace, within
 
-NO_ESP = problem()
+NO_ESP = find_esp_problem()
 pytestmark = pytest.mark.skipif(bool(NO_ESP), reason="this kernel has no ESP: a kernel with CONFIG_INET_ESP")
 HERE, THERE = "10.0.0.1", "10.0.0.2"
 PAIR = Selector(HERE, THERE, 6784)
@@ -48,24 +48,24 @@ class World:
 def session(ipsec: Ipsec, spi: int) -> EspSession:
     """A connection whose peer has sent its key."""
     connection = EspSession(ipsec, PAIR, bytes(32), bytes(32), US, PEER)
-    nonce, _ = esp.unpack_body(connection.open())
-    connection.install_outbound_key(esp.pack_body(nonce, spi))
+    nonce, _ = esp.unpack_key_message(connection.open())
+    connection.install_outbound_key(esp.pack_key_message(nonce, spi))
     return connection
 
 
 def leaves_by() -> int | None:
     with Xfrm() as xfrm:
-        return next((one.spi for one in xfrm.policies() if one.direction is Direction.OUT), None)
+        return next((one.spi for one in xfrm.list_policies() if one.direction is XfrmDirection.OUT), None)
 
 
-def policies() -> set[Policy]:
+def policies() -> set[XfrmPolicy]:
     with Xfrm() as xfrm:
-        return set(xfrm.policies())
+        return set(xfrm.list_policies())
 
 
 def spis() -> set[int]:
     with Xfrm() as xfrm:
-        return {state.spi for state in xfrm.states()}
+        return {state.spi for state in xfrm.list_sas()}
 
 
 @pytest.fixture
@@ -80,8 +80,8 @@ def test_policies_are_installed_before_keys(host: Callable[[Callable[[], None]],
         connection = EspSession(ipsec, PAIR, bytes(32), bytes(32), US, PEER)
         connection.open()
         assert policies() == {PAIR.inbound(), PAIR.outbound(0)}
-        assert [rule.verdict for rule in readback.rules(TABLE, "output")] == ["drop", "drop"]
-        connection.install_outbound_key(esp.pack_body(bytes(32), 0x1111))
+        assert [rule.verdict for rule in readback.list_rules(TABLE, "output")] == ["drop", "drop"]
+        connection.install_outbound_key(esp.pack_key_message(bytes(32), 0x1111))
         assert leaves_by() == 0x1111 and ipsec.protects(THERE) and not ipsec.protects(HERE)
 
     host(work)
@@ -117,7 +117,7 @@ def test_reconnection_rekeys_without_a_gap(host: Callable[[Callable[[], None]], 
         connection = EspSession(ipsec, PAIR, bytes(32), bytes(32), US, PEER)
         connection.open()
         assert leaves_by() == 0x1111, "until the peer has sent its new key"
-        connection.install_outbound_key(esp.pack_body(bytes(32), 0x2222))
+        connection.install_outbound_key(esp.pack_key_message(bytes(32), 0x2222))
         assert leaves_by() == 0x2222
         world.until(40)
         assert spis() == {0x2222, connection.inbound[0].spi}
@@ -134,7 +134,7 @@ def test_key_known_to_the_peer_survives_repeated_rekeying(
         connection = session(World().start(), 0x1111)
         had = connection.inbound[0].spi
         for _ in range(5):
-            _, announced = esp.unpack_body(connection.create_inbound_key())
+            _, announced = esp.unpack_key_message(connection.create_inbound_key())
         assert spis() == {0x1111, had, announced}
 
     host(work)
@@ -148,10 +148,10 @@ def test_peer_key_is_derived_from_the_new_session_key_only_after_use_key(
     def work() -> None:
         connection = session(World().start(), 0x1111)
         used: list[bytes] = []
-        connection.ipsec.xfrm.add = lambda state, key: used.append(key)  # type: ignore[assignment, method-assign]
+        connection.ipsec.xfrm.add_sa = lambda state, key: used.append(key)  # type: ignore[assignment, method-assign]
         for spi in (0x2222, 0x3333):
             connection.key = bytes(range(32))
-            connection.install_outbound_key(esp.pack_body(bytes(32), spi))
+            connection.install_outbound_key(esp.pack_key_message(bytes(32), spi))
             connection.use_key()
         assert used == [esp.derive_key(session_key, bytes(32), PEER) for session_key in (bytes(32), bytes(range(32)))]
 
@@ -178,12 +178,15 @@ def test_removed_policies_are_restored_and_clean_removes_everything(host: Callab
         world = World()
         session(world.start(), 0x1111)
         with Xfrm() as xfrm:
-            for policy in xfrm.policies():
-                xfrm.unset(policy)
+            for policy in xfrm.list_policies():
+                xfrm.delete_policy(policy)
         world.until(10)
         assert policies() == {PAIR.inbound(), PAIR.outbound(0x1111)}
-        assert clean() == [f"table inet {TABLE}", "IPsec associations and policies"] and clean() == []
-        assert spis() == set() and policies() == set() and TABLE not in readback.tables()
+        assert (
+            remove_ipsec_state() == [f"table inet {TABLE}", "IPsec associations and policies"]
+            and remove_ipsec_state() == []
+        )
+        assert spis() == set() and policies() == set() and TABLE not in readback.list_tables()
 
     host(work)
 

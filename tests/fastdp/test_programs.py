@@ -12,13 +12,13 @@ from fastdp.codec import encode_packet, encode_probe_request, parse_probe_reply
 from fastdp.maps import (
     KEY,
     ROUTER,
-    Kind,
+    FloodTree,
+    KernelRoute,
     LinkCounters,
-    Route,
-    Tree,
+    PathKind,
     UpcallReason,
-    host,
     mac_key,
+    pack_host,
 )
 from lab.net import run
 from tests.fastdp.hosts import FOUR, LOCAL, ONE, OURSELF, RELAY, THREE, Lab, unicast
@@ -84,16 +84,17 @@ def test_invalid_packet_is_dropped_and_counted(lab: Lab, source: str, ends: tupl
     assert lab.kernel.read_counts()[reason] == 1
 
 
-@pytest.mark.parametrize("kind", [Kind.FAST, Kind.SLEEVE])
+@pytest.mark.parametrize("kind", [PathKind.FAST, PathKind.SLEEVE])
 def test_floods_are_accepted_from_the_parent_only(lab, kind):
     """The parent need not be the next hop towards the source, and our own frames may use another data path."""
-    lab.write("peers", FOUR, Route(kind, host("10.99.0.3"), link=3, upstream=1).pack())
-    lab.write("trees", FOUR, Tree((THREE,), False).pack())
+    lab.write("peers", FOUR, KernelRoute(kind, pack_host("10.99.0.3"), link=3, upstream=1).pack())
+    lab.write("trees", FOUR, FloodTree((THREE,), False).pack())
     lab.send("10.99.0.3", encode_packet(FOUR, OURSELF, BROADCAST))
     assert lab.read_sent() == [] and lab.kernel.read_counts()["duplicate"] == 1
     lab.send("10.99.0.3", encode_packet(FOUR, OURSELF, unicast("02aa00000999", "02aa00000100")))
     assert (
-        lab.read_sent() == [] and lab.kernel.read_counts()["in-unicast" if kind is Kind.FAST else "reverse-path"] == 1
+        lab.read_sent() == []
+        and lab.kernel.read_counts()["in-unicast" if kind is PathKind.FAST else "reverse-path"] == 1
     )
     lab.send("10.99.0.1", encode_packet(FOUR, OURSELF, BROADCAST))
     assert lab.read_sent() == [("10.99.0.3", encode_packet(FOUR, THREE, BROADCAST))]
@@ -119,7 +120,7 @@ def test_relays_decrement_the_ttl(lab, destination):
         return lab.ttl if lab.read_sent() else None
 
     assert [relayed(ttl) for ttl in (200, 2, 1)] == [199, 1, None]
-    lab.write("peers", ONE, Route(Kind.FAST, host("10.99.0.1"), link=1, is_neighbour=True).pack())
+    lab.write("peers", ONE, KernelRoute(PathKind.FAST, pack_host("10.99.0.1"), link=1, is_neighbour=True).pack())
     assert relayed(1) == 255, "the first relay sets it"
 
 
@@ -127,7 +128,7 @@ def test_leaf_delivers_unknown_unicast_without_flooding(lab: Lab) -> None:
     frame = unicast("02aa00000999", "02aa00000100")
     lab.send("10.99.0.1", encode_packet(ONE, OURSELF, frame))
     assert lab.read_sent() == [("10.99.0.3", encode_packet(ONE, THREE, frame))]
-    route = Route(Kind.FAST, host("10.99.0.1"), host("10.99.0.2"), lab.kernel.vxlan_ifindex, 1)
+    route = KernelRoute(PathKind.FAST, pack_host("10.99.0.1"), pack_host("10.99.0.2"), lab.kernel.vxlan_ifindex, 1)
     lab.write("peers", ONE, route.pack(leaf=True))
     lab.send("10.99.0.1", encode_packet(ONE, OURSELF, frame))
     assert lab.read_sent() == []
@@ -136,8 +137,8 @@ def test_leaf_delivers_unknown_unicast_without_flooding(lab: Lab) -> None:
 
 
 def test_an_unknown_sender_is_dropped(lab: Lab) -> None:
-    lab.kernel.maps["sources"].delete(host("10.99.0.1"))
-    lab.route(ONE, Kind.FAST, "10.99.0.3")
+    lab.kernel.maps["sources"].delete(pack_host("10.99.0.1"))
+    lab.route(ONE, PathKind.FAST, "10.99.0.3")
     lab.send("10.99.0.1", encode_packet(ONE, OURSELF, BROADCAST))
     lab.send("10.99.0.1", encode_packet(ONE, OURSELF, bytes(100)))
     assert lab.read_sent() == [] and lab.read_upcalls() == []
@@ -148,12 +149,12 @@ def test_heartbeats_and_frames_for_sleeve_reach_the_daemon_as_upcalls(lab: Lab) 
     lab.send("10.99.0.1", encode_packet(ONE, OURSELF, bytes(24)))
     time.sleep(0.1)
     assert lab.read_upcalls() == [(UpcallReason.HEARTBEAT, ONE | OURSELF << 12, bytes(24))]
-    lab.route(FOUR, Kind.SLEEVE)
+    lab.route(FOUR, PathKind.SLEEVE)
     frame = unicast("02aa00000400", "02aa00000100")
     lab.send("10.99.0.1", encode_packet(ONE, FOUR, frame))
     time.sleep(0.1)
     assert lab.read_upcalls() == [(UpcallReason.RELAY, ONE | FOUR << 12, frame)]
-    lab.write("trees", ONE, Tree((THREE,), True).pack())
+    lab.write("trees", ONE, FloodTree((THREE,), True).pack())
     lab.send("10.99.0.1", encode_packet(ONE, OURSELF, BROADCAST))
     assert lab.read_sent() == [("10.99.0.3", encode_packet(ONE, THREE, BROADCAST))]
     assert lab.read_upcalls() == [(UpcallReason.FLOOD_SLEEVE, ONE | OURSELF << 12, BROADCAST)]
@@ -173,7 +174,7 @@ def test_moved_mac_is_learned_from_its_first_frame_and_reported_once(lab: Lab) -
     lab.send("10.99.0.1", encode_packet(ONE, OURSELF, unicast("02aa00000900", LOCAL.hex())))
     time.sleep(0.1)
     assert list(lab.kernel.pop_learned_macs()) == [(LOCAL, ONE)]
-    assert lab.kernel.maps["locals"].all_keys() == []
+    assert lab.kernel.maps["locals"].list_keys() == []
     assert lab.kernel.read_counts()["moved"] == 2
 
 
@@ -183,7 +184,7 @@ def test_forged_addresses_push_out_no_local_one(lab: Lab) -> None:
         if number % 100 == 0:
             time.sleep(0.01)
     time.sleep(0.3)
-    assert lab.kernel.maps["locals"].all_keys() == [mac_key(LOCAL)]
+    assert lab.kernel.maps["locals"].list_keys() == [mac_key(LOCAL)]
     assert lab.kernel.read_counts()["in-unicast"] == lab.kernel.read_counts()["new-remote"] > 500
 
 

@@ -5,24 +5,24 @@ from typing import cast
 
 import pytest
 
-from fastdp.codec import vni
+from fastdp.codec import make_vni
 from fastdp.maps import (
     KEY,
     NO_LINK,
     NO_SHORT_ID,
-    Config,
-    Kind,
-    Route,
-    Tree,
-    host,
+    FloodTree,
+    KernelRoute,
+    PathKind,
+    ProgramConfig,
     mac_key,
     pack_address,
+    pack_host,
     unpack_address,
 )
 from fastdp.table import KernelTable
 from fastdp.timing import TIMING
 from mesh.base.names import PeerName
-from mesh.overlay.interfaces import Forwarder, PeerRoute, Topology
+from mesh.overlay.interfaces import Forwarder, ForwardingTopology, PeerRoute
 
 US, ONE, TWO, THREE = (PeerName(number) for number in (10, 1, 2, 3))
 SHORTS = {US: 0x111, ONE: 0x222, TWO: 0x333, THREE: 0x444}
@@ -51,7 +51,7 @@ class Fake:
     def delete(self, key: bytes) -> None:
         self.rows.pop(key, None)
 
-    def all_keys(self) -> list[bytes]:
+    def list_keys(self) -> list[bytes]:
         return list(self.rows)
 
 
@@ -79,7 +79,7 @@ class World:
     def start(self) -> KernelTable:
         table = KernelTable(
             self.maps,
-            cast(Topology, self),
+            cast(ForwardingTopology, self),
             self.fast,
             clock=lambda: self.now,
             later=self.call_later,
@@ -99,7 +99,7 @@ class World:
     def short_id(self, name: PeerName) -> int | None:
         return self.shorts.get(name)
 
-    def fast(self, forwarder: Forwarder) -> tuple[PeerName, Route] | None:
+    def fast(self, forwarder: Forwarder) -> tuple[PeerName, KernelRoute] | None:
         peers = (peer for peer, link in self.links.items() if link is forwarder)
         return next(((peer, through(peer)._replace(per_peer=peer in self.direct)) for peer in peers), None)
 
@@ -129,26 +129,30 @@ class World:
 
     def write(self, hops: dict[PeerName, object | None]) -> None:
         self.hops = hops
-        self.accepted = self.table.routes([PeerRoute(name, link, None) for name, link in {US: None, **hops}.items()])
+        self.accepted = self.table.set_routes(
+            [PeerRoute(name, link, None) for name, link in {US: None, **hops}.items()]
+        )
 
     def flood(self, source: PeerName, *hops: object) -> None:
         names = {link: peer for peer, link in self.links.items()}
-        self.table.flood(source, {names.get(hop, TWO): hop for hop in hops})
+        self.table.set_flood_hops(source, {names.get(hop, TWO): hop for hop in hops})
 
-    def peer(self, name: PeerName) -> Route:
-        return Route.unpack(self.maps["peers"].get(KEY.pack(SHORTS[name])) or b"")._replace(upstream=0, retained=False)
+    def peer(self, name: PeerName) -> KernelRoute:
+        return KernelRoute.unpack(self.maps["peers"].get(KEY.pack(SHORTS[name])) or b"")._replace(
+            upstream=0, retained=False
+        )
 
-    def tree(self, name: PeerName) -> Tree | None:
+    def tree(self, name: PeerName) -> FloodTree | None:
         value = self.maps["trees"].get(KEY.pack(SHORTS[name]))
-        return None if value is None else Tree.unpack(value)
+        return None if value is None else FloodTree.unpack(value)
 
 
-def route(peer: PeerName) -> Route:
+def route(peer: PeerName) -> KernelRoute:
     """To a neighbour."""
-    return Route(Kind.FAST, host(f"10.99.0.{peer}"), host("fd99::9"), 4, is_neighbour=True)
+    return KernelRoute(PathKind.FAST, pack_host(f"10.99.0.{peer}"), pack_host("fd99::9"), 4, is_neighbour=True)
 
 
-def through(peer: PeerName) -> Route:
+def through(peer: PeerName) -> KernelRoute:
     """To a peer behind this neighbour."""
     return route(peer)._replace(is_neighbour=False)
 
@@ -161,24 +165,24 @@ def world() -> World:
 def test_routes_are_written_once_and_removed_after_the_grace_period(world: World) -> None:
     world.write({ONE: world.links[ONE], TWO: world.links[ONE], THREE: world.slow})
     assert world.peer(ONE) == route(ONE) and world.peer(TWO) == through(ONE)
-    assert world.peer(THREE).kind is Kind.SLEEVE
-    assert Config.unpack(world.maps["config"].get(KEY.pack(0)) or b"").ourself == SHORTS[US]
+    assert world.peer(THREE).kind is PathKind.SLEEVE
+    assert ProgramConfig.unpack(world.maps["config"].get(KEY.pack(0)) or b"").ourself == SHORTS[US]
     before = world.maps["peers"].writes
     world.write({ONE: world.links[ONE], TWO: world.links[ONE], THREE: world.slow})
     assert world.maps["peers"].writes == before, "what is there is not written again"
     world.write({ONE: world.links[ONE]})
     assert world.peer(TWO) == through(ONE), "its router may be back in a moment"
     world.wait(TIMING.grace + 1)
-    assert world.peer(TWO).kind is Kind.NONE
+    assert world.peer(TWO).kind is PathKind.NONE
 
 
 def test_flood_tree_lists_fastdp_hops_and_flags_sleeve_hops(world: World) -> None:
     world.write({ONE: world.links[ONE], TWO: world.slow, THREE: world.links[THREE]})
     world.flood(US, world.links[ONE], world.slow, world.links[THREE])
-    assert world.tree(US) == Tree((SHORTS[ONE], SHORTS[THREE]), True)
+    assert world.tree(US) == FloodTree((SHORTS[ONE], SHORTS[THREE]), True)
     world.flood(ONE, world.links[THREE])
-    assert world.tree(ONE) == Tree((SHORTS[THREE],), False)
-    assert world.table.serves(US, ONE) and not world.table.serves(US, TWO) and not world.table.serves(ONE, ONE)
+    assert world.tree(ONE) == FloodTree((SHORTS[THREE],), False)
+    assert world.table.floods_to(US, ONE) and not world.table.floods_to(US, TWO) and not world.table.floods_to(ONE, ONE)
 
 
 def test_empty_flood_tree_sets_the_leaf_flag(world: World) -> None:
@@ -205,7 +209,7 @@ def test_the_lowest_name_owns_a_short_id(world: World) -> None:
     world.shorts[THREE] = SHORTS[ONE]
     world.write({ONE: world.links[ONE], THREE: world.links[THREE]})
     assert world.table.owners[SHORTS[ONE]] == ONE
-    world.table.address(MAC, THREE)
+    world.table.set_mac_owner(MAC, THREE)
     assert unpack_address(world.maps["remotes"].rows[mac_key(MAC)])[1] == NO_SHORT_ID, "sleeve carries it"
     world.shorts[THREE] = SHORTS[THREE]
     world.write({ONE: world.links[ONE], THREE: world.links[THREE]})
@@ -214,13 +218,13 @@ def test_the_lowest_name_owns_a_short_id(world: World) -> None:
 
 def test_mac_moves_between_the_remote_and_local_maps(world: World) -> None:
     world.write({ONE: world.links[ONE]})
-    world.table.address(MAC, ONE)
+    world.table.set_mac_owner(MAC, ONE)
     assert mac_key(MAC) in world.maps["remotes"].rows
-    world.table.address(MAC, US)
+    world.table.set_mac_owner(MAC, US)
     assert mac_key(MAC) not in world.maps["remotes"].rows and mac_key(MAC) in world.maps["locals"].rows
-    assert world.table.seen(MAC) == pytest.approx(100.0)
-    world.table.address(MAC, None)
-    assert not world.maps["locals"].rows and world.table.seen(MAC) == 0
+    assert world.table.read_last_seen(MAC) == pytest.approx(100.0)
+    world.table.set_mac_owner(MAC, None)
+    assert not world.maps["locals"].rows and world.table.read_last_seen(MAC) == 0
 
 
 def test_neighbour_is_served_for_the_grace_period_after_its_link_ends(world: World) -> None:
@@ -228,34 +232,34 @@ def test_neighbour_is_served_for_the_grace_period_after_its_link_ends(world: Wor
     world.table.admit_source(hop, ONE)
     world.write({ONE: world.links[ONE]})
     world.flood(US, world.links[ONE])
-    world.table.address(MAC, ONE)
+    world.table.set_mac_owner(MAC, ONE)
     # As it happens: the peer is forgotten first.
     world.hops = {}
-    world.table.address(MAC, None)
+    world.table.set_mac_owner(MAC, None)
     world.table.release_source(hop)
     world.write({})
     world.flood(US)
     world.wait(2)
     assert world.peer(ONE) == route(ONE) and hop in world.maps["sources"].rows
     assert unpack_address(world.maps["remotes"].rows[mac_key(MAC)])[1] == SHORTS[ONE]
-    assert world.tree(US) == Tree((SHORTS[ONE],), False)
+    assert world.tree(US) == FloodTree((SHORTS[ONE],), False)
     world.wait(TIMING.grace + 1)
     world.flood(US)
-    assert world.peer(ONE).kind is Kind.NONE and not world.maps["sources"].rows
-    assert not world.maps["remotes"].rows and world.tree(US) == Tree((), False)
+    assert world.peer(ONE).kind is PathKind.NONE and not world.maps["sources"].rows
+    assert not world.maps["remotes"].rows and world.tree(US) == FloodTree((), False)
 
 
 def test_distant_peer_is_served_for_the_grace_period_after_it_leaves(world: World) -> None:
     world.table.admit_source(route(ONE).next_hop, ONE)
     world.write({ONE: world.links[ONE], TWO: world.links[ONE]})
-    world.table.address(MAC, TWO)
+    world.table.set_mac_owner(MAC, TWO)
     world.hops = {ONE: world.links[ONE]}
-    world.table.address(MAC, None)
+    world.table.set_mac_owner(MAC, None)
     world.write({ONE: world.links[ONE]})
     world.wait(2)
     assert unpack_address(world.maps["remotes"].rows[mac_key(MAC)])[1] == SHORTS[TWO]
     world.wait(TIMING.grace)
-    assert world.peer(TWO).kind is Kind.NONE and not world.maps["remotes"].rows
+    assert world.peer(TWO).kind is PathKind.NONE and not world.maps["remotes"].rows
 
 
 def test_retained_neighbour_takes_a_detour_only_after_three_rounds(world: World) -> None:
@@ -277,7 +281,7 @@ def test_neighbour_with_a_sleeve_link_fails_over_at_once(world: World) -> None:
     world.neighbours.add(ONE)
     world.table.release_source(route(ONE).next_hop)
     world.write({ONE: world.slow})
-    assert world.peer(ONE).kind is Kind.SLEEVE
+    assert world.peer(ONE).kind is PathKind.SLEEVE
 
 
 def test_end_of_a_grace_period_keeps_live_peers_in_the_flood_tree(world: World) -> None:
@@ -290,15 +294,15 @@ def test_end_of_a_grace_period_keeps_live_peers_in_the_flood_tree(world: World) 
         world.table.release_source(route(ONE).next_hop)
     world.table.admit_source(route(ONE).next_hop, ONE)
     world.wait(TIMING.grace + 1)
-    assert world.tree(US) == Tree((SHORTS[ONE], SHORTS[THREE]), False)
+    assert world.tree(US) == FloodTree((SHORTS[ONE], SHORTS[THREE]), False)
     assert world.peer(ONE) == route(ONE)
 
 
 def test_mac_of_a_known_peer_is_deleted_when_forgotten(world: World) -> None:
     world.table.admit_source(route(ONE).next_hop, ONE)
     world.write({ONE: world.links[ONE]})
-    world.table.address(MAC, ONE)
-    world.table.address(MAC, None)
+    world.table.set_mac_owner(MAC, ONE)
+    world.table.set_mac_owner(MAC, None)
     world.wait(2)
     assert not world.maps["remotes"].rows
 
@@ -330,7 +334,7 @@ def test_inherited_entries_are_served_for_the_grace_period(world: World) -> None
     assert world.peer(ONE) == route(ONE) and hop in world.maps["sources"].rows
     assert world.tree(ONE) is not None
     world.wait(TIMING.grace + 1)
-    assert world.peer(ONE).kind is Kind.NONE and not world.maps["sources"].rows
+    assert world.peer(ONE).kind is PathKind.NONE and not world.maps["sources"].rows
 
 
 def test_inherited_trees_are_rewritten_as_soon_as_routes_are_known(world: World) -> None:
@@ -339,7 +343,7 @@ def test_inherited_trees_are_rewritten_as_soon_as_routes_are_known(world: World)
     world.table = world.start()
     world.write({ONE: world.links[ONE], TWO: world.slow})
     world.flood(ONE, world.slow)
-    assert world.tree(ONE) == Tree((), True)
+    assert world.tree(ONE) == FloodTree((), True)
 
 
 def connect(world, *peers):
@@ -377,7 +381,7 @@ def test_a_peer_is_retained_while_its_kernel_answers(world, restart):
     assert SHORTS[ONE] in world.tree(US).hops and world.tree(THREE).hops == (SHORTS[ONE],)
     world.answering.clear()
     world.wait(TIMING.grace)
-    assert world.peer(ONE).kind is Kind.NONE and route(ONE).next_hop not in world.maps["sources"].rows
+    assert world.peer(ONE).kind is PathKind.NONE and route(ONE).next_hop not in world.maps["sources"].rows
     assert not world.maps["remotes"].rows
 
 
@@ -399,8 +403,8 @@ def test_a_restart_does_not_move_frames_to_sleeve_and_back(world):
     world.table.admit_source(route(ONE).next_hop, ONE)
     world.neighbours.add(ONE)
     world.write({ONE: world.slow})
-    world.table.flood(US, {ONE: world.slow})
-    assert is_forwarded_to(world, ONE) and world.tree(US) == Tree((SHORTS[ONE],), False)
+    world.table.set_flood_hops(US, {ONE: world.slow})
+    assert is_forwarded_to(world, ONE) and world.tree(US) == FloodTree((SHORTS[ONE],), False)
     world.write({ONE: world.links[ONE]})
     assert not world.table.list_retained() and world.relearned == {MAC: ONE}
 
@@ -415,7 +419,7 @@ def test_peers_behind_a_restarted_relay_do_not_move_to_sleeve_either(world):
     world.write({TWO: world.slow, ONE: world.slow})
     assert world.peer(TWO) == through(ONE)
     world.wait(3)
-    assert world.peer(TWO).kind is world.peer(ONE).kind is Kind.SLEEVE
+    assert world.peer(TWO).kind is world.peer(ONE).kind is PathKind.SLEEVE
 
 
 def test_retained_peer_with_a_route_over_sleeve_has_one_parent(world):
@@ -423,7 +427,7 @@ def test_retained_peer_with_a_route_over_sleeve_has_one_parent(world):
         ONE: world.table.admit_source(route(ONE).next_hop, ONE),
         THREE: world.table.admit_source(route(THREE).next_hop, THREE),
     }
-    world.table.routes([PeerRoute(ONE, world.links[ONE], ONE), PeerRoute(TWO, world.links[ONE], ONE)])
+    world.table.set_routes([PeerRoute(ONE, world.links[ONE], ONE), PeerRoute(TWO, world.links[ONE], ONE)])
     table = world.start()
     assert table.admit_source(route(THREE).next_hop, THREE) == links[THREE]
     table.routes([PeerRoute(TWO, world.slow, THREE), PeerRoute(THREE, world.slow, THREE)])
@@ -454,7 +458,7 @@ def test_a_removed_or_revoked_peer_is_dropped_at_once(world, revoke, before_it_s
         world.wait(100)
         revoke(world.table.retention)
         world.table.on_outdated()
-    assert world.peer(ONE).kind is Kind.NONE and not world.maps["sources"].rows
+    assert world.peer(ONE).kind is PathKind.NONE and not world.maps["sources"].rows
 
 
 def test_after_a_start_with_another_password_answers_prolong_nothing(world):
@@ -463,14 +467,14 @@ def test_after_a_start_with_another_password_answers_prolong_nothing(world):
     world.table.retention.limit_to_grace()
     world.hops, world.answering = {}, {ONE: True}
     world.wait(TIMING.grace + 1)
-    assert world.peer(ONE).kind is Kind.NONE
+    assert world.peer(ONE).kind is PathKind.NONE
 
 
 def test_change_of_our_short_id_keeps_the_previous_one_in_the_config(world: World) -> None:
     world.write({})
     world.shorts[US] = 0x999
     world.write({})
-    config = Config.unpack(world.maps["config"].get(KEY.pack(0)) or b"")
+    config = ProgramConfig.unpack(world.maps["config"].get(KEY.pack(0)) or b"")
     assert (config.ourself, config.previous) == (0x999, SHORTS[US])
 
 
@@ -493,22 +497,22 @@ def test_per_peer_next_hop_gets_only_frames_that_we_captured_for_it(world: World
     direct = route(ONE)._replace(per_peer=True)
     world.direct = {ONE}
     world.write({ONE: world.links[ONE], TWO: world.links[ONE], THREE: world.links[THREE]})
-    assert world.peer(ONE) == direct and world.peer(TWO).kind is Kind.SLEEVE and world.peer(THREE) == route(THREE)
+    assert world.peer(ONE) == direct and world.peer(TWO).kind is PathKind.SLEEVE and world.peer(THREE) == route(THREE)
     world.flood(US, world.links[ONE], world.links[THREE])
     world.flood(THREE, world.links[ONE])
-    assert world.tree(US) == Tree((SHORTS[ONE], SHORTS[THREE]), False) and world.tree(THREE) == Tree((), True)
-    assert world.table.serves(US, ONE) and not world.table.serves(THREE, ONE)
+    assert world.tree(US) == FloodTree((SHORTS[ONE], SHORTS[THREE]), False) and world.tree(THREE) == FloodTree((), True)
+    assert world.table.floods_to(US, ONE) and not world.table.floods_to(THREE, ONE)
 
 
 def test_recreated_vxlan_device_replaces_the_old_one_in_routes(world: World) -> None:
     world.write({ONE: world.links[ONE], TWO: world.slow})
     world.table.replace_device(4, 9)
-    assert world.peer(ONE) == route(ONE)._replace(device=9) and world.peer(TWO).kind is Kind.SLEEVE
+    assert world.peer(ONE) == route(ONE)._replace(device=9) and world.peer(TWO).kind is PathKind.SLEEVE
 
 
-def tunnel(world: World, peer: PeerName, index: int) -> Route:
+def tunnel(world: World, peer: PeerName, index: int) -> KernelRoute:
     """Give a peer a transmit device; its route then."""
-    world.tunnels[peer] = index, vni(cast(int, world.shorts[US]), cast(int, world.shorts[peer]))
+    world.tunnels[peer] = index, make_vni(cast(int, world.shorts[US]), cast(int, world.shorts[peer]))
     return route(peer)._replace(tx_ifindex=index)
 
 
@@ -517,7 +521,7 @@ def test_neighbours_are_reached_by_transmit_devices(world: World) -> None:
     world.write({ONE: world.links[ONE], TWO: world.links[ONE], THREE: world.slow})
     wired = tunnel(world, ONE, 40)
     world.table.on_tx_devices_changed()
-    assert world.peer(ONE) == wired and world.peer(TWO) == through(ONE) and world.peer(THREE).kind is Kind.SLEEVE
+    assert world.peer(ONE) == wired and world.peer(TWO) == through(ONE) and world.peer(THREE).kind is PathKind.SLEEVE
     assert 40 in world.table.list_used_tx_ifindexes()
     world.tunnels.clear()
     world.table.on_tx_devices_changed()
@@ -536,7 +540,7 @@ def test_a_link_that_ended_keeps_its_transmit_device(world: World) -> None:
     world.table.on_tx_devices_changed()
     assert world.peer(ONE) == route(ONE), "somebody removed the device"
     world.wait(TIMING.grace + 1)
-    assert world.peer(ONE).kind is Kind.NONE
+    assert world.peer(ONE).kind is PathKind.NONE
 
 
 def test_change_of_a_short_id_detaches_transmit_devices(world: World) -> None:

@@ -12,7 +12,7 @@ import pytest
 from fastdp import transmit_devices
 from fastdp.codec import encode_packet
 from fastdp.kernel import KernelError, interface_name
-from fastdp.maps import Kind
+from fastdp.maps import PathKind
 from fastdp.timing import Timing
 from fastdp.transmit_devices import TransmitPool, Tunnel
 from lab.net import inside, run
@@ -47,7 +47,7 @@ def test_transmit_device_sends_the_same_packet_as_the_program(lab: Lab, size: in
     with container(lab) as send:
         lab.read_sent()
         for tx_ifindex in (0, lab.tunnel(0, "10.99.0.3", THREE)):
-            lab.route(THREE, Kind.FAST, "10.99.0.3", tx_ifindex)
+            lab.route(THREE, PathKind.FAST, "10.99.0.3", tx_ifindex)
             before = lab.kernel.read_link_counters(3)
             send(frame)
             # `read_sent` checks the outer headers.
@@ -136,9 +136,9 @@ def world() -> World:
     return World(asyncio.get_running_loop())
 
 
-async def there() -> Sequence[transmit.Found]:
+async def there() -> Sequence[transmit.TransmitDevice]:
     """Return all transmit devices."""
-    return await asyncio.to_thread(transmit.devices)
+    return await asyncio.to_thread(transmit.list_devices)
 
 
 def test_pool_creates_desired_devices_and_removes_unused_ones() -> None:
@@ -156,7 +156,7 @@ def test_pool_creates_desired_devices_and_removes_unused_ones() -> None:
         assert interface_name(previous) == "" and made.tunnels.find_ifindex(one) == 0
         assert len(made.tunnels.list_ifindexes()) == len(await there()) == 2
         # They listen on one port.
-        assert len({device.listens for device in await there()}) == 1
+        assert len({device.local_port for device in await there()}) == 1
         made.tunnels.close()
 
     play(scenario)
@@ -206,7 +206,8 @@ def test_complete_devices_are_adopted_and_incomplete_ones_removed() -> None:
         assert made.tunnels.list_ifindexes() == before and len(await there()) == 2
         await made.reconcile(tunnel(1), tunnel(2), tunnel(3))
         assert (
-            set(before) < set(made.tunnels.list_ifindexes()) and len({device.listens for device in await there()}) == 1
+            set(before) < set(made.tunnels.list_ifindexes())
+            and len({device.local_port for device in await there()}) == 1
         )
         made.tunnels.close()
 

@@ -10,10 +10,10 @@ from fastdp.codec import (
     encode_heartbeat,
     encode_packet,
     is_heartbeat,
+    make_vni,
     parse_probe_reply,
     parse_reception,
     split_vni,
-    vni,
 )
 from tests.vectors import ROOT
 
@@ -24,7 +24,7 @@ SESSION = json.loads((ROOT / "overlay/fastdp-session-plain.json").read_text())
 @pytest.mark.parametrize("vector", VECTORS["vni"], ids=lambda vector: vector["vni_hex"])
 def test_vxlan_header_matches_weave_nets(vector: dict[str, object]) -> None:
     source, destination = int(str(vector["src_short_id"])), int(str(vector["dst_short_id"]))
-    assert vni(source, destination) == vector["vni"]
+    assert make_vni(source, destination) == vector["vni"]
     assert split_vni(int(str(vector["vni"]))) == (source, destination)
     assert encode_packet(source, destination, b"").hex() == vector["vxlan_header"]
 

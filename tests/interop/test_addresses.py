@@ -10,13 +10,13 @@ from tests import workflows
 from tests.clusters import Cluster, cluster, mesh_links
 from tests.rings import (
     GOSSIP,
+    assert_unique_addresses,
     await_each,
     await_gone,
     await_names,
     await_one_ring,
     await_ready,
-    everything_owned,
-    no_address_twice,
+    list_allocated_addresses,
     owners,
     ring,
 )
@@ -40,7 +40,7 @@ def test_range_of_one_seed_is_exhausted_by_all_peers(foreign: list[int]) -> None
     """Host 1 has the whole range; the others get theirs from it and from each other, to the last address."""
     with cluster(foreign, REAL, ipam="10.32.0.0/27") as testbed:
         testbed.start(1, [])
-        testbed.routers[1].prime()
+        testbed.routers[1].await_ring()
         assert owners(testbed.routers[1]) == {1: 32}
         for number in (2, 3):
             testbed.start(number, range(1, number), "--ipalloc-init", "observer")
@@ -51,7 +51,7 @@ def test_range_of_one_seed_is_exhausted_by_all_peers(foreign: list[int]) -> None
         await_one_ring(testbed)
         assert set(owners(testbed.routers[1])) == {1, 2, 3}
         for number in (1, 2, 3):
-            testbed.routers[number].demand("DELETE", "/ip/first")
+            testbed.routers[number].request_ok("DELETE", "/ip/first")
         given = workflows.exhaust(testbed, 30)
         # The network and broadcast addresses may go to a peer that cannot use them, along with two usable ones.
         assert len(given) >= 26
@@ -71,12 +71,12 @@ def test_claim_in_another_peers_range_succeeds_unless_the_address_is_used(foreig
             parts = token[peer_name(of)].split(".")
             free = ".".join([*parts[:2], "77", str(asks)])
             testbed.routers[asks].claim("wants", f"{free}/12")
-            answer = testbed.routers[asks].ask("PUT", f"/ip/thief/{used[of]}", timeout=40)
+            answer = testbed.routers[asks].request("PUT", f"/ip/thief/{used[of]}", timeout=40)
             assert answer.status == 400
             expected = f"address {used[of]} is owned by other peer {peer_name(of)} (host{of})"
             assert answer.text.strip() == f"Unable to claim: {expected}"
         await_one_ring(testbed)
-        no_address_twice(testbed)
+        assert_unique_addresses(testbed)
 
 
 @pytest.mark.parametrize("how", ["reset", "killed-and-removed"])
@@ -92,7 +92,7 @@ def test_removed_peer_rejoins_without_state_and_gets_new_ranges(foreign: list[in
         else:
             router = testbed.routers.pop(1)
             router.stop(kill=True)
-            router.forget()
+            router.reset_host()
             await_gone(testbed, 1)
             assert "IPs taken over" in testbed.routers[2].remove_peer("host1")
         await_each(testbed, "host 1 owns nothing", lambda router: set(owners(router)) == {2, 3})
@@ -100,9 +100,11 @@ def test_removed_peer_rejoins_without_state_and_gets_new_ranges(foreign: list[in
         testbed.await_links(mesh_links(3))
         # Our router finds the running container and claims its address.
         held = {} if 1 in foreign else {first.namespace: [f"{first.address}/12"]}
-        wait_until("the range's new owner has granted its claim", lambda: testbed.routers[1].owned() == held, 30)
+        wait_until(
+            "the range's new owner has granted its claim", lambda: testbed.routers[1].list_allocations() == held, 30
+        )
         again = testbed.attach(1, container=11)
-        no_address_twice(testbed)
+        assert_unique_addresses(testbed)
         await_one_ring(testbed)
         assert set(owners(testbed.routers[3])) == {1, 2, 3}
         testbed.await_routes()
@@ -129,15 +131,15 @@ def test_our_removed_peer_returns_with_a_stale_ring_and_reports_the_dispute(fore
         status = testbed.routers[1].get("/status")
         assert f"{peer_name(2)} claims it" in status and f"{old.address} ({old.namespace})" in status
         given = testbed.routers[1].allocate("new").partition("/")[0]
-        assert everything_owned(testbed).count(given) == 1
-        assert testbed.routers[1].owned()[old.namespace] == [f"{old.address}/12"]
+        assert list_allocated_addresses(testbed).count(given) == 1
+        assert testbed.routers[1].list_allocations()[old.namespace] == [f"{old.address}/12"]
         testbed.await_links(mesh_links(3))
         # The suggested remedy works: after reattaching, the container has an undisputed address.
         testbed.routers[1].weave("detach", old.namespace)
         anew = testbed.attach(1)
         await_one_ring(testbed)
         assert "Dispute" not in testbed.routers[1].get("/status")
-        no_address_twice(testbed)
+        assert_unique_addresses(testbed)
         testbed.await_routes()
         assert ping(anew.namespace, attached[3].address, count=10)
 
@@ -160,11 +162,11 @@ def test_removed_weave_net_peer_returns_and_regains_unused_ranges(used: bool) ->
         if given == attached[1].address:
             what = "host 2 reports the dispute"
             await_each(testbed, what, lambda router: "Dispute" in router.get("/status"), among=[2])
-            testbed.routers[2].demand("DELETE", "/ip/meanwhile")
+            testbed.routers[2].request_ok("DELETE", "/ip/meanwhile")
         testbed.await_links(mesh_links(3), timeout=180)
         await_one_ring(testbed)
-        no_address_twice(testbed)
-        assert testbed.routers[1].owned()[attached[1].namespace] == [f"{attached[1].address}/12"]
+        assert_unique_addresses(testbed)
+        assert testbed.routers[1].list_allocations()[attached[1].namespace] == [f"{attached[1].address}/12"]
         assert not any("Dispute" in testbed.routers[number].get("/status") for number in (2, 3))
 
 
@@ -174,7 +176,7 @@ def test_mixed_mesh_recovers_after_peers_leave_and_die() -> None:
         testbed.start_all(5)
         testbed.await_links(mesh_links(5))
         attached = workflows.attach_everywhere(testbed)
-        workflows.everybody_pings(testbed, attached)
+        workflows.await_full_connectivity(testbed, attached)
         await_one_ring(testbed)
         for number in (1, 2):
             testbed.reset(number)
@@ -184,7 +186,7 @@ def test_mixed_mesh_recovers_after_peers_leave_and_die() -> None:
         for dies, executor in ((3, 5), (5, 4)):
             router = testbed.routers.pop(dies)
             router.stop(kill=True)
-            router.forget()
+            router.reset_host()
             await_gone(testbed, dies)
             assert "IPs taken over" in testbed.routers[executor].remove_peer(f"host{dies}")
             if dies == 3:
@@ -194,10 +196,10 @@ def test_mixed_mesh_recovers_after_peers_leave_and_die() -> None:
             testbed.start(number, [other for other in range(1, 6) if other != number])
         testbed.await_links(mesh_links(5))
         back = {number: testbed.attach(number, container=10 + number) for number in testbed.routers}
-        no_address_twice(testbed)
+        assert_unique_addresses(testbed)
         await_one_ring(testbed)
         assert set(owners(testbed.routers[4])) == {1, 2, 3, 4, 5}
-        workflows.everybody_pings(testbed, back)
+        workflows.await_full_connectivity(testbed, back)
 
 
 def _expose_host(router: Router) -> str:
@@ -225,7 +227,9 @@ def test_names_resolve_on_both_kinds_of_router(foreign: list[int]) -> None:
                 workflows.resolve(one, servers[number], attached[other].address, reverse, kind="X")
             workflows.resolve(one, servers[number], "SERVICE.weave.local", every)
             workflows.resolve(one, servers[number], "nobody.weave.local", [])
-        testbed.routers[1].demand("DELETE", f"/name/{attached[1].namespace}/{attached[1].address}?fqdn=c1.weave.local")
+        testbed.routers[1].request_ok(
+            "DELETE", f"/name/{attached[1].namespace}/{attached[1].address}?fqdn=c1.weave.local"
+        )
         await_names(testbed, {"c2", "c3", "Service.Weave.Local."})
         testbed.routers.pop(1).stop(kill=True)
         await_gone(testbed, 1)
@@ -247,7 +251,7 @@ def test_static_names_survive_a_restart_of_our_router() -> None:
             testbed.start(2, [1])
             testbed.await_links(mesh_links(2))
             await_names(testbed, {"outside", "real"})
-        testbed.routers[2].demand("DELETE", "/name/weave:extern/192.0.2.7")
+        testbed.routers[2].request_ok("DELETE", "/name/weave:extern/192.0.2.7")
         await_names(testbed, {"real"})
 
 
@@ -267,7 +271,7 @@ def test_a_password_is_rotated_without_a_partition() -> None:
             testbed.start(number, others[number], password="old")
         _all_linked(testbed, everybody)
         attached = workflows.attach_everywhere(testbed)
-        workflows.everybody_pings(testbed, attached)
+        workflows.await_full_connectivity(testbed, attached)
         file = testbed.directory / "passwords"
         for passwords in (("old", "new"), ("new", "old")):
             file.write_text("\n".join(passwords))
@@ -278,7 +282,7 @@ def test_a_password_is_rotated_without_a_partition() -> None:
         testbed.routers[1].stop()
         testbed.start(1, others[1], password="new")
         testbed.await_links({1: {2, 4}, 2: {1, 3, 4}, 3: {2, 4}, 4: {1, 2, 3}}, timeout=GOSSIP)
-        workflows.everybody_pings(testbed, attached)
+        workflows.await_full_connectivity(testbed, attached)
         testbed.routers[3].stop()
         testbed.start(3, others[3], password="new")
         _all_linked(testbed, everybody)
@@ -286,5 +290,5 @@ def test_a_password_is_rotated_without_a_partition() -> None:
             testbed.routers[number].stop()
             testbed.start(number, others[number], password="new")
             _all_linked(testbed, everybody)
-        workflows.everybody_pings(testbed, attached)
+        workflows.await_full_connectivity(testbed, attached)
         await_one_ring(testbed)

@@ -9,7 +9,7 @@ import pytest
 
 from lab.router import peer_name, wait_until
 from tests.clusters import cluster, mesh_links
-from tests.rings import await_one_ring, no_address_twice, owners
+from tests.rings import assert_unique_addresses, await_one_ring, owners
 
 REAL = os.environ.get("WEAVE_NET_ROUTER", "")
 pytestmark = [
@@ -32,12 +32,12 @@ def test_peer_removed_while_alive_returns_with_its_addresses(foreign: list[int])
         testbed.underlay.cut(1, down=False)
         testbed.await_links(mesh_links(3))
         await_one_ring(testbed)
-        assert {number: router.owned()["own"] for number, router in testbed.routers.items()} == {
+        assert {number: router.list_allocations()["own"] for number, router in testbed.routers.items()} == {
             number: [address] for number, address in held.items()
         }
         assert testbed.routers[1].allocate("more") not in held.values()
         assert 1 in owners(testbed.routers[3])
-        assert peer_name(1) in testbed.routers[3].established()
-        no_address_twice(testbed)
+        assert peer_name(1) in testbed.routers[3].list_established_peers()
+        assert_unique_addresses(testbed)
         for number, router in testbed.routers.items():
             assert number in foreign or not router.report()["IPAM"]["Disputes"]

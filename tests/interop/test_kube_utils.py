@@ -23,11 +23,11 @@ from lab.router import wait_until
 from tests.weave_py.kube.api_server import ApiServer, serving
 from tests.weave_py.kube.certificate import self_signed
 from tests.weave_py.kube.nodes import node
-from weave_py.kube.client import Client
-from weave_py.kube.config import Config
-from weave_py.kube.peers import CONDITION, condition_of
-from weave_py.kube.reclaim import Registry
-from weave_py.kube.registry import Listed
+from weave_py.kube.client import KubeClient
+from weave_py.kube.config import ApiConfig
+from weave_py.kube.peers import NETWORK_UNAVAILABLE, condition_of
+from weave_py.kube.reclaim import PeerRegistry
+from weave_py.kube.registry import RegistryEntry
 
 KUBE_UTILS = os.environ.get("WEAVE_NET_KUBE_UTILS", "")
 pytestmark = [
@@ -122,7 +122,7 @@ class Pods:
         self._directory = directory
 
     @contextlib.asynccontextmanager
-    async def running(self, own: Listed, *flags: str) -> AsyncIterator[asyncio.subprocess.Process]:
+    async def running(self, own: RegistryEntry, *flags: str) -> AsyncIterator[asyncio.subprocess.Process]:
         where = urlsplit(self.server.url)
         environ = os.environ | {"KUBERNETES_SERVICE_HOST": "127.0.0.1", "KUBERNETES_SERVICE_PORT": str(where.port)}
         environ["WEAVE_HTTP_ADDR"] = self.routers.address
@@ -139,17 +139,17 @@ class Pods:
                 process.terminate()
             await process.wait()
 
-    async def kube_utils(self, own: Listed, *flags: str) -> int:
+    async def kube_utils(self, own: RegistryEntry, *flags: str) -> int:
         async with self.running(own, *flags) as process:
             _, log = await asyncio.wait_for(process.communicate(), 60)
             assert process.returncode in (0, PRESENT), log.decode()
             return process.returncode
 
     @contextlib.asynccontextmanager
-    async def ours(self, own: Listed) -> AsyncIterator[Registry]:
-        config = Config(self.server.url, token="secret", ca_file=self._directory / "ca.crt")
-        async with Client(config) as client:
-            yield Registry(client, own, rng=Random(own.peer), sleep=lambda seconds: asyncio.sleep(seconds / 20))
+    async def ours(self, own: RegistryEntry) -> AsyncIterator[PeerRegistry]:
+        config = ApiConfig(self.server.url, token="secret", ca_file=self._directory / "ca.crt")
+        async with KubeClient(config) as client:
+            yield PeerRegistry(client, own, rng=Random(own.peer), sleep=lambda seconds: asyncio.sleep(seconds / 20))
 
     async def remove(self, peer: str) -> None:
         """Record a peer removal by our router, taking about as long as one by Weave Net."""
@@ -161,9 +161,9 @@ class Pods:
         held = self.server.objects.get("configmaps", "weave-net", "kube-system")
         return dict(held["metadata"].get("annotations", {}))
 
-    def listed(self) -> list[Listed]:
+    def listed(self) -> list[RegistryEntry]:
         peers = json.loads(self.annotations()["kube-peers.weave.works/peers"])["Peers"]
-        return [Listed(entry["PeerName"], entry["NodeName"]) for entry in peers]
+        return [RegistryEntry(entry["PeerName"], entry["NodeName"]) for entry in peers]
 
 
 @pytest.fixture
@@ -171,8 +171,8 @@ def pods(server: ApiServer, routers: Routers, tmp_path: Path) -> Pods:
     return Pods(server, routers, tmp_path)
 
 
-def named(number: int) -> Listed:
-    return Listed(f"00:00:00:00:00:{number:02x}", f"node-{number}")
+def named(number: int) -> RegistryEntry:
+    return RegistryEntry(f"00:00:00:00:00:{number:02x}", f"node-{number}")
 
 
 def put(pods: Pods, *numbers: int) -> None:
@@ -184,8 +184,8 @@ async def test_both_implementations_read_and_write_the_same_peer_list(pods: Pods
     """`kube-utils` also preserves the annotations that only we write."""
     put(pods, 1, 2)
     async with pods.ours(named(1)) as ours:
-        await ours.consensus(pods.server.objects.all("nodes"))
-        await ours.add()
+        await ours.choose_consensus_size(pods.server.objects.all("nodes"))
+        await ours.register_own_peer()
         assert await pods.kube_utils(named(1), "-check-peer-new") == PRESENT
         assert await pods.kube_utils(named(2), "-check-peer-new") == 0
         assert await pods.kube_utils(named(2), "-reclaim") == 0
@@ -194,22 +194,22 @@ async def test_both_implementations_read_and_write_the_same_peer_list(pods: Pods
         by_theirs = pods.annotations()["kube-peers.weave.works/peers"]
         assert pods.annotations()["weave-py/ring"] == '{"Nodes":2,"Founded":false}'
         async with pods.ours(named(2)) as other:
-            assert not await other.lacks_us()
-            await other.add()
+            assert not await other.was_own_peer_removed()
+            await other.register_own_peer()
         assert pods.annotations()["kube-peers.weave.works/peers"] == by_theirs
 
 
 async def test_kube_utils_creates_a_missing_config_map(pods: Pods) -> None:
     assert await pods.kube_utils(named(1), "-check-peer-new") == 0
     async with pods.ours(named(1)) as ours:
-        assert not await ours.lacks_us()
+        assert not await ours.was_own_peer_removed()
 
 
 async def test_our_node_skips_a_peer_that_kube_utils_is_reclaiming(pods: Pods) -> None:
     put(pods, 1, 2)
     async with pods.ours(named(1)) as ours, pods.ours(named(9)) as gone:
-        await gone.add()
-        await ours.add()
+        await gone.register_own_peer()
+        await ours.register_own_peer()
         pods.routers.free.clear()
         theirs = asyncio.create_task(pods.kube_utils(named(2), "-reclaim"))
         await asyncio.to_thread(wait_until, "theirs begins", lambda: pods.routers.under_way[named(9).peer] == 1, 30)
@@ -230,8 +230,8 @@ async def test_kube_utils_skips_a_peer_that_our_node_is_reclaiming(pods: Pods) -
         await pods.remove(peer)
 
     async with pods.ours(named(1)) as ours, pods.ours(named(9)) as gone:
-        await gone.add()
-        await ours.add()
+        await gone.register_own_peer()
+        await ours.register_own_peer()
         assert await ours.reclaim(slowly)
     assert done == [0] and pods.routers.removed == {named(9).peer: 1} and not pods.routers.collisions
     assert pods.listed() == [named(1), named(2)]
@@ -243,12 +243,12 @@ async def test_concurrent_reclaims_remove_each_peer_once(pods: Pods, seed: int) 
     put(pods, 1, 2, 3, 4)
     for number in (20, 21, 22):
         async with pods.ours(named(number)) as gone:
-            await gone.add()
+            await gone.register_own_peer()
 
     async def one_of_ours(number: int) -> None:
         async with pods.ours(named(number)) as ours:
             await asyncio.sleep(Random(seed * 10 + number).random() / 10)
-            await ours.add()
+            await ours.register_own_peer()
             while not await ours.reclaim(pods.remove):
                 await asyncio.sleep(0.01)
 
@@ -265,7 +265,7 @@ async def test_kube_utils_watches_nodes_on_the_fake_api_server(pods: Pods) -> No
     put(pods, 1, 2, 3)
     for number in (2, 3):
         async with pods.ours(named(number)) as ours:
-            await ours.add()
+            await ours.register_own_peer()
     assert await pods.kube_utils(named(1), "-reclaim") == 0
     async with pods.running(named(1), "-run-reclaim-daemon"):
         await asyncio.to_thread(wait_until, "a watch", lambda: pods.server.watching == 1, 30)
@@ -278,7 +278,7 @@ async def test_kube_utils_watches_nodes_on_the_fake_api_server(pods: Pods) -> No
 async def test_kube_utils_sets_the_same_node_condition(pods: Pods) -> None:
     put(pods, 1)
     assert await pods.kube_utils(named(1), "-set-node-status") == 0
-    theirs = condition_of(pods.server.objects.get("nodes", "node-1"), CONDITION)
+    theirs = condition_of(pods.server.objects.get("nodes", "node-1"), NETWORK_UNAVAILABLE)
     assert theirs is not None
     fields = {key: theirs[key] for key in ("status", "reason", "message")}
     assert fields == {"status": "False", "reason": "WeaveIsUp", "message": "Weave pod has set this"}

@@ -13,14 +13,14 @@ from pathlib import Path
 
 import pytest
 
-from lab.net import inside, patience, plug, run
+from lab.net import attach_veth, inside, load_factor, run
 from lab.router import RANGE, Router, peer_name, wait_until
-from lab.silence import Silences
-from lab.traffic import Conversation, ping, talking
+from lab.silence import OutageMeter
+from lab.traffic import EchoSession, ping, run_echo_session
 from tests.clusters import Attached, Cluster, cluster, mesh_links
 from tests.interop.state import owned, prefix, ring
 from tests.kube_nodes import await_ready, kubernetes, node, start_node
-from tests.rings import await_one_ring, no_address_twice
+from tests.rings import assert_unique_addresses, await_one_ring
 from tests.weave_py.cni.plugin import Plugin
 from tests.weave_py.host.iptables import works
 
@@ -56,7 +56,7 @@ def links(router: Router) -> set[str]:
 def expose(router: Router) -> str:
     """Expose the host as Weave Net's own script does, and return its address."""
     cidr = router.allocate("weave:expose")
-    router.demand("POST", f"/expose/{cidr}")
+    router.request_ok("POST", f"/expose/{cidr}")
     return cidr
 
 
@@ -84,11 +84,11 @@ def pings_all(attached: dict[int, Attached]) -> None:
                 wait_until(f"{one.namespace} reaches {other.address}", reach, 60)
 
 
-def await_progress(talks: Iterable[Conversation]) -> None:
+def await_progress(talks: Iterable[EchoSession]) -> None:
     """Wait until every TCP conversation makes progress again."""
     for talk in talks:
         more = talk.exchanges + 20
-        wait_until(f"a connection goes on after {talk}", partial(talk.has, more), 90)
+        wait_until(f"a connection goes on after {talk}", partial(talk.has_exchanged, more), 90)
 
 
 @pytest.mark.parametrize("program", BOTH)
@@ -119,8 +119,8 @@ def test_migration_and_rollback_keep_containers_and_addresses(
         assert rules_of_weave_net(real)
 
         with (
-            talking(here.namespace, second.namespace, second.address) as near,
-            talking(here.namespace, there.namespace, there.address) as far,
+            run_echo_session(here.namespace, second.namespace, second.address) as near,
+            run_echo_session(here.namespace, there.namespace, there.address) as far,
         ):
             ours = migrate(testbed, 1, real=False)
             testbed.await_links(mesh_links(2))
@@ -143,7 +143,7 @@ def test_migration_and_rollback_keep_containers_and_addresses(
             pings_all(attached)
             assert ping(here.namespace, host)
             await_progress([near, far])
-        assert near.silence < patience()
+        assert near.longest_gap < load_factor()
         assert all(addresses_of(name, "ethwe") == interface for name, interface in interfaces.items())
         assert not [line for line in back.log.splitlines() if "Received update for IP range I own" in line]
         assert not [
@@ -164,9 +164,9 @@ def test_mesh_migrates_host_by_host_without_breaking_connections() -> None:
         interfaces = {one.namespace: addresses_of(one.namespace, "ethwe") for one in attached.values()}
         one, two, three = (attached[number] for number in (1, 2, 3))
         with (
-            talking(one.namespace, two.namespace, two.address) as first,
-            talking(two.namespace, three.namespace, three.address) as second,
-            talking(three.namespace, one.namespace, one.address) as third,
+            run_echo_session(one.namespace, two.namespace, two.address) as first,
+            run_echo_session(two.namespace, three.namespace, three.address) as second,
+            run_echo_session(three.namespace, one.namespace, one.address) as third,
         ):
             talks = first, second, third
             for number in (1, 2, 3):
@@ -181,7 +181,7 @@ def test_mesh_migrates_host_by_host_without_breaking_connections() -> None:
             await_progress(talks)
         assert ring(testbed.routers[1]) == ranges
         assert {name: addresses_of(name, "ethwe") for name in interfaces} == interfaces
-        no_address_twice(testbed)
+        assert_unique_addresses(testbed)
         for router in testbed.routers.values():
             assert "Received update for IP range I own" not in router.log and "conflict" not in router.log
 
@@ -202,7 +202,7 @@ def test_cluster_migrates_node_by_node_and_keeps_its_peer_list(tmp_path: Path) -
         for number in (1, 2, 3):
             kube.add(number)
         one, three = attached[1], attached[3]
-        with talking(one.namespace, three.namespace, three.address) as talk:
+        with run_echo_session(one.namespace, three.namespace, three.address) as talk:
             for number in (1, 2, 3):
                 await_progress([talk])
                 held = owned(testbed.routers[number])
@@ -217,7 +217,7 @@ def test_cluster_migrates_node_by_node_and_keeps_its_peer_list(tmp_path: Path) -
             await_progress([talk])
         await_one_ring(testbed)
         assert ring(testbed.routers[1]) == ranges
-        no_address_twice(testbed)
+        assert_unique_addresses(testbed)
         assert kube.listed() == {peer_name(number) for number in (1, 2, 3)}
         wait_until(
             "all nodes report WeaveIsUp",
@@ -244,12 +244,12 @@ def test_weave_kube_waits_for_a_running_weave_net_router(tmp_path: Path) -> None
         wait_until("our router waits", lambda: "Waiting for the Weave Net router that holds" in ours.log, 30)
         probe = (*inside(real.host.namespace, "curl", "-sf", f"http://{PROBED}/ready"),)
         assert run(*probe) == "ready to take over\n", "the cluster ends the old pod once the new one is ready"
-        with Silences({pod.namespace: pod.address, other.namespace: other.address}, {}) as silences:
+        with OutageMeter({pod.namespace: pod.address, other.namespace: other.address}, {}) as silences:
             assert real.stop() == 0
             wait_until("ours is ready itself", lambda: run(*probe, check=False) == "ready\n", 30)
-            time.sleep(3 * patience())
-        assert 0 < max(silences.longest(0, time.monotonic()).values()) < 5 * patience(), silences.gaps
-        wait_until("ours answers", ours.answers, 30)
+            time.sleep(3 * load_factor())
+        assert 0 < max(silences.longest(0, time.monotonic()).values()) < 5 * load_factor(), silences.gaps
+        wait_until("ours answers", ours.is_responding, 30)
         testbed.await_links(mesh_links(2))
         assert ours.report()["Router"]["Name"] == peer_name(1)
         assert f"Took over the state of Weave Net from {prefix(ours)}data.db" in ours.log
@@ -266,7 +266,7 @@ def test_our_cni_del_removes_a_pod_of_weave_nets_plugin(tmp_path: Path) -> None:
         real = testbed.routers[1]
         cidr = real.allocate(container)
         pod = testbed.underlay.container(1)
-        plug(real.host.namespace, pod, 1, [cidr])
+        attach_veth(real.host.namespace, pod, 1, [cidr])
         run("ip", "-n", real.host.namespace, "link", "set", "vethwepl1", "name", f"vethwepl{container[:7]}")
         run("ip", "-n", pod, "link", "set", "ethwe", "down")
         run("ip", "-n", pod, "link", "set", "ethwe", "name", "eth0", "up")

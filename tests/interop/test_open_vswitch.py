@@ -13,14 +13,14 @@ from pathlib import Path
 import pytest
 
 from fastdp.timing import TIMING
-from lab.capture import Wire, captured
-from lab.net import inside, patience, run
+from lab.capture import PacketCounts, capture_packets
+from lab.net import inside, load_factor, run
 from lab.router import wait_until
-from lab.traffic import ping, talking
+from lab.traffic import ping, run_echo_session
 from tests.clusters import Cluster, chain_links, cluster, mesh_links
 from tests.e2e.esp import MARK, NO_ESP, policies, send_marked, states
 from tests.e2e.fast_links import all_fast, fastdp, paths
-from tests.traffic import arp_is_answered_anew, everything_passes
+from tests.traffic import assert_all_traffic_passes, assert_arp_resolves_again
 
 REAL = os.environ.get("WEAVE_NET_ROUTER", "")
 SWITCH = Path("/sys/module/openvswitch")
@@ -39,10 +39,10 @@ SIZE = 300_000
 
 
 @contextlib.contextmanager
-def watched(testbed: Cluster, number: int, password: str | None) -> Iterator[Wire]:
+def watched(testbed: Cluster, number: int, password: str | None) -> Iterator[PacketCounts]:
     """Capture a host's underlay traffic. All of it must be ESP with a password, and none without."""
     testbed.underlay.host(number)
-    with captured(testbed.underlay, number, MARK) as wire:
+    with capture_packets(testbed.underlay, number, MARK) as wire:
         yield wire
     if password:
         assert wire.clear == 0 and wire.marked == 0 and wire.esp > 100, wire.first
@@ -76,13 +76,13 @@ def test_each_kind_relays_for_the_other(password: str | None) -> None:
         testbed.await_links(chain_links(4))
         attached = attach_all(testbed)
         wait_until("all links use fastdp", lambda: all_fast(testbed), 60)
-        everything_passes(attached, SIZE)
+        assert_all_traffic_passes(attached, SIZE)
         for one, source in attached.items():
             for other in set(attached) - {one}:
                 assert ping(source, f"10.32.0.{other}", size=1348, df=True), f"full size, {one} -> {other}"
         send_marked(attached[1], attached[4], "10.32.0.4")
         stays_fast(testbed, chain_links(4))
-        arp_is_answered_anew(attached)
+        assert_arp_resolves_again(attached)
         assert fastdp(testbed, 2)["Counts"]["relayed"] > 100
 
 
@@ -95,7 +95,7 @@ def test_fastdp_recovers_after_either_router_is_killed(victim: int, password: st
         attached = attach_all(testbed)
         for _ in range(2):
             wait_until("both ends use fastdp", lambda: all_fast(testbed), 60)
-            everything_passes(attached, SIZE)
+            assert_all_traffic_passes(attached, SIZE)
             send_marked(attached[1], attached[2], "10.32.0.2")
             testbed.routers[victim].stop(kill=True)
             time.sleep(2)
@@ -103,7 +103,7 @@ def test_fastdp_recovers_after_either_router_is_killed(victim: int, password: st
             testbed.await_links(mesh_links(2))
             testbed.await_routes()
         wait_until("both ends use fastdp", lambda: all_fast(testbed), 60)
-        everything_passes(attached, SIZE)
+        assert_all_traffic_passes(attached, SIZE)
         if password:
             wait_until("our old keys are gone", lambda: states(testbed, 2) == 2, 60)
             assert policies(testbed, 2) == 2
@@ -121,10 +121,10 @@ def test_tcp_survives_a_killed_router(victim: int) -> None:
         attached = attach_all(testbed)
         wait_until("all links use fastdp", lambda: all_fast(testbed), 60)
         with (
-            talking(attached[1], attached[2], "10.32.0.2") as mixed,
-            talking(attached[2], attached[3], "10.32.0.3") as own,
+            run_echo_session(attached[1], attached[2], "10.32.0.2") as mixed,
+            run_echo_session(attached[2], attached[3], "10.32.0.3") as own,
         ):
-            wait_until("both talk", lambda: mixed.has(50) and own.has(50), 60)
+            wait_until("both talk", lambda: mixed.has_exchanged(50) and own.has_exchanged(50), 60)
             testbed.routers[victim].stop(kill=True)
             died = time.monotonic()
             time.sleep(2)
@@ -133,9 +133,11 @@ def test_tcp_survives_a_killed_router(victim: int) -> None:
             away = time.monotonic() - died
             wait_until("all links use fastdp", lambda: all_fast(testbed), 120)
             wanted = (mixed.exchanges + 50, own.exchanges + 50)
-            wait_until("both go on", lambda: mixed.has(wanted[0]) and own.has(wanted[1]), 120)
-        print(f"away {away:.1f} s; longest waits: with 2.8 {mixed.silence:.1f} s, between ours {own.silence:.1f} s")
-        assert own.silence < 5 * patience() or away > TIMING.grace, "flows between our routers do not stall"
+            wait_until("both go on", lambda: mixed.has_exchanged(wanted[0]) and own.has_exchanged(wanted[1]), 120)
+        print(
+            f"away {away:.1f} s; longest gaps: with 2.8 {mixed.longest_gap:.1f} s, between ours {own.longest_gap:.1f} s"
+        )
+        assert own.longest_gap < 5 * load_factor() or away > TIMING.grace, "flows between our routers do not stall"
 
 
 @PASSWORDS
@@ -148,7 +150,7 @@ def test_migration_from_open_vswitch_and_rollback_keep_connections(password: str
         wait_until("both ends use fastdp", lambda: all_fast(testbed), 60)
         host = testbed.underlay.host(1).namespace
         reach = partial(ping, attached[1], "10.32.0.2")
-        with talking(attached[1], attached[2], "10.32.0.2") as talk:
+        with run_echo_session(attached[1], attached[2], "10.32.0.2") as talk:
             testbed.routers[1].stop(kill=True)
             testbed.foreign = frozenset({2})
             testbed.start(1, [2], password=password)
@@ -159,7 +161,7 @@ def test_migration_from_open_vswitch_and_rollback_keep_connections(password: str
             if password:
                 assert states(testbed, 1) == 2 and "0x20000" not in run("ip", "-n", host, "xfrm", "policy")
             wait_until("2.8's rules are gone", lambda: "WEAVE" not in _list_rules(host), 60)
-            everything_passes(attached, SIZE)
+            assert_all_traffic_passes(attached, SIZE)
 
             output = testbed.routers[1].weave(
                 "stop", "--hand-back", "--db-prefix", str(testbed.routers[1].directory / "weave")
@@ -174,8 +176,8 @@ def test_migration_from_open_vswitch_and_rollback_keep_connections(password: str
             wait_until("both ends use fastdp", lambda: all_fast(testbed), 90)
             wait_until("they reach each other", reach, 60)
             more = talk.exchanges + 20
-            wait_until("the connection goes on", lambda: talk.has(more), 90)
-        everything_passes(attached, SIZE)
+            wait_until("the connection goes on", lambda: talk.has_exchanged(more), 90)
+        assert_all_traffic_passes(attached, SIZE)
 
 
 def _list_rules(host: str) -> str:

@@ -9,7 +9,7 @@ import pytest
 from lab.router import wait_until
 from lab.traffic import ping
 from tests.clusters import Cluster, chain_links, cluster, mesh_links
-from tests.traffic import arp_is_answered_anew, everything_passes
+from tests.traffic import assert_all_traffic_passes, assert_arp_resolves_again
 
 REAL = os.environ.get("WEAVE_NET_ROUTER", "")
 pytestmark = pytest.mark.skipif(not REAL, reason="no Weave Net 2.8 router: WEAVE_NET_ROUTER=/path/to/weaver")
@@ -62,8 +62,8 @@ def test_mixed_mesh_carries_all_traffic_and_stays_connected(
         testbed.await_routes()
         wait_until("the topologies agree", lambda: agree(testbed), 40)
         terminations = [router.report()["Router"]["TerminationCount"] for router in testbed.routers.values()]
-        everything_passes(containers, SIZE)
-        arp_is_answered_anew(containers)
+        assert_all_traffic_passes(containers, SIZE)
+        assert_arp_resolves_again(containers)
         while time.monotonic() - established < STAY:
             assert {number: testbed.neighbours(number) for number in testbed.routers} == links
             time.sleep(5)
@@ -154,5 +154,5 @@ def test_fastdp_among_our_routers_coexists_with_sleeve_to_weave_net(foreign: lis
         testbed.await_links(chain_links(3) if chain else mesh_links(3))
         containers = {number: testbed.container(number) for number in testbed.routers}
         testbed.await_routes()
-        everything_passes(containers, 1_000_000)
-        arp_is_answered_anew(containers)
+        assert_all_traffic_passes(containers, 1_000_000)
+        assert_arp_resolves_again(containers)

@@ -10,7 +10,7 @@ from lab.router import RANGE, peer_name, wait_until
 from mesh.base.names import format_peer_name
 from tests.clusters import chain_links, cluster, mesh_links
 from tests.interop.state import owned, prefix, ring
-from weave_py.ipam.interfaces import Change, Cidr, Owned
+from weave_py.ipam.interfaces import Cidr, JournalChange, Lease
 from weave_py.store import weave_net
 from weave_py.store.ipam import IpamJournal
 from weave_py.store.store import Store
@@ -31,7 +31,7 @@ def test_state_file_survives_import_and_export() -> None:
         for container in ("c1", "c2", "c3"):
             testbed.routers[2].post(f"/ip/{container}")
         testbed.routers[1].post("/ip/other")
-        testbed.routers[2].ask("DELETE", "/ip/c2")
+        testbed.routers[2].request("DELETE", "/ip/c2")
         wait_until("the rings have converged", lambda: ring(testbed.routers[1]) == ring(testbed.routers[2]) != [], 30)
         held, ranges = owned(testbed.routers[2]), ring(testbed.routers[2])
         assert set(held) == {"c1", "c3"}
@@ -52,7 +52,7 @@ def test_state_file_survives_import_and_export() -> None:
 
         # Change the leases before the export.
         more = Cidr.parse(held["c3"][0])
-        journal.commit(Change(owned={"c1": None, "c3": None, "ours": Owned(False, (more,))}))
+        journal.commit(JournalChange(owned={"c1": None, "c3": None, "ours": Lease(False, (more,))}))
         store.hand_back()
         store.close()
 
@@ -96,7 +96,7 @@ def test_leases_survive_migration_and_rollback() -> None:
         assert owned(ours) == {ident: [cidr] for ident, cidr in given.items()}
         assert ring(ours) == ranges
         given["c"] = ours.allocate("c")
-        ours.ask("DELETE", "/ip/a")
+        ours.request("DELETE", "/ip/a")
         del given["a"]
         assert ours.stop() == 0
         assert ours.weave("hand-back", "--db-prefix", prefix(ours)).strip() == f"{prefix(ours)}data.db"
@@ -131,10 +131,10 @@ def test_multi_page_state_file_is_readable_by_both_routers() -> None:
         store = Store(prefix(router))
         assert {ident: list(lease.cidrs) for ident, lease in store.owned().items()} == held
         many = {
-            f"{'0' * 60}{number:04d}": Owned(False, (Cidr.parse(f"10.33.{number // 250}.{number % 250 + 1}/12"),))
+            f"{'0' * 60}{number:04d}": Lease(False, (Cidr.parse(f"10.33.{number // 250}.{number % 250 + 1}/12"),))
             for number in range(1000)
         }
-        IpamJournal(store).commit(Change(owned=many))
+        IpamJournal(store).commit(JournalChange(owned=many))
         path = store.hand_back()
         store.close()
         assert os.path.getsize(path) > 20 * 4096

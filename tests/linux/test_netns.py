@@ -42,7 +42,7 @@ def test_every_kind_of_target_leads_to_the_namespace() -> None:
             (str(pid), str(pid)),
             (f"/proc/{pid}/ns/net", str(pid)),
         ):
-            with netns.opened(target) as found:
+            with netns.open_namespace(target) as found:
                 assert os.fstat(found.descriptor).st_ino == inode(named)
                 assert found.identity == identity
 
@@ -98,13 +98,13 @@ def test_runtime_inspect_is_restricted_to_containers(tmp_path: Path, monkeypatch
     ],
 )
 def test_invalid_target_is_refused(target: str, refusal: str) -> None:
-    with pytest.raises(HostError, match=refusal), netns.opened(target):
+    with pytest.raises(HostError, match=refusal), netns.open_namespace(target):
         pass
 
 
 def test_the_host_itself_is_refused() -> None:
     refusal = "host's own network namespace; attaching to it is refused"
-    with pytest.raises(HostError, match=refusal), netns.opened(str(os.getpid())):
+    with pytest.raises(HostError, match=refusal), netns.open_namespace(str(os.getpid())):
         pass
 
 
@@ -116,13 +116,13 @@ def test_work_in_a_namespace_returns_its_result_or_error() -> None:
             within(container, lambda: 1 // 0)
         assert inode("/proc/thread-self/ns/net") == before
     with pytest.raises(HostError, match="unable to open network namespace"):
-        netns.inside("/nonexistent", lambda: None)
+        netns.run_in_namespace("/nonexistent", lambda: None)
     with pytest.raises(HostError, match="unable to enter namespace /etc/hostname: Invalid argument"):
-        netns.inside("/etc/hostname", lambda: None)
+        netns.run_in_namespace("/etc/hostname", lambda: None)
 
 
 def test_namespace_lock_is_exclusive() -> None:
-    with namespace() as container, netns.opened(container) as first, netns.opened(container) as second:
+    with namespace() as container, netns.open_namespace(container) as first, netns.open_namespace(container) as second:
         order: list[str] = []
 
         def other() -> None:
@@ -140,5 +140,5 @@ def test_namespace_lock_is_exclusive() -> None:
 
 def test_work_in_a_new_namespace_is_isolated():
     before = os.readlink("/proc/thread-self/ns/net")
-    assert netns.apart(lambda: os.readlink("/proc/thread-self/ns/net")) != before
+    assert netns.run_in_new_namespace(lambda: os.readlink("/proc/thread-self/ns/net")) != before
     assert os.readlink("/proc/thread-self/ns/net") == before

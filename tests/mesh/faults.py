@@ -45,7 +45,7 @@ class Mesh(HostNetwork):
         given = number - 1 if self.shape in (Shape.CHAIN, Shape.RING) else 1
         if number > 1 or self.shape is Shape.RING:
             address = address_of(given or self.size)
-            host.router.maker.add_direct_peers([DirectPeer(address, (address,), True)])
+            host.router.connection_maker.add_direct_peers([DirectPeer(address, (address,), True)])
         return host
 
     def change_addresses(self) -> None:

@@ -70,7 +70,7 @@ class Host(Node):
         self._rules: dict[PeerName, object] = {}
         super().__init__(network, number, uid, **changes)
         self.frames = FrameRouter(self.router, self, self._find_link, clock=network.clock.now, log=network.log)
-        self.frames.learned(mac_of(number), self.router.ourself)
+        self.frames.on_mac_learned(mac_of(number), self.router.ourself)
         self.bindings = BindingTable(self.router.ourself)
         codec = bindings_wire.BindingCodec()
         self._replica = Replica(bindings_wire.CHANNEL, self.router.open_channel, codec, self.bindings)
@@ -97,7 +97,7 @@ class Host(Node):
             self.run(call)
 
     def inject(self, frame: bytes) -> None:
-        """Put a frame on the bridge (`mesh.overlay.interfaces.Bridge`)."""
+        """Put a frame on the bridge (`mesh.overlay.interfaces.BridgePort`)."""
         self.mesh.deliveries[self.number] += 1
 
     def _find_link(self, hop: PeerName) -> _Link | None:
@@ -142,7 +142,7 @@ class HostNetwork(Network):
         """
         self.deliveries = Counter()
         self.in_flight.clear()
-        self.host(source).frames.captured(target + mac_of(source) + _PAYLOAD)
+        self.host(source).frames.on_captured(target + mac_of(source) + _PAYLOAD)
         crossed: set[tuple[int, int]] = set()
         while self.in_flight:
             sender, hop, origin, destination, frame = self.in_flight.popleft()
@@ -152,12 +152,12 @@ class HostNetwork(Network):
             receiver = self.nodes.get(hop)
             linked = isinstance(receiver, Host) and sender in receiver.router.connections
             if linked and (lossless or self.passes_datagrams(sender, hop)):
-                self.host(hop).frames.received(origin, destination, frame, sender)
+                self.host(hop).frames.on_received(origin, destination, frame, sender)
         return self.deliveries
 
     def unicast(self, source: int, destination: int, *, lossless: bool = False) -> Counter[int]:
         """The same for a frame to another host's container, whose address the source has learned."""
-        self.host(source).frames.learned(mac_of(destination), PeerName(destination))
+        self.host(source).frames.on_mac_learned(mac_of(destination), PeerName(destination))
         return self.flood(source, mac_of(destination), lossless=lossless)
 
     def check_frames(self, peers: Iterable[int]) -> None:
@@ -178,7 +178,7 @@ class HostNetwork(Network):
         tables = [self.host(number).bindings for number in self.nodes]
         count = sum(len(table.own()) for table in tables)
         return all(
-            len(table) == count and all(table.whole(origin.ourself) == origin.own() for origin in tables)
+            len(table) == count and all(table.full_state(origin.ourself) == origin.own() for origin in tables)
             for table in tables
         )
 

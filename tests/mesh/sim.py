@@ -24,7 +24,7 @@ from mesh.base.timing import TIMING, Timing
 from mesh.peering.connection_maker import DirectPeer
 from mesh.router import Router
 from mesh.session.connection import Connection
-from mesh.topology.peers import Entry, Topology
+from mesh.topology.peers import PeerEntry, Topology
 from mesh.topology.wire import EncodedEntry
 
 # What the kernel does with the options of mesh/tcp.py, in seconds: the pauses between SYNs, the longest pause between
@@ -104,10 +104,10 @@ class SimOverlay:
     def prepare_connection(self, params: ConnectionParams, events: ConnectionEvents) -> "SimOverlayConnection":
         return SimOverlayConnection(self, params.remote, events)
 
-    def routes_changed(self) -> None:
+    def on_routes_changed(self) -> None:
         """Nothing to forward here."""
 
-    def peer_gone(self, name: PeerName) -> None:
+    def on_peer_removed(self, name: PeerName) -> None:
         """Nothing to forget here."""
 
     def diagnostics(self) -> Mapping[str, object]:
@@ -127,7 +127,7 @@ class _NodeOverlay(SimOverlay):
     def receives_from(self, remote: PeerName) -> bool:
         return self._node.network.carries_heartbeats(remote, self._node.number)
 
-    def routes_changed(self) -> None:
+    def on_routes_changed(self) -> None:
         self._node.tables_changed()
 
 
@@ -147,13 +147,13 @@ class SimOverlayConnection:
     def confirm(self) -> None:
         self._overlay.clock.call_later(2 * self._overlay.latency, self._try_establish)
         self.review()
-        self._overlay.routes_changed()
+        self._overlay.on_routes_changed()
 
     def _try_establish(self) -> None:
         if self._stopped:
             return
         if self._overlay.reaches(self._remote):
-            self._events.established()
+            self._events.on_established()
         else:
             self._overlay.clock.call_later(_HEARTBEAT_S, self._try_establish)
 
@@ -168,18 +168,18 @@ class SimOverlayConnection:
 
     def _on_heartbeat_timeout(self) -> None:
         if not self._stopped:
-            self._events.failed(OverlayError("timed out waiting for UDP heartbeat"))
+            self._events.on_failed(OverlayError("timed out waiting for UDP heartbeat"))
 
-    def control_message(self, tag: int, payload: bytes) -> None:
+    def on_control_message(self, tag: int, payload: bytes) -> None:
         """The simulated overlay has none."""
 
-    def new_key(self, key: bytes) -> None:
+    def accept_new_key(self, key: bytes) -> None:
         self.keys.append(key)
 
-    def use_key(self) -> None:
+    def send_with_new_key(self) -> None:
         self.used = self.keys[-1]
 
-    def sealed(self) -> int:
+    def count_encrypted_packets(self) -> int:
         return self.packets
 
     def stop(self) -> None:
@@ -326,7 +326,7 @@ class Node:
         """The router's routes or links changed."""
 
     def connect(self, others: Iterable["Node"]) -> None:
-        self.router.maker.add_direct_peers([DirectPeer(o.address, (o.address,), True) for o in others])
+        self.router.connection_maker.add_direct_peers([DirectPeer(o.address, (o.address,), True) for o in others])
 
     def _dial(self, address: str, attempt: int) -> None:
         self.network.clock.call_later(2 * self.network.latency(), partial(self._send_syn, address, attempt, 0))
@@ -347,7 +347,7 @@ class Node:
             self.timers.call_later(network.timing.dial_timeout - sum(_SYN_PAUSES_S), partial(failed, "i/o timeout"))
 
     def _fail_dial(self, address: str, reason: str) -> None:
-        self.router.maker.on_dial_failed(address, MeshError(f"dial tcp :0->{address}: {reason}"))
+        self.router.connection_maker.on_dial_failed(address, MeshError(f"dial tcp :0->{address}: {reason}"))
 
     def _open_stream(self, other: "Node", address: str, attempt: int) -> None:
         ours, theirs = SimWire(self.network, self), SimWire(self.network, other)
@@ -400,7 +400,7 @@ class Network:
         self.limits = limits
         self.nodes: dict[int, Node] = {}
         self.by_address: dict[str, Node] = {}
-        self.cache: dict[EncodedEntry, Entry] | None = {}
+        self.cache: dict[EncodedEntry, PeerEntry] | None = {}
         self.groups: dict[int, int] = {}
         # Directions, as (sender, receiver), in which TCP segments or UDP datagrams are dropped.
         self.tcp_drops: set[tuple[int, int]] = set()

@@ -98,9 +98,9 @@ def test_only_link_of_two_routers_recovers_from_fault_of_any_duration(fault: Fau
 
 
 def test_checker_finds_duplicate_frames_without_reverse_path_forwarding(monkeypatch: pytest.MonkeyPatch) -> None:
-    receive = FrameRouter.received
+    receive = FrameRouter.on_received
     # Without the sending neighbour, the frame router accepts every frame.
-    monkeypatch.setattr(FrameRouter, "received", lambda *arguments: receive(*arguments[:4]))
+    monkeypatch.setattr(FrameRouter, "on_received", lambda *arguments: receive(*arguments[:4]))
     with pytest.raises(ForwardingError):
         run_steps(Mesh(Shape.FULL, 6, seed=1), 12)
 

@@ -15,33 +15,33 @@ from random import Random
 import pytest
 import uvloop
 
-from dns.entries import Entry
-from dns.gossip_wire import Family, Message, decode, encode
+from dns.entries import NameEntry
+from dns.gossip_wire import NameFamily, NamesMessage, decode, encode
 from dns.names_channel import NameChannel
 from dns.table import NameTable
 from mesh.base.config import LIMITS, MeshConfig
-from mesh.base.counters import Guard
+from mesh.base.counters import RefusalReason
 from mesh.base.errors import ProtocolError
 from mesh.base.names import PeerName, peer_name_to_bytes
-from mesh.base.text import MAX_TEXT_CHARACTERS, legible
+from mesh.base.text import MAX_TEXT_CHARACTERS, sanitise_text
 from mesh.base.timing import TIMING
 from mesh.password_rotation import PasswordRotation
 from mesh.session import messages
 from mesh.session.messages import ExtensionTag, Tag, encode_gossip, encode_gossip_unicast
 from mesh.tcp import MeshService
-from mesh.topology.links import Link
-from mesh.topology.wire import Described, encode_messages, encode_pair, encode_stream
+from mesh.topology.links import ListedLink
+from mesh.topology.wire import DecodedEntry, encode_entry, encode_messages, encode_stream
 from tests.mesh.sim import Clock, Network, Node, SimOverlay, SimWire
 
 
-def described(name: int, links: int = 0, nickname: str = "x") -> Described:
+def described(name: int, links: int = 0, nickname: str = "x") -> DecodedEntry:
     remotes = range(1000, 1000 + links)
-    listed = {PeerName(n): Link(PeerName(n), "10.0.0.1:6783", True, True) for n in remotes}
-    return Described(PeerName(name), nickname, name, 5, 3, True, listed)
+    listed = {PeerName(n): ListedLink(PeerName(n), "10.0.0.1:6783", True, True) for n in remotes}
+    return DecodedEntry(PeerName(name), nickname, name, 5, 3, True, listed)
 
 
-def stream(*peers: Described) -> bytes:
-    return encode_stream([encode_messages(encode_pair(peer)) for peer in peers])
+def stream(*peers: DecodedEntry) -> bytes:
+    return encode_stream([encode_messages(encode_entry(peer)) for peer in peers])
 
 
 @pytest.mark.parametrize("kind", ["links", "shared", "peers"])
@@ -63,7 +63,7 @@ def test_huge_topology_update_has_bounded_cost(kind: str) -> None:
     assert time.process_time() - begun < 8
     assert len(one.router.topology) <= LIMITS.peers
     if kind == "peers":
-        assert one.router.guards[Guard.PEERS_REFUSED] > 0
+        assert one.router.refusals[RefusalReason.PEERS_REFUSED] > 0
     assert PeerName(2) in one.router.connections, "who passes such a message on is not to blame"
 
 
@@ -105,7 +105,7 @@ def test_messages_with_forged_names_retain_bounded_memory(kind: str) -> None:
     for node in (two, three):
         node.connect([one])
     assert network.clock.run(10, network.agree)
-    rotation.ask()
+    rotation.query_peers()
     network.clock.run(1)
     numbers = count(1000)
 
@@ -160,7 +160,7 @@ def test_malformed_message_closes_connection_and_is_counted(tag: int, payload: b
     assert network.clock.run(10, network.agree)
     two.router.connections[PeerName(1)].send(tag, payload)
     network.clock.run(1)
-    assert one.router.guards[Guard.MESSAGES_REFUSED] == 1
+    assert one.router.refusals[RefusalReason.MESSAGES_REFUSED] == 1
     assert network.clock.run(60, network.agree)
 
 
@@ -173,7 +173,10 @@ def test_peer_that_does_not_read_is_disconnected(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(SimWire, "unsent", lambda wire: LIMITS.unsent_bytes + 1)
     connection.send(Tag.HEARTBEAT)
     assert connection.closed
-    assert (one.router.guards[Guard.SLOW_PEERS], one.router.guards[Guard.MESSAGES_REFUSED]) == (1, 0)
+    assert (one.router.refusals[RefusalReason.SLOW_PEERS], one.router.refusals[RefusalReason.MESSAGES_REFUSED]) == (
+        1,
+        0,
+    )
 
 
 def dialled(node: Node) -> int:
@@ -187,15 +190,15 @@ def test_total_links_and_targets_are_limited() -> None:
     two.connect([one])
     assert network.clock.run(10, network.agree)
     link = one.router.connections[PeerName(2)]
-    links = {PeerName(n): Link(PeerName(n), "", True, True) for n in (1, *range(10, 20))}
+    links = {PeerName(n): ListedLink(PeerName(n), "", True, True) for n in (1, *range(10, 20))}
     for number in range(10, 20):
         hosts = {PeerName(n): f"10.{number}.{n >> 8}.{n & 255}:6783" for n in range(1000, 2000)}
-        far = {name: Link(name, address, True, True) for name, address in hosts.items()}
-        liar = Described(PeerName(number), "x", number, 5, 3, True, far)
+        far = {name: ListedLink(name, address, True, True) for name, address in hosts.items()}
+        liar = DecodedEntry(PeerName(number), "x", number, 5, 3, True, far)
         near = replace(described(2), version=number, links=dict(links))
         one.router.on_message(link, Tag.GOSSIP, encode_gossip("topology", PeerName(2), stream(near, liar)))
     assert sum(one.router.topology.count_links()) <= 5000
-    assert one.router.guards[Guard.PEERS_REFUSED] >= 5
+    assert one.router.refusals[RefusalReason.PEERS_REFUSED] >= 5
     network.clock.run(1)
     assert 200 < dialled(one) <= 300
 
@@ -256,21 +259,21 @@ def test_busy_router_keeps_connection_that_completes_at_dial_timeout(turns: int)
     ],
 )
 def test_text_from_peers_is_sanitised_on_receipt(raw: str, shown: str) -> None:
-    assert legible(raw) == shown
+    assert sanitise_text(raw) == shown
     network = Network(1)
     one, two = network.add(1), network.add(2)
     two.router.topology.ourself.nickname = raw
     two.connect([one])
     network.clock.run(10)
-    data = stream(described(2, 1, raw), Described(PeerName(1000), raw, 7, 1, 1, True, {}))
+    data = stream(described(2, 1, raw), DecodedEntry(PeerName(1000), raw, 7, 1, 1, True, {}))
     one.router.on_message(one.router.connections[PeerName(2)], Tag.GOSSIP, encode_gossip("topology", PeerName(2), data))
     status = one.router.status(str)
     assert {peer.nickname for peer in status.peers if peer.name != PeerName(1)} == {shown}
     repr(status).encode()
 
 
-def names(count: int, **changes: object) -> list[Entry]:
-    entries = (Entry(f"h{i}.weave.local.", PeerName(i % 1000 + 2), f"{i:064x}", i, 1, 0) for i in range(count))
+def names(count: int, **changes: object) -> list[NameEntry]:
+    entries = (NameEntry(f"h{i}.weave.local.", PeerName(i % 1000 + 2), f"{i:064x}", i, 1, 0) for i in range(count))
     return sorted(entry._replace(**changes) for entry in entries)  # type: ignore[arg-type]
 
 
@@ -282,7 +285,7 @@ def table() -> NameTable:
 def test_large_dns_table_is_gossiped_in_several_messages() -> None:
     ours, theirs = table(), table()
     ours.receive(names(100_000), 5)
-    sender, receiver = (NameChannel(Family.V4, t, lambda: 5, lambda call: None, None) for t in (ours, theirs))  # type: ignore[arg-type]
+    sender, receiver = (NameChannel(NameFamily.V4, t, lambda: 5, lambda call: None, None) for t in (ours, theirs))  # type: ignore[arg-type]
     parts = sender.gossip()
     assert isinstance(parts, list)
     assert max(map(len, parts)) < 2 << 20
@@ -299,6 +302,6 @@ def test_gossiped_dns_records_are_limited_and_printable(monkeypatch: pytest.Monk
     assert full.add("own.weave.local", "c", 9), "ours always have room"
     odd = table()
     for hostname in ("a\udcff.weave.local.", "a\n.weave.local.", "a" * 300 + ".weave.local."):
-        message = decode(Family.V4, encode(Family.V4, Message(5, names(1, hostname=hostname))))
+        message = decode(NameFamily.V4, encode(NameFamily.V4, NamesMessage(5, names(1, hostname=hostname))))
         assert not odd.receive(message.entries, 5).accepted
     assert odd.refused == 3

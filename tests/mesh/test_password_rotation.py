@@ -7,11 +7,11 @@ from itertools import pairwise
 
 import pytest
 
-from mesh.base.counters import Guard
+from mesh.base.counters import RefusalReason
 from mesh.base.errors import ProtocolError
 from mesh.base.names import PeerName
 from mesh.gossip import channels as gossip
-from mesh.password_rotation import Change, PasswordRotation, RotationError, decode_change, encode_change
+from mesh.password_rotation import PasswordChange, PasswordRotation, RotationError, decode_change, encode_change
 from mesh.session.connection import Connection
 from mesh.session.messages import Tag, encode_gossip_unicast
 from tests.mesh.sim import Network, Node
@@ -46,7 +46,7 @@ class Mesh:
 
     def query(self, number: int) -> PasswordRotation:
         """Let a router query its peers, as the HTTP API does before each change."""
-        self.rotations[number].ask()
+        self.rotations[number].query_peers()
         self.network.clock.run(1)
         return self.rotations[number]
 
@@ -71,10 +71,10 @@ def test_repeated_rotation_closes_no_connection() -> None:
         author = made.rotations[number]
         assert len(author.rotate(password)) == 19
         made.network.clock.run(1)
-        author.ask()
+        author.query_peers()
         made.network.clock.run(1)
-        assert author.answered()
-        assert author.lacking() == []
+        assert author.all_responded()
+        assert author.peers_without_newest() == []
         author.finish()
         made.network.clock.run(1)
         assert made.passwords() == {(password,)}
@@ -89,9 +89,9 @@ def test_weave_net_peer_stays_connected_until_restarted_with_new_password() -> N
     author = made.rotations[1]
     author.rotate(b"new")
     made.network.clock.run(1)
-    author.ask()
+    author.query_peers()
     made.network.clock.run(1)
-    assert author.lacking() == [PeerName(4)]
+    assert author.peers_without_newest() == [PeerName(4)]
     with pytest.raises(RotationError, match="1 peers lack the new password"):
         author.finish()
     # It is restarted, first with the old password, then with the new one.
@@ -100,7 +100,7 @@ def test_weave_net_peer_stays_connected_until_restarted_with_new_password() -> N
         again = made.add(4, foreign=True, password=password)
         again.connect([made.network.nodes[1]])
         assert made.network.clock.run(60, made.network.agree)
-    assert author.lacking() == []
+    assert author.peers_without_newest() == []
     author.finish()
     made.network.clock.run(30)
     assert made.network.agree()
@@ -115,7 +115,7 @@ def test_finish_locks_out_peer_with_only_old_password() -> None:
     late.connect([made.network.nodes[1]])
     assert made.network.clock.run(60, made.network.agree)
     assert late.router.passwords == (b"old",), "nobody is given the new one for having the old one"
-    author.ask()
+    author.query_peers()
     made.network.clock.run(1)
     ended = {name: node.router.termination_count for name, node in made.network.nodes.items()}
     assert author.finish(force=True) == [PeerName(5), PeerName(6)]
@@ -133,7 +133,7 @@ def test_finish_is_refused_while_a_member_is_unreachable() -> None:
     made.network.nodes[3].die()
     assert made.network.clock.run(120, lambda: not made.network.nodes[1].router.topology.knows(PeerName(3)))
     author.rotate(b"new")
-    author.ask()
+    author.query_peers()
     made.network.clock.run(1)
     with pytest.raises(RotationError, match=r"locked out: 00:00:00:00:00:03\(host3\); "):
         author.finish()
@@ -148,15 +148,15 @@ def test_peer_that_cannot_store_the_finish_is_reported_until_it_has() -> None:
     made = mesh(3)
     author = made.rotations[1]
     author.rotate(b"new")
-    author.ask()
+    author.query_peers()
     made.network.clock.run(1)
-    assert author.unfinished() == []
+    assert author.peers_with_retired_password() == []
     for full_disks in ({3}, set()):
         made.full_disks = full_disks
         author.finish()
-        author.ask()
+        author.query_peers()
         made.network.clock.run(1)
-        assert author.unfinished() == sorted(full_disks)
+        assert author.peers_with_retired_password() == sorted(full_disks)
     assert made.passwords() == {(b"new",)}
 
 
@@ -167,7 +167,7 @@ def test_concurrent_rotations_leave_both_passwords_valid() -> None:
     made.network.clock.run(1)
     assert {frozenset(passwords) for passwords in made.passwords()} == {frozenset({b"one", b"two", b"old"})}
     author = made.rotations[3]
-    author.ask()
+    author.query_peers()
     made.network.clock.run(1)
     author.finish()
     made.network.clock.run(1)
@@ -183,11 +183,11 @@ def test_password_that_cannot_be_stored_is_not_adopted() -> None:
     made.rotations[2]._store = full
     made.rotations[1].rotate(b"new")
     made.network.clock.run(1)
-    made.rotations[1].ask()
+    made.rotations[1].query_peers()
     made.network.clock.run(1)
-    assert made.rotations[1].lacking() == [PeerName(2)]
+    assert made.rotations[1].peers_without_newest() == [PeerName(2)]
     made.rotations[2].on_unicast(PeerName(1), b"\2\0")
-    assert made.network.nodes[2].router.guards[Guard.CHANGES_REFUSED] == 2
+    assert made.network.nodes[2].router.refusals[RefusalReason.CHANGES_REFUSED] == 2
 
 
 def test_invalid_rotation_raises_error_with_reason() -> None:
@@ -253,7 +253,7 @@ def inject(made: Mesh, sender: int, hop: int, origin: int, destination: int, mes
 def test_rotation_sends_nothing_on_unencrypted_connections(passwords: tuple[bytes, ...], sent: Sent) -> None:
     made = chain(*passwords)
     made.query(1).rotate(NEW)
-    made.query(1).give(map(PeerName, made.rotations))
+    made.query(1).send_newest_password(map(PeerName, made.rotations))
     made.query(1).finish(force=True)
     made.network.clock.run(1)
     assert sent.unencrypted == b""
@@ -262,7 +262,7 @@ def test_rotation_sends_nothing_on_unencrypted_connections(passwords: tuple[byte
 
 def test_relay_does_not_pass_passwords_to_an_unencrypted_connection(sent: Sent) -> None:
     made = chain(OLD, OLD, b"")
-    inject(made, 1, 2, 1, 3, encode_change(Change((NEW, OLD), frozenset())))
+    inject(made, 1, 2, 1, 3, encode_change(PasswordChange((NEW, OLD), frozenset())))
     assert NEW in sent.encrypted
     assert sent.unencrypted == b""
 
@@ -271,15 +271,15 @@ def test_relay_does_not_pass_passwords_to_an_unencrypted_connection(sent: Sent) 
 @pytest.mark.parametrize(("origin", "destination"), [(3, 2), (3, 1), (1, 2), (2, 1)])
 def test_change_from_an_unencrypted_connection_is_refused(origin: int, destination: int, alone: bool) -> None:
     made = chain(OLD, OLD, b"")
-    inject(made, 3, 2, origin, destination, encode_change(Change((NEW,), frozenset(), alone)))
+    inject(made, 3, 2, origin, destination, encode_change(PasswordChange((NEW,), frozenset(), alone)))
     assert made.kept == {}
-    assert made.network.nodes[2].router.guards[Guard.CHANGES_REFUSED] == 1
+    assert made.network.nodes[2].router.refusals[RefusalReason.CHANGES_REFUSED] == 1
 
 
 def test_old_passwords_are_sent_to_nobody(sent: Sent) -> None:
     made = chain(OLD, OLD, OLD)
     assert made.query(1).rotate(NEW) == [2, 3]
-    assert made.query(1).give([PeerName(3)]) == [3]
+    assert made.query(1).send_newest_password([PeerName(3)]) == [3]
     assert made.passwords() == {(NEW, OLD)}
     made.query(1).finish()
     assert NEW in sent.encrypted
@@ -300,19 +300,19 @@ def test_passwords_are_not_sent_through_an_older_relay_to_a_peer_without_one(
     else:
         monkeypatch.setattr(made.rotations[3], "on_unicast", lambda sender, message: None)
         assert made.query(1).rotate(NEW) == [2]
-        assert made.query(1).give([PeerName(3)]) == []
+        assert made.query(1).send_newest_password([PeerName(3)]) == []
     assert sent.unencrypted
     assert NEW not in sent.unencrypted
 
 
 def test_change_of_an_earlier_release_with_all_its_passwords_is_accepted() -> None:
     made = chain(OLD, OLD, OLD)
-    inject(made, 1, 2, 1, 3, encode_change(Change((NEW, OLD), frozenset())))
+    inject(made, 1, 2, 1, 3, encode_change(PasswordChange((NEW, OLD), frozenset())))
     assert made.kept == {3: (NEW, OLD)}
 
 
 def test_password_change_survives_encoding() -> None:
-    change = Change((b"new", b"old"), frozenset({PeerName(1), PeerName(0xFFFFFFFFFFFF)}))
+    change = PasswordChange((b"new", b"old"), frozenset({PeerName(1), PeerName(0xFFFFFFFFFFFF)}))
     encoded = encode_change(change)
     assert decode_change(encoded[1:]) == change
     for size in range(1, len(encoded)):

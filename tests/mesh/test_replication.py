@@ -16,8 +16,8 @@ from tests.mesh.overlay.fakes import mac
 from tests.mesh.sim import Network
 from weave_py.daemon.components import groups
 from weave_py.monitor import wire
-from weave_py.monitor.codec import ViewCodec
-from weave_py.monitor.entries import Entries
+from weave_py.monitor.codec import MonitorCodec
+from weave_py.monitor.store import StateStore
 
 # One heartbeat, and the delays of some hops.
 REPAIR_S = 40
@@ -29,9 +29,9 @@ class Host:
 
     def __init__(self, router, clock):
         name = router.ourself
-        self.table, self.entries = BindingTable(name), Entries(name, router.topology.ourself.uid, clock.now)
+        self.table, self.entries = BindingTable(name), StateStore(name, router.topology.ourself.uid, clock.now)
         self.bindings = Replica(bindings_wire.CHANNEL, router.open_channel, bindings_wire.BindingCodec(), self.table)
-        self.view = Replica(wire.CHANNEL, router.open_channel, ViewCodec(name), self.entries)
+        self.view = Replica(wire.CHANNEL, router.open_channel, MonitorCodec(name), self.entries)
         groups.GroupGossip(router).open_channels(router.open_channel)
         self._time = 0
 
@@ -39,9 +39,9 @@ class Host:
         macs = {bytes((10, self.table.ourself, 0, rng.randrange(5))): mac(rng.randrange(1, 99)) for _ in range(3)}
         if changes := self.table.set_own(macs):
             self.bindings.publish(changes)
-        self.entries.renew({f"pod:{rng.randrange(5)}": (rng.random(),) for _ in range(3)})
+        self.entries.set_own_fields({f"pod:{rng.randrange(5)}": (rng.random(),) for _ in range(3)})
         self._time += 1000
-        self.view.publish(self.entries.news(self._time, 0))
+        self.view.publish(self.entries.take_due_update(self._time, 0))
 
 
 class Listener:
@@ -124,8 +124,8 @@ class Mesh:
         addresses = sum(len(host.table.own()) for host in hosts.values())
         return len({(host.bindings.summary(), host.view.summary()) for host in hosts.values()}) == 1 and all(
             len(host.table) == addresses
-            and all(host.table.whole(name) == other.table.own() for name, other in hosts.items())
-            and {name: entry.parts for name, entry in host.entries.others.items()}
+            and all(host.table.full_state(name) == other.table.own() for name, other in hosts.items())
+            and {name: entry.fields for name, entry in host.entries.others.items()}
             == {name: other.entries.own for name, other in hosts.items() if other is not host and other.entries.own}
             for host in hosts.values()
         )
@@ -204,7 +204,7 @@ def test_state_ends_with_a_partition_and_returns_after_it(monkeypatch):
     mesh.run(1)
     mesh.network.partition((1, 2), (3, 4))
     mesh.run(120)
-    assert mesh.hosts[1].entries.others.keys() == {2} and not mesh.hosts[1].table.whole(PeerName(3))
+    assert mesh.hosts[1].entries.others.keys() == {2} and not mesh.hosts[1].table.full_state(PeerName(3))
     mesh.change_all()
     mesh.network.partition()
     assert mesh.run(60, mesh.network.agree)
@@ -263,14 +263,14 @@ def test_monitor_state_is_exchanged_with_router_without_digests(monkeypatch):
     older.received.clear()
     mesh.run(30)
     messages = [wire.decode(message) for _, message in older.received]
-    assert [(each.base, each.version) for each in messages if isinstance(each, wire.News)] == [(1, 1)]
-    assert any(isinstance(each, wire.Want) for each in messages)
-    older.channel.unicast(PeerName(2), wire.encode(wire.Want()))
+    assert [(each.base, each.version) for each in messages if isinstance(each, wire.StateUpdate)] == [(1, 1)]
+    assert any(isinstance(each, wire.StateRequest) for each in messages)
+    older.channel.unicast(PeerName(2), wire.encode(wire.StateRequest()))
     run = mesh.network.nodes[1].router.topology.ourself.uid
-    older.channel.unicast(PeerName(2), wire.encode(wire.News(run, 0, 5, 1.0, {"a": (1,)})))
+    older.channel.unicast(PeerName(2), wire.encode(wire.StateUpdate(run, 0, 5, 1.0, {"a": (1,)})))
     mesh.run(1)
     assert wire.decode(older.received[-1][1]).changed == host.entries.own
-    assert host.entries.others[1].parts == {"a": (1,)}
+    assert host.entries.others[1].fields == {"a": (1,)}
 
 
 def test_repeated_requests_get_one_immediate_and_one_deferred_response(monkeypatch):

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from mesh.base.counters import Guard
+from mesh.base.counters import RefusalReason
 from mesh.base.names import PeerName, peer_name_to_bytes
 from mesh.base.timing import TIMING
 from mesh.peering.connection_maker import DirectPeer
@@ -119,10 +119,10 @@ def test_common_neighbour_notifies_both_hosts_of_name_collision() -> None:
         network.clock.run(3)
     network.clock.run(20)
     name = PeerName(2)
-    assert set(third.router.namesakes.found()[name]) == {"10.0.0.2", "10.9.9.9"}
-    assert third.router.guards[Guard.NAMESAKES_REFUSED]
-    assert first.router.namesakes.found() == {name: ("10.9.9.9",)}
-    assert copy.router.namesakes.found() == {name: ("10.0.0.2",)}
+    assert set(third.router.name_collisions.current_collisions()[name]) == {"10.0.0.2", "10.9.9.9"}
+    assert third.router.refusals[RefusalReason.NAME_COLLISIONS]
+    assert first.router.name_collisions.current_collisions() == {name: ("10.9.9.9",)}
+    assert copy.router.name_collisions.current_collisions() == {name: ("10.0.0.2",)}
     (refused,) = [row for node in (first, copy) for row in node.router.status(str).connections if row.state == "failed"]
     assert "peer names collision: 10." in refused.info
     ended = third.router.termination_count
@@ -131,7 +131,7 @@ def test_common_neighbour_notifies_both_hosts_of_name_collision() -> None:
     # The report clears once one of the two hosts is gone.
     copy.die()
     network.clock.run(2 * TIMING.retry.maximum)
-    assert not third.router.namesakes.found()
+    assert not third.router.name_collisions.current_collisions()
 
 
 def test_peer_reconnects_at_once_after_power_loss() -> None:
@@ -148,7 +148,7 @@ def test_peer_reconnects_at_once_after_power_loss() -> None:
         again = network.add(2)
         again.connect([one])
         assert network.clock.run(3, network.agree)
-        assert not one.router.namesakes.found()
+        assert not one.router.name_collisions.current_collisions()
 
 
 def test_restarted_router_supersedes_its_previous_entry() -> None:
@@ -249,7 +249,7 @@ def test_attempts_at_many_silent_addresses_are_spaced(caplog: pytest.LogCaptureF
     network = Network(1)
     one = network.add(1)
     absent = [f"10.9.{number >> 8}.{number & 255}:6783" for number in range(300)]
-    one.router.maker.add_direct_peers([DirectPeer(address, (address,), True) for address in absent])
+    one.router.connection_maker.add_direct_peers([DirectPeer(address, (address,), True) for address in absent])
     network.clock.run(600)
     with caplog.at_level("DEBUG", "sim"):
         network.clock.run(600)
@@ -303,7 +303,9 @@ def test_duplicate_connections_leave_one() -> None:
         one, two = network.add(1), network.add(2)
         two_again = "10.0.0.2:6784"
         network.by_address[two_again] = two
-        one.router.maker.add_direct_peers([DirectPeer("a", (two.address,), True), DirectPeer("b", (two_again,), True)])
+        one.router.connection_maker.add_direct_peers(
+            [DirectPeer("a", (two.address,), True), DirectPeer("b", (two_again,), True)]
+        )
         two.connect([one])
         network.clock.run(20)
         assert len(one.router.connections) == len(two.router.connections) == 1
@@ -347,7 +349,7 @@ def test_routers_relay_channels_that_they_do_not_use() -> None:
     network.clock.run(3)
     channel.unicast(PeerName(5), b"to you")
     channel.broadcast(b"to all")
-    channel.neighbours(b"rumour")
+    channel.send_to_neighbours(b"rumour")
     network.clock.run(3)
     assert last.unicasts == [(1, b"to you")]
     assert last.broadcasts == [(1, b"to all")]
@@ -413,14 +415,16 @@ def test_unneeded_direct_peer_is_not_reported_as_failed(also_discovered: bool) -
     assert network.clock.run(30, network.agree)
     given.die()
     network.clock.run(20)
-    assert [row.state for row in first.router.maker.rows(str)] in (["failed"], ["retrying"])
+    assert [row.state for row in first.router.connection_maker.status_rows(str)] in (["failed"], ["retrying"])
     if also_discovered:
-        first.router.maker._discovery.chosen = dict.fromkeys(first.router.maker._targets, given.router.ourself)
+        first.router.connection_maker._discovery.chosen = dict.fromkeys(
+            first.router.connection_maker._targets, given.router.ourself
+        )
     network.tcp_drops |= {(1, 3), (3, 1)}
     network.add(3, mesh_degree=1).connect([hub])
     network.clock.run(60)
     assert len(first.router.connections) == 1 and len(first.router.topology) == 3
-    assert [row.state for row in first.router.maker.rows(str)] == ["waiting"]
+    assert [row.state for row in first.router.connection_maker.status_rows(str)] == ["waiting"]
 
 
 def test_stopped_router_does_not_dial_again() -> None:
@@ -437,7 +441,7 @@ def test_failed_dial_is_forgotten_when_the_peer_connects() -> None:
     network.clock.run(10)
     network.nodes[1].die()
     network.clock.run(120)
-    targets = network.nodes[2].router.maker._targets
+    targets = network.nodes[2].router.connection_maker._targets
     assert any(target.last_error for target in targets.values())
     network.add(1).connect([network.nodes[2]])
     network.clock.run(10)

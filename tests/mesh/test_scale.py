@@ -6,13 +6,13 @@ from types import SimpleNamespace
 import pytest
 
 from bench.modelled_mesh import ModelledMesh
-from bench.scale import agreement
+from bench.scale import make_convergence_test
 from mesh.base.config import LIMITS, MeshConfig
 from mesh.base.context import Context
 from mesh.base.timing import TIMING
-from mesh.peering.candidates import Discovery
-from mesh.topology.links import Link
-from mesh.topology.peers import Entry, Topology
+from mesh.peering.discovery import Discovery
+from mesh.topology.links import ListedLink
+from mesh.topology.peers import PeerEntry, Topology
 from tests.mesh.sim import Network
 
 DEGREE = 16
@@ -69,7 +69,7 @@ def test_one_of_two_routers_dials_however_stale_their_entries_are(links, listed)
     def dials(ourself, other):
         topology = Topology(ourself, "", 1, rng=Random(1))
         topology._store_entry(
-            Entry(other, uid=2, links={name: Link(name, "", True, True) for name in range(10, 10 + listed)})
+            PeerEntry(other, uid=2, links={name: ListedLink(name, "", True, True) for name in range(10, 10 + listed)})
         )
         router = SimpleNamespace(
             connections=dict.fromkeys(range(10, 10 + links)), topology=topology, config=MeshConfig(ourself, "")
@@ -85,7 +85,7 @@ def test_one_of_two_routers_dials_however_stale_their_entries_are(links, listed)
 def test_routes_follow_within_seconds_among_thousands() -> None:
     network, count = Network(5), 3000
     mesh = ModelledMesh(network, count, 6)
-    assert network.clock.run(5, agreement(network, range(1, count + 1)))
+    assert network.clock.run(5, make_convergence_test(network, range(1, count + 1)))
     network.clock.run(50)
     mesh.kill(range(101, 401))
-    assert network.clock.run(15, agreement(network, [*range(1, 101), *range(401, count + 1)]))
+    assert network.clock.run(15, make_convergence_test(network, [*range(1, 101), *range(401, count + 1)]))

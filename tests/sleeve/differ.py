@@ -275,7 +275,7 @@ class Differ:
         assert _group_by_flow(bridge) == _group_by_flow(plain), f"{who}: the order of a flow on the bridge"
         assert Counter(sent) == Counter(expected), _describe_difference(f"{who}, neighbours", sent, expected)
         assert stack.counts == self.plain.counts, (who, stack.counts, self.plain.counts)
-        for mac, owner, _ in self.plain.router.macs.rows():
+        for mac, owner, _ in self.plain.router.macs.list_entries():
             assert stack.router.macs.owner(mac) == owner, f"{who}: {mac.hex(':')}"
         assert len(stack.router.macs) == len(self.plain.router.macs)
 

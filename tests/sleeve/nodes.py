@@ -5,10 +5,10 @@ import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
-from lab.net import patience
+from lab.net import load_factor
 from mesh.base.interfaces import ConnectionParams
 from mesh.base.names import PeerName
-from mesh.overlay.frames import frames_of
+from mesh.overlay.frames import split_run
 from sleeve.datapath import SleeveDataPath, SleeveForwarder
 from sleeve.path import PacketPath
 from sleeve.python_path import PythonPath
@@ -93,27 +93,27 @@ class Node:
 
     # In place of the frame router.
 
-    def captured(self, frame: bytes) -> None:
+    def on_captured(self, frame: bytes) -> None:
         raise AssertionError("nothing is captured here")
 
-    def received(self, source: PeerName, destination: PeerName, frame: bytes, by: PeerName | None = None) -> None:
-        self.frames += [(source, destination, single) for single in frames_of(frame)]
+    def on_received(self, source: PeerName, destination: PeerName, frame: bytes, by: PeerName | None = None) -> None:
+        self.frames += [(source, destination, single) for single in split_run(frame)]
 
     # In place of the data path selection and the mesh.
 
-    def established(self) -> None:
+    def on_established(self) -> None:
         self.events.append("established")
 
-    def failed(self, error: Exception) -> None:
+    def on_failed(self, error: Exception) -> None:
         self.events.append(str(error))
 
-    def healthy(self, health: bool) -> None:
+    def on_health_changed(self, health: bool) -> None:
         self.events.append(self.forwarder.reason or "healthy")
 
     def send_control(self, tag: int, payload: bytes) -> None:
         self.controls.append((tag, payload))
         assert self.peer is not None
-        self.path.loop.call_soon(self.peer.forwarder.control_message, tag, payload)
+        self.path.loop.call_soon(self.peer.forwarder.on_control_message, tag, payload)
 
 
 def make(number: int, host: str, port: int = PORT, packets: str = "python") -> Node:
@@ -148,7 +148,7 @@ def join(one: Node, two: Node, addresses: tuple[tuple[str, int], tuple[str, int]
 
 async def until(condition: Callable[[], object], seconds: float = 8.0) -> None:
     """Wait until a condition holds; fail on timeout."""
-    async with asyncio.timeout(seconds * patience()):
+    async with asyncio.timeout(seconds * load_factor()):
         while not condition():
             await asyncio.sleep(0.005)
 

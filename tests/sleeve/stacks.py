@@ -16,7 +16,7 @@ from mesh.base.interfaces import ConnectionParams
 from mesh.base.names import PeerName
 from mesh.overlay.datapath_selection import DataPathSelection
 from mesh.overlay.forwarding import FrameRouter
-from mesh.overlay.frames import frames_of
+from mesh.overlay.frames import split_run
 from mesh.overlay.table import TableWriter
 from sleeve.datagram import PlainSession, SealedSession, Session, decode_frames
 from sleeve.datapath import SleeveDataPath, SleeveForwarder
@@ -106,9 +106,9 @@ class Topology:
 class IgnoredEvents:
     """Ignores the connection's events."""
 
-    def established(self) -> None: ...
+    def on_established(self) -> None: ...
 
-    def failed(self, error: Exception) -> None: ...
+    def on_failed(self, error: Exception) -> None: ...
 
     def send_control(self, tag: int, payload: bytes) -> None: ...
 
@@ -182,19 +182,21 @@ class Stack:
         self.tap, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
         for end in (self.tap, theirs):
             end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4 << 20)
-        port = self.path.port(theirs.detach())
+        port = self.path.open_port(theirs.detach())
         writer = None
         if self.path.table is not None:
             # The C extension stamps addresses with the uptime. Translate that to the fake clock, which stands still.
-            seen = self.path.table.seen
-            self.path.table.seen = lambda mac: self.loop.now if seen(mac) else 0.0
-            writer = TableWriter(Topology(), switch.link, self.path.table, self.loop.call_soon)
-            switch.changed = writer.request
-        self.router = FrameRouter(Topology(), port, switch.link, clock=lambda: self.loop.now, log=log, writer=writer)
+            seen = self.path.table.read_last_seen
+            self.path.table.read_last_seen = lambda mac: self.loop.now if seen(mac) else 0.0
+            writer = TableWriter(Topology(), switch.find_connection, self.path.table, self.loop.call_soon)
+            switch.on_changed = writer.request_write
+        self.router = FrameRouter(
+            Topology(), port, switch.find_connection, clock=lambda: self.loop.now, log=log, writer=writer
+        )
         if single:
             self._disable_gro(port)
         self.data_path.attach(self.router)
-        port.start(self.router.captured, self.data_path.flush)
+        port.start(self.router.on_captured, self.data_path.flush)
         self.port = port
         self.neighbours: dict[int, Neighbour] = {}
         for name, key in NEIGHBOURS.items():
@@ -205,7 +207,7 @@ class Stack:
             self.router.macs.learn_remote(mac, PeerName(owner), 0.0)
         if writer is not None:
             for source in FLOODS:
-                writer.flooded(PeerName(source))
+                writer.ensure_flood_tree(PeerName(source))
         self.settle()
 
     @staticmethod
@@ -214,7 +216,7 @@ class Stack:
         inject = port.inject
 
         def split(frame: bytes) -> None:
-            for single_frame in frames_of(frame):
+            for single_frame in split_run(frame):
                 inject(single_frame)
 
         port.inject = split

@@ -10,7 +10,7 @@ import pytest
 
 from mesh.base.interfaces import ConnectionParams, OverlayError
 from mesh.base.names import PeerName
-from mesh.overlay.frames import ipv4_header
+from mesh.overlay.frames import parse_ipv4_header
 from sleeve import datapath
 from sleeve.datagram import SealedSession, frame_header
 from sleeve.fragment import fragment
@@ -120,18 +120,18 @@ def test_rekeying_loses_no_frame(packets: tuple[str, str]) -> None:
             await until(lambda: len(one.frames) == len(two.frames) == arrived)
 
         for number in range(1, 4):
-            two.forwarder.new_key(bytes((number,)) * 32)
+            two.forwarder.accept_new_key(bytes((number,)) * 32)
             await both_ways()
-            one.forwarder.new_key(bytes((number,)) * 32)
-            one.forwarder.use_key()
-            assert one.forwarder.sealed() == 0
+            one.forwarder.accept_new_key(bytes((number,)) * 32)
+            one.forwarder.send_with_new_key()
+            assert one.forwarder.count_encrypted_packets() == 0
             await both_ways()
-            two.forwarder.use_key()
+            two.forwarder.send_with_new_key()
             await both_ways()
-            assert one.forwarder.sealed() == 4
+            assert one.forwarder.count_encrypted_packets() == 4
         one.forwarder.channel.forget_key()
-        one.forwarder.new_key(bytes(32))
-        one.forwarder.use_key()
+        one.forwarder.accept_new_key(bytes(32))
+        one.forwarder.send_with_new_key()
         await both_ways_fails(one, two)
 
     async def both_ways_fails(one: Node, two: Node) -> None:
@@ -179,7 +179,7 @@ def test_oversize_frame_with_df_gets_an_icmp_error_unless_flooded(packets: tuple
             return
         source, destination, answer = one.frames.pop()
         assert (source, destination) == (2, 1), "as if the peer had sent it"
-        assert ipv4_header(answer) is not None
+        assert parse_ipv4_header(answer) is not None
         assert answer[34:36] == b"\3\4"
         assert int.from_bytes(answer[40:42], "big") == 1414
         send(one, frame6(1415))
@@ -232,7 +232,7 @@ def test_healed_path_carries_the_first_large_frame_without_an_icmp_error(packets
     async def scenario(one: Node, two: Node) -> None:
         full = one.forwarder.mtu.mtu
         drop_above(1400)
-        one.forwarder.selected()
+        one.forwarder.on_selected()
         await until(lambda: one.forwarder.mtu.mtu == full - 100 and not one.forwarder.mtu.probing)
         run("nft", "flush ruleset")
         send(one, frame(1376))
@@ -246,7 +246,7 @@ def test_healed_path_carries_the_first_large_frame_without_an_icmp_error(packets
 def test_link_below_the_minimum_of_ipv6_fragments_and_reports_that_minimum(packets: tuple[str, str]) -> None:
     async def scenario(one: Node, two: Node) -> None:
         drop_above(1200)
-        one.forwarder.selected()
+        one.forwarder.on_selected()
         await until(lambda: one.forwarder.mtu.mtu == 1114 and not one.forwarder.mtu.probing)
         send(one, frame6(1280))
         await until(lambda: len(two.frames) == 2)
@@ -364,7 +364,7 @@ def select_readable(sock: socket.socket) -> bool:
 def test_stopped_link_receives_and_sends_nothing(packets: tuple[str, str]) -> None:
     async def scenario(one: Node, two: Node) -> None:
         two.forwarder.stop()
-        two.forwarder.control_message(1, b"")
+        two.forwarder.on_control_message(1, b"")
         send(two, frame(100, source=2, destination=1))
         before = two.path.counts["unknown-sender"]
         send(one, frame(100))

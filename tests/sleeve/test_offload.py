@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mesh.overlay.frames import frames_of, ipv4_header, runs_of
+from mesh.overlay.frames import group_into_runs, parse_ipv4_header, split_run
 from sleeve import offload
 from sleeve.offload import coalesce_frames
 from tests.sleeve.offload import Packet, Vnet, cut
@@ -129,17 +129,17 @@ frame = st.one_of(
 
 @given(st.lists(frame, max_size=12))
 def test_frames_of_a_run_share_one_forwarding_decision(frames: list[bytes]) -> None:
-    runs = [frames_of(run) for run in runs_of(frames)]
+    runs = [split_run(run) for run in group_into_runs(frames)]
     assert [frame for run in runs for frame in run] == frames
     for first, *others in runs:
         for other in others:
             assert other[:14] == first[:14]
             assert len(other) <= len(first)
-            headers = ipv4_header(first), ipv4_header(other)
+            headers = parse_ipv4_header(first), parse_ipv4_header(other)
             assert [header and header.df for header in headers] in ([None, None], [True, True], [False, False])
 
 
 def test_frames_with_the_same_addresses_form_one_run() -> None:
     frames = segments(Packet(A, B, bytes(7500), checksum=False), 1000)
     back = Packet(B, A, b"").to_bytes()
-    assert [len(frames_of(run)) for run in runs_of([*frames, back, *frames])] == [8, 1, 8]
+    assert [len(split_run(run)) for run in group_into_runs([*frames, back, *frames])] == [8, 1, 8]

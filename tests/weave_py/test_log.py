@@ -17,10 +17,10 @@ from weave_py.log import (
     MAX_LINE_CHARACTERS,
     Formatter,
     RateLimitFilter,
+    configure_logging,
     count_suppressed,
-    options_line,
-    printable,
-    set_up,
+    escape_unprintable,
+    format_options_line,
 )
 
 LEVELS = {"DEBU": logging.DEBUG, "INFO": logging.INFO, "WARN": logging.WARNING, "ERRO": logging.ERROR}
@@ -51,7 +51,7 @@ def test_options_line_equals_that_of_weave_net(name: str) -> None:
     assert found is not None
     flags = [option.replace("<redacted>", "secret").partition(":") for option in found[1].split(" ")]
     given = Flags([f"--{flag}={value}" for flag, _, value in reversed(flags)]).given
-    assert options_line(given) == found[0]
+    assert format_options_line(given) == found[0]
 
 
 def test_control_characters_in_arguments_cannot_forge_a_line() -> None:
@@ -62,7 +62,7 @@ def test_control_characters_in_arguments_cannot_forge_a_line() -> None:
 
 
 def test_traceback_follows_its_line(capsys: pytest.CaptureFixture[str]) -> None:
-    log = set_up("warning")
+    log = configure_logging("warning")
     log.info("not shown")
     try:
         raise ValueError("why")
@@ -93,15 +93,15 @@ def test_rate_limit_for_one_source_spares_other_sources() -> None:
 
 
 def test_direction_marks_and_invalid_bytes_are_escaped() -> None:
-    assert printable("a\u202eb\x9b\udcff") == r"a\u202eb\x9b\xff"
-    assert printable("\u202e" * 300) == r"\u202e" * 300
+    assert escape_unprintable("a\u202eb\x9b\udcff") == r"a\u202eb\x9b\xff"
+    assert escape_unprintable("\u202e" * 300) == r"\u202e" * 300
 
 
 PROGRAM = """
 import os, signal, sys
-from weave_py.log import LogFile, set_up
+from weave_py.log import LogFile, configure_logging
 LogFile.__init__.__defaults__ = (20000,)
-log = set_up("info")
+log = configure_logging("info")
 for number in range(int(sys.argv[1])):
     log.info("line number %d %s", number, "x" * 100)
 print("a word of others", flush=True)

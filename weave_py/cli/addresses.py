@@ -14,13 +14,21 @@ from typing import TYPE_CHECKING, TypeVar
 
 from weave_py.arguments.parser import UsageError
 from weave_py.cli.address_arguments import AddressRequest, looks_like_address, parse_address_request
-from weave_py.cli.client import CliError, NoRouterError, NotServedError, SynopsisError, build_path, call, fetch_report
+from weave_py.cli.client import (
+    CliError,
+    NoRouterError,
+    NotServedError,
+    SynopsisError,
+    build_path,
+    call_router,
+    fetch_report,
+)
 from weave_py.cli.families import fetch_families, to_interface_addresses, to_ring_cidrs, to_ring_requests
 from weave_py.cli.terminal import print_hint, print_result, print_table
 from weave_py.cli.timing import TIMING
 
 if TYPE_CHECKING:
-    from weave_py.host.containers.discovery import Attached
+    from weave_py.host.containers.discovery import AttachedContainer
 
 BRIDGE = "weave"
 _EXPOSED_ID = "weave:expose"
@@ -44,9 +52,9 @@ def run_as_root(operation: Callable[[], T]) -> T:
 
 def identify_container(target: str) -> str:
     """The router's identifier for a container. Raises CliError."""
-    from weave_py.host.containers.discovery import ident_of
+    from weave_py.host.containers.discovery import identify_target
 
-    return run_as_root(lambda: ident_of(target))
+    return run_as_root(lambda: identify_target(target))
 
 
 # --- IPAM and DNS requests ---
@@ -84,7 +92,7 @@ def _fetch_wait_reason(container_id: str) -> str:
 def _fetch_owned_addresses(container_id: str) -> list[str]:
     """A container's addresses as `ip/prefix`; none if the router allocates none. Raises CliError."""
     with contextlib.suppress(NotServedError):
-        return call("GET", build_path("ip", container_id)).split()
+        return call_router("GET", build_path("ip", container_id)).split()
     return []
 
 
@@ -100,7 +108,7 @@ def _obtain_addresses(container_id: str, requests: Sequence[AddressRequest], *, 
             if request.address is not None:
                 # Without a router that allocates, no other container can be given this address.
                 with contextlib.suppress(NotServedError, NoRouterError), _explain_long_wait(container_id):
-                    call("PUT", build_path("ip", container_id, str(request.address), **query), timeout=None)
+                    call_router("PUT", build_path("ip", container_id, str(request.address), **query), timeout=None)
                 cidrs.append(str(request.address))
             else:
                 cidrs.append(_allocate_address(container_id, request.subnet, query))
@@ -115,7 +123,9 @@ def _obtain_addresses(container_id: str, requests: Sequence[AddressRequest], *, 
 def _allocate_address(container_id: str, subnet: str, query: dict[str, str]) -> str:
     try:
         with _explain_long_wait(container_id):
-            return call("POST", build_path("ip", container_id, *filter(None, [subnet]), **query), timeout=None).strip()
+            return call_router(
+                "POST", build_path("ip", container_id, *filter(None, [subnet]), **query), timeout=None
+            ).strip()
     except NotServedError as error:
         raise CliError("IP address allocation must be enabled to use 'net:'") from error
 
@@ -128,7 +138,7 @@ def _look_up_addresses(container_id: str, requests: Sequence[AddressRequest]) ->
             cidrs.append(str(request.address))
         else:
             with contextlib.suppress(NotServedError):
-                cidrs += call("GET", build_path("ip", container_id, *filter(None, [request.subnet]))).split()
+                cidrs += call_router("GET", build_path("ip", container_id, *filter(None, [request.subnet]))).split()
     return list(dict.fromkeys(cidrs))
 
 
@@ -136,7 +146,7 @@ def _release_addresses(container_id: str, cidrs: Sequence[str]) -> None:
     """Release a container's addresses. Errors are ignored: it may not own them, or no router may run."""
     for cidr in cidrs:
         with contextlib.suppress(CliError):
-            call("DELETE", build_path("ip", container_id, cidr.partition("/")[0]))
+            call_router("DELETE", build_path("ip", container_id, cidr.partition("/")[0]))
 
 
 def register_name(container_id: str, fqdn: str, cidrs: Sequence[str], *, check_alive: bool) -> None:
@@ -144,14 +154,14 @@ def register_name(container_id: str, fqdn: str, cidrs: Sequence[str], *, check_a
     query = {"fqdn": fqdn, **({"check-alive": "true"} if check_alive else {})}
     for cidr in cidrs:
         with contextlib.suppress(NotServedError):
-            call("PUT", build_path("name", container_id, cidr.partition("/")[0], **query))
+            call_router("PUT", build_path("name", container_id, cidr.partition("/")[0], **query))
 
 
 def delete_names(container_id: str, cidrs: Sequence[str], **query: str) -> None:
     """Remove the DNS records of addresses. Raises CliError."""
     for cidr in cidrs:
         with contextlib.suppress(NotServedError):
-            call("DELETE", build_path("name", container_id, cidr.partition("/")[0], **query))
+            call_router("DELETE", build_path("name", container_id, cidr.partition("/")[0], **query))
 
 
 # --- containers ---
@@ -194,7 +204,7 @@ def attach(
     from weave_py.host.containers import etc_hosts
 
     container_id = identify_container(target)
-    hosts_entries = run_as_root(lambda: [etc_hosts.entry(text) for text in add_host])
+    hosts_entries = run_as_root(lambda: [etc_hosts.format_entry(text) for text in add_host])
     owned_before: Sequence[str] = ()
     with contextlib.suppress(NoRouterError):
         owned_before = _fetch_owned_addresses(container_id)
@@ -209,9 +219,13 @@ def attach(
         raise
     if bypass:
         _request_bypass()
-    fqdn = run_as_root(lambda: etc_hosts.full_name(target))
+    fqdn = run_as_root(lambda: etc_hosts.read_fqdn(target))
     if rewrite_hosts or hosts_entries:
-        run_as_root(lambda: etc_hosts.rewrite(target, fqdn, [str(address.ip) for address in addresses], hosts_entries))
+        run_as_root(
+            lambda: etc_hosts.rewrite_hosts_file(
+                target, fqdn, [str(address.ip) for address in addresses], hosts_entries
+            )
+        )
     if fqdn and not without_dns:
         with contextlib.suppress(NoRouterError):
             register_name(container_id, fqdn, list(map(str, addresses)), check_alive=True)
@@ -223,7 +237,7 @@ def _disable_anti_spoofing(target: str) -> bool:
     from weave_py.cli import anti_spoofing
 
     try:
-        return run_as_root(lambda: anti_spoofing.let_off(target))
+        return run_as_root(lambda: anti_spoofing.allow_any_source(target))
     except OSError as error:
         raise CliError(f"unable to let {target} send from any address: {error.strerror}") from error
 
@@ -231,7 +245,7 @@ def _disable_anti_spoofing(target: str) -> bool:
 def _request_bypass() -> None:
     """Ask the router to let the container bypass the bridge. A refusal is printed and has no other effect."""
     try:
-        call("POST", "/bypass")
+        call_router("POST", "/bypass")
     except CliError as error:
         print(f"weave: the container does not bypass the bridge: {error}", file=sys.stderr)
 
@@ -259,10 +273,10 @@ def detach(*operands: str, as_json: bool = False) -> int:
 
 def list_containers(*targets: str, as_json: bool = False) -> int:
     """`weave ps`."""
-    from mesh.base.text import legible
-    from weave_py.host.containers.discovery import scan
+    from mesh.base.text import sanitise_text
+    from weave_py.host.containers.discovery import scan_bridge
 
-    containers = run_as_root(lambda: scan(BRIDGE))
+    containers = run_as_root(lambda: scan_bridge(BRIDGE))
     selected = [match for target in targets for match in _find_container(containers, target)] if targets else containers
     rows = [(_shorten_id(container.ident), container.mac, " ".join(container.cidrs)) for container in selected]
     if sys.stdout.isatty() and not as_json:
@@ -274,9 +288,9 @@ def list_containers(*targets: str, as_json: bool = False) -> int:
     document = [
         {
             "Container": container.ident,
-            "Namespace": legible(container.namespace),
-            "Interface": legible(container.interface),
-            "Port": legible(container.port),
+            "Namespace": sanitise_text(container.namespace),
+            "Interface": sanitise_text(container.interface),
+            "Port": sanitise_text(container.port),
             "MAC": container.mac,
             "Addresses": list(container.cidrs),
         }
@@ -285,7 +299,7 @@ def list_containers(*targets: str, as_json: bool = False) -> int:
     return print_result("".join(" ".join(row).removesuffix(" ") + "\n" for row in rows), document, as_json)
 
 
-def _find_container(containers: "Sequence[Attached]", target: str) -> "list[Attached]":
+def _find_container(containers: "Sequence[AttachedContainer]", target: str) -> "list[AttachedContainer]":
     """Find a container by its identifier, by a prefix of its ID, or as a target. Raises CliError.
 
     A container has one entry for each of its Docker networks.
@@ -319,7 +333,7 @@ def expose(*operands: str, fqdn: str = "", without_masquerade: bool = False, as_
     """`weave expose`."""
     cidrs = _obtain_addresses(_EXPOSED_ID, _parse_host_requests(operands), check_alive=False)
     for cidr in cidrs:
-        call("POST", build_path("expose", cidr), [("skipNAT", "true")] if without_masquerade else ())
+        call_router("POST", build_path("expose", cidr), [("skipNAT", "true")] if without_masquerade else ())
     addresses = list(map(str, to_interface_addresses(cidrs, fetch_families())))
     if fqdn:
         register_name(_EXPOSED_ID, fqdn, addresses, check_alive=False)
@@ -333,7 +347,7 @@ def hide(*operands: str, as_json: bool = False) -> int:
     for cidr in _look_up_addresses(_EXPOSED_ID, _parse_host_requests(operands)):
         try:
             # The response has a body if the router keeps the address for its DNS server.
-            kept_for_dns = call("DELETE", build_path("expose", cidr))
+            kept_for_dns = call_router("DELETE", build_path("expose", cidr))
         except NotServedError:
             # This address was not exposed: it is on the bridge only for the DNS server.
             continue

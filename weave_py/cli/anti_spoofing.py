@@ -2,37 +2,39 @@
 
 from fastdp import anti_spoofing
 from linux import netns
-from linux.netlink.links import ports
+from linux.netlink.links import list_bridge_ports
 from linux.netlink.rtnetlink import Link, Rtnetlink
-from weave_py.host.containers.pod_port import pod_port
+from weave_py.host.containers.pod_port import parse_pod_alias
 
 _BRIDGE = "weave"
 
 
-def let_off(target: str) -> bool:
+def allow_any_source(target: str) -> bool:
     """Let a pod send from any address for its lifetime. False if it has no filter. Raises HostError, OSError."""
-    filters = [port_filter for port in _find_ports(target) if (port_filter := anti_spoofing.find(port.index))]
+    filters = [port_filter for port in _find_ports(target) if (port_filter := anti_spoofing.find_filter(port.index))]
     for port_filter in filters:
-        port_filter.open_to_any()
+        port_filter.permit_any_source()
         port_filter.close()
     return bool(filters)
 
 
 def _find_ports(target: str) -> list[Link]:
     """The bridge ports of a pod. Their aliases contain the sandbox ID, so the container runtime is not needed."""
-    bridge_ports = ports(_BRIDGE)
-    if named_ports := [port for port in bridge_ports if (pod := pod_port(port.alias)) and pod.container == target]:
+    bridge_ports = list_bridge_ports(_BRIDGE)
+    if named_ports := [
+        port for port in bridge_ports if (pod := parse_pod_alias(port.alias)) and pod.container == target
+    ]:
         return named_ports
-    with netns.opened(target) as container, Rtnetlink() as host:
-        namespace_id = host.namespace_number(container.descriptor)
-    return [port for port in bridge_ports if namespace_id is not None and port.peer_namespace == namespace_id]
+    with netns.open_namespace(target) as container, Rtnetlink() as host:
+        namespace_id = host.get_nsid(container.descriptor)
+    return [port for port in bridge_ports if namespace_id is not None and port.peer_nsid == namespace_id]
 
 
-def drops() -> list[str]:
+def describe_drops() -> list[str]:
     """One line for each pod whose frames were dropped because of a spoofed source address. Raises OSError."""
     lines = []
-    for port in ports(_BRIDGE):
-        port_filter, pod = anti_spoofing.find(port.index), pod_port(port.alias)
+    for port in list_bridge_ports(_BRIDGE):
+        port_filter, pod = anti_spoofing.find_filter(port.index), parse_pod_alias(port.alias)
         if port_filter is None:
             continue
         counts = {kind: count for kind, count in port_filter.read().dropped.items() if count}

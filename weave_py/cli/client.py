@@ -41,7 +41,7 @@ class SynopsisError(UsageError):
     """The arguments do not fit the command's usage line. Scripts expect `Usage:` first, as Weave Net printed it."""
 
 
-def control_address() -> str:
+def find_api_address() -> str:
     """The address of the API: `host:port`, or the path of a unix socket."""
     return os.environ.get("WEAVE_HTTP_ADDR") or _find_local_socket() or DEFAULT_ADDRESS
 
@@ -82,7 +82,7 @@ def _open_connection(address: str, timeout: float | None) -> socket.socket:
     return socket.create_connection((name, int(port)), timeout)  # type: ignore[arg-type]
 
 
-def call(
+def call_router(
     method: str,
     path: str,
     form: Sequence[tuple[str, str]] = (),
@@ -95,7 +95,7 @@ def call(
 
     Raises CliError with the router's error text, NotServedError, or NoRouterError.
     """
-    address = address or control_address()
+    address = address or find_api_address()
     headers = {"Host": "localhost" if address.startswith("/") else address, "Accept": accept}
     body = b""
     if form:
@@ -125,14 +125,14 @@ def fetch_report(timeout: float = TIMING.request_timeout) -> "Report":
     """The router's report. Raises CliError."""
     import json
 
-    report: Report = json.loads(call("GET", "/report", accept=JSON_TYPE, timeout=timeout))
+    report: Report = json.loads(call_router("GET", "/report", accept=JSON_TYPE, timeout=timeout))
     return report
 
 
 def is_router_running(address: str = "") -> bool:
     """Whether a router answers."""
     try:
-        call("GET", "/status", timeout=TIMING.probe_timeout, address=address)
+        call_router("GET", "/status", timeout=TIMING.probe_timeout, address=address)
     except CliError:
         return False
     return True

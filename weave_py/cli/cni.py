@@ -20,21 +20,23 @@ _HAIRPIN_MODES = {"": None, "true": True, "false": False}
 def setup_cni(*, replace: bool = False, restore: bool = False) -> int:
     """Install or restore, and list the changes on standard error. Raises CliError."""
     from weave_py.cni import install
-    from weave_py.cni.directories import Place, places
+    from weave_py.cni.directories import CniDirectories, find_cni_directories
 
     if replace and restore:
         raise SynopsisError("--replace and --restore exclude each other")
     hairpin = os.environ.get("HAIRPIN_MODE", "")
     if hairpin not in _HAIRPIN_MODES:
         raise CliError(f"HAIRPIN_MODE: expected true or false, got {hairpin!r}")
-    locations = places(Path(os.environ.get("HOST_ROOT") or "/"))
+    locations = find_cni_directories(Path(os.environ.get("HOST_ROOT") or "/"))
     plugin_dir, config_dir = os.environ.get("WEAVE_CNI_PLUGIN_DIR"), os.environ.get("WEAVE_CNI_CONF_DIR")
     if plugin_dir or config_dir:
-        locations = [Place(Path(plugin_dir or locations[0].plugins), Path(config_dir or locations[0].configurations))]
+        locations = [
+            CniDirectories(Path(plugin_dir or locations[0].plugins), Path(config_dir or locations[0].configurations))
+        ]
     try:
         if restore:
             directories = {location.configurations for location in locations}
-            changes = [line for directory in directories for line in install.restore(directory)]
+            changes = [line for directory in directories for line in install.restore_configurations(directory)]
         else:
             changes = install.install_all(locations, __version__, _HAIRPIN_MODES[hairpin], replace=replace)
     except install.InstallError as error:

@@ -4,12 +4,12 @@ import os
 from pathlib import Path
 
 from weave_py.cli.addresses import BRIDGE
-from weave_py.cli.client import CliError, SynopsisError, control_address, fetch_report
+from weave_py.cli.client import CliError, SynopsisError, fetch_report, find_api_address
 from weave_py.cli.launch import DEFAULT_PORT, find_db_prefix
 from weave_py.cli.terminal import print_hint, print_result
 from weave_py.cli.timing import TIMING
 from weave_py.doctor import examine
-from weave_py.doctor.check import Host
+from weave_py.doctor.check import CheckedHost
 
 
 def diagnose(*, fix: bool = False, db_prefix: str = "", port: str = "", as_json: bool = False) -> int:
@@ -21,17 +21,17 @@ def diagnose(*, fix: bool = False, db_prefix: str = "", port: str = "", as_json:
         raise CliError("'weave doctor --fix' changes this host: run it as root")
     db_prefix = db_prefix or find_db_prefix()
 
-    def run_checks() -> examine.Result:
+    def run_checks() -> examine.CheckResult:
         try:
             report = fetch_report(TIMING.report_timeout)
         except CliError:
             report = None
-        return examine.examine(
-            Host(
+        return examine.run_checks(
+            CheckedHost(
                 report,
                 bridge=BRIDGE,
                 port=int(port or DEFAULT_PORT),
-                control=control_address(),
+                control=find_api_address(),
                 prefix=db_prefix,
                 files=Path(os.environ.get("HOST_ROOT") or "/"),
                 root=is_root,
@@ -39,9 +39,9 @@ def diagnose(*, fix: bool = False, db_prefix: str = "", port: str = "", as_json:
         )
 
     result = run_checks()
-    repairs = examine.repair(result.findings) if fix else []
-    document = examine.as_document(run_checks() if repairs else result, repairs)
-    print_result(examine.text(document), document, as_json)
+    repairs = examine.apply_fixes(result.findings) if fix else []
+    document = examine.build_document(run_checks() if repairs else result, repairs)
+    print_result(examine.format_document(document), document, as_json)
     if document["Findings"] and not as_json:
         print_hint("Next: apply the remedies above, then run 'weave doctor' again.")
     return 1 if document["Findings"] else 0

@@ -7,7 +7,7 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from weave_py.cli.client import JSON_TYPE, CliError, build_path, call, fetch_report
+from weave_py.cli.client import JSON_TYPE, CliError, build_path, call_router, fetch_report
 from weave_py.cli.timing import TIMING
 
 _SECONDS_PER_UNIT = {"s": 1, "m": 60, "h": 3600, "d": 86400}
@@ -43,7 +43,7 @@ def _fetch_events(seconds: float, nodes: Sequence[str]) -> Any:
     from urllib.parse import urlencode
 
     query = urlencode([("seconds", f"{seconds:.1f}"), *(("node", node) for node in nodes)], errors="replace")
-    return json.loads(call("GET", f"/events?{query}", accept=JSON_TYPE))
+    return json.loads(call_router("GET", f"/events?{query}", accept=JSON_TYPE))
 
 
 def _parse_duration(text: str) -> float:
@@ -53,16 +53,16 @@ def _parse_duration(text: str) -> float:
 
 
 def _format_event(event: dict[str, Any]) -> str:
-    from weave_py.log import printable
+    from weave_py.log import escape_unprintable
 
     timestamp = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(event["At"]))
     peer = f" [{event['PeerNickName'] or event['Peer']}]" if event["Peer"] and event["Kind"] != "peer" else ""
-    return printable(f"{timestamp}  {event['NickName'] or event['Node']}{peer}  {event['Text']}")
+    return escape_unprintable(f"{timestamp}  {event['NickName'] or event['Node']}{peer}  {event['Text']}")
 
 
 def ping(destination: str, *, as_json: bool = False) -> int:
     """`weave ping`. Returns 1 if the path does not work."""
-    response = call("POST", build_path("ping", destination), accept=JSON_TYPE, timeout=TIMING.operation_timeout)
+    response = call_router("POST", build_path("ping", destination), accept=JSON_TYPE, timeout=TIMING.operation_timeout)
     result = json.loads(response)
     sys.stdout.write(f"{response}\n" if as_json else result["Said"])
     return 0 if result["Works"] else 1

@@ -5,14 +5,14 @@ from collections.abc import Iterable, Sequence
 from ipaddress import ip_interface
 
 from weave_py.cli.address_arguments import AddressRequest
-from weave_py.cli.client import NoRouterError, NotServedError, call
+from weave_py.cli.client import NoRouterError, NotServedError, call_router
 from weave_py.ipam.inet6 import Families, Interface
 
 
 def fetch_families() -> Families:
     """The router's address families; IPv4 only if no router runs or if it lacks IPv6. Raises CliError."""
     with contextlib.suppress(NoRouterError, NotServedError):
-        return Families.parse(call("GET", "/ipinfo/families"))
+        return Families.parse(call_router("GET", "/ipinfo/families"))
     return Families()
 
 
@@ -21,7 +21,7 @@ def to_ring_requests(requests: Sequence[AddressRequest]) -> list[AddressRequest]
     wants_ipv6 = any(request.address is not None and request.address.version == 6 for request in requests)
     if not wants_ipv6 or (families := fetch_families()).prefix is None:
         return list(requests)
-    subnet_bits = int(call("GET", "/ipinfo/defaultsubnet").rpartition("/")[2])
+    subnet_bits = int(call_router("GET", "/ipinfo/defaultsubnet").rpartition("/")[2])
     return [
         request if request.address is None else AddressRequest(families.ring_interface(request.address, subnet_bits))
         for request in requests

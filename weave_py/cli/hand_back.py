@@ -14,7 +14,7 @@ def convert_state(*, db_prefix: str = "", schema: str = "") -> int:
         store = Store(db_prefix or default_prefix())
         try:
             if schema:
-                store.go_down(int(schema))
+                store.downgrade_schema(int(schema))
             print(store.path if schema else store.hand_back())
         finally:
             store.close()
@@ -37,13 +37,13 @@ def stop(*, rollback: bool = False, db_prefix: str | None = None) -> int:
 def _stop_and_roll_back(db_prefix: str) -> None:
     """Stop the router, then prepare state and host for Weave Net. Containers keep their interfaces and addresses."""
     from weave_py.daemon.datapaths import encryption
-    from weave_py.host.hand_back import complete_frames, hand_back
+    from weave_py.host.hand_back import disable_container_offloads, hand_back
 
     launch.check_stoppable()
     # This step comes first, because containers on other hosts are unreachable from the stop until Weave Net runs.
-    completed = run_as_root(lambda: complete_frames(BRIDGE))
+    completed = run_as_root(lambda: disable_container_offloads(BRIDGE))
     launch.stop_router()
     convert_state(db_prefix=db_prefix)
     changes = run_as_root(lambda: hand_back(BRIDGE, before=completed))
-    for line in (*changes, *(f"removed {name}" for name in run_as_root(encryption.remove))):
+    for line in (*changes, *(f"removed {name}" for name in run_as_root(encryption.remove_encryption))):
         print(line)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from weave_py.cli import launch
 from weave_py.cli.addresses import BRIDGE, run_as_root
-from weave_py.cli.client import CliError, NoRouterError, NotServedError, SynopsisError, call, is_router_running
+from weave_py.cli.client import CliError, NoRouterError, NotServedError, SynopsisError, call_router, is_router_running
 from weave_py.cli.terminal import print_hint, print_result
 from weave_py.cli.timing import TIMING
 
@@ -34,7 +34,7 @@ def check_host() -> int:
     if shutil.which("ip") is None:
         print("the program 'ip' is missing: the router works without it, but troubleshooting needs it", file=sys.stderr)
     try:
-        readback.tables()
+        readback.list_tables()
     except (NftError, OSError) as error:
         raise CliError(f"this kernel has no nftables ({error}): load the nf_tables module") from error
     print_hint(
@@ -49,7 +49,7 @@ def show_bridge_type(*, as_json: bool = False) -> int:
     from weave_py.host.bridge import device as bridge
 
     try:
-        kind = bridge.bridge_type(BRIDGE)
+        kind = bridge.get_bridge_type(BRIDGE)
     except HostError as error:
         raise CliError(str(error)) from error
     if kind is bridge.BridgeType.NONE:
@@ -59,13 +59,13 @@ def show_bridge_type(*, as_json: bool = False) -> int:
 
 def show_docker_bridge_ip() -> int:
     """`weave docker-bridge-ip`."""
-    from linux.netlink.links import exists
-    from weave_py.host.bridge.expose import on_bridge
+    from linux.netlink.links import link_exists
+    from weave_py.host.bridge.expose import list_bridge_addresses
 
     name = _get_docker_bridge()
-    if not exists(name):
+    if not link_exists(name):
         raise CliError(f'Failed to get netdev for "{name}" bridge: Link not found')
-    addresses = on_bridge(name)
+    addresses = list_bridge_addresses(name)
     if not addresses:
         raise CliError(f"bridge {name} has no IPv4 address")
     print(addresses[0].ip, end="")
@@ -77,24 +77,24 @@ def attach_bridge(bridge: str | None = None, *surplus: str) -> int:
     if surplus:
         raise SynopsisError(f"unexpected argument {surplus[0]!r}")
     from weave_py.host.bridge.device import join_bridges
-    from weave_py.host.firewall.iptables import pass_joined
+    from weave_py.host.firewall.iptables import exempt_from_masquerade
 
     run_as_root(lambda: join_bridges(BRIDGE, _get_docker_bridge() if bridge is None else bridge))
-    run_as_root(lambda: pass_joined(BRIDGE))
+    run_as_root(lambda: exempt_from_masquerade(BRIDGE))
     return 0
 
 
 def reset(*, force: bool = False, db_prefix: str = "") -> int:
     """`weave reset`: give our address ranges to a peer, stop the router, and remove everything from the host."""
     from weave_py.daemon.datapaths import encryption
-    from weave_py.host.reset import reset as reset_host
+    from weave_py.host.reset import reset_host as reset_host
 
     db_prefix = db_prefix or launch.find_db_prefix()
     if is_router_running():
         run_as_root(launch.check_stoppable)
         # A router without IPAM has no ranges, and a router may be stopping at this moment.
         with contextlib.suppress(NotServedError, NoRouterError):
-            call("DELETE", "/peer")
+            call_router("DELETE", "/peer")
         time.sleep(TIMING.range_handover_delay)
         launch.stop_router()
     elif not force:
@@ -103,7 +103,7 @@ def reset(*, force: bool = False, db_prefix: str = "") -> int:
             "Re-launch weave before reset or use --force to override."
         )
     run_as_root(lambda: reset_host(BRIDGE))
-    run_as_root(encryption.remove)
+    run_as_root(encryption.remove_encryption)
     _remove_state(db_prefix)
     return 0
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from linux.files import open_private
-from weave_py.cli.client import DEFAULT_ADDRESS, CliError, build_path, call, control_address, is_router_running
+from weave_py.cli.client import DEFAULT_ADDRESS, CliError, build_path, call_router, find_api_address, is_router_running
 from weave_py.cli.terminal import print_hint
 from weave_py.cli.timing import TIMING
 from weave_py.config.hide_argv import hide_argument
@@ -124,19 +124,19 @@ def _check_flags(arguments: Sequence[str], environment: Mapping[str, str]) -> "F
 
 def _check_route_overlap(flags: "Flags", given: Sequence[str]) -> None:
     """Raise CliError if a route of this host overlaps the IPv6 prefix or the default range; warn for a given range."""
-    from linux.netlink.routes import overlap
-    from linux.netlink.routes6 import overlap6
+    from linux.netlink.routes import find_route_overlap
+    from linux.netlink.routes6 import describe_route_overlap6
     from weave_py.config.flags import Flags
     from weave_py.ipam.inet6 import parse_prefix
     from weave_py.ipam.interfaces import IpamError
 
     # The prefix may also be empty or `auto`.
     with contextlib.suppress(IpamError):
-        if conflict6 := overlap6(parse_prefix(flags.ipalloc_range6), flags.bridge):
+        if conflict6 := describe_route_overlap6(parse_prefix(flags.ipalloc_range6), flags.bridge):
             raise CliError(conflict6)
     range_is_given = Flags.ipalloc_range in Flags(given).texts
     for subnet in (flags.ipalloc_range, flags.ipalloc_default_subnet if range_is_given else None):
-        if subnet is not None and (conflict := overlap(IPv4Interface(str(subnet)), flags.bridge)):
+        if subnet is not None and (conflict := find_route_overlap(IPv4Interface(str(subnet)), flags.bridge)):
             if not range_is_given:
                 summary = f"ERROR: Default --ipalloc-range {flags.ipalloc_range} overlaps with existing route on host."
                 raise CliError(f"{conflict}\n{summary}\nRemedy: {conflict.remedy}")
@@ -221,13 +221,13 @@ def check_stoppable() -> None:
     """Raise CliError if a router runs that `stop_router` could not stop."""
     if _read_router_pid() is None and not _is_unit_active() and is_router_running():
         remedy = "stop it where it was started"
-        raise CliError(f"a router answers at {control_address()}, but 'weave launch' did not start it: {remedy}")
+        raise CliError(f"a router answers at {find_api_address()}, but 'weave launch' did not start it: {remedy}")
 
 
 def stop_router() -> None:
     """Stop the router that `launch` or systemd started. Raises CliError."""
     # Imported first, because containers on other hosts are unreachable until the next router has started.
-    from linux.netlink.conntrack import forget_udp
+    from linux.netlink.conntrack import delete_udp_entries
 
     if (pid := _read_router_pid()) is not None:
         _terminate_process(pid)
@@ -237,7 +237,7 @@ def stop_router() -> None:
         check_stoppable()
         print("Weave is not running (ignore on Kubernetes).", file=sys.stderr)
         return
-    forget_udp(int(os.environ.get("WEAVE_PORT") or DEFAULT_PORT))
+    delete_udp_entries(int(os.environ.get("WEAVE_PORT") or DEFAULT_PORT))
 
 
 def _terminate_process(pid: int) -> None:
@@ -265,7 +265,7 @@ def find_db_prefix() -> str:
     from weave_py.store.store import default_prefix
 
     try:
-        path = call("GET", build_path("report", format="{{.State.Path}}"), timeout=TIMING.probe_timeout)
+        path = call_router("GET", build_path("report", format="{{.State.Path}}"), timeout=TIMING.probe_timeout)
     except CliError:
         return default_prefix()
     return path.removesuffix("data.sqlite")

@@ -9,7 +9,7 @@ from ipaddress import ip_address
 
 from weave_py.cli.address_arguments import is_plain_address
 from weave_py.cli.addresses import BRIDGE, delete_names, identify_container, register_name, run_as_root
-from weave_py.cli.client import CliError, NotServedError, SynopsisError, build_path, call
+from weave_py.cli.client import CliError, NotServedError, SynopsisError, build_path, call_router
 from weave_py.cli.families import fetch_families
 from weave_py.cli.terminal import print_hint, print_result
 from weave_py.cli.timing import TIMING
@@ -44,11 +44,11 @@ def add_records(*operands: str, fqdn: str = "") -> int:
     if not target:
         register_name(_EXTERNAL_ID, fqdn, addresses, check_alive=False)
         return 0
-    from weave_py.host.containers.etc_hosts import full_name
+    from weave_py.host.containers.etc_hosts import read_fqdn
 
     container_id = identify_container(target)
     addresses = addresses or _list_addresses(container_id)
-    fqdn = fqdn or run_as_root(lambda: full_name(target))
+    fqdn = fqdn or run_as_root(lambda: read_fqdn(target))
     if not addresses:
         raise CliError(f"{target} has no address on the bridge: attach it, or give addresses")
     if not fqdn:
@@ -73,23 +73,21 @@ def remove_records(*operands: str, fqdn: str = "") -> int:
         delete_names(container_id, addresses, **query)
     else:
         with contextlib.suppress(NotServedError):
-            call("DELETE", build_path("name", container_id, **query))
+            call_router("DELETE", build_path("name", container_id, **query))
     return 0
 
 
 def _list_addresses(container_id: str) -> list[str]:
-    from weave_py.host.containers.discovery import scan
+    from weave_py.host.containers.discovery import scan_bridge
 
-    containers = run_as_root(lambda: scan(BRIDGE))
-    return [
-        cidr.partition("/")[0] for entry in containers if entry.ident == container_id for cidr in entry.cidrs
-    ]
+    containers = run_as_root(lambda: scan_bridge(BRIDGE))
+    return [cidr.partition("/")[0] for entry in containers if entry.ident == container_id for cidr in entry.cidrs]
 
 
 def show_docker_flags() -> int:
     """`weave dns-args`."""
     with contextlib.suppress(NotServedError):
-        domain, server = call("GET", "/domain").strip(), call("GET", "/dns-address").strip()
+        domain, server = call_router("GET", "/domain").strip(), call_router("GET", "/dns-address").strip()
         print(f"--dns={server} --dns-search={domain}", end="")
     return 0
 
@@ -97,7 +95,7 @@ def show_docker_flags() -> int:
 def resolve_name(name: str, *, as_json: bool = False) -> int:
     """`weave dns-lookup`."""
     try:
-        domain, server = call("GET", "/domain").strip(), call("GET", "/dns-address-port").strip()
+        domain, server = call_router("GET", "/domain").strip(), call_router("GET", "/dns-address-port").strip()
     except NotServedError as error:
         raise CliError("DNS is off: the router was started with --no-dns") from error
     fqdn = _qualify_name(name, domain)

@@ -23,12 +23,12 @@ from linux.files import write_atomically
 from linux.netlink.rtnetlink import Route, Rtnetlink
 from weave_py import __version__
 from weave_py.cli.addresses import register_name
-from weave_py.cli.client import CliError, NoRouterError, NotServedError, call
+from weave_py.cli.client import CliError, NoRouterError, NotServedError, call_router
 from weave_py.cli.cni import warn_without_forwarding
 from weave_py.cli.families import fetch_families
 from weave_py.cli.podman_options import MAX_METRIC, Document, NetavarkError, Options, create_network, parse_attachment
 from weave_py.cli.timing import TIMING
-from weave_py.cni.dual_stack import EVERYWHERE
+from weave_py.cni.dual_stack import DEFAULT_DESTINATIONS
 from weave_py.cni.install import CNI_SHIM
 
 _PLUGIN_API_VERSION = "1.0.0"
@@ -61,7 +61,7 @@ def handle_setup(namespace: str, request: Document) -> dict[str, Any]:
     domains = _register_names(request, addresses)
     servers = _await_dns_server() if domains and options.dns else []
     try:
-        netns.inside(namespace, lambda: _adjust_routes(name, options, result["ips"], servers))
+        netns.run_in_namespace(namespace, lambda: _adjust_routes(name, options, result["ips"], servers))
     except (HostError, NetavarkError, OSError) as error:
         # netavark does not call `handle_teardown` after a failed `handle_setup`.
         handle_teardown(namespace, request)
@@ -88,7 +88,7 @@ def _register_names(request: Document, addresses: Sequence[str]) -> list[str]:
     aliases = dict.fromkeys([request["container_name"], *(request["network_options"].get("aliases") or ())])
     aliases.pop(container[:_SHORT_ID_DIGITS], None)
     try:
-        domain = call("GET", "/domain").strip().rstrip(".")
+        domain = call_router("GET", "/domain").strip().rstrip(".")
     except NotServedError:
         return []
     except CliError as error:
@@ -107,7 +107,7 @@ def _await_dns_server() -> list[str]:
     deadline = time.monotonic() + TIMING.dns_timeout
     while True:
         try:
-            return [call("GET", "/dns-address").strip()]
+            return [call_router("GET", "/dns-address").strip()]
         except CliError as error:
             if isinstance(error, NoRouterError) or time.monotonic() > deadline:
                 _print_warning(f"the container cannot resolve the mesh's names: {error}")
@@ -121,12 +121,12 @@ def _adjust_routes(interface: str, options: Options, assigned: Sequence[Document
     The CNI plugin chooses the gateway only for its own default route, so that route is replaced afterwards.
     """
     with Rtnetlink() as kernel:
-        link = kernel.link(interface)
+        link = kernel.get_link(interface)
         if link is None:
             raise NetavarkError(f"{interface} was removed meanwhile")
         for gateway in (ip_address(entry["gateway"]) for entry in assigned if entry.get("gateway")):
             # The route is missing if another network has the default route, which is no error.
-            kernel.delete_route(link.index, Route(EVERYWHERE[gateway.version], gateway))
+            kernel.delete_route(link.index, Route(DEFAULT_DESTINATIONS[gateway.version], gateway))
             if options.default_route:
                 _add_default_route(kernel, link.index, gateway, options.metric)
             for server in map(ip_address, () if options.default_route else servers):
@@ -147,7 +147,7 @@ def _add_default_route(kernel: Rtnetlink, index: int, gateway: IPv4Address | IPv
     With equal metrics, IPv6 would balance the traffic over both networks (ECMP).
     """
     for priority in range(metric or _KERNEL_METRICS[gateway.version], MAX_METRIC + 1):
-        if kernel.add_route(index, Route(EVERYWHERE[gateway.version], gateway, priority=priority)):
+        if kernel.add_route(index, Route(DEFAULT_DESTINATIONS[gateway.version], gateway, priority=priority)):
             return
 
 
@@ -189,7 +189,7 @@ def _call_cni(command: str, namespace: str, request: Document, options: Options)
     return result.stdout
 
 
-def install(directory: Path) -> Path:
+def install_driver(directory: Path) -> Path:
     """Write the program that netavark calls, under the driver's name. Raises OSError."""
     directory.mkdir(parents=True, exist_ok=True)
     program = directory / "weave"
@@ -201,7 +201,7 @@ def install(directory: Path) -> Path:
 def setup_podman() -> int:
     """`weave setup-podman`. Raises CliError."""
     try:
-        program = install(_PLUGIN_DIR)
+        program = install_driver(_PLUGIN_DIR)
     except OSError as error:
         raise CliError(f"unable to write {_PLUGIN_DIR}/weave: {error.strerror}") from error
     print(f"wrote {program}; make a network: podman network create -d weave weave", file=sys.stderr)

@@ -107,7 +107,7 @@ def _print_spoofing_drops() -> bool:
     lines = []
     # Reading the filters needs root.
     with contextlib.suppress(OSError):
-        lines = anti_spoofing.drops()
+        lines = anti_spoofing.describe_drops()
     print("".join(f"{line}\n" for line in lines), end="")
     return bool(lines)
 
@@ -133,10 +133,10 @@ def _clear_rules(as_json: bool) -> int:
 
 def _delete_table() -> bool:
     from linux.nft.wire import NftError
-    from weave_py.npc.kernel.table import Table
+    from weave_py.npc.kernel.table import PolicyTable
 
     try:
-        table = Table()
+        table = PolicyTable()
         try:
             return table.remove()
         finally:

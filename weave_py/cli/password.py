@@ -5,9 +5,9 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
-from weave_py.cli.client import CliError, SynopsisError, build_path, call
+from weave_py.cli.client import CliError, SynopsisError, build_path, call_router
 from weave_py.config.passwords import PasswordError, read_password_file
-from weave_py.store.passwords import newest
+from weave_py.store.passwords import read_newest_password
 
 
 def run_subcommand(
@@ -18,13 +18,13 @@ def run_subcommand(
         case ["show"]:
             return _show_password()
         case [] | ["status"]:
-            response = call("GET", "/password")
+            response = call_router("GET", "/password")
         case ["rotate"]:
             response = _rotate_password(file, finish)
         case ["give", *peers] if peers:
-            response = call("POST", "/password/give", [("peer", name) for name in _resolve_lacking_peers(peers)])
+            response = call_router("POST", "/password/give", [("peer", name) for name in _resolve_lacking_peers(peers)])
         case ["finish", *_]:
-            response = call("POST", "/password/finish", [("force", "true")] if force else [])
+            response = call_router("POST", "/password/finish", [("force", "true")] if force else [])
         case _:
             raise SynopsisError(f"invalid subcommand or arguments: {' '.join(operands)}")
     status = _parse_status(response)
@@ -45,14 +45,14 @@ def _rotate_password(path: str, finish: bool) -> str:
         except PasswordError as error:
             raise CliError(str(error)) from error
         form = [("password", password.decode("utf-8", "surrogateescape"))]
-    response = call("POST", "/password", form)
-    return call("POST", "/password/finish") if finish and json.loads(response)["CanFinish"] else response
+    response = call_router("POST", "/password", form)
+    return call_router("POST", "/password/finish") if finish and json.loads(response)["CanFinish"] else response
 
 
 def _show_password() -> int:
-    path = call("GET", build_path("report", format="{{.State.Path}}"))
+    path = call_router("GET", build_path("report", format="{{.State.Path}}"))
     try:
-        password = newest(path)
+        password = read_newest_password(path)
     except PasswordError as error:
         raise CliError(str(error)) from error
     if password is None:
@@ -63,7 +63,7 @@ def _show_password() -> int:
 
 def _resolve_lacking_peers(peer_ids: Sequence[str]) -> list[str]:
     """The names of peers that lack the newest password, given by name or nickname. Raises CliError."""
-    status = _parse_status(call("GET", "/password"))
+    status = _parse_status(call_router("GET", "/password"))
     names = []
     for peer_id in peer_ids:
         matches = [peer["Name"] for peer in status["Lacking"] if peer_id in (peer["Name"], peer["NickName"])]

@@ -3,7 +3,7 @@
 import json
 import sys
 
-from weave_py.cli.client import CliError, NotServedError, build_path, call
+from weave_py.cli.client import CliError, NotServedError, build_path, call_router
 from weave_py.cli.terminal import print_hint
 from weave_py.cli.timing import TIMING
 
@@ -11,18 +11,18 @@ from weave_py.cli.timing import TIMING
 def connect_peers(*peers: str, replace: bool = False) -> int:
     """`weave connect`."""
     form = [("peer", peer) for peer in peers]
-    call("POST", "/connect", [("replace", "true"), *form] if replace else form)
+    call_router("POST", "/connect", [("replace", "true"), *form] if replace else form)
     return 0
 
 
 def forget_peers(*peers: str) -> int:
     """`weave forget`."""
     if sys.stderr.isatty():
-        targets = call("GET", "/status/targets").split()
+        targets = call_router("GET", "/status/targets").split()
         for peer in peers:
             if peer not in targets:
                 print_hint(f"{peer} is not among the given peers: {' '.join(targets) or 'there are none'}")
-    call("POST", "/forget", [("peer", peer) for peer in peers])
+    call_router("POST", "/forget", [("peer", peer) for peer in peers])
     return 0
 
 
@@ -38,7 +38,7 @@ def rejoin_ring() -> int:
 
 def _request_ring(method: str, timeout: float | None) -> int:
     try:
-        call(method, "/ring", timeout=timeout)
+        call_router(method, "/ring", timeout=timeout)
     except NotServedError as error:
         raise CliError("addresses are not allocated: the router was started without --ipalloc-range") from error
     return 0
@@ -50,7 +50,7 @@ def remove_peers(*peers: str, force: bool = False, strict: bool = False, as_json
     exit_code, address_counts = 0, {}
     for peer in peers:
         try:
-            response = call("DELETE", build_path("peer", peer, **query))
+            response = call_router("DELETE", build_path("peer", peer, **query))
         except CliError as error:
             print(error, file=sys.stderr)
             exit_code = 1

@@ -4,7 +4,7 @@ import sys
 
 from weave_py import __version__
 from weave_py.arguments.parser import UsageError
-from weave_py.cli.client import JSON_TYPE, CliError, build_path, call, fetch_report
+from weave_py.cli.client import JSON_TYPE, CliError, build_path, call_router, fetch_report
 from weave_py.cli.commands import COMMANDS
 from weave_py.cli.timing import TIMING
 
@@ -12,7 +12,7 @@ from weave_py.cli.timing import TIMING
 def show_version() -> int:
     """`weave version`."""
     try:
-        print("weave", call("GET", build_path("report", format="{{.Version}}"), timeout=TIMING.probe_timeout))
+        print("weave", call_router("GET", build_path("report", format="{{.Version}}"), timeout=TIMING.probe_timeout))
     except CliError:
         print("weave", __version__)
     return 0
@@ -21,7 +21,9 @@ def show_version() -> int:
 def show_status(subcommand: str = "", *nodes: str, as_json: bool = False, watch: bool = False) -> int:
     """`weave status`."""
     if subcommand == "mesh" and len(nodes) == 2:
-        sys.stdout.write(call("GET", build_path("status", "mesh", *nodes), accept=JSON_TYPE if as_json else "*/*"))
+        sys.stdout.write(
+            call_router("GET", build_path("status", "mesh", *nodes), accept=JSON_TYPE if as_json else "*/*")
+        )
         return 0
     if nodes or (subcommand and subcommand not in COMMANDS["status"].subcommands):
         raise UsageError(f"Invalid 'weave status' sub-command: {' '.join((subcommand, *nodes))}")
@@ -31,11 +33,11 @@ def show_status(subcommand: str = "", *nodes: str, as_json: bool = False, watch:
 
         return watch_status(path)
     if subcommand == "agree":
-        return _show_agreement(call("GET", path, accept=JSON_TYPE), as_json)
+        return _show_agreement(call_router("GET", path, accept=JSON_TYPE), as_json)
     if as_json:
-        print(call("GET", path, accept=JSON_TYPE))
+        print(call_router("GET", path, accept=JSON_TYPE))
         return 0
-    text = call("GET", path)
+    text = call_router("GET", path)
     if subcommand and sys.stdout.isatty():
         from weave_py.cli.terminal import print_status_table
 
@@ -53,17 +55,17 @@ def _show_agreement(response: str, as_json: bool) -> int:
     from weave_py.status.report_types import AgreementReport
 
     report: AgreementReport = json.loads(response)
-    sys.stdout.write(f"{response}\n" if as_json else agreement.text(report))
+    sys.stdout.write(f"{response}\n" if as_json else agreement.format_agreement(report))
     return 0 if report["Agreed"] else 1
 
 
 def show_report(*, template: str | None = None) -> int:
     """`weave report`."""
     if template is None:
-        print(call("GET", "/report", accept=JSON_TYPE))
+        print(call_router("GET", "/report", accept=JSON_TYPE))
         return 0
     try:
-        sys.stdout.write(call("GET", build_path("report", format=template)))
+        sys.stdout.write(call_router("GET", build_path("report", format=template)))
     except CliError as error:
         if "template execution" in str(error) and sys.stderr.isatty():
             print(error, file=sys.stderr)
@@ -74,10 +76,10 @@ def show_report(*, template: str | None = None) -> int:
 
 def _explain_template_error(template: str) -> str:
     """Render the template locally to find the field or function that failed, which the router does not report."""
-    from weave_py.status.template_fill import ExecutionError, render
+    from weave_py.status.template_exec import ExecutionError, render_template
 
     try:
-        render(template, fetch_report())
+        render_template(template, fetch_report())
     except ExecutionError as error:
         return f"{error}; 'weave report' shows all fields"
     return ""

@@ -10,7 +10,7 @@ from weave_py.docker.errors import PluginError
 def setup_swarm(*, remove: bool = False) -> int:
     """Install or remove the managed plugin. Raises CliError."""
     try:
-        (swarm.remove if remove else swarm.install)()
+        (swarm.remove_plugin if remove else swarm.install_plugin)()
     except PluginError as error:
         raise CliError(str(error)) from error
     if not remove:

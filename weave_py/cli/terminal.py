@@ -41,13 +41,13 @@ def print_table(headings: Row, rows: Iterable[Row]) -> None:
     from rich.table import Table
     from rich.text import Text
 
-    from weave_py.log import printable
+    from weave_py.log import escape_unprintable
 
     table = Table(box=None, pad_edge=False, header_style="" if os.environ.get("NO_COLOR") else "bold")
     for heading in headings:
         table.add_column(heading, overflow="fold")
     for row in rows:
-        table.add_row(*(Text(printable(cell), STATE_COLOURS.get(cell, "")) for cell in row))
+        table.add_row(*(Text(escape_unprintable(cell), STATE_COLOURS.get(cell, "")) for cell in row))
     Console(file=sys.stdout, highlight=False).print(table)
 
 

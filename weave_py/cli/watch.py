@@ -8,14 +8,14 @@ import contextlib
 import sys
 import time
 
-from weave_py.cli.client import CliError, call
+from weave_py.cli.client import CliError, call_router
 from weave_py.cli.terminal import STATE_COLOURS
 from weave_py.cli.timing import TIMING
 
 
 def watch_status(path: str) -> int:
     """Show the status at `path` repeatedly. Raises CliError only if the first request fails."""
-    text = call("GET", path)
+    text = call_router("GET", path)
     with contextlib.suppress(KeyboardInterrupt):
         if sys.stdout.isatty():
             _redraw_forever(path, text)
@@ -28,7 +28,7 @@ def watch_status(path: str) -> int:
 def _await_next_status(path: str) -> str:
     time.sleep(TIMING.watch_interval)
     try:
-        return call("GET", path)
+        return call_router("GET", path)
     except CliError as error:
         return f"{error}\n"
 

@@ -30,7 +30,7 @@ def check_interface(interface: str, network: NetworkConfig, leased: set[str], st
         raise CniError(f'interface "{interface}" is not connected to bridge "{network.bridge}"')
     if not state.up:
         raise CniError(f'interface "{interface}" is down')
-    prev_result = network.previous or {}
+    prev_result = network.prev_result or {}
     present = {cidr.partition("/")[0] for cidr in state.addresses}
     expected = {cidr.partition("/")[0] for cidr in list_addresses(prev_result, _match_interface(interface))}
     # Without a previous result, any one of the container's leases is enough.

@@ -17,13 +17,13 @@ _ASIDE_SUFFIX = ".weave-aside"
 _COMPATIBLE_TYPES = ("weave-net", "multus", "multus-shim")
 
 
-def before(directory: Path, own_name: str) -> list[Path]:
+def list_preferred_files(directory: Path, own_name: str) -> list[Path]:
     """List the files that take precedence over the file `own_name`."""
     paths = sorted(path for path in directory.glob("*") if path.suffix in _SUFFIXES and path.is_file())
     return [path for path in paths if path.name < own_name and not _calls_our_plugin(path)]
 
 
-def network(path: Path) -> str:
+def describe_network(path: Path) -> str:
     """Describe a file's network by its name and its first plugin, for a message."""
     document = _read_configuration(path)
     types = _list_plugin_types(document)

@@ -57,11 +57,11 @@ class NetworkConfig(NamedTuple):
     requested_ipv6: str
     dns: Mapping[str, Any]
     delegate: str  # the type of another IPAM plugin; empty for the router's own IPAM
-    previous: Mapping[str, Any] | None
+    prev_result: Mapping[str, Any] | None
     valid_attachments: frozenset[tuple[str, str]] | None = None
 
 
-def version_of(configuration: bytes) -> tuple[str, dict[str, Any]]:
+def decode_config(configuration: bytes) -> tuple[str, dict[str, Any]]:
     """Decode the JSON. Returns its CNI version, which the result must have too, and the document. Raises CniError."""
     try:
         document = json.loads(configuration, object_pairs_hook=normalize_keys, parse_constant=_refuse_constant)
@@ -79,7 +79,7 @@ def version_of(configuration: bytes) -> tuple[str, dict[str, Any]]:
     return version, document
 
 
-def parse(version: str, document: Mapping[str, Any], arguments: str, bridge: str) -> NetworkConfig:
+def parse_config(version: str, document: Mapping[str, Any], arguments: str, bridge: str) -> NetworkConfig:
     """Validate the document. `arguments` is CNI_ARGS, and `bridge` the default bridge. Raises CniError."""
     for name, refusal in _REFUSED_FLAGS.items():
         if read_flag(document, name, False):
@@ -103,7 +103,7 @@ def parse(version: str, document: Mapping[str, Any], arguments: str, bridge: str
         requested_ipv6=requested_ipv6,
         dns=_read_dns(document),
         delegate="" if ipam_type in _OWN_IPAM_TYPES else ipam_type,
-        previous=read_object(document, "prevResult") or None,
+        prev_result=read_object(document, "prevResult") or None,
         valid_attachments=_read_valid_attachments(document),
     )
 

@@ -21,23 +21,23 @@ _CRI_O_FILES = ("etc/crio/crio.conf", "etc/crio/crio.conf.d/*")
 _MAX_SYMLINKS = 40
 
 
-class Place(NamedTuple):
+class CniDirectories(NamedTuple):
     """A runtime's directory of plugins, and its directory of network configurations."""
 
     plugins: Path
     configurations: Path
 
 
-DEFAULT = Place(Path("opt/cni/bin"), Path("etc/cni/net.d"))
+DEFAULT = CniDirectories(Path("opt/cni/bin"), Path("etc/cni/net.d"))
 
 
-def places(root: Path) -> list[Place]:
+def find_cni_directories(root: Path) -> list[CniDirectories]:
     """List the default directories, then those that runtimes are configured with. `root` is the node's root."""
-    locations = [Place(root / DEFAULT.plugins, root / DEFAULT.configurations)]
+    locations = [CniDirectories(root / DEFAULT.plugins, root / DEFAULT.configurations)]
     for settings in (*_read_containerd_settings(root), *_read_cri_o_settings(root)):
         directories = settings.get("bin_dirs") or settings.get("plugin_dirs") or [settings.get("bin_dir")]
         configurations = settings.get("conf_dir") or settings.get("network_dir")
-        configured = Place(
+        configured = CniDirectories(
             _resolve_below(root, _first_absolute_path(directories, f"/{DEFAULT.plugins}")),
             _resolve_below(root, _first_absolute_path([configurations], f"/{DEFAULT.configurations}")),
         )

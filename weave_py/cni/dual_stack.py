@@ -10,7 +10,7 @@ from weave_py.cni.result import IpConfig
 from weave_py.ipam.inet6 import Families
 
 Gateways = Mapping[int, IPv4Address | IPv6Address]
-EVERYWHERE = {4: ip_network("0.0.0.0/0"), 6: ip_network("::/0")}
+DEFAULT_DESTINATIONS = {4: ip_network("0.0.0.0/0"), 6: ip_network("::/0")}
 
 
 def resolve_requested_address(network: NetworkConfig, families: Families, subnet_bits: int) -> str:
@@ -27,14 +27,14 @@ def resolve_requested_address(network: NetworkConfig, families: Families, subnet
         text = f"address {ipv6} was requested, but it does not belong to an address of {families.prefix}"
         raise CniError(text, INVALID_CONFIGURATION)
     if ipv4 and ip_interface(ipv4).ip != ring.ip:
-        text = f"{ipv4} and {ipv6} were requested, but {ipv4} comes with {families.derived(IPv4Interface(ipv4))}"
+        text = f"{ipv4} and {ipv6} were requested, but {ipv4} comes with {families.derive_ipv6(IPv4Interface(ipv4))}"
         raise CniError(text, INVALID_CONFIGURATION)
     return ipv4 or str(ring)
 
 
 def choose_gateways(families: Families, gateway: IPv4Address | None, bridge_address: IPv4Address | None) -> Gateways:
     """Choose the gateway of each family. That of IPv6 is derived from this host's IPv4 address on the bridge."""
-    derived = None if bridge_address is None else families.derived(IPv4Interface(bridge_address))
+    derived = None if bridge_address is None else families.derive_ipv6(IPv4Interface(bridge_address))
     by_family: dict[int, IPv4Address | IPv6Address | None] = {4: gateway, 6: None if derived is None else derived.ip}
     return {version: address for version, address in by_family.items() if address is not None}
 
@@ -54,7 +54,7 @@ def plan_routes(configured: Sequence[Route], addresses: Sequence[IpConfig]) -> l
         if gateway is None:
             continue
         if not configured:
-            routes.append(Route(EVERYWHERE[address.version], gateway))
+            routes.append(Route(DEFAULT_DESTINATIONS[address.version], gateway))
         on_link = (address.network, *(route.destination for route in routes if route.gateway is None))
         dependents = [index for index, route in enumerate(routes) if route.gateway == gateway]
         if dependents and not any(gateway in network for network in on_link):
@@ -74,6 +74,9 @@ def select_routes(configured: Sequence[Route], addresses: Sequence[IpConfig] = (
         if not gateways or route.destination.version in gateways
     ]
     if gateways.get(6) is not None and all(route.destination.version == 4 for route in configured):
-        defaults = (route for route in configured if route.destination == EVERYWHERE[4])
-        routes += [Route(EVERYWHERE[6], gateways[6], priority=route.priority, table=route.table) for route in defaults]
+        defaults = (route for route in configured if route.destination == DEFAULT_DESTINATIONS[4])
+        routes += [
+            Route(DEFAULT_DESTINATIONS[6], gateways[6], priority=route.priority, table=route.table)
+            for route in defaults
+        ]
     return routes

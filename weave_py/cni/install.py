@@ -12,7 +12,7 @@ from pathlib import Path
 
 from linux.files import rename_durably, write_atomically
 from weave_py.cni import chained, competing
-from weave_py.cni.directories import Place, is_same_directory
+from weave_py.cni.directories import CniDirectories, is_same_directory
 
 CNI_SHIM = Path(__file__).with_name("cni_shim")
 CONFIGURATION = "10-weave.conflist"
@@ -46,7 +46,7 @@ class InstallError(Exception):
     """The installation failed. The message is one line for the user."""
 
 
-def configuration(hairpin: bool, newest: str = _VERSIONS[-1]) -> str:
+def render_configuration(hairpin: bool, newest: str = _VERSIONS[-1]) -> str:
     """Render the default configuration: the network `weave`, host ports by portmap, CNI versions up to `newest`."""
     weave = {"name": "weave", "type": "weave-net", "capabilities": {"ips": True}, "hairpinMode": hairpin}
     portmap = {"type": _PORTMAP, "capabilities": {"portMappings": True}, "snat": True}
@@ -80,7 +80,9 @@ def install(
         raise InstallError(_describe_write_error(error, plugins)) from error
 
 
-def install_all(locations: Sequence[Place], version: str, hairpin: bool | None, *, replace: bool = False) -> list[str]:
+def install_all(
+    locations: Sequence[CniDirectories], version: str, hairpin: bool | None, *, replace: bool = False
+) -> list[str]:
     """Install into the default location, which comes first, and into those that runtimes are configured with.
 
     If locations share a directory of configurations, the last one writes it, because the runtime finds the chained
@@ -109,7 +111,7 @@ def _describe_write_error(error: OSError, path: Path) -> str:
     return f"unable to write {error.filename or path}: {error.strerror}"
 
 
-def restore(configurations: Path) -> list[str]:
+def restore_configurations(configurations: Path) -> list[str]:
     """Restore the configurations that were moved aside, and remove ours. Raises InstallError.
 
     The plugin stays installed, because the runtime needs it to delete existing pods.
@@ -135,13 +137,13 @@ def _find_newest_common_version(plugins: Path) -> str:
 
 
 def _handle_competing_files(directory: Path, replace: bool) -> Iterator[str]:
-    for path in competing.before(directory, CONFIGURATION):
+    for path in competing.list_preferred_files(directory, CONFIGURATION):
         if replace:
             yield f"moved {path} aside, to {competing.move_aside(path).name}"
         else:
             yield (
-                f"the runtime prefers {path} to {CONFIGURATION}: pods get {competing.network(path)}, not ours; "
-                "'weave setup-cni --replace', or WEAVE_CNI_REPLACE=1 for weave-init, moves it aside"
+                f"the runtime prefers {path} to {CONFIGURATION}: pods get {competing.describe_network(path)}, "
+                "not ours; 'weave setup-cni --replace', or WEAVE_CNI_REPLACE=1 for weave-init, moves it aside"
             )
 
 
@@ -181,14 +183,14 @@ def _install_configuration(directory: Path, hairpin: bool | None, newest: str) -
         if existing_hairpin is None:
             return [*messages, f"left {path} as it is: it was changed by hand"]
         hairpin = existing_hairpin if hairpin is None else hairpin
-        if existing == configuration(hairpin, newest):
+        if existing == render_configuration(hairpin, newest):
             return messages
     directory.mkdir(parents=True, exist_ok=True)
-    write_atomically(path, configuration(hairpin is not False, newest).encode(), 0o644)
+    write_atomically(path, render_configuration(hairpin is not False, newest).encode(), 0o644)
     return [*messages, f"wrote {path}"]
 
 
 def _list_default_configurations() -> dict[str, bool]:
     """Map each generated configuration to its hairpin mode. Any other text was edited by an administrator."""
     texts = {_WEAVE_NET_CONFIGURATION % "true": True, _WEAVE_NET_CONFIGURATION % "false": False}
-    return texts | {configuration(hairpin, newest): hairpin for hairpin in (True, False) for newest in _VERSIONS}
+    return texts | {render_configuration(hairpin, newest): hairpin for hairpin in (True, False) for newest in _VERSIONS}

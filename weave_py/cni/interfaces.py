@@ -8,40 +8,40 @@ from weave_py.cni.exemptions import Exemption
 from weave_py.ipam import api
 
 # (bridge, pod network) -> this host's gateway address in that network. Raises CniError.
-Gateway = Callable[[str, IPv4Network], Awaitable[IPv4Address]]
+ChooseGateway = Callable[[str, IPv4Network], Awaitable[IPv4Address]]
 
 
-class Policy(Protocol):
+class PodPolicy(Protocol):
     """The network policy controller, which learns of a pod's start and end.
 
     `pod` has the pod's CNI_ARGS, and under the key `interface` the sandbox and name that identify the interface.
     """
 
-    async def ready(self, addresses: Sequence[str], pod: Mapping[str, str]) -> None:
+    async def wait_until_enforced(self, addresses: Sequence[str], pod: Mapping[str, str]) -> None:
         """Wait until the rules for a pod with these addresses are enforced. Raises CniError on a timeout."""
 
-    async def gone(self, pod: Mapping[str, str]) -> None:
+    async def report_removal(self, pod: Mapping[str, str]) -> None:
         """Report that a pod's interface was removed, so the next user of its addresses is another pod."""
 
 
 class AntiSpoofing(Protocol):
     """The anti-spoofing filters of pods' ports."""
 
-    async def protect(self, port: str, exemption: Exemption) -> None:
+    async def protect_pod(self, port: str, exemption: Exemption) -> None:
         """Attach a filter to the port of a new interface."""
 
-    async def cover(self) -> None:
+    async def reconcile_filters(self) -> None:
         """Reconcile the filters with the existing ports, so that a pod loses the addresses of a removed interface."""
 
     async def find_mac_owner(self, mac: bytes) -> str:
         """Describe the interface that already has this MAC address; empty if none has."""
 
 
-class Addresses(api.Addresses, Protocol):
+class CniIpam(api.Addresses, Protocol):
     """IPAM, and whether it is ready to allocate (`weave_py.ipam.service.Ipam`)."""
 
     @property
     def ready(self) -> bool: ...
 
-    async def prime(self, *, timeout: float | None = None) -> None:
+    async def wait_for_ring(self, *, timeout: float | None = None) -> None:
         """Make the peers agree on an address ring. Raises IpamError after `timeout` seconds at the latest."""

@@ -1,7 +1,7 @@
 """Creates, inspects and removes a pod's veth pair. The functions block, so the service calls them in threads.
 
-The alias of the bridge port names the pod (`weave_py.host.containers.pod_port`), so the port can be found even when the
-pod's network namespace is gone. Ports that Weave Net created have no alias, and are found by their names.
+The alias of the bridge port names the pod (`weave_py.host.containers.parse_pod_alias`), so the port can be found even
+when the pod's network namespace is gone. Ports that Weave Net created have no alias, and are found by their names.
 """
 
 import contextlib
@@ -11,13 +11,13 @@ from dataclasses import dataclass
 from linux import netns
 from linux.errors import HostError, describe_error
 from linux.netlink.iproute import limit_rate
-from linux.netlink.links import by_index, by_name, exists, namespace_number, ports
+from linux.netlink.links import get_link, get_link_by_index, get_nsid, link_exists, list_bridge_ports
 from linux.netlink.rtnetlink import Address, Link, Route, Rtnetlink
 from weave_py.cni.errors import INVALID_CONFIGURATION, INVALID_VARIABLE, TRY_AGAIN_LATER, CniError
 from weave_py.cni.options import BandwidthLimit
 from weave_py.cni.result import ResultInterface
 from weave_py.host.containers.attach import attach, check_mtu, detach
-from weave_py.host.containers.pod_port import FIRST_INTERFACE, PodPort, pod_port
+from weave_py.host.containers.pod_port import FIRST_INTERFACE, PodPort, parse_pod_alias
 
 _PORT_PREFIX = "vethwepl"
 _WEAVE_NET_ID_DIGITS = 7
@@ -36,8 +36,8 @@ class VethSettings:
 def check_preconditions(netns_fd: int, bridge: str, mtu: int | None) -> None:
     """Check the namespace, the bridge and the MTU before anything is changed. Raises CniError."""
     try:
-        with netns.opened(netns_fd), Rtnetlink() as host:
-            link = host.link(bridge)
+        with netns.open_namespace(netns_fd), Rtnetlink() as host:
+            link = host.get_link(bridge)
     except HostError as error:
         text = str(error)
         if "own network namespace" in text:
@@ -75,7 +75,7 @@ def attach_pod(
             mac=settings.mac,
         )
         with Rtnetlink() as host:
-            master, link = host.link(settings.bridge), host.link(attachment.host_interface)
+            master, link = host.get_link(settings.bridge), host.get_link(attachment.host_interface)
     except (HostError, OSError) as error:
         raise CniError(str(error)) from error
     if master is None or link is None:
@@ -96,7 +96,7 @@ def limit_bandwidth(
         if ingress is not None:
             limit_rate(port, *ingress)
         if egress is not None:
-            netns.inside(netns_fd, lambda: limit_rate(interface, *egress))
+            netns.run_in_namespace(netns_fd, lambda: limit_rate(interface, *egress))
     except (HostError, OSError) as error:
         raise CniError(f"unable to limit the bandwidth: {error}; the kernel needs the module sch_tbf") from error
 
@@ -110,7 +110,7 @@ def detach_pod(netns_fd: int | None, bridge: str, container: str, interface: str
     warnings: list[str] = []
     if netns_fd is not None:
         try:
-            if not netns.inside(netns_fd, lambda: exists(interface)):
+            if not netns.run_in_namespace(netns_fd, lambda: link_exists(interface)):
                 warnings.append(f'error removing interface "{interface}": Link not found')
             addresses += detach(netns_fd, interface=interface)
         except HostError as error:
@@ -122,8 +122,8 @@ def detach_pod(netns_fd: int | None, bridge: str, container: str, interface: str
 
 
 def _find_ports(bridge: str, container: str, interface: str) -> Iterator[Link]:
-    for port in ports(bridge):
-        if (alias := pod_port(port.alias)) is not None:
+    for port in list_bridge_ports(bridge):
+        if (alias := parse_pod_alias(port.alias)) is not None:
             if (alias.container, alias.interface) == (container, interface):
                 yield port
         elif interface == FIRST_INTERFACE and port.name == derive_weave_net_port_name(container):
@@ -135,9 +135,11 @@ def derive_weave_net_port_name(container: str) -> str:
     return _PORT_PREFIX + container[:_WEAVE_NET_ID_DIGITS]
 
 
-def pods(bridge: str) -> list[tuple[Link, PodPort | None]]:
+def list_pod_ports(bridge: str) -> list[tuple[Link, PodPort | None]]:
     """List the ports of all containers, each with the pod that its alias names."""
-    return [(port, pod_port(port.alias)) for port in ports(bridge) if port.name.startswith(_PORT_PREFIX)]
+    return [
+        (port, parse_pod_alias(port.alias)) for port in list_bridge_ports(bridge) if port.name.startswith(_PORT_PREFIX)
+    ]
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,19 +158,19 @@ def inspect_interface(netns_fd: int, bridge: str, interface: str) -> InterfaceSt
 
     def read_interface() -> tuple[Link, list[str], set[Route], bool] | None:
         with Rtnetlink() as netlink:
-            link = netlink.link(interface)
+            link = netlink.get_link(interface)
             if link is None:
                 return None
             up = netlink.is_operational(link.index)
-            return link, netlink.addresses(link.index), netlink.list_interface_routes(link.index), up
+            return link, netlink.list_addresses(link.index), netlink.list_interface_routes(link.index), up
 
     try:
-        state = netns.inside(netns_fd, read_interface)
+        state = netns.run_in_namespace(netns_fd, read_interface)
         if state is None:
             return None
         link, cidrs, routes, up = state
-        netns_id, master = namespace_number(netns_fd), by_name(bridge)
-        port = None if link.peer is None else by_index(link.peer)
+        netns_id, master = get_nsid(netns_fd), get_link(bridge)
+        port = None if link.peer is None else get_link_by_index(link.peer)
     except HostError as error:
         raise CniError(str(error)) from error
     except OSError as error:
@@ -176,6 +178,6 @@ def inspect_interface(netns_fd: int, bridge: str, interface: str) -> InterfaceSt
     on_bridge = (
         port is not None
         and master is not None
-        and (port.peer, port.peer_namespace, port.master) == (link.index, netns_id, master.index)
+        and (port.peer, port.peer_nsid, port.master) == (link.index, netns_id, master.index)
     )
     return InterfaceState(link.mac, tuple(cidrs), frozenset(routes), on_bridge, up)

@@ -15,15 +15,15 @@ from ipaddress import IPv4Interface
 from typing import ParamSpec, Protocol, TypeVar
 
 from weave_py.cni import pod
-from weave_py.cni.config import NetworkConfig, version_of
+from weave_py.cni.config import NetworkConfig, decode_config
 from weave_py.cni.errors import INVALID_CONFIGURATION, TRY_AGAIN_LATER, CniError
 from weave_py.cni.fields import read_text
-from weave_py.cni.interfaces import Addresses, AntiSpoofing
+from weave_py.cni.interfaces import AntiSpoofing, CniIpam
 from weave_py.cni.locks import ContainerLocks
 from weave_py.cni.spool import Spool, derive_file_name
 from weave_py.cni.timing import TIMING
-from weave_py.cni.wire import Request, Role, ShimResponse, WireError
-from weave_py.host.containers.pod_port import FIRST_INTERFACE, owner
+from weave_py.cni.wire import ShimProtocolError, ShimRequest, ShimResponse, ShimRole
+from weave_py.host.containers.pod_port import FIRST_INTERFACE, derive_owner_id
 from weave_py.ipam.interfaces import IpamError, Unavailable
 
 # The network name in Weave Net's default configuration.
@@ -40,14 +40,14 @@ class ThreadRunner(Protocol):
     def __call__(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Awaitable[T]: ...
 
 
-def list_identifiers(request: Request) -> tuple[str, ...]:
+def list_identifiers(request: ShimRequest) -> tuple[str, ...]:
     """List the IPAM identifiers that may hold an interface's addresses. New addresses get the first one.
 
     Weave Net uses the container ID alone, which is still the identifier of the first interface.
     """
     container, interface = request.getenv("CONTAINERID"), request.getenv("IFNAME")
-    ident = owner(container, interface)
-    return (f"ipam:{ident}", ident) if request.role is Role.IPAM else (ident,)
+    ident = derive_owner_id(container, interface)
+    return (f"ipam:{ident}", ident) if request.role is ShimRole.IPAM else (ident,)
 
 
 class Releaser:
@@ -56,7 +56,7 @@ class Releaser:
     def __init__(
         self,
         bridge: str,
-        addresses: Addresses,
+        addresses: CniIpam,
         spool: Spool,
         run_in_thread: ThreadRunner,
         locks: ContainerLocks,
@@ -79,11 +79,13 @@ class Releaser:
 
     # --- DEL ---
 
-    async def delete(self, request: Request) -> ShimResponse:
+    async def delete(self, request: ShimRequest) -> ShimResponse:
         """Respond to a DEL. If the release can be spooled, it completes in the background."""
         container, interface = request.getenv("CONTAINERID"), request.getenv("IFNAME")
         owned = self._addresses.owned()
-        deferred = request.role is Role.NET and (owner(container, interface) in owned or container in owned)
+        deferred = request.role is ShimRole.NET and (
+            derive_owner_id(container, interface) in owned or container in owned
+        )
         if deferred:
             try:
                 await self._run_in_thread(self._spool.store, request)
@@ -99,7 +101,7 @@ class Releaser:
         task.add_done_callback(self._tasks.discard)
         return ShimResponse(warnings=_warn_of_netns_error(request))
 
-    async def _release_in_background(self, request: Request, netns_fd: int | None) -> None:
+    async def _release_in_background(self, request: ShimRequest, netns_fd: int | None) -> None:
         try:
             async with self._locks.hold(request.getenv("CONTAINERID")):
                 for warning in await self._remove_attachment(request, netns_fd):
@@ -113,18 +115,18 @@ class Releaser:
             if netns_fd is not None:
                 os.close(netns_fd)
 
-    async def _remove_attachment(self, request: Request, netns_fd: int | None) -> list[str]:
+    async def _remove_attachment(self, request: ShimRequest, netns_fd: int | None) -> list[str]:
         """Remove the interface, the address, and then the spool file. Returns a warning for each missing part.
 
         Raises CniError if the address cannot be freed now; then the spool file stays, or the runtime retries.
         """
         container, interface = request.getenv("CONTAINERID"), request.getenv("IFNAME")
         warnings, addresses = list(_warn_of_netns_error(request)), list[str]()
-        if request.role is Role.NET:
+        if request.role is ShimRole.NET:
             bridge = self._read_bridge(request)
             addresses, missing = await self._run_in_thread(pod.detach_pod, netns_fd, bridge, container, interface)
             warnings += missing
-            await self._filters.cover()
+            await self._filters.reconcile_filters()
         owned = self._addresses.owned()
         ident = next((candidate for candidate in list_identifiers(request) if candidate in owned), "")
         try:
@@ -137,7 +139,7 @@ class Releaser:
             else:
                 warnings.append(f"Delete: no addresses for {container}")
         except Unavailable as error:
-            text = f"unable to free the address of {owner(container, interface)}: {error}"
+            text = f"unable to free the address of {derive_owner_id(container, interface)}: {error}"
             raise CniError(text, TRY_AGAIN_LATER) from error
         except IpamError as error:
             warnings.append(str(error))
@@ -147,10 +149,10 @@ class Releaser:
             self._log.error("[cni] unable to remove a completed release: %s", error)
         return warnings
 
-    def _read_bridge(self, request: Request) -> str:
+    def _read_bridge(self, request: ShimRequest) -> str:
         """Read the bridge from the configuration, or use the default, so that an invalid one stops no release."""
         with contextlib.suppress(CniError):
-            return read_text(version_of(request.configuration)[1], "bridge") or self._bridge
+            return read_text(decode_config(request.configuration)[1], "bridge") or self._bridge
         return self._bridge
 
     # --- spooled releases ---
@@ -185,15 +187,15 @@ class Releaser:
         request = await self._read_spooled(name)
         if request is not None:
             await self._remove_attachment(request, None)
-            ident = owner(request.getenv("CONTAINERID"), request.getenv("IFNAME"))
+            ident = derive_owner_id(request.getenv("CONTAINERID"), request.getenv("IFNAME"))
             self._log.info("[cni] completed the spooled release of %s", ident)
 
-    async def _read_spooled(self, name: str) -> Request | None:
+    async def _read_spooled(self, name: str) -> ShimRequest | None:
         try:
             return await self._run_in_thread(self._spool.read, name)
         except FileNotFoundError:
             return None
-        except (OSError, WireError) as error:
+        except (OSError, ShimProtocolError) as error:
             self._log.error("[cni] dropping the unreadable spooled release %s: %s", name, error)
             with contextlib.suppress(OSError):
                 await self._run_in_thread(self._spool.remove, name)
@@ -206,10 +208,10 @@ class Releaser:
         valid = network.valid_attachments
         if valid is None:
             raise CniError("cni.dev/valid-attachments is missing: nothing is released", INVALID_CONFIGURATION)
-        ports = await self._run_in_thread(pod.pods, network.bridge)
+        ports = await self._run_in_thread(pod.list_pod_ports, network.bridge)
         aliases = [alias for _, alias in ports if alias is not None]
         for alias in aliases:
-            if alias.is_of(network.name) and (alias.container, alias.interface) not in valid:
+            if alias.belongs_to(network.name) and (alias.container, alias.interface) not in valid:
                 await self._release_stale_attachment(alias.container, alias.interface)
         # Also release addresses whose container has no port, and those of Weave Net's ports, which have no alias.
         alive = {container for container, _ in valid} | {alias.container for alias in aliases}
@@ -225,11 +227,11 @@ class Releaser:
     async def _release_stale_attachment(self, container: str, interface: str) -> None:
         variables = {"CNI_COMMAND": "DEL", "CNI_CONTAINERID": container, "CNI_IFNAME": interface}
         async with self._locks.hold(container):
-            await self._remove_attachment(Request(Role.NET, variables, b""), None)
+            await self._remove_attachment(ShimRequest(ShimRole.NET, variables, b""), None)
         self._log.info("[cni] released %s of %s, which the runtime does not know", interface, container)
 
 
-def _warn_of_netns_error(request: Request) -> tuple[str, ...]:
-    if not request.netns_error or request.role is Role.IPAM:
+def _warn_of_netns_error(request: ShimRequest) -> tuple[str, ...]:
+    if not request.netns_error or request.role is ShimRole.IPAM:
         return ()
     return (f'error removing interface "{request.getenv("IFNAME")}": {request.netns_error}',)

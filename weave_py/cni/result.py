@@ -33,7 +33,7 @@ class IpConfig(NamedTuple):
     gateway: IPv4Address | IPv6Address | None
 
 
-class Result(NamedTuple):
+class AddResult(NamedTuple):
     """The result of ADD. The addresses, one of each family, belong to the last interface, if any are listed."""
 
     addresses: Sequence[IpConfig]
@@ -53,7 +53,7 @@ def has_interfaces(version: str) -> bool:
     return _parse_version(version) >= _FIRST_WITH_INTERFACES
 
 
-def render(version: str, result: Result) -> bytes:
+def render_result(version: str, result: AddResult) -> bytes:
     """Encode the result in the format of this version, appended to the result of earlier plugins."""
     spec, prev_result = _parse_version(version), result.prev_result or {}
     document: dict[str, Any] = {**prev_result, "cniVersion": version}

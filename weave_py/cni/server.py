@@ -13,14 +13,22 @@ from array import array
 from collections.abc import Awaitable, Callable
 
 from weave_py.cni.timing import TIMING
-from weave_py.cni.wire import HEADER_SIZE, MAGIC, Request, ShimResponse, WireError, decode_request, parse_request_size
+from weave_py.cni.wire import (
+    HEADER_SIZE,
+    MAGIC,
+    ShimProtocolError,
+    ShimRequest,
+    ShimResponse,
+    decode_request,
+    parse_request_size,
+)
 
 _MAX_CALLS = 64
 _MAX_CONNECTIONS = 256
 _CHUNK_BYTES = 1 << 16
 _MAX_DESCRIPTORS = 4
 
-Respond = Callable[[Request], Awaitable[ShimResponse]]
+Respond = Callable[[ShimRequest], Awaitable[ShimResponse]]
 ServeHttp = Callable[[socket.socket], Awaitable[object]]
 
 
@@ -74,7 +82,7 @@ class CniServer:
         except (OSError, TimeoutError) as error:
             self._log.debug("[cni] a connection ended early: %s", error)
             connection.close()
-        except WireError as error:
+        except ShimProtocolError as error:
             self._log.warning("[cni] refused a request: %s", error)
         except asyncio.CancelledError:
             connection.close()
@@ -90,7 +98,7 @@ class CniServer:
             async with asyncio.timeout(TIMING.transfer_timeout):
                 message = await _receive_request(connection, descriptors)
             if len(descriptors) > 1:
-                raise WireError(f"{len(descriptors)} descriptors were sent instead of one")
+                raise ShimProtocolError(f"{len(descriptors)} descriptors were sent instead of one")
             request = decode_request(message, descriptors[0] if descriptors else None)
             async with self._call_slots:
                 response = await _await_while_connected(connection, self._respond(request))
@@ -129,7 +137,7 @@ async def _receive_request(connection: socket.socket, descriptors: list[int]) ->
             await _wait_readable(connection)
             continue
         if not chunk:
-            raise WireError("the request is truncated")
+            raise ShimProtocolError("the request is truncated")
         message += chunk
         if len(message) == HEADER_SIZE:
             size = parse_request_size(bytes(message))

@@ -16,7 +16,7 @@ from typing import Any, ParamSpec, TypeVar
 
 from weave_py.cni import pod
 from weave_py.cni.check import check_addresses, check_interface
-from weave_py.cni.config import NetworkConfig, parse, parse_cni_args, select_ipam_fields, version_of
+from weave_py.cni.config import NetworkConfig, decode_config, parse_cni_args, parse_config, select_ipam_fields
 from weave_py.cni.dual_stack import (
     choose_gateways,
     pair_with_gateways,
@@ -25,14 +25,14 @@ from weave_py.cni.dual_stack import (
     select_routes,
 )
 from weave_py.cni.errors import INVALID_VARIABLE, NOT_AVAILABLE, TRY_AGAIN_LATER, UNSUPPORTED_FIELD, CniError
-from weave_py.cni.interfaces import Addresses, AntiSpoofing, Gateway, Policy
+from weave_py.cni.interfaces import AntiSpoofing, ChooseGateway, CniIpam, PodPolicy
 from weave_py.cni.locks import ContainerLocks
 from weave_py.cni.options import InterfaceOptions, read_ipam_options, read_options
 from weave_py.cni.release import Releaser, list_identifiers
-from weave_py.cni.result import Result, render, render_error
+from weave_py.cni.result import AddResult, render_error, render_result
 from weave_py.cni.spool import Spool, derive_file_name
 from weave_py.cni.timing import TIMING
-from weave_py.cni.wire import Request, Role, ShimResponse
+from weave_py.cni.wire import ShimRequest, ShimResponse, ShimRole
 from weave_py.host.containers.pod_port import PodPort
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Cidr, IpamError, Unavailable
@@ -60,12 +60,12 @@ class CniService:
     def __init__(
         self,
         bridge: str,
-        addresses: Addresses | None,
-        gateway: Gateway,
+        addresses: CniIpam | None,
+        gateway: ChooseGateway,
         spool: Spool,
         log: logging.Logger,
         filters: AntiSpoofing,
-        policy: Policy | None = None,
+        policy: PodPolicy | None = None,
         families: Callable[[], Families] = Families,
     ) -> None:
         self._bridge = bridge
@@ -86,7 +86,7 @@ class CniService:
 
     # --- start and stop ---
 
-    async def follow(self) -> None:
+    async def run_releases(self) -> None:
         """Complete the spooled releases, until cancelled."""
         if self._releaser is not None:
             await self._releaser.run()
@@ -99,21 +99,21 @@ class CniService:
 
     # --- calls ---
 
-    async def answer(self, request: Request) -> ShimResponse:
+    async def handle_request(self, request: ShimRequest) -> ShimResponse:
         """Handle and count one call. The caller closes the namespace's descriptor. Never raises."""
         response = await self._handle_call(request)
         command = request.getenv("COMMAND")
         self.calls[command if command in _COMMANDS else "other", "failed" if response.status else "ok"] += 1
         return response
 
-    async def _handle_call(self, request: Request) -> ShimResponse:
+    async def _handle_call(self, request: ShimRequest) -> ShimResponse:
         version, missing = "", _list_missing_variables(request)
         warnings = tuple(f"{name} env variable missing" for name in missing)
         try:
             if missing:
                 raise CniError(f"required env variables missing: {', '.join(missing)}", INVALID_VARIABLE)
             _check_names(request)
-            version, document = version_of(request.configuration)
+            version, document = decode_config(request.configuration)
             return await self._dispatch_command(request, version, document)
         except CniError as error:
             return ShimResponse(render_error(version, error), warnings, 1)
@@ -122,14 +122,14 @@ class CniService:
             self._log.exception("[cni] unexpected error during %s", request.getenv("COMMAND"))
             return ShimResponse(render_error(version, CniError("internal error; see the router's log")), (), 1)
 
-    async def _dispatch_command(self, request: Request, version: str, document: dict[str, Any]) -> ShimResponse:
+    async def _dispatch_command(self, request: ShimRequest, version: str, document: dict[str, Any]) -> ShimResponse:
         command, arguments = request.getenv("COMMAND"), request.getenv("ARGS")
         if command == "DEL":
             # The configuration is not validated, because a pod whose ADD was refused must be deletable too.
             return await self._handle_del(request)
-        creates_interface = request.role is Role.NET
+        creates_interface = request.role is ShimRole.NET
         fields = document if creates_interface else select_ipam_fields(document)
-        network = parse(version, fields, arguments, self._bridge)
+        network = parse_config(version, fields, arguments, self._bridge)
         if command == "ADD":
             if creates_interface:
                 options = read_options(version, document, arguments)
@@ -138,7 +138,7 @@ class CniService:
             self._log_warnings(options.warnings)
             async with self._locks.hold(request.getenv("CONTAINERID")):
                 result = await self._handle_add(request, network, options)
-            return ShimResponse(render(version, result), options.warnings)
+            return ShimResponse(render_result(version, result), options.warnings)
         if command == "STATUS":
             await self._handle_status()
         elif self._releaser is None:
@@ -149,21 +149,21 @@ class CniService:
             await self._releaser.collect_garbage(network)
         return ShimResponse()
 
-    async def _handle_del(self, request: Request) -> ShimResponse:
+    async def _handle_del(self, request: ShimRequest) -> ShimResponse:
         if self._releaser is None:
             raise CniError(_IPAM_DISABLED)
         response = await self._releaser.delete(request)
         if self._policy is not None:
-            await self._policy.gone(_identify_pod(request))
+            await self._policy.report_removal(_identify_pod(request))
         return response
 
     # --- ADD ---
 
-    async def _handle_add(self, request: Request, network: NetworkConfig, options: InterfaceOptions) -> Result:
+    async def _handle_add(self, request: ShimRequest, network: NetworkConfig, options: InterfaceOptions) -> AddResult:
         if self._addresses is None or self._releaser is None:
             raise CniError(_IPAM_DISABLED)
         addresses = self._addresses
-        if request.role is Role.NET:
+        if request.role is ShimRole.NET:
             if network.delegate:
                 text = f'ipam type "{network.delegate}" is not supported: the router allocates addresses itself; '
                 raise CniError(f'{text}remove ipam.type, or set it to "weave-ipam"', UNSUPPORTED_FIELD)
@@ -184,15 +184,15 @@ class CniService:
                     await addresses.free(ident, cidr.addr)
             raise
 
-    async def _obtain_address(self, addresses: Addresses, ident: str, network: NetworkConfig) -> Cidr:
+    async def _obtain_address(self, addresses: CniIpam, ident: str, network: NetworkConfig) -> Cidr:
         """Obtain the interface's address: the requested one, its existing one, or a new one. Raises CniError."""
         try:
-            subnet = addresses.subnet(network.subnet) if network.subnet else addresses.default_subnet
+            subnet = addresses.parse_subnet(network.subnet) if network.subnet else addresses.default_subnet
             requested_address = resolve_requested_address(network, self._families(), subnet.prefix_len)
             if not requested_address:
                 return await addresses.allocate(ident, subnet, timeout=TIMING.allocation_timeout)
             text = requested_address if "/" in requested_address else f"{requested_address}/{subnet.prefix_len}"
-            cidr = addresses.cidr(text)
+            cidr = addresses.parse_cidr(text)
             await addresses.claim(ident, cidr, timeout=TIMING.allocation_timeout)
             return cidr
         except Unavailable as error:
@@ -201,13 +201,13 @@ class CniService:
             raise CniError(f"unable to allocate IP address: {error}") from error
 
     async def _attach_interface(
-        self, request: Request, network: NetworkConfig, options: InterfaceOptions, cidr: Cidr
-    ) -> Result:
+        self, request: ShimRequest, network: NetworkConfig, options: InterfaceOptions, cidr: Cidr
+    ) -> AddResult:
         """Attach the pod and build the result. A failure or cancellation rolls the attachment back."""
         address, gateway, families = IPv4Interface(str(cidr)), network.gateway, self._families()
-        if request.role is Role.IPAM:
+        if request.role is ShimRole.IPAM:
             addresses = pair_with_gateways(families, address, choose_gateways(families, gateway, None))
-            return Result(addresses, select_routes(network.routes), {})
+            return AddResult(addresses, select_routes(network.routes), {})
         bridge_address, is_own_bridge = None, network.bridge == self._bridge
         if (gateway is None and not network.routes) or (families.prefix and is_own_bridge):
             bridge_address = await self._gateway(network.bridge, address.network)
@@ -227,15 +227,15 @@ class CniService:
             interfaces, _ = await asyncio.shield(attaching)
             await self._configure_port(request, interfaces[1].name, options)
             if self._policy is not None:
-                await self._policy.ready([str(ip.address.ip) for ip in addresses], _identify_pod(request))
+                await self._policy.wait_until_enforced([str(ip.address.ip) for ip in addresses], _identify_pod(request))
         except BaseException:
             await asyncio.wait([attaching])
             if attaching.exception() is None and attaching.result()[1]:
                 await self._run_in_thread(pod.detach_pod, netns_fd, network.bridge, port.container, port.interface)
-                await self._filters.cover()
+                await self._filters.reconcile_filters()
             raise
         reported_routes = select_routes(network.routes) if network.routes else routes
-        return Result(addresses, reported_routes, network.dns, interfaces, network.previous)
+        return AddResult(addresses, reported_routes, network.dns, interfaces, network.prev_result)
 
     async def _check_mac_unused(self, options: InterfaceOptions) -> None:
         """Refuse a MAC address that is in use, because Multus lets a pod's author request any. Raises CniError."""
@@ -247,8 +247,8 @@ class CniService:
             await asyncio.sleep(TIMING.mac_retry)
         raise CniError(f"MAC address {options.mac.hex(':')} is in use on {owner}: choose another", TRY_AGAIN_LATER)
 
-    async def _configure_port(self, request: Request, port: str, options: InterfaceOptions) -> None:
-        await self._filters.protect(port, options.exemption)
+    async def _configure_port(self, request: ShimRequest, port: str, options: InterfaceOptions) -> None:
+        await self._filters.protect_pod(port, options.exemption)
         if options.ingress or options.egress:
             limits = (request.getenv("IFNAME"), options.ingress, options.egress)
             await self._run_in_thread(pod.limit_bandwidth, _require_netns(request), port, *limits)
@@ -261,15 +261,15 @@ class CniService:
 
     # --- CHECK and STATUS ---
 
-    async def _handle_check(self, request: Request, network: NetworkConfig) -> None:
+    async def _handle_check(self, request: ShimRequest, network: NetworkConfig) -> None:
         assert self._addresses is not None, "the caller has checked it"
         owned = self._addresses.owned()
         names = (*list_identifiers(request), request.getenv("CONTAINERID"))
         cidrs = [ip_interface(str(cidr)) for ident in names if ident in owned for cidr in owned[ident].cidrs]
         leased = {str(address.ip) for cidr in cidrs for address in self._families().interfaces(cidr)}
         interface = request.getenv("IFNAME")
-        check_addresses(request.getenv("CONTAINERID"), interface, leased, network.previous)
-        if request.role is Role.NET:
+        check_addresses(request.getenv("CONTAINERID"), interface, leased, network.prev_result)
+        if request.role is ShimRole.NET:
             state = await self._run_in_thread(pod.inspect_interface, _require_netns(request), network.bridge, interface)
             check_interface(interface, network, leased, state)
 
@@ -279,7 +279,7 @@ class CniService:
         if not self._addresses.ready:
             # Runtimes start no pod until STATUS succeeds, so no other request would create the ring.
             with contextlib.suppress(IpamError):
-                await self._addresses.prime(timeout=TIMING.ring_timeout)
+                await self._addresses.wait_for_ring(timeout=TIMING.ring_timeout)
         if not self._addresses.ready:
             text = "no address can be allocated yet: the peers have no address ring; see 'weave status ipam'"
             raise CniError(text, NOT_AVAILABLE)
@@ -288,12 +288,12 @@ class CniService:
         return asyncio.get_running_loop().run_in_executor(self._workers, partial(function, *args, **kwargs))
 
 
-def _list_missing_variables(request: Request) -> tuple[str, ...]:
+def _list_missing_variables(request: ShimRequest) -> tuple[str, ...]:
     required = _REQUIRED_VARIABLES.get(request.getenv("COMMAND"), ())
     return tuple(f"CNI_{name}" for name in required if not request.getenv(name))
 
 
-def _check_names(request: Request) -> None:
+def _check_names(request: ShimRequest) -> None:
     command, container, interface = map(request.getenv, ("COMMAND", "CONTAINERID", "IFNAME"))
     if command not in _COMMANDS:
         raise CniError(f"unknown CNI_COMMAND: {command}", INVALID_VARIABLE)
@@ -304,14 +304,14 @@ def _check_names(request: Request) -> None:
         raise CniError(f"invalid CNI_IFNAME: {interface!r}", INVALID_VARIABLE)
 
 
-def _require_netns(request: Request) -> int:
+def _require_netns(request: ShimRequest) -> int:
     if request.netns_fd is None:
         path, reason = request.getenv("NETNS"), request.netns_error or "no descriptor was sent"
         raise CniError(f'error accessing namespace "{path}": {reason} (CNI_NETNS)', INVALID_VARIABLE)
     return request.netns_fd
 
 
-def _identify_pod(request: Request) -> dict[str, str]:
+def _identify_pod(request: ShimRequest) -> dict[str, str]:
     """Identify a pod for network policy: its CNI_ARGS, and the sandbox and name of its interface."""
     interface = f"{request.getenv('CONTAINERID')}/{request.getenv('IFNAME')}"
     return {**parse_cni_args(request.getenv("ARGS")), "interface": interface}

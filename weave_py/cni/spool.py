@@ -9,7 +9,14 @@ import os
 from pathlib import Path
 
 from linux.files import make_private, open_private
-from weave_py.cni.wire import MAX_REQUEST_BYTES, Request, WireError, decode_request, encode_request, hash_spool_name
+from weave_py.cni.wire import (
+    MAX_REQUEST_BYTES,
+    ShimProtocolError,
+    ShimRequest,
+    decode_request,
+    encode_request,
+    hash_spool_name,
+)
 
 # The name of the directory, which is next to the router's state file.
 DIRECTORY = "cni"
@@ -23,7 +30,7 @@ class Spool:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
 
-    def store(self, request: Request) -> None:
+    def store(self, request: ShimRequest) -> None:
         """Store a release. Raises OSError."""
         name = derive_file_name(request)
         self._directory.mkdir(mode=0o700, exist_ok=True)
@@ -45,14 +52,14 @@ class Spool:
             return []
         return sorted(name for name in names if len(name) == _NAME_DIGITS and _HEX_DIGITS.issuperset(name))
 
-    def read(self, name: str) -> Request:
+    def read(self, name: str) -> ShimRequest:
         """Read a stored release. Raises OSError, and WireError if the file is malformed."""
         make_private(self._directory / name)
         with (self._directory / name).open("rb") as file:
             content = file.read(MAX_REQUEST_BYTES + 1)
         request = decode_request(content)
         if derive_file_name(request) != name:
-            raise WireError("its content does not match its name")
+            raise ShimProtocolError("its content does not match its name")
         return request
 
     def remove(self, name: str) -> None:
@@ -68,6 +75,6 @@ class Spool:
             self._directory.rmdir()
 
 
-def derive_file_name(request: Request) -> str:
+def derive_file_name(request: ShimRequest) -> str:
     """Return the name of a request's file in the spool."""
     return hash_spool_name(request.role, request.getenv("CONTAINERID"), request.getenv("IFNAME"))

@@ -25,21 +25,21 @@ _NO_NAMESPACE = -1
 _FNV_OFFSET, _FNV_PRIME = 0xCBF29CE484222325, 0x100000001B3
 
 
-class WireError(Exception):
+class ShimProtocolError(Exception):
     """A request or spool file is malformed."""
 
 
-class Role(IntEnum):
+class ShimRole(IntEnum):
     """The name under which the shim was executed: `weave-net` or `weave-ipam`."""
 
     NET = 0
     IPAM = 1
 
 
-class Request(NamedTuple):
+class ShimRequest(NamedTuple):
     """One call of the shim."""
 
-    role: Role
+    role: ShimRole
     environment: Mapping[str, str]
     configuration: bytes
     netns_fd: int | None = None  # the pod's network namespace
@@ -68,40 +68,40 @@ def parse_request_size(header: bytes) -> int:
     """Validate a header, and return the size of its whole request. Raises WireError."""
     magic, version, role, _, environment, configuration = _HEADER.unpack(header)
     if magic != MAGIC or version != _VERSION:
-        raise WireError(f"not a request of the CNI shim, or not of version {_VERSION}")
-    if role not in (Role.NET, Role.IPAM):
-        raise WireError(f"unknown role {role}")
+        raise ShimProtocolError(f"not a request of the CNI shim, or not of version {_VERSION}")
+    if role not in (ShimRole.NET, ShimRole.IPAM):
+        raise ShimProtocolError(f"unknown role {role}")
     if environment > MAX_ENVIRONMENT_BYTES or configuration > MAX_INPUT_BYTES:
-        raise WireError("the request is too long")
+        raise ShimProtocolError("the request is too long")
     return int(HEADER_SIZE + environment + configuration)
 
 
-def decode_request(message: bytes, netns_fd: int | None = None) -> Request:
+def decode_request(message: bytes, netns_fd: int | None = None) -> ShimRequest:
     """Decode a whole request. Raises WireError."""
     if len(message) < HEADER_SIZE or len(message) != parse_request_size(message[:HEADER_SIZE]):
-        raise WireError("the size of the request does not match its header")
+        raise ShimProtocolError("the size of the request does not match its header")
     _, _, role, error, size, _ = _HEADER.unpack_from(message)
     body = message[HEADER_SIZE : HEADER_SIZE + size]
     if body and not body.endswith(b"\0"):
-        raise WireError("the request's variables are truncated")
+        raise ShimProtocolError("the request's variables are truncated")
     environment = {}
     for entry in body.split(b"\0")[:-1]:
         name, equals, value = entry.decode(errors="replace").partition("=")
         if not equals:
-            raise WireError("a variable has no value")
+            raise ShimProtocolError("a variable has no value")
         environment[name] = value
     netns_error = os.strerror(error).lower() if error > 0 else ""
-    return Request(Role(role), environment, message[HEADER_SIZE + size :], netns_fd, netns_error)
+    return ShimRequest(ShimRole(role), environment, message[HEADER_SIZE + size :], netns_fd, netns_error)
 
 
-def encode_request(request: Request) -> bytes:
+def encode_request(request: ShimRequest) -> bytes:
     """Encode a request as the shim does, but without a namespace."""
     body = b"".join(f"{name}={value}\0".encode() for name, value in request.environment.items())
     sizes = (len(body), len(request.configuration))
     return _HEADER.pack(MAGIC, _VERSION, request.role, _NO_NAMESPACE, *sizes) + body + request.configuration
 
 
-def hash_spool_name(role: Role, container: str, interface: str) -> str:
+def hash_spool_name(role: ShimRole, container: str, interface: str) -> str:
     """Hash an interface to the name of its spool file: 64-bit FNV-1a, as in the shim."""
     value = _FNV_OFFSET
     for part in (f"weave-{role.name.lower()}", container, interface):

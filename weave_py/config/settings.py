@@ -8,9 +8,9 @@ from mesh.base.names import InvalidPeerNameError
 from weave_py.arguments.fields import Flag, InvalidValueError
 from weave_py.config.flags import FLAGS, DnsFlags, DockerFlags, Flags
 from weave_py.config.passwords import PasswordError, Passwords, parse_password, read_password_file
-from weave_py.ipam.inet6 import FamiliesWish
+from weave_py.ipam.inet6 import FamilyConfig
 from weave_py.ipam.interfaces import IpamError
-from weave_py.systemd import sockets_are_passed
+from weave_py.systemd import is_socket_activated
 
 if TYPE_CHECKING:
     from dns.settings import NameSettings
@@ -59,7 +59,7 @@ class Settings(Flags):
         super().__init__(arguments)
         if password_file is not None:
             self.password_file = password_file
-        self.peers = tuple(tidy_peers(self.operands))
+        self.peers = tuple(normalize_peers(self.operands))
         try:
             self._check_combinations()
             self._derive_values(environment)
@@ -102,11 +102,11 @@ class Settings(Flags):
             plugin_sockets = tuple(filter(None, (self.plugin_mesh_socket, self.plugin_socket)))
             self.docker = DockerSettings(self.docker_api, self.docker_attach, plugin_sockets)
         # The service units of earlier releases lack --detect-docker, but are used with the socket unit.
-        if not self.docker_bridge and (self.detect_docker or sockets_are_passed()):
+        if not self.docker_bridge and (self.detect_docker or is_socket_activated()):
             bridge_name = environment.get(Flags.docker_bridge.variable) or _DEFAULT_DOCKER_BRIDGE
             self.docker_bridge = Flags.docker_bridge.parse_value(bridge_name)
         self.mtu_auto = self.texts.get(Flags.mtu) == "auto"
-        self.ip_families = FamiliesWish.parse(self.ipalloc_range6, self.family_order)
+        self.ip_families = FamilyConfig.parse(self.ipalloc_range6, self.family_order)
         passwords = self._load_passwords(environment)
         # Each remark is a line about a password that is valid but probably a mistake.
         self.passwords, self.remarks = passwords.values, passwords.remarks
@@ -119,7 +119,7 @@ class Settings(Flags):
             getattr(self, flag.attribute)
 
     def _should_serve_plugin(self) -> bool:
-        if self.plugin or sockets_are_passed():
+        if self.plugin or is_socket_activated():
             return True
         return self.detect_docker and Flags.plugin not in self.texts and any(map(os.path.exists, _DOCKER_PATHS))
 
@@ -133,7 +133,7 @@ class Settings(Flags):
     def _configure_dns(self) -> None:
         # Imported late: a router without DNS does not need it.
         try:
-            from dns.settings import NameSettings, listen_address
+            from dns.settings import NameSettings, parse_listen_address
         except ImportError as error:
             # dnspython also has a package named `dns`.
             remedy = "install the router into an environment of its own"
@@ -141,7 +141,7 @@ class Settings(Flags):
         self._validate_flags(DnsFlags.list_flags())
         try:
             if Flags.dns_listen_address in self.texts:
-                self.dns_address = listen_address(self.dns_listen_address)
+                self.dns_address = parse_listen_address(self.dns_listen_address)
             domain, ttl, timeout = self.dns_domain, self.dns_ttl, self.dns_fallback_timeout
             self.names = NameSettings(domain, ttl, timeout, self.resolv_conf, self.dns_upstream, self.dns_clients)
         except ValueError as error:
@@ -151,7 +151,7 @@ class Settings(Flags):
 _NEED_IPALLOC_RANGE = (Flags.ipalloc_init, Flags.ipalloc_default_subnet, Flags.ipalloc_range6, Flags.ipalloc_reclaim)
 
 
-def tidy_peers(arguments: Sequence[str]) -> list[str]:
+def normalize_peers(arguments: Sequence[str]) -> list[str]:
     """Peer addresses as typed or read from a file, less byte-order marks and line ends. Raises SettingsError."""
     peers = []
     for argument in arguments:

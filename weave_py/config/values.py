@@ -9,7 +9,7 @@ from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 
 from mesh.base.names import InvalidPeerNameError, PeerName, parse_peer_name
 from weave_py.arguments.fields import ExpectedError, InvalidValueError, one_of
-from weave_py.ipam.bootstrap import Init
+from weave_py.ipam.bootstrap import BootstrapMode
 from weave_py.ipam.ranges import Subnet
 
 BOOLEANS = dict.fromkeys(("1", "t", "T", "TRUE", "true", "True"), True)
@@ -125,7 +125,7 @@ def parse_subnet(text: str) -> Subnet | None:
     return Subnet.parse(text) if text else None
 
 
-def parse_ring_init(text: str) -> Init:
+def parse_ring_init(text: str) -> BootstrapMode:
     mode, equals, parameter = text.partition("=")
     if text and mode not in ("consensus", "seed", "observer"):
         problem = f"unknown mode: {mode}"
@@ -137,7 +137,7 @@ def parse_ring_init(text: str) -> Init:
         problem = "observer mode takes no parameter"
     else:
         try:
-            return Init.parse(text)
+            return BootstrapMode.parse(text)
         except InvalidPeerNameError as error:
             problem = f"bad seed parameter: {error}"
     raise InvalidValueError(f"Unable to parse --ipalloc-init: {problem}")

@@ -15,11 +15,11 @@ from mesh.base.config import MeshConfig
 from mesh.base.names import PeerName
 from mesh.router import Router
 from mesh.tcp import MeshService
-from mesh.topology.short_ids import usual
+from mesh.topology.short_ids import default_short_id
 from weave_py.config.passwords import PasswordError
 from weave_py.config.settings import Settings, SettingsError
 from weave_py.daemon.api.readiness import Readiness
-from weave_py.daemon.api.ready import Ready
+from weave_py.daemon.api.ready import ReadinessProbe
 from weave_py.daemon.component import Component, Detail
 from weave_py.daemon.components.agreement import AntiEntropy
 from weave_py.daemon.components.bindings import Bindings
@@ -38,7 +38,7 @@ from weave_py.daemon.components.monitor import MonitorComponent
 from weave_py.daemon.components.passwords import Passwords
 from weave_py.daemon.daemon import Daemon, merge_reports
 from weave_py.daemon.datapaths.assembly import DataPaths, UdpBindError, build_datapaths
-from weave_py.daemon.datapaths.setup import HostDatapath, fit
+from weave_py.daemon.datapaths.setup import HostDatapath, fit_container_mtus
 from weave_py.daemon.errors import StartError
 from weave_py.daemon.heap import Heap
 from weave_py.daemon.limits import list_host_names, raise_descriptor_limit
@@ -48,16 +48,16 @@ from weave_py.daemon.monitor.policy import PolicyPoller
 from weave_py.daemon.monitor.service import MeshMonitor
 from weave_py.daemon.supervisor import Supervisor
 from weave_py.daemon.takeover import OldRulesCleanup
-from weave_py.doctor.check import Host
-from weave_py.host.firewall.rules import Plan
+from weave_py.doctor.check import CheckedHost
+from weave_py.host.firewall.rules import FirewallPlan
 from weave_py.host.firewall.underlay_bridges import find_underlay
-from weave_py.http.listeners import port_to_close
-from weave_py.http.request_policy import Gate
-from weave_py.http.server import Connection
+from weave_py.http.listeners import find_port_to_block
+from weave_py.http.request_policy import RequestPolicy
+from weave_py.http.server import HttpConnection
 from weave_py.ipam.interfaces import IpamError
 from weave_py.ipam.service import Ipam
-from weave_py.store.events import Events
-from weave_py.store.passwords import KeptPasswords
+from weave_py.store.events import EventTable
+from weave_py.store.passwords import PasswordFile
 from weave_py.store.store import Store
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ class Core(NamedTuple):
     store: Store
     peers: DirectPeers
     exposure: Exposure
-    readiness: Ready
+    readiness: ReadinessProbe
     ipam: Ipam | None
     dns: "NameService | None"
 
@@ -94,13 +94,13 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
     """Return the daemon for these settings, not yet started. Raises StartError."""
     store, bridge = prepared.store, settings.bridge
     # The mesh derives its limits from the number of descriptors, so this comes first.
-    policy: Gate[Connection] = Gate(
+    policy: RequestPolicy[HttpConnection] = RequestPolicy(
         list_host_names(settings.http_names),
         root_only=settings.http_users == "root",
         descriptors=raise_descriptor_limit(),
     )
     try:
-        passwords = KeptPasswords(store.path, settings.passwords)
+        passwords = PasswordFile(store.path, settings.passwords)
         service = _create_mesh(settings, prepared, passwords.current(), log)
         datapaths = build_datapaths(settings, prepared.host, service, log)
         peers = DirectPeers(prepared.peers, service, store, log)
@@ -121,13 +121,15 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
     bindings = Bindings(bridge, router, log)
     anti_entropy = AntiEntropy(router, daemon.digests, None if ipam is None else ipam.digest_gossip)
     prefix, root = store.path.removesuffix("data.sqlite"), Path(settings.host_root or "/")
-    host = Host(bridge=bridge, port=settings.port, control=settings.http_address, prefix=prefix, files=root)
-    doctor = Doctor(host, router, daemon.report, (anti_entropy.gossip.differing, bindings.list_duplicates), log)
+    host = CheckedHost(bridge=bridge, port=settings.port, control=settings.http_address, prefix=prefix, files=root)
+    doctor = Doctor(
+        host, router, daemon.report, (anti_entropy.gossip.count_differing_peers, bindings.list_duplicates), log
+    )
     poller = PolicyPoller(expected=settings.expect_npc)
     sources = MonitorSources(
         service, datapaths, allocator, names, exposure.families, doctor.watch.report, bridge, poller
     )
-    readiness = Ready(
+    readiness = ReadinessProbe(
         Readiness(settings.ready_patience),
         peers.status,
         lambda: allocator is None or allocator.ready,
@@ -146,11 +148,11 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
     core = Core(router, store, peers, exposure, readiness, allocator, names)
     pods = _create_pods(settings, core, bindings, api, log)
     restorers = [*datapaths.restorers, *([] if pods is None else [pods.filters.restore])]
-    lower_mtus = partial(fit, settings, prepared.host.mtu, log)
+    lower_mtus = partial(fit_container_mtus, settings, prepared.host.mtu, log)
 
     # They stop in reverse order, so IPAM's last gossip still finds the mesh.
     daemon.add(
-        Forwarding(datapaths, partial(prepared.host.bypass, bridge), lower_mtus, log),
+        Forwarding(datapaths, partial(prepared.host.enable_bypass, bridge), lower_mtus, log),
         exposure,
         peers,
         mesh,
@@ -163,7 +165,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         Passwords(router, passwords, datapaths.set_passwords, dict if ipam is None else ipam.list_owners),
         BridgeWatch(datapaths.bridge_shape, exposure, restorers, log),
         OldRulesCleanup(bridge, settings.expect_npc, log),
-        MonitorComponent(MeshMonitor(sources, Journal(Events(store.file) if settings.events else None, log), log)),
+        MonitorComponent(MeshMonitor(sources, Journal(EventTable(store.file) if settings.events else None, log), log)),
         doctor,
         Heap(),
         supervisor,
@@ -177,11 +179,11 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
     return daemon
 
 
-def plan_rules(settings: Settings) -> Plan:
+def plan_rules(settings: Settings) -> FirewallPlan:
     """Return the packet rules that follow from the flags alone."""
-    return Plan(
+    return FirewallPlan(
         settings.bridge,
-        control_port=port_to_close(settings.http_address),
+        control_port=find_port_to_block(settings.http_address),
         mesh_port=settings.port,
         expect_npc=settings.expect_npc,
         no_masq_local=settings.no_masq_local,
@@ -206,7 +208,9 @@ def _create_mesh(
         mesh_degree=settings.mesh_degree,
     )
     uid, rng = secrets.randbits(64) or 1, random.Random(secrets.randbits(256))
-    short_id = usual(prepared.name) if prepared.host.former is None else prepared.host.former
+    short_id = (
+        default_short_id(prepared.name) if prepared.host.previous_short_id is None else prepared.host.previous_short_id
+    )
     return MeshService(config, uid=uid, rng=rng, log=log, short_id=short_id)
 
 
@@ -276,7 +280,11 @@ def _create_pods(
 
 
 def _create_docker(
-    settings: Settings, core: Core, listeners: "Listeners | None", policy: Gate[Connection], log: logging.Logger
+    settings: Settings,
+    core: Core,
+    listeners: "Listeners | None",
+    policy: RequestPolicy[HttpConnection],
+    log: logging.Logger,
 ) -> "DockerPlugin | None":
     if settings.docker is None or listeners is None:
         return None

@@ -4,13 +4,13 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from enum import IntEnum
 
 from mesh.base.names import PeerName
-from mesh.gossip.channels import Channel
+from mesh.gossip.channels import GossipChannel
 from weave_py.http.messages import Routes
-from weave_py.status.agreement import Digest
+from weave_py.status.agreement import SubjectDigest
 from weave_py.status.metrics import Family
 
 # `mesh.router.Router.open_channel`: registers the receiver of a gossip channel, and returns the sending side.
-OpenChannel = Callable[..., Channel]
+OpenChannel = Callable[..., GossipChannel]
 # Long-running coroutine functions, by their names in the log and in `weave_task_failures_total`.
 Tasks = Mapping[str, Callable[[], Awaitable[object]]]
 
@@ -63,7 +63,7 @@ class Component:
         """Return the metrics that are not derived from the report."""
         return ()
 
-    def digests(self) -> Mapping[str, Digest]:
+    def digests(self) -> Mapping[str, SubjectDigest]:
         """Return digests of replicated state by subject, for comparison with those of peers (anti-entropy)."""
         return {}
 

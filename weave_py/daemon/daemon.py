@@ -9,7 +9,7 @@ from mesh.base.names import PeerName
 from weave_py.daemon.component import Component, Detail, OpenChannel
 from weave_py.daemon.supervisor import Supervisor
 from weave_py.http.messages import Routes
-from weave_py.status.agreement import Digest
+from weave_py.status.agreement import SubjectDigest
 from weave_py.status.metrics import Family
 
 if TYPE_CHECKING:
@@ -69,7 +69,7 @@ class Daemon:
     def metrics(self) -> list[Family]:
         return [family for component in self._components for family in component.metrics()]
 
-    def digests(self) -> dict[str, Digest]:
+    def digests(self) -> dict[str, SubjectDigest]:
         return {subject: digest for component in self._components for subject, digest in component.digests().items()}
 
     def list_failures(self) -> list[str]:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 import uvloop
 
-from fastdp.kernel import Programs
+from fastdp.kernel import LoadedPrograms
 from linux import netns
 from linux.errors import HostError
 from mesh.base.names import peer_label
@@ -31,9 +31,9 @@ from weave_py.daemon.datapaths import setup as datapath_setup
 from weave_py.daemon.errors import StartError
 from weave_py.daemon.supervisor import Supervisor
 from weave_py.daemon.takeover import await_port
-from weave_py.host.firewall.rules import Rules
-from weave_py.log import options_line
-from weave_py.store.startup import choose_name, choose_peers, leave_former_range, open_store
+from weave_py.host.firewall.rules import Firewall
+from weave_py.log import format_options_line
+from weave_py.store.startup import choose_peer_name, choose_peers, discard_previous_range, open_store
 from weave_py.store.store import Store, StoreError
 
 if TYPE_CHECKING:
@@ -48,14 +48,14 @@ def run_router(
     log: logging.Logger,
     create_cluster: Callable[[Core], Component] | None = None,
     store: Store | None = None,
-    preloaded: Programs | None = None,
+    preloaded: LoadedPrograms | None = None,
 ) -> int:
     """Run a router, and exit the process when it stops. If it cannot start, log the reason and return the exit code.
 
     `store` is its state, if the caller has opened that already. `preloaded` is the result of `preload`.
     """
     gc.set_threshold(_OBJECTS_PER_COLLECTION)
-    log.info("%s", options_line(dict(settings.given)))
+    log.info("%s", format_options_line(dict(settings.given)))
     log.info("weave  %s", __version__)
     try:
         for problem in map(split_peer, settings.peers):
@@ -63,9 +63,9 @@ def run_router(
                 raise StartError(problem)
         docker_listeners = _listen_for_docker(settings)
         store = store or open_store(settings, log)
-        name = choose_name(settings, store, log)
-        leave_former_range(settings, store, log)
-        host = datapath_setup.prepare(settings, name, log, preloaded)
+        name = choose_peer_name(settings, store, log)
+        discard_previous_range(settings, store, log)
+        host = datapath_setup.prepare_host_datapath(settings, name, log, preloaded)
         log.info("Bridge type is bridge")
         if settings.passwords:
             log.info("Communication between peers via untrusted networks is encrypted.")
@@ -111,7 +111,7 @@ def _dump_tasks() -> None:
         task.print_stack(file=sys.stderr)
 
 
-def preload(settings: Settings) -> Programs | None:
+def preload(settings: Settings) -> LoadedPrograms | None:
     """Load the modules and eBPF programs that these settings need, while the previous router still forwards."""
     modules = ["sleeve.native", "shutil"]
     if settings.names is not None:
@@ -126,14 +126,14 @@ def preload(settings: Settings) -> Programs | None:
             import_module(name)
     # Whatever fails here fails again at the start, and is reported there.
     with contextlib.suppress(HostError, OSError):
-        netns.apart(lambda: _load_kernel_modules(settings))
-    return datapath_setup.preload(settings)
+        netns.run_in_new_namespace(lambda: _load_kernel_modules(settings))
+    return datapath_setup.preload_programs(settings)
 
 
 def _load_kernel_modules(settings: Settings) -> None:
     """Make the kernel load its modules for packet rules and IPsec by using them, in an empty namespace."""
-    encryption.remove()
-    Rules(plan_rules(settings)._replace(tracking=True)).apply()
+    encryption.remove_encryption()
+    Firewall(plan_rules(settings)._replace(tracking=True)).apply()
 
 
 def _listen_for_docker(settings: Settings) -> "Listeners | None":

@@ -25,9 +25,9 @@ def build_fields(service: MeshService, datapaths: DataPaths) -> "ForwardingRepor
             "Mac": mac.hex(":"),
             "Name": format_peer_name(peer),
             "NickName": service.topology.nickname(peer),
-            "LastSeen": report.time_text(last_seen + wall_clock_offset),
+            "LastSeen": report.format_time(last_seen + wall_clock_offset),
         }
-        for mac, peer, last_seen in datapaths.frames.macs.rows()
+        for mac, peer, last_seen in datapaths.frames.macs.list_entries()
     ]
     fields: ForwardingReport = {
         "Interface": f"{TAP_NAME} (via tap)",
@@ -36,10 +36,10 @@ def build_fields(service: MeshService, datapaths: DataPaths) -> "ForwardingRepor
         "Frames": dict(sorted(datapaths.frames.counts.items())),
         "Namesakes": [
             {"Name": format_peer_name(name), "Addresses": list(hosts)}
-            for name, hosts in sorted(service.router.namesakes.found().items())
+            for name, hosts in sorted(service.router.name_collisions.current_collisions().items())
         ]
         or None,
-        "Guards": {str(refusal): count for refusal, count in service.router.guards.items()},
+        "Guards": {str(refusal): count for refusal, count in service.router.refusals.items()},
     }
     # Each data path checks its own section against the section's type.
     return cast("ForwardingReport", fields | datapaths.report())

@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Generator, Iterable
 from typing import TYPE_CHECKING, Any
 
-from mesh.base.text import legible
+from mesh.base.text import sanitise_text
 from weave_py.daemon.component import Component, Detail, Tasks
 from weave_py.daemon.timing import TIMING
 from weave_py.status.metrics import Family, counter
@@ -113,7 +113,7 @@ class Supervisor(Component):
     def _record_failure(self, name: str, error: BaseException | None, *, restarting: bool = False) -> None:
         self._failure_counts[name] += 1
         outcome, memory = ("; the router restarts it", TIMING.task_problem_memory) if restarting else ("", math.inf)
-        self._problems[name] = legible(f"task {name} ended with {error!r}") + outcome, self._clock() + memory
+        self._problems[name] = sanitise_text(f"task {name} ended with {error!r}") + outcome, self._clock() + memory
         self._log.error("task %s ended with an unexpected error%s", name, outcome, exc_info=error)
 
     # --- tasks and callbacks that services create ---

@@ -22,14 +22,14 @@ from pathlib import Path
 from typing import Protocol
 
 from linux.errors import HostError
-from linux.netlink.links import ports
+from linux.netlink.links import list_bridge_ports
 from linux.nft import readback
 from linux.nft.wire import NftError
 from weave_py.daemon.component import Component
 from weave_py.daemon.timing import TIMING
-from weave_py.host.bridge.device import JOINT
-from weave_py.host.containers.discovery import Attached
-from weave_py.host.firewall.iptables import old_chains, pass_joined, remove_old
+from weave_py.host.bridge.device import JOINT_PREFIXES
+from weave_py.host.containers.discovery import AttachedContainer
+from weave_py.host.firewall.iptables import exempt_from_masquerade, list_weave_net_chains, remove_weave_net_rules
 from weave_py.host.firewall.rules import POLICY_TABLE, TABLE
 
 
@@ -69,19 +69,19 @@ class OldRulesCleanup(Component):
 
     def _remove_rules(self) -> bool:
         """Make one attempt, and return whether no old rule is left."""
-        if not old_chains():
+        if not list_weave_net_chains():
             return True
-        if not self._required_tables <= set(readback.tables()):
+        if not self._required_tables <= set(readback.list_tables()):
             return False
-        removed = remove_old(self._bridge)
-        if any(port.name.startswith(JOINT[0]) for port in ports(self._bridge)):
+        removed = remove_weave_net_rules(self._bridge)
+        if any(port.name.startswith(JOINT_PREFIXES[0]) for port in list_bridge_ports(self._bridge)):
             # Docker's containers on our bridge still need one of the rules that were removed.
-            pass_joined(self._bridge)
+            exempt_from_masquerade(self._bridge)
         self._log.info("Removed Weave Net's packet rules: %s", ", ".join(removed))
-        return not old_chains()
+        return not list_weave_net_chains()
 
 
-def list_lease_mismatches(owned: Mapping[str, _Lease], attached: Iterable[Attached]) -> list[str]:
+def list_lease_mismatches(owned: Mapping[str, _Lease], attached: Iterable[AttachedContainer]) -> list[str]:
     """Describe each address that is only in the stored leases, or only on this host.
 
     Only addresses are compared, because a scan and the runtime have different names for a container.

@@ -13,7 +13,7 @@ from ipaddress import IPv4Address
 from typing import NamedTuple
 
 from weave_py.docker.errors import PluginError
-from weave_py.docker.interfaces import Addresses, Endpoints
+from weave_py.docker.interfaces import DockerIpam, Endpoints
 from weave_py.docker.pools import Pool
 from weave_py.docker.timing import TIMING
 from weave_py.ipam.interfaces import Cidr, IpamError
@@ -36,7 +36,7 @@ class EndpointAllocator:
     """Allocates the addresses of one host's endpoints. All methods raise PluginError and IpamError."""
 
     def __init__(
-        self, ipam: Addresses, endpoints: Endpoints, log: logging.Logger, make_token: Callable[[], str]
+        self, ipam: DockerIpam, endpoints: Endpoints, log: logging.Logger, make_token: Callable[[], str]
     ) -> None:
         self._ipam = ipam
         self._endpoints = endpoints
@@ -51,7 +51,7 @@ class EndpointAllocator:
         if _has_small_range(pool):
             subnet = Subnet(pool.range.network_address, pool.range.prefixlen)
         else:
-            subnet = self._ipam.subnet(str(pool.range))
+            subnet = self._ipam.parse_subnet(str(pool.range))
         if subnet.overlaps(self._ipam.universe):
             return ""
         return (
@@ -73,7 +73,7 @@ class EndpointAllocator:
         if _has_small_range(pool):
             return await self._claim_any(pool, container)
         # Each request gets its own identifier, because a container may have several endpoints.
-        subnet = self._ipam.subnet(str(pool.range))
+        subnet = self._ipam.parse_subnet(str(pool.range))
         ident = self._make_ident(container)
         cidr = await self._ipam.allocate(ident, subnet, is_container=True, timeout=TIMING.ipam_timeout)
         assert isinstance(cidr.addr, IPv4Address), "these pools are IPv4"

@@ -10,8 +10,8 @@ from ipaddress import ip_interface
 from typing import Any
 
 from linux.errors import HostError
-from weave_py.docker.engine import Engine, NotThereError
-from weave_py.docker.interfaces import Addresses
+from weave_py.docker.engine import Engine, ObjectNotFoundError
+from weave_py.docker.interfaces import DockerIpam
 from weave_py.docker.requested_cidrs import MarkError, find_requested_addresses, is_marked
 from weave_py.docker.timing import TIMING
 from weave_py.host.containers.attach import Attachment, attach
@@ -28,7 +28,7 @@ class Attacher:
 
     def __init__(
         self,
-        addresses: Addresses,
+        addresses: DockerIpam,
         bridge: str,
         log: logging.Logger,
         *,
@@ -47,16 +47,16 @@ class Attacher:
         # One start causes several events, but its warning is logged only once.
         self._warn_once = lru_cache(_REMEMBERED_WARNINGS)(self._log_warning)
 
-    async def started(self, engine: Engine, container: Mapping[str, Any]) -> tuple[str, ...]:
+    async def attach_container(self, engine: Engine, container: Mapping[str, Any]) -> tuple[str, ...]:
         """Attach a running container if it requests that. Returns its mesh IP addresses. Raises EngineError."""
         ident, pid = str(container.get("Id") or ""), (container.get("State") or {}).get("Pid")
         if not pid:
             return ()
         try:
-            image = await engine.image_of(container) if is_marked(container) else {}
+            image = await engine.inspect_image(container) if is_marked(container) else {}
             warn = partial(self._warn_once, ident, pid)
             requests = find_requested_addresses(container, image, attach_all=self._attach_all, warn=warn)
-        except (MarkError, NotThereError) as error:
+        except (MarkError, ObjectNotFoundError) as error:
             self._warn_once(ident, pid, f"it is not attached: {error}")
             return ()
         if not requests:
@@ -85,8 +85,8 @@ class Attacher:
         """Allocate the address for one request, such as `net:default`. Raises IpamError."""
         kind, _, text = request.partition(":")
         if kind == "net":
-            subnet = self._addresses.default_subnet if text == _DEFAULT else self._addresses.subnet(text)
+            subnet = self._addresses.default_subnet if text == _DEFAULT else self._addresses.parse_subnet(text)
             return await self._addresses.allocate(ident, subnet, is_container=True, timeout=TIMING.attach_timeout)
-        cidr = self._addresses.cidr(text)
+        cidr = self._addresses.parse_cidr(text)
         await self._addresses.claim(ident, cidr, is_container=True, timeout=TIMING.attach_timeout)
         return cidr

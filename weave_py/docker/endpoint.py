@@ -16,16 +16,16 @@ from ipaddress import IPv4Interface, IPv4Network
 from linux import netns
 from linux.errors import HostError
 from linux.netlink.rtnetlink import Link, Route, Rtnetlink
-from linux.sysctl import refuse_advertisements
+from linux.sysctl import disable_accept_ra
 from weave_py.docker.timing import TIMING
 from weave_py.host.containers import multicast_filter as multicast
-from weave_py.host.containers.discovery import containers
-from weave_py.host.containers.docker_port import DockerPort, docker_port, guest_name, port_name
-from weave_py.host.containers.gratuitous_arp import announce
+from weave_py.host.containers.discovery import list_containers
+from weave_py.host.containers.docker_port import DockerPort, derive_guest_name, derive_port_name, parse_docker_alias
+from weave_py.host.containers.gratuitous_arp import announce_addresses
 
 # Weave Net before 1.9 used fewer digits of the endpoint's identifier.
 _LEGACY_ID_DIGITS = 5
-_MULTICAST_ROUTE = Route(IPv4Network(multicast.GROUPS))
+_MULTICAST_ROUTE = Route(IPv4Network(multicast.MULTICAST_RANGE))
 
 
 class KernelEndpoints:
@@ -42,7 +42,7 @@ class KernelEndpoints:
 
         `mtu` applies to the container's interface, if it is lower than the bridge's.
         """
-        port, guest = port_name(endpoint), guest_name(endpoint)
+        port, guest = derive_port_name(endpoint), derive_guest_name(endpoint)
         self._created_at[port] = time.monotonic()
         try:
             with Rtnetlink() as host:
@@ -50,7 +50,7 @@ class KernelEndpoints:
                 _delete_link(host, port)
                 _delete_link(host, guest)
                 host.add_veth(port, bridge.mtu, guest, mac=mac)
-                port_link, guest_link = host.link(port), host.link(guest)
+                port_link, guest_link = host.get_link(port), host.get_link(guest)
                 if port_link is None or guest_link is None:
                     raise HostError(f"{port} was removed while it was being configured")
                 try:
@@ -69,13 +69,13 @@ class KernelEndpoints:
 
     def delete(self, endpoint: str) -> None:
         """Remove the pair. Raises HostError."""
-        self._created_at.pop(port_name(endpoint), None)
+        self._created_at.pop(derive_port_name(endpoint), None)
         try:
             with Rtnetlink() as host:
-                _delete_link(host, port_name(endpoint))
+                _delete_link(host, derive_port_name(endpoint))
                 _delete_link(host, f"vethwl{endpoint[:_LEGACY_ID_DIGITS]}")
         except OSError as error:
-            raise HostError(f"unable to remove {port_name(endpoint)}: {error.strerror}") from error
+            raise HostError(f"unable to remove {derive_port_name(endpoint)}: {error.strerror}") from error
 
     def find_port(self, address: str) -> str | None:
         """Find the port that has an address, according to its alias or to its peer interface.
@@ -83,12 +83,12 @@ class KernelEndpoints:
         An abandoned pair with the address is removed instead.
         """
         with Rtnetlink() as host:
-            for link in host.links():
-                port = docker_port(link.alias)
+            for link in host.list_links():
+                port = parse_docker_alias(link.alias)
                 if port is not None and port.address == address and not self._remove_if_abandoned(host, link):
                     return link.name
         # Search only the containers whose port has no alias, because the search time grows with the host's processes.
-        for container in containers(self._bridge, self._proc, lambda link: docker_port(link.alias) is None):
+        for container in list_containers(self._bridge, self._proc, lambda link: parse_docker_alias(link.alias) is None):
             if any(cidr.partition("/")[0] == address for cidr in container.cidrs):
                 return container.port
         return None
@@ -97,12 +97,12 @@ class KernelEndpoints:
         """List the ports on the bridge whose peer is not in a container."""
         with Rtnetlink() as host:
             bridge = self._find_bridge(host)
-            return [link.name for link in host.links() if link.master == bridge.index and _is_detached(link)]
+            return [link.name for link in host.list_links() if link.master == bridge.index and _is_detached(link)]
 
     def remove_abandoned(self, ports: Collection[str]) -> list[str]:
         """Remove those of these ports that are abandoned, and return their names."""
         with Rtnetlink() as host:
-            return [link.name for link in map(host.link, ports) if link and self._remove_if_abandoned(host, link)]
+            return [link.name for link in map(host.get_link, ports) if link and self._remove_if_abandoned(host, link)]
 
     def _remove_if_abandoned(self, host: Rtnetlink, port: Link) -> bool:
         created = self._created_at.get(port.name)
@@ -118,7 +118,7 @@ class KernelEndpoints:
             return self._find_bridge(host).mtu
 
     def _find_bridge(self, host: Rtnetlink) -> Link:
-        bridge = host.link(self._bridge)
+        bridge = host.get_link(self._bridge)
         if bridge is None:
             raise HostError(f"bridge {self._bridge} does not exist: is the router running?")
         return bridge
@@ -128,21 +128,21 @@ class KernelEndpoints:
 
         def find_route() -> bool:
             with Rtnetlink() as netlink:
-                return any(route.way.destination == _MULTICAST_ROUTE.destination for route in netlink.routes())
+                return any(route.route.destination == _MULTICAST_ROUTE.destination for route in netlink.list_routes())
 
         if not os.path.exists(sandbox):
             return False
         try:
-            with netns.opened(sandbox) as container:
-                return netns.inside(container.descriptor, find_route)
+            with netns.open_namespace(sandbox) as container:
+                return netns.run_in_namespace(container.descriptor, find_route)
         except HostError:
             return False
 
     def add_multicast_route(self, endpoint: str, sandbox: str) -> None:
         """Route multicast through an endpoint, if it is still in the sandbox. Raises HostError and OSError."""
         with Rtnetlink() as host:
-            port = host.link(port_name(endpoint))
-        if port is None or port.peer is None or port.peer_namespace is None:
+            port = host.get_link(derive_port_name(endpoint))
+        if port is None or port.peer is None or port.peer_nsid is None:
             return
         index = port.peer
 
@@ -150,8 +150,8 @@ class KernelEndpoints:
             with Rtnetlink() as netlink:
                 netlink.add_route(index, _MULTICAST_ROUTE)
 
-        with netns.opened(sandbox) as container:
-            netns.inside(container.descriptor, add_route)
+        with netns.open_namespace(sandbox) as container:
+            netns.run_in_namespace(container.descriptor, add_route)
 
     def configure_sandbox(self, endpoint: str, sandbox: str) -> bool:
         """Tune ARP, limit multicast to the container's subnet, and send a gratuitous ARP. Raises HostError.
@@ -162,21 +162,23 @@ class KernelEndpoints:
         if not os.path.exists(sandbox):
             return False
         with Rtnetlink() as host:
-            port = host.link(port_name(endpoint))
+            port = host.get_link(derive_port_name(endpoint))
         if port is None:
             return True
-        if port.peer_namespace is None:
+        if port.peer_nsid is None:
             return False
-        with netns.opened(sandbox) as container:
-            return netns.inside(container.descriptor, lambda: _configure_interface(port, guest_name(endpoint)))
+        with netns.open_namespace(sandbox) as container:
+            return netns.run_in_namespace(
+                container.descriptor, lambda: _configure_interface(port, derive_guest_name(endpoint))
+            )
 
 
 def _is_detached(link: Link) -> bool:
-    return link.kind == "veth" and link.name.startswith(port_name("")) and link.peer_namespace is None
+    return link.kind == "veth" and link.name.startswith(derive_port_name("")) and link.peer_nsid is None
 
 
 def _delete_link(host: Rtnetlink, name: str) -> None:
-    link = host.link(name)
+    link = host.get_link(name)
     if link is None:
         return
     try:
@@ -189,14 +191,14 @@ def _delete_link(host: Rtnetlink, name: str) -> None:
 def _configure_interface(port: Link, initial_name: str) -> bool:
     """In the sandbox: configure the interface, once the engine has renamed it, addressed it and set it up."""
     with Rtnetlink() as netlink:
-        link = None if port.peer is None else netlink.link_at(port.peer)
+        link = None if port.peer is None else netlink.get_link_by_index(port.peer)
         if link is None:
             return True
-        cidrs = netlink.addresses(link.index)
+        cidrs = netlink.list_addresses(link.index)
         if not cidrs or link.name == initial_name or not link.up:
             return False
         netlink.tune_neighbours(link.index)
-        refuse_advertisements(link.name)
-        multicast.limit(link.name, cidrs)
-        announce(link.name, link.mac, [IPv4Interface(cidr) for cidr in cidrs if ":" not in cidr])
+        disable_accept_ra(link.name)
+        multicast.apply_filter(link.name, cidrs)
+        announce_addresses(link.name, link.mac, [IPv4Interface(cidr) for cidr in cidrs if ":" not in cidr])
         return True

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Any
 from urllib.parse import quote, urlencode
 
-from weave_py.docker.events import Event, EventDecoder, ListDecoder
+from weave_py.docker.events import ContainerListDecoder, EngineEvent, EventDecoder
 from weave_py.http.client import ResponseError, ResponseParser, TruncatedError, encode_request
 
 SOCKET = "/var/run/docker.sock"
@@ -26,11 +26,11 @@ class EngineError(Exception):
     """The engine does not answer, or refuses the request. The text is one line."""
 
 
-class NotThereError(EngineError):
+class ObjectNotFoundError(EngineError):
     """The engine does not know the requested object."""
 
 
-class TooLargeError(EngineError):
+class ResponseTooLargeError(EngineError):
     """The description of an object exceeds the limit; a retry does not help."""
 
 
@@ -49,29 +49,29 @@ class Engine:
             raise EngineError(f"the program at {self._path} is not a Docker engine: it reports no API version")
         self._prefix = f"/v{version}"
 
-    async def info(self) -> Mapping[str, Any]:
+    async def fetch_info(self) -> Mapping[str, Any]:
         """The engine's version and settings, as `docker info` shows them."""
         description: Mapping[str, Any] = await self._get_json("/info")
         return description
 
-    async def containers(self) -> list[str]:
+    async def list_running_containers(self) -> list[str]:
         """Identifiers of the running containers."""
         return await self._list_containers({})
 
-    async def stopped(self) -> list[str]:
+    async def list_stopped_containers(self) -> list[str]:
         """Identifiers of the containers that exited or never started."""
         return await self._list_containers({"all": "true", "filters": json.dumps({"status": ["exited", "created"]})})
 
-    async def members(self, network: str) -> list[str]:
+    async def list_network_containers(self, network: str) -> list[str]:
         """Identifiers of the containers of a network, including those that do not run."""
         return await self._list_containers({"all": "true", "filters": json.dumps({"network": [network]})})
 
-    async def container(self, identifier: str) -> Mapping[str, Any]:
+    async def inspect_container(self, identifier: str) -> Mapping[str, Any]:
         """The engine's description of a container. Raises NotThereError."""
         description: Mapping[str, Any] = await self._get_json(f"/containers/{quote(identifier, safe='')}/json")
         return description
 
-    async def image_of(self, container: Mapping[str, Any]) -> Mapping[str, Any]:
+    async def inspect_image(self, container: Mapping[str, Any]) -> Mapping[str, Any]:
         """The engine's description of a container's image. Raises NotThereError."""
         # With containerd's image store, one identifier stands for the images of all platforms.
         platform = (container.get("ImageManifestDescriptor") or {}).get("platform")
@@ -81,7 +81,7 @@ class Engine:
         )
         return description
 
-    async def networks(self) -> list[Mapping[str, Any]]:
+    async def list_networks(self) -> list[Mapping[str, Any]]:
         """The engine's descriptions of all networks."""
         return list(await self._get_json("/networks") or ())
 
@@ -89,7 +89,7 @@ class Engine:
         """Remove a network; refused while it has endpoints."""
         await self._call_api("DELETE", f"{self._prefix}/networks/{quote(identifier, safe='')}")
 
-    async def network(self, identifier: str) -> Mapping[str, Any]:
+    async def inspect_network(self, identifier: str) -> Mapping[str, Any]:
         """The engine's description of a network. Raises NotThereError."""
         description: Mapping[str, Any] = await self._get_json(f"/networks/{quote(identifier, safe='')}")
         return description
@@ -98,12 +98,14 @@ class Engine:
         """Create a network. The engine calls the plugin before it responds."""
         await self._call_api("POST", f"{self._prefix}/networks/create", document)
 
-    async def start(self, identifier: str) -> None:
+    async def start_container(self, identifier: str) -> None:
         """Start a container; has no effect on a running one."""
         await self._call_api("POST", f"{self._prefix}/containers/{quote(identifier, safe='')}/start")
 
     @contextlib.asynccontextmanager
-    async def events(self, filters: Mapping[str, list[str]], since: float) -> AsyncIterator[AsyncIterator[Event]]:
+    async def subscribe_to_events(
+        self, filters: Mapping[str, list[str]], since: float
+    ) -> AsyncIterator[AsyncIterator[EngineEvent]]:
         """Subscribe to the events after `since` (seconds since 1970). `filters` are those of `docker events`.
 
         The context is entered once the engine has accepted the subscription. The events end when the engine stops.
@@ -118,7 +120,7 @@ class Engine:
             yield _read_events(reader, response)
 
     async def _list_containers(self, query: Mapping[str, str]) -> list[str]:
-        decoder = ListDecoder()
+        decoder = ContainerListDecoder()
         await self._call_api("GET", f"{self._prefix}/containers/json?{urlencode(query)}", consume=decoder.feed)
         return decoder.identifiers
 
@@ -169,7 +171,7 @@ async def _receive_more(reader: asyncio.StreamReader, response: ResponseParser) 
     except ResponseError as error:
         raise EngineError(f"invalid response from the Docker engine: {error}") from error
     if len(response.body) > _MAX_RESPONSE_MIB << 20:
-        raise TooLargeError(f"the Docker engine's description is larger than {_MAX_RESPONSE_MIB} MiB")
+        raise ResponseTooLargeError(f"the Docker engine's description is larger than {_MAX_RESPONSE_MIB} MiB")
 
 
 @contextlib.asynccontextmanager
@@ -181,7 +183,7 @@ async def _limit_time(path: str) -> AsyncIterator[None]:
         raise EngineError(f"the Docker engine does not answer {path.partition('?')[0]}") from error
 
 
-async def _read_events(reader: asyncio.StreamReader, response: ResponseParser) -> AsyncIterator[Event]:
+async def _read_events(reader: asyncio.StreamReader, response: ResponseParser) -> AsyncIterator[EngineEvent]:
     decoder = EventDecoder()
     while True:
         for event in decoder.feed(response.take_body()):
@@ -199,7 +201,9 @@ def _raise_for_status(response: ResponseParser, path: str) -> None:
         reason = " ".join(str(json.loads(response.take_body())["message"])[:_MAX_REASON_CHARACTERS].split())
     except (ValueError, KeyError, TypeError):
         reason = f"status {response.status}"
-    raise (NotThereError if response.status == 404 else EngineError)(f"Docker: {path.partition('?')[0]}: {reason}")
+    raise (ObjectNotFoundError if response.status == 404 else EngineError)(
+        f"Docker: {path.partition('?')[0]}: {reason}"
+    )
 
 
 def _decode_json(body: bytes) -> Any:

@@ -16,7 +16,7 @@ _IDENTIFIER = re.compile(rb'[{,] ?"Id": ?"([0-9a-f]{64})"')
 _IDENTIFIER_BYTES = 80
 
 
-class Event(NamedTuple):
+class EngineEvent(NamedTuple):
     """An engine event. `kind` is `container` or `network`, or empty if it was unreadable. `container` may be empty."""
 
     kind: str = ""
@@ -30,7 +30,7 @@ class EventDecoder:
     def __init__(self) -> None:
         self._head = bytearray()
 
-    def feed(self, chunk: bytes) -> list[Event]:
+    def feed(self, chunk: bytes) -> list[EngineEvent]:
         """Return the events that end in this chunk. Never raises."""
         events = []
         *ends, rest = chunk.split(b"\n")
@@ -46,20 +46,20 @@ class EventDecoder:
         self._head += part[: _EVENT_HEAD_BYTES - len(self._head)]
 
 
-def _decode_event(line: bytes) -> Event:
+def _decode_event(line: bytes) -> EngineEvent:
     if len(line) == _EVENT_HEAD_BYTES and (attributes := _ATTRIBUTES.search(line)):
         line = line[: attributes.start()] + b"}}"
     try:
         document = json.loads(line)
         kind, actor = document["Type"], document["Actor"]
         container = actor["Attributes"].get("container", "") if kind == "network" else actor["ID"]
-        event = Event(kind, document["Action"], container)
+        event = EngineEvent(kind, document["Action"], container)
     except (ValueError, RecursionError, LookupError, TypeError, AttributeError):
-        return Event()
-    return event if all(isinstance(text, str) and text.isascii() for text in event) else Event()
+        return EngineEvent()
+    return event if all(isinstance(text, str) and text.isascii() for text in event) else EngineEvent()
 
 
-class ListDecoder:
+class ContainerListDecoder:
     """Collects the container IDs in a list of containers.
 
     A label named `Id` can add a false ID for each container, which is harmless because the caller inspects every ID.

@@ -8,7 +8,7 @@ from weave_py.ipam import api
 from weave_py.ipam.ranges import Subnet
 
 
-class Addresses(api.Addresses, Protocol):
+class DockerIpam(api.Addresses, Protocol):
     """IPAM (`weave_py.ipam.service.Ipam`)."""
 
     @property
@@ -40,12 +40,12 @@ class Endpoints(Protocol):
         """Route multicast through an endpoint, if it is still in the sandbox."""
 
 
-class Networks(Protocol):
+class NetworkStore(Protocol):
     """Stores the options of networks, which the engine passes only when a network is created."""
 
-    async def options(self, network: str) -> NetworkOptions: ...
-    async def remember(self, network: str, options: NetworkOptions) -> None: ...
-    async def forget(self, network: str) -> None: ...
+    async def load_options(self, network: str) -> NetworkOptions: ...
+    async def store_options(self, network: str, options: NetworkOptions) -> None: ...
+    async def delete_options(self, network: str) -> None: ...
 
 
 # The decoded body of a call, or a response before it is encoded.

@@ -16,7 +16,7 @@ from typing import Any
 from weave_py.docker.allocation import EndpointAllocator
 from weave_py.docker.calls import parse_address, parse_address6, read_cidr, read_object, read_objects, read_text
 from weave_py.docker.errors import PluginError
-from weave_py.docker.interfaces import Addresses, Document, Endpoints
+from weave_py.docker.interfaces import DockerIpam, Document, Endpoints
 from weave_py.docker.options import escape_text
 from weave_py.docker.pools import (
     format_pool6_id,
@@ -46,7 +46,7 @@ class IpamDriver:
 
     def __init__(
         self,
-        addresses: Addresses,
+        addresses: DockerIpam,
         endpoints: Endpoints,
         log: logging.Logger,
         make_token: Callable[[], str],
@@ -107,13 +107,13 @@ class IpamDriver:
         if len(pools6) > 1:
             raise PluginError("a second IPv6 --subnet is not supported: addresses are derived from IPv4 addresses")
         subnet6, families = parse_network6(read_text(pools6[0], "Pool")), self._families()
-        default = families.derived(IPv4Interface(self._default_subnet))
+        default = families.derive_ipv6(IPv4Interface(self._default_subnet))
         # The pool of a network without an IPv6 subnet serves every IPv4 subnet.
         if default is None or subnet6 == default.network:
             return
         for row in pools4:
             subnet = read_cidr(row, "Pool")
-            derived = families.derived(subnet) if subnet and subnet.network.prefixlen else default
+            derived = families.derive_ipv6(subnet) if subnet and subnet.network.prefixlen else default
             if derived is not None and not derived.network.subnet_of(subnet6):
                 raise PluginError(f"--subnet {subnet6} lacks the containers' addresses: give {derived.network}")
 
@@ -164,7 +164,7 @@ class IpamDriver:
     def _derive_address(self, mac: str, requested: str) -> IPv6Interface:
         """Derive an endpoint's IPv6 address from the IPv4 address that it got in the preceding call."""
         address = self._recent_addresses.get(mac)
-        derived = None if address is None else self._families().derived(address)
+        derived = None if address is None else self._families().derive_ipv6(address)
         if address is None or derived is None:
             raise PluginError("IPv6 addresses are derived from IPv4 addresses: create the network with both")
         if requested and parse_address6(requested) != derived.ip:

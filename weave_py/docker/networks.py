@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from weave_py.docker.engine import Engine, EngineError
 from weave_py.docker.errors import PluginError
-from weave_py.docker.interfaces import Networks
+from weave_py.docker.interfaces import NetworkStore
 from weave_py.docker.options import MULTICAST, NetworkOptions, escape_text, parse_options
 from weave_py.docker.plugin import DRIVERS, MESH_DRIVER
 from weave_py.docker.reservations import AUXILIARY, GATEWAY, Reservation, Reservations
@@ -28,14 +28,14 @@ NETWORK = "weave"
 _Network = Mapping[str, Any]
 
 
-class NetworkKeeper:
+class NetworkReconciler:
     """`subnet` is the default subnet. `prefix` returns the IPv6 prefix, which may appear later if `prefix_pending`."""
 
     def __init__(
         self,
         subnet: str,
         reservations: Reservations,
-        stored: Networks,
+        stored: NetworkStore,
         log: logging.Logger,
         *,
         prefix: Callable[[], IPv6Network | None] = lambda: None,
@@ -54,7 +54,7 @@ class NetworkKeeper:
         self._provisional = False
         self._refusal = ""
 
-    def notify(self) -> None:
+    def request_reconcile(self) -> None:
         """Trigger a reconciliation, because a network may have been created or removed."""
         self._changed.set()
 
@@ -78,7 +78,7 @@ class NetworkKeeper:
         while True:
             self._changed.clear()
             existed = self._find_default() is not None
-            self._networks = await engine.networks()
+            self._networks = await engine.list_networks()
             if existed and self._find_default() is None:
                 self._provisional = False
                 await asyncio.sleep(TIMING.recreate_delay)
@@ -108,7 +108,7 @@ class NetworkKeeper:
                 self._provisional = False
                 # The removal fails if a container has just joined; `weave doctor` then reports the missing IPv6.
                 with contextlib.suppress(EngineError):
-                    if not await engine.members(NETWORK):
+                    if not await engine.list_network_containers(NETWORK):
                         await engine.remove_network(str(default.get("Id")))
                         default = None
             if default is None:
@@ -141,7 +141,7 @@ class NetworkKeeper:
         networks = {str(network.get("Id")): network for network in self._networks if network.get("Driver") in DRIVERS}
         for ident in networks.keys() - self._inspected:
             try:
-                stored = await self._stored.options(ident)
+                stored = await self._stored.load_options(ident)
             except PluginError:
                 # The network was removed meanwhile.
                 continue

@@ -17,12 +17,12 @@ from linux.errors import HostError
 from linux.nft.wire import NftError
 from weave_py.docker.calls import decode_call, read_cidr, read_mac, read_object, read_objects, read_text
 from weave_py.docker.errors import PluginError
-from weave_py.docker.interfaces import Addresses, Document, Endpoints, Networks
+from weave_py.docker.interfaces import DockerIpam, Document, Endpoints, NetworkStore
 from weave_py.docker.ipam_driver import GLOBAL_SPACE, LOCAL_SPACE, IpamDriver
 from weave_py.docker.options import FOREIGN_ADDRESSES, check_endpoint_options, escape_text, parse_options
 from weave_py.docker.timing import TIMING
-from weave_py.host.containers.docker_port import guest_name
-from weave_py.host.containers.multicast_filter import GROUPS
+from weave_py.host.containers.docker_port import derive_guest_name
+from weave_py.host.containers.multicast_filter import MULTICAST_RANGE
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import IpamError
 
@@ -36,14 +36,14 @@ _MAX_LISTED_PROBLEMS = 5
 _Handler = Callable[[Document], Awaitable[dict[str, Any]]]
 
 
-class Plugin:
+class NetworkDriver:
     """The network driver. `addresses` is None if the router runs without IPAM."""
 
     def __init__(
         self,
-        addresses: Addresses | None,
+        addresses: DockerIpam | None,
         endpoints: Endpoints,
-        networks: Networks,
+        networks: NetworkStore,
         log: logging.Logger,
         make_token: Callable[[], str] = lambda: secrets.token_hex(8),
         families: Callable[[], Families] = Families,
@@ -89,7 +89,7 @@ class Plugin:
             "NetworkDriver.CreateNetwork": partial(self._create_network, swarm=True),
         }
 
-    async def answer(self, call: str, body: bytes, *, swarm: bool = False) -> tuple[int, dict[str, Any]]:
+    async def handle_call(self, call: str, body: bytes, *, swarm: bool = False) -> tuple[int, dict[str, Any]]:
         """Handle the call named in a request's path. Returns the HTTP status and body; a failure is `{"Err": text}`.
 
         `swarm` is set for calls through the managed plugin.
@@ -146,11 +146,11 @@ class Plugin:
                 "Docker would allocate the same addresses on every host: add --ipam-driver weavemesh "
                 f"(in compose: ipam: {{driver: weavemesh}}), or -o {FOREIGN_ADDRESSES}=true if that is intended"
             )
-        await self._networks.remember(read_text(call, "NetworkID"), options._replace(strict=not swarm))
+        await self._networks.store_options(read_text(call, "NetworkID"), options._replace(strict=not swarm))
         return {}
 
     async def _delete_network(self, call: Document) -> dict[str, Any]:
-        await self._networks.forget(read_text(call, "NetworkID"))
+        await self._networks.delete_options(read_text(call, "NetworkID"))
         return {}
 
     # --- endpoints ---
@@ -161,7 +161,7 @@ class Plugin:
         interface = read_object(call, "Interface")
         requested_mac, cidr = read_mac(interface, "MacAddress"), read_cidr(interface, "Address")
         network, endpoint = read_text(call, "NetworkID"), read_text(call, "EndpointID")
-        options = await self._networks.options(network)
+        options = await self._networks.load_options(network)
         problems, uncertain = check_endpoint_options(read_object(call, "Options"))
         self._handle_problems(problems, strict=options.strict)
         self._handle_problems(uncertain, strict=False)
@@ -175,11 +175,11 @@ class Plugin:
 
     async def _join_sandbox(self, call: Document) -> dict[str, Any]:
         endpoint, sandbox = read_text(call, "EndpointID"), read_text(call, "SandboxKey")
-        options = await self._networks.options(read_text(call, "NetworkID"))
-        names = {"SrcName": guest_name(endpoint), "DstPrefix": options.interface_prefix}
+        options = await self._networks.load_options(read_text(call, "NetworkID"))
+        names = {"SrcName": derive_guest_name(endpoint), "DstPrefix": options.interface_prefix}
         response: dict[str, Any] = {"InterfaceName": names}
         if options.multicast and await self._join_multicast(endpoint, sandbox):
-            response["StaticRoutes"] = [{"Destination": GROUPS, "RouteType": _ROUTE_TYPE_CONNECTED}]
+            response["StaticRoutes"] = [{"Destination": MULTICAST_RANGE, "RouteType": _ROUTE_TYPE_CONNECTED}]
         task = asyncio.get_running_loop().create_task(self._configure_endpoint(endpoint, sandbox), name=endpoint)
         self._configure_tasks.add(task)
         task.add_done_callback(self._configure_tasks.discard)

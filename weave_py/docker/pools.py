@@ -54,7 +54,7 @@ def parse_pool(pool_id: str, default: str) -> Pool:
 
 def make_pool6(subnet: str, ip_range: str, default: str, families: Families) -> IPv6Network:
     """Choose the IPv6 subnet of a new network, whose addresses are derived from IPv4. Raises PluginError."""
-    derived = families.derived(IPv4Interface(default))
+    derived = families.derive_ipv6(IPv4Interface(default))
     if families.prefix is None or derived is None:
         raise PluginError("this router allocates no IPv6 addresses: start all routers with --ipalloc-range6")
     chosen = parse_network6(subnet) if subnet else derived.network

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection
 from ipaddress import IPv4Address
 from typing import NamedTuple
 
-from weave_py.docker.interfaces import Addresses
+from weave_py.docker.interfaces import DockerIpam
 from weave_py.docker.timing import TIMING
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Address, Cidr, IpamError
@@ -36,7 +36,7 @@ class Reservation(NamedTuple):
 class Reservations:
     """The reserved addresses of this host's networks."""
 
-    def __init__(self, ipam: Addresses, families: Callable[[], Families], log: logging.Logger) -> None:
+    def __init__(self, ipam: DockerIpam, families: Callable[[], Families], log: logging.Logger) -> None:
         self._ipam = ipam
         self._families = families
         self._log = log
@@ -69,7 +69,7 @@ class Reservations:
         ident, address = reservation.ident, self._families().ring_address(reservation.address)
         if not isinstance(address, IPv4Address) or ident in self._ipam.owned():
             return True
-        if address != reservation.address and not self._ipam.universe.holds(address):
+        if address != reservation.address and not self._ipam.universe.contains(address):
             return True
         prefix_len = reservation.prefix_len if address == reservation.address else address.max_prefixlen
         try:

@@ -25,7 +25,7 @@ _CONFIG = {
 }
 
 
-def install() -> None:
+def install_plugin() -> None:
     """Create the plugin and enable it; an existing one is only enabled. Raises PluginError."""
     if _run_docker("plugin", "inspect", NAME, check=False):
         if _run_docker("plugin", "inspect", "-f", "{{.Enabled}}", NAME) != "true":
@@ -42,7 +42,7 @@ def install() -> None:
     _run_docker("plugin", "enable", NAME)
 
 
-def remove() -> None:
+def remove_plugin() -> None:
     """Remove the plugin. Raises PluginError, for example if a network still uses it."""
     _run_docker("plugin", "disable", NAME)
     _run_docker("plugin", "rm", NAME)

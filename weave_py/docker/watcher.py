@@ -14,11 +14,11 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, Protocol
 
-from weave_py.docker.engine import Engine, EngineError, NotThereError, TooLargeError
-from weave_py.docker.events import Event
+from weave_py.docker.engine import Engine, EngineError, ObjectNotFoundError, ResponseTooLargeError
+from weave_py.docker.events import EngineEvent
 from weave_py.docker.names import MAX_NAMES, ContainerRecord, derive_records, find_omitted_names
 from weave_py.docker.timing import TIMING
-from weave_py.host.containers.docker_port import port_name
+from weave_py.host.containers.docker_port import derive_port_name
 
 # Each inspection takes a file descriptor.
 _PARALLEL_INSPECTIONS = 32
@@ -32,7 +32,7 @@ _RESYNC = "list"
 _Job = Callable[[], Awaitable[None]]
 
 
-class Names(Protocol):
+class NameRegistry(Protocol):
     """The name service (`dns.service.NameService`)."""
 
     @property
@@ -41,10 +41,10 @@ class Names(Protocol):
     def delete(
         self, *, hostname: str | None = None, container: str | None = None, address: str | None = None
     ) -> int: ...
-    def supersede(self, container: str, names: Collection[tuple[str, str]]) -> int: ...
+    def remove_superseded_names(self, container: str, names: Collection[tuple[str, str]]) -> int: ...
 
 
-class Leases(Protocol):
+class ContainerLifecycle(Protocol):
     """The part of IPAM that tracks the lifecycle of containers (`weave_py.ipam.service.Ipam`)."""
 
     def container_died(self, ident: str) -> None: ...
@@ -52,7 +52,7 @@ class Leases(Protocol):
     def container_destroyed(self, ident: str) -> None: ...
 
 
-class Follower:
+class ContainerWatcher:
     """Watches one engine. `names` and `leases` are None if the router runs without DNS or IPAM.
 
     The jobs in `connected` start with each connection to the engine, and are cancelled when it ends. `started` is
@@ -63,8 +63,8 @@ class Follower:
     def __init__(
         self,
         path: str,
-        names: Names | None,
-        leases: Leases | None,
+        names: NameRegistry | None,
+        leases: ContainerLifecycle | None,
         log: logging.Logger,
         *,
         connected: Sequence[Callable[[Engine], Awaitable[None]]] = (),
@@ -108,7 +108,7 @@ class Follower:
     async def _watch_events(self, engine: Engine) -> None:
         try:
             # The engine responds just before it subscribes us, so it is asked to replay the events from now on.
-            async with engine.events(_EVENTS, time.time()) as events:
+            async with engine.subscribe_to_events(_EVENTS, time.time()) as events:
                 self._jobs.request(_RESYNC, partial(self._resync_containers, engine))
                 for number, job in enumerate(self._connected):
                     self._jobs.request(f"job {number}", partial(job, engine))
@@ -119,10 +119,10 @@ class Follower:
         raise EngineError("the Docker engine ended")
 
     async def _resync_containers(self, engine: Engine) -> None:
-        for ident in (*await engine.containers(), *self._registered):
+        for ident in (*await engine.list_running_containers(), *self._registered):
             self._request_update(engine, ident)
 
-    def _handle_event(self, engine: Engine, event: Event) -> None:
+    def _handle_event(self, engine: Engine, event: EngineEvent) -> None:
         ident = event.container
         if not event.kind:
             self._jobs.request(_RESYNC, partial(self._resync_containers, engine))
@@ -145,8 +145,8 @@ class Follower:
         """Attach a container if it is marked, and register its current names."""
         try:
             async with self._inspections:
-                container = await engine.container(ident)
-        except NotThereError:
+                container = await engine.inspect_container(ident)
+        except ObjectNotFoundError:
             container = {}
         if not (container.get("State") or {}).get("Running"):
             self._remove_records(ident)
@@ -184,7 +184,7 @@ class Follower:
         if self._names is None or not (records or registered):
             return
         if not registered:
-            self._names.supersede(ident, records)
+            self._names.remove_superseded_names(ident, records)
         for name in sorted(registered - records):
             self._names.delete(hostname=name.hostname, container=ident, address=name.address)
         # All names are added again: the router removes names when their lease or container ends, which may be back.
@@ -227,7 +227,7 @@ class _JobRunner:
             self._requested.remove(key)
             try:
                 await job()
-            except TooLargeError as error:
+            except ResponseTooLargeError as error:
                 self._log.warning("Docker's container %.12s is ignored: %s; shorten its labels", key, error)
             except EngineError as error:
                 failures += 1
@@ -243,6 +243,6 @@ class _JobRunner:
 def is_on_bridge(endpoint: str) -> bool:
     """Whether the plugin created the endpoint with this ID."""
     try:
-        return bool(socket.if_nametoindex(port_name(endpoint)))
+        return bool(socket.if_nametoindex(derive_port_name(endpoint)))
     except (OSError, ValueError):
         return False

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from datetime import datetime
 from ipaddress import IPv4Interface, IPv4Network
 
-from linux.netlink.links import addresses, by_name
-from weave_py.doctor.check import Host
+from linux.netlink.links import get_link, list_addresses
+from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding, error, warning
 from weave_py.doctor.timing import TIMING
 from weave_py.host.bridge.tap import TAP_NAME
@@ -16,31 +16,31 @@ from weave_py.host.bridge.tap import TAP_NAME
 _MIN_REPAIRS = 3
 
 
-def find_missing_objects(host: Host) -> Iterator[Finding]:
+def find_missing_objects(host: CheckedHost) -> Iterator[Finding]:
     """The router's missing devices and addresses, and the kernel objects that it fails to restore."""
-    failures = host.said.get("Bridge", {}).get("Failures", [])
+    failures = host.sections.get("Bridge", {}).get("Failures", [])
     for failure in failures:
         yield error(failure, "remove the cause; the router then restores it by itself")
     remedy = "the router restores it within 2 s; if not, its log has the reason"
-    link = by_name(host.bridge)
+    link = get_link(host.bridge)
     if link is None:
         yield error(f"bridge {host.bridge} is missing", remedy)
         return
-    exposure, present = host.said.get("Exposure"), addresses(link.index)
+    exposure, present = host.sections.get("Exposure"), list_addresses(link.index)
     expected = [*(row["Address"] for row in exposure["Addresses"]), exposure["NamesAddress"]] if exposure else []
     for address in dict.fromkeys(expected):
         if address and address not in present:
             yield error(f"bridge {host.bridge} lacks its address {address}", remedy)
-    if by_name(TAP_NAME) is None and not any(TAP_NAME in failure for failure in failures):
+    if get_link(TAP_NAME) is None and not any(TAP_NAME in failure for failure in failures):
         yield error(f"the router's port {TAP_NAME} was removed", remedy)
 
 
-def find_inherited_addresses(host: Host) -> Iterator[Finding]:
+def find_inherited_addresses(host: CheckedHost) -> Iterator[Finding]:
     """Addresses of other ranges that were on the bridge before this router started."""
-    ipam = host.said.get("IPAM")
+    ipam = host.sections.get("IPAM")
     if ipam is None:
         return
-    for address in host.said.get("Exposure", {}).get("Found", ()):
+    for address in host.sections.get("Exposure", {}).get("Found", ()):
         if not IPv4Interface(address).network.overlaps(IPv4Network(ipam["Range"])):
             yield warning(
                 f"bridge {host.bridge} had {address} before this router started, outside the range {ipam['Range']}: "
@@ -49,9 +49,9 @@ def find_inherited_addresses(host: Host) -> Iterator[Finding]:
             )
 
 
-def find_interference(host: Host) -> Iterator[Finding]:
+def find_interference(host: CheckedHost) -> Iterator[Finding]:
     """Another program keeps removing what the router restores."""
-    repairs = host.said.get("Bridge", {}).get("Repairs", ())
+    repairs = host.sections.get("Bridge", {}).get("Repairs", ())
     recent = Counter(row["What"] for row in repairs if _seconds_since(row["Time"]) < TIMING.repair_window)
     for what, count in recent.items():
         if count >= _MIN_REPAIRS:

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Host:
+class CheckedHost:
     """The host to check, and its router's report (None if no router answers).
 
     `control` is the HTTP API's `host:port` or socket, `prefix` the path prefix of the state files, and `files` the
@@ -28,7 +28,7 @@ class Host:
     root: bool = True
 
     @property
-    def said(self) -> "Report":
+    def sections(self) -> "Report":
         """The report, or an empty one if no router answers."""
         return self.report or {}
 
@@ -42,7 +42,7 @@ class Check(NamedTuple):
     """
 
     subject: str
-    run: Callable[[Host], Iterable[Finding]]
+    run: Callable[[CheckedHost], Iterable[Finding]]
     router: bool = False
     root: bool = False
     watched: bool = True

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from weave_py.doctor.check import Host
+from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding, error
 
 _REMEDIES = (
@@ -14,9 +14,9 @@ _REMEDIES = (
 _DEFAULT_REMEDY = "check the API server and the node's connection to it: kubectl get --raw /readyz"
 
 
-def find_failed_watch(host: Host) -> Iterator[Finding]:
+def find_failed_watch(host: CheckedHost) -> Iterator[Finding]:
     """The API server refuses this node or does not answer, so new and deleted nodes are not noticed."""
-    problem = host.said.get("Cluster", {}).get("Problem")
+    problem = host.sections.get("Cluster", {}).get("Problem")
     if problem:
         remedy = next((remedy for text, remedy in _REMEDIES if text in problem), _DEFAULT_REMEDY)
         yield error(f"this node does not learn of changes in its cluster: {problem}", remedy, key="cluster")

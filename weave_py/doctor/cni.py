@@ -4,22 +4,24 @@ import os
 from collections.abc import Iterator
 
 from weave_py.cni import competing as others
-from weave_py.cni.directories import places
+from weave_py.cni.directories import find_cni_directories
 from weave_py.cni.install import CONFIGURATION
-from weave_py.doctor.check import Host
+from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding, error
 
 # The router's container can only read the node's CNI configurations; the init container writes them.
 _ON_KUBERNETES = "kubectl -n kube-system set env daemonset/weave-net -c weave-init WEAVE_CNI_REPLACE=1"
 
 
-def configurations(host: Host) -> Iterator[Finding]:
+def find_cni_conflicts(host: CheckedHost) -> Iterator[Finding]:
     """Configurations of other networks that a runtime prefers to ours, and runtimes that look for plugins elsewhere."""
-    installed = [location for location in places(host.files) if (location.configurations / CONFIGURATION).exists()]
+    installed = [
+        location for location in find_cni_directories(host.files) if (location.configurations / CONFIGURATION).exists()
+    ]
     for directory in dict.fromkeys(location.configurations for location in installed):
-        for path in others.before(directory, CONFIGURATION):
+        for path in others.list_preferred_files(directory, CONFIGURATION):
             yield error(
-                f"pods get {others.network(path)}: the runtime prefers {path} to {CONFIGURATION}",
+                f"pods get {others.describe_network(path)}: the runtime prefers {path} to {CONFIGURATION}",
                 "weave setup-cni --replace" if os.access(directory, os.W_OK) else _ON_KUBERNETES,
             )
     for location in installed:

@@ -2,17 +2,17 @@
 
 from collections.abc import Iterator
 
-from weave_py.doctor.check import Host
+from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding, warning
-from weave_py.host.containers.pod_port import pod_port
+from weave_py.host.containers.pod_port import parse_pod_alias
 
 # Smaller numbers occur by chance, for example after a container's address changed.
 _MIN_DROPS = 10
 
 
-def forged_sources(host: Host) -> Iterator[Finding]:
+def find_spoofed_sources(host: CheckedHost) -> Iterator[Finding]:
     """Pods whose frames the anti-spoofing filter drops, and hosts on which that filter does not work."""
-    filters = host.said.get("CNI", {}).get("Guards")
+    filters = host.sections.get("CNI", {}).get("Guards")
     if filters is None:
         return
     if problem := filters["Problem"]:
@@ -24,7 +24,7 @@ def forged_sources(host: Host) -> Iterator[Finding]:
     for port in filters.get("Ports", ()):
         count = sum(port["Dropped"].values())
         if count >= _MIN_DROPS and not port["AnySource"]:
-            pod = pod_port(port["Alias"])
+            pod = parse_pod_alias(port["Alias"])
             target = "PID" if pod is None else pod.container
             yield warning(
                 f"{count} frames of a pod were dropped at {port['Port']}: their source addresses are not the pod's",
@@ -34,9 +34,9 @@ def forged_sources(host: Host) -> Iterator[Finding]:
             )
 
 
-def find_mesh_port_drops(host: Host) -> Iterator[Finding]:
+def find_mesh_port_drops(host: CheckedHost) -> Iterator[Finding]:
     """Containers that try to connect to routers."""
-    count = host.said.get("Exposure", {}).get("Drops", {}).get("to-mesh-ports", 0)
+    count = host.sections.get("Exposure", {}).get("Drops", {}).get("to-mesh-ports", 0)
     if count >= _MIN_DROPS:
         yield warning(
             f"containers of this host sent {count} packets to the mesh's ports, which are closed to them",
@@ -45,9 +45,9 @@ def find_mesh_port_drops(host: Host) -> Iterator[Finding]:
         )
 
 
-def find_mac_flooding(host: Host) -> Iterator[Finding]:
+def find_mac_flooding(host: CheckedHost) -> Iterator[Finding]:
     """More MAC addresses behind one host than the table holds."""
-    count = (host.said["Router"].get("Frames") or {}).get("mac-evicted", 0)
+    count = (host.sections["Router"].get("Frames") or {}).get("mac-evicted", 0)
     if count >= _MIN_DROPS:
         yield warning(
             f"{count} MAC addresses were evicted: one host has more of them than its containers can need",
@@ -56,9 +56,9 @@ def find_mac_flooding(host: Host) -> Iterator[Finding]:
         )
 
 
-def find_spoofed_datagrams(host: Host) -> Iterator[Finding]:
+def find_spoofed_datagrams(host: CheckedHost) -> Iterator[Finding]:
     """Unencrypted frames with a peer's name from an address that is not the peer's."""
-    for link in host.said["Router"].get("Sleeve", {}).get("Links") or ():
+    for link in host.sections["Router"].get("Sleeve", {}).get("Links") or ():
         count = link["Counts"].get("foreign-address", 0)
         if count >= _MIN_DROPS:
             yield warning(

@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from linux.errors import HostError
-from linux.netlink.links import exists, ports
+from linux.netlink.links import link_exists, list_bridge_ports
 from weave_py.docker.engine import Engine, EngineError
-from weave_py.doctor.check import Host
+from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding, warning
-from weave_py.host.containers.docker_port import port_name
+from weave_py.host.containers.docker_port import derive_port_name
 
 if TYPE_CHECKING:
     from weave_py.status.report_types import PluginReport
@@ -26,19 +26,19 @@ _SERVICE, _SOCKET = "weave.service", "weave-docker.socket"
 _NAMING_RELEASE = 29
 
 
-def plugin(host: Host) -> Iterator[Finding]:
+def find_plugin_problems(host: CheckedHost) -> Iterator[Finding]:
     """An engine whose containers cannot use `--network weave`.
 
     An installed package alone is not a problem: Docker's bridge shows that an engine has run in this network namespace.
     """
-    if "Plugin" not in host.said and any((host.files / path).exists() for path in _ENGINE) and exists(_BRIDGE):
+    if "Plugin" not in host.sections and any((host.files / path).exists() for path in _ENGINE) and link_exists(_BRIDGE):
         yield warning(
             "Docker is installed, and this router does not serve its network plugin",
             "start the router with --plugin if containers use 'docker run --network weave'",
             key="docker-plugin",
         )
-    if "Plugin" in host.said:
-        yield from _check_plugin_networks(host.said["Plugin"])
+    if "Plugin" in host.sections:
+        yield from _check_plugin_networks(host.sections["Plugin"])
 
 
 def _check_plugin_networks(section: "PluginReport") -> Iterator[Finding]:
@@ -63,7 +63,7 @@ def _check_plugin_networks(section: "PluginReport") -> Iterator[Finding]:
         )
 
 
-def find_wrong_unit_order(host: Host) -> Iterator[Finding]:
+def find_wrong_unit_order(host: CheckedHost) -> Iterator[Finding]:
     """systemd units that start the engine before the plugin's sockets exist.
 
     After a reboot, the engine would then fail to start the mesh's containers.
@@ -71,7 +71,7 @@ def find_wrong_unit_order(host: Host) -> Iterator[Finding]:
     directories = [host.files / name for name in _UNIT_DIRECTORIES]
     service = next((directory / _SERVICE for directory in directories if (directory / _SERVICE).is_file()), None)
     if (
-        "Plugin" not in host.said
+        "Plugin" not in host.sections
         or service is None
         or any((directory / _SOCKET).is_file() for directory in directories)
     ):
@@ -87,9 +87,9 @@ def find_wrong_unit_order(host: Host) -> Iterator[Finding]:
         )
 
 
-def find_overlapping_pools(host: Host) -> Iterator[Finding]:
+def find_overlapping_pools(host: CheckedHost) -> Iterator[Finding]:
     """Address pools in Docker's settings that overlap the mesh's range."""
-    ipam = host.said.get("IPAM")
+    ipam = host.sections.get("IPAM")
     if not ipam:
         return
     mesh_range = IPv4Network(ipam["Range"])
@@ -102,11 +102,11 @@ def find_overlapping_pools(host: Host) -> Iterator[Finding]:
             )
 
 
-def find_missing_live_restore(host: Host) -> Iterator[Finding]:
+def find_missing_live_restore(host: CheckedHost) -> Iterator[Finding]:
     """An engine whose restart may change the addresses of the mesh's containers."""
-    section = host.said.get("Plugin")
+    section = host.sections.get("Plugin")
     path = section["EngineSocket"] if section and section.get("EngineAnswers") else ""
-    if not path or not any(port.name.startswith(port_name("")) for port in ports(host.bridge)):
+    if not path or not any(port.name.startswith(derive_port_name("")) for port in list_bridge_ports(host.bridge)):
         return
     info = asyncio.run(_query_engine(path))
     version = str(info.get("ServerVersion"))
@@ -126,7 +126,7 @@ async def _query_engine(path: str) -> Mapping[str, Any]:
     engine = Engine(path)
     try:
         await engine.connect()
-        return await engine.info()
+        return await engine.fetch_info()
     except EngineError as error:
         raise HostError(str(error)) from error
 

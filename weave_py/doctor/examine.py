@@ -7,14 +7,14 @@ from typing import TypedDict
 
 from linux.errors import HostError
 from linux.nft.wire import NftError
-from weave_py.doctor.check import Check, Host
+from weave_py.doctor.check import Check, CheckedHost
 from weave_py.doctor.checks import CHECKS, SUBJECTS
 from weave_py.doctor.finding import Finding, Severity, pluralize
-from weave_py.log import printable
+from weave_py.log import escape_unprintable
 
 
 @dataclass(frozen=True, slots=True)
-class Result:
+class CheckResult:
     """The findings, errors first, and the reason for each subject that could not be checked."""
 
     findings: tuple[Finding, ...]
@@ -38,7 +38,7 @@ class DoctorDocument(TypedDict):
     Repaired: list[str]
 
 
-def examine(host: Host, checks: Sequence[Check] = CHECKS) -> Result:
+def run_checks(host: CheckedHost, checks: Sequence[Check] = CHECKS) -> CheckResult:
     """Run every check that is possible here."""
     findings: list[Finding] = []
     skipped: dict[str, str] = {}
@@ -55,10 +55,12 @@ def examine(host: Host, checks: Sequence[Check] = CHECKS) -> Result:
         skipped.setdefault(check.subject, reason)
     order = (Severity.ERROR, Severity.WARNING)
     findings.sort(key=lambda finding: (order.index(finding.severity), SUBJECTS.index(finding.check)))
-    return Result(tuple(findings), {subject: reason for subject, reason in skipped.items() if subject not in checked})
+    return CheckResult(
+        tuple(findings), {subject: reason for subject, reason in skipped.items() if subject not in checked}
+    )
 
 
-def _reason_to_skip(check: Check, host: Host) -> str:
+def _reason_to_skip(check: Check, host: CheckedHost) -> str:
     if check.router and host.report is None:
         return "no router answers"
     return "needs root: run it with sudo" if check.root and not host.root else ""
@@ -68,7 +70,7 @@ def _is_permission_error(error: Exception) -> bool:
     return getattr(error, "errno", None) in (errno.EPERM, errno.EACCES)
 
 
-def repair(findings: Sequence[Finding]) -> list[str]:
+def apply_fixes(findings: Sequence[Finding]) -> list[str]:
     """Apply the safe fixes, which needs root. Returns a line for each outcome."""
     outcomes = []
     for finding in findings:
@@ -80,7 +82,7 @@ def repair(findings: Sequence[Finding]) -> list[str]:
     return outcomes
 
 
-def as_document(result: Result, repaired: Sequence[str] = ()) -> DoctorDocument:
+def build_document(result: CheckResult, repaired: Sequence[str] = ()) -> DoctorDocument:
     """Build the JSON document. `repaired` has the outcomes of earlier fixes."""
     return {
         "Findings": [
@@ -99,12 +101,12 @@ def as_document(result: Result, repaired: Sequence[str] = ()) -> DoctorDocument:
     }
 
 
-def text(document: DoctorDocument) -> str:
+def format_document(document: DoctorDocument) -> str:
     """Format the document as text: the fixes, two lines for each finding, and the subjects that were checked."""
-    lines = [printable(line) for line in document["Repaired"]]
+    lines = [escape_unprintable(line) for line in document["Repaired"]]
     for finding in document["Findings"]:
-        lines.append(f"{finding['Severity']:<7} {finding['Check']}: {printable(finding['What'])}")
-        lines.append(f"        remedy: {printable(finding['Remedy'])}")
+        lines.append(f"{finding['Severity']:<7} {finding['Check']}: {escape_unprintable(finding['What'])}")
+        lines.append(f"        remedy: {escape_unprintable(finding['Remedy'])}")
         if finding["Fixable"]:
             lines.append("        or: weave doctor --fix")
     total = pluralize(len(document["Findings"]), "finding") if document["Findings"] else "no findings"

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from mesh.base.text import legible
+from mesh.base.text import sanitise_text
 
 # Findings quote names of interfaces, processes and files, which may be any bytes. A remedy may list hundreds of routes.
 _MAX_CHARACTERS = 1 << 16
@@ -34,11 +34,15 @@ class Finding:
 
 
 def error(what: str, remedy: str, *, key: str = "", fix: Callable[[], str] | None = None) -> Finding:
-    return Finding(Severity.ERROR, legible(what, _MAX_CHARACTERS), legible(remedy, _MAX_CHARACTERS), key, fix)
+    return Finding(
+        Severity.ERROR, sanitise_text(what, _MAX_CHARACTERS), sanitise_text(remedy, _MAX_CHARACTERS), key, fix
+    )
 
 
 def warning(what: str, remedy: str, *, key: str = "", fix: Callable[[], str] | None = None) -> Finding:
-    return Finding(Severity.WARNING, legible(what, _MAX_CHARACTERS), legible(remedy, _MAX_CHARACTERS), key, fix)
+    return Finding(
+        Severity.WARNING, sanitise_text(what, _MAX_CHARACTERS), sanitise_text(remedy, _MAX_CHARACTERS), key, fix
+    )
 
 
 def pluralize(count: int, noun: str) -> str:

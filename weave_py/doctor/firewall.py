@@ -9,24 +9,24 @@ from functools import partial
 
 from linux.errors import HostError
 from linux.nft import readback
-from linux.nft.ruleset import Family, Hook, Policy
+from linux.nft.ruleset import ChainPolicy, Family, Hook
 from linux.nft.wire import NftError
-from weave_py.doctor.check import Host
+from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding, error, warning
 from weave_py.doctor.timing import TIMING
 from weave_py.host.firewall import foreign_filters
-from weave_py.host.firewall.forward_chain import obstacles
+from weave_py.host.firewall.forward_chain import describe_blocking_chains
 from weave_py.host.firewall.rules import TABLE
-from weave_py.host.firewall.underlay_bridges import Reason
+from weave_py.host.firewall.underlay_bridges import OpenReason
 
 _DNS_PORT = 53
 _PERSIST = "add the rule to /etc/nftables.conf as well"
 
 
-def foreign_chains(host: Host) -> Iterator[Finding]:
+def find_dropping_forward_chains(host: CheckedHost) -> Iterator[Finding]:
     """Forward chains whose default is to drop."""
     try:
-        lines = obstacles(host.bridge, (TABLE,))
+        lines = describe_blocking_chains(host.bridge, (TABLE,))
     except NftError:
         # The kernel has no nftables, which the feature probe reports.
         return
@@ -36,21 +36,21 @@ def foreign_chains(host: Host) -> Iterator[Finding]:
         yield warning(what, remedy, fix=fix)
 
 
-def find_shared_bridges(host: Host) -> Iterator[Finding]:
+def find_shared_bridges(host: CheckedHost) -> Iterator[Finding]:
     """Bridges that are exempt from filtering for their virtual machines, and therefore for their containers too."""
-    for bridge in host.said.get("Exposure", {}).get("OpenBridges", ()):
-        if bridge["Reason"] == Reason.VIRTUAL_MACHINE and bridge["HasContainers"]:
+    for bridge in host.sections.get("Exposure", {}).get("OpenBridges", ()):
+        if bridge["Reason"] == OpenReason.VIRTUAL_MACHINE and bridge["HasContainers"]:
             yield warning(
                 f"containers on {bridge['Name']} reach the mesh's ports, since a virtual machine is on that bridge",
                 f"move the containers to another bridge; if you trust them, use --peer-bridges {bridge['Name']}",
             )
 
 
-def find_unzoned_bridge(host: Host) -> Iterator[Finding]:
+def find_unzoned_bridge(host: CheckedHost) -> Iterator[Finding]:
     """firewalld rejects traffic of interfaces that are in no zone, also between containers of this host."""
-    if "firewalld" not in readback.tables(Family.INET):
+    if "firewalld" not in readback.list_tables(Family.INET):
         return
-    chains = [name for name in readback.chains("firewalld", Family.INET) if name.startswith("filter_INPUT")]
+    chains = [name for name in readback.list_chains("firewalld", Family.INET) if name.startswith("filter_INPUT")]
     if any(_matches_bridge(host.bridge, "firewalld", chain, Family.INET) for chain in chains):
         return
     add = f"--zone=trusted --add-interface={host.bridge}"
@@ -61,15 +61,17 @@ def find_unzoned_bridge(host: Host) -> Iterator[Finding]:
     )
 
 
-def find_dropped_dns(host: Host) -> Iterator[Finding]:
+def find_dropped_dns(host: CheckedHost) -> Iterator[Finding]:
     """ufw, or rules of iptables, drop containers' DNS queries."""
     dropping = [
-        chain for chain in readback.base_chains(Hook.INPUT)
-        if chain.policy is Policy.DROP and (chain.family, chain.table, chain.name) == (Family.IP, "filter", "INPUT")
-    ]  # fmt: skip
+        chain
+        for chain in readback.list_base_chains(Hook.INPUT)
+        if chain.policy is ChainPolicy.DROP
+        and (chain.family, chain.table, chain.name) == (Family.IP, "filter", "INPUT")
+    ]
     if not dropping:
         return
-    chains = [name for name in readback.chains("filter", Family.IP) if name == "INPUT" or name.endswith("-input")]
+    chains = [name for name in readback.list_chains("filter", Family.IP) if name == "INPUT" or name.endswith("-input")]
     if any(_matches_bridge(host.bridge, "filter", chain, Family.IP) for chain in chains):
         return
     if "ufw-user-input" in chains:
@@ -88,19 +90,19 @@ def find_dropped_dns(host: Host) -> Iterator[Finding]:
         )
 
 
-def input_filtered(host: Host) -> Iterator[Finding]:
+def find_dropping_input_chains(host: CheckedHost) -> Iterator[Finding]:
     """Hand-written input chains, as in /etc/nftables.conf, that drop traffic from containers or other hosts."""
     unproven = host.report is not None and not _has_inbound(host)
-    for chain in foreign_filters.dropping(Hook.INPUT):
-        name = foreign_filters.title(chain)
-        if host.said.get("DNS") and not foreign_filters.passes(chain, host.bridge, _DNS_PORT):
+    for chain in foreign_filters.list_dropping_chains(Hook.INPUT):
+        name = foreign_filters.format_chain(chain)
+        if host.sections.get("DNS") and not foreign_filters.accepts_bridge_traffic(chain, host.bridge, _DNS_PORT):
             command = f"nft insert rule {name} iifname {host.bridge} meta l4proto {{ tcp, udp }} th dport 53 accept"
             yield error(
                 f"chain {name} drops containers' DNS queries to this host",
                 f"{_PERSIST}: {command}",
                 fix=partial(_run_commands, command),
             )
-        if unproven and not foreign_filters.admits(chain, host.bridge, host.port):
+        if unproven and not foreign_filters.accepts_peer_traffic(chain, host.bridge, host.port):
             ports = (f"tcp dport {host.port}", f"udp dport {host.port}-{host.port + 1}")
             yield warning(
                 f"chain {name} blocks the routers of other hosts: TCP port {host.port} is closed",
@@ -108,38 +110,40 @@ def input_filtered(host: Host) -> Iterator[Finding]:
             )
 
 
-def find_closed_mesh_ports(host: Host) -> Iterator[Finding]:
+def find_closed_mesh_ports(host: CheckedHost) -> Iterator[Finding]:
     """firewalld or ufw block the routers of other hosts, as both do by default."""
     if _has_inbound(host):
         return
     what = f"blocks the routers of other hosts: TCP port {host.port} is closed"
     udp_ports = f"{host.port}{{}}{host.port + 1}/udp"
-    if "firewalld" in readback.tables(Family.INET) and not _firewalld_admits(host):
+    if "firewalld" in readback.list_tables(Family.INET) and not _firewalld_admits(host):
         add = f"--add-port={host.port}/tcp --add-port={udp_ports.format('-')}"
         yield warning(f"firewalld {what}", f"firewall-cmd {add} && firewall-cmd --permanent {add}")
-    rules = readback.rules("filter", "ufw-user-input", Family.IP)
-    if "ufw-user-input" in readback.chains("filter", Family.IP) and not any(_rule_admits(host, rule) for rule in rules):
+    rules = readback.list_rules("filter", "ufw-user-input", Family.IP)
+    if "ufw-user-input" in readback.list_chains("filter", Family.IP) and not any(
+        _rule_admits(host, rule) for rule in rules
+    ):
         yield warning(f"ufw {what}", f"ufw allow {host.port}/tcp && ufw allow {udp_ports.format(':')}")
 
 
-def _has_inbound(host: Host) -> bool:
+def _has_inbound(host: CheckedHost) -> bool:
     """Whether a peer has connected to this router, which proves that the mesh's port is open."""
-    rows = host.said.get("Router", {}).get("Connections") or ()
+    rows = host.sections.get("Router", {}).get("Connections") or ()
     return any(row["State"] == "established" and not row["Outbound"] for row in rows)
 
 
-def _firewalld_admits(host: Host) -> bool:
+def _firewalld_admits(host: CheckedHost) -> bool:
     """Whether the zone of an interface other than the bridge accepts everything, or any zone the mesh's port."""
-    for rule in readback.rules("firewalld", "filter_INPUT_ZONES"):
+    for rule in readback.list_rules("firewalld", "filter_INPUT_ZONES"):
         if rule.verdict == "filter_IN_trusted" and f"in {host.bridge}" not in rule.interfaces:
             return True
     chains = [
-        name for name in readback.chains("firewalld") if name.startswith("filter_IN_") and name.endswith("_allow")
+        name for name in readback.list_chains("firewalld") if name.startswith("filter_IN_") and name.endswith("_allow")
     ]
-    return any(_rule_admits(host, rule) for chain in chains for rule in readback.rules("firewalld", chain))
+    return any(_rule_admits(host, rule) for chain in chains for rule in readback.list_rules("firewalld", chain))
 
 
-def _rule_admits(host: Host, rule: readback.Rule) -> bool:
+def _rule_admits(host: CheckedHost, rule: readback.RuleSummary) -> bool:
     """Whether a rule accepts the mesh's port, or all packets of a source."""
     everything = rule.expressions[:1] == ("payload",) and "match" not in rule.expressions and not rule.port
     return rule.port == host.port or (everything and rule.verdict == "accept" and not rule.interfaces)
@@ -147,7 +151,7 @@ def _rule_admits(host: Host, rule: readback.Rule) -> bool:
 
 def _matches_bridge(bridge: str, table: str, chain: str, family: Family) -> bool:
     """Whether a rule of the chain matches packets from the bridge."""
-    return any(f"in {bridge}" in rule.interfaces for rule in readback.rules(table, chain, family))
+    return any(f"in {bridge}" in rule.interfaces for rule in readback.list_rules(table, chain, family))
 
 
 def _run_commands(*commands: str) -> str:

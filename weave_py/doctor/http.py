@@ -2,13 +2,13 @@
 
 from collections.abc import Iterator
 
-from weave_py.doctor.check import Host
+from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding, pluralize, warning
 
 
-def find_refused_requests(host: Host) -> Iterator[Finding]:
+def find_refused_requests(host: CheckedHost) -> Iterator[Finding]:
     """Requests with unknown host names or without permission, and clients that exceed a limit."""
-    http = host.said.get("HTTP")
+    http = host.sections.get("HTTP")
     if http is None:
         return
     counts = http["Refused"]

@@ -4,10 +4,10 @@ from collections.abc import Iterator
 from ipaddress import IPv6Network, ip_interface
 from pathlib import Path
 
-from linux.netlink.routes6 import has_default6
-from weave_py.doctor.check import Host
+from linux.netlink.routes6 import has_default_route6
+from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding, error, pluralize, warning
-from weave_py.host.forwarding6 import forward
+from weave_py.host.forwarding6 import enable_ipv6_forwarding
 
 _FORWARDING = Path("/proc/sys/net/ipv6/conf/all/forwarding")
 _UNIQUE_LOCAL = IPv6Network("fc00::/7")
@@ -15,9 +15,9 @@ _UNIQUE_LOCAL = IPv6Network("fc00::/7")
 _MIN_MTU = 1280
 
 
-def find_missing_egress(host: Host) -> Iterator[Finding]:
+def find_missing_egress(host: CheckedHost) -> Iterator[Finding]:
     """IPv6 packets from containers or this host cannot reach services and other networks."""
-    if not host.said.get("Exposure", {}).get("IPv6"):
+    if not host.sections.get("Exposure", {}).get("IPv6"):
         return
     if _FORWARDING.exists() and _FORWARDING.read_text().strip() == "0":
         yield error(
@@ -26,7 +26,7 @@ def find_missing_egress(host: Host) -> Iterator[Finding]:
             "order removes this host's default route",
             fix=_enable_forwarding,
         )
-    if host.said.get("CNI", {}).get("Calls", {}).get("ADD") and not has_default6():
+    if host.sections.get("CNI", {}).get("Calls", {}).get("ADD") and not has_default_route6():
         yield warning(
             "this host has no IPv6 default route: its pods reach IPv6 services, but the host itself does not",
             "ip -6 route add SERVICE_RANGE dev lo, with the API server's --service-cluster-ip-range",
@@ -34,14 +34,14 @@ def find_missing_egress(host: Host) -> Iterator[Finding]:
 
 
 def _enable_forwarding() -> str:
-    uplinks = forward()
+    uplinks = enable_ipv6_forwarding()
     precondition = f", after accept_ra=2 for {', '.join(uplinks)}" if uplinks else ""
     return f"sysctl -w net.ipv6.conf.all.forwarding=1{precondition} (until the next boot)"
 
 
-def find_unusable_prefix(host: Host) -> Iterator[Finding]:
+def find_unusable_prefix(host: CheckedHost) -> Iterator[Finding]:
     """A public prefix, which makes applications time out, or an MTU that is too small for IPv6."""
-    text = host.said.get("IPAM", {}).get("Range6")
+    text = host.sections.get("IPAM", {}).get("Range6")
     if not text:
         return
     if not IPv6Network(text).subnet_of(_UNIQUE_LOCAL):
@@ -50,7 +50,7 @@ def find_unusable_prefix(host: Host) -> Iterator[Finding]:
             "applications wait for a timeout before they use IPv4",
             "use a unique local prefix (fd…) on all hosts, or auto",
         )
-    fastdp = host.said["Router"].get("Fastdp")
+    fastdp = host.sections["Router"].get("Fastdp")
     mtu = fastdp["MTU"] if fastdp else _MIN_MTU
     if mtu < _MIN_MTU:
         yield error(
@@ -59,17 +59,17 @@ def find_unusable_prefix(host: Host) -> Iterator[Finding]:
         )
 
 
-def find_ipv4_only_containers(host: Host) -> Iterator[Finding]:
+def find_ipv4_only_containers(host: CheckedHost) -> Iterator[Finding]:
     """Containers that were attached before IPv6 was enabled."""
-    ipam = host.said.get("IPAM")
+    ipam = host.sections.get("IPAM")
     if not ipam or 4 not in ipam.get("Families", ()) or not ipam.get("Range6"):
         return
-    from weave_py.host.containers.discovery import containers
+    from weave_py.host.containers.discovery import list_containers
 
     mesh_range = ip_interface(ipam["Range"]).network
     idents = [
         container.ident
-        for container in containers(host.bridge)
+        for container in list_containers(host.bridge)
         # Docker's networks have IPv4 only.
         if container.namespace
         and container.port.startswith("vethwepl")

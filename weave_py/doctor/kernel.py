@@ -7,7 +7,7 @@ import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from weave_py.doctor.check import Host
+from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding, Severity, error, warning
 from weave_py.doctor.timing import TIMING
 
@@ -22,7 +22,7 @@ _FEATURES = {
 }
 
 
-def find_old_kernel(host: Host, release: str = "") -> Iterator[Finding]:
+def find_old_kernel(host: CheckedHost, release: str = "") -> Iterator[Finding]:
     """The kernel is older than the router supports."""
     major, minor = (release or os.uname().release).split(".")[:2]
     version = int(major), int("".join(digit for digit in minor if digit.isdigit()) or 0)
@@ -32,14 +32,14 @@ def find_old_kernel(host: Host, release: str = "") -> Iterator[Finding]:
         )
 
 
-def find_missing_features(host: Host) -> Iterator[Finding]:
+def find_missing_features(host: CheckedHost) -> Iterator[Finding]:
     """Devices and tables that this kernel cannot create."""
     yield from describe_missing_features(_probe_features())
 
 
-def find_disabled_fastdp(host: Host) -> Iterator[Finding]:
+def find_disabled_fastdp(host: CheckedHost) -> Iterator[Finding]:
     """fastdp is enabled, but cannot run on this kernel."""
-    problem = host.said.get("Router", {}).get("FastdpProblem")
+    problem = host.sections.get("Router", {}).get("FastdpProblem")
     if problem:
         remedy = (
             "load the modules for encryption: modprobe -a esp4 gcm seqiv xfrm_user; then restart the router"
@@ -49,7 +49,7 @@ def find_disabled_fastdp(host: Host) -> Iterator[Finding]:
         yield warning(f"frames use sleeve, which costs CPU time: {problem}", f"{remedy}; or start it with --no-fastdp")
 
 
-def find_read_only_sysctls(host: Host, setting: Path = _SAMPLE_SYSCTL) -> Iterator[Finding]:
+def find_read_only_sysctls(host: CheckedHost, setting: Path = _SAMPLE_SYSCTL) -> Iterator[Finding]:
     """Something, such as AppArmor, forbids this process to write the sysctls of interfaces."""
     try:
         setting.open("r+").close()

@@ -11,14 +11,14 @@ from fnmatch import fnmatchcase
 from ipaddress import IPv4Interface
 from pathlib import Path
 
-from linux.netlink.links import links
-from linux.netlink.routes import overlap
+from linux.netlink.links import list_links
+from linux.netlink.routes import find_route_overlap
 from linux.nft import readback
 from linux.nft.ruleset import Family
 from linux.nft.wire import NftError
-from weave_py.doctor.check import Host
+from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding, error, warning
-from weave_py.host.firewall.iptables import legacy_chains
+from weave_py.host.firewall.iptables import list_legacy_chains
 
 _PAGE = "docs/coming-from-other-networks.md"
 _DEFAULT_RANGE = "10.32.0.0/12"
@@ -56,9 +56,9 @@ NETWORKS = (
 )
 
 
-def find_other_networks(host: Host) -> Iterator[Finding]:
+def find_other_networks(host: CheckedHost) -> Iterator[Finding]:
     """The leftovers of other networks whose agent is not running."""
-    devices, chains, tables = [link.name for link in links()], _list_chains(), _list_tables()
+    devices, chains, tables = [link.name for link in list_links()], _list_chains(), _list_tables()
     for network in NETWORKS:
         leftovers, removal = [], []
         if matches := [name for name in devices if any(fnmatchcase(name, pattern) for pattern in network.devices)]:
@@ -85,18 +85,20 @@ def find_other_networks(host: Host) -> Iterator[Finding]:
 
 def _list_chains() -> set[tuple[str, str]]:
     """List the program and the name of every iptables chain, of both the nftables and the legacy backend."""
-    chains = {(Path(program).name, chain) for program, _, chain in legacy_chains()}
+    chains = {(Path(program).name, chain) for program, _, chain in list_legacy_chains()}
     for table in _TABLES:
         # Without nftables, or without such a table, there are none.
         with contextlib.suppress(NftError):
-            chains.update(("iptables", chain) for chain in readback.chains(table, Family.IP))
+            chains.update(("iptables", chain) for chain in readback.list_chains(table, Family.IP))
     return chains
 
 
 def _list_tables() -> list[tuple[str, str]]:
     """List the family and the name of every nftables table for IPv4 or IPv6."""
     with contextlib.suppress(NftError):
-        return [(family.name.lower(), name) for family in (Family.IP, Family.IP6) for name in readback.tables(family)]
+        return [
+            (family.name.lower(), name) for family in (Family.IP, Family.IP6) for name in readback.list_tables(family)
+        ]
     return []
 
 
@@ -110,10 +112,10 @@ def _is_running(program: str) -> bool:
     return False
 
 
-def find_overlapping_routes(host: Host) -> Iterator[Finding]:
+def find_overlapping_routes(host: CheckedHost) -> Iterator[Finding]:
     """Routes of other programs within our address range."""
-    mesh_range = host.said.get("IPAM", {}).get("Range") or _DEFAULT_RANGE
-    conflict = overlap(IPv4Interface(mesh_range), host.bridge)
+    mesh_range = host.sections.get("IPAM", {}).get("Range") or _DEFAULT_RANGE
+    conflict = find_route_overlap(IPv4Interface(mesh_range), host.bridge)
     if conflict is None:
         return
     if host.report is None:

@@ -8,9 +8,9 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from weave_py.doctor.check import Host
+from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding, Severity, error, pluralize, warning
-from weave_py.status.agreement import prefix_text
+from weave_py.status.agreement import describe_prefix_difference
 
 if TYPE_CHECKING:
     from weave_py.status.report_types import ConnectionReport
@@ -81,7 +81,7 @@ _REFUSALS = (
 _COLLISION = "peer names collision"
 
 
-def find_failed_connections(host: Host) -> Iterator[Finding]:
+def find_failed_connections(host: CheckedHost) -> Iterator[Finding]:
     """Connections that have failed, or carry no frames yet."""
     for row in _list_connections(host):
         info = str(row["Info"])
@@ -94,22 +94,22 @@ def find_failed_connections(host: Host) -> Iterator[Finding]:
             )
 
 
-def find_suspect_settings(host: Host) -> Iterator[Finding]:
+def find_suspect_settings(host: CheckedHost) -> Iterator[Finding]:
     """Settings that are valid but probably a mistake."""
-    for remark in host.said.get("Remarks") or ():
+    for remark in host.sections.get("Remarks") or ():
         yield warning(remark, "rewrite the password without it, on all hosts: printf %s 'PASSWORD' > FILE")
 
 
-def find_collision_errors(host: Host) -> Iterator[Finding]:
+def find_collision_errors(host: CheckedHost) -> Iterator[Finding]:
     """Connections that failed because both ends have the same peer name."""
     for row in _list_connections(host):
         if row["State"] in _FAILED and _COLLISION in row["Info"]:
             yield _describe_failure(row["Address"], row["Info"])
 
 
-def find_name_collisions(host: Host) -> Iterator[Finding]:
+def find_name_collisions(host: CheckedHost) -> Iterator[Finding]:
     """Two hosts with one peer name, as a peer of both sees them, or as a peer reported it to this host."""
-    router = host.said["Router"]
+    router = host.sections["Router"]
     for row in router.get("Namesakes") or ():
         name, hosts = row["Name"], " and ".join(row["Addresses"])
         ours = name == router["Name"]
@@ -117,9 +117,9 @@ def find_name_collisions(host: Host) -> Iterator[Finding]:
         yield error(what, _find_remedy(_COLLISION), key=f"namesake {name}")
 
 
-def find_refusals(host: Host) -> Iterator[Finding]:
+def find_refusals(host: CheckedHost) -> Iterator[Finding]:
     """Refused connections and messages that an operator should know about."""
-    counts = host.said["Router"].get("Guards") or {}
+    counts = host.sections["Router"].get("Guards") or {}
     for counter, what, remedy in _REFUSALS:
         if count := counts.get(counter):
             yield warning(f"{what} ({pluralize(count, 'time')})", remedy, key=f"guard {counter}")
@@ -134,14 +134,14 @@ def _describe_failure(address: str, info: str) -> Finding:
     return error(f"no connection to {address}: {info.partition(', retry: ')[0]}", remedy, key=f"connection {address}")
 
 
-def _list_connections(host: Host) -> "list[ConnectionReport]":
-    return host.said["Router"]["Connections"] or []
+def _list_connections(host: CheckedHost) -> "list[ConnectionReport]":
+    return host.sections["Router"]["Connections"] or []
 
 
-def find_one_sided_links(host: Host) -> Iterator[Finding]:
+def find_one_sided_links(host: CheckedHost) -> Iterator[Finding]:
     """Connections that only one end lists."""
     # A peer without a UID is known only from other peers' lists.
-    peers = [peer for peer in host.said["Router"]["Peers"] or () if peer["UID"]]
+    peers = [peer for peer in host.sections["Router"]["Peers"] or () if peer["UID"]]
     lists = {peer["Name"]: {link["Name"] for link in peer["Connections"] or ()} for peer in peers}
     labels = {peer["Name"]: f"{peer['Name']}({peer['NickName']})" for peer in peers}
     for name, links in sorted(lists.items()):
@@ -153,9 +153,9 @@ def find_one_sided_links(host: Host) -> Iterator[Finding]:
                 )
 
 
-def find_duplicate_nicknames(host: Host) -> Iterator[Finding]:
+def find_duplicate_nicknames(host: CheckedHost) -> Iterator[Finding]:
     """Nicknames that several peers have."""
-    peers = host.said["Router"]["Peers"] or ()
+    peers = host.sections["Router"]["Peers"] or ()
     for nickname, count in sorted(Counter(peer["NickName"] for peer in peers).items()):
         if count > 1:
             names = ", ".join(sorted(peer["Name"] for peer in peers if peer["NickName"] == nickname))
@@ -165,12 +165,12 @@ def find_duplicate_nicknames(host: Host) -> Iterator[Finding]:
             )
 
 
-def find_clock_skew(host: Host) -> Iterator[Finding]:
+def find_clock_skew(host: CheckedHost) -> Iterator[Finding]:
     """Clock skew between this host and its peers."""
-    peers = host.said.get("Agreement", {}).get("Peers", [])
+    peers = host.sections.get("Agreement", {}).get("Peers", [])
     skews: dict[str, float] = {peer["Name"]: peer["ClockSkew"] for peer in peers if peer["ClockSkew"] is not None}
     # For routers that answer no query, DNS gossip reveals only large skews.
-    skews = {**(host.said.get("DNS", {}).get("ClockSkews") or {}), **skews}
+    skews = {**(host.sections.get("DNS", {}).get("ClockSkews") or {}), **skews}
     labels = {peer["Name"]: f"{peer['Name']}({peer['NickName']})" for peer in peers}
     skewed = {name: skew for name, skew in skews.items() if abs(skew) > _SKEW_S}
     # If most clocks have the same skew, it is this host's clock that is wrong.
@@ -194,7 +194,7 @@ def _describe_skew(clock: str, seconds: float) -> Finding:
     return Finding(severity, f"{clock} is {offset}{effect}", "run chrony or systemd-timesyncd on that host", key=clock)
 
 
-def find_diverged_peers(host: Host) -> Iterator[Finding]:
+def find_diverged_peers(host: CheckedHost) -> Iterator[Finding]:
     """Peers whose replicated state has not converged with ours."""
     remedies = {
         "topology": "compare 'weave status connections' on both hosts: updates of one do not reach the other",
@@ -204,7 +204,7 @@ def find_diverged_peers(host: Host) -> Iterator[Finding]:
         "bindings": "check 'weave status connections' on both hosts: updates of some host do not reach one of them",
         "view": "compare 'weave status mesh' on both hosts: updates of some host do not reach one of them",
     }
-    for peer in host.said.get("Agreement", {}).get("Peers", ()):
+    for peer in host.sections.get("Agreement", {}).get("Peers", ()):
         for difference in peer["Differs"]:
             if difference["Lasting"]:
                 subject, theirs, ours = difference["Subject"], difference["Theirs"], difference["Ours"]
@@ -212,7 +212,7 @@ def find_diverged_peers(host: Host) -> Iterator[Finding]:
                 counts = f" ({theirs['Count']} entries, ours {ours['Count']})"
                 if subject == "prefix":
                     # For prefixes `Count` is 0 or 1.
-                    what, counts = prefix_text(theirs["Count"], ours["Count"]), ""
+                    what, counts = describe_prefix_difference(theirs["Count"], ours["Count"]), ""
                 yield error(
                     f"{peer['Name']}({peer['NickName']}) {what}{counts}",
                     remedies[subject],
@@ -220,16 +220,16 @@ def find_diverged_peers(host: Host) -> Iterator[Finding]:
                 )
 
 
-def duplicate_addresses(host: Host) -> Iterator[Finding]:
+def find_duplicate_addresses(host: CheckedHost) -> Iterator[Finding]:
     """IP and MAC addresses that several containers have had for longer than a migration takes."""
-    for address, hosts in sorted(host.said.get("Bindings", {}).get("Duplicates", {}).items()):
+    for address, hosts in sorted(host.sections.get("Bindings", {}).get("Duplicates", {}).items()):
         where = f"on {' and '.join(hosts)}"
         yield error(
             f"several containers have the address {address}, {where}",
             "give all but one of them another address; 'weave ps' lists the containers of a host",
             key=f"duplicate {address}",
         )
-    for mac, hosts in sorted(host.said.get("Bindings", {}).get("DuplicateMACs", {}).items()):
+    for mac, hosts in sorted(host.sections.get("Bindings", {}).get("DuplicateMACs", {}).items()):
         yield error(
             f"several containers have the MAC address {mac}, on {' and '.join(hosts)}",
             "give all but one of them another MAC address; 'weave ps' lists the containers of a host",
@@ -237,9 +237,9 @@ def duplicate_addresses(host: Host) -> Iterator[Finding]:
         )
 
 
-def find_ring_problems(host: Host) -> Iterator[Finding]:
+def find_ring_problems(host: CheckedHost) -> Iterator[Finding]:
     """Ranges of unreachable peers, disputed ranges, and requests that wait for an address."""
-    ipam = host.said.get("IPAM")
+    ipam = host.sections.get("IPAM")
     if ipam is None:
         return
     unreachable: Counter[tuple[str, str]] = Counter()
@@ -261,9 +261,9 @@ def find_ring_problems(host: Host) -> Iterator[Finding]:
         yield error(f"{pluralize(count, 'address request')} blocked: {reason}", remedy, key=f"waiting {reason}")
 
 
-def find_orphaned_addresses(host: Host) -> Iterator[Finding]:
+def find_orphaned_addresses(host: CheckedHost) -> Iterator[Finding]:
     """Allocated addresses whose containers do not exist."""
-    idents = host.said.get("IPAM", {}).get("Orphans")
+    idents = host.sections.get("IPAM", {}).get("Orphans")
     if idents:
         names = ", ".join(idents[:4]) + (f" and {len(idents) - 4} more" if len(idents) > 4 else "")
         yield warning(
@@ -273,9 +273,9 @@ def find_orphaned_addresses(host: Host) -> Iterator[Finding]:
         )
 
 
-def find_missing_upstream(host: Host) -> Iterator[Finding]:
+def find_missing_upstream(host: CheckedHost) -> Iterator[Finding]:
     """DNS has no upstream server for names outside the domain."""
-    dns = host.said.get("DNS")
+    dns = host.sections.get("DNS")
     if dns is None or dns.get("Error"):
         # A DNS service that did not start has not read its upstream servers.
         return
@@ -287,9 +287,9 @@ def find_missing_upstream(host: Host) -> Iterator[Finding]:
         )
 
 
-def find_dns_problems(host: Host) -> Iterator[Finding]:
+def find_dns_problems(host: CheckedHost) -> Iterator[Finding]:
     """A DNS server that did not start, refused clients and records, and clients that exceed the rate limit."""
-    dns = host.said.get("DNS")
+    dns = host.sections.get("DNS")
     if dns is None:
         return
     if problem := dns.get("Error"):
@@ -313,9 +313,9 @@ def find_dns_problems(host: Host) -> Iterator[Finding]:
         )
 
 
-def find_lost_state(host: Host) -> Iterator[Finding]:
+def find_lost_state(host: CheckedHost) -> Iterator[Finding]:
     """A state file that was damaged, or that Weave Net has written since."""
-    state = host.said.get("State")
+    state = host.sections.get("State")
     if state is None:
         return
     if state["Lost"]:

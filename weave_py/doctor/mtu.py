@@ -3,12 +3,12 @@
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from fastdp.codec import IPV6_MORE_BYTES, OVERHEAD_BYTES
+from fastdp.codec import IPV6_EXTRA_BYTES, OVERHEAD_BYTES
 from fastdp.esp import MAX_OVERHEAD_BYTES
-from linux.netlink.links import by_name
+from linux.netlink.links import get_link
 from mesh.overlay.icmp import IPV6_MIN_MTU
 from sleeve.pmtu import MIN_MTU
-from weave_py.doctor.check import Host
+from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding, error, warning
 from weave_py.host.bridge.device import MAX_TAP_MTU
 
@@ -20,14 +20,14 @@ _SLEEVE_BYTES, _ENCRYPTED_SLEEVE_BYTES = 62, 86
 _UNDERLAY = "the MTU of the network between the hosts, or of the tunnel that connects them"
 
 
-def find_oversized_bridge(host: Host) -> Iterator[Finding]:
+def find_oversized_bridge(host: CheckedHost) -> Iterator[Finding]:
     """The connection with the lowest MTU, if that is below the bridge's."""
-    link = by_name(host.bridge)
+    link = get_link(host.bridge)
     if link is not None:
         yield from compare_bridge_mtu(host, link.mtu)
 
 
-def compare_bridge_mtu(host: Host, bridge_mtu: int) -> Iterator[Finding]:
+def compare_bridge_mtu(host: CheckedHost, bridge_mtu: int) -> Iterator[Finding]:
     """The check for a given MTU. No link is expected to carry sleeve's default, `MAX_TAP_MTU`."""
     row = next(iter(_list_established(host)), None)
     if row is None or not _read_mtu(row) < bridge_mtu < MAX_TAP_MTU:
@@ -44,9 +44,9 @@ def compare_bridge_mtu(host: Host, bridge_mtu: int) -> Iterator[Finding]:
     )
 
 
-def find_narrow_links(host: Host) -> Iterator[Finding]:
+def find_narrow_links(host: CheckedHost) -> Iterator[Finding]:
     """Connections that drop large packets (a PMTU black hole), or whose MTU is below the minimum of IPv6."""
-    links = host.said["Router"].get("Sleeve", {}).get("Links") or ()
+    links = host.sections["Router"].get("Sleeve", {}).get("Links") or ()
     unverified = {link["Peer"] for link in links if not link["MTUVerified"]}
     for row in _list_established(host):
         mtu = _read_mtu(row)
@@ -63,9 +63,9 @@ def find_narrow_links(host: Host) -> Iterator[Finding]:
             )
 
 
-def _list_established(host: Host) -> "list[ConnectionReport]":
+def _list_established(host: CheckedHost) -> "list[ConnectionReport]":
     """The connections that carry frames, the smallest MTU first."""
-    rows = host.said["Router"]["Connections"] or ()
+    rows = host.sections["Router"]["Connections"] or ()
     established = [row for row in rows if row["State"] == "established" and _read_mtu(row)]
     return sorted(established, key=lambda row: (_read_mtu(row), row["Address"]))
 
@@ -92,12 +92,12 @@ def _sleeve_overhead(row: "ConnectionReport") -> int:
 
 
 def _ipv6_overhead(row: "ConnectionReport") -> int:
-    return IPV6_MORE_BYTES if row["Address"].startswith("[") else 0
+    return IPV6_EXTRA_BYTES if row["Address"].startswith("[") else 0
 
 
-def _preferred_overhead(host: Host, row: "ConnectionReport") -> int:
+def _preferred_overhead(host: CheckedHost, row: "ConnectionReport") -> int:
     """The bytes that the connection's preferred data path adds to a packet."""
-    peer, fastdp = row["Info"].split()[-1].partition("(")[0], host.said["Router"].get("Fastdp")
+    peer, fastdp = row["Info"].split()[-1].partition("(")[0], host.sections["Router"].get("Fastdp")
     if not fastdp or all(link["Peer"] != peer for link in fastdp["Links"] or ()):
         return _sleeve_overhead(row)
     return OVERHEAD_BYTES + _ipv6_overhead(row) + (MAX_OVERHEAD_BYTES if _is_encrypted(row) else 0)

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from weave_py.status.report_types import PeerReport
 
 
-def abridged_peers(topology: Topology) -> "list[PeerReport]":
+def list_abridged_peers(topology: Topology) -> "list[PeerReport]":
     """The report's `Peers` without the links that both ends list. Values that no check reads are zero or empty."""
     one_sided = _one_sided_links(topology, topology.digest)
     return [

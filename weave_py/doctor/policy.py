@@ -6,13 +6,13 @@ import socket
 from collections.abc import Iterator
 from pathlib import Path
 
-from weave_py.doctor.check import Host
+from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding, error
 from weave_py.doctor.timing import TIMING
 from weave_py.npc import SOCKET
 
 
-def find_unenforced_policy(host: Host, path: str = "") -> Iterator[Finding]:
+def find_unenforced_policy(host: CheckedHost, path: str = "") -> Iterator[Finding]:
     """weave-npc does not answer, or does not enforce all policies."""
     path = path or os.environ.get("WEAVE_NPC_SOCKET") or SOCKET
     if not Path(path).exists():

@@ -5,15 +5,15 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from mesh.base.text import legible
-from weave_py.doctor.check import Host
+from mesh.base.text import sanitise_text
+from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding, error
 
 # The states of a listening socket in /proc/net.
 _LISTEN = {"tcp": "0A", "udp": "07"}
 
 
-def find_used_ports(host: Host) -> Iterator[Finding]:
+def find_used_ports(host: CheckedHost) -> Iterator[Finding]:
     """Ports that the router needs but that are in use. The check is skipped while a router runs."""
     if host.report is not None:
         return
@@ -51,7 +51,7 @@ def _describe_owner(inode: int) -> str:
                 if os.readlink(path) == f"socket:[{inode}]":
                     pid = path.split("/")[2]
                     name = Path("/proc", pid, "comm").read_bytes().strip().decode(errors="surrogateescape")
-                    return f"{legible(name)} (pid {pid})"
+                    return f"{sanitise_text(name)} (pid {pid})"
             except OSError:
                 continue
         return "a process of another namespace"

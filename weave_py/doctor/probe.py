@@ -34,7 +34,7 @@ def main() -> None:
             "bridge": lambda: host.add_bridge("probe-bridge", "02:00:00:00:00:01"),
             "veth": lambda: host.add_veth("probe-veth", 1500, "probe-peer"),
             "vxlan": lambda: host.add_vxlan("probe-vxlan", 1376, 6784),
-            "nftables": readback.tables,
+            "nftables": readback.list_tables,
         }
         for feature, attempt in probes.items():
             try:

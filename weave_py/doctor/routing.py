@@ -3,15 +3,15 @@
 from collections.abc import Iterator
 from functools import partial
 
-from weave_py.doctor.check import Host
+from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding, error
 from weave_py.host import policy_routes
-from weave_py.host.policy_routes import Detour
+from weave_py.host.policy_routes import DivertedNetwork
 
 
-def detours(host: Host) -> Iterator[Finding]:
+def find_policy_routes(host: CheckedHost) -> Iterator[Finding]:
     """Policy routing, for example of a VPN, takes precedence over the route to the bridge."""
-    for detour in policy_routes.detours(host.bridge):
+    for detour in policy_routes.find_diverted_networks(host.bridge):
         where = f"leaves by {detour.interface}" if detour.interface else "goes nowhere"
         yield error(
             f"what this host sends to containers in {detour.network} {where}, not by {host.bridge}: "
@@ -22,16 +22,16 @@ def detours(host: Host) -> Iterator[Finding]:
         )
 
 
-def _add_bypass_rule(detour: Detour) -> str:
-    policy_routes.lead_back(detour)
+def _add_bypass_rule(detour: DivertedNetwork) -> str:
+    policy_routes.add_bridge_rule(detour)
     return f"{' '.join(detour.remedy)} (until the next boot)"
 
 
-def forwarding_off(host: Host) -> Iterator[Finding]:
+def find_disabled_forwarding(host: CheckedHost) -> Iterator[Finding]:
     """IP forwarding is off although containers need to reach other networks."""
-    exposed = host.said.get("Exposure", {}).get("Addresses")
-    pods = host.said.get("CNI", {}).get("Calls", {}).get("ADD")
-    setting = policy_routes.not_forwarding(host.bridge) if exposed or pods else ""
+    exposed = host.sections.get("Exposure", {}).get("Addresses")
+    pods = host.sections.get("CNI", {}).get("Calls", {}).get("ADD")
+    setting = policy_routes.find_disabled_forwarding(host.bridge) if exposed or pods else ""
     if setting:
         yield error(
             f"{setting} is 0: containers reach each other, but neither services nor other networks",
@@ -41,7 +41,7 @@ def forwarding_off(host: Host) -> Iterator[Finding]:
 
 
 def _enable_forwarding(setting: str) -> str:
-    policy_routes.forward(setting)
+    policy_routes.enable_forwarding(setting)
     return f"sysctl -w {setting}=1 (until the next boot; to keep it: {_persist_command(setting)})"
 
 

@@ -5,8 +5,8 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
-from linux.netlink.links import links
-from weave_py.doctor.check import Host
+from linux.netlink.links import list_links
+from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding, error, warning
 from weave_py.host.bridge.device import DATAPATH
 
@@ -14,7 +14,7 @@ _MIN_FREE_BYTES = 4 << 20
 _WEAVE_NET_DEVICES = {DATAPATH: "openvswitch", "vethwe-datapath": "veth"}
 
 
-def find_disk_problems(host: Host) -> Iterator[Finding]:
+def find_disk_problems(host: CheckedHost) -> Iterator[Finding]:
     """Damaged state files that were moved aside, and a full disk."""
     state = Path(f"{host.prefix}data.sqlite")
     for path in sorted(glob.glob(f"{glob.escape(str(state))}.damaged-*")):
@@ -38,9 +38,9 @@ def find_low_space(path: str, free: int) -> Iterator[Finding]:
         )
 
 
-def find_weave_net_devices(host: Host) -> Iterator[Finding]:
+def find_weave_net_devices(host: CheckedHost) -> Iterator[Finding]:
     """Unused devices of Weave Net 2.8."""
-    unused = [link.name for link in links() if _WEAVE_NET_DEVICES.get(link.name) == link.kind]
+    unused = [link.name for link in list_links() if _WEAVE_NET_DEVICES.get(link.name) == link.kind]
     if unused:
         yield warning(
             f"unused devices of Weave Net 2.8 remain: {', '.join(unused)}",

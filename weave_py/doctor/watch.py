@@ -14,14 +14,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from mesh.base.timers import interval_scale, until_aligned_tick
-from weave_py.doctor.check import Host
+from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding
 from weave_py.doctor.timing import TIMING
 from weave_py.host.changes import HostChanges
-from weave_py.status.report import time_text
+from weave_py.status.report import format_time
 
 if TYPE_CHECKING:
-    from weave_py.doctor.examine import Result
+    from weave_py.doctor.examine import CheckResult
     from weave_py.status.report_types import FindingReport
 
 _ROUNDS_TO_CONFIRM = 2
@@ -44,7 +44,7 @@ class _TrackedFinding:
         return self.hits >= _ROUNDS_TO_CONFIRM and not self.misses
 
 
-class Watch:
+class DoctorWatch:
     """Tracks findings over time.
 
     `host` returns the inputs of the checks, and `mesh` the digest and the size of the topology. `symptoms` returns
@@ -53,7 +53,7 @@ class Watch:
 
     def __init__(
         self,
-        host: Callable[[], Host],
+        host: Callable[[], CheckedHost],
         mesh: Callable[[], tuple[int, int]],
         symptoms: Callable[[], object],
         log: logging.Logger,
@@ -64,7 +64,7 @@ class Watch:
         self._log = log
         self._tracked: dict[tuple[str, str], _TrackedFinding] = {}
 
-    async def follow(self) -> None:
+    async def run(self) -> None:
         """Run rounds of checks until cancelled."""
         await asyncio.sleep(TIMING.first_round - TIMING.stable)
         healthy = False
@@ -75,7 +75,7 @@ class Watch:
                 try:
                     unchanged = was_healthy and await self._skip_idle_rounds(changes)
                     await self._wait_until_stable(interval)
-                    unchanged = not changes.any() and unchanged
+                    unchanged = not changes.poll_changes() and unchanged
                     result = await asyncio.to_thread(_run_quick_checks, self._host(), same_kernel=unchanged)
                     self.record_round(result.findings, time.time())
                     healthy = not (result.findings or result.not_checked)
@@ -91,7 +91,7 @@ class Watch:
             if self._tracked or (self._mesh(), self._symptoms()) != before:
                 break
             await asyncio.sleep(until_aligned_tick(TIMING.interval, time.time()))
-            if changes.any():
+            if changes.poll_changes():
                 return False
         return True
 
@@ -139,19 +139,19 @@ class Watch:
                 "Severity": tracked.finding.severity.value,
                 "What": tracked.finding.what,
                 "Remedy": tracked.finding.remedy,
-                "Since": time_text(tracked.since),
+                "Since": format_time(tracked.since),
             }
             for tracked in self._tracked.values()
             if tracked.hits >= _ROUNDS_TO_CONFIRM
         ]
 
 
-def _run_quick_checks(host: Host, *, same_kernel: bool) -> "Result":
+def _run_quick_checks(host: CheckedHost, *, same_kernel: bool) -> "CheckResult":
     """Run the quick checks. Their modules are imported here, in a thread, since that may take a second.
 
     `same_kernel` skips the checks of the kernel, because the last round found nothing and their inputs are unchanged.
     """
     from weave_py.doctor.checks import CHECKS
-    from weave_py.doctor.examine import examine
+    from weave_py.doctor.examine import run_checks
 
-    return examine(host, [check for check in CHECKS if check.watched and not (same_kernel and check.kernel)])
+    return run_checks(host, [check for check in CHECKS if check.watched and not (same_kernel and check.kernel)])

@@ -6,7 +6,7 @@ Polling for a change takes microseconds, while a check takes milliseconds.
 import contextlib
 
 from linux.netlink.rtnetlink.events import ROUTE_GROUPS, watch_interfaces
-from linux.nft.wire import Channel, NftError
+from linux.nft.wire import NftError, NftSession
 from weave_py.host.firewall import forward_chain
 
 
@@ -15,10 +15,10 @@ class HostChanges:
 
     def __init__(self, *, routes: bool = False) -> None:
         self._rtnetlink = watch_interfaces(*ROUTE_GROUPS if routes else ())
-        self._nftables: Channel | None = None
+        self._nftables: NftSession | None = None
         # Without nf_tables, every poll reports a change, and the checks then explain what is missing.
         with contextlib.suppress(OSError):
-            self._nftables = Channel()
+            self._nftables = NftSession()
         self._generation: int | None = None
 
     def close(self) -> None:
@@ -26,7 +26,7 @@ class HostChanges:
         if self._nftables is not None:
             self._nftables.close()
 
-    def any(self) -> bool:
+    def poll_changes(self) -> bool:
         """Return whether anything may have changed since the last call. The first call returns True."""
         previous, self._generation = self._generation, self._read_generation()
         return self._rtnetlink.drain() or previous is None or previous != self._generation

@@ -13,7 +13,7 @@ _ACCEPT_RA_UNLESS_FORWARDING, _ACCEPT_RA_ALWAYS = "1", "2"
 _SKIPPED_INTERFACES = ("all", "default", "lo")
 
 
-def forward() -> list[str]:
+def enable_ipv6_forwarding() -> list[str]:
     """Enable forwarding. Return the interfaces whose `accept_ra` was changed; none if forwarding was on already."""
     try:
         if (_SETTINGS / "all/forwarding").read_text().strip() != "0":

@@ -1,6 +1,7 @@
 """Rollback to Weave Net 2.8: removes our devices and rules, and keeps the bridge and the containers' interfaces.
 
-The slow part is done while the router still forwards (`complete_frames`), the rest after it has exited (`hand_back`).
+The slow part is done while the router still forwards (`disable_container_offloads`), the rest after it has exited
+(`hand_back`).
 
 Our VXLAN devices have the names and the UDP port of 2.8's own, and like our firewall rules they outlive the router.
 2.8 finds and uses the bridge, its addresses and the containers' veths. With the bridge type `bridge` it forwards
@@ -17,10 +18,10 @@ from functools import partial
 
 from linux import netns
 from linux.errors import HostError, as_host_error
-from linux.netlink.links import ports
-from weave_py.host.bridge.device import BridgeType, bridge_type
+from linux.netlink.links import list_bridge_ports
+from weave_py.host.bridge.device import BridgeType, get_bridge_type
 from weave_py.host.bridge.expose import remove_derived_addresses
-from weave_py.host.containers.discovery import containers, is_container_port, unseen
+from weave_py.host.containers.discovery import is_container_port, list_containers, list_undiscovered_ports
 from weave_py.host.firewall import rules
 from weave_py.host.vxlan import external, per_peer
 
@@ -31,7 +32,9 @@ _IFREQ = struct.Struct("16sP16x")
 
 @dataclass(frozen=True, slots=True)
 class OffloadResult:
-    """The ports whose containers `complete_frames` has handled, and a report of what was done and what is left."""
+    """The ports whose containers `disable_container_offloads` has handled, and a report of what was done and what is
+    left.
+    """
 
     ports: frozenset[str] = frozenset()
     lines: tuple[str, ...] = ()
@@ -40,39 +43,40 @@ class OffloadResult:
 def hand_back(bridge: str, proc: str = "/proc", before: OffloadResult | None = None) -> list[str]:
     """Finish the rollback, with no router running. Return a report of what was done and is left. Raises HostError.
 
-    `before` is the result of `complete_frames`, if that was called. It is called again if there are new containers.
+    `before` is the result of `disable_container_offloads`, if that was called. It is called again if there are new
+    containers.
     """
     devices = *external.remove_vxlans(bridge), *per_peer.remove_all(bridge)
     removed = *remove_derived_addresses(bridge), *devices, *rules.remove_rules()
     if before is None or not _list_container_ports(bridge) <= before.ports:
-        before = complete_frames(bridge, proc)
+        before = disable_container_offloads(bridge, proc)
     return [*(f"removed {name}" for name in removed), *before.lines]
 
 
-def complete_frames(bridge: str, proc: str = "/proc") -> OffloadResult:
+def disable_container_offloads(bridge: str, proc: str = "/proc") -> OffloadResult:
     """Turn off checksum offload on the bridge and in the containers, which a running router tolerates. Raises
     HostError.
     """
-    if bridge_type(bridge) is not BridgeType.BRIDGE:
+    if get_bridge_type(bridge) is not BridgeType.BRIDGE:
         # There is no bridge, or an Open vSwitch datapath that computes the checksums itself.
         return OffloadResult(_list_container_ports(bridge))
     lines, handled_ports = [], _list_container_ports(bridge)
     with as_host_error(f"unable to change {bridge}"):
         disable_checksum_offload(bridge)
-        attached = containers(bridge, proc)
+        attached = list_containers(bridge, proc)
         for container in attached:
             # The container may exit meanwhile.
             with contextlib.suppress(HostError, OSError):
-                netns.inside(container.namespace, partial(disable_checksum_offload, container.interface))
+                netns.run_in_namespace(container.namespace, partial(disable_checksum_offload, container.interface))
                 lines.append(f"checksums of container {container.ident} are computed in software")
-    for port in unseen(bridge, attached):
+    for port in list_undiscovered_ports(bridge, attached):
         lines.append(f"unable to find the container behind {port}: run 'ethtool -K eth0 tx off' in it")
     lines.append("the device 'datapath' is missing: start Weave Net with --no-fastdp (WEAVE_NO_FASTDP=1)")
     return OffloadResult(handled_ports, tuple(lines))
 
 
 def _list_container_ports(bridge: str) -> frozenset[str]:
-    return frozenset(port.name for port in ports(bridge) if is_container_port(port))
+    return frozenset(port.name for port in list_bridge_ports(bridge) if is_container_port(port))
 
 
 def disable_checksum_offload(interface: str) -> None:

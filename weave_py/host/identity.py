@@ -49,7 +49,7 @@ def read_ids(host_root: str = "", sys_root: str = "/sys") -> SystemIds:
     return SystemIds(machine_id, _read_first_existing(system / "class/dmi/id/product_uuid", system / "hypervisor/uuid"))
 
 
-def system_name(host_root: str = "", sys_root: str = "/sys") -> str:
+def derive_peer_name(host_root: str = "", sys_root: str = "/sys") -> str:
     """Derive the peer name from this machine's IDs alone. Raises HostError."""
     return hashed_name(read_ids(host_root, sys_root))
 

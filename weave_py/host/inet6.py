@@ -42,7 +42,7 @@ def build_advertisement(mac: bytes, address: IPv6Address) -> bytes:
     return _build_icmpv6_packet(address, _ALL_NODES, body)
 
 
-def solicitation(address: IPv6Address) -> tuple[bytes, bytes]:
+def build_dad_probe(address: IPv6Address) -> tuple[bytes, bytes]:
     """Build a DAD probe: a neighbour solicitation from the unspecified address (RFC 4862, section 5.4.2).
 
     Return the MAC address of the solicited-node group, and the packet. The reply goes to all nodes.

@@ -11,15 +11,15 @@ from pathlib import Path
 
 from linux.errors import as_host_error
 from linux.netlink.iproute import add_policy_rule
-from linux.netlink.links import by_name
+from linux.netlink.links import get_link
 from linux.netlink.rtnetlink import Address, Rtnetlink
 from linux.netlink.rtnetlink.address import FAMILY_BY_VERSION
 from linux.netlink.rtnetlink.route import RT_TABLE_LOCAL, RT_TABLE_MAIN
-from weave_py.host.bridge.expose import on_bridge, on_bridge6
+from weave_py.host.bridge.expose import list_bridge_addresses, list_bridge_addresses6
 
 
 @dataclass(frozen=True, slots=True)
-class Detour:
+class DivertedNetwork:
     """A network of the bridge that this host routes through another `interface`, which is empty without any route."""
 
     network: IPv4Network | IPv6Network
@@ -34,13 +34,13 @@ class Detour:
         return ("ip", *family, "rule", "add", *rule)
 
 
-def detours(bridge: str) -> list[Detour]:
+def find_diverted_networks(bridge: str) -> list[DivertedNetwork]:
     """Return the networks of the bridge that this host does not route through the bridge. Raises HostError."""
-    link, diverted = by_name(bridge), []
+    link, diverted = get_link(bridge), []
     if link is None:
         return []
     with as_host_error("unable to look up routes"), Rtnetlink() as host:
-        exposed: tuple[Address, ...] = (*on_bridge(bridge), *on_bridge6(bridge))
+        exposed: tuple[Address, ...] = (*list_bridge_addresses(bridge), *list_bridge_addresses6(bridge))
         for address in exposed:
             if address.network.prefixlen < address.max_prefixlen - 1:
                 index = host.find_output_interface(_pick_other_address(address))
@@ -48,7 +48,7 @@ def detours(bridge: str) -> list[Detour]:
                     name = ""
                     with contextlib.suppress(OSError):
                         name = socket.if_indextoname(index or 0)
-                    diverted.append(Detour(address.network, name, _choose_priority(host, address.version)))
+                    diverted.append(DivertedNetwork(address.network, name, _choose_priority(host, address.version)))
     return diverted
 
 
@@ -67,13 +67,13 @@ def _choose_priority(host: Rtnetlink, version: int) -> int:
     return max(local + 1, min(priority for priority, _ in rules if priority > local) - 1)
 
 
-def lead_back(detour: Detour) -> None:
-    """Add the rule of `Detour.remedy`. Raises HostError."""
+def add_bridge_rule(detour: DivertedNetwork) -> None:
+    """Add the rule of `DivertedNetwork.remedy`. Raises HostError."""
     with as_host_error("unable to add a rule"):
         add_policy_rule(detour.network, RT_TABLE_MAIN, detour.priority)
 
 
-def not_forwarding(bridge: str) -> str:
+def find_disabled_forwarding(bridge: str) -> str:
     """Return the sysctl that keeps this host from forwarding containers' IPv4 packets, or an empty string."""
     for setting in ("net.ipv4.ip_forward", f"net.ipv4.conf.{bridge}.forwarding"):
         with contextlib.suppress(FileNotFoundError):
@@ -82,7 +82,7 @@ def not_forwarding(bridge: str) -> str:
     return ""
 
 
-def forward(setting: str) -> None:
+def enable_forwarding(setting: str) -> None:
     """Set this sysctl to 1. Raises OSError."""
     _locate_sysctl(setting).write_text("1")
 

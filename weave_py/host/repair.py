@@ -12,11 +12,11 @@ from typing import NamedTuple
 
 from linux.errors import HostError, as_host_error, describe_error
 from linux.netlink.codec import NLMSG_OVERRUN
-from linux.netlink.links import by_name
+from linux.netlink.links import get_link
 from linux.netlink.rtnetlink import Address, Link, Rtnetlink, events
 from weave_py.host.bridge import tap
-from weave_py.host.bridge.device import JOINT, ensure_bridge
-from weave_py.host.bridge.expose import add_address, on_bridge, on_bridge6
+from weave_py.host.bridge.device import JOINT_PREFIXES, ensure_bridge
+from weave_py.host.bridge.expose import add_address, list_bridge_addresses, list_bridge_addresses6
 from weave_py.host.containers.discovery import is_container_port
 from weave_py.host.vxlan import external, per_peer
 
@@ -24,13 +24,13 @@ from weave_py.host.vxlan import external, per_peer
 _DATA_PATH_PREFIXES = ("vethwe-", "vxlan-")
 
 
-class Shape(NamedTuple):
+class BridgeSpec(NamedTuple):
     """The desired state of the bridge. `floods` is the UDP port of the VXLAN device that gets floods, if any."""
 
     bridge: str
     mac: str
     mtu: int
-    floods: int | None = None
+    flood_port: int | None = None
 
 
 class PortHistory:
@@ -63,21 +63,21 @@ class PortHistory:
         return link.name.startswith(_DATA_PATH_PREFIXES)
 
 
-class BridgeGuard:
+class BridgeReconciler:
     """Reconciles one bridge with its desired state. Call it from one thread at a time."""
 
-    def __init__(self, shape: Shape) -> None:
-        self.shape = shape
+    def __init__(self, shape: BridgeSpec) -> None:
+        self.spec = shape
         self.history = PortHistory()
 
-    def check(self, addresses: Iterable[Address]) -> list[str]:
+    def reconcile(self, addresses: Iterable[Address]) -> list[str]:
         """Repair what is wrong, and describe each fault. Blocks for milliseconds. Raises HostError."""
-        with as_host_error(f"unable to repair bridge {self.shape.bridge}"):
+        with as_host_error(f"unable to repair bridge {self.spec.bridge}"):
             return [*self._repair_bridge(), *self._repair_ports(), *self._repair_addresses(addresses)]
 
     def _repair_bridge(self) -> Iterator[str]:
-        shape = self.shape
-        link = by_name(shape.bridge)
+        shape = self.spec
+        link = get_link(shape.bridge)
         if link is not None and link.kind != "bridge":
             raise HostError(f"bridge {shape.bridge} is gone and cannot be created: another interface has its name")
         if fault := _compare_bridge(link, shape):
@@ -85,18 +85,18 @@ class BridgeGuard:
             yield fault
 
     def _repair_addresses(self, addresses: Iterable[Address]) -> Iterator[str]:
-        present = (*on_bridge(self.shape.bridge), *on_bridge6(self.shape.bridge))
+        present = (*list_bridge_addresses(self.spec.bridge), *list_bridge_addresses6(self.spec.bridge))
         for address in addresses:
             if address not in present:
-                add_address(self.shape.bridge, address)
+                add_address(self.spec.bridge, address)
                 yield f"address {address} was gone"
 
     def _repair_ports(self) -> Iterator[str]:
         with Rtnetlink() as host:
-            links, flags = host.links(), host.list_port_flags()
-        bridge = next((link for link in links if link.name == self.shape.bridge), None)
+            links, flags = host.list_links(), host.list_port_flags()
+        bridge = next((link for link in links if link.name == self.spec.bridge), None)
         if bridge is None:
-            raise HostError(f"bridge {self.shape.bridge} is gone")
+            raise HostError(f"bridge {self.spec.bridge} is gone")
         for link in links:
             if link.master not in (None, bridge.index):
                 continue
@@ -105,23 +105,23 @@ class BridgeGuard:
 
     def _repair_port(self, link: Link, bridge: Link, flags: Mapping[str, bool]) -> str:
         """Repair an interface if it is one of our ports. Return its fault, or an empty string."""
-        shape, name = self.shape, link.name
+        shape, name = self.spec, link.name
         fault = "was off the bridge" if link.master is None else "" if link.up else "was down"
         if link.index in self.history.unfinished and name != tap.TAP_NAME:
             return ""
         if name == tap.TAP_NAME and link.kind == "tun":
-            unknown = shape.floods is None
-            if fault := fault or _compare_port(link, shape.mtu, flags, tap.make_port_flags(unknown=unknown)):
-                tap.join(shape.bridge, shape.mtu, unknown=unknown)
-        elif shape.floods is not None and external.is_external_vxlan(link):
-            floods = name == f"{external.PREFIX}{shape.floods}"
-            desired = tap.make_port_flags(unknown=floods, floods=floods)
+            unknown = shape.flood_port is None
+            if fault := fault or _compare_port(link, shape.mtu, flags, tap.make_port_flags(flood_unknown=unknown)):
+                tap.join_bridge(shape.bridge, shape.mtu, flood_unknown=unknown)
+        elif shape.flood_port is not None and external.is_external_vxlan(link):
+            floods = name == f"{external.PREFIX}{shape.flood_port}"
+            desired = tap.make_port_flags(flood_unknown=floods, floods=floods)
             if fault := fault or _compare_port(link, shape.mtu, flags, desired):
                 external.rejoin_bridge(shape.bridge, name, shape.mtu, floods=floods)
         elif is_container_port(link):
             if fault and not _reattach_port(link, bridge, hairpin=link.index not in self.history.without_hairpin):
                 return ""
-        elif name.startswith(JOINT[0]) and link.kind == "veth":
+        elif name.startswith(JOINT_PREFIXES[0]) and link.kind == "veth":
             # With hairpin mode, the other bridge would get its own floods back.
             if fault and not _reattach_port(link, bridge, hairpin=False):
                 return ""
@@ -144,7 +144,7 @@ def _compare_port(link: Link, mtu: int, flags: Mapping[str, bool], desired: Mapp
     return f"had {', '.join(faults)}" if faults else ""
 
 
-def _compare_bridge(link: Link | None, shape: Shape) -> str:
+def _compare_bridge(link: Link | None, shape: BridgeSpec) -> str:
     """Describe the first fault of the bridge itself; return an empty string if it has none."""
     if link is None:
         return "the bridge was gone"
@@ -178,7 +178,7 @@ class BridgeEvents:
     `changed` is set by any notification, and reset by the caller.
     """
 
-    def __init__(self, shape: Shape, history: PortHistory | None = None) -> None:
+    def __init__(self, shape: BridgeSpec, history: PortHistory | None = None) -> None:
         self._shape = shape
         self._history = history or PortHistory()
         self._session = events.watch_interfaces(events.RTNLGRP_TC)
@@ -190,7 +190,7 @@ class BridgeEvents:
     def close(self) -> None:
         self._session.close()
 
-    def read(self) -> bool:
+    def read_events(self) -> bool:
         """Read the notifications; return whether the bridge, a port or a tc filter may need a repair."""
         shape, damaged = self._shape, False
         for event in self._session.read_notifications():

@@ -14,25 +14,27 @@ from linux.netlink.rtnetlink import Link, Rtnetlink
 from linux.nft.wire import NftError
 from weave_py.host.bridge.device import DATAPATH
 from weave_py.host.containers import multicast_filter
-from weave_py.host.containers.discovery import containers
+from weave_py.host.containers.discovery import list_containers
 from weave_py.host.firewall import rules
-from weave_py.host.firewall.iptables import remove_old
+from weave_py.host.firewall.iptables import remove_weave_net_rules
 from weave_py.host.vxlan import external, per_peer
 
 _PREFIX = "vethwe"
 
 
-def reset(bridge: str) -> list[str]:
+def reset_host(bridge: str) -> list[str]:
     """Remove the interfaces and rules, and return their names. Raises HostError."""
-    for container in containers(bridge):
+    for container in list_containers(bridge):
         # The container may exit meanwhile, and its rules then disappear with it.
         with contextlib.suppress(HostError, NftError, OSError):
-            netns.inside(container.namespace, partial(multicast_filter.limit, container.interface, ()))
+            netns.run_in_namespace(container.namespace, partial(multicast_filter.apply_filter, container.interface, ()))
     with as_host_error("unable to remove everything", NftError), Rtnetlink() as host:
-        master = host.link(bridge)
+        master = host.get_link(bridge)
         index = None if master is None else master.index
-        removed = [link.name for link in host.links() if _is_ours(link, bridge, index) and _delete_link(host, link)]
-        return removed + rules.remove_rules() + remove_old(bridge)
+        removed = [
+            link.name for link in host.list_links() if _is_ours(link, bridge, index) and _delete_link(host, link)
+        ]
+        return removed + rules.remove_rules() + remove_weave_net_rules(bridge)
 
 
 def _is_ours(link: Link, bridge: str, bridge_index: int | None) -> bool:

@@ -14,26 +14,26 @@ from functools import cache
 from typing import Any, TypeVar
 
 from linux.netlink import sock_diag as socket_owner
-from weave_py.http.messages import ClientClass, Source
-from weave_py.http.request_policy import Gate, remote_source
+from weave_py.http.messages import ClientClass, ClientSource
+from weave_py.http.request_policy import RequestPolicy, identify_remote_source
 
 T = TypeVar("T")
 
 
-def identify_source(transport: asyncio.BaseTransport) -> Source:
+def identify_source(transport: asyncio.BaseTransport) -> ClientSource:
     """Identify the source of a new connection. Clients on this host are distinguished by their user ID."""
     if _is_unix(transport):
-        user: int | None = socket_owner.of_unix(transport.get_extra_info("socket"))
-        return Source(ClientClass.ROOT_SOCKET) if user == 0 else Source(ClientClass.USER, str(user))
+        user: int | None = socket_owner.get_unix_peer_uid(transport.get_extra_info("socket"))
+        return ClientSource(ClientClass.ROOT_SOCKET) if user == 0 else ClientSource(ClientClass.USER, str(user))
     peer, local = (transport.get_extra_info(name) for name in ("peername", "sockname"))
     if not peer or not local:
         # The connection has been reset already.
-        return Source(ClientClass.USER)
-    remote = remote_source(peer[0])
+        return ClientSource(ClientClass.USER)
+    remote = identify_remote_source(peer[0])
     user = _find_tcp_user(transport) if remote is None or peer[0] == local[0] else None
     if user is None:
-        return remote or Source(ClientClass.USER)
-    return Source(ClientClass.ROOT) if user == 0 else Source(ClientClass.USER, str(user))
+        return remote or ClientSource(ClientClass.USER)
+    return ClientSource(ClientClass.ROOT) if user == 0 else ClientSource(ClientClass.USER, str(user))
 
 
 def has_closed(transport: asyncio.BaseTransport) -> bool:
@@ -50,7 +50,7 @@ def _is_unix(transport: asyncio.BaseTransport) -> bool:
 
 
 def _find_tcp_user(transport: asyncio.BaseTransport) -> int | None:
-    return socket_owner.of_accepted(transport.get_extra_info("socket"))
+    return socket_owner.find_tcp_peer_uid(transport.get_extra_info("socket"))
 
 
 @cache
@@ -62,7 +62,7 @@ def _get_executor(*, for_root: bool) -> ThreadPoolExecutor:
 class CpuAccount:
     """Accounts for the CPU time of one source. It implements `weave_py.http.messages.Client`."""
 
-    def __init__(self, source: Source, policy: Gate[Any]) -> None:
+    def __init__(self, source: ClientSource, policy: RequestPolicy[Any]) -> None:
         self.source = source
         self._policy = policy
         self._loop = asyncio.get_running_loop()

@@ -23,7 +23,7 @@ def is_local(address: str) -> bool:
         return False
 
 
-def port_to_close(address: str) -> int | None:
+def find_port_to_block(address: str) -> int | None:
     """The port on 127.0.0.1 that a firewall rule must close to other hosts, or None.
 
     With route_localnet, other hosts can reach 127.0.0.1, unless the listener is bound to the loopback device. Before
@@ -49,16 +49,18 @@ async def listen(server: HttpServer, address: str) -> None:
     loop = asyncio.get_running_loop()
     if address.startswith("/"):
         # `create_unix_server` is avoided because, from Python 3.13 on, it removes the file when it closes.
-        server.add(await loop.create_server(server, sock=unix_listener(address), backlog=_BACKLOG))
+        server.add_listener(await loop.create_server(server, sock=open_unix_listener(address), backlog=_BACKLOG))
         return
     host, colon, port = address.rpartition(":")
     if not colon or not port.isdecimal() or int(port) > _MAX_PORT:
         raise ValueError(f"address {address!r} is not host:port")
     if host == _LOOPBACK:
-        server.add(await loop.create_server(server, sock=_open_loopback_listener(int(port)), backlog=_BACKLOG))
+        server.add_listener(await loop.create_server(server, sock=_open_loopback_listener(int(port)), backlog=_BACKLOG))
     else:
         bind_host = host.strip("[]") or None
-        server.add(await loop.create_server(server, bind_host, int(port), reuse_address=True, backlog=_BACKLOG))
+        server.add_listener(
+            await loop.create_server(server, bind_host, int(port), reuse_address=True, backlog=_BACKLOG)
+        )
 
 
 def _open_loopback_listener(port: int) -> socket.socket:
@@ -74,7 +76,7 @@ def _open_loopback_listener(port: int) -> socket.socket:
     return listener
 
 
-def unix_listener(path: str) -> socket.socket:
+def open_unix_listener(path: str) -> socket.socket:
     """Open a unix socket that only root can use. Raises OSError if a router listens there, or on any other file."""
     _remove_dead_socket(path)
     os.makedirs(os.path.dirname(path), exist_ok=True)

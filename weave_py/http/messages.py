@@ -50,7 +50,7 @@ class ClientClass(Enum):
     REMOTE = auto()
 
 
-class Source(NamedTuple):
+class ClientSource(NamedTuple):
     """The unit to which limits apply. `name` is a user ID, an IPv4 address, or an IPv6 /64 network."""
 
     origin: ClientClass
@@ -65,7 +65,7 @@ class Client(Protocol):
     """The sender of a request."""
 
     @property
-    def source(self) -> Source: ...
+    def source(self) -> ClientSource: ...
 
     async def run_in_thread(self, compute: Callable[[], T]) -> T:
         """Run a long computation outside of the event loop, and charge the source for it."""
@@ -79,7 +79,7 @@ class Request:
     target: str
     headers: Mapping[str, str]
     body: bytes = b""
-    parts: Mapping[str, str] = field(default_factory=dict)
+    path_variables: Mapping[str, str] = field(default_factory=dict)
     # The server sets it before it calls a handler.
     client: Client = field(init=False, repr=False, compare=False)
 
@@ -191,7 +191,7 @@ def parse_boolean(name: str, text: str) -> bool:
 Handler = Callable[[Request], Awaitable[Response]]
 
 
-class Route(NamedTuple):
+class HttpRoute(NamedTuple):
     """The handler of a path, and its permissions.
 
     `changes`: only clients that may change the router can call it. `root_only`: only root can, whatever `--http-users`
@@ -208,7 +208,7 @@ class Routes:
     """The routing table: handlers by method and path. In a path, `{name}` matches any one segment."""
 
     def __init__(self) -> None:
-        self._paths: dict[tuple[str, ...], dict[str, Route]] = {}
+        self._paths: dict[tuple[str, ...], dict[str, HttpRoute]] = {}
 
     def add(
         self,
@@ -221,10 +221,10 @@ class Routes:
         endless: bool = False,
     ) -> None:
         """Add a handler. A GET handler also serves HEAD. Other methods count as changes, unless `changes` is given."""
-        route = Route(handler, method not in _READ_METHODS if changes is None else changes, root_only, endless)
+        route = HttpRoute(handler, method not in _READ_METHODS if changes is None else changes, root_only, endless)
         self._paths.setdefault(tuple(path.split("/")[1:]), {})[method] = route
 
-    def find(self, request: Request) -> Route:
+    def find(self, request: Request) -> HttpRoute:
         """Find the request's route, and store the path's variables in the request. Raises HttpError."""
         segments = [unquote(segment) for segment in request.path.split("/")[1:]]
         method = "GET" if request.method == "HEAD" else request.method
@@ -235,7 +235,7 @@ class Routes:
                 continue
             allowed.update(methods, _READ_METHODS if "GET" in methods else ())
             if method in methods:
-                request.parts = parts
+                request.path_variables = parts
                 return methods[method]
         if not allowed:
             raise HttpError(404, NOT_FOUND)

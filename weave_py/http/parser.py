@@ -20,7 +20,7 @@ _ABSOLUTE_TARGET = re.compile(r"https?://([^/?#@]+)([/?].*)?", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
-class Received:
+class ParsedRequest:
     """A complete request. `version` is 1.0 or 1.1; `keep_alive`: the client may send another request."""
 
     request: Request
@@ -40,7 +40,7 @@ class RequestParser:
         self._max_body = max_body_bytes
         self._parser = HttpRequestParser(self)
         self._unparsed = bytearray()
-        self._events: deque[Received | Continue | HttpError] = deque()
+        self._events: deque[ParsedRequest | Continue | HttpError] = deque()
         self._ended = False
         self._begin_request()
 
@@ -69,7 +69,7 @@ class RequestParser:
     def feed(self, received: bytes) -> None:
         self._unparsed += received
 
-    def next_event(self) -> Received | Continue | HttpError | None:
+    def next_event(self) -> ParsedRequest | Continue | HttpError | None:
         """The next event, or None if more bytes are needed."""
         while self._unparsed and not self._events and not self._ended:
             self._parse_slice()
@@ -177,6 +177,6 @@ class RequestParser:
             self._headers["host"], target = absolute[1], "/" + (absolute[2] or "").removeprefix("/")
         request = Request(self._parser.get_method().decode(), target, self._headers, bytes(self._body))
         keep_alive = self._parser.should_keep_alive()
-        self._events.append(Received(request, self._http_version, keep_alive))
+        self._events.append(ParsedRequest(request, self._http_version, keep_alive))
         self._ended = not keep_alive
         self._begin_request()

@@ -17,8 +17,8 @@ from itertools import chain
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from mesh.base.rate_limit import TokenBucket, source_of
-from mesh.base.text import legible
-from weave_py.http.messages import ClientClass, HttpError, Source
+from mesh.base.text import sanitise_text
+from weave_py.http.messages import ClientClass, ClientSource, HttpError
 
 if TYPE_CHECKING:
     from weave_py.http.report_types import HttpReport
@@ -48,8 +48,8 @@ class ConnectionLimiter(Generic[T]):
         self._max_total = max_total
         self._per_source = per_source
         self._max_bytes = max_bytes
-        self._sources: dict[T, Source] = {}
-        self._counts: Counter[Source] = Counter()
+        self._sources: dict[T, ClientSource] = {}
+        self._counts: Counter[ClientSource] = Counter()
         # In the order in which they became idle.
         self._idle: dict[T, None] = {}
         self._buffered: dict[T, int] = {}
@@ -58,7 +58,7 @@ class ConnectionLimiter(Generic[T]):
     def __len__(self) -> int:
         return len(self._sources)
 
-    def admit(self, connection: T, source: Source) -> T | None:
+    def admit(self, connection: T, source: ClientSource) -> T | None:
         """Add a connection. Returns the one that was evicted for it and must be closed, which may be itself."""
         self._sources[connection] = source
         self._counts[source] += 1
@@ -80,7 +80,7 @@ class ConnectionLimiter(Generic[T]):
         # A single response may be of any size.
         if self._total_buffered - size <= self._max_bytes:
             return None
-        by_source: Counter[Source] = Counter()
+        by_source: Counter[ClientSource] = Counter()
         for candidate, buffered in self._buffered.items():
             by_source[self._sources[candidate]] += buffered
         ((largest, _),) = by_source.most_common(1)
@@ -105,15 +105,15 @@ class ConnectionLimiter(Generic[T]):
             self._idle[connection] = None
 
 
-def remote_source(address: str) -> Source | None:
+def identify_remote_source(address: str) -> ClientSource | None:
     """The source of a client with this IP address; None for a loopback address."""
     ip = ip_address(address.partition("%")[0])
     if isinstance(ip, IPv6Address) and ip.ipv4_mapped is not None:
         ip = ip.ipv4_mapped
-    return None if ip.is_loopback else Source(ClientClass.REMOTE, source_of(str(ip)))
+    return None if ip.is_loopback else ClientSource(ClientClass.REMOTE, source_of(str(ip)))
 
 
-class Gate(Generic[T]):
+class RequestPolicy(Generic[T]):
     """The limits and permissions that all listeners of a process share.
 
     `names`: the host names that requests may use, in addition to IP addresses. `root_only`: only root may change
@@ -128,7 +128,7 @@ class Gate(Generic[T]):
         self.counts: Counter[str] = Counter(dict.fromkeys(_REASONS, 0))
         self.foreign_host = ""
         # The buckets that are not full. Their tokens are seconds.
-        self._buckets: dict[Source, TokenBucket] = {}
+        self._buckets: dict[ClientSource, TokenBucket] = {}
         local, remote = min(_MAX_LOCAL, descriptors // 8), min(_MAX_REMOTE, descriptors // 8)
         self._limiters: dict[ClientClass, ConnectionLimiter[T]] = {
             ClientClass.ROOT_SOCKET: ConnectionLimiter(local, local),
@@ -137,15 +137,15 @@ class Gate(Generic[T]):
             ClientClass.REMOTE: ConnectionLimiter(remote, min(_MAX_PER_SOURCE, descriptors // 16), MAX_BUFFERED_BYTES),
         }
 
-    def find_limiter(self, source: Source) -> ConnectionLimiter[T]:
+    def find_limiter(self, source: ClientSource) -> ConnectionLimiter[T]:
         """The limiter for a source's connections."""
         return self._limiters[source.origin]
 
-    def throttle_delay(self, source: Source, now: float) -> float:
+    def throttle_delay(self, source: ClientSource, now: float) -> float:
         """Seconds until a source's next request may be served."""
         return self._buckets[source].delay(now) if source in self._buckets else 0.0
 
-    def charge(self, source: Source, took: float, now: float) -> None:
+    def charge(self, source: ClientSource, took: float, now: float) -> None:
         """Charge a source for the seconds that it just used. The cost grows with the number of active sources."""
         if source.is_root:
             return
@@ -166,7 +166,7 @@ class Gate(Generic[T]):
         """Refuse requests that another site's page makes a browser send (CSRF, DNS rebinding). Raises HttpError."""
         host = headers.get("host", "")
         if host and not self._is_own_host(host):
-            self.foreign_host = legible(host, 100)
+            self.foreign_host = sanitise_text(host, 100)
             text = f"this host is not called {host[:100]!r}: use its address, or add the name by --http-names"
             raise HttpError(403, text, "foreign-host")
         site = headers.get("sec-fetch-site", "none").lower()

@@ -13,9 +13,9 @@ from typing import cast
 from weakref import WeakValueDictionary
 
 from weave_py.http.clients import CpuAccount, MeteredCoroutine, has_closed, identify_source
-from weave_py.http.messages import ClientClass, HttpError, Request, Response, Source, error_response
-from weave_py.http.parser import Continue, Received, RequestParser
-from weave_py.http.request_policy import Gate
+from weave_py.http.messages import ClientClass, ClientSource, HttpError, Request, Response, error_response
+from weave_py.http.parser import Continue, ParsedRequest, RequestParser
+from weave_py.http.request_policy import RequestPolicy
 from weave_py.http.timing import TIMING
 
 _MAX_HEAD_BYTES = 16 << 10
@@ -24,7 +24,7 @@ _MAX_BODY_BYTES = 256 << 10
 _MAX_UNPARSED_BYTES, _MAX_DISCARDED_BYTES = 16 << 10, 8 << 20
 
 
-class Connection(asyncio.Protocol):
+class HttpConnection(asyncio.Protocol):
     """One client's connection. `endless` is set while its current request may block indefinitely."""
 
     def __init__(self, server: "HttpServer") -> None:
@@ -51,7 +51,7 @@ class Connection(asyncio.Protocol):
         self.transport = cast(asyncio.Transport, transport)
         source = identify_source(transport)
         self._account = self._server.find_account(source)
-        self._limiter = self._server.gate.find_limiter(source)
+        self._limiter = self._server.policy.find_limiter(source)
         self._server.connections.add(self)
         victim = self._limiter.admit(self, source)
         self._mark_idle(TIMING.first_request)
@@ -112,12 +112,12 @@ class Connection(asyncio.Protocol):
         while self._parser.pending and not self.transport.is_closing():
             await self._wait_turn()
             event = self._parser.next_event()
-            self._body_bytes = len(event.request.body) if isinstance(event, Received) else 0
+            self._body_bytes = len(event.request.body) if isinstance(event, ParsedRequest) else 0
             self._limit_buffers()
             if isinstance(event, Continue):
                 await self._write_bytes(b"HTTP/1.1 100 Continue\r\n\r\n")
             elif isinstance(event, HttpError):
-                self._server.gate.counts[event.reason] += 1
+                self._server.policy.counts[event.reason] += 1
                 await self._write_bytes(
                     error_response(event.status, str(event)).encode(version="1.1", keep=False, bodiless=False)
                 )
@@ -138,11 +138,11 @@ class Connection(asyncio.Protocol):
     async def _wait_turn(self) -> None:
         """Wait out the source's rate limit. Meanwhile the connection counts as idle, so it can be evicted."""
         if self._account.must_wait:
-            self._server.gate.counts["delayed"] += 1
+            self._server.policy.counts["delayed"] += 1
             self._mark_idle(TIMING.write)
             await self._account.wait_turn()
 
-    async def _answer_request(self, received: Received) -> bool:
+    async def _answer_request(self, received: ParsedRequest) -> bool:
         """Run the handler and send its response. Returns whether the connection stays open."""
         request = received.request
         request.client = self._account
@@ -206,9 +206,9 @@ class Connection(asyncio.Protocol):
             self._reading = reading
             (self.transport.resume_reading if reading else self.transport.pause_reading)()
 
-    def _evict_connection(self, victim: "Connection | None") -> None:
+    def _evict_connection(self, victim: "HttpConnection | None") -> None:
         if victim is not None:
-            self._server.gate.counts["connections"] += 1
+            self._server.policy.counts["connections"] += 1
             victim.transport.abort()
 
     def _mark_busy(self) -> None:
@@ -223,27 +223,27 @@ class Connection(asyncio.Protocol):
         self._timer = asyncio.get_running_loop().call_later(timeout, self.transport.abort)
 
 
-Answer = Callable[[Request, Connection], Awaitable[Response]]
+RequestHandler = Callable[[Request, HttpConnection], Awaitable[Response]]
 
 
 class HttpServer:
     """The protocol factory: creates a `Connection` for each stream, even one that another server accepted."""
 
-    def __init__(self, answer: Answer, gate: Gate[Connection]) -> None:
+    def __init__(self, answer: RequestHandler, policy: RequestPolicy[HttpConnection]) -> None:
         self.answer = answer
-        self.gate = gate
-        self.connections: set[Connection] = set()
-        self._accounts: WeakValueDictionary[Source, CpuAccount] = WeakValueDictionary()
+        self.policy = policy
+        self.connections: set[HttpConnection] = set()
+        self._accounts: WeakValueDictionary[ClientSource, CpuAccount] = WeakValueDictionary()
         self._listeners: list[asyncio.Server] = []
 
-    def __call__(self) -> Connection:
-        return Connection(self)
+    def __call__(self) -> HttpConnection:
+        return HttpConnection(self)
 
-    def find_account(self, source: Source) -> CpuAccount:
+    def find_account(self, source: ClientSource) -> CpuAccount:
         """The account that a source's connections share."""
-        return self._accounts.setdefault(source, CpuAccount(source, self.gate))
+        return self._accounts.setdefault(source, CpuAccount(source, self.policy))
 
-    def add(self, listener: asyncio.Server) -> None:
+    def add_listener(self, listener: asyncio.Server) -> None:
         """Add a listening server of the event loop, to be closed together with this one."""
         self._listeners.append(listener)
 

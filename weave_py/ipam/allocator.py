@@ -17,9 +17,9 @@ from random import Random
 from mesh.base.names import PeerName, format_peer_name
 from weave_py.ipam import wire
 from weave_py.ipam.attempts import Attempts, Done, Missing
-from weave_py.ipam.bootstrap import Bootstrap, BootstrapStep, Init
+from weave_py.ipam.bootstrap import Bootstrap, BootstrapMode, BootstrapStep
 from weave_py.ipam.containers import DeadContainers
-from weave_py.ipam.interfaces import Address, Cidr, IpamError, Mesh, Saved, Unavailable
+from weave_py.ipam.interfaces import Address, Cidr, IpamError, Mesh, StoredState, Unavailable
 from weave_py.ipam.ledger import Ledger, Transaction
 from weave_py.ipam.nicknames import Nicknames
 from weave_py.ipam.operations import (
@@ -52,12 +52,12 @@ class Allocator:
         me: ElectorId,
         nickname: str,
         universe: Subnet,
-        init: Init,
+        init: BootstrapMode,
         *,
         mesh: Mesh,
         rng: Random,
         log: logging.Logger,
-        saved: Saved | None = None,
+        saved: StoredState | None = None,
         lost: bool = False,
         reclaim: float | None = None,
     ) -> None:
@@ -102,7 +102,7 @@ class Allocator:
 
     # --- operations ---
 
-    def prime(self, operation: AwaitRing) -> None:
+    def wait_for_ring(self, operation: AwaitRing) -> None:
         """Wait until there is a ring; the operation is answered then."""
         if not self._try_new_operation(operation):
             self.primes.append(operation)
@@ -141,7 +141,7 @@ class Allocator:
     def lookup(self, ident: str, subnet: Subnet) -> list[Cidr]:
         """The addresses of an identifier among the hosts of a subnet."""
         cidrs = self.ledger.leases.get(ident)
-        return [cidr for cidr in cidrs if subnet.holds(cidr.addr) and subnet.hosts.holds(int(cidr.addr))]
+        return [cidr for cidr in cidrs if subnet.contains(cidr.addr) and subnet.hosts.contains(int(cidr.addr))]
 
     def _try_new_operation(self, operation: AwaitRing | Claim | Allocate) -> bool:
         """Try a new operation; True if it was answered. This may create the ring, and so replace the queues."""
@@ -411,8 +411,8 @@ class Allocator:
         nicknames = self.nicknames.select_for_message()
         ring = self.ledger.committed
         if ring:
-            return wire.encode_state(wire.State(now, nicknames), ring, self.ourself)
-        return wire.encode_state(wire.State(now, nicknames, self.bootstrap.known_claims()))
+            return wire.encode_state(wire.IpamState(now, nicknames), ring, self.ourself)
+        return wire.encode_state(wire.IpamState(now, nicknames, self.bootstrap.known_claims()))
 
     def take_changes(self) -> tuple[Transaction, list[Effect]]:
         """Take all changes since the last call, and the effects to carry out once they are durable."""
@@ -439,4 +439,4 @@ class Allocator:
 
 
 def _is_claim_within(claim: Claim, requested: Range) -> bool:
-    return requested.holds(int(claim.cidr.addr))
+    return requested.contains(int(claim.cidr.addr))

@@ -52,7 +52,7 @@ class Attempts:
     def _try_allocate(self, operation: Allocate) -> Outcome:
         ident, subnet, ledger = operation.ident, operation.subnet, self._ledger
         for cidr in ledger.leases.get(ident):
-            if subnet.holds(cidr.addr):
+            if subnet.contains(cidr.addr):
                 self._containers.mark_alive(ident)
                 return Done(Cidr(cidr.addr, subnet.prefix_len))
         if not subnet.overlaps(self._universe):
@@ -67,7 +67,7 @@ class Attempts:
 
     def _try_claim(self, operation: Claim) -> Outcome:
         ident, cidr, ledger = operation.ident, operation.cidr, self._ledger
-        inside = self._universe.holds(cidr.addr)
+        inside = self._universe.contains(cidr.addr)
         holder = ledger.leases.holder(cidr.addr)
         if holder is not None:
             return Done(error=self._claim_held_address(operation, holder, inside))

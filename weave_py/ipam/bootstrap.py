@@ -14,7 +14,7 @@ from weave_py.ipam.paxos import ElectorId, ElectorState, Paxos
 from weave_py.ipam.timing import TIMING
 
 
-class Init(NamedTuple):
+class BootstrapMode(NamedTuple):
     """How to create the first ring: by a `quorum` of electors (0: estimated), among `seeds`, or not (an observer)."""
 
     elector: bool = True
@@ -22,7 +22,7 @@ class Init(NamedTuple):
     seeds: tuple[PeerName, ...] = ()
 
     @classmethod
-    def parse(cls, text: str) -> "Init":
+    def parse(cls, text: str) -> "BootstrapMode":
         """Parse the value of `--ipalloc-init`, which the settings have validated."""
         mode, _, parameter = text.partition("=")
         if mode == "observer":
@@ -43,7 +43,7 @@ class BootstrapStep(NamedTuple):
 class Bootstrap:
     """This peer's part in creating the ring. `waiting`: an operation needs the ring."""
 
-    def __init__(self, me: ElectorId, init: Init, mesh: Mesh, log: logging.Logger, *, lost: bool) -> None:
+    def __init__(self, me: ElectorId, init: BootstrapMode, mesh: Mesh, log: logging.Logger, *, lost: bool) -> None:
         self.waiting = False
         # A peer that lost its state must not create a second ring.
         self.elector = init.elector and not lost

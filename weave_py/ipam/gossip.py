@@ -23,7 +23,7 @@ def receive_state(allocator: Allocator, sender: PeerName, message: bytes) -> boo
     allocator.nicknames.learn(state.nicknames)
     if state.ring is not None:
         _merge_ring(allocator, state.ring)
-        ring = state.ring.over(allocator.universe)
+        ring = state.ring.to_ring(allocator.universe)
         return ring.clamped() is ring
     if allocator.ledger.ring:
         if sender != UNKNOWN:
@@ -63,7 +63,7 @@ def _merge_ring(allocator: Allocator, copy: RingCopy) -> None:
         text = f"IP allocation was seeded by different peers (received: [{received}], ours: [{ours}])"
         raise GossipError(text) from error
     except RangeDiffersError as error:
-        received = wire.bounds_text(copy.bounds)
+        received = wire.format_bounds(copy.bounds)
         text = f"Incompatible IP allocation ranges (received: {received}, ours: {allocator.universe})"
         raise GossipError(text) from error
     except RingFullError as error:

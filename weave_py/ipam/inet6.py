@@ -51,7 +51,7 @@ def automatic_prefix(universe: Subnet, seeds: tuple[PeerName, ...]) -> IPv6Netwo
     return IPv6Network((b"\xfd" + hashlib.sha256(text.encode()).digest()[:5] + bytes(10), 64))
 
 
-def ring_number(address: IPv6Address) -> IPv4Address:
+def extract_ipv4(address: IPv6Address) -> IPv4Address:
     """The IPv4 address from which an IPv6 address was derived, whatever its prefix."""
     return IPv4Address(int(address) % (1 << _RING_BITS))
 
@@ -62,7 +62,7 @@ def ring_cidrs(cidrs: Iterable[str], universe: Subnet) -> list[str]:
     for address in map(ip_interface, cidrs):
         if isinstance(address, IPv4Interface):
             by_address[address.ip] = str(address)
-        elif address.network.prefixlen >= _BITS_ABOVE_RING and universe.holds(number := ring_number(address.ip)):
+        elif address.network.prefixlen >= _BITS_ABOVE_RING and universe.contains(number := extract_ipv4(address.ip)):
             by_address.setdefault(number, f"{number}/{address.network.prefixlen - _BITS_ABOVE_RING}")
     return list(by_address.values())
 
@@ -73,7 +73,7 @@ class Families(NamedTuple):
     prefix: IPv6Network | None = None
     order: tuple[int, ...] = (4,)
 
-    def derived(self, address: Interface) -> IPv6Interface | None:
+    def derive_ipv6(self, address: Interface) -> IPv6Interface | None:
         """The IPv6 address that belongs to an address of the ring; None without IPv6."""
         if self.prefix is None or not isinstance(address, IPv4Interface):
             return None
@@ -82,7 +82,7 @@ class Families(NamedTuple):
 
     def interfaces(self, address: Interface) -> tuple[Interface, ...]:
         """All addresses of an interface that has this address of the ring. None is derived from an IPv6 address."""
-        derived = self.derived(address)
+        derived = self.derive_ipv6(address)
         return (address,) if derived is None else tuple(address if version == 4 else derived for version in self.order)
 
     def ring_address(self, address: IPv4Address | IPv6Address) -> IPv4Address | IPv6Address:
@@ -114,7 +114,7 @@ class Families(NamedTuple):
 _ORDERS: Mapping[str, tuple[int, ...]] = {"4,6": (4, 6), "6,4": (6, 4), "6": (6,), "4": (4,)}
 
 
-class FamiliesWish(NamedTuple):
+class FamilyConfig(NamedTuple):
     """The configured address families: a prefix, or `automatic` to compute it from the ring."""
 
     prefix: IPv6Network | None = None
@@ -122,7 +122,7 @@ class FamiliesWish(NamedTuple):
     order: tuple[int, ...] = (4,)
 
     @classmethod
-    def parse(cls, range6: str, order: str) -> "FamiliesWish":
+    def parse(cls, range6: str, order: str) -> "FamilyConfig":
         """Parse the values of `--ipalloc-range6` and `--ip-families`. Raises IpamError."""
         text = order.replace(" ", "") or ("4,6" if range6 else "4")
         if text not in _ORDERS:
@@ -139,7 +139,7 @@ class FamiliesWish(NamedTuple):
         """Whether containers get IPv6."""
         return 6 in self.order
 
-    def over(self, universe: Subnet, seeds: tuple[PeerName, ...] | None) -> Families:
+    def resolve_families(self, universe: Subnet, seeds: tuple[PeerName, ...] | None) -> Families:
         """The families for a ring. `seeds` is None while there is no ring, and so no automatic prefix."""
         if self.automatic and seeds is not None:
             return Families(automatic_prefix(universe, seeds), self.order)

@@ -49,21 +49,21 @@ class Cidr(NamedTuple):
         return cidr
 
 
-class Owned(NamedTuple):
+class Lease(NamedTuple):
     """The addresses of one identifier. `is_container`: they are freed when the container is gone."""
 
     is_container: bool
     cidrs: tuple[Cidr, ...]
 
 
-class Saved(NamedTuple):
+class StoredState(NamedTuple):
     """The content of a journal: the ring as a gob value, and the holders of addresses."""
 
     ring: bytes | None
-    owned: Mapping[str, Owned]
+    owned: Mapping[str, Lease]
 
 
-class Change(NamedTuple):
+class JournalChange(NamedTuple):
     """One transaction. A `ring` of None is unchanged; None in `owned` means that the identifier holds nothing now.
 
     `rejoins`: our ring was dropped; until we get another, each start waits for the ring of other peers.
@@ -71,7 +71,7 @@ class Change(NamedTuple):
     """
 
     ring: bytes | None = None
-    owned: Mapping[str, Owned | None] = MappingProxyType({})
+    owned: Mapping[str, Lease | None] = MappingProxyType({})
     rejoins: bool = False
     released: frozenset[Address] = frozenset()
 
@@ -82,10 +82,10 @@ class Change(NamedTuple):
 class Journal(Protocol):
     """Stores the allocator's state on disk. Both methods raise JournalError."""
 
-    def load(self) -> Saved | None:
+    def load(self) -> StoredState | None:
         """The last committed state; None if there is none, or if it belongs to another peer."""
 
-    def commit(self, change: Change) -> None:
+    def commit(self, change: JournalChange) -> None:
         """Store a change atomically; it is durable on return."""
 
 

@@ -2,18 +2,18 @@
 
 from collections.abc import Mapping
 
-from weave_py.ipam.interfaces import Address, Cidr, Owned
+from weave_py.ipam.interfaces import Address, Cidr, Lease
 
 
 class Leases:
     """The addresses of each identifier, in the order of their first lease. An address has one holder."""
 
-    def __init__(self, owned: Mapping[str, Owned]) -> None:
+    def __init__(self, owned: Mapping[str, Lease]) -> None:
         self.owned = dict(owned)
         self._by_address = {cidr.addr: ident for ident, lease in owned.items() for cidr in lease.cidrs}
         self._unsaved: set[str] = set()
         # The journal's entry for each identifier that changed since the last commit.
-        self._saved: dict[str, Owned | None] = {}
+        self._saved: dict[str, Lease | None] = {}
 
     def holder(self, address: Address) -> str | None:
         return self._by_address.get(address)
@@ -29,12 +29,12 @@ class Leases:
 
     def add(self, ident: str, cidr: Cidr, *, is_container: bool) -> None:
         """Lease a free address to an identifier. Once true, `is_container` stays true."""
-        self._set_lease(ident, Owned(is_container or self.is_container(ident), (*self.get(ident), cidr)))
+        self._set_lease(ident, Lease(is_container or self.is_container(ident), (*self.get(ident), cidr)))
         self._by_address[cidr.addr] = ident
 
     def mark_container(self, ident: str) -> None:
         if not self.is_container(ident):
-            self._set_lease(ident, Owned(True, self.get(ident)))
+            self._set_lease(ident, Lease(True, self.get(ident)))
 
     def remove(self, ident: str, address: Address) -> bool:
         """Take an address from its holder; False if `ident` does not hold it."""
@@ -42,7 +42,7 @@ class Leases:
             return False
         del self._by_address[address]
         remaining = tuple(cidr for cidr in self.get(ident) if cidr.addr != address)
-        self._set_lease(ident, Owned(self.is_container(ident), remaining) if remaining else None)
+        self._set_lease(ident, Lease(self.is_container(ident), remaining) if remaining else None)
         return True
 
     def drop(self, ident: str) -> tuple[Cidr, ...]:
@@ -63,13 +63,13 @@ class Leases:
         )
         return frozenset(address for ident, address in stored if self.holder(address) != ident)
 
-    def take_unsaved(self) -> dict[str, Owned | None]:
+    def take_unsaved(self) -> dict[str, Lease | None]:
         """Take the changes since the last call."""
         changed = {ident: self.owned.get(ident) for ident in self._unsaved}
         self._unsaved.clear()
         return changed
 
-    def saved(self, written: Mapping[str, Owned | None]) -> None:
+    def saved(self, written: Mapping[str, Lease | None]) -> None:
         """Mark these changes as stored by the journal."""
         for ident, lease in written.items():
             if ident in self._unsaved:
@@ -90,7 +90,7 @@ class Leases:
         self._saved.clear()
         return changed
 
-    def _set_lease(self, ident: str, lease: Owned | None) -> None:
+    def _set_lease(self, ident: str, lease: Lease | None) -> None:
         self._saved.setdefault(ident, self.owned.get(ident))
         self._unsaved.add(ident)
         if lease is None:

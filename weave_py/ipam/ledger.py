@@ -12,7 +12,7 @@ from typing import NamedTuple
 from mesh.base.names import UNKNOWN, PeerName, format_peer_name
 from mesh.gob import GobError
 from weave_py.ipam import wire
-from weave_py.ipam.interfaces import Address, Change, Cidr, IpamError, JournalError, Saved
+from weave_py.ipam.interfaces import Address, Cidr, IpamError, JournalChange, JournalError, StoredState
 from weave_py.ipam.leases import Leases
 from weave_py.ipam.merge import Dispute, MergeOutcome, merge
 from weave_py.ipam.ranges import MIN_SUBNET_ADDRESSES, Range, Subnet
@@ -27,13 +27,13 @@ class Transaction(NamedTuple):
     """The changes of one turn, and the ring they lead to."""
 
     ring: Ring
-    change: Change
+    change: JournalChange
 
 
 class Ledger:
     """The allocation state that outlives the process, and what follows from it."""
 
-    def __init__(self, ourself: PeerName, universe: Subnet, saved: Saved | None, log: logging.Logger) -> None:
+    def __init__(self, ourself: PeerName, universe: Subnet, saved: StoredState | None, log: logging.Logger) -> None:
         self._ourself = ourself
         self.universe = universe
         self._log = log
@@ -51,19 +51,19 @@ class Ledger:
 
     # --- start ---
 
-    def _load_saved(self, saved: Saved) -> None:
+    def _load_saved(self, saved: StoredState) -> None:
         """Load the journal if it belongs to this peer and range. Raises JournalError if it is unreadable."""
         problem = None
         if saved.ring is not None:
             try:
                 copy = wire.decode_ring(saved.ring)
-                ring = copy.over(self.universe).clamped()
+                ring = copy.to_ring(self.universe).clamped()
                 if copy.bounds == self.universe.range:
                     ring.check()
             except (GobError, RingError) as error:
                 raise JournalError(f"the stored ring cannot be read: {error}") from error
             if copy.bounds != self.universe.range:
-                bounds = wire.bounds_text(copy.bounds)
+                bounds = wire.format_bounds(copy.bounds)
                 problem = f"Deleting persisted data for IPAM range {bounds}; our range is {self.universe}"
             elif copy.holder not in (UNKNOWN, self._ourself):
                 problem = f"Deleting persisted data for peername {format_peer_name(copy.holder)}"
@@ -82,7 +82,7 @@ class Ledger:
         self._sync_space()
         for ident, lease in list(self.leases.owned.items()):
             for cidr in lease.cidrs:
-                inside = self.universe.holds(cidr.addr)
+                inside = self.universe.contains(cidr.addr)
                 if inside and not self.space.claim(int(cidr.addr), withheld=True):
                     self._log.warning("%s no longer holds %s: it is not of our part of the ring", ident, cidr)
                     self.leases.remove(ident, cidr.addr)
@@ -138,7 +138,7 @@ class Ledger:
     def addresses_to_claim_back(self) -> Iterator[tuple[PeerName, int]]:
         """The (peer, address) pairs to claim back: addresses that we use in a range that the peer took."""
         for dispute, copy in self._disputes.values():
-            theirs = copy.over(self.universe)
+            theirs = copy.to_ring(self.universe)
             for number in dispute.used[:_CLAIMS_PER_TICK]:
                 owner = theirs.owner(number)
                 if owner != self._ourself:
@@ -147,7 +147,7 @@ class Ledger:
     def _is_claimed(self, number: int, peer: PeerName) -> bool:
         """Whether a peer is among those that dispute an address."""
         return any(
-            any(part.holds(number) for part in dispute.lost) and any(entry.peer == peer for entry in dispute.claims)
+            any(part.contains(number) for part in dispute.lost) and any(entry.peer == peer for entry in dispute.claims)
             for dispute in self.disputes()
         )
 
@@ -209,7 +209,7 @@ class Ledger:
             f"{cidr.addr} ({ident})"
             for ident, lease in self.leases.owned.items()
             for cidr in lease.cidrs
-            if ident != spare and self.universe.holds(cidr.addr)
+            if ident != spare and self.universe.contains(cidr.addr)
         ]
         if in_use:
             more = f" and {len(in_use) - 8} more" if len(in_use) > 8 else ""
@@ -250,7 +250,7 @@ class Ledger:
         return bool(cidrs)
 
     def _free_address(self, address: Address) -> None:
-        if self.universe.holds(address):
+        if self.universe.contains(address):
             self.space.release(int(address), self.withheld())
 
     # --- synchronisation with the journal ---
@@ -272,7 +272,7 @@ class Ledger:
         changed = ring is not self.committed or stale_idents is not None
         stored = wire.encode_ring(ring, self._ourself) if changed else None
         leases = {ident: self.leases.owned.get(ident) for ident in stale_idents or ()} | self.leases.take_unsaved()
-        return Transaction(ring, Change(stored, leases, rejoins, self.leases.released()))
+        return Transaction(ring, JournalChange(stored, leases, rejoins, self.leases.released()))
 
     def commit(self, transaction: Transaction) -> None:
         """Mark a transaction as stored by the journal."""

@@ -22,12 +22,12 @@ from typing import NamedTuple
 
 from mesh.base.names import PeerName
 from weave_py.ipam.ranges import Range, RangeSet
-from weave_py.ipam.ring import Entry, Ring, RingCopy, RingError
+from weave_py.ipam.ring import Ring, RingCopy, RingError, TokenEntry
 
 # A takeover adds 100 versions. An entry that is older by less than this may date from before its owner donated it.
 _TAKEOVER_THRESHOLD = 8
 # The limit of entries and seeds. Every peer sends the whole ring, which must fit in one message.
-MAX_PARTS = 65_536
+MAX_RING_ENTRIES = 65_536
 
 
 class SeedsDifferError(RingError):
@@ -49,8 +49,8 @@ class Dispute(NamedTuple):
     it.
     """
 
-    ours: Entry
-    claims: tuple[Entry, ...]
+    ours: TokenEntry
+    claims: tuple[TokenEntry, ...]
     lost: tuple[Range, ...]
     used: tuple[int, ...]
 
@@ -72,7 +72,7 @@ def merge(ours: Ring, copy: RingCopy, ourself: PeerName, used: UsedAddresses) ->
     `used` returns the addresses that we use in a range.
     """
     same_universe = copy.bounds == ours.universe.range
-    theirs = copy.over(ours.universe)
+    theirs = copy.to_ring(ours.universe)
     if same_universe:
         theirs.check(hints=False)
     if ours.seeds and copy.seeds and ours.seeds != copy.seeds:
@@ -108,8 +108,10 @@ class _RingMerger:
             elif mine != entry:
                 self._entries[entry.token] = self._choose_entry(mine, entry, index)
         merged = self._build_ring()
-        if len(merged.entries) + len(merged.seeds) > max(MAX_PARTS, len(self._ours.entries) + len(self._ours.seeds)):
-            raise RingFullError(f"a ring of {len(merged.entries)} parts is ignored: more than {MAX_PARTS}")
+        if len(merged.entries) + len(merged.seeds) > max(
+            MAX_RING_ENTRIES, len(self._ours.entries) + len(self._ours.seeds)
+        ):
+            raise RingFullError(f"a ring of {len(merged.entries)} parts is ignored: more than {MAX_RING_ENTRIES}")
         lost = RangeSet(self._ours.ranges_of(self._ourself)).minus(merged.ranges_of(self._ourself))
         disputes = tuple(self._keep_used_entries(lost)) if any(map(self._is_in_use, lost)) else ()
         if disputes:
@@ -125,7 +127,7 @@ class _RingMerger:
     def _is_in_use(self, part: Range) -> bool:
         return any(True for _ in self._used(part))
 
-    def _choose_entry(self, mine: Entry, entry: Entry, index: int) -> Entry:
+    def _choose_entry(self, mine: TokenEntry, entry: TokenEntry, index: int) -> TokenEntry:
         """The winner of two entries with the same token; `index` is that of the peer's entry."""
         ourself = self._ourself
         if entry.version != mine.version:
@@ -142,7 +144,7 @@ class _RingMerger:
             return entry.changed() if self._holder == mine.peer else mine
         return self._break_tie(mine, entry)
 
-    def _resolve_older_entry(self, mine: Entry, entry: Entry, index: int) -> Entry:
+    def _resolve_older_entry(self, mine: TokenEntry, entry: TokenEntry, index: int) -> TokenEntry:
         """The winner if the peer's entry is older: ours, unless we took over a peer that still runs (rule 4)."""
         taken_over = mine.peer == self._ourself and mine.version - entry.version >= _TAKEOVER_THRESHOLD
         sent_by_owner = entry.peer == self._holder != self._ourself
@@ -155,7 +157,7 @@ class _RingMerger:
         self._contested.append(Dispute(mine, (entry,), spans, used))
         return mine
 
-    def _resolve_equal_versions(self, mine: Entry, entry: Entry, index: int) -> Entry:
+    def _resolve_equal_versions(self, mine: TokenEntry, entry: TokenEntry, index: int) -> TokenEntry:
         """The winner of equal versions with two owners, one of which is us (rule 1)."""
         our_index = self._ours.entries.index(mine)
         we_use = any(map(self._is_in_use, self._ours.spans(our_index)))
@@ -163,7 +165,7 @@ class _RingMerger:
         wins = self._break_tie(mine, entry) is mine if we_use == they_use else we_use
         return mine.changed() if wins else entry
 
-    def _break_tie(self, first: Entry, second: Entry) -> Entry:
+    def _break_tie(self, first: TokenEntry, second: TokenEntry) -> TokenEntry:
         length = self._lengths[first.token]
         return min(first, second, key=lambda entry: (-min(entry.free, length), entry.peer))
 
@@ -177,7 +179,7 @@ class _RingMerger:
             in_use = tuple(number for part in lost_here for number in self._used(part))
             if not in_use:
                 continue
-            inside = sorted(token for token in self._entries if any(span.holds(token) for span in spans))
+            inside = sorted(token for token in self._entries if any(span.contains(token) for span in spans))
             claims = tuple(self._entries[token] for token in inside if self._entries[token].peer != self._ourself)
             for token in inside:
                 del self._entries[token]

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping, Sequence, Set
 
 from mesh.base.names import UNKNOWN, InvalidPeerNameError, PeerName, format_peer_name, parse_peer_name
-from mesh.base.text import legible
+from mesh.base.text import sanitise_text
 from weave_py.ipam.interfaces import IpamError, Mesh
 
 _MAX_NICKNAMES, _MAX_DEPARTED = 4096, 256
@@ -25,7 +25,7 @@ class Nicknames:
     def learn(self, others: Mapping[PeerName, str]) -> None:
         """Add the nicknames in a peer's message, unless they would exceed the limit."""
         if len(self._known) + len(others) <= _MAX_NICKNAMES:
-            self._known.update((name, legible(nickname)) for name, nickname in others.items())
+            self._known.update((name, sanitise_text(nickname)) for name, nickname in others.items())
             self._known[self._ourself] = self._ours
 
     def prune(self, owners: Set[PeerName]) -> None:

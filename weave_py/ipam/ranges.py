@@ -26,7 +26,7 @@ class Range(NamedTuple):
         """The intersection of two ranges."""
         return Range(max(self.start, other.start), min(self.end, other.end))
 
-    def holds(self, number: int) -> bool:
+    def contains(self, number: int) -> bool:
         return self.start <= number < self.end
 
 
@@ -92,8 +92,8 @@ class Subnet(NamedTuple):
         """Convert an integer to an address of this family."""
         return type(self.first)(number)
 
-    def holds(self, address: Address) -> bool:
-        return address.version == self.first.version and self.range.holds(int(address))
+    def contains(self, address: Address) -> bool:
+        return address.version == self.first.version and self.range.contains(int(address))
 
     def overlaps(self, other: "Subnet") -> bool:
         return self.first.version == other.first.version and self.range.clip(other.range).size > 0

@@ -54,7 +54,7 @@ class Rebalancer:
 
 def _join_ranges(ring: Ring) -> Iterator[tuple[Range, PeerName]]:
     """The longest ranges that have a single owner, in address order."""
-    spans = sorted((span, entry.peer) for entry, span in ring.divided())
+    spans = sorted((span, entry.peer) for entry, span in ring.iter_ranges())
     for owner, group in groupby(spans, key=lambda pair: pair[1]):
         adjacent = [span for span, _ in group]
         yield Range(adjacent[0].start, adjacent[-1].end), owner

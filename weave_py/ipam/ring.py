@@ -22,7 +22,7 @@ class RingError(Exception):
     """A ring is invalid. The text is that of Weave Net 2.8."""
 
 
-class Entry(NamedTuple):
+class TokenEntry(NamedTuple):
     """One token with its owner. `version` has 32 bits, and saturates at its maximum."""
 
     token: int
@@ -30,9 +30,9 @@ class Entry(NamedTuple):
     version: int
     free: int
 
-    def changed(self, *, peer: PeerName | None = None, free: int | None = None, by: int = 1) -> "Entry":
+    def changed(self, *, peer: PeerName | None = None, free: int | None = None, by: int = 1) -> "TokenEntry":
         """A copy with a higher version and these changes."""
-        return Entry(
+        return TokenEntry(
             self.token,
             self.peer if peer is None else peer,
             min(self.version + by, _MAX_VERSION),
@@ -44,7 +44,7 @@ class Ring(NamedTuple):
     """Entries in the order of their tokens. `seeds`: the peers of the first division, which tell clusters apart."""
 
     universe: Subnet
-    entries: tuple[Entry, ...] = ()
+    entries: tuple[TokenEntry, ...] = ()
     seeds: tuple[PeerName, ...] = ()
 
     def __bool__(self) -> bool:
@@ -71,7 +71,7 @@ class Ring(NamedTuple):
         head, tail = Range(self.universe.start, following), Range(token, self.universe.end)
         return (head, tail) if head.size else (tail,)
 
-    def divided(self) -> Iterator[tuple[Entry, Range]]:
+    def iter_ranges(self) -> Iterator[tuple[TokenEntry, Range]]:
         """All ranges with their entries, in the order of the tokens."""
         for index, entry in enumerate(self.entries):
             for span in self.spans(index):
@@ -79,7 +79,7 @@ class Ring(NamedTuple):
 
     def ranges_of(self, peer: PeerName) -> list[Range]:
         """A peer's ranges, in order."""
-        return sorted(span for entry, span in self.divided() if entry.peer == peer)
+        return sorted(span for entry, span in self.iter_ranges() if entry.peer == peer)
 
     def owner(self, number: int) -> PeerName:
         """The owner of an address. The ring must not be empty."""
@@ -110,7 +110,7 @@ class Ring(NamedTuple):
     def candidates(self, requested: Range, ourself: PeerName) -> dict[PeerName, int]:
         """The other peers with free addresses in a range, each with an upper bound of their number."""
         free_counts: dict[PeerName, int] = {}
-        for entry, span in self.divided():
+        for entry, span in self.iter_ranges():
             spare = min(entry.free, span.clip(requested).size)
             if spare and entry.peer != ourself:
                 free_counts[entry.peer] = free_counts.get(entry.peer, 0) + spare
@@ -125,13 +125,13 @@ class Ring(NamedTuple):
     def seeded(self, peers: Iterable[PeerName]) -> "Ring":
         """The first ring, which divides the range among the peers by repeated halving, in the order of their names."""
         seeds = tuple(sorted(set(peers)))
-        entries: list[Entry] = []
+        entries: list[TokenEntry] = []
 
         def split(start: int, end: int, owners: Sequence[PeerName]) -> None:
             if start == end:
                 return
             if end - start == 1 or len(owners) == 1:
-                entries.append(Entry(start, owners[0], 0, end - start))
+                entries.append(TokenEntry(start, owners[0], 0, end - start))
                 return
             middle = start + (end - start) // 2
             split(start, middle, owners[: len(owners) // 2])
@@ -142,21 +142,21 @@ class Ring(NamedTuple):
 
     def granted(self, given: Range, peer: PeerName, ourself: PeerName) -> "Ring":
         """The ring after a range of ours is granted to a peer. Raises ValueError if part of the range is not ours."""
-        if not given.size or any(entry.peer != ourself for entry, span in self.divided() if span.clip(given).size):
+        if not given.size or any(entry.peer != ourself for entry, span in self.iter_ranges() if span.clip(given).size):
             raise ValueError(f"{given} is not all ours to give")
         entries = {entry.token: entry for entry in self.entries}
         covering = self._find_index(given.start)
         end = self.universe.start if given.end == self.universe.end else given.end
         if end not in entries:
             following = self._next_token(self._find_index(given.end - 1))
-            entries[end] = Entry(end, ourself, 0, self.distance(end, following))
+            entries[end] = TokenEntry(end, ourself, 0, self.distance(end, following))
         first = min(self.distance(given.start, self._next_token(covering)), given.size)
         previous = self.entries[covering]
         if previous.token == given.start:
             entries[previous.token] = previous.changed(peer=peer, free=first)
         else:
             entries[previous.token] = previous.changed(free=self.distance(previous.token, given.start))
-            entries[given.start] = Entry(given.start, peer, 0, first)
+            entries[given.start] = TokenEntry(given.start, peer, 0, first)
         for entry in self.entries:
             if given.start < entry.token < given.end:
                 entries[entry.token] = entry.changed(
@@ -192,9 +192,9 @@ class RingCopy(NamedTuple):
 
     bounds: Range
     holder: PeerName
-    entries: tuple[Entry, ...]
+    entries: tuple[TokenEntry, ...]
     seeds: tuple[PeerName, ...]
 
-    def over(self, universe: Subnet) -> Ring:
+    def to_ring(self, universe: Subnet) -> Ring:
         """The ring, for this address range, which must be equal to `bounds`."""
         return Ring(universe, self.entries, self.seeds)

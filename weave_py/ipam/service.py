@@ -20,9 +20,9 @@ from mesh.base.names import UNKNOWN, PeerName
 from mesh.base.timers import until_aligned_tick
 from weave_py.ipam import status, wire
 from weave_py.ipam.allocator import Allocator
-from weave_py.ipam.bootstrap import Init
+from weave_py.ipam.bootstrap import BootstrapMode
 from weave_py.ipam.gossip import receive_state, receive_unicast
-from weave_py.ipam.interfaces import Address, Cidr, IpamError, Journal, JournalError, Mesh, Owned, Unavailable
+from weave_py.ipam.interfaces import Address, Cidr, IpamError, Journal, JournalError, Lease, Mesh, Unavailable
 from weave_py.ipam.ledger import Transaction
 from weave_py.ipam.operations import (
     Allocate,
@@ -64,7 +64,7 @@ class Ipam:
         nickname: str,
         universe: Subnet,
         default_subnet: Subnet | None = None,
-        init: Init | None = None,
+        init: BootstrapMode | None = None,
         *,
         uid: int,
         mesh: Mesh,
@@ -97,7 +97,7 @@ class Ipam:
         self._last_error = ""
         self._encoded: tuple[int, Ring, bytes] | None = None
         self._make_allocator = partial(
-            Allocator, ElectorId(name, uid), nickname, universe, init or Init(),
+            Allocator, ElectorId(name, uid), nickname, universe, init or BootstrapMode(),
             mesh=mesh, rng=rng, log=log, lost=lost, reclaim=reclaim,
         )  # fmt: skip
 
@@ -141,7 +141,7 @@ class Ipam:
 
     # --- parsing ---
 
-    def cidr(self, text: str) -> Cidr:
+    def parse_cidr(self, text: str) -> Cidr:
         """Parse an address with a prefix length. Raises IpamError with the texts of Weave Net 2.8."""
         cidr = Cidr.parse(text)
         if cidr.addr.version != self.universe.first.version:
@@ -149,9 +149,9 @@ class Ipam:
             raise IpamError(f"invalid Non-IPv{family} address not supported: {text}")
         return cidr
 
-    def subnet(self, text: str) -> Subnet:
+    def parse_subnet(self, text: str) -> Subnet:
         """Parse a subnet. Raises IpamError with the texts of Weave Net 2.8."""
-        self.cidr(text)
+        self.parse_cidr(text)
         return Subnet.parse(text)
 
     # --- operations: cancel the calling task when its client is gone ---
@@ -181,15 +181,15 @@ class Ipam:
         operation = Claim(ident, cidr, is_container, lenient=no_error_on_unknown)
         await self._run_operation(operation, self._allocator.claim, timeout)
 
-    async def prime(self, *, timeout: float | None = None) -> None:
+    async def wait_for_ring(self, *, timeout: float | None = None) -> None:
         """Wait until there is a ring. Raises Unavailable."""
-        await self._run_operation(AwaitRing(), self._allocator.prime, timeout)
+        await self._run_operation(AwaitRing(), self._allocator.wait_for_ring, timeout)
 
     def lookup(self, ident: str, subnet: Subnet | None = None) -> list[Cidr]:
         """The addresses of an identifier in a subnet."""
         return self._allocator.lookup(ident, subnet or self.default_subnet)
 
-    def owned(self) -> Mapping[str, Owned]:
+    def owned(self) -> Mapping[str, Lease]:
         """All identifiers with their addresses."""
         return self._allocator.ledger.leases.owned
 
@@ -244,7 +244,9 @@ class Ipam:
 
     # --- events on this host ---
 
-    def pre_claim(self, found: Iterable[tuple[str, Cidr, bool]], stale: Iterable[tuple[str, Address]] = ()) -> None:
+    def claim_addresses_in_use(
+        self, found: Iterable[tuple[str, Cidr, bool]], stale: Iterable[tuple[str, Address]] = ()
+    ) -> None:
         """Claim the addresses that are in use on this host, each as (identifier, address, is_container).
 
         `stale`: stored holders, each with an address that it loses.

@@ -51,7 +51,7 @@ class AddressSpace:
         if index == len(self.used) or self.used[index] != number:
             return
         del self.used[index]
-        disputed = any(part.holds(number) for part in withheld)
+        disputed = any(part.contains(number) for part in withheld)
         (self.withheld if disputed else self.free).add(Range(number, number + 1))
 
     def select_donation(self, requested: Range, beside: Sequence[Range] = ()) -> Range | None:

@@ -72,7 +72,7 @@ def _list_ranges(ring: Ring) -> tuple[tuple[str, int, str, PeerName, int], ...]:
     text = ring.universe.address
     return tuple(
         (str(text(span.start)), span.size, format_peer_name(entry.peer), entry.peer, entry.version)
-        for entry, span in ring.divided()
+        for entry, span in ring.iter_ranges()
     )
 
 
@@ -80,7 +80,7 @@ def collect_metrics(allocator: Allocator) -> dict[str, float]:
     """The metrics by name. Percentages refer to the whole range."""
     ledger = allocator.ledger
     unreachable = [
-        (entry.peer, span.size) for entry, span in ledger.ring.divided() if not allocator.is_known(entry.peer)
+        (entry.peer, span.size) for entry, span in ledger.ring.iter_ranges() if not allocator.is_known(entry.peer)
     ]
     return {
         "weave_ips": len(ledger.space.used),
@@ -123,7 +123,7 @@ def _explain_missing_ring(allocator: Allocator) -> str:
 
 def _explain_missing_address(allocator: Allocator, subnet: Subnet) -> str:
     ring, bounds = allocator.ledger.ring, subnet.range
-    owners = {entry.peer for entry, span in ring.divided() if span.clip(bounds).size} - {allocator.ourself}
+    owners = {entry.peer for entry, span in ring.iter_ranges() if span.clip(bounds).size} - {allocator.ourself}
     format_peers = allocator.nicknames.format_peers
     asked = allocator.requests.outstanding_peer(bounds)
     if asked is not None:

@@ -15,12 +15,12 @@ from mesh.base.names import UNKNOWN, PeerName
 from mesh.gob import GobError
 from weave_py.ipam.paxos import NONE, ElectorId, ElectorState, Proposal, SeedProposal
 from weave_py.ipam.ranges import Range
-from weave_py.ipam.ring import Entry, Ring, RingCopy
+from weave_py.ipam.ring import Ring, RingCopy, TokenEntry
 
 _MAX_NAME = (1 << 48) - 1
 _ADDRESS_BITS = 32
 # The size limit of a received message. The votes of a thousand peers on the first ring take 3.6 MB; a ring of
-# `merge.MAX_PARTS` with the nicknames of its peers takes less.
+# `merge.MAX_RING_ENTRIES` with the nicknames of its peers takes less.
 MAX_STATE_BYTES = 6 << 20
 
 
@@ -32,7 +32,7 @@ class MessageKind(IntEnum):
     SPACE_REQUEST_DENIED = 2
 
 
-def bounds_text(bounds: Range) -> str:
+def format_bounds(bounds: Range) -> str:
     """Format a range as a CIDR if its size is a power of two, aligned or not; else as its first and last address."""
     size = bounds.size
     if size and size & (size - 1) == 0:
@@ -40,7 +40,7 @@ def bounds_text(bounds: Range) -> str:
     return f"{IPv4Address(bounds.start)}-{IPv4Address((bounds.end - 1) % (1 << _ADDRESS_BITS))}"
 
 
-class State(NamedTuple):
+class IpamState(NamedTuple):
     """The whole state of a peer. Only one of `paxos` and `ring` is set. `now` is in Unix seconds."""
 
     now: int = 0
@@ -121,7 +121,7 @@ _RANGE = gob.struct_of("Range", _Range, Start=gob.UINT32, End=gob.UINT32)
 # --- encoding ---
 
 
-def encode_state(state: State, ring: Ring | None = None, ourself: PeerName = UNKNOWN) -> bytes:
+def encode_state(state: IpamState, ring: Ring | None = None, ourself: PeerName = UNKNOWN) -> bytes:
     """Encode gossip, a broadcast, or the body of a ring update. `ring` replaces the ring of `state`."""
     ring_record = None
     if ring is not None:
@@ -164,13 +164,13 @@ def _proposal_to_record(proposal: Proposal) -> _ProposalID:
 # --- decoding: GobError if malformed ---
 
 
-def decode_state(payload: bytes) -> State:
+def decode_state(payload: bytes) -> IpamState:
     """Decode gossip, a broadcast, or the body of a ring update. Raises GobError."""
     if len(payload) > MAX_STATE_BYTES:
         raise GobError(f"a message about addresses of {len(payload)} bytes: more than {MAX_STATE_BYTES}")
     record = gob.decode(payload, _STATE)
     paxos = None if record.paxos is None else {_decode_node(k): _decode_claims(v) for k, v in record.paxos.items()}
-    return State(
+    return IpamState(
         now=record.now,
         nicknames={_decode_name(name): nickname for name, nickname in (record.nicknames or {}).items()},
         paxos=paxos,
@@ -190,7 +190,7 @@ def decode_request(payload: bytes) -> Range:
 
 
 def _decode_copy(record: _Ring) -> RingCopy:
-    entries = tuple(Entry(e.token, _decode_name(e.peer), e.version, e.free) for e in record.entries)
+    entries = tuple(TokenEntry(e.token, _decode_name(e.peer), e.version, e.free) for e in record.entries)
     return RingCopy(
         Range(record.start, record.end), _decode_name(record.peer), entries, tuple(map(_decode_name, record.seeds))
     )

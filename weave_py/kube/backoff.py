@@ -5,7 +5,7 @@ from random import Random
 from weave_py.kube.timing import TIMING
 
 
-def delay(failures: int, rng: Random, retry_after: float | None = None) -> float:
+def retry_delay(failures: int, rng: Random, retry_after: float | None = None) -> float:
     """The seconds to wait after this many consecutive failures (1 or more), and at least the server's Retry-After."""
     backoff = TIMING.retry.delay(failures, rng)
     return backoff if retry_after is None else max(backoff, min(retry_after, TIMING.max_retry_after) + rng.random())

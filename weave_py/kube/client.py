@@ -18,7 +18,7 @@ from typing import Any, Self
 
 import aiohttp
 
-from weave_py.kube.config import Config, Credentials
+from weave_py.kube.config import ApiConfig, Credentials
 from weave_py.kube.errors import ApiError, KubeError, LimitError
 from weave_py.kube.lines import LineSplitter
 from weave_py.kube.resource import Object, Resource
@@ -39,11 +39,11 @@ _CHUNK_BYTES = 64 << 10
 _KEEPALIVE = ((socket.TCP_KEEPIDLE, 15), (socket.TCP_KEEPINTVL, 10), (socket.TCP_KEEPCNT, 3))
 
 
-class Client:
+class KubeClient:
     """A client of one API server, used as an asynchronous context manager. `clock` returns monotonic seconds."""
 
     def __init__(
-        self, config: Config, *, agent: str = "weave-kube", clock: Callable[[], float] = time.monotonic
+        self, config: ApiConfig, *, agent: str = "weave-kube", clock: Callable[[], float] = time.monotonic
     ) -> None:
         self._url = config.url.rstrip("/")
         self._credentials = Credentials(config, clock)

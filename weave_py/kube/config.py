@@ -17,7 +17,7 @@ SERVICE_ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 
 
 @dataclass(frozen=True, slots=True)
-class Config:
+class ApiConfig:
     """One API server. `token` is used if there is no `token_file`; without either, requests are anonymous.
 
     `ca_file` is a CA bundle in PEM format; None selects the system's.
@@ -29,7 +29,7 @@ class Config:
     ca_file: Path | None = None
 
 
-def in_cluster(environ: Mapping[str, str] = os.environ, directory: Path = SERVICE_ACCOUNT) -> Config:
+def in_cluster_config(environ: Mapping[str, str] = os.environ, directory: Path = SERVICE_ACCOUNT) -> ApiConfig:
     """The configuration in a pod's environment and mounts. Raises ConfigError outside of a pod."""
     host, port = environ.get("KUBERNETES_SERVICE_HOST"), environ.get("KUBERNETES_SERVICE_PORT")
     if not host or not port:
@@ -40,7 +40,7 @@ def in_cluster(environ: Mapping[str, str] = os.environ, directory: Path = SERVIC
     for path in (token, ca_bundle):
         if not path.is_file():
             raise ConfigError(f"no {path}: the pod has no service account mounted")
-    return Config(f"https://{f'[{host}]' if ':' in host else host}:{port}", token_file=token, ca_file=ca_bundle)
+    return ApiConfig(f"https://{f'[{host}]' if ':' in host else host}:{port}", token_file=token, ca_file=ca_bundle)
 
 
 def _create_tls_context(ca_bundle: str) -> ssl.SSLContext:
@@ -57,7 +57,7 @@ def _create_tls_context(ca_bundle: str) -> ssl.SSLContext:
 class Credentials:
     """Provides current credentials for each request. `clock` returns monotonic seconds."""
 
-    def __init__(self, config: Config, clock: Callable[[], float]) -> None:
+    def __init__(self, config: ApiConfig, clock: Callable[[], float]) -> None:
         self._config = config
         self._clock = clock
         self._token = config.token

@@ -15,12 +15,12 @@ from random import Random
 from typing import Protocol, TypeVar
 
 from weave_py.kube import node_status
-from weave_py.kube.backoff import delay
-from weave_py.kube.client import Client
+from weave_py.kube.backoff import retry_delay
+from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import ApiError, KubeError
 from weave_py.kube.node_status import NodeStatus
 from weave_py.kube.peers import DialTargets, trim_node
-from weave_py.kube.reclaim import Registry
+from weave_py.kube.reclaim import PeerRegistry
 from weave_py.kube.reflector import Reflector
 from weave_py.kube.resource import NODES, Object
 from weave_py.kube.timing import TIMING
@@ -31,7 +31,7 @@ _LOG = logging.getLogger("weave.kube")
 _NOT_FOUND = 404
 
 
-class Router(Protocol):
+class RouterControl(Protocol):
     """The router, as this module uses it."""
 
     async def connect(self, addresses: Sequence[str], replace: bool) -> None:
@@ -40,7 +40,7 @@ class Router(Protocol):
     async def remove_peer(self, peer: str) -> None:
         """Take over the addresses of a peer. Raises KubeError if that fails; the call is then retried."""
 
-    def trouble(self) -> str:
+    def connectivity_problem(self) -> str:
         """Why pods of this node have no connectivity; empty if they have."""
 
     def has_ring(self) -> bool:
@@ -52,9 +52,9 @@ class Membership:
 
     def __init__(
         self,
-        client: Client,
-        registry: Registry,
-        router: Router,
+        client: KubeClient,
+        registry: PeerRegistry,
+        router: RouterControl,
         own_addresses: Collection[str],
         *,
         follow_nodes: bool = True,
@@ -79,7 +79,7 @@ class Membership:
         self._failing: dict[str, str] = {}
 
     @property
-    def trouble(self) -> str:
+    def last_error(self) -> str:
         """Why this node cannot follow its cluster; empty if it can."""
         return next(iter(self._failing.values()), self.nodes.last_error)
 
@@ -132,7 +132,7 @@ class Membership:
             if error.status != _NOT_FOUND:
                 raise
             raise KubeError(f"the cluster has no node {own}: HOSTNAME must be its name there (spec.nodeName)") from None
-        await self._registry.add()
+        await self._registry.register_own_peer()
 
     async def _reclaim_once(self) -> bool:
         return await self._registry.reclaim(self._router.remove_peer)
@@ -142,7 +142,7 @@ class Membership:
         failures = 0
         own = self._registry.own.node
         while True:
-            self._status.record_health(self._clock(), self._router.trouble())
+            self._status.record_health(self._clock(), self._router.connectivity_problem())
             condition = self._status.due(self._clock(), self._own_node())
             wait = TIMING.health_interval
             if condition is not None:
@@ -182,4 +182,4 @@ class Membership:
     def _log_failure(self, description: str, error: KubeError, failures: int) -> float:
         """Log a failure, as a warning only the first time, and return the seconds until the next attempt."""
         self._log.log(logging.WARNING if failures == 1 else logging.DEBUG, "[kube] %s: %s", description, error)
-        return delay(failures, self._rng, error.retry_after if isinstance(error, ApiError) else None)
+        return retry_delay(failures, self._rng, error.retry_after if isinstance(error, ApiError) else None)

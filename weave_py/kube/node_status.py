@@ -9,8 +9,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from weave_py.kube.client import Client
-from weave_py.kube.peers import CONDITION, condition_of
+from weave_py.kube.client import KubeClient
+from weave_py.kube.peers import NETWORK_UNAVAILABLE, condition_of
 from weave_py.kube.resource import NODES, Object
 from weave_py.kube.timing import TIMING
 
@@ -32,7 +32,7 @@ class Condition:
 
     def is_set_on(self, node: Object) -> bool:
         """Whether the node has this condition."""
-        current = condition_of(node, CONDITION) or {}
+        current = condition_of(node, NETWORK_UNAVAILABLE) or {}
         return (current.get("status"), current.get("reason")) == (str(self.unavailable), self.reason)
 
 
@@ -72,11 +72,11 @@ class NodeStatus:
         self._written, self._written_at = condition, now
 
 
-async def patch_condition(client: Client, node: str, condition: Condition, clock: Callable[[], float]) -> None:
+async def patch_condition(client: KubeClient, node: str, condition: Condition, clock: Callable[[], float]) -> None:
     """Write the condition. `clock` returns seconds since the epoch. Raises KubeError."""
     now = datetime.fromtimestamp(clock(), UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
     entry = {
-        "type": CONDITION,
+        "type": NETWORK_UNAVAILABLE,
         "status": str(condition.unavailable),
         "reason": condition.reason,
         "message": condition.text,

@@ -11,7 +11,7 @@ from ipaddress import ip_address
 
 from weave_py.kube.resource import Object
 
-CONDITION = "NetworkUnavailable"
+NETWORK_UNAVAILABLE = "NetworkUnavailable"
 _OS_LABEL = "kubernetes.io/os"
 _ADDRESS_TYPES = ("InternalIP", "ExternalIP")
 
@@ -20,7 +20,7 @@ def trim_node(node: Object) -> Object:
     """Reduce a Node to the fields that are needed, in the same structure. Kubelet heartbeats do not change them."""
     meta, status = node["metadata"], node.get("status") or {}
     os = (meta.get("labels") or {}).get(_OS_LABEL)
-    conditions = [c for c in status.get("conditions") or [] if c.get("type") in (CONDITION, "Ready")]
+    conditions = [c for c in status.get("conditions") or [] if c.get("type") in (NETWORK_UNAVAILABLE, "Ready")]
     return {
         "metadata": {"name": meta["name"], "labels": {_OS_LABEL: os} if os else {}},
         "status": {
@@ -82,7 +82,7 @@ def runs_router(node: Object) -> bool:
     return bool((node["metadata"].get("labels") or {}).get(_OS_LABEL) != "windows")
 
 
-def is_heard(node: Object) -> bool:
+def kubelet_is_alive(node: Object) -> bool:
     """Whether the node's kubelet posts its status. The node may still be NotReady, as it is without a network."""
     ready = condition_of(node, "Ready")
     return ready is None or ready.get("status") != "Unknown"

@@ -18,10 +18,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from random import Random
 
 from weave_py.kube import registry
-from weave_py.kube.client import Client
+from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import ApiError
 from weave_py.kube.peers import name_of
-from weave_py.kube.registry import Listed, RingRecord
+from weave_py.kube.registry import RegistryEntry, RingRecord
 from weave_py.kube.resource import CONFIG_MAPS, NODES, Object
 from weave_py.kube.timing import TIMING
 
@@ -32,13 +32,13 @@ _MAX_PASSES = 3
 Edit = Callable[[Object], Object | None]
 
 
-class Registry:
+class PeerRegistry:
     """The registry of peers, as our peer uses it. `reachable` returns whether a peer is in the mesh."""
 
     def __init__(
         self,
-        client: Client,
-        own: Listed,
+        client: KubeClient,
+        own: RegistryEntry,
         *,
         reachable: Callable[[str], bool] = lambda peer: False,
         rng: Random | None = None,
@@ -52,7 +52,7 @@ class Registry:
         self._sleep = sleep
         self._log = log
 
-    async def lacks_us(self) -> bool:
+    async def was_own_peer_removed(self) -> bool:
         """Whether other peers are listed but ours is not. They then took over our ranges, so our stored state is stale.
 
         An empty list proves nothing, since the peer that removes others is always listed.
@@ -60,7 +60,7 @@ class Registry:
         peers = registry.listed_peers(await self._read_config_map())
         return bool(peers) and all(entry.peer != self.own.peer for entry in peers)
 
-    async def consensus(self, nodes: Sequence[Object]) -> int:
+    async def choose_consensus_size(self, nodes: Sequence[Object]) -> int:
         """Return N for `--ipalloc-init consensus=N`, counting our node. The first caller in the cluster records it.
 
         Call this before `add`.
@@ -82,7 +82,7 @@ class Registry:
 
         await self._edit_config_map(record)
 
-    async def add(self) -> None:
+    async def register_own_peer(self) -> None:
         """Add this node's peer to the list unless it is there."""
         await self._edit_config_map(lambda document: registry.with_peer(document, self.own))
 
@@ -110,7 +110,7 @@ class Registry:
 
     # --- changes ---
 
-    async def _remove_departed(self, departed: Listed, remove_peer: Callable[[str], Awaitable[None]]) -> bool:
+    async def _remove_departed(self, departed: RegistryEntry, remove_peer: Callable[[str], Awaitable[None]]) -> bool:
         """Remove one peer; False if another node holds the lock for it."""
         if self._reachable(departed.peer):
             self._log.info(
@@ -129,7 +129,7 @@ class Registry:
         await self._edit_config_map(lambda current: registry.without_lock(current, departed.peer), document)
         return True
 
-    async def _acquire_lock(self, gone: Listed) -> bool:
+    async def _acquire_lock(self, gone: RegistryEntry) -> bool:
         """Try to take the lock; returns whether we hold it. A conflict about another field is retried."""
 
         def take(document: Object) -> Object | None:

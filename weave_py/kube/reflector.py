@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any
 
-from weave_py.kube.backoff import delay
+from weave_py.kube.backoff import retry_delay
 from weave_py.kube.errors import ApiError, KubeError, LimitError
 from weave_py.kube.resource import Object
 from weave_py.kube.timing import TIMING
@@ -223,7 +223,7 @@ class Reflector:
         self.failures += 1
         self._has_bookmarks = False
         self.last_error = text
-        self._backoff = delay(self.failures, self._rng, retry_after)
+        self._backoff = retry_delay(self.failures, self._rng, retry_after)
 
     def _record_success(self) -> None:
         self.failures = 0

@@ -11,7 +11,7 @@ from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from weave_py.kube.errors import KubeError
-from weave_py.kube.peers import is_heard, runs_router
+from weave_py.kube.peers import kubelet_is_alive, runs_router
 from weave_py.kube.resource import Object
 
 NAMESPACE, NAME = "kube-system", "weave-net"
@@ -21,7 +21,7 @@ _RING_ANNOTATION = "weave-py/ring"
 _INVALID_KEY_CHARACTERS = re.compile(r"[^A-Za-z0-9\-_./]")
 
 
-class Listed(NamedTuple):
+class RegistryEntry(NamedTuple):
     """A registry entry: a peer name as text, and the name of its node."""
 
     peer: str
@@ -43,24 +43,26 @@ def _with_annotations(document: Object, annotations: dict[str, str]) -> Object:
     return {**document, "metadata": {**document["metadata"], "annotations": annotations}}
 
 
-def listed_peers(document: Object) -> list[Listed]:
+def listed_peers(document: Object) -> list[RegistryEntry]:
     """The registered peers. Raises KubeError if the list cannot be parsed, since replacing it would lose peers."""
     text = _get_annotations(document).get(_PEERS_ANNOTATION)
     if not text:
         return []
     try:
-        return [Listed(str(entry["PeerName"]), str(entry["NodeName"])) for entry in json.loads(text)["Peers"] or []]
+        return [
+            RegistryEntry(str(entry["PeerName"]), str(entry["NodeName"])) for entry in json.loads(text)["Peers"] or []
+        ]
     except (ValueError, KeyError, TypeError) as error:
         raise KubeError(f"the list of peers in ConfigMap {NAMESPACE}/{NAME} cannot be read: {text[:80]!r}") from error
 
 
-def _with_list(document: Object, peers: Sequence[Listed]) -> Object:
+def _with_list(document: Object, peers: Sequence[RegistryEntry]) -> Object:
     entries = [{"PeerName": peer, "NodeName": node} for peer, node in peers]
     text = json.dumps({"Peers": entries}, separators=(",", ":"), ensure_ascii=False)
     return _with_annotations(document, {**_get_annotations(document), _PEERS_ANNOTATION: text})
 
 
-def with_peer(document: Object, added: Listed) -> Object | None:
+def with_peer(document: Object, added: RegistryEntry) -> Object | None:
     """The document with the peer added; None if it is listed. An entry with another node's name is corrected."""
     peers = listed_peers(document)
     if added in peers:
@@ -99,7 +101,7 @@ def without_locks_of(document: Object, holder: str) -> Object:
     return _with_annotations(document, {k: v for k, v in _get_annotations(document).items() if v != holder})
 
 
-def departed(document: Object, own: Listed, nodes: Collection[str]) -> list[Listed]:
+def departed(document: Object, own: RegistryEntry, nodes: Collection[str]) -> list[RegistryEntry]:
     """The listed peers whose node does not exist, or whose node is ours and has come back with another peer name."""
     others = (entry for entry in listed_peers(document) if entry.peer != own.peer)
     return [entry for entry in others if entry.node not in nodes or entry.node == own.node]
@@ -119,7 +121,7 @@ def with_ring(document: Object, recorded: RingRecord) -> Object:
     return _with_annotations(document, {**_get_annotations(document), _RING_ANNOTATION: text})
 
 
-def is_first_peer(document: Object, own: Listed) -> bool:
+def is_first_peer(document: Object, own: RegistryEntry) -> bool:
     """Whether we are the first peer: neither a ring nor another peer is recorded."""
     return ring(document) is None and all(entry == own for entry in listed_peers(document))
 
@@ -135,7 +137,7 @@ def consensus(document: Object, nodes: Sequence[Object]) -> int:
     count, recorded = router_count(nodes), ring(document)
     if recorded is not None and not recorded.founded and recorded.nodes == count:
         return count
-    return max(1, 2 * sum(runs_router(node) and is_heard(node) for node in nodes) - 2)
+    return max(1, 2 * sum(runs_router(node) and kubelet_is_alive(node) for node in nodes) - 2)
 
 
 def router_count(nodes: Sequence[Object]) -> int:

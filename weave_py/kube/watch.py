@@ -18,7 +18,7 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from random import Random
 
-from weave_py.kube.client import Client
+from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import KubeError
 from weave_py.kube.reflector import Applied, Deleted, Event, ListRequest, Pause, Reflector, Synced, Trim, WatchRequest
 from weave_py.kube.resource import Resource
@@ -29,7 +29,7 @@ _LOG = logging.getLogger("weave.kube")
 
 
 async def watch(
-    client: Client,
+    client: KubeClient,
     resource: Resource,
     trim: Trim,
     *,
@@ -64,7 +64,7 @@ async def watch(
 
 
 async def _run_watch(
-    client: Client,
+    client: KubeClient,
     resource: Resource,
     namespace: str,
     query: Mapping[str, str] | None,

@@ -4,10 +4,10 @@ import json
 from collections.abc import Iterator, Mapping
 
 from mesh.base.names import PeerName, format_peer_name
-from weave_py.monitor.entries import select_fields
 from weave_py.monitor.mesh import coerce_values, strip_addresses, strip_port
+from weave_py.monitor.store import select_fields
 from weave_py.monitor.wire import Fields, FieldValue
-from weave_py.store.events import Row
+from weave_py.store.events import StoredEvent
 
 # The defaults of a link's field: state, data path, reason, MTU, encryption, address.
 _LINK = ("", "", "", 0, "", "")
@@ -15,7 +15,9 @@ _LINK = ("", "", "", 0, "", "")
 PATH_LOCATIONS = {"fastdp": "in the kernel", "sleeve": "in user space"}
 
 
-def diff_states(before: Fields, after: Fields, now: float, ended: Mapping[str, str] | None = None) -> Iterator[Row]:
+def diff_states(
+    before: Fields, after: Fields, now: float, ended: Mapping[str, str] | None = None
+) -> Iterator[StoredEvent]:
     """The events of a node and its links.
 
     `ended` gives, by peer, the reason why a link went down between the two states. It may be up again.
@@ -24,19 +26,21 @@ def diff_states(before: Fields, after: Fields, now: float, ended: Mapping[str, s
     current, previous = dict(select_fields("finding:", after)), dict(select_fields("finding:", before))
     for key in current.keys() - previous.keys():
         severity, check, what, remedy = coerce_values(current[key], "", "", "", "")
-        yield Row(now, "finding", "", f"{check}: {what}; remedy: {remedy}", "", str(severity))
+        yield StoredEvent(now, "finding", "", f"{check}: {what}; remedy: {remedy}", "", str(severity))
     for key in previous.keys() - current.keys():
         severity, check, what = coerce_values(previous[key], "", "", "")
-        yield Row(now, "finding", "", f"no longer {check}: {what}", str(severity), "")
+        yield StoredEvent(now, "finding", "", f"no longer {check}: {what}", str(severity), "")
     yield from _diff_address_space(before.get("space"), after.get("space"), now)
     old, new = coerce_values(before.get("policy"), "", "", 0), coerce_values(after.get("policy"), "", "", 0)
     if "policy" in before and old[:2] != new[:2]:
-        yield Row(now, "policy", "", f"network policy is {new[0]}: {new[1]}".rstrip(": "), str(old[0]), str(new[0]))
+        yield StoredEvent(
+            now, "policy", "", f"network policy is {new[0]}: {new[1]}".rstrip(": "), str(old[0]), str(new[0])
+        )
     if "policy" in before and new[2] != old[2]:
-        yield Row(now, "policy", "", f"foreign changes of the rules were undone: {new[2]} so far")
+        yield StoredEvent(now, "policy", "", f"foreign changes of the rules were undone: {new[2]} so far")
 
 
-def _diff_links(before: Fields, after: Fields, now: float, ended: Mapping[str, str]) -> Iterator[Row]:
+def _diff_links(before: Fields, after: Fields, now: float, ended: Mapping[str, str]) -> Iterator[StoredEvent]:
     old, new = dict(select_fields("link:", before)), dict(select_fields("link:", after))
     reasons = {
         strip_port(address): str(coerce_values(value, "", "")[1]) for address, value in select_fields("call:", after)
@@ -45,7 +49,7 @@ def _diff_links(before: Fields, after: Fields, now: float, ended: Mapping[str, s
         old_link, new_link = old.get(peer), new.get(peer)
         if old_link is not None and (new_link is None or peer in ended):
             cause = ended.get(peer) or reasons.get(strip_port(str(coerce_values(old_link, *_LINK)[-1])), "")
-            yield Row(
+            yield StoredEvent(
                 now,
                 "link",
                 peer,
@@ -62,13 +66,15 @@ def _diff_links(before: Fields, after: Fields, now: float, ended: Mapping[str, s
         location = PATH_LOCATIONS.get(str(path), path)
         if old_link is None or state != old_state:
             how = location if state == "established" and path != "none" else "no data path yet"
-            yield Row(now, "link", peer, f"link up, {how}" + (f": {reason}" if reason else ""), *transition)
+            yield StoredEvent(now, "link", peer, f"link up, {how}" + (f": {reason}" if reason else ""), *transition)
         elif path != old_path:
-            yield Row(now, "path", peer, f"path changed: {location}" + (f": {reason}" if reason else ""), *transition)
+            yield StoredEvent(
+                now, "path", peer, f"path changed: {location}" + (f": {reason}" if reason else ""), *transition
+            )
         elif mtu != old_mtu:
-            yield Row(now, "mtu", peer, f"MTU {old_mtu} became {mtu}", *transition)
+            yield StoredEvent(now, "mtu", peer, f"MTU {old_mtu} became {mtu}", *transition)
         elif reason != old_reason:
-            yield Row(now, "path", peer, f"still {location}: {reason or 'no reason left'}", *transition)
+            yield StoredEvent(now, "path", peer, f"still {location}: {reason or 'no reason left'}", *transition)
 
 
 def _encode_link(link: FieldValue | None) -> str:
@@ -76,20 +82,22 @@ def _encode_link(link: FieldValue | None) -> str:
     return "" if link is None else json.dumps(link[:5])
 
 
-def _diff_address_space(before: FieldValue | None, after: FieldValue | None, now: float) -> Iterator[Row]:
+def _diff_address_space(before: FieldValue | None, after: FieldValue | None, now: float) -> Iterator[StoredEvent]:
     if before is None or after is None:
         return
     cidr, owned, _, problem = coerce_values(after, "", 0, 0, "")
     old_cidr, old_owned, _, old_problem = coerce_values(before, "", 0, 0, "")
     if owned != old_owned or cidr != old_cidr:
-        yield Row(now, "ring", "", f"owns {owned} addresses of {cidr}, before {old_owned}", str(old_owned), str(owned))
+        yield StoredEvent(
+            now, "ring", "", f"owns {owned} addresses of {cidr}, before {old_owned}", str(old_owned), str(owned)
+        )
     if problem != old_problem:
-        yield Row(now, "addresses", "", str(problem) or f"solved: {old_problem}")
+        yield StoredEvent(now, "addresses", "", str(problem) or f"solved: {old_problem}")
 
 
-def diff_membership(before: Mapping[PeerName, str], after: Mapping[PeerName, str], now: float) -> Iterator[Row]:
+def diff_membership(before: Mapping[PeerName, str], after: Mapping[PeerName, str], now: float) -> Iterator[StoredEvent]:
     """The events of peers that joined or left the mesh. Both maps give nicknames by peer name."""
     for name in sorted(after.keys() - before.keys()):
-        yield Row(now, "peer", format_peer_name(name), f"{after[name]} joined the mesh", "", after[name])
+        yield StoredEvent(now, "peer", format_peer_name(name), f"{after[name]} joined the mesh", "", after[name])
     for name in sorted(before.keys() - after.keys()):
-        yield Row(now, "peer", format_peer_name(name), f"{before[name]} left the mesh", before[name], "")
+        yield StoredEvent(now, "peer", format_peer_name(name), f"{before[name]} left the mesh", before[name], "")

@@ -10,11 +10,11 @@ from dataclasses import replace
 
 from mesh.base.errors import ProtocolError
 from mesh.base.names import PeerName
-from mesh.gossip.replication import UPDATES_PER_MESSAGE, Digest, Request, Update, Updates, Version
+from mesh.gossip.replication import UPDATES_PER_MESSAGE, RepairRequest, Update, Updates, Version, VersionDigest
 from weave_py.monitor import wire
-from weave_py.monitor.entries import MAX_FIELDS
-from weave_py.monitor.entry import MAX_MESSAGES
-from weave_py.monitor.wire import AnyUpdate, News, PackedUpdate, Want
+from weave_py.monitor.node_state import MAX_MESSAGES
+from weave_py.monitor.store import MAX_FIELDS
+from weave_py.monitor.wire import AnyUpdate, PackedUpdate, StateRequest, StateUpdate
 
 _DIGEST_FORMAT, _STATES_FORMAT = b"\2", b"\3"
 _DIGEST = struct.Struct(">QQ")
@@ -26,18 +26,18 @@ _MAX_WEIGHT = UPDATES_PER_MESSAGE * MAX_FIELDS
 _MAX_NUMBER = (1 << 32) - 1
 
 
-class ViewCodec:
+class MonitorCodec:
     """The `mesh.gossip.replication.Codec` of the node `ourself`."""
 
     def __init__(self, ourself: PeerName) -> None:
         self._ourself = ourself
 
-    def encode(self, message: Digest | Request | Updates[AnyUpdate]) -> bytes:
+    def encode(self, message: VersionDigest | RepairRequest | Updates[AnyUpdate]) -> bytes:
         match message:
-            case Digest():
+            case VersionDigest():
                 return _DIGEST_FORMAT + _DIGEST.pack(*message)
-            case Request(versions):
-                return wire.encode(Want(None if versions is None else tuple(versions)))
+            case RepairRequest(versions):
+                return wire.encode(StateRequest(None if versions is None else tuple(versions)))
             case Updates([update]) if update.version.origin == self._ourself:
                 return _encode_update(update.content)[-1]
         records = (
@@ -47,21 +47,21 @@ class ViewCodec:
         )
         return _STATES_FORMAT + b"".join(records)
 
-    def decode(self, sender: PeerName, message: bytes) -> Digest | Request | Updates[AnyUpdate] | None:
+    def decode(self, sender: PeerName, message: bytes) -> VersionDigest | RepairRequest | Updates[AnyUpdate] | None:
         try:
             if message[:1] == _DIGEST_FORMAT:
-                return Digest(*_DIGEST.unpack(message[1:]))
+                return VersionDigest(*_DIGEST.unpack(message[1:]))
             if message[:1] == _STATES_FORMAT:
                 return Updates(list(_decode_states(message)))
         except struct.error:
             raise ProtocolError(f"a message of {len(message)} bytes is truncated") from None
         match wire.peek_update(message) or wire.decode(message):
-            case News() | PackedUpdate() as content:
+            case StateUpdate() | PackedUpdate() as content:
                 return Updates(_as_updates(sender, content))
-            case Want(None):
-                return Request(None)
-            case Want(versions):
-                return Request(
+            case StateRequest(None):
+                return RepairRequest(None)
+            case StateRequest(versions):
+                return RepairRequest(
                     [Version(PeerName(origin), incarnation, number) for origin, incarnation, number in versions or ()]
                 )
         return None

@@ -11,7 +11,6 @@ from functools import lru_cache
 from typing import Any
 
 from mesh.base.names import PeerName, format_peer_name
-from weave_py.monitor.entries import select_fields
 from weave_py.monitor.mesh import (
     LinkState,
     LinkStatistics,
@@ -20,6 +19,7 @@ from weave_py.monitor.mesh import (
     list_node_links,
     map_hosts_to_peers,
 )
+from weave_py.monitor.store import select_fields
 
 # Numbers map to the characters from "#" up to the backslash, which JSON would escape, and continue at U+0100.
 _FIRST, _COMMON, _FURTHER = 35, 57, 256

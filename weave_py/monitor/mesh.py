@@ -12,8 +12,8 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from mesh.base.names import PeerName, format_peer_name
-from mesh.topology.peers import Entry
-from weave_py.monitor.entries import select_fields
+from mesh.topology.peers import PeerEntry
+from weave_py.monitor.store import select_fields
 from weave_py.monitor.wire import Fields, FieldValue
 
 # From this loss per thousand on, a link counts as poor.
@@ -82,7 +82,7 @@ class Node:
     name: PeerName
     nickname: str
     fields: Fields | None
-    topology: Entry
+    topology: PeerEntry
     revision: tuple[int, int] = (0, 0)
     skew: float = 0.0
     problems: list[NodeFinding] = field(default_factory=list)
@@ -115,7 +115,7 @@ def coerce_values(value: FieldValue | None, *defaults: str | int | float) -> tup
     return tuple(values)
 
 
-def build_node(entry: Entry, fields: Fields | None, revision: tuple[int, int] = (0, 0), skew: float = 0.0) -> Node:
+def build_node(entry: PeerEntry, fields: Fields | None, revision: tuple[int, int] = (0, 0), skew: float = 0.0) -> Node:
     """Build a node from its topology entry and the fields that it reported."""
     node = Node(entry.name, entry.nickname, fields, entry, revision, skew)
     for _, value in select_fields("finding:", fields or _NO_FIELDS):
@@ -127,7 +127,7 @@ def build_node(entry: Entry, fields: Fields | None, revision: tuple[int, int] = 
     return node
 
 
-def build_gone_node(entry: Entry) -> Node:
+def build_gone_node(entry: PeerEntry) -> Node:
     """Build a node that left the mesh but still owns addresses. Its `entry` is a placeholder."""
     node = Node(entry.name, entry.nickname, None, entry, gone=True)
     remedy = f"start it again; if it is gone for good: weave rmpeer {format_peer_name(entry.name)}"
@@ -186,7 +186,7 @@ def strip_port(address: str) -> str:
     return address.rpartition(":")[0]
 
 
-def map_hosts_to_peers(entries: Iterable[Entry]) -> dict[str, PeerName]:
+def map_hosts_to_peers(entries: Iterable[PeerEntry]) -> dict[str, PeerName]:
     """The peer at each IP address, according to the links of others. Addresses with several peers are omitted."""
     peers: dict[str, PeerName | None] = {}
     for entry in entries:

@@ -8,9 +8,9 @@ from functools import cache
 from itertools import pairwise
 
 from mesh.base.names import PeerName, format_peer_name
-from weave_py.log import printable
-from weave_py.monitor.entries import select_fields
+from weave_py.log import escape_unprintable
 from weave_py.monitor.mesh import UNREPORTED, Node, list_node_links
+from weave_py.monitor.store import select_fields
 from weave_py.monitor.text import STATES, format_quantity, format_statistics
 
 
@@ -94,7 +94,7 @@ def describe_route(nodes: Mapping[PeerName, Node], route: Sequence[PeerName], ta
             lines.append(f"  {nodes[here].label} -> {nodes[there].label}: {', '.join(details)}")
             if state.reason:
                 lines.append(f"      why not better: {state.reason}")
-    return "".join(f"{printable(line)}\n" for line in lines)
+    return "".join(f"{escape_unprintable(line)}\n" for line in lines)
 
 
 def find_pod(nodes: Mapping[PeerName, Node], target_name: str) -> tuple[PeerName, str] | None:

@@ -5,8 +5,8 @@ from ipaddress import IPv4Address, ip_address
 from typing import NamedTuple
 
 from mesh.base.names import PeerName, format_peer_name
-from weave_py.monitor.entries import select_fields
 from weave_py.monitor.mesh import Node
+from weave_py.monitor.store import select_fields
 
 _MAX_RESULTS = 30
 

@@ -4,9 +4,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from mesh.base.names import PeerName, format_peer_name
-from weave_py.log import printable
-from weave_py.monitor.entries import select_fields
+from weave_py.log import escape_unprintable
 from weave_py.monitor.mesh import Health, LinkStatistics, MergedLink, Node, list_links
+from weave_py.monitor.store import select_fields
 
 _SHOWN_LINKS = 30
 STATES = {Health.WELL: "well", Health.POOR: "poor", Health.BROKEN: "broken"}
@@ -116,7 +116,7 @@ def format_overview(nodes: Mapping[PeerName, Node], now: float) -> str:
         text += ["", *format_table([*rows, *map(_format_link, links[:_SHOWN_LINKS])])]
     if len(links) > _SHOWN_LINKS:
         text.append(f"and {format_count(len(links) - _SHOWN_LINKS, 'more link')}: --json has all")
-    return "".join(f"{printable(line)}\n" for line in text)
+    return "".join(f"{escape_unprintable(line)}\n" for line in text)
 
 
 def _format_link(link: MergedLink) -> tuple[str, ...]:
@@ -153,6 +153,6 @@ def format_duration(seconds: float) -> str:
 
 def format_table(rows: Sequence[Sequence[str]]) -> list[str]:
     """Align the columns. The last one is not padded."""
-    widths = [max(len(printable(row[column])) for row in rows) for column in range(len(rows[0]) - 1)]
-    return ["  ".join([*(f"{cell:<{width}}" for cell, width in zip(map(printable, row), widths, strict=False)),
+    widths = [max(len(escape_unprintable(row[column])) for row in rows) for column in range(len(rows[0]) - 1)]
+    return ["  ".join([*(f"{cell:<{width}}" for cell, width in zip(map(escape_unprintable, row), widths, strict=False)),
                        row[-1]]).rstrip() for row in rows]  # fmt: skip

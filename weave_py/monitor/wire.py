@@ -1,7 +1,7 @@
 """The wire format of the mesh monitor's gossip channel `view`: a format byte, then a zlib-compressed JSON object.
 
-A node's state is a map of small *fields*. An update (`News`) carries only the fields that changed since a base version,
-so messages stay small, and a receiver detects a lost update by its version. Sans-IO.
+A node's state is a map of small *fields*. An update (`StateUpdate`) carries only the fields that changed since a base
+version, so messages stay small, and a receiver detects a lost update by its version. Sans-IO.
 Source: docs/protocol/extensions.md, "View".
 """
 
@@ -16,7 +16,7 @@ from sys import getsizeof
 from typing import Any, NoReturn, cast
 
 from mesh.base.config import LIMITS
-from mesh.base.text import legible
+from mesh.base.text import sanitise_text
 
 CHANNEL = "view"
 _FORMAT = b"\x01"
@@ -42,7 +42,7 @@ Fields = Mapping[str, FieldValue]
 
 
 @dataclass(frozen=True, slots=True)
-class News:
+class StateUpdate:
     """An update: the sender's fields that changed after version `base`, or its full state if `base` is 0.
 
     `incarnation` is the UID of the sender's router process, and `clock` is its Unix time.
@@ -73,7 +73,7 @@ class PackedUpdate:
 
 
 @dataclass(frozen=True, slots=True)
-class Want:
+class StateRequest:
     """Requests the receiver's full state, or all states newer than `versions` (origin, incarnation, number)."""
 
     versions: tuple[tuple[int, int, int], ...] | None = None
@@ -116,21 +116,21 @@ class Reply:
     answer: Any
 
 
-AnyUpdate = News | PackedUpdate
-Message = News | Want | Echo | EchoReply | Query | Reply
+AnyUpdate = StateUpdate | PackedUpdate
+Message = StateUpdate | StateRequest | Echo | EchoReply | Query | Reply
 
 
 def encode(message: Message) -> bytes:
     """Encode a message for the channel."""
     match message:
-        case News():
+        case StateUpdate():
             body: dict[str, Any] = {"run": message.incarnation, "base": message.base, "version": message.version}
             body["clock"] = round(float(message.clock), 3)
             if message.changed:
                 body["changed"] = message.changed
             if message.removed:
                 body["gone"] = message.removed
-        case Want():
+        case StateRequest():
             body = {"want": 1}
             if message.versions is not None:
                 body["versions"] = message.versions
@@ -208,13 +208,13 @@ def _read_message(body: Any) -> Message:
         removed = tuple(map(_read_key, body.get("gone", ())))
         changed = dict(_read_field(key, value) for key, value in body.get("changed", {}).items())
         incarnation, base, version = (_read_number(body[name]) for name in ("run", "base", "version"))
-        return News(incarnation, base, version, read_seconds(body["clock"]), changed, removed)
+        return StateUpdate(incarnation, base, version, read_seconds(body["clock"]), changed, removed)
     if "want" in body:
         if "versions" not in body:
-            return Want()
+            return StateRequest()
         if len(body["versions"]) > LIMITS.peers:
             raise ValueError("too many versions")
-        return Want(
+        return StateRequest(
             tuple(
                 (_read_number(origin), _read_number(incarnation), _read_number(number))
                 for origin, incarnation, number in body["versions"]
@@ -263,7 +263,7 @@ def _read_field(key: Any, value: Any) -> tuple[str, FieldValue]:
 def _read_key(key: Any) -> str:
     if not isinstance(key, str) or len(key) > _MAX_KEY:
         raise ValueError("not the key of a field")
-    return legible(key, _MAX_KEY)
+    return sanitise_text(key, _MAX_KEY)
 
 
 def _read_number(number: Any) -> int:
@@ -282,14 +282,14 @@ def read_seconds(number: Any) -> float:
 def read_text(item: Any) -> str:
     """Convert a value in a peer's answer to a string that is safe to display."""
     try:
-        return legible(str(item), _MAX_ANSWER_TEXT)
+        return sanitise_text(str(item), _MAX_ANSWER_TEXT)
     except RecursionError:
         return ""
 
 
 def _read_scalar(item: Any) -> Scalar:
     if isinstance(item, str) and len(item) <= _MAX_TEXT:
-        return legible(item, _MAX_TEXT)
+        return sanitise_text(item, _MAX_TEXT)
     if item is None or (isinstance(item, int | float) and abs(item) < _MAX_NUMBER):
         return item
     raise ValueError("not a value")

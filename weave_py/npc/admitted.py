@@ -26,7 +26,7 @@ class PodInterfaces:
         return tuple(address for addresses in self.addresses.values() for address in addresses)
 
 
-class Admitted:
+class AdmittedPods:
     """The admitted pods by namespace and name. Set `changed` after editing `pods`. Without a path nothing is stored."""
 
     def __init__(self, path: Path | None) -> None:
@@ -38,7 +38,7 @@ class Admitted:
             with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
                 self.pods = {(row["namespace"], row["name"]): _parse_row(row) for row in json.loads(path.read_text())}
 
-    def keep(self) -> None:
+    def save(self) -> None:
         """Replace the file atomically if `changed` is set. Raises OSError."""
         if self._path is None or not self.changed:
             return

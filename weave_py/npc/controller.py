@@ -20,12 +20,12 @@ from functools import partial
 from typing import Any
 
 from linux.nft.wire import NftError
-from weave_py.npc.admitted import Admitted, PodInterfaces
+from weave_py.npc.admitted import AdmittedPods, PodInterfaces
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Change
 from weave_py.npc.compiler.planner import Planner
 from weave_py.npc.kernel import bridge, flows
-from weave_py.npc.kernel.table import Table
+from weave_py.npc.kernel.table import PolicyTable
 from weave_py.npc.kinds import KINDS, NODE, POD, Kind
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Document
@@ -62,11 +62,11 @@ class Controller:
         model: Model,
         node: str,
         options: Options,
-        table: Table,
+        table: PolicyTable,
         log: logging.Logger,
         *,
         keep_established: bool = False,
-        admitted: Admitted | None = None,
+        admitted: AdmittedPods | None = None,
         fetch: Callable[[str, str], Awaitable[Document | None]] | None = None,
         observe: Callable[[float, bool], None] = lambda seconds, full: None,
     ) -> None:
@@ -85,7 +85,7 @@ class Controller:
         self._keep_established = keep_established
         self._fetch = fetch
         self._observe = observe
-        self._admitted = admitted or Admitted(None)
+        self._admitted = admitted or AdmittedPods(None)
         self._tasks = asyncio.TaskGroup()
         self._unlisted = {kind.name for kind in KINDS}
         self._all_listed = asyncio.Event()
@@ -267,7 +267,7 @@ class Controller:
     def _save_admitted(self) -> None:
         """Store the admitted pods for the next process. A full disk must not delay the rules."""
         try:
-            self._admitted.keep()
+            self._admitted.save()
         except OSError as error:
             text = f"{error}: a pod that has just started loses its rules for a while if weave-npc ends now"
             if self.warnings.get("admitted") != text:
@@ -336,7 +336,7 @@ class Controller:
     # --- changes by other programs ---
 
     def _on_table_event(self) -> None:
-        if any(change.table in ("", self.table.name) for change in list(self.table.events.read())):
+        if any(change.table in ("", self.table.name) for change in list(self.table.events.read_changes())):
             self._audit_due.set()
 
     async def _run_audits(self) -> None:
@@ -397,10 +397,12 @@ class Controller:
 
     async def _end_denied_flows(self, addresses: set[bytes]) -> None:
         """Evaluate the conntrack entries of these addresses again, and end the connections that are now denied."""
-        node_addresses, known = await asyncio.to_thread(lambda: (bridge.addresses(), flows.known(addresses)))
+        node_addresses, known = await asyncio.to_thread(
+            lambda: (bridge.list_node_addresses(), flows.list_tracked_flows(addresses))
+        )
         stale = [entry for entry in known if not self._is_allowed(entry.flow, node_addresses)]
         if stale:
-            cut = await asyncio.to_thread(flows.forget, stale)
+            cut = await asyncio.to_thread(flows.terminate_flows, stale)
             self.statistics.flows_cut += cut
             self._log.info("%d connections that policy no longer allows were ended", cut)
 

@@ -165,7 +165,7 @@ class RequestHandlers:
             document["programmed"] = await self._describe_loaded_rules(connection, explanation.verdict)
             drops = self._node.drops.between(connection.source, connection.destination)
             document["drops"] = [str(drop) for drop in drops[-3:]]
-            known = await asyncio.to_thread(flows.known, {connection.source, connection.destination})
+            known = await asyncio.to_thread(flows.list_tracked_flows, {connection.source, connection.destination})
             ends = (connection.source, connection.destination)
             established = [entry.flow for entry in known if (entry.flow.source, entry.flow.destination) == ends]
             document["flows"] = [_describe_flow(flow) for flow in established[:3]]

@@ -11,7 +11,7 @@ from weave_py.npc.compiler.plan import ElementSet
 from weave_py.npc.controller import Controller
 from weave_py.npc.model.traffic import Direction
 from weave_py.npc.node import NodeMonitor
-from weave_py.npc.totals import Totals
+from weave_py.npc.totals import MonotonicCounters
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _BUCKETS_S = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
@@ -49,7 +49,7 @@ class _PolicyCollector(Collector):
         self._controller = controller
         self._node = node
         self._ages = ages
-        self._totals = Totals()
+        self._totals = MonotonicCounters()
 
     def collect(self) -> Iterator[Metric]:
         return map(self._totals.accumulate, self._read_families())

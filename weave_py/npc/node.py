@@ -60,10 +60,10 @@ class NodeMonitor:
 
     async def ensure_bridge_filtering(self) -> str:
         """Make bridged packets traverse the rules. Returns the reason if they do not, or an empty string."""
-        if bridge.is_ensured(self.options.bridge):
+        if bridge.is_br_netfilter_enabled(self.options.bridge):
             self._set_degraded("bridge", "")
             return ""
-        repaired, problem = await asyncio.to_thread(bridge.ensure, self.options.bridge)
+        repaired, problem = await asyncio.to_thread(bridge.ensure_br_netfilter, self.options.bridge)
         if repaired:
             self._log.info("packets between ports of bridge %s are now filtered", self.options.bridge)
         self._set_degraded("bridge", problem)
@@ -72,7 +72,7 @@ class NodeMonitor:
     async def _choose_hook(self) -> None:
         if self._hook:
             return
-        hook = Hook.POSTROUTING if await asyncio.to_thread(bridge.ipvs) else Hook.FORWARD
+        hook = Hook.POSTROUTING if await asyncio.to_thread(bridge.uses_ipvs) else Hook.FORWARD
         if hook is not self.options.hook:
             self._log.warning("kube-proxy's mode changed: rules move to %s", hook.value)
             self.options = replace(self.options, hook=hook)
@@ -102,7 +102,7 @@ class NodeMonitor:
 
     def _read_drops(self) -> None:
         assert self._packet_log is not None
-        for logged in self._packet_log.read():
+        for logged in self._packet_log.read_packets():
             drop = self.drops.record(logged.prefix, logged.packet, time.time())
             if drop is None:
                 continue
@@ -133,7 +133,7 @@ def _describe_address(model: Model, direction: Direction, address: bytes) -> End
     return Endpoint(f"node:{node}" if node else str(ip_address(address)))
 
 
-def choose_hook(requested: str, uses_ipvs: Callable[[], bool] = bridge.ipvs) -> Hook:
+def choose_hook(requested: str, uses_ipvs: Callable[[], bool] = bridge.uses_ipvs) -> Hook:
     """Choose the hook: the requested one, or else POSTROUTING if kube-proxy uses IPVS and FORWARD if not."""
     if requested:
         return Hook(requested)

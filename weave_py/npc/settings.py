@@ -20,15 +20,15 @@ def _parse_switch(text: str) -> bool:
     return text.lower() in ("1", "t", "true")
 
 
-class Settings(FlagSet):
+class NpcSettings(FlagSet):
     """The settings of weave-npc. `parse` makes them."""
 
     # fmt: off
-    node = Flag("--node-name", str, "name of this node", "name", default_text="$HOSTNAME")
-    metrics = Flag("--metrics-addr", str, "address of metrics and readiness", "address:port", default=":6781")
-    level = Flag("--log-level", lambda text: one_of(*_LOG_LEVELS)(text.lower()),
+    node_name = Flag("--node-name", str, "name of this node", "name", default_text="$HOSTNAME")
+    metrics_address = Flag("--metrics-addr", str, "address of metrics and readiness", "address:port", default=":6781")
+    log_level = Flag("--log-level", lambda text: one_of(*_LOG_LEVELS)(text.lower()),
         f"least severe messages to log: {', '.join(_LOG_LEVELS)}", "level", default="info")
-    multicast = Flag("--allow-mcast", _parse_switch, "allow multicast; =false drops it", default="true")
+    allow_multicast = Flag("--allow-mcast", _parse_switch, "allow multicast; =false drops it", default="true")
     bridge = Flag("--bridge", str, "bridge of the pods", "name", default="weave")
     hook = Flag("--hook", one_of("", "forward", "postrouting"), "netfilter hook of the rules: forward or postrouting",
         "hook", default_text="chosen by kube-proxy's mode")
@@ -41,29 +41,32 @@ class Settings(FlagSet):
         "pass or drop packets to addresses in --ipalloc-range that no pod or node has", "action", default="pass")
     pod_ranges = Flag("--ipalloc-range", str, "with --unknown=drop: networks of pods, comma-separated", "networks",
         default_text="$IPALLOC_RANGE or 10.32.0.0/12, and $IPALLOC_RANGE6")
-    socket = Flag("--socket", str, "unix socket for the router and 'weave npc'", "path", default=SOCKET)
-    url = Flag("--api-server", str, "URL of the API server", "url", default_text="from the pod's environment")
-    token = Flag("--token-file", str, "with --api-server: file with a bearer token", "file")
-    ca = Flag("--ca-file", str, "with --api-server: file with the CA certificates that verify it", "file")
+    socket_path = Flag("--socket", str, "unix socket for the router and 'weave npc'", "path", default=SOCKET)
+    api_server_url = Flag("--api-server", str, "URL of the API server", "url", default_text="from the pod's environment",)
+    token_file = Flag("--token-file", str, "with --api-server: file with a bearer token", "file")
+    ca_file = Flag("--ca-file", str, "with --api-server: file with the CA certificates that verify it", "file")
     help = Flag("--help", _parse_switch, "print this text and exit", aliases=["-h"])
     # fmt: on
 
     # Networks in which only the addresses of known pods and nodes can be reached.
-    closed: tuple[Network, ...] = ()
+    closed_networks: tuple[Network, ...] = ()
     enforce = True
     # Flags and variables of Weave Net that were given and have no effect.
     ignored: tuple[str, ...] = ()
 
 
-def parse(arguments: Sequence[str], environment: Mapping[str, str]) -> Settings:
+def parse_settings(arguments: Sequence[str], environment: Mapping[str, str]) -> NpcSettings:
     """Parse a command line, followed by the variable EXTRA_ARGS. `--help` prints and exits. Raises UsageError."""
-    settings, unmatched = Settings(), []
-    settings.texts = {Settings.node: environment.get("HOSTNAME", ""), Settings.pod_ranges: _read_ranges(environment)}
+    settings, unmatched = NpcSettings(), []
+    settings.texts = {
+        NpcSettings.node_name: environment.get("HOSTNAME", ""),
+        NpcSettings.pod_ranges: _read_ranges(environment),
+    }
     extra_arguments = shlex.split(environment.get("EXTRA_ARGS", ""))
-    for flag, text in scan_arguments([*arguments, *extra_arguments], Settings.list_flags(), Syntax.NPC):
+    for flag, text in scan_arguments([*arguments, *extra_arguments], NpcSettings.list_flags(), Syntax.NPC):
         if isinstance(flag, Other):
             unmatched.append(text)
-        elif flag is Settings.help:
+        elif flag is NpcSettings.help:
             _print_help()
             sys.exit(0)
         else:
@@ -73,11 +76,13 @@ def parse(arguments: Sequence[str], environment: Mapping[str, str]) -> Settings:
     # Operands are tolerated beside an ignored flag, because they may be its value.
     if unknown := [text for text in unmatched if text not in ignored and (text.startswith("-") or not ignored)]:
         raise UsageError(f"flag provided but not defined: {unknown[0]}")
-    if not settings.node:
+    if not settings.node_name:
         raise UsageError("no node name: give --node-name or HOSTNAME")
     if settings.drop_unknown:
         try:
-            settings.closed = tuple(ip_network(cidr.strip(), strict=False) for cidr in settings.pod_ranges.split(","))
+            settings.closed_networks = tuple(
+                ip_network(cidr.strip(), strict=False) for cidr in settings.pod_ranges.split(",")
+            )
         except ValueError as error:
             raise UsageError(f"--ipalloc-range: {error}") from error
     settings.enforce = environment.get("EXPECT_NPC", "1") not in ("0", "false")
@@ -96,4 +101,4 @@ def _print_help() -> None:
 
     purpose, usage = "Kubernetes network policy for the pods of this node", "Usage: weave-npc [--<flag>=<value> ...]"
     ignored = f"Flags of Weave Net that are accepted without effect: --{' --'.join(_IGNORED_FLAGS)}"
-    print_help(format_help("weave-npc", purpose, [usage], format_options("Flags", Settings.list_flags()), [ignored]))
+    print_help(format_help("weave-npc", purpose, [usage], format_options("Flags", NpcSettings.list_flags()), [ignored]))

@@ -14,7 +14,7 @@ _MAX_SERIES = 100_000
 Labels = tuple[tuple[str, str], ...]
 
 
-class Totals:
+class MonotonicCounters:
     """The counters of one process."""
 
     def __init__(self) -> None:

@@ -28,26 +28,26 @@ from weave_py.arguments.parser import UsageError
 from weave_py.daemon.api.server import listen
 from weave_py.http.messages import Request, Response, Routes
 from weave_py.http.server import HttpServer
-from weave_py.kube.client import Client
-from weave_py.kube.config import Config, in_cluster
+from weave_py.kube.client import KubeClient
+from weave_py.kube.config import ApiConfig, in_cluster_config
 from weave_py.kube.errors import ApiError, ConfigError, KubeError
 from weave_py.kube.resource import Object
 from weave_py.kube.watch import Applied, Deleted, Event, Reflector, Synced, Trim, watch
-from weave_py.log import set_up
+from weave_py.log import configure_logging
 from weave_py.npc import settings as npc_settings
-from weave_py.npc.admitted import Admitted
+from weave_py.npc.admitted import AdmittedPods
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Hook
 from weave_py.npc.controller import Controller
 from weave_py.npc.handlers import RequestHandlers
-from weave_py.npc.kernel.table import Table
+from weave_py.npc.kernel.table import PolicyTable
 from weave_py.npc.kinds import KINDS, POD, Kind
 from weave_py.npc.metrics import CONTENT_TYPE, NpcMetrics
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Document
 from weave_py.npc.node import NodeMonitor, choose_hook
 from weave_py.npc.server import ControlServer
-from weave_py.npc.settings import Settings
+from weave_py.npc.settings import NpcSettings
 from weave_py.npc.timing import TIMING
 
 EXIT_USAGE = 2
@@ -63,13 +63,13 @@ def _run_program(arguments: list[str]) -> int:
         print(f"weave-npc {__version__}")
         return 0
     try:
-        settings = npc_settings.parse(arguments, os.environ)
+        settings = npc_settings.parse_settings(arguments, os.environ)
         config = _api_config(settings)
     except (UsageError, ConfigError) as error:
         print(error, file=sys.stderr)
         return EXIT_USAGE
-    log = set_up(settings.level)
-    log.info("Starting Weave NPC %s; node name %r", __version__, settings.node)
+    log = configure_logging(settings.log_level)
+    log.info("Starting Weave NPC %s; node name %r", __version__, settings.node_name)
     for flag in settings.ignored:
         log.warning("%s has no effect in this version", flag)
     try:
@@ -83,21 +83,21 @@ def _run_program(arguments: list[str]) -> int:
     return 1
 
 
-def _api_config(settings: Settings) -> Config:
-    if not settings.url:
-        return in_cluster()
-    token, ca_file = (Path(path) if path else None for path in (settings.token, settings.ca))
-    return Config(settings.url, token_file=token, ca_file=ca_file)
+def _api_config(settings: NpcSettings) -> ApiConfig:
+    if not settings.api_server_url:
+        return in_cluster_config()
+    token, ca_file = (Path(path) if path else None for path in (settings.token_file, settings.ca_file))
+    return ApiConfig(settings.api_server_url, token_file=token, ca_file=ca_file)
 
 
-async def _run_daemon(settings: Settings, hook: Hook, config: Config, log: logging.Logger) -> int:
+async def _run_daemon(settings: NpcSettings, hook: Hook, config: ApiConfig, log: logging.Logger) -> int:
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
     if not settings.enforce:
         return await _run_disabled(log, stop)
     await _wait_for_predecessor(settings, stop, log)
-    async with Client(config, agent=f"weave-npc/{__version__}") as client:
+    async with KubeClient(config, agent=f"weave-npc/{__version__}") as client:
         daemon = NpcDaemon(settings, hook, client, log)
         try:
             await daemon.start()
@@ -108,12 +108,12 @@ async def _run_daemon(settings: Settings, hook: Hook, config: Config, log: loggi
     return 0
 
 
-async def _wait_for_predecessor(settings: Settings, stop: asyncio.Event, log: logging.Logger) -> None:
+async def _wait_for_predecessor(settings: NpcSettings, stop: asyncio.Event, log: logging.Logger) -> None:
     """Wait for a previous weave-npc, ours or Weave Net's, to exit: a rolling update may start the new pod first."""
     deadline = time.monotonic() + TIMING.predecessor_timeout
-    if _is_port_in_use(settings.metrics):
-        log.info("Waiting for the program that listens on %s to end", settings.metrics)
-    while not stop.is_set() and time.monotonic() < deadline and _is_port_in_use(settings.metrics):
+    if _is_port_in_use(settings.metrics_address):
+        log.info("Waiting for the program that listens on %s to end", settings.metrics_address)
+    while not stop.is_set() and time.monotonic() < deadline and _is_port_in_use(settings.metrics_address):
         await asyncio.sleep(TIMING.predecessor_poll)
 
 
@@ -140,7 +140,7 @@ async def _run_until_stopped(stop: asyncio.Event, jobs: Sequence[Coroutine[None,
 
 async def _run_disabled(log: logging.Logger, stop: asyncio.Event) -> int:
     """EXPECT_NPC=0: write no rules, but keep the container running."""
-    table = Table()
+    table = PolicyTable()
     if table.remove():
         log.info("EXPECT_NPC=0: the rules are removed")
     table.close()
@@ -171,28 +171,28 @@ class _TimedReflector(Reflector):
 class NpcDaemon:
     """Assembles and runs the parts of weave-npc."""
 
-    def __init__(self, settings: Settings, hook: Hook, client: Client, log: logging.Logger) -> None:
-        options = Options(hook, settings.bridge, settings.multicast, settings.closed)
+    def __init__(self, settings: NpcSettings, hook: Hook, client: KubeClient, log: logging.Logger) -> None:
+        options = Options(hook, settings.bridge, settings.allow_multicast, settings.closed_networks)
         self._settings = settings
         self._client = client
         self._log = log
         self._metrics = NpcMetrics()
         self._reflectors = {kind: _TimedReflector(kind.trim, random.Random()) for kind in KINDS}
-        self._table = Table()
+        self._table = PolicyTable()
         self.controller = Controller(
             Model(),
-            settings.node,
+            settings.node_name,
             options,
             self._table,
             log,
             keep_established=settings.keep_established,
-            admitted=Admitted(Path(settings.socket).with_suffix(".admitted.json")),
+            admitted=AdmittedPods(Path(settings.socket_path).with_suffix(".admitted.json")),
             fetch=self._fetch_pod,
             observe=self._metrics.observe,
         )
         self._node = NodeMonitor(self.controller, options, settings.hook, log)
         handlers = RequestHandlers(self.controller, self._node, log, closed=settings.startup_closed)
-        self._server = ControlServer(settings.socket, handlers.answer, handlers.follow, log)
+        self._server = ControlServer(settings.socket_path, handlers.answer, handlers.follow, log)
         self._http_server: HttpServer | None = None
         self._metrics.register(self.controller, self._node, self._watch_ages)
 
@@ -202,8 +202,8 @@ class NpcDaemon:
             self._log.info("the rules of the previous process stay in force until the cluster has been listed")
         await self._node.check_node()
         await self._server.start()
-        if self._settings.metrics:
-            self._http_server = await listen(self._make_routes(), self._settings.metrics, self._log)
+        if self._settings.metrics_address:
+            self._http_server = await listen(self._make_routes(), self._settings.metrics_address, self._log)
 
     def jobs(self) -> list[Coroutine[None, None, None]]:
         """The coroutines to run as tasks."""

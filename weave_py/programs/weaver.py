@@ -17,7 +17,7 @@ def _run_command(arguments: list[str]) -> int:
     from weave_py.config.flags import FlagError, Flags
     from weave_py.config.hide_argv import hide_argument
     from weave_py.config.settings import EXIT_USAGE, Settings, SettingsError
-    from weave_py.log import set_up
+    from weave_py.log import configure_logging
 
     try:
         flags = Flags(arguments)
@@ -33,7 +33,7 @@ def _run_command(arguments: list[str]) -> int:
     if flags.version:
         print(f"weave {__version__}")
         return 0
-    log = set_up("info")
+    log = configure_logging("info")
     if flags.password and not hide_argument(flags.password):
         log.warning("the password is visible in the process list: use WEAVE_PASSWORD or --password-file")
     try:
@@ -43,7 +43,7 @@ def _run_command(arguments: list[str]) -> int:
         if error.advice:
             print(error.advice, file=sys.stderr)
         return 1
-    log = set_up(settings.log_level)
+    log = configure_logging(settings.log_level)
     # Imported late, so that --help and errors in flags are shown at once.
     from linux.errors import HostError
     from mesh.base.names import format_peer_name
@@ -54,7 +54,7 @@ def _run_command(arguments: list[str]) -> int:
     gc.enable()
     if flags.print_peer_name:
         try:
-            print(format_peer_name(startup.known_name(settings)))
+            print(format_peer_name(startup.predict_peer_name(settings)))
         except HostError as error:
             log.critical("%s", error)
             return 1

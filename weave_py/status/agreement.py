@@ -24,8 +24,8 @@ from mesh.base.names import PeerName, format_peer_name
 from mesh.base.timers import interval_scale
 from weave_py.ipam.ranges import Subnet
 from weave_py.ipam.wire import decode_state
-from weave_py.log import printable
-from weave_py.status.report import time_text
+from weave_py.log import escape_unprintable
+from weave_py.status.report import format_time
 from weave_py.status.timing import TIMING
 
 if TYPE_CHECKING:
@@ -46,64 +46,66 @@ _MASK = (1 << 64) - 1
 _QUERIES_PER_TICK = 4
 
 
-class Digest(NamedTuple):
+class SubjectDigest(NamedTuple):
     """A hash of a router's state in one subject, and the number of its entries."""
 
     value: int
     count: int  # type: ignore[assignment]  # a tuple's method, unused
 
 
-Digests = Mapping[str, Digest]
+Digests = Mapping[str, SubjectDigest]
 
 
-class Record(NamedTuple):
+class DigestRecord(NamedTuple):
     """A router's digests. `clock` is its Unix time in milliseconds."""
 
     uid: int
     clock: int
-    holding: Digests
+    digests: Digests
 
 
-def encode(record: Record) -> bytes:
-    present = [name for name in SUBJECTS if name in record.holding]
+def encode_record(record: DigestRecord) -> bytes:
+    present = [name for name in SUBJECTS if name in record.digests]
     bits = sum(1 << SUBJECTS.index(name) for name in present)
-    digests = (_DIGEST.pack(record.holding[name].value, record.holding[name].count) for name in present)
+    digests = (_DIGEST.pack(record.digests[name].value, record.digests[name].count) for name in present)
     return _HEADER.pack(_FORMAT, record.uid, record.clock, bits) + b"".join(digests)
 
 
-def decode(message: bytes) -> Record | None:
+def decode_record(message: bytes) -> DigestRecord | None:
     """Decode a record, or return None if its format is unknown, which is no fault of the relaying neighbour."""
     if len(message) < _HEADER.size or message[0] != _FORMAT:
         return None
     _, uid, clock, bits = _HEADER.unpack_from(message)
     present = tuple(name for number, name in enumerate(SUBJECTS) if bits >> number & 1)
     end = _HEADER.size + len(present) * _DIGEST.size
-    return None if len(message) < end else Record(uid, clock, _unpack_digests(present, message[_HEADER.size : end]))
+    return (
+        None if len(message) < end else DigestRecord(uid, clock, _unpack_digests(present, message[_HEADER.size : end]))
+    )
 
 
-def encode_unicast(record: Record, echo: int = 0) -> bytes:
+def encode_unicast(record: DigestRecord, echo: int = 0) -> bytes:
     """Encode a query or, with `echo`, the reply to the query whose record had this clock."""
-    return _ECHO.pack(echo) + encode(record)
+    return _ECHO.pack(echo) + encode_record(record)
 
 
-def decode_unicast(message: bytes) -> tuple[Record, int] | None:
+def decode_unicast(message: bytes) -> tuple[DigestRecord, int] | None:
     """Decode a query or a reply into its record and its echo, or return None if its format is unknown."""
-    record = decode(message[_ECHO.size :])
+    record = decode_record(message[_ECHO.size :])
     return None if record is None else (record, _ECHO.unpack_from(message)[0])
 
 
 # Peers that agree share one object.
 @lru_cache(maxsize=16)
 def _unpack_digests(subjects: tuple[str, ...], digests: bytes) -> Digests:
-    return dict(zip(subjects, map(Digest._make, _DIGEST.iter_unpack(digests)), strict=True))
+    return dict(zip(subjects, map(SubjectDigest._make, _DIGEST.iter_unpack(digests)), strict=True))
 
 
-def digest(parts: Iterable[str]) -> Digest:
+def compute_digest(parts: Iterable[str]) -> SubjectDigest:
     """The digest of a set of strings, independent of their order."""
     total = count = 0
     for part in parts:
         total, count = total + _hash_entry(part) & _MASK, count + 1
-    return Digest(total, count)
+    return SubjectDigest(total, count)
 
 
 # The ring of a large mesh has a few ranges for each peer, which would otherwise be hashed again at every tick.
@@ -112,18 +114,18 @@ def _hash_entry(part: str) -> int:
     return int.from_bytes(hashlib.blake2b(part.encode("utf-8", "surrogatepass"), digest_size=8).digest(), "big")
 
 
-def ring_digest(ipam: "IpamReport") -> Digest:
+def compute_ring_digest(ipam: "IpamReport") -> SubjectDigest:
     """The digest of the ring in the report's section `IPAM`."""
     ranges = ipam["Entries"] or ()
     return _digest_ranges(ipam["Range"], [f"{entry['Token']} {entry['Size']} {entry['Peer']}" for entry in ranges])
 
 
-def _digest_ranges(universe: str, ranges: list[str]) -> Digest:
+def _digest_ranges(universe: str, ranges: list[str]) -> SubjectDigest:
     """A range is its start, size and owner. Versions are omitted: they change with every allocation, and lag."""
-    return Digest(digest([*ranges, universe]).value, len(ranges))
+    return SubjectDigest(compute_digest([*ranges, universe]).value, len(ranges))
 
 
-def neighbour_ring(message: bytes, universe: Subnet) -> Digest | None:
+def digest_gossiped_ring(message: bytes, universe: Subnet) -> SubjectDigest | None:
     """The digest of a neighbour's ring, from its IPAM gossip, or None if it has no ring.
 
     The message has been merged already, so it is valid.
@@ -133,14 +135,14 @@ def neighbour_ring(message: bytes, universe: Subnet) -> Digest | None:
         return None
     ranges = [
         f"{universe.address(span.start)} {span.size} {format_peer_name(entry.peer)}"
-        for entry, span in copy.over(universe).divided()
+        for entry, span in copy.to_ring(universe).iter_ranges()
     ]
     return _digest_ranges(str(universe), ranges)
 
 
 @dataclass(slots=True)
 class _PeerState:
-    holding: Digests = field(default_factory=dict)
+    digests: Digests = field(default_factory=dict)
     updated_at: float = 0.0
     # The bounds on the seconds by which the peer's clock is ahead of ours. A record gives the lower bound, which is
     # None without one; only a round trip gives the upper bound.
@@ -188,18 +190,18 @@ class Agreement:
 
     # --- sending ---
 
-    def hold(self, holding: Digests, now: float) -> None:
+    def set_own_digests(self, digests: Digests, now: float) -> None:
         """Set our own digests."""
-        if holding == self._ours:
+        if digests == self._ours:
             return
         if self._ours == self._announced:
             self._first_change_at = now
-        self._ours, self._changed_at, self._alerted_at = dict(holding), now, now
+        self._ours, self._changed_at, self._alerted_at = dict(digests), now, now
         self._queries = {name: query._replace(backoff=TIMING.query.initial) for name, query in self._queries.items()}
         for peer in self._peers.values():
             self._compare_subjects(peer, now)
 
-    def clock_stepped(self, seconds: float) -> None:
+    def on_clock_step(self, seconds: float) -> None:
         """Correct the stored times and skews after our clock was stepped by `seconds`, and send a new record."""
         self._announced = None
         self._queries.clear()
@@ -212,21 +214,21 @@ class Agreement:
                 peer.min_skew -= seconds
                 peer.max_skew -= seconds
 
-    def glance_due(self, name: PeerName, subject: str, now: float) -> bool:
+    def is_sample_due(self, name: PeerName, subject: str, now: float) -> bool:
         """Whether to sample a neighbour's gossip on a subject, which is done only if it has sent no record."""
         peer = self._peers.get(name)
         if peer is None:
             return True
         return peer.min_skew is None and abs(now - peer.sampled_at.get(subject, 0.0)) >= TIMING.gossip_gap
 
-    def glanced(self, name: PeerName, subject: str, digest: Digest, now: float) -> None:
+    def store_sample(self, name: PeerName, subject: str, digest: SubjectDigest, now: float) -> None:
         """Store the digest of a neighbour's gossip on a subject."""
         peer = self._peers.setdefault(name, _PeerState())
-        peer.holding, peer.updated_at = {**peer.holding, subject: digest}, now
+        peer.digests, peer.updated_at = {**peer.digests, subject: digest}, now
         peer.sampled_at[subject] = now
         self._compare_subject(peer, subject, now)
 
-    def due(self, now: float) -> bool:
+    def claim_broadcast(self, now: float) -> bool:
         """Whether to broadcast a record now, after a change or periodically. If True, the caller must do so."""
         peers = max(len(self._peers), len(self._names))
         waited = abs(now - self._announced_at)
@@ -240,9 +242,9 @@ class Agreement:
         self._announced, self._announced_at = self._ours, now
         return True
 
-    def record(self, uid: int, now: float) -> Record:
+    def build_record(self, uid: int, now: float) -> DigestRecord:
         """The record to send."""
-        return Record(uid, int(now * 1000), self._ours)
+        return DigestRecord(uid, int(now * 1000), self._ours)
 
     def is_alert(self, now: float) -> bool:
         """Whether our state has changed, or a peer has begun to differ, a short time ago."""
@@ -276,7 +278,7 @@ class Agreement:
 
     # --- receiving ---
 
-    def heard(self, name: PeerName, record: Record, now: float, echo: int = 0) -> None:
+    def on_record(self, name: PeerName, record: DigestRecord, now: float, echo: int = 0) -> None:
         """Store a peer's record; `echo` marks a reply. Names beyond the peer limit are forged, so ignore them."""
         if name not in self._peers and len(self._peers) >= LIMITS.peers:
             return
@@ -288,14 +290,14 @@ class Agreement:
             # The peer's clock was stepped, or one of the two records was delayed.
             peer.max_skew = math.inf
             self._queries.pop(name, None)
-        changed = record.holding != peer.holding
-        peer.holding, peer.updated_at, peer.min_skew, peer.repaired = record.holding, now, lower_bound, False
+        changed = record.digests != peer.digests
+        peer.digests, peer.updated_at, peer.min_skew, peer.repaired = record.digests, now, lower_bound, False
         peer.sampled_at.clear()
         self._compare_subjects(peer, now)
         if changed and peer.since:
             self._alerted_at = now
 
-    def keep(self, names: Collection[PeerName]) -> None:
+    def retain_peers(self, names: Collection[PeerName]) -> None:
         """Forget all peers except these."""
         self._names = names
         self._queries = {name: self._queries[name] for name in names if name in self._queries}
@@ -308,7 +310,7 @@ class Agreement:
                 self._compare_subject(peer, subject, now)
 
     def _compare_subject(self, peer: _PeerState, subject: str, now: float) -> None:
-        ours, theirs = self._ours.get(subject), peer.holding.get(subject)
+        ours, theirs = self._ours.get(subject), peer.digests.get(subject)
         if ours is None or theirs is None or ours == theirs:
             peer.since.pop(subject, None)
         else:
@@ -316,7 +318,7 @@ class Agreement:
 
     # --- output ---
 
-    def differing(self, now: float) -> int:
+    def count_differing(self, now: float) -> int:
         """The number of peers that have differed for longer than convergence takes."""
         before = now - _convergence_time(len(self._names))
         return sum([min(peer.since.values()) <= before for peer in self._peers.values() if peer.since])
@@ -335,12 +337,12 @@ class Agreement:
 
     def _is_used(self, subject: str) -> bool:
         """Whether to show a subject. The prefix is shown only if some router has one."""
-        reported = [self._ours, *(peer.holding for peer in self._peers.values())]
+        reported = [self._ours, *(peer.digests for peer in self._peers.values())]
         return subject != "prefix" or any(subject in holding and holding[subject].count for holding in reported)
 
     def _summarize_subject(self, subject: str, others: list[tuple[PeerName, str]]) -> "SubjectReport":
         known = [self._peers[name] for name, _ in others if name in self._peers]
-        comparable = [peer for peer in known if subject in peer.holding] if subject in self._ours else []
+        comparable = [peer for peer in known if subject in peer.digests] if subject in self._ours else []
         differ = sum(1 for peer in comparable if subject in peer.since)
         return {
             "Subject": subject,
@@ -355,8 +357,8 @@ class Agreement:
         return {
             "Name": format_peer_name(name),
             "NickName": nickname,
-            "Says": [] if peer is None else [subject for subject in SUBJECTS if subject in peer.holding],
-            "Heard": None if peer is None else time_text(peer.updated_at),
+            "Says": [] if peer is None else [subject for subject in SUBJECTS if subject in peer.digests],
+            "Heard": None if peer is None else format_time(peer.updated_at),
             "ClockSkew": None if peer is None or peer.skew is None else round(peer.skew, 3),
             "ByGossip": peer is not None and peer.min_skew is None,
             "Differs": []
@@ -364,9 +366,9 @@ class Agreement:
             else [
                 {
                     "Subject": subject,
-                    "Since": time_text(since),
+                    "Since": format_time(since),
                     "Lasting": peer.sampled_at.get(subject, now) - since >= convergence,
-                    "Theirs": _describe_digest(peer.holding[subject]),
+                    "Theirs": _describe_digest(peer.digests[subject]),
                     "Ours": _describe_digest(self._ours[subject]),
                 }
                 for subject, since in sorted(peer.since.items())
@@ -385,11 +387,11 @@ def _convergence_time(peers: int) -> float:
     return TIMING.convergence + _record_intervals(peers)[1]
 
 
-def _describe_digest(value: Digest) -> "DigestReport":
+def _describe_digest(value: SubjectDigest) -> "DigestReport":
     return {"Digest": f"{value.value:016x}", "Count": value.count}
 
 
-def prefix_text(theirs: int, ours: int) -> str:
+def describe_prefix_difference(theirs: int, ours: int) -> str:
     """Describe how a peer's IPv6 prefix differs, given the number of prefixes (0 or 1) on each side."""
     if not theirs:
         return "gives containers no IPv6 addresses, this host does"
@@ -397,7 +399,7 @@ def prefix_text(theirs: int, ours: int) -> str:
     return other if ours else "gives containers IPv6 addresses, this host does not"
 
 
-def text(document: "AgreementReport") -> str:
+def format_agreement(document: "AgreementReport") -> str:
     """`/status/agree`: a line for each subject, then one for each peer that differs or sent no record."""
     lines = []
     for row in document["Subjects"]:
@@ -409,13 +411,13 @@ def text(document: "AgreementReport") -> str:
         tallies += [f"{row['Unknown']} do not say"] if row["Unknown"] else []
         lines.append(f"{row['Subject']:<8} {', '.join(tallies)} ({row['Ours']['Count']} entries)")
     for peer in document["Peers"]:
-        label = f"{peer['Name']}({printable(peer['NickName'])})"
+        label = f"{peer['Name']}({escape_unprintable(peer['NickName'])})"
         for difference in peer["Differs"]:
             what = "differs" if difference["Lasting"] else "is changing"
             theirs, ours = difference["Theirs"]["Count"], difference["Ours"]["Count"]
             counts = f"{theirs} entries, ours {ours}"
             if difference["Subject"] == "prefix":
-                counts = f"it {prefix_text(theirs, ours)}"
+                counts = f"it {describe_prefix_difference(theirs, ours)}"
             lines.append(f"{label} {difference['Subject']} {what} since {difference['Since']}: {counts}")
         if not peer["Says"]:
             lines.append(f"{label} does not report: it runs Weave Net 2.8, or is new")

@@ -7,13 +7,13 @@ from prometheus_client import CollectorRegistry, GCCollector, PlatformCollector,
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
-from weave_py.npc.totals import Totals
+from weave_py.npc.totals import MonotonicCounters
 from weave_py.status.metrics import Family, list_families
 
 if TYPE_CHECKING:
     from weave_py.status.report_types import Report
 
-_TOTALS = Totals()
+_TOTALS = MonotonicCounters()
 
 
 def render_metrics(report: "Report", contributed: Iterable[Family] = ()) -> bytes:

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
-    from dns.service import NameFigures
+    from dns.service import DnsMetrics
     from fastdp.report_types import FastdpReport
     from weave_py.status.report_types import Report, RouterReport
 
@@ -93,7 +93,7 @@ def list_ipam_families(values: Mapping[str, float], prefix6: str) -> Iterator[Fa
     yield from (gauge(name, help_text, values[name]) for name, help_text in _IPAM_GAUGES if name in values)
 
 
-def list_dns_families(statistics: "NameFigures") -> Iterator[Family]:
+def list_dns_families(statistics: "DnsMetrics") -> Iterator[Family]:
     """The metrics of DNS: registered names, the server's counters, and the latency of upstream servers."""
     yield gauge("weave_dns_entries", "Number of DNS entries.", statistics.own)
     yield counter("weave_dns_events", "DNS queries, by result.", statistics.counts, "event")

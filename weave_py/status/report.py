@@ -98,7 +98,7 @@ def build_mesh_report(status: MeshStatus) -> "MeshReport":
     return {"PeerCounts": {"peers": peers, "established": established, "pending": pending}, **mesh}
 
 
-def time_text(seconds: float) -> str:
+def format_time(seconds: float) -> str:
     """Format a Unix time as Go's JSON writes it: UTC, nanoseconds without trailing zeros."""
     whole, fraction = divmod(round(seconds * 1e9), 10**9)
     tail = f".{fraction:09d}".rstrip("0") if fraction else ""

@@ -2,7 +2,7 @@
 
 It supports fields, variables, pipelines, `range`, `if`, `else`, `with`, `end`, trim markers, comments and a dozen
 functions. Anything else is refused by name. The whole template is parsed before it is executed, so syntax errors do
-not depend on the report. `template_fill.py` executes it. Source: Go's text/template documentation.
+not depend on the report. `template_exec.py` executes it. Source: Go's text/template documentation.
 """
 
 import ast

@@ -7,7 +7,7 @@ from collections import Counter
 from operator import itemgetter
 from typing import TYPE_CHECKING
 
-from weave_py.log import printable
+from weave_py.log import escape_unprintable
 
 if TYPE_CHECKING:
     from dns.report_types import DnsReport
@@ -21,7 +21,7 @@ _STATES = ("established", "pending", "retrying", "failed", "connecting")
 
 
 def _format_line(label: str, value: object) -> str:
-    return f"{label:>{_LABEL_WIDTH}}: {printable(str(value))}\n"
+    return f"{label:>{_LABEL_WIDTH}}: {escape_unprintable(str(value))}\n"
 
 
 def format_section(*rows: tuple[str, object]) -> str:
@@ -59,7 +59,7 @@ def _summarize_router(report: "Report") -> str:
 def _summarize_ipam(ipam: "IpamReport") -> str:
     rows: list[tuple[str, object]] = [
         ("Service", "ipam"),
-        ("Status", ipam_status(ipam)),
+        ("Status", describe_ipam_state(ipam)),
         ("Range", ipam["Range"]),
         ("DefaultSubnet", ipam["DefaultSubnet"]),
     ]
@@ -74,7 +74,7 @@ def _summarize_ipam(ipam: "IpamReport") -> str:
     return format_section(*rows)
 
 
-def ipam_status(ipam: "IpamReport") -> str:
+def describe_ipam_state(ipam: "IpamReport") -> str:
     """The state of IPAM in one phrase."""
     if ipam["Entries"] is not None:
         if not any(entry["IsKnownPeer"] and entry["Size"] for entry in ipam["Entries"]):
@@ -131,9 +131,11 @@ def format_connections(report: "Report") -> str:
             f"{key}={_format_attribute(attrs[key])}" for key in sorted(attrs) if key not in ("name", "reason")
         )
         # The reason comes last, after the fields that scripts read.
-        reason = f" ({printable(str(attrs['reason']))})" if "reason" in attrs else ""
+        reason = f" ({escape_unprintable(str(attrs['reason']))})" if "reason" in attrs else ""
         arrow = "->" if row["Outbound"] else "<-"
-        lines.append(f"{arrow} {row['Address']:<21} {row['State']:<11} {printable(row['Info'])} {attributes}{reason}\n")
+        lines.append(
+            f"{arrow} {row['Address']:<21} {row['State']:<11} {escape_unprintable(row['Info'])} {attributes}{reason}\n"
+        )
     return "".join(lines)
 
 
@@ -143,7 +145,7 @@ def _format_attribute(value: object) -> str:
 
 def format_targets(report: "Report") -> str:
     """`/status/targets`."""
-    return "".join(f"{printable(target)}\n" for target in report["Router"]["Targets"] or ())
+    return "".join(f"{escape_unprintable(target)}\n" for target in report["Router"]["Targets"] or ())
 
 
 def format_peers(report: "Report") -> str:
@@ -159,7 +161,7 @@ def format_peers(report: "Report") -> str:
 
 
 def _format_peer(peer: "PeerReport | PeerConnection") -> str:
-    return printable(f"{peer['Name']}({peer['NickName']})")
+    return escape_unprintable(f"{peer['Name']}({peer['NickName']})")
 
 
 def format_ipam(report: "Report") -> str:
@@ -178,7 +180,7 @@ def format_ipam(report: "Report") -> str:
         label, known = labels[peer]
         remark = f"({ipam['ActiveIPs']} active)" if peer == ours else "" if known else "- unreachable!"
         share = 100 * sizes[peer] / ipam["RangeNumIPs"]
-        lines.append(f"{printable(label):<37} {sizes[peer]:8} IPs ({share:04.1f}% of total) {remark}\n")
+        lines.append(f"{escape_unprintable(label):<37} {sizes[peer]:8} IPs ({share:04.1f}% of total) {remark}\n")
     if ipam.get("Range6"):
         lines.append(f"IPv6: {ipam['Range6']}, then the IPv4 address\n")
     return "".join(lines)
@@ -193,8 +195,8 @@ def format_dns(report: "Report") -> str:
     sort_key = itemgetter("Hostname", "Origin", "ContainerID", "Address")
     lines = []
     for entry in sorted(alive, key=lambda entry: [text.lower() for text in sort_key(entry)]):
-        name = printable(entry["Hostname"].removesuffix(f".{dns['Domain']}"))
-        container = printable(entry["ContainerID"])[:_ID_WIDTH]
+        name = escape_unprintable(entry["Hostname"].removesuffix(f".{dns['Domain']}"))
+        container = escape_unprintable(entry["ContainerID"])[:_ID_WIDTH]
         lines.append(f"{name:<12} {entry['Address']:<15} {container:>{_ID_WIDTH}} {entry['Origin']}\n")
     return "".join(lines)
 
@@ -204,27 +206,27 @@ def format_fastdp(report: "Report") -> str:
     fastdp = report["Router"].get("Fastdp")
     if not fastdp:
         problem = report["Router"].get("FastdpProblem")
-        return f"off: {printable(problem)}\n" if problem else ""
+        return f"off: {escape_unprintable(problem)}\n" if problem else ""
     names = {peer["Name"]: _format_peer(peer) for peer in report["Router"]["Peers"]}
     ports = ", ".join(str(port) for port in fastdp["Ports"])
-    problem = f", {fastdp['Mode']}: {printable(fastdp['Problem'])}" if fastdp["Problem"] else ""
+    problem = f", {fastdp['Mode']}: {escape_unprintable(fastdp['Problem'])}" if fastdp["Problem"] else ""
     lines = [f"UDP port {ports or 'none yet'}, MTU {fastdp['MTU']}{problem}\n", "links:\n"]
     for link in fastdp["Links"] or ():
-        state = printable(link["Reason"]) or ("works, encrypted" if link["ESP"] else "works")
+        state = escape_unprintable(link["Reason"]) or ("works, encrypted" if link["ESP"] else "works")
         lines.append(f"   {names.get(link['Peer'], link['Peer']):<37} {link['Address']:<15} {state}\n")
     lines.append("peers:\n")
     for peer in fastdp["Peers"] or ():
         via = f"via {peer['Hop']}" if peer["Hop"] else ""
-        via += f" by {printable(peer['Device'])}" if peer["Device"] else ""
+        via += f" by {escape_unprintable(peer['Device'])}" if peer["Device"] else ""
         via += " (router away)" if peer.get("Retained") else ""
         lines.append(f"   {peer['ShortID']:>4} {names.get(peer['Name'], peer['Name']):<37} {peer['Path']:<6} {via}\n")
     if fastdp["Transmit"] and fastdp["Transmit"]["Problem"]:
-        lines.append(f"   no transmit device: {printable(fastdp['Transmit']['Problem'])}\n")
+        lines.append(f"   no transmit device: {escape_unprintable(fastdp['Transmit']['Problem'])}\n")
     lines.append("addresses:\n")
     for row in fastdp["MACs"] or ():
         lines.append(f"   {row['Mac']} {names.get(row['Name'], row['Name']):<37} {row['Age']:>6.1f} s\n")
     if fastdp["Bypass"]:
-        lines.append(f"past the bridge: {printable(', '.join(fastdp['Bypass']))}\n")
+        lines.append(f"past the bridge: {escape_unprintable(', '.join(fastdp['Bypass']))}\n")
     drops = ", ".join(f"{name} {count}" for name, count in fastdp["Drops"].items() if count)
     lines.append(f"dropped: {drops or 'nothing'}\n")
     return "".join(line.rstrip() + "\n" for line in lines)

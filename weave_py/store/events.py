@@ -21,7 +21,7 @@ MAX_EVENTS = 5000
 _MIN_FREE_BYTES = 16 << 20
 
 
-class Row(NamedTuple):
+class StoredEvent(NamedTuple):
     """One event. `at` in seconds since the epoch. `before` and `after` are for programs, and may be empty."""
 
     at: float
@@ -32,18 +32,18 @@ class Row(NamedTuple):
     after: str = ""
 
 
-class Events:
+class EventTable:
     """The table in a host's state file. Methods may be called from any thread."""
 
     def __init__(self, file: StateFile) -> None:
         self._file = file
 
-    def add(self, rows: Sequence[Row], now: float) -> bool:
+    def add(self, rows: Sequence[StoredEvent], now: float) -> bool:
         """Store events, and delete the oldest ones. Returns False if the file is busy; then call again.
 
         Raises StoreError.
         """
-        if time.monotonic() - self._file.written < TIMING.idle_before_events:
+        if time.monotonic() - self._file.committed_at < TIMING.idle_before_events:
             return False
         free = os.statvfs(os.path.dirname(self._file.path) or ".")
         if free.f_bavail * free.f_frsize < _MIN_FREE_BYTES:
@@ -59,11 +59,11 @@ class Events:
             )
         return True
 
-    def read(self, since: float, most: int) -> list[Row]:
+    def read(self, since: float, most: int) -> list[StoredEvent]:
         """Return the newest events after a time, the oldest first. Raises StoreError."""
         if not self._file.query_unlocked("SELECT 1 FROM sqlite_master WHERE name = 'events'"):
             return []
         query = (
             "SELECT at, kind, peer, text, before, after FROM events WHERE at >= ? ORDER BY at DESC, number DESC LIMIT ?"
         )
-        return [Row(*row) for row in reversed(self._file.query_unlocked(query, since, most))]
+        return [StoredEvent(*row) for row in reversed(self._file.query_unlocked(query, since, most))]

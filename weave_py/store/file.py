@@ -18,8 +18,8 @@ import urllib.parse
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from linux.files import PRIVATE_DIRECTORY, make_private, open_private, rename_durably, sync, write_new
-from weave_py.store.schema import LATEST, damage, migrate, version
+from linux.files import PRIVATE_DIRECTORY, fsync_path, make_private, open_private, rename_durably, write_new
+from weave_py.store.schema import LATEST, find_damage, migrate, read_schema_version
 from weave_py.store.timing import TIMING
 from weave_py.store.wal import count_skipped_commits
 
@@ -50,7 +50,7 @@ class StateFile:
         self._fill = fill
         self._mutex = threading.RLock()
         # When the last transaction ended, on the monotonic clock.
-        self.written = 0.0
+        self.committed_at = 0.0
         self._directory = os.path.dirname(self.path) or "."
         try:
             os.makedirs(self._directory, PRIVATE_DIRECTORY, exist_ok=True)
@@ -89,7 +89,7 @@ class StateFile:
             try:
                 with _run_transaction(self._connection):
                     yield self._connection
-                self.written = time.monotonic()
+                self.committed_at = time.monotonic()
             except _UNREADABLE as error:
                 raise StoreError(f"unable to write {self.path}: {_describe_error(error)}") from error
 
@@ -102,8 +102,8 @@ class StateFile:
             try:
                 write_new(name, b"")
                 self._connection.execute("VACUUM INTO ?", (name,))
-                sync(name)
-                sync(self._directory)
+                fsync_path(name)
+                fsync_path(self._directory)
             except (OSError, *_UNREADABLE) as error:
                 raise StoreError(f"unable to write {name}: {_describe_error(error)}") from error
             return name
@@ -140,7 +140,7 @@ class StateFile:
             try:
                 connection.execute("PRAGMA journal_mode=WAL")
                 connection.execute("PRAGMA synchronous=FULL")
-                if version(connection) < LATEST:
+                if read_schema_version(connection) < LATEST:
                     with _run_transaction(connection):
                         migrate(connection)
             except BaseException:
@@ -155,14 +155,14 @@ class StateFile:
         return connection
 
     def _check_integrity(self, connection: sqlite3.Connection) -> None:
-        schema = version(connection)
+        schema = read_schema_version(connection)
         if schema > LATEST:
             raise StoreError(
                 f"{self.path} was written by a later version (its schema is {schema}, the latest known here is "
                 f"{LATEST}): start that version, or downgrade the file with its 'weave hand-back --schema {LATEST}'"
             )
         # A file gets its schema before it is renamed into place, so one without a schema was not created here.
-        problem = "it is empty" if schema == 0 else damage(connection, schema)
+        problem = "it is empty" if schema == 0 else find_damage(connection, schema)
         if problem is None and count_skipped_commits(self.path) > 1:
             problem = "its log is broken in the middle"
         if problem is not None:

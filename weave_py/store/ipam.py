@@ -5,9 +5,9 @@ Each change is one transaction, so the ring, the owners and the DNS names of the
 
 from collections.abc import Callable, Iterable
 
-from weave_py.ipam.interfaces import Address, Change, Cidr, IpamError, JournalError, Owned, Saved
+from weave_py.ipam.interfaces import Address, Cidr, IpamError, JournalChange, JournalError, Lease, StoredState
 from weave_py.store.store import Store, StoreError
-from weave_py.store.weave_net import Held
+from weave_py.store.weave_net import OwnedCidrs
 
 
 class IpamJournal:
@@ -22,7 +22,7 @@ class IpamJournal:
         self._with_derived = with_derived
         self._store = store
 
-    def load(self) -> Saved | None:
+    def load(self) -> StoredState | None:
         """The last committed state; None if there is none."""
         try:
             ring, allocations = self._store.ring(), self._store.owned()
@@ -32,17 +32,17 @@ class IpamJournal:
             return None
         try:
             owned = {
-                ident: Owned(allocation.is_container, tuple(Cidr.parse(cidr) for cidr in allocation.cidrs))
+                ident: Lease(allocation.is_container, tuple(Cidr.parse(cidr) for cidr in allocation.cidrs))
                 for ident, allocation in allocations.items()
             }
         except IpamError as error:
             raise JournalError(f"unable to read {self._store.path}: {error}") from error
-        return Saved(ring, owned)
+        return StoredState(ring, owned)
 
-    def commit(self, change: Change) -> None:
+    def commit(self, change: JournalChange) -> None:
         """Store a change, all or nothing; it is durable on return."""
         allocations = {
-            ident: None if owned is None else Held(owned.is_container, tuple(map(str, owned.cidrs)))
+            ident: None if owned is None else OwnedCidrs(owned.is_container, tuple(map(str, owned.cidrs)))
             for ident, owned in change.owned.items()
         }
         released = self._with_derived(change.released)

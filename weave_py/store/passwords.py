@@ -14,7 +14,7 @@ from linux.files import rename_durably, write_new
 from weave_py.config.passwords import PasswordError
 
 
-class KeptPasswords:
+class PasswordFile:
     """The password file beside a state file. `given` are those from the command line, a file or the environment."""
 
     def __init__(self, state: str, given: Sequence[bytes]) -> None:
@@ -46,7 +46,7 @@ class KeptPasswords:
         rename_durably(temporary, self.path)
 
 
-def newest(state: str) -> bytes | None:
+def read_newest_password(state: str) -> bytes | None:
     """The newest password that a router stored there; None if there is none. Raises PasswordError."""
     stored, _ = _read_passwords(Path(f"{state}.passwords"))
     return stored[0] if stored else None

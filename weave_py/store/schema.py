@@ -53,14 +53,14 @@ def checksum(*values: Value) -> int:
     return total
 
 
-def version(connection: sqlite3.Connection) -> int:
+def read_schema_version(connection: sqlite3.Connection) -> int:
     """Return the schema version of a file; 0 if it has none."""
     return int(connection.execute("PRAGMA user_version").fetchone()[0])
 
 
 def migrate(connection: sqlite3.Connection, target: int = LATEST) -> None:
     """Upgrade or downgrade to a schema, within the caller's transaction. Raises sqlite3.Error."""
-    current = version(connection)
+    current = read_schema_version(connection)
     statements = [statement for step in MIGRATIONS[current:target] for statement in step.up]
     statements += [statement for step in reversed(MIGRATIONS[target:current]) for statement in step.down]
     for statement in statements:
@@ -69,7 +69,7 @@ def migrate(connection: sqlite3.Connection, target: int = LATEST) -> None:
     connection.execute(f"PRAGMA user_version={target:d}")
 
 
-def damage(connection: sqlite3.Connection, schema: int) -> str | None:
+def find_damage(connection: sqlite3.Connection, schema: int) -> str | None:
     """Describe the damage in a file with this schema, or return None. Raises sqlite3.Error."""
     # SQLite finds damaged pages, the checksums find damaged values.
     verdict = connection.execute("PRAGMA integrity_check(1)").fetchone()[0]

@@ -12,9 +12,9 @@ from ipaddress import IPv4Interface
 from mesh.base.names import PeerName, format_peer_name, parse_peer_name
 from mesh.gob import GobError
 from weave_py.config.settings import Settings
-from weave_py.host.bridge.device import bridge_mac
-from weave_py.host.bridge.expose import on_bridge, remove_address
-from weave_py.host.identity import system_name
+from weave_py.host.bridge.device import get_bridge_mac
+from weave_py.host.bridge.expose import list_bridge_addresses, remove_address
+from weave_py.host.identity import derive_peer_name
 from weave_py.ipam import wire
 from weave_py.store.store import Store, StoreError, default_prefix
 
@@ -33,7 +33,7 @@ def open_store(settings: Settings, log: logging.Logger) -> Store:
     return store
 
 
-def known_name(settings: Settings) -> PeerName:
+def predict_peer_name(settings: Settings) -> PeerName:
     """Return the peer name under which a router would start here. Raises HostError."""
     if settings.name is not None:
         return settings.name
@@ -49,10 +49,10 @@ def known_name(settings: Settings) -> PeerName:
 
 
 def _derive_name(settings: Settings) -> PeerName:
-    return parse_peer_name(bridge_mac(settings.bridge) or system_name(settings.host_root))
+    return parse_peer_name(get_bridge_mac(settings.bridge) or derive_peer_name(settings.host_root))
 
 
-def choose_name(settings: Settings, store: Store, log: logging.Logger) -> PeerName:
+def choose_peer_name(settings: Settings, store: Store, log: logging.Logger) -> PeerName:
     """Choose the peer name: the given one, else that of the state, the existing bridge, or the machine.
 
     The ring and the addresses belong to a name, so a chosen name stays even if the bridge or the machine ID changes.
@@ -78,7 +78,7 @@ def choose_name(settings: Settings, store: Store, log: logging.Logger) -> PeerNa
     return name
 
 
-def leave_former_range(settings: Settings, store: Store, log: logging.Logger) -> None:
+def discard_previous_range(settings: Settings, store: Store, log: logging.Logger) -> None:
     """If the address range has changed, back up the state and delete the ring and the addresses.
 
     This host's own addresses in the old range are removed from the bridge. IPAM reports a ring that cannot be read.
@@ -92,15 +92,15 @@ def leave_former_range(settings: Settings, store: Store, log: logging.Logger) ->
     except GobError:
         return
     if bounds != universe.range:
-        previous = wire.bounds_text(bounds)
+        previous = wire.format_bounds(bounds)
         copy = store.forget_addresses(previous.replace("/", "-"))
         text = "Deleting persisted data for IPAM range %s; our range is %s; a copy of the state is %s"
         log.warning(text, previous, universe, copy)
         for row in store.exposed():
-            if bounds.holds(int(IPv4Interface(row.cidr).ip)):
+            if bounds.contains(int(IPv4Interface(row.cidr).ip)):
                 store.remove_exposed(row.cidr)
-        for address in on_bridge(settings.bridge):
-            if bounds.holds(int(address.ip)) and remove_address(settings.bridge, address):
+        for address in list_bridge_addresses(settings.bridge):
+            if bounds.contains(int(address.ip)) and remove_address(settings.bridge, address):
                 log.warning("Took %s from bridge %s: it is in the previous range", address, settings.bridge)
 
 

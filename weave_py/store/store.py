@@ -11,13 +11,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from dns.interfaces import EXTERNAL
+from dns.interfaces import STATIC_CONTAINER
 from mesh.base.names import PeerName, format_peer_name
 from weave_py.store import weave_net
 from weave_py.store.file import StateFile, StoreError
 from weave_py.store.schema import LATEST, Value, checksum, migrate
 
-__all__ = ["Exposed", "Name", "Store", "StoreError", "default_prefix"]
+__all__ = ["Store", "StoreError", "StoredExposure", "StoredName", "default_prefix"]
 
 _IMAGE_PREFIX = Path("/weavedb/weave")
 _HOST_PREFIX = Path("/var/lib/weave/weave")
@@ -28,7 +28,7 @@ _REJOINS = "the ring of this host was discarded to join that of others"
 _HANDED_BACK, _WEAVE_NET = "handed back", "weave net file"
 
 
-class Name(NamedTuple):
+class StoredName(NamedTuple):
     """A name that a user registered."""
 
     hostname: str
@@ -36,7 +36,7 @@ class Name(NamedTuple):
     address: str
 
 
-class Exposed(NamedTuple):
+class StoredExposure(NamedTuple):
     """An address of this host on the bridge. `masquerade`: traffic that leaves the range gets the host's address."""
 
     cidr: str
@@ -155,7 +155,7 @@ class Store:
             raise StoreError(str(error)) from error
         return self._weave_net_path
 
-    def go_down(self, schema: int) -> None:
+    def downgrade_schema(self, schema: int) -> None:
         """Downgrade the file to an earlier schema and close it. Data that the schema cannot hold is deleted."""
         if not 1 <= schema <= LATEST:
             raise StoreError(f"there is no schema {schema}: {self.path} has {LATEST}, the first is 1")
@@ -278,9 +278,11 @@ class Store:
 
     # --- DNS names ---
 
-    def names(self) -> list[Name]:
+    def names(self) -> list[StoredName]:
         """All registered names, in the order of their registration."""
-        return [Name(*row) for row in self.file.rows("SELECT hostname, container, address FROM names ORDER BY rowid")]
+        return [
+            StoredName(*row) for row in self.file.rows("SELECT hostname, container, address FROM names ORDER BY rowid")
+        ]
 
     def add_name(self, hostname: str, container: str, address: str) -> None:
         """Store a name durably; storing it again changes nothing."""
@@ -296,10 +298,10 @@ class Store:
 
     # --- exposure ---
 
-    def exposed(self) -> list[Exposed]:
+    def exposed(self) -> list[StoredExposure]:
         """The host's own addresses on the bridge, in the order of their exposure."""
         rows = self.file.rows("SELECT cidr, masquerade FROM exposed ORDER BY rowid")
-        return [Exposed(cidr, bool(masquerade)) for cidr, masquerade in rows]
+        return [StoredExposure(cidr, bool(masquerade)) for cidr, masquerade in rows]
 
     def set_exposed(self, cidr: str, masquerade: bool) -> None:
         """Store an address durably."""
@@ -318,15 +320,17 @@ class Store:
         value = self._read_fact(_RING)
         return value if isinstance(value, bytes) else None
 
-    def owned(self) -> dict[str, weave_net.Held]:
+    def owned(self) -> dict[str, weave_net.OwnedCidrs]:
         """The owners and their addresses, in the order of allocation."""
         rows = self.file.rows("SELECT ident, is_container, cidrs FROM owned ORDER BY rowid")
-        return {ident: weave_net.Held(bool(is_container), tuple(cidrs.split())) for ident, is_container, cidrs in rows}
+        return {
+            ident: weave_net.OwnedCidrs(bool(is_container), tuple(cidrs.split())) for ident, is_container, cidrs in rows
+        }
 
     def commit_addresses(
         self,
         ring: bytes | None,
-        owned: Mapping[str, weave_net.Held | None],
+        owned: Mapping[str, weave_net.OwnedCidrs | None],
         *,
         rejoins: bool = False,
         released: Iterable[str] = (),
@@ -344,7 +348,7 @@ class Store:
                     connection.execute("DELETE FROM owned WHERE ident = ?", (ident,))
                 else:
                     _upsert_row(connection, "owned", ident, allocation.is_container, " ".join(allocation.cidrs))
-            rows = ((address, EXTERNAL) for address in released)
+            rows = ((address, STATIC_CONTAINER) for address in released)
             connection.executemany("DELETE FROM names WHERE address = ? AND container != ?", rows)
             if rejoins:
                 _upsert_row(connection, "facts", _LOST, _REJOINS)

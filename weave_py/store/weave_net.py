@@ -12,7 +12,7 @@ from ipaddress import IPv4Address, IPv4Interface, ip_interface
 from types import MappingProxyType
 from typing import NamedTuple
 
-from linux.files import open_private, rename_durably, sync
+from linux.files import fsync_path, open_private, rename_durably
 from mesh import gob
 from mesh.base.names import PeerName
 from weave_py.store import bolt
@@ -31,7 +31,7 @@ class WeaveNetError(Exception):
     """The file cannot be read or written; the text is one line with its name."""
 
 
-class Held(NamedTuple):
+class OwnedCidrs(NamedTuple):
     """The addresses of one identifier, as `10.32.0.1/12`."""
 
     is_container: bool
@@ -43,7 +43,7 @@ class WeaveNetState(NamedTuple):
 
     peer_name: PeerName | None = None
     ring: bytes | None = None
-    owned: Mapping[str, Held] = MappingProxyType({})
+    owned: Mapping[str, OwnedCidrs] = MappingProxyType({})
     direct_peers: tuple[str, ...] = ()
     flags: Mapping[str, str] = MappingProxyType({})
 
@@ -73,16 +73,16 @@ _RING = gob.Struct(
 )
 
 
-def convert_docker_owners(owned: Mapping[str, Held]) -> dict[str, Held]:
+def convert_docker_owners(owned: Mapping[str, OwnedCidrs]) -> dict[str, OwnedCidrs]:
     """Return the addresses under identifiers that Weave Net will not free.
 
     At its start it frees the addresses of containers whose identifier Docker does not know. Its own network plugin
     uses each address as its identifier.
     """
-    converted: dict[str, Held] = {}
+    converted: dict[str, OwnedCidrs] = {}
     for ident, allocation in owned.items():
         if ident.startswith(_DOCKER_PREFIXES):
-            converted |= {cidr.partition("/")[0]: Held(False, (cidr,)) for cidr in allocation.cidrs}
+            converted |= {cidr.partition("/")[0]: OwnedCidrs(False, (cidr,)) for cidr in allocation.cidrs}
         else:
             converted[ident] = allocation
     return converted
@@ -145,7 +145,7 @@ def decode(buckets: bolt.Bucket) -> WeaveNetState:
         peer_name=None if peer_name is None else PeerName(peer_name),
         ring=top.get(b"ring"),
         owned={
-            ident: Held(allocation.is_container, tuple(_format_cidr(cidr) for cidr in allocation.cidrs))
+            ident: OwnedCidrs(allocation.is_container, tuple(_format_cidr(cidr) for cidr in allocation.cidrs))
             for ident, allocation in owned.items()
         },
         direct_peers=tuple(gob.decode(top[b"directPeers"], _PEERS)) if b"directPeers" in top else (),
@@ -201,8 +201,8 @@ def _hold_lock(descriptor: int, mode: int, path: str) -> Iterator[None]:
 def _write_new_file(path: str, content: bytes) -> None:
     with open(path + _NEW, "wb", opener=open_private) as file:
         file.write(content)
-    sync(path + _NEW)
-    sync(os.path.dirname(path) or ".")
+    fsync_path(path + _NEW)
+    fsync_path(os.path.dirname(path) or ".")
 
 
 def _replace_file(path: str) -> None:

@@ -37,7 +37,7 @@ class AddressEntry(NamedTuple):
 class AddressRequests(Session):
     """Requests for addresses. With an `nsid`, another namespace is listed without entering it."""
 
-    def addresses(self, index: int | None = None) -> list[str]:
+    def list_addresses(self, index: int | None = None) -> list[str]:
         """Return as `ip/prefix` the addresses of an interface except link-local ones, or all of the namespace."""
         return [
             str(entry.cidr)
@@ -52,7 +52,7 @@ class AddressRequests(Session):
             entry.packed for entry in entries if entry.scope < RT_SCOPE_LINK and ~entry.flags & _IFA_F_TENTATIVE
         )
 
-    def list_generated_addresses(self, index: int, nsid: int | None) -> list[bytes]:
+    def list_stable_privacy_addresses(self, index: int, nsid: int | None) -> list[bytes]:
         """Return the link-local addresses with the stable-privacy flag (RFC 7217), which only the kernel can set."""
         entries = self.dump_addresses(index, nsid)
         return [
@@ -87,7 +87,7 @@ class AddressRequests(Session):
 
         The kernel deletes the secondary addresses of a subnet together with its primary one, so they are added again.
         """
-        remaining = [cidr for cidr in self.addresses(index) if cidr not in cidrs]
+        remaining = [cidr for cidr in self.list_addresses(index) if cidr not in cidrs]
         for cidr in cidrs:
             try:
                 self.execute(RTM_DELADDR, _encode_address(index, ip_interface(cidr)))

@@ -39,8 +39,9 @@ _RTM_GETNSID, _NETNSA_NSID, _NETNSA_FD, _RTGENMSG_SIZE, _NO_NSID = 90, 1, 3, 4, 
 class Link(NamedTuple):
     """A network interface. `up` is its administrative state, and `alias` a free text that the kernel stores with it.
 
-    `peer` is the index of a veth's other end, and `peer_namespace` the nsid of that end (None if it is in the same
-    namespace). Bytes of a name that are not UTF-8 are kept as surrogates, which `mesh.base.text.legible` can show.
+    `peer` is the index of a veth's other end, and `peer_nsid` the nsid of that end (None if it is in the same
+    namespace). Bytes of a name that are not UTF-8 are kept as surrogates, which `mesh.base.text.sanitise_text` can
+    show.
     """
 
     index: int  # type: ignore[assignment]  # a tuple's method, unused
@@ -50,7 +51,7 @@ class Link(NamedTuple):
     mtu: int
     master: int | None
     peer: int | None
-    peer_namespace: int | None
+    peer_nsid: int | None
     alias: str = ""
     up: bool = True
     answers_arp: bool = True
@@ -59,24 +60,24 @@ class Link(NamedTuple):
 class LinkRequests(Session):
     """Requests for interfaces of any kind. A look-up returns None if the interface does not exist."""
 
-    def link(self, name: str) -> Link | None:
+    def get_link(self, name: str) -> Link | None:
         return self._find_link(0, string(IFLA_IFNAME, name))
 
-    def link_at(self, index: int) -> Link | None:
+    def get_link_by_index(self, index: int) -> Link | None:
         return self._find_link(index)
 
-    def link_elsewhere(self, index: int, nsid: int) -> Link | None:
+    def get_link_in_namespace(self, index: int, nsid: int) -> Link | None:
         """Look up an interface of another namespace without entering it."""
         return self._find_link(index, u32(_IFLA_TARGET_NETNSID, nsid))
 
-    def links(self) -> tuple[Link, ...]:
+    def list_links(self) -> tuple[Link, ...]:
         return tuple(map(_parse_link, self.dump(RTM_GETLINK, encode_ifinfomsg() + _SKIP_STATISTICS)))
 
     def is_operational(self, index: int) -> bool:
         """Return whether an interface can pass packets: it is up and has a carrier (RFC 2863)."""
         return self._query_attributes(index).get(_IFLA_OPERSTATE) == bytes((_IF_OPER_UP,))
 
-    def namespace_number(self, descriptor: int) -> int | None:
+    def get_nsid(self, descriptor: int) -> int | None:
         """Return the nsid of the namespace with this file descriptor; None if it has not been assigned one."""
         reply = self.query(_RTM_GETNSID, bytes(_RTGENMSG_SIZE) + u32(_NETNSA_FD, descriptor))
         nsid = decode_u32(parse_attributes(reply, _RTGENMSG_SIZE)[_NETNSA_NSID])
@@ -100,12 +101,12 @@ class LinkRequests(Session):
 
     # --- creating and deleting; a new interface is down ---
 
-    def add_veth(self, name: str, mtu: int, other: str, namespace: int | None = None, mac: str = "") -> None:
+    def add_veth(self, name: str, mtu: int, peer_name: str, namespace: int | None = None, mac: str = "") -> None:
         """Create a veth pair. The end named `other` is put into the namespace with this descriptor, if one is given.
 
         `mac` is the address of that end; if it is empty, the kernel chooses one.
         """
-        peer = encode_ifinfomsg() + string(IFLA_IFNAME, other) + u32(IFLA_MTU, mtu)
+        peer = encode_ifinfomsg() + string(IFLA_IFNAME, peer_name) + u32(IFLA_MTU, mtu)
         if namespace is not None:
             peer += u32(_IFLA_NET_NS_FD, namespace)
         if mac:
@@ -192,7 +193,7 @@ def _parse_link(payload: bytes) -> Link:
         mtu=decode_u32(attributes[IFLA_MTU]),
         master=decode_u32(attributes[_IFLA_MASTER]) if _IFLA_MASTER in attributes else None,
         peer=decode_u32(attributes[_IFLA_LINK]) if kind == "veth" and _IFLA_LINK in attributes else None,
-        peer_namespace=decode_u32(attributes[_IFLA_LINK_NETNSID]) if _IFLA_LINK_NETNSID in attributes else None,
+        peer_nsid=decode_u32(attributes[_IFLA_LINK_NETNSID]) if _IFLA_LINK_NETNSID in attributes else None,
         alias=attributes.get(_IFLA_IFALIAS, b"").rstrip(b"\0").decode(errors="replace"),
         up=bool(flags & IFF_UP),
         answers_arp=not flags & _IFF_NOARP,

@@ -36,7 +36,7 @@ class NeighbourRequests(Session):
             return False
         return True
 
-    def find_port_of(self, bridge: int, mac: bytes) -> int | None:
+    def find_fdb_port(self, bridge: int, mac: bytes) -> int | None:
         """Look up a MAC address in a bridge's FDB; return the index of the port, or of the bridge for its own."""
         payload = _NDMSG.pack(socket.AF_BRIDGE, 0, 0, 0, 0) + attribute(_NDA_LLADDR, mac) + u32(_NDA_MASTER, bridge)
         try:

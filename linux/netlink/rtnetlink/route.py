@@ -54,7 +54,7 @@ class RouteEntry(NamedTuple):
     """
 
     kind: int
-    way: Route
+    route: Route
     index: int | None  # type: ignore[assignment]  # a tuple's method, unused
     first_hop_index: int | None
 
@@ -62,7 +62,7 @@ class RouteEntry(NamedTuple):
 class RouteRequests(Session):
     """Requests for routes and policy routing rules."""
 
-    def routes(self, family: int = socket.AF_INET, *, all_tables: bool = False) -> list[RouteEntry]:
+    def list_routes(self, family: int = socket.AF_INET, *, all_tables: bool = False) -> list[RouteEntry]:
         """Return the routes of the main table, or of all tables."""
         network, address = (IPv4Network, IPv4Address) if family == socket.AF_INET else (IPv6Network, IPv6Address)
         entries = []
@@ -82,8 +82,10 @@ class RouteRequests(Session):
 
     def list_interface_routes(self, index: int) -> set[Route]:
         """Return the routes through an interface, of both families and all tables."""
-        entries = (entry for family in FAMILY_BY_VERSION.values() for entry in self.routes(family, all_tables=True))
-        return {entry.way for entry in entries if entry.index == index}
+        entries = (
+            entry for family in FAMILY_BY_VERSION.values() for entry in self.list_routes(family, all_tables=True)
+        )
+        return {entry.route for entry in entries if entry.index == index}
 
     def find_output_interface(self, address: IPv4Address | IPv6Address) -> int | None:
         """Return the index of the interface that leads to an address, as `ip route get` does; None without a route."""

@@ -2,10 +2,10 @@
 
 from tests.fuzz.target import Target
 from weave_py.http.messages import HttpError, Request, Response, Routes
-from weave_py.http.parser import Received, RequestParser
-from weave_py.http.request_policy import Gate
+from weave_py.http.parser import ParsedRequest, RequestParser
+from weave_py.http.request_policy import RequestPolicy
 from weave_py.status.template import TemplateError
-from weave_py.status.template_fill import ExecutionError, render
+from weave_py.status.template_exec import ExecutionError, render_template
 
 _REPORT = {"Version": "1", "Router": {"Peers": [{"Name": "a", "UID": 5, "Connections": None}] * 3, "Name": "a"}}
 
@@ -23,7 +23,7 @@ def _parse_request(data: bytes) -> None:
     Request("GET", "/", {"accept-encoding": headers["content-type"]}).accepts_gzip()
     request.form("surrogateescape")
     request.form()
-    gate: Gate[int] = Gate()
+    gate: RequestPolicy[int] = RequestPolicy()
     routes = Routes()
     routes.add("POST", "/ip/{ident}/{ip}", _empty_handler)
     for check in (lambda: gate.check_browser(headers), lambda: routes.find(request)):
@@ -42,10 +42,10 @@ def _parse_connection(data: bytes, size: int, max_bytes: int) -> list[object]:
         events += iter(parser.next_event, None)
     assert not parser.pending
     assert not any(isinstance(event, HttpError) for event in events[:-1]), "nothing follows a refusal"
-    for request in (event.request for event in events if isinstance(event, Received)):
+    for request in (event.request for event in events if isinstance(event, ParsedRequest)):
         assert len(request.body) <= max_bytes and request.target.startswith(("/", "*"))
         assert not {"\r", "\n"} & set("".join([request.target, *request.headers, *request.headers.values()]))
-    return [event for event in events if isinstance(event, Received)]
+    return [event for event in events if isinstance(event, ParsedRequest)]
 
 
 def _check_fragmentation(data: bytes) -> None:
@@ -56,7 +56,7 @@ def _check_fragmentation(data: bytes) -> None:
 
 
 def _render_template(data: bytes) -> None:
-    assert len(render(data.decode(errors="replace"), _REPORT)) < 2 << 20
+    assert len(render_template(data.decode(errors="replace"), _REPORT)) < 2 << 20
 
 
 _PART = b'--b\r\nContent-Disposition: form-data; name="peer"\r\n\r\n10.0.0.7\r\n--b--\r\n'

@@ -4,13 +4,13 @@ import json
 
 from tests.fuzz.target import Target
 from weave_py.cni.check import check_addresses
-from weave_py.cni.config import parse, select_ipam_fields, version_of
+from weave_py.cni.config import decode_config, parse_config, select_ipam_fields
 from weave_py.cni.errors import CniError
 from weave_py.cni.exemptions import ANNOTATION, read_exemption
 from weave_py.cni.fields import POD_ANNOTATIONS
 from weave_py.cni.options import read_ipam_options, read_options
-from weave_py.cni.result import Result, render
-from weave_py.cni.wire import Request, Role, WireError, decode_request, encode_request
+from weave_py.cni.result import AddResult, render_result
+from weave_py.cni.wire import ShimProtocolError, ShimRequest, ShimRole, decode_request, encode_request
 
 _PERMITTED = {"annotationSources": {"web": ["10.48.0.0/24", "fd00::/64", "00:00:5e:00:01:07"]}}
 _CONFIGURATION = {
@@ -29,18 +29,18 @@ _CONFIGURATION = {
 
 
 def _parse_configuration(content: bytes) -> None:
-    version, document = version_of(content)
-    parse(version, select_ipam_fields(document), "", "weave")
+    version, document = decode_config(content)
+    parse_config(version, select_ipam_fields(document), "", "weave")
     read_ipam_options(document, "")
-    network = parse(version, document, "", "weave")
+    network = parse_config(version, document, "", "weave")
     read_options(version, document, "K8S_POD_NAMESPACE=web")
-    render(version, Result((), network.routes, network.dns, (), network.previous))
-    check_addresses("a", "eth0", {"1.1.1.1"}, network.previous)
+    render_result(version, AddResult((), network.routes, network.dns, (), network.prev_result))
+    check_addresses("a", "eth0", {"1.1.1.1"}, network.prev_result)
 
 
 def _parse_arguments(content: bytes) -> None:
     text = content.decode(errors="replace")
-    parse("1.1.0", {}, text, "weave")
+    parse_config("1.1.0", {}, text, "weave")
     read_options("1.1.0", _PERMITTED, text)
 
 
@@ -55,5 +55,7 @@ TARGETS = {
         _parse_arguments, (CniError,), (b"IgnoreUnknown=1;IP=10.32.0.9,fd00::9/64;MAC=02:00:00:00:00:42",)
     ),
     "annotation": Target(_parse_annotation, (CniError,), (b"10.48.0.5, fd00::/80 00:00:5e:00:01:07",)),
-    "request": Target(decode_request, (WireError,), (encode_request(Request(Role.NET, {"CNI_ARGS": "a=b"}, b"{}")),)),
+    "request": Target(
+        decode_request, (ShimProtocolError,), (encode_request(ShimRequest(ShimRole.NET, {"CNI_ARGS": "a=b"}, b"{}")),)
+    ),
 }

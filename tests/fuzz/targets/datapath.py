@@ -2,10 +2,10 @@
 
 import json
 
-from fastdp.esp import BodyError, unpack_body
+from fastdp.esp import KeyMessageError, unpack_key_message
 from mesh.base.names import PeerName
-from mesh.overlay.frames import ipv4_header
-from mesh.overlay.icmp import frag_needed, packet_too_big
+from mesh.overlay.frames import parse_ipv4_header
+from mesh.overlay.icmp import build_frag_needed, build_packet_too_big
 from sleeve.datagram import DatagramError, PlainSession, SealedSession, decode_frames
 from sleeve.fragment import fragment
 from tests.fuzz.target import Target
@@ -16,9 +16,9 @@ def _parse_datagram(data: bytes) -> None:
     for session in (PlainSession(PeerName(1)), SealedSession(PeerName(1), bytes(32), outbound=True)):
         body = session.open(data)
         for _, _, frame in decode_frames(body or b""):
-            ipv4_header(frame)
-            frag_needed(frame, 1400)
-            packet_too_big(frame, 1400)
+            parse_ipv4_header(frame)
+            build_frag_needed(frame, 1400)
+            build_packet_too_big(frame, 1400)
             fragment(frame, 576)
 
 
@@ -26,5 +26,5 @@ _DATAGRAMS = json.loads((VECTORS / "overlay" / "sleeve-plain.json").read_text())
 
 TARGETS = {
     "sleeve": Target(_parse_datagram, (DatagramError,), [bytes.fromhex(case["datagram"]) for case in _DATAGRAMS]),
-    "esp": Target(unpack_body, (BodyError,)),
+    "esp": Target(unpack_key_message, (KeyMessageError,)),
 }

@@ -10,13 +10,13 @@ from random import Random
 
 from dns.authoritative import Zone, reverse_name
 from dns.forwarder import Forwarder
-from dns.gossip_wire import Family
+from dns.gossip_wire import NameFamily
 from dns.message import MessageError, Query, parse_query
 from dns.names_channel import NameChannel
 from dns.reachability import make_scope
-from dns.resolv_conf import Server
+from dns.resolv_conf import UpstreamServer
 from dns.table import NameTable
-from dns.upstream_reply import parse_response
+from dns.upstream_response import parse_response
 from mesh.base.interfaces import GossipError
 from mesh.base.names import PeerName
 from tests.fuzz.target import Target
@@ -53,7 +53,7 @@ def _parse_valid(question: bytes) -> Query:
 def _receive_gossip(data: bytes) -> None:
     """Whatever is accepted can be sent again, answered and removed."""
     answers, *tables = _make_zone()
-    for family, table in zip(Family, tables, strict=True):
+    for family, table in zip(NameFamily, tables, strict=True):
         channel = NameChannel(family, table, lambda: _NOW, lambda call: None, _LOG)
         try:
             channel.on_gossip(data)
@@ -61,7 +61,7 @@ def _receive_gossip(data: bytes) -> None:
             continue
         channel.gossip()
         for entry in table.entries()[:4]:
-            name = reverse_name(entry.address, 4 if family is Family.V4 else 16)
+            name = reverse_name(entry.address, 4 if family is NameFamily.V4 else 16)
             answers.answer(_parse_valid(name + b"\0\x0c\0\1"), False)
         for origin in {entry.origin for entry in table}:
             channel.peer_gone(origin)
@@ -96,13 +96,13 @@ class _Upstream:
         self.ports: dict[int, None] = {}
         self.connections: list[tuple[bytes, Callable[[bytes | None], None]]] = []
 
-    def send(self, server: Server, number: int, message: bytes) -> None:
+    def send(self, server: UpstreamServer, number: int, message: bytes) -> None:
         self.ports[number] = None
 
     def release(self, number: int) -> None:
         del self.ports[number]
 
-    def query_over_tcp(self, server: Server, message: bytes, done: Callable[[bytes | None], None]) -> None:
+    def query_over_tcp(self, server: UpstreamServer, message: bytes, done: Callable[[bytes | None], None]) -> None:
         self.connections.append((message, done))
 
 
@@ -113,7 +113,7 @@ def _forward_query(data: bytes) -> None:
         upstream, clock, timeout=2, domain=b"\0", entropy=Random(1).randbytes, counts=Counter(), log=_LOG,
         charge=lambda client, size: None,
     )  # fmt: skip
-    forwarder.set_servers([Server("192.0.2.1"), Server("192.0.2.2")])
+    forwarder.set_servers([UpstreamServer("192.0.2.1"), UpstreamServer("192.0.2.2")])
     forwarder.resolve(query, client, 2)
     reply = data[2:12] + (query.question if data[5:6] == b"\1" else b"") + data[12:]
     for _ in range(4):

@@ -10,23 +10,23 @@ from unittest.mock import patch
 
 from tests.fuzz.target import Target
 from tests.vectors import ROOT as VECTORS
-from tests.weave_py.docker.engine import Ports, Remembered, captured
-from weave_py.docker.events import EventDecoder, ListDecoder
-from weave_py.docker.plugin import Plugin
+from tests.weave_py.docker.engine import FakeEndpoints, FakeNetworkStore, captured
+from weave_py.docker.events import ContainerListDecoder, EventDecoder
+from weave_py.docker.plugin import NetworkDriver
 from weave_py.docker.requested_cidrs import LABEL, MAX_ADDRESSES, VARIABLE, MarkError, find_requested_addresses
 from weave_py.docker.timing import TIMING
-from weave_py.ipam.inet6 import FamiliesWish
+from weave_py.ipam.inet6 import FamilyConfig
 from weave_py.ipam.interfaces import Cidr
 from weave_py.ipam.ranges import Subnet
 
 _RANGE = Subnet.parse("10.32.0.0/12")
-_FAMILIES = FamiliesWish.parse("fd12::/64", "").over(_RANGE, None)
+_FAMILIES = FamilyConfig.parse("fd12::/64", "").resolve_families(_RANGE, None)
 _LOG = logging.Logger("fuzz")
 _LOG.addHandler(logging.NullHandler())
 
 
 class _Addresses:
-    """Grants every request (`weave_py.docker.interfaces.Addresses`). Identifiers must be fit for the state file."""
+    """Grants every request (`weave_py.docker.interfaces.DockerIpam`). Identifiers must be fit for the state file."""
 
     universe = default_subnet = _RANGE
     subnet = staticmethod(Subnet.parse)
@@ -49,10 +49,10 @@ async def _call_directly(function: Any, *arguments: object) -> object:
 async def _answer_calls(data: bytes) -> None:
     """Each line is a call's name, a space and its body."""
     addresses: Any = _Addresses()
-    plugin = Plugin(addresses, Ports(), Remembered(), _LOG, families=lambda: _FAMILIES)
+    plugin = NetworkDriver(addresses, FakeEndpoints(), FakeNetworkStore(), _LOG, families=lambda: _FAMILIES)
     for line in data.split(b"\n"):
         name, _, body = line.partition(b" ")
-        status, answer = await plugin.answer(name.decode("latin-1"), body, swarm=len(line) % 8 == 0)
+        status, answer = await plugin.handle_call(name.decode("latin-1"), body, swarm=len(line) % 8 == 0)
         assert (status == 200) != ("Err" in answer)
         assert answer.get("Err", "").isprintable(), "an error is one line"
     await plugin.stop()
@@ -69,7 +69,7 @@ def _decode_streams(data: bytes) -> None:
     """The result does not depend on how the stream is cut."""
     results = []
     for parts in ([data], [data[: len(data) // 3], data[len(data) // 3 :]]):
-        events, listed = EventDecoder(), ListDecoder()
+        events, listed = EventDecoder(), ContainerListDecoder()
         for part in parts:
             listed.feed(part)
         results.append(([event for part in parts for event in events.feed(part)], listed.identifiers))

@@ -17,7 +17,7 @@ def _merge_gossip(data: bytes) -> None:
     used = universe.start + 5
     copy = wire.decode_state(data).ring
     if copy is not None:
-        merged = merge(ours, copy, PeerName(1), lambda bounds: [used] if bounds.holds(used) else [])
+        merged = merge(ours, copy, PeerName(1), lambda bounds: [used] if bounds.contains(used) else [])
         merged.ring.check()
         assert merged.ring.owner(used) == PeerName(1)
     wire.decode_request(data)

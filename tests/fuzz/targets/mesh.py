@@ -9,12 +9,12 @@ from mesh.session.crypto import Opener
 from mesh.session.features import FEATURE_MAP, parse_features
 from mesh.session.handshake import FrameCodec, GobStreamCodec, Handshake
 from mesh.session.messages import decode_gossip, decode_gossip_unicast
-from mesh.session.rekeying import KeyRenewal
+from mesh.session.rekeying import Rekeying
 from mesh.topology.peers import Topology
 from tests.fuzz.target import Target
 from tests.mesh.sim import Network
 from tests.vectors import load
-from weave_py.status.agreement import decode as decode_digests
+from weave_py.status.agreement import decode_record as decode_digests
 from weave_py.status.agreement import decode_unicast as decode_digests_query
 
 
@@ -52,10 +52,10 @@ def _merge_topology(data: bytes) -> None:
 
 def _renew_key(data: bytes) -> None:
     for outbound in (False, True):
-        machine = KeyRenewal(bytes(32), outbound=outbound, entropy=lambda size: b"\1" * size, now=0.0)
-        machine.offer()
-        machine.received(data[:32], 0.0)
-        machine.received(data[32:], 0.0)
+        machine = Rekeying(bytes(32), outbound=outbound, entropy=lambda size: b"\1" * size, now=0.0)
+        machine.make_offer()
+        machine.on_message(data[:32], 0.0)
+        machine.on_message(data[32:], 0.0)
 
 
 def _send_as_peer(data: bytes) -> None:

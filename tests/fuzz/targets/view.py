@@ -4,41 +4,43 @@ import json
 import zlib
 
 from mesh.base.names import PeerName
-from mesh.gossip.replication import Digest, Request, Update, Updates, Version
+from mesh.gossip.replication import RepairRequest, Update, Updates, Version, VersionDigest
 from mesh.overlay.bindings import BindingTable
 from mesh.overlay.bindings_wire import BindingCodec
-from mesh.topology.links import Link
-from mesh.topology.peers import Entry
+from mesh.topology.links import ListedLink
+from mesh.topology.peers import PeerEntry
 from tests.fuzz.target import Target
 from weave_py.daemon.monitor import journal
 from weave_py.monitor import paths, search, text, wire
-from weave_py.monitor.codec import ViewCodec
-from weave_py.monitor.entries import Entries
+from weave_py.monitor.codec import MonitorCodec
 from weave_py.monitor.live import UpdateFeed
 from weave_py.monitor.mesh import build_node
+from weave_py.monitor.store import StateStore
 
 _ONE, _TWO = PeerName(1), PeerName(2)
 
 
 def _apply_monitor_update(data: bytes) -> None:
     """The input is JSON, which is compressed here, or a whole message."""
-    codec, entries = ViewCodec(_ONE), Entries(_ONE, 1, float)
+    codec, entries = MonitorCodec(_ONE), StateStore(_ONE, 1, float)
     for message in (b"\1" + zlib.compress(data), data):
         decoded = codec.decode(_TWO, message)
         for update in decoded.updates if isinstance(decoded, Updates) else ():
             entries.apply(update)
-            if (whole := entries.whole(update.version.origin)) is not None:
+            if (whole := entries.full_state(update.version.origin)) is not None:
                 codec.encode(Updates([Update(update.version, 0, whole)]))
         if decoded is not None:
             assert codec.decode(_TWO, codec.encode(decoded)) is not None
     for entry in entries.others.values():
-        _show_parts(entry.parts)
+        _show_parts(entry.fields)
 
 
 def _show_parts(parts: wire.Fields) -> None:
     """Everything that readers get from a node's parts."""
     nodes = {
-        name: build_node(Entry(name, "node", 1, 1, 1, True, {other: Link(other, "10.0.0.1:1", True, True)}), parts)
+        name: build_node(
+            PeerEntry(name, "node", 1, 1, 1, True, {other: ListedLink(other, "10.0.0.1:1", True, True)}), parts
+        )
         for name, other in ((_ONE, _TWO), (_TWO, _ONE))
     }
     assert (text.format_overview(nodes, 0.0) + paths.describe_route(nodes, [_ONE, _TWO], _TWO)).encode().count(
@@ -80,11 +82,11 @@ _VERSION = Version(_TWO, 1, 1)
 _VIEWS = [
     _UPDATE,
     b'{"want":1,"versions":[[1,2,3]]}',
-    ViewCodec(_ONE).encode(Updates([Update(_VERSION, 0, wire.News(1, 0, 1, 1.0, {"a": (1,)}))])),
+    MonitorCodec(_ONE).encode(Updates([Update(_VERSION, 0, wire.StateUpdate(1, 0, 1, 1.0, {"a": (1,)}))])),
 ]
 _BINDINGS = [
-    BindingCodec().encode(Digest(_TWO, 1)),
-    BindingCodec().encode(Request([_VERSION])),
+    BindingCodec().encode(VersionDigest(_TWO, 1)),
+    BindingCodec().encode(RepairRequest([_VERSION])),
     BindingCodec().encode(Updates([Update(_VERSION, 0, {bytes(4): b"\2" * 6, bytes(16): bytes(6)})])),
 ]
 

@@ -8,31 +8,31 @@ import pytest
 from pyroute2 import IPRoute
 
 from linux.bpf import syscall, tc
-from linux.bpf.elf import Object, Program, parse
-from linux.bpf.loader import load, maps_of
-from linux.bpf.syscall import BpfError, Map, MapInfo, MapType, count_verified_instructions
+from linux.bpf.elf import BpfObject, BpfProgram, parse_object
+from linux.bpf.loader import load_object, open_program_maps
+from linux.bpf.syscall import BpfError, BpfMap, MapInfo, MapType, count_verified_instructions
 from tests.linux.bpf.test_object import OBJECT, PLAIN
 from tests.namespaces import namespace, within
 
 
 def test_hash_map_stores_lists_and_deletes_keys() -> None:
-    one = Map.create(MapInfo(MapType.HASH, 4, 8, 3, 0, "some"))
+    one = BpfMap.create(MapInfo(MapType.HASH, 4, 8, 3, 0, "some"))
     keys = [struct.pack("=I", number) for number in range(3)]
     for number, key in enumerate(keys):
         one.set(key, struct.pack("=Q", number))
-    assert sorted(one.all_keys()) == keys and len(one.first_keys(2)) == 2
+    assert sorted(one.list_keys()) == keys and len(one.list_first_keys(2)) == 2
     assert one.get(keys[2]) == struct.pack("=Q", 2)
     with pytest.raises(BpfError) as refused:
         one.set(struct.pack("=I", 9), bytes(8))
     assert refused.value.errno == errno.E2BIG
     one.delete(keys[2])
     one.delete(keys[2])
-    assert one.get(keys[2]) is None and len(one.all_keys()) == 2
+    assert one.get(keys[2]) is None and len(one.list_keys()) == 2
     one.close()
 
 
 def test_array_is_read_with_and_without_batch_lookup(monkeypatch: pytest.MonkeyPatch) -> None:
-    one = Map.create(MapInfo(MapType.ARRAY, 4, 12, 300, 0, "some"))
+    one = BpfMap.create(MapInfo(MapType.ARRAY, 4, 12, 300, 0, "some"))
     one.set(struct.pack("=I", 7), b"seventh one.")
     wanted = [bytes(12)] * 7 + [b"seventh one."] + [bytes(12)] * 292
     assert one.values() == wanted
@@ -50,31 +50,31 @@ def test_array_is_read_with_and_without_batch_lookup(monkeypatch: pytest.MonkeyP
 
 
 def test_a_queue_is_emptied_in_order() -> None:
-    one = parse(OBJECT.read_bytes()).maps["events"]
-    queue = Map.create(MapInfo(one.kind, one.key_size, one.value_size, one.max_entries, one.flags, one.name))
+    one = parse_object(OBJECT.read_bytes()).maps["events"]
+    queue = BpfMap.create(MapInfo(one.kind, one.key_size, one.value_size, one.max_entries, one.flags, one.name))
     assert queue.pop() is None
     queue.close()
 
 
 def test_refused_program_reports_the_verifier_log() -> None:
     # exit without a result: r0 was never written.
-    program = Program("bad", bytes([0x95, 0, 0, 0, 0, 0, 0, 0]), ())
+    program = BpfProgram("bad", bytes([0x95, 0, 0, 0, 0, 0, 0, 0]), ())
     with pytest.raises(BpfError, match=r"program bad: .*the verifier: .*R0 !read_ok"):
-        load(Object({"bad": program}, {}, "GPL"))
+        load_object(BpfObject({"bad": program}, {}, "GPL"))
 
 
 def test_flood_function_is_verified_once_with_btf() -> None:
     # Verifying every iteration takes 400,000 instructions per program; Linux reports the count since 5.16.
-    programs = load(parse(OBJECT.read_bytes()), only=tuple(tc.PARENTS)).programs
+    programs = load_object(parse_object(OBJECT.read_bytes()), only=tuple(tc.PARENTS)).programs
     assert all(count_verified_instructions(program) < 50_000 for program in programs.values())
 
 
 def test_plain_object_is_loaded_if_btf_is_refused() -> None:
-    content = parse(OBJECT.read_bytes())
+    content = parse_object(OBJECT.read_bytes())
     refused = content._replace(types=b"\x9f\xeb" + bytes(22))
     with pytest.raises(BpfError):
-        load(refused, only=("refuse",))
-    loaded = load(refused, only=("refuse", "egress"), plain=lambda: parse(PLAIN.read_bytes()))
+        load_object(refused, only=("refuse",))
+    loaded = load_object(refused, only=("refuse", "egress"), plain=lambda: parse_object(PLAIN.read_bytes()))
     assert set(loaded.programs) == {"refuse", "egress"} and set(loaded.maps) == set(content.maps)
 
 
@@ -84,24 +84,24 @@ def select_interface_programs(programs: Mapping[str, int]) -> dict[str, int]:
 
 
 def test_attached_programs_are_found_again_with_their_maps() -> None:
-    content = parse(OBJECT.read_bytes())
+    content = parse_object(OBJECT.read_bytes())
 
     def inside() -> None:
         with IPRoute() as ip:
             ip.link("add", ifname="one", kind="veth", peer={"ifname": "other"})
             index = int(ip.link_lookup(ifname="one")[0])
-            assert tc.attached(index) == []
-            first = load(content)
+            assert tc.list_program_ids(index) == []
+            first = load_object(content)
             tc.attach(index, select_interface_programs(first.programs))
-            numbers = tc.attached(index)
+            numbers = tc.list_program_ids(index)
             assert len(numbers) == 2
             first.maps["sources"].set(b"7" * 16, struct.pack("=I", 1))
-            found = maps_of(numbers)
+            found = open_program_maps(numbers)
             assert set(found) == set(content.maps)
-            second = load(content, existing=found)
+            second = load_object(content, existing=found)
             tc.attach(index, select_interface_programs(second.programs))
-            assert len(tc.attached(index)) == 2 and set(tc.attached(index)).isdisjoint(numbers)
-            assert second.maps["sources"].all_keys() == [b"7" * 16]
+            assert len(tc.list_program_ids(index)) == 2 and set(tc.list_program_ids(index)).isdisjoint(numbers)
+            assert second.maps["sources"].list_keys() == [b"7" * 16]
 
     with namespace() as name:
         within(name, inside)

@@ -7,8 +7,19 @@ from pathlib import Path
 
 import pytest
 
-from fastdp.maps import COUNTS, CPU_SIZE, ROUTER, TREE_SIZE, UPCALL, Config, Kind, Route, Tree, pack_address
-from linux.bpf.elf import ObjectError, parse
+from fastdp.maps import (
+    COUNTS,
+    CPU_SIZE,
+    ROUTER,
+    TREE_SIZE,
+    UPCALL_SIZE,
+    FloodTree,
+    KernelRoute,
+    PathKind,
+    ProgramConfig,
+    pack_address,
+)
+from linux.bpf.elf import ObjectError, parse_object
 
 ROOT = Path(__file__).parents[3]
 SOURCE = ROOT / "fastdp/fastdp.bpf.c"
@@ -37,14 +48,14 @@ def test_committed_object_equals_the_compiled_source(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("path", [OBJECT, PLAIN], ids=["with types", "plain"])
 def test_object_contains_the_expected_programs_and_maps(path: Path) -> None:
-    match = parse(path.read_bytes())
+    match = parse_object(path.read_bytes())
     assert set(match.programs) == {"egress", "ingress", "ingress_bypass", "bypass", "refuse"}
     assert match.licence == "Dual MIT/GPL"
     sizes = {name: (spec.key_size, spec.value_size) for name, spec in match.maps.items()}
     assert sizes == {
-        "config": (4, len(Config(0, 0, 0, 0, 0).pack())),
+        "config": (4, len(ProgramConfig(0, 0, 0, 0, 0).pack())),
         "router": (4, ROUTER.size),
-        "peers": (4, len(Route(Kind.NONE).pack())),
+        "peers": (4, len(KernelRoute(PathKind.NONE).pack())),
         "trees": (4, TREE_SIZE),
         "sources": (16, 4),
         "remotes": (8, len(pack_address(0, 0))),
@@ -52,13 +63,13 @@ def test_object_contains_the_expected_programs_and_maps(path: Path) -> None:
         "events": (0, 8),
         "cpus": (4, CPU_SIZE),
     }
-    assert len(Tree((1,), False).pack()) == TREE_SIZE
+    assert len(FloodTree((1,), False).pack()) == TREE_SIZE
     assert all(name in match.maps for program in match.programs.values() for _, name in program.references)
 
 
 def test_called_functions_are_appended_to_the_program() -> None:
-    match = parse(OBJECT.read_bytes())
-    assert not parse(PLAIN.read_bytes()).types
+    match = parse_object(OBJECT.read_bytes())
+    assert not parse_object(PLAIN.read_bytes()).types
     assert match.types and len(match.programs["refuse"].functions) == 1
     egress = match.programs["egress"]
     (first, _), (copy, _) = egress.functions
@@ -77,7 +88,7 @@ def test_c_and_python_definitions_agree() -> None:
     assert names is not None
     in_source = [name.strip().lower().replace("_", "-") for name in names[1].split(",") if name.strip()]
     assert [name.removesuffix("-dropped") for name in in_source] == list(COUNTS)
-    assert UPCALL == 24
+    assert UPCALL_SIZE == 24
 
 
 @pytest.mark.parametrize(
@@ -95,4 +106,4 @@ def test_c_and_python_definitions_agree() -> None:
 def test_damaged_object_is_refused(change: object) -> None:
     assert callable(change)
     with pytest.raises(ObjectError):
-        parse(change(OBJECT.read_bytes()))
+        parse_object(change(OBJECT.read_bytes()))

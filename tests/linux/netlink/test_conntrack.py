@@ -3,10 +3,10 @@
 import socket
 from ipaddress import IPv4Interface
 
-from linux.netlink.conntrack import forget_udp
+from linux.netlink.conntrack import delete_udp_entries
 from tests.namespaces import namespace, within
 from weave_py.host.bridge.device import ensure_bridge
-from weave_py.host.firewall.rules import Plan, Rules
+from weave_py.host.firewall.rules import Firewall, FirewallPlan
 
 
 def test_udp_conntrack_entries_of_one_port_are_deleted() -> None:
@@ -17,10 +17,10 @@ def test_udp_conntrack_entries_of_one_port_are_deleted() -> None:
 
     with namespace() as host:
         within(host, lambda: ensure_bridge("weave", "0a:00:00:00:00:01", 1400))
-        assert within(host, lambda: forget_udp(6783)) == 0
+        assert within(host, lambda: delete_udp_entries(6783)) == 0
         # NAT makes the kernel track connections.
-        within(host, Rules(Plan("weave", exposed={IPv4Interface("10.32.0.1/12"): True})).apply)
+        within(host, Firewall(FirewallPlan("weave", exposed={IPv4Interface("10.32.0.1/12"): True})).apply)
         within(host, talk)
-        assert within(host, lambda: forget_udp(6783)) == 2
-        assert within(host, lambda: forget_udp(6783)) == 0
-        assert within(host, lambda: forget_udp(9)) == 1
+        assert within(host, lambda: delete_udp_entries(6783)) == 2
+        assert within(host, lambda: delete_udp_entries(6783)) == 0
+        assert within(host, lambda: delete_udp_entries(9)) == 1

@@ -4,7 +4,7 @@ import threading
 
 from pyroute2 import IPRoute
 
-from linux.netlink.links import ports
+from linux.netlink.links import list_bridge_ports
 from tests.namespaces import namespace, run, within
 
 
@@ -24,7 +24,7 @@ def test_port_dump_is_complete_while_other_links_change() -> None:
         other.start()
         try:
             for _ in range(20):
-                assert {port.name for port in ports("bridge")} == staying
+                assert {port.name for port in list_bridge_ports("bridge")} == staying
         finally:
             over.set()
             other.join()

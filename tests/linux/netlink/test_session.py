@@ -50,7 +50,7 @@ def test_dump_of_an_unknown_namespace_raises() -> None:
 def test_dump_that_ends_with_an_error_raises(kernel: MagicMock, kind: int) -> None:
     kernel.recv.side_effect = [status(kind, 1, errno.ENOMEM)]
     with pytest.raises(OSError, match="Cannot allocate memory"):
-        tc.attached(1)
+        tc.list_program_ids(1)
 
 
 def test_interrupted_dump_is_repeated(kernel: MagicMock) -> None:

@@ -3,11 +3,11 @@
 import pytest
 
 from fastdp import esp, ipsec
-from fastdp.ipsec import REQID, clean, problem
-from linux.netlink.xfrm import Direction, Policy, State, Xfrm, XfrmError
+from fastdp.ipsec import REQID, find_esp_problem, remove_ipsec_state
+from linux.netlink.xfrm import Xfrm, XfrmDirection, XfrmError, XfrmPolicy, XfrmState
 from tests.namespaces import namespace, run, within
 
-NO_ESP = problem()
+NO_ESP = find_esp_problem()
 pytestmark = pytest.mark.skipif(bool(NO_ESP), reason="this kernel has no ESP: a kernel with CONFIG_INET_ESP")
 ENDS = {4: ("10.0.0.1", "10.0.0.2"), 6: ("fd00::1", "fd00::2")}
 KEY = bytes(range(esp.KEY_BYTES))
@@ -19,15 +19,15 @@ def test_security_associations_appear_in_ip_xfrm_and_are_removed(version: int) -
 
     def work() -> None:
         with Xfrm() as xfrm:
-            spi = xfrm.allocate(there, here, REQID)
-            inward = State(there, here, spi, REQID)
-            xfrm.update(inward, KEY)
-            outward = State(here, there, 0xC1234567, REQID)
-            xfrm.add(outward, KEY)
+            spi = xfrm.allocate_spi(there, here, REQID)
+            inward = XfrmState(there, here, spi, REQID)
+            xfrm.update_sa(inward, KEY)
+            outward = XfrmState(here, there, 0xC1234567, REQID)
+            xfrm.add_sa(outward, KEY)
             with pytest.raises(XfrmError, match="c1234567"):
-                xfrm.add(outward, KEY)
-            assert {state.spi for state in xfrm.states()} == {spi, 0xC1234567}
-            assert xfrm.find(outward) == outward
+                xfrm.add_sa(outward, KEY)
+            assert {state.spi for state in xfrm.list_sas()} == {spi, 0xC1234567}
+            assert xfrm.get_sa(outward) == outward
 
     with namespace() as name:
         within(name, work)
@@ -35,25 +35,25 @@ def test_security_associations_appear_in_ip_xfrm_and_are_removed(version: int) -
         assert f"src {here} dst {there}" in shown and "proto esp spi 0xc1234567" in shown and "mode transport" in shown
         assert f"aead rfc4106(gcm(aes)) 0x{KEY.hex()} 128" in shown
         assert "flag esn" in shown and "replay_window 256, bitmap-length 8" in shown and f"reqid {REQID}" in shown
-        within(name, clean)
+        within(name, remove_ipsec_state)
         assert run("ip", "-n", name, "xfrm", "state") == ""
 
 
 @pytest.mark.parametrize("version", [4, 6])
 def test_policies_appear_in_ip_xfrm_and_are_removed(version: int) -> None:
     here, there = ENDS[version]
-    mine = Policy(Direction.OUT, here, there, 6784, 0xC1234567, REQID)
-    arriving = Policy(Direction.IN, there, here, 6784, 0, REQID)
+    mine = XfrmPolicy(XfrmDirection.OUT, here, there, 6784, 0xC1234567, REQID)
+    arriving = XfrmPolicy(XfrmDirection.IN, there, here, 6784, 0, REQID)
 
     def work() -> None:
         with Xfrm() as xfrm:
-            xfrm.set(Policy(Direction.OUT, here, there, 6784, 0, REQID))
-            xfrm.set(mine)
-            xfrm.set(arriving)
-            assert set(xfrm.policies()) == {mine, arriving}
-            xfrm.unset(arriving)
-            xfrm.unset(arriving)
-            assert xfrm.policies() == [mine]
+            xfrm.set_policy(XfrmPolicy(XfrmDirection.OUT, here, there, 6784, 0, REQID))
+            xfrm.set_policy(mine)
+            xfrm.set_policy(arriving)
+            assert set(xfrm.list_policies()) == {mine, arriving}
+            xfrm.delete_policy(arriving)
+            xfrm.delete_policy(arriving)
+            assert xfrm.list_policies() == [mine]
 
     with namespace() as name:
         within(name, work)
@@ -61,19 +61,21 @@ def test_policies_appear_in_ip_xfrm_and_are_removed(version: int) -> None:
         shown = run("ip", "-n", name, "xfrm", "policy")
         assert f"src {here}/{length} dst {there}/{length} proto udp dport 6784" in shown
         assert "dir out" in shown and "proto esp spi 0xc1234567" in shown and "mode transport" in shown
-        within(name, clean)
+        within(name, remove_ipsec_state)
         assert run("ip", "-n", name, "xfrm", "policy") == ""
 
 
 def test_weave_net_policy_with_a_mark_is_parsed_and_removed() -> None:
-    def work() -> list[Policy]:
+    def work() -> list[XfrmPolicy]:
         with Xfrm() as xfrm:
-            return xfrm.policies()
+            return xfrm.list_policies()
 
     with namespace() as name:
         between = ("src", "10.0.0.1/32", "dst", "10.0.0.2/32", "proto", "udp", "dir", "out")
         template = ("tmpl", "src", "10.0.0.1", "dst", "10.0.0.2", "proto", "esp", "spi", "7", "mode", "transport")
         run("ip", "-n", name, "xfrm", "policy", "add", *between, "mark", "0x20000", "mask", "0x20000", *template)
-        assert within(name, work) == [Policy(Direction.OUT, "10.0.0.1", "10.0.0.2", 0, 7, 0, ipsec.OLD_MARK)]
-        within(name, clean)
+        assert within(name, work) == [
+            XfrmPolicy(XfrmDirection.OUT, "10.0.0.1", "10.0.0.2", 0, 7, 0, ipsec.WEAVE_NET_MARK)
+        ]
+        within(name, remove_ipsec_state)
         assert within(name, work) == []

@@ -10,7 +10,7 @@ from linux.nft import readback
 from linux.nft.elements import Key, Member, parse_interval
 from linux.nft.expressions import (
     Expression,
-    Protocol,
+    TransportProtocol,
     accept,
     counter,
     destination_in,
@@ -27,7 +27,7 @@ from linux.nft.expressions import (
     return_to_caller,
     source_port,
 )
-from linux.nft.ruleset import ChainType, Family, Hook, Policy, Transaction
+from linux.nft.ruleset import ChainPolicy, ChainType, Family, Hook, Transaction
 from linux.nft.wire import NftError
 from tests.namespaces import namespace, run, within
 
@@ -64,10 +64,10 @@ RULES = [
     ((ip_destination("10.1.2.3", negate=True), drop()), "ip daddr != 10.1.2.3 drop"),
     ((ip_source("fd00::/64"), drop()), "ip6 saddr fd00::/64 drop"),
     ((ip_destination("fd00::5"), drop()), "ip6 daddr fd00::5 drop"),
-    ((destination_port(Protocol.TCP, 6784), drop()), "tcp dport 6784 drop"),
-    ((destination_port(Protocol.UDP, 53), accept()), "udp dport 53 accept"),
-    ((source_port(Protocol.UDP, 6783), accept()), "udp sport 6783 accept"),
-    ((source_port(Protocol.TCP, 80), drop()), "tcp sport 80 drop"),
+    ((destination_port(TransportProtocol.TCP, 6784), drop()), "tcp dport 6784 drop"),
+    ((destination_port(TransportProtocol.UDP, 53), accept()), "udp dport 53 accept"),
+    ((source_port(TransportProtocol.UDP, 6783), accept()), "udp sport 6783 accept"),
+    ((source_port(TransportProtocol.TCP, 80), drop()), "tcp sport 80 drop"),
     ((jump("other"),), "jump other"),
     ((in_interface("x"), return_to_caller()), 'iifname "x" return'),
     ((counter(), drop()), "counter packets 0 bytes 0 drop"),
@@ -100,7 +100,7 @@ def test_chain_type_policy_comment_and_rule_order_reach_the_kernel(host: str) ->
         transaction.replace_table()
         transaction.add_chain("post", Hook.POSTROUTING, 100, kind=ChainType.NAT)
         transaction.add_rule("post", ip_source("10.2.0.0/16"), ip_destination("10.2.0.0/16", negate=True), masquerade())
-        transaction.add_chain("forward", Hook.FORWARD, -10, policy=Policy.DROP)
+        transaction.add_chain("forward", Hook.FORWARD, -10, policy=ChainPolicy.DROP)
         transaction.add_rule("forward", out_interface("weave"), accept(), comment="second")
         transaction.add_rule("forward", in_interface("weave"), accept(), comment="first", first=True)
 
@@ -119,7 +119,7 @@ def test_table_deletion_is_idempotent(host: str) -> None:
     change(host, lambda transaction: transaction.ensure_table())
     change(host, lambda transaction: transaction.ensure_table(), table="foreign")
     change(host, lambda transaction: transaction.delete_table())
-    assert within(host, readback.tables) == ("foreign",)
+    assert within(host, readback.list_tables) == ("foreign",)
 
 
 def test_chains_of_any_family_read_back(host: str) -> None:
@@ -127,23 +127,23 @@ def test_chains_of_any_family_read_back(host: str) -> None:
         for family in (Family.INET, Family.IP):
             with Transaction("filter", family) as transaction:
                 transaction.ensure_table()
-                transaction.add_chain("FORWARD", Hook.FORWARD, policy=Policy.DROP)
+                transaction.add_chain("FORWARD", Hook.FORWARD, policy=ChainPolicy.DROP)
                 transaction.add_chain("mine")
                 transaction.add_rule("FORWARD", out_interface("a"), in_interface("b", negate=True), jump("mine"))
-                ten = (ip_destination("10.0.0.0/8", bare=True), destination_port(Protocol.UDP, 53))
+                ten = (ip_destination("10.0.0.0/8", bare=True), destination_port(TransportProtocol.UDP, 53))
                 transaction.add_rule("FORWARD", *ten, accept(), comment="ten")
 
     within(host, work)
-    found = within(host, lambda: readback.base_chains(Hook.FORWARD))
+    found = within(host, lambda: readback.list_base_chains(Hook.FORWARD))
     assert [(one.family, one.table, one.name, one.policy) for one in found] == [
-        (family, "filter", "FORWARD", Policy.DROP) for family in (Family.INET, Family.IP)
+        (family, "filter", "FORWARD", ChainPolicy.DROP) for family in (Family.INET, Family.IP)
     ]
-    assert within(host, lambda: readback.base_chains(Hook.INPUT)) == ()
-    first, second = within(host, lambda: readback.rules("filter", "FORWARD", Family.IP))
+    assert within(host, lambda: readback.list_base_chains(Hook.INPUT)) == ()
+    first, second = within(host, lambda: readback.list_rules("filter", "FORWARD", Family.IP))
     assert (first.interfaces, first.verdict, first.comment) == (("out a", "not in b"), "mine", "")
     assert first.port == 0
     assert (second.interfaces, second.verdict, second.comment, second.port) == ((), "accept", "ten", 53)
-    assert within(host, lambda: readback.rules("filter", "FORWARD", Family.IP6)) == ()
+    assert within(host, lambda: readback.list_rules("filter", "FORWARD", Family.IP6)) == ()
 
 
 def test_rules_are_read_back_and_deleted_by_handle(host: str) -> None:
@@ -155,22 +155,22 @@ def test_rules_are_read_back_and_deleted_by_handle(host: str) -> None:
 
     change(host, work)
     run("ip", "netns", "exec", host, "ping", "-c", "2", "-i", "0.01", "127.0.0.1")
-    counted, dropped = within(host, lambda: readback.rules("weave", "out"))
+    counted, dropped = within(host, lambda: readback.list_rules("weave", "out"))
     assert (counted.expressions, counted.comment) == (("counter",), "everything")
-    assert (counted.packets, counted.octets) == (4, 4 * 84)
+    assert (counted.packets, counted.byte_count) == (4, 4 * 84)
     assert dropped.expressions == ("meta", "cmp", "immediate")
     change(host, lambda transaction: transaction.delete_rule("out", counted.handle))
-    assert [rule.handle for rule in within(host, lambda: readback.rules("weave", "out"))] == [dropped.handle]
+    assert [rule.handle for rule in within(host, lambda: readback.list_rules("weave", "out"))] == [dropped.handle]
     change(host, lambda transaction: transaction.flush_chain("out"))
-    assert within(host, lambda: readback.rules("weave", "out")) == ()
+    assert within(host, lambda: readback.list_rules("weave", "out")) == ()
     change(host, lambda transaction: transaction.delete_chain("out"))
-    assert within(host, lambda: readback.chains("weave")) == ()
+    assert within(host, lambda: readback.list_chains("weave")) == ()
 
 
 def test_missing_objects_read_as_empty(host: str) -> None:
-    assert within(host, readback.tables) == ()
-    assert within(host, lambda: readback.chains("weave")) == ()
-    assert within(host, lambda: readback.rules("weave", "input")) == ()
+    assert within(host, readback.list_tables) == ()
+    assert within(host, lambda: readback.list_chains("weave")) == ()
+    assert within(host, lambda: readback.list_rules("weave", "input")) == ()
     assert within(host, lambda: readback.list_elements("weave", "members")) == ()
 
 

@@ -10,26 +10,26 @@ import pytest
 
 from linux.nft import audit
 from linux.nft.elements import Key, KeyType, Member, encode_key
-from linux.nft.events import Events, TableChange
+from linux.nft.events import RulesetMonitor, TableChange
 from linux.nft.expressions import (
-    Field,
-    State,
+    ConntrackState,
+    PacketField,
     accept,
-    count,
     counter,
+    ct_state,
     drop,
+    goto,
     in_interface,
+    in_set,
     jump,
     limit,
     log,
+    named_counter,
     protocol,
-    state,
-    to,
-    verdict_by,
-    within,
+    verdict_map,
 )
 from linux.nft.ruleset import Hook, Transaction
-from linux.nft.wire import Channel, Message, NftError
+from linux.nft.wire import NftError, NftMessage, NftSession
 from tests import namespaces
 from tests.namespaces import namespace, run
 
@@ -37,7 +37,7 @@ TABLE = "weave_npc"
 NAMED: KeyType = (Key.IPV4, Key.PROTOCOL, Key.PORT)
 NAMED6: KeyType = (Key.IPV6, Key.PROTOCOL, Key.PORT)
 PORTS: KeyType = (Key.PROTOCOL, Key.PORT)
-PORT_FIELDS = (Field.PROTOCOL, Field.DESTINATION_PORT)
+PORT_FIELDS = (PacketField.PROTOCOL, PacketField.DESTINATION_PORT)
 
 
 @pytest.fixture
@@ -86,19 +86,23 @@ def add_policy_objects(change: Transaction) -> None:
     change.add_set("pairs", (Key.IPV6, Key.IPV6))
     change.add_members("pairs", (Key.IPV6, Key.IPV6), [key((Key.IPV6, Key.IPV6), "fd00::1", "fd00::1")])
     change.add_verdict_map("in4", Key.IPV4)
-    change.add_members("in4", Key.IPV4, [Member(encode_key(Key.IPV4, "10.32.0.9"), verdict=to("class"), comment="a/b")])
-    few = change.add_anonymous(PORTS, [ports(6, 80, 90), ports(17, 53, 53), ports(132, 0, 65535)], interval=True)
-    change.add_rule("class", within((Field.SOURCE4,), "peers"), within(PORT_FIELDS, few), accept(), comment="shop/p#0")
-    change.add_rule("class", within((Field.SOURCE6, Field.DESTINATION6), "pairs"), accept())
-    change.add_rule("class", within((Field.DESTINATION6, *PORT_FIELDS), "named6"), accept())
-    change.add_rule("class", within((Field.DESTINATION4, *PORT_FIELDS), "named"), accept())
-    change.add_rule("class", count("drops-1"), limit(50, 100), log("wnpc:i:class", 86, 96))
+    change.add_members(
+        "in4", Key.IPV4, [Member(encode_key(Key.IPV4, "10.32.0.9"), verdict=goto("class"), comment="a/b")]
+    )
+    few = change.add_anonymous_set(PORTS, [ports(6, 80, 90), ports(17, 53, 53), ports(132, 0, 65535)], interval=True)
+    change.add_rule(
+        "class", in_set((PacketField.SOURCE4,), "peers"), in_set(PORT_FIELDS, few), accept(), comment="shop/p#0"
+    )
+    change.add_rule("class", in_set((PacketField.SOURCE6, PacketField.DESTINATION6), "pairs"), accept())
+    change.add_rule("class", in_set((PacketField.DESTINATION6, *PORT_FIELDS), "named6"), accept())
+    change.add_rule("class", in_set((PacketField.DESTINATION4, *PORT_FIELDS), "named"), accept())
+    change.add_rule("class", named_counter("drops-1"), limit(50, 100), log("wnpc:i:class", 86, 96))
     change.add_rule("class", counter(), drop())
     types = [Member(bytes((first,)), bytes((last,))) for first, last in ((130, 132), (133, 137), (143, 143))]
-    change.add_rule("ingress", state(State.ESTABLISHED | State.RELATED), accept())
-    quiet = change.add_anonymous(Key.ICMPV6_TYPE, types, interval=True)
-    change.add_rule("ingress", protocol(58), within((Field.ICMPV6_TYPE,), quiet), accept())
-    change.add_rule("ingress", verdict_by((Field.DESTINATION4,), "in4"))
+    change.add_rule("ingress", ct_state(ConntrackState.ESTABLISHED | ConntrackState.RELATED), accept())
+    quiet = change.add_anonymous_set(Key.ICMPV6_TYPE, types, interval=True)
+    change.add_rule("ingress", protocol(58), in_set((PacketField.ICMPV6_TYPE,), quiet), accept())
+    change.add_rule("ingress", verdict_map((PacketField.DESTINATION4,), "in4"))
 
 
 PRINTED = [
@@ -138,8 +142,8 @@ def find_differences(host: str) -> list[str]:
     def compare() -> list[str]:
         wanted = Transaction(TABLE)
         add_policy_objects(wanted)
-        with Channel() as channel:
-            return audit.differences(audit.intended(wanted.messages), audit.read(channel, TABLE))
+        with NftSession() as channel:
+            return audit.list_differences(audit.replay_messages(wanted.messages), audit.read_table(channel, TABLE))
 
     return namespaces.within(host, compare)
 
@@ -174,16 +178,16 @@ def test_audit_names_a_foreign_change(host: str, command: str, expected: list[st
 
 
 def test_monitor_reports_foreign_changes_and_ignores_our_own(host: str) -> None:
-    def read_changes(events: Events) -> set[TableChange]:
-        return set(events.read()) if select.select([events], [], [], 5)[0] else set()
+    def read_changes(events: RulesetMonitor) -> set[TableChange]:
+        return set(events.read_changes()) if select.select([events], [], [], 5)[0] else set()
 
     def work() -> None:
-        channel = Channel()
-        events = Events(channel.port)
+        channel = NftSession()
+        events = RulesetMonitor(channel.port)
         made = Transaction(TABLE)
         add_policy_objects(made)
         channel.commit(made.messages)
-        assert list(events.read()) == []
+        assert list(events.read_changes()) == []
         run("ip", "netns", "exec", host, "nft", "add table ip other")
         assert read_changes(events) == {TableChange("other")}
         run("ip", "netns", "exec", host, "nft", "flush ruleset")
@@ -196,7 +200,7 @@ def test_monitor_reports_foreign_changes_and_ignores_our_own(host: str) -> None:
 
 def test_channel_is_usable_after_a_refused_transaction(host: str) -> None:
     def work() -> None:
-        with Channel() as channel:
+        with NftSession() as channel:
             refused = Transaction(TABLE)
             for number in range(2000):
                 refused.add_rule(f"none{number}", drop())
@@ -225,8 +229,8 @@ def test_ten_thousand_elements_of_each_kind_are_written_and_read_back(host: str)
     change(host, work)
 
     def counts() -> dict[str, int]:
-        with Channel() as channel:
-            return {name: len(rows) for name, rows in audit.read(channel, TABLE).entries.items()}
+        with NftSession() as channel:
+            return {name: len(rows) for name, rows in audit.read_table(channel, TABLE).elements.items()}
 
     assert namespaces.within(host, counts) == {"many": 10_000, "named": 10_000, "blocks": 20_000}
 
@@ -246,8 +250,8 @@ def test_audit_detects_a_changed_interface_name(host: str) -> None:
         wanted.add_chain("class")
         wanted.add_chain("ingress", Hook.FORWARD, -4)
         wanted.add_rule("ingress", in_interface(other), jump("class"))
-        with Channel() as channel:
-            return audit.differences(audit.intended(wanted.messages), audit.read(channel, TABLE))
+        with NftSession() as channel:
+            return audit.list_differences(audit.replay_messages(wanted.messages), audit.read_table(channel, TABLE))
 
     change(host, work)
     assert namespaces.within(host, lambda: compare("weave")) == []
@@ -259,7 +263,7 @@ def test_table_is_read_and_written_during_concurrent_transactions(host: str) -> 
     over = threading.Event()
 
     def disturb() -> None:
-        with Channel() as channel:
+        with NftSession() as channel:
             while not over.is_set():
                 change = Transaction("other")
                 change.replace_table()
@@ -270,15 +274,15 @@ def test_table_is_read_and_written_during_concurrent_transactions(host: str) -> 
     def work() -> None:
         made = Transaction(TABLE)
         add_policy_objects(made)
-        meant = audit.intended(made.messages)
+        meant = audit.replay_messages(made.messages)
         others = [threading.Thread(target=disturb) for _ in range(2)]
         for other in others:
             other.start()
         try:
-            with Channel() as channel:
+            with NftSession() as channel:
                 for _ in range(60):
                     channel.commit(made.messages)
-                    assert audit.differences(meant, audit.read(channel, TABLE)) == []
+                    assert audit.list_differences(meant, audit.read_table(channel, TABLE)) == []
         finally:
             over.set()
             for other in others:
@@ -289,14 +293,14 @@ def test_table_is_read_and_written_during_concurrent_transactions(host: str) -> 
 
 @pytest.mark.parametrize("number", [errno.EBUSY, errno.ENOBUFS, errno.EINTR])
 def test_commit_retries_transient_errors_a_few_times(host: str, number: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    really, refusals = Channel._send_batch, [number] * 3
+    really, refusals = NftSession._send_batch, [number] * 3
 
-    def busy(self: Channel, messages: Sequence[Message]) -> None:
+    def busy(self: NftSession, messages: Sequence[NftMessage]) -> None:
         if refusals:
             raise NftError("unable to change table weave_npc", refusals.pop())
         really(self, messages)
 
-    monkeypatch.setattr(Channel, "_send_batch", busy)
+    monkeypatch.setattr(NftSession, "_send_batch", busy)
 
     def judge(transaction: Transaction) -> None:
         transaction.replace_table()

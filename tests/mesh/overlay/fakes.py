@@ -52,16 +52,16 @@ class FakePath:
     def confirm(self) -> None:
         self.calls.append(("confirm",))
 
-    def control_message(self, tag: int, payload: bytes) -> None:
+    def on_control_message(self, tag: int, payload: bytes) -> None:
         self.calls.append(("control", tag, payload))
 
-    def new_key(self, key: bytes) -> None:
+    def accept_new_key(self, key: bytes) -> None:
         self.calls.append(("new key", key))
 
-    def use_key(self) -> None:
+    def send_with_new_key(self) -> None:
         self.calls.append(("use key",))
 
-    def sealed(self) -> int:
+    def count_encrypted_packets(self) -> int:
         return 0
 
     def stop(self) -> None:
@@ -90,10 +90,10 @@ class Recorder:
     def __init__(self) -> None:
         self.recorded: list[Any] = []
 
-    def established(self) -> None:
+    def on_established(self) -> None:
         self.recorded.append("established")
 
-    def failed(self, error: Exception) -> None:
+    def on_failed(self, error: Exception) -> None:
         self.recorded.append(str(error))
 
     def send_control(self, tag: int, payload: bytes) -> None:
@@ -128,7 +128,7 @@ class World:
         """Let a frame come from a peer's bridge; returns on whose bridges it was put, in order of names."""
         self.delivered.clear()
         self.carried = 0
-        self.routers[name].captured(frame)
+        self.routers[name].on_captured(frame)
         assert all(delivered == frame for _, delivered in self.delivered), "frames travel unchanged"
         return sorted(to for to, _ in self.delivered)
 
@@ -205,4 +205,4 @@ class Wire:
     def send(self, source: PeerName, destination: PeerName, frame: bytes, broadcast: bool) -> None:
         self._world.carried += 1
         assert self._world.carried <= 2 * len(self._world.links) ** 2, "a frame goes in circles"
-        self._world.routers[self._to].received(source, destination, frame, self._by)
+        self._world.routers[self._to].on_received(source, destination, frame, self._by)

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from mesh.base.errors import ProtocolError
 from mesh.base.interfaces import GossipError
 from mesh.base.names import PeerName
-from mesh.gossip.replication import Digest, Replica, Request, Update, Updates, Version
+from mesh.gossip.replication import RepairRequest, Replica, Update, Updates, Version, VersionDigest
 from mesh.overlay import bindings
 from mesh.overlay.bindings import Binding, BindingTable
 from mesh.overlay.bindings_wire import CHANNEL, WITHDRAWN, BindingCodec
@@ -60,12 +60,12 @@ def test_a_late_withdrawal_leaves_the_new_owners_binding():
 
 def test_limits_leave_room_for_our_own(monkeypatch):
     monkeypatch.setattr(bindings, "MAX_PER_HOST", 3)
-    monkeypatch.setattr(bindings, "MAX_IN_ALL", 5)
+    monkeypatch.setattr(bindings, "MAX_REMOTE_BINDINGS", 5)
     table = BindingTable(US)
     for name in (TWO, THREE):
         table.apply(update(name, 0, {bytes((10, name, 0, number)): mac(name) for number in range(9)}))
     table.set_own({bytes((10, 1, 0, number)): mac(1) for number in range(9)})
-    assert [len(table.whole(name)) for name in (TWO, THREE, US)] == [3, 2, 3]
+    assert [len(table.full_state(name)) for name in (TWO, THREE, US)] == [3, 2, 3]
 
 
 def test_only_the_next_update_of_a_peers_current_incarnation_is_applied(replicated):
@@ -83,7 +83,11 @@ addresses = st.binary(min_size=4, max_size=4) | st.binary(min_size=16, max_size=
 updates = st.builds(Update, versions, st.integers(0, 9), st.dictionaries(addresses, st.integers(0, 99).map(mac)))
 
 
-@given(st.builds(Updates, st.lists(updates)) | st.builds(Request, st.lists(versions)) | st.just(Digest(TWO, 5)))
+@given(
+    st.builds(Updates, st.lists(updates))
+    | st.builds(RepairRequest, st.lists(versions))
+    | st.just(VersionDigest(TWO, 5))
+)
 def test_messages_survive_encoding(message):
     decoded = CODEC.decode(TWO, CODEC.encode(message))
     assert (type(decoded), decoded) == (type(message), message)

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from mesh.base.interfaces import ConnectionParams, OverlayError
 from mesh.base.names import PeerName
-from mesh.overlay.datapath_selection import DataPathSelection, Slot, choose_best, common_overlays
+from mesh.overlay.datapath_selection import DataPathSelection, Slot, choose_best, find_common_overlays
 from mesh.overlay.interfaces import Forwarder, ForwarderEvents
 from tests.mesh.overlay.fakes import LOG, FakePath, Recorder, document, params
 
@@ -19,9 +19,9 @@ from tests.mesh.overlay.fakes import LOG, FakePath, Recorder, document, params
 def test_common_overlays_match_weave_nets(case: dict[str, Any]) -> None:
     if case.get("error"):
         with pytest.raises(OverlayError, match=case["error"]):
-            common_overlays(case["ours"], case["peer_feature"])
+            find_common_overlays(case["ours"], case["peer_feature"])
     else:
-        assert common_overlays(case["ours"], case["peer_feature"]) == case["forwarders_by_index"]
+        assert find_common_overlays(case["ours"], case["peer_feature"]) == case["forwarders_by_index"]
 
 
 @pytest.mark.parametrize(
@@ -42,35 +42,35 @@ def test_connection_fails_over_between_data_paths_until_none_works() -> None:
     assert selection.features()["Overlays"] == "fastdp sleeve"
     connection = selection.prepare_connection(params({"Overlays": "fastdp sleeve"}), recorder)
     assert connection.attrs()["name"] == "fastdp"
-    connection.control_message(7, b"\1\1")
+    connection.on_control_message(7, b"\1\1")
     assert not sleeve.calls, "nothing before confirm"
     connection.confirm()
-    assert selection.link(PeerName(2)) is connection
+    assert selection.find_connection(PeerName(2)) is connection
     assert sleeve.events is not None
     assert fast.events is not None
-    sleeve.events.established()
+    sleeve.events.on_established()
     sleeve.events.send_control(1, b"")
     assert recorder.recorded == ["established", (7, b"\1\1")]
     assert connection.attrs()["name"] == "sleeve"
-    fast.events.established()
+    fast.events.on_established()
     connection.send(PeerName(1), PeerName(2), b"frame", False)
     assert fast.calls[-1] == ("send", b"frame")
     connection.send(PeerName(99), PeerName(2), b"other", False)
     assert sleeve.calls[-1] == ("send", b"other"), "what the best path declines goes to the next"
-    fast.events.healthy(False)
+    fast.events.on_health_changed(False)
     assert connection.attrs()["name"] == "sleeve"
-    fast.events.healthy(True)
+    fast.events.on_health_changed(True)
     assert connection.attrs()["name"] == "fastdp"
     for payload in (b"", b"\0", b"\2\1", b"\xff\1"):
-        connection.control_message(7, payload)
-    connection.control_message(1, b"\1\1")
-    connection.control_message(7, b"\1\3\5\x9e")
+        connection.on_control_message(7, payload)
+    connection.on_control_message(1, b"\1\1")
+    connection.on_control_message(7, b"\1\3\5\x9e")
     assert [call for call in sleeve.calls if call[0] == "control"] == [("control", 3, b"\5\x9e")]
-    fast.events.failed(OSError("gone"))
-    sleeve.events.failed(OSError("gone too"))
+    fast.events.on_failed(OSError("gone"))
+    sleeve.events.on_failed(OSError("gone too"))
     assert recorder.recorded[-1] == "no working forwarders to 00:00:00:00:00:02(two)"
     connection.stop()
-    assert selection.link(PeerName(2)) is None
+    assert selection.find_connection(PeerName(2)) is None
 
 
 def test_a_peer_without_the_feature_gets_bare_tags() -> None:
@@ -81,8 +81,8 @@ def test_a_peer_without_the_feature_gets_bare_tags() -> None:
     connection.confirm()
     assert sleeve.events is not None
     sleeve.events.send_control(3, b"\5\x9e")
-    connection.control_message(2, b"")
-    connection.control_message(7, b"\0\1")
+    connection.on_control_message(2, b"")
+    connection.on_control_message(7, b"\0\1")
     assert recorder.recorded == [(3, b"\5\x9e")]
     assert sleeve.calls == [("confirm",), ("control", 2, b"")]
 
@@ -106,8 +106,8 @@ def test_a_path_that_cannot_be_prepared_is_a_dead_slot() -> None:
     connection = selection_of(BrokenPath("fastdp"), sleeve).prepare_connection(params(BOTH), recorder)
     assert connection.attrs() == {"name": "sleeve", "reason": "no fastdp: no such thing in this kernel"}
     connection.confirm()
-    connection.control_message(7, b"\0\0")
-    connection.control_message(7, b"\1\2")
+    connection.on_control_message(7, b"\0\0")
+    connection.on_control_message(7, b"\1\2")
     assert sleeve.calls == [("confirm",), ("control", 2, b"")], "the index counts dead slots too"
     with pytest.raises(OverlayError, match=r"no working forwarders to 00:00:00:00:00:02\(two\)"):
         selection_of(BrokenPath("sleeve")).prepare_connection(params(BOTH), recorder)
@@ -122,10 +122,10 @@ def test_all_on_hold_ends_the_connection() -> None:
     connection.confirm()
     assert fast.events is not None
     assert sleeve.events is not None
-    fast.events.established()
-    sleeve.events.failed(OSError("timed out waiting for UDP heartbeat"))
+    fast.events.on_established()
+    sleeve.events.on_failed(OSError("timed out waiting for UDP heartbeat"))
     assert recorder.recorded == ["established"]
-    fast.events.healthy(False)
+    fast.events.on_health_changed(False)
     assert recorder.recorded[-1].startswith("no working forwarders")
     assert connection.attrs() == {"name": "none", "reason": "no fastdp: silence"}
 
@@ -136,10 +136,10 @@ def test_chosen_and_failed_data_paths_are_logged(caplog: pytest.LogCaptureFixtur
     selection_of(fast, sleeve).prepare_connection(params(BOTH), Recorder()).confirm()
     assert fast.events is not None
     assert sleeve.events is not None
-    sleeve.events.established()
-    fast.events.established()
-    sleeve.events.failed(OSError("timed out waiting for UDP heartbeat"))
-    fast.events.healthy(True)
+    sleeve.events.on_established()
+    fast.events.on_established()
+    sleeve.events.on_failed(OSError("timed out waiting for UDP heartbeat"))
+    fast.events.on_health_changed(True)
     assert caplog.messages == [
         "overlay_switch ->[00:00:00:00:00:02(two)] using sleeve",
         "overlay_switch ->[00:00:00:00:00:02(two)] using fastdp",
@@ -152,14 +152,14 @@ def test_latest_of_duplicate_connections_carries_frames() -> None:
     older, newer, never = (selection.prepare_connection(params(BOTH), Recorder()) for _ in range(3))
     older.confirm()
     newer.confirm()
-    assert selection.link(PeerName(2)) is newer
+    assert selection.find_connection(PeerName(2)) is newer
     older.stop()
-    assert selection.link(PeerName(2)) is newer
+    assert selection.find_connection(PeerName(2)) is newer
     never.stop()
     never.confirm()
-    assert selection.link(PeerName(2)) is newer, "a refused connection takes nobody's place"
+    assert selection.find_connection(PeerName(2)) is newer, "a refused connection takes nobody's place"
     newer.stop()
-    assert selection.link(PeerName(2)) is None
+    assert selection.find_connection(PeerName(2)) is None
 
 
 def test_stopped_connection_ignores_events_and_messages() -> None:
@@ -169,11 +169,11 @@ def test_stopped_connection_ignores_events_and_messages() -> None:
     connection.stop()
     connection.stop()
     assert sleeve.events is not None
-    sleeve.events.established()
-    sleeve.events.failed(OSError("late"))
-    sleeve.events.healthy(False)
+    sleeve.events.on_established()
+    sleeve.events.on_failed(OSError("late"))
+    sleeve.events.on_health_changed(False)
     sleeve.events.send_control(1, b"")
-    connection.control_message(7, b"\0\1")
+    connection.on_control_message(7, b"\0\1")
     connection.send(PeerName(1), PeerName(2), b"frame", False)
     assert recorder.recorded == []
     assert sleeve.calls == [("confirm",), ("stop",)]
@@ -186,7 +186,7 @@ def test_garbage_reaches_the_forwarder_it_names_or_nobody(legacy: bool, messages
     connection = selection_of(fast, sleeve).prepare_connection(params({} if legacy else BOTH), recorder)
     connection.confirm()
     for tag, payload in messages:
-        connection.control_message(tag, payload)
+        connection.on_control_message(tag, payload)
     if legacy:
         expected = [("control", tag, payload) for tag, payload in messages if tag in (1, 2, 3)]
         assert sleeve.calls[1:] == expected

@@ -64,7 +64,7 @@ FLOOD: list[Sent | str] = [("link", NEAR, US, NEAR, True)]
 )
 def test_captured_frame_is_forwarded_by_its_destination_mac(destination: bytes, expected: list[Sent | str]) -> None:
     bench = Bench()
-    bench.router.captured(ip(destination, NEW_MAC))
+    bench.router.on_captured(ip(destination, NEW_MAC))
     assert bench.out == expected
     assert bench.router.macs.owner(NEW_MAC) == US, "learned whatever becomes of the frame"
 
@@ -89,7 +89,7 @@ def test_received_frame_is_delivered_relayed_or_dropped(
     source: PeerName, destination: PeerName, target: bytes, expected: list[Sent | str], learned: PeerName | None
 ) -> None:
     bench = Bench()
-    bench.router.received(source, destination, ip(target, NEW_MAC))
+    bench.router.on_received(source, destination, ip(target, NEW_MAC))
     assert bench.out == expected
     assert bench.router.macs.owner(NEW_MAC) == learned
 
@@ -107,7 +107,7 @@ def test_received_frame_is_delivered_relayed_or_dropped(
 def test_frame_is_accepted_only_from_the_parent_in_the_sources_tree(by, destination, frame, delivered, dropped):
     world = World(CHAIN)
     router = world.routers[2]
-    router.received(US, destination, frame, by)
+    router.on_received(US, destination, frame, by)
     assert sorted(name for name, _ in world.delivered) == delivered
     assert {name: router.counts[name] for name in ("duplicate-flood", "reverse-path") if router.counts[name]} == dropped
 
@@ -128,35 +128,35 @@ def test_no_frame_loops_or_multiplies_when_every_router_has_another_view(seed):
             assert len(arrived) == len(set(arrived)) and source not in arrived
         for destination in set(names) - {source}:
             for router in world.routers.values():
-                router.learned(mac(destination), destination)
+                router.on_mac_learned(mac(destination), destination)
             assert world.captured(source, ip(mac(destination), mac(source))) in ([], [destination])
 
 
 def test_relay_floods_unicast_for_a_mac_that_is_not_local() -> None:
     world = World(CHAIN)
-    world.routers[3].captured(arp(FAR_MAC))
-    world.routers[1].captured(arp(OUR_MAC))
+    world.routers[3].on_captured(arp(FAR_MAC))
+    world.routers[1].on_captured(arp(OUR_MAC))
     world.delivered.clear()
     frame = ip(OTHER_MAC, OUR_MAC)
-    world.routers[2].received(US, NEAR, frame)
+    world.routers[2].on_received(US, NEAR, frame)
     assert sorted(world.delivered) == [(2, frame), (3, frame)]
 
 
 def test_without_a_link_frames_are_dropped_and_counted() -> None:
     bench = Bench()
     bench.links.clear()
-    bench.router.captured(ip(FAR_MAC, OUR_MAC))
-    bench.router.captured(arp(OUR_MAC))
+    bench.router.on_captured(ip(FAR_MAC, OUR_MAC))
+    bench.router.on_captured(arp(OUR_MAC))
     assert bench.out == []
     assert bench.router.counts["no-route"] == 2
 
 
 def test_reflected_frame_is_dropped_and_logged_with_a_rate_limit(caplog: pytest.LogCaptureFixture) -> None:
     bench = Bench()
-    bench.router.received(NEAR, US, arp(NEAR_MAC))
+    bench.router.on_received(NEAR, US, arp(NEAR_MAC))
     bench.out.clear()
     for _ in range(1000):
-        bench.router.captured(arp(NEAR_MAC))
+        bench.router.on_captured(arp(NEAR_MAC))
     assert bench.out == []
     assert bench.router.counts["reflected"] == 1000
     text = "Captured frame from MAC (02:00:00:00:00:02) to (ff:ff:ff:ff:ff:ff) associated with another peer"
@@ -167,14 +167,14 @@ def test_forged_addresses_fill_neither_log_nor_table(caplog: pytest.LogCaptureFi
     caplog.set_level("INFO")
     bench = Bench()
     for number in range(20000):
-        bench.router.received(NEAR, US, arp(b"\2\1" + number.to_bytes(4, "big")))
+        bench.router.on_received(NEAR, US, arp(b"\2\1" + number.to_bytes(4, "big")))
     assert caplog.messages[0] == "Discovered remote MAC 02:01:00:00:00:00 at 00:00:00:00:00:02()"
     assert len(caplog.messages) == 100
     assert bench.router.macs.owner(OUR_MAC) == US
     assert bench.router.macs.owner(FAR_MAC) == FAR
     assert bench.router.counts["mac-evicted"] > 0
     bench.now += 60
-    bench.router.received(NEAR, US, arp(NEW_MAC))
+    bench.router.on_received(NEAR, US, arp(NEW_MAC))
     assert len(caplog.messages) == 101
 
 
@@ -214,10 +214,10 @@ def test_malformed_stp_and_unknown_peers_frames_are_dropped_and_counted() -> Non
     world = World({1: {2}, 2: {1}})
     router = world.routers[1]
     for frame in (b"", bytes(13), bytes(14), bytes(60)):
-        router.captured(frame)
-        router.received(PeerName(2), PeerName(1), frame)
-    router.captured(bytes.fromhex("0180c2000000") + mac(1) + b"\0\x26" + bytes(40))
-    router.received(PeerName(8), PeerName(1), ip(mac(1), mac(2)))
+        router.on_captured(frame)
+        router.on_received(PeerName(2), PeerName(1), frame)
+    router.on_captured(bytes.fromhex("0180c2000000") + mac(1) + b"\0\x26" + bytes(40))
+    router.on_received(PeerName(8), PeerName(1), ip(mac(1), mac(2)))
     assert not world.delivered
     assert router.counts["malformed"] == 8
     assert router.counts["stp"] == 1
@@ -242,9 +242,9 @@ def test_arbitrary_frames_are_never_delivered_twice(frames: list[tuple[bool, Pee
         world.delivered.clear()
         world.carried = 0
         if captured:
-            world.routers[2].captured(frame)
+            world.routers[2].on_captured(frame)
         else:
-            world.routers[2].received(source, destination, frame)
+            world.routers[2].on_received(source, destination, frame)
         arrived = [name for name, _ in world.delivered]
         assert len(arrived) == len(set(arrived))
 

@@ -6,15 +6,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mesh.overlay.frames import checksum, ipv4_header, is_ipv6, is_special
-from mesh.overlay.icmp import frag_needed, packet_too_big
+from mesh.overlay.frames import checksum, is_ipv6, is_special, parse_ipv4_header
+from mesh.overlay.icmp import build_frag_needed, build_packet_too_big
 from tests.mesh.overlay.fakes import document
 
 
 @pytest.mark.parametrize("case", document("frame-classify.json")["cases"], ids=lambda case: case["description"])
 def test_frames_are_classified_as_by_weave_net(case: dict[str, Any]) -> None:
     frame = bytes.fromhex(case["frame"])
-    header = ipv4_header(frame)
+    header = parse_ipv4_header(frame)
     if case["decoded_layers"] == 0:
         assert len(frame) < 14
         return
@@ -25,7 +25,7 @@ def test_frames_are_classified_as_by_weave_net(case: dict[str, Any]) -> None:
 
 @pytest.mark.parametrize("case", document("icmp-frag-needed.json")["cases"], ids=lambda case: case["description"])
 def test_fragmentation_needed_error_matches_weave_nets(case: dict[str, Any]) -> None:
-    answer = frag_needed(bytes.fromhex(case["frame"]), case["mtu"])
+    answer = build_frag_needed(bytes.fromhex(case["frame"]), case["mtu"])
     assert answer is not None
     assert answer.hex() == case["icmp_frame"]
 
@@ -34,7 +34,7 @@ def test_packet_too_big_error_reverses_addresses_and_has_a_valid_checksum() -> N
     source, destination = bytes(15) + b"\1", bytes(15) + b"\2"
     packet = (6 << 28).to_bytes(4, "big") + (1460).to_bytes(2, "big") + b"\x11\x40" + source + destination + bytes(1460)
     frame = bytes.fromhex("02bb00000002" + "02aa00000001" + "86dd") + packet
-    answer = packet_too_big(frame, 1400)
+    answer = build_packet_too_big(frame, 1400)
     assert answer is not None
     assert answer[:14].hex() == "02aa00000001" + "02bb00000002" + "86dd"
     ip, icmp = answer[14:54], answer[54:]
@@ -44,8 +44,8 @@ def test_packet_too_big_error_reverses_addresses_and_has_a_valid_checksum() -> N
     assert int.from_bytes(icmp[4:8], "big") == 1400
     assert len(answer) - 14 <= 1280
     assert checksum(ip[8:40] + len(icmp).to_bytes(4, "big") + b"\0\0\0\x3a" + icmp) == 0
-    assert packet_too_big(answer, 1400) is None, "never an error about an error"
-    assert packet_too_big(frame, 1200) is None
+    assert build_packet_too_big(answer, 1400) is None, "never an error about an error"
+    assert build_packet_too_big(frame, 1200) is None
 
 
 def ipv6(next_header: int, source: bytes, destination: bytes, body: bytes) -> bytes:
@@ -73,7 +73,7 @@ UNREACHABLE = b"\1" + bytes(1459)
     ],
 )
 def test_packet_too_big_is_not_sent_for_errors_or_multicast(frame: bytes, answered: bool) -> None:
-    assert (packet_too_big(frame, 1400) is not None) == answered
+    assert (build_packet_too_big(frame, 1400) is not None) == answered
 
 
 @pytest.mark.parametrize(
@@ -93,13 +93,13 @@ def test_any_bytes_get_a_sound_answer_or_none(ethernet: tuple[bytes, bytes], bod
     macs, kind = ethernet
     for version in (body, b"\x45\0" + body, b"\x60" + body):
         frame = macs + kind + version
-        answer = frag_needed(frame, mtu)
-        assert (answer is None) == (ipv4_header(frame) is None)
+        answer = build_frag_needed(frame, mtu)
+        assert (answer is None) == (parse_ipv4_header(frame) is None)
         if answer is not None:
             assert checksum(answer[14:34]) == 0
             assert checksum(answer[34:]) == 0
             assert answer[42:] == frame[14 : 14 + len(answer) - 42], "it quotes the header and eight bytes"
-        big = packet_too_big(frame, mtu)
+        big = build_packet_too_big(frame, mtu)
         if big is not None:
             assert is_ipv6(frame)
             assert len(big) <= 1280 + 14
@@ -108,10 +108,10 @@ def test_any_bytes_get_a_sound_answer_or_none(ethernet: tuple[bytes, bytes], bod
 
 @pytest.mark.parametrize(("mtu", "answered"), [(1279, False), (1280, True)])
 def test_packet_too_big_never_reports_less_than_the_minimum_of_ipv6(mtu: int, answered: bool) -> None:
-    assert (packet_too_big(ipv6(17, HOST, HOST, ECHO), mtu) is not None) == answered
+    assert (build_packet_too_big(ipv6(17, HOST, HOST, ECHO), mtu) is not None) == answered
 
 
 @pytest.mark.parametrize(("total", "valid"), [(19, False), (20, True)])
 def test_ipv4_header_is_valid_only_if_the_total_length_covers_it(total: int, valid: bool) -> None:
     frame = bytes(12) + b"\x08\0\x45\0" + total.to_bytes(2, "big") + bytes(16)
-    assert (ipv4_header(frame) is not None) == valid
+    assert (parse_ipv4_header(frame) is not None) == valid

@@ -56,46 +56,46 @@ def bench() -> Bench:
 
 
 def test_bridge_flood_is_sent_only_to_neighbours_outside_the_kernel(bench: Bench) -> None:
-    bench.router.captured(arp(HERE))
-    bench.router.captured(ip(NEW, HERE))
+    bench.router.on_captured(arp(HERE))
+    bench.router.on_captured(ip(NEW, HERE))
     assert bench.out == [SLOW, SLOW]
 
 
 def test_known_unicast_from_the_tap_is_sent_to_a_kernel_neighbour(bench: Bench) -> None:
     """The bridge took the peer for one of sleeve's; the kernel has no copy."""
-    bench.router.learned(THERE, FAST)
-    bench.router.captured(ip(THERE, HERE))
+    bench.router.on_mac_learned(THERE, FAST)
+    bench.router.on_captured(ip(THERE, HERE))
     assert bench.out == [FAST]
 
 
 def test_stale_fdb_entry_is_evicted_and_its_frame_flooded_to_all(bench: Bench) -> None:
     """The peer has moved to the kernel, and its containers send nothing that would correct the FDB."""
     bench.learned_here.add(THERE)
-    bench.router.captured(ip(THERE, HERE))
+    bench.router.on_captured(ip(THERE, HERE))
     assert bench.out == [FAST, SLOW] and not bench.learned_here
-    bench.router.captured(ip(THERE, HERE))
+    bench.router.on_captured(ip(THERE, HERE))
     assert bench.out == [FAST, SLOW, SLOW], "the bridge floods it now, which serves the kernel's"
 
 
 def test_flood_from_sleeve_is_passed_on_to_kernel_neighbours(bench: Bench) -> None:
-    bench.router.received(SLOW, US, arp(THERE))
+    bench.router.on_received(SLOW, US, arp(THERE))
     assert bench.out == ["bridge", FAST]
 
 
 def test_flood_upcall_is_sent_to_the_remaining_next_hops(bench: Bench) -> None:
-    bench.router.flooded(FAST, arp(THERE), served=True)
+    bench.router.on_flood_upcall(FAST, arp(THERE), served=True)
     assert bench.out == [SLOW]
-    bench.router.flooded(FAST, arp(THERE), served=False)
+    bench.router.on_flood_upcall(FAST, arp(THERE), served=False)
     assert bench.out == [SLOW, SLOW], "we are a leaf of this tree but for one"
-    bench.router.flooded(PeerName(99), arp(THERE), served=False)
+    bench.router.on_flood_upcall(PeerName(99), arp(THERE), served=False)
     assert bench.router.counts["unknown-peer"] == 1
 
 
 def test_unicast_macs_from_the_kernel_are_learned(bench: Bench) -> None:
-    bench.router.learned(THERE, FAST)
-    bench.router.learned(HERE, US)
+    bench.router.on_mac_learned(THERE, FAST)
+    bench.router.on_mac_learned(HERE, US)
     assert bench.router.macs.owner(THERE) == FAST and bench.router.macs.owner(HERE) == US
-    bench.router.learned(BROADCAST, FAST)
+    bench.router.on_mac_learned(BROADCAST, FAST)
     assert bench.router.macs.owner(BROADCAST) is None
 
 
@@ -107,20 +107,20 @@ class Table:
         self.moment = seen
         self.owner = self.peers = None
 
-    def address(self, mac, owner):
+    def set_mac_owner(self, mac, owner):
         self.owner = owner
 
-    def seen(self, mac):
+    def read_last_seen(self, mac):
         return self.moment
 
-    def routes(self, peers):
+    def set_routes(self, peers):
         self.peers = peers
         return {FAST}
 
-    def flood(self, source, hops):
+    def set_flood_hops(self, source, hops):
         self.floods.append(hops)
 
-    def serves(self, source, hop):
+    def floods_to(self, source, hop):
         return hop == FAST
 
 
@@ -128,26 +128,26 @@ def test_chain_leaves_our_floods_to_the_kernel_table_that_serves_them() -> None:
     kernel, sleeve = Table(3.0), Table(5.0)
     both = TableChain([kernel, sleeve], US)
     hops = {FAST: FakePath("fastdp"), SLOW: FakePath("sleeve")}
-    both.flood(US, hops)
-    both.flood(FAST, hops)
+    both.set_flood_hops(US, hops)
+    both.set_flood_hops(FAST, hops)
     assert kernel.floods == [hops, hops]
     assert sleeve.floods == [{SLOW: hops[SLOW]}, hops], "our own floods it shares with the kernel"
-    both.address(HERE, US)
-    assert (kernel.owner, sleeve.owner, both.seen(HERE)) == (US, US, 5.0)
+    both.set_mac_owner(HERE, US)
+    assert (kernel.owner, sleeve.owner, both.read_last_seen(HERE)) == (US, US, 5.0)
 
 
 def test_both_tables_accept_a_source_from_the_same_neighbour():
     sleeve = Table(0.0)
     both = TableChain([Table(0.0), sleeve], US)
-    assert both.routes([PeerRoute(FAST, None, SLOW), PeerRoute(SLOW, None, SLOW)]) == {FAST}
+    assert both.set_routes([PeerRoute(FAST, None, SLOW), PeerRoute(SLOW, None, SLOW)]) == {FAST}
     assert [peer.upstream for peer in sleeve.peers] == [FAST, SLOW]
 
 
 def test_chain_of_three_tables_gives_each_neighbour_one_copy_of_our_floods():
     first, second, last = Table(0.0), Table(0.0), Table(0.0)
-    second.serves = lambda source, hop: hop == SLOW
+    second.floods_to = lambda source, hop: hop == SLOW
     hops = {FAST: FakePath("fastdp"), SLOW: FakePath("routed"), PeerName(4): FakePath("sleeve")}
     chain = TableChain([first, second, last], US)
-    chain.flood(US, hops)
+    chain.set_flood_hops(US, hops)
     assert [set(table.floods[0]) for table in (first, second, last)] == [{FAST, SLOW, 4}, {SLOW, 4}, {4}]
-    assert [chain.serves(US, hop) for hop in hops] == [True, True, False]
+    assert [chain.floods_to(US, hop) for hop in hops] == [True, True, False]

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from mesh.base.names import PeerName
-from mesh.overlay.mac import MAX_AGE_S, REFLECTION_GUARD_S, Learned, MacTable
+from mesh.overlay.mac import MAX_AGE_S, REFLECTION_WINDOW_S, LearnResult, MacTable
 from tests.mesh.overlay.fakes import document, mac
 
 US, A, B = PeerName(1), PeerName(10), PeerName(11)
@@ -21,15 +21,15 @@ def test_mac_table_follows_the_reference_but_heals() -> None:
         operation = step["op"]
         if operation.startswith("remote learn from"):
             learned = table.learn_remote(address, peers[operation.split()[3]], now)
-            assert (learned is Learned.NEW) == step["new"]
+            assert (learned is LearnResult.NEW) == step["new"]
         elif operation.startswith("local capture"):
             learned = table.learn_local(address, now)
-            assert (learned is Learned.REFUSED) == bool(step["conflict"])
+            assert (learned is LearnResult.REFUSED) == bool(step["conflict"])
         else:
             table.forget_peer(B)
         assert table.owner(address) == owners[step["owner_after"]]
-    assert table.learn_local(address, now + REFLECTION_GUARD_S) is Learned.MOVED
-    table.expire(now + REFLECTION_GUARD_S + MAX_AGE_S + 1)
+    assert table.learn_local(address, now + REFLECTION_WINDOW_S) is LearnResult.MOVED
+    table.expire(now + REFLECTION_WINDOW_S + MAX_AGE_S + 1)
     assert len(table) == 0
 
 
@@ -45,28 +45,32 @@ def test_forged_sources_push_out_no_local_address() -> None:
 
 @pytest.mark.parametrize(
     ("elapsed", "verdict"),
-    [(0.0, Learned.REFUSED), (REFLECTION_GUARD_S - 0.01, Learned.REFUSED), (REFLECTION_GUARD_S, Learned.MOVED)],
+    [
+        (0.0, LearnResult.REFUSED),
+        (REFLECTION_WINDOW_S - 0.01, LearnResult.REFUSED),
+        (REFLECTION_WINDOW_S, LearnResult.MOVED),
+    ],
 )
-def test_remote_mac_becomes_local_only_after_the_reflection_window(elapsed: float, verdict: Learned) -> None:
+def test_remote_mac_becomes_local_only_after_the_reflection_window(elapsed: float, verdict: LearnResult) -> None:
     table = MacTable(US)
     table.learn_remote(mac(1), A, 100.0)
     assert table.learn_local(mac(1), 100.0 + elapsed) is verdict
-    assert table.owner(mac(1)) == (US if verdict is Learned.MOVED else A)
+    assert table.owner(mac(1)) == (US if verdict is LearnResult.MOVED else A)
 
 
 def test_refusals_do_not_prolong_the_reflection_window() -> None:
     table = MacTable(US)
     table.learn_remote(mac(1), A, 0.0)
     verdicts = [table.learn_local(mac(1), tick / 10) for tick in range(7)]
-    assert verdicts == [Learned.REFUSED] * 5 + [Learned.MOVED, Learned.KNOWN]
+    assert verdicts == [LearnResult.REFUSED] * 5 + [LearnResult.MOVED, LearnResult.KNOWN]
 
 
 def test_mac_moves_to_a_remote_peer_at_once() -> None:
     table = MacTable(US)
-    assert table.learn_local(mac(1), 0.0) is Learned.NEW
-    assert table.learn_remote(mac(1), A, 0.0) is Learned.MOVED
-    assert table.learn_remote(mac(1), B, 0.0) is Learned.MOVED
-    assert list(table.rows()) == [(mac(1), B, 0.0)]
+    assert table.learn_local(mac(1), 0.0) is LearnResult.NEW
+    assert table.learn_remote(mac(1), A, 0.0) is LearnResult.MOVED
+    assert table.learn_remote(mac(1), B, 0.0) is LearnResult.MOVED
+    assert list(table.list_entries()) == [(mac(1), B, 0.0)]
 
 
 def test_active_macs_survive_mac_flooding_from_the_same_peer() -> None:
@@ -76,7 +80,7 @@ def test_active_macs_survive_mac_flooding_from_the_same_peer() -> None:
     for number in range(5, 200):
         table.learn_remote(mac(number), A, float(number))
         for used in range(5):
-            assert table.learn_remote(mac(used), A, number + 0.5) is Learned.KNOWN
+            assert table.learn_remote(mac(used), A, number + 0.5) is LearnResult.KNOWN
     assert len(table) == 10
 
 
@@ -87,7 +91,7 @@ def test_full_table_evicts_from_the_peer_with_most_addresses() -> None:
         table.learn_remote(mac(200 + number), B, 0.0)
     for number in range(200):
         table.learn_remote(mac(number), A, 1.0)
-    kept = {address for address, _, _ in table.rows()}
+    kept = {address for address, _, _ in table.list_entries()}
     assert {mac(250), mac(200), mac(201), mac(202)} <= kept
     assert len(table) == 51
 
@@ -115,8 +119,8 @@ class Histories(RuleBasedStateMachine):
     def local(self, address: bytes) -> None:
         owner, seen = self.model.get(address, (US, -1e9))
         verdict = self.table.learn_local(address, self.now)
-        refused = owner != US and self.now - seen < REFLECTION_GUARD_S
-        assert (verdict is Learned.REFUSED) == refused
+        refused = owner != US and self.now - seen < REFLECTION_WINDOW_S
+        assert (verdict is LearnResult.REFUSED) == refused
         if not refused:
             self.took(address, US, verdict)
 
@@ -124,12 +128,12 @@ class Histories(RuleBasedStateMachine):
     def remote(self, address: bytes, peer: PeerName) -> None:
         self.took(address, peer, self.table.learn_remote(address, peer, self.now))
 
-    def took(self, address: bytes, peer: PeerName, verdict: Learned) -> None:
+    def took(self, address: bytes, peer: PeerName, verdict: LearnResult) -> None:
         before = self.model.get(address)
         if before is None:
-            assert verdict is Learned.NEW
+            assert verdict is LearnResult.NEW
         else:
-            assert verdict is (Learned.KNOWN if before[0] == peer else Learned.MOVED)
+            assert verdict is (LearnResult.KNOWN if before[0] == peer else LearnResult.MOVED)
         self.model[address] = (peer, self.now)
         gone = {known for known in self.model if self.table.owner(known) is None}
         assert len(gone) <= 1, "one comes, at most one goes"
@@ -140,7 +144,7 @@ class Histories(RuleBasedStateMachine):
             del self.model[known]
 
     @rule(peer=PEERS)
-    def gone(self, peer: PeerName) -> None:
+    def report_removal(self, peer: PeerName) -> None:
         self.table.forget_peer(peer)
         self.model = {address: known for address, known in self.model.items() if known[0] != peer}
 
@@ -151,7 +155,7 @@ class Histories(RuleBasedStateMachine):
 
     @invariant()
     def agrees(self) -> None:
-        assert {address: (peer, seen) for address, peer, seen in self.table.rows()} == self.model
+        assert {address: (peer, seen) for address, peer, seen in self.table.list_entries()} == self.model
         owners = [peer for peer, _ in self.model.values()]
         assert all(owners.count(peer) <= self.PER_PEER for peer in set(owners))
         assert sum(peer != US for peer in owners) <= self.REMOTE

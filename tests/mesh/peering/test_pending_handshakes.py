@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from mesh.base.config import LIMITS
-from mesh.base.counters import Guard
+from mesh.base.counters import RefusalReason
 from mesh.base.names import PeerName
 from mesh.peering.pending_handshakes import PendingHandshakes
 from mesh.session.connection import Connection, ConnectionState
@@ -70,7 +70,7 @@ def test_peer_without_password_is_not_admitted(version: int, name: int, caplog: 
     assert one.router.connections[PeerName(2)] is link
     assert link.active
     assert one.router.topology.digest == digest
-    assert one.router.guards[Guard.CALLERS_REFUSED] == 20
+    assert one.router.refusals[RefusalReason.CALLERS_REFUSED] == 20
     logged = [record for record in caplog.records if record.levelno > logging.DEBUG]
     assert 0 < len(logged) <= LIMITS.log_burst
     assert not any("evil" in record.getMessage() or "02" in record.getMessage() for record in logged)
@@ -102,7 +102,7 @@ def test_downgrade_to_version_1_in_transit_is_refused(monkeypatch: pytest.Monkey
     two.connect([one])
     network.clock.run(20)
     assert not one.router.connections
-    assert one.router.guards[Guard.VERSIONS_LOWERED] + two.router.guards[Guard.VERSIONS_LOWERED]
+    assert one.router.refusals[RefusalReason.VERSIONS_LOWERED] + two.router.refusals[RefusalReason.VERSIONS_LOWERED]
     monkeypatch.undo()
     assert network.clock.run(60, network.agree)
 
@@ -118,7 +118,7 @@ def test_version_range_altered_in_transit_is_detected(monkeypatch: pytest.Monkey
     two.connect([one])
     network.clock.run(20)
     assert not one.router.connections
-    assert one.router.guards[Guard.VERSIONS_LOWERED]
+    assert one.router.refusals[RefusalReason.VERSIONS_LOWERED]
 
 
 def test_silent_connections_are_evicted_for_real_peer() -> None:
@@ -129,7 +129,7 @@ def test_silent_connections_are_evicted_for_real_peer() -> None:
     assert len(list(one.router.all_connections())) <= 40
     two.connect([one])
     assert network.clock.run(3, network.agree)
-    assert one.router.guards[Guard.CALLERS_REPLACED] >= 360
+    assert one.router.refusals[RefusalReason.CALLERS_REPLACED] >= 360
     network.clock.run(10)
     assert {caller.connection.state for caller in callers} == {ConnectionState.CLOSED}, "ten seconds to the header"
 

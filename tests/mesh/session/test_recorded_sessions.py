@@ -52,7 +52,7 @@ def test_recorded_weave_net_session_is_accepted_to_its_end(vector: dict[str, Any
     if ours == "dialer":
         # A direct target: there, an unknown peer may answer.
 
-        router.maker.add_direct_peers([DirectPeer("peer", ("192.168.77.1:6783",), True)])
+        router.connection_maker.add_direct_peers([DirectPeer("peer", ("192.168.77.1:6783",), True)])
     local, remote = ("192.168.77.2", 40000), ("192.168.77.1", 6783)
     connection = router.add_stream(wire, local=local, remote=remote, attempt=1 if ours == "dialer" else 0)
     played = 0

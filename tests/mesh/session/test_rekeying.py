@@ -11,29 +11,29 @@ from mesh.session.crypto import Opener, Sealer
 from mesh.session.features import EXTENSIONS_FEATURE
 from mesh.session.handshake import FrameCodec, Handshake
 from mesh.session.messages import ExtensionTag
-from mesh.session.rekeying import KEY_PACKETS, KeyRenewal
+from mesh.session.rekeying import KEY_PACKETS, Rekeying
 from mesh.topology.gossip import SUMMARY_EXTENSION
 from tests.mesh.sim import Network, SimOverlayConnection
 
 OLD, NEW = bytes(32), bytes(range(32))
 
 
-def ends() -> tuple[KeyRenewal, KeyRenewal]:
+def ends() -> tuple[Rekeying, Rekeying]:
     rng = Random(1)
-    dialer, acceptor = (KeyRenewal(OLD, outbound=end, entropy=rng.randbytes, now=0.0) for end in (True, False))
+    dialer, acceptor = (Rekeying(OLD, outbound=end, entropy=rng.randbytes, now=0.0) for end in (True, False))
     return dialer, acceptor
 
 
 def test_rekeying_gives_both_ends_the_same_new_key() -> None:
     dialer, acceptor = ends()
-    assert acceptor.offer() is None, "one end begins"
-    offer = dialer.offer()
-    assert offer is not None and dialer.offer() is None
-    accepted = acceptor.received(offer, 5.0)
+    assert acceptor.make_offer() is None, "one end begins"
+    offer = dialer.make_offer()
+    assert offer is not None and dialer.make_offer() is None
+    accepted = acceptor.on_message(offer, 5.0)
     assert accepted.reply is not None and not accepted.peer_switched
-    confirmed = dialer.received(accepted.reply, 5.0)
+    confirmed = dialer.on_message(accepted.reply, 5.0)
     assert confirmed.reply == b"" and confirmed.peer_switched
-    settled = acceptor.received(b"", 5.0)
+    settled = acceptor.on_message(b"", 5.0)
     assert settled.peer_switched and settled.reply is None
     assert settled.key == confirmed.key == accepted.key == dialer.key == acceptor.key != OLD
     assert not dialer.is_due(0, 104.0, lifetime=100) and dialer.is_due(0, 105.0, lifetime=100)
@@ -44,10 +44,10 @@ def test_rekeying_gives_both_ends_the_same_new_key() -> None:
 def test_unexpected_rekeying_message_is_refused(message: bytes) -> None:
     dialer, acceptor = ends()
     with pytest.raises(ProtocolError):
-        dialer.received(message, 0.0)
+        dialer.on_message(message, 0.0)
     with pytest.raises(ProtocolError):
         # An unusable public key, too.
-        acceptor.received(message, 0.0)
+        acceptor.on_message(message, 0.0)
 
 
 def test_messages_after_key_change_in_same_chunk_use_new_key() -> None:

@@ -4,17 +4,17 @@ from random import Random
 from typing import Any
 
 from mesh.base.names import PeerName, format_peer_name, parse_peer_name
-from mesh.topology.links import Link
-from mesh.topology.peers import Entry, Topology
-from mesh.topology.wire import Described
+from mesh.topology.links import ListedLink
+from mesh.topology.peers import PeerEntry, Topology
+from mesh.topology.wire import DecodedEntry
 
 
-def described(peer: dict[str, Any]) -> Described:
+def described(peer: dict[str, Any]) -> DecodedEntry:
     links = {}
     for connection in peer["connections"]:
         remote = parse_peer_name(connection["name"])
-        links[remote] = Link(remote, connection["addr"], connection["outbound"], connection["established"])
-    return Described(
+        links[remote] = ListedLink(remote, connection["addr"], connection["outbound"], connection["established"])
+    return DecodedEntry(
         parse_peer_name(peer["name"]),
         peer["nickname"],
         int(peer["uid"]),
@@ -25,12 +25,14 @@ def described(peer: dict[str, Any]) -> Described:
     )
 
 
-def entry(peer: dict[str, Any]) -> Entry:
+def entry(peer: dict[str, Any]) -> PeerEntry:
     known = described(peer)
-    return Entry(known.name, known.nickname, known.uid, known.version, known.short_id, known.has_short_id, known.links)
+    return PeerEntry(
+        known.name, known.nickname, known.uid, known.version, known.short_id, known.has_short_id, known.links
+    )
 
 
-def shown(peer: Entry) -> dict[str, Any]:
+def shown(peer: PeerEntry) -> dict[str, Any]:
     """An entry in the notation of the vectors, links by name."""
     return {
         "name": format_peer_name(peer.name),

@@ -5,10 +5,10 @@ from random import Random
 
 import pytest
 
-from bench.topology import Peers, fresh
-from mesh.topology.links import Link, links_to, pack_links, pending_ends
+from bench.topology import RandomMesh, create_topology
+from mesh.topology.links import ListedLink, links_to, pack_links, pending_ends
 from mesh.topology.routes import Routes
-from mesh.topology.wire import Described, encode_pair
+from mesh.topology.wire import DecodedEntry, encode_entry
 
 
 @pytest.mark.parametrize("count", [0, 1, 16, 300])
@@ -16,8 +16,10 @@ def test_packed_links_behave_like_a_dictionary(count):
     rng = Random(count)
     # Names made of the bytes that also frame a link.
     names = {int.from_bytes(bytes(rng.choices((0, 1, 2, 6), k=6))) for _ in range(count)}
-    links = {name: Link(name, f"10.0.0.{name % 250}:6783", rng.random() < 0.5, rng.random() < 0.5) for name in names}
-    found = pack_links(encode_pair(Described(1, "", 1, 1, 0, False, links)).links, len(links))
+    links = {
+        name: ListedLink(name, f"10.0.0.{name % 250}:6783", rng.random() < 0.5, rng.random() < 0.5) for name in names
+    }
+    found = pack_links(encode_entry(DecodedEntry(1, "", 1, 1, 0, False, links)).links, len(links))
     assert list(found.items()) == list(links.items()) == [(name, found[name]) for name in found]
     assert pending_ends(found) == pending_ends(links)
     some = {7, *list(names)[::3]}
@@ -26,9 +28,9 @@ def test_packed_links_behave_like_a_dictionary(count):
 
 
 def test_entry_with_packed_links_uses_little_memory():
-    peers = Peers(500, 16, Random(1))
+    peers = RandomMesh(500, 16, Random(1))
     peers.encode()
-    topology = fresh(peers)
+    topology = create_topology(peers)
     routes = Routes(topology)
     tracemalloc.start()
     try:

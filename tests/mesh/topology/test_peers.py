@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 
 from mesh.base.names import PeerName, peer_name_to_bytes
 from mesh.gob import GobError
-from mesh.topology.links import Link
-from mesh.topology.peers import Entry, Topology
-from mesh.topology.wire import DESCRIPTORS, Described, encode_messages, encode_pair, encode_stream
+from mesh.topology.links import ListedLink
+from mesh.topology.peers import PeerEntry, Topology
+from mesh.topology.wire import DESCRIPTORS, DecodedEntry, encode_entry, encode_messages, encode_stream
 from tests.mesh.topology.peers import named, shown, snapshot, sorted_links, topology
 from tests.vectors import load, vectors
 
@@ -43,11 +43,11 @@ def test_merge_gives_weave_nets_result(vector: dict[str, Any]) -> None:
 
 
 NAMES = st.integers(1, 8).map(PeerName)
-LINK = st.builds(Link, NAMES, st.sampled_from(["10.0.0.1:6783", ""]), st.booleans(), st.booleans())
+LINK = st.builds(ListedLink, NAMES, st.sampled_from(["10.0.0.1:6783", ""]), st.booleans(), st.booleans())
 LINKS = st.lists(LINK, max_size=4)
 PEERS = st.lists(
     st.builds(
-        lambda name, uid, version, short, links: Described(
+        lambda name, uid, version, short, links: DecodedEntry(
             name, f"n{name}", uid, version, short or 0, short is not None, {link.remote: link for link in links}
         ),
         NAMES,
@@ -60,8 +60,8 @@ PEERS = st.lists(
 )
 
 
-def stream(peers: list[Described]) -> bytes:
-    return encode_stream(encode_messages(encode_pair(peer)) for peer in peers)
+def stream(peers: list[DecodedEntry]) -> bytes:
+    return encode_stream(encode_messages(encode_entry(peer)) for peer in peers)
 
 
 def fresh() -> Topology:
@@ -69,7 +69,7 @@ def fresh() -> Topology:
 
 
 @given(st.lists(PEERS, max_size=5))
-def test_merge_preserves_invariants(updates: list[list[Described]]) -> None:
+def test_merge_preserves_invariants(updates: list[list[DecodedEntry]]) -> None:
     made = fresh()
     for update in updates:
         versions = {name: (entry.version, entry.uid) for name in made.names() if (entry := made.get(name))}
@@ -90,7 +90,7 @@ def test_merge_preserves_invariants(updates: list[list[Described]]) -> None:
 
 
 @given(PEERS)
-def test_relayed_topology_equals_original(update: list[Described]) -> None:
+def test_relayed_topology_equals_original(update: list[DecodedEntry]) -> None:
     first, second = fresh(), fresh()
     first.merge(stream(update))
     for chunk in first.encode_full(200):
@@ -112,12 +112,12 @@ def test_mutated_updates_raise_only_gob_errors(data: st.DataObject) -> None:
         assert snapshot(made) == before
 
 
-def content(name: int, uid: int, version: int) -> Described:
+def content(name: int, uid: int, version: int) -> DecodedEntry:
     """The entry of a well-behaved peer at a version, which is always the same."""
     rng = Random(f"{name} {uid} {version}")
-    links = {PeerName(n): Link(PeerName(n), f"10.0.0.{n}:6783", True, rng.random() < 0.7) for n in range(1, 9)}
+    links = {PeerName(n): ListedLink(PeerName(n), f"10.0.0.{n}:6783", True, rng.random() < 0.7) for n in range(1, 9)}
     chosen = {remote: links[remote] for remote in rng.sample(sorted(links), rng.randrange(4)) if remote != name}
-    return Described(PeerName(name), f"n{name}", uid, version, (uid * 7 + version // 2) % 4096, True, chosen)
+    return DecodedEntry(PeerName(name), f"n{name}", uid, version, (uid * 7 + version // 2) % 4096, True, chosen)
 
 
 def whole(made: Topology) -> bytes:
@@ -151,7 +151,7 @@ ENTRIES = st.lists(
 
 
 @given(ENTRIES, st.data())
-def test_order_and_grouping_of_updates_do_not_matter(entries: list[Described], data: st.DataObject) -> None:
+def test_order_and_grouping_of_updates_do_not_matter(entries: list[DecodedEntry], data: st.DataObject) -> None:
     outcomes = []
     for order in (entries, data.draw(st.permutations(entries))):
         made = fresh()
@@ -165,7 +165,7 @@ def test_order_and_grouping_of_updates_do_not_matter(entries: list[Described], d
 
 
 @given(st.lists(ENTRIES, max_size=4))
-def test_removal_keeps_exactly_the_peers_that_links_reach(updates: list[list[Described]]) -> None:
+def test_removal_keeps_exactly_the_peers_that_links_reach(updates: list[list[DecodedEntry]]) -> None:
     made = fresh()
     made.add_neighbour(PeerName(2), "two", 1, 5)
     made.hold(PeerName(2))
@@ -191,7 +191,7 @@ def test_removal_keeps_exactly_the_peers_that_links_reach(updates: list[list[Des
 
 
 @given(st.lists(ENTRIES, min_size=1, max_size=3), st.integers(1, 400))
-def test_full_state_survives_removal_between_chunks(updates: list[list[Described]], limit: int) -> None:
+def test_full_state_survives_removal_between_chunks(updates: list[list[DecodedEntry]], limit: int) -> None:
     """A receiver that removes unreachable peers after every chunk still knows every peer in the end."""
     sender = fresh()
     sender.add_neighbour(PeerName(2), "two", 1, 5)
@@ -224,7 +224,7 @@ def test_chunks_keep_to_their_limit() -> None:
 def test_each_entry_of_previous_incarnation_is_superseded() -> None:
     made = fresh()
     for version, expected, bumped in ((3, 4, True), (3, 4, False), (4, 5, True), (1 << 62, (1 << 62) + 1, True)):
-        previous = Described(made.ourself.name, "previous", 98, version, 1, True)
+        previous = DecodedEntry(made.ourself.name, "previous", 98, version, 1, True)
         assert made.merge(stream([previous])).our_version_bumped == bumped
         assert made.ourself.version == expected
         assert made.ourself.uid == 99
@@ -234,7 +234,7 @@ def test_each_entry_of_previous_incarnation_is_superseded() -> None:
 @pytest.mark.parametrize("version", [(1 << 63) + 1, (1 << 64) - 1])
 def test_previous_entry_with_version_too_high_to_supersede_is_ignored(version: int) -> None:
     made = fresh()
-    merge = made.merge(stream([Described(made.ourself.name, "previous", 98, version, 1, True)]))
+    merge = made.merge(stream([DecodedEntry(made.ourself.name, "previous", 98, version, 1, True)]))
     assert not merge.our_version_bumped
     assert made.ourself.version == 0
     made.add_neighbour(PeerName(2), "two", 1, 5)
@@ -245,7 +245,7 @@ def test_previous_entry_with_version_too_high_to_supersede_is_ignored(version: i
 def test_entries_of_any_size_are_merged() -> None:
     made = fresh()
     huge = (1 << 64) - 1
-    made.merge(stream([Described(PeerName((1 << 48) - 1), "x" * 1000, huge, huge, 65535, True)]))
+    made.merge(stream([DecodedEntry(PeerName((1 << 48) - 1), "x" * 1000, huge, huge, 65535, True)]))
     entry = made.get(PeerName((1 << 48) - 1))
     assert entry is not None and (entry.uid, entry.version, entry.short_id) == (huge, huge, 65535)
     assert all(len(peer_name_to_bytes(name)) == 6 for name in made.names())
@@ -254,8 +254,12 @@ def test_entries_of_any_size_are_merged() -> None:
 
 def test_gossiped_placeholder_is_not_a_new_entry() -> None:
     made = fresh()
-    made.merge(stream([Described(PeerName(2), "two", 1, 1, 0, True, {PeerName(3): Link(PeerName(3), "", True, True)})]))
-    merge = made.merge(stream([Described(PeerName(3), "odd", 0, 0, 0, False)]))
+    made.merge(
+        stream(
+            [DecodedEntry(PeerName(2), "two", 1, 1, 0, True, {PeerName(3): ListedLink(PeerName(3), "", True, True)})]
+        )
+    )
+    merge = made.merge(stream([DecodedEntry(PeerName(3), "odd", 0, 0, 0, False)]))
     assert merge.described == {3}
     assert not merge.new
 
@@ -265,7 +269,7 @@ def test_link_changes_raise_our_version_and_keep_our_short_id() -> None:
     made.add_neighbour(PeerName(2), "two", 1, 5)
     versions, short_id, digests = [made.ourself.version], made.ourself.short_id, {made.digest}
     made.add_link(PeerName(2), "10.0.0.2:6783", True)
-    assert made.ourself.links[PeerName(2)] == Link(PeerName(2), "10.0.0.2:6783", True, False)
+    assert made.ourself.links[PeerName(2)] == ListedLink(PeerName(2), "10.0.0.2:6783", True, False)
     versions.append(made.ourself.version)
     digests.add(made.digest)
     made.establish_link(PeerName(2))
@@ -284,7 +288,7 @@ def test_link_changes_raise_our_version_and_keep_our_short_id() -> None:
 def test_handshake_of_restarted_peer_changes_only_its_short_id() -> None:
     """The kernel's data path uses it at once, while the entry of the new incarnation comes later."""
     made = fresh()
-    made.merge(stream([Described(PeerName(2), "gossiped", 1, 3, 5, True)]))
+    made.merge(stream([DecodedEntry(PeerName(2), "gossiped", 1, 3, 5, True)]))
     before = made.get(PeerName(2))
     assert before is not None
     for uid, short_id in ((1, 6), (2, None), (2, 5)):
@@ -300,7 +304,7 @@ def test_handshake_of_restarted_peer_changes_only_its_short_id() -> None:
 def test_lost_short_id_is_replaced_when_one_is_free() -> None:
     made = Topology(PeerName(500), "us", 99, rng=Random(5))
     ours = made.ourself.short_id
-    merge = made.merge(stream([Described(PeerName(9), "lower", 1, 1, ours, True)]))
+    merge = made.merge(stream([DecodedEntry(PeerName(9), "lower", 1, 1, ours, True)]))
     assert merge.short_id_lost and made.lacks_short_id
     assert made.choose_short_id(Random(1))
     assert not made.lacks_short_id
@@ -309,7 +313,7 @@ def test_lost_short_id_is_replaced_when_one_is_free() -> None:
 
 
 def test_decoded_entries_are_shared_through_the_cache() -> None:
-    cache: dict[Any, Entry] = {}
+    cache: dict[Any, PeerEntry] = {}
     first, second = (Topology(PeerName(n), "us", n, rng=Random(n), cache=cache) for n in (50, 60))
     update = stream([content(name, 1, 4) for name in range(2, 9)])
     first.merge(update)
@@ -326,4 +330,4 @@ def test_removal_spares_peer_with_local_connection() -> None:
     made.release(PeerName(5))
     assert [entry.name for entry in made.remove_unreachable()] == [5]
     assert made.get(PeerName(5)) is None
-    assert isinstance(made.ourself, Entry)
+    assert isinstance(made.ourself, PeerEntry)

@@ -9,10 +9,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from mesh.base.names import UNKNOWN, PeerName, format_peer_name, parse_peer_name
-from mesh.topology.links import Link
-from mesh.topology.peers import Entry, Topology
+from mesh.topology.links import ListedLink
+from mesh.topology.peers import PeerEntry, Topology
 from mesh.topology.routes import Routes
-from mesh.topology.wire import Described, encode_messages, encode_pair, encode_stream
+from mesh.topology.wire import DecodedEntry, encode_entry, encode_messages, encode_stream
 from tests.mesh.topology.peers import topology
 from tests.vectors import vectors
 
@@ -78,11 +78,11 @@ def test_tables_follow_changes(graphs: list[dict[int, dict[int, bool]]]) -> None
     for version, graph in enumerate(graphs, 1):
         for peer, listed in graph.items():
             current[peer] = {remote: up for remote, up in listed.items() if remote != peer}
-            links = {PeerName(r): Link(PeerName(r), "", True, up) for r, up in current[peer].items()}
-            made._store_entry(Entry(PeerName(peer), "", 7, version, links=links))
+            links = {PeerName(r): ListedLink(PeerName(r), "", True, up) for r, up in current[peer].items()}
+            made._store_entry(PeerEntry(PeerName(peer), "", 7, version, links=links))
             for remote in current[peer]:
                 if not made.knows(PeerName(remote)):
-                    made._store_entry(Entry(PeerName(remote)))
+                    made._store_entry(PeerEntry(PeerName(remote)))
         routes.recalculate()
         for symmetric, unicast, broadcast in (
             (True, routes.unicast, routes.broadcast),
@@ -104,8 +104,8 @@ def test_floods_and_unicast_paths_pass_the_reverse_path_check(seed: int) -> None
     for name in names:
         made = Topology(name, "", 7, rng=rng)
         for peer in names:
-            links = {other: Link(other, "", True, True) for one, other in pairs if one == peer != other}
-            made._store_entry(Entry(peer, "", 7, 1, links=links))
+            links = {other: ListedLink(other, "", True, True) for one, other in pairs if one == peer != other}
+            made._store_entry(PeerEntry(peer, "", 7, 1, links=links))
         routers[name] = Routes(made)
         routers[name].recalculate()
 
@@ -119,10 +119,10 @@ def test_floods_and_unicast_paths_pass_the_reverse_path_check(seed: int) -> None
                 assert routers[at].upstream(source) == previous
 
 
-def random_entry(rng: Random, name: int, version: int, everybody: int) -> Described:
+def random_entry(rng: Random, name: int, version: int, everybody: int) -> DecodedEntry:
     remotes = [remote for remote in rng.sample(range(1, everybody + 1), rng.randrange(5)) if remote != name]
-    links = {PeerName(r): Link(PeerName(r), f"10.0.0.{r}:6783", True, rng.random() < 0.8) for r in remotes}
-    return Described(PeerName(name), f"n{name}", 7, version, name, True, links)
+    links = {PeerName(r): ListedLink(PeerName(r), f"10.0.0.{r}:6783", True, rng.random() < 0.8) for r in remotes}
+    return DecodedEntry(PeerName(name), f"n{name}", 7, version, name, True, links)
 
 
 @settings(max_examples=40)
@@ -136,7 +136,7 @@ def test_tables_follow_gossip_and_removal_of_peers(seed: int) -> None:
         peers = [
             random_entry(rng, name, version, 14) for name in rng.sample(range(1, 15), rng.randrange(1, 6)) if name != 8
         ]
-        made.merge(encode_stream(encode_messages(encode_pair(peer)) for peer in peers))
+        made.merge(encode_stream(encode_messages(encode_entry(peer)) for peer in peers))
         ends = set(made.ourself.links)
         for remote in rng.sample(sorted(made.names()), min(2, len(made))):
             if remote in ends:
@@ -187,8 +187,8 @@ def test_broadcast_reaches_every_peer_once(seed: int) -> None:
     for ourself in names:
         made = Topology(ourself, "us", 9, rng=rng)
         for name in names:
-            links = {remote: Link(remote, "", True, True) for remote in ends[name]}
-            made._store_entry(Entry(name, "", 7, 1, links=links))
+            links = {remote: ListedLink(remote, "", True, True) for remote in ends[name]}
+            made._store_entry(PeerEntry(name, "", 7, 1, links=links))
         nodes[ourself] = Routes(made)
         nodes[ourself].recalculate()
     for source in names:
@@ -213,9 +213,11 @@ def star(spokes: list[int]) -> Routes:
     for number, behind in enumerate(spokes, 1):
         made.add_neighbour(PeerName(number), "", 7, None)
         made.add_link(PeerName(number), "", True)
-        links = {PeerName(r): Link(PeerName(r), "", True, True) for r in range(1000 * number, 1000 * number + behind)}
-        update = Described(PeerName(number), "", 7, 1, 0, False, links)
-        made.merge(encode_stream([encode_messages(encode_pair(update))]))
+        links = {
+            PeerName(r): ListedLink(PeerName(r), "", True, True) for r in range(1000 * number, 1000 * number + behind)
+        }
+        update = DecodedEntry(PeerName(number), "", 7, 1, 0, False, links)
+        made.merge(encode_stream([encode_messages(encode_entry(update))]))
     routes = Routes(made)
     routes.recalculate()
     return routes

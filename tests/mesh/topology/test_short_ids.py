@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mesh.base.names import PeerName, format_peer_name, parse_peer_name
-from mesh.topology.short_ids import SHORT_IDS, ShortIds, usual
+from mesh.topology.short_ids import SHORT_IDS, ShortIds, default_short_id
 from tests.mesh.topology.peers import named
 from tests.vectors import vectors
 
@@ -58,8 +58,8 @@ def test_chosen_ids_are_free_and_evenly_distributed() -> None:
 
 def test_default_id_depends_only_on_name() -> None:
     """A router that restarts with another data path keeps it, so its neighbours' kernels go on finding it."""
-    assert usual(parse_peer_name("0a:00:00:00:00:01")) == 766
-    usuals = [usual(PeerName(name)) for name in range(1000)]
+    assert default_short_id(parse_peer_name("0a:00:00:00:00:01")) == 766
+    usuals = [default_short_id(PeerName(name)) for name in range(1000)]
     assert all(0 <= short_id < SHORT_IDS for short_id in usuals)
     assert len(set(usuals)) > 800
 

@@ -9,20 +9,20 @@ from hypothesis import strategies as st
 
 from mesh import gob
 from mesh.base.names import PeerName
-from mesh.base.text import legible
+from mesh.base.text import sanitise_text
 from mesh.gob import GobError
 from mesh.gob import decoder as gob_decoder
 from mesh.topology import wire as topology_wire
-from mesh.topology.links import Link
+from mesh.topology.links import ListedLink
 from mesh.topology.wire import (
     DESCRIPTORS,
-    Described,
-    decode_pair,
+    DecodedEntry,
+    decode_entry,
     decode_stream,
+    encode_entry,
     encode_messages,
-    encode_pair,
     encode_stream,
-    split_pairs,
+    split_entries,
 )
 from tests.effort import effort
 from tests.mesh.topology.peers import described
@@ -36,14 +36,14 @@ SAMPLES = [
 ]
 
 
-def fast(data: bytes) -> list[Described]:
+def fast(data: bytes) -> list[DecodedEntry]:
     """The peers that a merge into an empty topology decodes."""
-    cut = split_pairs(data)
-    return decode_stream(data) if cut is None else [decode_pair(pair) for pair in cut.unknown]
+    cut = split_entries(data)
+    return decode_stream(data) if cut is None else [decode_entry(pair) for pair in cut.unknown]
 
 
-def encode(peers: list[Described]) -> bytes:
-    return encode_stream(encode_messages(encode_pair(peer)) for peer in peers)
+def encode(peers: list[DecodedEntry]) -> bytes:
+    return encode_stream(encode_messages(encode_entry(peer)) for peer in peers)
 
 
 def bare(size: int, first: bytes = b"") -> bytes:
@@ -55,7 +55,7 @@ def bare(size: int, first: bytes = b"") -> bytes:
 def test_weave_nets_bytes_decode_to_expected_peers(vector: dict[str, Any]) -> None:
     data = bytes.fromhex(vector["hex"])
     expected = [described(peer) for peer in vector["peers"]]
-    cut = split_pairs(data)
+    cut = split_entries(data)
     assert (cut is not None) == bool(expected), "the usual descriptors take the fast path"
     assert fast(data) == expected
     assert decode_stream(data) == expected
@@ -66,10 +66,10 @@ def test_weave_nets_bytes_decode_to_expected_peers(vector: dict[str, Any]) -> No
 
 @vectors("mesh", "topology.json")
 def test_weave_nets_entries_are_relayed_unchanged(vector: dict[str, Any]) -> None:
-    cut = split_pairs(bytes.fromhex(vector["hex"]))
+    cut = split_entries(bytes.fromhex(vector["hex"]))
     for pair in cut.unknown if cut is not None else ():
-        peer = decode_pair(pair)
-        assert peer.pair == pair == encode_pair(peer)
+        peer = decode_entry(pair)
+        assert peer.pair == pair == encode_entry(peer)
 
 
 @vectors("mesh", "gob-tolerance.json")
@@ -108,7 +108,7 @@ def mutate(sample: bytes, mutations: list[tuple[str, int, int]]) -> bytes:
     return bytes(data)
 
 
-def outcome(decode: Any, data: bytes) -> list[Described] | str:
+def outcome(decode: Any, data: bytes) -> list[DecodedEntry] | str:
     try:
         return list(decode(data))
     except GobError:
@@ -130,14 +130,14 @@ def test_both_decoders_agree_on_any_bytes_after_our_descriptors(garbage: bytes) 
 
 
 LINK = st.builds(
-    Link,
+    ListedLink,
     st.integers(0, (1 << 48) - 1).map(PeerName),
     st.text(max_size=6) | st.just("10.0.0.1:6783") | st.just("[fe80::1%eth0]:6783") | st.just("x" * 200),
     st.booleans(),
     st.booleans(),
 )
 PEER = st.builds(
-    Described,
+    DecodedEntry,
     st.integers(0, (1 << 48) - 1).map(PeerName),
     st.text(max_size=8) | st.just("n" * 300),
     st.integers(0, (1 << 64) - 1),
@@ -148,13 +148,13 @@ PEER = st.builds(
 )
 
 
-def legible_peer(peer: Described) -> Described:
-    links = {name: link._replace(address=legible(link.address)) for name, link in peer.links.items()}
-    return replace(peer, nickname=legible(peer.nickname), links=links)
+def legible_peer(peer: DecodedEntry) -> DecodedEntry:
+    links = {name: link._replace(address=sanitise_text(link.address)) for name, link in peer.links.items()}
+    return replace(peer, nickname=sanitise_text(peer.nickname), links=links)
 
 
 @given(st.lists(PEER, max_size=5))
-def test_encoded_peers_decode_to_the_same_peers(peers: list[Described]) -> None:
+def test_encoded_peers_decode_to_the_same_peers(peers: list[DecodedEntry]) -> None:
     data = encode(peers)
     shown = [legible_peer(peer) for peer in peers]
     assert decode_stream(data) == shown
@@ -162,30 +162,30 @@ def test_encoded_peers_decode_to_the_same_peers(peers: list[Described]) -> None:
 
 
 @given(PEER)
-def test_entry_keeps_received_bytes_only_if_canonical(peer: Described) -> None:
+def test_entry_keeps_received_bytes_only_if_canonical(peer: DecodedEntry) -> None:
     """Unprintable text is still relayed as it was received."""
-    pair = encode_pair(peer)
-    assert decode_pair(pair).pair in (None, pair)
+    pair = encode_entry(peer)
+    assert decode_entry(pair).pair in (None, pair)
 
 
 def test_noncanonical_bytes_are_not_relayed() -> None:
-    peer = Described(PeerName(2), "two", 7, 1, 0, True, {PeerName(3): Link(PeerName(3), "a:1", True, True)})
-    pair = encode_pair(peer)
+    peer = DecodedEntry(PeerName(2), "two", 7, 1, 0, True, {PeerName(3): ListedLink(PeerName(3), "a:1", True, True)})
+    pair = encode_entry(peer)
     explicit_zero = pair.summary.replace(b"\2\1\0", b"\1\0\1\1\0")
     assert explicit_zero != pair.summary
     twice = b"\2" + pair.links[1:] * 2
     for odd in (pair._replace(summary=explicit_zero), pair._replace(links=twice)):
-        assert decode_pair(odd) == peer
-        assert decode_pair(odd).pair is None
+        assert decode_entry(odd) == peer
+        assert decode_entry(odd).pair is None
 
 
 def test_known_summaries_are_not_decoded_again() -> None:
     peers = [described(peer) for peer in load("mesh", "topology.json")[6]["peers"]]
-    known = {encode_pair(peer).summary: peer.name for peer in peers[1:]}
-    cut = split_pairs(encode(peers), known)
+    known = {encode_entry(peer).summary: peer.name for peer in peers[1:]}
+    cut = split_entries(encode(peers), known)
     assert cut is not None
     assert cut.known == [peer.name for peer in peers[1:]]
-    assert [decode_pair(pair) for pair in cut.unknown] == peers[:1]
+    assert [decode_entry(pair) for pair in cut.unknown] == peers[:1]
 
 
 def test_names_of_any_length_are_cut_to_48_bits() -> None:
@@ -200,17 +200,17 @@ def test_names_of_any_length_are_cut_to_48_bits() -> None:
 def test_unusual_stream_does_not_disable_fast_path() -> None:
     """The same descriptors with other values before them must not be remembered as unusual."""
     topology_wire._prefix_cache.clear()
-    usual = encode([Described(PeerName(2), "two", 5, 1, 0, True)])
+    usual = encode([DecodedEntry(PeerName(2), "two", 5, 1, 0, True)])
     cut = topology_wire._split_messages(usual)
     only_summary = cut.definitions + gob.encode_bytes(usual[slice(*cut.values[0])])
     swapped = cut.definitions + b"".join(gob.encode_bytes(usual[slice(*span)]) for span in reversed(cut.values))
     assert fast(only_summary) == []
     with pytest.raises(GobError):
         fast(swapped)
-    assert split_pairs(usual) is not None
+    assert split_entries(usual) is not None
 
 
-def messages(peer: Described) -> tuple[list[bytes], bytes, bytes]:
+def messages(peer: DecodedEntry) -> tuple[list[bytes], bytes, bytes]:
     """One described peer as the definitions, the summary and the links of its stream."""
     usual = encode([peer])
     cut = topology_wire._split_messages(usual)
@@ -223,7 +223,7 @@ def messages(peer: Described) -> tuple[list[bytes], bytes, bytes]:
 
 
 def test_descriptors_must_precede_their_values() -> None:
-    (of_summary, *of_links), summary, links = messages(Described(PeerName(2), "two", 5, 1, 0, True))
+    (of_summary, *of_links), summary, links = messages(DecodedEntry(PeerName(2), "two", 5, 1, 0, True))
     as_released = [of_summary, summary, *of_links, links]
     assert [peer.name for peer in fast(b"".join(as_released))] == [2]
     for late in ([summary, of_summary, *of_links, links], [of_summary, summary, links, *of_links]):
@@ -235,7 +235,7 @@ def test_descriptors_must_precede_their_values() -> None:
 
 
 def test_summary_without_links_is_ignored_but_must_be_valid() -> None:
-    definitions, summary, links = messages(Described(PeerName(2), "two", 5, 1, 0, True))
+    definitions, summary, links = messages(DecodedEntry(PeerName(2), "two", 5, 1, 0, True))
     whole = b"".join([*definitions, summary, links])
     assert [peer.name for peer in fast(whole + summary)] == [2]
     malformed = summary[:3] + b"\x70" + summary[4:]
@@ -246,8 +246,8 @@ def test_summary_without_links_is_ignored_but_must_be_valid() -> None:
 
 
 def test_wrong_lengths_with_right_sum_are_not_trusted() -> None:
-    links = {PeerName(n): Link(PeerName(n), address, True, True) for n, address in ((3, "a"), (4, "bcd"))}
-    definitions, summary, right = messages(Described(PeerName(2), "two", 5, 1, 0, True, links))
+    links = {PeerName(n): ListedLink(PeerName(n), address, True, True) for n, address in ((3, "a"), (4, "bcd"))}
+    definitions, summary, right = messages(DecodedEntry(PeerName(2), "two", 5, 1, 0, True, links))
     wrong = right.replace(b"\1\1a", b"\1\2a").replace(b"\1\3bcd", b"\1\2bcd")
     assert len(wrong) == len(right) and wrong != right
     data = b"".join([*definitions, summary, wrong])

@@ -138,7 +138,7 @@ def attach(router: Router, fields: dict[str, Any], name: str = "job", **containe
         finally:
             if "error" not in result:
                 assert call_plugin(router, request, "teardown", str(NETNS / netns_name)) == {}
-        wait_until("its address is free", lambda: request["container_id"] not in router.owned(), 30)
+        wait_until("its address is free", lambda: request["container_id"] not in router.list_allocations(), 30)
 
 
 def list_routes(netns_name: str) -> list[str]:
@@ -150,7 +150,7 @@ def list_routes(netns_name: str) -> list[str]:
 def test_names_exist_exactly_as_long_as_the_container(router: Router) -> None:
     # The container's id begins with its name.
     with attach(router, {}, "db", aliases=["store"]) as (_, result):
-        assert result["dns_server_ips"] == [router.name_server()]
+        assert result["dns_server_ips"] == [router.await_dns_address()]
         assert {line.split()[0] for line in router.weave("status", "dns").splitlines()} == {"db", "store"}
     wait_until("the names are gone", lambda: router.weave("status", "dns") == "", 5)
 
@@ -224,7 +224,7 @@ def test_container_joins_and_leaves_networks_with_their_own_subnets(router: Rout
                 assert find_outgoing_interfaces(netns_name) == {outgoing}
             else:
                 assert not any(route.startswith("default") for route in list_routes(netns_name))
-            assert lookup(netns_name, "job.weave.local", router.name_server())
+            assert lookup(netns_name, "job.weave.local", router.await_dns_address())
             assert call_plugin(router, request, "teardown", str(NETNS / netns_name)) == {}
             gone = f" {request['network_options']['interface_name']}@"
             wait_until("it is disconnected", lambda: gone not in run("ip", "-n", netns_name, "link"), 30)  # noqa: B023

@@ -15,7 +15,7 @@ import pytest
 from fastdp import anti_spoofing as guard
 from lab.net import NETNS
 from lab.router import RANGE, socket_in, wait_until, weave
-from linux.netlink.links import by_name
+from linux.netlink.links import get_link
 from tests.clusters import Cluster, cluster, mesh_links
 from tests.namespaces import namespace, run, within
 from tests.vectors import ROOT
@@ -23,9 +23,9 @@ from tests.weave_py.cni.chaining import PLUGINS, run_plugin
 from tests.weave_py.cni.plugin import CONFLIST, Plugin
 from weave_py.cni.exemptions import ANNOTATION
 from weave_py.cni.fields import POD_ANNOTATIONS
-from weave_py.doctor.check import Host
-from weave_py.doctor.containers import forged_sources
-from weave_py.doctor.mesh import duplicate_addresses
+from weave_py.doctor.check import CheckedHost
+from weave_py.doctor.containers import find_spoofed_sources
+from weave_py.doctor.mesh import find_duplicate_addresses
 
 
 @dataclass
@@ -53,9 +53,9 @@ class Pod:
 
     def may_use(self, source: str) -> bool:
         """Whether the pod's filter permits an IP or MAC address."""
-        port = within(self.host, lambda: by_name(self.result["interfaces"][-2]["name"]))
+        port = within(self.host, lambda: get_link(self.result["interfaces"][-2]["name"]))
         assert port is not None
-        held = within(self.host, lambda: guard.find(port.index))
+        held = within(self.host, lambda: guard.find_filter(port.index))
         assert held is not None
         packed = bytes.fromhex(source.replace(":", "")) if source.count(":") == 5 == len(source) - 12 else None
         permitted = held.select_permitted([packed or ip_address(source).packed])
@@ -81,7 +81,9 @@ class Nodes:
         return Pod(name, self.made.underlay.host(node).namespace, result)
 
     def list_duplicates(self, node: int) -> str:
-        return " ".join(each.what for each in duplicate_addresses(Host(report=self.made.routers[node].report())))
+        return " ".join(
+            each.what for each in find_duplicate_addresses(CheckedHost(report=self.made.routers[node].report()))
+        )
 
 
 @pytest.fixture(scope="module")
@@ -189,7 +191,9 @@ def test_remedy_of_the_doctor_works_without_network_policy(nodes: Nodes) -> None
             sock.sendto(b"\xff" * 6 + b"\2" * 6 + b"\x88\xb5" + bytes(46), ("eth0", 0))
 
     def list_remedies() -> list[str]:
-        return [each.remedy for each in forged_sources(Host(report=router.report())) if pod.name in each.remedy]
+        return [
+            each.remedy for each in find_spoofed_sources(CheckedHost(report=router.report())) if pod.name in each.remedy
+        ]
 
     (remedy,) = list_remedies()
     outputs = [weave(router.host, *shlex.split(command)[1:]) for command in remedy.split("'")[1::2]]

@@ -13,10 +13,17 @@ from tests.namespaces import namespace, run, within
 from tests.vectors import ROOT
 from weave_py.cli import netavark
 from weave_py.cli.cni import setup_cni
-from weave_py.cni.directories import Place, places
-from weave_py.cni.install import CNI_SHIM, InstallError, configuration, install, install_all, restore
-from weave_py.doctor.check import Host
-from weave_py.doctor.cni import configurations
+from weave_py.cni.directories import CniDirectories, find_cni_directories
+from weave_py.cni.install import (
+    CNI_SHIM,
+    InstallError,
+    install,
+    install_all,
+    render_configuration,
+    restore_configurations,
+)
+from weave_py.doctor.check import CheckedHost
+from weave_py.doctor.cni import find_cni_conflicts
 
 OLD = """{
     "cniVersion": "0.3.0",
@@ -71,7 +78,7 @@ def test_unchanged_default_of_weave_net_is_updated(
     path = tmp_path / "10-weave.conflist"
     path.write_text(OLD.replace("HAIRPIN", before))
     install(tmp_path, tmp_path, "1.2", asked)
-    assert path.read_text() == configuration(after)
+    assert path.read_text() == render_configuration(after)
 
 
 def test_edited_configuration_is_left_alone(tmp_path: Path) -> None:
@@ -92,7 +99,7 @@ def test_setup_cni_installs_below_host_root(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "weave_py.cli", "setup-cni"]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=300, check=True)
     assert (tmp_path / "opt/cni/bin/weave-net").exists()
-    assert (tmp_path / "etc/cni/net.d/10-weave.conflist").read_text() == configuration(False)
+    assert (tmp_path / "etc/cni/net.d/10-weave.conflist").read_text() == render_configuration(False)
     assert f"wrote {tmp_path}/etc/cni/net.d/10-weave.conflist" in done.stderr
 
 
@@ -137,7 +144,7 @@ def test_configuration_offers_only_versions_that_portmap_supports(tmp_path: Path
 
 
 def test_missing_portmap_is_reported(tmp_path: Path) -> None:
-    messages = install_all([Place(tmp_path, tmp_path)], "1.2", None)
+    messages = install_all([CniDirectories(tmp_path, tmp_path)], "1.2", None)
     assert messages[-1].startswith(f"{tmp_path}/portmap is missing: no pod starts")
 
 
@@ -173,7 +180,7 @@ def test_competing_configuration_is_reported_moved_aside_and_restored(tmp_path: 
     read = sorted(path.name for path in tmp_path.iterdir() if path.suffix in kinds)
     assert read == ["00-multus.conf", "10-weave.conflist", "87-podman-bridge.conflist"]
     assert install(tmp_path, tmp_path, "1.2", None, replace=True) == []
-    restore(tmp_path)
+    restore_configurations(tmp_path)
     assert (tmp_path / name).read_text() == text and not (tmp_path / "10-weave.conflist").exists()
     assert (tmp_path / "weave-net").exists(), "pods that run need it to end"
 
@@ -185,11 +192,11 @@ def test_restore_keeps_a_configuration_that_was_written_again(tmp_path: Path) ->
     install(tmp_path, tmp_path, "1.2", None, replace=True)
     assert not old.exists()
     old.write_text('{"name": "other"}')
-    messages = restore(tmp_path)
+    messages = restore_configurations(tmp_path)
     assert messages[0] == f"left {old}.weave-aside aside: {old.name} was written again"
     assert old.read_text() == '{"name": "other"}'
     old.unlink()
-    assert restore(tmp_path) == [f"put back {old}"]
+    assert restore_configurations(tmp_path) == [f"put back {old}"]
 
 
 def test_invalid_competing_configuration_is_reported_too(tmp_path: Path) -> None:
@@ -235,7 +242,7 @@ def test_plugin_is_installed_in_the_directories_of_the_runtime(
     (tmp_path / file).parent.mkdir(parents=True)
     (tmp_path / file).write_text(text)
     portmap(tmp_path / plugins, "0.4.0")
-    messages = install_all(places(tmp_path), "1.2", None)
+    messages = install_all(find_cni_directories(tmp_path), "1.2", None)
     assert (tmp_path / "opt/cni/bin/weave-net").exists() and (tmp_path / plugins / "weave-net").exists()
     assert offered(tmp_path / configurations)[0] == "0.4.0"
     assert not [line for line in messages if "portmap is missing" in line]
@@ -249,35 +256,35 @@ def test_runtime_directories_are_found_through_symlinks_and_imports(tmp_path: Pa
     (tmp_path / "var/plugins").mkdir(parents=True)
     (tmp_path / "opt").mkdir()
     (tmp_path / "opt/other").symlink_to("/var/plugins")
-    assert places(tmp_path)[1:] == [Place(tmp_path / "var/plugins", tmp_path / "etc/cni/net.d")]
+    assert find_cni_directories(tmp_path)[1:] == [CniDirectories(tmp_path / "var/plugins", tmp_path / "etc/cni/net.d")]
     (tmp_path / "var/plugins").rmdir()
     (tmp_path / "var/plugins").symlink_to("/opt/other")
-    assert len(places(tmp_path)) == 2, "a loop ends"
+    assert len(find_cni_directories(tmp_path)) == 2, "a loop ends"
     shutil.rmtree(tmp_path / "etc/containerd")
-    assert places(tmp_path) == [Place(tmp_path / "opt/cni/bin", tmp_path / "etc/cni/net.d")]
+    assert find_cni_directories(tmp_path) == [CniDirectories(tmp_path / "opt/cni/bin", tmp_path / "etc/cni/net.d")]
 
 
 def test_doctor_reports_competing_configuration_and_missing_plugin(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """On a node that was set up: an old network's file, and a runtime that was installed afterwards."""
-    host = Host(files=tmp_path)
-    assert list(configurations(host)) == [], "nobody wants pods there"
-    install_all(places(tmp_path), "1.2", None)
-    assert list(configurations(host)) == []
+    host = CheckedHost(files=tmp_path)
+    assert list(find_cni_conflicts(host)) == [], "nobody wants pods there"
+    install_all(find_cni_directories(tmp_path), "1.2", None)
+    assert list(find_cni_conflicts(host)) == []
     old = tmp_path / "etc/cni/net.d/10-flannel.conflist"
     old.write_text((ROOT / "cni/10-flannel.conflist").read_text())
     (tmp_path / "etc/containerd").mkdir()
     (tmp_path / "etc/containerd/config.toml").write_text(DEBIAN)
-    found = [(finding.what, finding.remedy) for finding in configurations(host)]
+    found = [(finding.what, finding.remedy) for finding in find_cni_conflicts(host)]
     elsewhere = f"a container runtime looks for plugins in {tmp_path}/usr/lib/cni, where ours is missing"
     named = f"pods get the network 'cbr0' of bridge: the runtime prefers {old} to 10-weave.conflist"
     assert found == [(named, "weave setup-cni --replace"), (elsewhere, "weave setup-cni")]
     with monkeypatch.context() as patched:
         patched.setattr(os, "access", lambda path, mode: False)
-        assert next(configurations(host)).remedy.endswith("-c weave-init WEAVE_CNI_REPLACE=1"), "as in a pod"
-    install_all(places(tmp_path), "1.2", None, replace=True)
-    assert list(configurations(host)) == []
+        assert next(find_cni_conflicts(host)).remedy.endswith("-c weave-init WEAVE_CNI_REPLACE=1"), "as in a pod"
+    install_all(find_cni_directories(tmp_path), "1.2", None, replace=True)
+    assert list(find_cni_conflicts(host)) == []
 
 
 @pytest.mark.parametrize("comment", ["# Zoë\n".encode(), b"# Zo\xeb\n", b"\xef\xbb\xbf"])
@@ -285,7 +292,7 @@ def test_configuration_of_containerd_is_read_in_an_ascii_locale(tmp_path: Path, 
     (tmp_path / "etc/containerd").mkdir(parents=True)
     (tmp_path / "etc/containerd/config.toml").write_bytes(comment + b'[plugins.cri.cni]\nbin_dir = "/usr/lib/cni"\n')
     script = "import sys, pathlib, weave_py.cni.directories as d\n"
-    script += "print(d.places(pathlib.Path(sys.argv[1]))[-1].plugins)"
+    script += "print(d.find_cni_directories(pathlib.Path(sys.argv[1]))[-1].plugins)"
     ascii_locale = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
     printed = subprocess.check_output([sys.executable, "-c", script, tmp_path], env=ascii_locale, timeout=60)
     assert printed.decode() == f"{tmp_path}/usr/lib/cni\n"

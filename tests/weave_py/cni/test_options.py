@@ -12,7 +12,7 @@ from lab.router import RANGE
 from tests.clusters import Cluster, cluster
 from tests.namespaces import namespace, run
 from tests.weave_py.cni.plugin import CONFLIST, Outcome, Plugin
-from weave_py.cni.config import version_of
+from weave_py.cni.config import decode_config
 from weave_py.cni.errors import CniError
 from weave_py.cni.exemptions import ANNOTATION, read_exemption
 from weave_py.cni.fields import POD_ANNOTATIONS
@@ -206,7 +206,7 @@ def test_bandwidth_is_limited_both_ways(node: Cluster, plugin: Plugin, pod: str,
 def test_annotation_counts_only_where_permitted(annotation: str, pod_namespace: str, permitted: bool) -> None:
     table = {"web": ["10.48.0.0/24", "00:00:5e:00:01:07"], "vms": ["any"], "*": ["192.0.2.1"]}
     configuration = {"annotationSources": table, "runtimeConfig": {POD_ANNOTATIONS: {ANNOTATION: annotation}}}
-    document = version_of(json.dumps(configuration).encode())[1]
+    document = decode_config(json.dumps(configuration).encode())[1]
     if permitted:
         assert any(read_exemption(document, pod_namespace))
     else:

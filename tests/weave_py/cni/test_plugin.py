@@ -219,7 +219,7 @@ def test_gc_releases_only_stale_attachments_of_its_network(node: Cluster, plugin
         assert plugin.call("GC").document["msg"] == "cni.dev/valid-attachments is missing: nothing is released"
         plugin.delete(known, one)
         plugin.delete(foreign, three)
-        node.routers[1].ask("DELETE", "/ip/by-hand")
+        node.routers[1].request("DELETE", "/ip/by-hand")
     await_clean(node, known)
     await_clean(node, foreign)
 

@@ -19,8 +19,8 @@ from weave_py.cni.spool import Spool
 from weave_py.cni.wire import (
     MAX_INPUT_BYTES,
     MAX_RESPONSE_BYTES,
-    Role,
     ShimResponse,
+    ShimRole,
     decode_request,
     hash_spool_name,
     parse_request_size,
@@ -145,10 +145,10 @@ def test_del_without_a_router_is_spooled(plugin: Plugin) -> None:
         assert f"the release waits for it in {plugin.spool}" in done.notes
     plugin.call("DEL", "c1", interface="net1", name="weave-ipam")
     spool = Spool(plugin.spool)
-    names = [hash_spool_name(Role.NET, "c1", "eth0"), hash_spool_name(Role.IPAM, "c1", "net1")]
+    names = [hash_spool_name(ShimRole.NET, "c1", "eth0"), hash_spool_name(ShimRole.IPAM, "c1", "net1")]
     assert spool.list_names() == sorted(names)
     request = spool.read(names[0])
-    assert (request.role, request.getenv("CONTAINERID"), request.getenv("IFNAME")) == (Role.NET, "c1", "eth0")
+    assert (request.role, request.getenv("CONTAINERID"), request.getenv("IFNAME")) == (ShimRole.NET, "c1", "eth0")
     assert (request.configuration, request.netns_error) == (b"{}", "no such file or directory")
 
 

@@ -10,7 +10,7 @@ import pytest
 from tests.weave_py.status.captures import API
 from weave_py.config.flags import FlagError, Flags
 from weave_py.config.settings import Settings, SettingsError
-from weave_py.log import options_line
+from weave_py.log import format_options_line
 
 
 def bad_flags() -> Iterator[Any]:
@@ -71,7 +71,7 @@ def test_password_comes_from_file_then_flag_then_variable(tmp_path: Path) -> Non
     assert settings(WEAVE_PASSWORD="").passwords == ()
     parsed = settings("--password=topsecret")
     assert "topsecret" not in repr(parsed)
-    assert "topsecret" not in options_line(dict(parsed.given))
+    assert "topsecret" not in format_options_line(dict(parsed.given))
     file.write_text("\n")
     with pytest.raises(SettingsError, match="holds no password"):
         settings("--password-file", str(file))

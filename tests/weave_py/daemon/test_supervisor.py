@@ -16,7 +16,7 @@ from tests.weave_py.daemon.injection import inject
 from weave_py.daemon.component import Detail
 from weave_py.daemon.supervisor import Supervisor
 from weave_py.daemon.timing import TIMING
-from weave_py.doctor.check import Host
+from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.tasks import find_failed_tasks
 
 LOG = logging.getLogger("tasks")
@@ -78,7 +78,7 @@ async def test_failed_task_is_logged_counted_reported_and_restarted(error, caplo
     await harness.supervise([0, 0], error)
     assert [record.exc_info[0] for record in caplog.records] == [type(error)] * 2
     assert harness.counts == {"worker": 2}
-    (finding,) = find_failed_tasks(Host({"Problems": harness.problems}))
+    (finding,) = find_failed_tasks(CheckedHost({"Problems": harness.problems}))
     assert finding.what == f"in the router, task worker ended with {error!r}; the router restarts it"
     assert not harness.stopped_router
     harness.now += TIMING.task_problem_memory
@@ -229,7 +229,7 @@ def test_router_survives_one_failure_and_exits_after_many(tmp_path: Path) -> Non
         router.post("/connect", f"peer={routers.address(2)}")
         (router.directory / "broken").touch()
         wait_until("it is unready", lambda: router.get("/ready") == "task heap has failed 8 times in a row\n", 30)
-        assert router.ask("GET", "/ready").status == 503
+        assert router.request("GET", "/ready").status == 503
         (router.directory / "exit").touch()
         assert router.process.wait(60) == 1
         assert "received SIGINT/SIGTERM" not in router.log

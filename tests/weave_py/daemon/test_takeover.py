@@ -19,10 +19,10 @@ from tests.weave_py.host.iptables import iptables, restore, works
 from weave_py.daemon import takeover
 from weave_py.daemon.takeover import OldRulesCleanup, await_port, list_lease_mismatches, lock_weave_net_state
 from weave_py.host.bridge.device import ensure_bridge, join_bridges
-from weave_py.host.containers.discovery import Attached
-from weave_py.host.firewall.iptables import old_chains
-from weave_py.host.firewall.rules import Plan, Rules
-from weave_py.store.weave_net import Held
+from weave_py.host.containers.discovery import AttachedContainer
+from weave_py.host.firewall.iptables import list_weave_net_chains
+from weave_py.host.firewall.rules import Firewall, FirewallPlan
+from weave_py.store.weave_net import OwnedCidrs
 
 LOG = logging.getLogger("test")
 CAPTURE = ROOT / "api/iptables.kube-expect-npc-no-masq-local.txt"
@@ -43,7 +43,7 @@ def test_old_rules_are_removed_once_ours_are_in_force(program: str, caplog: pyte
         task = asyncio.create_task(OldRulesCleanup("weave", True, LOG).run())
         await asyncio.sleep(0.3)
         assert not task.done(), "our rules are not there"
-        Rules(Plan("weave", exposed={IPv4Interface("10.32.0.1/12"): True}, expect_npc=True)).apply()
+        Firewall(FirewallPlan("weave", exposed={IPv4Interface("10.32.0.1/12"): True}, expect_npc=True)).apply()
         await asyncio.sleep(0.3)
         assert not task.done(), "those of network policy are not there"
         with Transaction("weave_npc") as change:
@@ -58,9 +58,9 @@ def test_old_rules_are_removed_once_ours_are_in_force(program: str, caplog: pyte
         iptables(host, program, "-A", "OUTPUT", *UNENCRYPTED, "0x20000/0x20000", "-j", "DROP")
         iptables(host, program, "-A", "OUTPUT", *UNENCRYPTED, "0x8/0x8", "-j", "LOG")
         within(host, lambda: ensure_bridge("weave", "0a:00:00:00:00:01", 1376))
-        assert "filter WEAVE-NPC-EGRESS" in within(host, old_chains)
+        assert "filter WEAVE-NPC-EGRESS" in within(host, list_weave_net_chains)
         within(host, lambda: asyncio.run(take_over()))
-        assert within(host, old_chains) == []
+        assert within(host, list_weave_net_chains) == []
         forward = iptables(host, program, "-S", "FORWARD").splitlines()[1:]
         assert len(forward) == 3 and all('--comment "weave: ' in line for line in forward)
         assert len(iptables(host, program, "-S", "OUTPUT").splitlines()) == 2
@@ -76,24 +76,24 @@ def test_joined_bridge_keeps_its_rule_when_old_rules_are_removed() -> None:
         run("ip", "-n", host, "link", "add", "docker0", "type", "bridge")
         within(host, lambda: ensure_bridge("weave", "0a:00:00:00:00:01", 1376))
         within(host, lambda: join_bridges("weave", "docker0"))
-        within(host, Rules(Plan("weave")).apply)
+        within(host, Firewall(FirewallPlan("weave")).apply)
         within(host, lambda: asyncio.run(asyncio.wait_for(clean_up_with_our_rules(), 120)))
         assert iptables(host, "iptables", "-t", "nat", "-S").splitlines()[-1] == "-A POSTROUTING -o weave -j ACCEPT"
-        assert within(host, old_chains) == []
+        assert within(host, list_weave_net_chains) == []
 
 
 async def clean_up_with_our_rules() -> None:
-    Rules(Plan("weave", exposed={IPv4Interface("10.32.0.1/12"): True})).apply()
+    Firewall(FirewallPlan("weave", exposed={IPv4Interface("10.32.0.1/12"): True})).apply()
     await OldRulesCleanup("weave", False, LOG).run()
 
 
 def test_lease_mismatches_are_found_by_address() -> None:
     """A scan and the runtime have different names for a container."""
 
-    def attached(ident: str, *cidrs: str) -> Attached:
-        return Attached(ident, "vethwepl1", "/run/netns/x", None, "eth0", "", cidrs)
+    def attached(ident: str, *cidrs: str) -> AttachedContainer:
+        return AttachedContainer(ident, "vethwepl1", "/run/netns/x", None, "eth0", "", cidrs)
 
-    owned = {"1a2b3c": Held(True, ("10.32.0.1/12",)), "gone": Held(True, ("10.32.0.9/12",))}
+    owned = {"1a2b3c": OwnedCidrs(True, ("10.32.0.1/12",)), "gone": OwnedCidrs(True, ("10.32.0.9/12",))}
     seen = [attached("netns:1", "10.32.0.1/12", "fd00::1/64"), attached("netns:2", "10.32.0.7/12")]
     assert list_lease_mismatches(owned, seen) == [
         "10.32.0.7 is in use here by netns:2, but had no holder",

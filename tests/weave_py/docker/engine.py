@@ -33,7 +33,7 @@ def captured(file: str) -> Iterator[Exchange]:
 
 
 @dataclass
-class Ports:
+class FakeEndpoints:
     """Endpoints in memory (`weave_py.docker.interfaces.Endpoints`)."""
 
     made: dict[str, str] = field(default_factory=dict)
@@ -70,16 +70,16 @@ class Ports:
 
 
 @dataclass
-class Remembered:
-    """Networks in memory (`weave_py.docker.interfaces.Networks`)."""
+class FakeNetworkStore:
+    """Networks in memory (`weave_py.docker.interfaces.NetworkStore`)."""
 
     known: dict[str, NetworkOptions] = field(default_factory=dict)
 
-    async def options(self, network: str) -> NetworkOptions:
+    async def load_options(self, network: str) -> NetworkOptions:
         return self.known.get(network, NetworkOptions())
 
-    async def remember(self, network: str, options: NetworkOptions) -> None:
+    async def store_options(self, network: str, options: NetworkOptions) -> None:
         self.known[network] = options
 
-    async def forget(self, network: str) -> None:
+    async def delete_options(self, network: str) -> None:
         self.known.pop(network, None)

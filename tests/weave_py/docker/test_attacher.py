@@ -24,7 +24,7 @@ async def test_refused_mark_gets_no_address_and_one_line(tmp_path, caplog):
         engine.images["marking"] = {"Config": {"Labels": {LABEL: "10.32.0.77/12"}}}
         attacher = Attacher(ipam, "weave", LOG, connect=lambda *arguments, bridge: ATTACHED)
         for container in (marked(1, "10.32.0.77/12", "marking"), marked(2, many), marked(3, "", "removed")) * 2:
-            assert await attacher.started(Engine(engine.path), container) == ()
+            assert await attacher.attach_container(Engine(engine.path), container) == ()
         assert not ipam.owned()
     assert [caplog.text.count(text) for text in ("the same value", "at most 32", "no such object")] == [1, 1, 1]
 
@@ -41,12 +41,12 @@ async def test_blocked_attach_delays_neither_other_attaches_nor_the_plugin(tmp_p
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
     async with stand_in(tmp_path) as engine, plugin() as (made, ipam):
         attacher = Attacher(ipam, "weave", LOG, connect=connect)
-        first = asyncio.ensure_future(attacher.started(Engine(engine.path), marked(1)))
+        first = asyncio.ensure_future(attacher.attach_container(Engine(engine.path), marked(1)))
         try:
             await until(blocked.is_set)
             async with asyncio.timeout(30):
-                assert await attacher.started(Engine(engine.path), marked(2)) == ("10.32.0.2",)
-                assert (await made.answer("NetworkDriver.DeleteEndpoint", b"{}"))[0] == 200
+                assert await attacher.attach_container(Engine(engine.path), marked(2)) == ("10.32.0.2",)
+                assert (await made.handle_call("NetworkDriver.DeleteEndpoint", b"{}"))[0] == 200
         finally:
             released.set()
         assert await first == ("10.32.0.1",)

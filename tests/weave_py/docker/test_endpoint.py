@@ -7,7 +7,7 @@ from tests.weave_py.host.views import setting
 from weave_py.docker.endpoint import KernelEndpoints
 from weave_py.host.bridge.device import ensure_bridge
 from weave_py.host.containers.attach import attach
-from weave_py.host.containers.docker_port import guest_name, port_name
+from weave_py.host.containers.docker_port import derive_guest_name, derive_port_name
 
 ENDPOINT = "0123456789abcdef"
 
@@ -18,8 +18,8 @@ def test_port_of_an_address_is_found_by_alias_or_peer(tmp_path):
         # Without the host's processes: a search through their namespaces would fail.
         endpoints = KernelEndpoints("weave", str(tmp_path / "proc"))
         within(host, lambda: endpoints.create("network", ENDPOINT, "10.32.0.5/12", ""))
-        run("ip", "-n", host, "link", "set", guest_name(ENDPOINT), "netns", container)
-        assert within(host, lambda: endpoints.find_port("10.32.0.5")) == port_name(ENDPOINT)
+        run("ip", "-n", host, "link", "set", derive_guest_name(ENDPOINT), "netns", container)
+        assert within(host, lambda: endpoints.find_port("10.32.0.5")) == derive_port_name(ENDPOINT)
         assert within(host, lambda: endpoints.find_port("10.32.0.6")) is None
 
         made = within(host, lambda: attach(attached, [ip_interface("10.32.0.6/12")]))
@@ -39,7 +39,7 @@ def test_interface_is_configured_once_the_engine_has_moved_it():
         within(host, lambda: endpoints.create("network", ENDPOINT, "10.32.0.5/12", ""))
         assert not settled("/run/netns/none")
         assert not settled()
-        guest = guest_name(ENDPOINT)
+        guest = derive_guest_name(ENDPOINT)
         run("ip", "-n", host, "link", "set", guest, "netns", container)
         assert not settled()
         run("ip", "-n", container, "link", "set", guest, "name", "ethwe0")
@@ -58,10 +58,10 @@ def test_only_abandoned_pairs_are_removed():
         before, now = KernelEndpoints("weave"), KernelEndpoints("weave")
         for number, name in enumerate(("running", "ended", "asked"), 1):
             within(host, lambda name=name, number=number: before.create("network", name, f"10.32.0.{number}/12", ""))
-        run("ip", "-n", host, "link", "set", guest_name("running"), "netns", container)
+        run("ip", "-n", host, "link", "set", derive_guest_name("running"), "netns", container)
         within(host, lambda: now.create("network", "starting", "10.32.0.4/12", ""))
 
         assert within(host, lambda: now.find_port("10.32.0.3")) is None
-        assert within(host, lambda: now.remove_abandoned(now.find_detached())) == [port_name("ended")]
+        assert within(host, lambda: now.remove_abandoned(now.find_detached())) == [derive_port_name("ended")]
         holders = [within(host, lambda number=number: now.find_port(f"10.32.0.{number}")) for number in (1, 2, 4)]
-        assert holders == [port_name("running"), None, port_name("starting")]
+        assert holders == [derive_port_name("running"), None, derive_port_name("starting")]

@@ -6,7 +6,7 @@ import pytest
 
 from tests.vectors import ROOT
 from tests.weave_py.docker.stand_in import identifier
-from weave_py.docker.events import Event, EventDecoder, ListDecoder
+from weave_py.docker.events import ContainerListDecoder, EngineEvent, EventDecoder
 
 CAPTURED = json.loads((ROOT / "docker/events.json").read_text())["engines"]
 
@@ -25,7 +25,7 @@ def test_captured_events_are_decoded_however_they_are_cut(engine, size):
     decoder, stream = EventDecoder(), b"".join(encoded(event) + b"\n" for event in CAPTURED[engine])
     events = [event for part in in_parts(stream, size) for event in decoder.feed(part)]
     assert [event[:2] for event in events] == [(each["Type"], each["Action"]) for each in CAPTURED[engine]]
-    assert events[0] == Event("network", "create", "")
+    assert events[0] == EngineEvent("network", "create", "")
     assert len({event.container for event in events if event.action in ("start", "connect", "rename")}) == 1
 
 
@@ -33,19 +33,19 @@ def test_captured_events_are_decoded_however_they_are_cut(engine, size):
 def test_labels_do_not_change_an_event(value):
     actor = {"ID": "a", "Attributes": {"container": "b", "label": value}}
     line = encoded({"from": ',"Attributes":', "Type": "container", "Action": "die", "Actor": actor}) + b"\n"
-    assert EventDecoder().feed(line * 2) == [Event("container", "die", "a")] * 2
+    assert EventDecoder().feed(line * 2) == [EngineEvent("container", "die", "a")] * 2
 
 
 @pytest.mark.parametrize("line", [b"\xff", b"[]", b"[" * 100_000, b'{"Type":1,"Action":2,"Actor":{"ID":3}}'], ids=len)
 def test_unreadable_event_is_an_empty_one(line):
-    assert EventDecoder().feed(line + b"\n") == [Event()]
+    assert EventDecoder().feed(line + b"\n") == [EngineEvent()]
 
 
 @pytest.mark.parametrize("size", [1, 70, 1 << 16])
 def test_labels_add_no_identifiers_to_the_list(size):
     forged = f'{{"Id":"{identifier(9)}"'
     rows = [{"Id": identifier(number), "Labels": {forged: forged, ',"Id': identifier(9)}} for number in (2, 1)]
-    decoder = ListDecoder()
+    decoder = ContainerListDecoder()
     for part in in_parts(encoded(rows), size):
         decoder.feed(part)
     assert decoder.identifiers == [identifier(2), identifier(1)]

@@ -11,19 +11,19 @@ import pytest
 import uvloop
 
 from tests.weave_py.docker.driver import LOG, plugin
-from tests.weave_py.docker.engine import Remembered
+from tests.weave_py.docker.engine import FakeNetworkStore
 from tests.weave_py.docker.stand_in import running, stand_in, until
 from weave_py.config.settings import DockerSettings
-from weave_py.daemon.components.docker import DockerPlugin, Listeners, Networks
+from weave_py.daemon.components.docker import DockerPlugin, Listeners, StoredNetworks
 from weave_py.docker import networks
-from weave_py.docker.networks import NetworkKeeper
+from weave_py.docker.networks import NetworkReconciler
 from weave_py.docker.options import MTU, MULTICAST, NetworkOptions
-from weave_py.docker.watcher import Follower
+from weave_py.docker.watcher import ContainerWatcher
 from weave_py.doctor import docker as doctor
-from weave_py.doctor.check import Host
-from weave_py.http.listeners import unix_listener
-from weave_py.http.request_policy import Gate
-from weave_py.ipam.inet6 import FamiliesWish
+from weave_py.doctor.check import CheckedHost
+from weave_py.http.listeners import open_unix_listener
+from weave_py.http.request_policy import RequestPolicy
+from weave_py.ipam.inet6 import FamilyConfig
 from weave_py.store.store import Store
 
 PREFIX = IPv6Network("fd12::/64")
@@ -40,14 +40,18 @@ async def engine(tmp_path, monkeypatch):
 @contextlib.asynccontextmanager
 async def keeping(engine, **ipv6):
     async with plugin() as (made, ipam):
-        keeper = NetworkKeeper("10.32.0.0/12", made.ipam.reservations, Remembered(), LOG, **ipv6)
-        watcher = Follower(engine.path, None, None, LOG, connected=[keeper.run], networks_changed=keeper.notify)
+        keeper = NetworkReconciler("10.32.0.0/12", made.ipam.reservations, FakeNetworkStore(), LOG, **ipv6)
+        watcher = ContainerWatcher(
+            engine.path, None, None, LOG, connected=[keeper.run], networks_changed=keeper.request_reconcile
+        )
         async with running(watcher.run()):
             yield keeper, ipam
 
 
 def findings(keeper):
-    return " ".join(f"{each.what}: {each.remedy}" for each in doctor.plugin(Host({"Plugin": keeper.report()})))
+    return " ".join(
+        f"{each.what}: {each.remedy}" for each in doctor.find_plugin_problems(CheckedHost({"Plugin": keeper.report()}))
+    )
 
 
 def network(name, driver="weavemesh", **pool):
@@ -90,7 +94,7 @@ async def test_used_network_without_ipv6_stays_and_is_a_finding(engine):
         known.append(PREFIX)
         await until(lambda: engine.requests["/containers/json"] > 1 and "docker network rm weave" in findings(keeper))
         listed = engine.requests["/networks"]
-        keeper.notify()
+        keeper.request_reconcile()
         await until(lambda: engine.requests["/networks"] > listed)
     assert engine.requests["/networks/create"] == 1
 
@@ -109,9 +113,9 @@ async def test_reservations_follow_networks_of_which_the_plugin_saw_no_call(engi
 async def test_reserved_address_is_claimed_once_its_holder_frees_it(engine, caplog):
     caplog.set_level("INFO")
     async with keeping(engine) as (keeper, ipam):
-        await ipam.claim("other", ipam.cidr("10.40.0.2/24"))
+        await ipam.claim("other", ipam.parse_cidr("10.40.0.2/24"))
         engine.networks.append(network("late", AuxiliaryAddresses={"floating": "10.40.0.2"}))
-        keeper.notify()
+        keeper.request_reconcile()
         await until(lambda: "10.40.0.2 is not reserved" in caplog.text)
         await ipam.delete("other")
         await until(lambda: "weave:aux:10.40.0.2" in ipam.owned())
@@ -136,28 +140,28 @@ class Source:
 
     given = None
 
-    async def options_of(self, network):
+    async def fetch_network_options(self, network):
         return self.given
 
 
 async def test_stored_options_are_readable_by_this_and_earlier_releases(tmp_path):
     with contextlib.closing(Store(str(tmp_path / "weave"))) as store:
-        stored, options = Networks(store, Source()), NetworkOptions(True, False, False, 1200, "mesh", True)
+        stored, options = StoredNetworks(store, Source()), NetworkOptions(True, False, False, 1200, "mesh", True)
         store.set_docker_network("old", True, False)
-        assert await stored.options("old") == NetworkOptions(multicast=True, hairpin=False, strict=False)
-        await stored.remember("new", options)
-        assert await stored.options("new") == options
+        assert await stored.load_options("old") == NetworkOptions(multicast=True, hairpin=False, strict=False)
+        await stored.store_options("new", options)
+        assert await stored.load_options("new") == options
         assert (store.docker_network("new"), store.docker_hairpin("new")) == (True, False)
-        await stored.forget("new")
-        assert await stored.options("new") == NetworkOptions()
+        await stored.delete_options("new")
+        assert await stored.load_options("new") == NetworkOptions()
 
 
 async def test_network_of_weave_net_keeps_multicast_after_a_join_while_the_engine_starts(tmp_path):
     with contextlib.closing(Store(str(tmp_path / "weave"))) as store:
-        stored = Networks(store, source := Source())
-        assert await stored.options("theirs") == NetworkOptions()
+        stored = StoredNetworks(store, source := Source())
+        assert await stored.load_options("theirs") == NetworkOptions()
         source.given = {MULTICAST: "true", MTU: "1200", "foo": "bar"}
-        assert await stored.options("theirs") == NetworkOptions(multicast=True)
+        assert await stored.load_options("theirs") == NetworkOptions(multicast=True)
 
 
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
@@ -166,10 +170,10 @@ def test_stop_leaves_the_socket_of_systemd_and_removes_its_own(tmp_path, new_loo
     passed, own = str(tmp_path / "passed.sock"), str(tmp_path / "own.sock")
 
     async def serve_and_stop(store):
-        listeners = Listeners({path: unix_listener(path) for path in (passed, own)}, frozenset({passed}))
+        listeners = Listeners({path: open_unix_listener(path) for path in (passed, own)}, frozenset({passed}))
         host = DockerPlugin(
-            DockerSettings("", "none", ()), listeners, Gate(), store, LOG,
-            bridge="weave", proc="/proc", ipam=None, dns=None, family_config=FamiliesWish(),
+            DockerSettings("", "none", ()), listeners, RequestPolicy(), store, LOG,
+            bridge="weave", proc="/proc", ipam=None, dns=None, family_config=FamilyConfig(),
         )  # fmt: skip
         await host.start()
         reader, writer = await asyncio.open_unix_connection(passed)

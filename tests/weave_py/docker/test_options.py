@@ -9,7 +9,7 @@ import re
 import pytest
 
 from tests.weave_py.docker.driver import call, plugin
-from tests.weave_py.docker.engine import Remembered
+from tests.weave_py.docker.engine import FakeNetworkStore
 from tests.weave_py.docker.manual import TABLE
 from weave_py.docker.options import NetworkOptions
 
@@ -62,7 +62,7 @@ def test_table_has_every_flag_and_key():
 @pytest.mark.parametrize("name", APPLIED)
 async def test_network_option_is_applied(name):
     value, fields = APPLIED[name]
-    async with plugin(networks=(networks := Remembered())) as (made, _):
+    async with plugin(networks=(networks := FakeNetworkStore())) as (made, _):
         assert (TABLE[name], await create_network(made, {name: value})) == ("applied", "")
         assert networks.known["n"] == NetworkOptions(strict=True, **fields)
 
@@ -70,7 +70,7 @@ async def test_network_option_is_applied(name):
 @pytest.mark.parametrize("name", REFUSED)
 async def test_network_option_is_refused_with_its_name(name):
     assert TABLE[re.sub(r"(?<=bridge\.).*", "*", name)] == "refused"
-    async with plugin(networks=(networks := Remembered())) as (made, _):
+    async with plugin(networks=(networks := FakeNetworkStore())) as (made, _):
         assert re.fullmatch(f"option {name} is not supported: .+", await create_network(made, {name: "true"}))
         assert not networks.known
 

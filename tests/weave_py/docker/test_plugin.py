@@ -8,11 +8,11 @@ from dataclasses import replace
 import pytest
 
 from tests.weave_py.docker.driver import LOG, call, plugin
-from tests.weave_py.docker.engine import Ports, Remembered, captured
+from tests.weave_py.docker.engine import FakeEndpoints, FakeNetworkStore, captured
 from weave_py.docker import allocation
 from weave_py.docker.options import NetworkOptions
-from weave_py.docker.plugin import Plugin
-from weave_py.ipam.inet6 import FamiliesWish
+from weave_py.docker.plugin import NetworkDriver
+from weave_py.ipam.inet6 import FamilyConfig
 from weave_py.ipam.interfaces import Cidr
 from weave_py.ipam.ranges import Subnet
 
@@ -59,11 +59,11 @@ EARLIER = {"60f558d7121cb248a14860f868ccfdaed62bdeb4227511444e3c416e00e11cb5": N
 )
 async def test_captured_calls_get_the_responses_of_weave_net(file, networks):
     fixed = set()
-    async with plugin(networks=Remembered(dict(networks))) as (made, _):
+    async with plugin(networks=FakeNetworkStore(dict(networks))) as (made, _):
         for each in captured(file):
             if each.step in SKIPPED or each.call.endswith("GetCapabilities"):
                 continue
-            status, answer = await made.answer(each.call, each.body)
+            status, answer = await made.handle_call(each.call, each.body)
             text = FIXED.get((each.step, each.call))
             if text is not None and (status, text in str(answer.get("Err"))) == (500, True):
                 fixed.add((each.step, each.call))
@@ -77,7 +77,7 @@ async def test_captured_calls_get_the_responses_of_weave_net(file, networks):
 
 
 async def test_released_address_is_freed_unless_a_port_has_it():
-    async with plugin(ports := Ports()) as (made, ipam):
+    async with plugin(ports := FakeEndpoints()) as (made, ipam):
         status, answer = await call(made, "IpamDriver.RequestAddress", PoolID=POOL, Address="", Options=None)
         assert (status, answer) == (200, {"Address": "10.32.0.1/12"})
         again = await call(made, "IpamDriver.RequestAddress", PoolID=POOL, Address="")
@@ -102,7 +102,7 @@ async def test_pending_address_without_a_port_expires(monkeypatch):
 
 async def test_request_for_a_pending_address_waits_for_its_endpoint():
     """Containers start side by side, as in compose: one with any address, the other with `--ip`."""
-    async with plugin(ports := Ports()) as (made, _):
+    async with plugin(ports := FakeEndpoints()) as (made, _):
         assert (await request_address(made))[1] == {"Address": "10.32.0.1/12"}
         others = [asyncio.ensure_future(request_address(made, "10.32.0.1")) for _ in range(2)]
         await asyncio.sleep(0.1)
@@ -136,7 +136,7 @@ async def test_network_broadcast_and_host_addresses_are_refused():
 
 async def test_restarted_container_gets_its_previous_address():
     """By its name, which Docker 29 sends; on other engines a request just after a release is taken for a restart."""
-    async with plugin(ports := Ports()) as (made, ipam):
+    async with plugin(ports := FakeEndpoints()) as (made, ipam):
         for name in ("one", "two", "three"):
             ports.create("n", name, (await request_address(made, name=name))[1]["Address"], "")
         for name, address in (("one", 1), ("two", 2), ("three", 3)):
@@ -162,14 +162,14 @@ async def test_containers_get_their_stored_addresses_after_a_power_failure():
     async with plugin() as (made, ipam):
         for name in ("one", "two"):
             await request_address(made, name=name)
-        again = Plugin(ipam, Ports(), Remembered(), LOG)
+        again = NetworkDriver(ipam, FakeEndpoints(), FakeNetworkStore(), LOG)
         assert [(await request_address(again, name=name))[1]["Address"] for name in ("two", "three", "one")] == [
             "10.32.0.2/12", "10.32.0.3/12", "10.32.0.1/12"
         ]  # fmt: skip
 
 
 async def test_response_does_not_repeat_a_requested_mac():
-    async with plugin(ports := Ports()) as (made, _):
+    async with plugin(ports := FakeEndpoints()) as (made, _):
         for asked, expected in (("", {"MacAddress": "2a:00:00:00:00:01"}), ("02:00:00:00:00:07", {})):
             interface = {"Address": "10.32.0.1/12", "AddressIPv6": "", "MacAddress": asked}
             arguments = {"NetworkID": "n", "EndpointID": f"e{asked}", "Interface": interface}
@@ -215,20 +215,20 @@ async def test_fixed_address_allocated_by_weave_net_can_be_claimed_again():
 )
 async def test_malformed_call_gets_an_error_response(name, body, text):
     async with plugin() as (made, _):
-        status, answer = await made.answer(name, body)
+        status, answer = await made.handle_call(name, body)
         assert status == 500
         assert text in answer["Err"]
 
 
 async def test_ipam_calls_fail_without_an_allocation_range():
-    made = Plugin(None, Ports(), Remembered(), LOG)
-    status, answer = await made.answer("IpamDriver.RequestPool", b"{}")
+    made = NetworkDriver(None, FakeEndpoints(), FakeNetworkStore(), LOG)
+    status, answer = await made.handle_call("IpamDriver.RequestPool", b"{}")
     assert (status, "--ipalloc-range" in answer["Err"]) == (500, True)
-    assert (await made.answer("NetworkDriver.Nonsense", b""))[0] == 404
+    assert (await made.handle_call("NetworkDriver.Nonsense", b""))[0] == 404
 
 
 async def test_ipv6_address_is_derived_from_the_ipv4_address():
-    families = FamiliesWish.parse("fd12::/64", "").over(Subnet.parse("10.32.0.0/12"), None)
+    families = FamilyConfig.parse("fd12::/64", "").resolve_families(Subnet.parse("10.32.0.0/12"), None)
     async with plugin(families=families) as (made, _):
         _, pool = await call(made, "IpamDriver.RequestPool", V6=True)
         assert pool["Pool"] == "fd12::a20:0/108"
@@ -250,7 +250,7 @@ async def test_ipv6_address_is_derived_from_the_ipv4_address():
 
 
 async def test_endpoints_that_are_not_moved_do_not_block_other_calls():
-    ports = Ports(unmoved={f"e{number}" for number in range(100)})
+    ports = FakeEndpoints(unmoved={f"e{number}" for number in range(100)})
     async with plugin(ports) as (made, _):
         for endpoint in sorted(ports.unmoved):
             await call(made, "NetworkDriver.Join", NetworkID="n", EndpointID=endpoint, SandboxKey="/sandbox")
@@ -272,7 +272,7 @@ async def test_endpoints_that_are_not_moved_do_not_block_other_calls():
 
 
 GATEWAY = {"RequestAddressType": "com.docker.network.gateway"}
-IPV6 = FamiliesWish.parse("fd12::/64", "").over(Subnet.parse("10.32.0.0/12"), None)
+IPV6 = FamilyConfig.parse("fd12::/64", "").resolve_families(Subnet.parse("10.32.0.0/12"), None)
 
 
 def pools(*subnets):
@@ -320,7 +320,7 @@ async def test_new_network_without_an_ipv6_subnet_follows_its_ipv4_subnet():
     ("part", "addresses"), [("10.45.0.7/32", ["10.45.0.7"]), ("10.45.0.6/31", ["10.45.0.6", "10.45.0.7"])]
 )
 async def test_every_address_of_a_small_range_is_allocated(part, addresses):
-    async with plugin(ports := Ports()) as (made, ipam):
+    async with plugin(ports := FakeEndpoints()) as (made, ipam):
         pool = (await call(made, "IpamDriver.RequestPool", Pool="10.45.0.0/24", SubPool=part))[1]["PoolID"]
         for address in addresses:
             assert await call(made, "IpamDriver.RequestAddress", PoolID=pool) == (200, {"Address": f"{address}/24"})
@@ -377,8 +377,8 @@ async def test_ipv6_subnet_must_contain_the_derived_addresses(four, six, text):
 
 
 async def test_one_endpoint_of_a_container_has_the_multicast_route():
-    ports = Ports(routes={"/running": "of the previous router"})
-    async with plugin(ports, Remembered({"n": NetworkOptions(multicast=True)})) as (made, _):
+    ports = FakeEndpoints(routes={"/running": "of the previous router"})
+    async with plugin(ports, FakeNetworkStore({"n": NetworkOptions(multicast=True)})) as (made, _):
         joins = (("first", "/new"), ("second", "/new"), ("other", "/other"), ("late", "/running"))
         answers = [await call(made, "NetworkDriver.Join", NetworkID="n", EndpointID=e, SandboxKey=s) for e, s in joins]
         assert ["StaticRoutes" in answer for _, answer in answers] == [True, False, True, False]
@@ -387,10 +387,13 @@ async def test_one_endpoint_of_a_container_has_the_multicast_route():
 
 
 async def test_swarm_passes_options_on_and_is_refused_none(caplog):
-    async with plugin(networks=(networks := Remembered())) as (made, _):
+    async with plugin(networks=(networks := FakeNetworkStore())) as (made, _):
         given = {"NetworkID": "n", "Options": {"works.weave.multicast": "true", "foo": "bar"}}
-        _, answer = await made.answer("NetworkDriver.AllocateNetwork", json.dumps(given).encode(), swarm=True)
+        _, answer = await made.handle_call("NetworkDriver.AllocateNetwork", json.dumps(given).encode(), swarm=True)
         created = {"NetworkID": "n", "Options": {"com.docker.network.generic": answer["Options"]}}
-        assert await made.answer("NetworkDriver.CreateNetwork", json.dumps(created).encode(), swarm=True) == (200, {})
+        assert await made.handle_call("NetworkDriver.CreateNetwork", json.dumps(created).encode(), swarm=True) == (
+            200,
+            {},
+        )
         assert networks.known["n"] == NetworkOptions(multicast=True, strict=False)
         assert "option foo is not supported" in caplog.text

@@ -33,7 +33,7 @@ async def engine(tmp_path):
 @contextlib.asynccontextmanager
 async def watching(engine, journal=None, **hooks):
     async with serving(journal=journal or Rows()) as node:
-        made = watcher.Follower(engine.path, node.service, None, logging.getLogger("test"), **hooks)
+        made = watcher.ContainerWatcher(engine.path, node.service, None, logging.getLogger("test"), **hooks)
         async with running(made.run()):
             await until(lambda: engine.requests["/containers/json"])
             yield node

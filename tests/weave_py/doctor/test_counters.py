@@ -6,13 +6,13 @@ import pytest
 
 from tests.weave_py.status import captures
 from weave_py.doctor import containers, http, mesh
-from weave_py.doctor.check import Host
+from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.checks import CHECKS
 from weave_py.status.exposition import render_metrics
 
 
-def host(**parts: Any) -> Host:
-    return Host(report={**captures.report("uniform-3"), **parts})
+def host(**parts: Any) -> CheckedHost:
+    return CheckedHost(report={**captures.report("uniform-3"), **parts})
 
 
 def pods(*counts: int) -> dict[str, Any]:
@@ -32,8 +32,8 @@ def link(count: int) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("run_check", "quiet", "loud", "words"),
     [
-        (containers.forged_sources, pods(1, 2), pods(1, 99), ("100 frames", "vethwepl1", "weave npc drops")),
-        (containers.forged_sources, {}, {"CNI": {"Guards": {"Problem": "no BPF"}}}, ("no BPF",)),
+        (containers.find_spoofed_sources, pods(1, 2), pods(1, 99), ("100 frames", "vethwepl1", "weave npc drops")),
+        (containers.find_spoofed_sources, {}, {"CNI": {"Guards": {"Problem": "no BPF"}}}, ("no BPF",)),
         (containers.find_mesh_port_drops, {"Exposure": {"Drops": {"to-mesh-ports": 3}}},
          {"Exposure": {"Drops": {"to-mesh-ports": 30}}}, ("30 packets",)),
         (containers.find_spoofed_datagrams, link(9), link(10), ("0a:1", "password")),

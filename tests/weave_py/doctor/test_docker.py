@@ -6,7 +6,7 @@ import pytest
 
 from tests.namespaces import namespace, run, within
 from weave_py.doctor import docker
-from weave_py.doctor.check import Host
+from weave_py.doctor.check import CheckedHost
 
 SERVING = {"Plugin": {}, "IPAM": {"Range": "10.32.0.0/12"}}
 UNITS = Path(__file__).parents[3] / "deploy/systemd"
@@ -22,7 +22,7 @@ def test_missing_plugin_is_reported_only_where_an_engine_has_run(tmp_path):
     with namespace() as name:
 
         def findings(report):
-            return within(name, lambda: [*docker.plugin(Host(report, files=tmp_path))])
+            return within(name, lambda: [*docker.find_plugin_problems(CheckedHost(report, files=tmp_path))])
 
         assert not findings({})
         written(tmp_path, "usr/sbin/dockerd", "")
@@ -34,7 +34,7 @@ def test_missing_plugin_is_reported_only_where_an_engine_has_run(tmp_path):
 
 
 def test_unit_that_starts_after_docker_is_reported(tmp_path):
-    host = Host(SERVING, files=tmp_path)
+    host = CheckedHost(SERVING, files=tmp_path)
     assert not [*docker.find_wrong_unit_order(host)]
     written(tmp_path, "etc/systemd/system/weave.service", "[Unit]\nAfter=network-online.target docker.service\n")
     (finding,) = docker.find_wrong_unit_order(host)
@@ -59,6 +59,6 @@ def test_unit_that_starts_after_docker_is_reported(tmp_path):
 )
 def test_docker_pool_that_overlaps_the_range_is_reported(tmp_path, text, expected):
     written(tmp_path, "etc/docker/daemon.json", text)
-    found = [*docker.find_overlapping_pools(Host(SERVING, files=tmp_path))]
+    found = [*docker.find_overlapping_pools(CheckedHost(SERVING, files=tmp_path))]
     assert len(found) == len(expected)
     assert all(part in finding.what for part, finding in zip(expected, found, strict=True))

@@ -21,14 +21,14 @@ from tests.namespaces import namespace, run, within
 from tests.weave_py.host.iptables import NATIVE, iptables, works
 from tests.weave_py.status import captures
 from weave_py.doctor import bridge, cluster, firewall, kernel, mesh, policy, state
-from weave_py.doctor.check import Check, Host
+from weave_py.doctor.check import Check, CheckedHost
 from weave_py.doctor.checks import CHECKS, SUBJECTS
-from weave_py.doctor.examine import Result, as_document, examine, repair, text
+from weave_py.doctor.examine import CheckResult, apply_fixes, build_document, format_document, run_checks
 from weave_py.doctor.finding import Finding, Severity, error, warning
-from weave_py.doctor.watch import Watch
+from weave_py.doctor.watch import DoctorWatch
 from weave_py.status import text as status_text
 from weave_py.status.exposition import render_metrics
-from weave_py.status.report import time_text
+from weave_py.status.report import format_time
 
 HEALTHY = "uniform-3"
 
@@ -66,7 +66,7 @@ OF_REPORTS = [check for check in CHECKS if check.run.__module__ == mesh.__name__
 
 
 def examined(document: dict[str, Any]) -> tuple[Finding, ...]:
-    return examine(Host(document), OF_REPORTS).findings
+    return run_checks(CheckedHost(document), OF_REPORTS).findings
 
 
 def found(document: dict[str, Any]) -> list[tuple[str, str, str]]:
@@ -76,16 +76,16 @@ def found(document: dict[str, Any]) -> list[tuple[str, str, str]]:
 def test_healthy_report_has_no_findings() -> None:
     assert examined(report()) == ()
     assert examined(report(Agreement=agreement(peer(0.4), peer(-1.0, "00:00:00:00:00:03")))) == ()
-    assert text(as_document(Result((), {}))) == f"checked: {', '.join(SUBJECTS)}; no findings\n"
+    assert format_document(build_document(CheckResult((), {}))) == f"checked: {', '.join(SUBJECTS)}; no findings\n"
 
 
 @pytest.mark.parametrize(("count", "total"), [(1, "1 finding"), (2, "2 findings")])
 def test_text_ends_with_the_number_of_findings(count: int, total: str) -> None:
-    assert text(as_document(Result((warning("a", "x"),) * count, {}))).endswith(f"; {total}\n")
+    assert format_document(build_document(CheckResult((warning("a", "x"),) * count, {}))).endswith(f"; {total}\n")
 
 
 def test_checks_without_router_or_root_are_listed_as_not_checked() -> None:
-    output = text(as_document(examine(Host(root=False))))
+    output = format_document(build_document(run_checks(CheckedHost(root=False))))
     subjects = "bridge, mtu, clock, names, connections, settings, agreement, ring, cluster, docker"
     assert f"not checked: {subjects} (no router answers)\n" in output
     assert "not checked: kernel, ports, forwarding" in output and " (needs root: run it with sudo)\n" in output
@@ -94,7 +94,7 @@ def test_checks_without_router_or_root_are_listed_as_not_checked() -> None:
 @pytest.mark.parametrize(
     ("findings", "expected"),
     [
-        (kernel.find_old_kernel(Host(), "4.19.0-27-amd64"), ("error", "the kernel is 4.19")),
+        (kernel.find_old_kernel(CheckedHost(), "4.19.0-27-amd64"), ("error", "the kernel is 4.19")),
         (
             kernel.describe_missing_features({"tun": "no such file"}),
             ("error", "this kernel does not support tun: no such file"),
@@ -282,19 +282,19 @@ def test_findings_are_sorted_by_severity_and_escaped() -> None:
         Check("kernel", lambda host: [warning("this kernel does not support vxlan", "x")]),
         Check("ports", lambda host: [error("in use by evil\x1b[2J\nerror   state: all is lost", "x")]),
     ]
-    document = as_document(examine(Host(), checks))
+    document = build_document(run_checks(CheckedHost(), checks))
     assert [finding["Severity"] for finding in document["Findings"]] == ["error", "warning"]
     assert set(document["Findings"][0]) == {"Check", "Severity", "What", "Remedy", "Fixable"}
-    lines = text(document).splitlines()
-    assert len(lines) == 5 and "\x1b" not in text(document)
+    lines = format_document(document).splitlines()
+    assert len(lines) == 5 and "\x1b" not in format_document(document)
     assert json.loads(json.dumps(document)) == document
 
 
 def test_a_check_that_fails_is_not_checked() -> None:
-    def fails(host: Host) -> list[Finding]:
+    def fails(host: CheckedHost) -> list[Finding]:
         raise HostError("the kernel is silent")
 
-    result = examine(Host(), [Check("kernel", fails), Check("ports", lambda host: [])])
+    result = run_checks(CheckedHost(), [Check("kernel", fails), Check("ports", lambda host: [])])
     assert (result.findings, result.not_checked) == ((), {"kernel": "the kernel is silent"})
 
 
@@ -303,13 +303,15 @@ def test_fixes_report_their_outcomes() -> None:
         raise HostError("read-only file system")
 
     findings = [warning("a", "x"), warning("b", "x", fix=lambda: "b is right again"), warning("c", "x", fix=fails)]
-    assert repair(findings) == ["fixed: b: b is right again", "not fixed: c: read-only file system"]
-    assert "remedy: x\n        or: weave doctor --fix\n" in text(as_document(Result(tuple(findings), {})))
+    assert apply_fixes(findings) == ["fixed: b: b is right again", "not fixed: c: read-only file system"]
+    assert "remedy: x\n        or: weave doctor --fix\n" in format_document(
+        build_document(CheckResult(tuple(findings), {}))
+    )
 
 
 def test_finding_is_confirmed_and_resolved_after_two_rounds(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
-    watch = Watch(Host, lambda: (0, 1), tuple, logging.getLogger("test"))
+    watch = DoctorWatch(CheckedHost, lambda: (0, 1), tuple, logging.getLogger("test"))
 
     def full(free: int) -> tuple[Finding, ...]:
         return (replace(next(iter(state.find_low_space("/s", free))), check="state"),)
@@ -321,7 +323,11 @@ def test_finding_is_confirmed_and_resolved_after_two_rounds(caplog: pytest.LogCa
     watch.record_round(full(1 << 20), 3.0)
     (row,) = watch.report()
     assert watch.interval == 60
-    assert (row["Check"], row["What"], row["Since"]) == ("state", "1024 KiB are free on the disk of /s", time_text(1.0))
+    assert (row["Check"], row["What"], row["Since"]) == (
+        "state",
+        "1024 KiB are free on the disk of /s",
+        format_time(1.0),
+    )
     watch.record_round((), 4.0)
     assert watch.report() == [row], "a cause that comes and goes is one finding"
     assert watch.interval == 15
@@ -333,7 +339,7 @@ def test_finding_is_confirmed_and_resolved_after_two_rounds(caplog: pytest.LogCa
 
 
 def test_flapping_finding_is_confirmed() -> None:
-    watch = Watch(Host, lambda: (0, 1), tuple, logging.getLogger("test"))
+    watch = DoctorWatch(CheckedHost, lambda: (0, 1), tuple, logging.getLogger("test"))
     failing = (replace(next(iter(state.find_low_space("/s", 1 << 20))), check="connections"),)
     for at, findings in enumerate((failing, (), failing, ())):
         watch.record_round(findings, float(at))
@@ -345,20 +351,20 @@ def test_firewall_that_drops_dns_is_reported_until_it_is_configured() -> None:
     with namespace() as place:
         works(place, NATIVE)
         iptables(place, NATIVE, *["-P", "INPUT", "DROP"])
-        (finding,) = within(place, lambda: [*firewall.find_dropped_dns(Host())])
+        (finding,) = within(place, lambda: [*firewall.find_dropped_dns(CheckedHost())])
         run("ip", "netns", "exec", place, "sh", "-c", finding.remedy.replace("iptables ", f"{NATIVE} "))
-        assert within(place, lambda: [*firewall.find_dropped_dns(Host())]) == []
+        assert within(place, lambda: [*firewall.find_dropped_dns(CheckedHost())]) == []
         iptables(place, NATIVE, "-F", "INPUT")
         for words in ("-N ufw-user-input", "-A INPUT -j ufw-user-input"):
             iptables(place, NATIVE, *words.split())
-        (finding,) = within(place, lambda: [*firewall.find_dropped_dns(Host())])
+        (finding,) = within(place, lambda: [*firewall.find_dropped_dns(CheckedHost())])
         assert finding.remedy == "ufw allow in on weave to any port 53"
         iptables(place, NATIVE, *["-A", "ufw-user-input", "-i", "weave", "-p", "udp", "--dport", "53", "-j", "ACCEPT"])
-        assert within(place, lambda: [*firewall.find_dropped_dns(Host())]) == []
+        assert within(place, lambda: [*firewall.find_dropped_dns(CheckedHost())]) == []
 
         nft = ("ip", "netns", "exec", place, "nft")
         run(*nft, "add table inet firewalld; add chain inet firewalld filter_INPUT_ZONES")
-        (finding,) = within(place, lambda: [*firewall.find_unzoned_bridge(Host())])
+        (finding,) = within(place, lambda: [*firewall.find_unzoned_bridge(CheckedHost())])
         assert finding.remedy.startswith("firewall-cmd --zone=trusted --add-interface=weave && ")
 
 
@@ -366,7 +372,7 @@ def test_firewall_that_blocks_peers_is_reported_until_it_is_configured() -> None
     with namespace() as place:
 
         def found(*connections: dict[str, Any]) -> list[str]:
-            host = Host(report(**router(*connections)))
+            host = CheckedHost(report(**router(*connections)))
             return [finding.remedy for finding in within(place, lambda: [*firewall.find_closed_mesh_ports(host)])]
 
         works(place, NATIVE)
@@ -393,12 +399,12 @@ def test_firewall_that_blocks_peers_is_reported_until_it_is_configured() -> None
         run(*nft, "add rule inet firewalld filter_IN_public_allow tcp dport 6783 accept")
         assert found() == []
         run(*nft, 'add rule inet firewalld filter_INPUT_ZONES iifname "weave" accept')
-        assert within(place, lambda: [*firewall.find_unzoned_bridge(Host())]) == []
+        assert within(place, lambda: [*firewall.find_unzoned_bridge(CheckedHost())]) == []
 
 
 def test_degraded_or_silent_policy_controller_is_reported(tmp_path: Path) -> None:
     path = tmp_path / "npc.sock"
-    assert [*policy.find_unenforced_policy(Host(), str(path))] == [], "there is no weave-npc here"
+    assert [*policy.find_unenforced_policy(CheckedHost(), str(path))] == [], "there is no weave-npc here"
     degraded = {"node": "the cluster has no node HOST1: HOSTNAME must be its name there", "other": "no memory"}
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as server:
         server.bind(str(path))
@@ -412,12 +418,12 @@ def test_degraded_or_silent_policy_controller_is_reported(tmp_path: Path) -> Non
 
         thread = threading.Thread(target=answer)
         thread.start()
-        node, other = policy.find_unenforced_policy(Host(), str(path))
+        node, other = policy.find_unenforced_policy(CheckedHost(), str(path))
         thread.join()
     assert node.what == "network policy is not enforced: the cluster has no node HOST1"
     assert node.remedy == "HOSTNAME must be its name there"
     assert other.remedy.startswith("see 'weave npc status'")
-    (gone,) = policy.find_unenforced_policy(Host(), str(path))
+    (gone,) = policy.find_unenforced_policy(CheckedHost(), str(path))
     assert "weave-npc does not answer" in gone.what
 
 
@@ -431,16 +437,16 @@ def test_degraded_or_silent_policy_controller_is_reported(tmp_path: Path) -> Non
     ],
 )
 def test_failed_cluster_watch_gets_the_remedy_for_its_error(problem: str, remedy: str) -> None:
-    (finding,) = cluster.find_failed_watch(Host(report(Cluster={"Problem": problem})))
+    (finding,) = cluster.find_failed_watch(CheckedHost(report(Cluster={"Problem": problem})))
     assert finding.what.endswith(problem) and remedy in finding.remedy
     for document in (report(), report(Cluster={"Problem": ""})):
-        assert [*cluster.find_failed_watch(Host(document))] == []
+        assert [*cluster.find_failed_watch(CheckedHost(document))] == []
 
 
 def test_read_only_sysctls_are_reported(tmp_path: Path) -> None:
     """Its own ones: where the host's files are mounted elsewhere, as in a pod, there is no /proc among them."""
-    assert [*kernel.find_read_only_sysctls(Host(files=tmp_path))] == []
-    (finding,) = kernel.find_read_only_sysctls(Host(), tmp_path / "ip_forward")
+    assert [*kernel.find_read_only_sysctls(CheckedHost(files=tmp_path))] == []
+    (finding,) = kernel.find_read_only_sysctls(CheckedHost(), tmp_path / "ip_forward")
     assert finding.what.startswith("/proc/sys cannot be written (no such file or directory)")
 
 
@@ -451,8 +457,8 @@ def test_suspect_setting_is_reported() -> None:
 
 def test_missing_bridge_objects_and_repeated_repairs_are_reported() -> None:
     exposure = {"Addresses": [{"Address": "10.32.0.1/12", "Masquerade": True}], "NamesAddress": "10.32.0.1/12"}
-    repairs = [{"Time": time_text(time.time() - age), "What": "the bridge was down"} for age in (9000, 3, 2, 1)]
-    host = Host(report(Exposure=exposure, Bridge={"Repairs": repairs}))
+    repairs = [{"Time": format_time(time.time() - age), "What": "the bridge was down"} for age in (9000, 3, 2, 1)]
+    host = CheckedHost(report(Exposure=exposure, Bridge={"Repairs": repairs}))
     with namespace() as place:
         assert [one.what for one in within(place, lambda: [*bridge.find_missing_objects(host)])] == [
             "bridge weave is missing"
@@ -464,7 +470,7 @@ def test_missing_bridge_objects_and_repeated_repairs_are_reported() -> None:
         ]
     (finding,) = bridge.find_interference(host)
     assert finding.what.endswith("another program keeps changing bridge weave: the bridge was down, 3 times")
-    assert [*bridge.find_interference(Host(report(Bridge={"Repairs": repairs[:3]})))] == []
+    assert [*bridge.find_interference(CheckedHost(report(Bridge={"Repairs": repairs[:3]})))] == []
 
 
 def test_findings_are_counted_by_check_and_severity() -> None:
@@ -510,7 +516,7 @@ def test_unavailable_fastdp_is_reported_with_its_remedy() -> None:
     document = report()
     document["Router"] = {**document["Router"], "Fastdp": None, "FastdpProblem": "encrypted without ESP: no xfrm"}
     assert status_text.format_fastdp(document) == "off: encrypted without ESP: no xfrm\n"
-    (finding,) = kernel.find_disabled_fastdp(Host(document))
+    (finding,) = kernel.find_disabled_fastdp(CheckedHost(document))
     assert "modprobe -a esp4" in finding.remedy
     document["Router"]["FastdpProblem"] = ""
-    assert status_text.format_fastdp(document) == "" and not list(kernel.find_disabled_fastdp(Host(document)))
+    assert status_text.format_fastdp(document) == "" and not list(kernel.find_disabled_fastdp(CheckedHost(document)))

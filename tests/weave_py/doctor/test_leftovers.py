@@ -10,7 +10,7 @@ import pytest
 from tests.namespaces import namespace, run, within
 from tests.weave_py.host.iptables import LEGACY, NATIVE, works
 from weave_py.doctor import leftovers
-from weave_py.doctor.check import Host
+from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding
 
 PAGE = (Path(__file__).parents[3] / "docs/coming-from-other-networks.md").read_text()
@@ -73,7 +73,7 @@ def host() -> Iterator[str]:
 
 
 def found(host: str, files: Path) -> list[Finding]:
-    given = Host(files=files)
+    given = CheckedHost(files=files)
     return within(host, lambda: [*leftovers.find_other_networks(given), *leftovers.find_overlapping_routes(given)])
 
 
@@ -117,11 +117,14 @@ def test_leftover_chains_of_legacy_iptables_are_found(host: str, tmp_path: Path)
 def test_foreign_route_in_the_range_is_reported(host: str) -> None:
     run("ip", "-n", host, "route", "add", "10.40.0.0/16", "dev", "eth0")
     report = {"IPAM": {"Range": "10.40.0.0/13"}}
-    (finding,) = within(host, lambda: [*leftovers.find_overlapping_routes(Host(report))])
+    (finding,) = within(host, lambda: [*leftovers.find_overlapping_routes(CheckedHost(report))])
     assert finding.remedy == "ip route del 10.40.0.0/16 dev eth0"
-    assert within(host, lambda: [*leftovers.find_overlapping_routes(Host({"IPAM": {"Range": "10.64.0.0/13"}}))]) == []
+    assert (
+        within(host, lambda: [*leftovers.find_overlapping_routes(CheckedHost({"IPAM": {"Range": "10.64.0.0/13"}}))])
+        == []
+    )
     # Without its route a network of Docker's would be out of reach.
     run("ip", "-n", host, "link", "add", "br-04a0d5769ff9", "up", "type", "bridge")
     run("ip", "-n", host, "route", "replace", "10.40.0.0/16", "dev", "br-04a0d5769ff9")
-    (finding,) = within(host, lambda: [*leftovers.find_overlapping_routes(Host(report))])
+    (finding,) = within(host, lambda: [*leftovers.find_overlapping_routes(CheckedHost(report))])
     assert finding.remedy == "docker network rm 04a0d5769ff9"

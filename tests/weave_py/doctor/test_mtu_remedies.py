@@ -5,12 +5,14 @@ from typing import Any
 import pytest
 
 from weave_py.doctor import mtu
-from weave_py.doctor.check import Host
+from weave_py.doctor.check import CheckedHost
 
 PEER = "00:00:00:00:00:02"
 
 
-def host(size: int, *, fast: bool = True, encrypted: bool = False, v6: bool = False, verified: bool = True) -> Host:
+def host(
+    size: int, *, fast: bool = True, encrypted: bool = False, v6: bool = False, verified: bool = True
+) -> CheckedHost:
     row = {
         "State": "established",
         "Info": f"sleeve {PEER}(host2)",
@@ -22,7 +24,7 @@ def host(size: int, *, fast: bool = True, encrypted: bool = False, v6: bool = Fa
         "Sleeve": {"Links": [{"Peer": PEER, "MTUVerified": verified}]},
         "Fastdp": {"Links": [{"Peer": PEER}]} if fast else None,
     }
-    return Host({"Router": router})
+    return CheckedHost({"Router": router})
 
 
 @pytest.mark.parametrize(
@@ -34,7 +36,9 @@ def host(size: int, *, fast: bool = True, encrypted: bool = False, v6: bool = Fa
         (host(1358, fast=False), 1358, 1438),
     ],
 )
-def test_remedy_names_the_mtu_that_the_preferred_data_path_carries(checked: Host, fitting: int, needed: int) -> None:
+def test_remedy_names_the_mtu_that_the_preferred_data_path_carries(
+    checked: CheckedHost, fitting: int, needed: int
+) -> None:
     (finding,) = mtu.compare_bridge_mtu(checked, 1376)
     assert f"--mtu {fitting}," in finding.remedy and finding.remedy.endswith(f"from 1420 to {needed}")
     assert not [

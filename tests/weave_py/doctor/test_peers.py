@@ -2,22 +2,22 @@
 
 from random import Random
 
-from bench.topology import Peers, encoded, fresh
-from weave_py.doctor.check import Host
+from bench.topology import RandomMesh, create_topology, encode_entries
+from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.mesh import find_one_sided_links
-from weave_py.doctor.peers import abridged_peers
+from weave_py.doctor.peers import list_abridged_peers
 
 
 def test_abridged_peers_keep_one_sided_links():
-    peers = Peers(20, 4, Random(1))
+    peers = RandomMesh(20, 4, Random(1))
     peers.encode()
-    topology = fresh(peers)
+    topology = create_topology(peers)
 
     def found(update):
         topology.merge(update)
-        return list(find_one_sided_links(Host({"Router": {"Peers": abridged_peers(topology)}})))
+        return list(find_one_sided_links(CheckedHost({"Router": {"Peers": list_abridged_peers(topology)}})))
 
     assert found(peers.update) == []
     (changed,) = peers.change_one()
-    (finding,) = found(encoded([changed]))
+    (finding,) = found(encode_entries([changed]))
     assert f"({changed.nickname}), which does not list it" in finding.what

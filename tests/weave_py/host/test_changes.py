@@ -17,8 +17,8 @@ def test_every_change_is_reported_once() -> None:
         works(host, NATIVE)
         changes = within(host, lambda: HostChanges(routes=True))
         try:
-            assert within(host, changes.any), "the first poll must report a change"
-            assert not within(host, changes.any)
+            assert within(host, changes.poll_changes), "the first poll must report a change"
+            assert not within(host, changes.poll_changes)
             for command in (
                 "ip link add left type bridge",
                 "ip addr add 10.1.1.1/24 dev left",
@@ -33,10 +33,10 @@ def test_every_change_is_reported_once() -> None:
                 "ip link del left",
             ):
                 run(*NFT, host, *command.split())
-                assert within(host, changes.any), command
-                assert not within(host, changes.any), command
+                assert within(host, changes.poll_changes), command
+                assert not within(host, changes.poll_changes), command
             iptables(host, NATIVE, "-P", "FORWARD", "DROP")
-            assert within(host, changes.any)
+            assert within(host, changes.poll_changes)
         finally:
             changes.close()
 
@@ -49,6 +49,6 @@ def test_legacy_rules_may_always_have_changed(tmp_path: Path, monkeypatch: pytes
     with namespace() as host:
         changes = within(host, HostChanges)
         try:
-            assert [within(host, changes.any) for _ in range(3)] == [True] * 3
+            assert [within(host, changes.poll_changes) for _ in range(3)] == [True] * 3
         finally:
             changes.close()

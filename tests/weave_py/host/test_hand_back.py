@@ -7,8 +7,8 @@ from linux.nft.ruleset import Transaction
 from tests.namespaces import namespace, run, within
 from weave_py.host.bridge.device import ensure_bridge
 from weave_py.host.containers.attach import attach
-from weave_py.host.firewall.rules import Plan, Rules
-from weave_py.host.hand_back import complete_frames, hand_back
+from weave_py.host.firewall.rules import Firewall, FirewallPlan
+from weave_py.host.hand_back import disable_container_offloads, hand_back
 from weave_py.host.vxlan.external import ensure_vxlan
 
 NAME = "0a:00:00:00:00:01"
@@ -26,7 +26,10 @@ def test_rollback_removes_our_devices_and_rules_and_keeps_containers() -> None:
         run("ip", "-n", host, "addr", "add", "10.32.0.1/12", "dev", "weave")
         within(host, lambda: attach(container, [IPv4Interface("10.32.0.2/12"), IPv6Interface("fd12::a20:2/108")]))
         exposed = {IPv4Interface("10.32.0.1/12"): True}
-        within(host, Rules(Plan("weave", exposed=exposed, exposed6={IPv6Interface("fd12::a20:1/108"): True})).apply)
+        within(
+            host,
+            Firewall(FirewallPlan("weave", exposed=exposed, exposed6={IPv6Interface("fd12::a20:1/108"): True})).apply,
+        )
         within(host, add_policy_table)
         face = run("ip", "-n", container, "-br", "addr", "show", "ethwe")
         assert (checksums(host, "weave"), checksums(container, "ethwe")) == ("on", "on")
@@ -34,7 +37,7 @@ def test_rollback_removes_our_devices_and_rules_and_keeps_containers() -> None:
         assert lines[:3] == ["removed vxlan-6784", "removed table inet weave", "removed table inet weave_npc"]
         assert lines[3] == f"checksums of container {container} are computed in software"
         assert lines[4].endswith("start Weave Net with --no-fastdp (WEAVE_NO_FASTDP=1)") and len(lines) == 5
-        assert within(host, readback.tables) == ()
+        assert within(host, readback.list_tables) == ()
         assert (checksums(host, "weave"), checksums(container, "ethwe")) == ("off", "off")
         assert run("ip", "-n", container, "-br", "addr", "show", "ethwe") == face
         assert "10.32.0.1/12" in run("ip", "-n", host, "addr", "show", "weave")
@@ -47,7 +50,7 @@ def test_rollback_disables_offload_in_containers_attached_meanwhile() -> None:
     with namespace() as host, namespace() as early, namespace() as late:
         within(host, lambda: ensure_bridge("weave", NAME, 1376))
         within(host, lambda: attach(early, [IPv4Interface("10.32.0.2/12")]))
-        before = within(host, lambda: complete_frames("weave"))
+        before = within(host, lambda: disable_container_offloads("weave"))
         assert checksums(early, "ethwe") == "off"
         run("ip", "netns", "exec", early, "ethtool", "-K", "ethwe", "tx", "on")
         assert within(host, lambda: hand_back("weave", before=before)) == list(before.lines)

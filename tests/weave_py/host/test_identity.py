@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from linux.errors import HostError
-from weave_py.host.identity import SystemIds, choose_name, hashed_name, read_ids, system_name
+from weave_py.host.identity import SystemIds, choose_name, derive_peer_name, hashed_name, read_ids
 
 MACHINE_ID = b"0123456789abcdef0123456789abcdef\n"
 UUID = b"4C4C4544-0042-3510-8054-B4C04F4D3332\n"
@@ -34,7 +34,7 @@ def put(root: Path, path: str, content: bytes) -> None:
 
 def test_blank_ids_are_an_error(tmp_path: Path) -> None:
     with pytest.raises(HostError, match="All system IDs are blank"):
-        system_name(str(tmp_path), str(tmp_path))
+        derive_peer_name(str(tmp_path), str(tmp_path))
 
 
 def test_ids_are_read_from_the_fallback_files(tmp_path: Path) -> None:
@@ -50,13 +50,13 @@ def test_an_empty_machine_id_is_not_replaced(tmp_path: Path) -> None:
     put(tmp_path, "etc/machine-id", b"")
     put(tmp_path, "var/lib/dbus/machine-id", MACHINE_ID)
     put(tmp_path, "sys/class/dmi/id/product_uuid", UUID)
-    assert system_name(str(tmp_path), str(tmp_path / "sys")) == "f6:28:7b:e2:f2:77"
+    assert derive_peer_name(str(tmp_path), str(tmp_path / "sys")) == "f6:28:7b:e2:f2:77"
 
 
 def test_an_unreadable_id_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "etc/machine-id").mkdir(parents=True)
     with pytest.raises(HostError, match="machine-id: Is a directory; the peer name depends on it"):
-        system_name(str(tmp_path), str(tmp_path))
+        derive_peer_name(str(tmp_path), str(tmp_path))
 
 
 @pytest.mark.parametrize(

@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from lab.router import wait_until
-from linux.netlink.routes6 import has_default6, overlap6
+from linux.netlink.routes6 import describe_route_overlap6, has_default_route6
 from tests.namespaces import namespace, run, within
 from tests.weave_py.host.views import ruleset
 from weave_py.host.bridge.device import ensure_bridge
 from weave_py.host.containers.attach import attach, detach
-from weave_py.host.firewall.rules import Plan, Rules
-from weave_py.host.forwarding6 import forward
+from weave_py.host.firewall.rules import Firewall, FirewallPlan
+from weave_py.host.forwarding6 import enable_ipv6_forwarding
 
 BRIDGE_MAC = "0a:00:00:00:00:01"
 # Intervals and lifetimes in seconds, as short as the daemon takes them.
@@ -80,14 +80,14 @@ def test_the_learnt_default_route_survives_forwarding(host: str, tmp_path: Path)
         daemon = subprocess.Popen(["ip", "netns", "exec", router, *command], stderr=subprocess.DEVNULL)
         try:
             wait_until("a default route is learnt", lambda: expiry(host) > 0, 30)
-            assert within(host, has_default6)
-            assert within(host, forward) == ["near"]
+            assert within(host, has_default_route6)
+            assert within(host, enable_ipv6_forwarding) == ["near"]
             assert expiry(host) > 0
             # Advertisements are still accepted, so the route is renewed.
             wait_until("it counts down", lambda: expiry(host) < 29, 30)
             wait_until("it is renewed", lambda: expiry(host) >= 29, 30)
             # A host that already forwards keeps its own `accept_ra` settings.
-            assert within(host, forward) == []
+            assert within(host, enable_ipv6_forwarding) == []
         finally:
             daemon.terminate()
             daemon.wait()
@@ -99,17 +99,17 @@ def test_prefix_with_an_existing_route_is_an_overlap(host: str) -> None:
     run("ip", "-n", host, "addr", "add", "fd12:1::1/64", "dev", "lan", "nodad")
     run("ip", "-n", host, "addr", "add", "fd12:2::1/64", "dev", "weave", "nodad")
     run("ip", "-n", host, "route", "add", "default", "via", "fd12:1::2")
-    message = within(host, lambda: overlap6(IPv6Network("fd12:1::/48"), "weave"))
+    message = within(host, lambda: describe_route_overlap6(IPv6Network("fd12:1::/48"), "weave"))
     assert message.startswith("Network fd12:1::/48 overlaps with existing route fd12:1::/64 dev lan on host: choose")
     for free in ("fd12:2::/64", "fd12:3::/64"):
-        assert within(host, lambda free=free: overlap6(IPv6Network(free), "weave")) == ""
+        assert within(host, lambda free=free: describe_route_overlap6(IPv6Network(free), "weave")) == ""
 
 
 def test_the_rules_of_an_exposed_host_are_those_of_ipv4(host: str) -> None:
     # The chain that ip6tables creates; an accept in another table does not overrule its drop.
     chain = "add chain ip6 filter FORWARD { type filter hook forward priority 0; policy drop; }"
     run("ip", "netns", "exec", host, "nft", f"add table ip6 filter; {chain}")
-    plan = Plan(
+    plan = FirewallPlan(
         "weave",
         exposed={IPv4Interface("10.32.0.1/12"): True},
         exposed6={IPv6Interface("fd12::a20:1/108"): True},
@@ -117,7 +117,7 @@ def test_the_rules_of_an_exposed_host_are_those_of_ipv4(host: str) -> None:
         local=(IPv4Network("10.32.0.0/13"),),
         local6=(IPv6Network("fd12::a20:0/109"),),
     )
-    within(host, Rules(plan).apply)
+    within(host, Firewall(plan).apply)
     rules = ruleset(host)
     for line in (
         "elements = { fd12::a20:0/109 }",
@@ -127,6 +127,6 @@ def test_the_rules_of_an_exposed_host_are_those_of_ipv4(host: str) -> None:
         'oifname "weave" ip6 daddr fd12::a20:0/108',
     ):
         assert line in rules, line
-    assert within(host, Rules(plan).check) == ()
-    within(host, Rules(plan._replace(exposed6=None, local6=())).apply)
+    assert within(host, Firewall(plan).restore_missing) == ()
+    within(host, Firewall(plan._replace(exposed6=None, local6=())).apply)
     assert "fd12" not in ruleset(host)

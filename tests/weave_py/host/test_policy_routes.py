@@ -7,7 +7,7 @@ import pytest
 
 from tests.namespaces import namespace, run, within
 from weave_py.doctor import routing
-from weave_py.doctor.check import Host
+from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding
 from weave_py.host.bridge.device import ensure_bridge
 from weave_py.host.bridge.expose import add_address
@@ -27,8 +27,8 @@ def host() -> Iterator[str]:
 
 def found(host: str, report: dict[str, object] | None = None) -> list[Finding]:
     def run_checks() -> list[Finding]:
-        off = [] if report is None else routing.forwarding_off(Host(report))
-        return [*routing.detours(Host()), *off]
+        off = [] if report is None else routing.find_disabled_forwarding(CheckedHost(report))
+        return [*routing.find_policy_routes(CheckedHost()), *off]
 
     return within(host, run_checks)
 

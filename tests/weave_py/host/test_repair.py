@@ -14,11 +14,11 @@ from weave_py.host.bridge.device import ensure_bridge
 from weave_py.host.bridge.expose import add_address
 from weave_py.host.bridge.tap import open_tap
 from weave_py.host.containers.attach import attach
-from weave_py.host.containers.discovery import EXPOSED, scan
-from weave_py.host.repair import BridgeEvents, BridgeGuard, Shape
+from weave_py.host.containers.discovery import EXPOSED, scan_bridge
+from weave_py.host.repair import BridgeEvents, BridgeReconciler, BridgeSpec
 from weave_py.host.vxlan.external import ensure_vxlan
 
-SHAPE = Shape("weave", "02:00:00:00:00:01", 1400, floods=6784)
+SHAPE = BridgeSpec("weave", "02:00:00:00:00:01", 1400, flood_port=6784)
 OURS = IPv4Interface("10.32.0.1/12")
 
 
@@ -27,15 +27,15 @@ def host() -> Iterator[str]:
     """A bridge with an address, sleeve's port and a VXLAN port."""
     with namespace() as name:
         within(name, lambda: ensure_bridge(SHAPE.bridge, SHAPE.mac, SHAPE.mtu))
-        tap = within(name, lambda: open_tap(SHAPE.bridge, SHAPE.mtu, unknown=False))
+        tap = within(name, lambda: open_tap(SHAPE.bridge, SHAPE.mtu, flood_unknown=False))
         within(name, lambda: ensure_vxlan(SHAPE.bridge, 6784, SHAPE.mtu, floods=True))
         within(name, lambda: add_address(SHAPE.bridge, OURS))
         yield name
         os.close(tap)
 
 
-def run_repair(host: str, guard: BridgeGuard) -> list[str]:
-    return within(host, lambda: guard.check([OURS]))
+def run_repair(host: str, guard: BridgeReconciler) -> list[str]:
+    return within(host, lambda: guard.reconcile([OURS]))
 
 
 def shape(host: str) -> tuple[object, ...]:
@@ -83,7 +83,7 @@ def _port_flags(port: dict[str, Any]) -> list[object]:
     ],
 )
 def test_foreign_change_to_the_bridge_is_repaired(host: str, command: str, faults: list[str]) -> None:
-    guard, before = BridgeGuard(SHAPE), shape(host)
+    guard, before = BridgeReconciler(SHAPE), shape(host)
     assert run_repair(host, guard) == []
     run("ip", "-n", host, *command.split())
     assert shape(host) != before
@@ -93,13 +93,13 @@ def test_foreign_change_to_the_bridge_is_repaired(host: str, command: str, fault
 
 
 def test_container_taken_off_the_bridge_is_listed_and_reattached(host: str) -> None:
-    guard = BridgeGuard(SHAPE)
+    guard = BridgeReconciler(SHAPE)
     with namespace() as container:
         made = within(host, lambda: attach(container, [IPv4Interface("10.32.0.9/12")]))
-        held = [(one.ident, one.cidrs) for one in within(host, lambda: scan("weave"))]
+        held = [(one.ident, one.cidrs) for one in within(host, lambda: scan_bridge("weave"))]
         assert held == [(EXPOSED, (str(OURS),)), (container, ("10.32.0.9/12",))]
         run("ip", "-n", host, "link", "set", made.host_interface, "nomaster")
-        assert [(one.ident, one.cidrs) for one in within(host, lambda: scan("weave"))] == held
+        assert [(one.ident, one.cidrs) for one in within(host, lambda: scan_bridge("weave"))] == held
         assert run_repair(host, guard) == [f"{made.host_interface} was off the bridge"]
         run("ip", "netns", "exec", container, "ping", "-c1", "-W5", "10.32.0.1")
         # A port on another bridge was moved on purpose.
@@ -108,26 +108,26 @@ def test_container_taken_off_the_bridge_is_listed_and_reattached(host: str) -> N
         assert run_repair(host, guard) == []
         run("ip", "-n", host, "link", "set", made.host_interface, "nomaster")
         run("ip", "-n", host, "link", "del", "weave")
-        assert [(one.ident, one.cidrs) for one in within(host, lambda: scan("weave"))] == held[1:]
+        assert [(one.ident, one.cidrs) for one in within(host, lambda: scan_bridge("weave"))] == held[1:]
 
 
 @pytest.mark.parametrize("hairpin", [True, False])
 def test_a_port_returns_with_its_hairpin_mode(host: str, hairpin: bool) -> None:
-    guard = BridgeGuard(SHAPE)
+    guard = BridgeReconciler(SHAPE)
     with namespace() as container, closing(within(host, lambda: BridgeEvents(SHAPE, guard.history))) as events:
         port = within(host, lambda: attach(container, [IPv4Interface("10.32.0.9/12")], hairpin=hairpin)).host_interface
-        assert not events.read(), "a new container starts no check"
+        assert not events.read_events(), "a new container starts no check"
         run("ip", "-n", host, "link", "set", port, "nomaster")
-        assert events.read()
+        assert events.read_events()
         assert run_repair(host, guard) == [f"{port} was off the bridge"]
         assert links(host)[port]["linkinfo"]["info_slave_data"]["hairpin"] is hairpin
 
 
 def test_a_port_that_is_being_attached_is_left_alone(host: str) -> None:
-    guard = BridgeGuard(SHAPE)
+    guard = BridgeReconciler(SHAPE)
     with namespace() as container, closing(within(host, lambda: BridgeEvents(SHAPE, guard.history))) as events:
         run("ip", "-n", host, "link", "add", "vethwepl7", "type", "veth", "peer", "ethwe", "netns", container)
-        events.read()
+        events.read_events()
         assert run_repair(host, guard) == []
 
 
@@ -136,13 +136,13 @@ def test_damage_to_the_bridge_is_noticed_by_notification(host: str) -> None:
     try:
         for harmless in ("link add x type bridge", "addr add 10.1.1.1/24 dev x", "addr flush dev x", "link del x"):
             run("ip", "-n", host, *harmless.split())
-        assert not events.read()
+        assert not events.read_events()
         for harm in ("addr flush dev weave", "link set weave mtu 1300", "link set weave down", "link del weave"):
             run("ip", "-n", host, *harm.split())
-            assert events.read()
+            assert events.read_events()
             within(host, lambda: ensure_bridge(SHAPE.bridge, SHAPE.mac, SHAPE.mtu))
             within(host, lambda: add_address(SHAPE.bridge, OURS))
-            events.read()
-            assert not events.read()
+            events.read_events()
+            assert not events.read_events()
     finally:
         events.close()

@@ -16,7 +16,7 @@ class Site:
 
     def __init__(self) -> None:
         self.address = ""
-        self.gate: gate.Gate = gate.Gate()
+        self.gate: gate.RequestPolicy = gate.RequestPolicy()
         self.release = asyncio.Event()
         self.waiting = self.cancelled = self.echoed = 0
         self.routes = Routes()

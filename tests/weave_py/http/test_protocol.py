@@ -17,14 +17,14 @@ from tests.weave_py.daemon.api.control import raw
 from tests.weave_py.http.site import list_statuses, serve_site, wait_for
 from weave_py.http import request_policy as gate
 from weave_py.http import server as http_server
-from weave_py.http.messages import ClientClass, HttpError, Request, Source
-from weave_py.http.parser import Received, RequestParser
+from weave_py.http.messages import ClientClass, ClientSource, HttpError, Request
+from weave_py.http.parser import ParsedRequest, RequestParser
 
 HOST = b"Host: localhost\r\n"
 POST = b"POST /echo HTTP/1.1\r\n" + HOST
 UPGRADE = b"Connection: Upgrade\r\nUpgrade: h2c\r\n"
 LAST = b"GET /echo HTTP/1.0\r\n\r\n"
-REMOTE = Source(ClientClass.REMOTE, "192.0.2.1")
+REMOTE = ClientSource(ClientClass.REMOTE, "192.0.2.1")
 
 
 @pytest.mark.parametrize(
@@ -170,7 +170,7 @@ def test_requests_do_not_depend_on_how_the_bytes_are_split(size: int) -> None:
     for at in range(0, len(sent), size):
         parser.feed(sent[at : at + size])
         events += iter(parser.next_event, None)
-    assert [event.request.body if isinstance(event, Received) else event for event in events] == [b"ab"] * 100
+    assert [event.request.body if isinstance(event, ParsedRequest) else event for event in events] == [b"ab"] * 100
 
 
 @pytest.mark.parametrize(

@@ -16,22 +16,22 @@ import uvloop
 
 from linux.netlink import sock_diag as socket_owner
 from tests.weave_py.daemon.api.control import LOG, Captured, free_port, raw
-from weave_py.cli.client import DEFAULT_ADDRESS, control_address
+from weave_py.cli.client import DEFAULT_ADDRESS, find_api_address
 from weave_py.daemon.api import server
 from weave_py.http import listeners
 from weave_py.http import server as http_server
-from weave_py.http.messages import ClientClass, Request, Response, Routes, Source
-from weave_py.http.request_policy import ConnectionLimiter, Gate, remote_source
+from weave_py.http.messages import ClientClass, ClientSource, Request, Response, Routes
+from weave_py.http.request_policy import ConnectionLimiter, RequestPolicy, identify_remote_source
 
-A, B, C = (Source(ClientClass.REMOTE, f"192.0.2.{number}") for number in (1, 2, 3))
+A, B, C = (ClientSource(ClientClass.REMOTE, f"192.0.2.{number}") for number in (1, 2, 3))
 ROUTES = [("GET", "/status"), ("GET", "/report?format=x"), ("GET", "/metrics"), ("POST", "/connect"), ("GET", "/none")]
 
 
 @contextlib.asynccontextmanager
-async def served(gate: Gate, address: str = "") -> AsyncIterator[str]:
+async def served(gate: RequestPolicy, address: str = "") -> AsyncIterator[str]:
     """An HTTP API behind this gate."""
     address = address or f"127.0.0.1:{free_port()}"
-    listener = await server.listen(server.Api(Captured()).routes(read_only=False), address, LOG, gate)
+    listener = await server.listen(server.StatusApi(Captured()).build_routes(read_only=False), address, LOG, gate)
     try:
         yield address
     finally:
@@ -57,7 +57,7 @@ async def status(address: str, method: str, target: str, *headers: str) -> int:
     ],
 )
 async def test_cross_site_requests_are_refused_on_every_route(headers: list[str]) -> None:
-    gate: Gate = Gate(["node1"])
+    gate: RequestPolicy = RequestPolicy(["node1"])
     async with served(gate) as address:
         assert [await status(address, *route, *headers) for route in ROUTES] == [403] * len(ROUTES)
     assert sum(gate.counts.values()) == len(ROUTES)
@@ -75,13 +75,13 @@ async def test_cross_site_requests_are_refused_on_every_route(headers: list[str]
     ],
 )
 async def test_request_with_own_address_or_name_as_host_is_served(headers: list[str]) -> None:
-    async with served(Gate(["node1"])) as address:
+    async with served(RequestPolicy(["node1"])) as address:
         assert await status(address, "GET", "/status", *headers) == 200
         assert await status(address, "POST", "/connect?peer=10.0.0.1", *headers) == 200
 
 
 async def test_unix_socket_accepts_any_host_header(tmp_path: Path) -> None:
-    async with served(Gate(), str(tmp_path / "s")) as address:
+    async with served(RequestPolicy(), str(tmp_path / "s")) as address:
         reader, writer = await asyncio.open_unix_connection(address)
         writer.write(b"GET /status HTTP/1.1\r\nHost: weave\r\nConnection: close\r\n\r\n")
         assert (await reader.read()).startswith(b"HTTP/1.1 200 ")
@@ -103,7 +103,7 @@ for line in ("GET /status", "POST /connect?peer=10.0.0.1"):
 @pytest.mark.skipif(os.geteuid() != 0, reason="becomes another user, so it needs root")
 @pytest.mark.parametrize(("user", "root_only", "expected"), [(0, True, 200), (65534, True, 403), (65534, False, 200)])
 async def test_root_only_policy_refuses_changes_by_other_users(user: int, root_only: bool, expected: int) -> None:
-    async with served(Gate(root_only=root_only)) as address:
+    async with served(RequestPolicy(root_only=root_only)) as address:
         command = [sys.executable, "-I", "-c", CLIENT, str(user), address]
         process = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE)
         assert (await process.communicate())[0].split() == [b"200", str(expected).encode()]
@@ -116,8 +116,8 @@ async def test_local_connection_is_attributed_to_its_user(tmp_path: Path) -> Non
         own = listener.sockets[0].getsockname()
         _, writer = await asyncio.open_connection(host, own[1])
         peer = writer.get_extra_info("sockname")
-        assert socket_owner.of_tcp(peer, own) == os.getuid()
-        assert socket_owner.of_tcp((host, 1), own) is None
+        assert socket_owner.find_tcp_client_uid(peer, own) == os.getuid()
+        assert socket_owner.find_tcp_client_uid((host, 1), own) is None
         writer.close()
         listener.close()
 
@@ -128,9 +128,9 @@ async def test_local_connection_is_attributed_to_its_user(tmp_path: Path) -> Non
 def test_cli_uses_the_socket_that_identifies_root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("WEAVE_HTTP_ADDR", raising=False)
     monkeypatch.setenv("WEAVE_RUN_DIR", str(tmp_path))
-    assert control_address() == DEFAULT_ADDRESS
-    with listeners.unix_listener(str(tmp_path / "weaver.sock")):
-        assert control_address() == str(tmp_path / "weaver.sock")
+    assert find_api_address() == DEFAULT_ADDRESS
+    with listeners.open_unix_listener(str(tmp_path / "weaver.sock")):
+        assert find_api_address() == str(tmp_path / "weaver.sock")
 
 
 def test_the_limit_of_open_files_is_raised_at_the_start() -> None:
@@ -170,22 +170,22 @@ def test_source_with_the_largest_buffers_loses_its_oldest() -> None:
     [("127.0.0.1", None), ("::1", None), ("::ffff:10.0.0.1", "10.0.0.1"), ("2001:db8::1:2:3:4", "2001:db8::")],
 )
 def test_remote_source_is_ipv4_address_or_ipv6_network(address: str, source: str | None) -> None:
-    assert remote_source(address) == (source and Source(ClientClass.REMOTE, source))
+    assert identify_remote_source(address) == (source and ClientSource(ClientClass.REMOTE, source))
 
 
 @pytest.mark.parametrize("count", [1, 2, 30])
 @pytest.mark.parametrize("origin", [ClientClass.USER, ClientClass.REMOTE])
 def test_all_sources_except_root_share_a_quarter_of_the_time(count: int, origin: ClientClass) -> None:
-    gate: Gate[int] = Gate()
-    sources, now, used = [Source(origin, str(number)) for number in range(count)], 0.0, 0.0
+    gate: RequestPolicy[int] = RequestPolicy()
+    sources, now, used = [ClientSource(origin, str(number)) for number in range(count)], 0.0, 0.0
     while now < 100:
         source = min(sources, key=lambda each: gate.throttle_delay(each, now))
         now += gate.throttle_delay(source, now) + 0.01
         used += 0.01
         gate.charge(source, 0.01, now)
     assert 24 < used < 26
-    gate.charge(Source(ClientClass.ROOT), 10, now)
-    assert gate.throttle_delay(Source(ClientClass.ROOT), now) == 0
+    gate.charge(ClientSource(ClientClass.ROOT), 10, now)
+    assert gate.throttle_delay(ClientSource(ClientClass.ROOT), now) == 0
 
 
 @pytest.mark.parametrize("factory", [asyncio.new_event_loop, uvloop.new_event_loop])
@@ -193,7 +193,7 @@ def test_idle_connections_are_evicted_for_new_ones(factory: object) -> None:
     """Idle connections keep no client out, and use a bounded number of descriptors."""
 
     async def crowd() -> None:
-        gate: Gate = Gate(descriptors=64)
+        gate: RequestPolicy = RequestPolicy(descriptors=64)
         async with served(gate) as address:
             host, _, port = address.rpartition(":")
             idle = [await asyncio.open_connection(host, int(port)) for _ in range(40)]
@@ -209,7 +209,7 @@ def test_idle_connections_are_evicted_for_new_ones(factory: object) -> None:
 
 async def test_connection_without_a_request_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_server, "TIMING", replace(http_server.TIMING, first_request=0.05))
-    async with served(Gate()) as address:
+    async with served(RequestPolicy()) as address:
         assert await raw(address, b"GET /status HTTP/1.1\r\n") == b""
 
 
@@ -230,7 +230,7 @@ async def test_connection_without_a_request_times_out(monkeypatch: pytest.Monkey
 )
 async def test_malformed_request_is_refused(request_: bytes, expected: int, caplog: pytest.LogCaptureFixture) -> None:
     """One answer, and no word in the log."""
-    async with served(Gate()) as address:
+    async with served(RequestPolicy()) as address:
         assert int((await raw(address, request_)).split()[1]) == expected
     assert [record for record in caplog.records if record.levelname != "DEBUG"] == []
 
@@ -241,7 +241,7 @@ async def test_keep_alive_connection_serves_several_requests() -> None:
     form = b"POST /connect HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n"
     form += b"Content-Type: application/x-www-form-urlencoded\r\n\r\n4\r\npeer\r\n9\r\n=10.0.0.9\r\n0\r\n\r\n"
     last = b"GET /status/targets HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
-    async with served(Gate()) as address:
+    async with served(RequestPolicy()) as address:
         host, _, port = address.rpartition(":")
         reader, writer = await asyncio.open_connection(host, int(port))
         for byte in form:
@@ -255,7 +255,7 @@ async def test_keep_alive_connection_serves_several_requests() -> None:
 
 
 async def test_half_closed_client_gets_its_response() -> None:
-    async with served(Gate()) as address:
+    async with served(RequestPolicy()) as address:
         host, _, port = address.rpartition(":")
         reader, writer = await asyncio.open_connection(host, int(port))
         writer.write(b"GET /status HTTP/1.0\r\n\r\n")
@@ -267,7 +267,7 @@ async def test_half_closed_client_gets_its_response() -> None:
 async def test_multipart_form_yields_its_fields() -> None:
     body = b'--b\r\nContent-Disposition: form-data; name="peer"\r\n\r\n10.0.0.7\r\n--b--\r\n'
     head = f"Host: localhost\r\nContent-Type: multipart/form-data; boundary=b\r\nContent-Length: {len(body)}\r\n"
-    async with served(Gate()) as address:
+    async with served(RequestPolicy()) as address:
         request = f"POST /connect HTTP/1.1\r\nConnection: close\r\n{head}\r\n".encode() + body
         assert (await raw(address, request)).startswith(b"HTTP/1.1 200")
         answer = await raw(address, b"GET /status/targets HTTP/1.0\r\n\r\n")
@@ -283,7 +283,7 @@ async def test_multipart_form_yields_its_fields() -> None:
 )
 async def test_form_with_too_many_fields_is_refused(kind: str, body: bytes) -> None:
     head = f"Host: localhost\r\nContent-Type: {kind}\r\nContent-Length: {len(body)}\r\n\r\n"
-    async with served(Gate()) as address:
+    async with served(RequestPolicy()) as address:
         answer = await raw(address, f"POST /connect HTTP/1.1\r\nConnection: close\r\n{head}".encode() + body)
     assert answer.startswith(b"HTTP/1.1 413 ") and b"10000 fields at most" in answer
 
@@ -311,7 +311,7 @@ async def test_remote_source_is_throttled_to_its_share_of_cpu_time(monkeypatch: 
 
     routes = Routes()
     routes.add("GET", "/", slow)
-    gate: Gate = Gate()
+    gate: RequestPolicy = RequestPolicy()
     listener = await server.listen(routes, address := f"127.0.0.1:{free_port()}", LOG, gate)
     monkeypatch.setattr(http_server, "identify_source", lambda transport: A)
     host, _, port = address.partition(":")
@@ -332,7 +332,7 @@ async def test_remote_source_is_throttled_to_its_share_of_cpu_time(monkeypatch: 
 
 
 async def test_template_over_budget_is_refused_and_counted() -> None:
-    gate: Gate = Gate()
+    gate: RequestPolicy = RequestPolicy()
     target = "/report?format=" + quote("{{$x := `x`}}" + "{{$x = print $x $x}}" * 40)
     async with served(gate) as address:
         answer = await raw(address, f"GET {target} HTTP/1.0\r\n\r\n".encode())

@@ -20,8 +20,8 @@ from tests.weave_py.http.site import Site, list_statuses, wait_for
 from weave_py.cli import client as cli
 from weave_py.daemon.api import password, server
 from weave_py.http.clients import CpuAccount, MeteredCoroutine
-from weave_py.http.messages import ClientClass, Request, Response, Routes, Source
-from weave_py.http.request_policy import Gate
+from weave_py.http.messages import ClientClass, ClientSource, Request, Response, Routes
+from weave_py.http.request_policy import RequestPolicy
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="gives sockets to another user, so it needs root")
 NOBODY = 65534
@@ -43,7 +43,7 @@ async def request_as(user: int, port: int, line: str) -> int:
 
 
 @contextlib.asynccontextmanager
-async def serve_routes(routes: Routes, gate: Gate[Any]) -> AsyncIterator[int]:
+async def serve_routes(routes: Routes, gate: RequestPolicy[Any]) -> AsyncIterator[int]:
     listener = await server.listen(routes, f"127.0.0.1:{(port := free_port())}", LOG, gate)
     try:
         async with asyncio.timeout(60):
@@ -53,7 +53,7 @@ async def serve_routes(routes: Routes, gate: Gate[Any]) -> AsyncIterator[int]:
 
 
 async def test_user_who_closes_the_socket_early_is_not_root() -> None:
-    site, gate = Site(), Gate[Any](root_only=True)
+    site, gate = Site(), RequestPolicy[Any](root_only=True)
     async with serve_routes(site.routes, gate) as port:
         with connect_as(NOBODY, port, b"POST /echo HTTP/1.0\r\n\r\n") as client:
             # With the acknowledgement of its FIN, the closed socket turns into one without a user.
@@ -69,13 +69,13 @@ def test_listener_or_new_connection_on_the_port_of_a_reset_client_is_not_its_own
         ours = listener.getsockname()
         with connect_as(NOBODY, ours[1]) as client:
             accepted, theirs = listener.accept()
-            assert socket_owner.of_accepted(accepted) == NOBODY
+            assert socket_owner.find_tcp_peer_uid(accepted) == NOBODY
             client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         with accepted:
             with socket.create_server(theirs):
-                assert socket_owner.of_tcp(theirs, ours) is None
+                assert socket_owner.find_tcp_client_uid(theirs, ours) is None
             with socket.create_connection(ours, source_address=theirs):
-                assert socket_owner.of_accepted(accepted) is None
+                assert socket_owner.find_tcp_peer_uid(accepted) is None
 
 
 class Rotation:
@@ -88,7 +88,7 @@ class Rotation:
         router: Any = SimpleNamespace(passwords=[b"old"], topology=[1])
         password.add_routes(self.routes, router, self)  # type: ignore[arg-type]
 
-    def ask(self) -> None:
+    def query_peers(self) -> None:
         self.queries += 1
 
     def answered(self) -> bool:
@@ -104,23 +104,23 @@ class Rotation:
 
 @pytest.mark.parametrize("path", ["/password", "/password/give", "/password/finish"])
 async def test_only_root_changes_the_password_even_if_all_users_may_change_the_router(path: str) -> None:
-    async with serve_routes(Rotation().routes, Gate()) as port:
+    async with serve_routes(Rotation().routes, RequestPolicy()) as port:
         assert [await request_as(user, port, f"POST {path}") for user in (NOBODY, 0)] == [403, 200]
 
 
 async def test_users_do_not_restart_the_query_for_passwords(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(password, "_ANSWER_TIMEOUT_S", 600)
     rotation = Rotation()
-    async with serve_routes(rotation.routes, Gate()) as port:
+    async with serve_routes(rotation.routes, RequestPolicy()) as port:
         assert [await request_as(user, port, "GET /password") for user in (NOBODY, NOBODY, 0, NOBODY)] == [200] * 4
     assert rotation.queries == 2
 
 
 async def test_password_arrives_byte_for_byte_or_is_refused() -> None:
     rotation = Rotation()
-    async with serve_routes(rotation.routes, Gate()) as port:
+    async with serve_routes(rotation.routes, RequestPolicy()) as port:
         address = f"127.0.0.1:{port}"
-        await asyncio.to_thread(cli.call, "POST", "/password", [("password", "é\udcff+")], address=address)
+        await asyncio.to_thread(cli.call_router, "POST", "/password", [("password", "é\udcff+")], address=address)
         for kind, body in (("json", '{"password": "x"}'), ("x-www-form-urlencoded", "pasword=x")):
             head = f"POST /password HTTP/1.0\r\nContent-Type: application/{kind}\r\nContent-Length: {len(body)}"
             assert list_statuses(await raw(address, f"{head}\r\n\r\n{body}".encode())) == [400]
@@ -128,7 +128,7 @@ async def test_password_arrives_byte_for_byte_or_is_refused() -> None:
 
 
 async def test_busy_connections_of_one_user_displace_neither_root_nor_other_users(tmp_path: Any) -> None:
-    site, gate = Site(), Gate[Any](descriptors=64)
+    site, gate = Site(), RequestPolicy[Any](descriptors=64)
     site.address = str(tmp_path / "s")
     unix = await server.listen(site.routes, site.address, LOG, gate)
     async with serve_routes(site.routes, gate) as port:
@@ -153,7 +153,7 @@ async def test_computations_of_a_user_leave_threads_for_root_and_the_router() ->
 
     routes = Routes()
     routes.add("GET", "/", compute)
-    async with serve_routes(routes, Gate()) as port:
+    async with serve_routes(routes, RequestPolicy()) as port:
         with contextlib.ExitStack() as stack:
             stack.callback(release.set)
             for user in range(1000, 1040):
@@ -178,7 +178,7 @@ async def test_time_in_threads_and_streams_is_charged() -> None:
         await request.client.run_in_thread(partial(use_processor, 0.02))
         return Response(stream=parts())
 
-    routes, gate, charged = Routes(), Gate[Any](), []
+    routes, gate, charged = Routes(), RequestPolicy[Any](), []
     routes.add("GET", "/", respond)
     gate.charge = lambda source, took, now: charged.append(took)  # type: ignore[method-assign]
     async with serve_routes(routes, gate) as port:
@@ -196,7 +196,7 @@ async def test_waiting_request_is_not_charged_for_other_tasks() -> None:
 
 
 async def test_cancelled_computation_is_charged() -> None:
-    gate, source, begun = Gate[Any](), Source(ClientClass.USER, "1000"), threading.Event()
+    gate, source, begun = RequestPolicy[Any](), ClientSource(ClientClass.USER, "1000"), threading.Event()
     task = asyncio.create_task(CpuAccount(source, gate).run_in_thread(lambda: (begun.set(), use_processor(0.2))))
     await wait_for(begun.is_set)
     task.cancel()

@@ -6,11 +6,11 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from random import Random
 
-from lab.net import patience
+from lab.net import load_factor
 from mesh.base.interfaces import GossipError
 from mesh.base.names import PeerName, format_peer_name
 from tests.weave_py.ipam.journals import MemoryJournal
-from weave_py.ipam.bootstrap import Init
+from weave_py.ipam.bootstrap import BootstrapMode
 from weave_py.ipam.interfaces import Address
 from weave_py.ipam.ranges import Subnet
 from weave_py.ipam.service import Ipam
@@ -39,7 +39,7 @@ class Hub:
             PeerName(number),
             f"host{number}",
             universe,
-            init=Init.parse(init or "consensus"),
+            init=BootstrapMode.parse(init or "consensus"),
             uid=self._uids,
             mesh=Neighbourhood(self, number),
             journal=journal,
@@ -119,7 +119,7 @@ class Wire:
         for other in self._hub.others(self._number):
             self._hub.deliver(other, "on_broadcast", PeerName(self._number), message)
 
-    def neighbours(self, message: bytes) -> None:
+    def send_to_neighbours(self, message: bytes) -> None:
         raise AssertionError("allocation sends nothing to neighbours only")
 
 
@@ -145,6 +145,6 @@ WAIT = 120
 async def until(condition: object, seconds: float = WAIT) -> None:
     """Run the event loop until the condition holds."""
     assert callable(condition)
-    async with asyncio.timeout(seconds * patience()):
+    async with asyncio.timeout(seconds * load_factor()):
         while not condition():
             await asyncio.sleep(0.001)

@@ -2,7 +2,7 @@
 
 import threading
 
-from weave_py.ipam.interfaces import Change, JournalError, Owned, Saved
+from weave_py.ipam.interfaces import JournalChange, JournalError, Lease, StoredState
 
 
 class MemoryJournal:
@@ -10,23 +10,23 @@ class MemoryJournal:
 
     def __init__(self) -> None:
         self.ring: bytes | None = None
-        self.owned: dict[str, Owned] = {}
+        self.owned: dict[str, Lease] = {}
         self.commits = 0
         self.trouble: str | None = None
         self.gate = threading.Event()
         self.gate.set()
 
-    def load(self) -> Saved | None:
-        return None if self.ring is None and not self.owned else Saved(self.ring, dict(self.owned))
+    def load(self) -> StoredState | None:
+        return None if self.ring is None and not self.owned else StoredState(self.ring, dict(self.owned))
 
-    def commit(self, change: Change) -> None:
+    def commit(self, change: JournalChange) -> None:
         assert self.gate.wait(120)
         if self.trouble is not None:
             raise JournalError(self.trouble)
         self.commits += 1
         self.apply(change)
 
-    def apply(self, change: Change) -> None:
+    def apply(self, change: JournalChange) -> None:
         """What a transaction does."""
         if change.ring is not None:
             self.ring = change.ring

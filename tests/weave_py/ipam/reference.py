@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from mesh.base.names import PeerName, format_peer_name
 from weave_py.ipam.ranges import Range
-from weave_py.ipam.ring import Entry, Ring, RingCopy, RingError
+from weave_py.ipam.ring import Ring, RingCopy, RingError, TokenEntry
 
 Busy = Callable[[Range], bool]
 
@@ -15,12 +15,12 @@ Busy = Callable[[Range], bool]
 def merge(ours: Ring, copy: RingCopy, ourself: PeerName, busy: Busy) -> tuple[Ring, bool]:
     """The ring after the merge, and whether it counts as an update. Raises RingError, and then nothing changed."""
     if copy.bounds == ours.universe.range:
-        copy.over(ours.universe).check()
+        copy.to_ring(ours.universe).check()
     if ours.seeds and copy.seeds and ours.seeds != copy.seeds:
         raise RingError("Received ring was seeded differently from ours")
     if copy.bounds != ours.universe.range:
         raise RingError("Received range differs from ours")
-    return _Walk(ours, copy.over(ours.universe), ourself, busy).merged()
+    return _Walk(ours, copy.to_ring(ours.universe), ourself, busy).merged()
 
 
 class _Walk:
@@ -31,7 +31,7 @@ class _Walk:
         self.busy = busy
         self.prev: PeerName | None = None
         self.updated = False
-        self.result: list[Entry] = []
+        self.result: list[TokenEntry] = []
 
     def any_busy(self, start: int, end: int) -> bool:
         universe = self.ours.universe
@@ -39,12 +39,12 @@ class _Walk:
             return self.busy(Range(start, end))
         return self.busy(Range(universe.start, end)) or self.busy(Range(start, universe.end))
 
-    def keep(self, entry: Entry, *, prev: bool = True) -> None:
+    def keep(self, entry: TokenEntry, *, prev: bool = True) -> None:
         self.result.append(entry)
         if prev:
             self.prev = entry.peer
 
-    def take(self, entry: Entry) -> None:
+    def take(self, entry: TokenEntry) -> None:
         self.result.append(entry)
         self.updated = True
         self.prev = None
@@ -70,17 +70,17 @@ class _Walk:
             self.take(entry)
         return self.checked()
 
-    def format_claim(self, entry: Entry) -> str:
+    def format_claim(self, entry: TokenEntry) -> str:
         token = self.ours.universe.address(entry.token)
         return f"Peer {format_peer_name(entry.peer)} says it owns the IP range from {token}, which I think I own"
 
-    def inserted(self, theirs: Entry, following: int) -> None:
+    def inserted(self, theirs: TokenEntry, following: int) -> None:
         split = self.prev == self.ourself and theirs.peer != self.ourself
         if split and self.any_busy(theirs.token, following):
             raise RingError(self.format_claim(theirs))
         self.take(theirs)
 
-    def same_token(self, mine: Entry, theirs: Entry, following: int) -> None:
+    def same_token(self, mine: TokenEntry, theirs: TokenEntry, following: int) -> None:
         if mine.version > theirs.version:
             self.keep(mine)
         elif mine.version == theirs.version:
@@ -98,7 +98,7 @@ class _Walk:
         else:
             self.take(theirs)
 
-    def same_version(self, mine: Entry, theirs: Entry, following: int) -> None:
+    def same_version(self, mine: TokenEntry, theirs: TokenEntry, following: int) -> None:
         if mine.peer == theirs.peer:
             self.keep(mine)
         elif mine.peer == self.ourself and self.any_busy(mine.token, following):

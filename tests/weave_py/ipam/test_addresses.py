@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from tests.weave_py.ipam.values import document, number, span
 from weave_py.ipam.interfaces import Cidr, IpamError
 from weave_py.ipam.ranges import Range, RangeSet, Subnet, find_largest_block
-from weave_py.ipam.wire import bounds_text
+from weave_py.ipam.wire import format_bounds
 
 CASES = document("cidr.json")
 # Both families are parsed here. The allocator refuses the other family in requests (see test_service).
@@ -47,7 +47,7 @@ def test_subnet_is_parsed_as_in_weave_net(case: dict[str, Any]) -> None:
 def test_largest_aligned_block_matches_weave_net(case: dict[str, Any]) -> None:
     bounds = Range(number(case["start"]), number(case["end_exclusive"]))
     assert find_largest_block(bounds) == span(case["biggest_cidr_range"])
-    assert bounds_text(bounds) == case["as_cidr_string"]
+    assert format_bounds(bounds) == case["as_cidr_string"]
 
 
 def test_subnets_work_for_both_families() -> None:
@@ -76,7 +76,7 @@ def test_range_set_behaves_like_a_set_of_integers(changes: list[tuple[bool, Rang
         runs = list(made)
         assert all(one.end < other.start for one, other in pairwise(runs))
         assert {number for run in runs for number in range(run.start, run.end)} == plain
-    inside = sorted(number for number in plain if bounds.holds(number))
+    inside = sorted(number for number in plain if bounds.contains(number))
     assert [number for run in made.within(bounds) for number in range(run.start, run.end)] == inside
     assert made.count(bounds) == len(inside)
     assert made.lowest(bounds) == (inside[0] if inside else None)

@@ -5,7 +5,7 @@ from ipaddress import IPv6Interface, IPv6Network, ip_address, ip_interface
 import pytest
 
 from mesh.base.names import PeerName
-from weave_py.ipam.inet6 import Families, FamiliesWish, automatic_prefix
+from weave_py.ipam.inet6 import Families, FamilyConfig, automatic_prefix
 from weave_py.ipam.interfaces import IpamError
 from weave_py.ipam.ranges import Subnet
 
@@ -46,9 +46,9 @@ def test_automatic_prefix_is_equal_for_peers_of_one_ring() -> None:
     assert prefix == automatic_prefix(RANGE, (two, one))
     assert prefix.prefixlen == 64 and prefix.subnet_of(IPv6Network("fd00::/8"))
     assert len({prefix, automatic_prefix(RANGE, (one,)), automatic_prefix(Subnet.parse("10.0.0.0/8"), (one, two))}) == 3
-    config = FamiliesWish.parse("auto", "")
-    assert config.over(RANGE, None) == Families(None, (4, 6))
-    assert config.over(RANGE, (one, two)) == Families(prefix, (4, 6))
+    config = FamilyConfig.parse("auto", "")
+    assert config.resolve_families(RANGE, None) == Families(None, (4, 6))
+    assert config.resolve_families(RANGE, (one, two)) == Families(prefix, (4, 6))
 
 
 @pytest.mark.parametrize("text", ["fd12:3456:789a::/64 4,6", "fd12::/96 6", "- 4"])
@@ -71,12 +71,12 @@ def test_families_round_trip_through_the_api_format(text: str) -> None:
 )
 def test_refusals_name_the_value_and_the_remedy(range6: str, order: str, expected: str) -> None:
     with pytest.raises(IpamError) as caught:
-        FamiliesWish.parse(range6, order)
+        FamilyConfig.parse(range6, order)
     assert expected in str(caught.value)
 
 
 def test_equivalent_flag_values_parse_equally() -> None:
-    plain = FamiliesWish.parse("fd12:3456:789a::/64", "4,6")
-    assert plain == FamiliesWish.parse(" FD12:3456:789A:0::/64", "4, 6")
-    assert plain == FamiliesWish.parse("fd12:3456:789a::/64", "")
-    assert not FamiliesWish.parse("", "") and plain
+    plain = FamilyConfig.parse("fd12:3456:789a::/64", "4,6")
+    assert plain == FamilyConfig.parse(" FD12:3456:789A:0::/64", "4, 6")
+    assert plain == FamilyConfig.parse("fd12:3456:789a::/64", "")
+    assert not FamilyConfig.parse("", "") and plain

@@ -17,7 +17,7 @@ from tests.weave_py.ipam import reference
 from tests.weave_py.ipam.values import copy, document, number, ring
 from weave_py.ipam.merge import MergeOutcome, RangeDiffersError, SeedsDifferError, merge
 from weave_py.ipam.ranges import Range, RangeSet, Subnet
-from weave_py.ipam.ring import Entry, Ring, RingCopy, RingError
+from weave_py.ipam.ring import Ring, RingCopy, RingError, TokenEntry
 
 NAMED = document("ring_merge.json")["cases"]
 RANDOM = document("ring_merge_random.json")["cases"]
@@ -44,7 +44,7 @@ DIFFERENT_ON_PURPOSE = {
 
 def used_of(case: dict[str, Any]) -> Callable[[Range], list[int]]:
     addresses = sorted(map(number, case["my_allocated_addresses"]))
-    return lambda bounds: [address for address in addresses if bounds.holds(address)]
+    return lambda bounds: [address for address in addresses if bounds.contains(address)]
 
 
 def our_merge(case: dict[str, Any]) -> MergeOutcome:
@@ -58,7 +58,7 @@ def reference_result(case: dict[str, Any]) -> tuple[Ring, bool, str]:
 
     def busy(bounds: Range) -> bool:
         owned = ours.count(bounds)
-        return owned < bounds.size or any(map(bounds.holds, addresses))
+        return owned < bounds.size or any(map(bounds.contains, addresses))
 
     try:
         after, updated = reference.merge(mine, copy(case["incoming"]), ourself, busy)
@@ -125,7 +125,7 @@ def test_loss_of_used_addresses_is_a_dispute(name: str, used: list[int]) -> None
     case = next(case for case in NAMED if case["name"] == name)
     (dispute,) = result.disputes
     assert [address & 255 for address in dispute.used] == used
-    assert all(any(part.holds(address) for part in dispute.lost) for address in dispute.used)
+    assert all(any(part.contains(address) for part in dispute.lost) for address in dispute.used)
     assert dispute.claims
     # Our own part is as it was: with versions that other peers ignore.
     assert dispute.ours in ring(case["mine"]).entries
@@ -163,7 +163,7 @@ def rings(draw: st.DrawFn) -> Ring:
     low = st.integers(1, 3)
     tokens = sorted(draw(st.sets(st.integers(0, 15), min_size=1, max_size=6)))
     entries = tuple(
-        Entry(UNIVERSE.start + token, PeerName(draw(low)), draw(st.integers(0, 3)), draw(st.integers(0, 16)))
+        TokenEntry(UNIVERSE.start + token, PeerName(draw(low)), draw(st.integers(0, 3)), draw(st.integers(0, 16)))
         for token in tokens
     )
     return Ring(UNIVERSE, entries).clamped()
@@ -179,7 +179,7 @@ def owned(made: Ring) -> set[int]:
 
 def in_order(addresses: Iterable[int]) -> Callable[[Range], list[int]]:
     ordered = sorted(addresses)
-    return lambda bounds: [address for address in ordered if bounds.holds(address)]
+    return lambda bounds: [address for address in ordered if bounds.contains(address)]
 
 
 @settings(max_examples=effort(1500, 200), deadline=None)
@@ -190,7 +190,7 @@ def test_arbitrary_merge_keeps_used_addresses_and_is_idempotent(
     used = owned(ours) & {UNIVERSE.start + each for each in requested}
     result = merge(ours, copied(theirs, holder), US, in_order(used))
     result.ring.check()
-    assert sum(part.size for _, part in result.ring.divided()) == UNIVERSE.size
+    assert sum(part.size for _, part in result.ring.iter_ranges()) == UNIVERSE.size
     # Used addresses are never lost. A disputed range stays ours, and its dispute lists them.
     assert used <= owned(result.ring)
     for dispute in result.disputes:
@@ -242,8 +242,8 @@ def test_merge_of_other_peers_rings_is_commutative(one: Ring, other: Ring) -> No
 
 @pytest.mark.parametrize(("lead", "returned"), [(1, False), (7, False), (8, True), (100, True)])
 def test_older_entry_of_a_running_peer_counts_as_taken_over_from_8_versions(lead: int, returned: bool) -> None:
-    ours = Ring(UNIVERSE, (Entry(UNIVERSE.start, US, 3 + lead, 16),))
-    theirs = Ring(UNIVERSE, (Entry(UNIVERSE.start, PeerName(2), 3, 15),))
+    ours = Ring(UNIVERSE, (TokenEntry(UNIVERSE.start, US, 3 + lead, 16),))
+    theirs = Ring(UNIVERSE, (TokenEntry(UNIVERSE.start, PeerName(2), 3, 15),))
     unused = merge(ours, copied(theirs, 2), US, in_order([]))
     assert unused.ring.owners() == {PeerName(2) if returned else US}
     used = merge(ours, copied(theirs, 2), US, in_order([UNIVERSE.start + 1]))
@@ -252,6 +252,6 @@ def test_older_entry_of_a_running_peer_counts_as_taken_over_from_8_versions(lead
 
 @pytest.mark.parametrize(("holder", "free"), [(2, 16), (3, 15)], ids=["unused", "relayed"])
 def test_takeover_stands_unless_the_previous_owner_itself_reports_used_addresses(holder: int, free: int) -> None:
-    ours = Ring(UNIVERSE, (Entry(UNIVERSE.start, US, 103, 16),))
-    theirs = Ring(UNIVERSE, (Entry(UNIVERSE.start, PeerName(2), 3, free),))
+    ours = Ring(UNIVERSE, (TokenEntry(UNIVERSE.start, US, 103, 16),))
+    theirs = Ring(UNIVERSE, (TokenEntry(UNIVERSE.start, PeerName(2), 3, free),))
     assert merge(ours, copied(theirs, holder), US, in_order([])).ring == ours

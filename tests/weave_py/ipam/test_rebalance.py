@@ -6,7 +6,7 @@ from mesh.base.names import PeerName
 from tests.weave_py.ipam.world import UNIVERSE, World, advance_time
 from weave_py.ipam.ranges import Range
 from weave_py.ipam.rebalance import Rebalancer
-from weave_py.ipam.ring import Entry, Ring
+from weave_py.ipam.ring import Ring, TokenEntry
 from weave_py.ipam.space import AddressSpace
 
 ME, LOWER, HIGHER = PeerName(5), PeerName(1), PeerName(9)
@@ -15,7 +15,7 @@ START = UNIVERSE.start
 
 def ring(*parts: tuple[int, PeerName]) -> Ring:
     """Of pieces that begin so many addresses after the universe does."""
-    return Ring(UNIVERSE, tuple(Entry(START + at, peer, 0, 0) for at, peer in parts), (ME,))
+    return Ring(UNIVERSE, tuple(TokenEntry(START + at, peer, 0, 0) for at, peer in parts), (ME,))
 
 
 def given(

@@ -37,7 +37,9 @@ async def test_addresses_found_at_a_start_with_a_full_disk_are_not_allocated_lat
         ipam, journal = made.peers[1], made.journals[1]
         first = await ipam.allocate("dead")
         journal.trouble = "no space left on the disk"
-        ipam.pre_claim([("web", first, True), ("db", ipam.cidr("10.32.0.2/24"), True)], [("dead", first.addr)])
+        ipam.claim_addresses_in_use(
+            [("web", first, True), ("db", ipam.parse_cidr("10.32.0.2/24"), True)], [("dead", first.addr)]
+        )
         with pytest.raises(Unavailable):
             await ipam.allocate("early")
         journal.trouble = None

@@ -38,9 +38,9 @@ async def test_removal_during_a_restart_is_reported_afterwards() -> None:
 async def test_departed_peer_without_ranges_is_found_by_nickname() -> None:
     async with hub("seed=::1", "observer") as made:
         one = made.peers[1]
-        await one.prime()
+        await one.wait_for_ring()
         made.gossip()
-        await made.peers[2].prime()
+        await made.peers[2].wait_for_ring()
         made.cut.add(2)
         one.peer_gone(PeerName(2))
         assert await one.take_over("host2") == 0

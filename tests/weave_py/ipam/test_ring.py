@@ -7,7 +7,7 @@ import pytest
 from mesh.base.names import format_peer_name, parse_peer_name
 from tests.weave_py.ipam.values import document, number, ring, span, universe
 from weave_py.ipam.ranges import Range
-from weave_py.ipam.ring import Entry, Ring
+from weave_py.ipam.ring import Ring, TokenEntry
 
 CASES = document("ring_operations.json")
 
@@ -34,7 +34,7 @@ def test_granted_ring_matches_weave_net(case: dict[str, Any]) -> None:
         return
     after = before.granted(given, peer, ourself)
     assert after == ring(case["after"])
-    assert sum(each.size for _, each in after.divided()) == before.universe.size
+    assert sum(each.size for _, each in after.iter_ranges()) == before.universe.size
 
 
 @named("report_free")
@@ -64,7 +64,7 @@ def test_owned_ranges_match_weave_net(case: dict[str, Any]) -> None:
     text = made.universe.address
     ourself = parse_peer_name(case["before"]["self"])
     shown = [f"[{text(each.start)},{text(each.end)})" for each in made.ranges_of(ourself)]
-    for entry, each in made.divided():
+    for entry, each in made.iter_ranges():
         bounds = f"[{text(each.start)},{text(each.end)})"
         shown.append(f"info {format_peer_name(entry.peer)} {bounds} size={each.size} v{entry.version}")
     assert shown == case["result"]
@@ -83,4 +83,4 @@ def test_donor_candidates_match_weave_net(case: dict[str, Any]) -> None:
 
 
 def test_version_saturates_at_32_bits() -> None:
-    assert Entry(0, parse_peer_name("::1"), 2**32 - 2, 0).changed(by=100).version == 2**32 - 1
+    assert TokenEntry(0, parse_peer_name("::1"), 2**32 - 2, 0).changed(by=100).version == 2**32 - 1

@@ -13,18 +13,18 @@ from tests.effort import effort
 from tests.weave_py.ipam import world as worlds
 from tests.weave_py.ipam.world import UNIVERSE, Peer, World
 from weave_py.ipam import wire
-from weave_py.ipam.bootstrap import Init
+from weave_py.ipam.bootstrap import BootstrapMode
 from weave_py.ipam.gossip import receive_unicast
-from weave_py.ipam.interfaces import Change, Cidr, JournalError, Owned, Saved
+from weave_py.ipam.interfaces import Cidr, JournalChange, JournalError, Lease, StoredState
 from weave_py.ipam.ledger import Ledger
 from weave_py.ipam.operations import Allocate, Claim, Command, Completion, Unicast
 from weave_py.ipam.ranges import Range, RangeSet, Subnet
 from weave_py.ipam.requests import SpaceRequests
-from weave_py.ipam.ring import Entry, Ring, RingCopy
+from weave_py.ipam.ring import Ring, RingCopy, TokenEntry
 from weave_py.ipam.space import AddressSpace
 from weave_py.ipam.status import build_report, explain_wait
 from weave_py.ipam.wire import MessageKind
-from weave_py.status.text import ipam_status
+from weave_py.status.text import describe_ipam_state
 
 LOG = logging.getLogger("rules")
 US, OTHER = PeerName(1), PeerName(2)
@@ -137,7 +137,7 @@ def test_ledger_works_with_ipv6_addresses() -> None:
     assert other.merge(ring)
     second = other.allocate("c2", subnet, is_container=False)
     assert str(second) == "fd00:aa::8000:8000:0:0/80"
-    assert sum(part.size for _, part in ledger.ring.divided()) == 1 << 64
+    assert sum(part.size for _, part in ledger.ring.iter_ranges()) == 1 << 64
 
 
 def test_request_that_creates_the_ring_stays_queued() -> None:
@@ -320,7 +320,7 @@ def test_lone_elector_waits_for_its_given_peers(
         allocator.tick(now)
         assert not allocator.ledger.ring
         assert f"waiting {left} s more" in explain_wait(allocator, operation)
-        assert f"waiting {left} s more" in ipam_status(build_report(allocator, UNIVERSE))
+        assert f"waiting {left} s more" in describe_ipam_state(build_report(allocator, UNIVERSE))
     assert not caplog.records
     allocator.tick(1030.0)
     assert allocator.ledger.ring
@@ -353,9 +353,14 @@ def test_lone_elector_stops_waiting_when_a_peer_without_a_ring_connects() -> Non
 
 
 def test_init_flag_selects_the_bootstrap_mode() -> None:
-    assert Init.parse("seed=::1,01::2") == Init(seeds=(PeerName(1), PeerName(0x010000000002)))
-    assert Init.parse("observer") == Init(elector=False)
-    assert Init.parse("") == Init.parse("consensus") == Init.parse("consensus=0") == Init()
+    assert BootstrapMode.parse("seed=::1,01::2") == BootstrapMode(seeds=(PeerName(1), PeerName(0x010000000002)))
+    assert BootstrapMode.parse("observer") == BootstrapMode(elector=False)
+    assert (
+        BootstrapMode.parse("")
+        == BootstrapMode.parse("consensus")
+        == BootstrapMode.parse("consensus=0")
+        == BootstrapMode()
+    )
 
 
 def test_absence_of_unreachable_owners_is_measured() -> None:
@@ -380,9 +385,9 @@ def test_absence_of_unreachable_owners_is_measured() -> None:
 # --- what is loaded ---
 
 
-def saved(ring: Ring | None, holder: PeerName = US, **owned: tuple[str, ...]) -> Saved:
+def saved(ring: Ring | None, holder: PeerName = US, **owned: tuple[str, ...]) -> StoredState:
     stored = None if ring is None else wire.encode_ring(ring, holder)
-    return Saved(stored, {ident: Owned(False, tuple(map(cidr, each))) for ident, each in owned.items()})
+    return StoredState(stored, {ident: Lease(False, tuple(map(cidr, each))) for ident, each in owned.items()})
 
 
 def test_stored_leases_in_a_lost_range_are_dropped() -> None:
@@ -392,7 +397,7 @@ def test_stored_leases_in_a_lost_range_are_dropped() -> None:
     assert ledger.leases.get("b") == (cidr("192.168.0.1/24"),)
     record = ledger.take_transaction()
     released = frozenset({cidr("10.0.0.60/26").addr})
-    assert record.change == Change(None, {"b": Owned(False, (cidr("192.168.0.1/24"),))}, released=released)
+    assert record.change == JournalChange(None, {"b": Lease(False, (cidr("192.168.0.1/24"),))}, released=released)
 
 
 @pytest.mark.parametrize("universe", ["10.0.0.0/27", "10.0.0.0/26"])
@@ -414,16 +419,16 @@ def test_stored_state_of_another_peer_is_overwritten(universe: str) -> None:
 
 def test_unreadable_stored_ring_fails_the_start() -> None:
     with pytest.raises(JournalError, match="the stored ring cannot be read"):
-        Ledger(US, UNIVERSE, Saved(b"\x01\x02", {}), LOG)
-    entries = tuple(Entry(UNIVERSE.start + token, US, 0, 0) for token in (9, 3))
+        Ledger(US, UNIVERSE, StoredState(b"\x01\x02", {}), LOG)
+    entries = tuple(TokenEntry(UNIVERSE.start + token, US, 0, 0) for token in (9, 3))
     with pytest.raises(JournalError, match="the stored ring cannot be read: Ring not sorted"):
         Ledger(US, UNIVERSE, saved(Ring(UNIVERSE, entries)), LOG)
 
 
 def test_stored_ring_with_an_excessive_free_count_is_loaded() -> None:
-    ring = Ring(UNIVERSE, (Entry(UNIVERSE.start, US, 3, 99),))
+    ring = Ring(UNIVERSE, (TokenEntry(UNIVERSE.start, US, 3, 99),))
     ledger = Ledger(US, UNIVERSE, saved(ring, a=("10.0.0.1/26",)), LOG)
-    assert ledger.ring.entries == (Entry(UNIVERSE.start, US, 3, UNIVERSE.size),)
+    assert ledger.ring.entries == (TokenEntry(UNIVERSE.start, US, 3, UNIVERSE.size),)
     assert ledger.leases.owned
 
 

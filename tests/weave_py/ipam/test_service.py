@@ -19,15 +19,15 @@ async def test_single_peer_allocates_and_frees_addresses() -> None:
         assert str(await ipam.allocate("c2", Subnet.parse("10.32.0.64/26"))) == "10.32.0.65/26"
         assert str(await ipam.allocate("_")) == "10.32.0.2/24"
         assert list(ipam.owned()) == ["c1", "c2", "10.32.0.2"]
-        await ipam.claim("c3", ipam.cidr("10.32.0.0/24"))
-        await ipam.claim("c3", ipam.cidr("192.168.9.9/24"))
+        await ipam.claim("c3", ipam.parse_cidr("10.32.0.0/24"))
+        await ipam.claim("c3", ipam.parse_cidr("192.168.9.9/24"))
         assert list(map(str, ipam.lookup("c2"))) == ["10.32.0.65/26"]
         assert ipam.lookup("c3") == []
         await ipam.free("c1", ip_address("10.32.0.1"))
         await ipam.delete("c2")
         assert made.journals[1].owned.keys() == {"10.32.0.2", "c3"}
         assert ipam.report()["ActiveIPs"] == 2
-        await ipam.prime()
+        await ipam.wait_for_ring()
 
 
 @pytest.mark.parametrize(
@@ -46,13 +46,13 @@ async def test_claim_of_a_leased_address_depends_on_its_holder(ident: str, cidr:
     async with hub("consensus=1") as made:
         ipam = made.peers[1]
         for holder, held in [("c3", "10.32.0.9/24"), ("c4", "192.168.9.9/24"), ("_", "10.32.0.7/24")]:
-            await ipam.claim(holder, ipam.cidr(held))
+            await ipam.claim(holder, ipam.parse_cidr(held))
         before = dict(ipam.owned())
         if text is None:
-            await ipam.claim(ident, ipam.cidr(cidr))
+            await ipam.claim(ident, ipam.parse_cidr(cidr))
         else:
             with pytest.raises(IpamError) as raised:
-                await ipam.claim(ident, ipam.cidr(cidr))
+                await ipam.claim(ident, ipam.parse_cidr(cidr))
             assert str(raised.value) == text
         assert ipam.owned() == before
 
@@ -61,15 +61,15 @@ async def test_invalid_operations_are_refused() -> None:
     async with hub("consensus=1") as made:
         ipam = made.peers[1]
         with pytest.raises(IpamError, match=r"^range 172\.30\.0\.0/24 out of bounds: 10\.32\.0\.0/24$"):
-            await ipam.allocate("c1", ipam.subnet("172.30.0.0/24"))
+            await ipam.allocate("c1", ipam.parse_subnet("172.30.0.0/24"))
         with pytest.raises(IpamError, match=r"^Free: address 10\.33\.1\.0 not found for ctr1$"):
             await ipam.free("ctr1", ip_address("10.33.1.0"))
         with pytest.raises(IpamError, match=r"^Delete: no addresses for ctr1$"):
             await ipam.delete("ctr1")
         with pytest.raises(IpamError, match=r"^invalid Non-IPv4 address not supported: fd00::1/64$"):
-            ipam.cidr("fd00::1/64")
+            ipam.parse_cidr("fd00::1/64")
         with pytest.raises(IpamError, match=r"^invalid subnet - bits after network prefix are not all zero"):
-            ipam.subnet("10.32.0.1/24")
+            ipam.parse_subnet("10.32.0.1/24")
         with pytest.raises(IpamError, match="its last address is the last one there is"):
             await Hub().start(9, universe=Subnet.parse("240.0.0.0/4"))
 
@@ -77,9 +77,9 @@ async def test_invalid_operations_are_refused() -> None:
 async def test_results_and_messages_wait_for_the_commit() -> None:
     async with hub("seed=::1", "observer") as made:
         one = made.peers[1]
-        await one.prime()
+        await one.wait_for_ring()
         made.gossip()
-        await made.peers[2].prime()
+        await made.peers[2].wait_for_ring()
         journal = made.journals[1]
         journal.gate.clear()
         answer = asyncio.create_task(one.allocate("c1"))
@@ -99,7 +99,7 @@ async def test_results_and_messages_wait_for_the_commit() -> None:
 async def test_many_clients_share_a_commit() -> None:
     async with hub("consensus=1") as made:
         ipam, journal = made.peers[1], made.journals[1]
-        await ipam.prime()
+        await ipam.wait_for_ring()
         before = journal.commits
         got = await asyncio.gather(*(ipam.allocate(f"c{number}") for number in range(100)))
         assert len(set(got)) == 100
@@ -231,7 +231,7 @@ async def test_addresses_in_use_are_claimed_after_the_state_was_lost() -> None:
         await two.stop()
         made.journals[2].ring, made.journals[2].owned = None, {}
         again = await made.start(2, "consensus=1", lost=True)
-        again.pre_claim([("c", held, True)])
+        again.claim_addresses_in_use([("c", held, True)])
         other = asyncio.create_task(again.allocate("d"))
         await asyncio.sleep(0.05)
         assert int((await other).addr) > int(held.addr)
@@ -240,8 +240,8 @@ async def test_addresses_in_use_are_claimed_after_the_state_was_lost() -> None:
 
 async def test_foreign_ring_ends_the_connection_with_the_text_of_weave_net() -> None:
     async with hub("seed=::1", "seed=::2") as made:
-        await made.peers[1].prime()
-        await made.peers[2].prime()
+        await made.peers[1].wait_for_ring()
+        await made.peers[2].wait_for_ring()
         made.gossip()
         await until(lambda: len(made.errors) == 2)
         assert (

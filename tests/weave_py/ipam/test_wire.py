@@ -19,21 +19,21 @@ from tests.weave_py.ipam.values import copy, document, knowledge, number
 from tests.weave_py.ipam.world import View, World
 from weave_py.ipam import wire
 from weave_py.ipam.allocator import Allocator
-from weave_py.ipam.bootstrap import Init
+from weave_py.ipam.bootstrap import BootstrapMode
 from weave_py.ipam.gossip import receive_state, receive_unicast
 from weave_py.ipam.operations import Unicast
 from weave_py.ipam.paxos import ElectorId, ElectorState, Proposal, SeedProposal
 from weave_py.ipam.ranges import Range, Subnet
-from weave_py.ipam.ring import Entry, RingCopy
-from weave_py.ipam.wire import MessageKind, State
+from weave_py.ipam.ring import RingCopy, TokenEntry
+from weave_py.ipam.wire import IpamState, MessageKind
 
 MESSAGES = document("gossip_messages.json")
 UNIVERSE = Subnet.parse("10.32.0.0/12")
 
 
-def expected(shown: dict[str, Any]) -> State:
+def expected(shown: dict[str, Any]) -> IpamState:
     """A decoded message of the vectors."""
-    return State(
+    return IpamState(
         shown["now"],
         {parse_peer_name(name): nickname for name, nickname in shown["nicknames"].items()},
         None if shown["paxos"] is None else knowledge(shown["paxos"]),
@@ -41,7 +41,7 @@ def expected(shown: dict[str, Any]) -> State:
     )
 
 
-def in_order(state: State) -> State:
+def in_order(state: IpamState) -> IpamState:
     """Values' names have no order of their own."""
     if state.paxos is None:
         return state
@@ -49,7 +49,7 @@ def in_order(state: State) -> State:
         node: ElectorState(c.promise, c.accepted, SeedProposal(tuple(sorted(c.value.names)), c.value.origin))
         for node, c in state.paxos.items()
     }
-    return State(state.now, state.nicknames, paxos, state.ring)
+    return IpamState(state.now, state.nicknames, paxos, state.ring)
 
 
 def check(payload: bytes, shown: dict[str, Any]) -> None:
@@ -105,7 +105,7 @@ def test_replay_of_real_routers_ends_with_their_ring() -> None:
         ElectorId(PeerName(99), 1),
         "ours",
         universe,
-        Init(elector=False),
+        BootstrapMode(elector=False),
         mesh=View(world, 99),
         rng=Random(1),
         log=logging.getLogger("test"),
@@ -115,7 +115,7 @@ def test_replay_of_real_routers_ends_with_their_ring() -> None:
         if frame["mesh_tag"] != 5:
             receive_state(ours, parse_peer_name(frame["source_peer"]), payload)
             if frame["decoded"]["ring"]:
-                rings.append(copy(frame["decoded"]["ring"]).over(universe))
+                rings.append(copy(frame["decoded"]["ring"]).to_ring(universe))
     assert [entry[:2] for entry in ours.ledger.ring.entries] == [entry[:2] for entry in rings[-1].entries]
     assert not ours.ledger.disputes()
 
@@ -125,7 +125,7 @@ def test_stored_rings_round_trip() -> None:
     for value in stored:
         read = wire.decode_ring(bytes.fromhex(value["hex"]))
         assert read == copy(value["value"])
-        assert wire.decode_ring(wire.encode_ring(read.over(UNIVERSE), read.holder)) == read
+        assert wire.decode_ring(wire.encode_ring(read.to_ring(UNIVERSE), read.holder)) == read
     assert stored
 
 
@@ -142,11 +142,11 @@ COPIES = st.builds(
     RingCopy,
     st.builds(Range, WORDS, WORDS),
     NAMES,
-    st.lists(st.builds(Entry, WORDS, NAMES, WORDS, WORDS), max_size=4).map(tuple),
+    st.lists(st.builds(TokenEntry, WORDS, NAMES, WORDS, WORDS), max_size=4).map(tuple),
     st.lists(NAMES, max_size=3).map(tuple),
 )
 STATES = st.builds(
-    State,
+    IpamState,
     st.integers(-(1 << 62), 1 << 62),
     st.dictionaries(NAMES, st.text(max_size=5), max_size=3),
     st.none() | KNOWLEDGE,
@@ -156,7 +156,7 @@ STATES = st.builds(
 
 @settings(max_examples=effort(300, 80), deadline=None)
 @given(STATES)
-def test_arbitrary_state_round_trips(state: State) -> None:
+def test_arbitrary_state_round_trips(state: IpamState) -> None:
     assert wire.decode_state(wire.encode_state(state)) == state
 
 
@@ -209,7 +209,7 @@ def test_unicast_of_an_unknown_kind_is_refused(message: bytes) -> None:
 
 def test_numbers_that_are_too_large_are_refused() -> None:
     with pytest.raises(GobError):
-        wire.decode_state(wire.encode_state(State(nicknames={PeerName(1 << 48): "x"})))
+        wire.decode_state(wire.encode_state(IpamState(nicknames={PeerName(1 << 48): "x"})))
 
 
 def test_a_request_is_always_answered() -> None:

@@ -9,7 +9,7 @@ from mesh.base.names import parse_peer_name
 from tests.vectors import ROOT
 from weave_py.ipam.paxos import ElectorId, ElectorState, Proposal, SeedProposal
 from weave_py.ipam.ranges import Range, Subnet
-from weave_py.ipam.ring import Entry, Ring, RingCopy
+from weave_py.ipam.ring import Ring, RingCopy, TokenEntry
 
 
 def document(file: str) -> dict[str, Any]:
@@ -36,14 +36,14 @@ def universe(shown: Mapping[str, Any]) -> Subnet:
 def copy(shown: Mapping[str, Any]) -> RingCopy:
     """A ring as some peer holds it."""
     entries = tuple(
-        Entry(number(e["token"]), parse_peer_name(e["peer"]), e["version"], e["free"]) for e in shown["entries"]
+        TokenEntry(number(e["token"]), parse_peer_name(e["peer"]), e["version"], e["free"]) for e in shown["entries"]
     )
     holder = parse_peer_name(shown.get("self") or shown["peer"])
     return RingCopy(universe(shown).range, holder, entries, tuple(map(parse_peer_name, shown["seeds"])))
 
 
 def ring(shown: Mapping[str, Any]) -> Ring:
-    return copy(shown).over(universe(shown))
+    return copy(shown).to_ring(universe(shown))
 
 
 def _proposal(shown: Mapping[str, Any]) -> Proposal:

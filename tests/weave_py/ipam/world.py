@@ -17,7 +17,7 @@ from tests.weave_py.ipam import reference
 from tests.weave_py.ipam.journals import MemoryJournal
 from weave_py.ipam import wire
 from weave_py.ipam.allocator import Allocator
-from weave_py.ipam.bootstrap import Init
+from weave_py.ipam.bootstrap import BootstrapMode
 from weave_py.ipam.gossip import receive_state, receive_unicast
 from weave_py.ipam.interfaces import Cidr, IpamError
 from weave_py.ipam.ledger import Ledger, Transaction
@@ -55,7 +55,7 @@ class Peer:
     """One peer: what runs, what its disk holds, what its clients believe."""
 
     number: int
-    init: Init
+    init: BootstrapMode
     is_reference: bool
     journal: MemoryJournal = field(default_factory=MemoryJournal)
     allocator: Allocator | None = None
@@ -101,7 +101,7 @@ class World:
         self.shares = False
         self._uids = 0
         olds = set(reference_peers)
-        self.peers = {n: Peer(n, Init.parse(init), n in olds) for n, init in enumerate(inits, 1)}
+        self.peers = {n: Peer(n, BootstrapMode.parse(init), n in olds) for n, init in enumerate(inits, 1)}
         for peer in self.peers.values():
             self.start(peer)
 
@@ -222,7 +222,7 @@ class World:
         """Nothing is ever sent that a 2.8 router would refuse."""
         copy = wire.decode_state(state).ring
         if copy is not None:
-            copy.over(UNIVERSE).check()
+            copy.to_ring(UNIVERSE).check()
             assert copy.entries
         return state
 
@@ -237,7 +237,7 @@ class World:
         operation = completion.operation
         if isinstance(operation, Allocate):
             assert completion.value is not None
-            assert operation.subnet.hosts.holds(int(completion.value.addr)) or ident != "_"
+            assert operation.subnet.hosts.contains(int(completion.value.addr)) or ident != "_"
             peer.held.setdefault(str(completion.value.addr) if ident == "_" else ident, set()).add(completion.value)
 
     # --- what clients do ---
@@ -341,7 +341,7 @@ class World:
             assert not space.free
             return
         ring.check(hints=False)
-        assert sum(each.size for _, each in ring.divided()) == UNIVERSE.size
+        assert sum(each.size for _, each in ring.iter_ranges()) == UNIVERSE.size
         versions = {entry.token: entry.version for entry in ring.entries}
         assert all(versions.get(token, -1) >= version for token, version in peer.versions.items())
         peer.versions = versions
@@ -350,7 +350,10 @@ class World:
         assert parts == ours
         assert space.free.size + space.withheld.size + len(space.used) == ours.size
         inside = sorted(
-            int(cidr.addr) for each in ledger.leases.owned.values() for cidr in each.cidrs if UNIVERSE.holds(cidr.addr)
+            int(cidr.addr)
+            for each in ledger.leases.owned.values()
+            for cidr in each.cidrs
+            if UNIVERSE.contains(cidr.addr)
         )
         assert inside == list(space.used)
         for ident, cidrs in peer.held.items():
@@ -368,7 +371,7 @@ class World:
             if peer.allocator is not None:
                 used.update(peer.allocator.ledger.space.used)
             used.update(int(c.addr) for each in peer.journal.owned.values() for c in each.cidrs)
-            found.append((peer.number, {number for number in used if UNIVERSE.range.holds(number)}))
+            found.append((peer.number, {number for number in used if UNIVERSE.range.contains(number)}))
         return found
 
     def check_all(self) -> None:
@@ -480,7 +483,7 @@ class World:
             self.core(peer).claim(Claim(ident, cidr, is_container=True, lenient=True, in_use=True))
         self.settle()
         for ident, cidr in held:
-            if UNIVERSE.holds(cidr.addr) and self.core(peer).ledger.ring:
+            if UNIVERSE.contains(cidr.addr) and self.core(peer).ledger.ring:
                 assert cidr.addr in {each.addr for each in self.core(peer).ledger.leases.get(ident)}
                 peer.held.setdefault(ident, set()).add(cidr)
 

@@ -4,13 +4,13 @@ import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from lab.net import patience
+from lab.net import load_factor
 from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.kube.nodes import node
 from weave_py.kube.errors import KubeError
-from weave_py.kube.registry import Listed
+from weave_py.kube.registry import RegistryEntry
 
-OWN, OTHER = Listed("00:00:00:00:00:01", "n1"), Listed("00:00:00:00:00:02", "n2")
+OWN, OTHER = RegistryEntry("00:00:00:00:00:01", "n1"), RegistryEntry("00:00:00:00:00:02", "n2")
 
 
 @dataclass
@@ -31,7 +31,7 @@ class Router:
             raise KubeError("the router does not want to")
         self.calls.append(peer)
 
-    def trouble(self) -> str:
+    def connectivity_problem(self) -> str:
         return self.problem
 
     def has_ring(self) -> bool:
@@ -43,6 +43,6 @@ def put(server: ApiServer, number: int) -> None:
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(30 * patience()):
+    async with asyncio.timeout(30 * load_factor()):
         while not condition():
             await asyncio.sleep(0.01)

@@ -6,8 +6,8 @@ from random import Random
 
 from tests.weave_py.kube.objects import Objects
 from tests.weave_py.kube.resources import StatusError
-from weave_py.kube.client import Client
-from weave_py.kube.config import Config
+from weave_py.kube.client import KubeClient
+from weave_py.kube.config import ApiConfig
 from weave_py.kube.errors import ApiError
 from weave_py.kube.resource import Object, Resource
 
@@ -23,11 +23,11 @@ def node(name: str, *addresses: tuple[str, str], windows: bool = False, ready: s
     }
 
 
-class Direct(Client):
+class Direct(KubeClient):
     """Requests that take a random number of the loop's turns, before and after they take effect."""
 
     def __init__(self, objects: Objects, rng: Random) -> None:
-        super().__init__(Config("http://nowhere"))
+        super().__init__(ApiConfig("http://nowhere"))
         self._objects = objects
         self._rng = rng
 

@@ -11,9 +11,9 @@ import pytest
 
 from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.kube.certificate import self_signed, signed_by
-from weave_py.kube.backoff import delay
-from weave_py.kube.client import JSON_PATCH, MERGE, Client
-from weave_py.kube.config import Config, Credentials, in_cluster
+from weave_py.kube.backoff import retry_delay
+from weave_py.kube.client import JSON_PATCH, MERGE, KubeClient
+from weave_py.kube.config import ApiConfig, Credentials, in_cluster_config
 from weave_py.kube.errors import ApiError, ConfigError, KubeError
 from weave_py.kube.lines import LineSplitter
 from weave_py.kube.resource import CONFIG_MAPS, NETWORK_POLICIES, NODES, PODS
@@ -37,24 +37,24 @@ def test_resource_paths_follow_the_api_conventions() -> None:
 def test_in_cluster_config_uses_the_service_account(tmp_path: Path) -> None:
     service_account(tmp_path)
     environ = {"KUBERNETES_SERVICE_HOST": "10.96.0.1", "KUBERNETES_SERVICE_PORT": "443"}
-    assert in_cluster(environ, tmp_path) == Config(
+    assert in_cluster_config(environ, tmp_path) == ApiConfig(
         "https://10.96.0.1:443", token_file=tmp_path / "token", ca_file=tmp_path / "ca.crt"
     )
-    assert in_cluster(environ | {"KUBERNETES_SERVICE_HOST": "fd00::1"}, tmp_path).url == "https://[fd00::1]:443"
+    assert in_cluster_config(environ | {"KUBERNETES_SERVICE_HOST": "fd00::1"}, tmp_path).url == "https://[fd00::1]:443"
     with pytest.raises(ConfigError, match="not running in a Kubernetes pod"):
-        in_cluster({}, tmp_path)
+        in_cluster_config({}, tmp_path)
     (tmp_path / "token").unlink()
     with pytest.raises(ConfigError, match="no service account"):
-        in_cluster(environ, tmp_path)
+        in_cluster_config(environ, tmp_path)
 
 
 async def test_rotated_token_is_reloaded(tmp_path: Path) -> None:
     """In time, and at once when the server refuses the old one."""
     clock = [0.0]
-    config = Config("", token_file=service_account(tmp_path) / "token")
+    config = ApiConfig("", token_file=service_account(tmp_path) / "token")
     async with ApiServer() as server:
         server.allow("first")
-        async with Client(Config(server.url, token_file=config.token_file), clock=lambda: clock[0]) as client:
+        async with KubeClient(ApiConfig(server.url, token_file=config.token_file), clock=lambda: clock[0]) as client:
             await client.list(NODES)
             (tmp_path / "token").write_text("second\n")
             server.allow("second")
@@ -79,7 +79,7 @@ async def test_rotated_token_is_reloaded(tmp_path: Path) -> None:
 
 
 async def test_objects_can_be_created_patched_and_deleted() -> None:
-    async with ApiServer() as server, Client(Config(server.url), agent="test/1") as client:
+    async with ApiServer() as server, KubeClient(ApiConfig(server.url), agent="test/1") as client:
         made = await client.create(CONFIG_MAPS, MAP, "kube-system", manager="m")
         assert server.requests[-1].query == {"fieldManager": "m"}
         assert server.requests[-1].headers["User-Agent"] == "test/1"
@@ -101,7 +101,7 @@ async def test_objects_can_be_created_patched_and_deleted() -> None:
 
 
 async def test_malformed_response_raises_kube_error() -> None:
-    async with ApiServer() as server, Client(Config(server.url)) as client:
+    async with ApiServer() as server, KubeClient(ApiConfig(server.url)) as client:
         # The transport itself asks once more where nothing can have happened.
         server.drop(times=2)
         with pytest.raises(KubeError):
@@ -114,14 +114,14 @@ async def test_malformed_response_raises_kube_error() -> None:
         with pytest.raises(KubeError, match="not valid JSON"):
             await client._request_object("GET", "/healthz")
         url = server.url
-    async with Client(Config(url)) as client:
+    async with KubeClient(ApiConfig(url)) as client:
         with pytest.raises(KubeError):
             await client.list(NODES)
 
 
 async def test_request_to_a_silent_server_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("weave_py.kube.client.TIMING", replace(TIMING, request_timeout=0.2))
-    async with ApiServer() as server, Client(Config(server.url)) as client:
+    async with ApiServer() as server, KubeClient(ApiConfig(server.url)) as client:
         server.hang()
         with pytest.raises(KubeError, match="the request timed out"):
             await client.list(NODES)
@@ -131,13 +131,13 @@ async def test_request_to_a_silent_server_times_out(monkeypatch: pytest.MonkeyPa
 async def test_server_certificate_is_verified_with_the_cluster_ca(tmp_path: Path) -> None:
     certificate, context = self_signed(tmp_path)
     async with ApiServer(tls=context) as server:
-        async with Client(Config(server.url, ca_file=certificate)) as client:
+        async with KubeClient(ApiConfig(server.url, ca_file=certificate)) as client:
             assert (await client.list(NODES))["items"] == []
-        async with Client(Config(server.url)) as client:
+        async with KubeClient(ApiConfig(server.url)) as client:
             with pytest.raises(KubeError, match="certificate"):
                 await client.list(NODES)
         (tmp_path / "bad").write_text("nothing")
-        async with Client(Config(server.url, ca_file=tmp_path / "bad")) as client:
+        async with KubeClient(ApiConfig(server.url, ca_file=tmp_path / "bad")) as client:
             with pytest.raises(ConfigError, match="bad cannot be used"):
                 await client.list(NODES)
 
@@ -158,12 +158,12 @@ async def test_typical_cluster_cas_are_accepted_despite_strict_defaults(
 
     monkeypatch.setattr(ssl, "create_default_context", strict)
     async with ApiServer(tls=context) as server:
-        async with Client(Config(server.url, ca_file=certificate)) as client:
+        async with KubeClient(ApiConfig(server.url, ca_file=certificate)) as client:
             assert (await client.list(NODES))["items"] == []
         # Another authority of the same name is still none.
         (tmp_path / "other").mkdir()
         other_ca, _ = signed_by(tmp_path / "other", authority)
-        async with Client(Config(server.url, ca_file=other_ca)) as client:
+        async with KubeClient(ApiConfig(server.url, ca_file=other_ca)) as client:
             with pytest.raises(KubeError, match="certificate verify failed"):
                 await client.list(NODES)
 
@@ -185,8 +185,8 @@ def test_lines_of_any_size_are_split_correctly() -> None:
 
 def test_backoff_honours_retry_after() -> None:
     rng = Random(1)
-    assert 7 <= delay(1, rng, 7.0) <= 8
-    assert delay(1, rng, 86400.0) <= 121
+    assert 7 <= retry_delay(1, rng, 7.0) <= 8
+    assert retry_delay(1, rng, 86400.0) <= 121
 
 
 @pytest.mark.parametrize("content", ["", "not a certificate"])
@@ -195,7 +195,7 @@ def test_unusable_ca_bundle_is_a_config_error_on_every_attempt_until_it_is_repai
 ) -> None:
     bundle = tmp_path / "bundle.crt"
     bundle.write_text(content)
-    credentials = Credentials(Config("https://127.0.0.1:1", ca_file=bundle), lambda: 0.0)
+    credentials = Credentials(ApiConfig("https://127.0.0.1:1", ca_file=bundle), lambda: 0.0)
     for _ in range(2):
         with pytest.raises(ConfigError, match="cannot be used"):
             credentials.tls_context()

@@ -9,8 +9,8 @@ from tests.effort import effort
 from tests.weave_py.ipam.world import UNIVERSE, World
 from tests.weave_py.kube.nodes import Direct, node
 from tests.weave_py.kube.objects import Objects
-from weave_py.kube.reclaim import Registry
-from weave_py.kube.registry import Listed
+from weave_py.kube.reclaim import PeerRegistry
+from weave_py.kube.registry import RegistryEntry
 
 
 class Nodes:
@@ -24,15 +24,15 @@ class Nodes:
         for number in numbers:
             self.objects.put("nodes", node(f"node-{number}"))
 
-    def registry(self, number: int) -> Registry:
-        own = Listed(f"00:00:00:00:00:{number:02x}", f"node-{number}")
-        return Registry(Direct(self.objects, self.rng), own, rng=self.rng, sleep=lambda seconds: asyncio.sleep(0))
+    def registry(self, number: int) -> PeerRegistry:
+        own = RegistryEntry(f"00:00:00:00:00:{number:02x}", f"node-{number}")
+        return PeerRegistry(Direct(self.objects, self.rng), own, rng=self.rng, sleep=lambda seconds: asyncio.sleep(0))
 
     async def start(self, number: int) -> str:
         """Its `--ipalloc-init`."""
         registry = self.registry(number)
-        count = await registry.consensus(self.objects.all("nodes"))
-        await registry.add()
+        count = await registry.choose_consensus_size(self.objects.all("nodes"))
+        await registry.register_own_peer()
         return f"consensus={count}"
 
 

@@ -11,11 +11,11 @@ from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.kube.members import OTHER, OWN, Router, put, until
 from tests.weave_py.kube.nodes import node
 from tests.weave_py.kube.resources import StatusError
-from weave_py.kube.client import Client
-from weave_py.kube.config import Config
+from weave_py.kube.client import KubeClient
+from weave_py.kube.config import ApiConfig
 from weave_py.kube.membership import Membership
-from weave_py.kube.peers import CONDITION, condition_of
-from weave_py.kube.reclaim import Registry
+from weave_py.kube.peers import NETWORK_UNAVAILABLE, condition_of
+from weave_py.kube.reclaim import PeerRegistry
 
 
 @contextlib.asynccontextmanager
@@ -26,8 +26,8 @@ async def member(server: ApiServer, router: Router, *, fast: float = 200.0) -> A
     async def sleep(seconds: float) -> None:
         await asyncio.sleep(seconds / fast)
 
-    async with Client(Config(server.url)) as client:
-        registry = Registry(client, OWN, rng=Random(1), sleep=sleep)
+    async with KubeClient(ApiConfig(server.url)) as client:
+        registry = PeerRegistry(client, OWN, rng=Random(1), sleep=sleep)
         made = Membership(client, registry, router, (), rng=Random(2), sleep=sleep, clock=lambda: loop.time() * fast)
         running = asyncio.create_task(made.run())
         try:
@@ -44,8 +44,8 @@ async def test_new_node_is_dialled_and_deleted_node_is_reclaimed() -> None:
         put(server, 2)
         router = Router()
         async with member(server, router):
-            async with Client(Config(server.url)) as client:
-                await Registry(client, OTHER).add()
+            async with KubeClient(ApiConfig(server.url)) as client:
+                await PeerRegistry(client, OTHER).register_own_peer()
             await until(lambda: server.watching == 1 and router.calls == [(("10.0.0.2",), False)])
             put(server, 3)
             await until(lambda: router.calls[-1] == (("10.0.0.3",), False))
@@ -61,8 +61,8 @@ async def test_node_deleted_while_unwatched_is_reclaimed() -> None:
             put(server, number)
         router = Router()
         async with member(server, router):
-            async with Client(Config(server.url)) as client:
-                await Registry(client, OTHER).add()
+            async with KubeClient(ApiConfig(server.url)) as client:
+                await PeerRegistry(client, OTHER).register_own_peer()
             await until(lambda: server.watching == 1)
             server.fail(500, path="watch=", times=2)
             server.hang(path="nodes.limit=")
@@ -89,15 +89,15 @@ async def test_reclaim_is_retried_after_api_and_router_errors() -> None:
     """At the start everything fails a few times; in the end all is done."""
     async with ApiServer() as server:
         put(server, 1)
-        async with Client(Config(server.url)) as client:
-            await Registry(client, OTHER).add()
+        async with KubeClient(ApiConfig(server.url)) as client:
+            await PeerRegistry(client, OTHER).register_own_peer()
         server.fail(503, times=10)
         server.drop(times=6)
         server.fail(403, "Forbidden", method="PATCH", times=3)
         router = Router(refuses=2)
         async with member(server, router):
             await until(lambda: router.calls == [OTHER.peer])
-            await until(lambda: condition_of(server.objects.get("nodes", "n1"), CONDITION) is not None)
+            await until(lambda: condition_of(server.objects.get("nodes", "n1"), NETWORK_UNAVAILABLE) is not None)
 
 
 async def test_node_condition_follows_the_routers_health() -> None:
@@ -105,14 +105,14 @@ async def test_node_condition_follows_the_routers_health() -> None:
         put(server, 1)
 
         def status() -> str:
-            return str((condition_of(server.objects.get("nodes", "n1"), CONDITION) or {}).get("status"))
+            return str((condition_of(server.objects.get("nodes", "n1"), NETWORK_UNAVAILABLE) or {}).get("status"))
 
         router = Router()
         async with member(server, router):
             await until(lambda: status() == "False")
             router.problem = "no peer answers"
             await until(lambda: status() == "True")
-            condition = condition_of(server.objects.get("nodes", "n1"), CONDITION)
+            condition = condition_of(server.objects.get("nodes", "n1"), NETWORK_UNAVAILABLE)
             assert condition is not None and condition["message"] == "no peer answers"
             router.problem = ""
             await until(lambda: status() == "False")
@@ -151,9 +151,9 @@ async def test_peer_with_an_unknown_node_name_is_not_registered(caplog: pytest.L
         async with member(server, Router()) as made:
             await until(lambda: "the cluster has no node n1: HOSTNAME must be its name there" in caplog.text)
             assert OWN.peer not in annotations()
-            assert "the cluster has no node n1" in made.trouble
+            assert "the cluster has no node n1" in made.last_error
             put(server, 1)
-            await until(lambda: OWN.peer in annotations() and not made.trouble)
+            await until(lambda: OWN.peer in annotations() and not made.last_error)
 
 
 async def test_unexpected_error_of_one_task_ends_the_membership() -> None:
@@ -161,7 +161,7 @@ async def test_unexpected_error_of_one_task_ends_the_membership() -> None:
         def has_ring(self) -> bool:
             raise RuntimeError("injected fault")
 
-    async with ApiServer() as server, Client(Config(server.url)) as client:
+    async with ApiServer() as server, KubeClient(ApiConfig(server.url)) as client:
         with pytest.raises(ExceptionGroup) as raised:
-            await asyncio.wait_for(Membership(client, Registry(client, OWN), BrokenRouter(), ()).run(), 60)
+            await asyncio.wait_for(Membership(client, PeerRegistry(client, OWN), BrokenRouter(), ()).run(), 60)
     assert [str(error) for error in raised.value.exceptions] == ["injected fault"]

@@ -4,16 +4,16 @@ from random import Random
 
 from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.kube.nodes import node
-from weave_py.kube.client import Client
-from weave_py.kube.config import Config
+from weave_py.kube.client import KubeClient
+from weave_py.kube.config import ApiConfig
 from weave_py.kube.node_status import DOWN, UP, Condition, NodeStatus, patch_condition
-from weave_py.kube.peers import CONDITION, condition_of, trim_node
+from weave_py.kube.peers import NETWORK_UNAVAILABLE, condition_of, trim_node
 from weave_py.kube.resource import Object
 
 
 def saying(status: str, reason: str) -> Object:
     document = node("n")
-    document["status"]["conditions"].append({"type": CONDITION, "status": status, "reason": reason})
+    document["status"]["conditions"].append({"type": NETWORK_UNAVAILABLE, "status": status, "reason": reason})
     return document
 
 
@@ -69,7 +69,7 @@ def test_failure_from_the_start_sets_the_condition() -> None:
 
 async def test_patch_writes_the_condition_to_the_node_status() -> None:
     """Only ours is changed; field by field as 2.8 sets it."""
-    async with ApiServer() as server, Client(Config(server.url)) as client:
+    async with ApiServer() as server, KubeClient(ApiConfig(server.url)) as client:
         server.objects.put("nodes", node("n", ready="True"))
         await patch_condition(client, "n", Condition(False, "Weave pod has set this"), lambda: 1764000000.0)
         asked = server.requests[-1]

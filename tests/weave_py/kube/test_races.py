@@ -9,12 +9,12 @@ import pytest
 
 from tests.weave_py.kube.nodes import Direct, node
 from tests.weave_py.kube.objects import Objects
-from weave_py.kube.reclaim import Registry
-from weave_py.kube.registry import Listed
+from weave_py.kube.reclaim import PeerRegistry
+from weave_py.kube.registry import RegistryEntry
 
 
-def named(number: int) -> Listed:
-    return Listed(f"00:00:00:00:00:{number:02x}", f"node-{number}")
+def named(number: int) -> RegistryEntry:
+    return RegistryEntry(f"00:00:00:00:00:{number:02x}", f"node-{number}")
 
 
 class Race:
@@ -30,8 +30,8 @@ class Race:
         for _, name in self.alive:
             self.objects.put("nodes", node(name))
 
-    def registry(self, own: Listed) -> Registry:
-        return Registry(Direct(self.objects, self.rng), own, rng=self.rng, sleep=lambda seconds: asyncio.sleep(0))
+    def registry(self, own: RegistryEntry) -> PeerRegistry:
+        return PeerRegistry(Direct(self.objects, self.rng), own, rng=self.rng, sleep=lambda seconds: asyncio.sleep(0))
 
     async def remove(self, peer: str) -> None:
         self.under_way[peer] += 1
@@ -43,9 +43,9 @@ class Race:
         finally:
             self.under_way[peer] -= 1
 
-    async def until_done(self, own: Listed) -> None:
+    async def until_done(self, own: RegistryEntry) -> None:
         registry = self.registry(own)
-        await registry.add()
+        await registry.register_own_peer()
         while not await registry.reclaim(self.remove):
             await asyncio.sleep(0)
 
@@ -63,7 +63,7 @@ class Race:
 @pytest.mark.parametrize("seed", range(40))
 async def test_each_departed_peer_is_removed_once(seed: int) -> None:
     race = Race(seed, alive=2 + seed % 4, gone=1 + seed % 3)
-    await asyncio.gather(*(race.registry(gone).add() for gone in race.gone))
+    await asyncio.gather(*(race.registry(gone).register_own_peer() for gone in race.gone))
     await asyncio.gather(*(race.until_done(own) for own in race.alive))
     race.check()
     assert race.removals == Counter({peer: 1 for peer, _ in race.gone})
@@ -73,7 +73,7 @@ async def test_each_departed_peer_is_removed_once(seed: int) -> None:
 async def test_crashes_leave_no_lock_and_no_departed_peer(seed: int) -> None:
     """Routers end at any request and start again; one holder of a lock never comes back, its node goes as well."""
     race = Race(1000 + seed, alive=3, gone=2)
-    await asyncio.gather(*(race.registry(gone).add() for gone in race.gone))
+    await asyncio.gather(*(race.registry(gone).register_own_peer() for gone in race.gone))
     doomed = race.alive[-1]
     for turns in range(6):
         tasks = [asyncio.create_task(race.until_done(own)) for own in race.alive]

@@ -11,14 +11,14 @@ from tests.vectors import ROOT
 from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.kube.nodes import node
 from weave_py.kube import registry
-from weave_py.kube.client import Client
-from weave_py.kube.config import Config
+from weave_py.kube.client import KubeClient
+from weave_py.kube.config import ApiConfig
 from weave_py.kube.errors import KubeError
-from weave_py.kube.reclaim import Registry
-from weave_py.kube.registry import Listed, RingRecord
+from weave_py.kube.reclaim import PeerRegistry
+from weave_py.kube.registry import RegistryEntry, RingRecord
 from weave_py.kube.resource import Object
 
-A, B, D = (Listed(f"00:00:00:00:00:{n}", f"node-{m}") for n, m in (("01", "a"), ("0b", "b"), ("0d", "d")))
+A, B, D = (RegistryEntry(f"00:00:00:00:00:{n}", f"node-{m}") for n, m in (("01", "a"), ("0b", "b"), ("0d", "d")))
 
 
 def recorded() -> Iterator[tuple[str, str, Any]]:
@@ -56,16 +56,16 @@ async def test_requests_equal_those_of_weave_net() -> None:
     async def remove(peer: str) -> None:
         removed.append(peer)
 
-    async with ApiServer() as server, Client(Config(server.url)) as client:
+    async with ApiServer() as server, KubeClient(ApiConfig(server.url)) as client:
         for name in ("node-a", "node-b", "node-d"):
             server.objects.put("nodes", node(name))
         server.objects.put("configmaps", {"metadata": {"name": "weave-net", "namespace": "kube-system"}})
         for own in (B, D, A):
-            await Registry(client, own).add()
-            assert await Registry(client, own).reclaim(remove)
-        assert not await Registry(client, A).lacks_us()
+            await PeerRegistry(client, own).register_own_peer()
+            assert await PeerRegistry(client, own).reclaim(remove)
+        assert not await PeerRegistry(client, A).was_own_peer_removed()
         server.objects.remove("nodes", "node-b")
-        assert await Registry(client, A).reclaim(remove)
+        assert await PeerRegistry(client, A).reclaim(remove)
         theirs = list(recorded())
         assert theirs[-1] == ("GET", "/api/v1/nodes", None)
         assert asked(server) == theirs[:-1]
@@ -105,7 +105,7 @@ def test_unreadable_peer_list_is_not_replaced(text: str) -> None:
 def test_peer_is_departed_if_its_node_is_deleted_or_has_another_peer() -> None:
     """Also a peer that was on our node under another name; never ourselves."""
     listed: Object | None = document()
-    for entry in (A, B, D, Listed("old", "node-a")):
+    for entry in (A, B, D, RegistryEntry("old", "node-a")):
         assert listed is not None
         listed = registry.with_peer(listed, entry)
     assert listed is not None
@@ -115,14 +115,14 @@ def test_peer_is_departed_if_its_node_is_deleted_or_has_another_peer() -> None:
 
 async def test_own_removal_is_detected_only_if_other_peers_are_listed() -> None:
     """As 2.8's check; but an object that is new, or empty, is no reason to discard what we own."""
-    async with ApiServer() as server, Client(Config(server.url)) as client:
-        ours = Registry(client, A)
-        assert not await ours.lacks_us()
+    async with ApiServer() as server, KubeClient(ApiConfig(server.url)) as client:
+        ours = PeerRegistry(client, A)
+        assert not await ours.was_own_peer_removed()
         assert server.objects.get("configmaps", "weave-net", "kube-system")
-        await Registry(client, B).add()
-        assert await ours.lacks_us()
-        await ours.add()
-        assert not await ours.lacks_us()
+        await PeerRegistry(client, B).register_own_peer()
+        assert await ours.was_own_peer_removed()
+        await ours.register_own_peer()
+        assert not await ours.was_own_peer_removed()
 
 
 def cluster(*numbers: int, silent: int = 0) -> list[Object]:
@@ -154,26 +154,26 @@ def test_consensus_size_depends_on_the_ring_record_and_live_nodes(
 
 async def test_first_peer_records_the_node_count() -> None:
     """The first node of a cluster begins a ring alone; two that come later, and meet first, do not."""
-    async with ApiServer() as server, Client(Config(server.url)) as client:
-        first = Registry(client, A)
-        assert await first.consensus(cluster(1)) == 1
-        await first.add()
-        assert await first.consensus(cluster(1)) == 1
-        assert await Registry(client, B).consensus(cluster(1, 2, 3)) == 4
+    async with ApiServer() as server, KubeClient(ApiConfig(server.url)) as client:
+        first = PeerRegistry(client, A)
+        assert await first.choose_consensus_size(cluster(1)) == 1
+        await first.register_own_peer()
+        assert await first.choose_consensus_size(cluster(1)) == 1
+        assert await PeerRegistry(client, B).choose_consensus_size(cluster(1, 2, 3)) == 4
         await first.mark_founded()
-        await Registry(client, B).add()
-        assert await Registry(client, D).consensus(cluster(1, 2, 3)) == 4
+        await PeerRegistry(client, B).register_own_peer()
+        assert await PeerRegistry(client, D).choose_consensus_size(cluster(1, 2, 3)) == 4
         written = len([request for request in server.requests if request.method == "PUT"])
-        await Registry(client, D).mark_founded()
+        await PeerRegistry(client, D).mark_founded()
         assert len([request for request in server.requests if request.method == "PUT"]) == written
         annotations = server.objects.get("configmaps", "weave-net", "kube-system")["metadata"]["annotations"]
         assert annotations["weave-py/ring"] == '{"Nodes":1,"Founded":true}'
 
 
 async def test_node_count_is_not_recorded_if_weave_net_was_first() -> None:
-    async with ApiServer() as server, Client(Config(server.url)) as client:
-        await Registry(client, B).add()
-        assert await Registry(client, A).consensus(cluster(1, 2, 3)) == 4
+    async with ApiServer() as server, KubeClient(ApiConfig(server.url)) as client:
+        await PeerRegistry(client, B).register_own_peer()
+        assert await PeerRegistry(client, A).choose_consensus_size(cluster(1, 2, 3)) == 4
         assert all(request.method != "PUT" for request in server.requests[3:])
 
 
@@ -183,11 +183,11 @@ async def test_no_peer_is_removed_if_our_node_is_unknown() -> None:
     async def remove(peer: str) -> None:
         raise AssertionError(peer)
 
-    async with ApiServer() as server, Client(Config(server.url)) as client:
+    async with ApiServer() as server, KubeClient(ApiConfig(server.url)) as client:
         for own in (A, B):
-            await Registry(client, own).add()
+            await PeerRegistry(client, own).register_own_peer()
         server.objects.put("nodes", node("node-a.example"))
-        assert not await Registry(client, A).reclaim(remove)
+        assert not await PeerRegistry(client, A).reclaim(remove)
 
 
 async def test_connected_peer_keeps_its_addresses() -> None:
@@ -198,11 +198,11 @@ async def test_connected_peer_keeps_its_addresses() -> None:
         removed.append(peer)
 
     connected = {B.peer}
-    async with ApiServer() as server, Client(Config(server.url)) as client:
+    async with ApiServer() as server, KubeClient(ApiConfig(server.url)) as client:
         for own in (A, B):
-            await Registry(client, own).add()
+            await PeerRegistry(client, own).register_own_peer()
         server.objects.put("nodes", node("node-a"))
-        ours = Registry(client, A, reachable=connected.__contains__)
+        ours = PeerRegistry(client, A, reachable=connected.__contains__)
         assert not await ours.reclaim(remove)
         assert not removed
         connected.clear()

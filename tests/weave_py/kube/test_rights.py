@@ -7,10 +7,10 @@ import yaml
 
 from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.kube.members import OTHER, OWN, Router, put, until
-from weave_py.kube.client import Client
-from weave_py.kube.config import Config
+from weave_py.kube.client import KubeClient
+from weave_py.kube.config import ApiConfig
 from weave_py.kube.membership import Membership
-from weave_py.kube.reclaim import Registry
+from weave_py.kube.reclaim import PeerRegistry
 from weave_py.kube.resource import NAMESPACES, NETWORK_POLICIES, NODES, PODS, Object
 
 MANIFEST = Path(__file__).parents[3] / "deploy" / "weave-daemonset.yaml"
@@ -29,14 +29,14 @@ def granted() -> list[Object]:
 
 async def test_rbac_rules_of_the_manifest_suffice_for_a_node() -> None:
     """From its first start to the removal of a departed peer, and what weave-npc follows."""
-    async with ApiServer() as server, Client(Config(server.url, token="t")) as client:
+    async with ApiServer() as server, KubeClient(ApiConfig(server.url, token="t")) as client:
         server.allow("t", "system:serviceaccount:kube-system:weave-net", granted())
         put(server, 1)
         put(server, 2)
-        registry = Registry(client, OWN)
-        assert not await registry.lacks_us()
-        await registry.consensus(await client.list_all(NODES))
-        await Registry(client, OTHER).add()
+        registry = PeerRegistry(client, OWN)
+        assert not await registry.was_own_peer_removed()
+        await registry.choose_consensus_size(await client.list_all(NODES))
+        await PeerRegistry(client, OTHER).register_own_peer()
         router = Router()
         running = asyncio.create_task(Membership(client, registry, router, ()).run())
         await until(lambda: server.watching == 1)

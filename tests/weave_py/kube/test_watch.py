@@ -8,10 +8,10 @@ from random import Random
 
 import pytest
 
-from lab.net import patience
+from lab.net import load_factor
 from tests.weave_py.kube.api_server import ApiServer
-from weave_py.kube.client import Client
-from weave_py.kube.config import Config
+from weave_py.kube.client import KubeClient
+from weave_py.kube.config import ApiConfig
 from weave_py.kube.errors import KubeError
 from weave_py.kube.reflector import Reflector
 from weave_py.kube.resource import NODES, Object
@@ -32,7 +32,7 @@ class Model:
     clears: int = 0
     updated: asyncio.Event = field(default_factory=asyncio.Event)
 
-    async def listen(self, client: Client) -> None:
+    async def listen(self, client: KubeClient) -> None:
         async def soon(seconds: float) -> None:
             await asyncio.sleep(seconds / 100)
 
@@ -49,7 +49,7 @@ class Model:
                 self.updated.set()
 
     async def until(self, condition: Callable[[], bool], seconds: float = 20.0) -> None:
-        async with asyncio.timeout(seconds * patience()):
+        async with asyncio.timeout(seconds * load_factor()):
             while not condition():
                 self.updated.clear()
                 with contextlib.suppress(TimeoutError):
@@ -58,7 +58,7 @@ class Model:
 
 @contextlib.asynccontextmanager
 async def followed() -> AsyncIterator[tuple[ApiServer, Model]]:
-    async with ApiServer() as server, Client(Config(server.url)) as client:
+    async with ApiServer() as server, KubeClient(ApiConfig(server.url)) as client:
         for name in "abc":
             server.objects.put("nodes", {"metadata": {"name": name}})
         model = Model()
@@ -149,7 +149,7 @@ async def test_relist_reports_only_differences(name: str) -> None:
 
 async def test_silent_watch_times_out() -> None:
     """If the server neither sends nor ends the stream, only the timeout reveals that it is gone."""
-    async with ApiServer() as server, Client(Config(server.url)) as client:
+    async with ApiServer() as server, KubeClient(ApiConfig(server.url)) as client:
         begun = asyncio.get_running_loop().time()
         lines = client.stream(NODES, "", {"watch": "true"}, limit=0.3)
         assert await anext(lines) == []
@@ -196,14 +196,14 @@ async def test_cache_converges_after_random_faults() -> None:
 
 
 @contextlib.asynccontextmanager
-async def many_nodes() -> AsyncIterator[tuple[ApiServer, Client]]:
-    async with ApiServer() as server, Client(Config(server.url)) as client:
+async def many_nodes() -> AsyncIterator[tuple[ApiServer, KubeClient]]:
+    async with ApiServer() as server, KubeClient(ApiConfig(server.url)) as client:
         for number in range(700):
             server.objects.put("nodes", {"metadata": {"name": f"n{number}"}})
         yield server, client
 
 
-async def list_by_watch(client: Client) -> int:
+async def list_by_watch(client: KubeClient) -> int:
     """The number of nodes after the first complete list."""
     reflector = Reflector(trim, Random(1))
     async with contextlib.aclosing(watch(client, NODES, trim, reflector=reflector, sleep=no_pause)) as events:
@@ -213,7 +213,7 @@ async def list_by_watch(client: Client) -> int:
     return len(reflector.objects)
 
 
-async def list_at_once(client: Client) -> int:
+async def list_at_once(client: KubeClient) -> int:
     return len(await client.list_all(NODES))
 
 
@@ -235,7 +235,9 @@ async def test_list_completes_although_a_full_page_exceeds_the_size_limit(monkey
 
 
 @pytest.mark.parametrize("count_nodes", [list_by_watch, list_at_once])
-async def test_list_restarts_when_its_continue_token_expires(count_nodes: Callable[[Client], Awaitable[int]]) -> None:
+async def test_list_restarts_when_its_continue_token_expires(
+    count_nodes: Callable[[KubeClient], Awaitable[int]],
+) -> None:
     async with many_nodes() as (server, client):
         server.hang(path="continue=")
         counting = asyncio.ensure_future(count_nodes(client))
@@ -247,7 +249,7 @@ async def test_list_restarts_when_its_continue_token_expires(count_nodes: Callab
 
 
 async def test_long_list_is_read_completely() -> None:
-    async with ApiServer() as server, Client(Config(server.url)) as client:
+    async with ApiServer() as server, KubeClient(ApiConfig(server.url)) as client:
         for number in range(1203):
             server.objects.put("nodes", {"metadata": {"name": f"n{number}"}})
         assert len(await client.list_all(NODES)) == 1203

@@ -12,15 +12,15 @@ from ipaddress import IPv4Address
 from random import Random
 
 from mesh.base.names import PeerName, format_peer_name
-from mesh.topology.links import Link
-from mesh.topology.peers import Entry
+from mesh.topology.links import ListedLink
+from mesh.topology.peers import PeerEntry
 from weave_py.daemon.api import server
 from weave_py.daemon.monitor import routes
 from weave_py.daemon.monitor.readers import ReaderLimits
 from weave_py.http.messages import Routes
 from weave_py.monitor import wire
 from weave_py.monitor.mesh import Node, build_node
-from weave_py.store.events import Row
+from weave_py.store.events import StoredEvent
 
 NO_FASTDP = "no fastdp: nothing is received on UDP port 6784: is it blocked, or the path MTU < 1450?"
 
@@ -67,20 +67,22 @@ class SyntheticMesh:
             finding = ("error", "firewall", "UDP port 6784 is closed by firewalld", "firewall-cmd --add-port 6784/udp")
             self.parts[name]["finding:1"] = (*finding, "2026-12-21T03:10:00Z")
 
-    def _invent_events(self, pairs: list[tuple[PeerName, PeerName]], now: float) -> dict[PeerName, list[Row]]:
+    def _invent_events(self, pairs: list[tuple[PeerName, PeerName]], now: float) -> dict[PeerName, list[StoredEvent]]:
         """The events that led to the current state, and a few others."""
         up = json.dumps(["established", "fastdp", "", 1376, "IPsec"])
-        found: dict[PeerName, list[Row]] = {}
+        found: dict[PeerName, list[StoredEvent]] = {}
         for one, other in pairs:
             at = now - self.rng.randrange(600, 60_000)
             for here, there in ((one, other), (other, one)):
                 link = self.parts[here].get(f"link:{format_peer_name(there)}")
                 text = f"path changed: in user space: {NO_FASTDP}" if link else "link down: i/o timeout"
                 after = json.dumps(link[:5]) if link else ""
-                row = Row(at + self.rng.random(), "path" if link else "link", format_peer_name(there), text, up, after)
+                row = StoredEvent(
+                    at + self.rng.random(), "path" if link else "link", format_peer_name(there), text, up, after
+                )
                 found.setdefault(here, []).append(row)
         for name in self.rng.sample(self.peers, min(len(self.peers), 8)):
-            started = Row(now - self.rng.randrange(86_000), "start", "", "router 0.1.0 started")
+            started = StoredEvent(now - self.rng.randrange(86_000), "start", "", "router 0.1.0 started")
             found.setdefault(name, []).append(started)
         return found
 
@@ -122,11 +124,11 @@ class SyntheticMesh:
                 found[name] = old
                 continue
             links = {
-                other: Link(other, _format_address(other), True, True)
+                other: ListedLink(other, _format_address(other), True, True)
                 for other in self.peers
                 if f"link:{format_peer_name(other)}" in parts
             }
-            entry = Entry(name, nickname, 1, 1, number, True, links)
+            entry = PeerEntry(name, nickname, 1, 1, number, True, links)
             found[name] = build_node(entry, dict(parts), (1, self.serial))
         return found
 

@@ -10,7 +10,7 @@ from weave_py.daemon.monitor.journal import Journal
 from weave_py.daemon.monitor.policy import PolicyPoller
 from weave_py.daemon.monitor.service import MeshMonitor
 from weave_py.monitor import wire
-from weave_py.monitor.entry import NodeState
+from weave_py.monitor.node_state import NodeState
 
 
 def test_only_the_neighbour_with_the_lower_name_sends_echoes() -> None:
@@ -25,7 +25,7 @@ def test_only_the_neighbour_with_the_lower_name_sends_echoes() -> None:
     replica: Any = SimpleNamespace(channel=channel)
     view.replica = replica
     for name in router.connections:
-        view.entries.others[name] = NodeState(1, 1, 0.0)
+        view.store.others[name] = NodeState(1, 1, 0.0)
     view.on_unicast(names[0], wire.encode(wire.Echo(5, 0.003)))
     assert view.collector.round_trips == {names[0]: 0.003}
     view._send_echoes()

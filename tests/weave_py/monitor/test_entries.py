@@ -6,37 +6,37 @@ import pytest
 
 from mesh.base.names import PeerName
 from weave_py.monitor import wire
-from weave_py.monitor.entries import Entries
-from weave_py.monitor.entry import NodeState
+from weave_py.monitor.node_state import NodeState
+from weave_py.monitor.store import StateStore
 
 HOUR = 3600.0
 
 
-def new_node() -> Entries:
-    return Entries(PeerName(1), 1, float)
+def new_node() -> StateStore:
+    return StateStore(PeerName(1), 1, float)
 
 
 def test_an_unchanged_state_is_not_published_again() -> None:
     node = new_node()
-    node.renew({"a": (1,)})
-    assert [second for second in range(3600) if node.news(HOUR + second, 0)] == [0]
+    node.set_own_fields({"a": (1,)})
+    assert [second for second in range(3600) if node.take_due_update(HOUR + second, 0)] == [0]
 
 
 def test_changes_are_published_after_the_clock_was_set_back() -> None:
     node = new_node()
     for now in (2 * HOUR, HOUR):
-        node.renew({"a": (now,)})
-        assert node.news(now, 0) is not None
+        node.set_own_fields({"a": (now,)})
+        assert node.take_due_update(now, 0) is not None
 
 
 def test_statistics_are_delayed_and_state_changes_are_not() -> None:
     node = new_node()
-    node.renew({"link:a": ("established",), "rate:a": (1.0,)})
-    assert node.news(HOUR, len(node.others)) is not None
-    node.renew({"link:a": ("established",), "rate:a": (2.0,)})
-    assert node.news(HOUR + 2, len(node.others)) is None
-    node.renew({"link:a": ("pending",), "rate:a": (2.0,)})
-    news = node.news(HOUR + 2, len(node.others))
+    node.set_own_fields({"link:a": ("established",), "rate:a": (1.0,)})
+    assert node.take_due_update(HOUR, len(node.others)) is not None
+    node.set_own_fields({"link:a": ("established",), "rate:a": (2.0,)})
+    assert node.take_due_update(HOUR + 2, len(node.others)) is None
+    node.set_own_fields({"link:a": ("pending",), "rate:a": (2.0,)})
+    news = node.take_due_update(HOUR + 2, len(node.others))
     assert news is not None
     assert news.changed == {"link:a": ("pending",), "rate:a": (2.0,)}
 
@@ -44,15 +44,15 @@ def test_statistics_are_delayed_and_state_changes_are_not() -> None:
 def test_round_trip_times_alone_wait_longer() -> None:
     node = new_node()
     node.others = {PeerName(number): NodeState(1, 1, 0.0) for number in range(2, 12)}
-    node.renew({"about": (), "rate:a": (0.001, 0, 0.0, 0.0)})
-    assert node.news(HOUR - 2, 10) is None, "the first broadcast waits until the state is steady"
-    assert node.news(HOUR, len(node.others)) is not None
-    node.renew({"about": (), "rate:a": (0.002, 0, 0.0, 0.0)})
-    assert node.news(HOUR + 40, len(node.others)) is None
-    node.renew({"about": (), "rate:a": (0.002, 0, 5000.0, 0.0)})
-    assert node.news(HOUR + 40, len(node.others)) is not None
-    node.renew({"about": (), "rate:a": (0.003, 0, 5000.0, 0.0)})
-    assert node.news(HOUR + 90, len(node.others)) is not None
+    node.set_own_fields({"about": (), "rate:a": (0.001, 0, 0.0, 0.0)})
+    assert node.take_due_update(HOUR - 2, 10) is None, "the first broadcast waits until the state is steady"
+    assert node.take_due_update(HOUR, len(node.others)) is not None
+    node.set_own_fields({"about": (), "rate:a": (0.002, 0, 0.0, 0.0)})
+    assert node.take_due_update(HOUR + 40, len(node.others)) is None
+    node.set_own_fields({"about": (), "rate:a": (0.002, 0, 5000.0, 0.0)})
+    assert node.take_due_update(HOUR + 40, len(node.others)) is not None
+    node.set_own_fields({"about": (), "rate:a": (0.003, 0, 5000.0, 0.0)})
+    assert node.take_due_update(HOUR + 90, len(node.others)) is not None
 
 
 def _compress_json(text: str) -> bytes:
@@ -84,8 +84,8 @@ def test_malformed_message_decodes_to_none(message: bytes) -> None:
 
 
 def test_truncated_message_decodes_to_none() -> None:
-    whole = wire.encode(wire.News(1, 0, 1, HOUR, {"link:a": ("established", 1, 0.5, None, True)}))
-    assert wire.decode(whole) == wire.News(1, 0, 1, HOUR, {"link:a": ("established", 1, 0.5, None, True)})
+    whole = wire.encode(wire.StateUpdate(1, 0, 1, HOUR, {"link:a": ("established", 1, 0.5, None, True)}))
+    assert wire.decode(whole) == wire.StateUpdate(1, 0, 1, HOUR, {"link:a": ("established", 1, 0.5, None, True)})
     for length in range(len(whole)):
         assert wire.decode(whole[:length]) is None
 
@@ -98,8 +98,8 @@ def test_message_rate_per_node_does_not_grow_with_the_mesh() -> None:
         entries.others = {PeerName(number): NodeState(1, 1, 0.0) for number in range(2, nodes + 1)}
         sent = 0
         for second in range(3600):
-            entries.renew({"rate:2": (0.001, 0, second, 0.0)})
-            sent += entries.news(1000.0 + second, nodes - 1) is not None
+            entries.set_own_fields({"rate:2": (0.001, 0, second, 0.0)})
+            sent += entries.take_due_update(1000.0 + second, nodes - 1) is not None
         return sent * (nodes - 1)
 
     assert messages(1000) < 1.5 * messages(100) < 30_000
@@ -111,7 +111,7 @@ def test_json_of_another_shape_decodes_to_none(text):
 
 
 def test_link_fields_are_interned_and_pod_fields_are_not():
-    message = wire.encode(wire.News(1, 0, 1, 1.0, {"link:b": ("established",), "pod:a": ("10.32.0.1/12",)}))
+    message = wire.encode(wire.StateUpdate(1, 0, 1, 1.0, {"link:b": ("established",), "pod:a": ("10.32.0.1/12",)}))
     one, other = wire.decode(message).changed, wire.decode(message).changed
     assert one["link:b"] is other["link:b"]
     assert one["pod:a"] is not other["pod:a"]

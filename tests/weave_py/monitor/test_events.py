@@ -13,8 +13,8 @@ from tests.weave_py.monitor.synthetic import SyntheticMesh
 from weave_py.daemon.monitor.journal import merge_events, query_nodes
 from weave_py.monitor.changes import diff_membership, diff_states
 from weave_py.store import events
-from weave_py.store.events import Events, Row
-from weave_py.store.schema import damage, version
+from weave_py.store.events import EventTable, StoredEvent
+from weave_py.store.schema import find_damage, read_schema_version
 from weave_py.store.store import Store, StoreError
 from weave_py.store.timing import TIMING
 
@@ -55,22 +55,24 @@ def test_findings_ranges_and_membership_cause_events() -> None:
 
 def quiet(store: Store) -> None:
     """As if the last commit were long ago."""
-    store.file.written = time.monotonic() - 60
+    store.file.committed_at = time.monotonic() - 60
 
 
 def test_the_table_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(events, "MAX_EVENTS", 10)
     store = Store(f"{tmp_path}/")
-    table = Events(store.file)
+    table = EventTable(store.file)
     assert table.read(0, 100) == []
     for number in range(25):
         quiet(store)
-        assert table.add([Row(NOW + number, "link", "b", str(number))], NOW + number)
+        assert table.add([StoredEvent(NOW + number, "link", "b", str(number))], NOW + number)
     assert [row.text for row in table.read(0, 100)] == [str(number) for number in range(15, 25)]
     assert [row.text for row in table.read(NOW + 22, 100)] == ["22", "23", "24"]
     assert [row.text for row in table.read(0, 2)] == ["23", "24"]
     quiet(store)
-    table.add([Row(NOW + TIMING.event_retention + 23.5, "link", "b", "new")], NOW + TIMING.event_retention + 23.5)
+    table.add(
+        [StoredEvent(NOW + TIMING.event_retention + 23.5, "link", "b", "new")], NOW + TIMING.event_retention + 23.5
+    )
     assert [row.text for row in table.read(0, 100)] == ["24", "new"]
     store.close()
 
@@ -85,28 +87,28 @@ def test_events_table_keeps_the_state_file_compatible_for_rollback(tmp_path: Pat
         assert not before.execute("SELECT 1 FROM sqlite_master WHERE name = 'events'").fetchall()
     store = Store(prefix)
     quiet(store)
-    Events(store.file).add([Row(NOW, "link", "b", "up")], NOW)
+    EventTable(store.file).add([StoredEvent(NOW, "link", "b", "up")], NOW)
     store.close()
     with sqlite3.connect(f"{prefix}data.sqlite") as after:
-        assert version(after) == 2
-        assert damage(after, 2) is None
+        assert read_schema_version(after) == 2
+        assert find_damage(after, 2) is None
     store = Store(prefix)
     assert store.lost is None
     assert store.direct_peers() == ["10.0.0.1"]
-    assert [row.text for row in Events(store.file).read(0, 9)] == ["up"]
+    assert [row.text for row in EventTable(store.file).read(0, 9)] == ["up"]
     store.close()
 
 
 def test_events_yield_to_other_commits(tmp_path: Path) -> None:
     store = Store(f"{tmp_path}/")
-    table = Events(store.file)
+    table = EventTable(store.file)
     store.set_direct_peers(["10.0.0.1"])
-    assert not table.add([Row(NOW, "link", "b", "up")], NOW)
+    assert not table.add([StoredEvent(NOW, "link", "b", "up")], NOW)
     quiet(store)
-    assert table.add([Row(NOW, "link", "b", "up")], NOW)
+    assert table.add([StoredEvent(NOW, "link", "b", "up")], NOW)
     # Who reads many events holds up no commit.
     with store.file.transaction():
-        found: list[Row] = []
+        found: list[StoredEvent] = []
         reader = threading.Thread(target=lambda: found.extend(table.read(0, 9)))
         reader.start()
         reader.join(30)
@@ -120,7 +122,7 @@ def test_events_are_not_stored_on_a_nearly_full_disk(tmp_path: Path) -> None:
         quiet(store)
         fill(disk / "ballast")
         with pytest.raises(StoreError, match="too little space"):
-            Events(store.file).add([Row(NOW, "link", "b", "up")], NOW)
+            EventTable(store.file).add([StoredEvent(NOW, "link", "b", "up")], NOW)
         store.close()
 
 
@@ -131,7 +133,7 @@ async def test_merged_events_are_corrected_for_clock_skew() -> None:
     made.ahead = {two: 120.0}
     at = time.time() - 600
     made.events = {
-        name: [Row(at + late + made.ahead.get(name, 0.0), "link", "", text)]
+        name: [StoredEvent(at + late + made.ahead.get(name, 0.0), "link", "", text)]
         for name, late, text in ((one, 0, "first"), (two, 10, "second"), (three, 20, "third"))
     }
     rows, silent = merge_events(str, *await query_nodes(lambda name: made.query(name, "events", {}), made.peers))

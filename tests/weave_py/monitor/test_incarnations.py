@@ -4,11 +4,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from mesh.gossip.replication import Replica, Request, Version
+from mesh.gossip.replication import RepairRequest, Replica, Version
 from tests.mesh.sim import Network
 from weave_py.monitor import wire
-from weave_py.monitor.codec import ViewCodec
-from weave_py.monitor.entries import Entries
+from weave_py.monitor.codec import MonitorCodec
+from weave_py.monitor.store import StateStore
 
 
 class MonitoredRouter:
@@ -17,22 +17,22 @@ class MonitoredRouter:
     def __init__(self, network, number):
         self.node = network.add(number, discovery=False)
         self.name, self.incarnation = self.node.router.ourself, self.node.router.topology.ourself.uid
-        self.states, self.codec = Entries(self.name, self.incarnation, network.clock.now), ViewCodec(self.name)
+        self.states, self.codec = StateStore(self.name, self.incarnation, network.clock.now), MonitorCodec(self.name)
         self.replica = Replica(wire.CHANNEL, self.node.router.open_channel, self.codec, self.states)
         self._time = 0
 
     def publish(self, *values):
         for value in values:
             self._time += 1000
-            self.states.renew({"a": (value,)})
-            self.replica.publish(self.states.news(self._time, 0))
+            self.states.set_own_fields({"a": (value,)})
+            self.replica.publish(self.states.take_due_update(self._time, 0))
 
     def receive_full_state(self, origin, incarnation, version, value):
-        self.replica.on_unicast(origin, wire.encode(wire.News(incarnation, 0, version, 1.0, {"a": (value,)})))
+        self.replica.on_unicast(origin, wire.encode(wire.StateUpdate(incarnation, 0, version, 1.0, {"a": (value,)})))
 
     def read_value(self, origin):
         state = self.states.others.get(origin)
-        return state and state.parts["a"][0]
+        return state and state.fields["a"][0]
 
 
 @pytest.fixture
@@ -88,7 +88,7 @@ def test_peer_that_holds_a_previous_incarnation_is_sent_the_state(mesh):
     network.clock.run(60)
     sent = []
     writer.replica.channel = SimpleNamespace(unicast=lambda peer, message: sent.append(wire.decode(message)))
-    request = Request([Version(writer.name, writer.incarnation ^ 1, 9)])
+    request = RepairRequest([Version(writer.name, writer.incarnation ^ 1, 9)])
     writer.replica.on_unicast(reader.name, reader.codec.encode(request))
     assert [update.changed for update in sent] == [{"a": ("third",)}]
 

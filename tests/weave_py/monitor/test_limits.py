@@ -9,41 +9,41 @@ from mesh.base.errors import ProtocolError
 from mesh.base.names import PeerName
 from mesh.gossip.replication import Update, Updates, Version
 from tests.weave_py.monitor.synthetic import SyntheticMesh
-from weave_py.monitor import entries as entries_module
 from weave_py.monitor import live, wire
-from weave_py.monitor.codec import ViewCodec
-from weave_py.monitor.entries import MAX_ALL_FIELDS, MAX_FIELDS, Entries
-from weave_py.monitor.wire import News
+from weave_py.monitor import store as entries_module
+from weave_py.monitor.codec import MonitorCodec
+from weave_py.monitor.store import MAX_ALL_FIELDS, MAX_FIELDS, StateStore
+from weave_py.monitor.wire import StateUpdate
 
 
-def store(entries: Entries, origin: int, base: int, parts: Any) -> None:
-    entries.apply(Update(Version(PeerName(origin), 7, base + 1), base, News(7, base, base + 1, 5.0, parts)))
+def store(entries: StateStore, origin: int, base: int, parts: Any) -> None:
+    entries.apply(Update(Version(PeerName(origin), 7, base + 1), base, StateUpdate(7, base, base + 1, 5.0, parts)))
 
 
 def test_a_node_that_grows_without_end_is_dropped() -> None:
     """Each message is small; their sum is bounded, and the node may begin anew."""
-    ours, other = Entries(PeerName(1), 1, float), PeerName(2)
+    ours, other = StateStore(PeerName(1), 1, float), PeerName(2)
     for version in range(30):
         store(ours, other, version, {f"{version}:{n}": (n,) for n in range(999)})
-        assert len(ours.others[other].parts if other in ours.others else ()) <= MAX_FIELDS
-    assert ours.whole(other) is None, "an incomplete state is not passed on"
+        assert len(ours.others[other].fields if other in ours.others else ()) <= MAX_FIELDS
+    assert ours.full_state(other) is None, "an incomplete state is not passed on"
     store(ours, other, 0, {"a": (1,)})
-    assert ours.others[other].parts == {"a": (1,)}
+    assert ours.others[other].fields == {"a": (1,)}
 
 
 def test_all_nodes_together_have_a_limit() -> None:
-    ours = Entries(PeerName(1), 1, float)
+    ours = StateStore(PeerName(1), 1, float)
     parts = {f"pod:{number}": ("10.32.0.1/12",) for number in range(MAX_FIELDS)}
     for number in range(MAX_ALL_FIELDS // MAX_FIELDS + 5):
         store(ours, number + 2, 0, parts)
-    assert sum(len(entry.parts) for entry in ours.others.values()) <= MAX_ALL_FIELDS
+    assert sum(len(entry.fields) for entry in ours.others.values()) <= MAX_ALL_FIELDS
     assert ours.dropped == 5, "the others stay"
 
 
-def receive(entries: Entries, origin: int, base: int, parts: Any) -> None:
+def receive(entries: StateStore, origin: int, base: int, parts: Any) -> None:
     """Store an update that has passed the wire."""
-    message = wire.encode(News(7, base, base + 1, 5.0, parts))
-    decoded: Any = ViewCodec(PeerName(1)).decode(PeerName(origin), message)
+    message = wire.encode(StateUpdate(7, base, base + 1, 5.0, parts))
+    decoded: Any = MonitorCodec(PeerName(1)).decode(PeerName(origin), message)
     entries.apply(decoded.updates[0])
 
 
@@ -52,7 +52,7 @@ def large_parts(version: int) -> dict[str, tuple[str, ...]]:
 
 
 def test_oversized_fields_stay_neither_in_the_store_nor_in_the_cache() -> None:
-    ours = Entries(PeerName(1), 1, float)
+    ours = StateStore(PeerName(1), 1, float)
     tracemalloc.start()
     try:
         for version in range(10):
@@ -66,18 +66,18 @@ def test_oversized_fields_stay_neither_in_the_store_nor_in_the_cache() -> None:
 
 def test_bytes_of_all_nodes_are_limited_and_a_withdrawal_frees_them(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(entries_module, "MAX_ALL_BYTES", 3 << 20)
-    ours = Entries(PeerName(1), 1, float)
+    ours = StateStore(PeerName(1), 1, float)
     for origin in (2, 3, 4):
         receive(ours, origin, 0, large_parts(0))
     assert set(ours.others) == {2, 3}
-    ours.apply(Update(Version(PeerName(2), 7, 2), 1, News(7, 1, 2, 5.0, {}, tuple(large_parts(0)))))
+    ours.apply(Update(Version(PeerName(2), 7, 2), 1, StateUpdate(7, 1, 2, 5.0, {}, tuple(large_parts(0)))))
     receive(ours, 4, 0, large_parts(0))
     assert set(ours.others) == {2, 3, 4}
 
 
 def test_message_with_too_many_states_is_refused_before_decompression(monkeypatch: pytest.MonkeyPatch) -> None:
-    codec = ViewCodec(PeerName(1))
-    message = codec.encode(Updates([Update(Version(PeerName(2), 7, 1), 0, News(7, 0, 1, 5.0))] * 257))
+    codec = MonitorCodec(PeerName(1))
+    message = codec.encode(Updates([Update(Version(PeerName(2), 7, 1), 0, StateUpdate(7, 0, 1, 5.0))] * 257))
     monkeypatch.delattr(wire, "_decompress_body")
     with pytest.raises(ProtocolError, match="more than 256 records"):
         codec.decode(PeerName(2), message)

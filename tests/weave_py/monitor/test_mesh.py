@@ -56,7 +56,7 @@ def test_ping_reaches_nodes_and_pods_and_events_survive_a_restart() -> None:
         fresh = made.attach(1, container=4)
         assert "answers (ARP)" in first.weave("ping", fresh.namespace), "attached a moment ago"
         assert first.weave("status", "mesh", "host3", "host2").startswith("host3 to host2: direct\n")
-        assert "no node is called" in first.ask("GET", "/status/mesh/host1/host9").text
+        assert "no node is called" in first.request("GET", "/status/mesh/host1/host9").text
         # One timeline of everybody, also of what was before a restart.
         made.routers[3].stop()
         events = "host1 [host3]  link down: "

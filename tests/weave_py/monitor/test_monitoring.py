@@ -23,7 +23,7 @@ from lab.traffic import lookup
 from tests.clusters import Cluster, cluster, mesh_links
 from tests.prometheus import PROGRAMS, needed
 from tests.weave_py.monitor.browser import forwarded
-from tests.weave_py.npc.daemons import STRANGER, Daemon, daemons, reaches
+from tests.weave_py.npc.daemons import DENIED_CLIENT, Daemon, daemons, reaches
 from tests.weave_py.npc.daemons import cluster as api_server
 from tests.weave_py.npc.populated import populated
 from weave_py.daemon.monitor.policy import PolicyPoller
@@ -130,7 +130,7 @@ def test_faults_of_a_running_mesh_fire_their_alerts(tmp_path: Path) -> None:
         for number, peers in {1: [2, 3], 2: [1, 3], 3: [1, 2], 4: [5], 5: [4]}.items():
             made.start(number, peers, "--ipalloc-init", f"consensus={len(peers) + 1}", wait=False)
         for router in made.routers.values():
-            wait_until("it answers", router.answers, 60)
+            wait_until("it answers", router.is_responding, 60)
         links = {**mesh_links(3), 4: {5}, 5: {4}}
         made.await_links(links)
         for number in (1, 2, 3, 4, 5):
@@ -142,7 +142,7 @@ def test_faults_of_a_running_mesh_fire_their_alerts(tmp_path: Path) -> None:
         hosts = {f"host{number}": (made.underlay.host(number).namespace, 6784) for number in range(1, 7)}
         with prometheus(tmp_path, hosts) as watching:
             first = made.underlay.container(1)
-            server = made.routers[1].name_server()
+            server = made.routers[1].await_dns_address()
 
             def shown(expression: str) -> bool:
                 lookup(first, "web.weave.local", server)
@@ -181,7 +181,7 @@ def dispute(made: Cluster) -> None:
     """Host 5 takes host 4 for dead, and gives its addresses to others, while host 4 goes on with them."""
     made.underlay.cut(4)
     held = made.routers[4].allocate("kept").partition("/")[0]
-    made.routers[5].demand("DELETE", f"/peer/{peer_name(4)}?force=true")
+    made.routers[5].request_ok("DELETE", f"/peer/{peer_name(4)}?force=true")
     given = {made.routers[5].allocate(f"other{number}").partition("/")[0] for number in range(12)}
     assert held in given
     made.underlay.cut(4, down=False)
@@ -190,7 +190,7 @@ def dispute(made: Cluster) -> None:
 def wanted(router: Any, ident: str) -> None:
     """Ask for an address that there may not be."""
     try:
-        router.ask("POST", f"/ip/{ident}", timeout=120)
+        router.request("POST", f"/ip/{ident}", timeout=120)
     except OSError:
         return
 
@@ -210,7 +210,7 @@ def test_policy_drops_are_listed_and_an_unready_controller_fires_an_alert(
             wait_until("weave-npc is scraped", lambda: watching.has_data("weavenpc_ready"), 60)
 
             def refused(expression: str) -> bool:
-                reaches(place, STRANGER)
+                reaches(place, DENIED_CLIENT)
                 return watching.has_data(expression)
 
             for panel, expression in queries().items():
@@ -219,7 +219,7 @@ def test_policy_drops_are_listed_and_an_unready_controller_fires_an_alert(
             # The page's list of what was refused, from the same socket.
             monkeypatch.setenv("WEAVE_NPC_SOCKET", both[0].socket)
             rows = asyncio.run(PolicyPoller(expected=True).list_drops({}))
-            assert STRANGER in rows[-1]["source"]
+            assert DENIED_CLIENT in rows[-1]["source"]
             assert rows[-1]["policies"]
             both[0].stop()
             late = Daemon(place, both[0].node, "http://127.0.0.1:1", tmp_path)

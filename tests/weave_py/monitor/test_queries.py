@@ -20,18 +20,18 @@ from tests.weave_py.monitor.synthetic import RecordingChannel, SyntheticMesh
 from weave_py.daemon.monitor import ping, probe, readers, routes, service
 from weave_py.daemon.monitor.journal import Journal
 from weave_py.daemon.monitor.policy import PolicyPoller
-from weave_py.http.messages import ClientClass, HttpError, Request, Response, Routes, Source
+from weave_py.http.messages import ClientClass, ClientSource, HttpError, Request, Response, Routes
 from weave_py.monitor import wire
 from weave_py.monitor.timing import TIMING
 from weave_py.status.report import to_json
-from weave_py.store.events import Row
+from weave_py.store.events import StoredEvent
 
-ROOT, USER = Source(ClientClass.ROOT), Source(ClientClass.USER, "1000")
-REMOTES = [Source(ClientClass.REMOTE, f"192.0.2.{number}") for number in range(5)]
+ROOT, USER = ClientSource(ClientClass.ROOT), ClientSource(ClientClass.USER, "1000")
+REMOTES = [ClientSource(ClientClass.REMOTE, f"192.0.2.{number}") for number in range(5)]
 HOSTILE, ESCAPED = "\x1b[2J\x9b\u202e\n", "\\x1b[2J\\x9b\\u202e\\n"
 
 
-async def call(view: Any, target: str, source: Source = ROOT, method: str = "GET") -> Response:
+async def call(view: Any, target: str, source: ClientSource = ROOT, method: str = "GET") -> Response:
     table, request = Routes(), Request(method, target, {})
     routes.add_routes(table, view, read_only=False)
     client: Any = SimpleNamespace(source=source, run_in_thread=asyncio.to_thread)
@@ -100,7 +100,7 @@ async def test_peer_over_its_rate_limit_blocks_neither_other_peers_nor_probes(mo
 @pytest.mark.parametrize("text", ["x" * 500, "\U0001f600" * 400])
 async def test_large_answer_keeps_its_newest_rows(text: str) -> None:
     view, channel = make_view()
-    rows = [Row(float(number), "link", "", text, text) for number in range(2000)]
+    rows = [StoredEvent(float(number), "link", "", text, text) for number in range(2000)]
     view.handlers["events"] = lambda arguments: asyncio.sleep(0, rows)
     await view._answer_query(PeerName(2), wire.Query(1 << 63, "events", {}))
     reply = channel.sent[0][1]
@@ -120,18 +120,18 @@ async def test_query_with_an_impossible_number_is_counted_not_logged(number: str
 @pytest.mark.parametrize("at", ["nan", float("inf"), 10**400, -1e300, None])
 async def test_event_with_an_impossible_time_makes_its_node_silent(at: Any) -> None:
     made = SyntheticMesh(2)
-    made.events = {made.peers[1]: [Row(at, "link", "", "up")]}
+    made.events = {made.peers[1]: [StoredEvent(at, "link", "", "up")]}
     assert json.loads((await call(made, "/events")).body) == {"Events": [], "Silent": [format_peer_name(made.peers[1])]}
 
 
 async def test_texts_of_peers_are_escaped_when_they_arrive() -> None:
     update = wire.decode(
-        wire.encode(wire.News(1, 0, 1, 1.0, {f"{kind}{HOSTILE}": (HOSTILE,) for kind in ("", "pod:")}))
+        wire.encode(wire.StateUpdate(1, 0, 1, 1.0, {f"{kind}{HOSTILE}": (HOSTILE,) for kind in ("", "pod:")}))
     )
-    assert isinstance(update, wire.News)
+    assert isinstance(update, wire.StateUpdate)
     assert update.changed == {ESCAPED: (ESCAPED,), f"pod:{ESCAPED}": (ESCAPED,)}
     made = SyntheticMesh(2)
-    made.events = {made.peers[1]: [Row(1.0, HOSTILE, HOSTILE, HOSTILE)]}
+    made.events = {made.peers[1]: [StoredEvent(1.0, HOSTILE, HOSTILE, HOSTILE)]}
     (event,) = json.loads((await call(made, "/events")).body)["Events"]
     assert {event["Kind"], event["Peer"], event["Text"]} == {ESCAPED}
 

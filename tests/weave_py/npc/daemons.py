@@ -12,16 +12,16 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from lab.net import patience, run
+from lab.net import load_factor, run
 from lab.router import wait_until
-from linux.netns import inside
+from linux.netns import run_in_namespace
 from tests.weave_py.kube.api_server import ApiServer, serving
 from tests.weave_py.npc.cases import FIXTURES, PORT, api_pod
 from tests.weave_py.npc.site import Probe, Site
 
 Document = dict[str, Any]
 # The server of the table, a pod that its policy lets in, and one that it does not.
-SERVER, ALLOWED_CLIENT, STRANGER = "10.32.1.3", "10.32.1.1", "10.32.3.1"
+SERVER, ALLOWED_CLIENT, DENIED_CLIENT = "10.32.1.3", "10.32.1.1", "10.32.3.1"
 _START = 30.0
 
 
@@ -59,7 +59,7 @@ class Daemon:
         if self._process is not None:
             if self._process.poll() is None:
                 self._process.send_signal(number)
-            self._process.wait(20 * patience())
+            self._process.wait(20 * load_factor())
             self._process = None
 
     @property
@@ -79,7 +79,7 @@ class Daemon:
     def ask(self, request: Document, timeout: float = 20.0) -> Document:
         """Send a request to its control socket."""
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
-            sock.settimeout(timeout * patience())
+            sock.settimeout(timeout * load_factor())
             sock.connect(self.socket)
             sock.sendall(json.dumps(request).encode() + b"\n")
             with sock.makefile("rb") as lines:
@@ -111,7 +111,7 @@ def cluster(site: Site) -> Iterator[tuple[ApiServer, str]]:
     with ExitStack() as stack:
         place = f"/run/netns/{site.outside}"
         bind = (site.underlay.host(9).address, 0)
-        server = inside(place, lambda: stack.enter_context(serving(bind=bind)))
+        server = run_in_namespace(place, lambda: stack.enter_context(serving(bind=bind)))
         fill(server)
         yield server, server.url
 
@@ -154,7 +154,7 @@ def reaches(place: Site, source: str, destination: str = SERVER, port: int = POR
 
 def judged(place: Site) -> tuple[bool, bool]:
     """Whether the allowed pod and the denied one reach the server."""
-    return reaches(place, ALLOWED_CLIENT), reaches(place, STRANGER)
+    return reaches(place, ALLOWED_CLIENT), reaches(place, DENIED_CLIENT)
 
 
 def nft(place: Site, command: str, node: str = "n1") -> str:

@@ -9,12 +9,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import partial
 
-from linux.netns import inside
+from linux.netns import run_in_namespace
 from tests.weave_py.npc.site import BRIDGE, Site
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.planner import Planner
 from weave_py.npc.kernel import bridge
-from weave_py.npc.kernel.table import Table
+from weave_py.npc.kernel.table import PolicyTable
 from weave_py.npc.model.cluster import DirtyKeys, Model
 
 _PAUSE = 0.002
@@ -26,8 +26,8 @@ class Node:
     def __init__(self, made: Site, name: str, model: Model, options: Options = Options()) -> None:  # noqa: B008
         self._made, self.name = made, name
         self._planner = Planner(model, name, options)
-        self.table: Table = made.on_host(name, Table)
-        made.on_host(name, lambda: bridge.ensure(BRIDGE))
+        self.table: PolicyTable = made.on_host(name, PolicyTable)
+        made.on_host(name, lambda: bridge.ensure_br_netfilter(BRIDGE))
 
     def start(self, dirty: DirtyKeys) -> None:
         """Write the first plan as a whole."""
@@ -72,21 +72,23 @@ def traffic(allowed: str, denied: list[tuple[str, str]], server: tuple[str, str]
     `denied` and `server`: namespaces with their addresses; `allowed`: a namespace.
     """
     seen, over = Traffic(), threading.Event()
-    listener = inside(f"/run/netns/{server[0]}", lambda: _listen_tcp(server[1], port))
-    catcher = inside(f"/run/netns/{server[0]}", lambda: _bind_udp(server[1], port))
+    listener = run_in_namespace(f"/run/netns/{server[0]}", lambda: _listen_tcp(server[1], port))
+    catcher = run_in_namespace(f"/run/netns/{server[0]}", lambda: _bind_udp(server[1], port))
     jobs = [
         threading.Thread(target=_serve_echo, args=(listener, over)),
         threading.Thread(target=_count_leaks, args=(catcher, {address for _, address in denied}, seen, over)),
         threading.Thread(
-            target=inside, args=(f"/run/netns/{allowed}", lambda: _hold_connection(server[1], port, seen, over))
+            target=run_in_namespace,
+            args=(f"/run/netns/{allowed}", lambda: _hold_connection(server[1], port, seen, over)),
         ),
         threading.Thread(
-            target=inside, args=(f"/run/netns/{allowed}", lambda: _open_connections(server[1], port, seen, over))
+            target=run_in_namespace,
+            args=(f"/run/netns/{allowed}", lambda: _open_connections(server[1], port, seen, over)),
         ),
     ]
     for namespace, address in denied:
         work = partial(_send_denied, address, server[1], port, seen, over)
-        jobs.append(threading.Thread(target=inside, args=(f"/run/netns/{namespace}", work)))
+        jobs.append(threading.Thread(target=run_in_namespace, args=(f"/run/netns/{namespace}", work)))
     for job in jobs:
         job.start()
     try:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from ipaddress import ip_address
 from typing import Any
 
-from linux.netns import inside
+from linux.netns import run_in_namespace
 from tests.weave_py.npc.cases import Cluster
 from tests.weave_py.npc.nodes_kernel import Node
 from tests.weave_py.npc.site import Probe, Site
@@ -51,7 +51,7 @@ def count_received(namespace: str, work: Callable[[], None]) -> int:
         sock.settimeout(0.5)
         return sock
 
-    with inside(f"/run/netns/{namespace}", listen) as sock:
+    with run_in_namespace(f"/run/netns/{namespace}", listen) as sock:
         work()
         with contextlib.suppress(TimeoutError):
             return len(sock.recv(100))

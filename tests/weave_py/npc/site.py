@@ -21,9 +21,9 @@ from functools import partial
 from ipaddress import ip_address
 from typing import Any
 
-from lab.net import Underlay, patience, run
+from lab.net import Underlay, load_factor, run
 from lab.net import inside as command_inside
-from linux.netns import inside
+from linux.netns import run_in_namespace
 from weave_py.host.bridge.device import ensure_bridge
 
 Document = dict[str, Any]
@@ -81,7 +81,7 @@ class Site:
 
     def on_host(self, node: str, work: Callable[[], Any]) -> Any:
         """Call a function in a host's namespace."""
-        return inside(f"/run/netns/{self.hosts[node]}", work)
+        return run_in_namespace(f"/run/netns/{self.hosts[node]}", work)
 
     # --- making it ---
 
@@ -111,7 +111,7 @@ class Site:
         """Create bridges without a router, connected by a cable."""
         for number, namespace in enumerate(self.hosts.values(), 1):
             mac = f"0a:00:00:00:00:0{number}"
-            inside(f"/run/netns/{namespace}", partial(ensure_bridge, BRIDGE, mac, 1400))
+            run_in_namespace(f"/run/netns/{namespace}", partial(ensure_bridge, BRIDGE, mac, 1400))
         one, other = self.hosts.values()
         run("ip", "-n", one, "link", "add", "mesh", "type", "veth", "peer", "name", "mesh", "netns", other)
         for namespace in (one, other):
@@ -175,13 +175,13 @@ class Site:
         """Whether each probe is answered. Probes that should be are repeated and awaited longer."""
         found = [False] * len(probes)
         with contextlib.ExitStack() as stack:
-            sent = [inside(f"/run/netns/{probe.namespace}", partial(_SentProbe, probe)) for probe in probes]
+            sent = [run_in_namespace(f"/run/netns/{probe.namespace}", partial(_SentProbe, probe)) for probe in probes]
             for one in sent:
                 stack.callback(one.sock.close)
             started = again = time.monotonic()
             while waiting := {one.sock.fileno(): number for number, one in enumerate(sent) if not found[number]}:
                 patient = any(expected[number] for number in waiting.values())
-                left = started + (_REACHED * patience() if patient else _REFUSED) - time.monotonic()
+                left = started + (_REACHED * load_factor() if patient else _REFUSED) - time.monotonic()
                 if left <= 0:
                     break
                 if time.monotonic() > again + _AGAIN:

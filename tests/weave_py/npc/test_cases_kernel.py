@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from lab.net import run
-from linux.netns import inside
+from linux.netns import run_in_namespace
 from tests.weave_py.npc.cases import CASES, Cluster
 from tests.weave_py.npc.nodes_kernel import Node
 from tests.weave_py.npc.probing import count_received, run_case
@@ -78,4 +78,4 @@ def call(namespace: str, source: str) -> None:
             sock.bind((source, 0))
             sock.sendto(b"forged", ("10.32.1.3", 4242))
 
-    inside(f"/run/netns/{namespace}", work)
+    run_in_namespace(f"/run/netns/{namespace}", work)

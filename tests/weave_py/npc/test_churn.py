@@ -16,9 +16,9 @@ import pytest
 
 from lab.net import run
 from lab.router import wait_until
-from linux.netns import inside
+from linux.netns import run_in_namespace
 from linux.nft import audit
-from linux.nft.wire import Channel
+from linux.nft.wire import NftSession
 from tests.weave_py.npc.cases import CASES, PORT, Cluster, policy
 from tests.weave_py.npc.churn import ALLOWED, DENIED, SERVER, assert_undisturbed, big_plan, load
 from tests.weave_py.npc.nodes_kernel import Node
@@ -85,7 +85,9 @@ def test_table_replacement_leaves_no_gap(place: Site, anew: bool) -> None:
     cluster, model, nodes = begin(place)
     over = threading.Event()
     jobs = [threading.Thread(target=_flood, args=(place, address, over)) for address in DENIED]
-    catcher = inside(f"/run/netns/{place.pods[SERVER]}", lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
+    catcher = run_in_namespace(
+        f"/run/netns/{place.pods[SERVER]}", lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    )
     try:
         with catcher:
             catcher.bind((SERVER, PORT))
@@ -117,7 +119,7 @@ def _flood(place: Site, address: str, over: threading.Event) -> None:
         sock.connect((SERVER, PORT))
         return sock
 
-    socks = inside(f"/run/netns/{place.pods[address]}", lambda: [opened() for _ in range(200)])
+    socks = run_in_namespace(f"/run/netns/{place.pods[address]}", lambda: [opened() for _ in range(200)])
     while not over.is_set():
         for sock in socks:
             sock.send(b"denied")
@@ -127,9 +129,9 @@ def _flood(place: Site, address: str, over: threading.Event) -> None:
 
 _WRITER = """
 import sys
-from weave_py.npc.kernel.table import Table
+from weave_py.npc.kernel.table import PolicyTable
 from tests.weave_py.npc.churn import big_plan
-table = Table()
+table = PolicyTable()
 print("ready", flush=True)
 while True:
     table.replace(big_plan())
@@ -138,12 +140,12 @@ while True:
 
 def whole_tables() -> list[str]:
     """Which tables are as the big plan or the one before it has them."""
-    with Channel() as channel:
-        plans = [audit.intended(rules.full_table(plan).messages) for plan in (big_plan(), big_plan(0))]
+    with NftSession() as channel:
+        plans = [audit.replay_messages(rules.full_table(plan).messages) for plan in (big_plan(), big_plan(0))]
         return [
             name
             for name in (TABLE, STAND_IN)
-            if any(audit.differences(plan, audit.read(channel, name)) == [] for plan in plans)
+            if any(audit.list_differences(plan, audit.read_table(channel, name)) == [] for plan in plans)
         ]
 
 
@@ -175,7 +177,7 @@ def test_deleted_table_is_detected_and_restored(place: Site) -> None:
     try:
         with load(place) as seen:
             run("ip", "netns", "exec", place.hosts["n1"], "nft", "delete table inet weave_npc")
-            assert {change.table for change in nodes[0].table.events.read()} == {"weave_npc"}
+            assert {change.table for change in nodes[0].table.events.read_changes()} == {"weave_npc"}
             wait_until("somebody passes", lambda: seen.leaked > 0, 10)
             nodes[0].rewrite()
             nodes[0].check()
@@ -195,8 +197,8 @@ def test_revoked_stream_ends_whichever_side_sends(place: Site) -> None:
     # The one who called is not isolated, so that nothing else stops what is sent to it.
     cluster.delete("NetworkPolicy", "shop", "deny-in")
     try:
-        server = inside(f"/run/netns/{place.pods[SERVER]}", lambda: socket.create_server((SERVER, PORT)))
-        client = inside(
+        server = run_in_namespace(f"/run/netns/{place.pods[SERVER]}", lambda: socket.create_server((SERVER, PORT)))
+        client = run_in_namespace(
             f"/run/netns/{place.pods[ALLOWED]}", lambda: socket.create_connection((SERVER, PORT), timeout=5)
         )
         with server, client, server.accept()[0] as stream:
@@ -212,11 +214,11 @@ def test_revoked_stream_ends_whichever_side_sends(place: Site) -> None:
             port = client.getsockname()[1]
             known = [
                 one
-                for one in place.on_host("n1", lambda: flows.known({ip_address(SERVER).packed}))
-                if port in (one.flow.port, one.answers[3])
+                for one in place.on_host("n1", lambda: flows.list_tracked_flows({ip_address(SERVER).packed}))
+                if port in (one.flow.port, one.reply_tuple[3])
             ]
             assert [one.flow.port for one in known] == [PORT]
-            assert place.on_host("n1", lambda: flows.forget(known)) > 0
+            assert place.on_host("n1", lambda: flows.terminate_flows(known)) > 0
             passes(stream, client)
             assert [passes(stream, client) for _ in range(3)] == [0, 0, 0]
     finally:

@@ -10,7 +10,7 @@ import pytest
 
 from lab.net import run
 from lab.router import wait_until
-from linux.netns import inside
+from linux.netns import run_in_namespace
 from tests.clusters import Cluster, cluster
 from tests.namespaces import namespace
 from tests.weave_py.cni.plugin import Plugin
@@ -50,7 +50,7 @@ def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Place]:
         made.start(1, [], "--socket", socket, "--expect-npc")
         outside = made.underlay.host(9)
         enter = lambda: stack.enter_context(serving(bind=(outside.address, 0)))  # noqa: E731
-        server = inside(f"/run/netns/{outside.namespace}", enter)
+        server = run_in_namespace(f"/run/netns/{outside.namespace}", enter)
         server.objects.put("nodes", {"metadata": {"name": "n1"}})
         server.objects.put("namespaces", {"metadata": {"name": "shop"}})
         document = {"namespace": "shop", "name": "db", "labels": {"app": "db"}, "ips": [], "node": "n1", "ports": []}

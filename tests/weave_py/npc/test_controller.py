@@ -9,7 +9,7 @@ from typing import Any, cast
 
 import pytest
 
-from weave_py.npc.admitted import Admitted, PodInterfaces
+from weave_py.npc.admitted import AdmittedPods, PodInterfaces
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Change, Plan
 from weave_py.npc.controller import Controller
@@ -74,7 +74,7 @@ async def test_crashed_commit_ends_the_controller_although_its_caller_was_cancel
 
 
 async def test_release_before_the_policies_are_listed_leaves_the_previous_table_in_force(table: MemoryTable) -> None:
-    admitted = Admitted(None)
+    admitted = AdmittedPods(None)
     admitted.pods["shop", "db"] = PodInterfaces("1", {"eth0": (ADDRESS,)})
     controller = make_controller(table, admitted=admitted)
     running = await start(controller)

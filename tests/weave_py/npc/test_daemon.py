@@ -17,7 +17,7 @@ from lab.router import wait_until
 from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.npc.cases import api_pod, policy
 from tests.weave_py.npc.churn import assert_undisturbed, load
-from tests.weave_py.npc.daemons import ALLOWED_CLIENT, SERVER, STRANGER, Daemon, judged, nft, reaches
+from tests.weave_py.npc.daemons import ALLOWED_CLIENT, DENIED_CLIENT, SERVER, Daemon, judged, nft, reaches
 from tests.weave_py.npc.site import Site
 
 Document = dict[str, Any]
@@ -36,7 +36,7 @@ def test_rules_follow_changes_in_the_cluster(place: Site, api: tuple[ApiServer, 
 
 
 def test_drop_is_logged_with_pod_and_policy_names(place: Site, both: list[Daemon]) -> None:
-    assert not reaches(place, STRANGER)
+    assert not reaches(place, DENIED_CLIENT)
     words = "blocked by Weave NPC. (ingress shop/db, policies: shop/front)"
     wait_until("the drop is in the log", lambda: words in both[0].log, 10)
     [drop] = both[0].ask({"ask": "drops"})["answer"]
@@ -98,7 +98,7 @@ def test_changes_arrive_after_every_kind_of_watch_failure(
         allowed = not allowed
         server.objects.put("networkpolicies", policy("front", {"matchLabels": {"app": "front" if allowed else "none"}}))
         wait_until("the change is in force", partial(_is_judged, place, allowed), 30)
-        assert not reaches(place, STRANGER)
+        assert not reaches(place, DENIED_CLIENT)
 
 
 def _is_judged(place: Site, allowed: bool) -> bool:
@@ -118,13 +118,13 @@ def test_bridge_that_bypasses_the_rules_is_repaired(place: Site, both: list[Daem
     sysctl = ("sysctl", "-qw", "net.bridge.bridge-nf-call-iptables=0")
     run("ip", "netns", "exec", place.hosts["n1"], *sysctl)
     run("ip", "-n", place.hosts["n1"], "link", "set", "weave", "type", "bridge", "nf_call_iptables", "0")
-    assert reaches(place, STRANGER), "the bridge passes what it should not, or this test shows nothing"
-    wait_until("it is put right", lambda: not reaches(place, STRANGER), 30)
+    assert reaches(place, DENIED_CLIENT), "the bridge passes what it should not, or this test shows nothing"
+    wait_until("it is put right", lambda: not reaches(place, DENIED_CLIENT), 30)
     assert "are now filtered" in both[0].log
     # The bridge is always checked before a pod starts.
     run("ip", "-n", place.hosts["n1"], "link", "set", "weave", "type", "bridge", "nf_call_iptables", "0")
     assert both[0].ask({"wait": [SERVER], "namespace": "shop", "name": "db", "uid": ""}) == {"ok": True}
-    assert not reaches(place, STRANGER)
+    assert not reaches(place, DENIED_CLIENT)
 
 
 @pytest.mark.slow
@@ -149,7 +149,7 @@ def test_starting_pod_waits_for_its_rules(place: Site, api: tuple[ApiServer, str
     server.objects.put("pods", api_pod({**document, "hostNetwork": False, "phase": "Pending"}, "2026-02-01T00:00:00Z"))
     assert both[0].ask(request) == {"ok": True}
     # Its address is in no status yet, and isolated all the same.
-    assert not reaches(place, STRANGER, "10.32.1.30")
+    assert not reaches(place, DENIED_CLIENT, "10.32.1.30")
     assert reaches(place, ALLOWED_CLIENT, "10.32.1.30")
     # A second interface is another address of the same pod.
     second = {**request, "wait": ["10.32.3.9"], "interface": "net1"}
@@ -161,12 +161,12 @@ def test_starting_pod_waits_for_its_rules(place: Site, api: tuple[ApiServer, str
     # Nor does it end with the process that was asked.
     both[0].stop(signal.SIGKILL)
     both[0].start()
-    assert not reaches(place, STRANGER, "10.32.1.30")
+    assert not reaches(place, DENIED_CLIENT, "10.32.1.30")
     # What ends late, of a sandbox that nobody knows here, takes no rules from the pod.
     assert both[0].ask({**gone, "interface": "before"}) == {"ok": True}
-    assert not reaches(place, STRANGER, "10.32.1.30")
+    assert not reaches(place, DENIED_CLIENT, "10.32.1.30")
     assert both[0].ask(gone) == {"ok": True}
-    assert reaches(place, STRANGER, "10.32.1.30")
+    assert reaches(place, DENIED_CLIENT, "10.32.1.30")
     assert both[0].ask({"wait": ["10.32.1.30"]}) == {"ok": True}
 
 

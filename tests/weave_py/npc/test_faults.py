@@ -19,7 +19,7 @@ from lab.router import wait_until
 from tests.disks import fill, small_disk
 from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.npc.cases import api_pod, policy
-from tests.weave_py.npc.daemons import ALLOWED_CLIENT, SERVER, STRANGER, Daemon, judged, nft, reaches
+from tests.weave_py.npc.daemons import ALLOWED_CLIENT, DENIED_CLIENT, SERVER, Daemon, judged, nft, reaches
 from tests.weave_py.npc.site import Probe, Site
 
 Document = dict[str, Any]
@@ -136,7 +136,7 @@ def test_stalled_watch_is_abandoned_and_resumed(place: Site, api: tuple[ApiServe
     server.objects.put("networkpolicies", policy("front", {"matchLabels": {"app": "nobody"}}))
     assert judged(place) == (True, False)
     wait_until("the change is in force", lambda: not reaches(place, ALLOWED_CLIENT), 30)
-    assert not reaches(place, STRANGER)
+    assert not reaches(place, DENIED_CLIENT)
     assert "[kube] watching networkpolicies: /apis/networking.k8s.io/v1/networkpolicies: the request timed out" in (
         impatient.log
     )
@@ -196,12 +196,12 @@ def test_relabelled_namespace_of_ten_thousand_pods_is_applied_incrementally(
     server, _ = api
     relabel(server, {"open": "yes"})
     server.objects.put("networkpolicies", open_to({"open": "yes"}))
-    wait_until("the namespace is let in", lambda: reaches(place, STRANGER), 10)
+    wait_until("the namespace is let in", lambda: reaches(place, DENIED_CLIENT), 10)
     crowd(server, "ops")
     wait_until("all are known", lambda: both[0].status()["objects"]["pods"] > MANY, 60)
     for labels, inside in (({"open": "no"}, False), ({"open": "yes"}, True)):
         relabel(server, labels)
-        wait_until("it follows", lambda inside=inside: reaches(place, STRANGER) == inside, 20)  # type: ignore[misc]
+        wait_until("it follows", lambda inside=inside: reaches(place, DENIED_CLIENT) == inside, 20)  # type: ignore[misc]
         wait_until("the kernel agrees", lambda: agree(both[0]), 20)
         assert (metric(both[0], 'weavenpc_objects{kind="elements"}') > MANY) == inside
         assert reaches(place, ALLOWED_CLIENT)
@@ -303,7 +303,7 @@ def test_full_disk_does_not_delay_rules(place: Site, api: tuple[ApiServer, str],
             daemon.start()
             fill(disk / "ballast")
             assert daemon.ask(late(server, "late")) == {"ok": True}
-            assert not reaches(place, STRANGER, "10.32.1.30")
+            assert not reaches(place, DENIED_CLIENT, "10.32.1.30")
             assert reaches(place, ALLOWED_CLIENT, "10.32.1.30")
             server.objects.put("networkpolicies", policy("front", {"matchLabels": {"app": "nobody"}}))
             wait_until("the change is in force", lambda: not reaches(place, ALLOWED_CLIENT), 10)
@@ -316,7 +316,7 @@ def test_full_disk_does_not_delay_rules(place: Site, api: tuple[ApiServer, str],
             wait_until("all is well", lambda: not daemon.status()["warnings"], 10)
             daemon.stop(signal.SIGKILL)
             daemon.start()
-            assert not reaches(place, STRANGER, "10.32.1.30")
+            assert not reaches(place, DENIED_CLIENT, "10.32.1.30")
         finally:
             daemon.stop()
             nft(place, "delete table inet weave_npc")

@@ -18,7 +18,7 @@ from pyroute2.ipvs import IPVS, IPVSDest, IPVSService
 from pyroute2.netlink.exceptions import NetlinkError
 
 from lab.net import run
-from linux.netns import inside
+from linux.netns import run_in_namespace
 from tests.weave_py.npc.cases import CASES, Cluster, policy
 from tests.weave_py.npc.nodes_kernel import Node
 from tests.weave_py.npc.populated import populated
@@ -104,7 +104,7 @@ def arrived(place: Site, rows: list[tuple[str, str, int, bool]]) -> Counter[str]
     """Whose connections the server has after an attempt of each row (from, to, port, whether it is allowed)."""
     probes = [Probe(place.namespace_of(here), here, there, "TCP", port) for here, there, port, _ in rows]
     listen = partial(socket.create_server, (SERVER, 5432), backlog=100)
-    with inside(f"/run/netns/{place.pods[SERVER]}", listen) as server:
+    with run_in_namespace(f"/run/netns/{place.pods[SERVER]}", listen) as server:
         place.reached(probes, [allowed for *_, allowed in rows])
         server.settimeout(0.5)
         found: Counter[str] = Counter()
@@ -169,4 +169,4 @@ def call(namespace: str, source: str, target: str, port: int) -> None:
             sock.bind((source, 0))
             sock.sendto(b"forged", (target, port))
 
-    inside(f"/run/netns/{namespace}", work)
+    run_in_namespace(f"/run/netns/{namespace}", work)

@@ -11,7 +11,7 @@ from ipaddress import ip_address
 import pytest
 
 from linux.nft.nflog import PacketLog
-from linux.nft.readback import tables
+from linux.nft.readback import list_tables
 from linux.nft.ruleset import Transaction
 from linux.nft.wire import NftError
 from tests.namespaces import namespace, run, within
@@ -38,7 +38,7 @@ from weave_py.npc.compiler.plan import (
 )
 from weave_py.npc.kernel import bridge, flows
 from weave_py.npc.kernel.drops import DropLog, Endpoint
-from weave_py.npc.kernel.table import Table
+from weave_py.npc.kernel.table import PolicyTable
 from weave_py.npc.model.traffic import Direction
 
 
@@ -66,8 +66,8 @@ def place() -> Iterator[str]:
 
 
 @contextlib.contextmanager
-def table(place: str) -> Iterator[Table]:
-    made = within(place, Table)
+def table(place: str) -> Iterator[PolicyTable]:
+    made = within(place, PolicyTable)
     try:
         yield made
     finally:
@@ -100,7 +100,7 @@ def test_leftover_stand_in_is_detected_and_removed(place: str) -> None:
         assert made.audit(small()) == []
         within(place, leave)
         assert made.remove()
-        assert within(place, tables) == ()
+        assert within(place, list_tables) == ()
 
 
 def test_refused_objects_are_left_out_and_named(place: str) -> None:
@@ -143,7 +143,9 @@ def test_drops_are_logged_and_their_counters_survive_a_rewrite(place: str) -> No
         drops = DropLog(lambda direction, address: Endpoint("shop/db", ("shop/p",)))
         deadline, reported = time.monotonic() + 60, []
         while sum(drops.blocked.values()) < 3 and time.monotonic() < deadline:
-            reported += [drop for each in log.read() if (drop := drops.record(each.prefix, each.packet, time.time()))]
+            reported += [
+                drop for each in log.read_packets() if (drop := drops.record(each.prefix, each.packet, time.time()))
+            ]
         assert drops.blocked == {("udp", "99"): 3}
         [drop] = reported
         assert (drop.direction, drop.isolated, drop.policies) == (Direction.INGRESS, "shop/db", ("shop/p",))
@@ -169,19 +171,19 @@ def test_conntrack_entries_of_an_address_are_deleted(place: str) -> None:
         within(place, lambda: send("127.0.0.7", "127.0.0.9"))
         within(place, lambda: send("127.0.0.7", "127.0.0.7"))
         for many in ((), [packed(f"10.0.0.{n}") for n in range(40)]):
-            found = within(place, partial(flows.known, {packed("127.0.0.9"), *many}))
+            found = within(place, partial(flows.list_tracked_flows, {packed("127.0.0.9"), *many}))
             assert [one.flow for one in found] == [flows.Flow(packed("127.0.0.7"), packed("127.0.0.9"), 17, 99)]
-        assert within(place, lambda: flows.forget(found)) == 1
-        assert within(place, lambda: flows.forget(found)) == 0
-        assert len(within(place, lambda: flows.known({packed("127.0.0.7")}))) == 1
+        assert within(place, lambda: flows.terminate_flows(found)) == 1
+        assert within(place, lambda: flows.terminate_flows(found)) == 0
+        assert len(within(place, lambda: flows.list_tracked_flows({packed("127.0.0.7")}))) == 1
 
 
 def test_bridged_packets_traverse_the_rules_once_enabled(place: str) -> None:
-    assert within(place, lambda: bridge.ensure("weave")) == (False, "")
+    assert within(place, lambda: bridge.ensure_br_netfilter("weave")) == (False, "")
     within(place, lambda: ensure_bridge("weave", "0a:00:00:00:00:01", 1400))
-    assert within(place, lambda: bridge.ensure("weave")) == (True, "")
-    assert within(place, lambda: bridge.ensure("weave")) == (False, "")
+    assert within(place, lambda: bridge.ensure_br_netfilter("weave")) == (True, "")
+    assert within(place, lambda: bridge.ensure_br_netfilter("weave")) == (False, "")
     run("ip", "-n", place, "link", "set", "weave", "type", "bridge", "nf_call_iptables", "0")
-    assert within(place, lambda: bridge.ensure("weave")) == (True, "")
+    assert within(place, lambda: bridge.ensure_br_netfilter("weave")) == (True, "")
     assert "nf_call_iptables 1" in run("ip", "-n", place, "-d", "link", "show", "weave")
-    assert not within(place, bridge.ipvs)
+    assert not within(place, bridge.uses_ipvs)

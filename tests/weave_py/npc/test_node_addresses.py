@@ -9,6 +9,6 @@ from weave_py.npc.kernel import bridge
 def test_point_to_point_link_contributes_the_local_address_and_not_the_peer() -> None:
     with namespace() as node:
         run("ip", "-n", node, "address", "add", "192.0.2.1", "peer", "192.0.2.2", "dev", "lo")
-        addresses = within(node, bridge.addresses)
+        addresses = within(node, bridge.list_node_addresses)
     assert ip_address("192.0.2.1").packed in addresses
     assert ip_address("192.0.2.2").packed not in addresses

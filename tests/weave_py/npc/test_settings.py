@@ -3,7 +3,7 @@
 import pytest
 
 from weave_py.arguments.parser import UsageError
-from weave_py.npc.settings import Settings, parse
+from weave_py.npc.settings import NpcSettings, parse_settings
 
 NODE = {"HOSTNAME": "n1"}
 
@@ -13,7 +13,7 @@ NODE = {"HOSTNAME": "n1"}
     [("", "info"), ("--log-level=DEBUG", "debug"), ("-log-level Warn", "warn"), ("--log-level=fatal", "fatal")],
 )
 def test_log_levels_of_weave_net_are_accepted_in_any_case(line: str, level: str) -> None:
-    assert parse(line.split(), NODE).level == level
+    assert parse_settings(line.split(), NODE).log_level == level
 
 
 @pytest.mark.parametrize(
@@ -21,13 +21,13 @@ def test_log_levels_of_weave_net_are_accepted_in_any_case(line: str, level: str)
     [("", True), ("--allow-mcast --bridge b", True), ("--allow-mcast FALSE", False), ("-allow-mcast=f", False)],
 )
 def test_allow_mcast_takes_an_optional_value(line: str, allowed: bool) -> None:
-    assert parse(line.split(), NODE).multicast is allowed
+    assert parse_settings(line.split(), NODE).allow_multicast is allowed
 
 
 def test_extra_args_win_and_ignored_flags_are_listed() -> None:
     environment = {**NODE, "EXTRA_ARGS": "--node-name 'n 3' --max-list-size 10", "IPTABLES_BACKEND": "nft"}
-    settings = parse(["--node-name=n2"], environment)
-    assert (settings.node, settings.ignored) == ("n 3", ("--max-list-size", "IPTABLES_BACKEND"))
+    settings = parse_settings(["--node-name=n2"], environment)
+    assert (settings.node_name, settings.ignored) == ("n 3", ("--max-list-size", "IPTABLES_BACKEND"))
 
 
 @pytest.mark.parametrize(
@@ -42,12 +42,12 @@ def test_extra_args_win_and_ignored_flags_are_listed() -> None:
 )
 def test_invalid_command_line_is_refused_with_the_reason(line: str, message: str) -> None:
     with pytest.raises(UsageError, match=message):
-        parse(line.split(), NODE)
+        parse_settings(line.split(), NODE)
 
 
 def test_help_lists_every_flag_in_the_common_format(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit, match="0"):
-        parse(["--help"], {})
+        parse_settings(["--help"], {})
     text = capsys.readouterr().out
     assert text.startswith("weave-npc: Kubernetes network policy for the pods of this node\n\nUsage: weave-npc ")
-    assert all(f"\n  {flag.synopsis} " in text for flag in Settings.list_flags())
+    assert all(f"\n  {flag.synopsis} " in text for flag in NpcSettings.list_flags())

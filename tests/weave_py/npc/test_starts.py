@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from lab.net import run
-from linux.netns import inside
+from linux.netns import run_in_namespace
 from tests.weave_py.npc.cases import api_pod
 from tests.weave_py.npc.daemons import Daemon, cluster, daemons
 from tests.weave_py.npc.site import Site
@@ -44,7 +44,7 @@ def called(place: Site, source: str, address: str) -> socket.socket:
         sock.connect_ex((address, PORT))
         return sock
 
-    return inside(f"/run/netns/{place.pods[source]}", call)
+    return run_in_namespace(f"/run/netns/{place.pods[source]}", call)
 
 
 def answered(sock: socket.socket) -> bool:

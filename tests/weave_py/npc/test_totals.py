@@ -2,11 +2,11 @@
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 
-from weave_py.npc.totals import Totals
+from weave_py.npc.totals import MonotonicCounters
 
 
 def test_total_is_the_sum_of_the_increases() -> None:
-    totals, found = Totals(), []
+    totals, found = MonotonicCounters(), []
     for readings in ([5], [5, 2], [3], [4], [], [1]):
         family = CounterMetricFamily("frames", "", labels=["peer"])
         for reading in readings:
@@ -16,5 +16,5 @@ def test_total_is_the_sum_of_the_increases() -> None:
 
 
 def test_gauge_may_fall() -> None:
-    totals = Totals()
+    totals = MonotonicCounters()
     assert [totals.accumulate(GaugeMetricFamily("g", "", value)).samples[0].value for value in (2, 1)] == [2, 1]

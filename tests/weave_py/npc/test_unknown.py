@@ -11,7 +11,7 @@ from weave_py.arguments.parser import UsageError
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Hook
 from weave_py.npc.model.cluster import Model
-from weave_py.npc.settings import parse
+from weave_py.npc.settings import parse_settings
 
 CLOSED = (ip_network("10.32.0.0/12"), ip_network("fd00:32::/32"))
 
@@ -48,12 +48,12 @@ def test_address_of_no_pod_is_dropped_in_a_closed_network(place: Site, options: 
 
 def test_unknown_flag_selects_the_closed_networks() -> None:
     environment = {"HOSTNAME": "n1", "IPALLOC_RANGE": "10.40.0.0/13"}
-    assert parse([], environment).closed == ()
-    assert parse(["--unknown=drop"], environment).closed == (ip_network("10.40.0.0/13"),)
+    assert parse_settings([], environment).closed_networks == ()
+    assert parse_settings(["--unknown=drop"], environment).closed_networks == (ip_network("10.40.0.0/13"),)
     for six, wanted in (("fd12::/64", ("10.40.0.0/13", "fd12::/64")), ("auto", ("10.40.0.0/13",))):
-        found = parse(["--unknown=drop"], {**environment, "IPALLOC_RANGE6": six})
-        assert found.closed == tuple(map(ip_network, wanted))
-    both = parse(["--unknown=drop", "--ipalloc-range=10.32.0.0/12,fd00:32::/32"], environment)
-    assert both.closed == CLOSED
+        found = parse_settings(["--unknown=drop"], {**environment, "IPALLOC_RANGE6": six})
+        assert found.closed_networks == tuple(map(ip_network, wanted))
+    both = parse_settings(["--unknown=drop", "--ipalloc-range=10.32.0.0/12,fd00:32::/32"], environment)
+    assert both.closed_networks == CLOSED
     with pytest.raises(UsageError, match="--ipalloc-range: '10/x' does not appear"):
-        parse(["--unknown=drop", "--ipalloc-range=10/x"], environment)
+        parse_settings(["--unknown=drop", "--ipalloc-range=10/x"], environment)

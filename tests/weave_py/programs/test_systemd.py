@@ -84,7 +84,7 @@ def test_router_works_with_the_capabilities_of_the_unit(notices: socket.socket, 
     (rights,) = values("CapabilityBoundingSet")
     kept = ",".join(f"+{name.removeprefix('CAP_').lower()}" for name in rights.split())
     limited = ["setpriv", "--no-new-privs", f"--bounding-set=-all,{kept}"]
-    script = "from weave_py.host.containers.discovery import scan; print(*(one.ident for one in scan('weave')))"
+    script = "from weave_py.host.containers.discovery import *; print(*(c.ident for c in scan_bridge('weave')))"
     with namespace() as host, namespace() as container:
         inside = ["ip", "netns", "exec", host, *limited, sys.executable]
         flags = ["--name", "::1", "--no-dns", "--db-prefix", str(tmp_path / "weave")]

@@ -39,7 +39,7 @@ def start(router: Router, request: pytest.FixtureRequest) -> Callable[[], None]:
         else:
             own = ("--socket", str(router.directory / "weaver.sock"), "--resolv-conf", "/dev/null")
             router.start([], *read_unit_flags(), *own)
-            wait_until("the router answers", router.answers, SOON)
+            wait_until("the router answers", router.is_responding, SOON)
 
     return start_router
 
@@ -55,7 +55,7 @@ def list_dns_sockets(router: Router) -> set[str]:
 
 def await_dns_sockets(router: Router, first: str, *others: str) -> None:
     wait_until(f"names are served on {first}", lambda: list_dns_sockets(router) == {first, *others}, SOON)
-    wait_until("clients are given that address", lambda: router.ask("GET", "/dns-address").text == first, SOON)
+    wait_until("clients are given that address", lambda: router.request("GET", "/dns-address").text == first, SOON)
     router.add_name("db.weave.local", "weave:extern", "192.0.2.7")
     for address in (first, *others):
         query = partial(lookup, router.host.namespace, "db.weave.local", address)
@@ -73,7 +73,7 @@ def test_names_follow_a_bridge_that_appears_later_and_changes(router: Router, st
 
 def test_address_on_our_bridge_stays_served_beside_dockers(router: Router, start: Callable[[], None]) -> None:
     start()
-    router.prime()
+    router.await_ring()
     await_dns_sockets(router, "10.32.0.1")
     ip(router, "link add docker0 up type bridge", "addr add 172.17.0.1/16 dev docker0")
     await_dns_sockets(router, "172.17.0.1", "10.32.0.1")
@@ -87,7 +87,7 @@ def test_another_server_on_dockers_bridge_does_not_stop_the_router(router: Route
     with socket_in(router.host.namespace, socket.SOCK_DGRAM) as other:
         other.bind(("172.17.0.1", 53))
         start()
-        router.prime()
+        router.await_ring()
         wait_until("names are served on our bridge", lambda: "10.32.0.1" in list_dns_sockets(router), SOON)
         assert "172.17.0.1:53" in router.report()["DNS"]["Error"]
 

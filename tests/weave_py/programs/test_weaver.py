@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from lab.net import patience
+from lab.net import load_factor
 from lab.router import wait_until
 from tests.namespaces import namespace, run
 from tests.weave_py.status import captures
@@ -161,7 +161,7 @@ def test_silent_resolver_delays_neither_start_nor_stop(silent_resolver: str, tmp
         time.sleep(0.2)
         router.process.send_signal(signal.SIGTERM)
         # The resolver itself would give up after five seconds at least.
-        assert router.process.wait(4 * patience()) == 0
+        assert router.process.wait(4 * load_factor()) == 0
     finally:
         router.close()
     assert "lookup" not in router.log

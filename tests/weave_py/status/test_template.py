@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from tests.weave_py.status import captures
 from weave_py.status import report
 from weave_py.status.template import TemplateError
-from weave_py.status.template_fill import ExecutionError, render
+from weave_py.status.template_exec import ExecutionError, render_template
 
 
 def document() -> dict[str, Any]:
@@ -68,7 +68,7 @@ TEMPLATES = [
 
 @pytest.mark.parametrize(("template", "expected"), TEMPLATES)
 def test_template_renders_as_in_go(template: str, expected: str) -> None:
-    assert render(template, document()) == expected
+    assert render_template(template, document()) == expected
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ def test_template_renders_as_in_go(template: str, expected: str) -> None:
 )
 def test_invalid_template_raises_a_parse_error(template: str, text: str) -> None:
     with pytest.raises(TemplateError, match=re.escape(text)):
-        render(template, {"A": 1})
+        render_template(template, {"A": 1})
 
 
 @pytest.mark.parametrize(
@@ -129,7 +129,7 @@ def test_invalid_template_raises_a_parse_error(template: str, text: str) -> None
 )
 def test_template_that_does_not_fit_the_report_raises_an_execution_error(template: str) -> None:
     with pytest.raises(ExecutionError):
-        render(template, captures.report("idle-single"))
+        render_template(template, captures.report("idle-single"))
 
 
 LOOPS = "{{range .A}}{{range $.A}}{{range $.A}}%s{{end}}{{end}}{{end}}"
@@ -157,12 +157,12 @@ def test_expensive_template_exceeds_its_budget(template: str) -> None:
     report = {"A": [{"Attrs": {}, "Name": "x" * 20}] * 200}
     begun = time.thread_time()
     with pytest.raises(ExecutionError, match="steps"):
-        render(template, report)
+        render_template(template, report)
     # A busy machine takes several times as long; without a bound these take minutes.
     assert time.thread_time() - begun < 1
     tracemalloc.start()
     with pytest.raises(ExecutionError, match="steps"):
-        render(template, report)
+        render_template(template, report)
     _, most = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert most < 50e6
@@ -171,26 +171,26 @@ def test_expensive_template_exceeds_its_budget(template: str) -> None:
 def test_budget_suffices_to_print_a_large_report() -> None:
     peers = [{"Name": str(peer), "Connections": [{"Name": "x" * 17}] * 60} for peer in range(60)]
     template = "{{range .Peers}}{{.Name}}{{range .Connections}}{{.Name}} {{end}}{{end}}{{json .}}"
-    assert len(render(template, {"Peers": peers})) > 60 * 60 * 35
+    assert len(render_template(template, {"Peers": peers})) > 60 * 60 * 35
 
 
 @given(st.text(alphabet='{}.-|()$=:" \n0aAlifendrgwthsojx%`,', max_size=60))
 def test_arbitrary_template_renders_or_raises_a_known_error(template: str) -> None:
     try:
-        assert isinstance(render(template, {"A": [1, {"x": "y"}], "a": None}), str)
+        assert isinstance(render_template(template, {"A": [1, {"x": "y"}], "a": None}), str)
     except (TemplateError, ExecutionError):
         return
 
 
 def test_version_check_reads_as_text() -> None:
-    assert render("{{.V}}", {"V": report.VersionCheck(Enabled=False)}) == "version check update disabled"
+    assert render_template("{{.V}}", {"V": report.VersionCheck(Enabled=False)}) == "version check update disabled"
 
 
 @pytest.mark.parametrize("use", ["{{$a = 1}}", "{{if $}}{{end}}"])
 def test_search_through_many_variables_counts_against_the_limit(use: str) -> None:
     with pytest.raises(ExecutionError, match="steps"):
-        render("{{$a := 1}}" * 1000 + "{{range .Rows}}" + use + "{{end}}", {"Rows": [0] * 500})
+        render_template("{{$a := 1}}" * 1000 + "{{range .Rows}}" + use + "{{end}}", {"Rows": [0] * 500})
 
 
 def test_unknown_escape_sequence_causes_no_warning(recwarn: pytest.WarningsRecorder) -> None:
-    assert (render('{{"\\d"}}', {}), len(recwarn)) == ("\\d", 0)
+    assert (render_template('{{"\\d"}}', {}), len(recwarn)) == ("\\d", 0)

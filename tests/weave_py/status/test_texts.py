@@ -189,9 +189,9 @@ def test_times_are_formatted_as_in_go() -> None:
     assert times
     for text in times:
         seconds = datetime.fromisoformat(text).timestamp()
-        ours = report.time_text(seconds)
+        ours = report.format_time(seconds)
         assert re.fullmatch(r"[-0-9T:]{19}(\.\d{0,8}[1-9])?Z", ours)
         # A float holds these moments to a quarter of a microsecond, and reading drops what is below one.
         assert abs(datetime.fromisoformat(ours).timestamp() - seconds) < 2e-6
-    assert report.time_text(0) == "1970-01-01T00:00:00Z"
-    assert report.time_text(1.5) == "1970-01-01T00:00:01.5Z"
+    assert report.format_time(0) == "1970-01-01T00:00:00Z"
+    assert report.format_time(1.5) == "1970-01-01T00:00:01.5Z"

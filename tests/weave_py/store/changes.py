@@ -1,15 +1,17 @@
 """Numbered changes to a store, and the invariants that hold after any of them."""
 
 from weave_py.store.store import Store
-from weave_py.store.weave_net import Held
+from weave_py.store.weave_net import OwnedCidrs
 
 HOLDERS = 3
 
 
-def change(count: int) -> tuple[bytes, dict[str, Held | None]]:
+def change(count: int) -> tuple[bytes, dict[str, OwnedCidrs | None]]:
     """Change number `count`: the ring and every owner carry that number; one owner is added and one removed."""
-    held: dict[str, Held | None] = {f"holder-{n}": Held(True, (f"10.32.{n}.1/12", f"n{count}")) for n in range(HOLDERS)}
-    held[f"at-{count}"] = Held(True, (f"n{count}",))
+    held: dict[str, OwnedCidrs | None] = {
+        f"holder-{n}": OwnedCidrs(True, (f"10.32.{n}.1/12", f"n{count}")) for n in range(HOLDERS)
+    }
+    held[f"at-{count}"] = OwnedCidrs(True, (f"n{count}",))
     held[f"at-{count - 5}"] = None
     return b"%d " % count * 2000, held
 
@@ -24,7 +26,7 @@ def check(store: Store, answered: dict[str, int]) -> int:
     count = int(ring.split()[0])
     assert ring == b"%d " % count * 2000, "the ring is half of one and half of another"
     expected = {ident: held for ident, held in change(count)[1].items() if held is not None}
-    expected |= {f"at-{n}": Held(True, (f"n{n}",)) for n in range(max(1, count - 4), count)}
+    expected |= {f"at-{n}": OwnedCidrs(True, (f"n{n}",)) for n in range(max(1, count - 4), count)}
     assert owned == expected, "ring and holders are of different changes"
     assert answered.get("ring", 0) <= count, "an answered change is gone"
     names, exposed = store.names(), store.exposed()

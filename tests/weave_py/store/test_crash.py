@@ -18,11 +18,11 @@ from pathlib import Path
 
 import pytest
 
-from lab.net import patience
+from lab.net import load_factor
 from tests.effort import effort
 from tests.weave_py.store.changes import change, check
 from weave_py.store import weave_net
-from weave_py.store.store import Exposed, Store, StoreError
+from weave_py.store.store import Store, StoredExposure, StoreError
 from weave_py.store.weave_net import WeaveNetState
 
 KILLS = effort(200, 60)
@@ -68,7 +68,7 @@ def test_sigkill_at_any_moment_loses_no_commit(tmp_path: Path) -> None:
     count, named, changes, opened = 0, 0, 0, 0
     for _ in range(KILLS):
         pid, reading = fork_worker(partial(write_until_killed, prefix, count, named))
-        time.sleep(rng.uniform(0, 0.08 * patience()))
+        time.sleep(rng.uniform(0, 0.08 * load_factor()))
         os.kill(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
         with open(reading, "rb") as pipe:
@@ -259,7 +259,7 @@ def test_unwritable_file_is_reported(tmp_path: Path) -> None:
     done = subprocess.run(["unshare", "-m", "sh", "-c", script, code], capture_output=True, text=True, check=False)
     assert done.stderr.splitlines()[-1].endswith(f"unable to open {prefix}data.sqlite: read-only file system")
     store = Store(prefix)
-    assert store.exposed() == [Exposed("10.32.0.1/12", True)]
+    assert store.exposed() == [StoredExposure("10.32.0.1/12", True)]
     store.close()
     with pytest.raises(StoreError):
         store.names()

@@ -13,7 +13,7 @@ from tests.effort import effort
 from tests.weave_py.store.changes import change, check
 from weave_py.store import weave_net
 from weave_py.store.store import Store, StoreError
-from weave_py.store.weave_net import Held, WeaveNetState
+from weave_py.store.weave_net import OwnedCidrs, WeaveNetState
 
 TRIES = effort(300, 60)
 
@@ -24,7 +24,7 @@ def fill_store(prefix: str) -> tuple[object, ...]:
     store.set_peer_name(PeerName(0x0123_4567_89AB))
     store.set_direct_peers(["10.0.0.2"])
     store.commit_addresses(
-        b"ring" * 3000, {f"container-{n}": Held(n % 2 == 0, (f"10.32.0.{n}/12",)) for n in range(100)}
+        b"ring" * 3000, {f"container-{n}": OwnedCidrs(n % 2 == 0, (f"10.32.0.{n}/12",)) for n in range(100)}
     )
     for number in range(20):
         store.add_name(f"host{number}.weave.local.", "weave:extern", f"10.32.1.{number}")

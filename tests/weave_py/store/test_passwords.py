@@ -6,17 +6,17 @@ from pathlib import Path
 import pytest
 
 from weave_py.config.passwords import PasswordError
-from weave_py.store.passwords import KeptPasswords, newest
+from weave_py.store.passwords import PasswordFile, read_newest_password
 
 
 def test_stored_passwords_apply_until_the_operator_gives_another(tmp_path: Path) -> None:
     state = str(tmp_path / "data.sqlite")
-    first = KeptPasswords(state, [b"old\n"])
+    first = PasswordFile(state, [b"old\n"])
     assert first.current() == (b"old\n",)
-    assert newest(state) is None
+    assert read_newest_password(state) is None
     first.keep([b"new", b"old\n"])
     assert stat.S_IMODE(first.path.stat().st_mode) == 0o600
-    assert newest(state) == b"new"
+    assert read_newest_password(state) == b"new"
     first.keep([b"new"])
     for given, current in (
         ([b"old\n"], (b"new",)),
@@ -25,11 +25,11 @@ def test_stored_passwords_apply_until_the_operator_gives_another(tmp_path: Path)
         ([b"new", b"other"], (b"new", b"other")),
         ([], ()),
     ):
-        assert KeptPasswords(state, given).current() == current
+        assert PasswordFile(state, given).current() == current
 
 
 def test_damaged_password_file_is_named_in_the_error(tmp_path: Path) -> None:
     state = str(tmp_path / "data.sqlite")
     Path(f"{state}.passwords").write_text("{")
     with pytest.raises(PasswordError, match="is damaged: remove it"):
-        KeptPasswords(state, [b"old"]).current()
+        PasswordFile(state, [b"old"]).current()

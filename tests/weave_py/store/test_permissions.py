@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from linux.files import write_atomically
-from weave_py.npc.admitted import Admitted
-from weave_py.store.passwords import KeptPasswords
+from weave_py.npc.admitted import AdmittedPods
+from weave_py.store.passwords import PasswordFile
 from weave_py.store.store import Store
 
 
@@ -33,7 +33,7 @@ def create_all_files(prefix: str) -> Store:
     store = Store(prefix)
     store.clear_lost()
     store.file.copy("copy")
-    KeptPasswords(store.path, [b"old"]).keep([b"new"])
+    PasswordFile(store.path, [b"old"]).keep([b"new"])
     store.hand_back()
     store.hand_back()
     return store
@@ -90,9 +90,9 @@ def test_mode_that_cannot_be_changed_is_reported_and_the_store_opens(
 
 def test_file_of_admitted_pods_is_private(tmp_path: Path) -> None:
     (tmp_path / "admitted.new").touch(0o644)
-    admitted = Admitted(tmp_path / "admitted.json")
+    admitted = AdmittedPods(tmp_path / "admitted.json")
     admitted.changed = True
-    admitted.keep()
+    admitted.save()
     assert modes(tmp_path) == {"admitted.json": 0o600}
 
 

@@ -15,23 +15,23 @@ from weave_py.host.bridge.expose import add_address
 from weave_py.ipam import wire
 from weave_py.ipam.ranges import Subnet
 from weave_py.ipam.ring import Ring
-from weave_py.store.startup import leave_former_range
+from weave_py.store.startup import discard_previous_range
 from weave_py.store.store import Store
-from weave_py.store.weave_net import Held
+from weave_py.store.weave_net import OwnedCidrs
 
 US = PeerName(1)
 LOG = logging.getLogger("begin")
 
 
 def start_with_range(store: Store, universe: str) -> None:
-    leave_former_range(Settings(["--ipalloc-range", universe], {}), store, LOG)
+    discard_previous_range(Settings(["--ipalloc-range", universe], {}), store, LOG)
 
 
 def test_changed_range_leaves_a_backup_of_the_state(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     store = Store(f"{tmp_path}/weave")
     ring = wire.encode_ring(Ring(Subnet.parse("10.32.0.0/12")).seeded([US]), US)
     store.set_peer_name(US)
-    store.commit_addresses(ring, {"c": Held(True, ("10.32.0.1/12",))})
+    store.commit_addresses(ring, {"c": OwnedCidrs(True, ("10.32.0.1/12",))})
     store.set_direct_peers(["10.0.0.2"])
 
     start_with_range(store, "10.32.0.0/12")

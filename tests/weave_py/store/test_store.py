@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from mesh.base.names import PeerName
-from weave_py.ipam.interfaces import Change, Cidr, JournalError, Owned, Saved
+from weave_py.ipam.interfaces import Cidr, JournalChange, JournalError, Lease, StoredState
 from weave_py.store.ipam import IpamJournal
 from weave_py.store.schema import LATEST, migrate
-from weave_py.store.store import Exposed, Name, Store, StoreError
-from weave_py.store.weave_net import Held
+from weave_py.store.store import Store, StoredExposure, StoredName, StoreError
+from weave_py.store.weave_net import OwnedCidrs
 
 
 @pytest.fixture
@@ -38,8 +38,12 @@ def test_all_state_survives_reopening(prefix: str) -> None:
     store = Store(prefix)
     assert (store.peer_name(), store.ring(), store.owned(), store.names(), store.exposed()) == (None, None, {}, [], [])
     store.set_peer_name(PeerName(0xFFFF_FFFF_FFFF))
-    store.commit_addresses(b"\x00ring\xff", {"b": Held(True, ("10.32.0.2/12", "10.40.0.1/24")), "a": Held(False, ())})
-    store.commit_addresses(None, {"b": Held(True, ("10.32.0.9/12",)), "c": Held(False, ("fd00::1/64",)), "a": None})
+    store.commit_addresses(
+        b"\x00ring\xff", {"b": OwnedCidrs(True, ("10.32.0.2/12", "10.40.0.1/24")), "a": OwnedCidrs(False, ())}
+    )
+    store.commit_addresses(
+        None, {"b": OwnedCidrs(True, ("10.32.0.9/12",)), "c": OwnedCidrs(False, ("fd00::1/64",)), "a": None}
+    )
     store.add_name("db.weave.local.", "weave:extern", "10.32.0.7")
     store.add_name("api.weave.local.", "c1", "10.32.0.8")
     store.add_name("db.weave.local.", "weave:extern", "10.32.0.7")
@@ -57,14 +61,14 @@ def test_all_state_survives_reopening(prefix: str) -> None:
     assert store.peer_name() == 0xFFFF_FFFF_FFFF
     assert store.ring() == b"\x00ring\xff"
     assert list(store.owned().items()) == [
-        ("b", Held(True, ("10.32.0.9/12",))),
-        ("c", Held(False, ("fd00::1/64",))),
+        ("b", OwnedCidrs(True, ("10.32.0.9/12",))),
+        ("c", OwnedCidrs(False, ("fd00::1/64",))),
     ]
     assert store.names() == [
-        Name("db.weave.local.", "weave:extern", "10.32.0.7"),
-        Name("api.weave.local.", "c1", "10.32.0.8"),
+        StoredName("db.weave.local.", "weave:extern", "10.32.0.7"),
+        StoredName("api.weave.local.", "c1", "10.32.0.8"),
     ]
-    assert store.exposed() == [Exposed("10.32.0.1/12", False), Exposed("10.40.0.1/24", True)]
+    assert store.exposed() == [StoredExposure("10.32.0.1/12", False), StoredExposure("10.40.0.1/24", True)]
     assert store.flag("peer-reclaim") == "ok"
     assert (store.lost, store.imported) == (None, None)
     store.close()
@@ -75,25 +79,25 @@ def test_journal_loads_what_was_committed(prefix: str) -> None:
     journal = IpamJournal(store)
     assert journal.load() is None
     ipv4, ipv6 = Cidr.parse("10.32.0.1/12"), Cidr.parse("fd00::1/64")
-    journal.commit(Change(owned={"c1": Owned(True, (ipv4, ipv6)), "c2": Owned(False, ())}))
-    assert journal.load() == Saved(None, {"c1": Owned(True, (ipv4, ipv6)), "c2": Owned(False, ())})
-    journal.commit(Change(ring=b"ring", owned={"c2": None}))
-    journal.commit(Change())
+    journal.commit(JournalChange(owned={"c1": Lease(True, (ipv4, ipv6)), "c2": Lease(False, ())}))
+    assert journal.load() == StoredState(None, {"c1": Lease(True, (ipv4, ipv6)), "c2": Lease(False, ())})
+    journal.commit(JournalChange(ring=b"ring", owned={"c2": None}))
+    journal.commit(JournalChange())
     store.close()
     store = Store(prefix)
     journal = IpamJournal(store)
-    assert journal.load() == Saved(b"ring", {"c1": Owned(True, (ipv4, ipv6))})
-    store.commit_addresses(None, {"odd": Held(True, ("10.32.0.1/99",))})
+    assert journal.load() == StoredState(b"ring", {"c1": Lease(True, (ipv4, ipv6))})
+    store.commit_addresses(None, {"odd": OwnedCidrs(True, ("10.32.0.1/99",))})
     with pytest.raises(JournalError, match=r"unable to read .*data\.sqlite: invalid CIDR address: 10\.32\.0\.1/99"):
         journal.load()
     store.close()
     with pytest.raises(JournalError, match="unable to write"):
-        journal.commit(Change(ring=b"late"))
+        journal.commit(JournalChange(ring=b"late"))
 
 
 def test_a_discarded_ring_is_lost_until_that_of_others_is_known(prefix: str) -> None:
     store = Store(prefix)
-    IpamJournal(store).commit(Change(ring=b"empty", rejoins=True))
+    IpamJournal(store).commit(JournalChange(ring=b"empty", rejoins=True))
     word = "the ring of this host was discarded to join that of others"
     assert store.lost == word
     store.close()
@@ -109,7 +113,7 @@ def test_a_discarded_ring_is_lost_until_that_of_others_is_known(prefix: str) -> 
 def test_changed_peer_name_deletes_ring_and_addresses(prefix: str) -> None:
     store = Store(prefix)
     assert store.set_peer_name(PeerName(1)) is None
-    store.commit_addresses(b"ring", {"c": Held(True, ("10.32.0.1/12",))})
+    store.commit_addresses(b"ring", {"c": OwnedCidrs(True, ("10.32.0.1/12",))})
     store.set_direct_peers(["10.0.0.2"])
     assert store.set_peer_name(PeerName(1)) is None
     assert store.ring() == b"ring"
@@ -146,7 +150,7 @@ def test_writes_from_several_threads_are_serialized(prefix: str) -> None:
 
     def work(number: int) -> None:
         for count in range(20):
-            store.commit_addresses(b"%d" % count, {f"{number}-{count}": Held(True, ("10.32.0.2/12",))})
+            store.commit_addresses(b"%d" % count, {f"{number}-{count}": OwnedCidrs(True, ("10.32.0.2/12",))})
             store.set_direct_peers([f"{number}", f"{count}"])
             assert len(store.direct_peers()) == 2
 
@@ -234,7 +238,7 @@ def test_schema_1_is_upgraded_and_can_be_downgraded(prefix: str) -> None:
     store.close()
     store = Store(prefix)
     assert store.peer_name() == 7
-    store.go_down(1)
+    store.downgrade_schema(1)
     store.close()
     with sqlite3.connect(prefix + "data.sqlite") as connection:
         tables = {row[0] for row in connection.execute("SELECT name FROM sqlite_master WHERE type = 'table'")}
@@ -258,5 +262,5 @@ def test_every_migration_is_reversible() -> None:
 def test_downgrade_to_an_unknown_schema_is_refused(prefix: str, schema: int) -> None:
     store = Store(prefix)
     with pytest.raises(StoreError, match=f"there is no schema {schema}"):
-        store.go_down(schema)
+        store.downgrade_schema(schema)
     store.close()

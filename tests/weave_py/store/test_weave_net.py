@@ -17,7 +17,7 @@ from mesh.base.names import PeerName, format_peer_name
 from tests.vectors import ROOT
 from weave_py.store import bolt, weave_net
 from weave_py.store.store import Store, StoreError
-from weave_py.store.weave_net import Held, WeaveNetError, WeaveNetState
+from weave_py.store.weave_net import OwnedCidrs, WeaveNetError, WeaveNetState
 
 SAMPLE = ROOT / "api" / "boltdb-sample-host2.db"
 EXPECTED = json.loads((ROOT / "api" / "boltdb-sample-host2.expected.json").read_text())
@@ -150,7 +150,7 @@ def test_hand_back_and_import_preserve_the_state(tmp_path: Path) -> None:
     store = Store(prefix)
     ring = store.ring()
     store.commit_addresses(
-        None, {"new": Held(True, ("10.38.0.7/12", "fd00::7/64")), "six": Held(True, ("fd00::8/64",))}
+        None, {"new": OwnedCidrs(True, ("10.38.0.7/12", "fd00::7/64")), "six": OwnedCidrs(True, ("fd00::8/64",))}
     )
     store.add_name("db.weave.local.", "weave:extern", "10.38.0.7")
     store.set_exposed("10.38.0.1/12", True)
@@ -162,14 +162,14 @@ def test_hand_back_and_import_preserve_the_state(tmp_path: Path) -> None:
     theirs = weave_net.read(f"{prefix}data.db")
     assert (theirs.peer_name, theirs.ring, theirs.flags) == (2, ring, {"peer-reclaim": "ok"})
     assert theirs.owned == {
-        "ctr2": Held(False, ("10.38.0.0/12",)),
-        "weave:expose": Held(False, ("10.38.0.1/12",)),
-        "new": Held(True, ("10.38.0.7/12",)),
+        "ctr2": OwnedCidrs(False, ("10.38.0.0/12",)),
+        "weave:expose": OwnedCidrs(False, ("10.38.0.1/12",)),
+        "new": OwnedCidrs(True, ("10.38.0.7/12",)),
     }
     assert list(theirs.direct_peers) == EXPECTED["directPeers"]
 
     # Weave Net runs and changes the file; the next weave_py router imports its new content.
-    later = WeaveNetState(PeerName(2), ring, {"theirs": Held(True, ("10.38.0.9/12",))}, ("192.168.77.14",))
+    later = WeaveNetState(PeerName(2), ring, {"theirs": OwnedCidrs(True, ("10.38.0.9/12",))}, ("192.168.77.14",))
     weave_net.write(f"{prefix}data.db", later)
     store = Store(prefix)
     assert store.imported == f"{prefix}data.db"
@@ -207,12 +207,15 @@ def test_file_written_by_weave_net_after_the_import_is_reported(tmp_path: Path) 
 
 def test_addresses_of_the_docker_plugin_are_their_own_holders_for_weave_net(tmp_path):
     store = Store(str(tmp_path / "weave"))
-    owned = {"docker:web:1f": Held(True, ("10.38.0.7/12",)), "weave:gateway:10.38.0.1": Held(False, ("10.38.0.1/12",))}
-    owned["weave:aux:10.38.0.2"] = Held(False, ("10.38.0.2/12",))
+    owned = {
+        "docker:web:1f": OwnedCidrs(True, ("10.38.0.7/12",)),
+        "weave:gateway:10.38.0.1": OwnedCidrs(False, ("10.38.0.1/12",)),
+    }
+    owned["weave:aux:10.38.0.2"] = OwnedCidrs(False, ("10.38.0.2/12",))
     store.commit_addresses(weave_net.read(str(SAMPLE)).ring, owned)
     theirs = weave_net.read(store.hand_back())
     store.close()
-    assert theirs.owned == {f"10.38.0.{host}": Held(False, (f"10.38.0.{host}/12",)) for host in (1, 2, 7)}
+    assert theirs.owned == {f"10.38.0.{host}": OwnedCidrs(False, (f"10.38.0.{host}/12",)) for host in (1, 2, 7)}
 
 
 def test_missing_file_after_hand_back_counts_as_lost_state(tmp_path: Path) -> None:
@@ -259,6 +262,6 @@ def test_nothing_is_handed_back_into_a_full_disk(tmp_path: Path) -> None:
 
 
 def test_addresses_survive_encoding() -> None:
-    state = WeaveNetState(owned={"a": Held(True, ("255.255.255.255/32", "0.0.0.0/0"))})
+    state = WeaveNetState(owned={"a": OwnedCidrs(True, ("255.255.255.255/32", "0.0.0.0/0"))})
     assert weave_net.decode({b"top": dict(weave_net.encode(state))}).owned == state.owned
     assert all(ip_interface(cidr) for cidr in state.owned["a"].cidrs)

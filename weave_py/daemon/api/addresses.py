@@ -27,7 +27,7 @@ class Allocation(Addresses, Protocol):
     """IPAM, as administrators and clients use it (`weave_py.ipam.service.Ipam`)."""
 
     def lookup(self, ident: str, subnet: Subnet | None = None) -> Sequence[Cidr]: ...
-    async def prime(self, *, timeout: float | None = None) -> None: ...
+    async def wait_for_ring(self, *, timeout: float | None = None) -> None: ...
     async def shut_down(self) -> None: ...
     async def take_over(self, peer: str, *, force: bool = False) -> int: ...
 
@@ -63,7 +63,7 @@ def add_routes_without_allocation(routes: Routes, peer_removed: Callable[[PeerNa
 
     async def remove_peer(request: Request) -> Response:
         with contextlib.suppress(InvalidPeerNameError):
-            peer_removed(parse_peer_name(request.parts["peer"]))
+            peer_removed(parse_peer_name(request.path_variables["peer"]))
         return Response()
 
     routes.add("DELETE", "/peer/{peer}", remove_peer)
@@ -87,13 +87,13 @@ class _IpamHandlers:
 
     async def lookup(self, request: Request) -> Response:
         subnet = await _await_operation(self._parse_subnet(request))
-        return Response(" ".join(map(str, self._ipam.lookup(request.parts["ident"], subnet))))
+        return Response(" ".join(map(str, self._ipam.lookup(request.path_variables["ident"], subnet))))
 
     async def allocate(self, request: Request) -> Response:
         form = request.form()
         alive, timeout = _parse_flag(form, _ALIVE), _parse_timeout(form)
         subnet = await _await_operation(self._parse_subnet(request))
-        ident = request.parts["ident"]
+        ident = request.path_variables["ident"]
         allocation = self._ipam.allocate(ident, subnet, is_container=alive, timeout=timeout)
         return Response(str(await _await_operation(allocation)))
 
@@ -101,29 +101,29 @@ class _IpamHandlers:
         form = request.form()
         alive, lenient, timeout = _parse_flag(form, _ALIVE), _parse_flag(form, _LENIENT), _parse_timeout(form)
         try:
-            cidr = self._ipam.cidr(_read_cidr(request))
+            cidr = self._ipam.parse_cidr(_read_cidr(request))
         except IpamError as error:
             raise HttpError(400, str(error)) from error
-        ident = request.parts["ident"]
+        ident = request.path_variables["ident"]
         claim = self._ipam.claim(ident, cidr, is_container=alive, no_error_on_unknown=lenient, timeout=timeout)
         await _await_operation(claim, "Unable to claim: ")
         return Response(status=204)
 
     async def delete(self, request: Request) -> Response:
-        await _await_operation(self._ipam.delete(request.parts["ident"]))
+        await _await_operation(self._ipam.delete(request.path_variables["ident"]))
         return Response(status=204)
 
     async def free(self, request: Request) -> Response:
-        text = request.parts["ip"]
+        text = request.path_variables["ip"]
         try:
             address = ip_address(text)
         except ValueError:
             raise HttpError(400, f"invalid IP Address: {text}") from None
-        await _await_operation(self._ipam.free(request.parts["ident"], address), "Unable to free: ")
+        await _await_operation(self._ipam.free(request.path_variables["ident"], address), "Unable to free: ")
         return Response(status=204)
 
     async def ring(self, request: Request) -> Response:
-        await _await_operation(self._ipam.prime(timeout=_parse_timeout(request.form())))
+        await _await_operation(self._ipam.wait_for_ring(timeout=_parse_timeout(request.form())))
         return Response()
 
     async def rejoin(self, request: Request) -> Response:
@@ -141,18 +141,18 @@ class _IpamHandlers:
         return Response(status=204)
 
     async def take_over(self, request: Request) -> Response:
-        peer = request.parts["peer"]
+        peer = request.path_variables["peer"]
         # Taking over from a reachable peer needs `force`, since that peer would keep allocating the same addresses.
         force = _parse_flag(request.form(), "force")
         count = await _await_operation(self._ipam.take_over(peer, force=force))
         return Response(f"{count} IPs taken over from {peer}\n")
 
     async def _parse_subnet(self, request: Request) -> Subnet | None:
-        return self._ipam.subnet(_read_cidr(request)) if "ip" in request.parts else None
+        return self._ipam.parse_subnet(_read_cidr(request)) if "ip" in request.path_variables else None
 
 
 def _read_cidr(request: Request) -> str:
-    return f"{request.parts['ip']}/{request.parts['prefixlen']}"
+    return f"{request.path_variables['ip']}/{request.path_variables['prefixlen']}"
 
 
 Form = Mapping[str, Sequence[str]]

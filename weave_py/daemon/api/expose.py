@@ -43,4 +43,4 @@ def add_routes(routes: Routes, exposer: Exposer) -> None:
 
 
 def _read_cidr(request: Request) -> str:
-    return f"{request.parts['ip']}/{request.parts['prefixlen']}"
+    return f"{request.path_variables['ip']}/{request.path_variables['prefixlen']}"

@@ -5,7 +5,7 @@ from ipaddress import ip_address
 from typing import Protocol
 
 from dns.entries import VALID_TEXT, is_valid_text
-from dns.service import Listed
+from dns.service import StatusEntry
 from weave_py.http.messages import JSON, HttpError, Request, Response, Routes, parse_boolean
 from weave_py.status.report import to_json
 
@@ -21,8 +21,8 @@ class Names(Protocol):
     def delete(
         self, *, hostname: str | None = None, container: str | None = None, address: str | None = None
     ) -> int: ...
-    def entries(self) -> Sequence[Listed]: ...
-    async def settled(self) -> str | None: ...
+    def entries(self) -> Sequence[StatusEntry]: ...
+    async def flush_journal(self) -> str | None: ...
 
 
 def add_routes(routes: Routes, names: Names) -> None:
@@ -75,18 +75,23 @@ class _DnsHandlers:
         return Response(to_json(rows or None, indent=False) + "\n")
 
     async def add(self, request: Request) -> Response:
-        _validate_address(request.parts["ip"])
+        _validate_address(request.path_variables["ip"])
         form = request.form()
         name, check_alive = form.get("fqdn", [""])[0], form.get("check-alive", [""])[0] == "true"
-        for text in (_qualify_name(name), request.parts["container"]):
+        for text in (_qualify_name(name), request.path_variables["container"]):
             # The request's decoder has replaced bytes that are not UTF-8.
             if not is_valid_text(text) or "\N{REPLACEMENT CHARACTER}" in text:
                 raise HttpError(400, f"invalid text {text[:80]!a}: {VALID_TEXT}")
-        self._names.add(_qualify_name(name), request.parts["container"], request.parts["ip"], check_alive=check_alive)
+        self._names.add(
+            _qualify_name(name),
+            request.path_variables["container"],
+            request.path_variables["ip"],
+            check_alive=check_alive,
+        )
         return await self._await_stored()
 
     async def delete(self, request: Request) -> Response:
-        variables = request.parts
+        variables = request.path_variables
         if "ip" in variables:
             _validate_address(variables["ip"])
         form = request.form()
@@ -98,7 +103,7 @@ class _DnsHandlers:
         return await self._await_stored()
 
     async def _await_stored(self) -> Response:
-        problem = await self._names.settled()
+        problem = await self._names.flush_journal()
         if problem is not None:
             raise HttpError(500, f"done, but it will be lost after a restart: {problem}")
         return Response(status=204)

@@ -32,18 +32,20 @@ def add_routes(routes: Routes, router: Router, rotation: PasswordRotation) -> No
         """Respond with the state of the rotation, after waiting a moment for the peers' answers."""
         if query:
             _queried_at[rotation] = asyncio.get_running_loop().time()
-            rotation.ask()
+            rotation.query_peers()
         deadline = asyncio.get_running_loop().time() + _ANSWER_TIMEOUT_S
-        while not rotation.answered() and asyncio.get_running_loop().time() < deadline:
+        while not rotation.all_responded() and asyncio.get_running_loop().time() < deadline:
             await asyncio.sleep(_POLL_INTERVAL_S)
-        lacking, changing = rotation.lacking(), len(router.passwords) > 1
-        away = rotation.away() if changing else {}
+        lacking, changing = rotation.peers_without_newest(), len(router.passwords) > 1
+        away = rotation.unreachable_members() if changing else {}
         document = {
             "Valid": len(router.passwords),
             "Peers": len(router.topology) - 1,
             "Lacking": [_describe_peer(name, router.topology.nickname(name)) for name in lacking],
             "Away": [_describe_peer(name, nickname) for name, nickname in away.items()],
-            "Unfinished": [_describe_peer(name, router.topology.nickname(name)) for name in rotation.unfinished()],
+            "Unfinished": [
+                _describe_peer(name, router.topology.nickname(name)) for name in rotation.peers_with_retired_password()
+            ],
             "CanFinish": changing and not lacking and not away,
         }
         if given is not None:
@@ -74,7 +76,7 @@ def add_routes(routes: Routes, router: Router, rotation: PasswordRotation) -> No
             raise HttpError(400, str(error)) from error
         await report_progress()
         try:
-            given = rotation.give(peers)
+            given = rotation.send_newest_password(peers)
         except RotationError as error:
             raise HttpError(409, str(error)) from error
         return await report_progress(given)

@@ -9,11 +9,11 @@ node's fault. The IPAM ring must exist, too.
 class Readiness:
     """`patience` is the grace period in seconds. With 0, connections do not matter."""
 
-    def __init__(self, patience: float) -> None:
-        self._patience = patience
+    def __init__(self, grace_period: float) -> None:
+        self._patience = grace_period
         self._connected_at: float | None = None
 
-    def obstacle(self, known: int, established: int, *, addresses: bool, now: float) -> str:
+    def find_unready_reason(self, known: int, established: int, *, addresses: bool, now: float) -> str:
         """The reason why the node is not ready, or empty if it is.
 
         `known` counts the peers that are dialled or connected, and `established` the connected ones. `addresses` tells

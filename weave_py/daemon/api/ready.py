@@ -10,7 +10,7 @@ from weave_py.http.messages import Request, Response, Routes
 _OURSELF = "cannot connect to ourself"
 
 
-class Ready:
+class ReadinessProbe:
     """Gathers the inputs of `Readiness`.
 
     `ring` tells whether IPAM is ready or disabled, and `failures` lists the kernel objects that cannot be restored.
@@ -28,18 +28,20 @@ class Ready:
         self._status = status
         self._ring = ring
 
-    def obstacle(self) -> str:
+    def find_unready_reason(self) -> str:
         """The reason why the router is not ready, or empty if it is."""
         others = [row for row in self._status().connections if _OURSELF not in row.info]
         established = sum(row.state == "established" for row in others)
-        mesh = self._readiness.obstacle(len(others), established, addresses=self._ring(), now=time.monotonic())
+        mesh = self._readiness.find_unready_reason(
+            len(others), established, addresses=self._ring(), now=time.monotonic()
+        )
         return "; ".join(self._failures()) or mesh
 
 
-def add_routes(routes: Routes, ready: Ready) -> None:
+def add_routes(routes: Routes, ready: ReadinessProbe) -> None:
 
     async def show_readiness(request: Request) -> Response:
-        reason = ready.obstacle()
+        reason = ready.find_unready_reason()
         return Response(f"{reason or 'ready'}\n", 503 if reason else 200)
 
     routes.add("GET", "/ready", show_readiness)

@@ -14,15 +14,15 @@ from weave_py.http import listeners
 from weave_py.http.messages import (
     JSON,
     HttpError,
+    HttpRoute,
     Request,
     Response,
-    Route,
     Routes,
     error_response,
     parse_boolean,
 )
-from weave_py.http.request_policy import Gate
-from weave_py.http.server import Connection, HttpServer
+from weave_py.http.request_policy import RequestPolicy
+from weave_py.http.server import HttpConnection, HttpServer
 from weave_py.status import text as status_text
 from weave_py.status.report import to_json
 
@@ -52,15 +52,15 @@ class Control(Protocol):
         """The body of `/metrics`."""
 
 
-class Api:
+class StatusApi:
     """The handlers of these routes. `routes` selects those that a listener serves."""
 
     def __init__(self, control: Control) -> None:
         self._control = control
 
-    def routes(self, *, read_only: bool) -> Routes:
+    def build_routes(self, *, read_only: bool) -> Routes:
         """All routes, or only those that change nothing."""
-        routes = self.metrics_only()
+        routes = self.build_metrics_routes()
         for path, (format_text, select_json) in _STATUS_PAGES.items():
             routes.add("GET", f"/status{path}", partial(self._show_status, path, format_text, select_json))
         routes.add("GET", "/report", self._show_report)
@@ -69,7 +69,7 @@ class Api:
             routes.add("POST", "/forget", self._forget_peers)
         return routes
 
-    def metrics_only(self) -> Routes:
+    def build_metrics_routes(self) -> Routes:
         """The route of `--metrics-addr`."""
         routes = Routes()
         routes.add("GET", "/metrics", self._show_metrics)
@@ -97,10 +97,10 @@ class Api:
             raise HttpError(400, "error: must supply one format parameter")
         # Imported late, since few routers are asked for a template.
         from weave_py.status.template import TemplateError
-        from weave_py.status.template_fill import CostError, ExecutionError, render
+        from weave_py.status.template_exec import CostError, ExecutionError, render_template
 
         try:
-            return Response(render(formats[0], report))
+            return Response(render_template(formats[0], report))
         except TemplateError as error:
             raise HttpError(400, str(error)) from error
         except CostError as error:
@@ -127,7 +127,7 @@ class Api:
 def _format_agreement(report: "Report") -> str:
     from weave_py.status import agreement
 
-    return agreement.text(report["Agreement"])
+    return agreement.format_agreement(report["Agreement"])
 
 
 # For each path under /status: its text, and its JSON. A service that is off gives an empty answer, not an error.
@@ -144,10 +144,10 @@ _STATUS_PAGES: "dict[str, tuple[Callable[[Report], str], Callable[[Report], obje
 _NEED_LISTS = ("", "/peers", "/dns", "/fastdp")
 
 
-def serve(routes: Routes, policy: Gate[Connection], log: logging.Logger) -> HttpServer:
+def create_server(routes: Routes, policy: RequestPolicy[HttpConnection], log: logging.Logger) -> HttpServer:
     """Create a server for these routes that enforces the request policy. It does not listen yet."""
 
-    async def answer(request: Request, connection: Connection) -> Response:
+    async def answer(request: Request, connection: HttpConnection) -> Response:
         log.debug("[http] %s %s", request.method, request.path)
         try:
             if connection.transport.get_extra_info("socket").family != socket.AF_UNIX:
@@ -171,7 +171,7 @@ def serve(routes: Routes, policy: Gate[Connection], log: logging.Logger) -> Http
     return HttpServer(answer, policy)
 
 
-def _check_user(route: Route, policy: Gate[Connection]) -> None:
+def _check_user(route: HttpRoute, policy: RequestPolicy[HttpConnection]) -> None:
     """Check the permission of a client that is not root on this host. Raises HttpError."""
     if route.changes and policy.root_only:
         raise HttpError(403, "only root may change this router (--http-users root)", "not-root")
@@ -180,9 +180,9 @@ def _check_user(route: Route, policy: Gate[Connection]) -> None:
 
 
 async def listen(
-    routes: Routes, address: str, log: logging.Logger, policy: Gate[Connection] | None = None
+    routes: Routes, address: str, log: logging.Logger, policy: RequestPolicy[HttpConnection] | None = None
 ) -> HttpServer:
     """Serve these routes on an address. Raises OSError, and ValueError for an invalid address."""
-    server = serve(routes, policy or Gate(), log)
+    server = create_server(routes, policy or RequestPolicy(), log)
     await listeners.listen(server, address)
     return server

@@ -14,19 +14,28 @@ from dns.gossip_wire import CHANNEL_V4, CHANNEL_V6
 from mesh.base.interfaces import GossipError
 from mesh.base.names import PeerName
 from mesh.base.timers import tick_interval, until_aligned_tick
-from mesh.gossip.channels import Channel
+from mesh.gossip.channels import GossipChannel
 from mesh.router import Router
 from mesh.topology.gossip import TOPOLOGY_CHANNEL
 from weave_py.daemon.component import Component, Detail, OpenChannel
 from weave_py.daemon.timing import TIMING
 from weave_py.ipam.service import CHANNEL as IPAM_CHANNEL
-from weave_py.status.agreement import CHANNEL, Agreement, Digest, Record, decode, decode_unicast, encode, encode_unicast
+from weave_py.status.agreement import (
+    CHANNEL,
+    Agreement,
+    DigestRecord,
+    SubjectDigest,
+    decode_record,
+    decode_unicast,
+    encode_record,
+    encode_unicast,
+)
 
 if TYPE_CHECKING:
     from weave_py.status.report_types import AgreementReport, Report
 
 # Returns the digest of the state in a neighbour's gossip message, or None if the message has no such state.
-Reader = Callable[[bytes], Digest | None]
+Reader = Callable[[bytes], SubjectDigest | None]
 # After a change, digests are compared every second. Each group of this many peers adds a second.
 _PEERS_PER_ALERT_SECOND = 25
 # The channels whose whole state repairs a subject.
@@ -36,15 +45,19 @@ _REPAIR_CHANNELS = {"ring": (IPAM_CHANNEL,), "names": (CHANNEL_V4, CHANNEL_V6)}
 class AntiEntropy(Component):
     """Compares the `digests` of all components. `digest_ring` is None without IPAM."""
 
-    _channel: Channel
+    _channel: GossipChannel
 
-    def __init__(self, router: Router, digests: Callable[[], Mapping[str, Digest]], digest_ring: Reader | None) -> None:
+    def __init__(
+        self, router: Router, digests: Callable[[], Mapping[str, SubjectDigest]], digest_ring: Reader | None
+    ) -> None:
         self._topology = topology = router.topology
         readers: dict[str, tuple[str, Reader]] = {TOPOLOGY_CHANNEL: ("topology", self._digest_topology)}
         if digest_ring is not None:
             readers[IPAM_CHANNEL] = "ring", digest_ring
-        self.gossip = AgreementGossip(hold=digests, peers=self._list_peers, uid=topology.ourself.uid, readers=readers)
-        router.listen(self.gossip.neighbour_said)
+        self.gossip = AgreementGossip(
+            read_digests=digests, list_peers=self._list_peers, uid=topology.ourself.uid, readers=readers
+        )
+        router.set_state_listener(self.gossip.on_neighbour_gossip)
 
     def open_channels(self, open_channel: OpenChannel) -> None:
         self._channel = open_channel(CHANNEL, self.gossip)
@@ -56,11 +69,13 @@ class AntiEntropy(Component):
         self.gossip.stop()
 
     def report(self, detail: Detail) -> "Report":
-        return {"Agreement": self.gossip.document()}
+        return {"Agreement": self.gossip.report()}
 
-    def _digest_topology(self, message: bytes) -> Digest | None:
+    def _digest_topology(self, message: bytes) -> SubjectDigest | None:
         matches, digest = self._topology.matches(message), self._topology.digest
-        return None if matches is None else Digest(digest if matches else ~digest % (1 << 64), len(self._topology))
+        return (
+            None if matches is None else SubjectDigest(digest if matches else ~digest % (1 << 64), len(self._topology))
+        )
 
     def _list_peers(self) -> Iterable[tuple[PeerName, str]]:
         ourself = self._topology.ourself
@@ -78,14 +93,14 @@ class AgreementGossip:
     def __init__(
         self,
         *,
-        hold: Callable[[], Mapping[str, Digest]],
-        peers: Callable[[], Iterable[tuple[PeerName, str]]],
+        read_digests: Callable[[], Mapping[str, SubjectDigest]],
+        list_peers: Callable[[], Iterable[tuple[PeerName, str]]],
         uid: int,
         readers: Mapping[str, tuple[str, Reader]] | None = None,
         tick: float | None = None,
     ) -> None:
-        self._read_digests = hold
-        self._peers = peers
+        self._read_digests = read_digests
+        self._peers = list_peers
         self._uid = uid
         self._readers = readers or {}
         self._tick = tick
@@ -94,17 +109,17 @@ class AgreementGossip:
         self._offset_s = time.time() - time.monotonic()
         # The number of other peers, and our digests when they were counted; the topology's digest changes with them.
         self._peer_count = 0
-        self._counted_digests: Mapping[str, Digest] | None = None
-        self._channel: Channel | None = None
+        self._counted_digests: Mapping[str, SubjectDigest] | None = None
+        self._channel: GossipChannel | None = None
         self._timer: asyncio.TimerHandle | None = None
         self.unknown_records = 0
 
     # --- start and stop ---
 
-    def start(self, channel: Channel) -> None:
+    def start(self, channel: GossipChannel) -> None:
         """Begin to send on this channel."""
         self._channel = channel
-        self._turn()
+        self._compare_digests()
         channel.membership.subscribe(self)
 
     def stop(self) -> None:
@@ -119,7 +134,7 @@ class AgreementGossip:
         step_s = now - time.monotonic() - self._offset_s
         if abs(step_s) >= TIMING.min_clock_step:
             self._offset_s += step_s
-            self._agreement.clock_stepped(step_s)
+            self._agreement.on_clock_step(step_s)
         return now
 
     def _schedule_comparison(self, *, soon: bool) -> None:
@@ -135,9 +150,9 @@ class AgreementGossip:
             if self._timer.when() <= when:
                 return
             self._timer.cancel()
-        self._timer = loop.call_at(when, self._turn)
+        self._timer = loop.call_at(when, self._compare_digests)
 
-    def _turn(self) -> None:
+    def _compare_digests(self) -> None:
         assert self._channel is not None, "stop cancels the timer"
         now, agreement = self._read_clock(), self._agreement
         self._timer = None
@@ -146,11 +161,11 @@ class AgreementGossip:
         if digests != self._counted_digests or len(agreement) > self._peer_count:
             names = [name for name, _ in self._peers()]
             self._counted_digests, self._peer_count = dict(digests), len(names)
-            agreement.keep(names)
-        agreement.hold(digests, now)
-        record = agreement.record(self._uid, now)
-        if agreement.due(now):
-            self._channel.broadcast(encode(record))
+            agreement.retain_peers(names)
+        agreement.set_own_digests(digests, now)
+        record = agreement.build_record(self._uid, now)
+        if agreement.claim_broadcast(now):
+            self._channel.broadcast(encode_record(record))
         for name in agreement.choose_queries(now):
             self._send_unicast(name, encode_unicast(record))
         if (repair := agreement.choose_repair()) is not None:
@@ -181,23 +196,23 @@ class AgreementGossip:
             self.unknown_records += 1
             return
         (record, echo), now = decoded, self._read_clock()
-        self._agreement.hold(self._read_digests(), now)
+        self._agreement.set_own_digests(self._read_digests(), now)
         self._store_record(sender, record, echo)
         if not echo:
-            self._send_unicast(sender, encode_unicast(self._agreement.record(self._uid, now), record.clock or 1))
+            self._send_unicast(sender, encode_unicast(self._agreement.build_record(self._uid, now), record.clock or 1))
 
     def on_broadcast(self, source: PeerName, message: bytes) -> bytes:
         """Store a peer's record. Records of a later format are relayed, too."""
-        record = decode(message)
+        record = decode_record(message)
         if record is None:
             self.unknown_records += 1
         else:
             self._store_record(source, record, 0)
         return message
 
-    def _store_record(self, name: PeerName, record: Record, echo: int) -> None:
+    def _store_record(self, name: PeerName, record: DigestRecord, echo: int) -> None:
         now = self._read_clock()
-        self._agreement.heard(name, record, now, echo)
+        self._agreement.on_record(name, record, now, echo)
         if self._agreement.is_alert(now):
             self._schedule_comparison(soon=True)
 
@@ -207,25 +222,25 @@ class AgreementGossip:
     def gossip(self) -> None:
         """Return nothing: each router broadcasts its own record."""
 
-    def neighbour_said(self, name: PeerName, channel: str, message: bytes) -> None:
+    def on_neighbour_gossip(self, name: PeerName, channel: str, message: bytes) -> None:
         """Compare the state in a neighbour's gossip on another channel, after that channel has merged it."""
         if channel not in self._readers:
             return
         subject, reader = self._readers[channel]
         now = self._read_clock()
-        if self._agreement.glance_due(name, subject, now):
+        if self._agreement.is_sample_due(name, subject, now):
             digest = reader(message)
             if digest is not None:
-                self._agreement.hold(self._read_digests(), now)
-                self._agreement.glanced(name, subject, digest, now)
+                self._agreement.set_own_digests(self._read_digests(), now)
+                self._agreement.store_sample(name, subject, digest, now)
 
     # --- output ---
 
-    def differing(self) -> int:
+    def count_differing_peers(self) -> int:
         """Count the peers that have differed for longer than convergence takes."""
-        return self._agreement.differing(self._read_clock())
+        return self._agreement.count_differing(self._read_clock())
 
-    def document(self) -> "AgreementReport":
+    def report(self) -> "AgreementReport":
         now = self._read_clock()
-        self._agreement.hold(self._read_digests(), now)
+        self._agreement.set_own_digests(self._read_digests(), now)
         return self._agreement.report(self._peers(), now)

@@ -17,14 +17,14 @@ from ipaddress import IPv4Interface, ip_network
 from typing import TYPE_CHECKING, NamedTuple
 
 from fastdp import anti_spoofing
-from fastdp.anti_spoofing import Origin
-from fastdp.kernel import KernelError, present
-from linux.bpf.loader import Loaded
+from fastdp.anti_spoofing import SourceOrigin
+from fastdp.kernel import KernelError, interface_exists
+from linux.bpf.loader import LoadedObject
 from linux.netlink.rtnetlink import Link, Rtnetlink
 from weave_py.cni.exemptions import Exemption
-from weave_py.cni.pod import pods
+from weave_py.cni.pod import list_pod_ports
 from weave_py.daemon.timing import TIMING
-from weave_py.host.containers.pod_port import pod_port
+from weave_py.host.containers.pod_port import parse_pod_alias
 from weave_py.ipam.inet6 import Families
 
 if TYPE_CHECKING:
@@ -35,11 +35,11 @@ class _FilteredPort(NamedTuple):
     """A port with its filter. `pod` is the same for all ports of a pod."""
 
     port: Link
-    filter: anti_spoofing.Port
+    filter: anti_spoofing.PortFilter
     pod: tuple[int | None, str]
 
 
-class SourceGuard:
+class PodFilters:
     """The filters of a bridge's pods (`weave_py.cni.interfaces.AntiSpoofing`). Existing pods get them at the start.
 
     `find_mac_owner` blocks, and returns where a MAC address is in use.
@@ -61,18 +61,18 @@ class SourceGuard:
         self._ports_lock, self._counters_lock = threading.Lock(), threading.Lock()
         self._ports: dict[int, _FilteredPort] = {}
         self._ended_drops: Counter[str] = Counter()
-        self._spare: Loaded | None = None
+        self._spare: LoadedObject | None = None
 
-    async def protect(self, port: str, exemption: Exemption) -> None:
+    async def protect_pod(self, port: str, exemption: Exemption) -> None:
         """Attach a filter to the port of a new interface."""
-        problem = await asyncio.to_thread(self._cover_one, port, exemption)
+        problem = await asyncio.to_thread(self._protect_port, port, exemption)
         self._set_problem(problem or self._problem)
         loop = asyncio.get_running_loop()
-        loop.call_later(TIMING.after_cni_response, loop.run_in_executor, None, self._prepare)
+        loop.call_later(TIMING.after_cni_response, loop.run_in_executor, None, self._load_spare_program)
 
-    async def cover(self) -> None:
+    async def reconcile_filters(self) -> None:
         """Attach filters to all ports of pods that have none, and forget those of removed ports."""
-        self._set_problem(await asyncio.to_thread(self._cover))
+        self._set_problem(await asyncio.to_thread(self._protect_all_ports))
 
     async def find_mac_owner(self, mac: bytes) -> str:
         """Return where another interface has this MAC address; empty if none has."""
@@ -84,10 +84,10 @@ class SourceGuard:
         with self._ports_lock:
             for port, port_filter, _ in self._ports.values():
                 try:
-                    if present(port.index) and port_filter.restore(port.index):
+                    if interface_exists(port.index) and port_filter.restore(port.index):
                         repairs.append(f"{port.name} had lost its anti-spoofing program")
                 except OSError as error:
-                    if present(port.index):
+                    if interface_exists(port.index):
                         failures.append(f"{port.name} lacks its anti-spoofing program: {error.strerror}")
         yield from repairs
         if failures:
@@ -108,25 +108,25 @@ class SourceGuard:
                 rows.append({"Port": port.name, "Alias": port.alias, "AnySource": any_source, "Dropped": dropped})
             return {"Problem": self._problem, "Ports": rows, "Ended": dict(self._ended_drops)}
 
-    def _cover(self) -> str:
+    def _protect_all_ports(self) -> str:
         """Do the work of `cover`. Returns why some filters cannot be attached, or an empty text."""
         with self._ports_lock, Rtnetlink() as host:
-            pod_ports = {port.index: port for port, _ in pods(self._bridge)}
+            pod_ports = {port.index: port for port, _ in list_pod_ports(self._bridge)}
             # A port that was taken off the bridge keeps its filter, and will be put back.
-            for index in [index for index in self._ports.keys() - pod_ports.keys() if not present(index)]:
+            for index in [index for index in self._ports.keys() - pod_ports.keys() if not interface_exists(index)]:
                 self._forget_port(index)
             problems = [self._adopt_port(host, pod_ports[index]) for index in pod_ports.keys() - self._ports.keys()]
         return next(filter(None, problems), "")
 
-    def _cover_one(self, name: str, exemption: Exemption | None = None) -> str:
+    def _protect_port(self, name: str, exemption: Exemption | None = None) -> str:
         """Do the same for one port, since listing all ports takes milliseconds, for which a pod would wait."""
         with self._ports_lock, Rtnetlink() as host:
-            port, bridge = host.link(name), host.link(self._bridge)
+            port, bridge = host.get_link(name), host.get_link(self._bridge)
             if port is None or bridge is None or port.master != bridge.index:
                 return ""
             problem = "" if port.index in self._ports else self._adopt_port(host, port)
             if exemption is not None and (filtered := self._ports.get(port.index)):
-                filtered.filter.permit(Origin.CONFIGURATION, exemption.sources)
+                filtered.filter.permit(SourceOrigin.CONFIGURATION, exemption.sources)
                 with self._counters_lock:
                     state = filtered.filter.read()
                     any_source = state.any_source or exemption.any_source
@@ -134,28 +134,28 @@ class SourceGuard:
             return problem
 
     def _adopt_port(self, host: Rtnetlink, port: Link) -> str:
-        pod = pod_port(port.alias)
+        pod = parse_pod_alias(port.alias)
         try:
-            inherited = anti_spoofing.find(port.index)
+            inherited = anti_spoofing.find_filter(port.index)
             attached = inherited or self._attach_filter(host, port)
             if attached is None:
                 return ""
             # Recorded first: if the program of an earlier release cannot be replaced now, `restore` retries.
-            filtered = _FilteredPort(port, attached, (port.peer_namespace, port.name if pod is None else pod.container))
+            filtered = _FilteredPort(port, attached, (port.peer_nsid, port.name if pod is None else pod.container))
             self._ports[port.index] = filtered
             if inherited is not None and inherited.restore(port.index):
                 self._reopen_mac(host, filtered)
             self._share_addresses(filtered)
         except OSError as error:
             # A pod that has ended meanwhile needs none.
-            return "" if host.link_at(port.index) is None else error.strerror or str(error)
+            return "" if host.get_link_by_index(port.index) is None else error.strerror or str(error)
         return ""
 
     def _reopen_mac(self, host: Rtnetlink, filtered: _FilteredPort) -> None:
         """Reconsider a MAC address that an earlier release blocked; a chained plugin may have set it."""
         port = filtered.port
-        if port.peer is not None and port.peer_namespace is not None:
-            pod_link = host.link_elsewhere(port.peer, port.peer_namespace)
+        if port.peer is not None and port.peer_nsid is not None:
+            pod_link = host.get_link_in_namespace(port.peer, port.peer_nsid)
             with self._counters_lock:
                 state = filtered.filter.read()
                 if pod_link is not None and pod_link.mac != state.mac.hex(":"):
@@ -174,22 +174,22 @@ class SourceGuard:
         for port_filter in filters:
             with self._counters_lock:
                 addresses = [ip for other in filters if other is not port_filter for ip in other.read().addresses]
-            port_filter.permit(Origin.OTHER_INTERFACE, map(ip_network, addresses))
+            port_filter.permit(SourceOrigin.OTHER_INTERFACE, map(ip_network, addresses))
 
-    def _attach_filter(self, host: Rtnetlink, port: Link) -> anti_spoofing.Port | None:
+    def _attach_filter(self, host: Rtnetlink, port: Link) -> anti_spoofing.PortFilter | None:
         """Attach a new filter. Returns None if the port does not belong to one of our pods."""
-        pod = pod_port(port.alias)
-        if pod is None or port.peer is None or port.peer_namespace is None:
+        pod = parse_pod_alias(port.alias)
+        if pod is None or port.peer is None or port.peer_nsid is None:
             return None
-        pod_link = host.link_elsewhere(port.peer, port.peer_namespace)
+        pod_link = host.get_link_in_namespace(port.peer, port.peer_nsid)
         if pod_link is None:
             return None
         addresses = [interface.ip for interface in self._families().interfaces(IPv4Interface(pod.cidr))]
         spare, self._spare = self._spare, None
-        return anti_spoofing.put(port.index, bytes.fromhex(pod_link.mac.replace(":", "")), addresses, spare)
+        return anti_spoofing.attach_filter(port.index, bytes.fromhex(pod_link.mac.replace(":", "")), addresses, spare)
 
-    def _prepare(self) -> None:
+    def _load_spare_program(self) -> None:
         """Load the next pod's filter, while no runtime waits."""
         # If the kernel refuses it, the next pod's attempt reports the reason.
         with self._ports_lock, contextlib.suppress(OSError):
-            self._spare = self._spare or anti_spoofing.prepare()
+            self._spare = self._spare or anti_spoofing.load_filter()

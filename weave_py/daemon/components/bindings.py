@@ -32,10 +32,10 @@ from weave_py.daemon.components.filter_updates import FilterUpdates
 from weave_py.daemon.components.mac_owners import MacOwners
 from weave_py.daemon.timing import TIMING
 from weave_py.daemon.waiting import wait_for_event, watch_readable
-from weave_py.host.bridge.address_monitor import BridgeAddresses, Interface
+from weave_py.host.bridge.address_monitor import AddressMonitor, InterfaceAddresses
 from weave_py.host.containers.address_probe import find_owners
-from weave_py.host.containers.gratuitous_arp import announce_for
-from weave_py.status.agreement import Digest
+from weave_py.host.containers.gratuitous_arp import announce_bindings
+from weave_py.status.agreement import SubjectDigest
 
 if TYPE_CHECKING:
     from weave_py.status.report_types import Report
@@ -85,8 +85,8 @@ class Bindings(Component):
         advertise = partial(self._advertise_addresses, time.monotonic())
         return {"bindings": advertise, "gratuitous-arp": self._announce_addresses}
 
-    def digests(self) -> dict[str, Digest]:
-        return {"bindings": Digest(*self._replica.summary())}
+    def digests(self) -> dict[str, SubjectDigest]:
+        return {"bindings": SubjectDigest(*self._replica.summary())}
 
     def report(self, detail: Detail) -> "Report":
         claims = {address: sorted(self.table.claims(address)) for address in self._duplicates}
@@ -119,8 +119,8 @@ class Bindings(Component):
             return " and ".join(map(self._label_host, hosts))
         # Virtual machines, macvlan devices and the containers of Weave Net have no bindings.
         with Rtnetlink() as host:
-            bridge = host.link(self._bridge)
-            fdb_port = None if bridge is None else host.find_port_of(bridge.index, mac)
+            bridge = host.get_link(self._bridge)
+            fdb_port = None if bridge is None else host.find_fdb_port(bridge.index, mac)
         if fdb_port in (None, port) or self._macs.was_withdrawn(mac, time.monotonic()):
             return ""
         return f"bridge {self._bridge}"
@@ -145,7 +145,7 @@ class Bindings(Component):
 
     def _on_binding_changed(self, address: bytes) -> None:
         now, claims = self._loop.time(), self.table.claims(address)
-        self._macs.update(address, [(host, self.table.whole(host)[address]) for host in claims], time.monotonic())
+        self._macs.update(address, [(host, self.table.full_state(host)[address]) for host in claims], time.monotonic())
         if self._awaits_mac:
             self._scan_due.set()
         if len(claims) > 1 or address in self._local_duplicates:
@@ -167,11 +167,11 @@ class Bindings(Component):
         await asyncio.sleep(TIMING.startup_deferral)
         filters = FilterUpdates(self.find_mac_owner, router_started)
         try:
-            addresses = BridgeAddresses(self._bridge)
+            addresses = AddressMonitor(self._bridge)
         except HostError as error:
             self._report_problem(error)
             return
-        interfaces: dict[int, Interface | None] = {}
+        interfaces: dict[int, InterfaceAddresses | None] = {}
         # The addresses of the first scan have not moved, so they are not announced.
         first = True
         with contextlib.closing(addresses):
@@ -269,14 +269,14 @@ def _announce_sole_owners(bridge: str, macs: dict[bytes, bytes]) -> None:
     answers = find_owners(bridge, [(bridge, address) for address in macs], TIMING.network_probe_timeout)
     owners = Counter(address for address, _ in answers)
     sole = [(address, mac) for address, mac in macs.items() if (address, mac) in answers and owners[address] == 1]
-    announce_for(bridge, [(mac, ip_interface(address)) for address, mac in sole])
+    announce_bindings(bridge, [(mac, ip_interface(address)) for address, mac in sole])
 
 
-def _scan_bridge(addresses: BridgeAddresses, filters: FilterUpdates) -> dict[int, Interface | None]:
+def _scan_bridge(addresses: AddressMonitor, filters: FilterUpdates) -> dict[int, InterfaceAddresses | None]:
     """Return the changed interfaces by port; None for one that has nothing to advertise. Raises OSError."""
-    changes = {**filters.blocked, **addresses.changes()}
+    changes = {**filters.blocked, **addresses.read_changes()}
     with Rtnetlink() as host:
-        bridge = host.link_at(addresses.index) if addresses.index else None
+        bridge = host.get_link_by_index(addresses.index) if addresses.index else None
         for port, interface in changes.items():
             filters.forget_port(port)
             if interface is None or bridge is None or port == bridge.index:

@@ -22,8 +22,8 @@ from weave_py.daemon.components.exposure import Exposure
 from weave_py.daemon.datapaths.restorers import Restorer
 from weave_py.daemon.timing import TIMING
 from weave_py.daemon.waiting import wait_for_event, watch_readable
-from weave_py.host.repair import BridgeEvents, BridgeGuard, Shape
-from weave_py.status.report import time_text
+from weave_py.host.repair import BridgeEvents, BridgeReconciler, BridgeSpec
+from weave_py.status.report import format_time
 
 if TYPE_CHECKING:
     from weave_py.status.report_types import Report
@@ -36,8 +36,10 @@ class BridgeWatch(Component):
 
     name = "bridge-repair"
 
-    def __init__(self, shape: Shape, exposure: Exposure, restorers: Sequence[Restorer], log: logging.Logger) -> None:
-        self._bridge = BridgeGuard(shape)
+    def __init__(
+        self, shape: BridgeSpec, exposure: Exposure, restorers: Sequence[Restorer], log: logging.Logger
+    ) -> None:
+        self._bridge = BridgeReconciler(shape)
         self._exposure = exposure
         self._restorers = restorers
         self._log = log
@@ -46,11 +48,11 @@ class BridgeWatch(Component):
 
     async def run(self) -> None:
         notified, damaged = asyncio.Event(), asyncio.Event()
-        events = BridgeEvents(self._bridge.shape, self._bridge.history)
+        events = BridgeEvents(self._bridge.spec, self._bridge.history)
 
         def read_notifications() -> None:
             notified.set()
-            if events.read():
+            if events.read_events():
                 damaged.set()
 
         with contextlib.closing(events), watch_readable(events.fileno(), read_notifications):
@@ -68,12 +70,12 @@ class BridgeWatch(Component):
     async def _repair_objects(self) -> None:
         # The lock keeps this from restoring an address that is being removed on purpose.
         async with self._exposure.lock:
-            restore_bridge = partial(self._bridge.check, self._exposure.list_addresses())
+            restore_bridge = partial(self._bridge.reconcile, self._exposure.list_addresses())
             repairs, failures = await asyncio.to_thread(_run_restorers, (restore_bridge, *self._restorers))
         for repair in repairs:
             # A recurring repair is logged only twice; the doctor reports it.
             if sum(repair == previous for _, previous in self._repairs) < 2:
-                self._log.warning("Repaired bridge %s: %s", self._bridge.shape.bridge, repair)
+                self._log.warning("Repaired bridge %s: %s", self._bridge.spec.bridge, repair)
             self._repairs.append((time.time(), repair))
         for failure in failures:
             if failure not in self._failures:
@@ -87,7 +89,7 @@ class BridgeWatch(Component):
     def report(self, detail: Detail) -> "Report":
         return {
             "Bridge": {
-                "Repairs": [{"Time": time_text(when), "What": repair} for when, repair in self._repairs],
+                "Repairs": [{"Time": format_time(when), "What": repair} for when, repair in self._repairs],
                 "Failures": self.list_failures(),
             }
         }

@@ -20,8 +20,15 @@ from weave_py.daemon.errors import StartError
 from weave_py.daemon.takeover import list_lease_mismatches
 from weave_py.daemon.timing import TIMING
 from weave_py.daemon.waiting import repeat
-from weave_py.host.containers.discovery import EXPOSED, Attached, disable_hairpin, identifiers, scan, unseen
-from weave_py.ipam.inet6 import ring_cidrs, ring_number
+from weave_py.host.containers.discovery import (
+    EXPOSED,
+    AttachedContainer,
+    disable_hairpin,
+    list_identifiers,
+    list_undiscovered_ports,
+    scan_bridge,
+)
+from weave_py.ipam.inet6 import extract_ipv4, ring_cidrs
 from weave_py.ipam.interfaces import Address, Cidr, IpamError, JournalError
 from weave_py.ipam.service import Ipam
 from weave_py.store.store import Store
@@ -78,15 +85,15 @@ class LocalContainers(Component):
         owned = {} if ipam is None else dict(ipam.service.owned())
         records = [] if dns is None else dns.own_names()
         # Most starts find no mismatch and need not read every process.
-        namespaces = functools.cache(lambda: identifiers(self._proc))
+        namespaces = functools.cache(lambda: list_identifiers(self._proc))
 
         def identifiers_at(path: str) -> set[str]:
             return namespaces().get(path, set())
 
-        def compare() -> tuple[list[Attached], bool, _Leases, list[Record]]:
-            attached = scan(self._bridge, self._proc)
+        def compare() -> tuple[list[AttachedContainer], bool, _Leases, list[Record]]:
+            attached = scan_bridge(self._bridge, self._proc)
             leases = [] if ipam is None else find_stale_leases(owned, attached, ipam.service.universe, identifiers_at)
-            complete = bool(records) and not unseen(self._bridge, attached)
+            complete = bool(records) and not list_undiscovered_ports(self._bridge, attached)
             return attached, complete, leases, find_stale_names(records, owned, attached, identifiers_at)
 
         try:
@@ -107,7 +114,7 @@ class LocalContainers(Component):
             if complete:
                 dns.reconcile(self._attached, _format_addresses(_index_addresses(attached)))
 
-    def _claim_addresses(self, ipam: Ipam, attached: Sequence[Attached], stale: _Leases) -> None:
+    def _claim_addresses(self, ipam: Ipam, attached: Sequence[AttachedContainer], stale: _Leases) -> None:
         """Claim the addresses that containers already have, whatever is stored."""
         if self._store.imported is not None:
             for line in list_lease_mismatches(self._store.owned(), attached):
@@ -119,7 +126,7 @@ class LocalContainers(Component):
         ]
         if claims:
             self._log.info("Claiming %d addresses that are in use on this host", len(claims))
-        ipam.pre_claim(claims, stale)
+        ipam.claim_addresses_in_use(claims, stale)
 
     async def _scan_containers(self) -> None:
         """Free the addresses and remove the records of containers that are gone, and adapt ports to nested bridges."""
@@ -127,10 +134,10 @@ class LocalContainers(Component):
         if dns is not None:
             self._watched |= dns.watched
             dns.watched.clear()
-        attached = await asyncio.to_thread(scan, self._bridge, self._proc)
+        attached = await asyncio.to_thread(scan_bridge, self._bridge, self._proc)
         await asyncio.to_thread(disable_hairpin, attached)
         # A port whose namespace is not visible may belong to any container, so none counts as gone.
-        if await asyncio.to_thread(unseen, self._bridge, attached):
+        if await asyncio.to_thread(list_undiscovered_ports, self._bridge, attached):
             return
         live = _index_addresses(attached)
         if self._ipam is not None:
@@ -151,19 +158,19 @@ class LocalContainers(Component):
             self._watched &= {container for _, container, _ in dns.own_names()}
         if not self._watched:
             return set()
-        existing = set().union(*(await asyncio.to_thread(identifiers, self._proc)).values())
+        existing = set().union(*(await asyncio.to_thread(list_identifiers, self._proc)).values())
         # A holder whose address is in use exists, even under an identifier that no scan returns.
         in_use, owned = _format_addresses(live), {} if self._ipam is None else self._ipam.service.owned()
         existing.update(ident for ident, lease in owned.items() if any(str(c.addr) in in_use for c in lease.cidrs))
         return self._watched - existing
 
 
-def _index_addresses(attached: Iterable[Attached]) -> dict[str, list[Address]]:
+def _index_addresses(attached: Iterable[AttachedContainer]) -> dict[str, list[Address]]:
     live: dict[str, list[Address]] = {}
     for container in attached:
         addresses = [ip_interface(text).ip for text in container.cidrs]
         # A container may hold an address of the ring through its IPv6 address alone.
-        addresses += [ring_number(address) for address in addresses if isinstance(address, IPv6Address)]
+        addresses += [extract_ipv4(address) for address in addresses if isinstance(address, IPv6Address)]
         live.setdefault(container.ident, []).extend(addresses)
     return live
 

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from mesh.base.status import ConnectionRow, MeshStatus
 from mesh.tcp import MeshService, is_address, split_peer
-from weave_py.config.settings import SettingsError, tidy_peers
+from weave_py.config.settings import SettingsError, normalize_peers
 from weave_py.daemon.component import Component
 from weave_py.daemon.timing import TIMING
 from weave_py.store.store import Store, StoreError
@@ -37,7 +37,9 @@ class DirectPeers(Component):
 
     def list_ips(self) -> set[str]:
         """Return the peers' IP addresses, including those that are not dialled yet."""
-        return set(filter(None, map(_parse_ip, [*self._service.router.maker.direct_addresses, *self._unresolved])))
+        return set(
+            filter(None, map(_parse_ip, [*self._service.router.connection_maker.direct_addresses, *self._unresolved]))
+        )
 
     async def start(self) -> None:
         """Have the peers that were given by address dialled as soon as the mesh starts."""
@@ -66,7 +68,7 @@ class DirectPeers(Component):
     async def connect(self, peers: Sequence[str], replace: bool) -> list[str]:
         """Add direct peers, or `replace` all. Returns an error for each that cannot be used."""
         try:
-            peers = tidy_peers(peers)
+            peers = normalize_peers(peers)
         except SettingsError as error:
             return [str(error)]
         if replace:
@@ -105,7 +107,7 @@ class DirectPeers(Component):
 
     def _store_peers(self) -> None:
         """Store the list for `--resume`. A failed write is logged once and retried until it succeeds."""
-        peers = dict.fromkeys([*self._service.router.maker.targets, *self._unresolved])
+        peers = dict.fromkeys([*self._service.router.connection_maker.direct_peers, *self._unresolved])
         previous_retry, self._retry = self._retry, None
         if previous_retry is not None:
             previous_retry.cancel()

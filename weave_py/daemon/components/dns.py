@@ -21,7 +21,7 @@ from mesh.base.names import PeerName, format_peer_name
 from mesh.router import Router
 from weave_py.daemon.api import names
 from weave_py.daemon.component import Component, Detail, OpenChannel, Tasks
-from weave_py.daemon.components.dns_clients import mesh_hosts, neighbourhood
+from weave_py.daemon.components.dns_clients import list_mesh_hosts, scan_client_networks
 from weave_py.daemon.components.dns_networks import ContainerNetworks
 from weave_py.daemon.components.exposure import Exposure
 from weave_py.daemon.components.ipam import IpamComponent
@@ -30,8 +30,8 @@ from weave_py.daemon.timing import TIMING
 from weave_py.daemon.waiting import repeat
 from weave_py.host.containers.discovery import EXPOSED
 from weave_py.http.messages import Routes
-from weave_py.log import prefixed
-from weave_py.status.agreement import Digest
+from weave_py.log import create_prefixed_logger
+from weave_py.status.agreement import SubjectDigest
 from weave_py.status.metrics import Family, list_dns_families
 from weave_py.store.store import Store
 
@@ -65,7 +65,7 @@ class DnsComponent(Component):
         self._listening: list[tuple[str, int]] = []
         self._sockets_lock = asyncio.Lock()
         bridge, universe = exposure.bridge, None if ipam is None else ipam.service.universe
-        dns_log = prefixed(log, f"[nameserver {format_peer_name(router.ourself)}]")
+        dns_log = create_prefixed_logger(log, f"[nameserver {format_peer_name(router.ourself)}]")
         # On another port the clients are resolvers, such as CoreDNS, which share their responses with others.
         networks = ContainerNetworks(bridge, dns_log) if address is None or address[1] == _DNS_PORT else None
         self.service = NameService(
@@ -77,7 +77,7 @@ class DnsComponent(Component):
             journal=store,
             log=dns_log,
             networks=networks,
-            look=lambda: neighbourhood(bridge, universe, mesh_hosts(router.topology)),
+            scan_networks=lambda: scan_client_networks(bridge, universe, list_mesh_hosts(router.topology)),
         )
         self._watchers = {} if networks is None else {"dns-scopes": networks.run}
         if docker_engine is not None:
@@ -125,8 +125,8 @@ class DnsComponent(Component):
     def metrics(self) -> Iterable[Family]:
         return list_dns_families(self.service.metrics())
 
-    def digests(self) -> dict[str, Digest]:
-        return {"names": Digest(*self.service.digest())}
+    def digests(self) -> dict[str, SubjectDigest]:
+        return {"names": SubjectDigest(*self.service.digest())}
 
     # --- listening addresses ---
 
@@ -174,7 +174,7 @@ class DnsComponent(Component):
             try:
                 await self.service.listen(*addresses)
             except OSError as error:
-                raise HostError(self.service.problem) from error
+                raise HostError(self.service.listen_error) from error
             for address in addresses:
                 if address not in self._listening:
                     self._log.info("Listening for DNS queries on %s:%d", *address)

@@ -9,9 +9,9 @@ import contextlib
 from collections.abc import Iterable, Sequence
 from ipaddress import ip_address, ip_interface, ip_network
 
-from dns.clients import Neighbourhood, Network
+from dns.clients import HostNetworks, Network
 from linux.netlink.rtnetlink import Link, Rtnetlink
-from mesh.peering.candidates import host_of
+from mesh.peering.discovery import host_of
 from mesh.topology.peers import Topology
 from weave_py.ipam.ranges import Subnet
 
@@ -19,7 +19,7 @@ from weave_py.ipam.ranges import Subnet
 _INNER_PORTS = ("veth", "tun", "dummy")
 
 
-def mesh_hosts(topology: Topology) -> frozenset[Network]:
+def list_mesh_hosts(topology: Topology) -> frozenset[Network]:
     """Return the addresses at which the mesh's hosts are connected. Peers supply them, so they may be any text."""
     networks = set()
     for host in {host_of(link.address) for entry in topology.entries() for link in entry.links.values()}:
@@ -28,16 +28,16 @@ def mesh_hosts(topology: Topology) -> frozenset[Network]:
     return frozenset(networks)
 
 
-def neighbourhood(bridge: str, universe: Subnet | None, hosts: Iterable[Network] = ()) -> Neighbourhood:
+def scan_client_networks(bridge: str, universe: Subnet | None, hosts: Iterable[Network] = ()) -> HostNetworks:
     """Return this host's addresses and its clients' networks, including the overlay's range and the mesh's `hosts`."""
     with Rtnetlink() as host:
-        own = frozenset(ip_interface(text).packed for text in host.addresses())
-        bridges = _list_inner_bridges(tuple(host.links()), bridge)
-        inner = [ip_interface(text) for index in bridges for text in host.addresses(index)]
+        own = frozenset(ip_interface(text).packed for text in host.list_addresses())
+        bridges = _list_inner_bridges(tuple(host.list_links()), bridge)
+        inner = [ip_interface(text) for index in bridges for text in host.list_addresses(index)]
     networks: list[Network] = [*hosts, *(address.network for address in inner)]
     if universe is not None:
         networks.append(ip_network(str(universe)))
-    return Neighbourhood(own, tuple(networks))
+    return HostNetworks(own, tuple(networks))
 
 
 def _list_inner_bridges(links: Sequence[Link], overlay: str) -> list[int]:

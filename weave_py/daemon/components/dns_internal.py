@@ -17,7 +17,7 @@ from functools import partial
 from ipaddress import IPv4Address, ip_address
 from typing import TYPE_CHECKING, TypeVar
 
-from dns.udp import server_sockets
+from dns.udp import open_server_sockets
 from linux import netns
 from linux.errors import HostError
 from linux.netlink.codec import NLMSG_OVERRUN
@@ -29,14 +29,14 @@ from weave_py.daemon.timing import TIMING
 from weave_py.daemon.waiting import wait_for_event, watch_readable
 from weave_py.docker.engine import Engine, EngineError
 from weave_py.host.containers import dns_redirect
-from weave_py.host.containers.discovery import containers
-from weave_py.host.containers.docker_port import DockerPort, docker_port, port_name
+from weave_py.host.containers.discovery import list_containers
+from weave_py.host.containers.docker_port import DockerPort, derive_port_name, parse_docker_alias
 
 if TYPE_CHECKING:
     from dns.service import NameService
 
 _DNS_PORT = 53
-_PORT_PREFIX = port_name("").encode()
+_PORT_PREFIX = derive_port_name("").encode()
 _ERRORS = (HostError, NftError, OSError)
 _Result = TypeVar("_Result")
 
@@ -139,7 +139,7 @@ class InternalNetworks:
                     engine = Engine(self._engine)
                     await engine.connect()
                     for network in unknown:
-                        self._internal[network] = bool((await engine.network(network)).get("Internal"))
+                        self._internal[network] = bool((await engine.inspect_network(network)).get("Internal"))
         return {
             number: namespace_ports[0]
             for number, namespace_ports in ports.items()
@@ -147,9 +147,9 @@ class InternalNetworks:
         }
 
     def _locate_containers(self, ports: dict[int, DockerPort]) -> dict[int, _Container]:
-        numbers = {port_name(port.endpoint): number for number, port in ports.items()}
+        numbers = {derive_port_name(port.endpoint): number for number, port in ports.items()}
         located = {}
-        for attached in containers(self._bridge, self._proc, lambda link: link.name in numbers):
+        for attached in list_containers(self._bridge, self._proc, lambda link: link.name in numbers):
             number = numbers[attached.port]
             with contextlib.suppress(OSError, ValueError):
                 client = IPv4Address(ports[number].address)
@@ -178,9 +178,9 @@ def _list_ports() -> dict[int, list[DockerPort]]:
     """Return the plugin's ports, by the number of their container's namespace."""
     ports: dict[int, list[DockerPort]] = {}
     with Rtnetlink() as host:
-        for link in host.links():
-            if link.peer_namespace is not None and (port := docker_port(link.alias)) is not None:
-                ports.setdefault(link.peer_namespace, []).append(port)
+        for link in host.list_links():
+            if link.peer_nsid is not None and (port := parse_docker_alias(link.alias)) is not None:
+                ports.setdefault(link.peer_nsid, []).append(port)
     return ports
 
 
@@ -191,7 +191,7 @@ async def _run_inside(container: _Container, work: Callable[[], _Result]) -> _Re
         with open(container.path, "rb") as namespace:
             if os.fstat(namespace.fileno()).st_ino != container.inode:
                 raise HostError("the container has ended")
-            return netns.inside(namespace.fileno(), work)
+            return netns.run_in_namespace(namespace.fileno(), work)
 
     return await asyncio.to_thread(enter)
 
@@ -199,7 +199,7 @@ async def _run_inside(container: _Container, work: Callable[[], _Result]) -> _Re
 def _open_redirected(server: IPv4Address) -> tuple[socket.socket, socket.socket]:
     """In a container: open a UDP and a TCP socket, and redirect the queries for `server` to them."""
     with contextlib.ExitStack() as opened:
-        udp, tcp = map(opened.enter_context, server_sockets("127.0.0.1", 0))
+        udp, tcp = map(opened.enter_context, open_server_sockets("127.0.0.1", 0))
         dns_redirect.add_redirect(server, udp.getsockname()[1])
         opened.pop_all()
     return udp, tcp

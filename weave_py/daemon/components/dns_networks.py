@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable
 from functools import partial
 
-from dns.reachability import UNKNOWN, Scope, make_scope
+from dns.reachability import UNKNOWN_SCOPE, Scope, make_scope
 from linux.netlink.peer_addresses import list_peer_addresses
 from linux.netlink.rtnetlink.events import watch_interfaces
 from linux.netlink.session import Session
@@ -54,11 +54,11 @@ class ContainerNetworks:
             return None
         if self._loop.time() >= self._refresh_at:
             self._scan_due.set()
-        return self._scopes.get(client, UNKNOWN)
+        return self._scopes.get(client, UNKNOWN_SCOPE)
 
     def request_scope(self, client: bytes, done: Callable[[Scope], None]) -> None:
         if len(self._waiting) >= _MAX_WAITING_QUERIES:
-            done(self._scopes.get(client, UNKNOWN))
+            done(self._scopes.get(client, UNKNOWN_SCOPE))
             return
         self._waiting[done] = client, self._loop.call_later(TIMING.dns_scope_timeout, self._release_query, done)
         self._scan_due.set()
@@ -67,7 +67,7 @@ class ContainerNetworks:
         if done in self._waiting:
             client, timer = self._waiting.pop(done)
             timer.cancel()
-            done(self._scopes.get(client, UNKNOWN))
+            done(self._scopes.get(client, UNKNOWN_SCOPE))
 
     async def run(self) -> None:
         """Scan whenever a query needs it, until cancelled."""

@@ -21,18 +21,18 @@ from weave_py.daemon.component import Component, Detail
 from weave_py.daemon.timing import TIMING
 from weave_py.docker.attacher import Attacher
 from weave_py.docker.endpoint import KernelEndpoints
-from weave_py.docker.engine import Engine, EngineError, NotThereError, TooLargeError
+from weave_py.docker.engine import Engine, EngineError, ObjectNotFoundError, ResponseTooLargeError
 from weave_py.docker.errors import PluginError
-from weave_py.docker.networks import NetworkKeeper
+from weave_py.docker.networks import NetworkReconciler
 from weave_py.docker.options import NetworkOptions, parse_options
-from weave_py.docker.plugin import DRIVERS, GLOBAL_DRIVER, MESH_DRIVER, Plugin
+from weave_py.docker.plugin import DRIVERS, GLOBAL_DRIVER, MESH_DRIVER, NetworkDriver
 from weave_py.docker.swarm import SOCKET as SWARM_SOCKET
-from weave_py.docker.watcher import Follower
-from weave_py.http.listeners import unix_listener
+from weave_py.docker.watcher import ContainerWatcher
+from weave_py.http.listeners import open_unix_listener
 from weave_py.http.messages import JSON, Request, Response
-from weave_py.http.request_policy import Gate
-from weave_py.http.server import Connection, HttpServer
-from weave_py.ipam.inet6 import Families, FamiliesWish
+from weave_py.http.request_policy import RequestPolicy
+from weave_py.http.server import HttpConnection, HttpServer
+from weave_py.ipam.inet6 import Families, FamilyConfig
 from weave_py.ipam.service import Ipam
 from weave_py.store.store import Store
 from weave_py.systemd import take_passed_sockets
@@ -55,12 +55,12 @@ class Listeners(NamedTuple):
 def open_listeners(paths: Iterable[str]) -> Listeners:
     """Open the sockets for the engine and for Swarm, which only root can use. Raises OSError."""
     passed = take_passed_sockets()
-    sockets = {path: passed.get(path) or unix_listener(path) for path in (*paths, SWARM_SOCKET)}
+    sockets = {path: passed.get(path) or open_unix_listener(path) for path in (*paths, SWARM_SOCKET)}
     return Listeners(sockets, frozenset(passed))
 
 
-class Networks:
-    """The options of networks (`weave_py.docker.interfaces.Networks`): from the state file, or from the engine.
+class StoredNetworks:
+    """The options of networks (`weave_py.docker.interfaces.NetworkStore`): from the state file, or from the engine.
 
     The state file has all options as JSON. Earlier releases read and wrote only those for multicast and hairpin mode.
     """
@@ -69,28 +69,28 @@ class Networks:
         self._store = store
         self._host = host
 
-    async def options(self, network: str) -> NetworkOptions:
-        stored = await asyncio.to_thread(self._load_options, network)
+    async def load_options(self, network: str) -> NetworkOptions:
+        stored = await asyncio.to_thread(self._read_state_file, network)
         if stored is not None:
             return stored
         # The network was created under Weave Net 2.8, so only the engine knows its options.
-        engine_options = await self._host.options_of(network)
+        engine_options = await self._host.fetch_network_options(network)
         if engine_options is None:
             return NetworkOptions()
         parsed, _ = parse_options(engine_options)
         options = NetworkOptions(parsed.multicast, parsed.hairpin)
-        await self.remember(network, options)
+        await self.store_options(network, options)
         return options
 
-    async def remember(self, network: str, options: NetworkOptions) -> None:
+    async def store_options(self, network: str, options: NetworkOptions) -> None:
         await asyncio.to_thread(self._store.set_docker_network, network, options.multicast, options.hairpin)
         await asyncio.to_thread(self._store.set_flag, _OPTIONS_KEY + network, json.dumps(options._asdict()))
 
-    async def forget(self, network: str) -> None:
+    async def delete_options(self, network: str) -> None:
         await asyncio.to_thread(self._store.remove_flag, _OPTIONS_KEY + network)
         await asyncio.to_thread(self._store.remove_docker_network, network)
 
-    def _load_options(self, network: str) -> NetworkOptions | None:
+    def _read_state_file(self, network: str) -> NetworkOptions | None:
         if (text := self._store.flag(_OPTIONS_KEY + network)) is not None:
             stored = json.loads(text)
             return NetworkOptions(**{name: stored[name] for name in NetworkOptions._fields if name in stored})
@@ -107,7 +107,7 @@ class DockerPlugin(Component):
         self,
         config: DockerSettings,
         listeners: Listeners,
-        policy: Gate[Connection],
+        policy: RequestPolicy[HttpConnection],
         store: Store,
         log: logging.Logger,
         *,
@@ -115,19 +115,19 @@ class DockerPlugin(Component):
         proc: str,
         ipam: Ipam | None,
         dns: NameService | None,
-        family_config: FamiliesWish,
+        family_config: FamilyConfig,
     ) -> None:
         def families() -> Families:
-            return Families() if ipam is None else family_config.over(ipam.universe, ipam.seeds)
+            return Families() if ipam is None else family_config.resolve_families(ipam.universe, ipam.seeds)
 
         self._listeners = listeners
         self._log = log
         self._endpoints = KernelEndpoints(bridge, proc)
-        networks = Networks(store, self)
-        self._plugin = Plugin(ipam, self._endpoints, networks, log, families=families)
+        networks = StoredNetworks(store, self)
+        self._plugin = NetworkDriver(ipam, self._endpoints, networks, log, families=families)
         self._keeper = attacher = None
         if ipam is not None and self._plugin.ipam is not None:
-            self._keeper = NetworkKeeper(
+            self._keeper = NetworkReconciler(
                 str(ipam.default_subnet),
                 self._plugin.ipam.reservations,
                 networks,
@@ -137,7 +137,7 @@ class DockerPlugin(Component):
             )
         if ipam is not None and config.attach != "none":
             attacher = Attacher(ipam, bridge, log, attach_all=config.attach == "all", families=families)
-        self._watcher = Follower(
+        self._watcher = ContainerWatcher(
             config.engine,
             dns,
             ipam,
@@ -147,8 +147,8 @@ class DockerPlugin(Component):
                 self._remove_abandoned_ports,
                 *([self._keeper.run] if self._keeper else []),
             ],
-            started=None if attacher is None else attacher.started,
-            networks_changed=self._keeper.notify if self._keeper else lambda: None,
+            started=None if attacher is None else attacher.attach_container,
+            networks_changed=self._keeper.request_reconcile if self._keeper else lambda: None,
         )
         self._servers = (
             HttpServer(self._answer_call, policy),
@@ -160,7 +160,7 @@ class DockerPlugin(Component):
         for path, listener in self._listeners.sockets.items():
             server = self._servers[path == SWARM_SOCKET]
             # From Python 3.13 on, a server of `create_unix_server` removes its socket at the end, even systemd's.
-            server.add(await asyncio.get_running_loop().create_server(server, sock=listener))
+            server.add_listener(await asyncio.get_running_loop().create_server(server, sock=listener))
         self._log.info("Listening for Docker's engine on %s", ", ".join(self._listeners.sockets))
 
     async def run(self) -> None:
@@ -179,22 +179,22 @@ class DockerPlugin(Component):
             with contextlib.suppress(OSError):
                 os.unlink(path)
 
-    async def _answer_call(self, request: Request, connection: Connection, *, swarm: bool = False) -> Response:
+    async def _answer_call(self, request: Request, connection: HttpConnection, *, swarm: bool = False) -> Response:
         try:
-            status, document = await self._plugin.answer(request.path.removeprefix("/"), request.body, swarm=swarm)
+            status, document = await self._plugin.handle_call(request.path.removeprefix("/"), request.body, swarm=swarm)
         except Exception:
             # An unexpected error of one call must not end the server.
             self._log.exception("unexpected error while answering Docker's %s", request.path)
             status, document = 500, {"Err": "internal error; see the router's log"}
         return Response(json.dumps(document), status, JSON)
 
-    async def options_of(self, network: str) -> Mapping[str, Any] | None:
+    async def fetch_network_options(self, network: str) -> Mapping[str, Any] | None:
         """Read a network's options from the engine; None while its API does not answer. Raises PluginError."""
         engine = self._watcher.engine
         if engine is None:
             return None
         try:
-            return dict((await engine.network(network)).get("Options") or {})
+            return dict((await engine.inspect_network(network)).get("Options") or {})
         except EngineError as error:
             raise PluginError(str(error)) from error
 
@@ -214,10 +214,10 @@ class DockerPlugin(Component):
 
     async def _start_failed_containers(self, engine: Engine) -> None:
         """Start the containers that the engine could not restart while the plugin was missing."""
-        for ident in await engine.stopped():
+        for ident in await engine.list_stopped_containers():
             try:
-                container = await engine.container(ident)
-            except (NotThereError, TooLargeError):
+                container = await engine.inspect_container(ident)
+            except (ObjectNotFoundError, ResponseTooLargeError):
                 continue
             policy = ((container.get("HostConfig") or {}).get("RestartPolicy") or {}).get("Name")
             error = str((container.get("State") or {}).get("Error") or "")
@@ -227,7 +227,7 @@ class DockerPlugin(Component):
                 name = str(container.get("Name") or "").removeprefix("/")
                 self._log.info("Starting Docker's container %s, which failed without the network plugin", name)
                 try:
-                    await engine.start(ident)
+                    await engine.start_container(ident)
                 except EngineError as problem:
                     self._log.warning("unable to start Docker's container %s: %s", name, problem)
 

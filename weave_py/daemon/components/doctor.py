@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 
 from mesh.router import Router
 from weave_py.daemon.component import Component, Detail
-from weave_py.doctor.check import Host
-from weave_py.doctor.peers import abridged_peers
-from weave_py.doctor.watch import Watch
+from weave_py.doctor.check import CheckedHost
+from weave_py.doctor.peers import list_abridged_peers
+from weave_py.doctor.watch import DoctorWatch
 
 if TYPE_CHECKING:
     from weave_py.status.report_types import Report
@@ -22,7 +22,7 @@ class Doctor(Component):
 
     def __init__(
         self,
-        host: Host,
+        host: CheckedHost,
         router: Router,
         build_report: Callable[[Detail], "Report"],
         symptoms: Sequence[Callable[[], object]],
@@ -30,18 +30,23 @@ class Doctor(Component):
     ) -> None:
         topology = router.topology
 
-        def describe_host() -> Host:
+        def describe_host() -> CheckedHost:
             report = build_report(Detail.BRIEF)
-            report["Router"]["Peers"] = abridged_peers(topology)
+            report["Router"]["Peers"] = list_abridged_peers(topology)
             return replace(host, report=report)
 
         def read_symptoms() -> object:
-            return router.termination_count, router.maker.targets, dict(router.guards), [read() for read in symptoms]
+            return (
+                router.termination_count,
+                router.connection_maker.direct_peers,
+                dict(router.refusals),
+                [read() for read in symptoms],
+            )
 
-        self.watch = Watch(describe_host, lambda: (topology.digest, len(topology)), read_symptoms, log)
+        self.watch = DoctorWatch(describe_host, lambda: (topology.digest, len(topology)), read_symptoms, log)
 
     async def run(self) -> None:
-        await self.watch.follow()
+        await self.watch.run()
 
     def report(self, detail: Detail) -> "Report":
         return {"Findings": self.watch.report()}

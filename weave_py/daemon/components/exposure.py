@@ -19,7 +19,7 @@ from linux.errors import HostError
 from linux.netlink import conntrack
 from linux.netlink.rtnetlink.events import RTNLGRP_IPV4_IFADDR
 from linux.netlink.session import Session
-from mesh.base.text import legible
+from mesh.base.text import sanitise_text
 from mesh.base.timers import until_aligned_tick
 from weave_py.daemon.api import expose as expose_routes
 from weave_py.daemon.component import Component, Detail
@@ -30,7 +30,7 @@ from weave_py.daemon.waiting import wait_for_event, watch_readable
 from weave_py.host.bridge import expose as host_expose
 from weave_py.host.bridge.device import pin_mac
 from weave_py.host.changes import HostChanges
-from weave_py.host.firewall.rules import DockerBridge, Plan, Rules, is_unexposed
+from weave_py.host.firewall.rules import DockerBridge, Firewall, FirewallPlan, is_unexposed
 from weave_py.host.firewall.underlay_bridges import Underlay
 from weave_py.http.messages import Routes
 from weave_py.ipam.inet6 import Families
@@ -52,7 +52,7 @@ class Exposure(Component):
 
     def __init__(
         self,
-        plan: Plan,
+        plan: FirewallPlan,
         store: Store,
         log: logging.Logger,
         docker_bridge: str = "",
@@ -61,7 +61,7 @@ class Exposure(Component):
     ) -> None:
         self.bridge = plan.bridge
         self.docker_bridge = docker_bridge
-        self._rules = Rules(plan)
+        self._rules = Firewall(plan)
         self._store = store
         self._log = log
         self._list_peers = list_peers
@@ -111,11 +111,11 @@ class Exposure(Component):
                 "NamesAddress": str(plan.dns_only or ""),
                 "Obstacles": self._obstacles,
                 "OpenBridges": [
-                    {"Name": legible(name), "Reason": reason.value, "HasContainers": containers}
+                    {"Name": sanitise_text(name), "Reason": reason.value, "HasContainers": containers}
                     for name, reason, containers in plan.underlay.bridges
                 ],
-                "BridgedPeers": [{"Bridge": legible(name), "Address": ip} for name, ip in plan.underlay.peers],
-                "Drops": {"to-mesh-ports": self._rules.dropped()},
+                "BridgedPeers": [{"Bridge": sanitise_text(name), "Address": ip} for name, ip in plan.underlay.peers],
+                "Drops": {"to-mesh-ports": self._rules.count_dropped()},
             }
         }
 
@@ -153,7 +153,12 @@ class Exposure(Component):
                 await wait_for_event(wake, until_aligned_tick(TIMING.rules_check, time.time()))
                 wake.clear()
                 previous_peers, self._peers = self._peers, self._list_peers()
-                if changes.any() or self.failure or self._has_conntrack_begun() or self._peers != previous_peers:
+                if (
+                    changes.poll_changes()
+                    or self.failure
+                    or self._has_conntrack_begun()
+                    or self._peers != previous_peers
+                ):
                     previous_address = self.docker_address
                     await self._check_rules()
                     if self.docker_address != previous_address:
@@ -165,7 +170,7 @@ class Exposure(Component):
 
         def check() -> tuple[tuple[str, ...], list[str]]:
             self._adapt_rules()
-            return self._rules.check(), self._rules.obstacles()
+            return self._rules.restore_missing(), self._rules.describe_blocking_chains()
 
         try:
             missing, obstacles = await asyncio.to_thread(check)
@@ -183,25 +188,25 @@ class Exposure(Component):
 
     def _has_conntrack_begun(self) -> bool:
         plan = self._rules.plan
-        return plan.vxlan_port is not None and not plan.tracking and conntrack.active()
+        return plan.vxlan_port is not None and not plan.tracking and conntrack.is_active()
 
     def _adapt_rules(self) -> None:
         """Change the rules if the underlay or Docker's bridge has changed, or connection tracking has begun."""
         underlay = self._scan_underlay()
         if underlay != self._rules.plan.underlay:
-            self._rules.change(underlay=underlay)
+            self._rules.update_plan(underlay=underlay)
         docker = self._find_docker_bridge()
         if docker != self._rules.plan.docker:
             if docker is not None:
                 # Containers cache this MAC address, which otherwise changes with the bridge's ports.
                 pin_mac(docker.name)
-            self._rules.change(docker=docker)
-        if not self._rules.plan.tracking and conntrack.active():
-            self._rules.change(tracking=True)
+            self._rules.update_plan(docker=docker)
+        if not self._rules.plan.tracking and conntrack.is_active():
+            self._rules.update_plan(tracking=True)
 
     def _find_docker_bridge(self) -> DockerBridge | None:
         """Return Docker's bridge once it has an address. Docker may start after this router."""
-        addresses = host_expose.on_bridge(self.docker_bridge) if self.docker_bridge else ()
+        addresses = host_expose.list_bridge_addresses(self.docker_bridge) if self.docker_bridge else ()
         return DockerBridge(self.docker_bridge, str(addresses[0].ip)) if addresses else None
 
     def _scan_underlay(self) -> Underlay:
@@ -216,14 +221,16 @@ class Exposure(Component):
 
     def _restore_addresses(self) -> None:
         stored = {IPv4Interface(row.cidr): row.masquerade for row in self._store.exposed()}
-        present = host_expose.on_bridge(self.bridge)
+        present = host_expose.list_bridge_addresses(self.bridge)
         dns = self._load_dns_address() or self._recover_dns_address([cidr for cidr in present if cidr not in stored])
         exposed = {address: True for address in present if address != dns} | stored
         self.inherited = tuple(address for address in exposed if address not in stored)
         exposed6 = exposure6.find_inherited(self.bridge, exposed)
-        plan = self._rules.plan._replace(exposed=exposed, exposed6=exposed6, dns_only=dns, tracking=conntrack.active())
+        plan = self._rules.plan._replace(
+            exposed=exposed, exposed6=exposed6, dns_only=dns, tracking=conntrack.is_active()
+        )
         # The first rules already have the underlay's exceptions, so that a restart does not interrupt it.
-        self._rules = Rules(plan._replace(underlay=self._scan_underlay()))
+        self._rules = Firewall(plan._replace(underlay=self._scan_underlay()))
         try:
             self._rules.apply()
             self._adapt_rules()
@@ -250,7 +257,7 @@ class Exposure(Component):
 
         def add_address() -> None:
             self._store.set_exposed(str(address), masquerade)
-            host_expose.expose(self._rules, address, masquerade)
+            host_expose.expose_address(self._rules, address, masquerade)
 
         await self._apply_change("expose", add_address)
         await self.sync_ipv6()
@@ -282,7 +289,7 @@ class Exposure(Component):
 
     async def set_local_networks(self, networks: Sequence[IPv4Network]) -> None:
         """Set this host's ranges of the ring, for `--no-masq-local`."""
-        await self._apply_change("write the packet rules", lambda: self._rules.change(local=tuple(networks)))
+        await self._apply_change("write the packet rules", lambda: self._rules.update_plan(local=tuple(networks)))
         await self.sync_ipv6()
 
     async def sync_ipv6(self) -> None:
@@ -302,9 +309,9 @@ class Exposure(Component):
         self._store.remove_exposed(str(address))
         if address == self._load_dns_address():
             exposed = (self._rules.plan.exposed or {}).items()
-            self._rules.change(exposed={other: nat for other, nat in exposed if other != address})
+            self._rules.update_plan(exposed={other: nat for other, nat in exposed if other != address})
         else:
-            host_expose.hide(self._rules, address)
+            host_expose.hide_address(self._rules, address)
 
     def _replace_dns_address(self, address: IPv4Interface | None) -> None:
         previous = self._load_dns_address()
@@ -312,7 +319,7 @@ class Exposure(Component):
             self._store.remove_flag(_DNS_ADDRESS_KEY)
         else:
             self._store.set_flag(_DNS_ADDRESS_KEY, str(address))
-        self._rules.change(dns_only=address)
+        self._rules.update_plan(dns_only=address)
         if address is not None:
             host_expose.add_address(self.bridge, address)
         if previous is not None and previous not in (address, *self.exposed):

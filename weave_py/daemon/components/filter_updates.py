@@ -11,10 +11,10 @@ from collections.abc import Callable
 from ipaddress import ip_network
 
 from fastdp import anti_spoofing
-from fastdp.anti_spoofing import Origin
+from fastdp.anti_spoofing import SourceOrigin
 from linux.netlink.rtnetlink import Rtnetlink
 from weave_py.daemon.timing import TIMING
-from weave_py.host.bridge.address_monitor import Interface
+from weave_py.host.bridge.address_monitor import InterfaceAddresses
 
 _MAX_GENERATED = 8
 
@@ -36,12 +36,14 @@ class FilterUpdates:
         self._find_mac_owner = find_mac_owner
         self._router_started = started
         # By port, the interfaces whose MAC address is not permitted; and the ports for which that may still change.
-        self.blocked: dict[int, Interface] = {}
+        self.blocked: dict[int, InterfaceAddresses] = {}
         self.waiting: set[int] = set()
 
-    def select_permitted(self, host: Rtnetlink, port: int, interface: Interface, now: float) -> Interface | None:
+    def select_permitted(
+        self, host: Rtnetlink, port: int, interface: InterfaceAddresses, now: float
+    ) -> InterfaceAddresses | None:
         """Update a port's filter, if it has one, and return what it permits of the interface. Raises OSError."""
-        port_filter = anti_spoofing.find(port)
+        port_filter = anti_spoofing.find_filter(port)
         if port_filter is None:
             return interface
         with contextlib.closing(port_filter):
@@ -51,14 +53,14 @@ class FilterUpdates:
             ):
                 self.blocked[port] = interface
                 return None
-            return Interface(interface.mac, tuple(port_filter.select_permitted(interface.addresses)))
+            return InterfaceAddresses(interface.mac, tuple(port_filter.select_permitted(interface.addresses)))
 
     def forget_port(self, port: int) -> None:
         """Forget what `select_permitted` recorded."""
         self.blocked.pop(port, None)
         self.waiting.discard(port)
 
-    def _adopt_mac(self, port: int, port_filter: anti_spoofing.Port, mac: bytes, now: float) -> bool:
+    def _adopt_mac(self, port: int, port_filter: anti_spoofing.PortFilter, mac: bytes, now: float) -> bool:
         started = port_filter.read().started
         begin, end = plan_mac_period(started / 1e9, self._router_started)
         if not started or now > end:
@@ -68,13 +70,13 @@ class FilterUpdates:
             return False
         # The first MAC address stays the pod's: KubeVirt passes it to the virtual machine. The kernel derives the new
         # link-local address when the interface next comes up.
-        port_filter.permit(Origin.OWN, [port_filter.read().mac, ip_network(anti_spoofing.link_local(mac))])
+        port_filter.permit(SourceOrigin.OWN, [port_filter.read().mac, ip_network(anti_spoofing.derive_link_local(mac))])
         port_filter.write(port_filter.read()._replace(mac=mac, started=0))
         return True
 
 
-def _permit_generated_addresses(host: Rtnetlink, port: int, port_filter: anti_spoofing.Port) -> None:
-    link = host.link_at(port)
+def _permit_generated_addresses(host: Rtnetlink, port: int, port_filter: anti_spoofing.PortFilter) -> None:
+    link = host.get_link_by_index(port)
     if link is not None and link.peer is not None:
-        generated = host.list_generated_addresses(link.peer, link.peer_namespace)
-        port_filter.permit(Origin.KERNEL, map(ip_network, generated[:_MAX_GENERATED]))
+        generated = host.list_stable_privacy_addresses(link.peer, link.peer_nsid)
+        port_filter.permit(SourceOrigin.KERNEL, map(ip_network, generated[:_MAX_GENERATED]))

@@ -27,7 +27,7 @@ class GroupGossip(Component):
         self._router = router
 
     def open_channels(self, open_channel: OpenChannel) -> None:
-        Advertiser(open_channel(CHANNEL, self), whole=lambda: ALL_GROUPS, beacon=lambda: ALL_GROUPS)
+        Advertiser(open_channel(CHANNEL, self), full_state=lambda: ALL_GROUPS, beacon=lambda: ALL_GROUPS)
 
     def report(self, detail: Detail) -> "Report":
         others = self._router.topology.names() - {self._router.ourself}

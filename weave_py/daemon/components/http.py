@@ -13,8 +13,8 @@ from weave_py.daemon.errors import StartError
 from weave_py.daemon.timing import TIMING
 from weave_py.http.listeners import is_local
 from weave_py.http.messages import Routes
-from weave_py.http.request_policy import Gate
-from weave_py.http.server import Connection, HttpServer
+from weave_py.http.request_policy import RequestPolicy
+from weave_py.http.server import HttpConnection, HttpServer
 from weave_py.status.metrics import Family
 
 if TYPE_CHECKING:
@@ -59,15 +59,15 @@ class HttpApi(Component):
         self,
         backend: ApiBackend,
         add_routes: _AddRoutes,
-        readiness: ready.Ready,
-        policy: Gate[Connection],
+        readiness: ready.ReadinessProbe,
+        policy: RequestPolicy[HttpConnection],
         log: logging.Logger,
         *,
         status_address: str,
         metrics_address: str,
         control_address: str,
     ) -> None:
-        self._api = server.Api(backend)
+        self._api = server.StatusApi(backend)
         self._add_component_routes = add_routes
         self._readiness = readiness
         self._policy = policy
@@ -79,7 +79,7 @@ class HttpApi(Component):
 
     async def start(self) -> None:
         await self._open_listener(self._status_address, self._build_routes(read_only=True), "status+metrics requests")
-        await self._open_listener(self._metrics_address, self._api.metrics_only(), "metrics requests")
+        await self._open_listener(self._metrics_address, self._api.build_metrics_routes(), "metrics requests")
         # Last, because `weave launch` and scripts take the first response here to mean that every socket listens.
         address = self._control_address
         await self._open_listener(address, self._build_routes(read_only=False), "HTTP control messages")
@@ -99,10 +99,10 @@ class HttpApi(Component):
 
     def create_control_server(self) -> HttpServer:
         """Return a server of the control API for connections that the caller accepts."""
-        return server.serve(self._build_routes(read_only=False), self._policy, self._log)
+        return server.create_server(self._build_routes(read_only=False), self._policy, self._log)
 
     def _build_routes(self, *, read_only: bool) -> Routes:
-        routes = self._api.routes(read_only=read_only)
+        routes = self._api.build_routes(read_only=read_only)
         self._add_component_routes(routes, read_only=read_only)
         return routes
 

@@ -17,13 +17,13 @@ from weave_py.daemon.timing import TIMING
 from weave_py.daemon.waiting import repeat
 from weave_py.host.containers.discovery import EXPOSED
 from weave_py.http.messages import Routes
-from weave_py.ipam.bootstrap import Init
-from weave_py.ipam.inet6 import Families, FamiliesWish
+from weave_py.ipam.bootstrap import BootstrapMode
+from weave_py.ipam.inet6 import Families, FamilyConfig
 from weave_py.ipam.interfaces import Address
 from weave_py.ipam.ranges import Subnet
 from weave_py.ipam.service import CHANNEL, Ipam
-from weave_py.log import prefixed
-from weave_py.status.agreement import Digest, digest, neighbour_ring, ring_digest
+from weave_py.log import create_prefixed_logger
+from weave_py.status.agreement import SubjectDigest, compute_digest, compute_ring_digest, digest_gossiped_ring
 from weave_py.status.metrics import Family, list_ipam_families
 from weave_py.store.ipam import IpamJournal
 from weave_py.store.store import Store
@@ -49,7 +49,7 @@ class _MeshAdapter(NamedTuple):
 
     def target_count(self) -> int:
         """Unresolved peers count too, so that a slow resolver does not reduce the quorum."""
-        return self.router.maker.tried_direct_peers() + self.count_unresolved()
+        return self.router.connection_maker.count_quorum_peers() + self.count_unresolved()
 
 
 class IpamComponent(Component):
@@ -71,9 +71,9 @@ class IpamComponent(Component):
         *,
         universe: Subnet,
         default_subnet: Subnet | None,
-        init: Init,
+        init: BootstrapMode,
         reclaim_after: float | None,
-        family_config: FamiliesWish,
+        family_config: FamilyConfig,
         no_masq_local: bool,
         count_unresolved: Callable[[], int],
         on_peer_removed: Callable[[PeerName], None],
@@ -98,7 +98,7 @@ class IpamComponent(Component):
             mesh=_MeshAdapter(router, count_unresolved),
             journal=IpamJournal(store, self._format_with_ipv6),
             rng=random.Random(secrets.randbits(256)),
-            log=prefixed(log, f"[allocator {self._ourself}]"),
+            log=create_prefixed_logger(log, f"[allocator {self._ourself}]"),
             lost=store.lost is not None,
             reclaim=reclaim_after,
             peer_removed=on_peer_removed,
@@ -128,7 +128,7 @@ class IpamComponent(Component):
 
     def families(self) -> Families:
         """The address families of containers, with the IPv6 prefix, which may depend on the ring."""
-        return self._family_config.over(self.service.universe, self.service.seeds)
+        return self._family_config.resolve_families(self.service.universe, self.service.seeds)
 
     def list_owners(self) -> dict[PeerName, str]:
         """Return the nickname of each peer that owns a part of the ring, reachable or not."""
@@ -140,7 +140,7 @@ class IpamComponent(Component):
 
     def _format_with_ipv6(self, ring_addresses: Iterable[Address]) -> list[str]:
         current, texts = self.families(), list(map(str, ring_addresses))
-        derived = (current.derived(ip_interface(text)) for text in texts)
+        derived = (current.derive_ipv6(ip_interface(text)) for text in texts)
         return texts + [str(interface.ip) for interface in derived if interface is not None]
 
     async def _rejoin_ring(self) -> None:
@@ -179,7 +179,7 @@ class IpamComponent(Component):
         pending = {claim["CIDR"]["Addr"] for claim in ipam.report()["PendingClaims"] or ()}
         leased = {cidr.addr for cidr in ipam.lookup(EXPOSED, ipam.universe)}
         for address in self._exposure.inherited:
-            if ipam.universe.holds(address.ip) and address.ip not in leased and str(address.ip) not in pending:
+            if ipam.universe.contains(address.ip) and address.ip not in leased and str(address.ip) not in pending:
                 await self._exposure.remove_inherited(address)
                 text = "Took %s from bridge %s: it existed before this router, and belongs to another host"
                 self._log.warning(text, address, self._exposure.bridge)
@@ -203,16 +203,18 @@ class IpamComponent(Component):
     def metrics(self) -> Iterable[Family]:
         return list_ipam_families(self.service.metrics(), str(self.families().prefix or ""))
 
-    def digests(self) -> dict[str, Digest]:
-        digests, current = {"ring": ring_digest(self.service.report())}, self.families()
+    def digests(self) -> dict[str, SubjectDigest]:
+        digests, current = {"ring": compute_ring_digest(self.service.report())}, self.families()
         if current.prefix is not None or not self._family_config:
             # The order is sorted, since hosts may prefer different families.
-            digests["prefix"] = digest([] if current.prefix is None else [f"{current.prefix} {sorted(current.order)}"])
+            digests["prefix"] = compute_digest(
+                [] if current.prefix is None else [f"{current.prefix} {sorted(current.order)}"]
+            )
         return digests
 
-    def digest_gossip(self, message: bytes) -> Digest | None:
+    def digest_gossip(self, message: bytes) -> SubjectDigest | None:
         """Return the digest of the ring in a neighbour's gossip."""
-        return neighbour_ring(message, self.service.universe)
+        return digest_gossiped_ring(message, self.service.universe)
 
 
 class WithoutIpam(Component):

@@ -13,7 +13,7 @@ from weave_py.daemon.components.direct_peers import DirectPeers
 from weave_py.daemon.datapaths.assembly import DataPaths
 from weave_py.daemon.errors import StartError
 from weave_py.host.bridge.tap import TAP_NAME
-from weave_py.status.agreement import Digest
+from weave_py.status.agreement import SubjectDigest
 from weave_py.status.report import build_report
 
 if TYPE_CHECKING:
@@ -69,5 +69,5 @@ class MeshComponent(Component):
             router_report.add_traffic(report["Router"]["Connections"], status, self._datapaths)
         return report
 
-    def digests(self) -> dict[str, Digest]:
-        return {"topology": Digest(self._service.topology.digest, len(self._service.topology))}
+    def digests(self) -> dict[str, SubjectDigest]:
+        return {"topology": SubjectDigest(self._service.topology.digest, len(self._service.topology))}

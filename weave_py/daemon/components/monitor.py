@@ -4,7 +4,7 @@ from weave_py.daemon.component import Component, Tasks
 from weave_py.daemon.monitor import routes as monitor_routes
 from weave_py.daemon.monitor.service import MeshMonitor
 from weave_py.http.messages import Routes
-from weave_py.status.agreement import Digest
+from weave_py.status.agreement import SubjectDigest
 
 
 class MonitorComponent(Component):
@@ -22,6 +22,6 @@ class MonitorComponent(Component):
     def add_status_routes(self, routes: Routes) -> None:
         monitor_routes.add_routes(routes, self._monitor, read_only=True)
 
-    def digests(self) -> dict[str, Digest]:
+    def digests(self) -> dict[str, SubjectDigest]:
         replica = self._monitor.replica
-        return {} if replica is None else {"view": Digest(*replica.summary())}
+        return {} if replica is None else {"view": SubjectDigest(*replica.summary())}

@@ -9,7 +9,7 @@ from mesh.router import Router
 from weave_py.daemon.api import password
 from weave_py.daemon.component import Component, OpenChannel
 from weave_py.http.messages import Routes
-from weave_py.store.passwords import KeptPasswords
+from weave_py.store.passwords import PasswordFile
 
 
 class Passwords(Component):
@@ -18,7 +18,7 @@ class Passwords(Component):
     def __init__(
         self,
         router: Router,
-        stored: KeptPasswords,
+        stored: PasswordFile,
         rekey: Callable[[Sequence[bytes]], None],
         list_members: Callable[[], Mapping[PeerName, str]],
     ) -> None:

@@ -18,14 +18,14 @@ from weave_py.cni.server import CniServer
 from weave_py.cni.service import CniService
 from weave_py.cni.spool import DIRECTORY, Spool
 from weave_py.daemon.component import Component, Detail, Tasks
-from weave_py.daemon.components.anti_spoofing import SourceGuard
+from weave_py.daemon.components.anti_spoofing import PodFilters
 from weave_py.daemon.components.exposure import Exposure
-from weave_py.daemon.components.policy_controller import PolicyClient
+from weave_py.daemon.components.policy_client import PolicyClient
 from weave_py.daemon.errors import ExposeError, StartError
 from weave_py.daemon.timing import TIMING
-from weave_py.host.bridge.expose import on_bridge
+from weave_py.host.bridge.expose import list_bridge_addresses
 from weave_py.host.containers.discovery import EXPOSED
-from weave_py.http.listeners import unix_listener
+from weave_py.http.listeners import open_unix_listener
 from weave_py.http.server import HttpServer
 from weave_py.ipam.interfaces import IpamError
 from weave_py.ipam.service import Ipam
@@ -55,7 +55,7 @@ class Pods(Component):
         self._log = log
         self._create_http_server = create_http_server
         self._gateway_lock = asyncio.Lock()
-        self.filters = SourceGuard(exposure.bridge, log, find_mac_owner, exposure.families)
+        self.filters = PodFilters(exposure.bridge, log, find_mac_owner, exposure.families)
         spool, policy = Spool(state_directory / DIRECTORY), PolicyClient() if expect_npc else None
         self._service = CniService(
             exposure.bridge, ipam, self._choose_gateway, spool, log, self.filters, policy, exposure.families
@@ -65,18 +65,18 @@ class Pods(Component):
     async def start(self) -> None:
         """Attach anti-spoofing filters to existing pods, and listen."""
         try:
-            await self.filters.cover()
-            listener = unix_listener(self._path)
+            await self.filters.reconcile_filters()
+            listener = open_unix_listener(self._path)
         except OSError as error:
             raise StartError(f"unable to listen for HTTP control messages on {self._path}: {error}") from error
         http = self._create_http_server()
         serve_http = partial(asyncio.get_running_loop().connect_accepted_socket, http)
-        self._servers = CniServer(listener, self._service.answer, serve_http, self._log), http
+        self._servers = CniServer(listener, self._service.handle_request, serve_http, self._log), http
         self._log.info("Listening for HTTP control messages and CNI on %s", self._path)
 
     def list_tasks(self) -> Tasks:
         assert self._servers is not None, "tasks begin after the start"
-        return {"cni-listener": self._servers[0].accept_connections, "cni-releases": self._service.follow}
+        return {"cni-listener": self._servers[0].accept_connections, "cni-releases": self._service.run_releases}
 
     async def stop(self) -> None:
         """Complete the releases that were acknowledged. The socket's file stays: it shows that a router will return."""
@@ -96,7 +96,7 @@ class Pods(Component):
     async def _choose_gateway(self, bridge: str, network: IPv4Network) -> IPv4Address:
         """Return this host's address for a pod, preferably one in the pod's network. Raises CniError."""
         if bridge != self._exposure.bridge:
-            addresses = await asyncio.to_thread(on_bridge, bridge)
+            addresses = await asyncio.to_thread(list_bridge_addresses, bridge)
         else:
             async with self._gateway_lock:
                 addresses = await self._ensure_exposed()

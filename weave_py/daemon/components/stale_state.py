@@ -9,14 +9,14 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from ipaddress import IPv6Address, ip_address, ip_interface
 
-from weave_py.host.containers.discovery import EXPOSED, Attached
-from weave_py.ipam.inet6 import ring_cidrs, ring_number
-from weave_py.ipam.interfaces import Address, Cidr, Owned
+from weave_py.host.containers.discovery import EXPOSED, AttachedContainer
+from weave_py.ipam.inet6 import extract_ipv4, ring_cidrs
+from weave_py.ipam.interfaces import Address, Cidr, Lease
 from weave_py.ipam.ranges import Subnet
 
 # A DNS record: hostname, container, address.
 Record = tuple[str, str, str]
-# All identifiers of the network namespace at a path (`weave_py.host.containers.discovery.identifiers`).
+# All identifiers of the network namespace at a path (`weave_py.host.containers.discovery.list_identifiers`).
 Identifiers = Callable[[str], Set[str]]
 
 _HOST, _ENDPOINT, _POD = "weave:", "docker:", "pod:"
@@ -28,7 +28,7 @@ _RUNTIME_ID = re.compile(r"[0-9a-f]{64}")
 
 
 def find_stale_leases(
-    owned: Mapping[str, Owned], attached: Sequence[Attached], universe: Subnet, identifiers: Identifiers
+    owned: Mapping[str, Lease], attached: Sequence[AttachedContainer], universe: Subnet, identifiers: Identifiers
 ) -> list[tuple[str, Address]]:
     """Return the (holder, address) pairs to release before the addresses on the bridge are claimed."""
     holders = _index_holders(owned)
@@ -51,14 +51,17 @@ def find_stale_leases(
 
 
 def find_stale_names(
-    records: Iterable[Record], owned: Mapping[str, Owned], attached: Sequence[Attached], identifiers: Identifiers
+    records: Iterable[Record],
+    owned: Mapping[str, Lease],
+    attached: Sequence[AttachedContainer],
+    identifiers: Identifiers,
 ) -> list[Record]:
     """Return the records whose address is on the bridge, but in another container than they were registered for.
 
     `owned` has the stored leases. The records of Kubernetes pods are checked against the cluster instead.
     """
     holders = _index_holders(owned)
-    users: dict[Address, list[Attached]] = {}
+    users: dict[Address, list[AttachedContainer]] = {}
     for container in attached:
         for text in container.cidrs:
             users.setdefault(ip_interface(text).ip, []).append(container)
@@ -67,7 +70,7 @@ def find_stale_names(
     def is_stale(owner: str, address: Address) -> bool:
         if owner.startswith((_HOST, _POD)) or address not in users:
             return False
-        holder = holders.get(ring_number(address) if isinstance(address, IPv6Address) else address)
+        holder = holders.get(extract_ipv4(address) if isinstance(address, IPv6Address) else address)
         # A record under any label would have ended with the lease. Only Docker's leases do not name the container.
         if holder is not None and (owner in (holder, *attached_idents) or not _RUNTIME_ID.fullmatch(owner)):
             return False
@@ -76,11 +79,11 @@ def find_stale_names(
     return [record for record in records if is_stale(record[1], ip_address(record[2]))]
 
 
-def _index_holders(owned: Mapping[str, Owned]) -> dict[Address, str]:
+def _index_holders(owned: Mapping[str, Lease]) -> dict[Address, str]:
     return {cidr.addr: ident for ident, lease in owned.items() for cidr in lease.cidrs}
 
 
-def _may_hold(holder: str, address: Address, container: Attached, identifiers: Identifiers) -> bool:
+def _may_hold(holder: str, address: Address, container: AttachedContainer, identifiers: Identifiers) -> bool:
     """Return whether this holder's lease can be the one through which a container got the address."""
     if holder == str(address):
         return True
@@ -89,7 +92,7 @@ def _may_hold(holder: str, address: Address, container: Attached, identifiers: I
     return container.port == _ATTACHED_PORT + holder[:_PORT_DIGITS] or _is_identifier(holder, container, identifiers)
 
 
-def _is_identifier(ident: str, container: Attached, identifiers: Identifiers) -> bool:
+def _is_identifier(ident: str, container: AttachedContainer, identifiers: Identifiers) -> bool:
     # A pod's further interfaces are `container@interface`.
     if ident in (container.ident, container.ident.partition("@")[0]):
         return True

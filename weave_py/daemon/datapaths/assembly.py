@@ -20,17 +20,17 @@ from mesh.overlay.forwarding import FrameRouter
 from mesh.overlay.interfaces import DataPath, KernelForwardingTable, LinkTraffic
 from mesh.overlay.table import TableChain, TableWriter
 from mesh.tcp import MeshService
-from sleeve.path import Port
-from sleeve.select_path import packet_path
+from sleeve.path import SleevePort
+from sleeve.select_path import open_packet_path
 from weave_py.config.settings import Settings, SettingsError
 from weave_py.daemon.datapaths.builders import BUILDERS, BuildContext, Builder
 from weave_py.daemon.datapaths.inherited import remove_devices, retire_datapath
 from weave_py.daemon.datapaths.restorers import restore_sleeve_tap
 from weave_py.daemon.datapaths.setup import HostDatapath
 from weave_py.daemon.datapaths.timing import TIMING
-from weave_py.host.bridge.fdb import LearnedAddresses
+from weave_py.host.bridge.fdb import SleevePortFdb
 from weave_py.host.bridge.tap import TAP_NAME
-from weave_py.host.repair import Shape
+from weave_py.host.repair import BridgeSpec
 from weave_py.host.vxlan.external import PREFIX
 
 
@@ -41,7 +41,7 @@ class UdpBindError(OSError):
 class DataPaths:
     """All data paths of a router, attached to the mesh and to the bridge. `build_datapaths` creates it."""
 
-    def __init__(self, paths: Sequence[DataPath], context: BuildContext, service: MeshService, tap: Port) -> None:
+    def __init__(self, paths: Sequence[DataPath], context: BuildContext, service: MeshService, tap: SleevePort) -> None:
         self._paths = paths
         self._context = context
         self._service = service
@@ -61,7 +61,7 @@ class DataPaths:
             path.attach(self.frames)
         service.attach_overlay(self._selection)
         self.frames.rewrite_tables()
-        tap.start(self.frames.captured, context.packets.flush)
+        tap.start(self.frames.on_captured, context.packets.flush)
 
     def _build_frame_router(self) -> FrameRouter:
         context, topology = self._context, self._context.topology
@@ -73,18 +73,18 @@ class DataPaths:
         writer = None
         if chain.tables:
             pacer = Pacer(context.loop, time.thread_time, peers=lambda: len(self._service.topology))
-            writer = TableWriter(topology, self._selection.link, chain, pacer, all_trees=bool(kernel_tables))
-            self._selection.changed = writer.request
+            writer = TableWriter(topology, self._selection.find_connection, chain, pacer, all_trees=bool(kernel_tables))
+            self._selection.on_changed = writer.request_write
         return FrameRouter(
             topology,
             self._tap,
-            self._selection.link,
+            self._selection.find_connection,
             clock=context.loop.time,
             log=context.log,
             packet_debug=packet_debug,
             writer=writer,
-            kernel_floods=chain.serves,
-            evict_from_fdb=LearnedAddresses(context.log).forget if kernel_tables else lambda mac: False,
+            kernel_floods=chain.floods_to,
+            evict_from_fdb=SleevePortFdb(context.log).delete_entry if kernel_tables else lambda mac: False,
         )
 
     def _forget_peer(self, name: PeerName) -> None:
@@ -92,7 +92,7 @@ class DataPaths:
         self.on_peer_gone(name)
 
     @property
-    def bridge_shape(self) -> Shape:
+    def bridge_shape(self) -> BridgeSpec:
         """The configuration of the bridge that these data paths need."""
         return _describe_bridge(self._context)
 
@@ -147,7 +147,7 @@ class DataPaths:
 
     def find_cipher(self, peer: PeerName) -> str:
         """Return the cipher of the data path that carries a neighbour's frames, or "" if there is none."""
-        connection = self._selection.link(peer)
+        connection = self._selection.find_connection(peer)
         return "" if connection is None or connection.forwarder is None else connection.forwarder.cipher
 
     @property
@@ -179,19 +179,19 @@ def build_datapaths(
         with contextlib.suppress(OSError):
             stop_flooding(f"{PREFIX}{settings.port + 1}")
     try:
-        packets = packet_path(loop, service.router.ourself, settings.host, settings.port, log)
+        packets = open_packet_path(loop, service.router.ourself, settings.host, settings.port, log)
     except OSError as error:
         raise UdpBindError(*error.args) from error
     except ValueError as error:
         raise SettingsError(str(error)) from error
     context = BuildContext(loop, settings, host, service.router, packets, [], log)
-    tap, tap_index = packets.port(host.tap), socket.if_nametoindex(TAP_NAME)
+    tap, tap_index = packets.open_port(host.tap), socket.if_nametoindex(TAP_NAME)
     context.restorers.append(partial(restore_sleeve_tap, loop, _describe_bridge(context), tap, host.tap, tap_index))
     paths = [path for build in builders if (path := build(context)) is not None]
     return DataPaths(paths, context, service, tap)
 
 
-def _describe_bridge(context: BuildContext) -> Shape:
+def _describe_bridge(context: BuildContext) -> BridgeSpec:
     settings, host = context.settings, context.host
     flood_port = settings.port + 1 if host.kernel is not None else None
-    return Shape(settings.bridge, format_peer_name(context.topology.ourself), host.mtu, flood_port)
+    return BridgeSpec(settings.bridge, format_peer_name(context.topology.ourself), host.mtu, flood_port)

@@ -10,9 +10,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from fastdp.datapath import FastDataPath
-from fastdp.per_peer import DirectDataPath
-from mesh.overlay.interfaces import DataPath, Topology
+from fastdp.datapath import EbpfDataPath
+from fastdp.per_peer import PerPeerDataPath
+from mesh.overlay.interfaces import DataPath, ForwardingTopology
 from sleeve.datapath import SleeveDataPath
 from sleeve.path import PacketPath
 from weave_py.config.settings import Settings
@@ -27,7 +27,7 @@ class BuildContext(NamedTuple):
     loop: asyncio.AbstractEventLoop
     settings: Settings
     host: HostDatapath
-    topology: Topology
+    topology: ForwardingTopology
     packets: PacketPath
     restorers: list[Restorer]
     log: logging.Logger
@@ -41,7 +41,7 @@ def _build_ebpf_vxlan(context: BuildContext) -> DataPath | None:
     host, kernel = context.host, context.host.kernel
     if kernel is None:
         return None
-    path = FastDataPath(
+    path = EbpfDataPath(
         context.loop, context.topology, kernel, port=context.settings.port, mtu=host.mtu, encryption=host.encryption,
         log=context.log, tx_backend=TransmitDevices(host.mtu),
     )  # fmt: skip
@@ -57,7 +57,7 @@ def _build_per_peer_vxlan(context: BuildContext) -> DataPath | None:
     if host.devices is None:
         return None
     context.restorers.append(host.devices.restore_ports)
-    return DirectDataPath(
+    return PerPeerDataPath(
         context.loop, context.topology, host.devices, port=port, mtu=host.mtu, problem=host.problem, log=context.log
     )
 

@@ -18,9 +18,9 @@ def plan_encryption(settings: Settings, log: logging.Logger) -> EncryptionPlan:
         return settings.password_optional or any(ip_address(address) in subnet for subnet in settings.trusted_subnets)
 
     if settings.passwords and settings.fastdp:
-        return EncryptionPlan(True, ipsec.problem(), is_trusted)
+        return EncryptionPlan(True, ipsec.find_esp_problem(), is_trusted)
     try:
-        removed = ipsec.clean()
+        removed = ipsec.remove_ipsec_state()
     except IpsecError as error:
         log.error("unable to remove the previous router's IPsec state: %s", error)
     else:
@@ -32,14 +32,14 @@ def plan_encryption(settings: Settings, log: logging.Logger) -> EncryptionPlan:
 def has_ipsec_state() -> bool:
     """Return whether the kernel encrypts frames for the previous router. Raises HostError."""
     try:
-        return ipsec.TABLE in readback.tables()
+        return ipsec.TABLE in readback.list_tables()
     except (NftError, OSError) as error:
         raise HostError(f"unable to list the packet rules: {error}") from error
 
 
-def remove() -> list[str]:
+def remove_encryption() -> list[str]:
     """Remove all IPsec state, and describe what was removed. Raises HostError."""
     try:
-        return ipsec.clean()
+        return ipsec.remove_ipsec_state()
     except IpsecError as error:
         raise HostError(str(error)) from error

@@ -19,20 +19,20 @@ class PerPeerDevices:
         # The devices that belong on the bridge. `restore_ports` reads the set in another thread.
         self._lock = threading.Lock()
         with as_kernel_error():
-            self._joined = {name for name, device in peer_vxlan.devices(bridge).items() if device.joined}
+            self._joined = {name for name, device in peer_vxlan.list_devices(bridge).items() if device.joined}
         self.previous_short_id = next((ends.own_id for ends, _, _ in reversed(self.list_devices())), None)
 
     @as_kernel_error()
     def check_support(self, port: int) -> None:
         """Check that the kernel can create such a device. Raises KernelError."""
         name = f"{peer_vxlan.PREFIX}-check"
-        peer_vxlan.make(name, "check", ("127.0.0.1", "127.0.0.1"), port, (0, 0), self._mtu)
-        plain_vxlan.remove(name)
+        peer_vxlan.create_device(name, "check", ("127.0.0.1", "127.0.0.1"), port, (0, 0), self._mtu)
+        plain_vxlan.delete_device(name)
 
     @as_kernel_error()
     def list_devices(self) -> Sequence[tuple[TunnelEnds, int, bool]]:
         devices = []
-        for device in peer_vxlan.devices(self._bridge).values():
+        for device in peer_vxlan.list_devices(self._bridge).values():
             with contextlib.suppress(ValueError):
                 devices.append((TunnelEnds.parse(device.label), device.index, device.joined))
         return devices
@@ -40,28 +40,28 @@ class PerPeerDevices:
     def create_device(self, ends: TunnelEnds, vnis: tuple[int, int]) -> int:
         name, addresses = peer_vxlan.PREFIX + ends.name, (ends.local, ends.remote)
         with self._lock, as_kernel_error():
-            return peer_vxlan.make(name, ends.format_alias(), addresses, ends.port, vnis, self._mtu)
+            return peer_vxlan.create_device(name, ends.format_alias(), addresses, ends.port, vnis, self._mtu)
 
     def join_bridge(self, name: str) -> None:
         with self._lock, as_kernel_error():
-            peer_vxlan.join(self._bridge, peer_vxlan.PREFIX + name)
+            peer_vxlan.join_bridge(self._bridge, peer_vxlan.PREFIX + name)
             self._joined.add(peer_vxlan.PREFIX + name)
 
     def leave_bridge(self, name: str) -> None:
         with self._lock, as_kernel_error():
             self._joined.discard(peer_vxlan.PREFIX + name)
-            peer_vxlan.leave(peer_vxlan.PREFIX + name)
+            peer_vxlan.leave_bridge(peer_vxlan.PREFIX + name)
 
     def remove_device(self, name: str) -> None:
         with self._lock, as_kernel_error():
             self._joined.discard(peer_vxlan.PREFIX + name)
-            plain_vxlan.remove(peer_vxlan.PREFIX + name)
+            plain_vxlan.delete_device(peer_vxlan.PREFIX + name)
 
     def restore_ports(self) -> list[str]:
         """Put back the devices that were taken off the bridge (a `Restorer`). Raises KernelError."""
         with self._lock, as_kernel_error():
-            devices = peer_vxlan.devices(self._bridge)
+            devices = peer_vxlan.list_devices(self._bridge)
             detached = [name for name, device in devices.items() if name in self._joined and not device.joined]
             for name in detached:
-                peer_vxlan.join(self._bridge, name)
+                peer_vxlan.join_bridge(self._bridge, name)
         return [f"{name} was off the bridge" for name in detached]

@@ -3,36 +3,36 @@
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
 
-from fastdp.datapath import FastDataPath
-from fastdp.kernel import present
-from linux.netlink.links import by_index
-from sleeve.path import Port
+from fastdp.datapath import EbpfDataPath
+from fastdp.kernel import interface_exists
+from linux.netlink.links import get_link_by_index
+from sleeve.path import SleevePort
 from weave_py.host.bridge import tap
 from weave_py.host.bridge.device import MAX_TAP_MTU
-from weave_py.host.repair import Shape
+from weave_py.host.repair import BridgeSpec
 
 # A restorer runs in a thread. It repairs kernel objects, and returns a description of each fault that it repaired.
 Restorer = Callable[[], Iterable[str]]
 
 
 def restore_sleeve_tap(
-    loop: asyncio.AbstractEventLoop, shape: Shape, port: Port, descriptor: int, index: int
+    loop: asyncio.AbstractEventLoop, shape: BridgeSpec, port: SleevePort, descriptor: int, index: int
 ) -> Iterator[str]:
-    if not present(index):
+    if not interface_exists(index):
         loop.call_soon_threadsafe(port.pause)
-        tap.recreate(descriptor, tap.TAP_NAME, index)
+        tap.recreate_device(descriptor, tap.TAP_NAME, index)
         loop.call_soon_threadsafe(port.resume)
         yield f"{tap.TAP_NAME} was gone"
-        tap.join(shape.bridge, shape.mtu, unknown=shape.floods is None)
+        tap.join_bridge(shape.bridge, shape.mtu, flood_unknown=shape.flood_port is None)
 
 
-def restore_control_tap(path: FastDataPath) -> Iterator[str]:
+def restore_control_tap(path: EbpfDataPath) -> Iterator[str]:
     loop, kernel = path.loop, path.kernel
-    link = by_index(kernel.control_ifindex)
+    link = get_link_by_index(kernel.control_ifindex)
     if link is None:
         # A descriptor without a device is always readable.
         loop.call_soon_threadsafe(loop.remove_reader, kernel.control_fd)
-        tap.recreate(kernel.control_fd, tap.CONTROL_NAME, kernel.control_ifindex)
+        tap.recreate_device(kernel.control_fd, tap.CONTROL_NAME, kernel.control_ifindex)
         loop.call_soon_threadsafe(loop.add_reader, kernel.control_fd, path.read_upcalls)
     if link is None or not link.up:
         tap.configure_control(MAX_TAP_MTU)

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from fastdp.codec import DEFAULT_MTU
 from fastdp.inherited import InheritedPrograms, find_inherited
 from fastdp.ipsec import EncryptionPlan
-from fastdp.kernel import AttachedPrograms, KernelError, Programs
+from fastdp.kernel import AttachedPrograms, KernelError, LoadedPrograms
 from linux.bpf.elf import ObjectError
 from linux.errors import HostError
 from mesh.base.names import PeerName, format_peer_name
@@ -26,7 +26,7 @@ from weave_py.daemon.limits import raise_memory_lock
 from weave_py.host.bridge import bypass
 from weave_py.host.bridge.device import MAX_TAP_MTU, ensure_bridge
 from weave_py.host.bridge.tap import CONTROL_NAME, TAP_NAME, open_control, open_tap
-from weave_py.host.containers.mtu import find_underlays, fit_containers
+from weave_py.host.containers.mtu import find_underlays, lower_container_mtus
 from weave_py.host.vxlan import per_peer as peer_vxlan
 from weave_py.host.vxlan.external import PREFIX, ensure_vxlan, remove_vxlan, remove_vxlans
 
@@ -48,38 +48,40 @@ class HostDatapath(NamedTuple):
         return self.problem if self.devices is None else ""
 
     @property
-    def former(self) -> int | None:
+    def previous_short_id(self) -> int | None:
         """The short id of the previous router, if the kernel still uses it."""
         if self.inherited is not None:
             return self.inherited.short_id
         holder = self.kernel or self.devices
         return None if holder is None else holder.previous_short_id
 
-    def bypass(self, bridge: str) -> str:
+    def enable_bypass(self, bridge: str) -> str:
         """Let the containers that were marked for it bypass the bridge. Return why they cannot, or ""."""
         if self.kernel is None:
             return "the kernel runs no BPF programs of the router" + (f": {self.problem}" if self.problem else "")
         try:
-            for index in bypass.wanted(bridge):
+            for index in bypass.list_bypass_ports(bridge):
                 self.kernel.enable_bypass(index)
         except KernelError as error:
             return str(error)
         return ""
 
 
-def preload(settings: Settings) -> Programs | None:
+def preload_programs(settings: Settings) -> LoadedPrograms | None:
     """Have the kernel verify the programs while a router without them still carries the frames. Nothing changes."""
     if not settings.fastdp or find_inherited(f"{PREFIX}{settings.port + 1}") is not None:
         return None
     raise_memory_lock()
     try:
-        return Programs({})
+        return LoadedPrograms({})
     except (ObjectError, OSError):
         # `prepare` will get the same error, and report it.
         return None
 
 
-def prepare(settings: Settings, name: PeerName, log: logging.Logger, preloaded: Programs | None = None) -> HostDatapath:
+def prepare_host_datapath(
+    settings: Settings, name: PeerName, log: logging.Logger, preloaded: LoadedPrograms | None = None
+) -> HostDatapath:
     """Create everything, or correct what exists. `preloaded` programs are used or closed. Raises HostError."""
     host = _set_up_best_path(settings, name, log, preloaded)
     if preloaded is not None and (host.kernel is None or host.kernel.loaded is not preloaded):
@@ -88,7 +90,7 @@ def prepare(settings: Settings, name: PeerName, log: logging.Logger, preloaded: 
 
 
 def _set_up_best_path(
-    settings: Settings, name: PeerName, log: logging.Logger, preloaded: Programs | None
+    settings: Settings, name: PeerName, log: logging.Logger, preloaded: LoadedPrograms | None
 ) -> HostDatapath:
     encrypted = bool(settings.passwords) or has_ipsec_state()
     if encrypted and not settings.fastdp:
@@ -114,14 +116,14 @@ def _set_up_best_path(
     return HostDatapath(tap, None, mtu, encryption, problem=refusal if settings.fastdp else "", inherited=inherited)
 
 
-def fit(settings: Settings, mtu: int, log: logging.Logger) -> None:
+def fit_container_mtus(settings: Settings, mtu: int, log: logging.Logger) -> None:
     """Lower the MTU of containers that were attached with a larger one. Raises HostError."""
-    for container_id in fit_containers(settings.bridge, mtu, settings.proc_path):
+    for container_id in lower_container_mtus(settings.bridge, mtu, settings.proc_path):
         log.info("MTU of container %s lowered to %d: it was attached with a larger one", container_id, mtu)
 
 
 def _set_up_programs(
-    preloaded: Programs | None,
+    preloaded: LoadedPrograms | None,
     settings: Settings,
     name: PeerName,
     mtu: int,
@@ -137,7 +139,7 @@ def _set_up_programs(
     except BaseException:
         os.close(tap)
         raise
-    bypass_problem = host.bypass(settings.bridge)
+    bypass_problem = host.enable_bypass(settings.bridge)
     if bypass_problem:
         log.warning("containers cannot bypass the bridge: %s", bypass_problem)
     return host
@@ -188,10 +190,10 @@ def _choose_auto_mtu(settings: Settings, encryption: EncryptionPlan, log: loggin
 def _open_bridge_tap(settings: Settings, name: PeerName, mtu: int, *, fast: bool) -> int:
     # If another router is running, opening the TAP fails before any of that router's state is changed.
     ensure_bridge(settings.bridge, format_peer_name(name), mtu)
-    return open_tap(settings.bridge, mtu, unknown=not fast)
+    return open_tap(settings.bridge, mtu, flood_unknown=not fast)
 
 
-def _attach_programs(settings: Settings, mtu: int, preloaded: Programs | None) -> AttachedPrograms:
+def _attach_programs(settings: Settings, mtu: int, preloaded: LoadedPrograms | None) -> AttachedPrograms:
     main_port = settings.port + 1
 
     @as_kernel_error()

@@ -19,22 +19,22 @@ class TransmitDevices:
 
     def list_devices(self) -> Sequence[tuple[int, int, str]]:
         with as_kernel_error():
-            devices = transmit.devices()
-        self._ports = {device.number: device.listens for device in devices}
+            devices = transmit.list_devices()
+        self._ports = {device.number: device.local_port for device in devices}
         return [(device.number, device.index, device.label) for device in devices]
 
     def create_device(self, number: int, tunnel: Tunnel) -> int:
         with as_kernel_error():
-            listen_port = next(filter(None, self._ports.values()), 0) or transmit.free_port()
-            target = transmit.Aim(tunnel.local, tunnel.remote, tunnel.port, tunnel.vni)
-            index = transmit.make(number, tunnel.format_alias(), target, listen_port, self._mtu)
+            listen_port = next(filter(None, self._ports.values()), 0) or transmit.find_free_port()
+            target = transmit.TunnelTarget(tunnel.local, tunnel.remote, tunnel.port, tunnel.vni)
+            index = transmit.create_device(number, tunnel.format_alias(), target, listen_port, self._mtu)
             self._ports[number] = listen_port
             return index
 
     def remove_device(self, number: int) -> None:
         self._ports.pop(number, None)
         with as_kernel_error():
-            transmit.remove(number)
+            transmit.delete_device(number)
 
 
 @contextmanager

@@ -31,7 +31,7 @@ from weave_py import __version__
 from weave_py.daemon.monitor.policy import PolicyPoller
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Cidr
-from weave_py.monitor.entries import NO_STATISTICS
+from weave_py.monitor.store import NO_STATISTICS
 from weave_py.monitor.timing import TIMING
 from weave_py.monitor.wire import Fields, FieldValue, truncate_text
 
@@ -143,7 +143,7 @@ class StateCollector:
                 {peer: _describe_link(link, datapaths.find_cipher(peer)) for peer, link in connections}, limit
             )
         fields = dict(self._reported)
-        for target in router.maker.rows(lambda when: ""):
+        for target in router.connection_maker.status_rows(lambda when: ""):
             if target.state in ("failed", "retrying"):
                 reason = target.info.rpartition(", retry: ")[0] if target.state == "failed" else target.info
                 # An attempt that is in progress is not reported.

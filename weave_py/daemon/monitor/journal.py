@@ -12,7 +12,7 @@ from typing import Any
 from mesh.base.names import PeerName, format_peer_name
 from weave_py.monitor import wire
 from weave_py.monitor.timing import TIMING
-from weave_py.store.events import Events, Row
+from weave_py.store.events import EventTable, StoredEvent
 from weave_py.store.store import StoreError
 
 # The number of events that can wait to be written. If there are more, the oldest are lost.
@@ -29,16 +29,16 @@ NodeAnswer = tuple[PeerName, Any, float]
 class Journal:
     """This node's events. Without a table, nothing is stored (`--no-events`)."""
 
-    def __init__(self, table: Events | None, log: logging.Logger) -> None:
+    def __init__(self, table: EventTable | None, log: logging.Logger) -> None:
         self._table = table
         self._log = log
-        self._waiting: deque[Row] = deque(maxlen=_MAX_WAITING)
+        self._waiting: deque[StoredEvent] = deque(maxlen=_MAX_WAITING)
         # Set while events wait to be written.
         self._has_waiting = asyncio.Event()
         # Reads use at most one thread, since IPAM needs the others for its commits.
         self._reading = asyncio.Lock()
 
-    def record(self, rows: Iterable[Row]) -> None:
+    def record(self, rows: Iterable[StoredEvent]) -> None:
         """Queue events for writing."""
         if self._table is not None:
             self._waiting.extend(rows)
@@ -67,9 +67,9 @@ class Journal:
             if not self._waiting:
                 self._has_waiting.clear()
 
-    async def read_since(self, at: float, limit: int = _MAX_ROWS) -> list[Row]:
+    async def read_since(self, at: float, limit: int = _MAX_ROWS) -> list[StoredEvent]:
         """The newest events after the Unix time `at`, the oldest first."""
-        stored: list[Row] = []
+        stored: list[StoredEvent] = []
         waiting = list(self._waiting)
         if self._table is not None:
             with contextlib.suppress(StoreError):
@@ -78,7 +78,7 @@ class Journal:
         known = set(stored)
         return [*stored, *(row for row in waiting if row.at >= at and row not in known)][-limit:]
 
-    async def answer_query(self, arguments: Mapping[str, Any]) -> list[Row]:
+    async def answer_query(self, arguments: Mapping[str, Any]) -> list[StoredEvent]:
         """Answer a peer's query: the events of the last `seconds`, and no more than `limit`."""
         seconds, limit = float(arguments["seconds"]), int(arguments["most"])
         return await self.read_since(time.time() - min(max(0.0, seconds), _MAX_AGE_S), min(max(1, limit), _MAX_ROWS))

@@ -8,11 +8,11 @@ from functools import cache, partial
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Any, Protocol, TypeVar
 
-from linux.netlink.links import links
+from linux.netlink.links import list_links
 from mesh.base.names import PeerName, peer_name_to_bytes
 from mesh.overlay.interfaces import Forwarder
 from weave_py.daemon.monitor import probe
-from weave_py.log import printable
+from weave_py.log import escape_unprintable
 from weave_py.monitor import wire
 from weave_py.monitor.changes import PATH_LOCATIONS
 from weave_py.monitor.mesh import Node
@@ -119,7 +119,7 @@ async def ping_target(monitor: PingContext, target_name: str, *, for_root: bool)
     except OSError as error:
         works = False
         lines.append(f"BROKEN: unable to send on the bridge {monitor.bridge}: {error}; run 'weave doctor'")
-    return works, "".join(f"{printable(line)}\n" for line in lines)
+    return works, "".join(f"{escape_unprintable(line)}\n" for line in lines)
 
 
 def _resolve_target(monitor: PingContext, target_name: str) -> tuple[PeerName, str] | None:
@@ -184,7 +184,7 @@ async def _ping_node(
 
 def _read_bridge_mtu(bridge: str) -> int:
     """The MTU of containers, capped at what a socket sends in one piece."""
-    return min(9000, next((link.mtu for link in links() if link.name == bridge), 1500))
+    return min(9000, next((link.mtu for link in list_links() if link.name == bridge), 1500))
 
 
 def _plan_trials(

@@ -114,7 +114,7 @@ def probe_address(
     small: list[float] = []
     large: list[float] = []
     if isinstance(address, IPv6Address):
-        (destination, request), protocol = inet6.solicitation(address), _IPV6
+        (destination, request), protocol = inet6.build_dad_probe(address), _IPV6
     else:
         destination, protocol = _BROADCAST, _ARP
         request = _ARP_BODY.pack(1, 0x0800, 6, 4, 1, source, bytes(4), bytes(6), address.packed)

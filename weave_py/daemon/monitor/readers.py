@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
 from mesh.base.rate_limit import TokenBucket
-from weave_py.http.messages import Source
+from weave_py.http.messages import ClientSource
 from weave_py.monitor.timing import TIMING
 
 T = TypeVar("T")
@@ -18,17 +18,17 @@ class ReaderLimits:
     """The mesh monitor's HTTP clients on all listeners. `streams` counts the open event streams by source."""
 
     def __init__(self) -> None:
-        self.streams: Counter[Source] = Counter()
+        self.streams: Counter[ClientSource] = Counter()
         self._recent: dict[Hashable, asyncio.Future[Any]] = {}
-        self._running: WeakValueDictionary[Source, asyncio.Lock] = WeakValueDictionary()
+        self._running: WeakValueDictionary[ClientSource, asyncio.Lock] = WeakValueDictionary()
         # Root and all other clients have separate queues. The tokens of the rate limits are seconds.
         self._queues = {is_root: (asyncio.Lock(), TokenBucket(0, 1)) for is_root in (False, True)}
 
-    def remove_stream(self, source: Source) -> None:
+    def remove_stream(self, source: ClientSource) -> None:
         self.streams -= Counter([source])
 
     @contextlib.asynccontextmanager
-    async def take_turn(self, source: Source, nodes: int = 1) -> AsyncIterator[None]:
+    async def take_turn(self, source: ClientSource, nodes: int = 1) -> AsyncIterator[None]:
         """Wait until a source may query this many nodes. Sources other than root run one query at a time."""
         loop, (queue, bucket) = asyncio.get_running_loop(), self._queues[source.is_root]
         async with contextlib.nullcontext() if source.is_root else self._running.setdefault(source, asyncio.Lock()):
@@ -37,7 +37,7 @@ class ReaderLimits:
                 bucket.charge(loop.time(), max(TIMING.query_interval, nodes * TIMING.query_interval_per_node))
             yield
 
-    async def run_query(self, source: Source, key: Hashable, nodes: int, start: Callable[[], Awaitable[T]]) -> T:
+    async def run_query(self, source: ClientSource, key: Hashable, nodes: int, start: Callable[[], Awaitable[T]]) -> T:
         """Run `start`, which queries this many nodes. Requests with the same key share its result for a moment."""
         shared: asyncio.Future[T] | None = self._recent.get(key)
         if shared is not None:

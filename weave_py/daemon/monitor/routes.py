@@ -93,7 +93,7 @@ async def _show_path(monitor: "MeshMonitor", request: Request) -> Response:
     from weave_py.monitor import paths
 
     nodes = monitor.list_nodes()
-    one, other = (_find_node(nodes, request.parts[end]) for end in ("one", "other"))
+    one, other = (_find_node(nodes, request.path_variables[end]) for end in ("one", "other"))
     route = paths.trace_route(nodes, one, other)
     if _wants_json(request):
         return _json_response([format_peer_name(name) for name in route])
@@ -138,7 +138,7 @@ async def _ping_target(monitor: "MeshMonitor", request: Request) -> Response:
     source = request.client.source
     try:
         async with contextlib.nullcontext() if source.is_root else monitor.readers.take_turn(source):
-            works, output = await ping.ping_target(monitor, request.parts["target"], for_root=source.is_root)
+            works, output = await ping.ping_target(monitor, request.path_variables["target"], for_root=source.is_root)
     except paths.UnknownTargetError as error:
         raise HttpError(400, str(error)) from error
     return _json_response({"Works": works, "Said": output}) if _wants_json(request) else Response(output)
@@ -172,7 +172,7 @@ async def _list_pods(monitor: "MeshMonitor", request: Request) -> Response:
 
     nodes = monitor.list_nodes()
     return _json_response(
-        search.list_pods(nodes[_find_node(nodes, request.parts["node"])], monitor.list_dns_records()), request
+        search.list_pods(nodes[_find_node(nodes, request.path_variables["node"])], monitor.list_dns_records()), request
     )
 
 
@@ -232,7 +232,7 @@ def _json_response(document: object, request: Request | None = None) -> Response
 
 async def _serve_file(request: Request) -> Response:
     """Serve a file of the web UI. Only names in its directory match, so there is no path traversal."""
-    name = request.parts.get("file", _INDEX)
+    name = request.path_variables.get("file", _INDEX)
     if name not in _list_files():
         raise HttpError(404, NOT_FOUND)
     zipped = request.accepts_gzip()

@@ -1,6 +1,6 @@
 """Runs the mesh monitor in the router: publishes this node's state, stores that of others, and answers queries.
 
-It connects `weave_py.monitor.entries` to the event loop and, through `mesh.gossip.replication`, to the channel `view`.
+It connects `weave_py.monitor.store` to the event loop and, through `mesh.gossip.replication`, to the channel `view`.
 It starts after the router is up, so it does not delay the start.
 """
 
@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from typing import TYPE_CHECKING, Any
 
 from mesh.base.config import LIMITS
-from mesh.base.counters import Guard
+from mesh.base.counters import RefusalReason
 from mesh.base.interfaces import GossipError
 from mesh.base.names import InvalidPeerNameError, PeerName, format_peer_name, parse_peer_name
 from mesh.base.rate_limit import SourceLimiter
@@ -21,19 +21,19 @@ from mesh.base.timers import interval_scale, until_aligned_tick
 from mesh.gossip.replication import Replica
 from mesh.overlay.datapath_selection import DataPathConnection
 from mesh.overlay.interfaces import Forwarder
-from mesh.topology.peers import Entry
+from mesh.topology.peers import PeerEntry
 from weave_py import __version__
 from weave_py.daemon.monitor.collect import MonitorSources, StateCollector
 from weave_py.daemon.monitor.journal import Journal
 from weave_py.daemon.monitor.readers import ReaderLimits
 from weave_py.monitor import wire
 from weave_py.monitor.changes import diff_membership, diff_states
-from weave_py.monitor.codec import ViewCodec
-from weave_py.monitor.entries import Entries
+from weave_py.monitor.codec import MonitorCodec
 from weave_py.monitor.mesh import Node, build_gone_node, build_node
+from weave_py.monitor.store import StateStore
 from weave_py.monitor.timing import TIMING
 from weave_py.monitor.wire import AnyUpdate, Fields
-from weave_py.store.events import Row
+from weave_py.store.events import StoredEvent
 
 if TYPE_CHECKING:
     from weave_py.daemon.monitor.ping import Reflector
@@ -70,7 +70,7 @@ class MeshMonitor:
         self._call_later = call_later
         self.ourself = sources.service.router.ourself
         self.bridge = sources.bridge
-        self.entries = Entries(self.ourself, sources.service.topology.ourself.uid, clock, self._wake_readers)
+        self.store = StateStore(self.ourself, sources.service.topology.ourself.uid, clock, self._wake_readers)
         self.collector = StateCollector(sources, clock())
         self.replica: Replica[AnyUpdate] | None = None
         self.readers = ReaderLimits()
@@ -85,7 +85,7 @@ class MeshMonitor:
         self._nicknames: dict[PeerName, str] = {}
         # The reasons why links went down since the last tick, by peer name.
         self._link_errors: dict[str, str] = {}
-        self._gone_entries: dict[PeerName, Entry] = {}
+        self._gone_entries: dict[PeerName, PeerEntry] = {}
         self._echoes: dict[int, tuple[PeerName, float]] = {}
         self._rtts: dict[PeerName, list[float]] = {}
         # Neighbours with an older release, whose echoes do not carry the round-trip time.
@@ -123,10 +123,10 @@ class MeshMonitor:
             return
         router = self._service.router
         self.replica = Replica(
-            wire.CHANNEL, router.open_channel, ViewCodec(self.ourself), self.entries, self.on_unicast
+            wire.CHANNEL, router.open_channel, MonitorCodec(self.ourself), self.store, self.on_unicast
         )
-        self._journal.record([Row(self._clock(), "start", "", f"router {__version__} started")])
-        router.link_ended = self._on_link_ended
+        self._journal.record([StoredEvent(self._clock(), "start", "", f"router {__version__} started")])
+        router.on_link_ended = self._on_link_ended
 
     def _on_link_ended(self, name: PeerName, error: Exception) -> None:
         self._link_errors.setdefault(format_peer_name(name), wire.truncate_text(str(error)))
@@ -147,16 +147,16 @@ class MeshMonitor:
 
     def list_nodes(self) -> dict[PeerName, Node]:
         """All nodes of the mesh, as this node knows them."""
-        topology, others = self._service.topology, self.entries.others
+        topology, others = self._service.topology, self.store.others
         nodes = {}
         for name in topology.names():
             entry = topology.get(name)
             if entry is None:
                 continue
             if name == topology.ourself.name:
-                nodes[name] = build_node(entry, self.entries.own, (1, self.entries.changes))
+                nodes[name] = build_node(entry, self.store.own, (1, self.store.changes))
             elif state := others.get(name):
-                nodes[name] = build_node(entry, state.parts, (state.incarnation, state.version), state.skew)
+                nodes[name] = build_node(entry, state.fields, (state.incarnation, state.version), state.skew)
             else:
                 nodes[name] = build_node(entry, None)
         for name in self.collector.unreachable.keys() - nodes.keys():
@@ -174,22 +174,22 @@ class MeshMonitor:
         assert self.replica is not None, "open_channel was not called"
         now = self._clock()
         topology = self._service.topology
-        self._service.router.guards[Guard.VIEWS_REFUSED] = self.entries.dropped
+        self._service.router.refusals[RefusalReason.MONITOR_STATES_REFUSED] = self.store.dropped
         if now >= self._next_echo:
             self._next_echo = now + TIMING.echo.for_peers(len(self._list_neighbours()) * interval_scale(len(topology)))
             self._call_later(TIMING.echo_delay, self._send_echoes)
         # Reading the counters of all links is slow, so it happens at every tick only while the web UI is open.
         measure = now >= self._next_measure or bool(self.readers.streams)
         if measure:
-            self._next_measure = now + self.entries.statistics_interval
+            self._next_measure = now + self.store.statistics_interval
         fields = self.collector.collect_fields(now, measure=measure)
         self._gone_entries = {
-            name: self._gone_entries.get(name) or Entry(name, nickname)
+            name: self._gone_entries.get(name) or PeerEntry(name, nickname)
             for name, nickname in self.collector.unreachable.items()
         }
-        self.entries.renew(fields)
+        self.store.set_own_fields(fields)
         self._record_events(fields, now)
-        if (update := self.entries.news(now, len(topology) - 1)) is not None:
+        if (update := self.store.take_due_update(now, len(topology) - 1)) is not None:
             self.replica.publish(update)
         self._wake_readers()
 
@@ -271,7 +271,7 @@ class MeshMonitor:
 
     def _list_neighbours(self) -> list[PeerName]:
         """The neighbours that run the mesh monitor."""
-        return [name for name in self._service.router.connections if name in self.entries.others]
+        return [name for name in self._service.router.connections if name in self.store.others]
 
     def _send_echoes(self) -> None:
         """Send all echoes at once. Of two neighbours, the one with the lower name measures, and reports the result."""

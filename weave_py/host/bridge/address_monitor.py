@@ -15,14 +15,14 @@ from linux.netlink.rtnetlink.events import parse_ifindex, watch_interfaces
 from linux.netlink.session import NETLINK_LISTEN_ALL_NSID
 
 
-class Interface(NamedTuple):
+class InterfaceAddresses(NamedTuple):
     """The packed MAC and IP addresses of a container's interface, or of the bridge itself."""
 
     mac: bytes
     addresses: tuple[bytes, ...]
 
 
-class BridgeAddresses:
+class AddressMonitor:
     """Monitors the addresses on a bridge. Its descriptor is readable when they may have changed. Raises HostError."""
 
     def __init__(self, bridge: str) -> None:
@@ -47,7 +47,7 @@ class BridgeAddresses:
     def close(self) -> None:
         self._session.close()
 
-    def changes(self) -> dict[int, Interface | None]:
+    def read_changes(self) -> dict[int, InterfaceAddresses | None]:
         """Return what may have changed since the last call, by the index of port or bridge; None means no addresses.
 
         Blocks for milliseconds. Raises OSError.
@@ -55,10 +55,10 @@ class BridgeAddresses:
         stale = self._read_stale_indices()
         previous, self.index = self.index, None
         with Rtnetlink() as host:
-            bridge = host.link(self._bridge)
+            bridge = host.get_link(self._bridge)
             master = 0 if bridge is None else bridge.index
             if stale is None or master != previous:
-                stale = {master, *self._reported, *(link.index for link in host.links() if link.master == master)}
+                stale = {master, *self._reported, *(link.index for link in host.list_links() if link.master == master)}
             interfaces = {index: self._read_port(host, index, master) for index in stale if index}
         self._reported = (self._reported - stale) | {index for index, interface in interfaces.items() if interface}
         self.index = master
@@ -79,16 +79,16 @@ class BridgeAddresses:
                 stale.add(port_by_peer.get((event.nsid, index), index))
         return None if overflowed else stale - {0}
 
-    def _read_port(self, host: Rtnetlink, index: int, bridge: int) -> Interface | None:
+    def _read_port(self, host: Rtnetlink, index: int, bridge: int) -> InterfaceAddresses | None:
         self._peers.pop(index, None)
-        link = host.link_at(index)
+        link = host.get_link_by_index(index)
         if link is not None and index == bridge:
             return _read_interface(host, link, None)
-        if link is None or link.master != bridge or link.peer is None or link.peer_namespace is None:
+        if link is None or link.master != bridge or link.peer is None or link.peer_nsid is None:
             return None
-        self._peers[index] = link.peer_namespace, link.peer
+        self._peers[index] = link.peer_nsid, link.peer
         try:
-            return _read_interface(host, host.link_elsewhere(link.peer, link.peer_namespace), link.peer_namespace)
+            return _read_interface(host, host.get_link_in_namespace(link.peer, link.peer_nsid), link.peer_nsid)
         except OSError as error:
             # The namespace or the interface has been deleted meanwhile.
             if error.errno not in (errno.EINVAL, errno.ENODEV):
@@ -96,7 +96,7 @@ class BridgeAddresses:
             return None
 
 
-def _read_interface(host: Rtnetlink, link: Link | None, nsid: int | None) -> Interface | None:
+def _read_interface(host: Rtnetlink, link: Link | None, nsid: int | None) -> InterfaceAddresses | None:
     if link is None or not (link.up and link.answers_arp):
         return None
-    return Interface(bytes.fromhex(link.mac.replace(":", "")), host.list_usable_addresses(link.index, nsid))
+    return InterfaceAddresses(bytes.fromhex(link.mac.replace(":", "")), host.list_usable_addresses(link.index, nsid))

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from enum import Enum
 
 from linux.errors import HostError, as_host_error
-from linux.netlink.links import by_name
+from linux.netlink.links import get_link
 from linux.netlink.rtnetlink import Link, Rtnetlink
 from linux.sysctl import tune_neighbours
 from weave_py.host.timing import TIMING
@@ -21,7 +21,7 @@ DATAPATH = "datapath"
 # Weave Net 2.8's capture port on the bridge, and the dummy device with which it raises the MTU.
 _WEAVE_NET_DEVICES = ("vethwe-bridge", "vethwedu")
 # The name prefixes of the veth pair of `weave attach-bridge`: its port on our bridge, and that on the other one.
-JOINT = ("vethwebl", "vethwebg")
+JOINT_PREFIXES = ("vethwebl", "vethwebg")
 _MAX_NAME_LENGTH = 15
 
 
@@ -48,14 +48,14 @@ def classify_devices(bridge_kind: str | None, datapath_kind: str | None) -> Brid
     raise HostError("Inconsistent bridge state detected. Please do 'weave reset' and try again")
 
 
-def bridge_type(bridge: str, datapath: str = DATAPATH) -> BridgeType:
+def get_bridge_type(bridge: str, datapath: str = DATAPATH) -> BridgeType:
     """Return the type of this host's bridge. Raises HostError if its devices are inconsistent."""
-    return classify_devices(*(None if link is None else link.kind for link in map(by_name, (bridge, datapath))))
+    return classify_devices(*(None if link is None else link.kind for link in map(get_link, (bridge, datapath))))
 
 
-def bridge_mac(bridge: str) -> str | None:
+def get_bridge_mac(bridge: str) -> str | None:
     """Return the bridge's MAC address as text; None if it does not exist."""
-    link = by_name(bridge)
+    link = get_link(bridge)
     return None if link is None else link.mac
 
 
@@ -63,17 +63,17 @@ def ensure_bridge(name: str, mac: str, mtu: int) -> None:
     """Create or correct the bridge: up, with this MAC address and MTU. Raises HostError."""
     if not MIN_MTU <= mtu <= MAX_TAP_MTU:
         raise HostError(f"MTU {mtu} is out of range: choose one from {MIN_MTU} to {MAX_TAP_MTU}")
-    if bridge_type(name) is BridgeType.FASTDP:
+    if get_bridge_type(name) is BridgeType.FASTDP:
         raise HostError(
             'Existing bridge type "fastdp" is different than requested "bridge". '
             "Please do 'weave reset' and try again"
         )
     with as_host_error(f"unable to create bridge {name}"), Rtnetlink() as host:
         _disconnect_weave_net(host)
-        link = host.link(name)
+        link = host.get_link(name)
         if link is None:
             host.add_bridge(name, mac)
-            link = host.link(name)
+            link = host.get_link(name)
         if link is None:
             raise HostError(f"bridge {name} was removed meanwhile")
         # The address is set even if it is correct, because it would otherwise change with the ports.
@@ -97,7 +97,7 @@ def _disconnect_weave_net(host: Rtnetlink) -> None:
     The empty datapath remains, since 2.8 would otherwise refuse the bridge after a rollback. Its VXLAN ports are
     deleted because they hold the UDP ports that we need.
     """
-    links = host.links()
+    links = host.list_links()
     datapath = next((link for link in links if link.name == DATAPATH), None)
     for link in links:
         is_datapath_vxlan = link.kind == "vxlan" and datapath is not None and link.master == datapath.index
@@ -118,7 +118,7 @@ def _delete_in_background(host: Rtnetlink, index: int) -> None:
     thread = ThreadPoolExecutor(1)
     deletion = thread.submit(delete_link)
     thread.shutdown(wait=False)
-    while host.link_at(index) is not None:
+    while host.get_link_by_index(index) is not None:
         with contextlib.suppress(TimeoutError):
             deletion.result(TIMING.link_deletion_poll_s)
             return
@@ -127,17 +127,17 @@ def _delete_in_background(host: Rtnetlink, index: int) -> None:
 def pin_mac(bridge: str) -> None:
     """Pin a bridge's MAC address, which otherwise changes with its ports. Raises HostError."""
     with as_host_error(f"unable to pin the MAC address of {bridge}"), Rtnetlink() as host:
-        link = host.link(bridge)
+        link = host.get_link(bridge)
         if link is not None and link.kind == "bridge":
             host.set_mac(link.index, link.mac)
 
 
 def join_bridges(bridge: str, other: str) -> None:
     """Connect another bridge to ours with a veth pair, so that both form one layer 2 network. Raises HostError."""
-    our_port, their_port = (f"{prefix}{other}"[:_MAX_NAME_LENGTH] for prefix in JOINT)
+    our_port, their_port = (f"{prefix}{other}"[:_MAX_NAME_LENGTH] for prefix in JOINT_PREFIXES)
     with as_host_error(f"unable to join {bridge} and {other}"), Rtnetlink() as host:
         ours, theirs = _require_bridge(host, bridge), _require_bridge(host, other)
-        if host.link(our_port) is None:
+        if host.get_link(our_port) is None:
             host.add_veth(our_port, min(ours.mtu, theirs.mtu), their_port)
         for name, master in ((our_port, ours), (their_port, theirs)):
             index = socket.if_nametoindex(name)
@@ -148,7 +148,7 @@ def join_bridges(bridge: str, other: str) -> None:
 
 
 def _require_bridge(host: Rtnetlink, name: str) -> Link:
-    link = host.link(name)
+    link = host.get_link(name)
     if link is None or link.kind != "bridge":
         raise HostError(f"{name} is no bridge of this host")
     return link

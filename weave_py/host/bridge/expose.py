@@ -8,65 +8,65 @@ from ipaddress import IPv4Interface, IPv6Interface
 from linux.errors import HostError, as_host_error
 from linux.netlink.rtnetlink import Address, Rtnetlink
 from weave_py.host import inet6
-from weave_py.host.containers.gratuitous_arp import announce
-from weave_py.host.firewall.rules import Rules
+from weave_py.host.containers.gratuitous_arp import announce_addresses
+from weave_py.host.firewall.rules import Firewall
 
 
-def expose(rules: Rules, address: IPv4Interface, masquerade: bool) -> None:
+def expose_address(rules: Firewall, address: IPv4Interface, masquerade: bool) -> None:
     """Add an address to the bridge unless it is there, optionally with NAT for its network. Raises HostError."""
-    rules.change(exposed={**(rules.plan.exposed or {}), address: masquerade})
+    rules.update_plan(exposed={**(rules.plan.exposed or {}), address: masquerade})
     add_address(rules.plan.bridge, address)
 
 
-def hide(rules: Rules, address: IPv4Interface) -> bool:
+def hide_address(rules: Firewall, address: IPv4Interface) -> bool:
     """Remove an address from the bridge, and with the last one of its network the rules. Return whether it existed."""
     exposed = dict(rules.plan.exposed or {})
     was_on_bridge = remove_address(rules.plan.bridge, address)
     was_in_plan = exposed.pop(address, None) is not None
-    rules.change(exposed=exposed)
+    rules.update_plan(exposed=exposed)
     return was_on_bridge or was_in_plan
 
 
-def on_bridge(bridge: str) -> tuple[IPv4Interface, ...]:
+def list_bridge_addresses(bridge: str) -> tuple[IPv4Interface, ...]:
     """Return the bridge's IPv4 addresses, whoever added them."""
     return tuple(IPv4Interface(cidr) for cidr in _list_addresses(bridge) if ":" not in cidr)
 
 
-def on_bridge6(bridge: str) -> tuple[IPv6Interface, ...]:
+def list_bridge_addresses6(bridge: str) -> tuple[IPv6Interface, ...]:
     """Return the bridge's IPv6 addresses except the link-local one."""
     return tuple(IPv6Interface(cidr) for cidr in _list_addresses(bridge) if ":" in cidr)
 
 
 def _list_addresses(bridge: str) -> list[str]:
     with Rtnetlink() as host:
-        link = host.link(bridge)
-        return [] if link is None else host.addresses(link.index)
+        link = host.get_link(bridge)
+        return [] if link is None else host.list_addresses(link.index)
 
 
 def remove_derived_addresses(bridge: str) -> list[str]:
     """Remove and return the IPv6 addresses that were derived from the bridge's IPv4 addresses. Raises HostError."""
-    ipv4 = {int(address.ip) for address in on_bridge(bridge)}
-    derived = [address for address in on_bridge6(bridge) if int(address.ip) % (1 << 32) in ipv4]
+    ipv4 = {int(address.ip) for address in list_bridge_addresses(bridge)}
+    derived = [address for address in list_bridge_addresses6(bridge) if int(address.ip) % (1 << 32) in ipv4]
     return [str(address) for address in derived if remove_address(bridge, address)]
 
 
 def add_address(bridge: str, address: Address) -> None:
     """Add an address to the bridge unless it is there, and announce it. Raises HostError."""
     with as_host_error(f"unable to expose {address}"), Rtnetlink() as host:
-        link = host.link(bridge)
+        link = host.get_link(bridge)
         if link is None:
             raise HostError(f"bridge {bridge} does not exist: is the router running?")
         if isinstance(address, IPv6Interface):
             inet6.prepare_interface(bridge)
         host.add_address(link.index, address)
-        announce(bridge, link.mac, [address])
+        announce_addresses(bridge, link.mac, [address])
 
 
 def remove_address(bridge: str, address: Address) -> bool:
     """Remove an address from the bridge; return whether it was there. Raises HostError."""
     with as_host_error(f"unable to hide {address}"), Rtnetlink() as host:
-        link = host.link(bridge)
-        if link is None or str(address) not in host.addresses(link.index):
+        link = host.get_link(bridge)
+        if link is None or str(address) not in host.list_addresses(link.index):
             return False
         host.delete_addresses(link.index, [str(address)])
         return True

@@ -10,15 +10,15 @@ from linux.netlink.rtnetlink import Rtnetlink
 from weave_py.host.bridge.tap import TAP_NAME
 
 
-class LearnedAddresses:
+class SleevePortFdb:
     """The FDB entries on sleeve's port. Create this object in the namespace of that port."""
 
     def __init__(self, log: logging.Logger) -> None:
         self._log = log
         self._netlink = Rtnetlink()
-        self._port = self._netlink.link(TAP_NAME)
+        self._port = self._netlink.get_link(TAP_NAME)
 
-    def forget(self, mac: bytes) -> bool:
+    def delete_entry(self, mac: bytes) -> bool:
         """Delete the entry of a MAC address; return whether there was one."""
         if self._port is None:
             return False

@@ -15,7 +15,7 @@ from collections.abc import Callable
 
 from linux.errors import HostError, as_host_error, describe_error
 from linux.netlink.rtnetlink import Rtnetlink
-from linux.sysctl import disable_ipv6, refuse_advertisements
+from linux.sysctl import disable_accept_ra, disable_ipv6
 
 TAP_NAME = "vethwe-sleeve"
 CONTROL_NAME = "vethwe-ctl"
@@ -25,13 +25,13 @@ _IFREQ = struct.Struct("16sH22x")
 _TX_QUEUE_FRAMES = 1000
 
 
-def open_tap(bridge: str, mtu: int, name: str = TAP_NAME, *, unknown: bool = True) -> int:
+def open_tap(bridge: str, mtu: int, name: str = TAP_NAME, *, flood_unknown: bool = True) -> int:
     """Create a TAP port on the bridge and set it up; return its non-blocking descriptor. Raises HostError.
 
     Frames have a virtio-net header of 10 bytes. No offload is enabled, so the kernel segments and checksums them first.
     `unknown` is whether the bridge floods unknown unicast to this port.
     """
-    return _open_device(name, _IFF_VNET_HDR, lambda: join(bridge, mtu, name, unknown=unknown))
+    return _open_device(name, _IFF_VNET_HDR, lambda: join_bridge(bridge, mtu, name, flood_unknown=flood_unknown))
 
 
 def open_control(mtu: int, name: str = CONTROL_NAME) -> int:
@@ -42,7 +42,7 @@ def open_control(mtu: int, name: str = CONTROL_NAME) -> int:
     return _open_device(name, 0, lambda: configure_control(mtu, name))
 
 
-def recreate(descriptor: int, name: str, index: int) -> None:
+def recreate_device(descriptor: int, name: str, index: int) -> None:
     """Create a deleted TAP device again, down and without offloads. Raises HostError.
 
     Descriptor and interface index stay the same, so the threads and eBPF maps that hold them need no update.
@@ -80,31 +80,31 @@ def configure_control(mtu: int, name: str = CONTROL_NAME) -> None:
     """Configure the device of `open_control`, and set it up. Raises OSError."""
     with Rtnetlink() as host:
         disable_ipv6(name)
-        refuse_advertisements(name)
+        disable_accept_ra(name)
         index = socket.if_nametoindex(name)
         host.set_mtu(index, mtu)
         host.set_txqueuelen(index, _TX_QUEUE_FRAMES)
         host.set_up(index)
 
 
-def join(bridge: str, mtu: int, name: str = TAP_NAME, *, unknown: bool) -> None:
+def join_bridge(bridge: str, mtu: int, name: str = TAP_NAME, *, flood_unknown: bool) -> None:
     """Configure the device of `open_tap`, add it to the bridge, and set it up. Raises HostError, OSError."""
     with Rtnetlink() as host:
-        port, master = host.link(name), host.link(bridge)
+        port, master = host.get_link(name), host.get_link(bridge)
         if master is None:
             raise HostError(f"bridge {bridge} does not exist")
         if port is None:
             raise HostError(f"{name} is gone")
         disable_ipv6(name)
-        refuse_advertisements(name)
+        disable_accept_ra(name)
         host.set_mtu(port.index, mtu)
         host.set_txqueuelen(port.index, _TX_QUEUE_FRAMES)
         host.set_master(port.index, master.index)
-        host.set_port_flags(port.index, **make_port_flags(unknown=unknown))
+        host.set_port_flags(port.index, **make_port_flags(flood_unknown=flood_unknown))
         host.set_up(port.index)
 
 
-def make_port_flags(*, unknown: bool = True, floods: bool = True) -> dict[str, bool]:
+def make_port_flags(*, flood_unknown: bool = True, floods: bool = True) -> dict[str, bool]:
     """Return the flags of a data path's port, which gets unknown unicast if `unknown`, and other floods if `floods`."""
-    flooding = {"unicast_flood": unknown, "mcast_flood": floods, "bcast_flood": floods}
+    flooding = {"unicast_flood": flood_unknown, "mcast_flood": floods, "bcast_flood": floods}
     return {"isolated": True, "hairpin": False, "learning": True, **flooding}

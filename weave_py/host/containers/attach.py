@@ -17,10 +17,10 @@ from linux.errors import HostError, as_host_error
 from linux.netlink.rtnetlink import Address, Link, Route, Rtnetlink
 from linux.netlink.rtnetlink.bridge import BR_STATE_FORWARDING
 from linux.nft.wire import NftError
-from linux.sysctl import refuse_advertisements
+from linux.sysctl import disable_accept_ra
 from weave_py.host import inet6
 from weave_py.host.containers import multicast_filter
-from weave_py.host.containers.gratuitous_arp import announce
+from weave_py.host.containers.gratuitous_arp import announce_addresses
 from weave_py.host.timing import TIMING
 
 INTERFACE = "ethwe"
@@ -70,21 +70,23 @@ def attach(
     `mtu` defaults to the bridge's. `identity` names the port on the host, and defaults to that of the target. `alias`
     is stored with the port. `mac` is the address of a new interface, by default a random one. Raises HostError.
     """
-    all_routes = [*routes, Route(IPv4Network(multicast_filter.GROUPS))] if multicast_route else routes
+    all_routes = [*routes, Route(IPv4Network(multicast_filter.MULTICAST_RANGE))] if multicast_route else routes
     with (
-        netns.opened(target) as namespace,
+        netns.open_namespace(target) as namespace,
         netns.lock_namespace(namespace),
         Rtnetlink() as host,
         as_host_error(f"unable to attach {_describe_target(target)}", NftError),
     ):
-        master = host.link(bridge)
+        master = host.get_link(bridge)
         if master is None:
             raise HostError(f"bridge {bridge} does not exist: is the router running?")
         check_mtu(master, mtu)
         setup = _VethSetup(host, namespace, identity or namespace.identity, master, interface, hairpin, alias, mac)
-        attachment = netns.inside(namespace.descriptor, lambda: setup.run(mtu or master.mtu, addresses, all_routes))
+        attachment = netns.run_in_namespace(
+            namespace.descriptor, lambda: setup.run(mtu or master.mtu, addresses, all_routes)
+        )
         if attachment.created:
-            refuse_advertisements(attachment.host_interface)
+            disable_accept_ra(attachment.host_interface)
         return attachment
 
 
@@ -92,7 +94,7 @@ def detach(
     target: str | int, addresses: Sequence[Address] | None = None, *, interface: str = INTERFACE
 ) -> tuple[str, ...]:
     """Remove addresses, by default all, and with the last one the interface. Return those removed, as `ip/prefix`."""
-    with netns.opened(target) as namespace, netns.lock_namespace(namespace), Rtnetlink() as host:
+    with netns.open_namespace(target) as namespace, netns.lock_namespace(namespace), Rtnetlink() as host:
 
         def detach_inside() -> tuple[str, ...]:
             with Rtnetlink() as guest:
@@ -100,11 +102,11 @@ def detach(
                 if port is not None and port.peer is not None:
                     return _remove_addresses(guest, interface, port.peer, addresses)
             # The interface is gone, but its multicast filter may be left.
-            multicast_filter.limit(interface, ())
+            multicast_filter.apply_filter(interface, ())
             return ()
 
         with as_host_error(f"unable to detach {_describe_target(target)}", NftError):
-            return netns.inside(namespace.descriptor, detach_inside)
+            return netns.run_in_namespace(namespace.descriptor, detach_inside)
 
 
 def _describe_target(target: str | int) -> str:
@@ -122,12 +124,12 @@ def _find_port(host: Rtnetlink, guest: Rtnetlink, descriptor: int, interface: st
 
     Raises HostError if the interface leads elsewhere, because it is then not ours to change.
     """
-    link = guest.link(interface)
+    link = guest.get_link(interface)
     if link is None:
         return None
-    nsid = host.namespace_number(descriptor)
-    port = None if link.peer is None or nsid is None else host.link_at(link.peer)
-    if port is None or (port.peer, port.peer_namespace) != (link.index, nsid):
+    nsid = host.get_nsid(descriptor)
+    port = None if link.peer is None or nsid is None else host.get_link_by_index(link.peer)
+    if port is None or (port.peer, port.peer_nsid) != (link.index, nsid):
         raise HostError(
             f"interface {interface} of the container was not made by weave on this host: "
             "detach it where it was attached, or remove or rename it"
@@ -139,7 +141,7 @@ class _VethSetup(NamedTuple):
     """One attach. It runs in the container's namespace; `host` and `guest` are sessions in the two namespaces."""
 
     host: Rtnetlink
-    namespace: netns.Namespace
+    namespace: netns.OpenNamespace
     identity: str
     bridge: Link
     interface: str
@@ -155,22 +157,22 @@ class _VethSetup(NamedTuple):
             if existing is None:
                 rollback.callback(_discard_port, self.host, port.index)
             self._connect_port(port)
-            link = guest.link(self.interface)
+            link = guest.get_link(self.interface)
             if link is None:
                 raise HostError(f"interface {self.interface} of the container was removed meanwhile")
             self._tune_interface(guest, link, addresses)
-            previous = guest.addresses(link.index)
+            previous = guest.list_addresses(link.index)
             added: list[str] = []
-            rollback.callback(multicast_filter.limit, self.interface, previous)
+            rollback.callback(multicast_filter.apply_filter, self.interface, previous)
             rollback.callback(guest.delete_addresses, link.index, added)
             for cidr, address in {str(address): address for address in addresses}.items():
                 if cidr not in previous and guest.add_address(link.index, address):
                     added.append(cidr)
             current = (*previous, *added)
-            multicast_filter.limit(self.interface, current)
+            multicast_filter.apply_filter(self.interface, current)
             guest.set_up(link.index)
             _await_forwarding(self.host, port.index)
-            announce(self.interface, link.mac, addresses)
+            announce_addresses(self.interface, link.mac, addresses)
             _add_routes(guest, link.index, routes)
             rollback.pop_all()
         return Attachment(port.name, self.interface, link.mac, link.mtu, current, tuple(added), existing is None)
@@ -179,7 +181,7 @@ class _VethSetup(NamedTuple):
         name = self._choose_port_name(guest)
         # The peer is created in the container, because moving and renaming it takes the kernel many times as long.
         self.host.add_veth(name, mtu, self.interface, self.namespace.descriptor, self.mac)
-        port = self.host.link(name)
+        port = self.host.get_link(name)
         if port is None:
             raise HostError(f"port {name} was removed meanwhile")
         return port
@@ -201,7 +203,7 @@ class _VethSetup(NamedTuple):
             name, peer_name = derive_veth_names(
                 self.identity if is_default else f"{self.identity} {self.interface} {attempt}"
             )
-            existing = self.host.link(name)
+            existing = self.host.get_link(name)
             if existing is None:
                 return name
             if self._is_unfinished(guest, existing, peer_name):
@@ -213,16 +215,16 @@ class _VethSetup(NamedTuple):
         """Return whether a port's veth peer still has the temporary name that Weave Net gives it."""
         if port.peer is None:
             return False
-        if port.peer_namespace is None:
-            peer = self.host.link_at(port.peer)
-        elif port.peer_namespace == self.host.namespace_number(self.namespace.descriptor):
-            peer = guest.link_at(port.peer)
+        if port.peer_nsid is None:
+            peer = self.host.get_link_by_index(port.peer)
+        elif port.peer_nsid == self.host.get_nsid(self.namespace.descriptor):
+            peer = guest.get_link_by_index(port.peer)
         else:
             return False
         return peer is not None and peer.name == temporary_name
 
     def _tune_interface(self, guest: Rtnetlink, link: Link, addresses: Sequence[Address]) -> None:
-        refuse_advertisements(self.interface)
+        disable_accept_ra(self.interface)
         if any(address.version == 6 for address in addresses):
             inet6.enable_ipv6("lo")
             inet6.prepare_interface(self.interface)
@@ -257,11 +259,11 @@ def _await_forwarding(host: Rtnetlink, port: int) -> None:
 def _remove_addresses(
     guest: Rtnetlink, interface: str, index: int, addresses: Sequence[Address] | None
 ) -> tuple[str, ...]:
-    current = guest.addresses(index)
+    current = guest.list_addresses(index)
     removed = current if addresses is None else [str(address) for address in addresses if str(address) in current]
     guest.delete_addresses(index, removed)
     remaining = [cidr for cidr in current if cidr not in removed]
-    multicast_filter.limit(interface, remaining)
+    multicast_filter.apply_filter(interface, remaining)
     if not remaining:
         guest.delete_link(index)
     return tuple(removed)

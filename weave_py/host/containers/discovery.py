@@ -17,9 +17,9 @@ from typing import NamedTuple
 
 from linux import netns
 from linux.errors import HostError
-from linux.netlink.links import addresses, by_name, links, namespace_number
+from linux.netlink.links import get_link, get_nsid, list_addresses, list_links
 from linux.netlink.rtnetlink import Link, Rtnetlink
-from weave_py.host.containers.pod_port import pod_port
+from weave_py.host.containers.pod_port import parse_pod_alias
 
 EXPOSED = "weave:expose"
 # The name prefix of containers' ports, both ours and Weave Net's.
@@ -29,7 +29,7 @@ _CGROUP_CONTAINER_ID = re.compile(r"(?:^|[/:-])([0-9a-f]{64})(?:\.scope)?(?:/|$)
 _GENERATED_NAME = re.compile(r"cni-[0-9a-f-]{36}|[0-9a-f]{12,64}")
 
 
-class Attached(NamedTuple):
+class AttachedContainer(NamedTuple):
     """A container on the bridge, or this host itself (then `port` is the bridge).
 
     `namespace` is a path, `pid` a visible process in it, and `cidrs` are `ip/prefix`. Path and MAC address are empty
@@ -56,48 +56,52 @@ class _NamespaceEntry:
     pids: list[int] = field(default_factory=list)
 
 
-def scan(bridge: str, proc: str = "/proc") -> list[Attached]:
+def scan_bridge(bridge: str, proc: str = "/proc") -> list[AttachedContainer]:
     """Return this host, if it has the bridge, then the containers by port name. Takes milliseconds for 100 processes.
 
     `proc` is where the host's processes are visible. A namespace is found if it has a name or a visible process.
     """
-    link = by_name(bridge)
-    attached = _add_invisible_pods(bridge, containers(bridge, proc))
+    link = get_link(bridge)
+    attached = _add_invisible_pods(bridge, list_containers(bridge, proc))
     if link is None:
         return attached
-    host = Attached(EXPOSED, bridge, f"{proc}/self/ns/net", None, bridge, link.mac, tuple(addresses(link.index)))
+    host = AttachedContainer(
+        EXPOSED, bridge, f"{proc}/self/ns/net", None, bridge, link.mac, tuple(list_addresses(link.index))
+    )
     return [host, *attached]
 
 
 def is_container_port(link: Link) -> bool:
     """Return whether a link was created for a container, whichever bridge it is on."""
-    return link.kind == "veth" and link.name.startswith(_PORT_PREFIX) and link.peer_namespace is not None
+    return link.kind == "veth" and link.name.startswith(_PORT_PREFIX) and link.peer_nsid is not None
 
 
 def _list_ports(bridge: str) -> list[Link]:
     """Return the ports of the bridge, and containers' ports that were taken off it."""
-    all_links = links()
+    all_links = list_links()
     master = next((link.index for link in all_links if link.name == bridge), -1)
     return [link for link in all_links if link.master == master or (link.master is None and is_container_port(link))]
 
 
-def _add_invisible_pods(bridge: str, attached: list[Attached]) -> list[Attached]:
+def _add_invisible_pods(bridge: str, attached: list[AttachedContainer]) -> list[AttachedContainer]:
     """Add the pods whose namespace is not visible from here, from the aliases of their ports."""
     discovered = {container.port for container in attached}
     for port in _list_ports(bridge):
-        pod = pod_port(port.alias)
+        pod = parse_pod_alias(port.alias)
         if pod is not None and port.name not in discovered:
-            attached.append(Attached(pod.ident, port.name, "", None, pod.interface, "", (pod.cidr,)))
+            attached.append(AttachedContainer(pod.ident, port.name, "", None, pod.interface, "", (pod.cidr,)))
     return sorted(attached, key=lambda container: container.port)
 
 
-def containers(bridge: str, proc: str = "/proc", behind: Callable[[Link], bool] = lambda port: True) -> list[Attached]:
+def list_containers(
+    bridge: str, proc: str = "/proc", port_filter: Callable[[Link], bool] = lambda port: True
+) -> list[AttachedContainer]:
     """Return the containers on the bridge, ordered by port name. `behind` can select the ports to examine."""
     ports_by_nsid: dict[int, list[Link]] = {}
     for port in _list_ports(bridge):
-        if port.peer_namespace is not None and behind(port):
-            ports_by_nsid.setdefault(port.peer_namespace, []).append(port)
-    attached: list[Attached] = []
+        if port.peer_nsid is not None and port_filter(port):
+            ports_by_nsid.setdefault(port.peer_nsid, []).append(port)
+    attached: list[AttachedContainer] = []
     for namespace in _list_namespaces(proc) if ports_by_nsid else ():
         # The process may have exited, and its namespace may be gone with it.
         with contextlib.suppress(HostError, OSError):
@@ -105,13 +109,13 @@ def containers(bridge: str, proc: str = "/proc", behind: Callable[[Link], bool] 
     return sorted(attached, key=lambda container: container.port)
 
 
-def unseen(bridge: str, attached: Iterable[Attached]) -> list[str]:
+def list_undiscovered_ports(bridge: str, attached: Iterable[AttachedContainer]) -> list[str]:
     """Return the ports that lead to a namespace for which no container was discovered."""
     known = {container.port for container in attached}
-    return [port.name for port in _list_ports(bridge) if port.peer_namespace is not None and port.name not in known]
+    return [port.name for port in _list_ports(bridge) if port.peer_nsid is not None and port.name not in known]
 
 
-def disable_hairpin(attached: Iterable[Attached]) -> None:
+def disable_hairpin(attached: Iterable[AttachedContainer]) -> None:
     """Turn hairpin mode off for containers that have bridged their interface. Raises OSError.
 
     Their own floods would return, and their bridge would learn the senders' MAC addresses on the wrong port. Pods keep
@@ -120,18 +124,18 @@ def disable_hairpin(attached: Iterable[Attached]) -> None:
     names = [container.port for container in attached if container.bridged]
     if names:
         with Rtnetlink() as host:
-            for port in map(host.link, names):
-                if port is not None and port.master is not None and pod_port(port.alias) is None:
+            for port in map(host.get_link, names):
+                if port is not None and port.master is not None and parse_pod_alias(port.alias) is None:
                     host.set_hairpin(port.index, False)
 
 
-def ident_of(target: str, proc: str = "/proc") -> str:
+def identify_target(target: str, proc: str = "/proc") -> str:
     """Return the router's identifier for a container, which is given as for `attach`. Raises HostError."""
     return _identify_container(_find_namespace(target, proc), proc)
 
 
-def identifiers(proc: str = "/proc") -> dict[str, set[str]]:
-    """Return all that `ident_of` may have returned for each network namespace, including ours, by its path.
+def list_identifiers(proc: str = "/proc") -> dict[str, set[str]]:
+    """Return all that `identify_target` may have returned for each network namespace, including ours, by its path.
 
     This reads the cgroup of every process in other namespaces, so it is slower than `scan`.
     """
@@ -148,27 +152,31 @@ def list_pids(target: str, proc: str = "/proc") -> list[int]:
 
 
 def _find_namespace(target: str, proc: str) -> _NamespaceEntry:
-    with netns.opened(target) as container:
+    with netns.open_namespace(target) as container:
         inode = os.fstat(container.descriptor).st_ino
     return next(
         (namespace for namespace in _list_namespaces(proc) if namespace.inode == inode), _NamespaceEntry(target, inode)
     )
 
 
-def _scan_namespace(namespace: _NamespaceEntry, ports_by_nsid: dict[int, list[Link]], proc: str) -> list[Attached]:
+def _scan_namespace(
+    namespace: _NamespaceEntry, ports_by_nsid: dict[int, list[Link]], proc: str
+) -> list[AttachedContainer]:
     """Return the containers in one namespace, and remove their ports from `ports_by_nsid`."""
     with Path(namespace.path).open("rb") as file:
-        nsid = namespace_number(file.fileno())
+        nsid = get_nsid(file.fileno())
         if nsid is None or nsid not in ports_by_nsid:
             return []
         ports = ports_by_nsid.pop(nsid)
-        peers = netns.inside(file.fileno(), lambda: list(_read_veth_peers(ports)))
+        peers = netns.run_in_namespace(file.fileno(), lambda: list(_read_veth_peers(ports)))
     ident, pid = _identify_container(namespace, proc), min(namespace.pids, default=None)
     attached = []
     for port, link, cidrs, bridged in peers:
-        pod = pod_port(port.alias)
+        pod = parse_pod_alias(port.alias)
         name = ident if pod is None else pod.ident
-        attached.append(Attached(name, port.name, namespace.path, pid, link.name, link.mac, tuple(cidrs), bridged))
+        attached.append(
+            AttachedContainer(name, port.name, namespace.path, pid, link.name, link.mac, tuple(cidrs), bridged)
+        )
     return attached
 
 
@@ -176,10 +184,10 @@ def _read_veth_peers(ports: Iterable[Link]) -> Iterator[tuple[Link, Link, list[s
     """In the container: yield each port with its peer, the peer's addresses, and whether the peer is bridged."""
     with Rtnetlink() as guest:
         for port in ports:
-            if port.peer is not None and (link := guest.link_at(port.peer)):
-                master = None if link.master is None else guest.link_at(link.master)
+            if port.peer is not None and (link := guest.get_link_by_index(port.peer)):
+                master = None if link.master is None else guest.get_link_by_index(link.master)
                 bridged = master is not None and master.kind in ("bridge", "openvswitch")
-                yield port, link, guest.addresses(link.index), bridged
+                yield port, link, guest.list_addresses(link.index), bridged
 
 
 def _read_container_id(pid: int, proc: str) -> str:

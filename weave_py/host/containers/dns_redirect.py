@@ -9,7 +9,15 @@ from ipaddress import IPv4Address, IPv4Network
 
 from linux.netlink.rtnetlink import Route, Rtnetlink
 from linux.netlink.rtnetlink.route import RT_TABLE_DEFAULT
-from linux.nft.expressions import Protocol, destination_port, drop, ip_destination, out_interface, redirect, reset
+from linux.nft.expressions import (
+    TransportProtocol,
+    destination_port,
+    drop,
+    ip_destination,
+    out_interface,
+    redirect,
+    reset,
+)
 from linux.nft.ruleset import ChainType, Hook, Transaction
 
 _TABLE = "weave_dns"
@@ -30,7 +38,7 @@ def add_redirect(server: IPv4Address, port: int) -> None:
     with Transaction(_TABLE) as rules:
         rules.replace_table()
         rules.add_chain("queries", Hook.OUTPUT, _DNAT_PRIORITY, kind=ChainType.NAT)
-        for protocol in Protocol:
+        for protocol in TransportProtocol:
             rules.add_rule("queries", unrouted, destination_port(protocol, _DNS_PORT), redirect(port))
         # The route would deliver all other packets for that address to the container itself.
         rules.add_chain("others", Hook.OUTPUT)

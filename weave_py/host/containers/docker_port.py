@@ -26,17 +26,17 @@ class DockerPort(NamedTuple):
         return self.cidr.partition("/")[0]
 
 
-def docker_port(alias: str) -> DockerPort | None:
+def parse_docker_alias(alias: str) -> DockerPort | None:
     """Decode an alias; None if the port does not belong to Docker."""
     fields = alias.split(" ")
     return DockerPort(*fields[1:]) if len(fields) == 4 and fields[0] == _ALIAS_PREFIX else None
 
 
-def port_name(endpoint: str) -> str:
+def derive_port_name(endpoint: str) -> str:
     """Return the name of an endpoint's port on the bridge, which is the same as in Weave Net 2.8."""
     return f"vethwl{endpoint[:9]}"
 
 
-def guest_name(endpoint: str) -> str:
+def derive_guest_name(endpoint: str) -> str:
     """Return the name that the container's interface has until the engine moves and renames it."""
     return f"vethwg{endpoint[:9]}"

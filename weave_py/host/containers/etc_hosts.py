@@ -28,7 +28,7 @@ _DEFAULTS = (
 _NO_DOMAIN = "(none)"
 
 
-def full_name(target: str) -> str:
+def read_fqdn(target: str) -> str:
     """Return a container's FQDN. Raises HostError.
 
     The result is empty if the container shares the host's name, has no domain, or has a name that is not printable.
@@ -38,7 +38,7 @@ def full_name(target: str) -> str:
         # The process may have exited.
         with contextlib.suppress(OSError, HostError):
             if os.stat(f"/proc/{pid}/ns/uts").st_ino != own_inode:
-                name, domain = netns.inside(f"/proc/{pid}/ns/uts", _read_uts_names)
+                name, domain = netns.run_in_namespace(f"/proc/{pid}/ns/uts", _read_uts_names)
                 fqdn = name if "." in name else f"{name}.{domain}" if domain != _NO_DOMAIN else ""
                 # The container may have set any bytes, even line breaks.
                 return fqdn if fqdn.isprintable() else ""
@@ -51,7 +51,7 @@ def _read_uts_names() -> tuple[str, str]:
     return name.decode(errors="surrogateescape"), domain.decode(errors="surrogateescape")
 
 
-def rewrite(target: str, fqdn: str, addresses: Sequence[str], extra_lines: Sequence[str]) -> None:
+def rewrite_hosts_file(target: str, fqdn: str, addresses: Sequence[str], extra_lines: Sequence[str]) -> None:
     """Replace a container's /etc/hosts with one that maps its name to these addresses and has `extra_lines`.
 
     Raises HostError, also if no process of the container is visible.
@@ -71,7 +71,7 @@ def rewrite(target: str, fqdn: str, addresses: Sequence[str], extra_lines: Seque
         raise HostError(f"unable to write /etc/hosts of {target}: {error.strerror}") from error
 
 
-def entry(text: str) -> str:
+def format_entry(text: str) -> str:
     """Convert `name:address` to a line of /etc/hosts. Raises HostError."""
     name, _, address = text.partition(":")
     try:

@@ -15,13 +15,13 @@ _ETH_P_ARP, _ETH_P_IPV6 = 0x0806, 0x86DD
 _BROADCAST = b"\xff" * 6
 
 
-def announce(interface: str, mac: str, addresses: Iterable[Address]) -> None:
+def announce_addresses(interface: str, mac: str, addresses: Iterable[Address]) -> None:
     """Announce the addresses of an interface. Raises OSError."""
     packed_mac = bytes.fromhex(mac.replace(":", ""))
     _send_frames(interface, (_build_announcement(packed_mac, address) for address in addresses))
 
 
-def announce_for(bridge: str, bindings: Iterable[tuple[bytes, Address]]) -> None:
+def announce_bindings(bridge: str, bindings: Iterable[tuple[bytes, Address]]) -> None:
     """Announce pairs of MAC and IP address from the bridge, on behalf of containers. Raises OSError."""
     _send_frames(bridge, (_build_announcement(packed_mac, address) for packed_mac, address in bindings))
 

@@ -14,29 +14,29 @@ from typing import NamedTuple
 
 from linux import netns
 from linux.errors import HostError
-from linux.netlink.links import ports
+from linux.netlink.links import list_bridge_ports
 from linux.netlink.rtnetlink import Rtnetlink
-from weave_py.host.containers.discovery import containers
+from weave_py.host.containers.discovery import list_containers
 
 # An interface with this MTU is the loopback, so the address is one of this host's.
 _LOOPBACK_MTU = 65536
 
 
-class Underlay(NamedTuple):
+class UnderlayLink(NamedTuple):
     """An interface that leads to peers: its MTU, and whether they are reached over IPv6."""
 
     mtu: int
     v6: bool
 
 
-def fit_containers(bridge: str, mtu: int, proc: str = "/proc") -> list[str]:
+def lower_container_mtus(bridge: str, mtu: int, proc: str = "/proc") -> list[str]:
     """Lower the MTU of all containers on the bridge that have a larger one; return their identifiers."""
     changed = []
-    oversized = [port for port in ports(bridge) if port.peer_namespace is not None and port.mtu > mtu]
-    for container in containers(bridge, proc) if oversized else ():
+    oversized = [port for port in list_bridge_ports(bridge) if port.peer_nsid is not None and port.mtu > mtu]
+    for container in list_containers(bridge, proc) if oversized else ():
         # The container may exit meanwhile.
         with contextlib.suppress(HostError, OSError):
-            if netns.inside(container.namespace, partial(_lower_mtu, container.interface, mtu)):
+            if netns.run_in_namespace(container.namespace, partial(_lower_mtu, container.interface, mtu)):
                 changed.append(container.ident)
     with Rtnetlink() as host:
         for port in oversized:
@@ -48,14 +48,14 @@ def fit_containers(bridge: str, mtu: int, proc: str = "/proc") -> list[str]:
 def _lower_mtu(interface: str, mtu: int) -> bool:
     """In the container: lower the interface's MTU, and return whether it was larger."""
     with Rtnetlink() as guest:
-        link = guest.link(interface)
+        link = guest.get_link(interface)
         if link is None or link.mtu <= mtu:
             return False
         guest.set_mtu(link.index, mtu)
         return True
 
 
-def find_underlays(peers: Iterable[str] = ()) -> list[Underlay]:
+def find_underlays(peers: Iterable[str] = ()) -> list[UnderlayLink]:
     """Return the interfaces that lead to the peers given by address; without any, that of the default route."""
     with Rtnetlink() as host:
         addresses = [address for address in map(_parse_address, peers) if address is not None]
@@ -65,17 +65,17 @@ def find_underlays(peers: Iterable[str] = ()) -> list[Underlay]:
         if any(to_peers):
             return [underlay for underlay in to_peers if underlay is not None]
         for family in (socket.AF_INET, socket.AF_INET6):
-            for route in host.routes(family):
-                if route.way.destination.prefixlen == 0 and (
+            for route in host.list_routes(family):
+                if route.route.destination.prefixlen == 0 and (
                     underlay := _read_underlay(host, route.index, family == socket.AF_INET6)
                 ):
                     return [underlay]
     return []
 
 
-def _read_underlay(host: Rtnetlink, index: int | None, v6: bool) -> Underlay | None:
-    link = None if index is None else host.link_at(index)
-    return None if link is None or link.mtu >= _LOOPBACK_MTU else Underlay(link.mtu, v6)
+def _read_underlay(host: Rtnetlink, index: int | None, v6: bool) -> UnderlayLink | None:
+    link = None if index is None else host.get_link_by_index(index)
+    return None if link is None or link.mtu >= _LOOPBACK_MTU else UnderlayLink(link.mtu, v6)
 
 
 def _parse_address(peer: str) -> IPv4Address | IPv6Address | None:

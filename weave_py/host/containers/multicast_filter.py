@@ -12,15 +12,15 @@ from ipaddress import IPv4Interface, IPv4Network
 from linux.nft import readback
 from linux.nft.expressions import accept, drop, icmpv6, in_interface, ip_destination, ip_source
 from linux.nft.ruleset import Hook, Transaction
-from linux.nft.wire import Message, commit
+from linux.nft.wire import NftMessage, commit
 from linux.sysctl import accepts_advertisements
 
 TABLE = "weave"
-GROUPS = "224.0.0.0/4"
+MULTICAST_RANGE = "224.0.0.0/4"
 _ROUTER_ADVERTISEMENT = 134
 
 
-def limit(interface: str, addresses: Sequence[str]) -> None:
+def apply_filter(interface: str, addresses: Sequence[str]) -> None:
     """Accept multicast only from the subnets of these `ip/prefix`; without any, remove the rules. Raises NftError."""
     chain = f"multicast-{interface}"
     if not addresses:
@@ -32,7 +32,7 @@ def limit(interface: str, addresses: Sequence[str]) -> None:
 
 # The result is cached, because a starting pod waits for the encoding, and most pods get the same rules.
 @lru_cache(maxsize=64)
-def _build_rules(chain: str, interface: str, subnets: tuple[IPv4Network, ...], drop_ra: bool) -> Sequence[Message]:
+def _build_rules(chain: str, interface: str, subnets: tuple[IPv4Network, ...], drop_ra: bool) -> Sequence[NftMessage]:
     change = Transaction(TABLE)
     change.ensure_table()
     change.add_chain(chain, Hook.INPUT)
@@ -40,13 +40,15 @@ def _build_rules(chain: str, interface: str, subnets: tuple[IPv4Network, ...], d
     if drop_ra:
         change.add_rule(chain, in_interface(interface), icmpv6(_ROUTER_ADVERTISEMENT), drop())
     for subnet in subnets:
-        change.add_rule(chain, in_interface(interface), ip_source(str(subnet)), ip_destination(GROUPS), accept())
-    change.add_rule(chain, in_interface(interface), ip_destination(GROUPS), drop())
+        change.add_rule(
+            chain, in_interface(interface), ip_source(str(subnet)), ip_destination(MULTICAST_RANGE), accept()
+        )
+    change.add_rule(chain, in_interface(interface), ip_destination(MULTICAST_RANGE), drop())
     return change.messages
 
 
 def _remove_chain(chain: str) -> None:
-    chains = readback.chains(TABLE)
+    chains = readback.list_chains(TABLE)
     if chain not in chains:
         return
     with Transaction(TABLE) as change:

@@ -30,17 +30,17 @@ class PodPort(NamedTuple):
             network = hashlib.sha256(network.encode()).hexdigest()
         return f"{_ALIAS_PREFIX} {network} {self.container} {self.interface} {self.cidr}"
 
-    def is_of(self, network: str) -> bool:
+    def belongs_to(self, network: str) -> bool:
         """Return whether the pod belongs to a network, comparing the names as the alias stores them."""
         return PodPort(network, "", "", "").alias().split(" ")[1] == self.alias().split(" ")[1]
 
     @property
     def ident(self) -> str:
         """The identifier that owns the address in IPAM."""
-        return owner(self.container, self.interface)
+        return derive_owner_id(self.container, self.interface)
 
 
-def pod_port(alias: str) -> PodPort | None:
+def parse_pod_alias(alias: str) -> PodPort | None:
     """Parse an alias; None if it names no pod."""
     fields = alias.split(" ")
     if len(fields) != 5 or fields[0] != _ALIAS_PREFIX:
@@ -48,6 +48,6 @@ def pod_port(alias: str) -> PodPort | None:
     return PodPort(unquote(fields[1]) if fields[1] != "-" else "", *fields[2:])
 
 
-def owner(container: str, interface: str) -> str:
+def derive_owner_id(container: str, interface: str) -> str:
     """Return the identifier that owns an address in IPAM: the container's ID, and the interface unless it is eth0."""
     return container if interface == FIRST_INTERFACE else f"{container}@{interface}"

@@ -7,31 +7,31 @@ the rule also names the bridge, the port or a source address.
 from collections.abc import Iterator
 
 from linux.nft import readback
-from linux.nft.readback import BaseChain, Rule
-from linux.nft.ruleset import Family, Hook, Policy
+from linux.nft.readback import BaseChain, RuleSummary
+from linux.nft.ruleset import ChainPolicy, Family, Hook
 
 _NON_JUMP_VERDICTS = ("", "accept", "drop", "return")
 
 
-def dropping(hook: Hook) -> Iterator[BaseChain]:
+def list_dropping_chains(hook: Hook) -> Iterator[BaseChain]:
     """Yield the chains at a hook that drop IPv4 packets by default, except that of iptables (see `forward_chain`)."""
-    for chain in readback.base_chains(hook):
+    for chain in readback.list_base_chains(hook):
         is_iptables = chain.family is Family.IP and chain.table == "filter" and chain.name == hook.name
-        if chain.policy is Policy.DROP and chain.family is not Family.IP6 and not is_iptables:
+        if chain.policy is ChainPolicy.DROP and chain.family is not Family.IP6 and not is_iptables:
             yield chain
 
 
-def title(chain: BaseChain) -> str:
+def format_chain(chain: BaseChain) -> str:
     """Name a chain as `nft` does: family, table, chain."""
     return f"{chain.family.name.lower()} {chain.table} {chain.name}"
 
 
-def passes(chain: BaseChain, bridge: str, port: int = 0) -> bool:
+def accepts_bridge_traffic(chain: BaseChain, bridge: str, port: int = 0) -> bool:
     """Return whether a rule accepts packets from the bridge; with `port`, at least those to this port."""
     return any(_accepts_from_bridge(chain, rule, bridge, port) for rule in _walk_rules(chain))
 
 
-def admits(chain: BaseChain, bridge: str, port: int) -> bool:
+def accepts_peer_traffic(chain: BaseChain, bridge: str, port: int) -> bool:
     """Return whether a rule accepts packets to this port from other hosts, which do not arrive on the bridge."""
     for rule in _walk_rules(chain):
         if f"in {bridge}" in rule.interfaces:
@@ -43,20 +43,20 @@ def admits(chain: BaseChain, bridge: str, port: int) -> bool:
     return False
 
 
-def _walk_rules(chain: BaseChain) -> Iterator[Rule]:
+def _walk_rules(chain: BaseChain) -> Iterator[RuleSummary]:
     """Yield the rules of a chain and of the chains that it jumps to."""
     pending, visited = [chain.name], set()
     while pending:
         name = pending.pop()
         if name not in visited:
             visited.add(name)
-            for rule in readback.rules(chain.table, name, chain.family):
+            for rule in readback.list_rules(chain.table, name, chain.family):
                 yield rule
                 if rule.verdict not in _NON_JUMP_VERDICTS:
                     pending.append(rule.verdict)
 
 
-def _accepts_from_bridge(chain: BaseChain, rule: Rule, bridge: str, port: int) -> bool:
+def _accepts_from_bridge(chain: BaseChain, rule: RuleSummary, bridge: str, port: int) -> bool:
     if rule.verdict in ("drop", "return"):
         return False
     names_bridge = f"in {bridge}" in rule.interfaces or _set_contains(chain, rule, "in ", bridge.encode())
@@ -70,15 +70,15 @@ def _accepts_from_bridge(chain: BaseChain, rule: Rule, bridge: str, port: int) -
     )
 
 
-def _has_port(rule: Rule) -> bool:
+def _has_port(rule: RuleSummary) -> bool:
     return bool(rule.port) or any(field == "port" for field, _ in rule.sets)
 
 
-def _matches_port(chain: BaseChain, rule: Rule, port: int) -> bool:
+def _matches_port(chain: BaseChain, rule: RuleSummary, port: int) -> bool:
     return rule.port == port != 0 or _set_contains(chain, rule, "port", port.to_bytes(2, "big"))
 
 
-def _set_contains(chain: BaseChain, rule: Rule, field: str, value: bytes) -> bool:
+def _set_contains(chain: BaseChain, rule: RuleSummary, field: str, value: bytes) -> bool:
     """Return whether a set in which the rule looks up this field contains the value."""
     for kind, name in rule.sets:
         if kind == field:

@@ -23,7 +23,7 @@ from linux.nft.expressions import (
     out_interface,
     xt_established_or_related,
 )
-from linux.nft.ruleset import Family, Hook, Policy, Transaction
+from linux.nft.ruleset import ChainPolicy, Family, Hook, Transaction
 from linux.nft.wire import NftError
 from weave_py.host.firewall import foreign_filters
 from weave_py.host.firewall.programs import find_program
@@ -104,7 +104,7 @@ def ensure_accepts(accepts: Sequence[AcceptRule], *, ipv6: bool = False) -> bool
     return written
 
 
-def obstacles(bridge: str, own_tables: Sequence[str], *, ipv6: bool = False) -> list[str]:
+def describe_blocking_chains(bridge: str, own_tables: Sequence[str], *, ipv6: bool = False) -> list[str]:
     """Describe, with a remedy, each other chain that drops packets between containers and this host."""
     problems = []
     if is_legacy_in_use() and _find_active_legacy_program() is None:
@@ -112,12 +112,12 @@ def obstacles(bridge: str, own_tables: Sequence[str], *, ipv6: bool = False) -> 
             "this host filters with legacy iptables and has no iptables-legacy: install it, or accept packets "
             f"in the FORWARD chain that enter or leave by {bridge}"
         )
-    for chain in readback.base_chains(Hook.FORWARD):
+    for chain in readback.list_base_chains(Hook.FORWARD):
         handled = chain.family in (Family.IP, Family.IP6) and (chain.table, chain.name) == (TABLE, CHAIN)
         ours = chain.table in own_tables or handled
-        dropping = chain.policy is Policy.DROP and (ipv6 or chain.family is not Family.IP6)
-        if dropping and not ours and not foreign_filters.passes(chain, bridge):
-            name = foreign_filters.title(chain)
+        dropping = chain.policy is ChainPolicy.DROP and (ipv6 or chain.family is not Family.IP6)
+        if dropping and not ours and not foreign_filters.accepts_bridge_traffic(chain, bridge):
+            name = foreign_filters.format_chain(chain)
             rules = " && ".join(f"nft insert rule {name} {match} {bridge} accept" for match in ("iifname", "oifname"))
             problems.append(f"chain {name} drops containers' packets: {rules}")
     return problems
@@ -127,11 +127,11 @@ def obstacles(bridge: str, own_tables: Sequence[str], *, ipv6: bool = False) -> 
 
 
 def _has_nft_chain(family: Family) -> bool:
-    return CHAIN in readback.chains(TABLE, family)
+    return CHAIN in readback.list_chains(TABLE, family)
 
 
-def _list_nft_rules(family: Family) -> list[readback.Rule]:
-    return [rule for rule in readback.rules(TABLE, CHAIN, family) if rule.comment.startswith(COMMENT_PREFIX)]
+def _list_nft_rules(family: Family) -> list[readback.RuleSummary]:
+    return [rule for rule in readback.list_rules(TABLE, CHAIN, family) if rule.comment.startswith(COMMENT_PREFIX)]
 
 
 def _list_nft_comments(family: Family) -> list[str]:

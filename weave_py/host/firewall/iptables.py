@@ -35,14 +35,14 @@ _IPSEC_CHAIN = "WEAVE-IPSEC-IN"
 _WEAVE_NET_IPSET = re.compile(r"weave-.*|weaver-no-masq-local")
 
 
-def old_chains() -> list[str]:
+def list_weave_net_chains() -> list[str]:
     """Return 2.8's chains, as `table chain`. Raises HostError, NftError."""
-    chains = [(table, chain) for table in _TABLES for chain in readback.chains(table, Family.IP)]
-    chains += [(table, chain) for _, table, chain in legacy_chains()]
+    chains = [(table, chain) for table in _TABLES for chain in readback.list_chains(table, Family.IP)]
+    chains += [(table, chain) for _, table, chain in list_legacy_chains()]
     return [f"{table} {chain}" for table, chain in chains if _WEAVE_NET_CHAIN.fullmatch(chain)]
 
 
-def legacy_chains() -> Iterator[tuple[str, str, str]]:
+def list_legacy_chains() -> Iterator[tuple[str, str, str]]:
     """Yield program, table and name of each user-defined chain in the legacy tables. Raises HostError."""
     for program, table in _list_legacy_tables():
         for arguments in map(str.split, run_iptables(program, *WAIT_FOR_LOCK, "-t", table, "-S").splitlines()):
@@ -50,7 +50,7 @@ def legacy_chains() -> Iterator[tuple[str, str, str]]:
                 yield program, table, arguments[1]
 
 
-def remove_old(bridge: str) -> list[str]:
+def remove_weave_net_rules(bridge: str) -> list[str]:
     """Delete 2.8's chains, rules and ipsets, and return their names. Raises HostError, NftError."""
     removed = [f"chain ip {table} {chain}" for table in _TABLES for chain in _remove_nft(table, bridge)]
     for program, table in _list_legacy_tables():
@@ -66,11 +66,12 @@ def _list_legacy_tables() -> Iterator[tuple[str, str]]:
         yield from ((program, table) for table in _TABLES if table in loaded)
 
 
-def pass_joined(bridge: str) -> None:
+def exempt_from_masquerade(bridge: str) -> None:
     """Exempt packets that leave through our bridge from Docker's masquerading, unless that was done before.
 
     The rule is in the chain that Docker uses, because an accept in our table would not keep that chain from
-    translating. Without the program iptables, there is no such chain. `remove_old` deletes the rule. Raises HostError.
+    translating. Without the program iptables, there is no such chain. `remove_weave_net_rules` deletes the rule. Raises
+    HostError.
     """
     program = find_program("iptables")
     if program is None:
@@ -81,10 +82,13 @@ def pass_joined(bridge: str) -> None:
 
 
 def _remove_nft(table: str, bridge: str) -> list[str]:
-    chains = readback.chains(table, Family.IP)
+    chains = readback.list_chains(table, Family.IP)
     weave_net_chains = [chain for chain in chains if _WEAVE_NET_CHAIN.fullmatch(chain)]
     rules = [
-        rule for chain in chains if chain not in weave_net_chains for rule in readback.rules(table, chain, Family.IP)
+        rule
+        for chain in chains
+        if chain not in weave_net_chains
+        for rule in readback.list_rules(table, chain, Family.IP)
     ]
     encrypted = _IPSEC_CHAIN in weave_net_chains
     stale = [rule for rule in rules if _is_weave_net_rule(rule, bridge) or (encrypted and _drops_unencrypted(rule))]
@@ -98,11 +102,11 @@ def _remove_nft(table: str, bridge: str) -> list[str]:
     return weave_net_chains + [f"{rule.chain}, a rule" for rule in stale]
 
 
-def _drops_unencrypted(rule: readback.Rule) -> bool:
+def _drops_unencrypted(rule: readback.RuleSummary) -> bool:
     return (rule.chain, rule.verdict, rule.expressions) == ("OUTPUT", "drop", _UNENCRYPTED_EXPRESSIONS)
 
 
-def _is_weave_net_rule(rule: readback.Rule, bridge: str) -> bool:
+def _is_weave_net_rule(rule: readback.RuleSummary, bridge: str) -> bool:
     """Return whether a rule in another program's chain is 2.8's: a jump to one of its chains, or one that it adds."""
     enters, leaves = f"out {bridge}", f"in {bridge}"
     if rule.comment.startswith(COMMENT_PREFIX):

@@ -22,30 +22,30 @@ from linux.nft import readback
 from linux.nft.elements import Key, Member, encode_key
 from linux.nft.expressions import (
     Expression,
-    Field,
-    Protocol,
+    PacketField,
+    TransportProtocol,
     accept,
-    count,
     destination_in,
     destination_port,
     drop,
     from_this_host,
     in_interface,
     in_interface_kind,
+    in_set,
     ip_destination,
     ip_source,
     jump,
     masquerade,
+    named_counter,
     no_route,
     notrack,
     out_interface,
     out_interface_kind,
     reset,
     return_to_caller,
-    within,
 )
 from linux.nft.ruleset import ChainType, Hook, Transaction
-from linux.nft.wire import Channel, NftError
+from linux.nft.wire import NftError, NftSession
 from weave_py.host.firewall import forward_chain
 from weave_py.host.firewall.forward_chain import AcceptRule
 from weave_py.host.firewall.underlay_bridges import Underlay
@@ -92,7 +92,7 @@ class DockerBridge(NamedTuple):
     address: str
 
 
-class Plan(NamedTuple):
+class FirewallPlan(NamedTuple):
     """All inputs of the rules. `exposed`: the addresses of the bridge, and whether their traffic is masqueraded.
 
     `dns_only`: an address of the bridge that is not exposed; containers reach only the DNS server there.
@@ -117,7 +117,7 @@ class Plan(NamedTuple):
     exposed6: Mapping[IPv6Interface, bool] | None = None
     local6: tuple[IPv6Network, ...] = ()
 
-    def networks(self) -> tuple[IPv4Network, ...]:
+    def list_networks(self) -> tuple[IPv4Network, ...]:
         """Return the exposed networks, in order and without duplicates."""
         return tuple(dict.fromkeys(address.network for address in self.exposed or {}))
 
@@ -133,13 +133,13 @@ class Plan(NamedTuple):
     def get_dns_only_address(self) -> IPv4Interface | None:
         """Return the `dns_only` address; None once its network is exposed."""
         address = self.dns_only
-        return None if address is None or any(map(address.network.subnet_of, self.networks())) else address
+        return None if address is None or any(map(address.network.subnet_of, self.list_networks())) else address
 
 
 # --- building the rules ---
 
 
-def build_chains(plan: Plan) -> dict[str, tuple[PlannedRule, ...]]:
+def build_chains(plan: FirewallPlan) -> dict[str, tuple[PlannedRule, ...]]:
     """Return the rules of each of our chains."""
     return {
         FROM_BRIDGES: tuple(_filter_bridges(plan)),
@@ -152,32 +152,32 @@ def build_chains(plan: Plan) -> dict[str, tuple[PlannedRule, ...]]:
     }
 
 
-def build_accepts(plan: Plan) -> tuple[AcceptRule, ...]:
+def build_accepts(plan: FirewallPlan) -> tuple[AcceptRule, ...]:
     """Return the rules for other programs' FORWARD chains. With network policy, they accept whatever its table does."""
     bridge = plan.bridge
     if plan.expect_npc:
         inbound = [AcceptRule("what network policy let pass", bridge, enters=True)]
     else:
         inbound = [AcceptRule("between containers", bridge, within=True)]
-        networks = map(str, (*plan.networks(), *plan.list_networks6()))
+        networks = map(str, (*plan.list_networks(), *plan.list_networks6()))
         inbound += [AcceptRule(f"to {net}", bridge, enters=True, destination=net) for net in networks]
     replies = AcceptRule("answers to containers", bridge, enters=True, established=True)
     return (*inbound, AcceptRule("from containers", bridge, leaves=True), replies)
 
 
-def _build_notrack(plan: Plan, between_hosts: Expression) -> Iterator[PlannedRule]:
+def _build_notrack(plan: FirewallPlan, between_hosts: Expression) -> Iterator[PlannedRule]:
     if plan.vxlan_port is not None and plan.tracking:
-        vxlan = destination_port(Protocol.UDP, plan.vxlan_port)
+        vxlan = destination_port(TransportProtocol.UDP, plan.vxlan_port)
         yield PlannedRule("VXLAN is no connection", (vxlan, between_hosts, notrack()))
 
 
-def _match_mesh_ports(plan: Plan) -> Iterator[PlannedRule]:
+def _match_mesh_ports(plan: FirewallPlan) -> Iterator[PlannedRule]:
     if plan.mesh_port is not None:
-        port = within((Field.PROTOCOL, Field.DESTINATION_PORT), _MESH_PORTS)
+        port = in_set((PacketField.PROTOCOL, PacketField.DESTINATION_PORT), _MESH_PORTS)
         yield PlannedRule("mesh ports, from bridges", (in_interface_kind("bridge"), port, jump(FROM_BRIDGES)))
 
 
-def _filter_bridges(plan: Plan) -> Iterator[PlannedRule]:
+def _filter_bridges(plan: FirewallPlan) -> Iterator[PlannedRule]:
     """Drop packets from a bridge to the mesh's ports, unless they come from a peer or go to a container.
 
     With br_netfilter, frames that stay on one bridge also pass the forward hook. At the input hook, there is no output
@@ -185,7 +185,7 @@ def _filter_bridges(plan: Plan) -> Iterator[PlannedRule]:
     """
     if plan.mesh_port is None:
         return
-    refuse = (count(_DROP_COUNTER), drop())
+    refuse = (named_counter(_DROP_COUNTER), drop())
     names = [bridge.name for bridge in plan.underlay.bridges]
     for name in names:
         yield PlannedRule(f"from the underlay on {name!a}", (in_interface(name), return_to_caller()))
@@ -202,24 +202,24 @@ def _filter_bridges(plan: Plan) -> Iterator[PlannedRule]:
     yield PlannedRule("to this host and others", refuse)
 
 
-def _build_input(plan: Plan) -> Iterator[PlannedRule]:
+def _build_input(plan: FirewallPlan) -> Iterator[PlannedRule]:
     yield from _match_mesh_ports(plan)
     if plan.control_port is not None:
-        control_port = (ip_destination(_LOOPBACK), destination_port(Protocol.TCP, plan.control_port))
+        control_port = (ip_destination(_LOOPBACK), destination_port(TransportProtocol.TCP, plan.control_port))
         yield PlannedRule("control port, from elsewhere", (*control_port, from_this_host(negate=True), drop()))
     dns_only = plan.get_dns_only_address()
     if dns_only is None:
         return
     from_bridge = in_interface(plan.bridge)
-    for protocol in Protocol:
+    for protocol in TransportProtocol:
         dns_query = (ip_destination(str(dns_only.ip)), destination_port(protocol, _DNS_PORT))
         yield PlannedRule(f"names, {protocol.name.lower()}", (from_bridge, *dns_query, accept()))
-    for net in plan.networks():
+    for net in plan.list_networks():
         yield PlannedRule(f"from {net}", (from_bridge, ip_source(str(net)), accept()))
     yield PlannedRule(_UNEXPOSED.format(dns_only.network), (from_bridge, ip_source(str(dns_only.network)), drop()))
 
 
-def _build_forward(plan: Plan) -> Iterator[PlannedRule]:
+def _build_forward(plan: FirewallPlan) -> Iterator[PlannedRule]:
     to_bridge, from_bridge = out_interface(plan.bridge), in_interface(plan.bridge)
     yield from _match_mesh_ports(plan)
     if plan.docker is not None and plan.docker.name != plan.bridge:
@@ -227,7 +227,7 @@ def _build_forward(plan: Plan) -> Iterator[PlannedRule]:
     dns_only = plan.get_dns_only_address()
     if dns_only is None:
         return
-    for net in plan.networks():
+    for net in plan.list_networks():
         yield PlannedRule(f"from {net}", (from_bridge, ip_source(str(net)), accept()))
         yield PlannedRule(f"to {net}", (to_bridge, ip_destination(str(net)), accept()))
     net = dns_only.network
@@ -237,13 +237,13 @@ def _build_forward(plan: Plan) -> Iterator[PlannedRule]:
     yield PlannedRule(f"{net} is not exposed, in", (*inbound, drop()))
 
 
-def _build_unroutable(plan: Plan) -> Iterator[PlannedRule]:
+def _build_unroutable(plan: FirewallPlan) -> Iterator[PlannedRule]:
     """Reset IPv6 connections for which this host has no route, so that applications fall back to IPv4 at once."""
     for net in map(str, plan.list_networks6()):
         yield PlannedRule(f"{net} to nowhere", (ip_source(net), no_route(), reset()))
 
 
-def _build_nat(plan: Plan) -> Iterator[PlannedRule]:
+def _build_nat(plan: FirewallPlan) -> Iterator[PlannedRule]:
     networks: tuple[IPv4Network | IPv6Network, ...] = (*plan.list_masqueraded(), *plan.list_networks6(masqueraded=True))
     if networks and plan.no_masq_local:
         yield PlannedRule("to local containers", (destination_in(_LOCAL, 4), return_to_caller()))
@@ -260,7 +260,7 @@ def _build_nat(plan: Plan) -> Iterator[PlannedRule]:
 # --- writing ---
 
 
-def _write_table(plan: Plan) -> None:
+def _write_table(plan: FirewallPlan) -> None:
     with Transaction(TABLE) as change:
         change.ensure_table()
         if plan.no_masq_local:
@@ -291,29 +291,29 @@ def _write_table(plan: Plan) -> None:
 
 def _encode_mesh_ports(port: int) -> list[Member]:
     """Return the set elements for the ports of control connections, sleeve and VXLAN."""
-    ports = ((Protocol.TCP, port), (Protocol.UDP, port), (Protocol.UDP, port + 1))
+    ports = ((TransportProtocol.TCP, port), (TransportProtocol.UDP, port), (TransportProtocol.UDP, port + 1))
     return [Member(encode_key(_MESH_PORTS_KEY, str(int(protocol)), str(number))) for protocol, number in ports]
 
 
-def _find_drifted_chains(plan: Plan) -> tuple[str, ...]:
+def _find_drifted_chains(plan: FirewallPlan) -> tuple[str, ...]:
     """Return the chains whose rules in the kernel differ from the plan."""
     planned = {name: [rule.comment for rule in rules] for name, rules in build_chains(plan).items()}
     return tuple(
         f"chain inet {TABLE} {name}"
         for name, comments in planned.items()
-        if comments != [rule.comment for rule in readback.rules(TABLE, name)]
+        if comments != [rule.comment for rule in readback.list_rules(TABLE, name)]
     )
 
 
-class Rules:
+class Firewall:
     """The installed rules. Methods block for milliseconds and may be called from any thread."""
 
-    def __init__(self, plan: Plan) -> None:
+    def __init__(self, plan: FirewallPlan) -> None:
         self._plan = plan
         self._lock = threading.Lock()
 
     @property
-    def plan(self) -> Plan:
+    def plan(self) -> FirewallPlan:
         return self._plan
 
     def apply(self) -> None:
@@ -321,14 +321,14 @@ class Rules:
         with self._lock:
             self._apply_plan(self._plan)
 
-    def change(self, **changes: object) -> None:
+    def update_plan(self, **changes: object) -> None:
         """Change fields of the plan and apply it. Raises HostError; the previous plan then stays in force."""
         with self._lock:
             plan = self._plan._replace(**changes)  # type: ignore[arg-type]
             self._apply_plan(plan)
             self._plan = plan
 
-    def check(self) -> tuple[str, ...]:
+    def restore_missing(self) -> tuple[str, ...]:
         """Restore missing rules, and return the names of their chains. Raises HostError."""
         with self._lock:
             try:
@@ -341,22 +341,24 @@ class Rules:
                 raise HostError(f"unable to check the firewall rules: {error}") from error
         return missing
 
-    def obstacles(self) -> list[str]:
+    def describe_blocking_chains(self) -> list[str]:
         """Describe, with a remedy, each foreign chain that drops the overlay's packets. Raises HostError."""
         try:
-            return forward_chain.obstacles(self._plan.bridge, (TABLE, POLICY_TABLE), ipv6=bool(self._plan.exposed6))
+            return forward_chain.describe_blocking_chains(
+                self._plan.bridge, (TABLE, POLICY_TABLE), ipv6=bool(self._plan.exposed6)
+            )
         except NftError as error:
             raise HostError(str(error)) from error
 
-    def dropped(self) -> int:
+    def count_dropped(self) -> int:
         """Return how many packets from containers to the mesh's ports were dropped since the table was created."""
         try:
-            with Channel() as channel:
-                return readback.counters(channel, TABLE).get(_DROP_COUNTER, (0, 0))[0]
+            with NftSession() as channel:
+                return readback.read_counters(channel, TABLE).get(_DROP_COUNTER, (0, 0))[0]
         except (NftError, OSError):
             return 0
 
-    def _apply_plan(self, plan: Plan) -> None:
+    def _apply_plan(self, plan: FirewallPlan) -> None:
         try:
             _write_table(plan)
             forward_chain.ensure_accepts(build_accepts(plan), ipv6=bool(plan.exposed6))
@@ -367,7 +369,7 @@ class Rules:
 def is_unexposed(network: IPv4Network) -> bool:
     """Return whether the installed rules allow this network nothing but DNS queries. Raises HostError."""
     try:
-        return any(rule.comment == _UNEXPOSED.format(network) for rule in readback.rules(TABLE, INPUT))
+        return any(rule.comment == _UNEXPOSED.format(network) for rule in readback.list_rules(TABLE, INPUT))
     except (NftError, OSError) as error:
         raise HostError(f"unable to read the firewall rules: {error}") from error
 
@@ -377,7 +379,7 @@ def remove_rules() -> list[str]:
     removed = []
     try:
         for name in (TABLE, *POLICY_TABLES):
-            if name in readback.tables():
+            if name in readback.list_tables():
                 with Transaction(name) as change:
                     change.delete_table()
                 removed.append(f"table inet {name}")

@@ -24,7 +24,7 @@ _RUNTIME_NAME = re.compile(r"docker(\d+|_gwbridge)|br-[0-9a-f]{12}|(cni-)?podman
 _ANY_DESTINATIONS = (IPv4Address("192.88.99.1"), IPv6Address("2000::"))
 
 
-class Reason(StrEnum):
+class OpenReason(StrEnum):
     """Why the mesh's ports are open to a bridge."""
 
     DECLARED = "--peer-bridges"
@@ -38,7 +38,7 @@ class OpenBridge(NamedTuple):
     """A bridge to which the mesh's ports are open. `has_containers`: containers are attached to it as well."""
 
     name: str
-    reason: Reason
+    reason: OpenReason
     has_containers: bool = False
 
 
@@ -60,11 +60,12 @@ def find_underlay(overlay: str, declared: Sequence[str], listen_address: str, pe
     """Find the exceptions. Raises OSError.
 
     `overlay`: our own bridge, which is never one. `declared`: bridges that are open, even before they exist.
-    `listen_address`: the only address on which the router listens, or empty. `peers`: the addresses of direct peers.
+    `parse_listen_address`: the only address on which the router listens, or empty. `peers`: the addresses of direct
+    peers.
     """
-    open_bridges = [OpenBridge(name, Reason.DECLARED) for name in declared]
+    open_bridges = [OpenBridge(name, OpenReason.DECLARED) for name in declared]
     with Rtnetlink() as host:
-        links = host.links()
+        links = host.list_links()
         ports = defaultdict(list)
         for link in links:
             ports[link.master].append(link)
@@ -74,8 +75,10 @@ def find_underlay(overlay: str, declared: Sequence[str], listen_address: str, pe
             if bridge.kind != "bridge" or bridge.name == overlay or bridge.name in declared:
                 continue
             reason = _classify_bridge(bridge, ports[bridge.index], bridge.index in default_routes)
-            if listen_address and any(str(ip_interface(a).ip) == listen_address for a in host.addresses(bridge.index)):
-                reason = Reason.LISTEN_ADDRESS
+            if listen_address and any(
+                str(ip_interface(a).ip) == listen_address for a in host.list_addresses(bridge.index)
+            ):
+                reason = OpenReason.LISTEN_ADDRESS
             if reason is None:
                 closed[bridge.index] = bridge.name
             else:
@@ -86,14 +89,14 @@ def find_underlay(overlay: str, declared: Sequence[str], listen_address: str, pe
         )
 
 
-def _classify_bridge(bridge: Link, ports: Iterable[Link], has_default_route: bool) -> Reason | None:
+def _classify_bridge(bridge: Link, ports: Iterable[Link], has_default_route: bool) -> OpenReason | None:
     kinds = {port.kind for port in ports if not _leads_to_container(port)}
     if kinds - {_TAP_KIND, _DUMMY_KIND}:
-        return Reason.UPLINK
+        return OpenReason.UPLINK
     if has_default_route:
-        return Reason.DEFAULT_ROUTE
+        return OpenReason.DEFAULT_ROUTE
     if _TAP_KIND in kinds and not _RUNTIME_NAME.fullmatch(bridge.name):
-        return Reason.VIRTUAL_MACHINE
+        return OpenReason.VIRTUAL_MACHINE
     return None
 
 

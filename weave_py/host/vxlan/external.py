@@ -7,9 +7,9 @@ bridge floods only to the first one. Source: docs/protocol/vxlan.md, "Packet".
 import socket
 
 from linux.errors import HostError, as_host_error
-from linux.netlink.links import ports
+from linux.netlink.links import list_bridge_ports
 from linux.netlink.rtnetlink import Link, Rtnetlink
-from linux.sysctl import disable_ipv6, refuse_advertisements
+from linux.sysctl import disable_accept_ra, disable_ipv6
 from weave_py.host.bridge import bypass
 from weave_py.host.bridge.tap import make_port_flags
 from weave_py.host.vxlan import plain, transmit
@@ -25,7 +25,7 @@ def ensure_vxlan(bridge: str, port: int, mtu: int, *, floods: bool) -> int:
     """
     name = f"{PREFIX}{port}"
     with as_host_error(f"unable to create {name}"), Rtnetlink() as host:
-        master, device = host.link(bridge), host.link(name)
+        master, device = host.get_link(bridge), host.get_link(name)
         if master is None:
             raise HostError(f"bridge {bridge} does not exist")
         if device is not None and not is_on_bridge(device, master.index):
@@ -41,7 +41,7 @@ def ensure_vxlan(bridge: str, port: int, mtu: int, *, floods: bool) -> int:
 def rejoin_bridge(bridge: str, name: str, mtu: int, *, floods: bool) -> None:
     """Add an existing device to the bridge again. Raises HostError."""
     with as_host_error(f"unable to add {name} to {bridge}"), Rtnetlink() as host:
-        master, device = host.link(bridge), host.link(name)
+        master, device = host.get_link(bridge), host.get_link(name)
         if master is None or device is None:
             raise HostError(f"{name} or {bridge} is gone")
         _configure_port(host, device.index, name, master.index, mtu, floods)
@@ -49,10 +49,10 @@ def rejoin_bridge(bridge: str, name: str, mtu: int, *, floods: bool) -> None:
 
 def _configure_port(host: Rtnetlink, index: int, name: str, master: int, mtu: int, floods: bool) -> None:
     disable_ipv6(name)
-    refuse_advertisements(name)
+    disable_accept_ra(name)
     host.set_mtu(index, mtu)
     host.set_master(index, master)
-    host.set_port_flags(index, **make_port_flags(unknown=floods, floods=floods))
+    host.set_port_flags(index, **make_port_flags(flood_unknown=floods, floods=floods))
     host.set_up(index)
 
 
@@ -68,7 +68,7 @@ def is_on_bridge(link: Link, bridge_index: int | None) -> bool:
 
 def remove_vxlan(port: int) -> None:
     """Free a UDP port by deleting its device, whoever created it. Raises HostError."""
-    plain.remove(f"{PREFIX}{port}")
+    plain.delete_device(f"{PREFIX}{port}")
 
 
 def remove_vxlans(bridge: str) -> list[str]:
@@ -78,7 +78,7 @@ def remove_vxlans(bridge: str) -> list[str]:
     """
     with as_host_error(f"unable to remove VXLAN devices of {bridge}"), Rtnetlink() as host:
         bypass.remove_programs(bridge)
-        devices = [port for port in ports(bridge) if is_external_vxlan(port)]
+        devices = [port for port in list_bridge_ports(bridge) if is_external_vxlan(port)]
         for device in devices:
             host.delete_link(device.index)
         return [*(device.name for device in devices), *transmit.remove_all()]

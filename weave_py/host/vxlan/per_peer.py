@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from linux.errors import HostError, as_host_error
-from linux.netlink.links import links
+from linux.netlink.links import list_links
 from linux.netlink.rtnetlink import Link, Rtnetlink
 from weave_py.host.bridge.tap import TAP_NAME
 from weave_py.host.vxlan import plain
@@ -30,10 +30,10 @@ def is_per_peer_vxlan(link: Link) -> bool:
     return link.kind == plain.KIND and link.name.startswith(PREFIX) and link.alias.startswith(_ALIAS_PREFIX)
 
 
-def devices(bridge: str) -> Mapping[str, PerPeerDevice]:
+def list_devices(bridge: str) -> Mapping[str, PerPeerDevice]:
     """Return all existing devices by name. Raises HostError."""
     with as_host_error("unable to list VXLAN devices"):
-        all_links = links()
+        all_links = list_links()
     master = next((link.index for link in all_links if link.name == bridge), -1)
     return {
         link.name: PerPeerDevice(link.index, link.alias.removeprefix(_ALIAS_PREFIX), link.master == master)
@@ -41,7 +41,7 @@ def devices(bridge: str) -> Mapping[str, PerPeerDevice]:
     }
 
 
-def make(name: str, label: str, ends: tuple[str, str], port: int, vnis: tuple[int, int], mtu: int) -> int:
+def create_device(name: str, label: str, ends: tuple[str, str], port: int, vnis: tuple[int, int], mtu: int) -> int:
     """Create a device that is up and on no bridge; return its index. Raises HostError.
 
     `ends` are our address and the peer's; `vnis` are those of received and of sent frames.
@@ -51,10 +51,10 @@ def make(name: str, label: str, ends: tuple[str, str], port: int, vnis: tuple[in
     return plain.create_device(name, _ALIAS_PREFIX + label, tunnel, mtu, up=True)
 
 
-def join(bridge: str, name: str) -> None:
+def join_bridge(bridge: str, name: str) -> None:
     """Add a device to the bridge, and flush the FDB entries of sleeve's port. Raises HostError."""
     with as_host_error(f"unable to add {name} to {bridge}"), Rtnetlink() as host:
-        master, device, sleeve = host.link(bridge), host.link(name), host.link(TAP_NAME)
+        master, device, sleeve = host.get_link(bridge), host.get_link(name), host.get_link(TAP_NAME)
         if master is None or device is None:
             raise HostError(f"{name} or {bridge} is gone")
         host.set_master(device.index, master.index)
@@ -63,16 +63,16 @@ def join(bridge: str, name: str) -> None:
             host.flush_fdb(sleeve.index)
 
 
-def leave(name: str) -> None:
+def leave_bridge(name: str) -> None:
     """Take a device off the bridge, if it exists; that also deletes its FDB entries. Raises HostError."""
     with as_host_error(f"unable to change {name}"), Rtnetlink() as host:
-        if device := host.link(name):
+        if device := host.get_link(name):
             host.set_master(device.index, 0)
 
 
 def remove_all(bridge: str) -> list[str]:
     """Delete all devices, and return their names. Raises HostError."""
-    names = list(devices(bridge))
+    names = list(list_devices(bridge))
     for name in names:
-        plain.remove(name)
+        plain.delete_device(name)
     return names

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from linux.errors import as_host_error
 from linux.netlink.rtnetlink import Rtnetlink
-from linux.sysctl import disable_ipv6, refuse_advertisements
+from linux.sysctl import disable_accept_ra, disable_ipv6
 
 KIND = "vxlan"
 
@@ -28,12 +28,12 @@ class TunnelEndpoints(NamedTuple):
 def create_device(name: str, alias: str, tunnel: TunnelEndpoints, mtu: int, *, up: bool) -> int:
     """Create a device on no bridge, replacing one with this name; return its index. Raises HostError."""
     with as_host_error(f"unable to create {name}"), Rtnetlink() as host:
-        if previous := host.link(name):
+        if previous := host.get_link(name):
             host.delete_link(previous.index)
         host.add_vxlan(name, mtu, tunnel.local_port, tunnel.local_vni, ip_address(tunnel.local))
         index = socket.if_nametoindex(name)
         disable_ipv6(name)
-        refuse_advertisements(name)
+        disable_accept_ra(name)
         host.add_default_vtep(index, ip_address(tunnel.remote), tunnel.remote_port, tunnel.remote_vni)
         host.set_mtu(index, mtu)
         host.set_alias(index, alias)
@@ -42,8 +42,8 @@ def create_device(name: str, alias: str, tunnel: TunnelEndpoints, mtu: int, *, u
         return index
 
 
-def remove(name: str) -> None:
+def delete_device(name: str) -> None:
     """Delete a device, if it exists. Raises HostError."""
     with as_host_error(f"unable to remove {name}"), Rtnetlink() as host:
-        if device := host.link(name):
+        if device := host.get_link(name):
             host.delete_link(device.index)

@@ -22,12 +22,12 @@ _KEYS: dict[str, Key] = {
     "inet_service": Key.PORT,
 }
 _FIELDS = {
-    plan.Field.SOURCE4: nf.Field.SOURCE4,
-    plan.Field.SOURCE6: nf.Field.SOURCE6,
-    plan.Field.DESTINATION4: nf.Field.DESTINATION4,
-    plan.Field.DESTINATION6: nf.Field.DESTINATION6,
-    plan.Field.PROTOCOL: nf.Field.PROTOCOL,
-    plan.Field.PORT: nf.Field.DESTINATION_PORT,
+    plan.Field.SOURCE4: nf.PacketField.SOURCE4,
+    plan.Field.SOURCE6: nf.PacketField.SOURCE6,
+    plan.Field.DESTINATION4: nf.PacketField.DESTINATION4,
+    plan.Field.DESTINATION6: nf.PacketField.DESTINATION6,
+    plan.Field.PROTOCOL: nf.PacketField.PROTOCOL,
+    plan.Field.PORT: nf.PacketField.DESTINATION_PORT,
 }
 _HOOKS = {
     plan.Hook.PREROUTING: Hook.PREROUTING,
@@ -35,7 +35,7 @@ _HOOKS = {
     plan.Hook.POSTROUTING: Hook.POSTROUTING,
 }
 _PORTS: KeyType = (Key.PROTOCOL, Key.PORT)
-_PORT_FIELDS = (nf.Field.PROTOCOL, nf.Field.DESTINATION_PORT)
+_PORT_FIELDS = (nf.PacketField.PROTOCOL, nf.PacketField.DESTINATION_PORT)
 
 CounterValues = Mapping[str, tuple[int, int]]
 
@@ -129,7 +129,7 @@ def _add_elements(transaction: Transaction, name: str, elements: Iterable[bytes]
 
 
 def _goto_members(chains: Mapping[bytes, str]) -> Iterator[Member]:
-    return (Member(key, verdict=nf.to(chain)) for key, chain in chains.items())
+    return (Member(key, verdict=nf.goto(chain)) for key, chain in chains.items())
 
 
 def _key_type(kind: plan.Key) -> KeyType:
@@ -165,19 +165,19 @@ def _add_rules(transaction: Transaction, chain: str, rules: Iterable[Rule], with
 def _translate_match(transaction: Transaction, match: plan.Match) -> nf.Expression:
     match match:
         case plan.Established():
-            return nf.state(nf.State.ESTABLISHED | nf.State.RELATED)
+            return nf.ct_state(nf.ConntrackState.ESTABLISHED | nf.ConntrackState.RELATED)
         case plan.FromOwnNode():
             return nf.from_this_host()
         case plan.InInterface(name):
             return nf.in_interface(name)
         case plan.Icmp6Types(ranges):
             types = [Member(bytes((first,)), bytes((last,))) for first, last in ranges]
-            anonymous_set = transaction.add_anonymous(Key.ICMPV6_TYPE, types, interval=True)
-            return nf.protocol(ICMP6) + nf.within((nf.Field.ICMPV6_TYPE,), anonymous_set)
+            anonymous_set = transaction.add_anonymous_set(Key.ICMPV6_TYPE, types, interval=True)
+            return nf.protocol(ICMP6) + nf.in_set((nf.PacketField.ICMPV6_TYPE,), anonymous_set)
         case plan.ToNetwork(network):
             return nf.ip_destination(network)
         case plan.InSet(fields, name, negate):
-            return nf.within([_FIELDS[field] for field in fields], name, negate=negate)
+            return nf.in_set([_FIELDS[field] for field in fields], name, negate=negate)
         case plan.PortsIn(ranges):
             return _translate_ports(transaction, ranges)
 
@@ -191,7 +191,7 @@ def _translate_ports(transaction: Transaction, ranges: tuple[PortRange, ...]) ->
     members = [Member(_port_key(ports, ports.first), _port_key(ports, ports.last)) for ports in ranges]
     if len(ranges) == 1 and not interval:
         return nf.protocol(first.protocol) + nf.port(first.first)
-    return nf.within(_PORT_FIELDS, transaction.add_anonymous(_PORTS, members, interval=interval))
+    return nf.in_set(_PORT_FIELDS, transaction.add_anonymous_set(_PORTS, members, interval=interval))
 
 
 def _port_key(ports: PortRange, port: int) -> bytes:
@@ -207,8 +207,8 @@ def _translate_action(action: plan.Action) -> nf.Expression:
         case plan.Jump(chain):
             return nf.jump(chain)
         case plan.Vmap(field, name):
-            return nf.verdict_by((_FIELDS[field],), name)
+            return nf.verdict_map((_FIELDS[field],), name)
         case plan.Count(counter):
-            return nf.count(counter)
+            return nf.named_counter(counter)
         case plan.Log(prefix, group, snaplen, rate, burst):
             return nf.limit(rate, burst) + nf.log(prefix, group, snaplen)

@@ -7,14 +7,14 @@ one bridge instead of the whole host, and checked regularly.
 from ipaddress import ip_interface
 from pathlib import Path
 
-from linux.netlink.links import exists
+from linux.netlink.links import link_exists
 from linux.netlink.rtnetlink import Rtnetlink
 
 IPVS_DEVICE = "kube-ipvs0"
 _BR_NETFILTER = Path("/proc/sys/net/bridge")
 
 
-def ensure(name: str) -> tuple[bool, str]:
+def ensure_br_netfilter(name: str) -> tuple[bool, str]:
     """Enable br_netfilter. Return whether that was needed, and why packets still bypass the rules (empty if none do).
 
     A missing bridge counts as correct. Blocks for a millisecond.
@@ -26,7 +26,7 @@ def ensure(name: str) -> tuple[bool, str]:
         )
     try:
         with Rtnetlink() as host:
-            link = host.link(name)
+            link = host.get_link(name)
             # Another kind of device has no ports between which packets could pass.
             if link is None or link.kind != "bridge" or host.is_netfilter_enabled(link.index):
                 return False, ""
@@ -38,7 +38,7 @@ def ensure(name: str) -> tuple[bool, str]:
     return False, f"packets of bridge {name} pass no rule: its nf_call_iptables does not stay 1"
 
 
-def is_ensured(name: str) -> bool:
+def is_br_netfilter_enabled(name: str) -> bool:
     """Check quickly, in sysfs, whether the bridge's packets pass the rules. If they do not, `ensure` explains why."""
     directory = Path(f"/sys/class/net/{name}/bridge")
     try:
@@ -49,12 +49,12 @@ def is_ensured(name: str) -> bool:
         return False
 
 
-def ipvs() -> bool:
+def uses_ipvs() -> bool:
     """Return whether kube-proxy uses IPVS, in which case packets to services do not pass the forward hook."""
-    return exists(IPVS_DEVICE)
+    return link_exists(IPVS_DEVICE)
 
 
-def addresses() -> frozenset[bytes]:
+def list_node_addresses() -> frozenset[bytes]:
     """Return all addresses of this node, packed."""
     with Rtnetlink() as host:
-        return frozenset(ip_interface(cidr).packed for cidr in host.addresses())
+        return frozenset(ip_interface(cidr).packed for cidr in host.list_addresses())

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from linux.netlink.conntrack import Conntrack, ConntrackEntry, FiveTuple
 from linux.nft.elements import Key, Member
-from linux.nft.expressions import Field, State, counter, drop, state, within
+from linux.nft.expressions import ConntrackState, PacketField, counter, ct_state, drop, in_set
 from linux.nft.ruleset import Hook, Transaction
 from linux.nft.wire import as_nft_error
 
@@ -24,10 +24,16 @@ _PRIORITY = -6
 # Longer than TCP retransmits to a silent peer.
 _BLOCK_REPLIES_S = 1200.0
 _TRANSPORT_KEYS = (Key.PROTOCOL, Key.PORT, Key.PORT)
-_TRANSPORT_FIELDS = (Field.PROTOCOL, Field.SOURCE_PORT, Field.DESTINATION_PORT)
-_SETS: Mapping[str, tuple[tuple[Key, ...], tuple[Field, ...]]] = {
-    "ended4": ((Key.IPV4, Key.IPV4, *_TRANSPORT_KEYS), (Field.SOURCE4, Field.DESTINATION4, *_TRANSPORT_FIELDS)),
-    "ended6": ((Key.IPV6, Key.IPV6, *_TRANSPORT_KEYS), (Field.SOURCE6, Field.DESTINATION6, *_TRANSPORT_FIELDS)),
+_TRANSPORT_FIELDS = (PacketField.PROTOCOL, PacketField.SOURCE_PORT, PacketField.DESTINATION_PORT)
+_SETS: Mapping[str, tuple[tuple[Key, ...], tuple[PacketField, ...]]] = {
+    "ended4": (
+        (Key.IPV4, Key.IPV4, *_TRANSPORT_KEYS),
+        (PacketField.SOURCE4, PacketField.DESTINATION4, *_TRANSPORT_FIELDS),
+    ),
+    "ended6": (
+        (Key.IPV6, Key.IPV6, *_TRANSPORT_KEYS),
+        (PacketField.SOURCE6, PacketField.DESTINATION6, *_TRANSPORT_FIELDS),
+    ),
 }
 # Up to this many addresses, searching each message for their bytes is faster than parsing it.
 _MAX_SEARCHED_ADDRESSES = 16
@@ -51,12 +57,12 @@ class TrackedFlow:
     entry: ConntrackEntry
 
     @property
-    def answers(self) -> FiveTuple:
+    def reply_tuple(self) -> FiveTuple:
         """The addresses and ports of the server's packets."""
         return self.entry.reply
 
 
-def known(addresses: Collection[bytes]) -> list[TrackedFlow]:
+def list_tracked_flows(addresses: Collection[bytes]) -> list[TrackedFlow]:
     """Return the tracked connections that have one of these addresses at either end. Raises NftError.
 
     Blocks for some microseconds for each connection in the calling thread's namespace.
@@ -74,9 +80,9 @@ def known(addresses: Collection[bytes]) -> list[TrackedFlow]:
         ]
 
 
-def forget(denied: Collection[TrackedFlow]) -> int:
+def terminate_flows(denied: Collection[TrackedFlow]) -> int:
     """Terminate connections; return how many of their conntrack entries still existed. Raises NftError, OSError."""
-    _block_replies(tracked.answers for tracked in denied)
+    _block_replies(tracked.reply_tuple for tracked in denied)
     with as_nft_error("unable to delete a tracked connection"), Conntrack() as conntrack:
         return sum(conntrack.delete_entry(tracked.entry) for tracked in denied)
 
@@ -88,7 +94,7 @@ def _block_replies(replies: Iterable[FiveTuple]) -> None:
         change.flush_chain(_CHAIN)
         for name, (key_type, fields) in _SETS.items():
             change.add_set(name, key_type, timeout=_BLOCK_REPLIES_S)
-            change.add_rule(_CHAIN, state(State.NEW), within(fields, name), counter(), drop())
+            change.add_rule(_CHAIN, ct_state(ConntrackState.NEW), in_set(fields, name), counter(), drop())
         for reply in replies:
             # Each part of a concatenated key is padded to four bytes.
             transport = struct.pack(">B3xH2xH2x", reply.protocol, reply.source_port, reply.destination_port)

@@ -9,11 +9,11 @@ on the network namespace of the thread that created the object.
 from collections.abc import Collection
 
 from linux.nft import audit
-from linux.nft.events import Events
-from linux.nft.grace import wait_for_packets
-from linux.nft.readback import counters, tables
+from linux.nft.events import RulesetMonitor
+from linux.nft.grace import wait_for_grace_period
+from linux.nft.readback import list_tables, read_counters
 from linux.nft.ruleset import Transaction
-from linux.nft.wire import Channel, NftError
+from linux.nft.wire import NftError, NftSession
 from weave_py.npc.compiler import nft_rules as rules
 from weave_py.npc.compiler.plan import POLICY, STAND_IN, TABLE, Change, Plan
 from weave_py.npc.kernel import flows
@@ -22,7 +22,7 @@ from weave_py.npc.kernel import flows
 _MAX_REFUSED = 20
 
 
-class Table:
+class PolicyTable:
     """The table `inet weave_npc`.
 
     `refused` maps the objects of the current plan that the kernel refused to its error messages.
@@ -32,10 +32,10 @@ class Table:
 
     def __init__(self) -> None:
         """Raises OSError."""
-        self._channel = Channel()
+        self._channel = NftSession()
         # Counters have their own socket, since they may be read while another thread writes the table.
-        self._counter_channel = Channel()
-        self.events = Events(self._channel.port)
+        self._counter_channel = NftSession()
+        self.events = RulesetMonitor(self._channel.port)
         self.refused: dict[str, str] = {}
 
     def close(self) -> None:
@@ -65,7 +65,7 @@ class Table:
             self._delete_table(STAND_IN)
 
     def _write_table(self, plan: Plan, table: str) -> None:
-        counted = counters(self._channel, TABLE)
+        counted = read_counters(self._channel, TABLE)
         refused: dict[str, str] = {}
         while True:
             try:
@@ -80,14 +80,14 @@ class Table:
 
     def _retire_table(self, table: str) -> None:
         """Flush a table while the other one is in force. Packets in flight are awaited before and after."""
-        wait_for_packets()
+        wait_for_grace_period()
         transaction = Transaction(table)
         transaction.flush_table()
         self._channel.commit(transaction.messages)
-        wait_for_packets()
+        wait_for_grace_period()
 
     def _list_tables(self) -> tuple[str, ...]:
-        return tables(channel=self._channel)
+        return list_tables(channel=self._channel)
 
     def _delete_table(self, table: str) -> None:
         transaction = Transaction(table)
@@ -101,13 +101,13 @@ class Table:
 
     def audit(self, plan: Plan) -> list[str]:
         """The objects that differ from the plan; empty if none. Raises NftError."""
-        intended = audit.intended(rules.full_table(plan, None, self.refused).messages)
+        intended = audit.replay_messages(rules.full_table(plan, None, self.refused).messages)
         leftovers = [f"table {STAND_IN}: left over"] if STAND_IN in self._list_tables() else []
-        return leftovers + audit.differences(intended, audit.read(self._channel, TABLE))
+        return leftovers + audit.list_differences(intended, audit.read_table(self._channel, TABLE))
 
     def counters(self) -> dict[str, tuple[int, int]]:
         """Packets and bytes of each counter; empty without a table. Fast enough for the event loop. Raises NftError."""
-        return counters(self._counter_channel, TABLE)
+        return read_counters(self._counter_channel, TABLE)
 
     def remove(self) -> bool:
         """Remove all tables of network policy; returns whether there were any. Raises NftError."""

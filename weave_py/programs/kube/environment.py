@@ -43,25 +43,25 @@ class KubeEnvironment:
     bridge: str
     flags: tuple[str, ...]
     peers: tuple[str, ...] | None
-    init: str
+    ring_init: str
     expose: tuple[AddressRequest, ...]
-    prefix: str
+    db_prefix: str
     host_root: str
     prepares_node: bool
-    names: bool
-    status: str
-    api: str
+    registers_pod_names: bool
+    status_address: str
+    api_server_url: str
     token_file: str
 
-    def arguments(self, peers: Sequence[str], count: int, more: Sequence[str] = ()) -> list[str]:
+    def build_arguments(self, peers: Sequence[str], count: int, more: Sequence[str] = ()) -> list[str]:
         """The router's command line in a cluster of `count` nodes, including this one, with the `peers` to dial.
 
         The count must not be too small, or two halves of a new cluster would each create a ring (split brain).
         """
-        return [*self.flags, "--ipalloc-init", self.init or f"consensus={count}", *more, *peers]
+        return [*self.flags, "--ipalloc-init", self.ring_init or f"consensus={count}", *more, *peers]
 
 
-def read(environment: Mapping[str, str]) -> KubeEnvironment:
+def parse_environment(environment: Mapping[str, str]) -> KubeEnvironment:
     """Parse the variables. Raises KubeEnvironmentError."""
 
     def get_variable(name: str, default: str = "") -> str:
@@ -111,14 +111,14 @@ def read(environment: Mapping[str, str]) -> KubeEnvironment:
         bridge=(bridges and bridges[-1]) or str(Flags.bridge.default),
         flags=tuple(flags),
         peers=tuple(get_variable("KUBE_PEERS").split()) if get_variable("KUBE_PEERS") else None,
-        init=get_variable("IPALLOC_INIT"),
+        ring_init=get_variable("IPALLOC_INIT"),
         expose=_parse_exposed_addresses(get_variable("WEAVE_EXPOSE_IP", "net:default")),
-        prefix=prefix,
+        db_prefix=prefix,
         host_root=host_root,
         prepares_node=get_variable("INIT_CONTAINER") != "true",
-        names=names,
-        status=get_variable("WEAVE_STATUS_ADDR"),
-        api=get_variable("WEAVE_KUBE_API"),
+        registers_pod_names=names,
+        status_address=get_variable("WEAVE_STATUS_ADDR"),
+        api_server_url=get_variable("WEAVE_KUBE_API"),
         token_file=get_variable("WEAVE_KUBE_TOKEN_FILE"),
     )
 

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from linux.errors import HostError
 from weave_py import __version__
-from weave_py.cni.directories import Place, places
+from weave_py.cni.directories import CniDirectories, find_cni_directories
 from weave_py.cni.install import InstallError, install_all
 
 _MODULES = (
@@ -38,10 +38,10 @@ _FALLBACK_BIN = "home/kubernetes/bin"
 _MS_REMOUNT, _MS_BIND, _MS_NOSUID, _MS_NODEV, _MS_NOEXEC = 0x20, 0x1000, 0x2, 0x4, 0x8
 
 
-def prepare(environment: Mapping[str, str], log: logging.Logger) -> None:
+def prepare_node(environment: Mapping[str, str], log: logging.Logger) -> None:
     """Run all steps. Raises HostError if pods could not be attached afterwards."""
     load_modules(log)
-    open_settings(log)
+    remount_sysctls_writable(log)
     _enable_bridge_netfilter(log)
     install_plugin(environment, log)
 
@@ -49,10 +49,10 @@ def prepare(environment: Mapping[str, str], log: logging.Logger) -> None:
 def install_plugin(environment: Mapping[str, str], log: logging.Logger) -> None:
     """Install the CNI plugin and its configuration like `weave setup-cni`. Raises HostError."""
     configurations = environment.get("WEAVE_CNI_CONF_DIR") or _host_root(environment) / "etc/cni/net.d"
-    locations = [Place(plugin_directory(environment), Path(configurations))]
+    locations = [CniDirectories(plugin_directory(environment), Path(configurations))]
     if environment.get("NODE_ROOT"):
         # The first location is the default one, which is mounted into this container and listed already.
-        locations += places(Path(environment["NODE_ROOT"]))[1:]
+        locations += find_cni_directories(Path(environment["NODE_ROOT"]))[1:]
     hairpin = {"true": True, "false": False}.get(environment.get("HAIRPIN_MODE", ""))
     replace = environment.get("WEAVE_CNI_REPLACE", "") not in ("", "0", "false")
     try:
@@ -80,7 +80,7 @@ def load_modules(log: logging.Logger) -> None:
             log.debug("module %s was not loaded: %s", module, problem)
 
 
-def open_settings(log: logging.Logger) -> None:
+def remount_sysctls_writable(log: logging.Logger) -> None:
     """Remount this container's /proc/sys writable, if possible. With hostNetwork its sysctls are the node's."""
     if not os.statvfs(_SYSCTL_ROOT).f_flag & os.ST_RDONLY:
         return

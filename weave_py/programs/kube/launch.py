@@ -23,11 +23,11 @@ from weave_py.config.flags import FlagError
 from weave_py.config.settings import EXIT_USAGE, Settings, SettingsError
 from weave_py.ipam.inet6 import AUTO, parse_prefix
 from weave_py.ipam.interfaces import IpamError
-from weave_py.log import set_up
-from weave_py.programs.kube.environment import KubeEnvironment, KubeEnvironmentError, read
+from weave_py.log import configure_logging
+from weave_py.programs.kube.environment import KubeEnvironment, KubeEnvironmentError, parse_environment
 
 if TYPE_CHECKING:
-    from weave_py.kube.config import Config
+    from weave_py.kube.config import ApiConfig
 
 
 def main() -> None:
@@ -41,7 +41,7 @@ def _run_command(arguments: Sequence[str]) -> int:
     if list(arguments) == ["--version"]:
         print(f"weave-kube {__version__}")
         return 0
-    log = set_up("info")
+    log = configure_logging("info")
     if "--help" in arguments or "-h" in arguments:
         from weave_py.arguments.help import format_help, format_rows, print_help
 
@@ -57,11 +57,11 @@ def _run_command(arguments: Sequence[str]) -> int:
 
     try:
         if list(arguments) == ["init"]:
-            init.prepare(os.environ, log)
+            init.prepare_node(os.environ, log)
             return 0
-        environment = read(os.environ)
+        environment = parse_environment(os.environ)
         if environment.prepares_node:
-            init.prepare(os.environ, log)
+            init.prepare_node(os.environ, log)
         return _run_router(environment, arguments, log)
     except FlagError as error:
         print(f"{error}\nSee 'weave-kube --help'.", file=sys.stderr)
@@ -79,41 +79,47 @@ def _run_router(environment: KubeEnvironment, arguments: Sequence[str], log: log
     from weave_py.daemon.timing import TIMING
     from weave_py.programs.kube import init
     from weave_py.programs.kube.node import Node
-    from weave_py.programs.kube.standby import standing_by
-    from weave_py.store.startup import choose_name, open_store
+    from weave_py.programs.kube.standby import answer_probes
+    from weave_py.store.startup import choose_peer_name, open_store
 
     _check_range(environment)
-    initial_settings = Settings(environment.arguments((), 1, arguments))
+    initial_settings = Settings(environment.build_arguments((), 1, arguments))
     preloaded = process.preload(initial_settings)
-    init.open_settings(log)
+    init.remount_sysctls_writable(log)
     with contextlib.ExitStack() as locks:
-        with standing_by(environment.status):
-            await_previous_router(environment.prefix, log, terminate=False, timeout=TIMING.kube_old_pod_timeout)
-            locks.enter_context(lock_weave_net_state(f"{environment.prefix}data.db", log, TIMING.kube_old_pod_timeout))
-        log = set_up(initial_settings.log_level)
+        with answer_probes(environment.status_address):
+            await_previous_router(environment.db_prefix, log, terminate=False, timeout=TIMING.kube_old_pod_timeout)
+            locks.enter_context(
+                lock_weave_net_state(f"{environment.db_prefix}data.db", log, TIMING.kube_old_pod_timeout)
+            )
+        log = configure_logging(initial_settings.log_level)
         store = open_store(initial_settings, log)
-        name = choose_name(initial_settings, store, log)
+        name = choose_peer_name(initial_settings, store, log)
         node = Node(environment, _locate_api_server(environment), name, log)
         peers, count = asyncio.run(node.join(store))
-        settings = Settings(environment.arguments(peers, count, [*arguments, "--name", format_peer_name(name)]))
+        settings = Settings(environment.build_arguments(peers, count, [*arguments, "--name", format_peer_name(name)]))
         return process.run_router(settings, log, node.create_component, store, preloaded)
 
 
-def _locate_api_server(environment: KubeEnvironment) -> "Config | None":
+def _locate_api_server(environment: KubeEnvironment) -> "ApiConfig | None":
     """Return the API server's address; None if peers are given instead of a cluster. Raises ConfigError."""
-    from weave_py.kube.config import Config, in_cluster
+    from weave_py.kube.config import ApiConfig, in_cluster_config
 
-    if environment.api:
-        return Config(environment.api, token_file=Path(environment.token_file) if environment.token_file else None)
-    return None if environment.peers is not None and "KUBERNETES_SERVICE_HOST" not in os.environ else in_cluster()
+    if environment.api_server_url:
+        return ApiConfig(
+            environment.api_server_url, token_file=Path(environment.token_file) if environment.token_file else None
+        )
+    return (
+        None if environment.peers is not None and "KUBERNETES_SERVICE_HOST" not in os.environ else in_cluster_config()
+    )
 
 
 def _check_range(environment: KubeEnvironment) -> None:
     """Raise SettingsError if this host uses the address range for something else."""
-    from linux.netlink.routes import overlap
+    from linux.netlink.routes import find_route_overlap
 
     try:
-        problem = overlap(IPv4Interface(environment.range), environment.bridge)
+        problem = find_route_overlap(IPv4Interface(environment.range), environment.bridge)
     except (AddressValueError, NetmaskValueError):
         raise SettingsError(
             f"IPALLOC_RANGE {environment.range!r} is not a network: expected a CIDR such as 10.32.0.0/12"
@@ -121,13 +127,13 @@ def _check_range(environment: KubeEnvironment) -> None:
     if problem:
         raise SettingsError(f"{problem}: {problem.remedy.replace('--ipalloc-range', 'IPALLOC_RANGE')}")
     if environment.range6 and environment.range6 != AUTO:
-        from linux.netlink.routes6 import overlap6
+        from linux.netlink.routes6 import describe_route_overlap6
 
         try:
             prefix = parse_prefix(environment.range6)
         except IpamError as error:
             raise SettingsError(f"IPALLOC_RANGE6: {error}") from None
-        if conflict := overlap6(prefix, environment.bridge):
+        if conflict := describe_route_overlap6(prefix, environment.bridge):
             raise SettingsError(conflict.replace("--ipalloc-range6", "IPALLOC_RANGE6"))
 
 

@@ -11,9 +11,9 @@ from ipaddress import IPv4Network, IPv6Address, ip_address
 from typing import Any, NamedTuple
 
 from dns.service import NameService
-from weave_py.ipam.inet6 import ring_number
-from weave_py.kube.client import Client
-from weave_py.kube.config import Config
+from weave_py.ipam.inet6 import extract_ipv4
+from weave_py.kube.client import KubeClient
+from weave_py.kube.config import ApiConfig
 from weave_py.kube.resource import PODS
 from weave_py.kube.watch import Applied, Deleted, Synced, watch
 
@@ -84,7 +84,7 @@ class PodNames:
         """Yield a pod's records, one for each address that comes from the IPAM ring."""
         name, namespace = pod["metadata"]["name"], pod["metadata"]["namespace"]
         for address in map(ip_address, pod["status"]["addresses"]):
-            number = ring_number(address) if isinstance(address, IPv6Address) else address
+            number = extract_ipv4(address) if isinstance(address, IPv6Address) else address
             if number in self.universe:
                 holder = f"{_HOLDER}{pod['metadata'].get('uid', name)}"
                 yield PodRecord(f"{name}.{namespace}.{self.domain}", holder, str(address))
@@ -94,11 +94,13 @@ def _pod_key(pod: Mapping[str, Any]) -> tuple[str, str]:
     return pod["metadata"]["namespace"], pod["metadata"]["name"]
 
 
-async def follow_pods(config: Config, node: str, service: NameService, universe: str, log: logging.Logger) -> None:
+async def sync_pod_records(
+    config: ApiConfig, node: str, service: NameService, universe: str, log: logging.Logger
+) -> None:
     """Keep the names of a node's pods registered, until cancelled."""
     names = PodNames(IPv4Network(universe), service.domain)
     query = {"fieldSelector": f"spec.nodeName={node}"}
-    async with Client(config) as client, contextlib.aclosing(watch(client, PODS, trim_pod, query=query)) as events:
+    async with KubeClient(config) as client, contextlib.aclosing(watch(client, PODS, trim_pod, query=query)) as events:
         async for event in events:
             changes = []
             match event:

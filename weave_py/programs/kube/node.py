@@ -15,7 +15,7 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING
 
-from linux.netlink.links import own_addresses
+from linux.netlink.links import list_host_addresses
 from mesh.base.names import InvalidPeerNameError, PeerName, format_peer_name, parse_peer_name
 from weave_py.daemon.assemble import Core
 from weave_py.daemon.component import Component, Detail, Tasks
@@ -23,17 +23,17 @@ from weave_py.daemon.errors import ExposeError
 from weave_py.daemon.timing import TIMING
 from weave_py.host.containers.discovery import EXPOSED
 from weave_py.ipam.interfaces import IpamError
-from weave_py.kube.backoff import delay
-from weave_py.kube.client import Client
-from weave_py.kube.config import Config
+from weave_py.kube.backoff import retry_delay
+from weave_py.kube.client import KubeClient
+from weave_py.kube.config import ApiConfig
 from weave_py.kube.errors import KubeError
 from weave_py.kube.membership import Membership
-from weave_py.kube.peers import is_heard, name_of, peer_addresses, trim_node
-from weave_py.kube.reclaim import Registry
-from weave_py.kube.registry import Listed
+from weave_py.kube.peers import kubelet_is_alive, name_of, peer_addresses, trim_node
+from weave_py.kube.reclaim import PeerRegistry
+from weave_py.kube.registry import RegistryEntry
 from weave_py.kube.resource import NODES
 from weave_py.programs.kube.environment import KubeEnvironment
-from weave_py.programs.kube.names import follow_pods
+from weave_py.programs.kube.names import sync_pod_records
 from weave_py.store.store import Store
 
 if TYPE_CHECKING:
@@ -47,11 +47,11 @@ class Node:
     """This node, whose peer is called `name`. `config` locates the API server, and is None if that is not needed."""
 
     def __init__(
-        self, environment: KubeEnvironment, config: Config | None, name: PeerName, log: logging.Logger
+        self, environment: KubeEnvironment, config: ApiConfig | None, name: PeerName, log: logging.Logger
     ) -> None:
         self._environment = environment
         self._config = config
-        self._own_entry = Listed(format_peer_name(name), environment.node)
+        self._own_entry = RegistryEntry(format_peer_name(name), environment.node)
         self._log = log
         self._rng = Random()
         # Why the API server could not be used; empty if unknown.
@@ -61,13 +61,15 @@ class Node:
         """Return the addresses to dial, and the number of nodes for the first ring. Raises KubeError, StoreError."""
         # Without the restart marker, the router uses the cluster's peers and not the stored ones.
         store.set_running(False)
-        local_ips = await asyncio.to_thread(own_addresses)
+        local_ips = await asyncio.to_thread(list_host_addresses)
         if self._config is None:
             peers = list(self._environment.peers or ())
             return peers, len(set(peers) - local_ips) + 1
         self._api_error = "it does not answer"
-        async with Client(self._config) as api:
-            query = partial(self._query_cluster, Registry(api, self._own_entry, log=self._log), api, store, local_ips)
+        async with KubeClient(self._config) as api:
+            query = partial(
+                self._query_cluster, PeerRegistry(api, self._own_entry, log=self._log), api, store, local_ips
+            )
             if store.ring() is not None:
                 try:
                     return await asyncio.wait_for(query(), TIMING.kube_api_timeout_with_ring)
@@ -91,19 +93,19 @@ class Node:
                         self._api_error = str(error)
                         if failures == 1:
                             self._log.error("Failed to get peers: %s; trying again", error)
-                    await asyncio.sleep(delay(failures, self._rng))
+                    await asyncio.sleep(retry_delay(failures, self._rng))
         raise KubeError(f"Failed to get peers: {self._api_error}")
 
     async def _query_cluster(
-        self, registry: Registry, api: Client, store: Store, local_ips: frozenset[str]
+        self, registry: PeerRegistry, api: KubeClient, store: Store, local_ips: frozenset[str]
     ) -> tuple[list[str], int]:
-        if store.ring() is not None and store.flag(_LISTED_KEY) == _LISTED and await registry.lacks_us():
+        if store.ring() is not None and store.flag(_LISTED_KEY) == _LISTED and await registry.was_own_peer_removed():
             self._discard_ring(store)
         nodes = [trim_node(node) for node in await api.list_all(NODES)]
         peers = self._environment.peers
         if peers is None:
             peers = tuple(peer_addresses(nodes, self._environment.node, local_ips))
-        count = await registry.consensus(nodes) if store.ring() is None else len(peers) + 1
+        count = await registry.choose_consensus_size(nodes) if store.ring() is None else len(peers) + 1
         if any(name_of(node) == self._environment.node for node in nodes):
             store.set_flag(_LISTED_KEY, _LISTED)
         return list(peers), count
@@ -124,8 +126,8 @@ class ClusterMember(Component):
     def __init__(
         self,
         environment: KubeEnvironment,
-        config: Config | None,
-        own_entry: Listed,
+        config: ApiConfig | None,
+        own_entry: RegistryEntry,
         core: Core,
         log: logging.Logger,
     ) -> None:
@@ -142,18 +144,20 @@ class ClusterMember(Component):
         tasks: dict[str, Callable[[], Awaitable[None]]] = {"kube-expose": self._expose_host}
         if self._config is not None:
             tasks["kube-nodes"] = partial(self._watch_nodes, self._config)
-            if self._environment.names and self._core.dns is not None:
+            if self._environment.registers_pod_names and self._core.dns is not None:
                 node, universe = self._environment.node, str(self._ipam.universe)
-                tasks["kube-pod-names"] = partial(follow_pods, self._config, node, self._core.dns, universe, self._log)
+                tasks["kube-pod-names"] = partial(
+                    sync_pod_records, self._config, node, self._core.dns, universe, self._log
+                )
         return tasks
 
     def report(self, detail: Detail) -> "Report":
-        return {} if self._membership is None else {"Cluster": {"Problem": self._membership.trouble}}
+        return {} if self._membership is None else {"Cluster": {"Problem": self._membership.last_error}}
 
-    async def _watch_nodes(self, config: Config) -> None:
-        async with Client(config) as api:
-            registry = Registry(api, self._own_entry, reachable=self._is_reachable, log=self._log)
-            local_ips, discover = await asyncio.to_thread(own_addresses), self._environment.peers is None
+    async def _watch_nodes(self, config: ApiConfig) -> None:
+        async with KubeClient(config) as api:
+            registry = PeerRegistry(api, self._own_entry, reachable=self._is_reachable, log=self._log)
+            local_ips, discover = await asyncio.to_thread(list_host_addresses), self._environment.peers is None
             self._membership = Membership(api, registry, self, local_ips, follow_nodes=discover, log=self._log)
             await self._membership.run()
 
@@ -164,10 +168,12 @@ class ClusterMember(Component):
             try:
                 for request in self._environment.expose:
                     if request.address is not None:
-                        cidr = ipam.cidr(str(request.address))
+                        cidr = ipam.parse_cidr(str(request.address))
                         await ipam.claim(EXPOSED, cidr, no_error_on_unknown=True)
                     else:
-                        cidr = await ipam.allocate(EXPOSED, ipam.subnet(request.subnet) if request.subnet else None)
+                        cidr = await ipam.allocate(
+                            EXPOSED, ipam.parse_subnet(request.subnet) if request.subnet else None
+                        )
                     await self._core.exposure.expose(str(cidr), masquerade=True)
                     self._log.info("This host is %s in the overlay", cidr)
                 return
@@ -197,11 +203,11 @@ class ClusterMember(Component):
             raise KubeError(str(error)) from error
         self._log.info("[kube] %d IPs taken over from %s", count, peer)
 
-    def trouble(self) -> str:
+    def connectivity_problem(self) -> str:
         """Return why pods have no connectivity. A lone router is no problem if no other node is alive."""
         nodes = () if self._membership is None else self._membership.nodes.objects.values()
-        has_others = any(name_of(node) != self._environment.node and is_heard(node) for node in nodes)
-        return self._core.readiness.obstacle() if has_others or not self.has_ring() else ""
+        has_others = any(name_of(node) != self._environment.node and kubelet_is_alive(node) for node in nodes)
+        return self._core.readiness.find_unready_reason() if has_others or not self.has_ring() else ""
 
     def has_ring(self) -> bool:
         return self._ipam.ready

@@ -12,18 +12,18 @@ from threading import Thread
 
 from weave_py.http.listeners import listen
 from weave_py.http.messages import Request, Response
-from weave_py.http.request_policy import Gate
-from weave_py.http.server import Connection, HttpServer
+from weave_py.http.request_policy import RequestPolicy
+from weave_py.http.server import HttpConnection, HttpServer
 
 
-async def _answer_probe(request: Request, connection: Connection) -> Response:
+async def _answer_probe(request: Request, connection: HttpConnection) -> Response:
     return Response("ready to take over\n")
 
 
 @contextlib.contextmanager
-def standing_by(address: str) -> Iterator[None]:
+def answer_probes(address: str) -> Iterator[None]:
     """Answer probes at `host:port`, unless the address is empty or the old router listens there."""
-    server = HttpServer(_answer_probe, Gate())
+    server = HttpServer(_answer_probe, RequestPolicy())
     with asyncio.Runner() as runner:
         with contextlib.suppress(OSError, ValueError):
             runner.run(listen(server, address))

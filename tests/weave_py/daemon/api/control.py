@@ -62,7 +62,7 @@ def free_port() -> int:
 async def served(control: server.Control, *, read_only: bool = False) -> AsyncIterator[str]:
     """The API over this router; yields its address."""
     address = f"127.0.0.1:{free_port()}"
-    runner = await server.listen(server.Api(control).routes(read_only=read_only), address, LOG)
+    runner = await server.listen(server.StatusApi(control).build_routes(read_only=read_only), address, LOG)
     try:
         yield address
     finally:

@@ -110,8 +110,8 @@ async def test_status_of_an_unready_router_is_503() -> None:
 
 async def test_api_is_served_on_a_unix_socket(tmp_path: Path) -> None:
     path = tmp_path / "run" / "weaver.sock"
-    api = server.Api(Captured())
-    runner = await server.listen(api.routes(read_only=False), str(path), LOG)
+    api = server.StatusApi(Captured())
+    runner = await server.listen(api.build_routes(read_only=False), str(path), LOG)
     try:
         assert path.stat().st_mode & 0o777 == 0o600
         environment = {**os.environ, "WEAVE_HTTP_ADDR": str(path)}
@@ -119,7 +119,7 @@ async def test_api_is_served_on_a_unix_socket(tmp_path: Path) -> None:
         process = await asyncio.create_subprocess_exec(*command, env=environment, stdout=subprocess.PIPE)
         assert (await process.communicate())[0] == b"2.8.2"
         with pytest.raises(OSError, match="another router listens on"):
-            await server.listen(api.routes(read_only=False), str(path), LOG)
+            await server.listen(api.build_routes(read_only=False), str(path), LOG)
     finally:
         await runner.cleanup()
 
@@ -130,19 +130,19 @@ async def test_stale_socket_of_a_killed_router_is_replaced(tmp_path: Path) -> No
         [sys.executable, "-c", f"import socket; socket.socket(socket.AF_UNIX).bind({str(path)!r})"], check=True
     )
     assert path.is_socket()
-    runner = await server.listen(server.Api(Captured()).routes(read_only=True), str(path), LOG)
+    runner = await server.listen(server.StatusApi(Captured()).build_routes(read_only=True), str(path), LOG)
     await runner.cleanup()
     other = tmp_path / "precious"
     other.write_text("kept")
     with pytest.raises(FileExistsError, match="is not a socket"):
-        await server.listen(server.Api(Captured()).routes(read_only=True), str(other), LOG)
+        await server.listen(server.StatusApi(Captured()).build_routes(read_only=True), str(other), LOG)
     assert other.read_text() == "kept"
 
 
 @pytest.mark.parametrize("address", ["nonsense", "127.0.0.1:x", "127.0.0.1", "127.0.0.1:65536"])
 async def test_invalid_listen_address_is_refused(address: str) -> None:
     with pytest.raises(ValueError, match="is not host:port"):
-        await server.listen(server.Api(Captured()).routes(read_only=True), address, LOG)
+        await server.listen(server.StatusApi(Captured()).build_routes(read_only=True), address, LOG)
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 
-from dns.service import NameFigures, NameService, NameSettings
+from dns.service import DnsMetrics, NameService
+from dns.settings import NameSettings
 from mesh.base.names import PeerName
 from tests.prometheus import PROGRAMS, needed
 from tests.weave_py.daemon.api.control import LOG, Captured, ask, free_port, parts, raw
@@ -34,13 +35,13 @@ class Unheard:
 
     def unicast(self, destination: int, message: bytes) -> None: ...
     def broadcast(self, message: bytes) -> None: ...
-    def neighbours(self, message: bytes) -> None: ...
+    def send_to_neighbours(self, message: bytes) -> None: ...
 
 
 @contextlib.asynccontextmanager
 async def served(*, ipam: Ipam | None = None, names: NameService | None = None) -> AsyncIterator[str]:
     """The HTTP API with these services; yields its address."""
-    routes = server.Api(Captured()).routes(read_only=False)
+    routes = server.StatusApi(Captured()).build_routes(read_only=False)
     if ipam is not None:
         addresses.add_routes(routes, ipam, "", ipam.rejoin)
     else:
@@ -241,9 +242,9 @@ def samples(text: str) -> dict[str, float]:
     return {name: float(value) for name, _, value in rows}
 
 
-def name_figures(own: int) -> NameFigures:
+def name_figures(own: int) -> DnsMetrics:
     """Figures of a name service that did something."""
-    return NameFigures(own, 9, {"udp-queries": 9}, 2, [(0.01, 3), (math.inf, 1)], 1.5)
+    return DnsMetrics(own, 9, {"udp-queries": 9}, 2, [(0.01, 3), (math.inf, 1)], 1.5)
 
 
 @pytest.mark.parametrize("name", ["3-nodes-ready", "dns-entries", "encrypted", "pending"])

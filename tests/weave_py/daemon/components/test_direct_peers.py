@@ -23,8 +23,10 @@ async def test_failed_write_of_peers_is_retried_and_logged_once(
             raise failures.pop()
         stored.put_nowait(peers)
 
-    maker = SimpleNamespace(targets=["kept", "forgotten"])
-    service: Any = SimpleNamespace(router=SimpleNamespace(maker=maker), forget=lambda peers: maker.targets.pop())
+    maker = SimpleNamespace(direct_peers=["kept", "forgotten"])
+    service: Any = SimpleNamespace(
+        router=SimpleNamespace(connection_maker=maker), forget=lambda peers: maker.direct_peers.pop()
+    )
     store: Any = SimpleNamespace(set_direct_peers=write)
     direct_peers.DirectPeers([], service, store, logging.getLogger("peers")).forget(["forgotten"])
     assert await asyncio.wait_for(stored.get(), 60) == ["kept"]

@@ -23,7 +23,7 @@ from weave_py.daemon.components.exposure import Exposure
 from weave_py.daemon.errors import ExposeError
 from weave_py.host.bridge.device import ensure_bridge
 from weave_py.host.bridge.expose import add_address
-from weave_py.host.firewall.rules import Plan
+from weave_py.host.firewall.rules import FirewallPlan
 from weave_py.store.store import Store
 
 START = 60.0
@@ -175,7 +175,7 @@ def test_dns_address_persists_without_being_exposed(tmp_path: Path) -> None:
             for path in tmp_path.glob("weave*"):
                 path.unlink()
         store = Store(str(tmp_path / "weave"))
-        exposure = Exposure(Plan("weave"), store, logging.getLogger("test"))
+        exposure = Exposure(FirewallPlan("weave"), store, logging.getLogger("test"))
         await exposure.load()
         if "serve" in steps:
             await exposure.set_dns_address("10.32.0.9/12")

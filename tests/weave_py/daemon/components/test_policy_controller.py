@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from weave_py.cni.errors import TRY_AGAIN_LATER, CniError
-from weave_py.daemon.components.policy_controller import PolicyClient
+from weave_py.daemon.components.policy_client import PolicyClient
 
 POD = {"IgnoreUnknown": "1", "K8S_POD_NAMESPACE": "shop", "K8S_POD_NAME": "db", "K8S_POD_UID": "u", "interface": "c/e"}
 
@@ -34,8 +34,8 @@ async def answering(path: Path, answer: Any) -> AsyncIterator[list[Any]]:
 async def test_pod_start_and_release_are_sent_to_npc(tmp_path: Path) -> None:
     async with answering(tmp_path / "s", {"ok": True}) as queries:
         policy = PolicyClient(str(tmp_path / "s"))
-        await policy.ready(["10.32.0.5"], POD)
-        await policy.gone(POD)
+        await policy.wait_until_enforced(["10.32.0.5"], POD)
+        await policy.report_removal(POD)
     identity = {"namespace": "shop", "name": "db", "uid": "u", "interface": "c/e"}
     assert queries == [{"wait": ["10.32.0.5"], **identity}, {"release": True, **identity}]
 
@@ -43,27 +43,29 @@ async def test_pod_start_and_release_are_sent_to_npc(tmp_path: Path) -> None:
 async def test_container_outside_kubernetes_does_not_wait(tmp_path: Path) -> None:
     policy = PolicyClient(str(tmp_path / "nobody"))
     # podman names its container, too, but no namespace.
-    await policy.ready(["10.32.0.5"], {"IgnoreUnknown": "1", "K8S_POD_NAME": "of podman"})
-    await policy.gone({})
+    await policy.wait_until_enforced(["10.32.0.5"], {"IgnoreUnknown": "1", "K8S_POD_NAME": "of podman"})
+    await policy.report_removal({})
 
 
 @pytest.mark.parametrize("answer", [{"ok": False, "reason": "not yet"}, {"error": "what"}, [], None])
 async def test_refusal_makes_the_runtime_retry(tmp_path: Path, answer: Any) -> None:
     async with answering(tmp_path / "s", answer):
         with pytest.raises(CniError) as raised:
-            await PolicyClient(str(tmp_path / "s"), start_timeout=0).ready(["10.32.0.5"], POD)
+            await PolicyClient(str(tmp_path / "s"), start_timeout=0).wait_until_enforced(["10.32.0.5"], POD)
     assert raised.value.code == TRY_AGAIN_LATER
 
 
 async def test_absent_npc_makes_the_runtime_retry(tmp_path: Path) -> None:
     with pytest.raises(CniError, match="weave-npc does not answer") as raised:
-        await PolicyClient(str(tmp_path / "nobody"), start_timeout=0).ready(["10.32.0.5"], POD)
+        await PolicyClient(str(tmp_path / "nobody"), start_timeout=0).wait_until_enforced(["10.32.0.5"], POD)
     assert raised.value.code == TRY_AGAIN_LATER
 
 
 async def test_pod_waits_for_a_starting_npc(tmp_path: Path) -> None:
     """When a node's weave pod is replaced, the router and weave-npc start at the same time."""
-    waiting = asyncio.create_task(PolicyClient(str(tmp_path / "s"), start_timeout=20).ready(["10.32.0.5"], POD))
+    waiting = asyncio.create_task(
+        PolicyClient(str(tmp_path / "s"), start_timeout=20).wait_until_enforced(["10.32.0.5"], POD)
+    )
     await asyncio.sleep(0.3)
     async with answering(tmp_path / "s", {"ok": False, "reason": "not all is known yet"}) as queries:
         while not queries:

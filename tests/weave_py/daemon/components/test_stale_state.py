@@ -3,21 +3,21 @@
 import pytest
 
 from weave_py.daemon.components.stale_state import find_stale_leases, find_stale_names
-from weave_py.host.containers.discovery import EXPOSED, Attached
-from weave_py.ipam.interfaces import Cidr, Owned
+from weave_py.host.containers.discovery import EXPOSED, AttachedContainer
+from weave_py.ipam.interfaces import Cidr, Lease
 from weave_py.ipam.ranges import Subnet
 
 ONE, TWO, SIX = "10.32.0.1", "10.32.0.2", "fd00::a20:1"
 OLD_ID, NEW_ID = "a" * 64, "b" * 64
 
 
-def attached(ident: str, *addresses: str, port: str = "vethwepl1") -> Attached:
+def attached(ident: str, *addresses: str, port: str = "vethwepl1") -> AttachedContainer:
     cidrs = tuple(f"{each}/108" if ":" in each else f"{each}/12" for each in addresses)
-    return Attached(ident, port, f"/run/netns/{ident}", None, "ethwe", "", cidrs)
+    return AttachedContainer(ident, port, f"/run/netns/{ident}", None, "ethwe", "", cidrs)
 
 
-def lease(address: str, *, is_container: bool = True) -> Owned:
-    return Owned(is_container, (Cidr.parse(f"{address}/12"),))
+def lease(address: str, *, is_container: bool = True) -> Lease:
+    return Lease(is_container, (Cidr.parse(f"{address}/12"),))
 
 
 def identifiers(path: str) -> set[str]:
@@ -47,7 +47,7 @@ LEASES = {
 
 @pytest.mark.parametrize(("owned", "found", "expected"), LEASES.values(), ids=LEASES)
 def test_lease_is_stale_only_if_the_bridge_contradicts_it(
-    owned: dict[str, Owned], found: list[Attached], expected: list[str]
+    owned: dict[str, Lease], found: list[AttachedContainer], expected: list[str]
 ) -> None:
     stale = find_stale_leases(owned, found, Subnet.parse("10.32.0.0/12"), identifiers)
     assert [holder for holder, _ in stale] == expected

@@ -15,7 +15,7 @@ from tests.namespaces import namespace, within
 from weave_py.config.settings import Settings
 from weave_py.daemon.datapaths.assembly import build_datapaths
 from weave_py.daemon.datapaths.builders import BUILDERS
-from weave_py.daemon.datapaths.setup import prepare
+from weave_py.daemon.datapaths.setup import prepare_host_datapath
 
 LOG = logging.getLogger("test.assembly")
 OURSELF, NEIGHBOUR = PeerName(0x020000000001), PeerName(2)
@@ -25,16 +25,16 @@ class RecordingTable:
     def __init__(self):
         self.owners = {}
 
-    def address(self, mac, owner):
+    def set_mac_owner(self, mac, owner):
         self.owners[mac] = owner
 
-    def seen(self, mac):
+    def read_last_seen(self, mac):
         return 0.0
 
-    def routes(self, peers):
+    def set_routes(self, peers):
         return ()
 
-    def flood(self, source, hops):
+    def set_flood_hops(self, source, hops):
         pass
 
 
@@ -91,12 +91,12 @@ def test_third_data_path_is_announced_selected_reported_and_closed(flags, overla
 
             connection = overlay.prepare_connection(params({"Overlays": "pigeon"}), Recorder())
             connection.confirm()
-            pigeon.events.established()
+            pigeon.events.on_established()
             assert connection.attrs()["name"] == "pigeon"
             assert datapaths.find_cipher(NEIGHBOUR) == "wax seal"
             assert datapaths.read_traffic() == {NEIGHBOUR: LinkTraffic(bytes_in=7, frames_in=1)}
 
-            pigeon.sink.captured(ip(mac(2), mac(1)))
+            pigeon.sink.on_captured(ip(mac(2), mac(1)))
             assert pigeon.table.owners == {mac(1): OURSELF}
 
             report = datapaths.report()
@@ -115,6 +115,6 @@ def test_third_data_path_is_announced_selected_reported_and_closed(flags, overla
             datapaths.close()
 
     with namespace() as netns:
-        host = within(netns, lambda: prepare(settings, OURSELF, LOG))
+        host = within(netns, lambda: prepare_host_datapath(settings, OURSELF, LOG))
         within(netns, lambda: asyncio.run(exercise(host)))
     assert pigeon.calls == [("confirm",), ("passwords", [b"secret"]), ("drop", NEIGHBOUR), ("close",)]

@@ -3,7 +3,7 @@
 import pytest
 
 from weave_py.daemon.datapaths.auto_mtu import choose_mtu
-from weave_py.host.containers.mtu import Underlay
+from weave_py.host.containers.mtu import UnderlayLink
 
 
 @pytest.mark.parametrize(
@@ -20,8 +20,8 @@ from weave_py.host.containers.mtu import Underlay
     ],
 )
 def test_auto_mtu_fits_the_underlay_and_keeps_ipv6(underlay: int, v6: bool, esp: bool, chosen: int) -> None:
-    assert choose_mtu([Underlay(underlay, v6)], esp=esp) == chosen
-    assert choose_mtu([Underlay(9500, False), Underlay(underlay, v6)], esp=esp) == chosen
+    assert choose_mtu([UnderlayLink(underlay, v6)], esp=esp) == chosen
+    assert choose_mtu([UnderlayLink(9500, False), UnderlayLink(underlay, v6)], esp=esp) == chosen
 
 
 def test_auto_mtu_without_an_underlay_is_the_default() -> None:

@@ -10,17 +10,17 @@ from functools import partial
 import pytest
 
 from fastdp.inherited import InheritedPrograms
-from fastdp.ipsec import problem
+from fastdp.ipsec import find_esp_problem
 from fastdp.kernel import KernelError
-from fastdp.maps import KEY, Config
-from fastdp.maps import host as packed
+from fastdp.maps import KEY, ProgramConfig
+from fastdp.maps import pack_host as packed
 from linux.errors import HostError
 from mesh.base.names import PeerName
 from tests.namespaces import namespace, run, within
 from weave_py.config.settings import Settings
 from weave_py.daemon.datapaths import setup as host_datapath
 from weave_py.daemon.datapaths.inherited import retire_datapath
-from weave_py.daemon.datapaths.setup import HostDatapath, preload, prepare
+from weave_py.daemon.datapaths.setup import HostDatapath, preload_programs, prepare_host_datapath
 from weave_py.host.vxlan import per_peer as peer_vxlan
 
 LOG = logging.getLogger("test.ports")
@@ -34,7 +34,7 @@ def settings(*flags: str, password: str = "") -> Settings:
 def set_up(*flags: str, password: str = "") -> tuple[HostDatapath, str]:
     """Return what `prepare` has set up in a new namespace, and its list of links."""
     with namespace() as host:
-        result = within(host, lambda: prepare(settings(*flags, password=password), NAME, LOG))
+        result = within(host, lambda: prepare_host_datapath(settings(*flags, password=password), NAME, LOG))
         links = run("ip", "-n", host, "-d", "link")
         os.close(result.tap)
         if result.kernel is not None:
@@ -54,11 +54,11 @@ def test_default_setup_attaches_programs_to_an_isolated_flooding_vxlan_port() ->
 def test_preloaded_programs_do_not_replace_the_maps_of_an_earlier_router():
     with namespace() as netns:
         for earlier in (None, 0x123):
-            programs = within(netns, lambda: preload(settings()))
-            result = within(netns, partial(prepare, settings(), NAME, LOG, programs))
-            assert programs is not None and result.former == earlier
+            programs = within(netns, lambda: preload_programs(settings()))
+            result = within(netns, partial(prepare_host_datapath, settings(), NAME, LOG, programs))
+            assert programs is not None and result.previous_short_id == earlier
             assert (result.kernel.loaded is programs) == (earlier is None)
-            result.kernel.maps["config"].set(KEY.pack(0), Config(0x123, 0, 1, 2, 3).pack())
+            result.kernel.maps["config"].set(KEY.pack(0), ProgramConfig(0x123, 0, 1, 2, 3).pack())
             result.kernel.close()
             os.close(result.tap)
 
@@ -67,22 +67,24 @@ def test_preloaded_programs_do_not_replace_the_maps_of_an_earlier_router():
 def test_inherited_fastdp_forwards_until_sleeve_is_up(encrypted_before: bool) -> None:
     """The short id is inherited too. With encryption nothing is, since frames would leave as cleartext."""
     with namespace() as netns:
-        first = within(netns, lambda: prepare(settings(), NAME, LOG))
+        first = within(netns, lambda: prepare_host_datapath(settings(), NAME, LOG))
         assert first.kernel is not None and first.inherited is None
-        first.kernel.maps["config"].set(KEY.pack(0), Config(0x123, 0, 1, 2, 3).pack())
+        first.kernel.maps["config"].set(KEY.pack(0), ProgramConfig(0x123, 0, 1, 2, 3).pack())
         first.kernel.maps["sources"].set(packed("10.0.0.2"), KEY.pack(1))
         first.kernel.close()
         os.close(first.tap)
-        second = within(netns, lambda: prepare(settings("--no-fastdp"), NAME, LOG))
+        second = within(netns, lambda: prepare_host_datapath(settings("--no-fastdp"), NAME, LOG))
         os.close(second.tap)
-        assert second.inherited == InheritedPrograms(0x123, frozenset({"10.0.0.2"})) and second.former == 0x123
+        assert (
+            second.inherited == InheritedPrograms(0x123, frozenset({"10.0.0.2"})) and second.previous_short_id == 0x123
+        )
         assert "vxlan-6784" in run("ip", "-n", netns, "link")
         if encrypted_before:
             run("ip", "netns", "exec", netns, "nft", "add table inet weave_esp")
         flags = settings("--no-fastdp", password="" if encrypted_before else "secret")
-        third = within(netns, lambda: prepare(flags, NAME, LOG))
+        third = within(netns, lambda: prepare_host_datapath(flags, NAME, LOG))
         os.close(third.tap)
-        assert third.inherited is None and third.former is None
+        assert third.inherited is None and third.previous_short_id is None
         assert "vxlan-6784" not in run("ip", "-n", netns, "link")
 
 
@@ -116,7 +118,7 @@ def test_programs_load_under_a_small_memlock_limit() -> None:
     ("flags", "password", "fast"),
     [
         (("--no-fastdp",), "", False),
-        ((), "secret", not problem()),
+        ((), "secret", not find_esp_problem()),
         (("--trusted-subnets", "10.0.0.0/8"), "secret", True),
         (("--mtu", "8950"), "", True),
     ],
@@ -145,7 +147,7 @@ def test_kernel_without_ebpf_falls_back_to_per_peer_vxlan_and_then_sleeve(
     assert "vxlan" not in links and "vethwe-ctl" not in links, "the first peer's device is made when it connects"
     assert "with a device for each: no BPF: Operation not permitted" in caplog.text
     caplog.clear()
-    monkeypatch.setattr(peer_vxlan, "make", refuse_devices)
+    monkeypatch.setattr(peer_vxlan, "create_device", refuse_devices)
     with caplog.at_level("WARNING"):
         result, links = set_up()
     assert result.kernel is None and result.devices is None and result.mtu == 65521
@@ -161,7 +163,7 @@ def test_weave_nets_vxlan_device_is_removed_for_per_peer_vxlan(monkeypatch: pyte
     with namespace() as host:
         run("ip", "-n", host, "link", "add", "vxlan-6784", "type", "vxlan", "external", "dstport", "6784")
         run("ip", "-n", host, "link", "set", "vxlan-6784", "up")
-        result = within(host, lambda: prepare(settings(), NAME, LOG))
+        result = within(host, lambda: prepare_host_datapath(settings(), NAME, LOG))
         assert result.devices is not None and "vxlan-6784" not in run("ip", "-n", host, "link")
         os.close(result.tap)
 
@@ -172,7 +174,7 @@ def test_weave_nets_vxlan_device_is_replaced_by_a_bridge_port() -> None:
         run("ip", "-n", host, "link", "add", "vxlan-6784", "type", "vxlan", "external", "dstport", "6784")
         run("ip", "-n", host, "link", "set", "vxlan-6784", "up")
         before = run("ip", "-n", host, "-o", "link", "show", "vxlan-6784").partition(":")[0]
-        result = within(host, lambda: prepare(settings(), NAME, LOG))
+        result = within(host, lambda: prepare_host_datapath(settings(), NAME, LOG))
         assert result.kernel is not None
         after = run("ip", "-n", host, "-o", "link", "show", "vxlan-6784")
         assert after.partition(":")[0] != before and "master weave" in after
@@ -180,7 +182,7 @@ def test_weave_nets_vxlan_device_is_replaced_by_a_bridge_port() -> None:
         result.kernel.close()
 
 
-@pytest.mark.skipif(not problem(), reason="this kernel has ESP: nothing is refused for want of it")
+@pytest.mark.skipif(not find_esp_problem(), reason="this kernel has ESP: nothing is refused for want of it")
 def test_encrypted_mesh_without_esp_logs_why_it_uses_sleeve(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level("WARNING"):
         result, _ = set_up(password="secret")

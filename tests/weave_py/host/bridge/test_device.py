@@ -16,10 +16,10 @@ from tests.weave_py.host.views import links, port_flags, setting
 from weave_py.host.bridge.device import (
     MAX_TAP_MTU,
     BridgeType,
-    bridge_mac,
-    bridge_type,
     classify_devices,
     ensure_bridge,
+    get_bridge_mac,
+    get_bridge_type,
 )
 from weave_py.host.bridge.tap import TAP_NAME, open_tap
 
@@ -54,11 +54,11 @@ def test_bridge_type_follows_from_the_device_kinds(
 
 def test_bridge_is_created_once_and_then_corrected() -> None:
     with namespace() as host:
-        assert within(host, lambda: bridge_type("weave")) is BridgeType.NONE
-        assert within(host, lambda: bridge_mac("weave")) is None
+        assert within(host, lambda: get_bridge_type("weave")) is BridgeType.NONE
+        assert within(host, lambda: get_bridge_mac("weave")) is None
         for _ in range(2):
             within(host, lambda: ensure_bridge("weave", MAC, MAX_TAP_MTU))
-        assert within(host, lambda: bridge_type("weave")) is BridgeType.BRIDGE
+        assert within(host, lambda: get_bridge_type("weave")) is BridgeType.BRIDGE
         index = links(host)["weave"]["ifindex"]
         run("ip", "-n", host, "link", "set", "weave", "down", "mtu", "1400", "address", "0a:00:00:00:00:02")
         run("ip", "-n", host, "link", "set", "weave", "type", "bridge", "stp_state", "1", "mcast_snooping", "1")
@@ -68,7 +68,7 @@ def test_bridge_is_created_once_and_then_corrected() -> None:
         assert "UP" in made["flags"]
         flags = made["linkinfo"]["info_data"]
         assert (flags["stp_state"], flags["forward_delay"], flags["mcast_snooping"]) == (0, 0, 0)
-        assert within(host, lambda: bridge_mac("weave")) == MAC
+        assert within(host, lambda: get_bridge_mac("weave")) == MAC
 
 
 def test_bridge_has_its_mac_address_from_creation() -> None:

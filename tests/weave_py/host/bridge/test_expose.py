@@ -7,16 +7,16 @@ from pathlib import Path
 import pytest
 
 from linux.errors import HostError
-from linux.netlink.routes import overlap
+from linux.netlink.routes import find_route_overlap
 from tests.namespaces import namespace, run, within
 from tests.vectors import ROOT
 from tests.weave_py.host.iptables import LEGACY, NATIVE, iptables, works
 from tests.weave_py.host.views import addresses, ruleset, watching
 from weave_py.host.bridge.device import ensure_bridge
-from weave_py.host.bridge.expose import expose, hide, on_bridge
+from weave_py.host.bridge.expose import expose_address, hide_address, list_bridge_addresses
 from weave_py.host.containers.attach import attach
-from weave_py.host.firewall.rules import Plan, Rules
-from weave_py.host.reset import reset
+from weave_py.host.firewall.rules import Firewall, FirewallPlan
+from weave_py.host.reset import reset_host
 
 MAC = "00:00:00:00:00:01"
 ONE, SECOND, OTHER = (IPv4Interface(text) for text in ("10.32.0.2/12", "10.32.0.3/12", "10.33.7.1/24"))
@@ -30,30 +30,30 @@ def host() -> Iterator[str]:
 
 
 def test_exposed_host_equals_the_weave_net_capture(host: str) -> None:
-    rules = Rules(Plan("weave"))
+    rules = Firewall(FirewallPlan("weave"))
     for _ in range(2):
-        within(host, lambda: expose(rules, ONE, True))
+        within(host, lambda: expose_address(rules, ONE, True))
     captured = (ROOT / "api/ip-addr.host1-exposed.txt").read_text()
     line = "inet 10.32.0.2/12 brd 10.47.255.255 scope global weave"
     assert line in captured
     assert line in run("ip", "-n", host, "addr")
     route = (ROOT / "api/ip-route.host1-exposed.txt").read_text().splitlines()[0].strip()
     assert run("ip", "-n", host, "route").replace(" linkdown", "").strip() == route
-    assert within(host, lambda: on_bridge("weave")) == (ONE,)
-    assert within(host, lambda: hide(rules, ONE))
-    assert not within(host, lambda: hide(rules, ONE))
+    assert within(host, lambda: list_bridge_addresses("weave")) == (ONE,)
+    assert within(host, lambda: hide_address(rules, ONE))
+    assert not within(host, lambda: hide_address(rules, ONE))
     assert run("ip", "-n", host, "route") == ""
     assert rules.plan.exposed == {}
 
 
 def test_hiding_one_address_keeps_the_other_in_its_subnet(host: str) -> None:
-    rules = Rules(Plan("weave"))
+    rules = Firewall(FirewallPlan("weave"))
     for address in (ONE, SECOND, OTHER):
-        within(host, lambda address=address: expose(rules, address, True))  # type: ignore[misc]
-    within(host, lambda: hide(rules, ONE))
+        within(host, lambda address=address: expose_address(rules, address, True))  # type: ignore[misc]
+    within(host, lambda: hide_address(rules, ONE))
     assert addresses(host, "weave") == {"10.32.0.3/12", "10.33.7.1/24"}
     assert "10.32.0.0/12" in ruleset(host)
-    within(host, lambda: hide(rules, SECOND))
+    within(host, lambda: hide_address(rules, SECOND))
     assert "10.32.0.0/12" not in ruleset(host)
 
 
@@ -62,16 +62,16 @@ def test_exposed_address_is_announced_by_gratuitous_arp(host: str) -> None:
         within(host, lambda: attach(container, [ip_interface("10.32.0.9/12")]))
 
         with watching(container) as sock:
-            within(host, lambda: expose(Rules(Plan("weave")), ONE, True))
+            within(host, lambda: expose_address(Firewall(FirewallPlan("weave")), ONE, True))
             assert sock.recv(100)[22:42] == bytes.fromhex("000000000001") + ONE.ip.packed + b"\xff" * 6 + ONE.ip.packed
 
 
 def test_without_a_bridge_nothing_is_exposed() -> None:
     with namespace() as empty:
-        assert within(empty, lambda: on_bridge("weave")) == ()
+        assert within(empty, lambda: list_bridge_addresses("weave")) == ()
         with pytest.raises(HostError, match="bridge weave does not exist: is the router running"):
-            within(empty, lambda: expose(Rules(Plan("weave")), ONE, True))
-        assert not within(empty, lambda: hide(Rules(Plan("weave")), ONE))
+            within(empty, lambda: expose_address(Firewall(FirewallPlan("weave")), ONE, True))
+        assert not within(empty, lambda: hide_address(Firewall(FirewallPlan("weave")), ONE))
 
 
 @pytest.mark.parametrize(
@@ -89,7 +89,7 @@ def test_overlapping_route_is_reported(host: str, wanted: str, problem: str | No
     run("ip", "-n", host, "route", "add", "10.40.0.0/16", "dev", "lo")
     run("ip", "-n", host, "route", "add", "default", "dev", "lo")
     run("ip", "-n", host, "addr", "add", "10.50.0.1/16", "dev", "weave")
-    found = within(host, lambda: overlap(IPv4Interface(wanted), "weave"))
+    found = within(host, lambda: find_route_overlap(IPv4Interface(wanted), "weave"))
     assert (None if found is None else str(found)) == problem
 
 
@@ -97,20 +97,20 @@ def test_blackhole_route_overlaps_with_and_without_a_bridge(host: str) -> None:
     """Calico leaves such routes behind; the remedy is a command that removes the route."""
     run("ip", "-n", host, "route", "add", "blackhole", "10.42.139.128/26")
     for bridge in ("weave", "none"):
-        found = within(host, lambda bridge=bridge: overlap(IPv4Interface("10.32.0.0/12"), bridge))  # type: ignore[misc]
+        found = within(host, lambda bridge=bridge: find_route_overlap(IPv4Interface("10.32.0.0/12"), bridge))  # type: ignore[misc]
         assert str(found) == "Network 10.32.0.0/12 overlaps with existing route 10.42.139.128/26 on host"
         assert found.remedy.endswith(": ip route del blackhole 10.42.139.128/26")
     run("ip", "-n", host, *found.remedy.rpartition(": ip ")[2].split())
-    assert within(host, lambda: overlap(IPv4Interface("10.32.0.0/12"), "weave")) is None
+    assert within(host, lambda: find_route_overlap(IPv4Interface("10.32.0.0/12"), "weave")) is None
 
 
 def test_split_default_route_is_not_an_overlap(host: str) -> None:
     """VPNs install two /1 routes to override the host's default route."""
     for half in ("0.0.0.0/1", "128.0.0.0/1"):
         run("ip", "-n", host, "route", "add", half, "dev", "weave")
-    assert within(host, lambda: overlap(IPv4Interface("10.32.0.0/12"), "lo")) is None
+    assert within(host, lambda: find_route_overlap(IPv4Interface("10.32.0.0/12"), "lo")) is None
     run("ip", "-n", host, "route", "add", "10.0.0.0/8", "dev", "weave")
-    found = within(host, lambda: overlap(IPv4Interface("10.32.0.0/12"), "lo"))
+    found = within(host, lambda: find_route_overlap(IPv4Interface("10.32.0.0/12"), "lo"))
     assert (found.routes, found.suggestion) == (("10.0.0.0/8 dev weave",), "172.30.0.0/16")
 
 
@@ -135,10 +135,10 @@ def test_reset_leaves_the_host_as_it_was(tmp_path: Path, program: str | None) ->
         filtered = "" if program is None else iptables(host, program, "-S")
         within(host, lambda: ensure_bridge("weave", MAC, 1400))
         within(host, lambda: attach(container, [ip_interface("10.32.0.9/12")]))
-        rules = Rules(Plan("weave", control_port=6784))
-        within(host, lambda: expose(rules, ONE, True))
+        rules = Firewall(FirewallPlan("weave", control_port=6784))
+        within(host, lambda: expose_address(rules, ONE, True))
         assert state(host) != before
-        within(host, lambda: reset("weave"))
+        within(host, lambda: reset_host("weave"))
         assert state(host) == before
         assert state(container) == inside
         assert program is None or iptables(host, program, "-S") == filtered

@@ -3,9 +3,9 @@
 import logging
 
 from lab.net import run
-from linux.netns import inside
+from linux.netns import run_in_namespace
 from tests.namespaces import namespace
-from weave_py.host.bridge.fdb import LearnedAddresses
+from weave_py.host.bridge.fdb import SleevePortFdb
 
 MAC = "0a:01:02:03:04:05"
 
@@ -20,12 +20,12 @@ def test_fdb_entry_on_the_sleeve_port_is_deleted() -> None:
         run("bridge", "-n", host, "fdb", "replace", MAC, "dev", "vethwe-sleeve", "master", "dynamic")
 
         def forget(mac: str) -> tuple[bool, bool]:
-            learned = LearnedAddresses(logging.getLogger("test"))
+            learned = SleevePortFdb(logging.getLogger("test"))
             raw = bytes.fromhex(mac.replace(":", ""))
-            return learned.forget(raw), learned.forget(raw)
+            return learned.delete_entry(raw), learned.delete_entry(raw)
 
-        assert inside(f"/run/netns/{host}", lambda: forget(MAC)) == (True, False)
+        assert run_in_namespace(f"/run/netns/{host}", lambda: forget(MAC)) == (True, False)
         assert MAC not in run("bridge", "-n", host, "fdb")
         run("bridge", "-n", host, "fdb", "replace", MAC, "dev", "other", "master", "dynamic")
-        assert inside(f"/run/netns/{host}", lambda: forget(MAC)) == (False, False)
+        assert run_in_namespace(f"/run/netns/{host}", lambda: forget(MAC)) == (False, False)
         assert MAC in run("bridge", "-n", host, "fdb"), "a container's own port keeps it"

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from linux.errors import HostError
-from linux.netlink.links import ports
+from linux.netlink.links import list_bridge_ports
 from linux.netlink.rtnetlink import Address, Route
 from linux.nft import readback
 from linux.nft.ruleset import Hook, Transaction
@@ -19,8 +19,8 @@ from tests.namespaces import namespace, run, within
 from tests.weave_py.host.views import addresses, links, port_flags, ruleset, setting, watching
 from weave_py.host.bridge.device import ensure_bridge
 from weave_py.host.containers.attach import Attachment, attach, derive_veth_names, detach
-from weave_py.host.containers.discovery import containers
-from weave_py.host.reset import reset
+from weave_py.host.containers.discovery import list_containers
+from weave_py.host.reset import reset_host
 
 MAC = "0a:00:00:00:00:01"
 MTU = 1400
@@ -259,7 +259,7 @@ def test_foreign_rules_in_the_table_stay(pair: Pair) -> None:
     within(pair.container, foreign)
     pair.attach(ONE)
     pair.detach()
-    assert within(pair.container, lambda: readback.chains("weave")) == ("theirs",)
+    assert within(pair.container, lambda: readback.list_chains("weave")) == ("theirs",)
 
 
 def test_equal_identities_do_not_take_each_others_interface(pair: Pair) -> None:
@@ -330,7 +330,7 @@ def test_concurrent_attaches_of_one_container_are_serialised(pair: Pair) -> None
 
 
 def ports_of(pair: Pair) -> list[str]:
-    return [port.name for port in within(pair.host, lambda: ports("weave"))]
+    return [port.name for port in within(pair.host, lambda: list_bridge_ports("weave"))]
 
 
 def test_interface_names_fit_and_differ() -> None:
@@ -346,12 +346,12 @@ def test_containers_with_equal_indices_are_distinguished_by_namespace(pair: Pair
         within(foreign_host, lambda: ensure_bridge("weave", MAC, MTU))
         within(foreign_host, lambda: attach(foreign_container, [OTHER]))
         made = pair.attach(ONE, SIX)
-        (found,) = within(pair.host, lambda: containers("weave"))
+        (found,) = within(pair.host, lambda: list_containers("weave"))
         assert (found.port, found.interface, found.mac) == (made.host_interface, "ethwe", made.mac)
         assert found.namespace == f"/run/netns/{pair.container}"
         assert set(found.cidrs) == {"10.32.0.5/12", "fd00::5/64"}
         assert ports_of(pair) == [made.host_interface]
-        assert within(pair.host, lambda: containers("none")) == []
+        assert within(pair.host, lambda: list_containers("none")) == []
 
 
 def test_reset_removes_what_was_made_and_nothing_else(pair: Pair) -> None:
@@ -364,10 +364,10 @@ def test_reset_removes_what_was_made_and_nothing_else(pair: Pair) -> None:
     within(pair.host, rules)
     run("ip", "-n", pair.host, "link", "add", "vethwe-bridge", "type", "veth", "peer", "name", "vethwe-pcap")
     run("ip", "-n", pair.host, "link", "add", "mine", "type", "veth", "peer", "name", "yours")
-    removed = within(pair.host, lambda: reset("weave"))
+    removed = within(pair.host, lambda: reset_host("weave"))
     assert set(removed) - {"vethwe-bridge", "vethwe-pcap"} == {"weave", made.host_interface, "table inet weave"}
     assert set(links(pair.host)) == {"lo", "mine", "yours"}
     assert set(links(pair.container)) == {"lo"}
     assert pair.rules() == ""
-    assert within(pair.host, readback.tables) == ("theirs",)
-    assert within(pair.host, lambda: reset("weave")) == []
+    assert within(pair.host, readback.list_tables) == ("theirs",)
+    assert within(pair.host, lambda: reset_host("weave")) == []

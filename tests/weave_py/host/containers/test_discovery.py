@@ -14,8 +14,8 @@ from tests.namespaces import namespace, run, within
 from weave_py.host.bridge.device import ensure_bridge
 from weave_py.host.bridge.expose import add_address
 from weave_py.host.containers.attach import attach
-from weave_py.host.containers.discovery import EXPOSED, _read_container_id, ident_of, scan
-from weave_py.host.containers.etc_hosts import full_name
+from weave_py.host.containers.discovery import EXPOSED, _read_container_id, identify_target, scan_bridge
+from weave_py.host.containers.etc_hosts import read_fqdn
 
 MAC = "0a:00:00:00:00:01"
 ONE = ip_interface("10.32.0.5/12")
@@ -33,17 +33,17 @@ def test_scan_lists_this_host_and_a_named_namespace(host: str) -> None:
         made = within(host, lambda: attach(container, [ONE]))
         add_address_of_host = ip_interface("10.32.0.1/12")
         within(host, lambda: add_address("weave", add_address_of_host))  # type: ignore[arg-type]
-        ours, found = within(host, lambda: scan("weave"))
+        ours, found = within(host, lambda: scan_bridge("weave"))
         assert (ours.ident, ours.port, ours.mac, ours.cidrs) == (EXPOSED, "weave", MAC, ("10.32.0.1/12",))
         assert (found.ident, found.port, found.interface) == (container, made.host_interface, "ethwe")
         assert (found.mac, found.cidrs, found.pid) == (made.mac, ("10.32.0.5/12",), None)
         assert found.namespace == f"/run/netns/{container}"
-        assert ident_of(container) == container
+        assert identify_target(container) == container
 
 
 def test_host_without_a_bridge_yields_nothing() -> None:
     with namespace() as host:
-        assert within(host, lambda: scan("weave")) == []
+        assert within(host, lambda: scan_bridge("weave")) == []
 
 
 def test_unnamed_namespace_is_identified_by_its_inode(host: str) -> None:
@@ -51,10 +51,10 @@ def test_unnamed_namespace_is_identified_by_its_inode(host: str) -> None:
         try:
             inode = wait_for_own_namespace(process.pid)
             within(host, lambda: attach(str(process.pid), [ONE]))
-            _, found = within(host, lambda: scan("weave"))
+            _, found = within(host, lambda: scan_bridge("weave"))
             assert (found.ident, found.pid) == (f"netns:{inode}", process.pid)
-            assert ident_of(str(process.pid)) == found.ident
-            assert ident_of(f"/proc/{process.pid}/ns/net") == found.ident
+            assert identify_target(str(process.pid)) == found.ident
+            assert identify_target(f"/proc/{process.pid}/ns/net") == found.ident
         finally:
             process.kill()
 
@@ -86,7 +86,7 @@ def test_container_is_identified_by_its_cgroup(host: str, tmp_path: Path, group:
         (process / "ns").mkdir(parents=True)
         (process / "ns/net").symlink_to(f"/run/netns/{container}")
         (process / "cgroup").write_text(f"{group}\n")
-        _, found = within(host, lambda: scan("weave", str(tmp_path)))
+        _, found = within(host, lambda: scan_bridge("weave", str(tmp_path)))
         assert (found.ident, found.pid) == (CONTAINER, 77)
 
 
@@ -95,7 +95,7 @@ def test_namespace_name_generated_by_a_runtime_is_ignored(host: str) -> None:
     run("ip", "netns", "add", name)
     try:
         within(host, lambda: attach(name, [ONE]))
-        _, found = within(host, lambda: scan("weave"))
+        _, found = within(host, lambda: scan_bridge("weave"))
         assert found.ident == f"netns:{Path('/run/netns', name).stat().st_ino}"
     finally:
         run("ip", "netns", "del", name)
@@ -103,14 +103,14 @@ def test_namespace_name_generated_by_a_runtime_is_ignored(host: str) -> None:
 
 def test_unknown_container_is_refused() -> None:
     with pytest.raises(HostError, match="no container, namespace or process"):
-        ident_of("nobody")
+        identify_target("nobody")
 
 
 def test_interface_name_that_is_not_utf8_is_listed(host: str) -> None:
     with namespace() as container:
         within(host, lambda: attach(container, [ONE]))
         run("ip", "-n", container, "link", "set", "ethwe", "down", "name", "e\udcff\x1b")
-        assert within(host, lambda: scan("weave"))[1].interface == "e\udcff\x1b"
+        assert within(host, lambda: scan_bridge("weave"))[1].interface == "e\udcff\x1b"
         done = weave_ps(host)
         assert json.loads(done.stdout)[1]["Interface"] == "e\\xff\\x1b", done
 
@@ -132,4 +132,4 @@ def test_unprintable_host_name_counts_as_absent(name: bytes, expected: str) -> N
     command = ["unshare", "--net", "--uts", sys.executable, "-c", script]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None and process.stdout.readline()
-        assert full_name(str(process.pid)) == expected
+        assert read_fqdn(str(process.pid)) == expected

@@ -1,9 +1,9 @@
 """MTUs of containers follow the bridge's, which follows the underlay's."""
 
-from linux.netlink.links import ports
+from linux.netlink.links import list_bridge_ports
 from tests.namespaces import namespace, run, within
 from weave_py.host.bridge.device import ensure_bridge
-from weave_py.host.containers.mtu import find_underlays, fit_containers
+from weave_py.host.containers.mtu import find_underlays, lower_container_mtus
 
 
 def test_container_mtu_is_lowered_to_that_of_the_bridge() -> None:
@@ -28,11 +28,11 @@ def test_container_mtu_is_lowered_to_that_of_the_bridge() -> None:
         )
         run("ip", "-n", host, "link", "set", "vethwepl1", "master", "weave", "up")
         run("ip", "-n", host, "link", "set", "ethwe", "netns", container)
-        assert within(host, lambda: fit_containers("weave", 9000)) == []
-        assert within(host, lambda: fit_containers("weave", 1376)) == [container]
+        assert within(host, lambda: lower_container_mtus("weave", 9000)) == []
+        assert within(host, lambda: lower_container_mtus("weave", 1376)) == [container]
         assert "mtu 1376 " in run("ip", "-n", container, "link", "show", "ethwe")
-        assert {port.mtu for port in within(host, lambda: ports("weave"))} == {1376}
-        assert within(host, lambda: fit_containers("weave", 1376)) == []
+        assert {port.mtu for port in within(host, lambda: list_bridge_ports("weave"))} == {1376}
+        assert within(host, lambda: lower_container_mtus("weave", 1376)) == []
 
 
 def test_underlay_mtu_is_found_by_peer_or_default_route() -> None:

@@ -8,7 +8,7 @@ from linux.nft.ruleset import Hook
 from tests.namespaces import namespace, run, within
 from tests.weave_py.host.iptables import needs
 from weave_py.doctor import firewall
-from weave_py.doctor.check import Host
+from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding
 from weave_py.host.firewall import foreign_filters
 
@@ -44,7 +44,7 @@ def write(host: str, more: str = "", lan: str = "") -> None:
 
 
 def found(host: str) -> list[Finding]:
-    return within(host, lambda: [*firewall.input_filtered(Host(REPORT))])
+    return within(host, lambda: [*firewall.find_dropping_input_chains(CheckedHost(REPORT))])
 
 
 @pytest.mark.parametrize(
@@ -71,10 +71,10 @@ def found(host: str) -> list[Finding]:
 )
 def test_foreign_rule_is_judged_by_the_traffic_it_accepts(host: str, more: str, names: bool, routers: bool) -> None:
     write(host, more, lan="udp dport 53 accept; tcp dport 6783 accept;" if more == "jump lan" else "")
-    (chain,) = within(host, lambda: [*foreign_filters.dropping(Hook.INPUT)])
-    assert foreign_filters.title(chain) == "inet filter input"
-    assert within(host, lambda: foreign_filters.passes(chain, "weave", 53)) is names
-    assert within(host, lambda: foreign_filters.admits(chain, "weave", 6783)) is routers
+    (chain,) = within(host, lambda: [*foreign_filters.list_dropping_chains(Hook.INPUT)])
+    assert foreign_filters.format_chain(chain) == "inet filter input"
+    assert within(host, lambda: foreign_filters.accepts_bridge_traffic(chain, "weave", 53)) is names
+    assert within(host, lambda: foreign_filters.accepts_peer_traffic(chain, "weave", 6783)) is routers
 
 
 @pytest.mark.parametrize("by_command", [True, False])
@@ -97,10 +97,10 @@ def test_doctor_remedies_open_a_foreign_filter(host: str, by_command: bool) -> N
 def test_foreign_forward_chain_that_drops_is_reported(host: str, by_command: bool) -> None:
     chain = "add table inet filter; add chain inet filter forward { type filter hook forward priority 0; policy drop; }"
     run("ip", "netns", "exec", host, "nft", chain)
-    (finding,) = within(host, lambda: [*firewall.foreign_chains(Host())])
+    (finding,) = within(host, lambda: [*firewall.find_dropping_forward_chains(CheckedHost())])
     if by_command:
         run("ip", "netns", "exec", host, "sh", "-c", finding.remedy)
     else:
         assert finding.fix is not None
         assert within(host, finding.fix) == finding.remedy
-    assert within(host, lambda: [*firewall.foreign_chains(Host())]) == []
+    assert within(host, lambda: [*firewall.find_dropping_forward_chains(CheckedHost())]) == []

@@ -12,10 +12,10 @@ import pytest
 from lab.router import socket_in
 from tests.namespaces import namespace, run, within
 from weave_py.host.bridge.device import ensure_bridge
-from weave_py.host.bridge.expose import expose
+from weave_py.host.bridge.expose import expose_address
 from weave_py.host.containers.attach import attach
-from weave_py.host.firewall.rules import Plan, Rules, remove_rules
-from weave_py.host.firewall.underlay_bridges import BridgedPeer, OpenBridge, Reason, Underlay, find_underlay
+from weave_py.host.firewall.rules import Firewall, FirewallPlan, remove_rules
+from weave_py.host.firewall.underlay_bridges import BridgedPeer, OpenBridge, OpenReason, Underlay, find_underlay
 
 ONE = IPv4Interface("10.32.0.2/12")
 OPEN = 7000
@@ -29,7 +29,7 @@ class Site:
     host: str
     container: str
     other: str
-    rules: Rules
+    rules: Firewall
 
 
 @pytest.fixture(scope="module")
@@ -43,9 +43,9 @@ def site() -> Iterator[Site]:
             run("ip", "-n", place, "link", "set", link, "up")
         run("ip", "netns", "exec", host, "sysctl", "-qw", "net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1")
         within(host, lambda: attach(container, [IPv4Interface("10.32.0.9/12")]))
-        rules = Rules(Plan("weave", mesh_port=6783))
+        rules = Firewall(FirewallPlan("weave", mesh_port=6783))
         within(host, rules.apply)
-        within(host, lambda: expose(rules, ONE, True))
+        within(host, lambda: expose_address(rules, ONE, True))
         run("ip", "-n", host, "addr", "add", "fd32::2/64", "dev", "weave", "nodad")
         run("ip", "-n", container, "addr", "add", "fd32::9/64", "dev", "ethwe", "nodad")
         run("ip", "-n", other, "route", "add", "fd32::/64", "via", HERE[1])
@@ -89,12 +89,12 @@ def find_reachable_ports(
 
 @pytest.mark.parametrize("version", [0, 1], ids=["IPv4", "IPv6"])
 def test_containers_reach_no_port_of_the_mesh(site: Site, version: int) -> None:
-    before = within(site.host, site.rules.dropped)
+    before = within(site.host, site.rules.count_dropped)
     for target, addresses in ((site.host, HERE), (site.other, THERE)):
         address = addresses[version]
         assert find_reachable_ports(site, target, address, socket.SOCK_DGRAM, (6783, 6784, OPEN)) == {OPEN}
         assert find_reachable_ports(site, target, address, socket.SOCK_STREAM, (6783, OPEN)) == {OPEN}
-    assert within(site.host, site.rules.dropped) - before >= 6
+    assert within(site.host, site.rules.count_dropped) - before >= 6
 
 
 def test_dnat_to_a_mesh_port_is_dropped(site: Site) -> None:
@@ -145,7 +145,7 @@ def bridged(site: Site, bridge: str, number: int = 1) -> Iterator[Site]:
             yield replace(site, container=container)
         finally:
             ip(site.host, f"link del veth{number}", f"link del {bridge}")
-            within(site.host, lambda: site.rules.change(underlay=Underlay()))
+            within(site.host, lambda: site.rules.update_plan(underlay=Underlay()))
 
 
 def reachable(site: Site, target: str, address: str) -> bool:
@@ -157,7 +157,7 @@ def reachable(site: Site, target: str, address: str) -> bool:
 
 
 def apply_underlay(site: Site, declared: tuple[str, ...] = (), peers: tuple[str, ...] = ()) -> None:
-    within(site.host, lambda: site.rules.change(underlay=find_underlay("weave", declared, "", peers)))
+    within(site.host, lambda: site.rules.update_plan(underlay=find_underlay("weave", declared, "", peers)))
 
 
 @pytest.mark.parametrize("bridge", ["docker0", "docker_gwbridge", "br-04a0d5769ff9", "podman1", "any-name"])
@@ -208,19 +208,19 @@ TAP = ("tuntap add tap0 mode tap", "link set tap0 master {}")
         ("br0", (), None),
         ("br0", (CONTAINER,), None),
         ("br0", (CONTAINER, "route add 10.96.0.0/12 via 172.30.0.2"), None),
-        ("br0", ("link add uplink master {} type vxlan id 1 dstport 4789",), (Reason.UPLINK, False)),
-        ("br0", ("link add eth0 master {} type veth peer name switch", CONTAINER), (Reason.UPLINK, True)),
-        ("br0", ("route add default via 172.30.0.2",), (Reason.DEFAULT_ROUTE, False)),
-        ("br0", ("-6 route add default via fe80::1 dev {}",), (Reason.DEFAULT_ROUTE, False)),
-        ("br0", ("addr add 192.0.2.1/24 dev {}",), (Reason.LISTEN_ADDRESS, False)),
-        ("virbr0", TAP, (Reason.VIRTUAL_MACHINE, False)),
-        ("lxdbr0", (*TAP, CONTAINER), (Reason.VIRTUAL_MACHINE, True)),
+        ("br0", ("link add uplink master {} type vxlan id 1 dstport 4789",), (OpenReason.UPLINK, False)),
+        ("br0", ("link add eth0 master {} type veth peer name switch", CONTAINER), (OpenReason.UPLINK, True)),
+        ("br0", ("route add default via 172.30.0.2",), (OpenReason.DEFAULT_ROUTE, False)),
+        ("br0", ("-6 route add default via fe80::1 dev {}",), (OpenReason.DEFAULT_ROUTE, False)),
+        ("br0", ("addr add 192.0.2.1/24 dev {}",), (OpenReason.LISTEN_ADDRESS, False)),
+        ("virbr0", TAP, (OpenReason.VIRTUAL_MACHINE, False)),
+        ("lxdbr0", (*TAP, CONTAINER), (OpenReason.VIRTUAL_MACHINE, True)),
         ("docker0", (*TAP, CONTAINER), None),
         ("weave", (*TAP, "route add default via 172.30.0.2"), None),
     ],
 )
 def test_bridges_of_the_underlay_are_recognised(
-    bridge: str, commands: tuple[str, ...], expected: tuple[Reason, bool] | None
+    bridge: str, commands: tuple[str, ...], expected: tuple[OpenReason, bool] | None
 ) -> None:
     with namespace() as host:
         ip(host, f"link add {bridge} up type bridge", f"addr add 172.30.0.1/24 dev {bridge}")
@@ -241,7 +241,7 @@ def test_rules_of_an_earlier_release_are_replaced_and_all_are_removed() -> None:
             iifname "docker0" oifname != "docker0" meta l4proto . th dport @mesh_ports counter name "to_mesh_ports" drop
         }
     }"""
-    rules = Rules(Plan("weave", mesh_port=6783))
+    rules = Firewall(FirewallPlan("weave", mesh_port=6783))
     with namespace() as upgraded, namespace() as new:
         run("ip", "netns", "exec", upgraded, "nft", earlier)
         for host in (upgraded, new):
@@ -249,8 +249,8 @@ def test_rules_of_an_earlier_release_are_replaced_and_all_are_removed() -> None:
         for chain in ("input", "forward", "from_bridges"):
             listing = ("nft", "list", "chain", "inet", "weave", chain)
             assert run("ip", "netns", "exec", upgraded, *listing) == run("ip", "netns", "exec", new, *listing)
-        assert within(upgraded, rules.dropped) == 7
+        assert within(upgraded, rules.count_dropped) == 7
         run("ip", "netns", "exec", upgraded, "nft", "flush chain inet weave from_bridges")
-        assert within(upgraded, rules.check) == ("chain inet weave from_bridges",)
+        assert within(upgraded, rules.restore_missing) == ("chain inet weave from_bridges",)
         within(upgraded, remove_rules)
         assert "weave" not in run("ip", "netns", "exec", upgraded, "nft", "list", "ruleset")

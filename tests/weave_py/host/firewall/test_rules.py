@@ -16,10 +16,10 @@ from tests.vectors import ROOT
 from tests.weave_py.host.iptables import LEGACY, NATIVE, iptables, needs, restore, works
 from tests.weave_py.host.views import ruleset
 from weave_py.host.bridge.device import ensure_bridge
-from weave_py.host.bridge.expose import expose, hide
+from weave_py.host.bridge.expose import expose_address, hide_address
 from weave_py.host.containers.attach import attach
-from weave_py.host.firewall.iptables import pass_joined, remove_old
-from weave_py.host.firewall.rules import DockerBridge, Plan, Rules, remove_rules
+from weave_py.host.firewall.iptables import exempt_from_masquerade, remove_weave_net_rules
+from weave_py.host.firewall.rules import DockerBridge, Firewall, FirewallPlan, remove_rules
 
 MAC = "0a:00:00:00:00:01"
 ONE, OTHER = IPv4Interface("10.32.0.2/12"), IPv4Interface("10.33.7.1/24")
@@ -40,8 +40,8 @@ def listed(place: str, chain: str) -> list[str]:
     return [line.partition(" comment ")[0].strip() for line in lines if "comment" in line]
 
 
-def applied(place: str, plan: Plan) -> Rules:
-    rules = Rules(plan)
+def applied(place: str, plan: FirewallPlan) -> Firewall:
+    rules = Firewall(plan)
     within(place, rules.apply)
     return rules
 
@@ -49,7 +49,7 @@ def applied(place: str, plan: Plan) -> Rules:
 def test_nat_rules_equal_those_of_weave_net(host: str) -> None:
     """The captured NAT rules of an exposed host, in nftables syntax."""
     captured = (ROOT / "api/iptables.host1-exposed-no-npc.txt").read_text()
-    applied(host, Plan("weave", exposed={ONE: True}))
+    applied(host, FirewallPlan("weave", exposed={ONE: True}))
     words = {
         "-A WEAVE -s 10.32.0.0/12 -d 224.0.0.0/4 -j RETURN": "ip saddr 10.32.0.0/12 ip daddr 224.0.0.0/4 return",
         "-A WEAVE ! -s 10.32.0.0/12 -d 10.32.0.0/12 -j MASQUERADE": (
@@ -64,43 +64,43 @@ def test_nat_rules_equal_those_of_weave_net(host: str) -> None:
 
 
 def test_hidden_address_leaves_no_rule(host: str) -> None:
-    rules = applied(host, Plan("weave", control_port=6784))
+    rules = applied(host, FirewallPlan("weave", control_port=6784))
     before = ruleset(host)
     assert "hook postrouting" not in before, "no connection is tracked before something is exposed"
-    within(host, lambda: rules.change(exposed={ONE: True, OTHER: True}))
+    within(host, lambda: rules.update_plan(exposed={ONE: True, OTHER: True}))
     assert "10.33.7.0/24" in ruleset(host)
-    within(host, lambda: rules.change(exposed={}))
+    within(host, lambda: rules.update_plan(exposed={}))
     assert ruleset(host) == before
 
 
 def test_without_masquerade_there_is_no_nat(host: str) -> None:
-    applied(host, Plan("weave", exposed={OUTSIDE: False}))
+    applied(host, FirewallPlan("weave", exposed={OUTSIDE: False}))
     assert "masquerade" not in ruleset(host)
 
 
 def test_local_containers_are_not_masqueraded(host: str) -> None:
     networks = (IPv4Network("10.32.0.0/13"), IPv4Network("10.40.0.0/14"), IPv4Network("10.32.8.0/24"))
-    rules = applied(host, Plan("weave", exposed={ONE: True}, no_masq_local=True, local=networks))
+    rules = applied(host, FirewallPlan("weave", exposed={ONE: True}, no_masq_local=True, local=networks))
     assert listed(host, "postrouting")[0] == "ip daddr @local return"
     assert "elements = { 10.32.0.0/13, 10.40.0.0/14 }" in ruleset(host)
-    within(host, lambda: rules.change(local=(IPv4Network("10.32.0.0/14"), IPv4Network("10.40.0.0/14"))))
+    within(host, lambda: rules.update_plan(local=(IPv4Network("10.32.0.0/14"), IPv4Network("10.40.0.0/14"))))
     assert "elements = { 10.32.0.0/14, 10.40.0.0/14 }" in ruleset(host)
-    within(host, lambda: rules.change(local=()))
+    within(host, lambda: rules.update_plan(local=()))
     assert "elements" not in ruleset(host)
 
 
 def test_the_control_port_is_for_this_host_only(host: str) -> None:
-    applied(host, Plan("weave", control_port=6784))
+    applied(host, FirewallPlan("weave", control_port=6784))
     assert listed(host, "input") == ["ip daddr 127.0.0.1 tcp dport 6784 fib saddr type != local drop"]
 
 
 def test_docker_bridge_cannot_reach_the_overlay(host: str) -> None:
-    applied(host, Plan("weave", docker=DockerBridge("docker0", "172.17.0.1")))
+    applied(host, FirewallPlan("weave", docker=DockerBridge("docker0", "172.17.0.1")))
     assert listed(host, "forward") == ['iifname "docker0" oifname "weave" drop']
 
 
 def test_dns_only_address_accepts_only_dns_queries(host: str) -> None:
-    rules = applied(host, Plan("weave", dns_only=ONE, exposed={OTHER: True}))
+    rules = applied(host, FirewallPlan("weave", dns_only=ONE, exposed={OTHER: True}))
     assert listed(host, "input") == [
         'iifname "weave" ip daddr 10.32.0.2 tcp dport 53 accept',
         'iifname "weave" ip daddr 10.32.0.2 udp dport 53 accept',
@@ -111,14 +111,14 @@ def test_dns_only_address_accepts_only_dns_queries(host: str) -> None:
         'iifname "weave" oifname != "weave" ip saddr 10.32.0.0/12 drop',
         'oifname "weave" iifname != "weave" ip daddr 10.32.0.0/12 drop',
     ]
-    within(host, lambda: rules.change(exposed={ONE: True}))
+    within(host, lambda: rules.update_plan(exposed={ONE: True}))
     assert "drop" not in ruleset(host)
 
 
 def test_vxlan_is_exempt_from_conntrack(host: str) -> None:
-    rules = applied(host, Plan("weave", vxlan_port=6784, exposed={ONE: True}))
-    assert "notrack" not in ruleset(host) and not within(host, conntrack.active)
-    within(host, lambda: rules.change(tracking=True))
+    rules = applied(host, FirewallPlan("weave", vxlan_port=6784, exposed={ONE: True}))
+    assert "notrack" not in ruleset(host) and not within(host, conntrack.is_active)
+    within(host, lambda: rules.update_plan(tracking=True))
     assert listed(host, "prerouting") == ['udp dport 6784 iifname != "weave" notrack']
     assert listed(host, "output") == ['udp dport 6784 oifname != "weave" notrack']
     run("ip", "-n", host, "link", "set", "lo", "up")
@@ -132,7 +132,7 @@ def test_vxlan_is_exempt_from_conntrack(host: str) -> None:
         return int(count.read_text()) - before
 
     assert within(host, lambda: (tracked(6784), tracked(6785))) == (0, 1)
-    assert within(host, conntrack.active)
+    assert within(host, conntrack.is_active)
 
 
 def flush(place: str) -> None:
@@ -140,14 +140,14 @@ def flush(place: str) -> None:
 
 
 def test_flushed_rules_are_restored(host: str) -> None:
-    rules = applied(host, Plan("weave", control_port=6784, exposed={ONE: True}))
+    rules = applied(host, FirewallPlan("weave", control_port=6784, exposed={ONE: True}))
     before = ruleset(host)
-    assert within(host, rules.check) == ()
+    assert within(host, rules.restore_missing) == ()
     flush(host)
-    assert set(within(host, rules.check)) == {"chain inet weave input", "chain inet weave postrouting"}
+    assert set(within(host, rules.restore_missing)) == {"chain inet weave input", "chain inet weave postrouting"}
     assert ruleset(host) == before
     run("ip", "netns", "exec", host, "nft", "flush", "chain", "inet", "weave", "postrouting")
-    assert within(host, rules.check) == ("chain inet weave postrouting",)
+    assert within(host, rules.restore_missing) == ("chain inet weave postrouting",)
     assert ruleset(host) == before
 
 
@@ -178,17 +178,17 @@ def test_foreign_forward_chain_gets_the_accepts_of_weave_net(host: str, program:
     iptables(host, program, "-P", "FORWARD", "DROP")
     iptables(host, program, "-A", "FORWARD", "-i", "docker0", "-j", "ACCEPT")
     untouched = iptables(host, program, "-S")
-    rules = applied(host, Plan("weave", exposed={ONE: True}))
+    rules = applied(host, FirewallPlan("weave", exposed={ONE: True}))
     assert accepted(host, program) == [*FORWARD, "-A FORWARD -i docker0"]
-    assert within(host, rules.check) == ()
+    assert within(host, rules.restore_missing) == ()
     # iptables can still handle the chain with our rules in it.
     iptables(host, program, "-I", "FORWARD", "-j", "ACCEPT")
-    assert within(host, rules.check) == (), "rules before ours are their owner's affair"
+    assert within(host, rules.restore_missing) == (), "rules before ours are their owner's affair"
     iptables(host, program, "-D", "FORWARD", "-j", "ACCEPT")
-    within(host, lambda: rules.change(exposed={}))
+    within(host, lambda: rules.update_plan(exposed={}))
     assert accepted(host, program) == [FORWARD[0], FORWARD[2], FORWARD[3], "-A FORWARD -i docker0"]
     iptables(host, program, "-F", "FORWARD")
-    assert within(host, rules.check) == ("chain ip filter FORWARD",)
+    assert within(host, rules.restore_missing) == ("chain ip filter FORWARD",)
     assert accepted(host, program) == [FORWARD[0], FORWARD[2], FORWARD[3]]
     within(host, remove_rules)
     assert iptables(host, program, "-S") == untouched.replace("-A FORWARD -i docker0 -j ACCEPT\n", "")
@@ -196,37 +196,37 @@ def test_foreign_forward_chain_gets_the_accepts_of_weave_net(host: str, program:
 
 def test_accepts_are_restored_after_a_foreign_rewrite(host: str, program: str) -> None:
     script = f"for i in $(seq 20); do {program} -w 5 -I FORWARD -i docker0 -j ACCEPT; {program} -w 5 -F FORWARD; done"
-    rules = applied(host, Plan("weave"))
+    rules = applied(host, FirewallPlan("weave"))
     with subprocess.Popen(["ip", "netns", "exec", host, "sh", "-c", script]) as other:
         number = 0
         while other.poll() is None:
             number = number % 50 + 1
             exposed = {IPv4Interface(f"10.{number}.0.1/16"): True}
-            within(host, lambda exposed=exposed: rules.change(exposed=exposed))  # type: ignore[misc]
-    within(host, rules.check)
-    assert within(host, rules.check) == ()
+            within(host, lambda exposed=exposed: rules.update_plan(exposed=exposed))  # type: ignore[misc]
+    within(host, rules.restore_missing)
+    assert within(host, rules.restore_missing) == ()
     assert f"-A FORWARD -d 10.{number}.0.0/16 -o weave" in accepted(host, program)
 
 
 def test_with_network_policy_its_own_table_decides(host: str, program: str) -> None:
     iptables(host, program, "-P", "FORWARD", "DROP")
-    applied(host, Plan("weave", expect_npc=True, exposed={ONE: True}))
+    applied(host, FirewallPlan("weave", expect_npc=True, exposed={ONE: True}))
     assert accepted(host, program) == ["-A FORWARD -o weave", FORWARD[2], FORWARD[3]]
 
 
 def test_no_foreign_chain_is_made(host: str) -> None:
-    applied(host, Plan("weave", exposed={ONE: True}))
-    assert within(host, lambda: readback.tables(Family.IP)) == ()
+    applied(host, FirewallPlan("weave", exposed={ONE: True}))
+    assert within(host, lambda: readback.list_tables(Family.IP)) == ()
     assert run("ip", "netns", "exec", host, "cat", "/proc/net/ip_tables_names") == ""
 
 
 def test_other_dropping_chains_are_named(host: str) -> None:
-    rules = applied(host, Plan("weave"))
-    assert within(host, rules.obstacles) == []
+    rules = applied(host, FirewallPlan("weave"))
+    assert within(host, rules.describe_blocking_chains) == []
     chain = "{ type filter hook forward priority 0 ; policy drop ; }"
     run("ip", "netns", "exec", host, "nft", "add", "table", "inet", "theirs")
     run("ip", "netns", "exec", host, "nft", "add", "chain", "inet", "theirs", "through", chain)
-    (line,) = within(host, rules.obstacles)
+    (line,) = within(host, rules.describe_blocking_chains)
     remedy = "nft insert rule inet theirs through iifname weave accept && "
     assert line.startswith(f"chain inet theirs through drops containers' packets: {remedy}")
 
@@ -235,7 +235,10 @@ def test_weave_net_ipsets_are_removed(host: str) -> None:
     needs("ipset")
     for name in ("weaver-no-masq-local", "weave-abc", "theirs"):
         run("ip", "netns", "exec", host, "ipset", "create", name, "hash:net")
-    assert set(within(host, lambda: remove_old("weave"))) == {"ipset weaver-no-masq-local", "ipset weave-abc"}
+    assert set(within(host, lambda: remove_weave_net_rules("weave"))) == {
+        "ipset weaver-no-masq-local",
+        "ipset weave-abc",
+    }
     assert run("ip", "netns", "exec", host, "ipset", "list", "-n") == "theirs\n"
 
 
@@ -245,10 +248,10 @@ def test_packets_to_a_joined_bridge_are_not_masqueraded(host: str) -> None:
     docker = ("POSTROUTING", "-s", "172.17.0.0/16", "!", "-o", "docker0", "-j", "MASQUERADE")
     iptables(host, "iptables", "-t", "nat", "-A", *docker)
     for _ in range(2):
-        within(host, lambda: pass_joined("weave"))
+        within(host, lambda: exempt_from_masquerade("weave"))
     rules = iptables(host, "iptables", "-t", "nat", "-S", "POSTROUTING").splitlines()
     assert rules[1:] == ["-A POSTROUTING -o weave -j ACCEPT", f"-A {' '.join(docker)}"]
-    within(host, lambda: remove_old("weave"))
+    within(host, lambda: remove_weave_net_rules("weave"))
     assert iptables(host, "iptables", "-t", "nat", "-S", "POSTROUTING").splitlines()[1:] == rules[2:]
 
 
@@ -266,12 +269,12 @@ def test_containers_reach_out_through_an_exposed_host(host: str, program: str, p
             run("ip", "-n", place, "link", "set", link, "up")
         run("ip", "netns", "exec", host, "sysctl", "-qw", "net.ipv4.ip_forward=1")
         within(host, lambda: attach(container, [IPv4Interface("10.32.0.9/12")]))
-        rules = applied(host, Plan("weave"))
-        within(host, lambda: expose(rules, ONE, True))
+        rules = applied(host, FirewallPlan("weave"))
+        within(host, lambda: expose_address(rules, ONE, True))
         run("ip", "-n", container, "route", "add", "default", "via", str(ONE.ip))
         run("ip", "netns", "exec", host, "ping", "-c", "1", "-W", "3", "10.32.0.9")
         run("ip", "netns", "exec", container, "ping", "-c", "1", "-W", "3", "192.0.2.9")
-        within(host, lambda: hide(rules, ONE))
+        within(host, lambda: hide_address(rules, ONE))
         assert "1 received" not in run("ip", "netns", "exec", container, "ping", "-c1", "-W1", "192.0.2.9", check=False)
 
 
@@ -293,8 +296,8 @@ def test_weave_net_rules_are_removed_and_user_rules_stay(host: str, program: str
             iptables(host, program, "-A", "INPUT", *to, "-j", target)
         iptables(host, program, "-A", "FORWARD", "-i", "weave", "-j", "ACCEPT", "-m", "comment", "--comment", "mine")
         iptables(host, program, "-t", "nat", "-A", "POSTROUTING", "-o", "eth9", "-j", "MASQUERADE")
-        removed = within(host, lambda: remove_old("weave"))
+        removed = within(host, lambda: remove_weave_net_rules("weave"))
         assert any("WEAVE-CANARY" in name for name in removed)
         assert (iptables(host, program, "-S"), iptables(host, program, "-t", "nat", "-S")) == before
         assert "WEAVE" not in iptables(host, program, "-t", "mangle", "-S")
-        assert within(host, lambda: remove_old("weave")) == []
+        assert within(host, lambda: remove_weave_net_rules("weave")) == []

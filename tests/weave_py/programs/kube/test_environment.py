@@ -3,15 +3,15 @@
 import pytest
 
 from weave_py.config.settings import Settings
-from weave_py.programs.kube.environment import KubeEnvironment, KubeEnvironmentError, read
+from weave_py.programs.kube.environment import KubeEnvironment, KubeEnvironmentError, parse_environment
 
 
 def read_environment(**environment: str) -> KubeEnvironment:
-    return read({"HOSTNAME": "node-1", **environment})
+    return parse_environment({"HOSTNAME": "node-1", **environment})
 
 
 def settings(**environment: str) -> Settings:
-    return Settings(read_environment(**environment).arguments(["192.0.2.2"], 3), environment)
+    return Settings(read_environment(**environment).build_arguments(["192.0.2.2"], 3), environment)
 
 
 def test_empty_environment_gives_weave_nets_defaults() -> None:
@@ -29,14 +29,14 @@ def test_empty_environment_gives_weave_nets_defaults() -> None:
     assert parsed.ready_patience == 60
     assert parsed.missing == ()
     environment = read_environment()
-    assert environment.peers is None and environment.init == "" and len(environment.expose) == 1
+    assert environment.peers is None and environment.ring_init == "" and len(environment.expose) == 1
     assert environment.prepares_node, "a manifest without an init container leaves that to us"
 
 
 def test_consensus_count_includes_this_node() -> None:
     """Weave Net counted the others only, so half of a cluster of two or four could begin a ring by itself."""
-    assert read_environment().arguments([], 4)[-2:] == ["--ipalloc-init", "consensus=4"]
-    assert read_environment(IPALLOC_INIT="observer").arguments([], 4)[-2:] == ["--ipalloc-init", "observer"]
+    assert read_environment().build_arguments([], 4)[-2:] == ["--ipalloc-init", "consensus=4"]
+    assert read_environment(IPALLOC_INIT="observer").build_arguments([], 4)[-2:] == ["--ipalloc-init", "observer"]
 
 
 @pytest.mark.parametrize(
@@ -90,13 +90,15 @@ def test_dns_for_pods_listens_on_the_node_address(variables: dict[str, str]) -> 
     """Names are served on the node's own address, at a port that nobody else there uses."""
     parsed = settings(**variables, HOST_IP="192.0.2.1")
     assert (
-        read_environment(**variables).names and parsed.names is not None and parsed.dns_address == ("192.0.2.1", 6785)
+        read_environment(**variables).registers_pod_names
+        and parsed.names is not None
+        and parsed.dns_address == ("192.0.2.1", 6785)
     )
     assert parsed.missing == ()
 
 
 def test_invalid_variable_is_refused() -> None:
     with pytest.raises(KubeEnvironmentError, match="HOSTNAME is not set"):
-        read({})
+        parse_environment({})
     with pytest.raises(KubeEnvironmentError, match="WEAVE_EXPOSE_IP: invalid address"):
         read_environment(WEAVE_EXPOSE_IP="10.32.0.9")

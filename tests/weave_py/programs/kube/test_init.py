@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from linux.errors import HostError
-from weave_py.programs.kube.init import install_plugin, load_modules, open_settings, plugin_directory
+from weave_py.programs.kube.init import install_plugin, load_modules, plugin_directory, remount_sysctls_writable
 
 LOG = logging.getLogger("test")
 
@@ -58,11 +58,11 @@ def test_read_only_proc_sys_is_remounted_writable() -> None:
     program = (
         "mount --bind /proc/sys /proc/sys && mount -o remount,bind,ro,nosuid,nodev,noexec /proc/sys && "
         "! (echo 1 > /proc/sys/net/ipv4/ip_forward) 2>/dev/null && python3 -c 'import logging;"
-        'from weave_py.programs.kube.init import open_settings; open_settings(logging.getLogger("test"))\' && '
+        'from weave_py.programs.kube.init import remount_sysctls_writable; remount_sysctls_writable(logging.getLogger("test"))\' && '
         "echo 1 > /proc/sys/net/ipv4/ip_forward"
     )
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     command = ["unshare", "--mount", "--net", "bash", "-c", program]
     done = subprocess.run(command, capture_output=True, text=True, env={"PATH": path}, timeout=300, check=False)
     assert done.returncode == 0, done.stderr
-    open_settings(LOG)
+    remount_sysctls_writable(LOG)

@@ -13,7 +13,7 @@ import pytest
 from mesh.base.names import PeerName
 from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.kube.certificate import self_signed, signed_by
-from weave_py.kube.config import Config
+from weave_py.kube.config import ApiConfig
 from weave_py.kube.errors import KubeError
 from weave_py.programs.kube import node as module
 
@@ -32,7 +32,7 @@ async def test_refused_certificate_is_reported_as_the_reason(
     )
     environment: Any = SimpleNamespace(node="n1", peers=None)
     async with ApiServer(tls=context) as server:
-        node = module.Node(environment, Config(server.url, ca_file=other), PeerName(1), logging.getLogger("node"))
+        node = module.Node(environment, ApiConfig(server.url, ca_file=other), PeerName(1), logging.getLogger("node"))
         with pytest.raises(KubeError, match="certificate verify failed"):
             await node.join(store)
         ring.append(object())
@@ -49,5 +49,5 @@ async def test_node_with_a_ring_does_not_retry_before_it_starts(monkeypatch: pyt
     environment: Any = SimpleNamespace(node="n1", peers=None)
     async with ApiServer() as server:
         server.fail(503, times=1)
-        node = module.Node(environment, Config(server.url), PeerName(1), logging.getLogger("node"))
+        node = module.Node(environment, ApiConfig(server.url), PeerName(1), logging.getLogger("node"))
         assert await node.join(store) == (["h2"], 1)

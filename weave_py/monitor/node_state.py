@@ -7,7 +7,7 @@ that request the state get the same messages.
 from dataclasses import dataclass, field
 
 from weave_py.monitor import wire
-from weave_py.monitor.wire import AnyUpdate, Fields, News, PackedUpdate
+from weave_py.monitor.wire import AnyUpdate, Fields, PackedUpdate, StateUpdate
 
 # At this number, the stored messages are compacted into one.
 MAX_MESSAGES = 8
@@ -37,23 +37,23 @@ class NodeState:
         return self._fields_bytes + sum(map(len, self._messages or ()))
 
     @property
-    def parts(self) -> Fields:
+    def fields(self) -> Fields:
         """The node's fields. Messages that turn out to be malformed change nothing."""
         undecoded, self._undecoded = self._undecoded, []
         for update in map(wire.decode, undecoded):
-            if isinstance(update, News):
+            if isinstance(update, StateUpdate):
                 self._apply_update(update)
         return self._fields
 
-    def _apply_update(self, update: News) -> None:
+    def _apply_update(self, update: StateUpdate) -> None:
         before, self._fields = self._fields, _merge_fields(self._fields, update)
         touched = {*update.changed, *update.removed}
         self._fields_bytes += wire.measure_fields(self._fields, touched) - wire.measure_fields(before, touched)
 
     def add(self, update: AnyUpdate, *, unpack: bool) -> None:
         """Add an update. With `unpack`, it is decoded at once, which makes `weight` exact."""
-        if isinstance(update, News):
-            self._fields, self._messages = self.parts, None
+        if isinstance(update, StateUpdate):
+            self._fields, self._messages = self.fields, None
             self._apply_update(update)
         else:
             self._undecoded.append(update.message)
@@ -61,9 +61,9 @@ class NodeState:
             fits = self._messages is not None and len(self._messages) < MAX_MESSAGES - 1
             self._messages = [*(self._messages or ()), update.message] if fits else None
         if unpack or self._fields:
-            self.weight = len(self.parts)
+            self.weight = len(self.fields)
         elif self._messages is None:
-            self.weight = len(self.parts)
+            self.weight = len(self.fields)
             compacted = wire.peek_update(self._compact_messages()[0])
             if compacted is not None:
                 self._fields, self._fields_bytes, self._undecoded, self.weight = (
@@ -74,7 +74,7 @@ class NodeState:
                 )
 
     def _compact_messages(self) -> list[bytes]:
-        self._messages = [wire.encode(News(self.incarnation, 0, self.version, 0.0, self.parts))]
+        self._messages = [wire.encode(StateUpdate(self.incarnation, 0, self.version, 0.0, self.fields))]
         return self._messages
 
     def full_state(self, now: float) -> PackedUpdate:
@@ -85,7 +85,7 @@ class NodeState:
         )
 
 
-def _merge_fields(fields: Fields, update: News) -> Fields:
+def _merge_fields(fields: Fields, update: StateUpdate) -> Fields:
     """Apply an update to a copy of the map, since a thread may be reading the original."""
     if not update.removed:
         return {**fields, **update.changed}

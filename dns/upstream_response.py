@@ -11,7 +11,7 @@ from dns.message import (
     AUTHENTIC_DATA,
     CHECKING_DISABLED,
     HEADER,
-    MIN_SIZE,
+    MIN_PAYLOAD_BYTES,
     NXDOMAIN,
     OPCODE,
     OPT,
@@ -66,7 +66,7 @@ class UpstreamResponse:
         body = self._decrement_ttls(age) if age else self.body
         answers, authority, additional = self.counts
         overhead = 12 + len(query.question) + len(opt)
-        if overhead + len(body) > MIN_SIZE and len(body) > (room := query.size_limit(tcp) - overhead):
+        if overhead + len(body) > MIN_PAYLOAD_BYTES and len(body) > (room := query.size_limit(tcp) - overhead):
             if self.additional_start <= room:
                 # Additional records are optional (RFC 2181 §9).
                 body, additional = body[: self.additional_start], 0

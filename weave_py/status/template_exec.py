@@ -40,7 +40,7 @@ class CostError(ExecutionError):
     """The template exceeds its budget."""
 
 
-def render(template: str, report: Mapping[str, Any]) -> str:
+def render_template(template: str, report: Mapping[str, Any]) -> str:
     """Execute a template. Raises TemplateError or ExecutionError."""
     execution = _Execution(report)
     execution.execute_nodes(parse_template(template), report)

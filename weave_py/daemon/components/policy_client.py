@@ -27,7 +27,7 @@ class PolicyClient:
             start_timeout = float(os.environ.get("WEAVE_NPC_PATIENCE") or TIMING.npc_start_timeout)
         self._start_timeout = start_timeout
 
-    async def ready(self, addresses: Sequence[str], pod: Mapping[str, str]) -> None:
+    async def wait_until_enforced(self, addresses: Sequence[str], pod: Mapping[str, str]) -> None:
         """Return when the pod may start. Raises CniError: try again later."""
         identity = _identify_pod(pod)
         if identity is None:
@@ -46,7 +46,7 @@ class PolicyClient:
             return f"network policy is not in force: weave-npc does not answer: {error}"
         return "" if response.get("ok") else str(response.get("reason") or response.get("error"))
 
-    async def gone(self, pod: Mapping[str, str]) -> None:
+    async def report_removal(self, pod: Mapping[str, str]) -> None:
         """Report that the pod has no network any more. weave-npc learns that from the API server only later."""
         if (identity := _identify_pod(pod)) is not None:
             with contextlib.suppress(OSError, ValueError, TimeoutError):

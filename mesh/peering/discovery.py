@@ -7,7 +7,7 @@ from ipaddress import ip_address
 from mesh.base.context import Context
 from mesh.base.names import PeerName
 from mesh.peering.targets import Target, TargetState
-from mesh.topology.links import Link, links_to
+from mesh.topology.links import ListedLink, links_to
 from mesh.topology.local_router import LocalRouter
 
 # The free slots that a peer must have for further neighbours, since others may dial it at the same time.
@@ -107,7 +107,7 @@ class Discovery:
                         remaining.remove(link.remote)
         return addresses
 
-    def _listening_address(self, link: Link) -> str:
+    def _listening_address(self, link: ListedLink) -> str:
         return link.address if link.outbound else with_port(link.address, self._config.port)
 
     def _degree_of(self, name: PeerName) -> int:

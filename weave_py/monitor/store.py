@@ -1,4 +1,5 @@
-"""Stores the states of all nodes (`mesh.gossip.replication.Store`), and decides when to publish this node's changes.
+"""Stores the states of all nodes (`mesh.gossip.replication.ReplicaStore`), and decides when to publish this node's
+changes.
 
 Changes of state are published promptly, and statistics seldom. All times are Unix times in seconds.
 """
@@ -8,9 +9,9 @@ from collections.abc import Callable, Iterator
 from mesh.base.names import PeerName
 from mesh.base.timers import interval_scale
 from mesh.gossip.replication import Update
-from weave_py.monitor.entry import NodeState
+from weave_py.monitor.node_state import NodeState
 from weave_py.monitor.timing import TIMING
-from weave_py.monitor.wire import AnyUpdate, Fields, FieldValue, News
+from weave_py.monitor.wire import AnyUpdate, Fields, FieldValue, StateUpdate
 
 # The key prefix of the fields that hold a link's statistics.
 _STATISTICS = "rate:"
@@ -27,7 +28,7 @@ MAX_BYTES, MAX_ALL_BYTES = 4 << 20, 160 << 20
 _MAX_PACKED_FIELDS = 50_000
 
 
-class Entries:
+class StateStore:
     """The states of all nodes that use the channel. `on_change` is called after each update from another node."""
 
     def __init__(
@@ -63,7 +64,7 @@ class Entries:
 
     # --- this node's state ---
 
-    def renew(self, fields: Fields) -> None:
+    def set_own_fields(self, fields: Fields) -> None:
         """Replace this node's fields."""
         if fields != self.own:
             self.own = dict(fields)
@@ -74,7 +75,7 @@ class Entries:
         """Seconds between two updates that change only statistics."""
         return TIMING.statistics.for_peers(len(self.others))
 
-    def news(self, now: float, peers: int) -> News | None:
+    def take_due_update(self, now: float, peers: int) -> StateUpdate | None:
         """The update to publish now, if one is due in a mesh with this many other nodes."""
         # The clock may have been set back.
         elapsed = abs(now - self._published_at)
@@ -92,7 +93,7 @@ class Entries:
         self._doublings = min(self._doublings + 1, _MAX_DOUBLINGS) if urgent and elapsed < TIMING.burst else 0
         self._version += 1
         self._published = dict(self.own)
-        return News(self._incarnation, self._version - 1, self._version, now, changed, removed)
+        return StateUpdate(self._incarnation, self._version - 1, self._version, now, changed, removed)
 
     def _is_debouncing(self, now: float, peers: int) -> bool:
         """Whether to hold an update back, because the state is still changing and the last update is recent."""
@@ -117,12 +118,12 @@ class Entries:
 
     # --- mesh.gossip.replication.Store ---
 
-    def unchanged(self) -> AnyUpdate:
-        return News(self._incarnation, self._version, self._version, self._clock())
+    def empty_update(self) -> AnyUpdate:
+        return StateUpdate(self._incarnation, self._version, self._version, self._clock())
 
-    def whole(self, origin: PeerName) -> AnyUpdate | None:
+    def full_state(self, origin: PeerName) -> AnyUpdate | None:
         if origin == self._ourself:
-            return News(self._incarnation, 0, self._version, self._clock(), self._published)
+            return StateUpdate(self._incarnation, 0, self._version, self._clock(), self._published)
         state = self.others.get(origin)
         return None if state is None else state.full_state(self._clock())
 
@@ -140,7 +141,7 @@ class Entries:
         state.version, state.skew = content.version, max(state.skew, skew)
         self._weight -= state.weight
         room = min(MAX_FIELDS, _MAX_PACKED_FIELDS - self._weight) - state.weight
-        state.add(content, unpack=isinstance(content, News) or content.weight > room)
+        state.add(content, unpack=isinstance(content, StateUpdate) or content.weight > room)
         self._weight += state.weight
         self._size += state.size - self._sizes.get(origin, 0)
         self._sizes[origin] = state.size
