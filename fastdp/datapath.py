@@ -253,7 +253,7 @@ class EbpfDataPath(VxlanDataPath):
             if self.counts["device-error"] == 1:
                 self.log.error("the VXLAN device of UDP port %d was removed and cannot be restored: %s", port, error)
             return
-        self.log.warning("the VXLAN device of UDP port %d was removed by another program, and is made again", port)
+        self.log.warning("the VXLAN device of UDP port %d was removed by another program, and has been recreated", port)
         for link in self._links.values():
             if link.route.device == old_ifindex:
                 link.route = link.route._replace(device=new_ifindex)

@@ -276,7 +276,7 @@ class AttachedPrograms:
         try:
             yield
         except tc.AttachError as error:
-            raise KernelError(f"the kernel takes no program on an interface: {error.strerror}") from error
+            raise KernelError(f"the kernel cannot attach a program to an interface: {error.strerror}") from error
         except BpfError as error:
             raise KernelError(f"no BPF: {error.strerror}") from error
         except (ObjectError, OSError) as error:

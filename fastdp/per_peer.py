@@ -137,7 +137,7 @@ class PerPeerDataPath(VxlanDataPath):
     def prepare(self, params: ConnectionParams, events: ForwarderEvents) -> FastForwarder:
         local, remote = params.local_address[0], params.remote_address[0]
         if not is_weave_py(params):
-            raise OverlayError(f"{self._problem}, and peers of Weave Net send what takes it")
+            raise OverlayError(f"{self._problem}, which Weave Net's peers require")
         if params.session_key is not None:
             raise OverlayError(f"the connection is encrypted, and {self._problem}")
         try:

@@ -129,7 +129,7 @@ def test_deleted_vxlan_device_is_recreated(port: int | None) -> None:
 
         assert measure_stall(testbed, remove) < 3.0 * load_factor()
         wait_until(
-            "the repair is logged", lambda: all_fast(testbed) and "is made again" in testbed.routers[2].log, BACK
+            "the repair is logged", lambda: all_fast(testbed) and "has been recreated" in testbed.routers[2].log, BACK
         )
         assert ping(testbed.underlay.container(1), "10.32.0.2", count=3)
 

@@ -89,7 +89,7 @@ def test_doctor_remedies_remove_every_obstacle(host: Machine, repair: bool) -> N
     if repair:
         output = host.weave("doctor", "--fix", check=False)
         assert "fixed: firewalld has weave in no zone" in output
-        assert "fixed: what this host sends to containers" in output
+        assert "fixed: traffic from this host to containers" in output
     typed = []
     for _ in range(4):
         lines = host.weave("doctor", check=False).splitlines()

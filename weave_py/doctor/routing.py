@@ -12,9 +12,9 @@ from weave_py.host.policy_routes import DivertedNetwork
 def find_policy_routes(host: CheckedHost) -> Iterator[Finding]:
     """Policy routing, for example of a VPN, takes precedence over the route to the bridge."""
     for detour in policy_routes.find_diverted_networks(host.bridge):
-        where = f"leaves by {detour.interface}" if detour.interface else "goes nowhere"
+        where = f"leaves by {detour.interface}" if detour.interface else "is dropped"
         yield error(
-            f"what this host sends to containers in {detour.network} {where}, not by {host.bridge}: "
+            f"traffic from this host to containers in {detour.network} {where}, not by {host.bridge}: "
             "a rule of 'ip rule', perhaps of a VPN, takes precedence",
             " ".join(detour.remedy),
             key=f"detour {detour.network}",

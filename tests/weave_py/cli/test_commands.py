@@ -130,7 +130,7 @@ WITHOUT_ROUTER = [
     (["ps", "nobody"], 1, "no container, namespace or process 'nobody'"),
     (["bridge-type", "x"], 1, "Usage:"),
     (["docker-bridge-ip"], 1, 'Failed to get netdev for "docker0" bridge: Link not found\n'),
-    (["attach-bridge"], 1, "weave is no bridge of this host\n"),
+    (["attach-bridge"], 1, "weave is not a bridge of this host\n"),
     (["setup", "x"], 1, "Usage:"),
     (["setup-cni", "x"], 1, "Usage:"),
     (["env"], 1, "'weave env' was removed together with the Docker API proxy: use 'docker run --network weave'"),

@@ -40,7 +40,7 @@ def test_diverting_ipv4_rule_is_found_and_corrected(host: str, route: str, by_co
     run("ip", "-n", host, "route", "add", *route.split(), "table", "52")
     run("ip", "-n", host, "rule", "add", "lookup", "52", "priority", "5270")
     (finding,) = found(host)
-    assert ("leaves by vpn0" if "vpn0" in route else "goes nowhere") in finding.what
+    assert ("leaves by vpn0" if "vpn0" in route else "is dropped") in finding.what
     assert finding.remedy == "ip rule add to 10.32.0.0/12 lookup main priority 5269"
     if by_command:
         run("ip", "-n", host, *finding.remedy.split()[1:])
@@ -58,8 +58,8 @@ def test_diverting_ipv6_rule_is_found_and_corrected(host: str, route: str, by_co
     assert found(host) == []
     run("ip", "-n", host, "-6", "rule", "add", "lookup", "52", "priority", "5270")
     (finding,) = found(host)
-    assert finding.what.startswith("what this host sends to containers in fd12::/64")
-    assert ("leaves by vpn0" if "vpn0" in route else "goes nowhere") in finding.what
+    assert finding.what.startswith("traffic from this host to containers in fd12::/64")
+    assert ("leaves by vpn0" if "vpn0" in route else "is dropped") in finding.what
     if by_command:
         run("ip", "-n", host, *finding.remedy.split()[1:])
     else:

@@ -47,7 +47,7 @@ def test_start_and_restart_import_no_large_library(fast: bool, monkeypatch: pyte
         for _ in range(2):
             router = made.start(1, [])
             if fast and re.search("carries frames between direct peers|frames are carried over sleeve", router.log):
-                pytest.skip("this kernel takes no programs")
+                pytest.skip("this kernel has no eBPF")
             router.stop()
             found = set(re.findall(r"(?m)^import time: .*\| +(\S+)$", router.log[begun:]))
             begun = len(router.log)

@@ -150,5 +150,5 @@ def join_bridges(bridge: str, other: str) -> None:
 def _require_bridge(host: Rtnetlink, name: str) -> Link:
     link = host.get_link(name)
     if link is None or link.kind != "bridge":
-        raise HostError(f"{name} is no bridge of this host")
+        raise HostError(f"{name} is not a bridge of this host")
     return link
