@@ -87,7 +87,7 @@ def attach_bridge(bridge: str | None = None, *surplus: str) -> int:
 def reset(*, force: bool = False, db_prefix: str = "") -> int:
     """`weave reset`: give our address ranges to a peer, stop the router, and remove everything from the host."""
     from weave_py.daemon.datapaths import encryption
-    from weave_py.host.reset import reset_host as reset_host
+    from weave_py.host.reset import reset_host
 
     db_prefix = db_prefix or launch.find_db_prefix()
     if is_router_running():

@@ -42,7 +42,8 @@ class NpcSettings(FlagSet):
     pod_ranges = Flag("--ipalloc-range", str, "with --unknown=drop: networks of pods, comma-separated", "networks",
         default_text="$IPALLOC_RANGE or 10.32.0.0/12, and $IPALLOC_RANGE6")
     socket_path = Flag("--socket", str, "unix socket for the router and 'weave npc'", "path", default=SOCKET)
-    api_server_url = Flag("--api-server", str, "URL of the API server", "url", default_text="from the pod's environment",)
+    api_server_url = Flag("--api-server", str, "URL of the API server", "url",
+        default_text="from the pod's environment")
     token_file = Flag("--token-file", str, "with --api-server: file with a bearer token", "file")
     ca_file = Flag("--ca-file", str, "with --api-server: file with the CA certificates that verify it", "file")
     help = Flag("--help", _parse_switch, "print this text and exit", aliases=["-h"])

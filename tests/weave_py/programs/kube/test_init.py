@@ -58,7 +58,8 @@ def test_read_only_proc_sys_is_remounted_writable() -> None:
     program = (
         "mount --bind /proc/sys /proc/sys && mount -o remount,bind,ro,nosuid,nodev,noexec /proc/sys && "
         "! (echo 1 > /proc/sys/net/ipv4/ip_forward) 2>/dev/null && python3 -c 'import logging;"
-        'from weave_py.programs.kube.init import remount_sysctls_writable; remount_sysctls_writable(logging.getLogger("test"))\' && '
+        "from weave_py.programs.kube.init import remount_sysctls_writable; "
+        'remount_sysctls_writable(logging.getLogger("test"))\' && '
         "echo 1 > /proc/sys/net/ipv4/ip_forward"
     )
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
