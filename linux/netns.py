@@ -18,7 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from linux.errors import HostError
+from linux.errors import HostError, as_host_error
 from linux.timing import TIMING
 
 _RUN = Path("/run")
@@ -59,10 +59,8 @@ def open_namespace(target: str | int) -> Iterator[OpenNamespace]:
         yield OpenNamespace(target, str(os.fstat(target).st_ino))
         return
     path, identity = _resolve_target(target)
-    try:
+    with as_host_error(f"unable to open the network namespace of {target!r}"):
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    except OSError as error:
-        raise HostError(f"unable to open the network namespace of {target!r}: {error.strerror}") from error
     try:
         _check_namespace(descriptor, repr(target))
         yield OpenNamespace(descriptor, identity)
@@ -197,10 +195,8 @@ def _run_in_thread(enter: Callable[[], None], work: Callable[[], T]) -> T:
 
 
 def _enter_namespace(namespace: str | int) -> None:
-    try:
+    with as_host_error(f"unable to open network namespace {namespace}"):
         descriptor = os.open(namespace, os.O_RDONLY | os.O_CLOEXEC) if isinstance(namespace, str) else os.dup(namespace)
-    except OSError as error:
-        raise HostError(f"unable to open network namespace {namespace}: {error.strerror}") from error
     try:
         if _libc.setns(descriptor, 0) != 0:
             reason = os.strerror(ctypes.get_errno())

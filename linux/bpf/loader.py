@@ -8,18 +8,8 @@ import os
 from collections.abc import Callable, Container, Iterable, Mapping
 from typing import NamedTuple
 
+from linux.bpf import syscall
 from linux.bpf.elf import BpfObject, MapSpec
-from linux.bpf.syscall import (
-    BpfError,
-    BpfMap,
-    FunctionTypes,
-    MapInfo,
-    get_program_info,
-    load_btf,
-    load_program,
-    open_map,
-    open_program,
-)
 
 SCHED_CLS = 3
 # r0 = 0; exit
@@ -30,18 +20,18 @@ class LoadedObject(NamedTuple):
     """The descriptors of the loaded programs by section name, and their maps by name."""
 
     programs: Mapping[str, int]
-    maps: Mapping[str, BpfMap]
+    maps: Mapping[str, syscall.BpfMap]
 
 
 def check_bpf_support(kind: int = SCHED_CLS) -> None:
     """Check that the kernel lets this process load programs. Raises BpfError."""
-    os.close(load_program(kind, "check", _EMPTY_PROGRAM, "GPL"))
+    os.close(syscall.load_program(kind, "check", _EMPTY_PROGRAM, "GPL"))
 
 
 def load_object(
     content: BpfObject,
     kind: int = SCHED_CLS,
-    existing: Mapping[str, BpfMap] | None = None,
+    existing: Mapping[str, syscall.BpfMap] | None = None,
     only: Container[str] | None = None,
     plain: Callable[[], BpfObject] | None = None,
 ) -> LoadedObject:
@@ -53,7 +43,7 @@ def load_object(
     maps = {name: _ensure_map(spec, (existing or {}).get(name)) for name, spec in content.maps.items()}
     try:
         programs = _load_programs(content, kind, maps, only)
-    except BpfError:
+    except syscall.BpfError:
         if plain is None:
             raise
         programs = _load_programs(plain(), kind, maps, only)
@@ -61,18 +51,18 @@ def load_object(
 
 
 def _load_programs(
-    content: BpfObject, kind: int, maps: Mapping[str, BpfMap], only: Container[str] | None
+    content: BpfObject, kind: int, maps: Mapping[str, syscall.BpfMap], only: Container[str] | None
 ) -> dict[str, int]:
     descriptors = {name: bpf_map.descriptor for name, bpf_map in maps.items()}
-    types = load_btf(content.types) if content.types else None
+    types = syscall.load_btf(content.types) if content.types else None
     programs: dict[str, int] = {}
     try:
         for name, program in content.programs.items():
             if only is None or name in only:
-                function_types = None if types is None else FunctionTypes(types, program.functions)
+                function_types = None if types is None else syscall.FunctionTypes(types, program.functions)
                 code = program.link_maps(descriptors)
-                programs[name] = load_program(kind, name, code, content.licence, function_types)
-    except BpfError:
+                programs[name] = syscall.load_program(kind, name, code, content.licence, function_types)
+    except syscall.BpfError:
         for descriptor in programs.values():
             os.close(descriptor)
         raise
@@ -82,23 +72,25 @@ def _load_programs(
     return programs
 
 
-def _ensure_map(spec: MapSpec, existing: BpfMap | None) -> BpfMap:
-    parameters = MapInfo(spec.kind, spec.key_size, spec.value_size, spec.max_entries, spec.flags, spec.name[:15])
+def _ensure_map(spec: MapSpec, existing: syscall.BpfMap | None) -> syscall.BpfMap:
+    parameters = syscall.MapInfo(
+        spec.kind, spec.key_size, spec.value_size, spec.max_entries, spec.flags, spec.name[:15]
+    )
     if existing is not None and existing.info == parameters:
         return existing
     try:
-        return BpfMap.create(parameters)
-    except BpfError as error:
-        raise BpfError(error.errno, f"map {spec.name}: {error.strerror}") from error
+        return syscall.BpfMap.create(parameters)
+    except syscall.BpfError as error:
+        raise syscall.BpfError(error.errno, f"map {spec.name}: {error.strerror}") from error
 
 
-def open_program_maps(programs: Iterable[int]) -> dict[str, BpfMap]:
+def open_program_maps(programs: Iterable[int]) -> dict[str, syscall.BpfMap]:
     """Open the maps of loaded programs, given by their IDs, and return them by name. Raises BpfError."""
-    maps: dict[str, BpfMap] = {}
+    maps: dict[str, syscall.BpfMap] = {}
     for program_id in programs:
-        descriptor = open_program(program_id)
-        for map_id in get_program_info(descriptor).map_ids:
-            bpf_map = open_map(map_id)
+        descriptor = syscall.open_program(program_id)
+        for map_id in syscall.get_program_info(descriptor).map_ids:
+            bpf_map = syscall.open_map(map_id)
             if maps.setdefault(bpf_map.info.name, bpf_map) is not bpf_map:
                 bpf_map.close()
         os.close(descriptor)

@@ -25,12 +25,9 @@ _INFO_BY_FD = struct.Struct("=IIQ")
 _MAP_INFO = struct.Struct("=IIIIII16s")
 _PROG_INFO = struct.Struct("=II8sIIQQQIIQ16s")
 _MAX_MAPS = 64
-_VERIFIED_INSNS_OFFSET = 216
 
 
 class MapType(IntEnum):
-    """The map types that we use."""
-
     HASH = 1
     ARRAY = 2
     PERCPU_ARRAY = 6
@@ -223,13 +220,6 @@ def get_program_info(descriptor: int) -> ProgramInfo:
     fields = _PROG_INFO.unpack_from(_get_object_info(descriptor, 128, request))
     map_ids = tuple(ids[: min(fields[9], _MAX_MAPS)])
     return ProgramInfo(fields[11].rstrip(b"\0").decode(), fields[2], map_ids, fields[1])
-
-
-def count_verified_instructions(descriptor: int) -> int:
-    """Return the number of instructions that the verifier examined; 0 before Linux 5.16, which does not report it."""
-    return int(
-        _U32.unpack_from(_get_object_info(descriptor, _VERIFIED_INSNS_OFFSET + _U32.size), _VERIFIED_INSNS_OFFSET)[0]
-    )
 
 
 class FunctionTypes(NamedTuple):

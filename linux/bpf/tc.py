@@ -11,17 +11,7 @@ import struct
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from linux.netlink.codec import (
-    NLM_F_CREATE,
-    NLM_F_EXCL,
-    NLM_F_REPLACE,
-    attribute,
-    decode_string,
-    decode_u32,
-    parse_attributes,
-    string,
-    u32,
-)
+from linux.netlink import codec
 from linux.netlink.rtnetlink import Rtnetlink
 from linux.netlink.rtnetlink.events import RTM_DELQDISC, RTM_DELTFILTER
 
@@ -56,15 +46,15 @@ def attach(index: int, programs: Mapping[str, int], priority: int = FIRST_PRIORI
     """
     try:
         with Rtnetlink() as netlink:
-            qdisc = _TCMSG.pack(0, index, _CLSACT_HANDLE, _TC_H_CLSACT, 0) + string(_TCA_KIND, "clsact")
+            qdisc = _TCMSG.pack(0, index, _CLSACT_HANDLE, _TC_H_CLSACT, 0) + codec.string(_TCA_KIND, "clsact")
             with contextlib.suppress(FileExistsError):
-                netlink.execute(_RTM_NEWQDISC, qdisc, NLM_F_CREATE | NLM_F_EXCL)
+                netlink.execute(_RTM_NEWQDISC, qdisc, codec.NLM_F_CREATE | codec.NLM_F_EXCL)
             for direction, descriptor in programs.items():
-                options = u32(_TCA_BPF_CLASSID, 1) + u32(_TCA_BPF_FD, descriptor)
-                options += string(_TCA_BPF_NAME, name or direction) + u32(_TCA_BPF_FLAGS, _DIRECT_ACTION)
+                options = codec.u32(_TCA_BPF_CLASSID, 1) + codec.u32(_TCA_BPF_FD, descriptor)
+                options += codec.string(_TCA_BPF_NAME, name or direction) + codec.u32(_TCA_BPF_FLAGS, _DIRECT_ACTION)
                 payload = _TCMSG.pack(0, index, 1, PARENTS[direction], priority << 16 | socket.htons(_ETH_P_ALL))
-                payload += string(_TCA_KIND, "bpf") + attribute(_TCA_OPTIONS, options)
-                netlink.execute(_RTM_NEWTFILTER, payload, NLM_F_CREATE | NLM_F_REPLACE)
+                payload += codec.string(_TCA_KIND, "bpf") + codec.attribute(_TCA_OPTIONS, options)
+                netlink.execute(_RTM_NEWTFILTER, payload, codec.NLM_F_CREATE | codec.NLM_F_REPLACE)
     except OSError as error:
         raise AttachError(error.errno, error.strerror) from error
 
@@ -74,12 +64,12 @@ def list_filters(index: int, direction: str) -> list[BpfFilter]:
         replies = netlink.dump(_RTM_GETTFILTER, _TCMSG.pack(0, index, 0, PARENTS[direction], 0))
     filters = []
     for reply in replies:
-        attributes = parse_attributes(reply, _TCMSG.size)
-        is_bpf = decode_string(attributes.get(_TCA_KIND, b"")) == "bpf"
-        options = parse_attributes(attributes.get(_TCA_OPTIONS, b"")) if is_bpf else {}
+        attributes = codec.parse_attributes(reply, _TCMSG.size)
+        is_bpf = codec.decode_string(attributes.get(_TCA_KIND, b"")) == "bpf"
+        options = codec.parse_attributes(attributes.get(_TCA_OPTIONS, b"")) if is_bpf else {}
         if _TCA_BPF_ID in options:
-            name = decode_string(options.get(_TCA_BPF_NAME, b""))
-            filters.append(BpfFilter(_TCMSG.unpack_from(reply)[4] >> 16, decode_u32(options[_TCA_BPF_ID]), name))
+            name = codec.decode_string(options.get(_TCA_BPF_NAME, b""))
+            filters.append(BpfFilter(_TCMSG.unpack_from(reply)[4] >> 16, codec.decode_u32(options[_TCA_BPF_ID]), name))
     return filters
 
 

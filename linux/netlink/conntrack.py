@@ -9,15 +9,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from linux.netlink.codec import (
-    NETLINK_NETFILTER,
-    NFGENMSG_SIZE,
-    attribute,
-    decode_be,
-    encode_nfgenmsg,
-    nested,
-    parse_attributes,
-)
+from linux.netlink import codec
 from linux.netlink.session import Session
 
 _COUNT_SYSCTL = Path("/proc/sys/net/netfilter/nf_conntrack_count")
@@ -51,16 +43,16 @@ class Conntrack(Session):
     """A conntrack session in the namespace of the thread that creates it. Errors are raised as OSError."""
 
     def __init__(self) -> None:
-        super().__init__(NETLINK_NETFILTER)
+        super().__init__(codec.NETLINK_NETFILTER)
 
     def list_entries(self, keep: Callable[[bytes], bool] | None = None) -> Iterator[ConntrackEntry]:
         """Yield the IP connections. `keep` can reject a raw message, which is much cheaper than parsing it."""
-        for payload in self.dump(_CT_GET, encode_nfgenmsg(socket.AF_UNSPEC), keep):
-            family, attributes = payload[0], parse_attributes(payload, NFGENMSG_SIZE)
+        for payload in self.dump(_CT_GET, codec.encode_nfgenmsg(socket.AF_UNSPEC), keep):
+            family, attributes = payload[0], codec.parse_attributes(payload, codec.NFGENMSG_SIZE)
             if family in _CTA_IP and _CTA_TUPLE_REPLY in attributes:
                 original, reply = attributes[_CTA_TUPLE_ORIG], attributes[_CTA_TUPLE_REPLY]
-                selector = encode_nfgenmsg(family) + nested(_CTA_TUPLE_ORIG, original)
-                selector += attribute(_CTA_ID, attributes[_CTA_ID]) if _CTA_ID in attributes else b""
+                selector = codec.encode_nfgenmsg(family) + codec.nested(_CTA_TUPLE_ORIG, original)
+                selector += codec.attribute(_CTA_ID, attributes[_CTA_ID]) if _CTA_ID in attributes else b""
                 yield ConntrackEntry(_parse_tuple(family, original), _parse_tuple(family, reply), selector)
 
     def delete_entry(self, entry: ConntrackEntry) -> bool:
@@ -95,8 +87,11 @@ def delete_udp_entries(port: int) -> int:
 
 
 def _parse_tuple(family: int, payload: bytes) -> FiveTuple:
-    attributes = parse_attributes(payload)
-    addresses, transport = parse_attributes(attributes[_CTA_TUPLE_IP]), parse_attributes(attributes[_CTA_TUPLE_PROTO])
+    attributes = codec.parse_attributes(payload)
+    addresses, transport = (
+        codec.parse_attributes(attributes[_CTA_TUPLE_IP]),
+        codec.parse_attributes(attributes[_CTA_TUPLE_PROTO]),
+    )
     source, destination = _CTA_IP[family]
-    ports = decode_be(transport.get(_CTA_PROTO_SRC_PORT)), decode_be(transport.get(_CTA_PROTO_DST_PORT))
+    ports = codec.decode_be(transport.get(_CTA_PROTO_SRC_PORT)), codec.decode_be(transport.get(_CTA_PROTO_DST_PORT))
     return FiveTuple(addresses[source], addresses[destination], *ports, transport[_CTA_PROTO_NUM][0])

@@ -33,7 +33,6 @@ class RouteOverlap(NamedTuple):
 
     @property
     def remedy(self) -> str:
-        """Advice for the operator."""
         example = f", as in --ipalloc-range={self.suggestion}" if self.suggestion else ""
         routes = "the route" if len(self.routes) == 1 else f"these {len(self.routes)} routes"
         return f"choose another range on all hosts{example}, or, if nobody needs {routes}: {self.removal}"

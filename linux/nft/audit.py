@@ -100,7 +100,6 @@ def read_table(channel: NftSession, table: str, family: Family = Family.INET) ->
 
 
 def list_differences(expected: TableContents, actual: TableContents) -> list[str]:
-    """Describe each object that differs."""
     if actual.missing:
         return ["the table is gone"]
     lines = [*_diff_objects("chain", expected.chains, actual.chains), *_diff_objects("set", expected.sets, actual.sets)]

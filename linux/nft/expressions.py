@@ -51,8 +51,6 @@ class TransportProtocol(IntEnum):
 
 
 class ConntrackState(IntFlag):
-    """The conntrack state of a packet."""
-
     INVALID = 0x1
     ESTABLISHED = 0x2
     RELATED = 0x4
@@ -238,7 +236,6 @@ def accept() -> Expression:
 
 
 def drop() -> Expression:
-    """Drop the packet."""
     return _encode_verdict(DROP)
 
 

@@ -7,17 +7,7 @@ Source: linux/netfilter/nfnetlink_log.h.
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from linux.netlink.codec import (
-    NETLINK_NETFILTER,
-    NFGENMSG_SIZE,
-    NLMSG_OVERRUN,
-    attribute,
-    be32,
-    decode_string,
-    encode_nfgenmsg,
-    parse_attributes,
-    u8,
-)
+from linux.netlink import codec
 from linux.netlink.session import Session
 from linux.nft.wire import as_nft_error
 
@@ -47,15 +37,15 @@ class PacketLog(Session):
 
     def __init__(self, group: int = GROUP, snaplen: int = 96) -> None:
         """Raises NftError, with EBUSY if another program uses the group."""
-        super().__init__(NETLINK_NETFILTER)
+        super().__init__(codec.NETLINK_NETFILTER)
         self.overflows = 0
-        mode = attribute(_CFG_MODE, snaplen.to_bytes(4, "big") + bytes((_COPY_PACKET, 0)))
-        flushing = be32(_CFG_TIMEOUT, _FLUSH_CENTISECONDS) + be32(_CFG_QTHRESH, _FLUSH_PACKETS)
+        mode = codec.attribute(_CFG_MODE, snaplen.to_bytes(4, "big") + bytes((_COPY_PACKET, 0)))
+        flushing = codec.be32(_CFG_TIMEOUT, _FLUSH_CENTISECONDS) + codec.be32(_CFG_QTHRESH, _FLUSH_PACKETS)
         try:
             self.reserve_buffers(_BUFFER_BYTES)
             with as_nft_error(f"unable to listen to packet log group {group}"):
-                for options in (u8(_CFG_CMD, _CMD_BIND), mode + flushing):
-                    self.execute(_NFULNL_MSG_CONFIG, encode_nfgenmsg(0, group) + options)
+                for options in (codec.u8(_CFG_CMD, _CMD_BIND), mode + flushing):
+                    self.execute(_NFULNL_MSG_CONFIG, codec.encode_nfgenmsg(0, group) + options)
         except BaseException:
             self.close()
             raise
@@ -63,9 +53,9 @@ class PacketLog(Session):
     def read_packets(self) -> Iterator[LoggedPacket]:
         """Yield the packets that were logged since the last call, without blocking."""
         for kind, payload, _ in self.read_notifications():
-            if kind == NLMSG_OVERRUN:
+            if kind == codec.NLMSG_OVERRUN:
                 self.overflows += 1
             elif kind == _NFULNL_MSG_PACKET:
-                attributes = parse_attributes(payload, NFGENMSG_SIZE)
-                prefix = decode_string(attributes.get(_NFULA_PREFIX, b""))
+                attributes = codec.parse_attributes(payload, codec.NFGENMSG_SIZE)
+                prefix = codec.decode_string(attributes.get(_NFULA_PREFIX, b""))
                 yield LoggedPacket(prefix, attributes.get(_NFULA_PAYLOAD, b""))

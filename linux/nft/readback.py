@@ -73,7 +73,6 @@ def list_tables(family: Family = Family.INET, channel: NftSession | None = None)
 
 
 def list_chains(table: str, family: Family = Family.INET) -> tuple[str, ...]:
-    """Return the names of a table's chains."""
     replies = dump(GETCHAIN, family, string(1, table), f"the chains of table {family.name.lower()} {table}")
     return tuple(decode_string(chain[3]) for chain in replies if decode_string(chain[1]) == table)
 

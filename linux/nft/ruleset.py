@@ -41,8 +41,6 @@ _COUNTER_OBJECT = 1
 
 
 class Family(IntEnum):
-    """Address families of tables."""
-
     INET = 1
     IP = 2
     IP6 = 10
@@ -59,8 +57,6 @@ class Hook(IntEnum):
 
 
 class ChainType(Enum):
-    """The type of a base chain."""
-
     FILTER = "filter"
     NAT = "nat"
 

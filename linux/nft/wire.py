@@ -11,15 +11,7 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from linux.netlink.codec import (
-    NETLINK_NETFILTER,
-    NFGENMSG_SIZE,
-    NLM_F_ACK,
-    Attributes,
-    decode_be,
-    encode_nfgenmsg,
-    parse_attributes,
-)
+from linux.netlink import codec
 from linux.netlink.session import NETLINK_CAP_ACK, NETLINK_EXT_ACK, BatchError, Session
 from linux.timing import TIMING
 
@@ -62,7 +54,7 @@ class NftSession:
     """
 
     def __init__(self) -> None:
-        self._session = Session(NETLINK_NETFILTER)
+        self._session = Session(codec.NETLINK_NETFILTER)
         for option in (NETLINK_CAP_ACK, NETLINK_EXT_ACK):
             # Without these options, only the error messages get worse.
             with contextlib.suppress(OSError):
@@ -94,15 +86,15 @@ class NftSession:
                 if attempt == _COMMIT_ATTEMPTS or error.errno not in _TRANSIENT_ERRORS:
                     raise
 
-    def dump(self, kind: int, family: int, body: bytes, description: str) -> list[Attributes]:
+    def dump(self, kind: int, family: int, body: bytes, description: str) -> list[codec.Attributes]:
         """Return the attributes of all objects of a kind. Raises NftError, with ENOENT if the table does not exist."""
         self._session.reserve_buffers(_MIN_BUFFER_BYTES)
         deadline = time.monotonic() + TIMING.dump_retry_s
         while True:
             try:
                 with as_nft_error(f"unable to read {description}"):
-                    replies = self._session.dump(NFNL_SUBSYS_NFTABLES << 8 | kind, encode_nfgenmsg(family) + body)
-                    return [parse_attributes(reply, NFGENMSG_SIZE) for reply in replies]
+                    replies = self._session.dump(NFNL_SUBSYS_NFTABLES << 8 | kind, codec.encode_nfgenmsg(family) + body)
+                    return [codec.parse_attributes(reply, codec.NFGENMSG_SIZE) for reply in replies]
             except NftError as error:
                 if error.errno not in _TRANSIENT_ERRORS or time.monotonic() > deadline:
                     raise
@@ -110,15 +102,15 @@ class NftSession:
     def get_generation(self) -> int:
         """Return the generation ID, which grows with every change to this namespace's ruleset. Raises NftError."""
         with as_nft_error("unable to read the generation of the rules"):
-            reply = self._session.query(NFNL_SUBSYS_NFTABLES << 8 | _GETGEN, encode_nfgenmsg(0))
-            return decode_be(parse_attributes(reply, NFGENMSG_SIZE)[_NFTA_GEN_ID])
+            reply = self._session.query(NFNL_SUBSYS_NFTABLES << 8 | _GETGEN, codec.encode_nfgenmsg(0))
+            return codec.decode_be(codec.parse_attributes(reply, codec.NFGENMSG_SIZE)[_NFTA_GEN_ID])
 
     def _send_batch(self, messages: Sequence[NftMessage]) -> None:
-        marker = encode_nfgenmsg(0, NFNL_SUBSYS_NFTABLES)
+        marker = codec.encode_nfgenmsg(0, NFNL_SUBSYS_NFTABLES)
         requests = [(_BATCH_BEGIN, 0, marker)]
         for position, (kind, family, flags, body, _) in enumerate(messages, 1):
-            ack = NLM_F_ACK if position == len(messages) else 0
-            requests.append((NFNL_SUBSYS_NFTABLES << 8 | kind, flags | ack, encode_nfgenmsg(family) + body))
+            ack = codec.NLM_F_ACK if position == len(messages) else 0
+            requests.append((NFNL_SUBSYS_NFTABLES << 8 | kind, flags | ack, codec.encode_nfgenmsg(family) + body))
         # The batch is one datagram, which must fit into the send buffer; its errors must fit into the receive buffer.
         size = sum(_HEADER_BYTES + len(message.body) for message in messages)
         self._session.reserve_buffers(2 * size + _MIN_BUFFER_BYTES)
@@ -147,7 +139,7 @@ def commit(messages: Sequence[NftMessage]) -> None:
             channel.commit(messages)
 
 
-def dump(kind: int, family: int, body: bytes, description: str) -> list[Attributes]:
+def dump(kind: int, family: int, body: bytes, description: str) -> list[codec.Attributes]:
     """Call `Channel.dump` in a session of its own."""
     with NftSession() as channel:
         return channel.dump(kind, family, body, description)

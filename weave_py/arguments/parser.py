@@ -20,8 +20,6 @@ class UsageError(Exception):
 
 
 class MissingValueError(UsageError):
-    """An option lacks its value."""
-
     def __init__(self, option_name: str) -> None:
         super().__init__(f"{option_name} needs a value")
         self.option_name = option_name

@@ -195,7 +195,6 @@ def attach(
     any_source: bool = False,
     as_json: bool = False,
 ) -> int:
-    """`weave attach`."""
     requests, target = _parse_requests_and_target(operands)
     if any_source and _disable_anti_spoofing(target):
         return 0
@@ -251,7 +250,6 @@ def _request_bypass() -> None:
 
 
 def detach(*operands: str, as_json: bool = False) -> int:
-    """`weave detach`."""
     requests, target = _parse_requests_and_target(operands)
     from weave_py.host.containers import attach as veth
 
@@ -330,7 +328,6 @@ def _shorten_id(identifier: str) -> str:
 
 
 def expose(*operands: str, fqdn: str = "", without_masquerade: bool = False, as_json: bool = False) -> int:
-    """`weave expose`."""
     cidrs = _obtain_addresses(_EXPOSED_ID, _parse_host_requests(operands), check_alive=False)
     for cidr in cidrs:
         call_router("POST", build_path("expose", cidr), [("skipNAT", "true")] if without_masquerade else ())
@@ -341,7 +338,6 @@ def expose(*operands: str, fqdn: str = "", without_masquerade: bool = False, as_
 
 
 def hide(*operands: str, as_json: bool = False) -> int:
-    """`weave hide`."""
     families = fetch_families()
     hidden = []
     for cidr in _look_up_addresses(_EXPOSED_ID, _parse_host_requests(operands)):

@@ -130,7 +130,6 @@ def fetch_report(timeout: float = TIMING.request_timeout) -> "Report":
 
 
 def is_router_running(address: str = "") -> bool:
-    """Whether a router answers."""
     try:
         call_router("GET", "/status", timeout=TIMING.probe_timeout, address=address)
     except CliError:

@@ -17,7 +17,6 @@ _CANDIDATE_COMMANDS: Mapping[str, str] = {
 
 
 def print_script(shell: str) -> int:
-    """`weave completion`."""
     if shell not in _GENERATORS:
         raise SynopsisError(f"unknown shell {shell!r}")
     sys.stdout.write(_GENERATORS[shell]())

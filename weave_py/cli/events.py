@@ -15,7 +15,6 @@ _DURATION = re.compile(r"(?:[0-9]+(?:\.[0-9]+)?[smhd])+")
 
 
 def show_events(*, since: str = "", nodes: Sequence[str] = (), follow: bool = False, as_json: bool = False) -> int:
-    """`weave events`."""
     seconds = _parse_duration(since or "24h")
     printed_at: dict[tuple[str, ...], float] = {}
     silent_nodes: set[str] = set()
@@ -69,7 +68,6 @@ def ping(destination: str, *, as_json: bool = False) -> int:
 
 
 def open_web_ui() -> int:
-    """`weave ui`."""
     import os
     import shutil
     import subprocess

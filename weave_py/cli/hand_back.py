@@ -24,7 +24,6 @@ def convert_state(*, db_prefix: str = "", schema: str = "") -> int:
 
 
 def stop(*, rollback: bool = False, db_prefix: str | None = None) -> int:
-    """`weave stop`."""
     if rollback:
         _stop_and_roll_back(db_prefix or launch.find_db_prefix())
     elif db_prefix is not None:

@@ -13,7 +13,6 @@ _MAX_USAGE_OPTIONS = 3
 
 
 def show_help(name: str | None = None, *ignored: str) -> int:
-    """`weave help [COMMAND]`."""
     if name is not None and name not in COMMANDS:
         raise UsageError(f"Unknown weave command '{name}'")
     print_help(_format_command_help(COMMANDS[name]) if name else _format_overview())
@@ -39,7 +38,6 @@ def _format_command_help(command: Command) -> str:
 
 
 def format_usage(command: Command, *, every_option: bool = False) -> str:
-    """The usage line of a command."""
     options = [f"[{option.synopsis}]{' ...' if option.repeated else ''}" for option in command.options if option.help]
     if len(options) > _MAX_USAGE_OPTIONS and not every_option:
         options = ["[<option> ...]"]
@@ -67,7 +65,6 @@ def _suggest_correction(command: Command | None, arguments: Sequence[str]) -> st
 
 
 def weaver_help() -> str:
-    """The text of `weaver --help`."""
     from weave_py.config.flags import WITHOUT_EFFECT
 
     purpose = "the router of this host, in the foreground ('weave launch' starts it in the background)"

@@ -44,7 +44,6 @@ def check_host() -> int:
 
 
 def show_bridge_type(*, as_json: bool = False) -> int:
-    """`weave bridge-type`."""
     from linux.errors import HostError
     from weave_py.host.bridge import device as bridge
 
@@ -58,7 +57,6 @@ def show_bridge_type(*, as_json: bool = False) -> int:
 
 
 def show_docker_bridge_ip() -> int:
-    """`weave docker-bridge-ip`."""
     from linux.netlink.links import link_exists
     from weave_py.host.bridge.expose import list_bridge_addresses
 
@@ -73,7 +71,6 @@ def show_docker_bridge_ip() -> int:
 
 
 def attach_bridge(bridge: str | None = None, *surplus: str) -> int:
-    """`weave attach-bridge`."""
     if surplus:
         raise SynopsisError(f"unexpected argument {surplus[0]!r}")
     from weave_py.host.bridge.device import join_bridges

@@ -39,7 +39,6 @@ def _split_operands(operands: Sequence[str], fqdn: str) -> tuple[list[str], str]
 
 
 def add_records(*operands: str, fqdn: str = "") -> int:
-    """`weave dns-add`."""
     addresses, target = _split_operands(operands, fqdn)
     if not target:
         register_name(_EXTERNAL_ID, fqdn, addresses, check_alive=False)
@@ -58,7 +57,6 @@ def add_records(*operands: str, fqdn: str = "") -> int:
 
 
 def remove_records(*operands: str, fqdn: str = "") -> int:
-    """`weave dns-remove`."""
     addresses, target = _split_operands(operands, fqdn)
     query = {"fqdn": fqdn} if fqdn else {}
     if not target:

@@ -23,7 +23,7 @@ def run_subcommand(
             response = _rotate_password(file, finish)
         case ["give", *peers] if peers:
             response = call_router("POST", "/password/give", [("peer", name) for name in _resolve_lacking_peers(peers)])
-        case ["finish", *_]:
+        case ["finish"]:
             response = call_router("POST", "/password/finish", [("force", "true")] if force else [])
         case _:
             raise SynopsisError(f"invalid subcommand or arguments: {' '.join(operands)}")

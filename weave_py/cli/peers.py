@@ -9,14 +9,12 @@ from weave_py.cli.timing import TIMING
 
 
 def connect_peers(*peers: str, replace: bool = False) -> int:
-    """`weave connect`."""
     form = [("peer", peer) for peer in peers]
     call_router("POST", "/connect", [("replace", "true"), *form] if replace else form)
     return 0
 
 
 def forget_peers(*peers: str) -> int:
-    """`weave forget`."""
     if sys.stderr.isatty():
         targets = call_router("GET", "/status/targets").split()
         for peer in peers:
@@ -32,7 +30,6 @@ def await_ring() -> int:
 
 
 def rejoin_ring() -> int:
-    """`weave rejoin`."""
     return _request_ring("DELETE", TIMING.request_timeout)
 
 

@@ -10,7 +10,6 @@ from weave_py.cli.timing import TIMING
 
 
 def show_version() -> int:
-    """`weave version`."""
     try:
         print("weave", call_router("GET", build_path("report", format="{{.Version}}"), timeout=TIMING.probe_timeout))
     except CliError:
@@ -19,7 +18,6 @@ def show_version() -> int:
 
 
 def show_status(subcommand: str = "", *nodes: str, as_json: bool = False, watch: bool = False) -> int:
-    """`weave status`."""
     if subcommand == "mesh" and len(nodes) == 2:
         sys.stdout.write(
             call_router("GET", build_path("status", "mesh", *nodes), accept=JSON_TYPE if as_json else "*/*")
@@ -60,7 +58,6 @@ def _show_agreement(response: str, as_json: bool) -> int:
 
 
 def show_report(*, template: str | None = None) -> int:
-    """`weave report`."""
     if template is None:
         print(call_router("GET", "/report", accept=JSON_TYPE))
         return 0

@@ -10,25 +10,7 @@ from ipaddress import AddressValueError, IPv4Address, ip_address, ip_interface, 
 from typing import Any, NamedTuple, NoReturn
 
 from linux.netlink.rtnetlink import Route
-from weave_py.cni.errors import (
-    DECODING_FAILURE,
-    INCOMPATIBLE_VERSION,
-    INVALID_CONFIGURATION,
-    INVALID_VARIABLE,
-    UNSUPPORTED_FIELD,
-    CniError,
-)
-from weave_py.cni.fields import (
-    VALID_ATTACHMENTS,
-    invalid_field,
-    normalize_keys,
-    quote_value,
-    read_flag,
-    read_list,
-    read_number,
-    read_object,
-    read_text,
-)
+from weave_py.cni import errors, fields
 
 VERSIONS = ("0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0")
 _DEFAULT_VERSION = VERSIONS[0]
@@ -64,53 +46,53 @@ class NetworkConfig(NamedTuple):
 def decode_config(configuration: bytes) -> tuple[str, dict[str, Any]]:
     """Decode the JSON. Returns its CNI version, which the result must have too, and the document. Raises CniError."""
     try:
-        document = json.loads(configuration, object_pairs_hook=normalize_keys, parse_constant=_refuse_constant)
+        document = json.loads(configuration, object_pairs_hook=fields.normalize_keys, parse_constant=_refuse_constant)
         _check_depth(document)
     except (ValueError, RecursionError) as error:
         text = f"decoding version from network config: {_describe_json_error(configuration, error)}"
-        raise CniError(text, DECODING_FAILURE) from error
+        raise errors.CniError(text, errors.DECODING_FAILURE) from error
     if not isinstance(document, dict):
-        raise CniError("decoding version from network config: it is no JSON object", DECODING_FAILURE)
+        raise errors.CniError("decoding version from network config: it is no JSON object", errors.DECODING_FAILURE)
     version = document.get("cniVersion") or _DEFAULT_VERSION
     if version not in VERSIONS:
         supported = " ".join(f'"{known}"' for known in VERSIONS)
-        details = f"config is {quote_value(version)}, plugin supports [{supported}]"
-        raise CniError("incompatible CNI versions", INCOMPATIBLE_VERSION, details)
+        details = f"config is {fields.quote_value(version)}, plugin supports [{supported}]"
+        raise errors.CniError("incompatible CNI versions", errors.INCOMPATIBLE_VERSION, details)
     return version, document
 
 
 def parse_config(version: str, document: Mapping[str, Any], arguments: str, bridge: str) -> NetworkConfig:
     """Validate the document. `arguments` is CNI_ARGS, and `bridge` the default bridge. Raises CniError."""
     for name, refusal in _REFUSED_FLAGS.items():
-        if read_flag(document, name, False):
-            raise CniError(refusal, UNSUPPORTED_FIELD)
-    ipam = read_object(document, "ipam")
+        if fields.read_flag(document, name, False):
+            raise errors.CniError(refusal, errors.UNSUPPORTED_FIELD)
+    ipam = fields.read_object(document, "ipam")
     mtu = document.get("mtu") or 0
     if type(mtu) is not int or mtu < 0:
-        raise invalid_field("mtu", mtu, "a number of bytes")
-    ipam_type = read_text(ipam, "type")
+        raise fields.invalid_field("mtu", mtu, "a number of bytes")
+    ipam_type = fields.read_text(ipam, "type")
     requested_ipv4, requested_ipv6 = _read_requested_addresses(document, arguments)
     return NetworkConfig(
         version=version,
-        name=read_text(document, "name"),
-        bridge=read_text(document, "bridge") or bridge,
+        name=fields.read_text(document, "name"),
+        bridge=fields.read_text(document, "bridge") or bridge,
         mtu=mtu or None,
-        hairpin=read_flag(document, "hairpinMode", True),
+        hairpin=fields.read_flag(document, "hairpinMode", True),
         subnet=_read_subnet(ipam),
         gateway=_read_address(ipam, "gateway"),
-        routes=tuple(_parse_route(route) for route in read_list(ipam, "routes", dict)),
+        routes=tuple(_parse_route(route) for route in fields.read_list(ipam, "routes", dict)),
         requested_ipv4=requested_ipv4,
         requested_ipv6=requested_ipv6,
         dns=_read_dns(document),
         delegate="" if ipam_type in _OWN_IPAM_TYPES else ipam_type,
-        prev_result=read_object(document, "prevResult") or None,
+        prev_result=fields.read_object(document, "prevResult") or None,
         valid_attachments=_read_valid_attachments(document),
     )
 
 
 def select_ipam_fields(document: Mapping[str, Any]) -> dict[str, Any]:
     """Select the fields for `weave-ipam`, which gets the whole configuration of its caller, including `ipMasq`."""
-    names = ("name", "ipam", "runtimeConfig", "args", "prevResult", VALID_ATTACHMENTS)
+    names = ("name", "ipam", "runtimeConfig", "args", "prevResult", fields.VALID_ATTACHMENTS)
     return {name: document[name] for name in names if name in document}
 
 
@@ -139,82 +121,86 @@ def _check_depth(document: object) -> None:
 
 
 def _read_subnet(ipam: Mapping[str, Any]) -> str:
-    text = read_text(ipam, "subnet")
+    text = fields.read_text(ipam, "subnet")
     try:
         if text:
             ip_network(text, strict=False)
     except ValueError:
-        raise invalid_field("subnet", text, "a network") from None
+        raise fields.invalid_field("subnet", text, "a network") from None
     return text
 
 
 def _read_address(document: Mapping[str, Any], name: str) -> IPv4Address | None:
-    text = read_text(document, name)
+    text = fields.read_text(document, name)
     try:
         return IPv4Address(text) if text else None
     except AddressValueError:
-        raise invalid_field(name, text, "an IPv4 address") from None
+        raise fields.invalid_field(name, text, "an IPv4 address") from None
 
 
 def _parse_route(value: Mapping[str, Any]) -> Route:
-    text = read_text(value, "dst")
+    text = fields.read_text(value, "dst")
     try:
         destination = ip_network(text, strict=False)
     except ValueError:
-        raise invalid_field("dst", text, "a network") from None
-    gateway_text = read_text(value, "gw")
+        raise fields.invalid_field("dst", text, "a network") from None
+    gateway_text = fields.read_text(value, "gw")
     try:
         gateway = ip_address(gateway_text) if gateway_text else None
         if gateway is not None and gateway.version != destination.version:
             raise ValueError
     except ValueError:
-        raise invalid_field("gw", gateway_text, f"an IPv{destination.version} address") from None
+        raise fields.invalid_field("gw", gateway_text, f"an IPv{destination.version} address") from None
     return Route(
         destination,
         gateway,
-        mtu=read_number(value, "mtu", _MAX_U16),
-        advmss=read_number(value, "advmss", _MAX_U16),
-        priority=read_number(value, "priority", _MAX_U32),
-        table=read_number(value, "table", _MAX_U32),
-        scope=read_number(value, "scope", _MAX_U8),
+        mtu=fields.read_number(value, "mtu", _MAX_U16),
+        advmss=fields.read_number(value, "advmss", _MAX_U16),
+        priority=fields.read_number(value, "priority", _MAX_U32),
+        table=fields.read_number(value, "table", _MAX_U32),
+        scope=fields.read_number(value, "scope", _MAX_U8),
     )
 
 
 def _read_requested_addresses(document: Mapping[str, Any], arguments: str) -> tuple[str, str]:
     """The requested IPv4 and IPv6 address, if any: from the capability `ips`, from `args`, or from CNI_ARGS."""
-    configured = read_list(read_object(document, "runtimeConfig"), "ips", str)
-    configured = configured or read_list(read_object(read_object(document, "args"), "cni"), "ips", str)
+    configured = fields.read_list(fields.read_object(document, "runtimeConfig"), "ips", str)
+    configured = configured or fields.read_list(
+        fields.read_object(fields.read_object(document, "args"), "cni"), "ips", str
+    )
     by_family: dict[int, str] = {}
     for text in configured or filter(None, parse_cni_args(arguments).get("IP", "").split(",")):
         try:
             version = ip_interface(text).version
         except ValueError:
             if configured:
-                raise invalid_field("ips", text, "an address") from None
-            raise CniError(f"invalid CNI_ARGS: IP is {quote_value(text)}, not an address", INVALID_VARIABLE) from None
+                raise fields.invalid_field("ips", text, "an address") from None
+            raise errors.CniError(
+                f"invalid CNI_ARGS: IP is {fields.quote_value(text)}, not an address", errors.INVALID_VARIABLE
+            ) from None
         if version in by_family:
             refusal = f"more than one IPv{version} address was requested: an interface gets only one"
-            raise CniError(refusal, INVALID_CONFIGURATION)
+            raise errors.CniError(refusal, errors.INVALID_CONFIGURATION)
         by_family[version] = text
     return by_family.get(4, ""), by_family.get(6, "")
 
 
 def _read_dns(document: Mapping[str, Any]) -> dict[str, Any]:
     """Read the field `dns`. Values of the runtime's capability `dns` take precedence."""
-    runtime = read_object(read_object(document, "runtimeConfig"), "dns")
-    dns = dict(read_object(document, "dns"))
-    read_text(dns, "domain")
+    runtime = fields.read_object(fields.read_object(document, "runtimeConfig"), "dns")
+    dns = dict(fields.read_object(document, "dns"))
+    fields.read_text(dns, "domain")
     for name, capability in (("nameservers", "servers"), ("search", "searches"), ("options", "options")):
-        if values := read_list(runtime, capability, str) or read_list(dns, name, str):
+        if values := fields.read_list(runtime, capability, str) or fields.read_list(dns, name, str):
             dns[name] = values
     return dns
 
 
 def _read_valid_attachments(document: Mapping[str, Any]) -> frozenset[tuple[str, str]] | None:
-    if VALID_ATTACHMENTS not in document:
+    if fields.VALID_ATTACHMENTS not in document:
         return None
-    entries = read_list(document, VALID_ATTACHMENTS, dict)
-    return frozenset((read_text(entry, "containerID"), read_text(entry, "ifname")) for entry in entries)
+    entries = fields.read_list(document, fields.VALID_ATTACHMENTS, dict)
+    return frozenset((fields.read_text(entry, "containerID"), fields.read_text(entry, "ifname")) for entry in entries)
 
 
 def _describe_json_error(configuration: bytes, error: Exception) -> str:

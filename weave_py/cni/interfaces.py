@@ -5,7 +5,6 @@ from ipaddress import IPv4Address, IPv4Network
 from typing import Protocol
 
 from weave_py.cni.exemptions import Exemption
-from weave_py.ipam import api
 
 # (bridge, pod network) -> this host's gateway address in that network. Raises CniError.
 ChooseGateway = Callable[[str, IPv4Network], Awaitable[IPv4Address]]
@@ -35,13 +34,3 @@ class AntiSpoofing(Protocol):
 
     async def find_mac_owner(self, mac: bytes) -> str:
         """Describe the interface that already has this MAC address; empty if none has."""
-
-
-class CniIpam(api.Addresses, Protocol):
-    """IPAM, and whether it is ready to allocate (`weave_py.ipam.service.Ipam`)."""
-
-    @property
-    def ready(self) -> bool: ...
-
-    async def wait_for_ring(self, *, timeout: float | None = None) -> None:
-        """Make the peers agree on an address ring. Raises IpamError after `timeout` seconds at the latest."""

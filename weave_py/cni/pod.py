@@ -144,8 +144,6 @@ def list_pod_ports(bridge: str) -> list[tuple[Link, PodPort | None]]:
 
 @dataclass(frozen=True, slots=True)
 class InterfaceState:
-    """The state of a pod's interface in the kernel."""
-
     mac: str
     addresses: tuple[str, ...]
     routes: frozenset[Route]

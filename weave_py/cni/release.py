@@ -18,13 +18,14 @@ from weave_py.cni import pod
 from weave_py.cni.config import NetworkConfig, decode_config
 from weave_py.cni.errors import INVALID_CONFIGURATION, TRY_AGAIN_LATER, CniError
 from weave_py.cni.fields import read_text
-from weave_py.cni.interfaces import AntiSpoofing, CniIpam
+from weave_py.cni.interfaces import AntiSpoofing
 from weave_py.cni.locks import ContainerLocks
 from weave_py.cni.spool import Spool, derive_file_name
 from weave_py.cni.timing import TIMING
 from weave_py.cni.wire import ShimProtocolError, ShimRequest, ShimResponse, ShimRole
 from weave_py.host.containers.pod_port import FIRST_INTERFACE, derive_owner_id
 from weave_py.ipam.interfaces import IpamError, Unavailable
+from weave_py.ipam.service import Ipam
 
 # The network name in Weave Net's default configuration.
 _WEAVE_NET_NETWORK = "weave"
@@ -35,8 +36,6 @@ T = TypeVar("T")
 
 
 class ThreadRunner(Protocol):
-    """Runs a blocking function in a thread."""
-
     def __call__(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Awaitable[T]: ...
 
 
@@ -56,7 +55,7 @@ class Releaser:
     def __init__(
         self,
         bridge: str,
-        addresses: CniIpam,
+        addresses: Ipam,
         spool: Spool,
         run_in_thread: ThreadRunner,
         locks: ContainerLocks,

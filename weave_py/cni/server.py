@@ -12,23 +12,15 @@ import socket
 from array import array
 from collections.abc import Awaitable, Callable
 
+from weave_py.cni import wire
 from weave_py.cni.timing import TIMING
-from weave_py.cni.wire import (
-    HEADER_SIZE,
-    MAGIC,
-    ShimProtocolError,
-    ShimRequest,
-    ShimResponse,
-    decode_request,
-    parse_request_size,
-)
 
 _MAX_CALLS = 64
 _MAX_CONNECTIONS = 256
 _CHUNK_BYTES = 1 << 16
 _MAX_DESCRIPTORS = 4
 
-Respond = Callable[[ShimRequest], Awaitable[ShimResponse]]
+Respond = Callable[[wire.ShimRequest], Awaitable[wire.ShimResponse]]
 ServeHttp = Callable[[socket.socket], Awaitable[object]]
 
 
@@ -54,7 +46,6 @@ class CniServer:
         self._listener.close()
 
     async def accept_connections(self) -> None:
-        """Accept and serve connections until cancelled."""
         loop = asyncio.get_running_loop()
         while True:
             while len(self._tasks) >= _MAX_CONNECTIONS:
@@ -74,7 +65,7 @@ class CniServer:
         try:
             async with asyncio.timeout(TIMING.idle_timeout):
                 await _wait_readable(connection)
-            if connection.recv(1, socket.MSG_PEEK) != MAGIC[:1]:
+            if connection.recv(1, socket.MSG_PEEK) != wire.MAGIC[:1]:
                 await self._serve_http(connection)
                 return
             with contextlib.closing(connection):
@@ -82,7 +73,7 @@ class CniServer:
         except (OSError, TimeoutError) as error:
             self._log.debug("[cni] a connection ended early: %s", error)
             connection.close()
-        except ShimProtocolError as error:
+        except wire.ShimProtocolError as error:
             self._log.warning("[cni] refused a request: %s", error)
         except asyncio.CancelledError:
             connection.close()
@@ -98,8 +89,8 @@ class CniServer:
             async with asyncio.timeout(TIMING.transfer_timeout):
                 message = await _receive_request(connection, descriptors)
             if len(descriptors) > 1:
-                raise ShimProtocolError(f"{len(descriptors)} descriptors were sent instead of one")
-            request = decode_request(message, descriptors[0] if descriptors else None)
+                raise wire.ShimProtocolError(f"{len(descriptors)} descriptors were sent instead of one")
+            request = wire.decode_request(message, descriptors[0] if descriptors else None)
             async with self._call_slots:
                 response = await _await_while_connected(connection, self._respond(request))
             if response is not None:
@@ -129,7 +120,7 @@ async def _wait_readable(connection: socket.socket) -> None:
 async def _receive_request(connection: socket.socket, descriptors: list[int]) -> bytes:
     """Receive a request, and append its file descriptors to `descriptors` for the caller to close. Raises WireError."""
     message = bytearray()
-    size = HEADER_SIZE
+    size = wire.HEADER_SIZE
     while len(message) < size:
         try:
             chunk = _receive_chunk(connection, min(size - len(message), _CHUNK_BYTES), descriptors)
@@ -137,10 +128,10 @@ async def _receive_request(connection: socket.socket, descriptors: list[int]) ->
             await _wait_readable(connection)
             continue
         if not chunk:
-            raise ShimProtocolError("the request is truncated")
+            raise wire.ShimProtocolError("the request is truncated")
         message += chunk
-        if len(message) == HEADER_SIZE:
-            size = parse_request_size(bytes(message))
+        if len(message) == wire.HEADER_SIZE:
+            size = wire.parse_request_size(bytes(message))
     return bytes(message)
 
 
@@ -155,7 +146,9 @@ def _receive_chunk(connection: socket.socket, size: int, descriptors: list[int])
     return chunk
 
 
-async def _await_while_connected(connection: socket.socket, work: Awaitable[ShimResponse]) -> ShimResponse | None:
+async def _await_while_connected(
+    connection: socket.socket, work: Awaitable[wire.ShimResponse]
+) -> wire.ShimResponse | None:
     """Await `work`. If the client disconnects first, cancel it and return None."""
     task = asyncio.ensure_future(work)
     disconnected = asyncio.ensure_future(_wait_readable(connection))

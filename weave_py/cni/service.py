@@ -14,18 +14,11 @@ from functools import partial
 from ipaddress import IPv4Interface, ip_interface
 from typing import Any, ParamSpec, TypeVar
 
-from weave_py.cni import pod
+from weave_py.cni import dual_stack, pod
 from weave_py.cni.check import check_addresses, check_interface
 from weave_py.cni.config import NetworkConfig, decode_config, parse_cni_args, parse_config, select_ipam_fields
-from weave_py.cni.dual_stack import (
-    choose_gateways,
-    pair_with_gateways,
-    plan_routes,
-    resolve_requested_address,
-    select_routes,
-)
 from weave_py.cni.errors import INVALID_VARIABLE, NOT_AVAILABLE, TRY_AGAIN_LATER, UNSUPPORTED_FIELD, CniError
-from weave_py.cni.interfaces import AntiSpoofing, ChooseGateway, CniIpam, PodPolicy
+from weave_py.cni.interfaces import AntiSpoofing, ChooseGateway, PodPolicy
 from weave_py.cni.locks import ContainerLocks
 from weave_py.cni.options import InterfaceOptions, read_ipam_options, read_options
 from weave_py.cni.release import Releaser, list_identifiers
@@ -36,6 +29,7 @@ from weave_py.cni.wire import ShimRequest, ShimResponse, ShimRole
 from weave_py.host.containers.pod_port import PodPort
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Cidr, IpamError, Unavailable
+from weave_py.ipam.service import Ipam
 
 _THREADS = 8
 # This many distinct warnings are logged, each once. The runtime gets all of them.
@@ -60,7 +54,7 @@ class CniService:
     def __init__(
         self,
         bridge: str,
-        addresses: CniIpam | None,
+        addresses: Ipam | None,
         gateway: ChooseGateway,
         spool: Spool,
         log: logging.Logger,
@@ -184,11 +178,11 @@ class CniService:
                     await addresses.free(ident, cidr.addr)
             raise
 
-    async def _obtain_address(self, addresses: CniIpam, ident: str, network: NetworkConfig) -> Cidr:
+    async def _obtain_address(self, addresses: Ipam, ident: str, network: NetworkConfig) -> Cidr:
         """Obtain the interface's address: the requested one, its existing one, or a new one. Raises CniError."""
         try:
             subnet = addresses.parse_subnet(network.subnet) if network.subnet else addresses.default_subnet
-            requested_address = resolve_requested_address(network, self._families(), subnet.prefix_len)
+            requested_address = dual_stack.resolve_requested_address(network, self._families(), subnet.prefix_len)
             if not requested_address:
                 return await addresses.allocate(ident, subnet, timeout=TIMING.allocation_timeout)
             text = requested_address if "/" in requested_address else f"{requested_address}/{subnet.prefix_len}"
@@ -206,17 +200,19 @@ class CniService:
         """Attach the pod and build the result. A failure or cancellation rolls the attachment back."""
         address, gateway, families = IPv4Interface(str(cidr)), network.gateway, self._families()
         if request.role is ShimRole.IPAM:
-            addresses = pair_with_gateways(families, address, choose_gateways(families, gateway, None))
-            return AddResult(addresses, select_routes(network.routes), {})
+            addresses = dual_stack.pair_with_gateways(
+                families, address, dual_stack.choose_gateways(families, gateway, None)
+            )
+            return AddResult(addresses, dual_stack.select_routes(network.routes), {})
         bridge_address, is_own_bridge = None, network.bridge == self._bridge
         if (gateway is None and not network.routes) or (families.prefix and is_own_bridge):
             bridge_address = await self._gateway(network.bridge, address.network)
         if gateway is None and not network.routes:
             gateway = bridge_address
         # Only the router's own bridge has an IPv6 address of this host, so other bridges offer no IPv6 gateway.
-        gateway_by_family = choose_gateways(families, gateway, bridge_address if is_own_bridge else None)
-        addresses = pair_with_gateways(families, address, gateway_by_family)
-        routes = plan_routes(network.routes, addresses)
+        gateway_by_family = dual_stack.choose_gateways(families, gateway, bridge_address if is_own_bridge else None)
+        addresses = dual_stack.pair_with_gateways(families, address, gateway_by_family)
+        routes = dual_stack.plan_routes(network.routes, addresses)
         port = PodPort(network.name, request.getenv("CONTAINERID"), request.getenv("IFNAME"), str(cidr))
         settings = pod.VethSettings(network.bridge, network.mtu, network.hairpin, (options.mac or b"").hex(":"))
         netns_fd, sandbox = _require_netns(request), request.getenv("NETNS")
@@ -234,7 +230,7 @@ class CniService:
                 await self._run_in_thread(pod.detach_pod, netns_fd, network.bridge, port.container, port.interface)
                 await self._filters.reconcile_filters()
             raise
-        reported_routes = select_routes(network.routes) if network.routes else routes
+        reported_routes = dual_stack.select_routes(network.routes) if network.routes else routes
         return AddResult(addresses, reported_routes, network.dns, interfaces, network.prev_result)
 
     async def _check_mac_unused(self, options: InterfaceOptions) -> None:

@@ -9,14 +9,7 @@ import os
 from pathlib import Path
 
 from linux.files import make_private, open_private
-from weave_py.cni.wire import (
-    MAX_REQUEST_BYTES,
-    ShimProtocolError,
-    ShimRequest,
-    decode_request,
-    encode_request,
-    hash_spool_name,
-)
+from weave_py.cni import wire
 
 # The name of the directory, which is next to the router's state file.
 DIRECTORY = "cni"
@@ -30,7 +23,7 @@ class Spool:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
 
-    def store(self, request: ShimRequest) -> None:
+    def store(self, request: wire.ShimRequest) -> None:
         """Store a release. Raises OSError."""
         name = derive_file_name(request)
         self._directory.mkdir(mode=0o700, exist_ok=True)
@@ -38,7 +31,7 @@ class Spool:
         try:
             # No fsync, because the runtime is waiting. After a power failure the pod is gone, and GC frees its address.
             with open(temporary, "wb", opener=open_private) as file:
-                file.write(encode_request(request))
+                file.write(wire.encode_request(request))
             temporary.rename(self._directory / name)
         except OSError:
             temporary.unlink(missing_ok=True)
@@ -52,14 +45,14 @@ class Spool:
             return []
         return sorted(name for name in names if len(name) == _NAME_DIGITS and _HEX_DIGITS.issuperset(name))
 
-    def read(self, name: str) -> ShimRequest:
+    def read(self, name: str) -> wire.ShimRequest:
         """Read a stored release. Raises OSError, and WireError if the file is malformed."""
         make_private(self._directory / name)
         with (self._directory / name).open("rb") as file:
-            content = file.read(MAX_REQUEST_BYTES + 1)
-        request = decode_request(content)
+            content = file.read(wire.MAX_REQUEST_BYTES + 1)
+        request = wire.decode_request(content)
         if derive_file_name(request) != name:
-            raise ShimProtocolError("its content does not match its name")
+            raise wire.ShimProtocolError("its content does not match its name")
         return request
 
     def remove(self, name: str) -> None:
@@ -75,6 +68,6 @@ class Spool:
             self._directory.rmdir()
 
 
-def derive_file_name(request: ShimRequest) -> str:
+def derive_file_name(request: wire.ShimRequest) -> str:
     """Return the name of a request's file in the spool."""
-    return hash_spool_name(request.role, request.getenv("CONTAINERID"), request.getenv("IFNAME"))
+    return wire.hash_spool_name(request.role, request.getenv("CONTAINERID"), request.getenv("IFNAME"))

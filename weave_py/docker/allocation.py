@@ -12,12 +12,13 @@ from collections.abc import Callable
 from ipaddress import IPv4Address
 from typing import NamedTuple
 
+from weave_py.docker.endpoint import KernelEndpoints
 from weave_py.docker.errors import PluginError
-from weave_py.docker.interfaces import DockerIpam, Endpoints
 from weave_py.docker.pools import Pool
 from weave_py.docker.timing import TIMING
 from weave_py.ipam.interfaces import Cidr, IpamError
 from weave_py.ipam.ranges import MIN_SUBNET_ADDRESSES, Subnet
+from weave_py.ipam.service import Ipam
 
 _IDENT_PREFIX = "docker"
 # Identifiers that belong to no container: the host's own address, and those of `weave_py.docker.reservations`.
@@ -36,7 +37,7 @@ class EndpointAllocator:
     """Allocates the addresses of one host's endpoints. All methods raise PluginError and IpamError."""
 
     def __init__(
-        self, ipam: DockerIpam, endpoints: Endpoints, log: logging.Logger, make_token: Callable[[], str]
+        self, ipam: Ipam, endpoints: KernelEndpoints, log: logging.Logger, make_token: Callable[[], str]
     ) -> None:
         self._ipam = ipam
         self._endpoints = endpoints

@@ -11,12 +11,12 @@ from typing import Any
 
 from linux.errors import HostError
 from weave_py.docker.engine import Engine, ObjectNotFoundError
-from weave_py.docker.interfaces import DockerIpam
 from weave_py.docker.requested_cidrs import MarkError, find_requested_addresses, is_marked
 from weave_py.docker.timing import TIMING
 from weave_py.host.containers.attach import Attachment, attach
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Cidr, IpamError
+from weave_py.ipam.service import Ipam
 
 _DEFAULT = "default"
 _REMEMBERED_WARNINGS = 256
@@ -28,7 +28,7 @@ class Attacher:
 
     def __init__(
         self,
-        addresses: DockerIpam,
+        addresses: Ipam,
         bridge: str,
         log: logging.Logger,
         *,

@@ -14,7 +14,7 @@ from collections.abc import Collection
 from ipaddress import IPv4Interface, IPv4Network
 
 from linux import netns
-from linux.errors import HostError
+from linux.errors import HostError, as_host_error
 from linux.netlink.rtnetlink import Link, Route, Rtnetlink
 from linux.sysctl import disable_accept_ra
 from weave_py.docker.timing import TIMING
@@ -29,7 +29,7 @@ _MULTICAST_ROUTE = Route(IPv4Network(multicast.MULTICAST_RANGE))
 
 
 class KernelEndpoints:
-    """The endpoints on one bridge (`weave_py.docker.interfaces.Endpoints`). `proc` is the host's procfs."""
+    """The endpoints on one bridge. `proc` is the host's procfs."""
 
     def __init__(self, bridge: str, proc: str = "/proc") -> None:
         self._bridge = bridge
@@ -40,42 +40,36 @@ class KernelEndpoints:
     def create(self, network: str, endpoint: str, cidr: str, mac: str, hairpin: bool = True, mtu: int = 0) -> str:
         """Create the pair, replacing any that an aborted start left behind. Raises HostError.
 
-        `mtu` applies to the container's interface, if it is lower than the bridge's.
+        Returns the MAC address of the container's interface, to which `mtu` applies if it is lower than the bridge's.
         """
         port, guest = derive_port_name(endpoint), derive_guest_name(endpoint)
         self._created_at[port] = time.monotonic()
-        try:
-            with Rtnetlink() as host:
-                bridge = self._find_bridge(host)
+        with as_host_error(f"unable to create {port}"), Rtnetlink() as host:
+            bridge = self._find_bridge(host)
+            _delete_link(host, port)
+            _delete_link(host, guest)
+            host.add_veth(port, bridge.mtu, guest, mac=mac)
+            port_link, guest_link = host.get_link(port), host.get_link(guest)
+            if port_link is None or guest_link is None:
+                raise HostError(f"{port} was removed while it was being configured")
+            try:
+                if 0 < mtu < bridge.mtu:
+                    host.set_mtu(guest_link.index, mtu)
+                host.set_alias(port_link.index, DockerPort(network, endpoint, cidr).alias())
+                host.set_master(port_link.index, bridge.index)
+                host.set_hairpin(port_link.index, hairpin)
+                host.set_up(port_link.index)
+            except OSError:
                 _delete_link(host, port)
-                _delete_link(host, guest)
-                host.add_veth(port, bridge.mtu, guest, mac=mac)
-                port_link, guest_link = host.get_link(port), host.get_link(guest)
-                if port_link is None or guest_link is None:
-                    raise HostError(f"{port} was removed while it was being configured")
-                try:
-                    if 0 < mtu < bridge.mtu:
-                        host.set_mtu(guest_link.index, mtu)
-                    host.set_alias(port_link.index, DockerPort(network, endpoint, cidr).alias())
-                    host.set_master(port_link.index, bridge.index)
-                    host.set_hairpin(port_link.index, hairpin)
-                    host.set_up(port_link.index)
-                except OSError:
-                    _delete_link(host, port)
-                    raise
-                return guest_link.mac
-        except OSError as error:
-            raise HostError(f"unable to create {port}: {error.strerror}") from error
+                raise
+            return guest_link.mac
 
     def delete(self, endpoint: str) -> None:
         """Remove the pair. Raises HostError."""
         self._created_at.pop(derive_port_name(endpoint), None)
-        try:
-            with Rtnetlink() as host:
-                _delete_link(host, derive_port_name(endpoint))
-                _delete_link(host, f"vethwl{endpoint[:_LEGACY_ID_DIGITS]}")
-        except OSError as error:
-            raise HostError(f"unable to remove {derive_port_name(endpoint)}: {error.strerror}") from error
+        with as_host_error(f"unable to remove {derive_port_name(endpoint)}"), Rtnetlink() as host:
+            _delete_link(host, derive_port_name(endpoint))
+            _delete_link(host, f"vethwl{endpoint[:_LEGACY_ID_DIGITS]}")
 
     def find_port(self, address: str) -> str | None:
         """Find the port that has an address, according to its alias or to its peer interface.

@@ -13,22 +13,16 @@ from collections.abc import Callable
 from ipaddress import IPv4Interface, IPv6Interface
 from typing import Any
 
+from weave_py.docker import pools
 from weave_py.docker.allocation import EndpointAllocator
 from weave_py.docker.calls import parse_address, parse_address6, read_cidr, read_object, read_objects, read_text
+from weave_py.docker.endpoint import KernelEndpoints
 from weave_py.docker.errors import PluginError
-from weave_py.docker.interfaces import DockerIpam, Document, Endpoints
+from weave_py.docker.interfaces import Document
 from weave_py.docker.options import escape_text
-from weave_py.docker.pools import (
-    format_pool6_id,
-    has_derived_subnets,
-    make_pool,
-    make_pool6,
-    parse_network6,
-    parse_pool,
-    parse_pool6,
-)
 from weave_py.docker.reservations import AUXILIARY, GATEWAY, Reservation, Reservations
 from weave_py.ipam.inet6 import Families
+from weave_py.ipam.service import Ipam
 
 LOCAL_SPACE, GLOBAL_SPACE = "weavelocal", "weaveglobal"
 _GATEWAY_KEY = "com.docker.network.gateway"
@@ -46,8 +40,8 @@ class IpamDriver:
 
     def __init__(
         self,
-        addresses: DockerIpam,
-        endpoints: Endpoints,
+        addresses: Ipam,
+        endpoints: KernelEndpoints,
         log: logging.Logger,
         make_token: Callable[[], str],
         families: Callable[[], Families],
@@ -74,11 +68,11 @@ class IpamDriver:
             raise PluginError(f"--ipam-opt {escape_text(name)} is not supported: the IPAM driver has no options")
         subnet, ip_range = read_text(call, "Pool"), read_text(call, "SubPool")
         if call.get("V6"):
-            subnet6 = make_pool6(subnet, ip_range, self._default_subnet, self._families())
-            pool_id = format_pool6_id(subnet6, derived=not subnet)
+            subnet6 = pools.make_pool6(subnet, ip_range, self._default_subnet, self._families())
+            pool_id = pools.format_pool6_id(subnet6, derived=not subnet)
             self._creating.add(pool_id)
             return {"PoolID": pool_id, "Pool": str(subnet6), "Data": {_GATEWAY_KEY: str(subnet6)}}
-        pool = make_pool(subnet, ip_range, self._default_subnet)
+        pool = pools.make_pool(subnet, ip_range, self._default_subnet)
         if problem := self.allocator.check_pool(pool):
             self._log.warning("Docker plugin: %s", problem)
         # If the host has a route to the default subnet, as after `weave expose`, the engine would retry forever.
@@ -106,7 +100,7 @@ class IpamDriver:
             raise PluginError("--ipv4=false is not supported: IPv6 addresses are derived from IPv4 addresses")
         if len(pools6) > 1:
             raise PluginError("a second IPv6 --subnet is not supported: addresses are derived from IPv4 addresses")
-        subnet6, families = parse_network6(read_text(pools6[0], "Pool")), self._families()
+        subnet6, families = pools.parse_network6(read_text(pools6[0], "Pool")), self._families()
         default = families.derive_ipv6(IPv4Interface(self._default_subnet))
         # The pool of a network without an IPv6 subnet serves every IPv4 subnet.
         if default is None or subnet6 == default.network:
@@ -134,16 +128,18 @@ class IpamDriver:
             self._log.info(
                 "Docker plugin: --gateway %s is only reserved, and is no default route", escape_text(requested)
             )
-        subnet6 = parse_pool6(pool_id)
+        subnet6 = pools.parse_pool6(pool_id)
         if subnet6 is not None:
             if not is_reserved:
                 derived = self._derive_address(mac, requested)
                 return {
-                    "Address": str(derived) if has_derived_subnets(pool_id) else f"{derived.ip}/{subnet6.prefixlen}"
+                    "Address": str(derived)
+                    if pools.has_derived_subnets(pool_id)
+                    else f"{derived.ip}/{subnet6.prefixlen}"
                 }
             await self.reservations.reserve(Reservation(kind, parse_address6(requested), subnet6.prefixlen))
             return {"Address": f"{requested}/{subnet6.prefixlen}"}
-        pool = parse_pool(pool_id, self._default_subnet)
+        pool = pools.parse_pool(pool_id, self._default_subnet)
         # The name only serves to find the previous address. It is validated because it becomes part of a stored ID.
         name = str(options.get(_CONTAINER_KEY) or "")
         container = name if _CONTAINER_NAME.fullmatch(name) else ""
@@ -174,11 +170,11 @@ class IpamDriver:
     async def release_address(self, call: Document) -> dict[str, Any]:
         """Free the address of an endpoint, or of a network that is being removed."""
         pool_id, text = read_text(call, "PoolID"), read_text(call, "Address")
-        if parse_pool6(pool_id) is not None:
+        if pools.parse_pool6(pool_id) is not None:
             # An endpoint's IPv6 address is freed together with its IPv4 address.
             await self.reservations.release(parse_address6(text))
             return {}
-        pool, address = parse_pool(pool_id, self._default_subnet), parse_address(text)
+        pool, address = pools.parse_pool(pool_id, self._default_subnet), parse_address(text)
         await self.reservations.release(address)
         # The subnet's network address stands in for a missing gateway, and is never allocated.
         if address != pool.subnet.network_address:

@@ -47,8 +47,6 @@ _FALSE = frozenset(("0", "f", "F", "FALSE", "false", "False"))
 
 
 class NetworkOptions(NamedTuple):
-    """The options of one network."""
-
     multicast: bool = False  # containers get a multicast route
     hairpin: bool = True  # the bridge may send a frame back through the port on which it arrived
     foreign_addresses: bool = False  # another IPAM driver is accepted

@@ -16,8 +16,9 @@ from typing import Any
 from linux.errors import HostError
 from linux.nft.wire import NftError
 from weave_py.docker.calls import decode_call, read_cidr, read_mac, read_object, read_objects, read_text
+from weave_py.docker.endpoint import KernelEndpoints
 from weave_py.docker.errors import PluginError
-from weave_py.docker.interfaces import DockerIpam, Document, Endpoints, NetworkStore
+from weave_py.docker.interfaces import Document, NetworkStore
 from weave_py.docker.ipam_driver import GLOBAL_SPACE, LOCAL_SPACE, IpamDriver
 from weave_py.docker.options import FOREIGN_ADDRESSES, check_endpoint_options, escape_text, parse_options
 from weave_py.docker.timing import TIMING
@@ -25,6 +26,7 @@ from weave_py.host.containers.docker_port import derive_guest_name
 from weave_py.host.containers.multicast_filter import MULTICAST_RANGE
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import IpamError
+from weave_py.ipam.service import Ipam
 
 MESH_DRIVER, GLOBAL_DRIVER = "weavemesh", "weave"
 DRIVERS = (MESH_DRIVER, GLOBAL_DRIVER)
@@ -41,8 +43,8 @@ class NetworkDriver:
 
     def __init__(
         self,
-        addresses: DockerIpam | None,
-        endpoints: Endpoints,
+        addresses: Ipam | None,
+        endpoints: KernelEndpoints,
         networks: NetworkStore,
         log: logging.Logger,
         make_token: Callable[[], str] = lambda: secrets.token_hex(8),

@@ -11,10 +11,10 @@ from collections.abc import Callable, Collection
 from ipaddress import IPv4Address
 from typing import NamedTuple
 
-from weave_py.docker.interfaces import DockerIpam
 from weave_py.docker.timing import TIMING
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Address, Cidr, IpamError
+from weave_py.ipam.service import Ipam
 
 # The prefixes of the reservations' IPAM identifiers.
 GATEWAY, AUXILIARY = "weave:gateway:", "weave:aux:"
@@ -36,7 +36,7 @@ class Reservation(NamedTuple):
 class Reservations:
     """The reserved addresses of this host's networks."""
 
-    def __init__(self, ipam: DockerIpam, families: Callable[[], Families], log: logging.Logger) -> None:
+    def __init__(self, ipam: Ipam, families: Callable[[], Families], log: logging.Logger) -> None:
         self._ipam = ipam
         self._families = families
         self._log = log

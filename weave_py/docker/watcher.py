@@ -10,15 +10,17 @@ import asyncio
 import logging
 import socket
 import time
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Protocol
+from typing import Any
 
+from dns.registry import NameRegistry
 from weave_py.docker.engine import Engine, EngineError, ObjectNotFoundError, ResponseTooLargeError
 from weave_py.docker.events import EngineEvent
 from weave_py.docker.names import MAX_NAMES, ContainerRecord, derive_records, find_omitted_names
 from weave_py.docker.timing import TIMING
 from weave_py.host.containers.docker_port import derive_port_name
+from weave_py.ipam.service import Ipam
 
 # Each inspection takes a file descriptor.
 _PARALLEL_INSPECTIONS = 32
@@ -30,26 +32,6 @@ _EVENTS = {
 _RESYNC = "list"
 
 _Job = Callable[[], Awaitable[None]]
-
-
-class NameRegistry(Protocol):
-    """The name service (`dns.service.NameService`)."""
-
-    @property
-    def domain(self) -> str: ...
-    def add(self, hostname: str, container: str, address: str) -> bool: ...
-    def delete(
-        self, *, hostname: str | None = None, container: str | None = None, address: str | None = None
-    ) -> int: ...
-    def remove_superseded_names(self, container: str, names: Collection[tuple[str, str]]) -> int: ...
-
-
-class ContainerLifecycle(Protocol):
-    """The part of IPAM that tracks the lifecycle of containers (`weave_py.ipam.service.Ipam`)."""
-
-    def container_died(self, ident: str) -> None: ...
-    def container_started(self, ident: str) -> None: ...
-    def container_destroyed(self, ident: str) -> None: ...
 
 
 class ContainerWatcher:
@@ -64,7 +46,7 @@ class ContainerWatcher:
         self,
         path: str,
         names: NameRegistry | None,
-        leases: ContainerLifecycle | None,
+        leases: Ipam | None,
         log: logging.Logger,
         *,
         connected: Sequence[Callable[[Engine], Awaitable[None]]] = (),

@@ -1,7 +1,7 @@
 """Derives this host's peer name in the same way as Weave Net 2.8, so that a host keeps its name when it migrates.
 
-The name is the first of these that exists: the configured name, the MAC address of the bridge, the name that an old
-release stored (derived from the UUID alone), a hash of the machine's IDs. A changed name would orphan the host's
+The name is the first of these that exists: the configured name, the stored name, the MAC address of the bridge, a
+hash of the machine's IDs. A changed name would orphan the host's
 addresses. So the hash uses the files' bytes unchanged, including the newline; an empty file is used as it is, and an
 unreadable one is an error.
 """
@@ -31,15 +31,6 @@ def hashed_name(ids: SystemIds) -> str:
     digest = bytearray(hashlib.sha256(_SALT + ids.machine_id + ids.product_uuid).digest()[:6])
     digest[0] = digest[0] & ~_MULTICAST_BIT | _LOCAL_BIT
     return bytes(digest).hex(":")
-
-
-def choose_name(ids: SystemIds, *, bridge_mac: str | None = None, remembered: str | None = None) -> str:
-    """Choose the peer name if none was configured. Raises HostError if nothing identifies this machine."""
-    if bridge_mac is not None:
-        return bridge_mac
-    if remembered is not None and ids.product_uuid and remembered == hashed_name(SystemIds(b"", ids.product_uuid)):
-        return remembered
-    return hashed_name(ids)
 
 
 def read_ids(host_root: str = "", sys_root: str = "/sys") -> SystemIds:

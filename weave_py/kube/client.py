@@ -1,6 +1,6 @@
 """Makes requests to the API server, each with a timeout and a limit on the size of the response.
 
-    async with Client(in_cluster()) as client:
+    async with KubeClient(in_cluster()) as client:
         node = await client.get(NODES, "node-1")
         await client.patch(NODES, "node-1", {…}, subresource="status")
 
@@ -24,13 +24,11 @@ from weave_py.kube.lines import LineSplitter
 from weave_py.kube.resource import Object, Resource
 from weave_py.kube.timing import TIMING
 
-MERGE = "application/merge-patch+json"
-STRATEGIC = "application/strategic-merge-patch+json"
-JSON_PATCH = "application/json-patch+json"
 # The default `limit` of a list request.
 PAGE_OBJECTS = 500
 
 _JSON = "application/json"
+_STRATEGIC_MERGE_PATCH = "application/strategic-merge-patch+json"
 _MAX_RESPONSE_BYTES = 256 << 20
 _MAX_LINE_BYTES = 16 << 20
 _MAX_ERROR_BYTES = 1 << 20
@@ -77,8 +75,7 @@ class KubeClient:
         limit: int = PAGE_OBJECTS,
         token: str = "",
     ) -> Object:
-        """Request one page: `items` (without `content_type`), and `metadata` with `resourceVersion` and perhaps
-        `continue`.
+        """Request one page: `items` (without `kind`), and `metadata` with `resourceVersion` and perhaps `continue`.
 
         A `limit` of 0 means none. `token` is the previous page's `continue`. `query` may have label and field
         selectors.
@@ -89,9 +86,7 @@ class KubeClient:
             raise KubeError(f"{resource.path(namespace)} did not return a list")
         return page
 
-    async def list_all(
-        self, resource: Resource, namespace: str = "", *, query: Mapping[str, str] | None = None
-    ) -> Sequence[Object]:
+    async def list_all(self, resource: Resource) -> Sequence[Object]:
         """List all objects as one consistent snapshot. Use this for resources with few objects.
 
         If a continue token expires, all objects are requested in one response, as client-go's pager does.
@@ -100,12 +95,12 @@ class KubeClient:
         token = ""
         while True:
             try:
-                page = await self.list(resource, namespace, query=query, token=token)
+                page = await self.list(resource, token=token)
             except ApiError as error:
                 if not (token and error.gone):
                     raise
                 items.clear()
-                page = await self.list(resource, namespace, query=query, limit=0)
+                page = await self.list(resource, limit=0)
             items += page.get("items") or []
             token = page["metadata"].get("continue") or ""
             if not token:
@@ -121,24 +116,10 @@ class KubeClient:
         path = resource.path(meta.get("namespace", ""), meta["name"])
         return await self._request_object("PUT", path, document, query=_manager_query(manager))
 
-    async def patch(
-        self,
-        resource: Resource,
-        name: str,
-        patch: Any,
-        namespace: str = "",
-        *,
-        subresource: str = "",
-        content_type: str = STRATEGIC,
-        manager: str = "",
-    ) -> Object:
-        path = resource.path(namespace, name, subresource)
-        return await self._request_object(
-            "PATCH", path, patch, query=_manager_query(manager), content_type=content_type
-        )
-
-    async def delete(self, resource: Resource, name: str, namespace: str = "") -> Object:
-        return await self._request_object("DELETE", resource.path(namespace, name))
+    async def patch(self, resource: Resource, name: str, patch: Object, *, subresource: str = "") -> Object:
+        """Apply a strategic merge patch to an object that has no namespace."""
+        path = resource.path("", name, subresource)
+        return await self._request_object("PATCH", path, patch, content_type=_STRATEGIC_MERGE_PATCH)
 
     # --- streams ---
 

@@ -138,7 +138,6 @@ class Membership:
         return await self._registry.reclaim(self._router.remove_peer)
 
     async def _maintain_condition(self) -> None:
-        """Keep this node's condition up to date."""
         failures = 0
         own = self._registry.own.node
         while True:

@@ -31,7 +31,6 @@ class Condition:
         return DOWN if self.unavailable else UP
 
     def is_set_on(self, node: Object) -> bool:
-        """Whether the node has this condition."""
         current = condition_of(node, NETWORK_UNAVAILABLE) or {}
         return (current.get("status"), current.get("reason")) == (str(self.unavailable), self.reason)
 
@@ -68,7 +67,6 @@ class NodeStatus:
         return self._desired
 
     def record_written(self, now: float, condition: Condition) -> None:
-        """Record that the condition was written."""
         self._written, self._written_at = condition, now
 
 

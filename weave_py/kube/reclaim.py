@@ -151,15 +151,12 @@ class PeerRegistry:
             if edited is None:
                 return document
             try:
-                return await self._write_config_map(edited)
+                return await self._client.update(CONFIG_MAPS, edited, manager=registry.MANAGER)
             except ApiError as error:
                 if not error.conflict:
                     raise
             document = None
             await self._sleep(TIMING.conflict_retry * (1 + self._rng.random()))
-
-    async def _write_config_map(self, document: Object) -> Object:
-        return await self._client.update(CONFIG_MAPS, document, manager=registry.MANAGER)
 
     async def _read_config_map(self) -> Object:
         """Read the ConfigMap, and create it if it does not exist."""

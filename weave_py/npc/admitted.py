@@ -22,7 +22,6 @@ class PodInterfaces:
     addresses: dict[str, tuple[bytes, ...]] = field(default_factory=dict)
 
     def all_addresses(self) -> tuple[bytes, ...]:
-        """The addresses of all interfaces."""
         return tuple(address for addresses in self.addresses.values() for address in addresses)
 
 

@@ -113,7 +113,6 @@ class Controller:
         self._check_own_node()
 
     def delete(self, kind: Kind[Any, Any], trimmed: object) -> None:
-        """Handle a deleted object."""
         kind.delete(self.model, trimmed)
         self._schedule_commit()
         self._check_own_node()

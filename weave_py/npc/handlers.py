@@ -34,7 +34,6 @@ class RequestHandlers:
         self._started = time.time()
 
     async def answer(self, request: Request) -> Answer:
-        """Handle one request."""
         if "wait" in request:
             return await self._admit_pod(request)
         if "release" in request:

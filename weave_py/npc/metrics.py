@@ -18,8 +18,6 @@ _BUCKETS_S = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1
 
 
 class NpcMetrics:
-    """The metrics registry of weave-npc."""
-
     def __init__(self) -> None:
         self._registry = CollectorRegistry(auto_describe=False)
         self._seconds = Histogram(

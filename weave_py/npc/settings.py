@@ -21,8 +21,6 @@ def _parse_switch(text: str) -> bool:
 
 
 class NpcSettings(FlagSet):
-    """The settings of weave-npc. `parse` makes them."""
-
     # fmt: off
     node_name = Flag("--node-name", str, "name of this node", "name", default_text="$HOSTNAME")
     metrics_address = Flag("--metrics-addr", str, "address of metrics and readiness", "address:port", default=":6781")

@@ -3,17 +3,7 @@
 import socket
 
 from linux.netlink.codec import Attributes, attribute, nested, parse_attributes, u8, u32
-from linux.netlink.rtnetlink.link import (
-    IFINFOMSG,
-    IFLA_INFO_DATA,
-    IFLA_LINKINFO,
-    RTM_GETLINK,
-    RTM_NEWLINK,
-    RTM_SETLINK,
-    LinkRequests,
-    encode_ifinfomsg,
-    encode_linkinfo,
-)
+from linux.netlink.rtnetlink import link
 
 BR_STATE_FORWARDING = 3
 _IFLA_PROTINFO, _IFLA_INFO_SLAVE_DATA = 12, 5
@@ -24,9 +14,7 @@ _BRPORT_STATE, _BRPORT_FLUSH = 1, 24
 _PORT_FLAGS = {"hairpin": 4, "learning": 8, "unicast_flood": 9, "mcast_flood": 27, "bcast_flood": 30, "isolated": 33}
 
 
-class BridgeRequests(LinkRequests):
-    """Requests for bridges and their ports."""
-
+class BridgeRequests(link.LinkRequests):
     def disable_stp_and_snooping(self, index: int) -> None:
         """Make a bridge forward without delay: turn off spanning tree and IGMP/MLD snooping."""
         # The kernel accepts a forward delay of 0 only once spanning tree is off.
@@ -38,7 +26,7 @@ class BridgeRequests(LinkRequests):
         self._configure_bridge(index, *(u8(option, 1) for option in _BR_NF_CALL))
 
     def is_netfilter_enabled(self, index: int) -> bool:
-        options = self._query_linkinfo(index, IFLA_INFO_DATA)
+        options = self._query_linkinfo(index, link.IFLA_INFO_DATA)
         return all(options.get(option) == b"\1" for option in _BR_NF_CALL)
 
     def get_port_state(self, index: int) -> int | None:
@@ -49,8 +37,8 @@ class BridgeRequests(LinkRequests):
     def list_port_flags(self) -> dict[int, dict[str, bool]]:
         """Return the flags of the ports of all bridges, by interface index."""
         return {
-            IFINFOMSG.unpack_from(reply)[2]: parse_port_flags(parse_attributes(reply, IFINFOMSG.size))
-            for reply in self.dump(RTM_GETLINK, encode_ifinfomsg(family=socket.AF_BRIDGE))
+            link.IFINFOMSG.unpack_from(reply)[2]: parse_port_flags(parse_attributes(reply, link.IFINFOMSG.size))
+            for reply in self.dump(link.RTM_GETLINK, link.encode_ifinfomsg(family=socket.AF_BRIDGE))
             if reply[0] == socket.AF_BRIDGE
         }
 
@@ -67,15 +55,17 @@ class BridgeRequests(LinkRequests):
         self._configure_port(port, attribute(_BRPORT_FLUSH, b""))
 
     def _query_linkinfo(self, index: int, part: int) -> Attributes:
-        linkinfo = parse_attributes(self._query_attributes(index).get(IFLA_LINKINFO, b""))
+        linkinfo = parse_attributes(self._query_attributes(index).get(link.IFLA_LINKINFO, b""))
         return parse_attributes(linkinfo.get(part, b""))
 
     def _configure_bridge(self, index: int, *options: bytes) -> None:
         # The kernel accepts these options only in RTM_NEWLINK.
-        self.execute(RTM_NEWLINK, encode_ifinfomsg(index) + encode_linkinfo("bridge", *options))
+        self.execute(link.RTM_NEWLINK, link.encode_ifinfomsg(index) + link.encode_linkinfo("bridge", *options))
 
     def _configure_port(self, index: int, *options: bytes) -> None:
-        self.execute(RTM_SETLINK, encode_ifinfomsg(index, socket.AF_BRIDGE) + nested(_IFLA_PROTINFO, *options))
+        self.execute(
+            link.RTM_SETLINK, link.encode_ifinfomsg(index, socket.AF_BRIDGE) + nested(_IFLA_PROTINFO, *options)
+        )
 
 
 def parse_port_flags(attributes: Attributes) -> dict[str, bool]:

@@ -5,20 +5,7 @@ import struct
 from ipaddress import IPv4Address, IPv6Address
 from typing import NamedTuple
 
-from linux.netlink.codec import (
-    NLM_F_CREATE,
-    NLM_F_EXCL,
-    Attributes,
-    attribute,
-    be16,
-    decode_string,
-    decode_u32,
-    nested,
-    parse_attributes,
-    string,
-    u8,
-    u32,
-)
+from linux.netlink import codec
 from linux.netlink.session import Session
 
 RTM_NEWLINK, RTM_DELLINK, RTM_GETLINK, RTM_SETLINK = 16, 17, 18, 19
@@ -28,7 +15,7 @@ IFF_UP, _IFF_NOARP = 0x1, 0x80
 IFLA_IFNAME, IFLA_MTU, IFLA_LINKINFO, IFLA_INFO_KIND, IFLA_INFO_DATA = 3, 4, 18, 1, 2
 _IFLA_ADDRESS, _IFLA_LINK, _IFLA_MASTER, _IFLA_TXQLEN, _IFLA_OPERSTATE, _IFLA_IFALIAS = 1, 5, 10, 13, 16, 20
 _IFLA_NET_NS_FD, _IFLA_EXT_MASK, _IFLA_LINK_NETNSID, _IFLA_TARGET_NETNSID = 28, 29, 37, 46
-_SKIP_STATISTICS = u32(_IFLA_EXT_MASK, 1 << 3)
+_SKIP_STATISTICS = codec.u32(_IFLA_EXT_MASK, 1 << 3)
 _IF_OPER_UP, _VETH_INFO_PEER = 6, 1
 _VXLAN_ID, _VXLAN_LOCAL, _VXLAN_TTL, _VXLAN_LEARNING, _VXLAN_PORT = 1, 4, 5, 7, 15
 _VXLAN_LOCAL6, _VXLAN_UDP_CSUM, _VXLAN_COLLECT_METADATA, _VXLAN_DF = 17, 18, 25, 29
@@ -61,14 +48,14 @@ class LinkRequests(Session):
     """Requests for interfaces of any kind. A look-up returns None if the interface does not exist."""
 
     def get_link(self, name: str) -> Link | None:
-        return self._find_link(0, string(IFLA_IFNAME, name))
+        return self._find_link(0, codec.string(IFLA_IFNAME, name))
 
     def get_link_by_index(self, index: int) -> Link | None:
         return self._find_link(index)
 
     def get_link_in_namespace(self, index: int, nsid: int) -> Link | None:
         """Look up an interface of another namespace without entering it."""
-        return self._find_link(index, u32(_IFLA_TARGET_NETNSID, nsid))
+        return self._find_link(index, codec.u32(_IFLA_TARGET_NETNSID, nsid))
 
     def list_links(self) -> tuple[Link, ...]:
         return tuple(map(_parse_link, self.dump(RTM_GETLINK, encode_ifinfomsg() + _SKIP_STATISTICS)))
@@ -79,16 +66,16 @@ class LinkRequests(Session):
 
     def get_nsid(self, descriptor: int) -> int | None:
         """Return the nsid of the namespace with this file descriptor; None if it has not been assigned one."""
-        reply = self.query(_RTM_GETNSID, bytes(_RTGENMSG_SIZE) + u32(_NETNSA_FD, descriptor))
-        nsid = decode_u32(parse_attributes(reply, _RTGENMSG_SIZE)[_NETNSA_NSID])
+        reply = self.query(_RTM_GETNSID, bytes(_RTGENMSG_SIZE) + codec.u32(_NETNSA_FD, descriptor))
+        nsid = codec.decode_u32(codec.parse_attributes(reply, _RTGENMSG_SIZE)[_NETNSA_NSID])
         return None if nsid == _NO_NSID else nsid
 
     def _find_link(self, index: int, selector: bytes = b"") -> Link | None:
         reply = self._query_link(index, selector)
         return _parse_link(reply) if reply else None
 
-    def _query_attributes(self, index: int) -> Attributes:
-        return parse_attributes(self._query_link(index), IFINFOMSG.size)
+    def _query_attributes(self, index: int) -> codec.Attributes:
+        return codec.parse_attributes(self._query_link(index), IFINFOMSG.size)
 
     def _query_link(self, index: int, selector: bytes = b"") -> bytes:
         try:
@@ -106,12 +93,12 @@ class LinkRequests(Session):
 
         `mac` is the address of that end; if it is empty, the kernel chooses one.
         """
-        peer = encode_ifinfomsg() + string(IFLA_IFNAME, peer_name) + u32(IFLA_MTU, mtu)
+        peer = encode_ifinfomsg() + codec.string(IFLA_IFNAME, peer_name) + codec.u32(IFLA_MTU, mtu)
         if namespace is not None:
-            peer += u32(_IFLA_NET_NS_FD, namespace)
+            peer += codec.u32(_IFLA_NET_NS_FD, namespace)
         if mac:
             peer += _encode_mac(mac)
-        self._add_link(name, u32(IFLA_MTU, mtu) + encode_linkinfo("veth", nested(_VETH_INFO_PEER, peer)))
+        self._add_link(name, codec.u32(IFLA_MTU, mtu) + encode_linkinfo("veth", codec.nested(_VETH_INFO_PEER, peer)))
 
     def add_bridge(self, name: str, mac: str) -> None:
         """Create a bridge. Its MAC address is set at creation, because udev then does not replace it."""
@@ -125,19 +112,19 @@ class LinkRequests(Session):
         Without `local`, it receives every VNI on its UDP port, and eBPF programs set each packet's tunnel key (external
         mode, `collect_metadata`). With `local`, it sends from that address to the VTEP given to `add_default_vtep`.
         """
-        options = [u32(_VXLAN_ID, vni), be16(_VXLAN_PORT, port), u8(_VXLAN_LEARNING, 0)]
+        options = [codec.u32(_VXLAN_ID, vni), codec.be16(_VXLAN_PORT, port), codec.u8(_VXLAN_LEARNING, 0)]
         if local is None:
-            options.append(u8(_VXLAN_COLLECT_METADATA, 1))
+            options.append(codec.u8(_VXLAN_COLLECT_METADATA, 1))
         else:
             ipv6 = local.version == 6
-            options.append(attribute(_VXLAN_LOCAL6 if ipv6 else _VXLAN_LOCAL, local.packed))
+            options.append(codec.attribute(_VXLAN_LOCAL6 if ipv6 else _VXLAN_LOCAL, local.packed))
             # UDP checksums are omitted with IPv4, but required with IPv6.
-            options += [u8(_VXLAN_UDP_CSUM, ipv6), u8(_VXLAN_TTL, _OUTER_TTL), u8(_VXLAN_DF, 1)]
-        self._add_link(name, u32(IFLA_MTU, mtu) + encode_linkinfo("vxlan", *options))
+            options += [codec.u8(_VXLAN_UDP_CSUM, ipv6), codec.u8(_VXLAN_TTL, _OUTER_TTL), codec.u8(_VXLAN_DF, 1)]
+        self._add_link(name, codec.u32(IFLA_MTU, mtu) + encode_linkinfo("vxlan", *options))
 
     def _add_link(self, name: str, attributes: bytes) -> None:
-        payload = encode_ifinfomsg() + string(IFLA_IFNAME, name) + attributes
-        self.execute(RTM_NEWLINK, payload, NLM_F_CREATE | NLM_F_EXCL)
+        payload = encode_ifinfomsg() + codec.string(IFLA_IFNAME, name) + attributes
+        self.execute(RTM_NEWLINK, payload, codec.NLM_F_CREATE | codec.NLM_F_EXCL)
 
     def delete_link(self, index: int) -> None:
         self.execute(RTM_DELLINK, encode_ifinfomsg(index))
@@ -149,20 +136,20 @@ class LinkRequests(Session):
 
     def set_master(self, index: int, bridge: int) -> None:
         """Make an interface a port of a bridge; with 0 it leaves its bridge."""
-        self._set_attribute(index, u32(_IFLA_MASTER, bridge))
+        self._set_attribute(index, codec.u32(_IFLA_MASTER, bridge))
 
     def set_mtu(self, index: int, mtu: int) -> None:
-        self._set_attribute(index, u32(IFLA_MTU, mtu))
+        self._set_attribute(index, codec.u32(IFLA_MTU, mtu))
 
     def set_mac(self, index: int, mac: str) -> None:
         """Set the MAC address. A bridge then no longer adopts the address of one of its ports."""
         self._set_attribute(index, _encode_mac(mac))
 
     def set_txqueuelen(self, index: int, frames: int) -> None:
-        self._set_attribute(index, u32(_IFLA_TXQLEN, frames))
+        self._set_attribute(index, codec.u32(_IFLA_TXQLEN, frames))
 
     def set_alias(self, index: int, alias: str) -> None:
-        self._set_attribute(index, attribute(_IFLA_IFALIAS, alias.encode()))
+        self._set_attribute(index, codec.attribute(_IFLA_IFALIAS, alias.encode()))
 
     def _set_attribute(self, index: int, encoded: bytes) -> None:
         self.execute(RTM_SETLINK, encode_ifinfomsg(index) + encoded)
@@ -174,26 +161,28 @@ def encode_ifinfomsg(index: int = 0, family: int = 0) -> bytes:
 
 def encode_linkinfo(kind: str, *options: bytes) -> bytes:
     """Encode the kind of an interface, with the options that are specific to that kind."""
-    return nested(IFLA_LINKINFO, string(IFLA_INFO_KIND, kind), nested(IFLA_INFO_DATA, *options) if options else b"")
+    return codec.nested(
+        IFLA_LINKINFO, codec.string(IFLA_INFO_KIND, kind), codec.nested(IFLA_INFO_DATA, *options) if options else b""
+    )
 
 
 def _encode_mac(mac: str) -> bytes:
-    return attribute(_IFLA_ADDRESS, bytes.fromhex(mac.replace(":", "")))
+    return codec.attribute(_IFLA_ADDRESS, bytes.fromhex(mac.replace(":", "")))
 
 
 def _parse_link(payload: bytes) -> Link:
     _, _, index, flags, _ = IFINFOMSG.unpack_from(payload)
-    attributes = parse_attributes(payload, IFINFOMSG.size)
-    kind = decode_string(parse_attributes(attributes.get(IFLA_LINKINFO, b"")).get(IFLA_INFO_KIND, b""))
+    attributes = codec.parse_attributes(payload, IFINFOMSG.size)
+    kind = codec.decode_string(codec.parse_attributes(attributes.get(IFLA_LINKINFO, b"")).get(IFLA_INFO_KIND, b""))
     return Link(
         index=index,
-        name=decode_string(attributes[IFLA_IFNAME]),
+        name=codec.decode_string(attributes[IFLA_IFNAME]),
         kind=kind,
         mac=attributes.get(_IFLA_ADDRESS, b"").hex(":"),
-        mtu=decode_u32(attributes[IFLA_MTU]),
-        master=decode_u32(attributes[_IFLA_MASTER]) if _IFLA_MASTER in attributes else None,
-        peer=decode_u32(attributes[_IFLA_LINK]) if kind == "veth" and _IFLA_LINK in attributes else None,
-        peer_nsid=decode_u32(attributes[_IFLA_LINK_NETNSID]) if _IFLA_LINK_NETNSID in attributes else None,
+        mtu=codec.decode_u32(attributes[IFLA_MTU]),
+        master=codec.decode_u32(attributes[_IFLA_MASTER]) if _IFLA_MASTER in attributes else None,
+        peer=codec.decode_u32(attributes[_IFLA_LINK]) if kind == "veth" and _IFLA_LINK in attributes else None,
+        peer_nsid=codec.decode_u32(attributes[_IFLA_LINK_NETNSID]) if _IFLA_LINK_NETNSID in attributes else None,
         alias=attributes.get(_IFLA_IFALIAS, b"").rstrip(b"\0").decode(errors="replace"),
         up=bool(flags & IFF_UP),
         answers_arp=not flags & _IFF_NOARP,

@@ -19,8 +19,6 @@ _NDTPA_IFINDEX, _NDTPA_BASE_REACHABLE_TIME, _NDTPA_DELAY_PROBE_TIME, _NDTPA_UCAS
 
 
 class NeighbourRequests(Session):
-    """Requests for FDB entries and neighbour tables."""
-
     def add_default_vtep(self, index: int, remote: IPv4Address | IPv6Address, port: int, vni: int) -> None:
         """Add the all-zero FDB entry, which makes a VXLAN device send every frame to this host, UDP port and VNI."""
         payload = _NDMSG.pack(socket.AF_BRIDGE, index, _NUD_PERMANENT, _NTF_SELF, 0) + attribute(_NDA_LLADDR, bytes(6))

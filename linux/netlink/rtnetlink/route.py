@@ -60,8 +60,6 @@ class RouteEntry(NamedTuple):
 
 
 class RouteRequests(Session):
-    """Requests for routes and policy routing rules."""
-
     def list_routes(self, family: int = socket.AF_INET, *, all_tables: bool = False) -> list[RouteEntry]:
         """Return the routes of the main table, or of all tables."""
         network, address = (IPv4Network, IPv4Address) if family == socket.AF_INET else (IPv6Network, IPv6Address)

@@ -26,7 +26,7 @@ _LOG.addHandler(logging.NullHandler())
 
 
 class _Addresses:
-    """Grants every request (`weave_py.docker.interfaces.DockerIpam`). Identifiers must be fit for the state file."""
+    """Grants every request (`weave_py.ipam.service.Ipam`). Identifiers must be fit for the state file."""
 
     universe = default_subnet = _RANGE
     subnet = staticmethod(Subnet.parse)

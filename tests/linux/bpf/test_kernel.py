@@ -10,7 +10,7 @@ from pyroute2 import IPRoute
 from linux.bpf import syscall, tc
 from linux.bpf.elf import BpfObject, BpfProgram, parse_object
 from linux.bpf.loader import load_object, open_program_maps
-from linux.bpf.syscall import BpfError, BpfMap, MapInfo, MapType, count_verified_instructions
+from linux.bpf.syscall import BpfError, BpfMap, MapInfo, MapType
 from tests.linux.bpf.test_object import OBJECT, PLAIN
 from tests.namespaces import namespace, within
 
@@ -66,7 +66,9 @@ def test_refused_program_reports_the_verifier_log() -> None:
 def test_flood_function_is_verified_once_with_btf() -> None:
     # Verifying every iteration takes 400,000 instructions per program; Linux reports the count since 5.16.
     programs = load_object(parse_object(OBJECT.read_bytes()), only=tuple(tc.PARENTS)).programs
-    assert all(count_verified_instructions(program) < 50_000 for program in programs.values())
+    for program in programs.values():
+        # `verified_insns` is the last field of these 220 bytes of `struct bpf_prog_info`.
+        assert struct.unpack_from("=I", syscall._get_object_info(program, 220), 216)[0] < 50_000
 
 
 def test_plain_object_is_loaded_if_btf_is_refused() -> None:

@@ -34,7 +34,7 @@ def captured(file: str) -> Iterator[Exchange]:
 
 @dataclass
 class FakeEndpoints:
-    """Endpoints in memory (`weave_py.docker.interfaces.Endpoints`)."""
+    """Endpoints in memory (`weave_py.docker.endpoint.KernelEndpoints`)."""
 
     made: dict[str, str] = field(default_factory=dict)
     macs: dict[str, str] = field(default_factory=dict)

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from linux.errors import HostError
-from weave_py.host.identity import SystemIds, choose_name, derive_peer_name, hashed_name, read_ids
+from weave_py.host.identity import SystemIds, derive_peer_name, hashed_name, read_ids
 
 MACHINE_ID = b"0123456789abcdef0123456789abcdef\n"
 UUID = b"4C4C4544-0042-3510-8054-B4C04F4D3332\n"
@@ -57,17 +57,3 @@ def test_an_unreadable_id_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "etc/machine-id").mkdir(parents=True)
     with pytest.raises(HostError, match="machine-id: Is a directory; the peer name depends on it"):
         derive_peer_name(str(tmp_path), str(tmp_path))
-
-
-@pytest.mark.parametrize(
-    ("bridge_mac", "remembered", "name"),
-    [
-        ("02:00:00:00:00:01", "f6:28:7b:e2:f2:77", "02:00:00:00:00:01"),
-        (None, "f6:28:7b:e2:f2:77", "f6:28:7b:e2:f2:77"),
-        (None, "02:00:00:00:00:02", "b2:90:48:6f:19:ae"),
-        (None, None, "b2:90:48:6f:19:ae"),
-    ],
-    ids=["the bridge's MAC", "the old style remembered", "another remembered", "nothing remembered"],
-)
-def test_peer_name_sources_are_tried_in_order(bridge_mac: str | None, remembered: str | None, name: str) -> None:
-    assert choose_name(SystemIds(MACHINE_ID, UUID), bridge_mac=bridge_mac, remembered=remembered) == name

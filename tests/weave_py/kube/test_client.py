@@ -12,7 +12,7 @@ import pytest
 from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.kube.certificate import self_signed, signed_by
 from weave_py.kube.backoff import retry_delay
-from weave_py.kube.client import JSON_PATCH, MERGE, KubeClient
+from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig, Credentials, in_cluster_config
 from weave_py.kube.errors import ApiError, ConfigError, KubeError
 from weave_py.kube.lines import LineSplitter
@@ -78,7 +78,7 @@ async def test_rotated_token_is_reloaded(tmp_path: Path) -> None:
             assert (caught.value.status, caught.value.reason) == (401, "Unauthorized")
 
 
-async def test_objects_can_be_created_patched_and_deleted() -> None:
+async def test_objects_can_be_created_updated_and_read() -> None:
     async with ApiServer() as server, KubeClient(ApiConfig(server.url), agent="test/1") as client:
         made = await client.create(CONFIG_MAPS, MAP, "kube-system", manager="m")
         assert server.requests[-1].query == {"fieldManager": "m"}
@@ -91,13 +91,8 @@ async def test_objects_can_be_created_patched_and_deleted() -> None:
             await client.update(CONFIG_MAPS, {**made, "data": {"a": "c"}})
         assert caught.value.conflict and caught.value.reason == "Conflict"
         assert await client.get(CONFIG_MAPS, "weave-net", "kube-system") == changed
-        await client.patch(CONFIG_MAPS, "weave-net", {"data": {"a": None}}, "kube-system", content_type=MERGE)
-        added = [{"op": "add", "path": "/data/x", "value": "y"}]
-        patched = await client.patch(CONFIG_MAPS, "weave-net", added, "kube-system", content_type=JSON_PATCH)
-        assert patched["data"] == {"x": "y"}
-        await client.delete(CONFIG_MAPS, "weave-net", "kube-system")
-        with pytest.raises(ApiError, match=r'configmaps "weave-net" not found \(404 NotFound\)'):
-            await client.get(CONFIG_MAPS, "weave-net", "kube-system")
+        with pytest.raises(ApiError, match=r'configmaps "other" not found \(404 NotFound\)'):
+            await client.get(CONFIG_MAPS, "other", "kube-system")
 
 
 async def test_malformed_response_raises_kube_error() -> None:

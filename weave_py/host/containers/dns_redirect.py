@@ -9,15 +9,7 @@ from ipaddress import IPv4Address, IPv4Network
 
 from linux.netlink.rtnetlink import Route, Rtnetlink
 from linux.netlink.rtnetlink.route import RT_TABLE_DEFAULT
-from linux.nft.expressions import (
-    TransportProtocol,
-    destination_port,
-    drop,
-    ip_destination,
-    out_interface,
-    redirect,
-    reset,
-)
+from linux.nft import expressions as nf
 from linux.nft.ruleset import ChainType, Hook, Transaction
 
 _TABLE = "weave_dns"
@@ -34,16 +26,16 @@ def has_route(server: IPv4Address) -> bool:
 
 def add_redirect(server: IPv4Address, port: int) -> None:
     """Redirect queries for the server to this port of 127.0.0.1, replacing earlier rules. Raises OSError, NftError."""
-    unrouted = out_interface("lo") + ip_destination(str(server))
+    unrouted = nf.out_interface("lo") + nf.ip_destination(str(server))
     with Transaction(_TABLE) as rules:
         rules.replace_table()
         rules.add_chain("queries", Hook.OUTPUT, _DNAT_PRIORITY, kind=ChainType.NAT)
-        for protocol in TransportProtocol:
-            rules.add_rule("queries", unrouted, destination_port(protocol, _DNS_PORT), redirect(port))
+        for protocol in nf.TransportProtocol:
+            rules.add_rule("queries", unrouted, nf.destination_port(protocol, _DNS_PORT), nf.redirect(port))
         # The route would deliver all other packets for that address to the container itself.
         rules.add_chain("others", Hook.OUTPUT)
-        rules.add_rule("others", unrouted, reset())
-        rules.add_rule("others", unrouted, drop())
+        rules.add_rule("others", unrouted, nf.reset())
+        rules.add_rule("others", unrouted, nf.drop())
     with Rtnetlink() as container:
         container.add_route(_LOOPBACK_INDEX, Route(IPv4Network(server), table=RT_TABLE_DEFAULT))
 

@@ -13,7 +13,7 @@ from ipaddress import ip_address
 from pathlib import Path
 
 from linux import netns
-from linux.errors import HostError
+from linux.errors import HostError, as_host_error
 from weave_py.host.containers.discovery import list_pids
 
 _BEGIN, _END = "# created by Weave - BEGIN", "# created by Weave - END"
@@ -65,10 +65,8 @@ def rewrite_hosts_file(target: str, fqdn: str, addresses: Sequence[str], extra_l
     pids = list_pids(target)
     if not pids:
         raise HostError(f"no process of {target} is visible, so its /etc/hosts cannot be found")
-    try:
+    with as_host_error(f"unable to write /etc/hosts of {target}"):
         _write_hosts_file(f"/proc/{pids[0]}/root", text.encode(errors="surrogateescape"))
-    except OSError as error:
-        raise HostError(f"unable to write /etc/hosts of {target}: {error.strerror}") from error
 
 
 def format_entry(text: str) -> str:

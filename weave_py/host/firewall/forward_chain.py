@@ -13,16 +13,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from linux.errors import HostError
+from linux.nft import expressions as nf
 from linux.nft import readback
-from linux.nft.expressions import (
-    Expression,
-    accept,
-    counter,
-    in_interface,
-    ip_destination,
-    out_interface,
-    xt_established_or_related,
-)
 from linux.nft.ruleset import ChainPolicy, Family, Hook, Transaction
 from linux.nft.wire import NftError
 from weave_py.host.firewall import foreign_filters
@@ -57,18 +49,18 @@ class AcceptRule(NamedTuple):
         """The comment that marks the rule."""
         return COMMENT_PREFIX + self.purpose
 
-    def expressions(self) -> tuple[Expression, ...]:
+    def expressions(self) -> tuple[nf.Expression, ...]:
         """Encode the rule in the form that iptables-nft writes and can read."""
         matches = []
         if self.leaves or self.within:
-            matches.append(in_interface(self.bridge))
+            matches.append(nf.in_interface(self.bridge))
         if self.enters or self.leaves or self.within:
-            matches.append(out_interface(self.bridge, negate=self.leaves))
+            matches.append(nf.out_interface(self.bridge, negate=self.leaves))
         if self.destination:
-            matches.append(ip_destination(self.destination, bare=True))
+            matches.append(nf.ip_destination(self.destination, bare=True))
         if self.established:
-            matches.append(xt_established_or_related())
-        return (*matches, counter(), accept())
+            matches.append(nf.xt_established_or_related())
+        return (*matches, nf.counter(), nf.accept())
 
     def format_arguments(self) -> list[str]:
         """Format the rule as arguments of iptables."""

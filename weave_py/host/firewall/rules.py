@@ -18,32 +18,9 @@ from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network, co
 from typing import NamedTuple
 
 from linux.errors import HostError
+from linux.nft import expressions as nf
 from linux.nft import readback
 from linux.nft.elements import Key, Member, encode_key
-from linux.nft.expressions import (
-    Expression,
-    PacketField,
-    TransportProtocol,
-    accept,
-    destination_in,
-    destination_port,
-    drop,
-    from_this_host,
-    in_interface,
-    in_interface_kind,
-    in_set,
-    ip_destination,
-    ip_source,
-    jump,
-    masquerade,
-    named_counter,
-    no_route,
-    notrack,
-    out_interface,
-    out_interface_kind,
-    reset,
-    return_to_caller,
-)
 from linux.nft.ruleset import ChainType, Hook, Transaction
 from linux.nft.wire import NftError, NftSession
 from weave_py.host.firewall import forward_chain
@@ -82,7 +59,7 @@ class PlannedRule(NamedTuple):
     """A rule of our table, identified by its comment."""
 
     comment: str
-    expressions: tuple[Expression, ...]
+    expressions: tuple[nf.Expression, ...]
 
 
 class DockerBridge(NamedTuple):
@@ -140,11 +117,10 @@ class FirewallPlan(NamedTuple):
 
 
 def build_chains(plan: FirewallPlan) -> dict[str, tuple[PlannedRule, ...]]:
-    """Return the rules of each of our chains."""
     return {
         FROM_BRIDGES: tuple(_filter_bridges(plan)),
-        PREROUTING: tuple(_build_notrack(plan, in_interface(plan.bridge, negate=True))),
-        OUTPUT: tuple(_build_notrack(plan, out_interface(plan.bridge, negate=True))),
+        PREROUTING: tuple(_build_notrack(plan, nf.in_interface(plan.bridge, negate=True))),
+        OUTPUT: tuple(_build_notrack(plan, nf.out_interface(plan.bridge, negate=True))),
         UNROUTABLE: tuple(_build_unroutable(plan)),
         INPUT: tuple(_build_input(plan)),
         FORWARD: tuple(_build_forward(plan)),
@@ -165,16 +141,16 @@ def build_accepts(plan: FirewallPlan) -> tuple[AcceptRule, ...]:
     return (*inbound, AcceptRule("from containers", bridge, leaves=True), replies)
 
 
-def _build_notrack(plan: FirewallPlan, between_hosts: Expression) -> Iterator[PlannedRule]:
+def _build_notrack(plan: FirewallPlan, between_hosts: nf.Expression) -> Iterator[PlannedRule]:
     if plan.vxlan_port is not None and plan.tracking:
-        vxlan = destination_port(TransportProtocol.UDP, plan.vxlan_port)
-        yield PlannedRule("VXLAN is no connection", (vxlan, between_hosts, notrack()))
+        vxlan = nf.destination_port(nf.TransportProtocol.UDP, plan.vxlan_port)
+        yield PlannedRule("VXLAN is no connection", (vxlan, between_hosts, nf.notrack()))
 
 
 def _match_mesh_ports(plan: FirewallPlan) -> Iterator[PlannedRule]:
     if plan.mesh_port is not None:
-        port = in_set((PacketField.PROTOCOL, PacketField.DESTINATION_PORT), _MESH_PORTS)
-        yield PlannedRule("mesh ports, from bridges", (in_interface_kind("bridge"), port, jump(FROM_BRIDGES)))
+        port = nf.in_set((nf.PacketField.PROTOCOL, nf.PacketField.DESTINATION_PORT), _MESH_PORTS)
+        yield PlannedRule("mesh ports, from bridges", (nf.in_interface_kind("bridge"), port, nf.jump(FROM_BRIDGES)))
 
 
 def _filter_bridges(plan: FirewallPlan) -> Iterator[PlannedRule]:
@@ -185,76 +161,85 @@ def _filter_bridges(plan: FirewallPlan) -> Iterator[PlannedRule]:
     """
     if plan.mesh_port is None:
         return
-    refuse = (named_counter(_DROP_COUNTER), drop())
+    refuse = (nf.named_counter(_DROP_COUNTER), nf.drop())
     names = [bridge.name for bridge in plan.underlay.bridges]
     for name in names:
-        yield PlannedRule(f"from the underlay on {name!a}", (in_interface(name), return_to_caller()))
+        yield PlannedRule(f"from the underlay on {name!a}", (nf.in_interface(name), nf.return_to_caller()))
     for name, address in plan.underlay.peers:
         yield PlannedRule(
-            f"from peer {address} on {name!a}", (in_interface(name), ip_source(address), return_to_caller())
+            f"from peer {address} on {name!a}",
+            (nf.in_interface(name), nf.ip_source(address), nf.return_to_caller()),
         )
     for name in (plan.bridge, *names):
-        yield PlannedRule(f"to hosts on {name!a}", (out_interface(name), in_interface(name, negate=True), *refuse))
+        yield PlannedRule(
+            f"to hosts on {name!a}", (nf.out_interface(name), nf.in_interface(name, negate=True), *refuse)
+        )
     for name, address in plan.underlay.peers:
-        routed = (out_interface(name), in_interface(name, negate=True))
-        yield PlannedRule(f"to peer {address} on {name!a}", (*routed, ip_destination(address), *refuse))
-    yield PlannedRule("between containers", (out_interface_kind("bridge"), return_to_caller()))
+        routed = (nf.out_interface(name), nf.in_interface(name, negate=True))
+        yield PlannedRule(f"to peer {address} on {name!a}", (*routed, nf.ip_destination(address), *refuse))
+    yield PlannedRule("between containers", (nf.out_interface_kind("bridge"), nf.return_to_caller()))
     yield PlannedRule("to this host and others", refuse)
 
 
 def _build_input(plan: FirewallPlan) -> Iterator[PlannedRule]:
     yield from _match_mesh_ports(plan)
     if plan.control_port is not None:
-        control_port = (ip_destination(_LOOPBACK), destination_port(TransportProtocol.TCP, plan.control_port))
-        yield PlannedRule("control port, from elsewhere", (*control_port, from_this_host(negate=True), drop()))
+        control_port = (
+            nf.ip_destination(_LOOPBACK),
+            nf.destination_port(nf.TransportProtocol.TCP, plan.control_port),
+        )
+        yield PlannedRule("control port, from elsewhere", (*control_port, nf.from_this_host(negate=True), nf.drop()))
     dns_only = plan.get_dns_only_address()
     if dns_only is None:
         return
-    from_bridge = in_interface(plan.bridge)
-    for protocol in TransportProtocol:
-        dns_query = (ip_destination(str(dns_only.ip)), destination_port(protocol, _DNS_PORT))
-        yield PlannedRule(f"names, {protocol.name.lower()}", (from_bridge, *dns_query, accept()))
+    from_bridge = nf.in_interface(plan.bridge)
+    for protocol in nf.TransportProtocol:
+        dns_query = (nf.ip_destination(str(dns_only.ip)), nf.destination_port(protocol, _DNS_PORT))
+        yield PlannedRule(f"names, {protocol.name.lower()}", (from_bridge, *dns_query, nf.accept()))
     for net in plan.list_networks():
-        yield PlannedRule(f"from {net}", (from_bridge, ip_source(str(net)), accept()))
-    yield PlannedRule(_UNEXPOSED.format(dns_only.network), (from_bridge, ip_source(str(dns_only.network)), drop()))
+        yield PlannedRule(f"from {net}", (from_bridge, nf.ip_source(str(net)), nf.accept()))
+    yield PlannedRule(
+        _UNEXPOSED.format(dns_only.network), (from_bridge, nf.ip_source(str(dns_only.network)), nf.drop())
+    )
 
 
 def _build_forward(plan: FirewallPlan) -> Iterator[PlannedRule]:
-    to_bridge, from_bridge = out_interface(plan.bridge), in_interface(plan.bridge)
+    to_bridge, from_bridge = nf.out_interface(plan.bridge), nf.in_interface(plan.bridge)
     yield from _match_mesh_ports(plan)
     if plan.docker is not None and plan.docker.name != plan.bridge:
-        yield PlannedRule("Docker containers to the overlay", (in_interface(plan.docker.name), to_bridge, drop()))
+        yield PlannedRule("Docker containers to the overlay", (nf.in_interface(plan.docker.name), to_bridge, nf.drop()))
     dns_only = plan.get_dns_only_address()
     if dns_only is None:
         return
     for net in plan.list_networks():
-        yield PlannedRule(f"from {net}", (from_bridge, ip_source(str(net)), accept()))
-        yield PlannedRule(f"to {net}", (to_bridge, ip_destination(str(net)), accept()))
+        yield PlannedRule(f"from {net}", (from_bridge, nf.ip_source(str(net)), nf.accept()))
+        yield PlannedRule(f"to {net}", (to_bridge, nf.ip_destination(str(net)), nf.accept()))
     net = dns_only.network
-    outbound = (from_bridge, out_interface(plan.bridge, negate=True), ip_source(str(net)))
-    inbound = (to_bridge, in_interface(plan.bridge, negate=True), ip_destination(str(net)))
-    yield PlannedRule(f"{net} is not exposed, out", (*outbound, drop()))
-    yield PlannedRule(f"{net} is not exposed, in", (*inbound, drop()))
+    outbound = (from_bridge, nf.out_interface(plan.bridge, negate=True), nf.ip_source(str(net)))
+    inbound = (to_bridge, nf.in_interface(plan.bridge, negate=True), nf.ip_destination(str(net)))
+    yield PlannedRule(f"{net} is not exposed, out", (*outbound, nf.drop()))
+    yield PlannedRule(f"{net} is not exposed, in", (*inbound, nf.drop()))
 
 
 def _build_unroutable(plan: FirewallPlan) -> Iterator[PlannedRule]:
     """Reset IPv6 connections for which this host has no route, so that applications fall back to IPv4 at once."""
     for net in map(str, plan.list_networks6()):
-        yield PlannedRule(f"{net} to nowhere", (ip_source(net), no_route(), reset()))
+        yield PlannedRule(f"{net} to nowhere", (nf.ip_source(net), nf.no_route(), nf.reset()))
 
 
 def _build_nat(plan: FirewallPlan) -> Iterator[PlannedRule]:
     networks: tuple[IPv4Network | IPv6Network, ...] = (*plan.list_masqueraded(), *plan.list_networks6(masqueraded=True))
     if networks and plan.no_masq_local:
-        yield PlannedRule("to local containers", (destination_in(_LOCAL, 4), return_to_caller()))
+        yield PlannedRule("to local containers", (nf.destination_in(_LOCAL, 4), nf.return_to_caller()))
     if plan.list_networks6(masqueraded=True) and plan.no_masq_local:
-        yield PlannedRule("to local containers, IPv6", (destination_in(_LOCAL6, 6), return_to_caller()))
+        yield PlannedRule("to local containers, IPv6", (nf.destination_in(_LOCAL6, 6), nf.return_to_caller()))
     for version, net in ((network.version, str(network)) for network in networks):
         yield PlannedRule(
-            f"{net} multicast", (ip_source(net), ip_destination(_MULTICAST_RANGES[version]), return_to_caller())
+            f"{net} multicast",
+            (nf.ip_source(net), nf.ip_destination(_MULTICAST_RANGES[version]), nf.return_to_caller()),
         )
-        yield PlannedRule(f"{net} in", (ip_destination(net), ip_source(net, negate=True), masquerade()))
-        yield PlannedRule(f"{net} out", (ip_source(net), ip_destination(net, negate=True), masquerade()))
+        yield PlannedRule(f"{net} in", (nf.ip_destination(net), nf.ip_source(net, negate=True), nf.masquerade()))
+        yield PlannedRule(f"{net} out", (nf.ip_source(net), nf.ip_destination(net, negate=True), nf.masquerade()))
 
 
 # --- writing ---
@@ -291,7 +276,11 @@ def _write_table(plan: FirewallPlan) -> None:
 
 def _encode_mesh_ports(port: int) -> list[Member]:
     """Return the set elements for the ports of control connections, sleeve and VXLAN."""
-    ports = ((TransportProtocol.TCP, port), (TransportProtocol.UDP, port), (TransportProtocol.UDP, port + 1))
+    ports = (
+        (nf.TransportProtocol.TCP, port),
+        (nf.TransportProtocol.UDP, port),
+        (nf.TransportProtocol.UDP, port + 1),
+    )
     return [Member(encode_key(_MESH_PORTS_KEY, str(int(protocol)), str(number))) for protocol, number in ports]
 
 

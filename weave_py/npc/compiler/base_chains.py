@@ -3,27 +3,7 @@
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from weave_py.npc.compiler.plan import (
-    Accept,
-    Base,
-    Chain,
-    Count,
-    Drop,
-    ElementSet,
-    Established,
-    Field,
-    FromOwnNode,
-    Hook,
-    Icmp6Types,
-    InInterface,
-    InSet,
-    Key,
-    Log,
-    Rule,
-    ToNetwork,
-    VerdictMap,
-    Vmap,
-)
+from weave_py.npc.compiler import plan
 from weave_py.npc.model.ranges import Network
 from weave_py.npc.model.traffic import Direction
 from weave_py.npc.model.verdict import ICMP6_EXEMPT, MULTICAST
@@ -38,13 +18,13 @@ SELF = {4: "self4", 16: "self6"}
 KNOWN = {4: "known4", 16: "known6"}
 UNKNOWN = "unknown"
 _OWN_ADDRESS = {
-    Direction.INGRESS: {4: Field.DESTINATION4, 16: Field.DESTINATION6},
-    Direction.EGRESS: {4: Field.SOURCE4, 16: Field.SOURCE6},
+    Direction.INGRESS: {4: plan.Field.DESTINATION4, 16: plan.Field.DESTINATION6},
+    Direction.EGRESS: {4: plan.Field.SOURCE4, 16: plan.Field.SOURCE6},
 }
-_BOTH_ADDRESSES = {4: (Field.SOURCE4, Field.DESTINATION4), 16: (Field.SOURCE6, Field.DESTINATION6)}
+_BOTH_ADDRESSES = {4: (plan.Field.SOURCE4, plan.Field.DESTINATION4), 16: (plan.Field.SOURCE6, plan.Field.DESTINATION6)}
 _PRIORITIES = {
-    Hook.FORWARD: {Direction.EGRESS: -5, Direction.INGRESS: -4},
-    Hook.POSTROUTING: {Direction.EGRESS: 94, Direction.INGRESS: 95},
+    plan.Hook.FORWARD: {Direction.EGRESS: -5, Direction.INGRESS: -4},
+    plan.Hook.POSTROUTING: {Direction.EGRESS: 94, Direction.INGRESS: 95},
 }
 _CHAINS = {Direction.INGRESS: "ingress", Direction.EGRESS: "egress"}
 # The anti-spoofing chain runs before conntrack, so that spoofed packets create no conntrack entry.
@@ -58,26 +38,26 @@ class Options:
     In the `closed` networks, packets to an address that belongs to no pod or node are dropped.
     """
 
-    hook: Hook = Hook.FORWARD
+    hook: plan.Hook = plan.Hook.FORWARD
     bridge: str = "weave"
     multicast: bool = True
     closed: tuple[Network, ...] = ()
 
 
-def make_maps() -> Iterator[VerdictMap]:
+def make_maps() -> Iterator[plan.VerdictMap]:
     """Create the empty verdict maps of isolated addresses."""
     for names in ISOLATED.values():
-        yield VerdictMap(names[4], Key.ADDRESS4)
-        yield VerdictMap(names[16], Key.ADDRESS6)
+        yield plan.VerdictMap(names[4], plan.Key.ADDRESS4)
+        yield plan.VerdictMap(names[16], plan.Key.ADDRESS6)
 
 
-def make_sets(options: Options) -> Iterator[ElementSet]:
+def make_sets(options: Options) -> Iterator[plan.ElementSet]:
     """Create the empty sets for hairpin traffic (a pod to itself) and, if needed, for known addresses."""
-    yield ElementSet(SELF[4], Key.ADDRESS4_ADDRESS4)
-    yield ElementSet(SELF[16], Key.ADDRESS6_ADDRESS6)
+    yield plan.ElementSet(SELF[4], plan.Key.ADDRESS4_ADDRESS4)
+    yield plan.ElementSet(SELF[16], plan.Key.ADDRESS6_ADDRESS6)
     if options.closed:
-        yield ElementSet(KNOWN[4], Key.ADDRESS4)
-        yield ElementSet(KNOWN[16], Key.ADDRESS6)
+        yield plan.ElementSet(KNOWN[4], plan.Key.ADDRESS4)
+        yield plan.ElementSet(KNOWN[16], plan.Key.ADDRESS6)
 
 
 def counter_names(options: Options) -> Iterator[str]:
@@ -86,39 +66,39 @@ def counter_names(options: Options) -> Iterator[str]:
         yield UNKNOWN
 
 
-def make_chains(options: Options) -> Iterator[Chain]:
+def make_chains(options: Options) -> Iterator[plan.Chain]:
     """Create the base chains. The egress chain runs first; packets that it accepts still traverse the ingress chain."""
     for direction, name in _CHAINS.items():
-        base = Base(options.hook, _PRIORITIES[options.hook][direction])
-        yield Chain(name, tuple(_make_base_rules(direction, options)), base)
-    if options.hook is Hook.POSTROUTING:
+        base = plan.Base(options.hook, _PRIORITIES[options.hook][direction])
+        yield plan.Chain(name, tuple(_make_base_rules(direction, options)), base)
+    if options.hook is plan.Hook.POSTROUTING:
         # Anti-spoofing: at POSTROUTING the node's packets are recognised by a source address that a pod could forge.
-        spoofed = Rule((InInterface(options.bridge), FromOwnNode()), (Drop(),), "forged source")
-        yield Chain("forged", (spoofed,), Base(Hook.PREROUTING, _BEFORE_CONNTRACK))
+        spoofed = plan.Rule((plan.InInterface(options.bridge), plan.FromOwnNode()), (plan.Drop(),), "forged source")
+        yield plan.Chain("forged", (spoofed,), plan.Base(plan.Hook.PREROUTING, _BEFORE_CONNTRACK))
 
 
-def _make_base_rules(direction: Direction, options: Options) -> Iterator[Rule]:
-    accept = (Accept(),)
-    yield Rule((Established(),), accept)
-    if options.hook is Hook.POSTROUTING:
-        yield Rule((FromOwnNode(),), accept, "own node")
-    yield Rule((Icmp6Types(ICMP6_EXEMPT),), accept, "neighbour discovery")
+def _make_base_rules(direction: Direction, options: Options) -> Iterator[plan.Rule]:
+    accept = (plan.Accept(),)
+    yield plan.Rule((plan.Established(),), accept)
+    if options.hook is plan.Hook.POSTROUTING:
+        yield plan.Rule((plan.FromOwnNode(),), accept, "own node")
+    yield plan.Rule((plan.Icmp6Types(ICMP6_EXEMPT),), accept, "neighbour discovery")
     if options.multicast:
         for group in MULTICAST:
-            yield Rule((ToNetwork(group),), accept, "multicast")
+            yield plan.Rule((plan.ToNetwork(group),), accept, "multicast")
     for size, name in SELF.items():
-        yield Rule((InSet(_BOTH_ADDRESSES[size], name),), accept, "pods reach themselves")
+        yield plan.Rule((plan.InSet(_BOTH_ADDRESSES[size], name),), accept, "pods reach themselves")
     for size, name in ISOLATED[direction].items():
-        yield Rule((), (Vmap(_OWN_ADDRESS[direction][size], name),))
+        yield plan.Rule((), (plan.Vmap(_OWN_ADDRESS[direction][size], name),))
     if direction is Direction.INGRESS:
         for network in options.closed:
             yield from _make_unknown_address_rules(network)
 
 
-def _make_unknown_address_rules(network: Network) -> Iterator[Rule]:
+def _make_unknown_address_rules(network: Network) -> Iterator[plan.Rule]:
     size = network.max_prefixlen // 8
-    unknown = InSet((_OWN_ADDRESS[Direction.INGRESS][size],), KNOWN[size], negate=True)
-    matches = (ToNetwork(str(network)), unknown)
-    count_and_log = (Count(UNKNOWN), Log(f"wnpc:{Direction.INGRESS.value}:{UNKNOWN}"))
-    yield Rule(matches, count_and_log, "nobody's address")
-    yield Rule(matches, (Drop(),))
+    unknown = plan.InSet((_OWN_ADDRESS[Direction.INGRESS][size],), KNOWN[size], negate=True)
+    matches = (plan.ToNetwork(str(network)), unknown)
+    count_and_log = (plan.Count(UNKNOWN), plan.Log(f"wnpc:{Direction.INGRESS.value}:{UNKNOWN}"))
+    yield plan.Rule(matches, count_and_log, "nobody's address")
+    yield plan.Rule(matches, (plan.Drop(),))

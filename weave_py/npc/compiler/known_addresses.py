@@ -11,8 +11,6 @@ from weave_py.npc.model.objects import PodKey
 
 
 class KnownAddresses:
-    """Keeps the sets of known addresses up to date."""
-
     def __init__(self, model: Model, editor: PlanEditor) -> None:
         self._model = model
         self._editor = editor

@@ -27,5 +27,4 @@ class NameAllocator:
         return name
 
     def free(self, name: str) -> None:
-        """Release a name."""
         del self._contents[name]

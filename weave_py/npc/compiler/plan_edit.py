@@ -52,12 +52,10 @@ class PlanEditor:
             change.rules[after.name] = after.rules
 
     def add_counter(self, name: str) -> None:
-        """Add a named counter."""
         self.plan.counters.add(name)
         _record_edit(self._change.new_counters, self._change.gone_counters, name)
 
     def drop_counter(self, name: str) -> None:
-        """Remove a named counter."""
         self.plan.counters.discard(name)
         _record_edit(self._change.gone_counters, self._change.new_counters, name)
 
@@ -102,7 +100,6 @@ class PlanEditor:
     # --- maps ---
 
     def add_map(self, new: VerdictMap) -> None:
-        """Add an empty map."""
         self.plan.maps[new.name] = new
         self._change.new_maps[new.name] = new
 

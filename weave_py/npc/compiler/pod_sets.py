@@ -125,12 +125,10 @@ class PodSets:
                 self._unused.add(identity)
 
     def users(self, name: str) -> Iterable[SetUser]:
-        """The users of the set with this name."""
         shared = self._by_name.get(name)
         return () if shared is None else shared.users
 
     def remove_unused(self) -> None:
-        """Remove sets without users."""
         for identity in self._unused:
             shared = self._shared[identity]
             if not shared.users:

@@ -58,8 +58,6 @@ class ExplainedSide:
 
 @dataclass(frozen=True, slots=True)
 class Explanation:
-    """The explanation of one connection."""
-
     query: Query
     verdict: Verdict
     egress: ExplainedSide
@@ -67,12 +65,10 @@ class Explanation:
 
     @property
     def allowed(self) -> bool:
-        """Whether the connection is allowed."""
         return self.verdict.allowed
 
     @property
     def connection(self) -> Connection:
-        """The connection that is explained."""
         return self.query.connection
 
     def document(self) -> dict[str, Any]:

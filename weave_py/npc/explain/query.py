@@ -45,7 +45,6 @@ class Query:
 
     @property
     def port_text(self) -> str:
-        """Protocol and port as text."""
         return format_protocol_port(self.connection.protocol, self.connection.port)
 
 

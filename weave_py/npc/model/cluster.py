@@ -88,7 +88,6 @@ class Model:
     # --- policies ---
 
     def put_policy(self, new: Policy) -> None:
-        """Add or update a policy."""
         previous = self.policies.get(new.key)
         if previous == new:
             return
@@ -114,7 +113,6 @@ class Model:
     # --- pods ---
 
     def put_pod(self, new: Pod) -> None:
-        """Add or update a pod."""
         previous = self.pods.get(new.key)
         if previous == new:
             return
@@ -205,7 +203,6 @@ class Model:
         return key in self._admitted, pod.created, pod.uid, key
 
     def owner(self, address: bytes) -> Pod | None:
-        """The pod that owns an address."""
         claimants = self._claims.get(address)
         return None if claimants is None else self.pods[claimants[0]]
 

@@ -35,7 +35,6 @@ class Pod:
 
     @property
     def namespace(self) -> str:
-        """The name of the pod's namespace."""
         return self.key[0]
 
     @property
@@ -52,7 +51,6 @@ class Pod:
 
 
 def parse_pod(document: Document) -> Pod:
-    """Parse a Pod object."""
     metadata, spec, status = document["metadata"], document.get("spec") or {}, document.get("status") or {}
     return Pod(
         key=(intern(metadata["namespace"]), metadata["name"]),

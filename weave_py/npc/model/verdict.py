@@ -65,7 +65,6 @@ class Side:
 
     @property
     def allowed(self) -> bool:
-        """Whether this end allows the connection."""
         return not self.policies or self.match is not None
 
 
@@ -83,7 +82,6 @@ class Verdict:
 
     @property
     def allowed(self) -> bool:
-        """Whether the connection is allowed."""
         return self.exemption is not None or (self.egress.allowed and self.ingress.allowed and not self.closed)
 
 
