@@ -32,13 +32,12 @@ class LoggedPacket:
 class PacketLog(Session):
     """A listener on an NFLOG group in the namespace of the creating thread. Closing it leaves the group.
 
-    Its descriptor is readable when packets are waiting. `lost` counts the overflows of the socket's buffer.
+    Its descriptor is readable when packets are waiting. Packets that overflow the socket's buffer are lost.
     """
 
     def __init__(self, group: int = GROUP, snaplen: int = 96) -> None:
         """Raises NftError, with EBUSY if another program uses the group."""
         super().__init__(codec.NETLINK_NETFILTER)
-        self.overflows = 0
         mode = codec.attribute(_CFG_MODE, snaplen.to_bytes(4, "big") + bytes((_COPY_PACKET, 0)))
         flushing = codec.be32(_CFG_TIMEOUT, _FLUSH_CENTISECONDS) + codec.be32(_CFG_QTHRESH, _FLUSH_PACKETS)
         try:
@@ -53,9 +52,7 @@ class PacketLog(Session):
     def read_packets(self) -> Iterator[LoggedPacket]:
         """Yield the packets that were logged since the last call, without blocking."""
         for kind, payload, _ in self.read_notifications():
-            if kind == codec.NLMSG_OVERRUN:
-                self.overflows += 1
-            elif kind == _NFULNL_MSG_PACKET:
+            if kind == _NFULNL_MSG_PACKET:
                 attributes = codec.parse_attributes(payload, codec.NFGENMSG_SIZE)
                 prefix = codec.decode_string(attributes.get(_NFULA_PREFIX, b""))
                 yield LoggedPacket(prefix, attributes.get(_NFULA_PAYLOAD, b""))

@@ -178,9 +178,9 @@ class Transaction:
         """
         self._add_set(name, key, _SET_INTERVAL if interval else 0, comment, timeout)
 
-    def add_verdict_map(self, name: str, key: KeyType, *, interval: bool = False, comment: str = "") -> None:
+    def add_verdict_map(self, name: str, key: KeyType) -> None:
         """Create a map from keys to verdicts unless it exists."""
-        self._add_set(name, key, _SET_MAP | (_SET_INTERVAL if interval else 0), comment)
+        self._add_set(name, key, _SET_MAP, "")
 
     def add_anonymous_set(self, key: KeyType, members: Iterable[Member], *, interval: bool = False) -> AnonymousSet:
         """Create an anonymous set for one rule of this transaction; the kernel deletes it with the rule."""

@@ -22,7 +22,7 @@ from weave_py.kube.node_status import NodeStatus
 from weave_py.kube.peers import DialTargets, trim_node
 from weave_py.kube.reclaim import PeerRegistry
 from weave_py.kube.reflector import Reflector
-from weave_py.kube.resource import NODES, Object
+from weave_py.kube.resource import NODES
 from weave_py.kube.timing import TIMING
 from weave_py.kube.watch import Deleted, watch
 
@@ -142,7 +142,8 @@ class Membership:
         own = self._registry.own.node
         while True:
             self._status.record_health(self._clock(), self._router.connectivity_problem())
-            condition = self._status.due(self._clock(), self._own_node())
+            node = self.nodes.objects.get(("", own)) if self.nodes.synced else None
+            condition = self._status.due(self._clock(), node)
             wait = TIMING.health_interval
             if condition is not None:
                 try:
@@ -155,9 +156,6 @@ class Membership:
                     self._status.record_written(self._clock(), condition)
                     self._log.info("[kube] node %s: %s", own, condition.reason)
             await self._sleep(wait)
-
-    def _own_node(self) -> Object | None:
-        return self.nodes.objects.get(("", self._registry.own.node)) if self.nodes.synced else None
 
     async def _record_ring(self) -> None:
         """Record in the cluster that a ring exists, as soon as there is one."""

@@ -84,7 +84,8 @@ def ensure_accepts(accepts: Sequence[AcceptRule], *, ipv6: bool = False) -> bool
     written = False
     for family, version in ((Family.IP, 4), (Family.IP6, 6)):
         of_family = [rule for rule in accepts if rule.version in (0, version)] if version == 4 or ipv6 else []
-        if _has_nft_chain(family) and _list_nft_comments(family) != [rule.comment for rule in of_family]:
+        comments = [rule.comment for rule in of_family]
+        if _has_nft_chain(family) and [rule.comment for rule in _list_nft_rules(family)] != comments:
             _write_nft(of_family, family)
             written = True
     accepts = [rule for rule in accepts if rule.version in (0, 4)]
@@ -124,10 +125,6 @@ def _has_nft_chain(family: Family) -> bool:
 
 def _list_nft_rules(family: Family) -> list[readback.RuleSummary]:
     return [rule for rule in readback.list_rules(TABLE, CHAIN, family) if rule.comment.startswith(COMMENT_PREFIX)]
-
-
-def _list_nft_comments(family: Family) -> list[str]:
-    return [rule.comment for rule in _list_nft_rules(family)]
 
 
 def _write_nft(accepts: Sequence[AcceptRule], family: Family) -> None:

@@ -298,33 +298,29 @@ class Firewall:
     """The installed rules. Methods block for milliseconds and may be called from any thread."""
 
     def __init__(self, plan: FirewallPlan) -> None:
-        self._plan = plan
+        self.plan = plan
         self._lock = threading.Lock()
-
-    @property
-    def plan(self) -> FirewallPlan:
-        return self._plan
 
     def apply(self) -> None:
         """Write all rules, replacing what exists. Raises HostError."""
         with self._lock:
-            self._apply_plan(self._plan)
+            self._apply_plan(self.plan)
 
     def update_plan(self, **changes: object) -> None:
         """Change fields of the plan and apply it. Raises HostError; the previous plan then stays in force."""
         with self._lock:
-            plan = self._plan._replace(**changes)  # type: ignore[arg-type]
+            plan = self.plan._replace(**changes)  # type: ignore[arg-type]
             self._apply_plan(plan)
-            self._plan = plan
+            self.plan = plan
 
     def restore_missing(self) -> tuple[str, ...]:
         """Restore missing rules, and return the names of their chains. Raises HostError."""
         with self._lock:
             try:
-                missing = _find_drifted_chains(self._plan)
+                missing = _find_drifted_chains(self.plan)
                 if missing:
-                    _write_table(self._plan)
-                if forward_chain.ensure_accepts(build_accepts(self._plan), ipv6=bool(self._plan.exposed6)):
+                    _write_table(self.plan)
+                if forward_chain.ensure_accepts(build_accepts(self.plan), ipv6=bool(self.plan.exposed6)):
                     missing += (f"chain ip {forward_chain.TABLE} {forward_chain.CHAIN}",)
             except (NftError, OSError) as error:
                 raise HostError(f"unable to check the firewall rules: {error}") from error
@@ -334,7 +330,7 @@ class Firewall:
         """Describe, with a remedy, each foreign chain that drops the overlay's packets. Raises HostError."""
         try:
             return forward_chain.describe_blocking_chains(
-                self._plan.bridge, (TABLE, POLICY_TABLE), ipv6=bool(self._plan.exposed6)
+                self.plan.bridge, (TABLE, POLICY_TABLE), ipv6=bool(self.plan.exposed6)
             )
         except NftError as error:
             raise HostError(str(error)) from error

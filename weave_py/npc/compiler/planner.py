@@ -23,22 +23,10 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
 from weave_py.npc.compiler import base_chains as base
+from weave_py.npc.compiler import plan
 from weave_py.npc.compiler.known_addresses import KnownAddresses
 from weave_py.npc.compiler.naming import NameAllocator
-from weave_py.npc.compiler.plan import (
-    CLASS,
-    POLICY,
-    Chain,
-    Change,
-    Count,
-    Drop,
-    ElementSet,
-    Jump,
-    Log,
-    Plan,
-    Rule,
-    element,
-)
+from weave_py.npc.compiler.plan import Change, ElementSet, Plan, Rule
 from weave_py.npc.compiler.plan_edit import PlanEditor
 from weave_py.npc.compiler.pod_sets import PodSets, SetIdentity, SetUser
 from weave_py.npc.compiler.policy_rules import compile_rules
@@ -60,7 +48,7 @@ class PodClass:
     @property
     def name(self) -> str:
         """The name of the class's chain and counter."""
-        return f"{CLASS}{self.direction.value}-{self.stem}"
+        return f"{plan.CLASS}{self.direction.value}-{self.stem}"
 
 
 ClassKey = tuple[Direction, tuple[PolicyKey, ...]]
@@ -211,7 +199,7 @@ class Planner:
         for address in addresses:
             hairpin_set = self.plan.sets[base.SELF[len(address)]]
             assert isinstance(hairpin_set, ElementSet)
-            edit(hairpin_set, element(address, address))
+            edit(hairpin_set, plan.element(address, address))
 
     # --- classes and policies ---
 
@@ -233,17 +221,17 @@ class Planner:
                 active = self._activate_policy((key, direction))
                 to_compile.add((key, direction))
             active.classes.add(pod_class)
-            jumps.append(Rule((), (Jump(active.chain),)))
+            jumps.append(Rule((), (plan.Jump(active.chain),)))
         self._editor.add_counter(pod_class.name)
         comment = f"isolated by {', '.join('/'.join(key) for key in policies)}"
-        count_and_log = Rule((), (Count(pod_class.name), Log(f"wnpc:{direction.value}:{stem}")), comment)
-        self._editor.put_chain(Chain(pod_class.name, (*jumps, count_and_log, Rule((), (Drop(),)))))
+        count_and_log = Rule((), (plan.Count(pod_class.name), plan.Log(f"wnpc:{direction.value}:{stem}")), comment)
+        self._editor.put_chain(plan.Chain(pod_class.name, (*jumps, count_and_log, Rule((), (plan.Drop(),)))))
         return pod_class
 
     def _activate_policy(self, user: SetUser) -> _ActivePolicy:
         key, direction = user
         stem = self._names.allocate(["policy", direction.value, [*key]])
-        active = self._active[user] = _ActivePolicy(stem, f"{POLICY}{direction.value}-{stem}")
+        active = self._active[user] = _ActivePolicy(stem, f"{plan.POLICY}{direction.value}-{stem}")
         return active
 
     def _compile_policy(self, user: SetUser) -> None:
@@ -263,7 +251,7 @@ class Planner:
         before = self.plan.chains.get(active.chain)
         if before is not None and before.rules != rules:
             self._review.update(pod for pod_class in active.classes for pod in pod_class.pods)
-        self._editor.put_chain(Chain(active.chain, rules))
+        self._editor.put_chain(plan.Chain(active.chain, rules))
 
     def _remove_unused(self) -> None:
         """Remove classes without pods, and policies without classes."""
