@@ -2,15 +2,13 @@
 
 import contextlib
 import json
-import os
-import socket
 import sys
 from collections.abc import Iterator, Mapping
 from typing import Any
 
 from weave_py.cli.client import CliError, SynopsisError
 from weave_py.cli.timing import TIMING
-from weave_py.npc import SOCKET
+from weave_py.npc import client
 
 _EXIT_DENIED, _EXIT_UNKNOWN = 1, 2
 Document = Mapping[str, Any]
@@ -136,11 +134,8 @@ def _delete_table() -> bool:
     from weave_py.npc.kernel.table import PolicyTable
 
     try:
-        table = PolicyTable()
-        try:
+        with contextlib.closing(PolicyTable()) as table:
             return table.remove()
-        finally:
-            table.close()
     except (NftError, OSError) as error:
         raise CliError(f"unable to remove the rules: {error}") from error
 
@@ -161,27 +156,17 @@ def _send_request(request: Document) -> Any:
 
 def _stream_responses(request: Document) -> Iterator[Any]:
     """Yield responses until weave-npc closes the connection or the user interrupts. Raises CliError."""
-    path = os.environ.get("WEAVE_NPC_SOCKET") or SOCKET
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
-        try:
-            sock.connect(path)
-            sock.sendall(json.dumps(request).encode() + b"\n")
-            if "follow" not in request:
-                sock.settimeout(TIMING.request_timeout)
-            with sock.makefile("rb") as lines:
-                for line in lines:
-                    yield _unwrap_response(json.loads(line))
-                raise CliError("weave-npc ended")
-        except (FileNotFoundError, ConnectionRefusedError) as error:
-            raise _NotRunningError(f"weave-npc does not run here: nobody answers at {path}") from error
-        except (OSError, ValueError) as error:
-            raise CliError(f"weave-npc does not answer at {path}: {error}") from error
-
-
-def _unwrap_response(document: Document) -> Any:
-    if "error" in document:
-        raise CliError(str(document["error"]), _EXIT_UNKNOWN)
-    return document["answer"]
+    path = client.find_socket()
+    try:
+        for response in client.stream_responses(path, request, None if "follow" in request else TIMING.request_timeout):
+            if "error" in response:
+                raise CliError(str(response["error"]), _EXIT_UNKNOWN)
+            yield response["answer"]
+    except (FileNotFoundError, ConnectionRefusedError) as error:
+        raise _NotRunningError(f"weave-npc does not run here: nobody answers at {path}") from error
+    except (OSError, ValueError) as error:
+        raise CliError(f"weave-npc does not answer at {path}: {error}") from error
+    raise CliError("weave-npc ended")
 
 
 def _print_json(document: object) -> None:

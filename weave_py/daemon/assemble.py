@@ -37,8 +37,8 @@ from weave_py.daemon.components.mesh import MeshComponent, explain_bind_error
 from weave_py.daemon.components.monitor import MonitorComponent
 from weave_py.daemon.components.passwords import Passwords
 from weave_py.daemon.daemon import Daemon, merge_reports
-from weave_py.daemon.datapaths.assembly import DataPaths, UdpBindError, build_datapaths
-from weave_py.daemon.datapaths.setup import HostDatapath, fit_container_mtus
+from weave_py.daemon.datapaths.assembly import UdpBindError, build_datapaths
+from weave_py.daemon.datapaths.setup import HostDatapath
 from weave_py.daemon.errors import StartError
 from weave_py.daemon.heap import Heap
 from weave_py.daemon.limits import list_host_names, raise_descriptor_limit
@@ -62,9 +62,7 @@ from weave_py.store.store import Store
 
 if TYPE_CHECKING:
     from dns.service import NameService
-    from weave_py.daemon.components.dns import DnsComponent
     from weave_py.daemon.components.docker import DockerPlugin, Listeners
-    from weave_py.daemon.components.pods import Pods
 
 
 class Core(NamedTuple):
@@ -102,21 +100,27 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
     try:
         passwords = PasswordFile(store.path, settings.passwords)
         service = _create_mesh(settings, prepared, passwords.current(), log)
+        router = service.router
         datapaths = build_datapaths(settings, prepared.host, service, log)
         peers = DirectPeers(prepared.peers, service, store, log)
         underlay = partial(find_underlay, bridge, settings.peer_bridges, settings.host)
         exposure = Exposure(plan_rules(settings), store, log, settings.docker_bridge, peers.list_ips, underlay)
-        ipam = _create_ipam(settings, service.router, store, exposure, peers, datapaths, log)
+        ipam = None
+        if settings.ipalloc_range is not None:
+            ipam = IpamComponent(settings, router, store, exposure, peers.count_unresolved, datapaths.drop_peer, log)
     except UdpBindError as error:
         raise explain_bind_error("udp", settings.host, settings.port, error) from error
     except (PasswordError, SettingsError, IpamError) as error:
         raise StartError(str(error)) from error
 
-    router = service.router
     daemon = Daemon(router.open_channel, supervisor)
     datapaths.on_peer_gone = daemon.on_peer_gone
     mesh = MeshComponent(service, peers, datapaths, supervisor.start_tasks, log)
-    dns = _create_dns(settings, router, store, exposure, ipam, log)
+    dns = None
+    if settings.names is not None:
+        from weave_py.daemon.components.dns import DnsComponent
+
+        dns = DnsComponent(settings, router, store, exposure, ipam, log)
     allocator, names = None if ipam is None else ipam.service, None if dns is None else dns.service
     bindings = Bindings(bridge, router, log)
     anti_entropy = AntiEntropy(router, daemon.digests, None if ipam is None else ipam.digest_gossip)
@@ -135,24 +139,20 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         lambda: allocator is None or allocator.ready,
         daemon.list_failures,
     )
-    api = HttpApi(
-        ApiBackend(peers, partial(merge_reports, (mesh, ipam, dns), Detail.OVERVIEW), daemon.report, daemon.metrics),
-        daemon.add_routes,
-        readiness,
-        policy,
-        log,
-        status_address=settings.status_address,
-        metrics_address=settings.metrics_address,
-        control_address=settings.http_address,
-    )
+    overview = partial(merge_reports, (mesh, ipam, dns), Detail.OVERVIEW)
+    backend = ApiBackend(peers, overview, daemon.report, daemon.metrics)
+    api = HttpApi(backend, daemon.add_routes, readiness, policy, settings, log)
     core = Core(router, store, peers, exposure, readiness, allocator, names)
-    pods = _create_pods(settings, core, bindings, api, log)
-    restorers = [*datapaths.restorers, *([] if pods is None else [pods.filters.restore])]
-    lower_mtus = partial(fit_container_mtus, settings, prepared.host.mtu, log)
+    pods, restorers = None, [*datapaths.restorers]
+    if settings.socket_path:
+        from weave_py.daemon.components.pods import Pods
+
+        pods = Pods(settings, store.path, allocator, exposure, bindings.find_mac_owner, api.create_control_server, log)
+        restorers.append(pods.filters.restore)
 
     # They stop in reverse order, so IPAM's last gossip still finds the mesh.
     daemon.add(
-        Forwarding(datapaths, partial(prepared.host.enable_bypass, bridge), lower_mtus, log),
+        Forwarding(datapaths, settings, prepared.host, log),
         exposure,
         peers,
         mesh,
@@ -212,71 +212,6 @@ def _create_mesh(
         default_short_id(prepared.name) if prepared.host.previous_short_id is None else prepared.host.previous_short_id
     )
     return MeshService(config, uid=uid, rng=rng, log=log, short_id=short_id)
-
-
-def _create_ipam(
-    settings: Settings,
-    router: Router,
-    store: Store,
-    exposure: Exposure,
-    peers: DirectPeers,
-    datapaths: DataPaths,
-    log: logging.Logger,
-) -> IpamComponent | None:
-    if settings.ipalloc_range is None:
-        return None
-    return IpamComponent(
-        router,
-        store,
-        exposure,
-        log,
-        universe=settings.ipalloc_range,
-        default_subnet=settings.ipalloc_default_subnet,
-        init=settings.ipalloc_init,
-        reclaim_after=settings.ipalloc_reclaim,
-        family_config=settings.ip_families,
-        no_masq_local=settings.no_masq_local,
-        count_unresolved=peers.count_unresolved,
-        on_peer_removed=datapaths.drop_peer,
-    )
-
-
-def _create_dns(
-    settings: Settings,
-    router: Router,
-    store: Store,
-    exposure: Exposure,
-    ipam: IpamComponent | None,
-    log: logging.Logger,
-) -> "DnsComponent | None":
-    if settings.names is None:
-        return None
-    from weave_py.daemon.components.dns import DnsComponent
-
-    address, proc = settings.dns_address, settings.proc_path
-    engine = None if settings.docker is None else settings.docker.engine
-    return DnsComponent(
-        settings.names, router, store, exposure, ipam, log, address=address, proc=proc, docker_engine=engine
-    )
-
-
-def _create_pods(
-    settings: Settings, core: Core, bindings: Bindings, api: HttpApi, log: logging.Logger
-) -> "Pods | None":
-    if not settings.socket_path:
-        return None
-    from weave_py.daemon.components.pods import Pods
-
-    return Pods(
-        settings.socket_path,
-        Path(core.store.path).absolute().parent,
-        core.ipam,
-        core.exposure,
-        log,
-        expect_npc=settings.expect_npc,
-        find_mac_owner=bindings.find_mac_owner,
-        create_http_server=api.create_control_server,
-    )
 
 
 def _create_docker(

@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from enum import IntEnum
+from typing import TYPE_CHECKING
 
 from mesh.base.names import PeerName
 from mesh.gossip.channels import GossipChannel
@@ -9,6 +10,11 @@ from weave_py.http.messages import Routes
 from weave_py.status.agreement import SubjectDigest
 from weave_py.status.metrics import Family
 
+if TYPE_CHECKING:
+    from weave_py.status.report_types import Report as Report
+else:
+    # Creating the report's types would add milliseconds to every start.
+    Report = dict
 # `mesh.router.Router.open_channel`: registers the receiver of a gossip channel, and returns the sending side.
 OpenChannel = Callable[..., GossipChannel]
 # Long-running coroutine functions, by their names in the log and in `weave_task_failures_total`.

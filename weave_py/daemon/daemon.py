@@ -3,17 +3,14 @@
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Iterable
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from mesh.base.names import PeerName
-from weave_py.daemon.component import Component, Detail, OpenChannel
+from weave_py.daemon.component import Component, Detail, OpenChannel, Report
 from weave_py.daemon.supervisor import Supervisor
 from weave_py.http.messages import Routes
 from weave_py.status.agreement import SubjectDigest
 from weave_py.status.metrics import Family
-
-if TYPE_CHECKING:
-    from weave_py.status.report_types import Report
 
 # The report's established order, which differs from the start order. Sections that are not listed come last.
 SECTION_ORDER = (
@@ -22,10 +19,10 @@ SECTION_ORDER = (
 )
 
 
-def merge_reports(components: Iterable[Component | None], detail: Detail) -> "Report":
+def merge_reports(components: Iterable[Component | None], detail: Detail) -> Report:
     """Return a report with the sections of these components."""
     sections = {key: value for component in filter(None, components) for key, value in component.report(detail).items()}
-    return cast("Report", {key: sections[key] for key in SECTION_ORDER if key in sections} | sections)
+    return cast(Report, {key: sections[key] for key in SECTION_ORDER if key in sections} | sections)
 
 
 class Daemon:
@@ -56,14 +53,14 @@ class Daemon:
                 self._supervisor.start_tasks(component.list_tasks())
             yield
 
-    def add_routes(self, routes: Routes, *, read_only: bool) -> None:
+    def add_routes(self, routes: Routes, read_only: bool) -> None:
         """Add the routes of all components to one HTTP listener."""
         for component in self._components:
             component.add_status_routes(routes)
             if not read_only:
                 component.add_routes(routes)
 
-    def report(self, detail: Detail) -> "Report":
+    def report(self, detail: Detail) -> Report:
         return merge_reports(self._components, detail)
 
     def metrics(self) -> list[Family]:

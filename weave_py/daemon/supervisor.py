@@ -14,15 +14,12 @@ import math
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Generator, Iterable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from mesh.base.text import sanitise_text
-from weave_py.daemon.component import Component, Detail, Tasks
+from weave_py.daemon.component import Component, Detail, Report, Tasks
 from weave_py.daemon.timing import TIMING
 from weave_py.status.metrics import Family, counter
-
-if TYPE_CHECKING:
-    from weave_py.status.report_types import Report
 
 # A waiter such as `asyncio.wait` needs a few iterations of the event loop until it retrieves an exception.
 _GRACE_STEPS, _GRACE_STEP_S = 5, 0.02
@@ -148,7 +145,7 @@ class Supervisor(Component):
 
     # --- status ---
 
-    def report(self, detail: Detail) -> "Report":
+    def report(self, detail: Detail) -> Report:
         return {"Problems": [problem for problem, until in self._problems.values() if self._clock() < until]}
 
     def metrics(self) -> Iterable[Family]:

@@ -19,7 +19,6 @@ import time
 from collections.abc import Iterable, Iterator, Mapping
 from ipaddress import ip_interface
 from pathlib import Path
-from typing import Protocol
 
 from linux.errors import HostError
 from linux.netlink.links import list_bridge_ports
@@ -31,11 +30,7 @@ from weave_py.host.bridge.device import JOINT_PREFIXES
 from weave_py.host.containers.discovery import AttachedContainer
 from weave_py.host.firewall.iptables import exempt_from_masquerade, list_weave_net_chains, remove_weave_net_rules
 from weave_py.host.firewall.rules import POLICY_TABLE, TABLE
-
-
-class _Lease(Protocol):
-    @property
-    def cidrs(self) -> tuple[str, ...]: ...
+from weave_py.store.weave_net import OwnedCidrs
 
 
 class OldRulesCleanup(Component):
@@ -81,7 +76,7 @@ class OldRulesCleanup(Component):
         return not list_weave_net_chains()
 
 
-def list_lease_mismatches(owned: Mapping[str, _Lease], attached: Iterable[AttachedContainer]) -> list[str]:
+def list_lease_mismatches(owned: Mapping[str, OwnedCidrs], attached: Iterable[AttachedContainer]) -> list[str]:
     """Describe each address that is only in the stored leases, or only on this host.
 
     Only addresses are compared, because a scan and the runtime have different names for a container.

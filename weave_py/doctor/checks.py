@@ -1,15 +1,15 @@
 """The table of all checks of `weave doctor`, in the order in which findings are shown.
 
-To add one, write a function that takes the `Host` and yields findings, and give it a row in the table:
+To add one, write a function that takes the `CheckedHost` and yields findings, and give it a row in the table:
 
-    def find_swapped_ports(host: Host) -> Iterator[Finding]:
+    def find_swapped_ports(host: CheckedHost) -> Iterator[Finding]:
         if ...:
             yield error("ports 1 and 2 are swapped", "weave connect --replace ...", fix=swap_ports)
 
     Check("ports", find_swapped_ports, root=True),
 
-A check can query the kernel, read files, or read the router's report, `host.said`. An OSError or HostError is shown as
-"not checked". `weave doctor` runs it, and the router repeats it for its log, report and metrics.
+A check can query the kernel, read files, or read the router's report, `host.sections`. An OSError or HostError is shown
+as "not checked". `weave doctor` runs it, and the router repeats it for its log, report and metrics.
 """
 
 from weave_py.doctor import (

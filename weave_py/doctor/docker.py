@@ -70,11 +70,8 @@ def find_wrong_unit_order(host: CheckedHost) -> Iterator[Finding]:
     """
     directories = [host.files / name for name in _UNIT_DIRECTORIES]
     service = next((directory / _SERVICE for directory in directories if (directory / _SERVICE).is_file()), None)
-    if (
-        "Plugin" not in host.sections
-        or service is None
-        or any((directory / _SOCKET).is_file() for directory in directories)
-    ):
+    has_socket = any((directory / _SOCKET).is_file() for directory in directories)
+    if "Plugin" not in host.sections or service is None or has_socket:
         return
     text = service.read_text(encoding="utf-8", errors="backslashreplace")
     if any(
@@ -122,7 +119,6 @@ def find_missing_live_restore(host: CheckedHost) -> Iterator[Finding]:
 
 
 async def _query_engine(path: str) -> Mapping[str, Any]:
-    """Raises HostError."""
     engine = Engine(path)
     try:
         await engine.connect()

@@ -51,7 +51,8 @@ def run_checks(host: CheckedHost, checks: Sequence[Check] = CHECKS) -> CheckResu
                 checked.add(check.subject)
                 continue
             except (HostError, NftError, OSError) as error:
-                reason = "needs root: run it with sudo" if _is_permission_error(error) else str(error)
+                is_denied = getattr(error, "errno", None) in (errno.EPERM, errno.EACCES)
+                reason = "needs root: run it with sudo" if is_denied else str(error)
         skipped.setdefault(check.subject, reason)
     order = (Severity.ERROR, Severity.WARNING)
     findings.sort(key=lambda finding: (order.index(finding.severity), SUBJECTS.index(finding.check)))
@@ -64,10 +65,6 @@ def _reason_to_skip(check: Check, host: CheckedHost) -> str:
     if check.router and host.report is None:
         return "no router answers"
     return "needs root: run it with sudo" if check.root and not host.root else ""
-
-
-def _is_permission_error(error: Exception) -> bool:
-    return getattr(error, "errno", None) in (errno.EPERM, errno.EACCES)
 
 
 def apply_fixes(findings: Sequence[Finding]) -> list[str]:

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import StrEnum
+from functools import partial
 
 from mesh.base.text import sanitise_text
 
@@ -33,16 +34,13 @@ class Finding:
     check: str = ""
 
 
-def error(what: str, remedy: str, *, key: str = "", fix: Callable[[], str] | None = None) -> Finding:
-    return Finding(
-        Severity.ERROR, sanitise_text(what, _MAX_CHARACTERS), sanitise_text(remedy, _MAX_CHARACTERS), key, fix
-    )
+def _create_finding(
+    severity: Severity, what: str, remedy: str, *, key: str = "", fix: Callable[[], str] | None = None
+) -> Finding:
+    return Finding(severity, sanitise_text(what, _MAX_CHARACTERS), sanitise_text(remedy, _MAX_CHARACTERS), key, fix)
 
 
-def warning(what: str, remedy: str, *, key: str = "", fix: Callable[[], str] | None = None) -> Finding:
-    return Finding(
-        Severity.WARNING, sanitise_text(what, _MAX_CHARACTERS), sanitise_text(remedy, _MAX_CHARACTERS), key, fix
-    )
+error, warning = partial(_create_finding, Severity.ERROR), partial(_create_finding, Severity.WARNING)
 
 
 def pluralize(count: int, noun: str) -> str:

@@ -63,31 +63,19 @@ def find_unzoned_bridge(host: CheckedHost) -> Iterator[Finding]:
 
 def find_dropped_dns(host: CheckedHost) -> Iterator[Finding]:
     """ufw, or rules of iptables, drop containers' DNS queries."""
-    dropping = [
-        chain
-        for chain in readback.list_base_chains(Hook.INPUT)
-        if chain.policy is ChainPolicy.DROP
-        and (chain.family, chain.table, chain.name) == (Family.IP, "filter", "INPUT")
-    ]
-    if not dropping:
+    dropping = [chain for chain in readback.list_base_chains(Hook.INPUT) if chain.policy is ChainPolicy.DROP]
+    if all((chain.family, chain.table, chain.name) != (Family.IP, "filter", "INPUT") for chain in dropping):
         return
     chains = [name for name in readback.list_chains("filter", Family.IP) if name == "INPUT" or name.endswith("-input")]
     if any(_matches_bridge(host.bridge, "filter", chain, Family.IP) for chain in chains):
         return
     if "ufw-user-input" in chains:
-        command = f"ufw allow in on {host.bridge} to any port 53"
-        yield error(
-            f"ufw drops containers' DNS queries to this host on {host.bridge}",
-            command,
-            fix=partial(_run_commands, command),
-        )
+        culprit, commands = "ufw", [f"ufw allow in on {host.bridge} to any port 53"]
     else:
+        culprit = "chain ip filter INPUT"
         commands = [f"iptables -I INPUT -i {host.bridge} -p {name} --dport 53 -j ACCEPT" for name in ("udp", "tcp")]
-        yield error(
-            f"chain ip filter INPUT drops containers' DNS queries to this host on {host.bridge}",
-            " && ".join(commands),
-            fix=partial(_run_commands, *commands),
-        )
+    what = f"{culprit} drops containers' DNS queries to this host on {host.bridge}"
+    yield error(what, " && ".join(commands), fix=partial(_run_commands, *commands))
 
 
 def find_dropping_input_chains(host: CheckedHost) -> Iterator[Finding]:

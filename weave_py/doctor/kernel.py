@@ -74,8 +74,7 @@ def _probe_features() -> dict[str, str]:
         process = subprocess.run(
             command, capture_output=True, encoding="utf-8", errors="replace", timeout=TIMING.probe_timeout, check=True
         )
-        reasons: dict[str, str] = json.loads(process.stdout)
+        return dict(json.loads(process.stdout))
     except (OSError, subprocess.SubprocessError, ValueError):
         # This is probably a container without the capabilities to probe; the router's log shows what it lacks.
         return {}
-    return reasons

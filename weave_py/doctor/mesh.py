@@ -175,11 +175,8 @@ def find_clock_skew(host: CheckedHost) -> Iterator[Finding]:
     skewed = {name: skew for name, skew in skews.items() if abs(skew) > _SKEW_S}
     # If most clocks have the same skew, it is this host's clock that is wrong.
     median = sorted(skews.values())[len(skews) // 2] if skews else 0.0
-    if (
-        len(skews) > 1
-        and abs(median) > _SKEW_S
-        and sum(abs(skew - median) <= _SKEW_S for skew in skewed.values()) > len(skews) / 2
-    ):
+    alike = sum(abs(skew - median) <= _SKEW_S for skew in skewed.values())
+    if len(skews) > 1 and abs(median) > _SKEW_S and alike > len(skews) / 2:
         yield _describe_skew("the clock of this host", -median)
         skewed = {name: skew for name, skew in skewed.items() if abs(skew - median) > _SKEW_S}
     for name, skew in sorted(skewed.items()):

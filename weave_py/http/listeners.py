@@ -47,20 +47,17 @@ def _bind_to_loopback(sock: socket.socket) -> bool:
 async def listen(server: HttpServer, address: str) -> None:
     """Listen on `host:port` or on a unix socket's path. Raises OSError, and ValueError for an invalid address."""
     loop = asyncio.get_running_loop()
+    host, colon, port = address.rpartition(":")
     if address.startswith("/"):
         # `create_unix_server` is avoided because, from Python 3.13 on, it removes the file when it closes.
-        server.add_listener(await loop.create_server(server, sock=open_unix_listener(address), backlog=_BACKLOG))
-        return
-    host, colon, port = address.rpartition(":")
-    if not colon or not port.isdecimal() or int(port) > _MAX_PORT:
+        opening = loop.create_server(server, sock=open_unix_listener(address), backlog=_BACKLOG)
+    elif not colon or not port.isdecimal() or int(port) > _MAX_PORT:
         raise ValueError(f"address {address!r} is not host:port")
-    if host == _LOOPBACK:
-        server.add_listener(await loop.create_server(server, sock=_open_loopback_listener(int(port)), backlog=_BACKLOG))
+    elif host == _LOOPBACK:
+        opening = loop.create_server(server, sock=_open_loopback_listener(int(port)), backlog=_BACKLOG)
     else:
-        bind_host = host.strip("[]") or None
-        server.add_listener(
-            await loop.create_server(server, bind_host, int(port), reuse_address=True, backlog=_BACKLOG)
-        )
+        opening = loop.create_server(server, host.strip("[]") or None, int(port), reuse_address=True, backlog=_BACKLOG)
+    server.add_listener(await opening)
 
 
 def _open_loopback_listener(port: int) -> socket.socket:

@@ -20,6 +20,7 @@ _FORM, _MULTIPART = "application/x-www-form-urlencoded", "multipart/form-data"
 # Responses with these statuses have no body.
 _BODILESS = frozenset((204, 304))
 _READ_METHODS = frozenset(("GET", "HEAD"))
+_TRUE = ("1", "t", "T", "TRUE", "true", "True")
 # This is more than any request needs, and bounds the parsing time: a field takes a few microseconds.
 _MAX_FIELDS = 10_000
 _MAX_PART_HEAD_BYTES = 1024
@@ -73,7 +74,7 @@ class Client(Protocol):
 
 @dataclass(slots=True)
 class Request:
-    """One request. Header names are in lower case. `parts` has the values of the variables in the route's path."""
+    """One request. Header names are in lower case."""
 
     method: str
     target: str
@@ -104,6 +105,13 @@ class Request:
         elif self.method not in _READ_METHODS and content_type == _MULTIPART:
             pairs = _parse_multipart(self.headers["content-type"], self.body, errors)
         return _group_values([*pairs, *_parse_urlencoded(self.target.partition("?")[2], errors)])
+
+    def flag(self, name: str) -> bool:
+        """Parse a boolean of the form as Go's strconv.ParseBool does; false if it is missing. Raises HttpError."""
+        text = self.form().get(name, [""])[0]
+        if text not in (*_TRUE, "0", "f", "F", "FALSE", "false", "False", ""):
+            raise HttpError(400, f'unable to parse {name} option: strconv.ParseBool: parsing "{text}": invalid syntax')
+        return text in _TRUE
 
     def accepts_gzip(self) -> bool:
         """Whether the response may be compressed (RFC 9110 12.5.3)."""
@@ -177,15 +185,6 @@ class Response(NamedTuple):
 def error_response(status: int, text: str) -> Response:
     """An error response as Go's net/http writes it."""
     return Response(f"{text}\n", status, headers={"X-Content-Type-Options": "nosniff"})
-
-
-def parse_boolean(name: str, text: str) -> bool:
-    """Parse a boolean as Go's strconv.ParseBool does. Raises HttpError."""
-    if text in ("1", "t", "T", "TRUE", "true", "True"):
-        return True
-    if text in ("0", "f", "F", "FALSE", "false", "False", ""):
-        return False
-    raise HttpError(400, f'unable to parse {name} option: strconv.ParseBool: parsing "{text}": invalid syntax')
 
 
 Handler = Callable[[Request], Awaitable[Response]]

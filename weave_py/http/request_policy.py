@@ -1,8 +1,7 @@
 """Decides which requests and connections the HTTP listeners accept. Sans-IO.
 
 Cross-site request forgery (CSRF): a web page can make a browser send requests to addresses that only this host reaches.
-It cannot forge the headers `ClientClass`, `Referer` and `Sec-Fetch-Site`, which reveal it. With DNS rebinding, `Host`
-does.
+It cannot forge the headers `Origin`, `Referer` and `Sec-Fetch-Site`, which reveal it. With DNS rebinding, `Host` does.
 
 Denial of service: connections and their buffers are limited for each class of clients, so that file descriptors and
 memory remain for root, peers and pods. All clients except root share a rate limit of a quarter of the CPU time.

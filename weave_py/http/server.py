@@ -73,11 +73,9 @@ class HttpConnection(asyncio.Protocol):
         self._parser.feed(data)
         self._limit_buffers()
         if self.task is None:
-            serve = (
-                self._serve_requests()
-                if self._account.source.is_root
-                else MeteredCoroutine(self._serve_requests(), self._account.charge)
-            )
+            serve = self._serve_requests()
+            if not self._account.source.is_root:
+                serve = MeteredCoroutine(serve, self._account.charge)
             self.task = asyncio.get_running_loop().create_task(serve)
             self.task.add_done_callback(self._report_failure)
 
@@ -227,7 +225,7 @@ RequestHandler = Callable[[Request, HttpConnection], Awaitable[Response]]
 
 
 class HttpServer:
-    """The protocol factory: creates a `Connection` for each stream, even one that another server accepted."""
+    """The protocol factory: creates an `HttpConnection` for each stream, even one that another server accepted."""
 
     def __init__(self, answer: RequestHandler, policy: RequestPolicy[HttpConnection]) -> None:
         self.answer = answer

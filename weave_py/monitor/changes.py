@@ -49,28 +49,20 @@ def _diff_links(before: Fields, after: Fields, now: float, ended: Mapping[str, s
         old_link, new_link = old.get(peer), new.get(peer)
         if old_link is not None and (new_link is None or peer in ended):
             cause = ended.get(peer) or reasons.get(strip_port(str(coerce_values(old_link, *_LINK)[-1])), "")
-            yield StoredEvent(
-                now,
-                "link",
-                peer,
-                "link down" + (f": {strip_addresses(cause)}" if cause else ""),
-                _encode_link(old_link),
-                "",
-            )
+            text = "link down" + (f": {strip_addresses(cause)}" if cause else "")
+            yield StoredEvent(now, "link", peer, text, _encode_link(old_link), "")
             old_link = None
         if old_link == new_link:
             continue
         state, path, reason, mtu, *_ = coerce_values(new_link, *_LINK)
         old_state, old_path, old_reason, old_mtu, *_ = coerce_values(old_link, *_LINK)
         transition = _encode_link(old_link), _encode_link(new_link)
-        location = PATH_LOCATIONS.get(str(path), path)
+        location, why = PATH_LOCATIONS.get(str(path), path), f": {reason}" if reason else ""
         if old_link is None or state != old_state:
             how = location if state == "established" and path != "none" else "no data path yet"
-            yield StoredEvent(now, "link", peer, f"link up, {how}" + (f": {reason}" if reason else ""), *transition)
+            yield StoredEvent(now, "link", peer, f"link up, {how}{why}", *transition)
         elif path != old_path:
-            yield StoredEvent(
-                now, "path", peer, f"path changed: {location}" + (f": {reason}" if reason else ""), *transition
-            )
+            yield StoredEvent(now, "path", peer, f"path changed: {location}{why}", *transition)
         elif mtu != old_mtu:
             yield StoredEvent(now, "mtu", peer, f"MTU {old_mtu} became {mtu}", *transition)
         elif reason != old_reason:

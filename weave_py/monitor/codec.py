@@ -61,9 +61,7 @@ class MonitorCodec:
             case StateRequest(None):
                 return RepairRequest(None)
             case StateRequest(versions):
-                return RepairRequest(
-                    [Version(PeerName(origin), incarnation, number) for origin, incarnation, number in versions or ()]
-                )
+                return RepairRequest([Version._make(version) for version in versions or ()])
         return None
 
 
@@ -91,8 +89,5 @@ def _decode_states(message: bytes) -> Iterator[Update[AnyUpdate]]:
 
 def _as_updates(origin: PeerName, content: AnyUpdate) -> list[Update[AnyUpdate]]:
     """Wrap an update for replication. It is dropped if its version number does not fit into 32 bits."""
-    return (
-        [Update(Version(origin, content.incarnation, content.version), content.base, content)]
-        if content.version <= _MAX_NUMBER
-        else []
-    )
+    version = Version(origin, content.incarnation, content.version)
+    return [Update(version, content.base, content)] if content.version <= _MAX_NUMBER else []

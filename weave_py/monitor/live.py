@@ -11,14 +11,8 @@ from functools import lru_cache
 from typing import Any
 
 from mesh.base.names import PeerName, format_peer_name
-from weave_py.monitor.mesh import (
-    LinkState,
-    LinkStatistics,
-    Node,
-    list_failed_dials,
-    list_node_links,
-    map_hosts_to_peers,
-)
+from weave_py.monitor import mesh
+from weave_py.monitor.mesh import LinkState, LinkStatistics, Node
 from weave_py.monitor.store import select_fields
 
 # Numbers map to the characters from "#" up to the backslash, which JSON would escape, and continue at U+0100.
@@ -72,7 +66,7 @@ class UpdateFeed:
         changed = [node for node in nodes.values() if self._sent.get(node.name) != (node.topology, node.revision)]
         # Mapping addresses visits every link, so it is done only if a node has failed to dial.
         dial_failed = any(key.startswith("call:") for node in changed for key in node.fields or ())
-        peers_by_host = map_hosts_to_peers(node.topology for node in nodes.values()) if dial_failed else {}
+        peers_by_host = mesh.map_hosts_to_peers(node.topology for node in nodes.values()) if dial_failed else {}
         rows = [self._encode_node(node, peers_by_host) for node in changed]
         for node in changed:
             self._sent[node.name] = (node.topology, node.revision)
@@ -91,9 +85,9 @@ class UpdateFeed:
     def _encode_node(self, node: Node, peers_by_host: Mapping[str, PeerName]) -> dict[str, Any]:
         states = [_NO_LINK] * len(self._numbers)
         columns: list[list[str]] = [[encode_number(0)] * len(states) for _ in SCALES]
-        for peer, state, statistics in list_node_links(node):
+        for peer, state, statistics in mesh.list_node_links(node):
             self._set_link(states, columns, peer, state, statistics)
-        for peer, state in list_failed_dials(node, peers_by_host):
+        for peer, state in mesh.list_failed_dials(node, peers_by_host):
             self._set_link(states, columns, peer, state, LinkStatistics())
         row: dict[str, Any] = {
             "i": self._numbers[node.name],

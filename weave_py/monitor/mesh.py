@@ -245,9 +245,4 @@ def list_links(nodes: Mapping[PeerName, Node]) -> list[MergedLink]:
 def _merge_statistics(one: LinkStatistics, other: LinkStatistics) -> LinkStatistics:
     """Merge the statistics of both ends. The shorter round-trip time is right, since a busy end only adds delay."""
     rtts = [statistics.round_trip for statistics in (one, other) if statistics.round_trip]
-    return LinkStatistics(
-        min(rtts, default=0.0),
-        max(one.loss, other.loss),
-        max(one.received, other.received),
-        max(one.sent, other.sent),
-    )
+    return LinkStatistics._make(map(max, one, other))._replace(round_trip=min(rtts, default=0.0))

@@ -66,12 +66,8 @@ class NodeState:
             self.weight = len(self.fields)
             compacted = wire.peek_update(self._compact_messages()[0])
             if compacted is not None:
-                self._fields, self._fields_bytes, self._undecoded, self.weight = (
-                    {},
-                    0,
-                    [compacted.message],
-                    compacted.weight,
-                )
+                self._fields, self._fields_bytes = {}, 0
+                self._undecoded, self.weight = [compacted.message], compacted.weight
 
     def _compact_messages(self) -> list[bytes]:
         self._messages = [wire.encode(StateUpdate(self.incarnation, 0, self.version, 0.0, self.fields))]

@@ -52,12 +52,8 @@ def search_mesh(
             candidates.append((rank, SearchResult("pod", name, node.name, ", ".join(addresses))))
     for hostname, origin, address in names:
         if origin in nodes:
-            candidates.append(
-                (
-                    min(rank_match(hostname.rstrip(".")), rank_match(address)),
-                    SearchResult("name", hostname, origin, address),
-                )
-            )
+            rank = min(rank_match(hostname.rstrip(".")), rank_match(address))
+            candidates.append((rank, SearchResult("name", hostname, origin, address)))
     hits = sorted((row for row in candidates if row[0] < 3), key=lambda row: (row[0], row[1].kind, row[1].text))
     if not hits:
         hits = [(0, owner) for owner in _find_range_owner(needle, nodes, ring)]

@@ -116,7 +116,7 @@ class StateStore:
         """Whether more than the round-trip time changed in a link's statistics."""
         return self.own[key][1:] != self._published.get(key, NO_STATISTICS)[1:]
 
-    # --- mesh.gossip.replication.Store ---
+    # --- mesh.gossip.replication.ReplicaStore ---
 
     def empty_update(self) -> AnyUpdate:
         return StateUpdate(self._incarnation, self._version, self._version, self._clock())

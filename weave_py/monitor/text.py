@@ -128,7 +128,7 @@ def _format_link(link: MergedLink) -> tuple[str, ...]:
 
 def format_statistics(statistics: LinkStatistics) -> tuple[str, str, str]:
     """Format the round-trip time, the loss and the total rate."""
-    rtt = f"{statistics.round_trip * 1000:.2g} ms" if statistics.round_trip else "-"
+    rtt = f"{float(f'{statistics.round_trip * 1000:.2g}'):g} ms" if statistics.round_trip else "-"
     loss = f"{statistics.loss / 10:g} %" if statistics.loss else "-"
     rate = statistics.received + statistics.sent
     return rtt, loss, format_quantity(rate) if rate else "-"

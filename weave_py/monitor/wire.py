@@ -214,12 +214,8 @@ def _read_message(body: Any) -> Message:
             return StateRequest()
         if len(body["versions"]) > LIMITS.peers:
             raise ValueError("too many versions")
-        return StateRequest(
-            tuple(
-                (_read_number(origin), _read_number(incarnation), _read_number(number))
-                for origin, incarnation, number in body["versions"]
-            )
-        )
+        read = _read_number
+        return StateRequest(tuple((read(origin), read(uid), read(number)) for origin, uid, number in body["versions"]))
     if "echo" in body:
         return Echo(_read_number(body["echo"]), read_seconds(body["trip"]) if "trip" in body else None)
     if "back" in body:

@@ -9,7 +9,6 @@ The router sends the first request when a pod starts and the second when it has 
 """
 
 import asyncio
-import contextlib
 import json
 import logging
 import os
@@ -49,8 +48,7 @@ class ControlServer:
     async def start(self) -> None:
         """Listen, replacing a socket that a previous process left. Raises OSError."""
         self._path.parent.mkdir(parents=True, exist_ok=True)
-        with contextlib.suppress(FileNotFoundError):
-            self._path.unlink()
+        self._path.unlink(missing_ok=True)
         self._server = await asyncio.start_unix_server(self._serve_connection, self._path, limit=_MAX_LINE_BYTES)
         os.chmod(self._path, _SOCKET_MODE)
 
@@ -58,8 +56,7 @@ class ControlServer:
         """Stop listening."""
         if self._server is not None:
             self._server.close()
-            with contextlib.suppress(FileNotFoundError):
-                self._path.unlink()
+            self._path.unlink(missing_ok=True)
 
     async def _serve_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:

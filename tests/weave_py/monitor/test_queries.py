@@ -109,12 +109,12 @@ async def test_large_answer_keeps_its_newest_rows(text: str) -> None:
 
 
 @pytest.mark.parametrize("number", ["1e999", "9" * 400, '"x"', "[]"])
-async def test_query_with_an_impossible_number_is_counted_not_logged(number: str, caplog: Any) -> None:
+async def test_query_with_an_impossible_number_is_not_logged(number: str, caplog: Any) -> None:
     view, _ = make_view()
     query = f'{{"ask":1,"what":"events","with":{{"seconds":{number},"most":{number}}}}}'
     view.on_unicast(PeerName(2), b"\1" + zlib.compress(query.encode()))
     await asyncio.wait(view._answering)
-    assert (view.unknown_messages, caplog.records) == (1, [])
+    assert caplog.records == []
 
 
 @pytest.mark.parametrize("at", ["nan", float("inf"), 10**400, -1e300, None])

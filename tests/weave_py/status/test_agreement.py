@@ -259,7 +259,6 @@ async def test_routers_compare_digests_over_the_channel() -> None:
     (row,) = first.report()["Peers"]
     assert [difference["Subject"] for difference in row["Differs"]] == ["ring"]
     assert first.on_broadcast(THREE, b"of a later format") == b"of a later format"
-    assert first.unknown_records == 1
     assert (first.gossip(), first.on_gossip(b"x")) == (None, None)  # type: ignore[func-returns-value]
     for _, user in users:
         user.stop()

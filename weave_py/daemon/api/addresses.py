@@ -6,33 +6,20 @@ addition to Weave Net's API), it ends by itself, and the response explains what 
 
 import contextlib
 import math
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator
 from ipaddress import ip_address
-from typing import Protocol, TypeVar
 
 from mesh.base.names import InvalidPeerNameError, PeerName, parse_peer_name
-from weave_py.http.messages import JSON, HttpError, Request, Response, Routes, parse_boolean
-from weave_py.ipam.api import Addresses
-from weave_py.ipam.interfaces import Cidr, IpamError, Unavailable
+from weave_py.http.messages import JSON, HttpError, Request, Response, Routes
+from weave_py.ipam.interfaces import Address, IpamError, Unavailable
 from weave_py.ipam.ranges import Subnet
+from weave_py.ipam.service import Ipam
 from weave_py.status.report import to_json
 
-ANONYMOUS = "_"
-_ALIVE, _LENIENT = "check-alive", "noErrorOnUnknown"
-T = TypeVar("T")
 Rejoin = Callable[[], Awaitable[None]]
 
 
-class Allocation(Addresses, Protocol):
-    """IPAM, as administrators and clients use it (`weave_py.ipam.service.Ipam`)."""
-
-    def lookup(self, ident: str, subnet: Subnet | None = None) -> Sequence[Cidr]: ...
-    async def wait_for_ring(self, *, timeout: float | None = None) -> None: ...
-    async def shut_down(self) -> None: ...
-    async def take_over(self, peer: str, *, force: bool = False) -> int: ...
-
-
-def add_routes(routes: Routes, ipam: Allocation, tracker: str, rejoin: Rejoin) -> None:
+def add_routes(routes: Routes, ipam: Ipam, tracker: str, rejoin: Rejoin) -> None:
     """Add the routes to a listener that permits changes.
 
     `tracker` names the feature that tracks this host's ranges, if any. `rejoin` drops the ring and waits for that of
@@ -72,7 +59,7 @@ def add_routes_without_allocation(routes: Routes, peer_removed: Callable[[PeerNa
 class _IpamHandlers:
     """The handlers. A refused operation gives the status 400, and one that may succeed later gives 503."""
 
-    def __init__(self, ipam: Allocation, tracker: str, rejoin: Rejoin) -> None:
+    def __init__(self, ipam: Ipam, tracker: str, rejoin: Rejoin) -> None:
         self._ipam = ipam
         self._rejoin = rejoin
         self._tracker = tracker
@@ -82,52 +69,44 @@ class _IpamHandlers:
             {"containerid": ident, "addrs": [str(cidr) for cidr in owner.cidrs]}
             for ident, owner in self._ipam.owned().items()
         ]
-        document = to_json({"owned": rows or None}, indent=False)
-        return Response(f"{document}\n", kind=JSON)
+        return Response(to_json({"owned": rows or None}, indent=False) + "\n", kind=JSON)
 
     async def lookup(self, request: Request) -> Response:
-        subnet = await _await_operation(self._parse_subnet(request))
+        subnet = self._parse_subnet(request)
         return Response(" ".join(map(str, self._ipam.lookup(request.path_variables["ident"], subnet))))
 
     async def allocate(self, request: Request) -> Response:
-        form = request.form()
-        alive, timeout = _parse_flag(form, _ALIVE), _parse_timeout(form)
-        subnet = await _await_operation(self._parse_subnet(request))
-        ident = request.path_variables["ident"]
-        allocation = self._ipam.allocate(ident, subnet, is_container=alive, timeout=timeout)
-        return Response(str(await _await_operation(allocation)))
+        alive, timeout = request.flag("check-alive"), _parse_timeout(request)
+        ident, subnet = request.path_variables["ident"], self._parse_subnet(request)
+        with _as_http_error():
+            return Response(str(await self._ipam.allocate(ident, subnet, is_container=alive, timeout=timeout)))
 
     async def claim(self, request: Request) -> Response:
-        form = request.form()
-        alive, lenient, timeout = _parse_flag(form, _ALIVE), _parse_flag(form, _LENIENT), _parse_timeout(form)
-        try:
-            cidr = self._ipam.parse_cidr(_read_cidr(request))
-        except IpamError as error:
-            raise HttpError(400, str(error)) from error
-        ident = request.path_variables["ident"]
-        claim = self._ipam.claim(ident, cidr, is_container=alive, no_error_on_unknown=lenient, timeout=timeout)
-        await _await_operation(claim, "Unable to claim: ")
+        alive, lenient, timeout = request.flag("check-alive"), request.flag("noErrorOnUnknown"), _parse_timeout(request)
+        with _as_http_error():
+            ident, cidr = request.path_variables["ident"], self._ipam.parse_cidr(read_cidr(request))
+        with _as_http_error("Unable to claim: "):
+            await self._ipam.claim(ident, cidr, is_container=alive, no_error_on_unknown=lenient, timeout=timeout)
         return Response(status=204)
 
     async def delete(self, request: Request) -> Response:
-        await _await_operation(self._ipam.delete(request.path_variables["ident"]))
+        with _as_http_error():
+            await self._ipam.delete(request.path_variables["ident"])
         return Response(status=204)
 
     async def free(self, request: Request) -> Response:
-        text = request.path_variables["ip"]
-        try:
-            address = ip_address(text)
-        except ValueError:
-            raise HttpError(400, f"invalid IP Address: {text}") from None
-        await _await_operation(self._ipam.free(request.path_variables["ident"], address), "Unable to free: ")
+        with _as_http_error("Unable to free: "):
+            await self._ipam.free(request.path_variables["ident"], parse_address(request.path_variables["ip"]))
         return Response(status=204)
 
     async def ring(self, request: Request) -> Response:
-        await _await_operation(self._ipam.wait_for_ring(timeout=_parse_timeout(request.form())))
+        with _as_http_error():
+            await self._ipam.wait_for_ring(timeout=_parse_timeout(request))
         return Response()
 
     async def rejoin(self, request: Request) -> Response:
-        await _await_operation(self._rejoin())
+        with _as_http_error():
+            await self._rejoin()
         return Response(status=204)
 
     async def default_subnet(self, request: Request) -> Response:
@@ -137,48 +116,47 @@ class _IpamHandlers:
         return Response(f"{self._tracker}\n")
 
     async def leave(self, request: Request) -> Response:
-        await _await_operation(self._ipam.shut_down())
+        with _as_http_error():
+            await self._ipam.shut_down()
         return Response(status=204)
 
     async def take_over(self, request: Request) -> Response:
         peer = request.path_variables["peer"]
         # Taking over from a reachable peer needs `force`, since that peer would keep allocating the same addresses.
-        force = _parse_flag(request.form(), "force")
-        count = await _await_operation(self._ipam.take_over(peer, force=force))
+        with _as_http_error():
+            count = await self._ipam.take_over(peer, force=request.flag("force"))
         return Response(f"{count} IPs taken over from {peer}\n")
 
-    async def _parse_subnet(self, request: Request) -> Subnet | None:
-        return self._ipam.parse_subnet(_read_cidr(request)) if "ip" in request.path_variables else None
+    def _parse_subnet(self, request: Request) -> Subnet | None:
+        with _as_http_error():
+            return self._ipam.parse_subnet(read_cidr(request)) if "ip" in request.path_variables else None
 
 
-def _read_cidr(request: Request) -> str:
+def read_cidr(request: Request) -> str:
     return f"{request.path_variables['ip']}/{request.path_variables['prefixlen']}"
 
 
-Form = Mapping[str, Sequence[str]]
+def parse_address(text: str) -> Address:
+    try:
+        return ip_address(text)
+    except ValueError:
+        raise HttpError(400, f"invalid IP Address: {text}") from None
 
 
-def _parse_flag(form: Form, name: str) -> bool:
-    return parse_boolean(name, form.get(name, ["false"])[0])
-
-
-def _parse_timeout(form: Form) -> float | None:
-    text = form.get("timeout", [""])[0]
+def _parse_timeout(request: Request) -> float | None:
+    text = request.form().get("timeout", [""])[0]
     if not text:
         return None
-    try:
-        seconds = float(text)
-        if not 0 < seconds < math.inf:
-            raise ValueError
-    except ValueError:
-        raise HttpError(400, f"unable to parse timeout option: {text!r} is no number of seconds above 0") from None
-    return seconds
+    with contextlib.suppress(ValueError):
+        if 0 < float(text) < math.inf:
+            return float(text)
+    raise HttpError(400, f"unable to parse timeout option: {text!r} is no number of seconds above 0")
 
 
-async def _await_operation(operation: Awaitable[T], prefix: str = "") -> T:
-    """Await an IPAM operation, and turn its errors into HttpError."""
+@contextlib.contextmanager
+def _as_http_error(prefix: str = "") -> Iterator[None]:
     try:
-        return await operation
+        yield
     except Unavailable as error:
         raise HttpError(503, str(error)) from error
     except IpamError as error:

@@ -1,31 +1,13 @@
 """The routes of the DNS service: /name, /domain and /dns-address. Source: docs/api.md."""
 
-from collections.abc import Sequence
-from ipaddress import ip_address
-from typing import Protocol
-
 from dns.entries import VALID_TEXT, is_valid_text
-from dns.service import StatusEntry
-from weave_py.http.messages import JSON, HttpError, Request, Response, Routes, parse_boolean
+from dns.service import NameService
+from weave_py.daemon.api.addresses import parse_address
+from weave_py.http.messages import JSON, HttpError, Request, Response, Routes
 from weave_py.status.report import to_json
 
 
-class Names(Protocol):
-    """The DNS service, as these routes use it (`dns.service.NameService`)."""
-
-    @property
-    def domain(self) -> str: ...
-    @property
-    def address(self) -> tuple[str, int] | None: ...
-    def add(self, hostname: str, container: str, address: str, *, check_alive: bool = False) -> bool: ...
-    def delete(
-        self, *, hostname: str | None = None, container: str | None = None, address: str | None = None
-    ) -> int: ...
-    def entries(self) -> Sequence[StatusEntry]: ...
-    async def flush_journal(self) -> str | None: ...
-
-
-def add_routes(routes: Routes, names: Names) -> None:
+def add_routes(routes: Routes, names: NameService) -> None:
     """Add the routes to a listener that permits changes."""
     handlers = _DnsHandlers(names)
     routes.add("GET", "/domain", handlers.domain)
@@ -40,7 +22,7 @@ def add_routes(routes: Routes, names: Names) -> None:
 class _DnsHandlers:
     """The handlers. Changes are stored before the client gets its response."""
 
-    def __init__(self, names: Names) -> None:
+    def __init__(self, names: NameService) -> None:
         self._names = names
 
     async def domain(self, request: Request) -> Response:
@@ -75,28 +57,22 @@ class _DnsHandlers:
         return Response(to_json(rows or None, indent=False) + "\n")
 
     async def add(self, request: Request) -> Response:
-        _validate_address(request.path_variables["ip"])
-        form = request.form()
-        name, check_alive = form.get("fqdn", [""])[0], form.get("check-alive", [""])[0] == "true"
-        for text in (_qualify_name(name), request.path_variables["container"]):
+        container, address, form = request.path_variables["container"], request.path_variables["ip"], request.form()
+        parse_address(address)
+        hostname = _qualify_name(form.get("fqdn", [""])[0])
+        for text in (hostname, container):
             # The request's decoder has replaced bytes that are not UTF-8.
             if not is_valid_text(text) or "\N{REPLACEMENT CHARACTER}" in text:
                 raise HttpError(400, f"invalid text {text[:80]!a}: {VALID_TEXT}")
-        self._names.add(
-            _qualify_name(name),
-            request.path_variables["container"],
-            request.path_variables["ip"],
-            check_alive=check_alive,
-        )
+        self._names.add(hostname, container, address, check_alive=form.get("check-alive", [""])[0] == "true")
         return await self._await_stored()
 
     async def delete(self, request: Request) -> Response:
         variables = request.path_variables
         if "ip" in variables:
-            _validate_address(variables["ip"])
-        form = request.form()
-        name = form.get("fqdn", [""])[0]
-        if not name and "container" not in variables and not parse_boolean("all", form.get("all", ["false"])[0]):
+            parse_address(variables["ip"])
+        name = request.form().get("fqdn", [""])[0]
+        if not name and "container" not in variables and not request.flag("all"):
             raise HttpError(400, "which name? give fqdn=NAME, or all=true for every name that was registered here")
         hostname = _qualify_name(name) if name else None
         self._names.delete(hostname=hostname, container=variables.get("container"), address=variables.get("ip"))
@@ -107,13 +83,6 @@ class _DnsHandlers:
         if problem is not None:
             raise HttpError(500, f"done, but it will be lost after a restart: {problem}")
         return Response(status=204)
-
-
-def _validate_address(text: str) -> None:
-    try:
-        ip_address(text)
-    except ValueError:
-        raise HttpError(400, f"invalid IP Address: {text}") from None
 
 
 def _qualify_name(name: str) -> str:

@@ -17,7 +17,7 @@ from weakref import WeakKeyDictionary
 from mesh.base.names import InvalidPeerNameError, PeerName, format_peer_name, parse_peer_name
 from mesh.password_rotation import PasswordRotation, RotationError
 from mesh.router import Router
-from weave_py.http.messages import JSON, HttpError, Request, Response, Routes, parse_boolean
+from weave_py.http.messages import JSON, HttpError, Request, Response, Routes
 
 # How long to wait for the peers' answers, and how often to check for them.
 _ANSWER_TIMEOUT_S, _POLL_INTERVAL_S = 3.0, 0.05
@@ -84,7 +84,7 @@ def add_routes(routes: Routes, router: Router, rotation: PasswordRotation) -> No
     async def finish(request: Request) -> Response:
         await report_progress()
         try:
-            rotation.finish(force=parse_boolean("force", request.form().get("force", [""])[0]))
+            rotation.finish(force=request.flag("force"))
         except RotationError as error:
             raise HttpError(409, str(error)) from error
         except OSError as error:

@@ -7,10 +7,10 @@ node's fault. The IPAM ring must exist, too.
 
 
 class Readiness:
-    """`patience` is the grace period in seconds. With 0, connections do not matter."""
+    """`grace_period` is in seconds. With 0, connections do not matter."""
 
     def __init__(self, grace_period: float) -> None:
-        self._patience = grace_period
+        self._grace_period = grace_period
         self._connected_at: float | None = None
 
     def find_unready_reason(self, known: int, established: int, *, addresses: bool, now: float) -> str:
@@ -23,10 +23,10 @@ class Readiness:
             self._connected_at = now
         if not addresses:
             return "no addresses are available yet: 'weave status ipam' shows the reason"
-        if not self._patience:
+        if not self._grace_period:
             return ""
         if self._connected_at is None:
             return f"none of {known} known peers was reached yet"
-        if now - self._connected_at > self._patience:
+        if now - self._connected_at > self._grace_period:
             return f"none of {known} known peers has been reached for {now - self._connected_at:.0f} seconds"
         return ""

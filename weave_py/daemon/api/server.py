@@ -8,26 +8,15 @@ import logging
 import socket
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
+from weave_py.daemon.component import Report
 from weave_py.http import listeners
-from weave_py.http.messages import (
-    JSON,
-    HttpError,
-    HttpRoute,
-    Request,
-    Response,
-    Routes,
-    error_response,
-    parse_boolean,
-)
+from weave_py.http.messages import JSON, HttpError, HttpRoute, Request, Response, Routes, error_response
 from weave_py.http.request_policy import RequestPolicy
 from weave_py.http.server import HttpConnection, HttpServer
 from weave_py.status import text as status_text
 from weave_py.status.report import to_json
-
-if TYPE_CHECKING:
-    from weave_py.status.report_types import Report
 
 # Prometheus, "Exposition formats".
 METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
@@ -37,10 +26,10 @@ _JSON_TEXT = f"{JSON}; charset=utf-8"
 class Control(Protocol):
     """The daemon, as the API uses it."""
 
-    def report(self, *, lists: bool = True) -> "Report":
+    def report(self, *, lists: bool = True) -> Report:
         """The state of the router. Without `lists`, the lists of all peers, routes and names may be missing."""
 
-    def overview(self) -> "Report":
+    def overview(self) -> Report:
         """The part of the report that `/status` shows."""
 
     async def connect(self, peers: list[str], replace: bool) -> list[str]:
@@ -53,7 +42,7 @@ class Control(Protocol):
 
 
 class StatusApi:
-    """The handlers of these routes. `routes` selects those that a listener serves."""
+    """The handlers of these routes."""
 
     def __init__(self, control: Control) -> None:
         self._control = control
@@ -61,8 +50,8 @@ class StatusApi:
     def build_routes(self, *, read_only: bool) -> Routes:
         """All routes, or only those that change nothing."""
         routes = self.build_metrics_routes()
-        for path, (format_text, select_json) in _STATUS_PAGES.items():
-            routes.add("GET", f"/status{path}", partial(self._show_status, path, format_text, select_json))
+        for path in _STATUS_PAGES:
+            routes.add("GET", f"/status{path}", partial(self._show_status, path))
         routes.add("GET", "/report", self._show_report)
         if not read_only:
             routes.add("POST", "/connect", self._connect_peers)
@@ -75,13 +64,8 @@ class StatusApi:
         routes.add("GET", "/metrics", self._show_metrics)
         return routes
 
-    async def _show_status(
-        self,
-        path: str,
-        format_text: "Callable[[Report], str]",
-        select_json: "Callable[[Report], object]",
-        request: Request,
-    ) -> Response:
+    async def _show_status(self, path: str, request: Request) -> Response:
+        format_text, select_json = _STATUS_PAGES[path]
         as_json = request.headers.get("accept") == JSON
         report = self._control.report(lists=path in _NEED_LISTS) if path or as_json else self._control.overview()
         if as_json:
@@ -112,9 +96,7 @@ class StatusApi:
         return Response(self._control.metrics(), kind=METRICS_TYPE)
 
     async def _connect_peers(self, request: Request) -> Response:
-        form = request.form()
-        replace = parse_boolean("replace", form.get("replace", ["false"])[0])
-        errors = await self._control.connect(form.get("peer", []), replace)
+        errors = await self._control.connect(request.form().get("peer", []), request.flag("replace"))
         if errors:
             raise HttpError(400, "\n".join(errors))
         return Response()
@@ -124,7 +106,7 @@ class StatusApi:
         return Response()
 
 
-def _format_agreement(report: "Report") -> str:
+def _format_agreement(report: Report) -> str:
     from weave_py.status import agreement
 
     return agreement.format_agreement(report["Agreement"])

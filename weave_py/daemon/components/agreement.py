@@ -20,16 +20,8 @@ from mesh.topology.gossip import TOPOLOGY_CHANNEL
 from weave_py.daemon.component import Component, Detail, OpenChannel
 from weave_py.daemon.timing import TIMING
 from weave_py.ipam.service import CHANNEL as IPAM_CHANNEL
-from weave_py.status.agreement import (
-    CHANNEL,
-    Agreement,
-    DigestRecord,
-    SubjectDigest,
-    decode_record,
-    decode_unicast,
-    encode_record,
-    encode_unicast,
-)
+from weave_py.status import agreement
+from weave_py.status.agreement import CHANNEL, Agreement, DigestRecord, SubjectDigest
 
 if TYPE_CHECKING:
     from weave_py.status.report_types import AgreementReport, Report
@@ -85,9 +77,9 @@ class AntiEntropy(Component):
 class AgreementGossip:
     """The receiver of the gossip channel for digests (`mesh.base.interfaces.Gossiper`).
 
-    `hold` returns our digests by subject, without unused subjects. `peers` returns the name and nickname of every other
-    peer in the topology. `uid` identifies our incarnation. `readers` has a subject and a `Reader` for each channel
-    whose ordinary gossip shows a neighbour's state.
+    `read_digests` returns our digests by subject, without unused subjects. `list_peers` returns the name and nickname
+    of every other peer in the topology. `uid` identifies our incarnation. `readers` has a subject and a `Reader` for
+    each channel whose ordinary gossip shows a neighbour's state.
     """
 
     def __init__(
@@ -112,7 +104,6 @@ class AgreementGossip:
         self._counted_digests: Mapping[str, SubjectDigest] | None = None
         self._channel: GossipChannel | None = None
         self._timer: asyncio.TimerHandle | None = None
-        self.unknown_records = 0
 
     # --- start and stop ---
 
@@ -154,31 +145,31 @@ class AgreementGossip:
 
     def _compare_digests(self) -> None:
         assert self._channel is not None, "stop cancels the timer"
-        now, agreement = self._read_clock(), self._agreement
+        now, state = self._read_clock(), self._agreement
         self._timer = None
         self._schedule_comparison(soon=False)
         digests = self._read_digests()
-        if digests != self._counted_digests or len(agreement) > self._peer_count:
+        if digests != self._counted_digests or len(state) > self._peer_count:
             names = [name for name, _ in self._peers()]
             self._counted_digests, self._peer_count = dict(digests), len(names)
-            agreement.retain_peers(names)
-        agreement.set_own_digests(digests, now)
-        record = agreement.build_record(self._uid, now)
-        if agreement.claim_broadcast(now):
-            self._channel.broadcast(encode_record(record))
-        for name in agreement.choose_queries(now):
-            self._send_unicast(name, encode_unicast(record))
-        if (repair := agreement.choose_repair()) is not None:
+            state.retain_peers(names)
+        state.set_own_digests(digests, now)
+        record = state.build_record(self._uid, now)
+        if state.claim_broadcast(now):
+            self._channel.broadcast(agreement.encode_record(record))
+        for name in state.choose_queries(now):
+            self._send_unicast(name, record)
+        if (repair := state.choose_repair()) is not None:
             name, subjects = repair
             for channel in (channel for subject in sorted(subjects) for channel in _REPAIR_CHANNELS[subject]):
                 self._channel.send_state(channel, name)
-        self._schedule_comparison(soon=agreement.is_alert(now))
+        self._schedule_comparison(soon=state.is_alert(now))
 
-    def _send_unicast(self, name: PeerName, message: bytes) -> None:
+    def _send_unicast(self, name: PeerName, record: DigestRecord, echo: int = 0) -> None:
         # Without a route, a later query tries again.
         with contextlib.suppress(GossipError):
             if self._channel is not None:
-                self._channel.unicast(name, message)
+                self._channel.unicast(name, agreement.encode_unicast(record, echo))
 
     def on_peers(self, appeared: Collection[PeerName], ended: Collection[PeerName]) -> None:
         """Compare soon after peers have come or gone (`mesh.gossip.membership.Subscriber`)."""
@@ -191,22 +182,17 @@ class AgreementGossip:
 
     def on_unicast(self, sender: PeerName, message: bytes) -> None:
         """Store the record in a peer's query or response, and answer a query."""
-        decoded = decode_unicast(message)
-        if decoded is None:
-            self.unknown_records += 1
+        if (decoded := agreement.decode_unicast(message)) is None:
             return
         (record, echo), now = decoded, self._read_clock()
         self._agreement.set_own_digests(self._read_digests(), now)
         self._store_record(sender, record, echo)
         if not echo:
-            self._send_unicast(sender, encode_unicast(self._agreement.build_record(self._uid, now), record.clock or 1))
+            self._send_unicast(sender, self._agreement.build_record(self._uid, now), record.clock or 1)
 
     def on_broadcast(self, source: PeerName, message: bytes) -> bytes:
         """Store a peer's record. Records of a later format are relayed, too."""
-        record = decode_record(message)
-        if record is None:
-            self.unknown_records += 1
-        else:
+        if (record := agreement.decode_record(message)) is not None:
             self._store_record(source, record, 0)
         return message
 

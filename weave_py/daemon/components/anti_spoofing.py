@@ -109,7 +109,7 @@ class PodFilters:
             return {"Problem": self._problem, "Ports": rows, "Ended": dict(self._ended_drops)}
 
     def _protect_all_ports(self) -> str:
-        """Do the work of `cover`. Returns why some filters cannot be attached, or an empty text."""
+        """Do the work of `reconcile_filters`. Returns why some filters cannot be attached, or an empty text."""
         with self._ports_lock, Rtnetlink() as host:
             pod_ports = {port.index: port for port, _ in list_pod_ports(self._bridge)}
             # A port that was taken off the bridge keeps its filter, and will be put back.

@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Collection
 from functools import partial
 from ipaddress import ip_address, ip_interface
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from linux.errors import HostError
 from linux.netlink.rtnetlink import Rtnetlink
@@ -27,7 +27,7 @@ from mesh.gossip.replication import Replica
 from mesh.overlay.bindings import BindingTable
 from mesh.overlay.bindings_wire import CHANNEL, BindingCodec
 from mesh.router import Router
-from weave_py.daemon.component import Component, Detail, OpenChannel, Tasks
+from weave_py.daemon.component import Component, Detail, OpenChannel, Report, Tasks
 from weave_py.daemon.components.filter_updates import FilterUpdates
 from weave_py.daemon.components.mac_owners import MacOwners
 from weave_py.daemon.timing import TIMING
@@ -37,8 +37,6 @@ from weave_py.host.containers.address_probe import find_owners
 from weave_py.host.containers.gratuitous_arp import announce_bindings
 from weave_py.status.agreement import SubjectDigest
 
-if TYPE_CHECKING:
-    from weave_py.status.report_types import Report
 # An address that has moved is announced this many times, in case frames are lost.
 _ANNOUNCEMENTS = 3
 
@@ -88,7 +86,7 @@ class Bindings(Component):
     def digests(self) -> dict[str, SubjectDigest]:
         return {"bindings": SubjectDigest(*self._replica.summary())}
 
-    def report(self, detail: Detail) -> "Report":
+    def report(self, detail: Detail) -> Report:
         claims = {address: sorted(self.table.claims(address)) for address in self._duplicates}
         return {
             "Bindings": {

@@ -12,21 +12,17 @@ import time
 from collections import deque
 from collections.abc import Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 from fastdp.kernel import KernelError
 from linux.errors import HostError
 from mesh.base.timers import until_aligned_tick
-from weave_py.daemon.component import Component, Detail
+from weave_py.daemon.component import Component, Detail, Report
 from weave_py.daemon.components.exposure import Exposure
 from weave_py.daemon.datapaths.restorers import Restorer
 from weave_py.daemon.timing import TIMING
 from weave_py.daemon.waiting import wait_for_event, watch_readable
 from weave_py.host.repair import BridgeEvents, BridgeReconciler, BridgeSpec
 from weave_py.status.report import format_time
-
-if TYPE_CHECKING:
-    from weave_py.status.report_types import Report
 
 _MAX_REPORTED_REPAIRS = 10
 
@@ -86,7 +82,7 @@ class BridgeWatch(Component):
         reason = self._exposure.failure
         return [*self._failures, *([f"the packet rules cannot be restored: {reason}"] if reason else [])]
 
-    def report(self, detail: Detail) -> "Report":
+    def report(self, detail: Detail) -> Report:
         return {
             "Bridge": {
                 "Repairs": [{"Time": format_time(when), "What": repair} for when, repair in self._repairs],

@@ -20,14 +20,8 @@ from weave_py.daemon.errors import StartError
 from weave_py.daemon.takeover import list_lease_mismatches
 from weave_py.daemon.timing import TIMING
 from weave_py.daemon.waiting import repeat
-from weave_py.host.containers.discovery import (
-    EXPOSED,
-    AttachedContainer,
-    disable_hairpin,
-    list_identifiers,
-    list_undiscovered_ports,
-    scan_bridge,
-)
+from weave_py.host.containers import discovery
+from weave_py.host.containers.discovery import EXPOSED, AttachedContainer, list_identifiers, list_undiscovered_ports
 from weave_py.ipam.inet6 import extract_ipv4, ring_cidrs
 from weave_py.ipam.interfaces import Address, Cidr, IpamError, JournalError
 from weave_py.ipam.service import Ipam
@@ -91,7 +85,7 @@ class LocalContainers(Component):
             return namespaces().get(path, set())
 
         def compare() -> tuple[list[AttachedContainer], bool, _Leases, list[Record]]:
-            attached = scan_bridge(self._bridge, self._proc)
+            attached = discovery.scan_bridge(self._bridge, self._proc)
             leases = [] if ipam is None else find_stale_leases(owned, attached, ipam.service.universe, identifiers_at)
             complete = bool(records) and not list_undiscovered_ports(self._bridge, attached)
             return attached, complete, leases, find_stale_names(records, owned, attached, identifiers_at)
@@ -134,8 +128,8 @@ class LocalContainers(Component):
         if dns is not None:
             self._watched |= dns.watched
             dns.watched.clear()
-        attached = await asyncio.to_thread(scan_bridge, self._bridge, self._proc)
-        await asyncio.to_thread(disable_hairpin, attached)
+        attached = await asyncio.to_thread(discovery.scan_bridge, self._bridge, self._proc)
+        await asyncio.to_thread(discovery.disable_hairpin, attached)
         # A port whose namespace is not visible may belong to any container, so none counts as gone.
         if await asyncio.to_thread(list_undiscovered_ports, self._bridge, attached):
             return

@@ -12,15 +12,14 @@ import time
 from collections.abc import Iterable
 from functools import partial
 from ipaddress import ip_interface
-from typing import TYPE_CHECKING
 
 from dns.service import NameService
-from dns.settings import NameSettings
 from linux.errors import HostError
 from mesh.base.names import PeerName, format_peer_name
 from mesh.router import Router
+from weave_py.config.settings import Settings
 from weave_py.daemon.api import names
-from weave_py.daemon.component import Component, Detail, OpenChannel, Tasks
+from weave_py.daemon.component import Component, Detail, OpenChannel, Report, Tasks
 from weave_py.daemon.components.dns_clients import list_mesh_hosts, scan_client_networks
 from weave_py.daemon.components.dns_networks import ContainerNetworks
 from weave_py.daemon.components.exposure import Exposure
@@ -35,32 +34,26 @@ from weave_py.status.agreement import SubjectDigest
 from weave_py.status.metrics import Family, list_dns_families
 from weave_py.store.store import Store
 
-if TYPE_CHECKING:
-    from weave_py.status.report_types import Report
-
 _DNS_PORT = 53
 
 
 class DnsComponent(Component):
-    """The DNS server. `address` is the configured one, and `docker_engine` is None on a host without Docker."""
+    """The DNS server."""
 
     def __init__(
         self,
-        config: NameSettings,
+        settings: Settings,
         router: Router,
         store: Store,
         exposure: Exposure,
         ipam: IpamComponent | None,
         log: logging.Logger,
-        *,
-        address: tuple[str, int] | None,
-        proc: str,
-        docker_engine: str | None,
     ) -> None:
+        assert settings.names is not None, "with --no-dns there is no DNS server"
         self._exposure = exposure
         self._ipam = ipam
         self._log = log
-        self._fixed_address = address
+        self._fixed_address = address = settings.dns_address
         self._bridge_address: tuple[str, int] | None = None
         self._listening: list[tuple[str, int]] = []
         self._sockets_lock = asyncio.Lock()
@@ -70,7 +63,7 @@ class DnsComponent(Component):
         networks = ContainerNetworks(bridge, dns_log) if address is None or address[1] == _DNS_PORT else None
         self.service = NameService(
             router.ourself,
-            config,
+            settings.names,
             known=router.knows,
             clock=time.time,
             rng=random.Random(secrets.randbits(256)),
@@ -80,10 +73,11 @@ class DnsComponent(Component):
             scan_networks=lambda: scan_client_networks(bridge, universe, list_mesh_hosts(router.topology)),
         )
         self._watchers = {} if networks is None else {"dns-scopes": networks.run}
-        if docker_engine is not None:
+        if settings.docker is not None:
             from weave_py.daemon.components.dns_internal import InternalNetworks
 
-            self._watchers["dns-internal"] = InternalNetworks(self.service, bridge, proc, docker_engine, dns_log).run
+            internal = InternalNetworks(self.service, bridge, settings.proc_path, settings.docker.engine, dns_log)
+            self._watchers["dns-internal"] = internal.run
         if ipam is not None:
             ipam.on_released, ipam.on_ring_dropped = self.service.release_addresses, self._release_bridge_address
 
@@ -119,7 +113,7 @@ class DnsComponent(Component):
     def add_routes(self, routes: Routes) -> None:
         names.add_routes(routes, self.service)
 
-    def report(self, detail: Detail) -> "Report":
+    def report(self, detail: Detail) -> Report:
         return {"DNS": self.service.report(entries=detail is Detail.FULL)}
 
     def metrics(self) -> Iterable[Family]:

@@ -137,23 +137,17 @@ class DockerPlugin(Component):
             )
         if ipam is not None and config.attach != "none":
             attacher = Attacher(ipam, bridge, log, attach_all=config.attach == "all", families=families)
+        on_connect = self._start_failed_containers, self._remove_abandoned_ports
         self._watcher = ContainerWatcher(
             config.engine,
             dns,
             ipam,
             log,
-            connected=[
-                self._start_failed_containers,
-                self._remove_abandoned_ports,
-                *([self._keeper.run] if self._keeper else []),
-            ],
+            connected=[*on_connect, self._keeper.run] if self._keeper else on_connect,
             started=None if attacher is None else attacher.attach_container,
             networks_changed=self._keeper.request_reconcile if self._keeper else lambda: None,
         )
-        self._servers = (
-            HttpServer(self._answer_call, policy),
-            HttpServer(partial(self._answer_call, swarm=True), policy),
-        )
+        self._servers = [HttpServer(partial(self._answer_call, swarm=swarm), policy) for swarm in (False, True)]
 
     async def start(self) -> None:
         """Answer waiting and new calls on the plugin's sockets."""
@@ -179,7 +173,7 @@ class DockerPlugin(Component):
             with contextlib.suppress(OSError):
                 os.unlink(path)
 
-    async def _answer_call(self, request: Request, connection: HttpConnection, *, swarm: bool = False) -> Response:
+    async def _answer_call(self, request: Request, connection: HttpConnection, *, swarm: bool) -> Response:
         try:
             status, document = await self._plugin.handle_call(request.path.removeprefix("/"), request.body, swarm=swarm)
         except Exception:

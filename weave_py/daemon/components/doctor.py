@@ -3,16 +3,12 @@
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from mesh.router import Router
-from weave_py.daemon.component import Component, Detail
+from weave_py.daemon.component import Component, Detail, Report
 from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.peers import list_abridged_peers
 from weave_py.doctor.watch import DoctorWatch
-
-if TYPE_CHECKING:
-    from weave_py.status.report_types import Report
 
 
 class Doctor(Component):
@@ -24,7 +20,7 @@ class Doctor(Component):
         self,
         host: CheckedHost,
         router: Router,
-        build_report: Callable[[Detail], "Report"],
+        build_report: Callable[[Detail], Report],
         symptoms: Sequence[Callable[[], object]],
         log: logging.Logger,
     ) -> None:
@@ -36,17 +32,13 @@ class Doctor(Component):
             return replace(host, report=report)
 
         def read_symptoms() -> object:
-            return (
-                router.termination_count,
-                router.connection_maker.direct_peers,
-                dict(router.refusals),
-                [read() for read in symptoms],
-            )
+            own = router.termination_count, router.connection_maker.direct_peers, dict(router.refusals)
+            return own, [read() for read in symptoms]
 
         self.watch = DoctorWatch(describe_host, lambda: (topology.digest, len(topology)), read_symptoms, log)
 
     async def run(self) -> None:
         await self.watch.run()
 
-    def report(self, detail: Detail) -> "Report":
+    def report(self, detail: Detail) -> Report:
         return {"Findings": self.watch.report()}

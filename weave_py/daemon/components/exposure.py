@@ -13,7 +13,6 @@ import socket
 import time
 from collections.abc import Callable, Collection, Sequence
 from ipaddress import IPv4Interface, IPv4Network, IPv6Interface
-from typing import TYPE_CHECKING
 
 from linux.errors import HostError
 from linux.netlink import conntrack
@@ -21,8 +20,8 @@ from linux.netlink.rtnetlink.events import RTNLGRP_IPV4_IFADDR
 from linux.netlink.session import Session
 from mesh.base.text import sanitise_text
 from mesh.base.timers import until_aligned_tick
-from weave_py.daemon.api import expose as expose_routes
-from weave_py.daemon.component import Component, Detail
+from weave_py.daemon.api.addresses import read_cidr
+from weave_py.daemon.component import Component, Detail, Report
 from weave_py.daemon.components import exposure6
 from weave_py.daemon.errors import ExposeError
 from weave_py.daemon.timing import TIMING
@@ -32,12 +31,9 @@ from weave_py.host.bridge.device import pin_mac
 from weave_py.host.changes import HostChanges
 from weave_py.host.firewall.rules import DockerBridge, Firewall, FirewallPlan, is_unexposed
 from weave_py.host.firewall.underlay_bridges import Underlay
-from weave_py.http.messages import Routes
+from weave_py.http.messages import Request, Response, Routes
 from weave_py.ipam.inet6 import Families
 from weave_py.store.store import Store, StoreError
-
-if TYPE_CHECKING:
-    from weave_py.status.report_types import Report
 
 _DNS_ADDRESS_KEY = "address of names"
 
@@ -99,9 +95,20 @@ class Exposure(Component):
         return tuple(dict.fromkeys([*self.exposed, *dns, *(self._rules.plan.exposed6 or {})]))
 
     def add_routes(self, routes: Routes) -> None:
-        expose_routes.add_routes(routes, self)
+        """Weave Net's command line removes an address by itself. This router owns the rules, so it needs DELETE."""
 
-    def report(self, detail: Detail) -> "Report":
+        async def expose(request: Request) -> Response:
+            await self.expose(read_cidr(request), masquerade=not request.flag("skipNAT"))
+            return Response(status=204)
+
+        async def hide(request: Request) -> Response:
+            remark = await self.hide(read_cidr(request))
+            return Response(f"{remark}\n") if remark else Response(status=204)
+
+        routes.add("POST", "/expose/{ip}/{prefixlen}", expose)
+        routes.add("DELETE", "/expose/{ip}/{prefixlen}", hide)
+
+    def report(self, detail: Detail) -> Report:
         plan = self._rules.plan
         return {
             "Exposure": {
@@ -152,13 +159,9 @@ class Exposure(Component):
             while True:
                 await wait_for_event(wake, until_aligned_tick(TIMING.rules_check, time.time()))
                 wake.clear()
-                previous_peers, self._peers = self._peers, self._list_peers()
-                if (
-                    changes.poll_changes()
-                    or self.failure
-                    or self._has_conntrack_begun()
-                    or self._peers != previous_peers
-                ):
+                peers = self._list_peers()
+                peers_changed, self._peers = peers != self._peers, peers
+                if changes.poll_changes() or self.failure or self._has_conntrack_begun() or peers_changed:
                     previous_address = self.docker_address
                     await self._check_rules()
                     if self.docker_address != previous_address:

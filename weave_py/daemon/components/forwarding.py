@@ -2,30 +2,23 @@
 
 import asyncio
 import logging
-from collections.abc import Callable
-from functools import partial
 
 from linux.errors import HostError
-from weave_py.daemon.api import bypass
+from weave_py.config.settings import Settings
 from weave_py.daemon.component import Component, Tasks
 from weave_py.daemon.datapaths.assembly import DataPaths
+from weave_py.daemon.datapaths.setup import HostDatapath, fit_container_mtus
 from weave_py.daemon.timing import TIMING
-from weave_py.http.messages import Routes
+from weave_py.http.messages import HttpError, Request, Response, Routes
 
 
 class Forwarding(Component):
-    """The forwarding of frames. `enable_bypass` and `lower_container_mtus` block, and run in a thread."""
+    """The forwarding of frames."""
 
-    def __init__(
-        self,
-        datapaths: DataPaths,
-        enable_bypass: Callable[[], str],
-        lower_container_mtus: Callable[[], None],
-        log: logging.Logger,
-    ) -> None:
+    def __init__(self, datapaths: DataPaths, settings: Settings, host: HostDatapath, log: logging.Logger) -> None:
         self._datapaths = datapaths
-        self._enable_bypass = enable_bypass
-        self._lower_container_mtus = lower_container_mtus
+        self._settings = settings
+        self._host = host
         self._log = log
 
     def list_tasks(self) -> Tasks:
@@ -39,11 +32,16 @@ class Forwarding(Component):
         self._datapaths.close()
 
     def add_routes(self, routes: Routes) -> None:
-        bypass.add_routes(routes, partial(asyncio.to_thread, self._enable_bypass))
+        routes.add("POST", "/bypass", self._enable_bypass)
+
+    async def _enable_bypass(self, request: Request) -> Response:
+        if problem := await asyncio.to_thread(self._host.enable_bypass, self._settings.bridge):
+            raise HttpError(409, problem)
+        return Response(status=204)
 
     async def _correct_mtus(self) -> None:
         await asyncio.sleep(TIMING.cleanup_deferral)
         try:
-            await asyncio.to_thread(self._lower_container_mtus)
+            await asyncio.to_thread(fit_container_mtus, self._settings, self._host.mtu, self._log)
         except (HostError, OSError) as error:
             self._log.error("unable to lower the MTU of containers: %s", error)

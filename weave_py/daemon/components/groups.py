@@ -5,15 +5,10 @@ across its restarts. We flood every group to every host. In a mixed mesh, each p
 start a new incarnation, and all get it every 30 s. Source: docs/protocol/extensions.md, "Groups".
 """
 
-from typing import TYPE_CHECKING
-
 from mesh.base.names import PeerName, format_peer_name
 from mesh.gossip.replication import Advertiser
 from mesh.router import Router
-from weave_py.daemon.component import Component, Detail, OpenChannel
-
-if TYPE_CHECKING:
-    from weave_py.status.report_types import Report
+from weave_py.daemon.component import Component, Detail, OpenChannel, Report
 
 CHANNEL = "groups"
 # Format 1 with the flag "all groups".
@@ -29,7 +24,7 @@ class GroupGossip(Component):
     def open_channels(self, open_channel: OpenChannel) -> None:
         Advertiser(open_channel(CHANNEL, self), full_state=lambda: ALL_GROUPS, beacon=lambda: ALL_GROUPS)
 
-    def report(self, detail: Detail) -> "Report":
+    def report(self, detail: Detail) -> Report:
         others = self._router.topology.names() - {self._router.ourself}
         return {"Multicast": {"Groups": None, "Unpruned": sorted(map(format_peer_name, others))}}
 

@@ -4,10 +4,11 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import NamedTuple
 
+from weave_py.config.settings import Settings
 from weave_py.daemon.api import ready, server
-from weave_py.daemon.component import Component, Detail
+from weave_py.daemon.component import Component, Detail, Report
 from weave_py.daemon.components.direct_peers import DirectPeers
 from weave_py.daemon.errors import StartError
 from weave_py.daemon.timing import TIMING
@@ -17,26 +18,16 @@ from weave_py.http.request_policy import RequestPolicy
 from weave_py.http.server import HttpConnection, HttpServer
 from weave_py.status.metrics import Family
 
-if TYPE_CHECKING:
-    from weave_py.status.report_types import Report
-
-
-class _AddRoutes(Protocol):
-    def __call__(self, routes: Routes, *, read_only: bool) -> None: ...
-
 
 class ApiBackend(NamedTuple):
     """The router, as the API uses it (`weave_py.daemon.api.server.Control`)."""
 
     peers: DirectPeers
-    build_overview: Callable[[], "Report"]
-    build_report: Callable[[Detail], "Report"]
+    overview: Callable[[], Report]
+    build_report: Callable[[Detail], Report]
     list_metrics: Callable[[], Iterable[Family]]
 
-    def overview(self) -> "Report":
-        return self.build_overview()
-
-    def report(self, *, lists: bool = True) -> "Report":
+    def report(self, *, lists: bool = True) -> Report:
         return self.build_report(Detail.FULL if lists else Detail.COUNTERS)
 
     def metrics(self) -> bytes:
@@ -58,30 +49,26 @@ class HttpApi(Component):
     def __init__(
         self,
         backend: ApiBackend,
-        add_routes: _AddRoutes,
+        add_routes: Callable[[Routes, bool], None],
         readiness: ready.ReadinessProbe,
         policy: RequestPolicy[HttpConnection],
+        settings: Settings,
         log: logging.Logger,
-        *,
-        status_address: str,
-        metrics_address: str,
-        control_address: str,
     ) -> None:
         self._api = server.StatusApi(backend)
         self._add_component_routes = add_routes
         self._readiness = readiness
         self._policy = policy
         self._log = log
-        self._status_address = status_address
-        self._metrics_address = metrics_address
-        self._control_address = control_address
+        self._settings = settings
         self._servers: list[HttpServer] = []
 
     async def start(self) -> None:
-        await self._open_listener(self._status_address, self._build_routes(read_only=True), "status+metrics requests")
-        await self._open_listener(self._metrics_address, self._api.build_metrics_routes(), "metrics requests")
+        status, metrics = self._settings.status_address, self._settings.metrics_address
+        await self._open_listener(status, self._build_routes(read_only=True), "status+metrics requests")
+        await self._open_listener(metrics, self._api.build_metrics_routes(), "metrics requests")
         # Last, because `weave launch` and scripts take the first response here to mean that every socket listens.
-        address = self._control_address
+        address = self._settings.http_address
         await self._open_listener(address, self._build_routes(read_only=False), "HTTP control messages")
         if address and not is_local(address):
             self._log.warning("everybody who reaches %s can control this router: it has no password", address)
@@ -92,10 +79,10 @@ class HttpApi(Component):
                 await asyncio.wait_for(listener.cleanup(), TIMING.http_stop_timeout)
 
     def add_status_routes(self, routes: Routes) -> None:
-        ready.add_routes(routes, self._readiness)
+        routes.add("GET", "/ready", self._readiness.show_readiness)
 
-    def report(self, detail: Detail) -> "Report":
-        return {"HTTP": {**self._policy.report(), "Address": self._control_address}}
+    def report(self, detail: Detail) -> Report:
+        return {"HTTP": {**self._policy.report(), "Address": self._settings.http_address}}
 
     def create_control_server(self) -> HttpServer:
         """Return a server of the control API for connections that the caller accepts."""
@@ -103,7 +90,7 @@ class HttpApi(Component):
 
     def _build_routes(self, *, read_only: bool) -> Routes:
         routes = self._api.build_routes(read_only=read_only)
-        self._add_component_routes(routes, read_only=read_only)
+        self._add_component_routes(routes, read_only)
         return routes
 
     async def _open_listener(self, address: str, routes: Routes, purpose: str) -> None:

@@ -5,22 +5,21 @@ import random
 import secrets
 from collections.abc import Awaitable, Callable, Iterable
 from ipaddress import IPv4Address, IPv4Network, ip_interface, summarize_address_range
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from mesh.base.interfaces import Gossip
 from mesh.base.names import PeerName, format_peer_name
 from mesh.router import Router
-from weave_py.daemon.api import addresses, families
-from weave_py.daemon.component import Component, Detail, OpenChannel
+from weave_py.config.settings import Settings
+from weave_py.daemon.api import addresses
+from weave_py.daemon.component import Component, Detail, OpenChannel, Report
 from weave_py.daemon.components.exposure import Exposure
 from weave_py.daemon.timing import TIMING
 from weave_py.daemon.waiting import repeat
 from weave_py.host.containers.discovery import EXPOSED
-from weave_py.http.messages import Routes
-from weave_py.ipam.bootstrap import BootstrapMode
-from weave_py.ipam.inet6 import Families, FamilyConfig
+from weave_py.http.messages import Request, Response, Routes
+from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Address
-from weave_py.ipam.ranges import Subnet
 from weave_py.ipam.service import CHANNEL, Ipam
 from weave_py.log import create_prefixed_logger
 from weave_py.status.agreement import SubjectDigest, compute_digest, compute_ring_digest, digest_gossiped_ring
@@ -28,24 +27,15 @@ from weave_py.status.metrics import Family, list_ipam_families
 from weave_py.store.ipam import IpamJournal
 from weave_py.store.store import Store
 
-if TYPE_CHECKING:
-    from weave_py.status.report_types import Report
-
 
 class _MeshAdapter(NamedTuple):
     """The mesh, as IPAM uses it (`weave_py.ipam.interfaces.Mesh`)."""
 
     router: Router
+    knows: Callable[[PeerName], bool]
+    nickname: Callable[[PeerName], str]
+    names: Callable[[], Iterable[PeerName]]
     count_unresolved: Callable[[], int]
-
-    def knows(self, name: PeerName) -> bool:
-        return self.router.knows(name)
-
-    def nickname(self, name: PeerName) -> str:
-        return self.router.nickname(name)
-
-    def names(self) -> Iterable[PeerName]:
-        return self.router.names()
 
     def target_count(self) -> int:
         """Unresolved peers count too, so that a slow resolver does not reduce the quorum."""
@@ -64,26 +54,21 @@ class IpamComponent(Component):
 
     def __init__(
         self,
+        settings: Settings,
         router: Router,
         store: Store,
         exposure: Exposure,
-        log: logging.Logger,
-        *,
-        universe: Subnet,
-        default_subnet: Subnet | None,
-        init: BootstrapMode,
-        reclaim_after: float | None,
-        family_config: FamilyConfig,
-        no_masq_local: bool,
         count_unresolved: Callable[[], int],
         on_peer_removed: Callable[[PeerName], None],
+        log: logging.Logger,
     ) -> None:
+        assert settings.ipalloc_range is not None, "without a range there is no IPAM"
         self._ourself = format_peer_name(router.ourself)
         self._store = store
         self._exposure = exposure
         self._log = log
-        self._family_config = family_config
-        self._no_masq_local = no_masq_local
+        self._family_config = settings.ip_families
+        self._no_masq_local = settings.no_masq_local
         self._local_networks: list[IPv4Network] = []
         # The DNS component sets these. The first gets the addresses whose leases have ended, as text.
         self.on_released: Callable[[list[str]], None] = lambda released: None
@@ -91,16 +76,16 @@ class IpamComponent(Component):
         self.service = Ipam(
             router.ourself,
             router.config.nickname,
-            universe,
-            default_subnet,
-            init,
+            settings.ipalloc_range,
+            settings.ipalloc_default_subnet,
+            settings.ipalloc_init,
             uid=router.topology.ourself.uid,
-            mesh=_MeshAdapter(router, count_unresolved),
+            mesh=_MeshAdapter(router, router.knows, router.nickname, router.names, count_unresolved),
             journal=IpamJournal(store, self._format_with_ipv6),
             rng=random.Random(secrets.randbits(256)),
             log=create_prefixed_logger(log, f"[allocator {self._ourself}]"),
             lost=store.lost is not None,
-            reclaim=reclaim_after,
+            reclaim=settings.ipalloc_reclaim,
             peer_removed=on_peer_removed,
             released=self.remove_names,
         )
@@ -124,7 +109,11 @@ class IpamComponent(Component):
 
     def add_routes(self, routes: Routes) -> None:
         addresses.add_routes(routes, self.service, "no-masq-local" if self._no_masq_local else "", self._rejoin_ring)
-        families.add_routes(routes, self.families)
+        routes.add("GET", "/ipinfo/families", self._show_families)
+
+    async def _show_families(self, request: Request) -> Response:
+        """The command line derives IPv6 addresses from this, so that allocations by HTTP still get one IPv4 address."""
+        return Response(f"{self.families()}\n")
 
     def families(self) -> Families:
         """The address families of containers, with the IPv6 prefix, which may depend on the ring."""
@@ -196,7 +185,7 @@ class IpamComponent(Component):
 
     # --- status ---
 
-    def report(self, detail: Detail) -> "Report":
+    def report(self, detail: Detail) -> Report:
         prefix, order = self.families().prefix, self.families().order
         return {"IPAM": {**self.service.report(), "Range6": str(prefix or ""), "Families": list(order)}}
 

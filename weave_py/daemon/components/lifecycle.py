@@ -4,15 +4,11 @@ import asyncio
 import logging
 import os
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
 
 from weave_py import systemd
-from weave_py.daemon.component import Component, Detail
+from weave_py.daemon.component import Component, Detail, Report
 from weave_py.log import count_suppressed
 from weave_py.store.store import Store, StoreError
-
-if TYPE_CHECKING:
-    from weave_py.status.report_types import Report
 
 
 class Lifecycle(Component):
@@ -46,7 +42,7 @@ class Lifecycle(Component):
             systemd.notify(systemd.STOPPING)
             self._set_restart_marker(self._has_failed())
 
-    def report(self, detail: Detail) -> "Report":
+    def report(self, detail: Detail) -> Report:
         store = self._store
         return {
             "State": {

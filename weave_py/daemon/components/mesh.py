@@ -3,21 +3,17 @@
 import errno
 import logging
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from mesh.tcp import MeshService
 from weave_py import __version__
 from weave_py.daemon import router_report
-from weave_py.daemon.component import Component, Detail, Tasks
+from weave_py.daemon.component import Component, Detail, Report, Tasks
 from weave_py.daemon.components.direct_peers import DirectPeers
 from weave_py.daemon.datapaths.assembly import DataPaths
 from weave_py.daemon.errors import StartError
 from weave_py.host.bridge.tap import TAP_NAME
 from weave_py.status.agreement import SubjectDigest
 from weave_py.status.report import build_report
-
-if TYPE_CHECKING:
-    from weave_py.status.report_types import Report
 
 
 def explain_bind_error(protocol: str, host: str, port: int, error: OSError) -> StartError:
@@ -60,7 +56,7 @@ class MeshComponent(Component):
     async def stop(self) -> None:
         await self._service.stop()
 
-    def report(self, detail: Detail) -> "Report":
+    def report(self, detail: Detail) -> Report:
         status = self._peers.status() if detail is Detail.FULL else self._peers.overview()
         if detail is Detail.OVERVIEW:
             return build_report(status, {}, __version__)

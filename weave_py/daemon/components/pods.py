@@ -11,13 +11,13 @@ from collections.abc import Callable
 from functools import partial
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from weave_py.cni.errors import TRY_AGAIN_LATER, CniError
 from weave_py.cni.server import CniServer
 from weave_py.cni.service import CniService
 from weave_py.cni.spool import DIRECTORY, Spool
-from weave_py.daemon.component import Component, Detail, Tasks
+from weave_py.config.settings import Settings
+from weave_py.daemon.component import Component, Detail, Report, Tasks
 from weave_py.daemon.components.anti_spoofing import PodFilters
 from weave_py.daemon.components.exposure import Exposure
 from weave_py.daemon.components.policy_client import PolicyClient
@@ -30,33 +30,29 @@ from weave_py.http.server import HttpServer
 from weave_py.ipam.interfaces import IpamError
 from weave_py.ipam.service import Ipam
 
-if TYPE_CHECKING:
-    from weave_py.status.report_types import Report
-
 
 class Pods(Component):
-    """Listens on `path`. Pending releases are spooled in `state_directory`."""
+    """The CNI service. Pending releases are spooled next to the `state_file`."""
 
     def __init__(
         self,
-        path: str,
-        state_directory: Path,
+        settings: Settings,
+        state_file: str,
         ipam: Ipam | None,
         exposure: Exposure,
-        log: logging.Logger,
-        *,
-        expect_npc: bool,
         find_mac_owner: Callable[[bytes], str],
         create_http_server: Callable[[], HttpServer],
+        log: logging.Logger,
     ) -> None:
-        self._path = path
+        self._path = settings.socket_path
         self._ipam = ipam
         self._exposure = exposure
         self._log = log
         self._create_http_server = create_http_server
         self._gateway_lock = asyncio.Lock()
         self.filters = PodFilters(exposure.bridge, log, find_mac_owner, exposure.families)
-        spool, policy = Spool(state_directory / DIRECTORY), PolicyClient() if expect_npc else None
+        spool = Spool(Path(state_file).absolute().parent / DIRECTORY)
+        policy = PolicyClient() if settings.expect_npc else None
         self._service = CniService(
             exposure.bridge, ipam, self._choose_gateway, spool, log, self.filters, policy, exposure.families
         )
@@ -87,7 +83,7 @@ class Pods(Component):
                     await self._service.stop()
                     await self._servers[1].cleanup()
 
-    def report(self, detail: Detail) -> "Report":
+    def report(self, detail: Detail) -> Report:
         calls: dict[str, dict[str, int]] = {}
         for (verb, outcome), count in self._service.calls.items():
             calls.setdefault(verb, {})[outcome] = count

@@ -6,14 +6,13 @@ just starting, as after an update of a node, the pod waits. Containers that are 
 
 import asyncio
 import contextlib
-import json
 import os
 import time
 from collections.abc import Mapping, Sequence
 
 from weave_py.cni.errors import TRY_AGAIN_LATER, CniError
 from weave_py.daemon.timing import TIMING
-from weave_py.npc import SOCKET
+from weave_py.npc import client
 
 _VARIABLES = {"namespace": "K8S_POD_NAMESPACE", "name": "K8S_POD_NAME", "uid": "K8S_POD_UID", "interface": "interface"}
 
@@ -22,7 +21,7 @@ class PolicyClient:
     """The client of weave-npc's socket. `start_timeout`: the seconds to wait for weave-npc to start."""
 
     def __init__(self, path: str = "", start_timeout: float | None = None) -> None:
-        self._path = path or os.environ.get("WEAVE_NPC_SOCKET") or SOCKET
+        self._path = path or client.find_socket()
         if start_timeout is None:
             start_timeout = float(os.environ.get("WEAVE_NPC_PATIENCE") or TIMING.npc_start_timeout)
         self._start_timeout = start_timeout
@@ -53,16 +52,7 @@ class PolicyClient:
                 await self._send_query({"release": True, **identity})
 
     async def _send_query(self, query: Mapping[str, object]) -> dict[str, object]:
-        async with asyncio.timeout(TIMING.npc_response_timeout):
-            reader, writer = await asyncio.open_unix_connection(self._path)
-            try:
-                writer.write(json.dumps(query).encode() + b"\n")
-                response = json.loads(await reader.readline())
-            finally:
-                writer.close()
-        if not isinstance(response, dict):
-            raise ValueError(f"expected a JSON object, got {response!r}")
-        return response
+        return await client.send_request(self._path, query, TIMING.npc_response_timeout)
 
 
 def _identify_pod(pod: Mapping[str, str]) -> dict[str, str] | None:

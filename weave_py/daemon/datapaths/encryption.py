@@ -20,12 +20,10 @@ def plan_encryption(settings: Settings, log: logging.Logger) -> EncryptionPlan:
     if settings.passwords and settings.fastdp:
         return EncryptionPlan(True, ipsec.find_esp_problem(), is_trusted)
     try:
-        removed = ipsec.remove_ipsec_state()
+        if removed := ipsec.remove_ipsec_state():
+            log.info("Removed %s", ", ".join(removed))
     except IpsecError as error:
         log.error("unable to remove the previous router's IPsec state: %s", error)
-    else:
-        if removed:
-            log.info("Removed %s", ", ".join(removed))
     return EncryptionPlan(False)
 
 

@@ -6,7 +6,6 @@ eBPF programs or, if it accepts none, per-peer VXLAN. Otherwise all frames use s
 
 import logging
 import os
-from functools import partial
 from typing import NamedTuple
 
 from fastdp.codec import DEFAULT_MTU
@@ -75,7 +74,7 @@ def preload_programs(settings: Settings) -> LoadedPrograms | None:
     try:
         return LoadedPrograms({})
     except (ObjectError, OSError):
-        # `prepare` will get the same error, and report it.
+        # `prepare_host_datapath` will get the same error, and report it.
         return None
 
 
@@ -100,11 +99,14 @@ def _set_up_best_path(
     refusal = _find_refusal(settings, encryption)
     if not refusal:
         mtu = settings.mtu or (_choose_auto_mtu(settings, encryption, log) if settings.mtu_auto else DEFAULT_MTU)
-        for set_up in (partial(_set_up_programs, preloaded), _set_up_per_peer):
-            try:
-                return set_up(settings, name, mtu, encryption, refusal, log)
-            except (KernelError, HostError) as error:
-                refusal = f"{refusal}; {error}" if refusal else str(error)
+        try:
+            return _set_up_programs(settings, name, mtu, encryption, preloaded, log)
+        except (KernelError, HostError) as error:
+            refusal = str(error)
+        try:
+            return _set_up_per_peer(settings, name, mtu, encryption, refusal, log)
+        except (KernelError, HostError) as error:
+            refusal += f"; {error}"
     if settings.fastdp:
         log.warning("frames are carried over sleeve only: %s", refusal)
     mtu = settings.mtu or MAX_TAP_MTU
@@ -123,12 +125,11 @@ def fit_container_mtus(settings: Settings, mtu: int, log: logging.Logger) -> Non
 
 
 def _set_up_programs(
-    preloaded: LoadedPrograms | None,
     settings: Settings,
     name: PeerName,
     mtu: int,
     encryption: EncryptionPlan,
-    problem: str,
+    preloaded: LoadedPrograms | None,
     log: logging.Logger,
 ) -> HostDatapath:
     """Set up the eBPF programs. Raises HostError, KernelError."""

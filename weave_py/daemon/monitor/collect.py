@@ -120,14 +120,10 @@ class StateCollector:
         fields |= self._collect_links(now, measure=measure)
         fields |= self._collect_addresses()
         for finding in _cap_findings(self._sources.findings()):
-            text = (
-                finding["Severity"],
-                finding["Check"],
-                truncate_text(finding["What"]),
-                truncate_text(finding["Remedy"]),
-            )
-            digest = hashlib.blake2b((finding["Check"] + finding["What"]).encode("utf-8", "replace"), digest_size=6)
-            fields[f"finding:{digest.hexdigest()}"] = (*text, finding["Since"])
+            check, what = finding["Check"], finding["What"]
+            digest = hashlib.blake2b((check + what).encode("utf-8", "replace"), digest_size=6).hexdigest()
+            texts = truncate_text(what), truncate_text(finding["Remedy"])
+            fields[f"finding:{digest}"] = (finding["Severity"], check, *texts, finding["Since"])
         return fields
 
     def _collect_links(self, now: float, *, measure: bool) -> dict[str, FieldValue]:

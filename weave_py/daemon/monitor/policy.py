@@ -1,16 +1,13 @@
 """Polls this node's weave-npc for the state of network policy, for dropped connections, and for the names of pods."""
 
 import asyncio
-import json
-import os
 from collections.abc import Mapping
 from typing import Any
 
 from weave_py.monitor.timing import TIMING
 from weave_py.monitor.wire import FieldValue, truncate_text
-from weave_py.npc import SOCKET
+from weave_py.npc import client
 
-_MAX_LINE_BYTES = 16 << 20
 _MAX_DROPS = 200
 
 
@@ -19,7 +16,6 @@ class PolicyPoller:
 
     def __init__(self, *, expected: bool) -> None:
         self._expected = expected
-        self._path = os.environ.get("WEAVE_NPC_SOCKET") or SOCKET
         # The state, its problems, and the number of rule changes by other programs that were undone.
         self.state: FieldValue | None = None
         # `namespace/pod` by address.
@@ -39,7 +35,7 @@ class PolicyPoller:
                     if not row["hostNetwork"]
                     for address in row["addresses"]
                 }
-            except (OSError, ValueError, KeyError, TypeError, TimeoutError) as error:
+            except (OSError, ValueError, KeyError, TypeError) as error:
                 self.state = ("silent", truncate_text(f"weave-npc does not answer: {error}"), 0)
             await asyncio.sleep(TIMING.policy_poll)
 
@@ -49,14 +45,8 @@ class PolicyPoller:
             return []
         try:
             return list(await self._query_npc("drops"))[-_MAX_DROPS:]
-        except (OSError, ValueError, KeyError, TypeError, TimeoutError):
+        except (OSError, ValueError, KeyError, TypeError):
             return []
 
     async def _query_npc(self, query: str) -> Any:
-        async with asyncio.timeout(TIMING.query_timeout):
-            reader, writer = await asyncio.open_unix_connection(self._path, limit=_MAX_LINE_BYTES)
-            try:
-                writer.write(json.dumps({"ask": query}).encode() + b"\n")
-                return json.loads(await reader.readline())["answer"]
-            finally:
-                writer.close()
+        return (await client.send_request(client.find_socket(), {"ask": query}, TIMING.query_timeout))["answer"]

@@ -6,6 +6,7 @@ that render responses are imported at the first request, to save start-up time.
 
 import asyncio
 import contextlib
+import json
 import math
 import time
 import zlib
@@ -49,16 +50,7 @@ _MAX_STREAMS, MAX_STREAMS_PER_SOURCE = 32, 8
 # The number of events that all nodes together send for one request, and the minimum for one node.
 _MAX_TOTAL_EVENTS, _MIN_EVENTS = 20_000, 100
 _MAX_REFUSED_ROWS = 1000
-_REFUSED_COLUMNS = (
-    "time",
-    "sourceName",
-    "source",
-    "destinationName",
-    "destination",
-    "protocol",
-    "direction",
-    "policies",
-)
+_DROP_COLUMNS = ("time", "sourceName", "source", "destinationName", "destination", "protocol", "direction", "policies")
 
 
 def add_routes(routes: Routes, monitor: "MeshMonitor", *, read_only: bool) -> None:
@@ -182,7 +174,7 @@ async def _list_refused(monitor: "MeshMonitor", request: Request) -> Response:
 
     def render() -> Response:
         rows = [
-            {"node": format_peer_name(name), **{key: wire.read_text(row.get(key, "")) for key in _REFUSED_COLUMNS}}
+            {"node": format_peer_name(name), **{key: wire.read_text(row.get(key, "")) for key in _DROP_COLUMNS}}
             for name, drops, _ in answers
             for row in (drops[-_MAX_REFUSED_ROWS:] if isinstance(drops, list) else ())
             if isinstance(row, dict)
@@ -197,7 +189,6 @@ async def _list_refused(monitor: "MeshMonitor", request: Request) -> Response:
 
 
 def _find_node(nodes: "Mapping[PeerName, Node]", name_or_nickname: str) -> PeerName:
-    """Raises HttpError."""
     from weave_py.monitor import paths
 
     try:
@@ -207,7 +198,6 @@ def _find_node(nodes: "Mapping[PeerName, Node]", name_or_nickname: str) -> PeerN
 
 
 def _parse_seconds(text: str) -> float:
-    """Raises HttpError."""
     with contextlib.suppress(ValueError):
         if math.isfinite(seconds := float(text)):
             return seconds
@@ -223,11 +213,7 @@ def _json_response(document: object, request: Request | None = None) -> Response
     body = to_json(document, indent=request is None)
     if request is None or not request.accepts_gzip():
         return Response(body, kind=_JSON_TEXT)
-    return Response(
-        zlib.compress(body.encode("utf-8", "replace"), wbits=_GZIP_WINDOW),
-        kind=_JSON_TEXT,
-        headers=_GZIP,
-    )
+    return Response(zlib.compress(body.encode("utf-8", "replace"), wbits=_GZIP_WINDOW), kind=_JSON_TEXT, headers=_GZIP)
 
 
 async def _serve_file(request: Request) -> Response:
@@ -274,8 +260,6 @@ def _stream_response(
 
 async def _generate_events(monitor: "MeshMonitor", client: Client) -> AsyncGenerator[bytes, None]:
     """Server-sent events: the whole mesh, then its changes. When the stream ends, the browser reconnects."""
-    import json
-
     from weave_py.monitor.live import UpdateFeed
 
     feed = UpdateFeed(monitor.ourself)

@@ -101,7 +101,6 @@ class MeshMonitor:
         self._answering: set[asyncio.Task[None]] = set()
         self._peer_limit = SourceLimiter(_QUERY_BURST, QUERIES_PER_S, LIMITS.peers)
         self._shared_limit = SourceLimiter(2 * QUERIES_OF_ALL_PER_S, QUERIES_OF_ALL_PER_S, 2)
-        self.unknown_messages = 0
 
     def tasks(self) -> dict[str, Callable[[], Coroutine[None, None, None]]]:
         """The background tasks by name. Each may be started again after it has failed."""
@@ -216,10 +215,8 @@ class MeshMonitor:
     def find_nickname(self, name: str) -> str:
         """The nickname for a formatted peer name, even if the peer has left; empty if it is unknown."""
         try:
-            peer = parse_peer_name(name) if name else None
+            peer = parse_peer_name(name)
         except InvalidPeerNameError:
-            return ""
-        if peer is None:
             return ""
         nickname = self._service.topology.nickname(peer)
         return nickname or self._nicknames.get(peer) or self.collector.unreachable.get(peer, "")
@@ -336,8 +333,7 @@ class MeshMonitor:
             answer = await self.handlers[query.kind](query.arguments)
             self._send_message(sender, wire.Reply(query.number, self._clock(), wire.fit_answer(answer)))
         except (KeyError, ValueError, TypeError, OverflowError, RecursionError):
-            # The query is invalid, or of a later release.
-            self.unknown_messages += 1
+            pass  # The query is invalid, or of a later release.
         except Exception:
             self._log.exception("unexpected error while answering a peer's query")
 
@@ -363,5 +359,3 @@ class MeshMonitor:
                 waiting = self._replies.get(reply.number)
                 if waiting is not None and not waiting.done():
                     waiting.set_result((reply, self._clock()))
-            case _:
-                self.unknown_messages += 1

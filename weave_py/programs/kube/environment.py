@@ -32,9 +32,9 @@ class KubeEnvironmentError(Exception):
 class KubeEnvironment:
     """The parsed variables. `flags` are the router's, except those that depend on other nodes.
 
-    `peers` is None if the cluster is to be asked for them. `init` says how to create the first ring, if given. `expose`
-    has this host's addresses, as for `weave expose`. `names` enables DNS records for pods. `status` is the address for
-    readiness probes. `api` and `token_file` replace the API server's URL and the token that a pod gets.
+    `peers` is None if the cluster is to be asked for them. `ring_init` says how to create the first ring, if given.
+    `expose` has this host's addresses, as for `weave expose`. `status_address` is for readiness probes.
+    `api_server_url` and `token_file` replace the API server's URL and the token that a pod gets.
     """
 
     node: str

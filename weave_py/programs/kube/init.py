@@ -70,14 +70,11 @@ def load_modules(log: logging.Logger) -> None:
         return
     for module in _MODULES:
         try:
-            result = subprocess.run(
-                (program, module), capture_output=True, encoding="utf-8", errors="replace", timeout=_MODPROBE_TIMEOUT_S
-            )
-            problem = result.stderr.strip()
+            subprocess.run((program, module), capture_output=True, timeout=_MODPROBE_TIMEOUT_S, check=True)
+        except subprocess.CalledProcessError as error:
+            log.debug("module %s was not loaded: %s", module, error.stderr.decode(errors="replace").strip())
         except (OSError, subprocess.SubprocessError) as error:
-            result, problem = None, str(error)
-        if result is None or result.returncode:
-            log.debug("module %s was not loaded: %s", module, problem)
+            log.debug("module %s was not loaded: %s", module, error)
 
 
 def remount_sysctls_writable(log: logging.Logger) -> None:

@@ -13,12 +13,11 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING
 
 from linux.netlink.links import list_host_addresses
 from mesh.base.names import InvalidPeerNameError, PeerName, format_peer_name, parse_peer_name
 from weave_py.daemon.assemble import Core
-from weave_py.daemon.component import Component, Detail, Tasks
+from weave_py.daemon.component import Component, Detail, Report, Tasks
 from weave_py.daemon.errors import ExposeError
 from weave_py.daemon.timing import TIMING
 from weave_py.host.containers.discovery import EXPOSED
@@ -35,9 +34,6 @@ from weave_py.kube.resource import NODES
 from weave_py.programs.kube.environment import KubeEnvironment
 from weave_py.programs.kube.names import sync_pod_records
 from weave_py.store.store import Store
-
-if TYPE_CHECKING:
-    from weave_py.status.report_types import Report
 
 # Stored once the cluster has listed our peer. If it is missing from the list after that, another node removed it.
 _LISTED_KEY, _LISTED = "peer-reclaim", "ok"
@@ -100,7 +96,9 @@ class Node:
         self, registry: PeerRegistry, api: KubeClient, store: Store, local_ips: frozenset[str]
     ) -> tuple[list[str], int]:
         if store.ring() is not None and store.flag(_LISTED_KEY) == _LISTED and await registry.was_own_peer_removed():
-            self._discard_ring(store)
+            # Another node took over our ranges while we were away.
+            copy = store.forget_addresses("removed")
+            self._log.warning("Peer not in list; removing persisted data; a copy of the state is %s", copy)
         nodes = [trim_node(node) for node in await api.list_all(NODES)]
         peers = self._environment.peers
         if peers is None:
@@ -109,11 +107,6 @@ class Node:
         if any(name_of(node) == self._environment.node for node in nodes):
             store.set_flag(_LISTED_KEY, _LISTED)
         return list(peers), count
-
-    def _discard_ring(self, store: Store) -> None:
-        """Discard ring and leases, because another node took over our ranges while we were away."""
-        copy = store.forget_addresses("removed")
-        self._log.warning("Peer not in list; removing persisted data; a copy of the state is %s", copy)
 
     def create_component(self, core: Core) -> Component:
         """Return the component that keeps the running router in step with the cluster."""
@@ -151,7 +144,7 @@ class ClusterMember(Component):
                 )
         return tasks
 
-    def report(self, detail: Detail) -> "Report":
+    def report(self, detail: Detail) -> Report:
         return {} if self._membership is None else {"Cluster": {"Problem": self._membership.last_error}}
 
     async def _watch_nodes(self, config: ApiConfig) -> None:
