@@ -14,35 +14,9 @@ from itertools import product
 from random import Random
 from typing import NamedTuple
 
+from dns import message
 from dns.entries import qualify_name
-from dns.message import (
-    AAAA,
-    ANY,
-    AUTHENTIC_DATA,
-    CHECKING_DISABLED,
-    DS,
-    HEADER,
-    IN,
-    MAX_NAME_BYTES,
-    MIN_PAYLOAD_BYTES,
-    NOERROR,
-    NS,
-    NXDOMAIN,
-    PTR,
-    RECURSION_DESIRED,
-    REFUSED,
-    SERVFAIL,
-    SOA,
-    TXT,
-    A,
-    Query,
-    build_response,
-    decode_name,
-    encode_name,
-    encode_opt,
-    encode_record,
-    response_flags,
-)
+from dns.message import Query, build_response, decode_name, encode_name, encode_opt, encode_record, response_flags
 from dns.reachability import UNKNOWN_SCOPE, NameAddresses, Scope
 from dns.table import NameTable
 
@@ -53,8 +27,8 @@ _OPT_SIZE = 11
 # The limit of cached responses to one question. A container with CAP_NET_ADMIN can make up any number of networks.
 _MAX_SCOPES = 64
 _ONE_QUESTION = b"\0\1\0\0\0\0\0\0"
-_IN = IN.to_bytes(2, "big")
-_OUR_CLASSES = (_IN, ANY.to_bytes(2, "big"))
+_IN = message.IN.to_bytes(2, "big")
+_OUR_CLASSES = (_IN, message.ANY.to_bytes(2, "big"))
 
 
 class NotAuthoritative(NamedTuple):
@@ -63,7 +37,7 @@ class NotAuthoritative(NamedTuple):
     rcode: int
 
 
-_NOT_AUTHORITATIVE = NotAuthoritative(SERVFAIL)
+_NOT_AUTHORITATIVE = NotAuthoritative(message.SERVFAIL)
 
 
 @dataclass(slots=True)
@@ -104,12 +78,14 @@ class Zone:
         self._soa = self._ns + b"\x0ahostmaster" + wire + struct.pack(">IIIII", 1, 3600, 600, 86400, ttl)
         # Our OPT records by the client's, without its size field.
         self._opts = {opt[:3] + opt[5:]: opt for opt in (encode_opt(False), encode_opt(True))}
-        self._single_heads = self._map_headers(NOERROR, 1, 0)
-        self._nxdomain_heads = self._map_headers(NXDOMAIN, 0, 1)
-        self._nxdomain_suffixes = tuple(self.wire + rtype.to_bytes(2, "big") + _IN for rtype in (A, AAAA))
-        self._nxdomain_soa = encode_record(b"", SOA, ttl, self._soa)
+        self._single_heads = self._map_headers(message.NOERROR, 1, 0)
+        self._nxdomain_heads = self._map_headers(message.NXDOMAIN, 0, 1)
+        self._nxdomain_suffixes = tuple(
+            self.wire + rtype.to_bytes(2, "big") + _IN for rtype in (message.A, message.AAAA)
+        )
+        self._nxdomain_soa = encode_record(b"", message.SOA, ttl, self._soa)
         self._nxdomain_max_bytes = min(
-            MAX_NAME_BYTES + 4, MIN_PAYLOAD_BYTES - HEADER.size - 2 - len(self._nxdomain_soa)
+            message.MAX_NAME_BYTES + 4, message.MIN_PAYLOAD_BYTES - message.HEADER.size - 2 - len(self._nxdomain_soa)
         )
 
     def set_tables(self, v4: NameTable, v6: NameTable) -> None:
@@ -128,10 +104,10 @@ class Zone:
             if wire.endswith(self.wire) and wire[0] + 1 + len(self.wire) == len(wire):
                 names.append(wire[: wire[0] + 1] + b"\0")
             for qname in names:
-                for rtype in (A, AAAA):
+                for rtype in (message.A, message.AAAA):
                     self._invalidate_question(qname + rtype.to_bytes(2, "big") + _IN)
         if self._single:
-            self._invalidate_question(reverse_name(address, size) + PTR.to_bytes(2, "big") + _IN)
+            self._invalidate_question(reverse_name(address, size) + message.PTR.to_bytes(2, "big") + _IN)
 
     def _set_existence(self, name: bytes, exists: bool) -> None:
         if exists == (name in self._names):
@@ -179,7 +155,7 @@ class Zone:
         if opt is None:
             return None
         response = self.try_fast_path(datagram[:11] + b"\0" + datagram[12:-_OPT_SIZE], client)
-        if response is None or len(response) + _OPT_SIZE > MIN_PAYLOAD_BYTES:
+        if response is None or len(response) + _OPT_SIZE > message.MIN_PAYLOAD_BYTES:
             return None
         return b"".join((response[:11], b"\1", response[12:], opt))
 
@@ -191,7 +167,7 @@ class Zone:
         name = question[:-4]
         if name in self._names or name in self._ancestors or not name.isascii() or not self._has_zone_at_label(name):
             return None
-        owner = (0xC000 + HEADER.size + len(name) - len(self.wire)).to_bytes(2, "big")
+        owner = (0xC000 + message.HEADER.size + len(name) - len(self.wire)).to_bytes(2, "big")
         return b"".join((datagram[:2], head, datagram[12:], owner, self._nxdomain_soa))
 
     def answer(
@@ -205,15 +181,19 @@ class Zone:
             return build_response(query, tcp, rcode=rcode)
         name, class_in = query.name, query.question.endswith(_OUR_CLASSES)
         # The zone's DS record belongs to its parent zone (RFC 4035 §3.1.4.1).
-        if name.endswith(self.wire) and self._has_zone_at_label(name) and (query.rtype != DS or name != self.wire):
+        if (
+            name.endswith(self.wire)
+            and self._has_zone_at_label(name)
+            and (query.rtype != message.DS or name != self.wire)
+        ):
             return (
                 self._answer_forward(query, name, tcp, client, scope)
                 if class_in
-                else build_response(query, tcp, rcode=REFUSED)
+                else build_response(query, tcp, rcode=message.REFUSED)
             )
         if not class_in:
             return _NOT_AUTHORITATIVE
-        if name.endswith(_REVERSE_ZONES) and query.rtype != DS:
+        if name.endswith(_REVERSE_ZONES) and query.rtype != message.DS:
             zone, size, digits = (_REVERSE4, 4, 4) if name.endswith(_REVERSE4) else (_REVERSE6, 16, 32)
             return self._answer_reverse(query, _parse_reverse_labels(name[: -len(zone)], size, digits), size, tcp)
         if name[0] + 2 >= len(name):
@@ -243,47 +223,53 @@ class Zone:
         apex = name == self.wire and not short
         if not v4 and not v6 and not apex:
             if short:
-                return NotAuthoritative(NXDOMAIN)
-            if query.rtype == TXT:
+                return NotAuthoritative(message.NXDOMAIN)
+            if query.rtype == message.TXT:
                 self._on_probe(name)
-            rcode = NOERROR if name in self._ancestors else NXDOMAIN
+            rcode = message.NOERROR if name in self._ancestors else message.NXDOMAIN
             return build_response(
                 query, tcp, rcode=rcode, authoritative=True, authority=[self._build_soa_record(query.name)]
             )
         scope = None
-        has_records = {A: v4, AAAA: v6, ANY: v4 or v6}.get(query.rtype)
-        if has_records and NameAddresses(v4, v6).depend_on_client(ipv6=query.rtype == AAAA):
+        has_records = {message.A: v4, message.AAAA: v6, message.ANY: v4 or v6}.get(query.rtype)
+        if has_records and NameAddresses(v4, v6).depend_on_client(ipv6=query.rtype == message.AAAA):
             if (scope := known_scope or self.get_scope(client)) is None:
                 return None
             static = self._v4.static_addresses(lower) | self._v6.static_addresses(lower)
             v4, v6 = NameAddresses(v4, v6).select(scope, static)
         answers: list[bytes] = []
         # ANY is answered with a single type of record (RFC 8482 §4.1).
-        if query.rtype == A or (query.rtype == ANY and v4):
-            answers = [encode_record(_QNAME_POINTER, A, self._ttl, address.to_bytes(4, "big")) for address in v4]
-        elif query.rtype == AAAA or (query.rtype == ANY and v6):
-            answers = [encode_record(_QNAME_POINTER, AAAA, self._ttl, address.to_bytes(16, "big")) for address in v6]
-        elif apex and query.rtype in (SOA, ANY):
+        if query.rtype == message.A or (query.rtype == message.ANY and v4):
+            answers = [
+                encode_record(_QNAME_POINTER, message.A, self._ttl, address.to_bytes(4, "big")) for address in v4
+            ]
+        elif query.rtype == message.AAAA or (query.rtype == message.ANY and v6):
+            answers = [
+                encode_record(_QNAME_POINTER, message.AAAA, self._ttl, address.to_bytes(16, "big")) for address in v6
+            ]
+        elif apex and query.rtype in (message.SOA, message.ANY):
             answers = [self._build_soa_record(query.name)]
-        elif apex and query.rtype == NS:
-            answers = [encode_record(_QNAME_POINTER, NS, self._ttl, self._ns)]
-        cacheable = query.rtype in (A, AAAA) and name == encode_name(lower)
+        elif apex and query.rtype == message.NS:
+            answers = [encode_record(_QNAME_POINTER, message.NS, self._ttl, self._ns)]
+        cacheable = query.rtype in (message.A, message.AAAA) and name == encode_name(lower)
         return self._build_and_cache(
             query, answers, tcp, cacheable, [] if answers else [self._build_soa_record(query.name)], scope
         )
 
     def _answer_reverse(self, query: Query, address: int | None, size: int, tcp: bool) -> bytes | NotAuthoritative:
-        if query.rtype not in (PTR, ANY) or address is None:
-            return NotAuthoritative(NXDOMAIN if size == 4 else SERVFAIL)
+        if query.rtype not in (message.PTR, message.ANY) or address is None:
+            return NotAuthoritative(message.NXDOMAIN if size == 4 else message.SERVFAIL)
         table = self._v4 if size == 4 else self._v6
         assert table is not None
         # Registration accepts names that have no wire format, such as those with a label of 64 bytes.
         target = next(filter(None, (encode_name(name) for name in table.hostnames(address) if name != ".")), None)
         if target is None:
-            return NotAuthoritative(SERVFAIL)
+            return NotAuthoritative(message.SERVFAIL)
         # `invalidate` invalidates only this form of the question, not ANY or numbers with leading zeros.
-        cacheable = query.rtype == PTR and query.name == reverse_name(address, size)
-        return self._build_and_cache(query, [encode_record(_QNAME_POINTER, PTR, self._ttl, target)], tcp, cacheable, [])
+        cacheable = query.rtype == message.PTR and query.name == reverse_name(address, size)
+        return self._build_and_cache(
+            query, [encode_record(_QNAME_POINTER, message.PTR, self._ttl, target)], tcp, cacheable, []
+        )
 
     def _build_and_cache(
         self,
@@ -295,13 +281,13 @@ class Zone:
         scope: Scope | None = None,
     ) -> bytes:
         """Build a response about an existing name. A cacheable one is stored for one `scope` or for all clients."""
-        size = HEADER.size + len(query.question) + sum(map(len, answers)) + sum(map(len, authority))
-        if cacheable and size <= MIN_PAYLOAD_BYTES and query.question.endswith(_IN):
+        size = message.HEADER.size + len(query.question) + sum(map(len, answers)) + sum(map(len, authority))
+        if cacheable and size <= message.MIN_PAYLOAD_BYTES and query.question.endswith(_IN):
             question = query.question.lower()
             if len(answers) == 1 and not authority and scope is None:
                 self._single[question] = answers[0]
             else:
-                heads = self._map_headers(NOERROR, len(answers), len(authority))
+                heads = self._map_headers(message.NOERROR, len(answers), len(authority))
                 cached = _CachedResponse(heads, list(answers), b"".join(authority))
                 if scope is None:
                     self._multiple[question] = cached
@@ -319,7 +305,9 @@ class Zone:
         if heads is None:
             heads = self._heads[rcode, answers, authority] = {}
             counts = b"\0\1" + answers.to_bytes(2, "big") + authority.to_bytes(2, "big") + b"\0\0"
-            for bits in product((0, RECURSION_DESIRED), (0, AUTHENTIC_DATA), (0, CHECKING_DISABLED)):
+            for bits in product(
+                (0, message.RECURSION_DESIRED), (0, message.AUTHENTIC_DATA), (0, message.CHECKING_DISABLED)
+            ):
                 flags = sum(bits)
                 answer = response_flags(flags, rcode, True).to_bytes(2, "big") + counts
                 heads[flags.to_bytes(2, "big") + _ONE_QUESTION] = answer
@@ -327,9 +315,9 @@ class Zone:
 
     def _build_soa_record(self, qname: bytes) -> bytes:
         """The zone's SOA record, for negative caching. Its owner name points into the QNAME if possible."""
-        offset = HEADER.size + len(qname) - len(self.wire)
+        offset = message.HEADER.size + len(qname) - len(self.wire)
         owner = (0xC000 | offset).to_bytes(2, "big") if qname.endswith(self.wire) else self.wire
-        return encode_record(owner, SOA, self._ttl, self._soa)
+        return encode_record(owner, message.SOA, self._ttl, self._soa)
 
 
 def reverse_name(address: int, size: int) -> bytes:

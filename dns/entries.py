@@ -18,8 +18,6 @@ VALID_TEXT = f"a name or container has at most {_MAX_TEXT} printable characters 
 
 
 class Identity(NamedTuple):
-    """The fields that identify an entry."""
-
     hostname: str
     origin: PeerName
     container: str
@@ -54,11 +52,9 @@ class NameEntry(NamedTuple):
         return int.from_bytes(hashlib.blake2b(text.encode("utf-8", "surrogatepass"), digest_size=8).digest(), "big")
 
     def supersedes(self, other: "NameEntry") -> bool:
-        """Whether this version replaces the other."""
         return self[4:] > other[4:]
 
     def as_tombstone(self, now: int) -> "NameEntry":
-        """The tombstone for a removal of this entry at `now`."""
         return self._replace(version=self.version + 1, tombstone=now)
 
 

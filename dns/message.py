@@ -193,7 +193,6 @@ def encode_record(owner: bytes, rtype: int, ttl: int, rdata: bytes) -> bytes:
 
 
 def response_flags(flags: int, rcode: int, authoritative: bool) -> int:
-    """The flags of the response to a query with `flags`."""
     # RD and CD have a meaning only in queries, not in other operations.
     copied = flags & OPCODE or flags & (RECURSION_DESIRED | CHECKING_DISABLED)
     return RESPONSE | copied | RECURSION_AVAILABLE | (AUTHORITATIVE if authoritative else 0) | rcode & RCODE

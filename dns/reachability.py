@@ -26,8 +26,6 @@ UNKNOWN_SCOPE = Scope()
 
 
 class NameAddresses(NamedTuple):
-    """The addresses of one name."""
-
     v4: list[int]
     v6: list[int]
 
@@ -65,7 +63,6 @@ class NameAddresses(NamedTuple):
 
 
 def make_scope(networks: Iterable[Network]) -> Scope:
-    """The scope of a client with these networks."""
     by_version: dict[int, set[tuple[int, int]]] = {4: set(), 6: set()}
     for network in networks:
         by_version[network.version].add((int(network.netmask), int(network.network_address)))

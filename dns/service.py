@@ -26,7 +26,7 @@ from dns.settings import NameSettings
 from dns.tcp import TcpServer
 from dns.udp import UdpServer, open_server_sockets
 from dns.upstream import ResolvConf, UpstreamSockets
-from mesh.base.names import PeerName, format_peer_name
+from mesh.base.names import PeerName, address_text, format_peer_name
 from mesh.tcp import LoopScheduler
 
 if TYPE_CHECKING:
@@ -77,8 +77,8 @@ class DnsMetrics:
 class NameService(NameRegistry):
     """Serves the registry's names over DNS. Construct it, then call `attach` and `start`.
 
-    `look` scans this host's container networks, at most once a second. Without `networks`, every client gets all
-    addresses of a name.
+    `scan_networks` reads this host's container networks, at most once a second. Without `networks`, every client gets
+    all addresses of a name.
     """
 
     def __init__(
@@ -240,13 +240,12 @@ class NameService(NameRegistry):
 
     def report(self, *, entries: bool = True) -> "DnsReport":
         """The report's `DNS` object. Without `entries` it has their number, `EntryCount`, in place of their list."""
-        host, port = self.address or ("", 0)
         self._count_refused_names()
         skews = self._channel4.skews | self._channel6.skews
         report: DnsReport = {
             "Domain": self.domain,
             "Upstream": self.upstream(),
-            "Address": f"[{host}]:{port}" if ":" in host else f"{host}:{port}",
+            "Address": address_text(self.address or ("", 0)),
             "TTL": self._settings.ttl,
             "Entries": (list(map(_report_entry, self.entries())) or None) if entries else None,
             "EntryCount": self.digest()[1],

@@ -86,16 +86,11 @@ class NameTable:
         yield from self._tombstones
 
     def own(self) -> list[NameEntry]:
-        """Our own live entries."""
         return [self._entries[identity] for identity in self._by_origin.get(self._ourself, ())]
 
     def own_at(self, address: int) -> list[NameEntry]:
-        """Our own live entries for an address."""
-        return [
-            self._entries[identity]
-            for identity in self._by_address.get(address, ())
-            if identity.origin == self._ourself
-        ]
+        identities = self._by_address.get(address, ())
+        return [self._entries[identity] for identity in identities if identity.origin == self._ourself]
 
     def has(self, name: str) -> bool:
         """Whether a lower-cased name has an address."""

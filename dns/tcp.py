@@ -58,7 +58,6 @@ class TcpServer:
         return _Connection(self)
 
     def close(self) -> None:
-        """Close every connection."""
         for connection in list(self._connections):
             connection.abort()
 
@@ -84,8 +83,6 @@ class TcpServer:
 
 
 class _Connection(asyncio.Protocol):
-    """One client connection."""
-
     def __init__(self, server: TcpServer) -> None:
         self._server = server
         self._loop = asyncio.get_running_loop()

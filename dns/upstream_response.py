@@ -7,32 +7,14 @@ backwards, so a response can be cut between two records. Source: RFC 1035 §4.1,
 import struct
 from dataclasses import dataclass
 
-from dns.message import (
-    AUTHENTIC_DATA,
-    CHECKING_DISABLED,
-    HEADER,
-    MIN_PAYLOAD_BYTES,
-    NXDOMAIN,
-    OPCODE,
-    OPT,
-    RCODE,
-    RECORD,
-    RECURSION_AVAILABLE,
-    RECURSION_DESIRED,
-    RESPONSE,
-    SOA,
-    TRUNCATED,
-    MessageError,
-    Query,
-    encode_opt,
-    skip_name,
-)
+from dns import message
+from dns.message import MessageError, Query
 
 _HEADER = struct.Struct(">2sHHHHH")
 _TTL = struct.Struct(">I")
-_RECORD_BYTES = RECORD.size
-_PASSED_FLAGS = 0xFFFF & ~(OPCODE | RECURSION_DESIRED | CHECKING_DISABLED)
-_CLIENT_FLAGS = RECURSION_DESIRED | CHECKING_DISABLED
+_RECORD_BYTES = message.RECORD.size
+_PASSED_FLAGS = 0xFFFF & ~(message.OPCODE | message.RECURSION_DESIRED | message.CHECKING_DISABLED)
+_CLIENT_FLAGS = message.RECURSION_DESIRED | message.CHECKING_DISABLED
 # The longest time for which a response is cached, whatever its TTL. Failures are cached as well (RFC 9520 §3.2).
 _MAX_TTL_S, _MAX_NEGATIVE_TTL_S, _FAILURE_TTL_S = 300, 30, 1
 
@@ -56,17 +38,17 @@ class UpstreamResponse:
 
     def encode_for(self, query: Query, tcp: bool, age: int = 0) -> bytes:
         """Encode the response for one client: with its ID and letter case, within its size limit, `age` seconds old."""
-        opt = b"" if query.edns is None else encode_opt(query.edns.dnssec_ok, self.rcode)
+        opt = b"" if query.edns is None else message.encode_opt(query.edns.dnssec_ok, self.rcode)
         flags = self.flags | query.flags & _CLIENT_FLAGS
-        if flags & AUTHENTIC_DATA and not (
-            query.flags & AUTHENTIC_DATA or (query.edns is not None and query.edns.dnssec_ok)
+        if flags & message.AUTHENTIC_DATA and not (
+            query.flags & message.AUTHENTIC_DATA or (query.edns is not None and query.edns.dnssec_ok)
         ):
             # Only a client that set AD or DO gets the AD flag (RFC 6840 §5.8).
-            flags &= ~AUTHENTIC_DATA
+            flags &= ~message.AUTHENTIC_DATA
         body = self._decrement_ttls(age) if age else self.body
         answers, authority, additional = self.counts
         overhead = 12 + len(query.question) + len(opt)
-        if overhead + len(body) > MIN_PAYLOAD_BYTES and len(body) > (room := query.size_limit(tcp) - overhead):
+        if overhead + len(body) > message.MIN_PAYLOAD_BYTES and len(body) > (room := query.size_limit(tcp) - overhead):
             if self.additional_start <= room:
                 # Additional records are optional (RFC 2181 §9).
                 body, additional = body[: self.additional_start], 0
@@ -74,7 +56,7 @@ class UpstreamResponse:
                 answers = sum(end <= room for end in self.answer_ends)
                 body = body[: self.answer_ends[answers - 1]] if answers else b""
                 authority = additional = 0
-                flags |= TRUNCATED
+                flags |= message.TRUNCATED
         header = _HEADER.pack(query.query_id, flags, 1, answers, authority, additional + 1 if opt else additional)
         return header + query.question + body + opt
 
@@ -88,26 +70,28 @@ class UpstreamResponse:
 
 def failure_response(rcode: int) -> UpstreamResponse:
     """The response to a query that no server resolved."""
-    return UpstreamResponse(RESPONSE | RECURSION_AVAILABLE | rcode, rcode, (0, 0, 0), b"", [], [], 0, _FAILURE_TTL_S)
+    return UpstreamResponse(
+        message.RESPONSE | message.RECURSION_AVAILABLE | rcode, rcode, (0, 0, 0), b"", [], [], 0, _FAILURE_TTL_S
+    )
 
 
-def parse_response(message: bytes, start: int) -> UpstreamResponse:
+def parse_response(datagram: bytes, start: int) -> UpstreamResponse:
     """Parse a response whose records begin at `start`, after its question section. Raises MessageError."""
-    _, flags, _, answers, authority, additional = HEADER.unpack_from(message)
+    _, flags, _, answers, authority, additional = message.HEADER.unpack_from(datagram)
     ttl_offsets: list[int] = []
     answer_ends: list[int] = []
     min_ttl = _MAX_TTL_S
     negative_ttl: int | None = None
-    rcode = flags & RCODE
+    rcode = flags & message.RCODE
     end = position = start
     additional_start, essential = 0, answers + authority
     edns = False
     try:
         for index in range(essential + additional):
             # Most owner names are a single compression pointer.
-            position = position + 2 if message[position] >= 0xC0 else skip_name(message, position)
-            rtype, _, ttl, length = RECORD.unpack_from(message, position)
-            if rtype == OPT:
+            position = position + 2 if datagram[position] >= 0xC0 else message.skip_name(datagram, position)
+            rtype, _, ttl, length = message.RECORD.unpack_from(datagram, position)
+            if rtype == message.OPT:
                 if index < essential:
                     raise MessageError("OPT record outside the additional section")
                 edns = True
@@ -125,19 +109,20 @@ def parse_response(message: bytes, start: int) -> UpstreamResponse:
                 additional_start = position - start
                 if index < answers:
                     answer_ends.append(additional_start)
-                elif rtype == SOA:
-                    negative_ttl = _TTL.unpack_from(message, position - 4)[0]
+                elif rtype == message.SOA:
+                    negative_ttl = _TTL.unpack_from(datagram, position - 4)[0]
             if ttl < min_ttl:
                 min_ttl = ttl
     except (struct.error, IndexError):
         raise MessageError("record goes beyond the reply") from None
-    if position > len(message):
+    if position > len(datagram):
         raise MessageError("record goes beyond the reply")
-    if not answers or rcode == NXDOMAIN or negative_ttl is not None:
+    if not answers or rcode == message.NXDOMAIN or negative_ttl is not None:
         min_ttl = 0 if negative_ttl is None else min(min_ttl, negative_ttl, _MAX_NEGATIVE_TTL_S)
-    if flags & TRUNCATED:
+    if flags & message.TRUNCATED:
         min_ttl = 0
-    flags, counts = flags & _PASSED_FLAGS | RESPONSE | RECURSION_AVAILABLE, (answers, authority, additional)
+    flags = flags & _PASSED_FLAGS | message.RESPONSE | message.RECURSION_AVAILABLE
+    counts = answers, authority, additional
     return UpstreamResponse(
-        flags, rcode, counts, message[start:end], ttl_offsets, answer_ends, additional_start, min_ttl, edns
+        flags, rcode, counts, datagram[start:end], ttl_offsets, answer_ends, additional_start, min_ttl, edns
     )

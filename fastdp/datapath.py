@@ -9,32 +9,13 @@ import logging
 import os
 from collections.abc import Mapping, Sequence
 
+from fastdp import maps
 from fastdp.codec import make_vni, parse_probe_reply, split_vni
 from fastdp.diagnostics import describe_path, describe_programs
-from fastdp.forwarder import (
-    BATCH_FRAMES,
-    HEALTH_FEATURE,
-    MAX_FRAME_BYTES,
-    PER_PEER_FEATURE,
-    FastForwarder,
-    VxlanDataPath,
-    is_weave_py,
-)
+from fastdp.forwarder import BATCH_FRAMES, MAX_FRAME_BYTES, PER_PEER_FEATURE, FastForwarder, VxlanDataPath, is_weave_py
 from fastdp.ipsec import EncryptionPlan, EspSession, Ipsec, IpsecError, Selector
 from fastdp.kernel import AttachedPrograms, KernelError
-from fastdp.maps import (
-    MAX_HOPS,
-    NO_SHORT_ID,
-    UPCALL_SIZE,
-    KernelRoute,
-    LinkCounters,
-    PathKind,
-    UpcallReason,
-    format_host,
-    pack_host,
-    unpack_address,
-    unpack_upcall,
-)
+from fastdp.maps import KernelRoute, LinkCounters, PathKind, UpcallReason, format_host, pack_host
 from fastdp.probes import KernelProbes
 from fastdp.table import KernelTable
 from fastdp.timing import TIMING
@@ -107,9 +88,6 @@ class EbpfDataPath(VxlanDataPath):
 
     # --- the interface of a data path ---
 
-    def features(self) -> Mapping[str, str]:
-        return {HEALTH_FEATURE: "1"}
-
     def attach(self, sink: KernelSink) -> None:
         self._sink = sink
         self.loop.add_reader(self.kernel.control_fd, self.read_upcalls)
@@ -126,8 +104,8 @@ class EbpfDataPath(VxlanDataPath):
             raise OverlayError("the underlay is IPv6")
         if params.session_key is not None and self._ipsec is None:
             raise OverlayError(f"encrypted without ESP: {self._ipsec_problem}")
-        if len(self._links) >= MAX_HOPS:
-            raise OverlayError(f"{MAX_HOPS} links are carried by the kernel already")
+        if len(self._links) >= maps.MAX_HOPS:
+            raise OverlayError(f"{maps.MAX_HOPS} links are carried by the kernel already")
         try:
             device = self.kernel.ensure_device(self.choose_port(params))
             per_peer = params.features.get(PER_PEER_FEATURE) == "1"
@@ -191,8 +169,8 @@ class EbpfDataPath(VxlanDataPath):
                 upcall = os.read(self.kernel.control_fd, MAX_FRAME_BYTES)
             except OSError:
                 return
-            if len(upcall) > UPCALL_SIZE:
-                self._handle_upcall(*unpack_upcall(upcall), upcall[UPCALL_SIZE:])
+            if len(upcall) > maps.UPCALL_SIZE:
+                self._handle_upcall(*maps.unpack_upcall(upcall), upcall[maps.UPCALL_SIZE :])
 
     def _handle_upcall(self, reason: int, vni: int, sender: bytes, frame: bytes) -> None:
         source_id, destination_id = split_vni(vni)
@@ -228,10 +206,10 @@ class EbpfDataPath(VxlanDataPath):
     def _learn_map(self, name: str) -> None:
         for key in self.kernel.maps[name].list_keys():
             if (value := self.kernel.maps[name].get(key)) is not None:
-                self._learn_mac(key[:6], unpack_address(value)[1])
+                self._learn_mac(key[:6], maps.unpack_address(value)[1])
 
     def _learn_mac(self, mac: bytes, short_id: int) -> None:
-        peer = self.ourself if short_id == NO_SHORT_ID else self.table.owners.get(short_id)
+        peer = self.ourself if short_id == maps.NO_SHORT_ID else self.table.owners.get(short_id)
         if peer is not None:
             self._sink.on_mac_learned(mac, peer)
 

@@ -21,7 +21,7 @@ from fastdp.link import FastLink
 from fastdp.maps import KernelRoute, LinkCounters, format_host
 from fastdp.transmit_devices import Tunnel
 from mesh.base.interfaces import AttrValue, ConnectionParams, OverlayError
-from mesh.base.names import PeerName, peer_label
+from mesh.base.names import PeerName, address_text, peer_label
 from mesh.base.timers import LinkTimer
 from mesh.overlay.interfaces import ForwarderEvents, LinkTraffic
 
@@ -53,6 +53,9 @@ class VxlanDataPath(ABC):
     @property
     def revision(self) -> object:
         return [link.reason for link in self._links.values()]
+
+    def features(self) -> Mapping[str, str]:
+        return {HEALTH_FEATURE: "1"}
 
     def links(self) -> Sequence["FastForwarder"]:
         return list(self._links.values())
@@ -89,12 +92,13 @@ class FastForwarder:
     ) -> None:
         self._path = path
         self._events = events
+        self.send_control, self.on_established = events.send_control, events.on_established
         self.peer = params.remote
         self.route = route
         self.port = port = path.choose_port(params)
         remote = params.remote_address[0]
         self._v6 = ":" in remote
-        self._endpoint = f"[{remote}]:{port}" if self._v6 else f"{remote}:{port}"
+        self._endpoint = address_text((remote, port))
         self._label = peer_label(params.remote, params.remote_nickname)
         self._uid = params.connection_uid
         self.esp = esp
@@ -232,12 +236,6 @@ class FastForwarder:
             self.counts["no-short-id"] += 1
             return None
         return self._send_packet(encode_packet(own_id, peer_id, encode_heartbeat(self._uid, self._path.mtu, receiving)))
-
-    def send_control(self, tag: int, payload: bytes) -> None:
-        self._events.send_control(tag, payload)
-
-    def on_established(self) -> None:
-        self._events.on_established()
 
     def on_health_changed(self, healthy: bool) -> None:
         self._log_event("works again" if healthy else f"on hold: {self.link.reason}")

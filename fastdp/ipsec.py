@@ -17,18 +17,9 @@ from typing import NamedTuple
 from fastdp import esp
 from fastdp.timing import TIMING
 from linux.netlink.xfrm import Xfrm, XfrmDirection, XfrmError, XfrmPolicy, XfrmState
-from linux.nft import readback
+from linux.nft import expressions, readback
 from linux.nft.elements import Key
-from linux.nft.expressions import (
-    PacketField,
-    TransportProtocol,
-    arrived_unencrypted,
-    counter,
-    drop,
-    in_set,
-    leaves_unencrypted,
-    protocol,
-)
+from linux.nft.expressions import PacketField, TransportProtocol
 from linux.nft.ruleset import Hook, Transaction
 from linux.nft.wire import NftError
 from mesh.base.names import PeerName
@@ -47,7 +38,7 @@ _PEER_FIELDS = {
     Hook.OUTPUT: {4: PacketField.DESTINATION4, 6: PacketField.DESTINATION6},
 }
 _NOBODY = PeerName(0)
-_IS_CLEARTEXT = {Hook.INPUT: arrived_unencrypted(), Hook.OUTPUT: leaves_unencrypted()}
+_IS_CLEARTEXT = {Hook.INPUT: expressions.arrived_unencrypted(), Hook.OUTPUT: expressions.leaves_unencrypted()}
 
 
 class IpsecError(Exception):
@@ -375,12 +366,14 @@ class Ipsec:
                 transaction.add_chain(chain, hook)
                 for version, address_field in fields.items():
                     udp = (
-                        protocol(TransportProtocol.UDP),
+                        expressions.protocol(TransportProtocol.UDP),
                         _IS_CLEARTEXT[hook],
-                        in_set((PacketField.DESTINATION_PORT,), _PORTS),
+                        expressions.in_set((PacketField.DESTINATION_PORT,), _PORTS),
                     )
-                    peers = in_set((address_field,), _PEERS[version])
-                    transaction.add_rule(chain, *udp, peers, counter(), drop(), comment=f"in clear, IPv{version}")
+                    peers = expressions.in_set((address_field,), _PEERS[version])
+                    transaction.add_rule(
+                        chain, *udp, peers, expressions.counter(), expressions.drop(), comment=f"in clear, IPv{version}"
+                    )
 
 
 def count_cleartext_drops() -> dict[str, int]:

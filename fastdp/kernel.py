@@ -37,7 +37,6 @@ def interface_name(index: int) -> str:
 
 
 def interface_exists(index: int) -> bool:
-    """Return whether an interface exists."""
     return bool(interface_name(index))
 
 

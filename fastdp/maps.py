@@ -111,19 +111,8 @@ class KernelRoute(NamedTuple):
     @classmethod
     def unpack(cls, value: bytes) -> "KernelRoute":
         next_hop, local, device, _, tx_ifindex, kind, per_peer, _, is_neighbour, link, upstream = _PEER.unpack(value)
-        retained = bool(upstream & _RETAINED)
-        return cls(
-            PathKind(kind),
-            next_hop,
-            local,
-            device,
-            link,
-            bool(per_peer),
-            tx_ifindex,
-            bool(is_neighbour),
-            upstream & NO_LINK,
-            retained,
-        )
+        route = cls(PathKind(kind), next_hop, local, device, link, bool(per_peer), tx_ifindex, bool(is_neighbour))
+        return route._replace(upstream=upstream & NO_LINK, retained=bool(upstream & _RETAINED))
 
 
 NO_ROUTE = KernelRoute(PathKind.NONE)
@@ -185,8 +174,7 @@ def unpack_address(value: bytes) -> tuple[float, int]:
 
 def unpack_learned(value: bytes) -> tuple[bytes, int]:
     """Return a learned MAC address and the short id of its peer, which is NO_SHORT_ID for ourselves."""
-    mac, short_id = _LEARNED.unpack(value)
-    return mac, short_id
+    return _LEARNED.unpack(value)
 
 
 def pack_host(text: str) -> bytes:
@@ -205,5 +193,4 @@ def _is_v4(address: bytes) -> bool:
 
 def unpack_upcall(upcall: bytes) -> tuple[int, int, bytes]:
     """Return the reason, the VNI and the sender's address of a frame that the kernel passed up."""
-    reason, vni, remote = _UPCALL.unpack_from(upcall)
-    return reason, vni, remote
+    return _UPCALL.unpack_from(upcall)

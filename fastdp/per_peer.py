@@ -16,15 +16,7 @@ from typing import NamedTuple, Protocol
 
 from fastdp.codec import HoldCause, make_vni
 from fastdp.diagnostics import describe_path
-from fastdp.forwarder import (
-    BATCH_FRAMES,
-    HEALTH_FEATURE,
-    MAX_FRAME_BYTES,
-    PER_PEER_FEATURE,
-    FastForwarder,
-    VxlanDataPath,
-    is_weave_py,
-)
+from fastdp.forwarder import BATCH_FRAMES, MAX_FRAME_BYTES, PER_PEER_FEATURE, FastForwarder, VxlanDataPath, is_weave_py
 from fastdp.kernel import KernelError, interface_exists
 from fastdp.maps import KernelRoute, LinkCounters, PathKind, format_host, pack_host
 from fastdp.timing import TIMING
@@ -128,7 +120,7 @@ class PerPeerDataPath(VxlanDataPath):
         self._adopted = bool(self._devices)
 
     def features(self) -> Mapping[str, str]:
-        return {HEALTH_FEATURE: "1", PER_PEER_FEATURE: "1"}
+        return {**super().features(), PER_PEER_FEATURE: "1"}
 
     def attach(self, sink: KernelSink) -> None:
         self._sink = sink

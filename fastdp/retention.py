@@ -19,8 +19,6 @@ _DETOUR_ROUNDS = 3
 
 @dataclass(slots=True)
 class RetainedEntry:
-    """The state of a retained entry."""
-
     name: PeerName | None  # None for an inherited entry whose kernel has not answered yet
     trees: frozenset[int]  # the short ids of the sources whose floods we pass on to the peer
     renewable: bool = True  # whether answers prolong the entry

@@ -8,22 +8,9 @@ Source: docs/protocol/vxlan.md; docs/protocol/topology.md, "Routes".
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Protocol
 
+from fastdp import maps
 from fastdp.codec import SHORT_ID_MASK, make_vni
-from fastdp.maps import (
-    KEY,
-    MAX_HOPS,
-    MAX_LINKS,
-    NO_LINK,
-    NO_ROUTE,
-    NO_SHORT_ID,
-    FloodTree,
-    KernelRoute,
-    PathKind,
-    ProgramConfig,
-    mac_key,
-    pack_address,
-    unpack_address,
-)
+from fastdp.maps import KEY, NO_LINK, NO_ROUTE, NO_SHORT_ID, FloodTree, KernelRoute, PathKind, ProgramConfig, mac_key
 from fastdp.retention import RetainedEntry, Retention
 from fastdp.timing import TIMING
 from mesh.base.names import PeerName
@@ -56,7 +43,7 @@ class KernelTable:
 
     def __init__(
         self,
-        maps: Mapping[str, KernelMap],
+        kernel_maps: Mapping[str, KernelMap],
         topology: ForwardingTopology,
         resolve_link: Callable[[Forwarder], tuple[PeerName, KernelRoute] | None],
         *,
@@ -66,7 +53,7 @@ class KernelTable:
         find_tx_ifindex: Callable[[Forwarder, int], int] = lambda forwarder, vni: 0,
         list_tx_ifindexes: Callable[[], Collection[int]] = tuple,
     ) -> None:
-        self._maps = maps
+        self._maps = kernel_maps
         self._topology = topology
         self._resolve_link = resolve_link
         self._clock = clock
@@ -145,7 +132,7 @@ class KernelTable:
         self._link_counts[address] = (link_count or 0) + 1
         if link_count is None:
             taken = set(self._counter_indexes.values())
-            self._counter_indexes[address] = next((free for free in range(1, MAX_LINKS) if free not in taken), 0)
+            self._counter_indexes[address] = next((free for free in range(1, maps.MAX_LINKS) if free not in taken), 0)
             self._maps["sources"].set(address, KEY.pack(self._counter_indexes[address]))
         return self._counter_indexes[address]
 
@@ -286,7 +273,7 @@ class KernelTable:
                 served.append(self._short_ids[hop])
         retained = self.retention.entries
         served += [hop for hop, entry in retained.items() if short_id in entry.trees and hop not in served]
-        del served[MAX_HOPS:]
+        del served[maps.MAX_HOPS :]
         self._write_tree(
             short_id, FloodTree(tuple(served), not {self._short_ids.get(hop) for hop in hops} <= set(served))
         )
@@ -392,7 +379,7 @@ class KernelTable:
             return
         self._mac_owners[mac] = owner
         if owner == self._topology.ourself:
-            self._maps["locals"].set(mac_key(mac), pack_address(self._clock(), NO_SHORT_ID))
+            self._maps["locals"].set(mac_key(mac), maps.pack_address(self._clock(), NO_SHORT_ID))
             self._maps["remotes"].delete(mac_key(mac))
         else:
             self._write_remote(mac, owner)
@@ -400,7 +387,7 @@ class KernelTable:
 
     def _write_remote(self, mac: bytes, owner: PeerName) -> None:
         short_id = self._short_ids.get(owner, NO_SHORT_ID)
-        self._maps["remotes"].set(mac_key(mac), pack_address(self._clock(), short_id))
+        self._maps["remotes"].set(mac_key(mac), maps.pack_address(self._clock(), short_id))
 
     def _reconcile_addresses(self) -> None:
         """Hand over the addresses of peers that are back, and delete those of peers that are gone."""
@@ -409,7 +396,7 @@ class KernelTable:
         remotes = self._maps["remotes"]
         for key in remotes.list_keys() if decided else ():
             value = remotes.get(key)
-            short_id = NO_SHORT_ID if value is None else unpack_address(value)[1]
+            short_id = NO_SHORT_ID if value is None else maps.unpack_address(value)[1]
             if short_id in decided and short_id in self._routes:
                 self.on_relearned(key[:6], self.owners[short_id])
             elif short_id in decided and key[:6] not in self._mac_owners:
@@ -419,7 +406,7 @@ class KernelTable:
         for name in ("remotes", "locals"):
             value = self._maps[name].get(mac_key(mac))
             if value is not None:
-                return unpack_address(value)[0]
+                return maps.unpack_address(value)[0]
         return 0.0
 
     # --- status ---

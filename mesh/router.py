@@ -5,7 +5,7 @@ hundreds of routers on a virtual clock. Source: docs/protocol/handshake.md, "Add
 """
 
 import logging
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable
 from random import Random
 
 from mesh import report
@@ -16,7 +16,7 @@ from mesh.base.context import Context
 from mesh.base.counters import RefusalReason, zeroed_counters
 from mesh.base.errors import MeshError
 from mesh.base.interfaces import Gossiper, Overlay
-from mesh.base.names import PeerName, peer_label
+from mesh.base.names import PeerName, address_text, peer_label
 from mesh.base.status import MeshStatus, PeerCounts
 from mesh.base.timers import CoalescedCall, Scheduler, Timer, until_aligned_tick
 from mesh.base.timing import TIMING, Timing
@@ -26,7 +26,7 @@ from mesh.peering import admission
 from mesh.peering.connection_maker import ConnectionMaker, LostConnection
 from mesh.peering.name_collisions import COLLISION_EXTENSION, NameCollisions
 from mesh.peering.pending_handshakes import PendingHandshakes
-from mesh.session.connection import Connection, Wire, address_text
+from mesh.session.connection import Connection, Wire
 from mesh.session.features import EXTENSIONS_FEATURE, has_extension
 from mesh.session.handshake import VERSIONS_FEATURE, Handshake
 from mesh.session.messages import ExtensionTag, Tag
@@ -74,6 +74,7 @@ class Router:
         topology: Topology | None = None,
     ) -> None:
         self.config = config
+        self.ourself = config.name
         # The first password is used for sending; all are accepted.
         self.passwords = config.passwords
         self._context = context = Context(scheduler, rng, timing, limits, log)
@@ -81,7 +82,12 @@ class Router:
         self._entropy = entropy
         self.topology = topology or Topology(config.name, config.nickname, uid, rng=rng)
         self.routes = Routes(self.topology)
-        self._connections: dict[PeerName, Connection] = {}
+        # Look-ups for each forwarded frame (`mesh.overlay.interfaces.ForwardingTopology`).
+        self.knows, self.names = self.topology.knows, self.topology.names
+        self.nickname, self.short_id = self.topology.nickname, self.topology.short_id
+        self.broadcast, self.upstream = self.routes.broadcast, self.routes.upstream
+        # Connections that are part of the mesh, by peer.
+        self.connections: dict[PeerName, Connection] = {}
         self._handshaking: set[Connection] = set()
         self._pending_handshakes = PendingHandshakes(limits)
         self._congestion = Congestion(timing)
@@ -147,41 +153,12 @@ class Router:
 
     # --- look-ups ---
 
-    @property
-    def ourself(self) -> PeerName:
-        return self.config.name
-
-    @property
-    def connections(self) -> Mapping[PeerName, Connection]:
-        """Connections that are part of the mesh, by peer."""
-        return self._connections
-
-    # Look-ups for each forwarded frame (`mesh.overlay.interfaces.ForwardingTopology`).
-
-    def knows(self, name: PeerName) -> bool:
-        return self.topology.knows(name)
-
-    def names(self) -> Iterable[PeerName]:
-        return self.topology.names()
-
     def unicast(self, destination: PeerName) -> PeerName | None:
         return self.routes.unicast.get(destination)
 
-    def broadcast(self, source: PeerName) -> tuple[PeerName, ...]:
-        return self.routes.broadcast(source)
-
-    def upstream(self, source: PeerName) -> PeerName | None:
-        return self.routes.upstream(source)
-
-    def nickname(self, name: PeerName) -> str:
-        return self.topology.nickname(name)
-
-    def short_id(self, name: PeerName) -> int | None:
-        return self.topology.short_id(name)
-
     def all_connections(self) -> Iterable[Connection]:
         """Connections in every state, the handshake included."""
-        yield from self._connections.values()
+        yield from self.connections.values()
         yield from self._handshaking
 
     def congestion_delay(self) -> float:
@@ -223,7 +200,7 @@ class Router:
         Connections of peers that proved none of them are closed; all others stay and are rekeyed.
         """
         self.passwords = passwords
-        for connection in list(self._connections.values()):
+        for connection in list(self.connections.values()):
             if connection.session_key is None:
                 # Accepted by `--password-optional`.
                 continue
@@ -307,7 +284,7 @@ class Router:
             self.topology.release(name)
             raise
         self._handshaking.discard(connection)
-        self._connections[name] = connection
+        self.connections[name] = connection
         connection.activate()
         self.topology.add_link(name, connection.address, connection.outbound)
         remark = " (new peer)" if entry is None else " (restarted peer)" if restarted else ""
@@ -322,11 +299,11 @@ class Router:
             connection.overlay.confirm()
 
     def _check_room(self, connection: Connection) -> None:
-        existing = self._connections.get(connection.name)
+        existing = self.connections.get(connection.name)
         if existing is not None and not self.name_collisions.replace_if_restarted(existing, connection):
             admission.check_duplicate(connection, existing, self.topology.ourself)
         relayed = connection.name in self.routes.unicast_all
-        admission.check_room(connection, len(self._connections), self.config, self._limits, relayed=relayed)
+        admission.check_room(connection, len(self.connections), self.config, self._limits, relayed=relayed)
 
     def on_message(self, connection: Connection, tag: int, payload: bytes) -> None:
         if Tag.GOSSIP <= tag <= Tag.GOSSIP_BROADCAST:
@@ -360,12 +337,12 @@ class Router:
         self._handshaking.discard(connection)
         self._pending_handshakes.remove(connection)
         self.refusals[RefusalReason.VERSIONS_LOWERED] += isinstance(error, errors.DowngradeError)
-        if connection.features is not None and self._connections.get(connection.name) is connection:
+        if connection.features is not None and self.connections.get(connection.name) is connection:
             name = connection.name
             malformed = isinstance(error, errors.ProtocolError) and not isinstance(error, errors.PeerTimeoutError)
             self.refusals[RefusalReason.MESSAGES_REFUSED] += malformed
             self.refusals[RefusalReason.SLOW_PEERS] += isinstance(error, errors.SlowPeerError)
-            del self._connections[name]
+            del self.connections[name]
             self.connection_maker.on_disconnected(connection)
             self._channels.on_closed(connection)
             self.topology.delete_link(name)
@@ -406,7 +383,7 @@ class Router:
         self.refusals[RefusalReason.PEERS_REFUSED] = self.topology.refused
         if merge.our_version_bumped:
             # Neighbours that still had the entry of our previous incarnation have ignored ours so far.
-            established = (name for name, connection in self._connections.items() if connection.established)
+            established = (name for name, connection in self.connections.items() if connection.established)
             self._topology_gossip.send_early_entry(established)
             self._topology_gossip.announce()
         for name in merge.new.difference(self.routes.unicast_all, stale_entries):
@@ -455,7 +432,7 @@ class Router:
     def _send_heartbeats(self) -> None:
         """Send the heartbeats of all connections together, with a single timer."""
         self._schedule_heartbeats()
-        for connection in list(self._connections.values()):
+        for connection in list(self.connections.values()):
             connection.send_heartbeat()
         self._channels.send_digests()
 
@@ -482,7 +459,7 @@ class Router:
 
     def overview(self, format_time: Callable[[float], str]) -> MeshStatus:
         """The status with the numbers of peers and links in place of their long lists, for frequent requests."""
-        config, connections = self.config, map(self._connections.__getitem__, sorted(self._connections))
+        config, connections = self.config, map(self.connections.__getitem__, sorted(self.connections))
         rows = (report.connection_row(connection, show_encryption=config.encrypted) for connection in connections)
         return MeshStatus(
             protocol_min_version=config.min_protocol_version,

@@ -22,13 +22,14 @@ from mesh.address_watch import AddressWatch
 from mesh.base.config import LIMITS, Limits, MeshConfig
 from mesh.base.errors import MeshError
 from mesh.base.interfaces import Gossiper, Overlay
+from mesh.base.names import address_text
 from mesh.base.rate_limit import TokenBucket
 from mesh.base.status import MeshStatus
 from mesh.base.timing import TIMING, Timing
 from mesh.gossip.channels import GossipChannel
 from mesh.peering.connection_maker import DirectPeer
 from mesh.router import Router
-from mesh.session.connection import Connection, address_text
+from mesh.session.connection import Connection
 from mesh.topology.peers import Topology
 
 _LINGER_RESET = struct.pack("ii", 1, 0)
@@ -216,17 +217,13 @@ class MeshService:
             limits=limits,
             topology=Topology(config.name, config.nickname, uid, rng=rng, short_id=short_id, limits=limits),
         )
-
-    @property
-    def topology(self) -> Topology:
-        return self.router.topology
+        self.topology = self.router.topology
 
     def attach_overlay(self, overlay: Overlay) -> None:
         """Set the overlay that carries frames. Call it before `start`."""
         self.router.attach_overlay(overlay)
 
     def open_channel(self, name: str, gossiper: Gossiper) -> GossipChannel:
-        """Open a gossip channel."""
         return self.router.open_channel(name, gossiper)
 
     async def start(self, *, accept: bool = True) -> None:
@@ -238,10 +235,11 @@ class MeshService:
         if accept:
             self._start_task(self.accept_connections(), "accepting connections")
         self.router.start(phase=self._loop.time() - time.time())
-        self._watch = AddressWatch(self._local_addresses, self.router.on_addresses_changed, self.timing.address_settle)
-
-    def _local_addresses(self) -> set[str]:
-        return {connection.local[0] for connection in self.router.all_connections()}
+        self._watch = AddressWatch(
+            lambda: {connection.local[0] for connection in self.router.all_connections()},
+            self.router.on_addresses_changed,
+            self.timing.address_settle,
+        )
 
     async def stop(self) -> None:
         """Close the listener and all connections."""
@@ -353,10 +351,8 @@ class MeshService:
         """Accept until cancelled, at a limited rate, so that a flood leaves time for other work. May be restarted."""
         listener, loop = self._listener, self._loop
         assert listener is not None, "start comes first"
-        accepts, warnings = (
-            TokenBucket(_ACCEPT_BURST, _ACCEPTS_PER_S),
-            TokenBucket(1, 1 / self.timing.accept_log_interval),
-        )
+        accepts = TokenBucket(_ACCEPT_BURST, _ACCEPTS_PER_S)
+        warnings = TokenBucket(1, 1 / self.timing.accept_log_interval)
         while True:
             try:
                 batch = [await loop.sock_accept(listener), *_accept_backlog(listener, self._accept_batch - 1)]

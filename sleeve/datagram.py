@@ -163,7 +163,6 @@ class SealedSession:
         self._other_key = key
 
     def send_with_new_key(self) -> None:
-        """Encrypt with the new key."""
         self._key, self._other_key = self._other_key, self._key
 
     def forget_key(self) -> None:

@@ -13,15 +13,15 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from mesh.base.interfaces import AttrValue, ConnectionParams, OverlayError
-from mesh.base.names import PeerName, format_peer_name, peer_label
+from mesh.base.names import PeerName, address_text, format_peer_name, peer_label
 from mesh.base.timers import LinkTimer, until_aligned_tick
 from mesh.overlay.frames import ETHERNET_HEADER, is_ipv6, is_special, parse_ipv4_header, split_run
 from mesh.overlay.icmp import IPV6_MIN_MTU, build_frag_needed, build_packet_too_big
-from mesh.overlay.interfaces import ForwarderEvents, ForwardingTable, ForwardingTopology, FrameSink, LinkTraffic
+from mesh.overlay.interfaces import ForwarderEvents, ForwardingTopology, FrameSink, LinkTraffic
 from sleeve.datagram import FRAME_OVERHEAD, DatagramError
 from sleeve.fragment import fragment, fragment6
 from sleeve.link import Address, SleeveLink
-from sleeve.path import PacketChannel, PacketPath
+from sleeve.path import PacketPath
 from sleeve.pmtu import MIN_MTU, PathMtu
 from sleeve.timing import TIMING
 from sleeve.udp import interface_mtu, path_mtu
@@ -50,13 +50,17 @@ class SleeveForwarder:
         self._label = peer_label(params.remote, params.remote_nickname)
         self._local = params.local_address[0]
         cipher = path.packets.cipher if params.features.get(CIPHER_FEATURE) == path.packets.cipher else ""
-        self._channel = path.packets.open_channel(params, self, cipher)
+        self.channel = path.packets.open_channel(params, self, cipher)
+        self.cipher = self.channel.cipher
+        # These effects of the link need no help from the forwarder.
+        self.send_control = events.send_control
+        self.set_remote, self.heartbeat_age = self.channel.set_remote, self.channel.heartbeat_age
         headers = (_IPV6_HEADER if ":" in params.remote_address[0] else _IPV4_HEADER) + _UDP_HEADER
-        self.mtu = PathMtu(headers + self._channel.overhead + FRAME_OVERHEAD + ETHERNET_HEADER, headers)
+        self.mtu = PathMtu(headers + self.channel.overhead + FRAME_OVERHEAD + ETHERNET_HEADER, headers)
         remote = params.remote_address if params.outbound else None
         self.link = SleeveLink(self, params.connection_uid, self.mtu, remote)
         if remote is not None:
-            self._channel.set_remote(remote)
+            self.channel.set_remote(remote)
         self._link_timer = LinkTimer(path.loop, self.link, self._apply_link_state, TIMING.round_deadline)
         # The path's limits, as last passed to the channel.
         self._limits: tuple[int, int, bool] | None = None
@@ -70,21 +74,12 @@ class SleeveForwarder:
         self._refused_at = -inf
 
     @property
-    def channel(self) -> PacketChannel:
-        """The link's channel, as the forwarding table refers to it."""
-        return self._channel
-
-    @property
     def counts(self) -> Mapping[str, int]:
         """Counters of this link's frames and datagrams, by name."""
-        return self._channel.counts
-
-    @property
-    def cipher(self) -> str:
-        return self._channel.cipher
+        return self.channel.counts
 
     def read_traffic(self) -> LinkTraffic:
-        counts = self._channel.counts
+        counts = self.channel.counts
         names = "bytes-in", "bytes-out", "datagrams-in", "datagrams-out", "frames-in", "frames-out"
         return LinkTraffic(*(counts.get(name, 0) for name in names))
 
@@ -93,36 +88,36 @@ class SleeveForwarder:
     def confirm(self) -> None:
         if self._stopped:
             return
-        self._channel.listen()
+        self.channel.listen()
         self._path.register(self)
-        self.link.confirm(self._path.now())
+        self.link.confirm(self._path.loop.time())
         self._link_timer.arm()
 
     def on_control_message(self, tag: int, payload: bytes) -> None:
         if self._stopped:
             return
-        self.link.on_control(tag, payload, self._path.now())
+        self.link.on_control(tag, payload, self._path.loop.time())
         self._apply_link_state()
 
     def on_selected(self) -> None:
         # Another data path may have failed because the path MTU has shrunk.
         if self.link.established and not self._stopped:
-            self.check_mtu(self._path.now())
+            self.check_mtu(self._path.loop.time())
 
     def accept_new_key(self, key: bytes) -> None:
         if self._old_key_timer is not None:
             self._old_key_timer.cancel()
         if not self._stopped:
-            self._channel.accept_new_key(key)
+            self.channel.accept_new_key(key)
 
     def send_with_new_key(self) -> None:
         if not self._stopped:
-            self._channel.send_with_new_key()
+            self.channel.send_with_new_key()
             self._sealed_before += self.count_encrypted_packets()
-            self._old_key_timer = self._path.loop.call_later(TIMING.previous_key_lifetime, self._channel.forget_key)
+            self._old_key_timer = self._path.loop.call_later(TIMING.previous_key_lifetime, self.channel.forget_key)
 
     def count_encrypted_packets(self) -> int:
-        counts = self._channel.counts
+        counts = self.channel.counts
         return counts.get("datagrams-out", 0) + counts.get("datagrams-in", 0) - self._sealed_before
 
     def stop(self) -> None:
@@ -137,7 +132,7 @@ class SleeveForwarder:
         self.link.stop()
         self._link_timer.stop()
         self._path.unregister(self)
-        self._channel.close()
+        self.channel.close()
 
     def accepts(self, source: PeerName, destination: PeerName) -> bool:
         return True
@@ -148,13 +143,13 @@ class SleeveForwarder:
 
     def attrs(self) -> Mapping[str, AttrValue]:
         attrs: dict[str, AttrValue] = {"name": "sleeve", "mtu": self.mtu.mtu}
-        if self._channel.encrypted:
+        if self.channel.encrypted:
             attrs["encrypted"] = True
         return attrs
 
     def send(self, source: PeerName, destination: PeerName, frame: bytes, broadcast: bool) -> None:
         """Send one frame; its DF flag and size choose the send path (docs/protocol/sleeve.md, "Oversize frames")."""
-        channel = self._channel
+        channel = self.channel
         if self._stopped or self.link.remote is None:
             for _ in split_run(frame):
                 channel.count_event("awaiting-contact")
@@ -175,12 +170,12 @@ class SleeveForwarder:
     def _send_fitting(self, source: PeerName, destination: PeerName, frame: bytes) -> None:
         header = parse_ipv4_header(frame)
         df = header is not None and (header.df or not self.link.fragments_pass)
-        self._channel.send(source, destination, frame, df=df)
+        self.channel.send(source, destination, frame, df=df)
 
     def _send_any_size(
         self, source: PeerName, destination: PeerName, frame: bytes, broadcast: bool, *, may_wait: bool
     ) -> None:
-        channel, mtu, size = self._channel, self.mtu.mtu, len(frame) - ETHERNET_HEADER
+        channel, mtu, size = self.channel, self.mtu.mtu, len(frame) - ETHERNET_HEADER
         if size <= mtu:
             self._send_fitting(source, destination, frame)
             return
@@ -207,14 +202,14 @@ class SleeveForwarder:
         else:
             for piece in fragment(frame, mtu):
                 channel.send(source, destination, piece, df=True)
-            self.link.on_frame_fragmented(self._path.now())
+            self.link.on_frame_fragmented(self._path.loop.time())
 
     def _await_check(self) -> bool:
         """Check a reduced path MTU before a frame is refused. Return whether the frame has to wait for the result.
 
         A sender caches an ICMP error for ten minutes, so none may report the size of a path that has healed.
         """
-        now = self._path.now()
+        now = self._path.loop.time()
         if self._oversize_timer is None and now - self._refused_at >= TIMING.oversize_holdoff:
             self.link.read_kernel_mtus(now)
             if self.mtu.reduced:
@@ -228,7 +223,7 @@ class SleeveForwarder:
         if self._oversize_timer is not None:
             self._oversize_timer.cancel()
         waiting, self._oversize, self._oversize_timer = self._oversize, [], None
-        self._refused_at = self._path.now()
+        self._refused_at = self._path.loop.time()
         for source, destination, frame, broadcast in waiting:
             self._send_any_size(source, destination, frame, broadcast, may_wait=False)
 
@@ -236,7 +231,7 @@ class SleeveForwarder:
         """Return an ICMP error to the frame's source, as if its destination had sent it."""
         if icmp_error is None:
             return
-        self._channel.count_event("too-big")
+        self.channel.count_event("too-big")
         ourself = self._path.ourself
         if source == ourself:
             self._path.sink.on_received(destination, source, icmp_error)
@@ -248,11 +243,8 @@ class SleeveForwarder:
 
     def send_special(self, frame: bytes, df: bool) -> None:
         if self.link.remote is not None:
-            self._bytes_accounted += self._channel.overhead + FRAME_OVERHEAD + len(frame)
-            self._channel.send_alone(self._path.ourself, self.peer, frame, df)
-
-    def send_control(self, tag: int, payload: bytes) -> None:
-        self._events.send_control(tag, payload)
+            self._bytes_accounted += self.channel.overhead + FRAME_OVERHEAD + len(frame)
+            self.channel.send_alone(self._path.ourself, self.peer, frame, df)
 
     def on_established(self) -> None:
         self._path.revision += 1
@@ -278,19 +270,13 @@ class SleeveForwarder:
     def on_mtu_verified(self, mtu: int) -> None:
         self._log_event("Effective MTU verified at %d", mtu)
 
-    def set_remote(self, remote: Address) -> None:
-        self._channel.set_remote(remote)
-
-    def heartbeat_age(self) -> float:
-        return self._channel.heartbeat_age()
-
     # --- calls from the data path's round ---
 
     def send_round_heartbeat(self, now: float) -> bool:
         """Send a heartbeat. Return whether the frames since the last round may have filled a large datagram."""
         self.link.on_heartbeat_round(now)
         self._link_timer.arm()
-        sent = self._channel.counts.get("bytes-out", 0)
+        sent = self.channel.counts.get("bytes-out", 0)
         in_use, self._bytes_accounted = sent - self._bytes_accounted > MIN_MTU, sent
         return in_use
 
@@ -303,18 +289,18 @@ class SleeveForwarder:
 
     def on_special_frame(self, source: PeerName, destination: PeerName, frame: bytes, sender: Address) -> None:
         if source != self.peer or destination != self._path.ourself or self._stopped:
-            self._channel.count_event("foreign-special")
+            self.channel.count_event("foreign-special")
             return
-        self.link.on_special_frame(frame, sender, self._path.now())
+        self.link.on_special_frame(frame, sender, self._path.loop.time())
         self._apply_link_state()
 
     def on_datagram_too_big(self, path_mtu: int) -> None:
         if not self._stopped:
-            self.link.read_kernel_mtus(self._path.now())
+            self.link.read_kernel_mtus(self._path.loop.time())
             self._apply_link_state()
 
     def on_malformed(self, error: DatagramError, sender: Address, number: int) -> None:
-        self._log_event("%s from %s (%d so far)", error, _format_address(sender), number)
+        self._log_event("%s from %s (%d so far)", error, address_text(sender), number)
 
     def on_send_status(self, reason: str | None) -> None:
         if reason is None:
@@ -323,7 +309,7 @@ class SleeveForwarder:
             self._log_event("cannot send (%s); still trying", reason.replace("-", " "))
 
     def _log_event(self, text: str, *values: object) -> None:
-        remote = "<awaiting contact>" if self.link.remote is None else _format_address(self.link.remote)
+        remote = "<awaiting contact>" if self.link.remote is None else address_text(self.link.remote)
         self._path.log.info("sleeve ->[%s|%s]: " + text, remote, self._label, *values)
 
     # --- after every event ---
@@ -333,7 +319,7 @@ class SleeveForwarder:
         if limits != self._limits:
             self._limits = limits
             self._path.revision += 1
-            self._channel.set_limits(*limits)
+            self.channel.set_limits(*limits)
         if self._oversize and not self.mtu.probing:
             self._release_oversize()
         self._link_timer.arm()
@@ -342,6 +328,8 @@ class SleeveForwarder:
 class SleeveDataPath:
     """All sleeve links (`mesh.overlay.interfaces.DataPath`)."""
 
+    # The receiver of arriving frames; `attach` sets it before the first connection.
+    sink: FrameSink
     name = "sleeve"
 
     def __init__(
@@ -351,7 +339,7 @@ class SleeveDataPath:
         self.ourself = topology.ourself
         self.log = log
         self.packets = packets
-        self._sink: FrameSink | None = None
+        self.table = packets.table
         self._links: dict[PeerName, SleeveForwarder] = {}
         # The sum of the counters of links that have ended.
         self.ended_counts: Counter[str] = Counter()
@@ -360,23 +348,14 @@ class SleeveDataPath:
         self._round_timer: asyncio.TimerHandle | None = None
 
     def attach(self, sink: FrameSink) -> None:
-        """Set the receiver of arriving frames."""
-        self._sink = sink
+        self.sink = sink
         self.packets.attach(sink)
         self._schedule_round()
-
-    @property
-    def sink(self) -> FrameSink:
-        assert self._sink is not None, "attach comes before the first connection"
-        return self._sink
 
     @property
     def counts(self) -> Counter[str]:
         """Counters that belong to no single link."""
         return self.packets.counts
-
-    def now(self) -> float:
-        return self.loop.time()
 
     def prepare(self, params: ConnectionParams, events: ForwarderEvents) -> SleeveForwarder:
         address = params.remote_address[0]
@@ -386,10 +365,6 @@ class SleeveDataPath:
 
     def features(self) -> Mapping[str, str]:
         return {CIPHER_FEATURE: self.packets.cipher} if self.packets.cipher else {}
-
-    @property
-    def table(self) -> ForwardingTable | None:
-        return self.packets.table
 
     def set_passwords(self, passwords: Sequence[bytes]) -> None:
         """Do nothing: sleeve uses only the session keys of its connections."""
@@ -427,7 +402,7 @@ class SleeveDataPath:
     def _run_round(self) -> None:
         """Send the heartbeats of all links and check their path MTUs, in one wake-up."""
         self._schedule_round()
-        now = self.now()
+        now = self.loop.time()
         idle = []
         for link in self.links():
             if link.send_round_heartbeat(now):
@@ -453,8 +428,3 @@ class SleeveDataPath:
         if self._links.get(forwarder.peer) is forwarder:
             del self._links[forwarder.peer]
             self.revision += 1
-
-
-def _format_address(address: Address) -> str:
-    host, port = address
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -7,6 +7,7 @@ flood of unknown frames delays no heartbeat. `datapath.py` and `mesh/overlay/for
 
 import asyncio
 import contextlib
+import itertools
 import os
 import socket
 import threading
@@ -52,9 +53,6 @@ def _enable_aegis() -> bool:
     """Pass the AEGIS-256 function of PyNaCl's libsodium to the C extension; returns whether the cipher can be used."""
     encrypt = _sodium.ffi.addressof(_sodium.lib, "crypto_aead_aegis256_encrypt")
     return bool(lib.core_enable_aegis(ffi.cast("aegis_function *", encrypt)))
-
-
-_AEGIS_WORKS = _enable_aegis()
 
 
 def _index_counters(names: Sequence[str]) -> dict[str, int]:
@@ -104,7 +102,7 @@ class NativeChannel:
 
     def __init__(self, path: "NativePath", params: ConnectionParams, events: ChannelEvents, cipher: str) -> None:
         self._path = path
-        self.serial = path.next_serial()
+        self.serial = next(path.serials)
         self.peer, key = params.remote, params.session_key
         secret, uid = ffi.NULL if key is None else key, params.connection_uid
         self.session = lib.session_new(path.core, self.serial, self.peer, uid, secret, params.outbound, cipher == AEGIS)
@@ -118,7 +116,7 @@ class NativeChannel:
         self.encrypted = key is not None
         self.cipher = "" if key is None else cipher or SECRETBOX
         self.overhead = PLAIN_OVERHEAD if key is None else SEALED_OVERHEAD
-        path.register(self)
+        path.channels[self.serial] = self
 
     @property
     def counts(self) -> Counter[str]:
@@ -183,7 +181,7 @@ class NativeChannel:
     def close(self) -> None:
         if self.session is not None:
             self._final_counts = self.counts - self._python_counts
-            self._path.unregister(self)
+            del self._path.channels[self.serial]
             lib.session_close(self._path.core, self.session)
             self.session = None
 
@@ -277,6 +275,7 @@ class NativePath:
     """The packet path in C (`sleeve.path.PacketPath`). Binds its UDP port; raises OSError if it is taken."""
 
     name = "native"
+    cipher = AEGIS if _enable_aegis() else ""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, ourself: PeerName, host: str, port: int) -> None:
         self._loop = loop
@@ -288,8 +287,8 @@ class NativePath:
         self.table = NativeTable(self)
         self._sink: FrameSink | None = None
         self._captured: Callable[[bytes], None] = lambda frame: None
-        self._channels: dict[int, NativeChannel] = {}
-        self._serial = 0
+        self.channels: dict[int, NativeChannel] = {}
+        self.serials = itertools.count(1)
         self._threads: list[threading.Thread] = []
         self._flush_scheduled = self._drain_scheduled = False
         self._handling_send_events = False
@@ -331,10 +330,6 @@ class NativePath:
     def open_port(self, descriptor: int) -> NativeTap:
         return NativeTap(self, self._loop, descriptor)
 
-    @property
-    def cipher(self) -> str:
-        return AEGIS if _AEGIS_WORKS else ""
-
     def open_channel(self, params: ConnectionParams, events: ChannelEvents, cipher: str) -> NativeChannel:
         return NativeChannel(self, params, events, cipher)
 
@@ -351,7 +346,7 @@ class NativePath:
         lib.core_stop(self.core)
         for thread in self._threads:
             thread.join()
-        for channel in list(self._channels.values()):
+        for channel in list(self.channels.values()):
             channel.close()
         self.python_counts = self.counts
         self.closed = True
@@ -361,16 +356,6 @@ class NativePath:
         lib.core_free(self.core)
 
     # --- calls from channels ---
-
-    def next_serial(self) -> int:
-        self._serial += 1
-        return self._serial
-
-    def register(self, channel: NativeChannel) -> None:
-        self._channels[channel.serial] = channel
-
-    def unregister(self, channel: NativeChannel) -> None:
-        self._channels.pop(channel.serial, None)
 
     def is_bound_to_any(self, v6: bool) -> bool:
         """Whether the socket of this family is bound to no particular address."""
@@ -443,7 +428,7 @@ class NativePath:
         frame = bytes(ffi.buffer(lib.ring_frame(record), record.length))
         copy = ffi.new("record *", record[0])
         lib.ring_done(self.core, ring)
-        channel = self._channels.get(copy.serial)
+        channel = self.channels.get(copy.serial)
         if copy.kind == lib.CAPTURED:
             self._captured(frame)
         elif channel is not None and copy.kind != lib.RECEIVED:

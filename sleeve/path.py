@@ -20,8 +20,6 @@ SECRETBOX = "xsalsa20-poly1305"
 
 
 class ChannelEvents(Protocol):
-    """Events of a channel."""
-
     def on_special_frame(self, source: PeerName, destination: PeerName, frame: bytes, sender: Address) -> None:
         """A special frame arrived. With encryption it is authenticated; the peer names in it are unchecked.
 

@@ -43,7 +43,6 @@ class TapPort:
         self._batch_done: Callable[[], None] = lambda: None
 
     def start(self, captured: Callable[[bytes], None], batch_done: Callable[[], None]) -> None:
-        """Begin to read."""
         self._captured = captured
         self._batch_done = batch_done
         self.resume()

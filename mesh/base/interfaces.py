@@ -60,7 +60,7 @@ class OverlayConnection(Protocol):
         """Mesh message 1, 2, 3 or 7 arrived. `payload` is everything after the tag, unchecked."""
 
     def accept_new_key(self, key: bytes) -> None:
-        """Rekeying: accept frames with this new session key, but do not encrypt with it before `use_key`."""
+        """Rekeying: accept frames with this new session key, but do not encrypt with it before `send_with_new_key`."""
 
     def send_with_new_key(self) -> None:
         """The peer encrypts its control messages with the new key: encrypt frames with it from now on."""
@@ -72,7 +72,7 @@ class OverlayConnection(Protocol):
         """The connection ended: release its resources."""
 
     def attrs(self) -> Mapping[str, AttrValue]:
-        """For status: `name` of the chosen overlay (or `none`), `mtu`, and `encrypted` if True."""
+        """For status: `name` of the chosen overlay (or `none`), `mtu`, and `encrypted` if True. More may follow."""
 
 
 class Overlay(Protocol):

@@ -17,8 +17,6 @@ _GROUP = re.compile(r"[ \t]*([0-9a-fA-F]{1,2})")
 
 
 class InvalidPeerNameError(ValueError):
-    """The text is not a peer name."""
-
     def __init__(self, text: str) -> None:
         super().__init__(f'invalid peer name format: "{text}"')
 
@@ -69,3 +67,9 @@ def peer_name_to_bytes(name: PeerName) -> bytes:
 def peer_label(name: PeerName, nickname: str) -> str:
     """`NAME(NICK)`, as logs and status show a peer."""
     return f"{format_peer_name(name)}({nickname})"
+
+
+def address_text(address: tuple[str, int]) -> str:
+    """`ip:port`, with brackets around IPv6."""
+    host, port = address
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -55,8 +55,6 @@ class GossipChannel:
 
 
 class Channels:
-    """All gossip channels of this node."""
-
     def __init__(self, router: LocalRouter, topology_gossip: TopologyGossip, context: Context) -> None:
         self._router, self._ourself = router, router.config.name
         self._topology_gossip = topology_gossip

@@ -14,7 +14,7 @@ Source: docs/protocol/gossip.md, "Overlay control".
 """
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
 
@@ -70,23 +70,42 @@ def choose_best(slots: Sequence[Slot]) -> int | None:
 class _SlotEvents:
     """Receives a forwarder's events for its slot (`mesh.overlay.interfaces.ForwarderEvents`)."""
 
-    __slots__ = ("_connection", "_index")
-
     def __init__(self, connection: "DataPathConnection", index: int) -> None:
         self._connection = connection
         self._index = index
+        self._slot = connection.slots[index]
 
     def on_established(self) -> None:
-        self._connection.on_slot_established(self._index)
+        if not self._connection.stopped and self._slot.forwarder is not None:
+            self._slot.established = True
+            self._connection.update_choice()
+            self._connection.events.on_established()
 
     def on_failed(self, error: Exception) -> None:
-        self._connection.on_slot_failed(self._index, error)
+        slot = self._slot
+        if self._connection.stopped or slot.forwarder is None:
+            return
+        self._connection.log_event(f"{slot.name} {error}")
+        forwarder, slot.forwarder = slot.forwarder, None
+        slot.problem = str(error)
+        forwarder.stop()
+        self._connection.update_choice()
 
     def on_health_changed(self, health: bool) -> None:
-        self._connection.on_slot_health(self._index, health)
+        slot = self._slot
+        if not self._connection.stopped and slot.on_hold == health:
+            slot.on_hold = not health
+            if not health and slot.forwarder is not None and slot.name != "fastdp":
+                # fastdp logs this itself.
+                self._connection.log_event(f"{slot.name} {slot.forwarder.reason}")
+            self._connection.update_choice()
 
     def send_control(self, tag: int, payload: bytes) -> None:
-        self._connection.send_control(self._index, tag, payload)
+        """Send a private control message in the form that this peer understands."""
+        if not self._connection.legacy:
+            tag, payload = CONTROL_TAG, bytes((self._index, tag)) + payload
+        if not self._connection.stopped:
+            self._connection.events.send_control(tag, payload)
 
 
 class DataPathConnection:
@@ -94,22 +113,22 @@ class DataPathConnection:
 
     def __init__(self, selection: "DataPathSelection", params: ConnectionParams, events: ConnectionEvents) -> None:
         self._selection = selection
-        self._events = events
+        self.events = events
         self.remote = params.remote
         self.label = peer_label(params.remote, params.remote_nickname)
-        self._legacy = OVERLAYS_FEATURE not in params.features
-        self._stopped = False
+        self.legacy = OVERLAYS_FEATURE not in params.features
+        self.stopped = False
         self._confirmed = False
         self._best: int | None = None
         self._logged_choice: str | None = None
-        names = ["sleeve"] if self._legacy else find_common_overlays(selection.names, params.features[OVERLAYS_FEATURE])
+        names = ["sleeve"] if self.legacy else find_common_overlays(selection.names, params.features[OVERLAYS_FEATURE])
         self.slots: list[Slot] = [Slot(name, None) for name in names]
         for index, name in enumerate(names):
             try:
                 self.slots[index].forwarder = selection.find_path(name).prepare(params, _SlotEvents(self, index))
             except OverlayError as error:
                 self.slots[index].problem = str(error)
-                selection.log.info("overlay_switch ->[%s] %s %s", self.label, name, error)
+                self.log_event(f"{name} {error}")
         if all(slot.forwarder is None for slot in self.slots):
             raise OverlayError(f"no working forwarders to {self.label}")
         self._best = choose_best(self.slots)
@@ -122,18 +141,17 @@ class DataPathConnection:
     # --- calls from the mesh ---
 
     def confirm(self) -> None:
-        if self._stopped:
+        if self.stopped:
             return
         self._confirmed = True
         self._selection.register(self)
-        for slot in self.slots:
-            if slot.forwarder is not None:
-                slot.forwarder.confirm()
+        for forwarder in self._list_forwarders():
+            forwarder.confirm()
 
     def on_control_message(self, tag: int, payload: bytes) -> None:
-        if self._stopped or not self._confirmed:
+        if self.stopped or not self._confirmed:
             return
-        if self._legacy:
+        if self.legacy:
             if tag in LEGACY_TAGS and self.slots[0].forwarder is not None:
                 self.slots[0].forwarder.on_control_message(tag, payload)
             return
@@ -155,13 +173,13 @@ class DataPathConnection:
     def count_encrypted_packets(self) -> int:
         return max((forwarder.count_encrypted_packets() for forwarder in self._list_forwarders()), default=0)
 
-    def _list_forwarders(self) -> list[Forwarder]:
-        return [slot.forwarder for slot in self.slots if slot.forwarder is not None]
+    def _list_forwarders(self) -> Iterator[Forwarder]:
+        return (slot.forwarder for slot in self.slots if slot.forwarder is not None)
 
     def stop(self) -> None:
-        if self._stopped:
+        if self.stopped:
             return
-        self._stopped = True
+        self.stopped = True
         self._selection.unregister(self)
         for slot in self.slots:
             if slot.forwarder is not None:
@@ -187,50 +205,14 @@ class DataPathConnection:
         reason = slot.problem if slot.forwarder is None else slot.forwarder.reason
         return f"no {preferred}: {reason}" if reason else ""
 
-    # --- events of forwarders ---
+    # --- calls from slots ---
 
-    def on_slot_established(self, index: int) -> None:
-        slot = self.slots[index]
-        if self._stopped or slot.forwarder is None:
-            return
-        slot.established = True
-        self._update_choice()
-        self._events.on_established()
-
-    def on_slot_failed(self, index: int, error: Exception) -> None:
-        slot = self.slots[index]
-        if self._stopped or slot.forwarder is None:
-            return
-        self._selection.log.info("overlay_switch ->[%s] %s %s", self.label, slot.name, error)
-        forwarder, slot.forwarder = slot.forwarder, None
-        slot.problem = str(error)
-        forwarder.stop()
-        self._update_choice()
-
-    def on_slot_health(self, index: int, health: bool) -> None:
-        if not self._stopped and self.slots[index].on_hold == health:
-            slot = self.slots[index]
-            slot.on_hold = not health
-            if not health and slot.forwarder is not None and slot.name != "fastdp":
-                # fastdp logs this itself.
-                self._selection.log.info("overlay_switch ->[%s] %s %s", self.label, slot.name, slot.forwarder.reason)
-            self._update_choice()
-
-    def send_control(self, index: int, tag: int, payload: bytes) -> None:
-        """Send a private control message in the form that this peer understands."""
-        if self._stopped:
-            return
-        if self._legacy:
-            self._events.send_control(tag, payload)
-        else:
-            self._events.send_control(CONTROL_TAG, bytes((index, tag)) + payload)
-
-    def _update_choice(self) -> None:
+    def update_choice(self) -> None:
         best = choose_best(self.slots)
         if best is None:
             self._best = None
             self._selection.on_changed()
-            self._events.on_failed(OverlayError(f"no working forwarders to {self.label}"))
+            self.events.on_failed(OverlayError(f"no working forwarders to {self.label}"))
             return
         slot = self.slots[best]
         if best != self._best:
@@ -240,7 +222,10 @@ class DataPathConnection:
                 slot.forwarder.on_selected()
         if slot.established and slot.name != self._logged_choice:
             self._logged_choice = slot.name
-            self._selection.log.info("overlay_switch ->[%s] using %s", self.label, slot.name)
+            self.log_event(f"using {slot.name}")
+
+    def log_event(self, text: str) -> None:
+        self._selection.log.info("overlay_switch ->[%s] %s", self.label, text)
 
     # --- calls from the frame router ---
 
@@ -270,15 +255,12 @@ class DataPathSelection:
     ) -> None:
         self.log = log
         self._paths = {path.name: path for path in paths}
-        self._peer_gone = peer_gone
+        self.names = list(self._paths)
+        self.on_peer_removed = peer_gone
         self.unavailable_reason = unavailable_reason
         self._connections: dict[PeerName, DataPathConnection] = {}
         # Called when frames may have to take another route.
         self.on_changed: Callable[[], None] = lambda: None
-
-    @property
-    def names(self) -> list[str]:
-        return list(self._paths)
 
     def find_path(self, name: str) -> DataPath:
         """Return the data path with this name. Raises OverlayError if we have none."""
@@ -298,9 +280,6 @@ class DataPathSelection:
     def on_routes_changed(self) -> None:
         self.on_changed()
 
-    def on_peer_removed(self, name: PeerName) -> None:
-        self._peer_gone(name)
-
     def diagnostics(self) -> Mapping[str, object]:
         """Return the report's `OverlayDiagnostics`. Only its keys remain from Weave Net; see `DataPath.report`."""
         return dict.fromkeys(self._paths)
@@ -316,5 +295,4 @@ class DataPathSelection:
             self.on_changed()
 
     def find_connection(self, hop: PeerName) -> DataPathConnection | None:
-        """Return the connection to a neighbour."""
         return self._connections.get(hop)

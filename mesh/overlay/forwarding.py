@@ -15,10 +15,10 @@ cannot be distinguished from it. Source: docs/protocol/sleeve.md, "Forwarding".
 import logging
 from collections import Counter
 from collections.abc import Callable
-from typing import Protocol
 
 from mesh.base.names import PeerName, format_peer_name, peer_label
 from mesh.base.rate_limit import TokenBucket
+from mesh.overlay.datapath_selection import DataPathConnection
 from mesh.overlay.frames import ETHERNET_HEADER, is_special, split_run
 from mesh.overlay.interfaces import BridgePort, ForwardingTopology
 from mesh.overlay.mac import LearnResult, MacTable
@@ -26,12 +26,6 @@ from mesh.overlay.table import TableWriter
 
 _STP = b"\x01\x80\xc2\x00\x00\x00"
 _GROUP = 0x01
-
-
-class LinkSender(Protocol):
-    """A working link to a neighbour."""
-
-    def send(self, source: PeerName, destination: PeerName, frame: bytes, broadcast: bool) -> None: ...
 
 
 class FrameRouter:
@@ -46,7 +40,7 @@ class FrameRouter:
         self,
         topology: ForwardingTopology,
         bridge: BridgePort,
-        link: Callable[[PeerName], LinkSender | None],
+        link: Callable[[PeerName], DataPathConnection | None],
         *,
         clock: Callable[[], float],
         log: logging.Logger,

@@ -1,14 +1,14 @@
 """The interfaces between the frame router, the data paths, the topology and the local bridge.
 
 The data path selection asks each `DataPath` for a `Forwarder` for every connection. Data paths pass frames to the frame
-router (`FrameSink`), which asks the `Topology` for the next hop and a forwarder to send.
+router (`FrameSink`), which asks the `ForwardingTopology` for the next hop and a forwarder to send.
 Source: docs/protocol/sleeve.md, "Forwarding"; docs/protocol/gossip.md, "Overlay control".
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple, Protocol, runtime_checkable
 
-from mesh.base.interfaces import AttrValue, ConnectionParams
+from mesh.base.interfaces import ConnectionEvents, ConnectionParams, OverlayConnection
 from mesh.base.names import PeerName
 
 
@@ -40,19 +40,11 @@ class ForwardingTopology(Protocol):
         """Return a peer's short id, or None if it has none."""
 
 
-class ForwarderEvents(Protocol):
-    """The events of a forwarder. They may come at any time, also after `stop`."""
-
-    def on_established(self) -> None: ...
-
-    def on_failed(self, error: Exception) -> None:
-        """The forwarder has failed permanently on this connection."""
+class ForwarderEvents(ConnectionEvents, Protocol):
+    """A forwarder's events. A failure ends only its data path, and control messages go to the peer's forwarder."""
 
     def on_health_changed(self, health: bool) -> None:
         """False puts the forwarder on hold, and True releases it."""
-
-    def send_control(self, tag: int, payload: bytes) -> None:
-        """Send the private control message `tag` to the peer's forwarder of the same data path."""
 
 
 class LinkTraffic(NamedTuple):
@@ -69,8 +61,8 @@ class LinkTraffic(NamedTuple):
         return LinkTraffic(*map(sum, zip(self, other, strict=True)))
 
 
-class Forwarder(Protocol):
-    """One data path on one connection."""
+class Forwarder(OverlayConnection, Protocol):
+    """One data path on one connection. Its control messages are private to the data path; it ignores unknown tags."""
 
     @property
     def peer(self) -> PeerName: ...
@@ -81,30 +73,11 @@ class Forwarder(Protocol):
 
     def read_traffic(self) -> LinkTraffic: ...
 
-    def confirm(self) -> None: ...
-
-    def on_control_message(self, tag: int, payload: bytes) -> None:
-        """Handle a private control message from the peer's forwarder. It is unchecked; ignore unknown tags."""
-
-    def accept_new_key(self, key: bytes) -> None:
-        """Begin rekeying: also accept packets under this key (`mesh.base.interfaces.OverlayConnection`)."""
-
-    def send_with_new_key(self) -> None:
-        """Encrypt with the new key from now on."""
-
-    def count_encrypted_packets(self) -> int:
-        """Return the number of packets under the current key, in both directions."""
-
-    def stop(self) -> None: ...
-
     def accepts(self, source: PeerName, destination: PeerName) -> bool:
         """Return whether a frame between these two peers can be carried. fastdp needs short ids for both."""
 
     def send(self, source: PeerName, destination: PeerName, frame: bytes, broadcast: bool) -> None:
         """Send a frame or a `Run` that `source` captured over this link, towards `destination`. Never raises."""
-
-    def attrs(self) -> Mapping[str, AttrValue]:
-        """Return `name`, `mtu`, and `encrypted` if it is True. Further keys may follow."""
 
     @property
     def reason(self) -> str:
@@ -213,7 +186,7 @@ class ForwardingTable(Protocol):
         """Replace all routes. Return the neighbours whose frames are accepted directly, whatever their `upstream`."""
 
     def set_flood_hops(self, source: PeerName, hops: Mapping[PeerName, Forwarder]) -> None:
-        """Set the next hops for floods of `source`. The next `routes` may remove them."""
+        """Set the next hops for floods of `source`. The next `set_routes` may remove them."""
 
 
 @runtime_checkable

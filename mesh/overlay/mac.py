@@ -129,7 +129,6 @@ class MacTable:
         self.evicted += 1
 
     def forget_peer(self, peer: PeerName) -> None:
-        """Remove all addresses of a peer."""
         for mac in self._by_peer.pop(peer, {}):
             del self._addresses[mac]
             self._changed(mac, None)

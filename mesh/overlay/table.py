@@ -6,18 +6,10 @@ able to work without the router. Source: docs/protocol/topology.md, "Routes".
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Protocol
 
 from mesh.base.names import PeerName
+from mesh.overlay.datapath_selection import DataPathConnection
 from mesh.overlay.interfaces import Forwarder, ForwardingTable, ForwardingTopology, KernelForwardingTable, PeerRoute
-
-
-class NeighbourLink(Protocol):
-    """A link to a neighbour."""
-
-    @property
-    def forwarder(self) -> Forwarder | None:
-        """The data path in use, or None. It may refuse some frames."""
 
 
 class TableWriter:
@@ -26,7 +18,7 @@ class TableWriter:
     def __init__(
         self,
         topology: ForwardingTopology,
-        link: Callable[[PeerName], NeighbourLink | None],
+        link: Callable[[PeerName], DataPathConnection | None],
         table: ForwardingTable,
         later: Callable[[Callable[[], None]], object],
         *,

@@ -164,7 +164,6 @@ class ConnectionMaker:
                 target.silent_since, target.quiet, target.failures = None, False, 0
 
     def on_connected(self, connection: Connection) -> None:
-        """A connection joined the mesh."""
         self._redial_until.pop(connection.address, None)
         self._lost.pop(self._listening_address(connection), None)
         if (target := self._target_of(connection)) is not None:

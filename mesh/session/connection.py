@@ -24,7 +24,7 @@ from mesh.base.config import MAX_PROTOCOL_VERSION
 from mesh.base.context import Context
 from mesh.base.errors import DowngradeError, MeshError, NameCollisionError, PeerTimeoutError, SlowPeerError
 from mesh.base.interfaces import OverlayConnection
-from mesh.base.names import PeerName, peer_label
+from mesh.base.names import PeerName, address_text, peer_label
 from mesh.base.timers import Timer
 from mesh.session.features import Features
 from mesh.session.handshake import FrameCodec, Handshake, HandshakeResult, MessageCodec
@@ -378,9 +378,3 @@ class Connection:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-
-
-def address_text(address: tuple[str, int]) -> str:
-    """`ip:port`, with brackets around IPv6."""
-    host, port = address
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -36,28 +36,19 @@ class Features(NamedTuple):
     raw: Mapping[str, str]
 
 
-def build_features(
-    *,
-    name: PeerName,
-    nickname: str,
-    uid: int,
-    conn_id: int,
-    short_id: int | None,
-    trusted: bool,
-    extra: Mapping[str, str],
-) -> dict[str, str]:
-    """The map that we send."""
+def build_features(ours: Features) -> dict[str, str]:
+    """The map that we send. `ours.raw` has the keys that are added to the standard ones."""
     features = {
         "PeerNameFlavour": FLAVOUR,
-        "Name": format_peer_name(name),
-        "NickName": nickname,
-        "UID": str(uid),
-        "ConnID": str(conn_id),
-        "Trusted": "true" if trusted else "false",
-        **extra,
+        "Name": format_peer_name(ours.name),
+        "NickName": ours.nickname,
+        "UID": str(ours.uid),
+        "ConnID": str(ours.conn_id),
+        "Trusted": "true" if ours.trusted else "false",
+        **ours.raw,
     }
-    if short_id is not None:
-        features["ShortID"] = str(short_id)
+    if ours.short_id is not None:
+        features["ShortID"] = str(ours.short_id)
     return features
 
 
@@ -85,7 +76,6 @@ def parse_features(raw: Mapping[str, str]) -> Features:
 
 
 def has_extension(features: Features, extension: str) -> bool:
-    """Whether the peer advertised this extension."""
     return extension in features.raw.get(EXTENSIONS_FEATURE, "").split(" ")
 
 

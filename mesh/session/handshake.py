@@ -6,10 +6,9 @@ first encrypted message is read before ours is sent, since it shows which passwo
 Source: docs/protocol/handshake.md.
 """
 
-from collections.abc import Mapping, Sequence
-from enum import Enum, auto
+from collections.abc import Callable, Mapping, Sequence
 from math import inf
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from mesh import gob
 from mesh.base.config import MAX_PROTOCOL_VERSION
@@ -30,16 +29,6 @@ MAX_HANDSHAKE_BYTES = 64 << 10
 MAX_PROOF_BYTES = 1 << 20
 # The feature that repeats the header's two versions encrypted, so that a downgrade attack is detected.
 VERSIONS_FEATURE = "ProtocolVersions"
-
-
-class MessageCodec(Protocol):
-    """Encodes and decodes the messages of one connection."""
-
-    def feed(self, data: bytes) -> list[bytes]:
-        """The messages that are complete now. Raises ProtocolError."""
-
-    def encode(self, plaintext: bytes) -> bytes:
-        """One message, ready to send. Raises ProtocolError above the size limit."""
 
 
 class FrameCodec:
@@ -138,6 +127,9 @@ def take_gob_message(buffer: bytearray, limit: int = MAX_MESSAGE_BYTES) -> bytes
     return message
 
 
+MessageCodec = FrameCodec | GobStreamCodec
+
+
 class HandshakeResult(NamedTuple):
     """A completed handshake. `leftover` holds the bytes received after it, for `codec.feed`."""
 
@@ -151,15 +143,6 @@ class HandshakeResult(NamedTuple):
 
     def __repr__(self) -> str:
         return f"HandshakeResult(version={self.version}, peer={self.features.name:012x})"
-
-
-class _Stage(Enum):
-    HEADER = auto()
-    FLAG = auto()
-    KEY = auto()
-    FEATURES = auto()
-    V1_FEATURES = auto()
-    DONE = auto()
 
 
 class Handshake:
@@ -193,15 +176,14 @@ class Handshake:
         self._outbound = outbound
         self._conn_id = conn_id
         self._uid_bound = uid_bound
-        self._features = build_features(
-            name=name, nickname=nickname, uid=uid, conn_id=conn_id, short_id=short_id, trusted=trusted, extra=extra
-        )
+        self._features = build_features(Features(name, nickname, uid, conn_id, short_id, trusted, extra))
         self._passwords = tuple(password for password in passwords if password)
         self._min_version = min_version
         self._max_version = max_version
         self._keys = KeyPair(key_seed) if self._passwords else None
         self._optional = optional and self._keys is not None
-        self._stage = _Stage.HEADER
+        # The current stage, as the method that advances it. That returns False if it needs more bytes.
+        self._stage: Callable[[Handshake], bool] = Handshake._on_header
         self._buffer = bytearray()
         self._output: list[bytes] = []
         self._definitions = b""
@@ -220,7 +202,7 @@ class Handshake:
     @property
     def header_received(self) -> bool:
         """Whether the peer's header has arrived; the handshake's deadline starts then."""
-        return self._stage is not _Stage.HEADER
+        return self._stage is not Handshake._on_header
 
     def start(self, now: float) -> bytes:
         """The first bytes to send."""
@@ -231,7 +213,7 @@ class Handshake:
         """Process bytes of the peer; returns bytes to send. After a ProtocolError the handshake is over."""
         self._now = now
         self._buffer += data
-        while self.result is None and self._advance_stage():
+        while self.result is None and self._stage(self):
             pass
         return self.take_output()
 
@@ -250,7 +232,7 @@ class Handshake:
 
     def closed_early(self, error: str) -> ProtocolError:
         """The error to report when the peer closed the stream during the handshake."""
-        if self._stage is not _Stage.HEADER:
+        if self.header_received:
             return ProtocolError(error)
         if not self._buffer:
             return ProtocolError(f"failed to receive remote protocol header: {error}")
@@ -269,21 +251,6 @@ class Handshake:
         taken = bytes(self._buffer[:size])
         del self._buffer[:size]
         return taken
-
-    def _advance_stage(self) -> bool:
-        """Advance by one stage; False if more bytes are needed."""
-        match self._stage:
-            case _Stage.HEADER:
-                return self._on_header()
-            case _Stage.FLAG:
-                return self._on_flag()
-            case _Stage.KEY:
-                return self._on_key()
-            case _Stage.FEATURES:
-                return self._on_features()
-            case _Stage.V1_FEATURES:
-                return self._on_v1_features()
-        return False
 
     def _on_header(self) -> bool:
         header = self._take_bytes(HEADER_SIZE)
@@ -304,10 +271,10 @@ class Handshake:
         self._round_trip = self._now - self._started_at
         self._their_versions = f"{their_min} {their_max}"
         if version == 1:
-            self._stage = _Stage.V1_FEATURES
+            self._stage = Handshake._on_v1_features
             self._send_v1_features()
         else:
-            self._stage = _Stage.FLAG
+            self._stage = Handshake._on_flag
             if not self._optional:
                 self._send_flag()
             elif self._outbound:
@@ -330,24 +297,24 @@ class Handshake:
             self.deadline = None
             self._keys = None if flag == b"\0" else self._keys
             self._send_flag()
-        if flag == b"\0":
-            if self._keys is not None:
-                raise ProtocolError("password specified, but peer requested an unencrypted connection")
-            self._stage = _Stage.FEATURES
-        elif flag == b"\1":
-            if self._keys is None:
-                raise ProtocolError("no password specificed, but peer requested an encrypted connection")
-            self._stage = _Stage.KEY
-        else:
+        if flag not in (b"\0", b"\1"):
             raise ProtocolError(f"Bad encryption flag {flag[0]}")
+        self._check_encryption(requested=flag == b"\1")
+        self._stage = Handshake._on_features if self._keys is None else Handshake._on_key
         return True
+
+    def _check_encryption(self, *, requested: bool) -> None:
+        if not requested and self._keys is not None:
+            raise ProtocolError("password specified, but peer requested an unencrypted connection")
+        if requested and self._keys is None:
+            raise ProtocolError("no password specificed, but peer requested an encrypted connection")
 
     def _on_key(self) -> bool:
         public = self._take_bytes(KEY_SIZE)
         if public is None:
             return False
         self._derive_keys(public)
-        self._stage = _Stage.FEATURES
+        self._stage = Handshake._on_features
         if len(self._session_keys) == 1:
             self._use_key(self._session_keys[0])
             self._send_or_wait()
@@ -433,10 +400,7 @@ class Handshake:
         raw: dict[str, str] = gob.decode(self._definitions, FEATURE_MAP)
         public = raw.get("PublicKey")
         features = parse_features({key: raw[key] for key in V1_KEYS if key in raw})
-        if public is None and self._keys is not None:
-            raise ProtocolError("password specified, but peer requested an unencrypted connection")
-        if public is not None and self._keys is None:
-            raise ProtocolError("no password specificed, but peer requested an encrypted connection")
+        self._check_encryption(requested=public is not None)
         sealer = opener = None
         if public is not None:
             self._derive_keys(_parse_public_key(public))
@@ -446,20 +410,14 @@ class Handshake:
         self._complete_handshake(features, GobStreamCodec(sealer, opener))
         return True
 
-    def _password_used(self) -> bytes:
-        """Which of our passwords the peer has; empty without encryption."""
-        if self._session_key is None:
-            return b""
-        return self._passwords[self._session_keys.index(self._session_key)]
-
     def _complete_handshake(self, features: Features, codec: MessageCodec) -> None:
-        self._stage = _Stage.DONE
+        key = self._session_key
         self.result = HandshakeResult(
             version=self.version,
             features=features,
             connection_uid=self._conn_id ^ features.conn_id,
-            session_key=self._session_key,
-            password=self._password_used(),
+            session_key=key,
+            password=b"" if key is None else self._passwords[self._session_keys.index(key)],
             codec=codec,
             leftover=bytes(self._buffer),
         )

@@ -48,7 +48,6 @@ class Outbox:
             self._enforce_total_limit()
 
     def add_full_state(self, channel: str) -> None:
-        """Queue the channel's full state."""
         self.gossip[channel] = PendingGossip(full_state=True)
 
     def add_broadcast(self, channel: str, source: PeerName, message: bytes) -> None:

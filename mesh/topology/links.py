@@ -65,7 +65,6 @@ class PackedLinks(Mapping[PeerName, ListedLink]):
             raise KeyError(name) from None
 
     def link_at(self, index: int) -> ListedLink:
-        """The link at this index of the list."""
         match = _LINK.match(self._raw, self._offsets[index])
         assert match is not None, "pack_links matched a link at this offset"
         return ListedLink(self._names[index], match[4].decode(), *FLAGS[match[5]])

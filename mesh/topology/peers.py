@@ -13,20 +13,10 @@ from typing import NamedTuple
 
 from mesh.base.config import LIMITS, Limits
 from mesh.base.names import PeerName
+from mesh.topology import wire
 from mesh.topology.links import ListedLink, pending_ends
 from mesh.topology.short_ids import ShortIds
-from mesh.topology.wire import (
-    DecodedEntry,
-    EncodedEntry,
-    count_links,
-    decode_entry,
-    decode_stream,
-    encode_entry,
-    encode_messages,
-    encode_stream,
-    encode_summary,
-    split_entries,
-)
+from mesh.topology.wire import DecodedEntry, EncodedEntry
 
 _FINGERPRINT = struct.Struct(">QQQI")
 _MASK = (1 << 64) - 1
@@ -68,7 +58,6 @@ class PeerEntry:
     def with_changes(
         self, *, version: int, short_id: int | None = None, links: Mapping[PeerName, ListedLink] | None = None
     ) -> "PeerEntry":
-        """A copy with another version, short id or links."""
         short_id, has_short_id = (self.short_id, self.has_short_id) if short_id is None else (short_id, True)
         links = self.links if links is None else links
         return PeerEntry(self.name, self.nickname, self.uid, version, short_id, has_short_id, links)
@@ -84,14 +73,14 @@ class PeerEntry:
     def pair(self) -> EncodedEntry:
         """The entry's bytes in our own encoding."""
         if self._pair is None:
-            self._pair = encode_entry(self._describe_with(self.links))
+            self._pair = wire.encode_entry(self._describe_with(self.links))
         return self._pair
 
     @property
     def summary(self) -> bytes:
         """The entry's bytes without its links, which identify it."""
         if self._summary is None:
-            self._summary = encode_summary(self._describe_with({})) if self._pair is None else self._pair.summary
+            self._summary = wire.encode_summary(self._describe_with({})) if self._pair is None else self._pair.summary
         return self._summary
 
     def _describe_with(self, links: Mapping[PeerName, ListedLink]) -> DecodedEntry:
@@ -100,7 +89,7 @@ class PeerEntry:
     @property
     def messages(self) -> bytes:
         """The entry as gob messages, to follow our type definitions."""
-        return encode_messages(self.pair)
+        return wire.encode_messages(self.pair)
 
     @property
     def fingerprint(self) -> int:
@@ -256,15 +245,15 @@ class Topology:
 
     def merge(self, data: bytes) -> TopologyMerge:
         """Merge an update. Raises GobError and changes nothing if it is malformed."""
-        split = split_entries(data, self._names_by_summary)
+        split = wire.split_entries(data, self._names_by_summary)
         if split is None:
-            peers = decode_stream(data)
+            peers = wire.decode_stream(data)
             entries = [_make_entry(peer) for peer in peers if len(peer.links) <= self._limits.links]
             self.refused += len(peers) - len(entries)
             described = {entry.name for entry in entries}
         else:
             # Twice the limit of known peers: a mesh in which all peers changed their names can still be read.
-            pairs = [pair for pair in split.unknown if count_links(pair) <= self._limits.links]
+            pairs = [pair for pair in split.unknown if wire.count_links(pair) <= self._limits.links]
             pairs = pairs[: 2 * self._limits.peers]
             self.refused += len(split.unknown) - len(pairs)
             entries = [self._decode_entry(pair) for pair in pairs]
@@ -279,22 +268,19 @@ class Topology:
 
         Only entries that differ are decoded. Raises GobError.
         """
-        split = split_entries(data, self._names_by_summary)
+        split = wire.split_entries(data, self._names_by_summary)
         if split is None:
             return None
-        differing = {decode_entry(pair).name for pair in split.unknown}
+        differing = {wire.decode_entry(pair).name for pair in split.unknown}
         if len(differing.union(split.known)) < sum(1 for entry in self._peers.values() if entry.uid):
             return None
         return not differing
 
     def _decode_entry(self, pair: EncodedEntry) -> PeerEntry:
-        if self._cache is not None:
-            cached = self._cache.get(pair)
-            if cached is not None:
-                return cached
-        entry = _make_entry(decode_entry(pair))
-        if self._cache is not None:
-            self._cache[pair] = entry
+        if self._cache is None:
+            return _make_entry(wire.decode_entry(pair))
+        if (entry := self._cache.get(pair)) is None:
+            entry = self._cache[pair] = _make_entry(wire.decode_entry(pair))
         return entry
 
     def _apply_entries(self, entries: list[PeerEntry]) -> tuple[set[PeerName], bool]:
@@ -398,7 +384,7 @@ class Topology:
 
     def encode(self, names: Iterable[PeerName]) -> bytes:
         """The current entries of these peers as one update; unknown peers are skipped."""
-        return encode_stream(self._entry_messages(names))
+        return wire.encode_stream(self._entry_messages(names))
 
     def encode_chunks(self, names: Iterable[PeerName], limit: int) -> Iterator[bytes]:
         """Like `encode`, in updates of about `limit` bytes."""
@@ -406,12 +392,12 @@ class Topology:
         size = 0
         for message in self._entry_messages(names):
             if chunk and size + len(message) > limit:
-                yield encode_stream(chunk)
+                yield wire.encode_stream(chunk)
                 chunk, size = [], 0
             chunk.append(message)
             size += len(message)
         if chunk:
-            yield encode_stream(chunk)
+            yield wire.encode_stream(chunk)
 
     def encode_full(self, limit: int) -> Iterator[bytes]:
         """All entries, breadth-first from ourselves, so that every chunk leaves its peers reachable at the receiver."""
@@ -420,10 +406,7 @@ class Topology:
         return self.encode_chunks(order, limit)
 
     def _entry_messages(self, names: Iterable[PeerName]) -> Iterator[bytes]:
-        for name in names:
-            entry = self._peers.get(name)
-            if entry is not None:
-                yield entry.messages
+        return (entry.messages for entry in map(self._peers.get, names) if entry is not None)
 
     def _walk_breadth_first(self, *start: PeerName) -> Iterator[PeerName]:
         """Known peers by distance from `start`, over links listed by either end."""

@@ -50,7 +50,8 @@ class Routes:
         self._broadcast: dict[PeerName, tuple[PeerName, ...]] = {}
         self._broadcast_all: dict[PeerName, tuple[PeerName, ...]] = {}
         self._upstream: dict[PeerName, PeerName] | None = None
-        self._weights: Counter[PeerName] = Counter()
+        # For each neighbour, the number of peers reached through it.
+        self.weights: Counter[PeerName] = Counter()
 
     def recalculate(self) -> None:
         """Update the tables; the broadcast tables of other sources are computed on demand."""
@@ -59,8 +60,8 @@ class Routes:
         self.unicast = self._next_hops(ourself, symmetric=True)
         self._all_established = self._listed == self._established == self._established_to
         self.unicast_all = self.unicast if self._all_established else self._next_hops(ourself, symmetric=False)
-        self._weights = Counter(self.unicast_all.values())
-        del self._weights[UNKNOWN]
+        self.weights = Counter(self.unicast_all.values())
+        del self.weights[UNKNOWN]
         self._broadcast = {}
         self._broadcast_all = {}
         self._upstream = None
@@ -99,22 +100,17 @@ class Routes:
         """Sources whose broadcast table was computed since the last recalculation."""
         return list(self._broadcast)
 
-    @property
-    def weights(self) -> Mapping[PeerName, int]:
-        """For each neighbour, the number of peers reached through it."""
-        return self._weights
-
     def fanout(self) -> int:
         """The number of random neighbours that gossip is sent to, if there are that many."""
         return int(2 * math.log2(len(self.unicast_all))) if self.unicast_all else 0
 
     def random_neighbours(self, rng: Random, exclude: PeerName | None) -> list[PeerName]:
         """Distinct neighbours, drawn by weight (docs/protocol/gossip.md, "Random neighbours")."""
-        candidates, count = [name for name in self._weights if name != exclude], self.fanout()
+        candidates, count = [name for name in self.weights if name != exclude], self.fanout()
         if count >= len(candidates):
             return candidates
         # Weighted draw without replacement: the largest of u^(1/w) (Efraimidis and Spirakis, 2006).
-        keyed = sorted(candidates, key=lambda name: rng.random() ** (1 / self._weights[name]), reverse=True)
+        keyed = sorted(candidates, key=lambda name: rng.random() ** (1 / self.weights[name]), reverse=True)
         return keyed[:count]
 
     # --- rows ---

@@ -44,11 +44,9 @@ class ShortIds:
         owner = self._owners.get(short_id)
         if owner is None:
             self._owners[short_id] = name
-        elif name < owner:
-            self._owners[short_id] = name
-            insort(self._others.setdefault(short_id, []), owner)
         else:
-            insort(self._others.setdefault(short_id, []), name)
+            self._owners[short_id] = min(name, owner)
+            insort(self._others.setdefault(short_id, []), max(name, owner))
 
     def remove(self, short_id: int, name: PeerName) -> None:
         """Withdraw a peer's claim to an id."""

@@ -219,14 +219,8 @@ def decode_stream(stream: bytes) -> list[DecodedEntry]:
         if decoder.at_end():
             break
         links: list[_LinkSummary] = decoder.next(_LINKS)
-        described = DecodedEntry(
-            _decode_name(summary.name),
-            sanitise_text(summary.nickname),
-            summary.uid,
-            summary.version,
-            summary.short_id,
-            summary.has_short_id,
-        )
+        name, nickname = _decode_name(summary.name), sanitise_text(summary.nickname)
+        described = DecodedEntry(name, nickname, summary.uid, summary.version, summary.short_id, summary.has_short_id)
         listed = (
             ListedLink(_decode_name(link.name), sanitise_text(link.address), link.outbound, link.established)
             for link in links
@@ -324,7 +318,6 @@ def encode_summary(peer: DecodedEntry) -> bytes:
 
 
 def encode_entry(peer: DecodedEntry) -> EncodedEntry:
-    """Encode one peer."""
     links = gob.encode_uint(len(peer.links)) + b"".join(map(_encode_link, peer.links.values()))
     return EncodedEntry(encode_summary(peer), links)
 

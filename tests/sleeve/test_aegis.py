@@ -23,7 +23,7 @@ SENDER, RECEIVER = PeerName(1), PeerName(2)
 SIZES = (*range(100), 1404, 9000, 65463)
 
 native = pytest.importorskip("sleeve.native", reason=NO_CORE)
-pytestmark = pytest.mark.skipif(not native._AEGIS_WORKS, reason="no AES instructions: another processor")
+pytestmark = pytest.mark.skipif(not native.NativePath.cipher, reason="no AES instructions: another processor")
 
 
 def encrypt_datagram(key: bytes, sequence: int, body: bytes) -> bytes:

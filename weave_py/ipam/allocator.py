@@ -15,24 +15,14 @@ from collections.abc import Iterable, Mapping
 from random import Random
 
 from mesh.base.names import PeerName, format_peer_name
-from weave_py.ipam import wire
+from weave_py.ipam import operations, wire
 from weave_py.ipam.attempts import Attempts, Done, Missing
 from weave_py.ipam.bootstrap import Bootstrap, BootstrapMode, BootstrapStep
 from weave_py.ipam.containers import DeadContainers
 from weave_py.ipam.interfaces import Address, Cidr, IpamError, Mesh, StoredState, Unavailable
 from weave_py.ipam.ledger import Ledger, Transaction
 from weave_py.ipam.nicknames import Nicknames
-from weave_py.ipam.operations import (
-    Allocate,
-    AwaitRing,
-    Broadcast,
-    Claim,
-    Command,
-    Completion,
-    Effect,
-    Operation,
-    Unicast,
-)
+from weave_py.ipam.operations import Allocate, AwaitRing, Broadcast, Claim, Command, Unicast
 from weave_py.ipam.paxos import ElectorId
 from weave_py.ipam.ranges import Range, Subnet
 from weave_py.ipam.rebalance import Rebalancer
@@ -63,7 +53,7 @@ class Allocator:
     ) -> None:
         self.ourself = me.name
         self.universe = universe
-        self.effects: list[Effect] = []
+        self.effects: list[operations.Effect] = []
         self.primes: list[AwaitRing] = []
         self.claims: list[Claim] = []
         self.allocates: list[Allocate] = []
@@ -117,7 +107,7 @@ class Allocator:
         if not self._try_new_operation(operation):
             self.allocates.append(operation)
 
-    def cancel(self, operation: Operation) -> None:
+    def cancel(self, operation: operations.Operation) -> None:
         """Cancel a pending operation, for example because its client closed the connection."""
         self.primes = [queued for queued in self.primes if queued is not operation]
         self.claims = [queued for queued in self.claims if queued is not operation]
@@ -172,14 +162,16 @@ class Allocator:
                 self._post_result(operation)
         return False
 
-    def _post_result(self, operation: Operation, value: Cidr | None = None, error: IpamError | None = None) -> None:
+    def _post_result(
+        self, operation: operations.Operation, value: Cidr | None = None, error: IpamError | None = None
+    ) -> None:
         if isinstance(operation, Claim):
             if operation.answered:
                 if error is not None:
                     self.log.warning("Unable to claim: %s", error)
                 return
             operation.answered = True
-        self.effects.append(Completion(operation, value, error))
+        self.effects.append(operations.Completion(operation, value, error))
 
     # --- pending operations ---
 
@@ -198,7 +190,7 @@ class Allocator:
             self._retry_pending()
 
     def _cancel_pending(self, reason: str, ident: str | None = None) -> None:
-        waiting: list[Operation] = [*self.primes, *self.claims, *self.allocates]
+        waiting: list[operations.Operation] = [*self.primes, *self.claims, *self.allocates]
         for operation in waiting:
             if ident is None or (isinstance(operation, Claim | Allocate) and operation.ident == ident):
                 self.cancel(operation)
@@ -414,13 +406,13 @@ class Allocator:
             return wire.encode_state(wire.IpamState(now, nicknames), ring, self.ourself)
         return wire.encode_state(wire.IpamState(now, nicknames, self.bootstrap.known_claims()))
 
-    def take_changes(self) -> tuple[Transaction, list[Effect]]:
+    def take_changes(self) -> tuple[Transaction, list[operations.Effect]]:
         """Take all changes since the last call, and the effects to carry out once they are durable."""
         effects, self.effects = self.effects, []
         self._in_use_committing, self._in_use_unsaved = self._in_use_unsaved, []
         return self.ledger.take_transaction(), effects
 
-    def roll_back(self, effects: list[Effect], reason: str) -> list[Effect]:
+    def roll_back(self, effects: list[operations.Effect], reason: str) -> list[operations.Effect]:
         """Undo all changes that are not durable after the journal failed, and fail their operations with `reason`."""
         undone, self.effects = [*effects, *self.effects], []
         self.ledger.roll_back()
@@ -432,9 +424,9 @@ class Allocator:
             self.claim(claim)
         failure = Unavailable(reason)
         return [
-            effect if effect.error is not None else Completion(effect.operation, None, failure)
+            effect if effect.error is not None else operations.Completion(effect.operation, None, failure)
             for effect in undone
-            if isinstance(effect, Completion)
+            if isinstance(effect, operations.Completion)
         ]
 
 

@@ -42,7 +42,6 @@ class Attempts:
         self._containers = containers
 
     def try_operation(self, operation: AwaitRing | Claim | Allocate) -> Outcome:
-        """Try an operation now."""
         if isinstance(operation, Allocate):
             return self._try_allocate(operation)
         if isinstance(operation, Claim):

@@ -15,8 +15,8 @@ MIN_SUBNET_ADDRESSES = 4
 class Range(NamedTuple):
     """The addresses from `start` up to but not including `end`; empty if `end` is not larger."""
 
-    start: int
-    end: int
+    start: int = 0
+    end: int = 0
 
     @property
     def size(self) -> int:
@@ -170,7 +170,6 @@ class RangeSet:
         return next((run.start for run in self.within(bounds)), None)
 
     def minus(self, others: "Iterable[Range]") -> "RangeSet":
-        """The set without the numbers of `others`."""
         difference = RangeSet()
         difference._starts, difference._ends = self._starts[:], self._ends[:]
         for span in others:
@@ -178,5 +177,4 @@ class RangeSet:
         return difference
 
     def intersection(self, others: "RangeSet") -> "RangeSet":
-        """The intersection of two sets."""
         return RangeSet(part for span in others for part in self.within(span))

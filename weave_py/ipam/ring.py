@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import attrgetter
 from typing import NamedTuple
 
-from mesh.base.names import PeerName
+from mesh.base.names import UNKNOWN, PeerName
 from weave_py.ipam.ranges import Range, Subnet
 
 _MAX_VERSION = (1 << 32) - 1
@@ -25,10 +25,10 @@ class RingError(Exception):
 class TokenEntry(NamedTuple):
     """One token with its owner. `version` has 32 bits, and saturates at its maximum."""
 
-    token: int
-    peer: PeerName
-    version: int
-    free: int
+    token: int = 0
+    peer: PeerName = UNKNOWN
+    version: int = 0
+    free: int = 0
 
     def changed(self, *, peer: PeerName | None = None, free: int | None = None, by: int = 1) -> "TokenEntry":
         """A copy with a higher version and these changes."""

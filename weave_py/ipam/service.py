@@ -18,23 +18,13 @@ from typing import TYPE_CHECKING, Any
 from mesh.base.interfaces import Gossip, GossipError
 from mesh.base.names import UNKNOWN, PeerName
 from mesh.base.timers import until_aligned_tick
-from weave_py.ipam import status, wire
+from weave_py.ipam import operations, status, wire
 from weave_py.ipam.allocator import Allocator
 from weave_py.ipam.bootstrap import BootstrapMode
 from weave_py.ipam.gossip import receive_state, receive_unicast
 from weave_py.ipam.interfaces import Address, Cidr, IpamError, Journal, JournalError, Lease, Mesh, Unavailable
 from weave_py.ipam.ledger import Transaction
-from weave_py.ipam.operations import (
-    Allocate,
-    AwaitRing,
-    Broadcast,
-    Claim,
-    Command,
-    Completion,
-    Effect,
-    Operation,
-    Unicast,
-)
+from weave_py.ipam.operations import Command, Completion, Effect, Operation
 from weave_py.ipam.paxos import ElectorId
 from weave_py.ipam.ranges import Subnet
 from weave_py.ipam.ring import Ring
@@ -163,7 +153,7 @@ class Ipam:
 
         Raises IpamError; Unavailable, with the reason, after `timeout` or if this router has left the ring.
         """
-        operation = Allocate(ident, subnet or self.default_subnet, is_container)
+        operation = operations.Allocate(ident, subnet or self.default_subnet, is_container)
         value = await self._run_operation(operation, self._allocator.allocate, timeout)
         assert value is not None, "an allocation is answered with an address"
         return value
@@ -178,15 +168,14 @@ class Ipam:
         timeout: float | None = None,
     ) -> None:
         """Claim this address durably; waits for its owner like `allocate`. Raises IpamError, Unavailable."""
-        operation = Claim(ident, cidr, is_container, lenient=no_error_on_unknown)
+        operation = operations.Claim(ident, cidr, is_container, lenient=no_error_on_unknown)
         await self._run_operation(operation, self._allocator.claim, timeout)
 
     async def wait_for_ring(self, *, timeout: float | None = None) -> None:
         """Wait until there is a ring. Raises Unavailable."""
-        await self._run_operation(AwaitRing(), self._allocator.wait_for_ring, timeout)
+        await self._run_operation(operations.AwaitRing(), self._allocator.wait_for_ring, timeout)
 
     def lookup(self, ident: str, subnet: Subnet | None = None) -> list[Cidr]:
-        """The addresses of an identifier in a subnet."""
         return self._allocator.lookup(ident, subnet or self.default_subnet)
 
     def owned(self) -> Mapping[str, Lease]:
@@ -254,7 +243,9 @@ class Ipam:
         evicted = {address: ident for ident, address in stale}
         for ident, cidr, is_container in found:
             self._allocator.claim(
-                Claim(ident, cidr, is_container, lenient=True, in_use=True, evicts=evicted.pop(cidr.addr, None))
+                operations.Claim(
+                    ident, cidr, is_container, lenient=True, in_use=True, evicts=evicted.pop(cidr.addr, None)
+                )
             )
         for address, ident in evicted.items():
             self._allocator.ledger.release(ident, address)
@@ -291,7 +282,6 @@ class Ipam:
         return status.build_report(self._allocator, self.default_subnet)
 
     def metrics(self) -> dict[str, float]:
-        """The metrics by name."""
         return status.collect_metrics(self._allocator)
 
     # --- gossip ---
@@ -386,7 +376,7 @@ class Ipam:
             assert self._gossip is not None, "start comes first"
             if state is None:
                 state = self._encode_state()
-            if isinstance(effect, Broadcast):
+            if isinstance(effect, operations.Broadcast):
                 # Each message contains the whole committed state, so one is enough.
                 if not has_broadcast:
                     self._gossip.broadcast(state)
@@ -394,7 +384,7 @@ class Ipam:
             else:
                 self._send_unicast(self._gossip, effect, state)
 
-    def _send_unicast(self, gossip: Gossip, send: Unicast, state: bytes, failures: int = 0) -> None:
+    def _send_unicast(self, gossip: Gossip, send: operations.Unicast, state: bytes, failures: int = 0) -> None:
         if send.requested is None:
             message = bytes((MessageKind.RING_UPDATE,)) + state
         else:

@@ -30,14 +30,12 @@ class AddressSpace:
 
     def claim(self, number: int, *, withheld: bool = False) -> bool:
         """Take this address; False if it is not free. With `withheld`, withheld addresses may be taken, too."""
-        if number in self.free:
-            self._mark_used(number)
-            return True
-        if withheld and number in self.withheld:
-            self.withheld.discard(Range(number, number + 1))
-            insort(self.used, number)
-            return True
-        return False
+        if withheld:
+            self.settle(number)
+        if number not in self.free:
+            return False
+        self._mark_used(number)
+        return True
 
     def settle(self, number: int) -> None:
         """Make a withheld address free."""

@@ -13,7 +13,6 @@ class UnreachableOwners:
         self._now = 0.0
 
     def update(self, owners: Iterable[PeerName], is_known: Callable[[PeerName], bool], now: float) -> None:
-        """Record which owners are unreachable now."""
         self._now = now
         self._since = {owner: self._since.get(owner, now) for owner in owners if not is_known(owner)}
 

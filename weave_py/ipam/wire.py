@@ -49,64 +49,31 @@ class IpamState(NamedTuple):
     ring: RingCopy | None = None
 
 
-# --- records, with the fields' names on the wire ---
-
-
-class _NodeID(NamedTuple):
-    name: int = 0
-    uid: int = 0
-
-
-class _ProposalID(NamedTuple):
-    round: int = 0
-    proposer: _NodeID = _NodeID()
-
-
-class _AcceptedValue(NamedTuple):
-    value: Sequence[int] = ()
-    origin: _ProposalID = _ProposalID()
-
-
-class _NodeClaims(NamedTuple):
-    promise: _ProposalID = _ProposalID()
-    accepted: _ProposalID = _ProposalID()
-    accepted_value: _AcceptedValue = _AcceptedValue()
-
-
-class _Entry(NamedTuple):
-    token: int = 0
-    peer: int = 0
-    version: int = 0
-    free: int = 0
+# --- records, with the fields' names on the wire; the order of a named tuple's fields is part of the format ---
 
 
 class _Ring(NamedTuple):
     start: int = 0
     end: int = 0
     peer: int = 0
-    entries: Sequence[_Entry] = ()
+    entries: Sequence[TokenEntry] = ()
     seeds: Sequence[int] = ()
 
 
 class _GossipState(NamedTuple):
     now: int = 0
     nicknames: Mapping[int, str] | None = None
-    paxos: Mapping[_NodeID, _NodeClaims] | None = None
+    paxos: Mapping[ElectorId, ElectorState] | None = None
     ring: _Ring | None = None
 
 
-class _Range(NamedTuple):
-    start: int = 0
-    end: int = 0
-
-
-_NODE_ID = gob.struct_of("NodeID", _NodeID, Name=gob.UINT, UID=gob.UINT)
-_PROPOSAL_ID = gob.struct_of("ProposalID", _ProposalID, Round=gob.UINT, Proposer=_NODE_ID)
-_ACCEPTED_VALUE = gob.struct_of("AcceptedValue", _AcceptedValue, Value=gob.ListOf(gob.UINT), Origin=_PROPOSAL_ID)
+_NODE_ID = gob.struct_of("NodeID", ElectorId, Name=gob.UINT, UID=gob.UINT)
+_PROPOSAL_ID = gob.struct_of("ProposalID", Proposal, Round=gob.UINT, Proposer=_NODE_ID)
+_ACCEPTED_VALUE = gob.struct_of("AcceptedValue", SeedProposal, Value=gob.ListOf(gob.UINT), Origin=_PROPOSAL_ID)
 _CLAIMS = gob.struct_of(
-    "NodeClaims", _NodeClaims, Promise=_PROPOSAL_ID, Accepted=_PROPOSAL_ID, AcceptedVal=_ACCEPTED_VALUE
+    "NodeClaims", ElectorState, Promise=_PROPOSAL_ID, Accepted=_PROPOSAL_ID, AcceptedVal=_ACCEPTED_VALUE
 )
-_ENTRY = gob.struct_of("entry", _Entry, Token=gob.UINT32, Peer=gob.UINT, Version=gob.UINT32, Free=gob.UINT32)
+_ENTRY = gob.struct_of("entry", TokenEntry, Token=gob.UINT32, Peer=gob.UINT, Version=gob.UINT32, Free=gob.UINT32)
 _RING = gob.struct_of(
     "Ring", _Ring,
     Start=gob.UINT32, End=gob.UINT32, Peer=gob.UINT, Entries=gob.ListOf(_ENTRY), Seeds=gob.ListOf(gob.UINT),
@@ -115,7 +82,7 @@ _STATE = gob.struct_of(
     "gossipState", _GossipState,
     Now=gob.INT, Nicknames=gob.MapOf(gob.UINT, gob.STRING), Paxos=gob.MapOf(_NODE_ID, _CLAIMS), Ring=_RING,
 )  # fmt: skip
-_RANGE = gob.struct_of("Range", _Range, Start=gob.UINT32, End=gob.UINT32)
+_RANGE = gob.struct_of("Range", Range, Start=gob.UINT32, End=gob.UINT32)
 
 
 # --- encoding ---
@@ -128,10 +95,9 @@ def encode_state(state: IpamState, ring: Ring | None = None, ourself: PeerName =
         ring_record = _ring_to_record(ring, ourself)
     elif state.ring is not None:
         ring_record = _copy_to_record(state.ring)
-    paxos = None
-    if state.paxos is not None:
-        paxos = {_NodeID(*node): _claims_to_record(claims) for node, claims in state.paxos.items()}
-    return gob.encode(_STATE, _GossipState(state.now, dict[int, str](state.nicknames.items()), paxos, ring_record))
+    return gob.encode(
+        _STATE, _GossipState(state.now, dict[int, str](state.nicknames.items()), state.paxos, ring_record)
+    )
 
 
 def encode_ring(ring: Ring, ourself: PeerName) -> bytes:
@@ -141,7 +107,7 @@ def encode_ring(ring: Ring, ourself: PeerName) -> bytes:
 
 def encode_request(kind: MessageKind, requested: Range) -> bytes:
     """Encode a request for space, or its denial."""
-    return bytes((kind,)) + gob.encode(_RANGE, _Range(requested.start, requested.end))
+    return bytes((kind,)) + gob.encode(_RANGE, requested)
 
 
 def _ring_to_record(ring: Ring, ourself: PeerName) -> _Ring:
@@ -149,16 +115,7 @@ def _ring_to_record(ring: Ring, ourself: PeerName) -> _Ring:
 
 
 def _copy_to_record(copy: RingCopy) -> _Ring:
-    return _Ring(copy.bounds.start, copy.bounds.end, copy.holder, [_Entry(*e) for e in copy.entries], copy.seeds)
-
-
-def _claims_to_record(claims: ElectorState) -> _NodeClaims:
-    value = _AcceptedValue(claims.value.names, _proposal_to_record(claims.value.origin))
-    return _NodeClaims(_proposal_to_record(claims.promise), _proposal_to_record(claims.accepted), value)
-
-
-def _proposal_to_record(proposal: Proposal) -> _ProposalID:
-    return _ProposalID(proposal.round, _NodeID(*proposal.proposer))
+    return _Ring(copy.bounds.start, copy.bounds.end, copy.holder, copy.entries, copy.seeds)
 
 
 # --- decoding: GobError if malformed ---
@@ -185,8 +142,8 @@ def decode_ring(payload: bytes) -> RingCopy:
 
 def decode_request(payload: bytes) -> Range:
     """Decode the range of a request or denial, which follows its kind. Raises GobError."""
-    record = gob.decode(payload, _RANGE)
-    return Range(record.start, record.end)
+    requested: Range = gob.decode(payload, _RANGE)
+    return requested
 
 
 def _decode_copy(record: _Ring) -> RingCopy:
@@ -196,20 +153,20 @@ def _decode_copy(record: _Ring) -> RingCopy:
     )
 
 
-def _decode_claims(record: _NodeClaims) -> ElectorState:
-    value = record.accepted_value
+def _decode_claims(record: ElectorState) -> ElectorState:
+    value = record.value
     accepted = _decode_proposal(record.accepted)
-    names = tuple(map(_decode_name, value.value))
+    names = tuple(map(_decode_name, value.names))
     if accepted != NONE and not names:
         raise GobError("an accepted value without peers")
     return ElectorState(_decode_proposal(record.promise), accepted, SeedProposal(names, _decode_proposal(value.origin)))
 
 
-def _decode_proposal(record: _ProposalID) -> Proposal:
+def _decode_proposal(record: Proposal) -> Proposal:
     return Proposal(record.round, _decode_node(record.proposer))
 
 
-def _decode_node(record: _NodeID) -> ElectorId:
+def _decode_node(record: ElectorId) -> ElectorId:
     return ElectorId(_decode_name(record.name), record.uid)
 
 

@@ -67,7 +67,6 @@ class StateFile:
     # --- use ---
 
     def rows(self, query: str, *values: Any) -> list[tuple[Any, ...]]:
-        """Run a query and return its rows."""
         with self._mutex:
             try:
                 return self._connection.execute(query, values).fetchall()
@@ -269,7 +268,6 @@ def _acquire_lock(path: str, database: str) -> int:
 
 
 def _primary_code(error: sqlite3.Error) -> int:
-    """Return SQLite's primary error code."""
     return int(getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR)) & 0xFF
 
 

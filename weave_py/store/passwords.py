@@ -26,20 +26,13 @@ class PasswordFile:
         if not self._given:
             return ()
         stored, started_with = _read_passwords(self.path)
-        return (
-            stored
-            if started_with == _hash_passwords(self._given) or (stored and set(self._given) <= set(stored))
-            else self._given
-        )
+        valid = started_with == _hash_passwords(self._given) or (stored and set(self._given) <= set(stored))
+        return stored if valid else self._given
 
     def keep(self, passwords: Sequence[bytes]) -> None:
         """Write the passwords durably. Raises OSError."""
-        text = json.dumps(
-            {
-                "begun": _hash_passwords(self._given),
-                "passwords": [b64encode(password).decode() for password in passwords],
-            }
-        )
+        encoded = [b64encode(password).decode() for password in passwords]
+        text = json.dumps({"begun": _hash_passwords(self._given), "passwords": encoded})
         # A fixed name that begins with the state file's, so that a leftover is removed with the state.
         temporary = f"{self.path}.new"
         write_new(temporary, text.encode())

@@ -53,7 +53,8 @@ class Store:
 
     `imported` is the Weave Net file that this start imported, or None. `weave_net_wrote` is a Weave Net file that was
     written after the import, without a hand-back; it is then unknown which of the two files is current.
-    Methods may be called from any thread. Calls are serialized, and writes are durable on return.
+    `lost` tells what happened to an unreadable file, or is None. Until it is cleared, used addresses may be unknown
+    here. Methods may be called from any thread. Calls are serialized, and writes are durable on return.
     """
 
     def __init__(self, prefix: str) -> None:
@@ -63,7 +64,7 @@ class Store:
         self.path = self.file.path
         try:
             self._import_after_hand_back()
-            self._lost = self._read_text_fact(_LOST)
+            self.lost = self._read_text_fact(_LOST)
             fingerprint = self._read_text_fact(_WEAVE_NET)
             changed = fingerprint is not None and self._fingerprint_weave_net() not in ("", fingerprint)
             self.weave_net_wrote = self._weave_net_path if changed else ""
@@ -72,7 +73,6 @@ class Store:
             raise
 
     def close(self) -> None:
-        """Close the file."""
         self.file.close()
 
     # --- content of a new file ---
@@ -146,8 +146,8 @@ class Store:
 
         DNS names and exposed addresses stay here. The lock on the state ensures that no weave_py router runs.
         """
-        if self._lost is not None:
-            raise StoreError(f"there is no state to hand back: {self._lost}")
+        if self.lost is not None:
+            raise StoreError(f"there is no state to hand back: {self.lost}")
         try:
             weave_net.write(self._weave_net_path, self.weave_net_state(), lambda: self._set_fact(_HANDED_BACK, 1))
         except weave_net.WeaveNetError as error:
@@ -164,15 +164,10 @@ class Store:
 
     # --- facts ---
 
-    @property
-    def lost(self) -> str | None:
-        """What happened to an unreadable file, or None. Until this is cleared, used addresses may be unknown here."""
-        return self._lost
-
     def clear_lost(self) -> None:
         """Record that the lost state has been recovered from the peers."""
         self._remove_fact(_LOST)
-        self._lost = None
+        self.lost = None
 
     def peer_name(self) -> PeerName | None:
         """The peer name that owns the stored ring and addresses."""
@@ -181,9 +176,7 @@ class Store:
 
     def set_peer_name(self, name: PeerName) -> str | None:
         """Store the peer name durably. A change of name deletes the ring and the addresses, which belong to the old
-        one.
-
-        Returns the path of a backup of the state if any were deleted.
+        one. Returns the path of a backup of the state if any were deleted.
         """
         previous, copy = self.peer_name(), None
         if previous not in (None, name) and (self.ring() is not None or self.owned()):
@@ -217,11 +210,9 @@ class Store:
         return self._read_text_fact(_FLAG + name)
 
     def set_flag(self, name: str, value: str) -> None:
-        """Store a flag durably."""
         self._set_fact(_FLAG + name, value)
 
     def remove_flag(self, name: str) -> None:
-        """Remove a flag durably."""
         self._remove_fact(_FLAG + name)
 
     # --- Docker's networks ---
@@ -243,7 +234,6 @@ class Store:
                 _upsert_row(connection, "facts", _NO_HAIRPIN + ident, 1)
 
     def remove_docker_network(self, ident: str) -> None:
-        """Forget a network."""
         with self.file.transaction() as connection:
             connection.execute("DELETE FROM facts WHERE name IN (?, ?)", (_DOCKER_NETWORK + ident, _NO_HAIRPIN + ident))
 
@@ -271,7 +261,6 @@ class Store:
         return [str(row[0]) for row in self.file.rows("SELECT peer FROM direct_peers ORDER BY position")]
 
     def set_direct_peers(self, peers: Sequence[str]) -> None:
-        """Replace the list durably."""
         with self.file.transaction() as connection:
             connection.execute("DELETE FROM direct_peers")
             connection.executemany("INSERT INTO direct_peers VALUES (?, ?)", enumerate(peers))
@@ -290,7 +279,6 @@ class Store:
             _upsert_row(connection, "names", hostname, container, address)
 
     def remove_name(self, hostname: str, container: str, address: str) -> None:
-        """Remove a name durably."""
         with self.file.transaction() as connection:
             connection.execute(
                 "DELETE FROM names WHERE hostname = ? AND container = ? AND address = ?", (hostname, container, address)
@@ -304,12 +292,10 @@ class Store:
         return [StoredExposure(cidr, bool(masquerade)) for cidr, masquerade in rows]
 
     def set_exposed(self, cidr: str, masquerade: bool) -> None:
-        """Store an address durably."""
         with self.file.transaction() as connection:
             _upsert_row(connection, "exposed", cidr, masquerade)
 
     def remove_exposed(self, cidr: str) -> None:
-        """Remove an address durably."""
         with self.file.transaction() as connection:
             connection.execute("DELETE FROM exposed WHERE cidr = ?", (cidr,))
 
@@ -353,7 +339,7 @@ class Store:
             if rejoins:
                 _upsert_row(connection, "facts", _LOST, _REJOINS)
         if rejoins:
-            self._lost = _REJOINS
+            self.lost = _REJOINS
 
 
 _UPSERTS = {
