@@ -430,7 +430,7 @@ def test_retained_peer_with_a_route_over_sleeve_has_one_parent(world):
     world.table.set_routes([PeerRoute(ONE, world.links[ONE], ONE), PeerRoute(TWO, world.links[ONE], ONE)])
     table = world.start()
     assert table.admit_source(route(THREE).next_hop, THREE) == links[THREE]
-    table.routes([PeerRoute(TWO, world.slow, THREE), PeerRoute(THREE, world.slow, THREE)])
+    table.set_routes([PeerRoute(TWO, world.slow, THREE), PeerRoute(THREE, world.slow, THREE)])
     kept = table.list_retained()[SHORTS[TWO]]
     assert (kept.next_hop, kept.upstream) == (route(ONE).next_hop, links[THREE])
 
