@@ -6,6 +6,9 @@ stops, so that its service manager replaces the process. The kernel continues to
 Tasks that services create themselves cannot be restarted, but their failures are recorded as well. asyncio reports an
 unretrieved exception only when the task is garbage collected, which never happens while its owner holds a reference.
 A task factory sees every task of the event loop, so the services need not know this module.
+
+Loops that process input from peers, clients or Docker catch their own exceptions, so that such input cannot stop the
+router. They log the traceback, and a filter on the log records the failure.
 """
 
 import asyncio
@@ -23,6 +26,7 @@ from weave_py.status.metrics import Family, counter
 
 # A waiter such as `asyncio.wait` needs a few iterations of the event loop until it retrieves an exception.
 _GRACE_STEPS, _GRACE_STEP_S = 5, 0.02
+_RECORDED = {"recorded": True}
 
 
 class _ObservedTask(asyncio.Task[Any]):
@@ -108,10 +112,13 @@ class Supervisor(Component):
         self._stop_router()
 
     def _record_failure(self, name: str, error: BaseException | None, *, restarting: bool = False) -> None:
-        self._failure_counts[name] += 1
         outcome, memory = ("; the router restarts it", TIMING.task_problem_memory) if restarting else ("", math.inf)
-        self._problems[name] = sanitise_text(f"task {name} ended with {error!r}") + outcome, self._clock() + memory
-        self._log.error("task %s ended with an unexpected error%s", name, outcome, exc_info=error)
+        self._add_problem(name, f"task {name} ended with {error!r}{outcome}", memory)
+        self._log.error("task %s ended with an unexpected error%s", name, outcome, exc_info=error, extra=_RECORDED)
+
+    def _add_problem(self, name: str, text: str, memory: float) -> None:
+        self._failure_counts[name] += 1
+        self._problems[name] = sanitise_text(text), self._clock() + memory
 
     # --- tasks and callbacks that services create ---
 
@@ -119,6 +126,12 @@ class Supervisor(Component):
         """Record the failures of the loop's callbacks, and of all tasks that it creates from now on."""
         loop.set_task_factory(self._create_task)
         loop.set_exception_handler(self._on_loop_error)
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        """As a filter of the log, record each exception that its catcher has logged with a traceback."""
+        if record.exc_info and not hasattr(record, "recorded"):
+            self._add_problem("handler", f"{record.getMessage()}: {record.exc_info[1]!r}", TIMING.task_problem_memory)
+        return True
 
     def _create_task(self, loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> _ObservedTask:
         # Which options exist depends on the versions of Python and uvloop; None is the default of each.

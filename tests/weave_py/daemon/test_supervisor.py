@@ -177,6 +177,18 @@ def test_handled_exceptions_and_cancellations_are_not_reported() -> None:
     assert list_problems(handle_errors) == []
 
 
+async def test_logged_exception_is_reported_once_and_does_not_stop_the_router(monkeypatch: pytest.MonkeyPatch) -> None:
+    harness = Harness()
+    monkeypatch.setattr(LOG, "filters", [harness.supervisor])
+    await harness.supervise([1])
+    LOG.error("an expected error")
+    assert len(harness.problems) == 1
+    for _ in range(20):
+        LOG.error("unexpected error while %s", "polling", exc_info=KeyError("x"))
+    assert harness.problems[1:] == ["unexpected error while polling: KeyError('x')"]
+    assert not harness.supervisor.list_failures()
+
+
 def test_failed_executor_job_and_timer_are_reported() -> None:
     async def start_jobs() -> None:
         asyncio.get_running_loop().call_later(0.001, int, "x")
