@@ -1,18 +1,20 @@
 """The examples of docs/docker.md, each taken from the page and run on a real engine."""
 
+from pathlib import Path
+
 import pytest
 
 from lab.router import wait_until
 from tests.weave_py.docker.docker_host import docker_hosts
-from tests.weave_py.docker.manual import PAGE
 from tests.weave_py.docker.scenarios import MESH, resolve_name, start
 
+DOCS = Path(__file__).parents[3] / "docs"
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("real_engine")]
 
 
 def example(text):
-    """The words of a text that the page has."""
-    assert text in PAGE
+    """Split a text into arguments, after checking that the manual contains it."""
+    assert text in (DOCS / "docker.md").read_text() + (DOCS / "dns.md").read_text()
     return text.split()
 
 
