@@ -44,9 +44,12 @@ for peer in peers:
         try: sock=socket.create_connection((peer,PORT),5,(own,0));break
         except OSError: time.sleep(0.1)
     link(sock,peer)
-print('ready',flush=True)
-due=time.monotonic()
+due=started=time.monotonic();ready=False
 while True:
+    # A gap lies between two messages, so the measurement begins when every flow has had its first one.
+    if not ready and all((peer,kind) in last_seen for peer in peers for kind in ('UDP','TCP')):
+        ready=True;print('ready',flush=True)
+    if not ready and time.monotonic()>started+60: sys.exit('no message has arrived')
     for key,_ in selector.select(max(0,due-time.monotonic())):
         if key.data=='server':
             sock,address=server.accept();link(sock,address[0]);continue
