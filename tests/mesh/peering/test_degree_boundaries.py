@@ -1,0 +1,47 @@
+"""How many peers a router with `--mesh-degree` dials and accepts, and which."""
+
+import pytest
+
+from mesh.base.names import PeerName
+from tests.mesh.sim import Network, Node
+
+
+def make_star(network: Network, leaf_count: int) -> tuple[Node, list[Node]]:
+    """A hub and its leaves, which dial nobody else."""
+    hub, *leaves = (network.add(number, discovery=False) for number in range(1, leaf_count + 2))
+    hub.connect(leaves)
+    assert network.clock.run(30, network.agree)
+    return hub, leaves
+
+
+def test_router_dials_reachable_direct_peers_only_up_to_its_degree() -> None:
+    network = Network()
+    _, leaves = make_star(network, 7)
+    joiner = network.add(20, mesh_degree=4, discovery=False)
+    joiner.connect(leaves[:1])
+    assert network.clock.run(30, network.agree)
+    joiner.connect(leaves[1:])
+    network.clock.run(30)
+    assert len(joiner.router.connections) == 4
+
+
+@pytest.mark.parametrize(("leaf_count", "dialled"), [(5, True), (6, False)])
+def test_router_dials_a_reachable_peer_only_if_it_has_room(leaf_count: int, dialled: bool) -> None:
+    network = Network()
+    hub, leaves = make_star(network, leaf_count)
+    joiner = network.add(20, mesh_degree=4, discovery=False)
+    joiner.connect(leaves[:1])
+    network.clock.run(10)
+    joiner.connect([hub])
+    network.clock.run(30)
+    assert (hub.router.ourself in joiner.router.connections) == dialled
+
+
+def test_router_refuses_relayed_peers_beyond_twice_its_degree() -> None:
+    network = Network()
+    _, leaves = make_star(network, 3)
+    limited = network.add(20, mesh_degree=1, discovery=False)
+    for leaf in leaves:
+        leaf.connect([limited])
+        network.clock.run(10)
+    assert set(limited.router.connections) == {PeerName(2), PeerName(3)}
