@@ -7,6 +7,7 @@ from typing import Any, cast
 
 import pytest
 
+from mesh.base.interfaces import ConnectionParams
 from mesh.base.names import PeerName, peer_name_to_bytes
 from mesh.gossip.replication import RepairRequest, Replica, Update, Updates
 from mesh.overlay.bindings import BindingTable
@@ -111,10 +112,9 @@ async def test_aegis_datagram_matches_its_vector() -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as receiver:
         receiver.bind(("127.0.0.1", 0))
         receiver.settimeout(10)
-        channel = path.channel(
-            HOST2, 7, KEY, outbound=True, local="127.0.0.1", events=cast(Any, None), cipher=path.cipher
-        )
-        channel.aim(receiver.getsockname())
+        params = ConnectionParams(HOST2, "", 7, KEY, ("127.0.0.1", 0), ("127.0.0.1", 0), True, {})
+        channel = path.open_channel(params, cast(Any, None), path.cipher)
+        channel.set_remote(receiver.getsockname())
         channel.send_alone(HOST1, HOST2, bytes(14) + (7).to_bytes(8, "big"), True)
         path.flush()
         datagram = await asyncio.to_thread(receiver.recv, 2000)

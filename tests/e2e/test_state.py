@@ -83,7 +83,7 @@ def test_doctor_passes_a_healthy_mesh_and_reports_a_password_mismatch() -> None:
 
         wait_until("the doctor has no findings", lambda: findings(1) == findings(2) == [], 60)
         testbed.start(3, [1], "--dns-upstream", "192.0.2.53", password="another")
-        expected = "connections: the passwords differ: give both the same"
+        expected = "connections: the passwords differ: give both the same password"
         wait_until("the doctor reports the mismatch", lambda: expected in findings(3), 60)
 
 

@@ -29,7 +29,7 @@ class _Addresses:
     """Grants every request (`weave_py.ipam.service.Ipam`). Identifiers must be fit for the state file."""
 
     universe = default_subnet = _RANGE
-    subnet = staticmethod(Subnet.parse)
+    parse_subnet = staticmethod(Subnet.parse)
 
     def owned(self) -> dict[str, Any]:
         return {}

@@ -91,7 +91,7 @@ class Rotation:
     def query_peers(self) -> None:
         self.queries += 1
 
-    def answered(self) -> bool:
+    def all_responded(self) -> bool:
         return True
 
     def rotate(self, new: bytes) -> list[int]:
