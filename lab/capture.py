@@ -15,7 +15,8 @@ from lab.net import LabError, Underlay, inside
 _PROGRAM = """
 import json,signal,socket,sys
 s=socket.socket(socket.AF_PACKET,socket.SOCK_RAW,socket.htons(3));s.setsockopt(1,33,64<<20);s.bind((sys.argv[1],0))
-marks=[m.encode() for m in sys.argv[2:]];counts={'esp':0,'clear':0,'marked':0,'sizes':{},'spis':{},'first':''};stop=[]
+marks=[m.encode() for m in sys.argv[2:]]
+counts={'esp':0,'clear':0,'marked':0,'sizes':{},'spis':{},'senders':{},'first':''};stop=[]
 signal.signal(signal.SIGTERM,lambda *_:stop.append(1));s.settimeout(.2);print('ready',flush=True)
 while not stop:
     try: p=s.recv(65600)
@@ -29,6 +30,8 @@ while not stop:
         size=str(len(p)-14);counts['sizes'][size]=counts['sizes'].get(size,0)+1
     elif protocol==17 and p[end+8:end+12]==b'\\x08\\0\\0\\0' and int.from_bytes(p[end+2:end+4],'big') in (6784,7001):
         counts['clear']+=1;counts['first']=counts['first'] or p.hex()[:200]
+        sender=socket.inet_ntop(socket.AF_INET6,p[22:38]) if v6 else socket.inet_ntoa(p[26:30])
+        counts['senders'][sender]=counts['senders'].get(sender,0)+1
 print(json.dumps(counts),flush=True)
 """
 
@@ -38,6 +41,7 @@ class PacketCounts:
     """Counts of captured packets: ESP, unencrypted VXLAN (`clear`), and those that contain a marker (`marked`).
 
     `first` is the start of the first VXLAN packet, in hex. `sizes` counts ESP packets by IP length, `spis` by SPI.
+    `senders` counts the unencrypted VXLAN packets by their outer source address.
     """
 
     esp: int = 0
@@ -46,6 +50,7 @@ class PacketCounts:
     first: str = ""
     sizes: dict[str, int] = field(default_factory=dict)
     spis: dict[str, int] = field(default_factory=dict)
+    senders: dict[str, int] = field(default_factory=dict)
 
 
 @contextlib.contextmanager

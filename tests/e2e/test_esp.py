@@ -280,6 +280,7 @@ def test_adding_a_password_stops_inherited_plaintext_forwarding() -> None:
         testbed.start(1, [], password="secret")
         with capture_packets(testbed.underlay, 1, MARK) as wire:
             send_marked(attached[1], attached[2], "10.32.0.2")
-        assert wire.clear == 0 and wire.marked == 0
+        # Host 2 has no password, and may still probe our kernel in plaintext.
+        assert set(wire.senders) <= {testbed.address(2)} and wire.marked == 0
         pinging = subprocess.run(inside(attached[1], "ping", "-c", "1", "-W", "1", "10.32.0.2"), check=False)
         assert pinging.returncode != 0
