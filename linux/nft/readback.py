@@ -29,7 +29,7 @@ ParsedExpression = tuple[str, Attributes]
 
 
 class RuleSummary(NamedTuple):
-    """A summary of a rule. `expressions` are their names in order; `packets` and `octets` are from its first counter.
+    """A summary of a rule. `expressions` are their names in order; the two counts are from its first counter.
 
     `interfaces`: its conditions on interfaces, as `in x`, `out x` or `not out x`. `verdict`: accept, drop, return, the
     target of a jump, or empty. `port`: the single destination port that it matches, or 0. `source`: whether it compares
