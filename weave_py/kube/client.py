@@ -116,9 +116,11 @@ class KubeClient:
         path = resource.path(meta.get("namespace", ""), meta["name"])
         return await self._request_object("PUT", path, document, query=_manager_query(manager))
 
-    async def patch(self, resource: Resource, name: str, patch: Object, *, subresource: str = "") -> Object:
-        """Apply a strategic merge patch to an object that has no namespace."""
-        path = resource.path("", name, subresource)
+    async def patch(
+        self, resource: Resource, name: str, patch: Object, *, namespace: str = "", subresource: str = ""
+    ) -> Object:
+        """Apply a strategic merge patch to an object."""
+        path = resource.path(namespace, name, subresource)
         return await self._request_object("PATCH", path, patch, content_type=_STRATEGIC_MERGE_PATCH)
 
     # --- streams ---

@@ -7,11 +7,10 @@ another program changed it.
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from datetime import UTC, datetime
 
 from weave_py.kube.client import KubeClient
 from weave_py.kube.peers import NETWORK_UNAVAILABLE, condition_of
-from weave_py.kube.resource import NODES, Object
+from weave_py.kube.resource import NODES, Object, format_time
 from weave_py.kube.timing import TIMING
 
 UP = "WeaveIsUp"
@@ -72,7 +71,7 @@ class NodeStatus:
 
 async def patch_condition(client: KubeClient, node: str, condition: Condition, clock: Callable[[], float]) -> None:
     """Write the condition. `clock` returns seconds since the epoch. Raises KubeError."""
-    now = datetime.fromtimestamp(clock(), UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    now = format_time(clock())
     entry = {
         "type": NETWORK_UNAVAILABLE,
         "status": str(condition.unavailable),

@@ -1,6 +1,7 @@
-"""API resources and their URL paths."""
+"""API resources, their URL paths, and the format of times in them."""
 
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from typing import Any
 from urllib.parse import quote
 
@@ -26,8 +27,15 @@ class Resource:
         return "/" + "/".join(quote(part, safe="") for part in parts)
 
 
+def format_time(unix_time: float) -> str:
+    """A time as the API writes it (RFC 3339, in seconds)."""
+    return datetime.fromtimestamp(unix_time, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
 NODES = Resource("", "v1", "nodes", namespaced=False)
 NAMESPACES = Resource("", "v1", "namespaces", namespaced=False)
 PODS = Resource("", "v1", "pods")
 CONFIG_MAPS = Resource("", "v1", "configmaps")
+EVENTS = Resource("", "v1", "events")
+SECRETS = Resource("", "v1", "secrets")
 NETWORK_POLICIES = Resource("networking.k8s.io", "v1", "networkpolicies")

@@ -34,6 +34,8 @@ class Timing:
     health_interval: float = 5.0
     unavailable_after: float = 60.0
     condition_repeat: float = 60.0
+    # Repetitions of an Event are counted, and written at most once in this time.
+    event_repeat: float = 30.0
 
 
 TIMING = Timing()

@@ -26,6 +26,7 @@ from weave_py.kube.backoff import retry_delay
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
 from weave_py.kube.errors import KubeError
+from weave_py.kube.events import EventRecorder
 from weave_py.kube.membership import Membership
 from weave_py.kube.peers import kubelet_is_alive, name_of, peer_addresses, trim_node
 from weave_py.kube.reclaim import PeerRegistry
@@ -132,11 +133,13 @@ class ClusterMember(Component):
         self._ipam = core.ipam
         self._log = log
         self._membership: Membership | None = None
+        self.events = EventRecorder(environment.node, log)
 
     def list_tasks(self) -> Tasks:
         tasks: dict[str, Callable[[], Awaitable[None]]] = {"kube-expose": self._expose_host}
         if self._config is not None:
             tasks["kube-nodes"] = partial(self._watch_nodes, self._config)
+            tasks["kube-events"] = partial(self.events.run, self._config)
             if self._environment.registers_pod_names and self._core.dns is not None:
                 node, universe = self._environment.node, str(self._ipam.universe)
                 tasks["kube-pod-names"] = partial(
