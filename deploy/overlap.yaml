@@ -6,11 +6,14 @@ spec:
   template:
     spec:
       containers:
+        # The scheduler reserves declared ports, and would not place the new pod beside the old one.
         - name: weave
+          ports: null
           env:
             - {name: WEAVE_STATUS_ADDR, value: "127.0.0.1:6786"}
           readinessProbe:
             httpGet: {host: 127.0.0.1, port: 6786, path: /ready}
         # Weave Net's weave-npc has no readiness route, and holds the port until it ends.
         - name: weave-npc
+          ports: null
           readinessProbe: null

@@ -1,19 +1,28 @@
-# weave_py on Kubernetes 1.27 to 1.36: kubectl apply -f weave-daemonset.yaml
+# weave_py on Kubernetes 1.30 to 1.36: kubectl apply -f weave-daemonset.yaml
+# For 1.27 to 1.29, delete the line with the field for AppArmor first (docs/kubernetes.md).
 #
 # The names and the selector are Weave Net's, so this manifest can be applied over an existing Weave Net. A node's state
-# is in /var/lib/weave. docs/kubernetes.md describes migration, rollback and all variables.
+# is in /var/lib/weave.
+#
+# Written by script/generate from the chart in deploy/helm/weave-net.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: weave-net
   namespace: kube-system
-  labels: {name: weave-net}
+  labels:
+    name: weave-net
+    app.kubernetes.io/name: weave-net
+    app.kubernetes.io/component: network
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   name: weave-net
-  labels: {name: weave-net}
+  labels:
+    name: weave-net
+    app.kubernetes.io/name: weave-net
+    app.kubernetes.io/component: network
 rules:
   # Nodes are the peers. Network policies select pods and namespaces.
   - apiGroups: [""]
@@ -26,12 +35,19 @@ rules:
   - apiGroups: [""]
     resources: [nodes/status]
     verbs: [patch]
+  # Events of nodes and pods.
+  - apiGroups: [""]
+    resources: [events]
+    verbs: [create, patch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
   name: weave-net
-  labels: {name: weave-net}
+  labels:
+    name: weave-net
+    app.kubernetes.io/name: weave-net
+    app.kubernetes.io/component: network
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -46,7 +62,10 @@ kind: Role
 metadata:
   name: weave-net
   namespace: kube-system
-  labels: {name: weave-net}
+  labels:
+    name: weave-net
+    app.kubernetes.io/name: weave-net
+    app.kubernetes.io/component: network
 rules:
   # The ConfigMap lists the peers, and records which peer reclaims the addresses of a deleted node.
   - apiGroups: [""]
@@ -56,13 +75,26 @@ rules:
   - apiGroups: [""]
     resources: [configmaps]
     verbs: [create]
+  # The podSubnet, for IPALLOC_RANGE=cluster.
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [kubeadm-config]
+    verbs: [get]
+  # A changed Secret rotates the password.
+  - apiGroups: [""]
+    resources: [secrets]
+    resourceNames: [weave-passwd]
+    verbs: [get, list, watch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: weave-net
   namespace: kube-system
-  labels: {name: weave-net}
+  labels:
+    name: weave-net
+    app.kubernetes.io/name: weave-net
+    app.kubernetes.io/component: network
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -77,33 +109,42 @@ kind: DaemonSet
 metadata:
   name: weave-net
   namespace: kube-system
-  labels: {name: weave-net}
+  labels:
+    name: weave-net
+    app.kubernetes.io/name: weave-net
+    app.kubernetes.io/component: network
 spec:
   minReadySeconds: 5
   selector:
     matchLabels: {name: weave-net}
   updateStrategy:
     type: RollingUpdate
-    rollingUpdate: {maxUnavailable: 1}
+    rollingUpdate: {maxUnavailable: 1, maxSurge: 0}
   template:
     metadata:
-      labels: {name: weave-net}
+      labels:
+        name: weave-net
+        app.kubernetes.io/name: weave-net
+        app.kubernetes.io/component: network
       annotations:
-        # The default AppArmor profile would prevent the router from writing the sysctls of interfaces.
         container.apparmor.security.beta.kubernetes.io/weave: unconfined
-        # For Prometheus' discovery by annotation. weave-npc has its own port, 6781 (docs/mesh-view.md).
-        prometheus.io/scrape: "true"
+        kubectl.kubernetes.io/default-container: weave
         prometheus.io/port: "6782"
+        prometheus.io/scrape: "true"
     spec:
       serviceAccountName: weave-net
       hostNetwork: true
-      dnsPolicy: ClusterFirstWithHostNet
       priorityClassName: system-node-critical
+      nodeSelector:
+        kubernetes.io/os: linux
+      tolerations:
+        - effect: NoSchedule
+          operator: Exists
+        - effect: NoExecute
+          operator: Exists
+      dnsPolicy: ClusterFirstWithHostNet
       restartPolicy: Always
       terminationGracePeriodSeconds: 30
-      tolerations:
-        - {effect: NoSchedule, operator: Exists}
-        - {effect: NoExecute, operator: Exists}
       securityContext:
         seLinuxOptions: {}
         # This profile allows the system calls of the capabilities below. It does not apply to privileged containers.
@@ -111,7 +152,7 @@ spec:
       initContainers:
         # Loads kernel modules, writes sysctls, and installs the CNI plugin and its configuration.
         - name: weave-init
-          image: &image weave-py:0.1.0
+          image: "weave-py:0.1.0"
           imagePullPolicy: IfNotPresent
           args: [init]
           env:
@@ -119,6 +160,10 @@ spec:
             - {name: EXPECT_NPC, value: "1"}
             # The runtime's configuration on the node can name other directories for CNI plugins.
             - {name: NODE_ROOT, value: /node}
+          resources:
+            requests:
+              cpu: 50m
+              memory: 50Mi
           securityContext: {privileged: true, readOnlyRootFilesystem: true}
           volumeMounts:
             - {name: node-root, mountPath: /node}
@@ -128,7 +173,7 @@ spec:
             - {name: xtables-lock, mountPath: /run/xtables.lock}
       containers:
         - name: weave
-          image: *image
+          image: "weave-py:0.1.0"
           imagePullPolicy: IfNotPresent
           env:
             - name: HOSTNAME
@@ -140,6 +185,9 @@ spec:
             # Encryption: kubectl -n kube-system create secret generic weave-passwd --from-literal=weave-passwd=PASSWORD
             - name: WEAVE_PASSWORD
               valueFrom: {secretKeyRef: {name: weave-passwd, key: weave-passwd, optional: true}}
+            - {name: WEAVE_PASSWORD_SECRET, value: weave-passwd}
+          ports:
+            - {name: metrics, containerPort: 6782, protocol: TCP}
           startupProbe:
             httpGet: {host: 127.0.0.1, port: 6784, path: /status}
             periodSeconds: 2
@@ -150,9 +198,13 @@ spec:
             timeoutSeconds: 5
           # No liveness probe: restarting an overloaded router would only slow it down further.
           resources:
-            requests: {cpu: 50m, memory: 100Mi}
+            requests:
+              cpu: 50m
+              memory: 100Mi
           securityContext:
             readOnlyRootFilesystem: true
+            # The default profile forbids writing the sysctls of interfaces. Before 1.30 the pod's annotation says this.
+            appArmorProfile: {type: Unconfined}
             capabilities:
               drop: [ALL]
               add: [NET_ADMIN, NET_RAW, NET_BROADCAST, SYS_ADMIN]
@@ -168,18 +220,22 @@ spec:
             - {name: tun, mountPath: /dev/net/tun}
             - {name: xtables-lock, mountPath: /run/xtables.lock}
         - name: weave-npc
-          image: *image
+          image: "weave-py:0.1.0"
           imagePullPolicy: IfNotPresent
           command: [weave-npc]
           env:
             - name: HOSTNAME
               valueFrom: {fieldRef: {apiVersion: v1, fieldPath: spec.nodeName}}
+          ports:
+            - {name: npc-metrics, containerPort: 6781, protocol: TCP}
           readinessProbe:
             httpGet: {host: 127.0.0.1, port: 6781, path: /readyz}
             periodSeconds: 10
             timeoutSeconds: 5
           resources:
-            requests: {cpu: 50m, memory: 100Mi}
+            requests:
+              cpu: 50m
+              memory: 100Mi
           securityContext:
             readOnlyRootFilesystem: true
             capabilities:
@@ -193,8 +249,8 @@ spec:
         - {name: weave-run, hostPath: {path: /run/weave, type: DirectoryOrCreate}}
         - {name: netns, hostPath: {path: /run/netns, type: DirectoryOrCreate}}
         - {name: node-root, hostPath: {path: /}}
-        - {name: cni-bin, hostPath: {path: /opt/cni/bin, type: DirectoryOrCreate}}
-        - {name: cni-conf, hostPath: {path: /etc/cni/net.d, type: DirectoryOrCreate}}
+        - {name: cni-bin, hostPath: {path: "/opt/cni/bin", type: DirectoryOrCreate}}
+        - {name: cni-conf, hostPath: {path: "/etc/cni/net.d", type: DirectoryOrCreate}}
         # The peer name is derived from these files, at the same paths as in Weave Net.
         - {name: machine-id, hostPath: {path: /etc/machine-id, type: FileOrCreate}}
         - {name: dbus, hostPath: {path: /var/lib/dbus, type: DirectoryOrCreate}}

@@ -38,7 +38,11 @@ def containers() -> dict[str, dict[str, Any]]:
 
 @pytest.mark.parametrize("version", VERSIONS)
 def test_manifest_matches_the_schema(version: str) -> None:
-    for document in documents():
+    """Before 1.30 the manual has the line with `appArmorProfile` deleted."""
+    text = MANIFEST.read_text()
+    if version < "1.30":
+        text = re.sub(r".*appArmorProfile.*\n", "", text)
+    for document in yaml.safe_load_all(text):
         kubernetes_validate.validate(document, version, strict=True)
 
 

@@ -28,7 +28,7 @@ from tests.weave_py.npc.daemons import cluster as api_server
 from tests.weave_py.npc.populated import populated
 from weave_py.daemon.monitor.policy import PolicyPoller
 
-MONITORING = Path(__file__).parents[3] / "deploy/monitoring"
+MONITORING = Path(__file__).parents[3] / "deploy/helm/weave-net/files"
 RULES = MONITORING / "alerts.yaml"
 
 

@@ -2,6 +2,18 @@
 groups:
   - name: weave
     rules:
+      - alert: WeaveRouterDown
+        # The job's name is the user's choice, so a router is known by its pod, or by a metric that it had lately.
+        expr: |
+          max by (instance) (
+            up{container="weave", pod=~"weave-net-.+"} == 0
+            or (up == 0 and last_over_time(weave_state_lost[1d]))
+          )
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "the router on {{ $labels.instance }} does not answer: new containers there get no address"
+          remedy: "read its log; on Kubernetes, describe the node's weave-net pod"
       - alert: WeaveLinkBroken
         expr: sum by (instance) (weave_connections{state!="established"}) > 0
         for: 5m

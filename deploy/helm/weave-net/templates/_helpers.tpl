@@ -1,0 +1,71 @@
+{{/* Labels of every object. `name` is not among them: it selects the routers' pods, and must not select a Job's. */}}
+{{- define "weave-net.labels" -}}
+app.kubernetes.io/name: weave-net
+app.kubernetes.io/component: network
+{{- end }}
+
+{{/* The metadata of a namespaced object. */}}
+{{- define "weave-net.metadata" -}}
+name: weave-net
+namespace: kube-system
+labels:
+  name: weave-net
+  {{- include "weave-net.labels" . | nindent 2 }}
+{{- end }}
+
+{{- define "weave-net.monitoringLabels" -}}
+{{ toYaml (merge (dict) (.Values.monitoring.labels | default dict) (include "weave-net.metadata" . | fromYaml).labels) }}
+{{- end }}
+
+{{- define "weave-net.image" -}}
+image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+{{- end }}
+
+{{/* What the routers' pods and the Jobs' pods share: both must start on a node that has no pod network yet. */}}
+{{- define "weave-net.placement" -}}
+hostNetwork: true
+priorityClassName: system-node-critical
+{{- with .Values.nodeSelector }}
+nodeSelector:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with .Values.tolerations }}
+tolerations:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with .Values.image.pullSecrets }}
+imagePullSecrets:
+  {{- range . }}
+  - name: {{ quote . }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{/*
+The end of a container's `env`: the entries of the map `set` that are not empty, and the list `extra`.
+A variable at its default is left out, so that applying the manifest again keeps what `kubectl set env` has set.
+*/}}
+{{- define "weave-net.variables" -}}
+{{- range $name, $value := .set }}
+{{- if $value }}
+            - {name: {{ $name }}, value: {{ toString $value | toJson }}}
+{{- end }}
+{{- end }}
+{{- range .extra }}
+{{- if get $.set .name }}
+{{- fail (printf "%s.extraEnv: %s is already set by another value; remove one of the two" $.field .name) }}
+{{- end }}
+            - {{ toJson . }}
+{{- end }}
+{{- end }}
+
+{{/* The cluster's DaemonSet as JSON. It is empty before the installation, and without a cluster (`helm template`). */}}
+{{- define "weave-net.running" -}}
+{{ lookup "apps/v1" "DaemonSet" "kube-system" "weave-net" | toJson }}
+{{- end }}
+
+{{/* What identifies the chart's block in a Corefile, as JSON. Empty if there is none. */}}
+{{- define "weave-net.corednsBlock" -}}
+{{ if .Values.dns.enabled }}{{ pick .Values.dns "domain" "configMap" | toJson }}{{ end }}
+{{- end }}

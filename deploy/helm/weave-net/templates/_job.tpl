@@ -1,0 +1,89 @@
+{{/*
+A hook that runs `weave-kube ARGUMENTS` once, with an account of its own that exists only while it runs.
+Arguments: a map with root, name, events, arguments and rules.
+*/}}
+{{- define "weave-net.job" -}}
+apiVersion: v1
+kind: ServiceAccount
+{{ include "weave-net.hookMetadata" (list . 0) }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+{{ include "weave-net.hookMetadata" (list . 0) }}
+rules:
+  {{- toYaml .rules | nindent 2 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+{{ include "weave-net.hookMetadata" (list . 1) }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ .name }}}
+subjects:
+  - {kind: ServiceAccount, name: {{ .name }}, namespace: kube-system}
+---
+apiVersion: batch/v1
+kind: Job
+{{ include "weave-net.hookMetadata" (list . 2) }}
+spec:
+  backoffLimit: 3
+  template:
+    metadata:
+      labels:
+        {{- include "weave-net.labels" . | nindent 8 }}
+    spec:
+      serviceAccountName: {{ .name }}
+      restartPolicy: Never
+      {{- include "weave-net.placement" .root | nindent 6 }}
+      # CoreDNS does not run before the pod network does.
+      dnsPolicy: Default
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 65534
+        runAsGroup: 65534
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - name: weave-kube
+          {{- include "weave-net.image" .root | nindent 10 }}
+          args: {{ toJson .arguments }}
+          terminationMessagePolicy: FallbackToLogsOnError
+          resources:
+            {{- .root.Values.init.resources | default dict | toYaml | nindent 12 }}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+{{- end }}
+
+{{/* Arguments: the map of weave-net.job, and the object's place in the order of creation. */}}
+{{- define "weave-net.hookMetadata" -}}
+metadata:
+  name: {{ (first .).name }}
+  namespace: kube-system
+  labels:
+    name: weave-net
+    {{- include "weave-net.labels" . | nindent 4 }}
+  annotations:
+    helm.sh/hook: {{ (first .).events }}
+    helm.sh/hook-weight: {{ last . | quote }}
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+{{- end }}
+
+{{/* A hook that runs `weave-kube coredns VERB`. Arguments: a map with root, name, events, verb and block. */}}
+{{- define "weave-net.corednsJob" -}}
+{{- $block := fromJson .block }}
+{{- $add := eq .verb "add" }}
+{{- $core := dict "apiGroups" (list "") }}
+{{- $services := merge (dict "resources" (list "services")) $core }}
+{{- $configMaps := merge (dict "resources" (list "configmaps")) $core }}
+{{- $rules := list (merge (dict "resourceNames" (list "weave-dns") "verbs" (ternary (list "get") (list "get" "delete") $add)) $services) }}
+{{- if $add }}
+{{- $rules = append $rules (merge (dict "verbs" (list "create")) $services) }}
+{{- end }}
+{{- with $block.configMap }}
+{{- /* k3s and AKS overwrite the Corefile, and import coredns-custom into it. */}}
+{{- $rules = append $rules (merge (dict "resourceNames" (list . "coredns-custom") "verbs" (list "get" "update")) $configMaps) }}
+{{- $custom := ternary (dict "verbs" (list "create")) (dict "resourceNames" (list "coredns-custom") "verbs" (list "delete")) $add }}
+{{- $rules = append $rules (merge $custom $configMaps) }}
+{{- end }}
+{{- $arguments := list "coredns" .verb (print "--domain=" $block.domain) (print "--configmap=" $block.configMap) }}
+{{- include "weave-net.job" (dict "root" .root "name" .name "events" .events "rules" $rules "arguments" $arguments) }}
+{{- end }}

@@ -1,0 +1,135 @@
+{{/* Fails unless `value` matches `pattern`. Arguments: field, value, pattern, remedy. */}}
+{{- define "weave-net.expect" -}}
+{{- if not (regexMatch (printf "^(%s)$" (index . 2)) (toString (index . 1))) }}
+{{- fail (printf "%s: %q is not valid; %s" (index . 0) (toString (index . 1)) (index . 3)) }}
+{{- end }}
+{{- end }}
+
+{{/* Checks formats and combinations of values. values.schema.json has checked names and types. */}}
+{{- define "weave-net.validateValues" -}}
+{{- $octet := `(25[0-5]|2[0-4]\d|1\d\d|[1-9]?\d)` }}
+{{- $ipv4 := printf `%s(\.%s){3}` $octet $octet }}
+{{- $group := `[[:xdigit:]]{1,4}` }}
+{{- $groups := printf `(%s(:%s){0,6})?` $group $group }}
+{{- $ipv6 := printf `(%s(:%s){7}|%s::%s)` $group $group $groups $groups }}
+{{- $mac := `[[:xdigit:]]{2}(:[[:xdigit:]]{2}){5}` }}
+{{- $label := `[a-z0-9]([a-z0-9-]*[a-z0-9])?` }}
+{{- $name := printf `%s(\.%s)*` $label $label }}
+{{- with .Values }}
+
+{{- include "weave-net.expect" (list "image.repository" .image.repository `([\w.:\[\]-]+/)*[a-z0-9._-]+`
+      "give a name such as REGISTRY/weave-py, and its tag in image.tag") }}
+{{- include "weave-net.expect" (list "image.tag" .image.tag `|\w[\w.-]*(@\w+:[[:xdigit:]]+)?`
+      "give a tag such as 0.1.0 or 0.1.0@sha256:DIGEST") }}
+{{- include "weave-net.expect" (list "ipam.range" .ipam.range (printf `|cluster|%s/([1-9]|[12]\d|30)` $ipv4)
+      "give an IPv4 network such as 10.32.0.0/12, or cluster") }}
+{{- include "weave-net.expect" (list "ipam.range6" .ipam.range6 (printf `|auto|cluster|%s/(4[89]|[5-8]\d|9[0-6])` $ipv6)
+      "give an IPv6 prefix of 48 to 96 bits such as fd12:3456:789a::/64, auto, or cluster") }}
+{{- $families := join "," .ipam.families }}
+{{- include "weave-net.expect" (list "ipam.families" $families `|IPv4|IPv6|IPv4,IPv6|IPv6,IPv4` "list each family once") }}
+{{- if and (contains "IPv6" $families) (not .ipam.range6) (ne .ipam.range "cluster") }}
+{{- fail "ipam.families: IPv6 needs a prefix; set ipam.range6, for example to auto" }}
+{{- else if and (eq $families "IPv4") (or .ipam.range6 (eq .ipam.range "cluster")) }}
+{{- fail "ipam.families: IPv4 alone excludes ipam.range6 and ipam.range=cluster; remove one of the values" }}
+{{- end }}
+
+{{- $mtu := toString .mtu }}
+{{- if not (or (has $mtu (list "" "auto")) (and (ge (atoi $mtu) 576) (le (atoi $mtu) 65521))) }}
+{{- fail (printf "mtu: %q is not valid; give 576 to 65521, or auto" $mtu) }}
+{{- else if and .ipam.range6 (atoi $mtu) (lt (atoi $mtu) 1280) }}
+{{- fail (printf "mtu: %s is too small for IPv6; give at least 1280, or remove ipam.range6" $mtu) }}
+{{- end }}
+
+{{- range $namespace, $sources := .antiSpoofing.annotationSources }}
+{{- include "weave-net.expect" (list "antiSpoofing.annotationSources" $namespace (print `\*|` $label)
+      "a key is the name of a namespace, or * for all") }}
+{{- range $sources }}
+{{- include "weave-net.expect" (list (printf "antiSpoofing.annotationSources.%s" $namespace) .
+      (printf `any|%s|%s(/([12]?\d|3[0-2]))?|%s(/(\d\d?|1[01]\d|12[0-8]))?` $mac $ipv4 $ipv6)
+      "give an IP address, a network, a MAC address, or any") }}
+{{- end }}
+{{- end }}
+{{- range $namespace, $addresses := .ipam.reservedAddresses }}
+{{- include "weave-net.expect" (list "ipam.reservedAddresses" $namespace (print `\*|` $label)
+      "a key is the name of a namespace, or * for all") }}
+{{- range $addresses }}
+{{- include "weave-net.expect" (list (printf "ipam.reservedAddresses.%s" $namespace) .
+      (printf `%s|%s(/([12]?\d|3[0-2]))?` $mac $ipv4) "give an IPv4 address, an IPv4 network or a MAC address") }}
+{{- end }}
+{{- end }}
+
+{{- if and .encryption.enabled .encryption.turnOff }}
+{{- fail "encryption.turnOff: it contradicts encryption.enabled; set one of the two to false" }}
+{{- end }}
+{{- include "weave-net.expect" (list "dns.domain" .dns.domain (print $name `\.?`) "give a domain such as weave.local") }}
+{{- include "weave-net.expect" (list "dns.configMap" .dns.configMap (print "|" $name) "give the name of CoreDNS's ConfigMap") }}
+{{- include "weave-net.expect" (list "cni.binDir" .cni.binDir `/.+` "give an absolute path such as /opt/cni/bin") }}
+{{- include "weave-net.expect" (list "cni.confDir" .cni.confDir `/.+` "give an absolute path such as /etc/cni/net.d") }}
+{{- include "weave-net.expect" (list "updates.nodesAtOnce" .updates.nodesAtOnce `[1-9]\d*|([1-9]\d?|100)%`
+      "give a number from 1 on, or a percentage such as 10%") }}
+{{- if and (eq .updates.strategy "OnDelete") (or .updates.overlap (ne (toString .updates.nodesAtOnce) "1")) }}
+{{- fail "updates.strategy: OnDelete excludes updates.overlap and updates.nodesAtOnce; choose RollingUpdate, or remove them" }}
+{{- end }}
+
+{{- range $field := list "router" "networkPolicy" "init" }}
+{{- $container := get $.Values $field }}
+{{- range $kind, $quantities := $container.resources }}
+{{- range $resource, $quantity := $quantities }}
+{{- include "weave-net.expect" (list (printf "%s.resources.%s.%s" $field $kind $resource) $quantity
+      `(\d+\.?\d*|\.\d+)([mkMGTPE]|[KMGTPE]i|[eE][+-]?\d+)?` "give a quantity such as 50m or 100Mi") }}
+{{- end }}
+{{- end }}
+{{- /* Variables that other parts of the chart depend on. */}}
+{{- $values := dict "IPALLOC_RANGE" "ipam.range" "IPALLOC_RANGE6" "ipam.range6" "EXPECT_NPC" "networkPolicy.enabled"
+      "WEAVE_PASSWORD" "the Secret weave-passwd" "WEAVE_PASSWORD_SECRET" "the Secret weave-passwd"
+      "EXTRA_ARGS" "extraArgs" "NODE_ROOT" "cni.detectDirectories" }}
+{{- range $container.extraEnv }}
+{{- if hasKey $values .name }}
+{{- fail (printf "%s.extraEnv: %s cannot be set here; use %s" $field .name (get $values .name)) }}
+{{- else if has .name (list "HOSTNAME" "HOST_IP" "HOST_ROOT" "INIT_CONTAINER") }}
+{{- fail (printf "%s.extraEnv: %s is set by the chart; remove it" $field .name) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- /* The router's variables would override these flags, and a password must not be in the DaemonSet. */}}
+{{- $values := dict "ipalloc-range" "ipam.range" "ipalloc-range6" "ipam.range6" "ip-families" "ipam.families" "mtu" "mtu"
+      "password" "the Secret weave-passwd" "dns-domain" "dns.domain" "conn-limit" "CONN_LIMIT in router.extraEnv"
+      "ipalloc-init" "IPALLOC_INIT in router.extraEnv" "http-addr" "WEAVE_HTTP_ADDR in router.extraEnv"
+      "metrics-addr" "WEAVE_METRICS_ADDR in router.extraEnv" }}
+{{- range regexFindAll `(^|\s)--?[\w-]+` (join " " .router.extraArgs) -1 }}
+{{- $flag := trim . | trimAll "-" }}
+{{- if hasKey $values $flag }}
+{{- fail (printf "router.extraArgs: --%s cannot be set here; use %s" $flag (get $values $flag)) }}
+{{- end }}
+{{- end }}
+
+{{- end }}
+{{- end }}
+
+{{/* Refuses changes that would cut off the pods of a running installation, whether Helm made it or the manifest. */}}
+{{- define "weave-net.validateChange" -}}
+{{- $running := include "weave-net.running" . | fromJson }}
+{{- if dig "status" "numberReady" 0 $running }}
+{{- $variables := dict }}
+{{- range $running.spec.template.spec.containers }}
+{{- if eq .name "weave" }}
+{{- range .env }}
+{{- $_ := set $variables .name . }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- $range := dig "IPALLOC_RANGE" "value" "" $variables | default "10.32.0.0/12" }}
+{{- if ne $range (.Values.ipam.range | default "10.32.0.0/12") }}
+{{- fail (printf "ipam.range: running pods have addresses from another range; set ipam.range=%s" $range) }}
+{{- end }}
+{{- if and $variables.WEAVE_PASSWORD (ne (dig "WEAVE_PASSWORD" "valueFrom" "secretKeyRef" "name" "" $variables) "weave-passwd") }}
+{{- fail "WEAVE_PASSWORD: the running routers do not take it from the Secret weave-passwd; move it there first" }}
+{{- end }}
+{{- /* Routers of earlier releases read the Secret only when they start. */}}
+{{- if and .Values.encryption.enabled (not $variables.WEAVE_PASSWORD_SECRET)
+      (not (lookup "v1" "Secret" "kube-system" "weave-passwd")) }}
+{{- fail "encryption.enabled: the running routers would be cut off; install without it, and set it after the rollout" }}
+{{- end }}
+{{- end }}
+{{- end }}

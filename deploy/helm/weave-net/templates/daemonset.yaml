@@ -1,0 +1,190 @@
+{{- include "weave-net.validateValues" . }}
+{{- include "weave-net.validateChange" . }}
+{{- $overlap := .Values.updates.overlap }}
+{{- $policy := .Values.networkPolicy }}
+{{- $families := join "," .Values.ipam.families | replace "IPv" "" }}
+{{- $cni := .Values.cni -}}
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  {{- include "weave-net.metadata" . | nindent 2 }}
+  {{- if .Values.dns.enabled }}
+  annotations:
+    # Tells a later upgrade which block the chart added to a Corefile.
+    weave.works/coredns-block: {{ include "weave-net.corednsBlock" . | quote }}
+  {{- end }}
+spec:
+  minReadySeconds: 5
+  selector:
+    matchLabels: {name: weave-net}
+  updateStrategy:
+    type: {{ .Values.updates.strategy }}
+    {{- if $overlap }}
+    rollingUpdate: {maxUnavailable: 0, maxSurge: {{ .Values.updates.nodesAtOnce }}}
+    {{- else if eq .Values.updates.strategy "RollingUpdate" }}
+    rollingUpdate: {maxUnavailable: {{ .Values.updates.nodesAtOnce }}, maxSurge: 0}
+    {{- end }}
+  template:
+    metadata:
+      labels:
+        name: weave-net
+        {{- include "weave-net.labels" . | nindent 8 }}
+      annotations:
+        {{- toYaml (mergeOverwrite (dict
+              "container.apparmor.security.beta.kubernetes.io/weave" "unconfined"
+              "kubectl.kubernetes.io/default-container" "weave"
+              "prometheus.io/scrape" "true"
+              "prometheus.io/port" "6782") (.Values.podAnnotations | default dict)) | nindent 8 }}
+    spec:
+      serviceAccountName: weave-net
+      {{- include "weave-net.placement" . | nindent 6 }}
+      dnsPolicy: ClusterFirstWithHostNet
+      restartPolicy: Always
+      terminationGracePeriodSeconds: 30
+      securityContext:
+        seLinuxOptions: {{ .Values.seLinuxOptions | default dict | toJson }}
+        # This profile allows the system calls of the capabilities below. It does not apply to privileged containers.
+        seccompProfile: {type: RuntimeDefault}
+      initContainers:
+        # Loads kernel modules, writes sysctls, and installs the CNI plugin and its configuration.
+        - name: weave-init
+          {{- include "weave-net.image" . | nindent 10 }}
+          args: [init]
+          env:
+            - {name: HOST_ROOT, value: /host}
+            - {name: EXPECT_NPC, value: "{{ ternary 1 0 $policy.enabled }}"}
+            {{- if $cni.detectDirectories }}
+            # The runtime's configuration on the node can name other directories for CNI plugins.
+            - {name: NODE_ROOT, value: /node}
+            {{- end }}
+            {{- $sources := .Values.antiSpoofing.annotationSources }}
+            {{- $reserved := .Values.ipam.reservedAddresses }}
+            {{- include "weave-net.variables" (dict "field" "init" "extra" .Values.init.extraEnv "set" (dict
+                  "WEAVE_RESERVED_ADDRESSES" (and $reserved (toJson $reserved))
+                  "WEAVE_CNI_REPLACE" (ternary "1" "" $cni.replace)
+                  "WEAVE_ANNOTATION_SOURCES" (and $sources (toJson $sources)))) }}
+          resources:
+            {{- .Values.init.resources | default dict | toYaml | nindent 12 }}
+          securityContext: {privileged: true, readOnlyRootFilesystem: true}
+          volumeMounts:
+            {{- if $cni.detectDirectories }}
+            - {name: node-root, mountPath: /node}
+            {{- end }}
+            - {name: cni-bin, mountPath: /host/opt/cni/bin}
+            - {name: cni-conf, mountPath: /host/etc/cni/net.d}
+            - {name: lib-modules, mountPath: /lib/modules, readOnly: true}
+            - {name: xtables-lock, mountPath: /run/xtables.lock}
+      containers:
+        - name: weave
+          {{- include "weave-net.image" . | nindent 10 }}
+          env:
+            - name: HOSTNAME
+              valueFrom: {fieldRef: {apiVersion: v1, fieldPath: spec.nodeName}}
+            - name: HOST_IP
+              valueFrom: {fieldRef: {apiVersion: v1, fieldPath: status.hostIP}}
+            - {name: INIT_CONTAINER, value: "true"}
+            - {name: HOST_ROOT, value: /host}
+            # Encryption: kubectl -n kube-system create secret generic weave-passwd --from-literal=weave-passwd=PASSWORD
+            - name: WEAVE_PASSWORD
+              valueFrom: {secretKeyRef: {name: weave-passwd, key: weave-passwd, optional: true}}
+            - {name: WEAVE_PASSWORD_SECRET, value: weave-passwd}
+            {{- $arguments := .Values.router.extraArgs | default list }}
+            {{- if ne .Values.dns.domain "weave.local" }}
+            {{- $arguments = append $arguments (print "--dns-domain=" .Values.dns.domain) }}
+            {{- end }}
+            {{- include "weave-net.variables" (dict "field" "router" "extra" .Values.router.extraEnv "set" (dict
+                  "IPALLOC_RANGE" .Values.ipam.range
+                  "IPALLOC_RANGE6" .Values.ipam.range6
+                  "WEAVE_IP_FAMILIES" (and (contains "6" $families) $families)
+                  "WEAVE_ENCRYPTION" (ternary "off" "" .Values.encryption.turnOff)
+                  "WEAVE_MTU" .Values.mtu
+                  "WEAVE_KUBE_DNS_NAMES" (ternary "1" "" .Values.dns.enabled)
+                  "WEAVE_STATUS_ADDR" (ternary "127.0.0.1:6786" "" $overlap)
+                  "EXPECT_NPC" (ternary "" "0" $policy.enabled)
+                  "EXTRA_ARGS" (join " " $arguments))) }}
+          {{- /* With hostNetwork the scheduler reserves declared ports, and would not place a second pod on the node. */}}
+          {{- if not $overlap }}
+          ports:
+            - {name: metrics, containerPort: 6782, protocol: TCP}
+          {{- end }}
+          startupProbe:
+            httpGet: {host: 127.0.0.1, port: 6784, path: /status}
+            periodSeconds: 2
+            failureThreshold: 120
+          readinessProbe:
+            httpGet: {host: 127.0.0.1, port: {{ ternary 6786 6784 $overlap }}, path: /ready}
+            periodSeconds: 10
+            timeoutSeconds: 5
+          # No liveness probe: restarting an overloaded router would only slow it down further.
+          resources:
+            {{- .Values.router.resources | default dict | toYaml | nindent 12 }}
+          securityContext:
+            {{- if .Values.router.privileged }}
+            privileged: true
+            {{- end }}
+            readOnlyRootFilesystem: true
+            {{- if semverCompare ">=1.30.0-0" .Capabilities.KubeVersion.Version }}
+            # The default profile forbids writing the sysctls of interfaces. Before 1.30 the pod's annotation says this.
+            appArmorProfile: {type: Unconfined}
+            {{- end }}
+            capabilities:
+              drop: [ALL]
+              add: [NET_ADMIN, NET_RAW, NET_BROADCAST, SYS_ADMIN{{ range .Values.router.extraCapabilities }}, {{ quote . }}{{ end }}]
+          volumeMounts:
+            - {name: weavedb, mountPath: /weavedb}
+            - {name: weave-run, mountPath: /run/weave}
+            - {name: netns, mountPath: /run/netns, mountPropagation: HostToContainer}
+            - {name: machine-id, mountPath: /host/etc/machine-id, readOnly: true}
+            - {name: dbus, mountPath: /host/var/lib/dbus, readOnly: true}
+            # Lets 'weave doctor' check whether the runtime uses the plugin.
+            - {name: cni-bin, mountPath: /host/opt/cni/bin, readOnly: true}
+            - {name: cni-conf, mountPath: /host/etc/cni/net.d, readOnly: true}
+            - {name: tun, mountPath: /dev/net/tun}
+            - {name: xtables-lock, mountPath: /run/xtables.lock}
+        - name: weave-npc
+          {{- include "weave-net.image" . | nindent 10 }}
+          command: [weave-npc]
+          {{- with $policy.extraArgs }}
+          args: {{ toJson . }}
+          {{- end }}
+          env:
+            - name: HOSTNAME
+              valueFrom: {fieldRef: {apiVersion: v1, fieldPath: spec.nodeName}}
+            {{- include "weave-net.variables" (dict "field" "networkPolicy" "extra" $policy.extraEnv "set" (dict
+                  "IPALLOC_RANGE" .Values.ipam.range
+                  "IPALLOC_RANGE6" .Values.ipam.range6
+                  "EXPECT_NPC" (ternary "" "0" $policy.enabled))) }}
+          {{- /* During an overlap the old pod holds the port, and Weave Net's weave-npc has no readiness route. */}}
+          {{- if and $policy.enabled (not $overlap) }}
+          ports:
+            - {name: npc-metrics, containerPort: 6781, protocol: TCP}
+          readinessProbe:
+            httpGet: {host: 127.0.0.1, port: 6781, path: /readyz}
+            periodSeconds: 10
+            timeoutSeconds: 5
+          {{- end }}
+          resources:
+            {{- $policy.resources | default dict | toYaml | nindent 12 }}
+          securityContext:
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+              add: [NET_ADMIN, NET_RAW]
+          volumeMounts:
+            - {name: weave-run, mountPath: /run/weave}
+            - {name: xtables-lock, mountPath: /run/xtables.lock}
+      volumes:
+        - {name: weavedb, hostPath: {path: /var/lib/weave, type: DirectoryOrCreate}}
+        - {name: weave-run, hostPath: {path: /run/weave, type: DirectoryOrCreate}}
+        - {name: netns, hostPath: {path: /run/netns, type: DirectoryOrCreate}}
+        {{- if $cni.detectDirectories }}
+        - {name: node-root, hostPath: {path: /}}
+        {{- end }}
+        - {name: cni-bin, hostPath: {path: {{ toJson $cni.binDir }}, type: DirectoryOrCreate}}
+        - {name: cni-conf, hostPath: {path: {{ toJson $cni.confDir }}, type: DirectoryOrCreate}}
+        # The peer name is derived from these files, at the same paths as in Weave Net.
+        - {name: machine-id, hostPath: {path: /etc/machine-id, type: FileOrCreate}}
+        - {name: dbus, hostPath: {path: /var/lib/dbus, type: DirectoryOrCreate}}
+        - {name: lib-modules, hostPath: {path: /lib/modules}}
+        - {name: tun, hostPath: {path: /dev/net/tun, type: CharDevice}}
+        - {name: xtables-lock, hostPath: {path: /run/xtables.lock, type: FileOrCreate}}

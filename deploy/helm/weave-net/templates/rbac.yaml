@@ -1,0 +1,81 @@
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- include "weave-net.metadata" . | nindent 2 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: weave-net
+  labels:
+    name: weave-net
+    {{- include "weave-net.labels" . | nindent 4 }}
+rules:
+  # Nodes are the peers. Network policies select pods and namespaces.
+  - apiGroups: [""]
+    resources: [pods, namespaces, nodes]
+    verbs: [get, list, watch]
+  - apiGroups: [networking.k8s.io]
+    resources: [networkpolicies]
+    verbs: [get, list, watch]
+  # To set the condition NetworkUnavailable of this node.
+  - apiGroups: [""]
+    resources: [nodes/status]
+    verbs: [patch]
+  # Events of nodes and pods.
+  - apiGroups: [""]
+    resources: [events]
+    verbs: [create, patch]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: weave-net
+  labels:
+    name: weave-net
+    {{- include "weave-net.labels" . | nindent 4 }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: ClusterRole
+  name: weave-net
+subjects:
+  - kind: ServiceAccount
+    name: weave-net
+    namespace: kube-system
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  {{- include "weave-net.metadata" . | nindent 2 }}
+rules:
+  # The ConfigMap lists the peers, and records which peer reclaims the addresses of a deleted node.
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [weave-net]
+    verbs: [get, update]
+  - apiGroups: [""]
+    resources: [configmaps]
+    verbs: [create]
+  # The podSubnet, for IPALLOC_RANGE=cluster.
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [kubeadm-config]
+    verbs: [get]
+  # A changed Secret rotates the password.
+  - apiGroups: [""]
+    resources: [secrets]
+    resourceNames: [weave-passwd]
+    verbs: [get, list, watch]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  {{- include "weave-net.metadata" . | nindent 2 }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: weave-net
+subjects:
+  - kind: ServiceAccount
+    name: weave-net
+    namespace: kube-system

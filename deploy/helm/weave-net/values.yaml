@@ -1,0 +1,116 @@
+# All objects are named weave-net and are in kube-system, whatever the name and the namespace of the release.
+# With these defaults the chart gives deploy/weave-daemonset.yaml.
+
+image:
+  # No image is published: build one, and push it to a registry that all nodes can reach.
+  repository: weave-py
+  # Empty: the chart's appVersion. To pin the image, append its digest: 0.1.0@sha256:...
+  tag: ""
+  pullPolicy: IfNotPresent
+  # Names of Secrets in kube-system.
+  pullSecrets: []
+
+ipam:
+  # The IPv4 range of pods, or `cluster` for the cluster's podSubnet. Empty: 10.32.0.0/12.
+  # It cannot be changed once pods have addresses.
+  range: ""
+  # The IPv6 prefix of pods, of 48 to 96 bits; `auto` for a unique local one; or `cluster` (docs/ipv6.md).
+  # Empty: no IPv6, unless the range is `cluster` and the podSubnet is dual stack.
+  range6: ""
+  # The families of pods: [IPv4, IPv6], [IPv6, IPv4] or [IPv6]. Empty: IPv4, and IPv6 if it has a range.
+  families: []
+  # For each namespace, or "*" for all: IPv4 addresses, IPv4 networks and MAC addresses that only its pods may request
+  # by annotation (docs/kubernetes-pods.md). For example:
+  #   databases: [10.32.200.0/24]
+  reservedAddresses: {}
+
+# The MTU of pods: 576 to 65521, or `auto` for the largest that the nodes' network allows. Empty: 1376.
+mtu: ""
+
+encryption:
+  # Links are encrypted once the Secret weave-passwd exists (docs/kubernetes-encryption.md). true: create it with a
+  # random password if it is missing. The chart never changes or deletes it, so false does not turn encryption off.
+  enabled: false
+  # Turn encryption off once you have deleted the Secret.
+  turnOff: false
+
+dns:
+  # Resolve the mesh's names from every pod: adds the Service weave-dns and a block in CoreDNS's Corefile
+  # (docs/kubernetes-dns.md). Switching it off and `helm uninstall` remove both.
+  enabled: false
+  domain: weave.local
+  # CoreDNS's ConfigMap in kube-system. Empty: add only the Service, and leave the cluster's DNS server to you.
+  configMap: coredns
+
+antiSpoofing:
+  # For each namespace, or "*" for all: the source addresses that a pod may request with the annotation
+  # weave.works/allowed-sources. A source is an IP address, a network, a MAC address or `any`. For example:
+  #   vpn: [192.168.7.0/24]
+  annotationSources: {}
+
+cni:
+  # The node's directories of CNI plugins and of their configurations.
+  binDir: /opt/cni/bin
+  confDir: /etc/cni/net.d
+  # Also install into the directories that the configuration of containerd or CRI-O names.
+  # false: the init container does not mount the node's root.
+  detectDirectories: true
+  # Move aside configurations of other networks that the runtime would prefer.
+  replace: false
+
+updates:
+  # RollingUpdate, or OnDelete to replace each pod yourself.
+  strategy: RollingUpdate
+  # How many nodes a rolling update changes at a time: a number or a percentage.
+  nodesAtOnce: 1
+  # Start a node's new pod before its old one ends, which shortens the outage of links over sleeve.
+  # An update then no longer stops at a node that cannot reach any other.
+  overlap: false
+
+monitoring:
+  # These two need the CRDs of the Prometheus operator (docs/kubernetes-monitoring.md).
+  podMonitor: false
+  prometheusRule: false
+  # A ConfigMap with the label grafana_dashboard, which Grafana's sidecar loads.
+  dashboard: false
+  # Labels of these objects, for the selectors of your Prometheus. For example: {release: prometheus}
+  labels: {}
+
+# The container `weave`.
+router:
+  # Flags (docs/configuration.md). For example: [--mesh-degree=16]
+  extraArgs: []
+  # Variables (docs/kubernetes-reference.md), as in a pod. For example: [{name: CONN_LIMIT, value: "400"}]
+  extraEnv: []
+  resources:
+    requests: {cpu: 50m, memory: 100Mi}
+  # For runtimes that refuse /dev/net/tun or a writable /proc/sys to other containers.
+  privileged: false
+  # More capabilities. Before Linux 5.11, eBPF maps can need [SYS_RESOURCE].
+  extraCapabilities: []
+
+# The container `weave-npc`.
+networkPolicy:
+  # false: NetworkPolicy objects have no effect. The container removes its rules and stays idle.
+  enabled: true
+  # Flags (docs/network-policy.md). For example: [--established=keep]
+  extraArgs: []
+  extraEnv: []
+  resources:
+    requests: {cpu: 50m, memory: 100Mi}
+
+# The container `weave-init`. Its resources are also those of the chart's Jobs.
+init:
+  extraEnv: []
+  resources:
+    requests: {cpu: 50m, memory: 50Mi}
+
+# The pod. A node without it has no pod network.
+nodeSelector:
+  kubernetes.io/os: linux
+tolerations:
+  - {effect: NoSchedule, operator: Exists}
+  - {effect: NoExecute, operator: Exists}
+podAnnotations: {}
+# Where SELinux denies access: {type: spc_t}
+seLinuxOptions: {}
