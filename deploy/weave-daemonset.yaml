@@ -156,6 +156,8 @@ spec:
           imagePullPolicy: IfNotPresent
           args: [init]
           env:
+            - name: HOSTNAME
+              valueFrom: {fieldRef: {apiVersion: v1, fieldPath: spec.nodeName}}
             - {name: HOST_ROOT, value: /host}
             - {name: EXPECT_NPC, value: "1"}
             # The runtime's configuration on the node can name other directories for CNI plugins.

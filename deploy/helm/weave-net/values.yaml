@@ -31,8 +31,8 @@ encryption:
   # Links are encrypted once the Secret weave-passwd exists (docs/kubernetes-encryption.md). true: create it with a
   # random password if it is missing. The chart never changes or deletes it, so false does not turn encryption off.
   enabled: false
-  # Turn encryption off once you have deleted the Secret.
-  turnOff: false
+  # Also accept peers without a password. This is a step in turning encryption off.
+  optional: false
 
 dns:
   # Resolve the mesh's names from every pod: adds the Service weave-dns and a block in CoreDNS's Corefile

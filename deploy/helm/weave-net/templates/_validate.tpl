@@ -58,9 +58,6 @@
 {{- end }}
 {{- end }}
 
-{{- if and .encryption.enabled .encryption.turnOff }}
-{{- fail "encryption.turnOff: it contradicts encryption.enabled; set one of the two to false" }}
-{{- end }}
 {{- include "weave-net.expect" (list "dns.domain" .dns.domain (print $name `\.?`) "give a domain such as weave.local") }}
 {{- include "weave-net.expect" (list "dns.configMap" .dns.configMap (print "|" $name) "give the name of CoreDNS's ConfigMap") }}
 {{- include "weave-net.expect" (list "cni.binDir" .cni.binDir `/.+` "give an absolute path such as /opt/cni/bin") }}
@@ -127,7 +124,7 @@
 {{- fail "WEAVE_PASSWORD: the running routers do not take it from the Secret weave-passwd; move it there first" }}
 {{- end }}
 {{- /* Routers of earlier releases read the Secret only when they start. */}}
-{{- if and .Values.encryption.enabled (not $variables.WEAVE_PASSWORD_SECRET)
+{{- if and .Values.encryption.enabled (not .Values.encryption.optional) (not $variables.WEAVE_PASSWORD_SECRET)
       (not (lookup "v1" "Secret" "kube-system" "weave-passwd")) }}
 {{- fail "encryption.enabled: the running routers would be cut off; install without it, and set it after the rollout" }}
 {{- end }}

@@ -51,6 +51,8 @@ spec:
           {{- include "weave-net.image" . | nindent 10 }}
           args: [init]
           env:
+            - name: HOSTNAME
+              valueFrom: {fieldRef: {apiVersion: v1, fieldPath: spec.nodeName}}
             - {name: HOST_ROOT, value: /host}
             - {name: EXPECT_NPC, value: "{{ ternary 1 0 $policy.enabled }}"}
             {{- if $cni.detectDirectories }}
@@ -89,6 +91,9 @@ spec:
               valueFrom: {secretKeyRef: {name: weave-passwd, key: weave-passwd, optional: true}}
             - {name: WEAVE_PASSWORD_SECRET, value: weave-passwd}
             {{- $arguments := .Values.router.extraArgs | default list }}
+            {{- if .Values.encryption.optional }}
+            {{- $arguments = append $arguments "--password-optional" }}
+            {{- end }}
             {{- if ne .Values.dns.domain "weave.local" }}
             {{- $arguments = append $arguments (print "--dns-domain=" .Values.dns.domain) }}
             {{- end }}
@@ -96,7 +101,6 @@ spec:
                   "IPALLOC_RANGE" .Values.ipam.range
                   "IPALLOC_RANGE6" .Values.ipam.range6
                   "WEAVE_IP_FAMILIES" (and (contains "6" $families) $families)
-                  "WEAVE_ENCRYPTION" (ternary "off" "" .Values.encryption.turnOff)
                   "WEAVE_MTU" .Values.mtu
                   "WEAVE_KUBE_DNS_NAMES" (ternary "1" "" .Values.dns.enabled)
                   "WEAVE_STATUS_ADDR" (ternary "127.0.0.1:6786" "" $overlap)

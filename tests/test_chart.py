@@ -1,0 +1,250 @@
+"""The Helm chart without a cluster: what it renders, what it refuses, and the manifests that are made from it."""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import kubernetes_validate
+import pytest
+import yaml
+
+from weave_py import __version__
+from weave_py.config.settings import Settings
+from weave_py.npc.settings import parse_settings
+from weave_py.programs.kube.environment import parse_environment
+
+DEPLOY = Path(__file__).parents[1] / "deploy"
+CHART = DEPLOY / "helm/weave-net"
+_PATH = f"{Path(sys.executable).parent}:{os.environ.get('PATH', '')}"
+HELM, HELM_4 = (shutil.which(name, path=_PATH) for name in ("helm", "helm4"))
+pytestmark = pytest.mark.skipif(HELM is None, reason="needs helm: script/bootstrap --dev")
+each_helm = pytest.mark.parametrize(
+    "helm",
+    [
+        pytest.param(HELM, id="helm"),
+        pytest.param(
+            HELM_4, id="helm4", marks=pytest.mark.skipif(HELM_4 is None, reason="needs helm4: script/bootstrap --all")
+        ),
+    ],
+)
+
+Object = dict[str, Any]
+_TEXT = 'a "b": {c} # d\n- e'
+CHANGED_VALUES: Object = {
+    "image": {
+        "repository": "registry.example:5000/net/weave",
+        "tag": "2",
+        "pullPolicy": "Always",
+        "pullSecrets": ["r"],
+    },
+    "ipam": {
+        "range": "10.64.0.0/16",
+        "range6": "fd12:3456::/64",
+        "families": ["IPv6", "IPv4"],
+        "reservedAddresses": {"db": ["10.64.1.0/24", "02:00:00:00:00:01"]},
+    },
+    "mtu": 8950,
+    "encryption": {"enabled": True, "optional": True},
+    "dns": {"enabled": True, "domain": "mesh.internal", "configMap": "rke2-coredns"},
+    "antiSpoofing": {"annotationSources": {"*": ["192.168.7.0/24", "fd00::1"], "vms": ["any"]}},
+    "cni": {"binDir": "/opt/my, cni", "confDir": "/etc/my", "detectDirectories": False, "replace": True},
+    "updates": {"nodesAtOnce": "10%", "overlap": True},
+    "monitoring": {"podMonitor": True, "prometheusRule": True, "dashboard": True, "labels": {"release": "p"}},
+    "router": {
+        "extraArgs": ["--mesh-degree=16"],
+        "extraEnv": [{"name": "CONN_LIMIT", "value": "400"}, {"name": "NOTE", "value": _TEXT}],
+        "resources": {"limits": {"memory": "1Gi"}},
+        "privileged": True,
+        "extraCapabilities": ["SYS_RESOURCE"],
+    },
+    "networkPolicy": {
+        "extraArgs": ["--unknown=drop"],
+        "extraEnv": [{"name": "NOTE", "value": "n"}],
+        "resources": {"limits": {"cpu": 2}},
+    },
+    "init": {"extraEnv": [{"name": "HAIRPIN_MODE", "value": "false"}], "resources": {"limits": {"cpu": "1"}}},
+    "nodeSelector": {"pool": "a"},
+    "tolerations": [{"operator": "Exists"}],
+    "podAnnotations": {"note": _TEXT},
+    "seLinuxOptions": {"type": "spc_t"},
+}
+
+
+def run_helm(
+    command: str, values: Object, *arguments: str, helm: str | None = HELM
+) -> subprocess.CompletedProcess[str]:
+    assert helm is not None
+    words = [helm, command, str(CHART), "--values", "-", *arguments]
+    return subprocess.run(words, input=json.dumps(values), capture_output=True, text=True, timeout=300, check=False)
+
+
+def render(values: Object, version: str = "1.34") -> dict[tuple[str, str], Object]:
+    """The objects, by kind and name."""
+    done = run_helm("template", values, "--kube-version", version)
+    assert done.returncode == 0, done.stderr
+    return {(one["kind"], one["metadata"]["name"]): one for one in yaml.safe_load_all(done.stdout) if one}
+
+
+def get_pod(objects: dict[tuple[str, str], Object]) -> Object:
+    pod: Object = objects["DaemonSet", "weave-net"]["spec"]["template"]
+    return pod
+
+
+def get_container(objects: dict[tuple[str, str], Object], name: str) -> Object:
+    spec = get_pod(objects)["spec"]
+    return next(one for one in (*spec["initContainers"], *spec["containers"]) if one["name"] == name)
+
+
+def get_variables(objects: dict[tuple[str, str], Object], container: str) -> dict[str, str]:
+    literals = {one["name"]: one["value"] for one in get_container(objects, container)["env"] if "value" in one}
+    return {"HOSTNAME": "n1", **literals}
+
+
+def split_values(values: Object) -> Iterator[Any]:
+    """Each value of the chart by itself."""
+    defaults = yaml.safe_load((CHART / "values.yaml").read_text())
+    for section, content in values.items():
+        if isinstance(defaults[section], dict) and defaults[section] and section != "nodeSelector":
+            yield from (pytest.param(section, key, id=f"{section}.{key}") for key in content)
+        else:
+            yield pytest.param(section, None, id=section)
+
+
+@pytest.fixture(scope="module")
+def changed() -> dict[tuple[str, str], Object]:
+    return render(CHANGED_VALUES)
+
+
+@each_helm
+@pytest.mark.parametrize("values", [{}, CHANGED_VALUES], ids=["defaults", "changed"])
+def test_chart_passes_lint(helm: str, values: Object) -> None:
+    done = run_helm("lint", values, "--strict", helm=helm)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@each_helm
+def test_plain_manifests_are_those_of_the_chart(helm: str, tmp_path: Path) -> None:
+    """If this fails, change the chart and not the manifests, and run script/generate."""
+    script = DEPLOY / "helm/render-manifests"
+    subprocess.run([script, tmp_path], env={**os.environ, "HELM": helm}, timeout=300, check=True)
+    committed = [DEPLOY / "weave-daemonset.yaml", *(DEPLOY / "monitoring").iterdir()]
+    assert {path.relative_to(tmp_path): path.read_text() for path in tmp_path.rglob("*.yaml")} == {
+        path.relative_to(DEPLOY): path.read_text() for path in committed
+    }
+
+
+def test_chart_has_the_version_of_the_project() -> None:
+    chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
+    assert chart["version"] == chart["appVersion"] == __version__
+
+
+@pytest.mark.parametrize("version", ["1.27", "1.29", "1.30", "1.36"])
+def test_objects_match_the_schema_and_unconfine_the_router(version: str) -> None:
+    objects = render(CHANGED_VALUES, version)
+    for one in objects.values():
+        if not one["apiVersion"].startswith("monitoring."):
+            kubernetes_validate.validate(one, version, strict=True)
+    assert "container.apparmor.security.beta.kubernetes.io/weave" in get_pod(objects)["metadata"]["annotations"]
+    assert ("appArmorProfile" in get_container(objects, "weave")["securityContext"]) == (version >= "1.30")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("section", "key"), list(split_values(CHANGED_VALUES)))
+def test_every_value_has_an_effect(changed: dict[tuple[str, str], Object], section: str, key: str | None) -> None:
+    values = json.loads(json.dumps(CHANGED_VALUES))
+    del (values[section] if key else values)[key or section]
+    if key == "range6":
+        values["ipam"]["range6"] = "auto"
+    assert render(values) != changed
+
+
+def test_values_reach_the_settings_of_the_programs(changed: dict[tuple[str, str], Object]) -> None:
+    router = Settings(parse_environment(get_variables(changed, "weave")).build_arguments((), 1))
+    assert (str(router.ipalloc_range), str(router.ipalloc_range6)) == ("10.64.0.0/16", "fd12:3456::/64")
+    assert (router.mtu, router.mesh_degree, router.conn_limit, router.family_order) == (8950, 16, 400, "6,4")
+    assert router.password_optional and not router.no_dns and router.dns_domain.startswith("mesh.internal")
+    policy = parse_settings(get_container(changed, "weave-npc")["args"], get_variables(changed, "weave-npc"))
+    assert list(map(str, policy.closed_networks)) == ["10.64.0.0/16", "fd12:3456::/64"]
+    init = get_variables(changed, "weave-init")
+    assert json.loads(init["WEAVE_ANNOTATION_SOURCES"]) == CHANGED_VALUES["antiSpoofing"]["annotationSources"]
+    assert json.loads(init["WEAVE_RESERVED_ADDRESSES"]) == CHANGED_VALUES["ipam"]["reservedAddresses"]
+
+
+def test_text_in_values_stays_text(changed: dict[tuple[str, str], Object]) -> None:
+    pod = get_pod(changed)
+    assert get_variables(changed, "weave")["NOTE"] == pod["metadata"]["annotations"]["note"] == _TEXT
+    assert "/opt/my, cni" in [volume["hostPath"]["path"] for volume in pod["spec"]["volumes"]]
+
+
+def test_without_detection_of_directories_the_root_is_not_mounted(changed: dict[tuple[str, str], Object]) -> None:
+    assert "/" not in [volume["hostPath"]["path"] for volume in get_pod(changed)["spec"]["volumes"]]
+
+
+def test_overlapping_pods_reserve_no_ports(changed: dict[tuple[str, str], Object]) -> None:
+    assert not any("ports" in one for one in get_pod(changed)["spec"]["containers"])
+    probe = get_container(changed, "weave")["readinessProbe"]["httpGet"]
+    assert get_variables(changed, "weave")["WEAVE_STATUS_ADDR"] == f"{probe['host']}:{probe['port']}"
+
+
+def test_without_network_policy_the_controller_removes_its_rules() -> None:
+    objects = render({"networkPolicy": {"enabled": False}, "monitoring": {"podMonitor": True}})
+    assert "--expect-npc" not in parse_environment(get_variables(objects, "weave")).flags
+    assert not parse_settings([], get_variables(objects, "weave-npc")).enforce
+    assert "readinessProbe" not in get_container(objects, "weave-npc")
+    assert len(objects["PodMonitor", "weave-net"]["spec"]["podMetricsEndpoints"]) == 1
+
+
+def test_encryption_renders_no_password_and_restarts_no_pod() -> None:
+    """GitOps tools render again and again, without the cluster."""
+    objects = render({"encryption": {"enabled": True}})
+    assert "Secret" not in {kind for kind, _ in objects}
+    assert get_pod(objects) == get_pod(render({}))
+    assert [rule["verbs"] for rule in objects["Role", "weave-net-secret"]["rules"]] == [["create"]]
+
+
+def test_jobs_need_no_pod_network_and_are_not_taken_for_routers(changed: dict[tuple[str, str], Object]) -> None:
+    pods = [one["spec"]["template"] for (kind, _), one in changed.items() if kind == "Job"]
+    assert len(pods) == 3
+    for pod in pods:
+        assert pod["spec"]["hostNetwork"] and pod["spec"]["tolerations"] == CHANGED_VALUES["tolerations"]
+        assert "name" not in pod["metadata"]["labels"]
+    # `kubectl weave uninstall` finds objects by this label.
+    assert all(one["metadata"]["labels"]["name"] == "weave-net" for one in changed.values())
+
+
+@each_helm
+@pytest.mark.parametrize(
+    ("setting", "field", "remedy"),
+    [
+        ("encryption.enable=true", "encryption/enable", "helm show values"),
+        ("encrypt.enabled=true", "encrypt", "helm show values"),
+        ("dns.enabled=yes", "dns/enabled", "want boolean"),
+        ("image.pullPolicy=always", "image/pullPolicy", "Always"),
+        ("image.repository=registry.example/weave:1", "image.repository", "image.tag"),
+        ("ipam.range=10.32.0.0", "ipam.range", "10.32.0.0/12"),
+        ("ipam.range=10.320.0.0/12", "ipam.range", "10.32.0.0/12"),
+        ("ipam.range6=fd00::/112", "ipam.range6", "48 to 96"),
+        ("ipam.families={IPv6}", "ipam.families", "ipam.range6"),
+        ("ipam.reservedAddresses.db={any}", "ipam.reservedAddresses.db", "IPv4 network"),
+        ("mtu=big", "mtu", "576 to 65521"),
+        ("mtu=1200,ipam.range6=auto", "mtu", "1280"),
+        ("antiSpoofing.annotationSources.vms={all}", "antiSpoofing.annotationSources.vms", "or any"),
+        ("cni.binDir=bin", "cni.binDir", "absolute"),
+        ("updates.strategy=OnDelete,updates.overlap=true", "updates.strategy", "RollingUpdate"),
+        ("router.resources.limits.memory=1GB", "router.resources.limits.memory", "100Mi"),
+        ("router.extraArgs={--password=s3cret}", "router.extraArgs", "weave-passwd"),
+        ("router.extraEnv[0].name=IPALLOC_RANGE", "router.extraEnv", "ipam.range"),
+        ("mtu=auto,router.extraEnv[0].name=WEAVE_MTU", "router.extraEnv", "remove one"),
+    ],
+)
+def test_wrong_value_gets_a_line_with_field_and_remedy(helm: str, setting: str, field: str, remedy: str) -> None:
+    done = run_helm("template", {}, "--set", setting, helm=helm)
+    assert done.returncode != 0
+    assert re.search(f"{re.escape(field)}'?: .*{re.escape(remedy)}", done.stderr), done.stderr
+    assert "s3cret" not in done.stderr
