@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from weave_py.programs.kube.names import PodNames, PodRecord, trim_pod
+from weave_py.programs.kube.names import ANNOTATION, PodNames, PodRecord, parse_requested_names, trim_pod
 
 
 def pod(name: str = "web", address: str = "10.32.0.5", **more: Any) -> dict[str, Any]:
@@ -78,3 +78,71 @@ def test_stored_name_of_a_deleted_pod_is_stale_although_its_address_is_in_use() 
     list(made.on_applied(kept(pod())))
     stale = PodRecord("job.shop.weave.local.", "pod:uid-job", WEB.address)
     assert made.find_stale([WEB, stale, ("www.weave.local.", "weave:extern", WEB.address)]) == [stale]
+
+
+DB = WEB._replace(hostname="db.shop.weave.local.")
+
+
+def annotated(text: str, *, ready: bool = True, terminating: bool = False, host: bool = False) -> dict[str, Any]:
+    document = pod(host=host)
+    document["metadata"]["annotations"] = {ANNOTATION: text}
+    document["status"]["conditions"] = [{"type": "Ready", "status": str(ready)}]
+    if terminating:
+        document["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z"
+    return kept(document)
+
+
+def test_requested_name_follows_readiness_while_the_pods_own_name_stays() -> None:
+    made = names()
+    assert list(made.on_applied(annotated("db, web", ready=False))) == [(True, WEB)]
+    assert list(made.on_applied(annotated("db, web"))) == [(True, DB)]
+    assert list(made.on_applied(annotated("db, web", ready=False))) == [(False, DB)]
+    assert list(made.on_applied(annotated("db, web"))) == [(True, DB)]
+    assert list(made.on_applied(annotated("db, web", terminating=True))) == [(False, DB)]
+
+
+def test_changed_annotation_replaces_the_requested_names() -> None:
+    made, cache = names(), DB._replace(hostname="cache.shop.weave.local.")
+    list(made.on_applied(annotated("db")))
+    assert list(made.on_applied(annotated("cache"))) == [(False, DB), (True, cache)]
+    assert list(made.on_applied(kept(pod()))) == [(False, cache)]
+
+
+def test_names_may_be_labels_or_full_names_in_any_case_and_layout() -> None:
+    text = " DB,\r\n\tdb.shop.weave.local. v2.api.Shop.weave.local,"
+    assert parse_requested_names(text, "shop", "weave.local.") == ((DB.hostname, "v2.api.shop.weave.local."), "")
+
+
+@pytest.mark.parametrize(
+    "name", ["db.bank", "db.bank.weave.local", "db.weave.local", "shop.weave.local", "db.workshop.weave.local", "db."]
+)
+def test_name_outside_the_namespace_is_refused_and_the_others_stay(name: str) -> None:
+    problem = f"'{name}' is outside this pod's namespace: use one label, or a name ending in .shop.weave.local"
+    assert parse_requested_names(f"{name} db", "shop", "weave.local.") == ((DB.hostname,), problem)
+
+
+@pytest.mark.parametrize("name", ["*", "-db", "my_db", "a" * 64, '["db"]', "\u212a", "a..shop.weave.local", "\x1b[m"])
+def test_invalid_name_is_refused(name: str) -> None:
+    hostnames, problem = parse_requested_names(name, "shop", "weave.local.")
+    assert not hostnames
+    assert "is not a DNS name" in problem
+    assert problem.isprintable()
+
+
+def test_number_of_requested_names_is_limited() -> None:
+    hostnames, problem = parse_requested_names(" ".join(f"n{n}" for n in range(33)), "shop", "weave.local.")
+    assert (len(hostnames), problem) == (32, "only the first 32 of 33 names are used: remove the others")
+
+
+def test_wrong_annotation_is_reported_once_until_it_changes() -> None:
+    made = names()
+    assert made.take_new_problem(annotated("a_b", ready=False)).startswith(f"annotation {ANNOTATION}: 'a_b' is not")
+    assert made.take_new_problem(annotated("a_b")) == ""
+    assert made.take_new_problem(annotated("db")) == ""
+    assert "'a_b'" in made.take_new_problem(annotated("a_b"))
+
+
+def test_pod_on_the_host_network_gets_a_report_in_place_of_names() -> None:
+    made, on_host = names(), annotated("db", host=True)
+    assert list(made.on_applied(on_host)) == []
+    assert "hostNetwork" in made.take_new_problem(on_host)
