@@ -1,4 +1,4 @@
-"""The entry point `weave-kube`: runs a node's router until SIGTERM. `weave-kube init` prepares the node.
+"""The entry point `weave-kube`: runs a node's router until SIGTERM. `_SUBCOMMANDS` lists its other tasks.
 
 1. `environment` translates the pod's variables into flags; the address range must be unused on this host.
 2. `takeover` waits until the previous router has ended, ours or Weave Net's. All modules are imported before, since
@@ -9,16 +9,17 @@
 
 import asyncio
 import contextlib
+import importlib
 import logging
 import os
 import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from ipaddress import AddressValueError, IPv4Interface, NetmaskValueError
-from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from weave_py import __version__
+from weave_py.arguments.parser import UsageError
 from weave_py.config.flags import FlagError
 from weave_py.config.settings import EXIT_USAGE, Settings, SettingsError
 from weave_py.ipam.inet6 import AUTO, parse_prefix
@@ -30,6 +31,21 @@ if TYPE_CHECKING:
     from weave_py.kube.config import ApiConfig
 
 
+class _Subcommand(NamedTuple):
+    """A sub-command: a function of this package that takes the further arguments and returns the exit code."""
+
+    module: str
+    function: str
+    help: str
+
+
+_SUBCOMMANDS = {
+    "reset": _Subcommand("reset", "run_reset", "remove weave from this node, after the DaemonSet was deleted"),
+    "coredns": _Subcommand("coredns", "run_coredns", "add or remove the Service weave-dns and its block in CoreDNS"),
+    "corefile": _Subcommand("coredns", "run_corefile", "add or remove that block, as a filter"),
+}
+
+
 def main() -> None:
     """Run the sub-command."""
     sys.exit(_run_command(sys.argv[1:]))
@@ -37,6 +53,10 @@ def main() -> None:
 
 def _run_command(arguments: Sequence[str]) -> int:
     # The first process of a container ignores signals without a handler.
+    if arguments and arguments[0] in _SUBCOMMANDS:
+        # An interrupted task has not succeeded.
+        signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
+        return _run_subcommand(arguments[0], arguments[1:])
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(0))
     if list(arguments) == ["--version"]:
         print(f"weave-kube {__version__}")
@@ -45,8 +65,9 @@ def _run_command(arguments: Sequence[str]) -> int:
     if "--help" in arguments or "-h" in arguments:
         from weave_py.arguments.help import format_help, format_rows, print_help
 
-        usage = ["Usage: weave-kube [--<router flag>=<value> ...] [<peer> ...]", "       weave-kube init"]
-        commands = format_rows([("init", "prepare the node: kernel modules, sysctls, CNI plugin")])
+        usage = ["Usage: weave-kube [--<router flag>=<value> ...] [<peer> ...]", "       weave-kube <command> [--help]"]
+        rows = [(name, subcommand.help) for name, subcommand in _SUBCOMMANDS.items()]
+        commands = format_rows([("init", "prepare the node: kernel modules, sysctls, CNI plugin"), *rows])
         notes = ["The router's flags: weaver --help. Environment variables: docs/kubernetes.md."]
         print_help(format_help("weave-kube", "the router of this Kubernetes node", usage, commands, notes))
         return 0
@@ -68,6 +89,23 @@ def _run_command(arguments: Sequence[str]) -> int:
         return EXIT_USAGE
     except (KubeEnvironmentError, SettingsError, HostError, StoreError, KubeError) as error:
         log.critical("%s", error)
+        return 1
+
+
+def _run_subcommand(name: str, arguments: Sequence[str]) -> int:
+    from linux.errors import HostError
+    from weave_py.kube.corefile import CorefileError
+    from weave_py.kube.errors import KubeError
+
+    module, function, _ = _SUBCOMMANDS[name]
+    run: Callable[[Sequence[str]], int] = getattr(importlib.import_module(f"weave_py.programs.kube.{module}"), function)
+    try:
+        return run(arguments)
+    except UsageError as error:
+        print(f"{error}\nSee 'weave-kube {name} --help'.", file=sys.stderr)
+        return EXIT_USAGE
+    except (KubeEnvironmentError, HostError, KubeError, CorefileError) as error:
+        print(error, file=sys.stderr)
         return 1
 
 
@@ -103,15 +141,10 @@ def _run_router(environment: KubeEnvironment, arguments: Sequence[str], log: log
 
 def _locate_api_server(environment: KubeEnvironment) -> "ApiConfig | None":
     """Return the API server's address; None if peers are given instead of a cluster. Raises ConfigError."""
-    from weave_py.kube.config import ApiConfig, in_cluster_config
+    from weave_py.programs.kube.subcommand import locate_api_server
 
-    if environment.api_server_url:
-        return ApiConfig(
-            environment.api_server_url, token_file=Path(environment.token_file) if environment.token_file else None
-        )
-    return (
-        None if environment.peers is not None and "KUBERNETES_SERVICE_HOST" not in os.environ else in_cluster_config()
-    )
+    has_cluster = environment.api_server_url or "KUBERNETES_SERVICE_HOST" in os.environ
+    return locate_api_server() if has_cluster or environment.peers is None else None
 
 
 def _check_range(environment: KubeEnvironment) -> None:
