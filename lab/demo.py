@@ -89,11 +89,11 @@ def _start_background_pings(containers: list[Container]) -> None:
 
 def _forward_web_ui() -> str:
     """Forward the web UI of host 1 to this machine's loopback address, and return its URL."""
-    namespace = Underlay(PREFIX).host(1).namespace
+    enter = inside(Underlay(PREFIX).host(1).namespace)
     try:
-        process, port = forward.start(namespace, _CONTROL_PORT, _WEB_UI_PORT)
+        process, port = forward.start(enter, _CONTROL_PORT, _WEB_UI_PORT)
     except OSError:
-        process, port = forward.start(namespace, _CONTROL_PORT)
+        process, port = forward.start(enter, _CONTROL_PORT)
     (_STATE_DIR / "page.pid").write_text(str(process.pid))
     return f"http://127.0.0.1:{port}/ui"
 

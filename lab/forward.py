@@ -8,22 +8,21 @@ import contextlib
 import socket
 import subprocess
 import sys
-
-from lab.net import inside
+from collections.abc import Sequence
 
 _CHUNK_BYTES = 1 << 16
 
 
-def start(namespace: str, port: int, at: int = 0) -> "tuple[subprocess.Popen[bytes], int]":
+def start(enter: Sequence[str], port: int, at: int = 0) -> "tuple[subprocess.Popen[bytes], int]":
     """Start forwarding from local port `at` (0 selects a free one). Returns the process and the local port.
 
-    Raises OSError.
+    `enter` makes a command run in the host's namespace. Raises OSError.
     """
     with socket.socket() as listener:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listener.bind(("127.0.0.1", at))
         listener.listen(64)
-        command = [*inside(namespace), sys.executable, "-m", "lab.forward", str(listener.fileno()), str(port)]
+        command = [*enter, sys.executable, "-m", "lab.forward", str(listener.fileno()), str(port)]
         process = subprocess.Popen(
             command,
             pass_fds=[listener.fileno()],

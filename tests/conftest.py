@@ -18,6 +18,7 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 _LEFT_OUT = {
     "long": ("takes minutes", "script/test --long"),
     "slow": ("too slow for the quick run", "script/test --all"),
+    "kubernetes": ("needs a Kubernetes cluster, and no other test beside it", "script/test tests/kubernetes"),
 }
 _COUNTED = "tests left out"
 # Tests that spend most of their time waiting for routers, container engines or browsers.
@@ -57,12 +58,16 @@ def pytest_sessionstart(session: pytest.Session) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Deselect slow and long tests unless they are requested, and pass the counts to the reporting process."""
-    requested = {"slow": config.option.run_slow or config.option.run_long, "long": config.option.run_long}
+    """Deselect the tests that are not requested, and pass the counts to the reporting process."""
+    thorough = config.option.run_slow or config.option.run_long
+    is_serial = not hasattr(config, "workerinput")
+    requested = {"slow": thorough, "long": config.option.run_long, "kubernetes": thorough and is_serial}
     selected: list[pytest.Item] = []
     deselected: list[pytest.Item] = []
     left_out: Counter[str] = Counter()
     for item in items:
+        if item.nodeid.startswith("tests/kubernetes/"):
+            item.add_marker("kubernetes")
         mark = next((mark for mark in _LEFT_OUT if not requested[mark] and item.get_closest_marker(mark)), None)
         if mark is None:
             selected.append(item)

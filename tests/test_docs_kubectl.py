@@ -12,12 +12,15 @@ from tests.weave_py.kube.kubectl import KUBECTL
 
 ROOT = Path(__file__).parents[1]
 # These need running pods, an editor, or protobuf, which the stand-in does not speak.
-_LEFT_OUT = re.compile(r" exec | logs | get | edit |rollout status|delete pod|apply -k|create secret| \.\.\. ")
+_LEFT_OUT = re.compile(
+    r" exec | logs | get | edit |rollout status|delete pod|apply -k|create secret|kubectl weave|helm | \.\.\. "
+)
 
 
 def commands() -> list[str]:
     """The commands in indented blocks, and single ones within text."""
-    page = (ROOT / "docs/kubernetes.md").read_text().replace("\\\n", " ")
+    pages = [ROOT / "docs/kubernetes.md", *ROOT.glob("docs/kubernetes-migration.md")]
+    page = "".join(path.read_text() for path in pages).replace("\\\n", " ")
     found = re.findall(r"(?m)^ {4,}((?:sed|kubectl) .*?)(?: {2,}#.*)?$|`(kubectl -n [^`]+)`", page)
     return [command for command in ("".join(each) for each in found) if not _LEFT_OUT.search(command)]
 

@@ -1,0 +1,140 @@
+"""A node: namespaces with a disk, in which containerd, the kubelet and kube-proxy run."""
+
+import resource
+import shutil
+import uuid
+from string import Template
+
+from lab.kubernetes import cgroups
+from lab.kubernetes.artifacts import FILES, PAUSE_IMAGE, Artifacts, copy_store
+from lab.kubernetes.enclosure import INIT, PATH, Enclosure, await_pid, start_daemon
+from lab.kubernetes.programs import parse_minor_version
+from lab.kubernetes.settings import CONTROL_PLANE_ADDRESSES, DNS_ADDRESS, PREFIX_LENGTHS, Settings
+from lab.net import LabError, run
+
+SWITCH = "br0"
+_RESTART = 'while :; do "$@"; sleep 1; done'
+_AWAIT_RUNTIME = "until [ -S /run/containerd/containerd.sock ]; do sleep 0.1; done"
+_FIRST_MINOR_WITH_NFTABLES = 31
+
+
+class Node:
+    """The node `node<number>`. `addresses` are its own, IPv4 first."""
+
+    def __init__(self, number: int, enclosure: Enclosure, artifacts: Artifacts, settings: Settings) -> None:
+        self.name = f"node{number}"
+        self.addresses = settings.select_families((f"192.168.99.1{number}", f"fd99::1{number}"))
+        self._mac = f"02:99:00:00:00:1{number}"
+        self._enclosure = enclosure
+        self._artifacts = artifacts
+        self._settings = settings
+        self._disk = enclosure.directory / self.name
+        self._pid: int | None = None
+
+    @property
+    def enter(self) -> tuple[str, ...]:
+        """The words that make a command run in the node, as after a login."""
+        if self._pid is None:
+            raise LabError(f"{self.name} is powered off")
+        namespaces = ("--mount", "--uts", "--ipc", "--net", "--pid", "--cgroup")
+        return ("nsenter", f"--target={self._pid}", *namespaces, "env", f"PATH={PATH}")
+
+    def run(self, *command: str, check: bool = True, stdin: str | None = None) -> str:
+        """Run a command in the node, and return its output."""
+        return run(*self.enter, *command, check=check, stdin=stdin)
+
+    def find_container_pid(self, container_id: str) -> int:
+        """Return the machine's PID of a process in a running container."""
+        for directory in self._enclosure.locate_group(self.name)[0].glob(f"kubepods/**/{container_id}"):
+            if pids := cgroups.list_processes(directory):
+                return pids[0]
+        raise LabError(f"{self.name} does not run the container {container_id}")
+
+    def replace_disk(self) -> None:
+        """Give the node, which is powered off, a new disk with a new machine id."""
+        shutil.rmtree(self._disk, ignore_errors=True)
+        self._disk.mkdir(mode=0o700)
+        for name in ("root", "work", "upper/etc/containerd", "upper/etc/kubernetes", "var/lib", "var/log"):
+            (self._disk / name).mkdir(parents=True)
+        (self._disk / "var/run").symlink_to("/run")
+        copy_store(self._artifacts.image_store, self._disk / "var/lib/containerd")
+        credentials = self._enclosure.directory / "credentials"
+        values = {
+            "pause_image": PAUSE_IMAGE,
+            "dns_address": DNS_ADDRESS,
+            "max_open_files": resource.getrlimit(resource.RLIMIT_NOFILE)[1],
+        }
+        files = {
+            "machine-id": f"{uuid.uuid4().hex}\n",
+            "hostname": f"{self.name}\n",
+            "hosts": "127.0.0.1 localhost\n::1 localhost\n",
+            "resolv.conf": f"nameserver {CONTROL_PLANE_ADDRESSES[0]}\n",
+            "containerd/config.toml": Template((FILES / "containerd.toml").read_text()).substitute(values),
+            "kubernetes/kubelet.yaml": Template((FILES / "kubelet.yaml").read_text()).substitute(values),
+            "kubernetes/ca.crt": (credentials / "ca.crt").read_text(),
+            "kubernetes/kubelet.conf": (credentials / f"{self.name}.conf").read_text(),
+            "kubernetes/proxy.conf": (credentials / "proxy.conf").read_text(),
+        }
+        for name, content in files.items():
+            (self._disk / "upper/etc" / name).write_text(content)
+
+    def power_on(self) -> None:
+        """Start the node from its disk. It registers with the API server a moment later."""
+        hierarchies = [f"{each.mount_point.name}:{each.controllers}" for each in cgroups.list_hierarchies()]
+        variables = (
+            f"NAME={self.name}",
+            f"DISK={self._disk}",
+            f"LOWER={self._artifacts.node_root}",
+            f"PROGRAMS={self._artifacts.programs}",
+            f"CGROUPS={'' if cgroups.is_unified() else ' '.join(hierarchies)}",
+        )
+        (self._disk / "var/pid").unlink(missing_ok=True)
+        unshare = ("unshare", "--mount", "--uts", "--ipc", "--net", "--pid", "--cgroup", "--fork")
+        self._enclosure.start_process(self.name, (*unshare, "env", *variables, "sh", f"{FILES}/boot-node.sh", *INIT))
+        logs = self._enclosure.directory / "log"
+        self._pid = await_pid(self._disk / "var/pid", logs / f"{self.name}.log")
+        self._connect_to_switch()
+        group = cgroups.move_into_leaf(self._enclosure.locate_group(self.name), "system")
+        for name, command in self._compose_services().items():
+            start_daemon(group, self.enter, command, logs / f"{self.name}-{name}.log")
+
+    def power_off(self) -> None:
+        """End all processes of the node at once. Its disk stays."""
+        run(*self._enclosure.enter_network, "ip", "link", "delete", self.name)
+        self._enclosure.kill_process(self.name)
+        self._pid = None
+
+    def _connect_to_switch(self) -> None:
+        port = f"link add {self.name} up master {SWITCH} type veth peer name eth0 address {self._mac} netns {self._pid}"
+        run(*self._enclosure.enter_network, "ip", *port.split())
+        lines = ["link set lo up", "link set eth0 up"]
+        for address, length, gateway in zip(self.addresses, PREFIX_LENGTHS, CONTROL_PLANE_ADDRESSES, strict=False):
+            lines.append(f"address add {address}/{length} dev eth0 {'nodad' if ':' in address else ''}")
+            lines.append(f"route add default via {gateway}")
+        self.run("ip", "-batch", "-", stdin="\n".join(lines))
+
+    def _compose_services(self) -> dict[str, list[str]]:
+        kubelet = [
+            "/opt/kubernetes/kubelet",
+            "--config=/etc/kubernetes/kubelet.yaml",
+            "--kubeconfig=/etc/kubernetes/kubelet.conf",
+            f"--node-ip={','.join(self.addresses)}",
+            "--housekeeping-interval=60s",
+        ]
+        proxy = [
+            "/opt/kubernetes/kube-proxy",
+            "--kubeconfig=/etc/kubernetes/proxy.conf",
+            f"--proxy-mode={self._settings.proxy_mode}",
+            # These would change the whole machine, or need rights that the lab may lack.
+            "--conntrack-max-per-core=0",
+            "--conntrack-tcp-timeout-established=0",
+            "--conntrack-tcp-timeout-close-wait=0",
+            "--oom-score-adj=0",
+        ]
+        if parse_minor_version(self._artifacts.version) < _FIRST_MINOR_WITH_NFTABLES:
+            proxy.append("--feature-gates=NFTablesProxyMode=true")
+        return {
+            "containerd": ["sh", "-c", _RESTART, "sh", "containerd"],
+            "kubelet": ["sh", "-c", f"{_AWAIT_RUNTIME}; {_RESTART}", "sh", *kubelet],
+            "kube-proxy": ["sh", "-c", _RESTART, "sh", *proxy],
+        }

@@ -1,0 +1,62 @@
+"""Installs weave_py in a cluster, and runs commands in its pods."""
+
+import json
+from typing import Any
+
+from lab.kubernetes.artifacts import CHECKOUT
+from lab.kubernetes.cluster import SYSTEM, TIMEOUT_S, Cluster, is_ready
+from lab.kubernetes.node import Node
+from lab.net import LabError
+from lab.router import wait_until
+
+CHART = "deploy/helm/weave-net"
+MANIFEST = "deploy/weave-daemonset.yaml"
+DAEMONSET = "daemonset/weave-net"
+
+
+def install_chart(cluster: Cluster, *values: str) -> None:
+    """Install the chart or upgrade its release, with values such as `dns.enabled=true`, and wait for the network."""
+    cluster.helm("upgrade", "--install", "weave-net", CHART, *(f"--set={value}" for value in values))
+    await_network(cluster)
+
+
+def install_manifest(cluster: Cluster, *variables: str) -> None:
+    """Apply the manifest, with variables for the router such as `WEAVE_MTU=1300`, and wait for the network."""
+    manifest = (CHECKOUT / MANIFEST).read_text()
+    anchor = next(line for line in manifest.splitlines(keepends=True) if "name: INIT_CONTAINER" in line)
+    entries = [dict(zip(("name", "value"), variable.split("=", 1), strict=True)) for variable in variables]
+    added = "".join(f"{anchor.partition('-')[0]}- {json.dumps(entry)}\n" for entry in entries)
+    cluster.kubectl("apply", "-f", "-", stdin=manifest.replace(anchor, added + anchor))
+    await_network(cluster)
+
+
+def await_network(cluster: Cluster) -> None:
+    """Wait until every node has an up-to-date, ready router and takes pods, and CoreDNS is ready."""
+    cluster.await_nodes()
+
+    def is_rolled_out() -> bool:
+        # Unlike `kubectl rollout status`, this does not wait for minReadySeconds after the last pod.
+        daemonset = cluster.get_object("daemonset", "weave-net")
+        status, count = daemonset["status"], len(cluster.nodes)
+        if status.get("observedGeneration") != daemonset["metadata"]["generation"]:
+            return False
+        pods = cluster.list_objects("pods", "--selector=name=weave-net")
+        ready = [pod for pod in pods if is_ready(pod) and "deletionTimestamp" not in pod["metadata"]]
+        return status.get("updatedNumberScheduled") == len(ready) == len(pods) == count
+
+    wait_until("all routers are up to date and ready", is_rolled_out, TIMEOUT_S, interval=1)
+    cluster.await_rollout("deployment/coredns")
+
+
+def find_router_pod(cluster: Cluster, node: Node) -> Any:
+    """Return the DaemonSet's newest pod on a node. Raises LabError if there is none."""
+    pods = cluster.list_objects("pods", "--selector=name=weave-net", f"--field-selector=spec.nodeName={node.name}")
+    if not pods:
+        raise LabError(f"{node.name} has no pod of {DAEMONSET}")
+    return max(pods, key=lambda pod: pod["metadata"]["creationTimestamp"])
+
+
+def run_weave(cluster: Cluster, node: Node, *arguments: str, check: bool = True) -> str:
+    """Run the `weave` command in a node's router, and return its output."""
+    pod = find_router_pod(cluster, node)["metadata"]["name"]
+    return cluster.kubectl("exec", "-n", SYSTEM, pod, "-c", "weave", "--", "weave", *arguments, check=check)

@@ -1,0 +1,96 @@
+"""The clusters of the tests. Only one runs at a time, so the tests of the shared cluster come first."""
+
+import itertools
+import os
+from collections.abc import Callable, Generator, Iterator
+from typing import Any
+
+import pytest
+
+from lab.kubernetes.artifacts import Artifacts, find_missing_prerequisite, prepare_artifacts
+from lab.kubernetes.cluster import Cluster
+from lab.kubernetes.pods import create_namespace
+from lab.kubernetes.product import install_manifest
+from lab.kubernetes.settings import Settings
+
+_NUMBERS = itertools.count(1)
+
+
+class ClusterSlot:
+    """Holds the one running cluster."""
+
+    def __init__(self) -> None:
+        self.running: Cluster | None = None
+        self.shared: Cluster | None = None
+
+    def start_cluster(self, artifacts: Artifacts, settings: Settings) -> Cluster:
+        """End the running cluster, and start an empty one."""
+        self.end_cluster()
+        self.running = Cluster(f"test-{os.getpid()}", artifacts, settings)
+        return self.running
+
+    def end_cluster(self) -> None:
+        """End the running cluster, if there is one."""
+        running, self.running, self.shared = self.running, None, None
+        if running:
+            running.close()
+
+
+_SLOT = ClusterSlot()
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Move the tests with a cluster of their own to the end."""
+    items.sort(key=lambda item: "start_cluster" in getattr(item, "fixturenames", ()))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Add the cluster's state to a failure, and keep later tests from using a cluster that may be damaged."""
+    report = yield
+    if report.failed and _SLOT.running:
+        report.sections.append(("state of the cluster", _SLOT.running.describe_state()))
+        _SLOT.shared = None
+    return report
+
+
+@pytest.fixture(scope="session")
+def artifacts() -> Iterator[Artifacts]:
+    """Programs and images, with the image of this checkout as it is now."""
+    if missing := find_missing_prerequisite():
+        pytest.skip(missing)
+    yield prepare_artifacts(with_previous=True)
+    _SLOT.end_cluster()
+
+
+@pytest.fixture
+def cluster(artifacts: Artifacts) -> Cluster:
+    """The shared cluster: three nodes, dual stack, kube-proxy in nftables mode. A test leaves it as it found it."""
+    if _SLOT.shared is None:
+        started = _SLOT.start_cluster(artifacts, Settings(nodes=3, dual_stack=True, proxy_mode="nftables"))
+        install_manifest(started, "IPALLOC_RANGE6=auto")
+        _SLOT.shared = started
+    return _SLOT.shared
+
+
+@pytest.fixture
+def namespace(cluster: Cluster) -> Iterator[str]:
+    """A new namespace in the shared cluster. Its pods and Services are gone before the next test."""
+    name = f"test-{next(_NUMBERS)}"
+    create_namespace(cluster, name)
+    yield name
+    if _SLOT.shared is cluster:
+        cluster.kubectl("delete", "deployments,daemonsets,pods,services", "--all", "--namespace", name)
+        cluster.kubectl("delete", "namespace", name, "--wait=false")
+
+
+@pytest.fixture(scope="module")
+def start_cluster(artifacts: Artifacts) -> Iterator[Callable[..., Cluster]]:
+    """A function that starts an empty cluster, from the fields of `Settings`. It runs until the next one starts."""
+
+    def start(**settings: Any) -> Cluster:
+        return _SLOT.start_cluster(artifacts, Settings(**settings))
+
+    yield start
+    _SLOT.end_cluster()
