@@ -256,9 +256,14 @@ def test_forwarding_container_is_known_as_a_router_and_allmulticast_needs_no_joi
     with cluster(fastdp=True) as testbed:
         one, two, _ = start_three_hosts(testbed)
         run(*inside(two, "sysctl", "-qw", "net.ipv6.conf.all.forwarding=1"))
+        # The announcement of a new address updates an existing entry, and sets or clears its Router flag.
+        put_in_cache(one, "fd32::22", "02:00:00:00:00:22")
+        change(two, "add", "fd32::22")
+        wait_until("the address is announced", lambda: mac_of(two) in cached(one, "fd32::22"), 60)
+        assert "router" in cached(one, "fd32::22")
         forget(one)
-        assert ping(one, "fd32::2", count=1)
-        assert "router" in cached(one, "fd32::2")
+        assert ping(one, "fd32::22", count=1)
+        assert "router" in cached(one, "fd32::22")
         run("ip", "-n", two, "link", "set", "ethwe", "allmulticast", "on")
         receiver, sender = socket_in(two, socket.SOCK_DGRAM, socket.AF_PACKET), socket_in(one, socket.SOCK_DGRAM)
         with receiver, sender:

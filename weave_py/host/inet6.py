@@ -11,7 +11,8 @@ from ipaddress import IPv6Address
 from linux.sysctl import read, write
 
 ICMPV6, ADVERTISEMENT = 58, 136
-_SOLICITATION, _OVERRIDE, _SOURCE_LINK_ADDRESS, _TARGET_LINK_ADDRESS = 135, 0x20000000, 1, 2
+_SOLICITATION, _SOURCE_LINK_ADDRESS, _TARGET_LINK_ADDRESS = 135, 1, 2
+ROUTER_FLAG, _OVERRIDE_FLAG = 0x80, 0x20
 _LINK_LOCAL = IPv6Address("fe80::").packed[:8]
 _SOLICITED_NODE_PREFIX = IPv6Address("ff02::1:ff00:0").packed[:13]
 _ALL_NODES = IPv6Address("ff02::1")
@@ -35,10 +36,15 @@ def prepare_interface(interface: str) -> None:
     write(f"ipv6/conf/{interface}/keep_addr_on_down", "1")
 
 
-def build_advertisement(mac: bytes, address: IPv6Address) -> bytes:
-    """Build an unsolicited neighbour advertisement, including its IPv6 header."""
+def build_advertisement(mac: bytes, address: IPv6Address, is_router: bool) -> bytes:
+    """Build an unsolicited neighbour advertisement, including its IPv6 header.
+
+    Without the Router flag, neighbours remove their default routes through the address (RFC 4861, section 7.2.5).
+    """
     option = bytes((_TARGET_LINK_ADDRESS, 1)) + mac
-    body = struct.pack(">BBHI", ADVERTISEMENT, 0, 0, _OVERRIDE) + address.packed + option
+    body = (
+        struct.pack(">BBHB3x", ADVERTISEMENT, 0, 0, _OVERRIDE_FLAG | ROUTER_FLAG * is_router) + address.packed + option
+    )
     return _build_icmpv6_packet(address, _ALL_NODES, body)
 
 

@@ -267,7 +267,7 @@ def _announce_sole_owners(bridge: str, macs: dict[bytes, bytes]) -> None:
     answers = find_owners(bridge, [(bridge, address) for address in macs], TIMING.network_probe_timeout)
     owners = Counter(address for address, _ in answers)
     sole = [(address, mac) for address, mac in macs.items() if (address, mac) in answers and owners[address] == 1]
-    announce_bindings(bridge, [(mac, ip_interface(address)) for address, mac in sole])
+    announce_bindings(bridge, [(mac, ip_interface(address), answers[address, mac]) for address, mac in sole])
 
 
 def _scan_bridge(addresses: AddressMonitor, filters: FilterUpdates) -> dict[int, InterfaceAddresses | None]:

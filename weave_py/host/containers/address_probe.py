@@ -10,10 +10,10 @@ import contextlib
 import select
 import socket
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Set
 from ipaddress import IPv6Address
 
-from weave_py.host.inet6 import ADVERTISEMENT, ICMPV6, build_solicitation
+from weave_py.host.inet6 import ADVERTISEMENT, ICMPV6, ROUTER_FLAG, build_solicitation
 
 _ETH_P_ARP, _ETH_P_IPV6 = 0x0806, 0x86DD
 _ARP_REQUEST, _ARP_REPLY = b"\0\1\x08\0\6\4\0\1", b"\0\1\x08\0\6\4\0\2"
@@ -25,13 +25,14 @@ ProbeReply = tuple[bytes, bytes]
 
 
 def find_owners(
-    bridge: str, probes: Collection[tuple[str, bytes]], wait_s: float, enough: Collection[ProbeReply] = ()
-) -> set[ProbeReply]:
+    bridge: str, probes: Collection[tuple[str, bytes]], wait_s: float, enough: Set[ProbeReply] = frozenset()
+) -> dict[ProbeReply, bool]:
     """Send a probe for each interface and packed address; collect replies for `wait_s`, or until `enough` have come.
 
-    The interface is the bridge, to reach the whole network, or one of its ports. Blocks. Raises OSError.
+    The interface is the bridge, to reach the whole network, or one of its ports. Returns each reply with whether it
+    comes from an IPv6 router. Blocks. Raises OSError.
     """
-    replies: set[ProbeReply] = set()
+    replies: dict[ProbeReply, bool] = {}
     with contextlib.ExitStack() as stack:
         protocols = {_get_ethertype(address) for _, address in probes}
         sockets = {protocol: stack.enter_context(_open_packet_socket(bridge, protocol)) for protocol in protocols}
@@ -44,7 +45,7 @@ def find_owners(
                 replies.update(_read_replies(sockets.values(), 0.0))
         deadline = time.monotonic() + wait_s
         while (
-            sockets and not (enough and replies.issuperset(enough)) and (remaining_s := deadline - time.monotonic()) > 0
+            sockets and not (enough and replies.keys() >= enough) and (remaining_s := deadline - time.monotonic()) > 0
         ):
             replies.update(_read_replies(sockets.values(), remaining_s))
     return replies
@@ -73,7 +74,7 @@ def _build_probe(source: bytes, address: bytes) -> bytes:
     return destination + source + _get_ethertype(address).to_bytes(2, "big") + packet
 
 
-def _read_replies(sockets: Collection[socket.socket], wait_s: float) -> Iterator[ProbeReply]:
+def _read_replies(sockets: Collection[socket.socket], wait_s: float) -> Iterator[tuple[ProbeReply, bool]]:
     poll = select.poll()
     for sock in sockets:
         poll.register(sock, select.POLLIN)
@@ -86,6 +87,6 @@ def _read_replies(sockets: Collection[socket.socket], wait_s: float) -> Iterator
                 if kind != socket.PACKET_HOST:
                     continue
                 if protocol == _ETH_P_ARP and frame[14:22] == _ARP_REPLY:
-                    yield frame[28:32], frame[22:28]
+                    yield (frame[28:32], frame[22:28]), False
                 elif protocol == _ETH_P_IPV6 and frame[20:21] + frame[54:55] == bytes((ICMPV6, ADVERTISEMENT)):
-                    yield frame[62:78], frame[6:12]
+                    yield (frame[62:78], frame[6:12]), bool(int.from_bytes(frame[58:59], "big") & ROUTER_FLAG)

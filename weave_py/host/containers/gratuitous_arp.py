@@ -5,25 +5,28 @@ Source: RFC 5227, section 3 (ARP); RFC 4861, section 7.2.6 (IPv6).
 
 import _thread
 import socket
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from ipaddress import IPv4Interface
 
 from linux.netlink.rtnetlink import Address
+from linux.sysctl import read
 from weave_py.host.inet6 import ALL_NODES_MAC, build_advertisement
 
 _ETH_P_ARP, _ETH_P_IPV6 = 0x0806, 0x86DD
 _BROADCAST = b"\xff" * 6
 
 
-def announce_addresses(interface: str, mac: str, addresses: Iterable[Address]) -> None:
+def announce_addresses(interface: str, mac: str, addresses: Collection[Address]) -> None:
     """Announce the addresses of an interface. Raises OSError."""
     packed_mac = bytes.fromhex(mac.replace(":", ""))
-    _send_frames(interface, (_build_announcement(packed_mac, address) for address in addresses))
+    has_ipv6 = any(address.version == 6 for address in addresses)
+    is_router = has_ipv6 and read(f"ipv6/conf/{interface}/forwarding") not in ("", "0")
+    _send_frames(interface, (_build_announcement(packed_mac, address, is_router) for address in addresses))
 
 
-def announce_bindings(bridge: str, bindings: Iterable[tuple[bytes, Address]]) -> None:
-    """Announce pairs of MAC and IP address from the bridge, on behalf of containers. Raises OSError."""
-    _send_frames(bridge, (_build_announcement(packed_mac, address) for packed_mac, address in bindings))
+def announce_bindings(bridge: str, bindings: Iterable[tuple[bytes, Address, bool]]) -> None:
+    """Announce MAC address, IP address and Router flag from the bridge, on behalf of containers. Raises OSError."""
+    _send_frames(bridge, (_build_announcement(*binding) for binding in bindings))
 
 
 def _send_frames(interface: str, frames: Iterable[tuple[int, bytes]]) -> None:
@@ -38,9 +41,9 @@ def _send_frames(interface: str, frames: Iterable[tuple[int, bytes]]) -> None:
         _thread.start_new_thread(sock.close, ())
 
 
-def _build_announcement(packed_mac: bytes, address: Address) -> tuple[int, bytes]:
+def _build_announcement(packed_mac: bytes, address: Address, is_router: bool) -> tuple[int, bytes]:
     if isinstance(address, IPv4Interface):
         request = b"\0\1\x08\0\6\4\0\1" + packed_mac + address.ip.packed + _BROADCAST + address.ip.packed
         return _ETH_P_ARP, _BROADCAST + packed_mac + _ETH_P_ARP.to_bytes(2, "big") + request
     header = ALL_NODES_MAC + packed_mac + _ETH_P_IPV6.to_bytes(2, "big")
-    return _ETH_P_IPV6, header + build_advertisement(packed_mac, address.ip)
+    return _ETH_P_IPV6, header + build_advertisement(packed_mac, address.ip, is_router)
