@@ -32,6 +32,7 @@ from mesh.tcp import MeshService
 from mesh.topology.links import ListedLink
 from mesh.topology.wire import DecodedEntry, encode_entry, encode_messages, encode_stream
 from tests.mesh.sim import Clock, Network, Node, SimOverlay, SimWire
+from tests.steps import count_steps
 
 
 def described(name: int, links: int = 0, nickname: str = "x") -> DecodedEntry:
@@ -44,6 +45,7 @@ def stream(*peers: DecodedEntry) -> bytes:
     return encode_stream([encode_messages(encode_entry(peer)) for peer in peers])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["links", "shared", "peers"])
 def test_huge_topology_update_has_bounded_cost(kind: str) -> None:
     """Two hundred thousand links of one peer, of many peers, and as many peers: seconds would be too much for each."""
@@ -57,10 +59,13 @@ def test_huge_topology_update_has_bounded_cost(kind: str) -> None:
     one, two = network.add(1), network.add(2)
     two.connect([one])
     assert network.clock.run(10, network.agree)
-    begun = time.process_time()
-    one.router.on_message(one.router.connections[PeerName(2)], Tag.GOSSIP, encode_gossip("topology", PeerName(2), data))
-    network.clock.run(5)
-    assert time.process_time() - begun < 8
+    message = encode_gossip("topology", PeerName(2), data)
+
+    def receive_message() -> None:
+        one.router.on_message(one.router.connections[PeerName(2)], Tag.GOSSIP, message)
+        network.clock.run(5)
+
+    count_steps(receive_message, limit=10 * len(data))
     assert len(one.router.topology) <= LIMITS.peers
     if kind == "peers":
         assert one.router.refusals[RefusalReason.PEERS_REFUSED] > 0

@@ -24,8 +24,8 @@ from weave_py.status.template import (
 
 # A step takes about a microsecond, and so does generating this many characters.
 _CHARACTERS_PER_STEP = 100
-# So does searching this many variables.
-_VARIABLES_PER_STEP = 20
+# So does searching this many variables, or following this many fields.
+_VARIABLES_PER_STEP, _FIELDS_PER_STEP = 20, 4
 # The budget: steps for any report, and further steps for each value in it.
 _BASE_STEPS, _STEPS_PER_VALUE = 10_000, 6
 _MAX_WIDTH = 1000
@@ -169,7 +169,7 @@ class _Execution:
             self._spend_budget(_CHARACTERS_PER_STEP * len(self._variables) // _VARIABLES_PER_STEP)
             # A range's variables do not exist in its `else`.
             value = next((value for name, value in reversed(self._variables) if name == chain.variable), None)
-        self._spend_budget(len(chain.fields))
+        self._spend_budget(_CHARACTERS_PER_STEP * len(chain.fields) // _FIELDS_PER_STEP)
         open_ended = False
         for name in chain.fields:
             if isinstance(value, Mapping) and name in value:

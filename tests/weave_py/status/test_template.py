@@ -1,7 +1,6 @@
 """Templates of `weave report -f`: supported forms, errors, limits."""
 
 import re
-import time
 import tracemalloc
 from typing import Any
 
@@ -9,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.steps import count_steps
 from tests.weave_py.status import captures
 from weave_py.status import report
 from weave_py.status.template import TemplateError
@@ -153,13 +153,10 @@ LOOPS = "{{range .A}}{{range $.A}}{{range $.A}}%s{{end}}{{end}}{{end}}"
     ],
 )
 def test_expensive_template_exceeds_its_budget(template: str) -> None:
-    """Whatever is made in it is paid for: it ends within 100 ms and 50 MB."""
+    """All work counts against the budget, so few lines of Python run before the template is refused."""
     report = {"A": [{"Attrs": {}, "Name": "x" * 20}] * 200}
-    begun = time.thread_time()
     with pytest.raises(ExecutionError, match="steps"):
-        render_template(template, report)
-    # A busy machine takes several times as long; without a bound these take minutes.
-    assert time.thread_time() - begun < 1
+        count_steps(lambda: render_template(template, report), limit=1_500_000)
     tracemalloc.start()
     with pytest.raises(ExecutionError, match="steps"):
         render_template(template, report)
