@@ -90,7 +90,7 @@ async def _run_daemon(settings: Settings, prepared: Prepared, log: logging.Logge
     loop, stopping = asyncio.get_running_loop(), asyncio.Event()
     supervisor = Supervisor(stopping.set, log)
     supervisor.observe_loop(loop)
-    log.addFilter(supervisor)
+    supervisor.observe_log()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopping.set)
     loop.add_signal_handler(signal.SIGQUIT, _dump_tasks)

@@ -127,6 +127,11 @@ class Supervisor(Component):
         loop.set_task_factory(self._create_task)
         loop.set_exception_handler(self._on_loop_error)
 
+    def observe_log(self) -> None:
+        """Record the tracebacks in the log. A filter on the logger itself would miss those of its children."""
+        for handler in self._log.handlers:
+            handler.filters.insert(0, self)
+
     def filter(self, record: logging.LogRecord) -> bool:
         """As a filter of the log, record each exception that its catcher has logged with a traceback."""
         if record.exc_info and not hasattr(record, "recorded"):

@@ -179,12 +179,13 @@ def test_handled_exceptions_and_cancellations_are_not_reported() -> None:
 
 async def test_logged_exception_is_reported_once_and_does_not_stop_the_router(monkeypatch: pytest.MonkeyPatch) -> None:
     harness = Harness()
-    monkeypatch.setattr(LOG, "filters", [harness.supervisor])
+    monkeypatch.setattr(LOG, "handlers", [logging.StreamHandler()])
+    harness.supervisor.observe_log()
     await harness.supervise([1])
     LOG.error("an expected error")
     assert len(harness.problems) == 1
     for _ in range(20):
-        LOG.error("unexpected error while %s", "polling", exc_info=KeyError("x"))
+        LOG.getChild("dns").error("unexpected error while %s", "polling", exc_info=KeyError("x"))
     assert harness.problems[1:] == ["unexpected error while polling: KeyError('x')"]
     assert not harness.supervisor.list_failures()
 
