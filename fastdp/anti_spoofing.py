@@ -9,7 +9,7 @@ import struct
 from collections.abc import Iterable, Mapping, Sequence
 from enum import IntFlag
 from functools import cache
-from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_network
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 from pathlib import Path
 from types import MappingProxyType
 from typing import NamedTuple
@@ -68,9 +68,8 @@ class FilterState(NamedTuple):
     @classmethod
     def unpack(cls, value: bytes) -> "FilterState":
         mac, any_source, ipv4, ipv6, *counts, started = _VALUE.unpack(value)
-        addresses: list[Address] = [IPv4Address(ipv4[offset : offset + 4]) for offset in range(0, len(ipv4), 4)]
-        addresses += [IPv6Address(ipv6[offset : offset + 16]) for offset in range(0, len(ipv6), 16)]
-        used = tuple(address for address in addresses if int(address))
+        slots = (*struct.iter_unpack("4s", ipv4), *struct.iter_unpack("16s", ipv6))
+        used = tuple(ip_address(packed) for (packed,) in slots if any(packed))
         return cls(mac, used, bool(any_source), dict(zip(KINDS, counts, strict=False)), started)
 
 

@@ -5,10 +5,10 @@ one request at a time and matches replies by sequence number, so leftovers of a 
 errors are raised as OSError, including an error that ends a dump in NLMSG_DONE. Source: netlink(7).
 """
 
-import contextlib
 import errno
 import os
 import socket
+import struct
 import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple, Self
@@ -52,7 +52,9 @@ class Session:
 
     def __init__(self, protocol: int, timeout_s: float = TIMING.netlink_timeout_s) -> None:
         self.socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, protocol)
-        self.socket.settimeout(timeout_s)
+        # Python's own timeout would add a poll(2) to every send and receive.
+        timeval = struct.pack("ll", *divmod(round(timeout_s * 1e6), 10**6))
+        self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, timeval)
         self.socket.bind((0, 0))
         self._sequence = 0
         self._buffer_bytes = 0
@@ -131,6 +133,8 @@ class Session:
         while True:
             try:
                 datagram = self.socket.recv(_DATAGRAM_BYTES)
+            except BlockingIOError:
+                raise TimeoutError(errno.ETIMEDOUT, "the kernel did not answer a netlink request") from None
             except OSError as error:
                 # A batch can cause more errors than the buffer holds. The first ones can still be read.
                 if error.errno != errno.ENOBUFS:
@@ -149,33 +153,23 @@ class Session:
 
     def read_notifications(self) -> Iterator[Notification]:
         """Yield the messages that are waiting, without blocking."""
-        with self._without_blocking():
-            while True:
-                try:
-                    datagram, ancillary, _, _ = self.socket.recvmsg(_DATAGRAM_BYTES, _NSID_BYTES)
-                except BlockingIOError:
-                    return
-                except OSError as error:
-                    if error.errno != errno.ENOBUFS:
-                        raise
-                    yield Notification(NLMSG_OVERRUN, b"")
-                    continue
-                nsid = codec.decode_u32(ancillary[0][2]) if ancillary else None
-                for kind, _, _, payload in codec.split_messages(datagram):
-                    yield Notification(kind, payload, nsid)
+        while True:
+            try:
+                datagram, ancillary, _, _ = self.socket.recvmsg(_DATAGRAM_BYTES, _NSID_BYTES, socket.MSG_DONTWAIT)
+            except BlockingIOError:
+                return
+            except OSError as error:
+                if error.errno != errno.ENOBUFS:
+                    raise
+                yield Notification(NLMSG_OVERRUN, b"")
+                continue
+            nsid = codec.decode_u32(ancillary[0][2]) if ancillary else None
+            for kind, _, _, payload in codec.split_messages(datagram):
+                yield Notification(kind, payload, nsid)
 
     def drain(self) -> bool:
         """Discard the messages that are waiting, and return whether there were any."""
         return sum(1 for _ in self.read_notifications()) > 0
-
-    @contextlib.contextmanager
-    def _without_blocking(self) -> Iterator[None]:
-        timeout_s = self.socket.gettimeout()
-        self.socket.setblocking(False)
-        try:
-            yield
-        finally:
-            self.socket.settimeout(timeout_s)
 
 
 def _raise_on_error(payload: bytes) -> None:

@@ -74,15 +74,15 @@ def attach_pod(
             routes=routes,
             mac=settings.mac,
         )
-        with Rtnetlink() as host:
-            master, link = host.get_link(settings.bridge), host.get_link(attachment.host_interface)
+        # A bridge without a fixed MAC address may have adopted that of the new port.
+        master = get_link(settings.bridge)
     except (HostError, OSError) as error:
         raise CniError(str(error)) from error
-    if master is None or link is None:
-        raise CniError(f"{attachment.host_interface} was removed while it was being configured", TRY_AGAIN_LATER)
+    if master is None:
+        raise CniError(f"bridge {settings.bridge} was removed while a pod was being attached", TRY_AGAIN_LATER)
     interfaces = (
         ResultInterface(master.name, master.mac, master.mtu),
-        ResultInterface(link.name, link.mac, link.mtu),
+        ResultInterface(attachment.host_interface, attachment.host_mac, attachment.mtu),
         ResultInterface(attachment.interface, attachment.mac, attachment.mtu, sandbox),
     )
     return interfaces, attachment.created

@@ -183,7 +183,7 @@ class Releaser:
 
     async def complete_spooled(self, name: str) -> None:
         """Complete a release if it is in the spool. The caller holds the container's lock. Raises CniError."""
-        request = await self._read_spooled(name)
+        request = await self._read_spooled(name) if self._spool.contains(name) else None
         if request is not None:
             await self._remove_attachment(request, None)
             ident = derive_owner_id(request.getenv("CONTAINERID"), request.getenv("IFNAME"))

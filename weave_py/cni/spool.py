@@ -45,6 +45,10 @@ class Spool:
             return []
         return sorted(name for name in names if len(name) == _NAME_DIGITS and _HEX_DIGITS.issuperset(name))
 
+    def contains(self, name: str) -> bool:
+        """Return whether a release is stored. This is quick enough for the event loop."""
+        return os.path.lexists(self._directory / name)
+
     def read(self, name: str) -> wire.ShimRequest:
         """Read a stored release. Raises OSError, and WireError if the file is malformed."""
         make_private(self._directory / name)

@@ -1,13 +1,11 @@
 """The intervals, timeouts and backoffs of the daemon and its components."""
 
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from mesh.base.timers import Backoff
 
 
-# Generating `__eq__` and `__repr__` for so many fields would slow every start.
-@dataclass(frozen=True, eq=False, repr=False)
-class Timing:
+class Timing(NamedTuple):
     """All times are in seconds."""
 
     # --- supervision ---
@@ -34,6 +32,7 @@ class Timing:
     min_clock_step: float = 2.0  # a smaller change of the wall clock counts as drift
 
     # --- bridge and packet rules ---
+    bridge_batch: float = 0.02  # notifications are collected for this long, about the time of one attach
     bridge_check: float = 10.0  # the longest wait after a notification that reports no damage
     bridge_repair_retry: float = 0.7
     bridge_settle: float = 0.3  # other programs often make several changes in a row

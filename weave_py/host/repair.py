@@ -6,6 +6,7 @@ path with their flags, without which frames would loop; and containers' ports. A
 bridge was moved there on purpose, and is left alone.
 """
 
+import contextlib
 import errno
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
@@ -22,6 +23,7 @@ from weave_py.host.vxlan import external, per_peer
 
 # The prefixes of the names of the TAP, transmit and VXLAN devices.
 _DATA_PATH_PREFIXES = ("vethwe-", "vxlan-")
+_BUFFER_BYTES = 1 << 20
 
 
 class BridgeSpec(NamedTuple):
@@ -175,14 +177,17 @@ def _reattach_port(port: Link, bridge: Link, *, hairpin: bool) -> bool:
 class BridgeEvents:
     """Watches for changes that may call for a repair. Its descriptor is readable when notifications are waiting.
 
-    `changed` is set by any notification, and reset by the caller.
+    Any notification sets `changed`; one that may call for a repair also sets `damaged`. The caller resets both.
     """
 
     def __init__(self, shape: BridgeSpec, history: PortHistory | None = None) -> None:
         self._shape = shape
         self._history = history or PortHistory()
         self._session = events.watch_interfaces(events.RTNLGRP_TC)
-        self.changed = True
+        # The buffer holds a batch even if many pods start at once. A user namespace may not enlarge it.
+        with contextlib.suppress(PermissionError):
+            self._session.reserve_buffers(_BUFFER_BYTES)
+        self.changed, self.damaged = True, False
 
     def fileno(self) -> int:
         return self._session.fileno()
@@ -190,8 +195,8 @@ class BridgeEvents:
     def close(self) -> None:
         self._session.close()
 
-    def read_events(self) -> bool:
-        """Read the notifications; return whether the bridge, a port or a tc filter may need a repair."""
+    def read_events(self) -> None:
+        """Read the waiting notifications."""
         shape, damaged = self._shape, False
         for event in self._session.read_notifications():
             self.changed = True
@@ -207,4 +212,4 @@ class BridgeEvents:
             else:
                 damaged |= event.kind in (events.RTM_DELQDISC, events.RTM_DELTFILTER)
                 damaged |= events.parse_deleted_address(event) == shape.bridge
-        return damaged
+        self.damaged |= damaged

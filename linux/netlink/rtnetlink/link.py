@@ -138,6 +138,11 @@ class LinkRequests(Session):
         """Make an interface a port of a bridge; with 0 it leaves its bridge."""
         self._set_attribute(index, codec.u32(_IFLA_MASTER, bridge))
 
+    def join_bridge(self, index: int, bridge: int, alias: str = "") -> None:
+        """Make an interface a port of a bridge, set it up, and set its alias if one is given, in one request."""
+        attributes = codec.u32(_IFLA_MASTER, bridge) + (_encode_alias(alias) if alias else b"")
+        self.execute(RTM_SETLINK, IFINFOMSG.pack(0, 0, index, IFF_UP, IFF_UP) + attributes)
+
     def set_mtu(self, index: int, mtu: int) -> None:
         self._set_attribute(index, codec.u32(IFLA_MTU, mtu))
 
@@ -149,7 +154,7 @@ class LinkRequests(Session):
         self._set_attribute(index, codec.u32(_IFLA_TXQLEN, frames))
 
     def set_alias(self, index: int, alias: str) -> None:
-        self._set_attribute(index, codec.attribute(_IFLA_IFALIAS, alias.encode()))
+        self._set_attribute(index, _encode_alias(alias))
 
     def _set_attribute(self, index: int, encoded: bytes) -> None:
         self.execute(RTM_SETLINK, encode_ifinfomsg(index) + encoded)
@@ -164,6 +169,10 @@ def encode_linkinfo(kind: str, *options: bytes) -> bytes:
     return codec.nested(
         IFLA_LINKINFO, codec.string(IFLA_INFO_KIND, kind), codec.nested(IFLA_INFO_DATA, *options) if options else b""
     )
+
+
+def _encode_alias(alias: str) -> bytes:
+    return codec.attribute(_IFLA_IFALIAS, alias.encode())
 
 
 def _encode_mac(mac: str) -> bytes:

@@ -62,7 +62,11 @@ def test_interrupted_dump_is_repeated(kernel: MagicMock) -> None:
 
 
 def test_late_reply_to_an_earlier_request_is_skipped(kernel: MagicMock) -> None:
-    kernel.recv.side_effect = [TimeoutError, status(NLMSG_ERROR, 1, errno.EPERM), encode_request(OBJECT, 0, 2, b"mine")]
+    kernel.recv.side_effect = [
+        BlockingIOError,
+        status(NLMSG_ERROR, 1, errno.EPERM),
+        encode_request(OBJECT, 0, 2, b"mine"),
+    ]
     session = Session(0)
     with pytest.raises(TimeoutError):
         session.query(OBJECT, b"")

@@ -34,6 +34,12 @@ def host() -> Iterator[str]:
         os.close(tap)
 
 
+def read_damage(events: BridgeEvents) -> bool:
+    events.damaged = False
+    events.read_events()
+    return events.damaged
+
+
 def run_repair(host: str, guard: BridgeReconciler) -> list[str]:
     return within(host, lambda: guard.reconcile([OURS]))
 
@@ -116,9 +122,9 @@ def test_a_port_returns_with_its_hairpin_mode(host: str, hairpin: bool) -> None:
     guard = BridgeReconciler(SHAPE)
     with namespace() as container, closing(within(host, lambda: BridgeEvents(SHAPE, guard.history))) as events:
         port = within(host, lambda: attach(container, [IPv4Interface("10.32.0.9/12")], hairpin=hairpin)).host_interface
-        assert not events.read_events(), "a new container starts no check"
+        assert not read_damage(events), "a new container starts no check"
         run("ip", "-n", host, "link", "set", port, "nomaster")
-        assert events.read_events()
+        assert read_damage(events)
         assert run_repair(host, guard) == [f"{port} was off the bridge"]
         assert links(host)[port]["linkinfo"]["info_slave_data"]["hairpin"] is hairpin
 
@@ -127,7 +133,7 @@ def test_a_port_that_is_being_attached_is_left_alone(host: str) -> None:
     guard = BridgeReconciler(SHAPE)
     with namespace() as container, closing(within(host, lambda: BridgeEvents(SHAPE, guard.history))) as events:
         run("ip", "-n", host, "link", "add", "vethwepl7", "type", "veth", "peer", "ethwe", "netns", container)
-        events.read_events()
+        read_damage(events)
         assert run_repair(host, guard) == []
 
 
@@ -136,13 +142,13 @@ def test_damage_to_the_bridge_is_noticed_by_notification(host: str) -> None:
     try:
         for harmless in ("link add x type bridge", "addr add 10.1.1.1/24 dev x", "addr flush dev x", "link del x"):
             run("ip", "-n", host, *harmless.split())
-        assert not events.read_events()
+        assert not read_damage(events)
         for harm in ("addr flush dev weave", "link set weave mtu 1300", "link set weave down", "link del weave"):
             run("ip", "-n", host, *harm.split())
-            assert events.read_events()
+            assert read_damage(events)
             within(host, lambda: ensure_bridge(SHAPE.bridge, SHAPE.mac, SHAPE.mtu))
             within(host, lambda: add_address(SHAPE.bridge, OURS))
-            events.read_events()
-            assert not events.read_events()
+            read_damage(events)
+            assert not read_damage(events)
     finally:
         events.close()

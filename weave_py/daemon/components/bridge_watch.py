@@ -20,7 +20,7 @@ from weave_py.daemon.component import Component, Detail, Report
 from weave_py.daemon.components.exposure import Exposure
 from weave_py.daemon.datapaths.restorers import Restorer
 from weave_py.daemon.timing import TIMING
-from weave_py.daemon.waiting import wait_for_event, watch_readable
+from weave_py.daemon.waiting import watch_readable
 from weave_py.host.repair import BridgeEvents, BridgeReconciler, BridgeSpec
 from weave_py.status.report import format_time
 
@@ -43,25 +43,21 @@ class BridgeWatch(Component):
         self._failures: list[str] = []
 
     async def run(self) -> None:
-        notified, damaged = asyncio.Event(), asyncio.Event()
         events = BridgeEvents(self._bridge.spec, self._bridge.history)
-
-        def read_notifications() -> None:
-            notified.set()
-            if events.read_events():
-                damaged.set()
-
-        with contextlib.closing(events), watch_readable(events.fileno(), read_notifications):
+        with contextlib.closing(events):
             while True:
                 if not (events.changed or self._failures):
-                    notified.clear()
-                    await notified.wait()
+                    await _read_batch(events)
                 until_check = until_aligned_tick(TIMING.bridge_check, time.time())
-                await wait_for_event(damaged, TIMING.bridge_repair_retry if self._failures else until_check)
-                await asyncio.sleep(TIMING.bridge_settle)
-                damaged.clear()
-                events.changed = False
-                await self._repair_objects()
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(TIMING.bridge_repair_retry if self._failures else until_check):
+                        while not events.damaged:
+                            await _read_batch(events)
+                # A repair must know which ports are still being created, so notifications are now read at once.
+                with watch_readable(events.fileno(), events.read_events):
+                    await asyncio.sleep(TIMING.bridge_settle)
+                    events.changed = events.damaged = False
+                    await self._repair_objects()
 
     async def _repair_objects(self) -> None:
         # The lock keeps this from restoring an address that is being removed on purpose.
@@ -89,6 +85,15 @@ class BridgeWatch(Component):
                 "Failures": self.list_failures(),
             }
         }
+
+
+async def _read_batch(events: BridgeEvents) -> None:
+    """Wait for notifications, and read them a little later: a new port causes a dozen while its runtime waits."""
+    readable = asyncio.Event()
+    with watch_readable(events.fileno(), readable.set):
+        await readable.wait()
+    await asyncio.sleep(TIMING.bridge_batch)
+    events.read_events()
 
 
 def _run_restorers(restorers: Iterable[Restorer]) -> tuple[list[str], list[str]]:

@@ -32,7 +32,7 @@ _MIN_MTU = 68
 class Attachment(NamedTuple):
     """The result of `attach`: the container's interface with all its `addresses`, of which `added` are new.
 
-    `created` is whether the interface is new.
+    `created` is whether the interface is new. `host_interface` and `host_mac` describe its port.
     """
 
     host_interface: str
@@ -42,6 +42,7 @@ class Attachment(NamedTuple):
     addresses: tuple[str, ...]
     added: tuple[str, ...]
     created: bool
+    host_mac: str = ""
 
 
 def derive_veth_names(identity: str) -> tuple[str, str]:
@@ -175,7 +176,9 @@ class _VethSetup(NamedTuple):
             announce_addresses(self.interface, link.mac, addresses)
             _add_routes(guest, link.index, routes)
             rollback.pop_all()
-        return Attachment(port.name, self.interface, link.mac, link.mtu, current, tuple(added), existing is None)
+        return Attachment(
+            port.name, self.interface, link.mac, link.mtu, current, tuple(added), existing is None, port.mac
+        )
 
     def _create_veth(self, guest: Rtnetlink, mtu: int) -> Link:
         name = self._choose_port_name(guest)
@@ -187,14 +190,11 @@ class _VethSetup(NamedTuple):
         return port
 
     def _connect_port(self, port: Link) -> None:
+        self.host.join_bridge(port.index, self.bridge.index, self.alias)
         if port.master != self.bridge.index:
-            self.host.set_master(port.index, self.bridge.index)
             # The bridge would otherwise adopt the MTU of its smallest port.
             self.host.set_mtu(self.bridge.index, self.bridge.mtu)
-        self.host.set_up(port.index)
         self.host.set_hairpin(port.index, self.hairpin)
-        if self.alias and self.alias != port.alias:
-            self.host.set_alias(port.index, self.alias)
 
     def _choose_port_name(self, guest: Rtnetlink) -> str:
         """Derive a free name from the identity. An unfinished port with that name is deleted."""
