@@ -1,9 +1,10 @@
 """The interfaces that the DNS service uses: the journal of registered names, clients, and their networks."""
 
 from collections.abc import Callable, Sequence
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
-from dns.reachability import Scope
+if TYPE_CHECKING:
+    from dns.reachability import Scope
 
 # The container of static names, which stay until a user removes them.
 STATIC_CONTAINER = "weave:extern"
@@ -43,8 +44,8 @@ class DnsClient(Protocol):
 class ClientNetworks(Protocol):
     """Finds the networks of clients, by their packed addresses."""
 
-    def get_scope(self, client: bytes) -> Scope | None:
+    def get_scope(self, client: bytes) -> "Scope | None":
         """The client's networks, or None if `request_scope` must find them first."""
 
-    def request_scope(self, client: bytes, done: Callable[[Scope], None]) -> None:
+    def request_scope(self, client: bytes, done: Callable[["Scope"], None]) -> None:
         """Call `done` once with the client's networks, within a second."""

@@ -1,10 +1,9 @@
 """The intervals and timeouts of the DNS service, all in seconds."""
 
-from dataclasses import dataclass
+from typing import NamedTuple
 
 
-@dataclass(frozen=True, slots=True)
-class Timing:
+class Timing(NamedTuple):
     # A query without a response goes to the next server after this time. One timer checks all queries at each tick.
     retransmit_s: float = 1.0
     forwarder_tick_s: float = 0.25

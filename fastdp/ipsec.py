@@ -151,7 +151,7 @@ class EspSession:
         return inbound, outbound
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class _SelectorState:
     """The current and recently ended sessions that need a selector's policies, and the SPI for outgoing packets."""
 

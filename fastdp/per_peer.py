@@ -74,7 +74,7 @@ class PerPeerBackend(Protocol):
     def remove_device(self, name: str) -> None: ...
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class _PeerDevice:
     ends: TunnelEnds
     ifindex: int

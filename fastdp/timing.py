@@ -1,10 +1,9 @@
 """The intervals and timeouts of fastdp, in seconds."""
 
-from dataclasses import dataclass
+from typing import NamedTuple
 
 
-@dataclass(frozen=True, slots=True)
-class Timing:
+class Timing(NamedTuple):
     # The heartbeat interval until a link is established.
     fast_heartbeat: float = 0.5
     # The heartbeat interval and the hold time between weave_py routers, and those that Weave Net 2.8 expects.

@@ -3,7 +3,6 @@
 from typing import NamedTuple
 
 
-# Not a dataclass: short-lived commands import this module, and importing `dataclasses` would slow them down.
 class Timing(NamedTuple):
     # A netlink reply normally arrives within microseconds.
     netlink_timeout_s: float = 5.0

@@ -78,7 +78,7 @@ def _header_masks(l4: int, header: int) -> tuple[int, int, int, int]:
     return mask, int.from_bytes(bits, "big"), ident, 1 << 8 * (header - l4 - 8)
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class _GroFlow:
     """Frames to coalesce. The next header must match `expected` in the bits of `mask`; the last, of `last_mask`."""
 

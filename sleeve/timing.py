@@ -1,12 +1,11 @@
 """The intervals and timeouts of sleeve, in seconds."""
 
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from mesh.base.timers import Backoff
 
 
-@dataclass(frozen=True, slots=True)
-class Timing:
+class Timing(NamedTuple):
     # Heartbeats until a link is established. They start fast, because the peer may not know the connection at first.
     first_heartbeats: Backoff = Backoff(0.02, 0.5)
     # The interval of heartbeat rounds, and the time within which the next round comes even if its timer is late.

@@ -7,7 +7,6 @@ Source: docs/protocol/topology.md, "Announcements".
 """
 
 from collections import deque
-from statistics import median
 
 from mesh.base.timing import TIMING, Timing
 
@@ -36,5 +35,6 @@ class Congestion:
         """Seconds by which deferrable work is postponed; 0 unless routers are overloaded."""
         if not self._setups or now - self._recorded_at > self._timing.congestion_memory:
             return 0.0
-        excess = max(0.0, median(self._setups) - self._timing.normal_setup)
+        median = sorted(self._setups)[_SAMPLES // 2]
+        excess = max(0.0, median - self._timing.normal_setup)
         return min(_DELAY_FACTOR * excess, self._timing.max_congestion_delay.for_peers(peers))

@@ -10,14 +10,15 @@ import re
 MAX_TEXT_CHARACTERS = 255
 # Longest quotation in an error message.
 MAX_QUOTED_CHARACTERS = 80
-_UNPRINTABLE = re.compile("[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+# Compiled on first use, which takes a millisecond and is rare.
+_UNPRINTABLE = "[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]"
 
 
 def sanitise_text(text: str, limit: int = MAX_TEXT_CHARACTERS) -> str:
     """The text with unsafe characters escaped, truncated to `limit` characters."""
     if len(text) <= limit and text.isprintable():
         return text
-    escaped = _UNPRINTABLE.sub(_escape_match, text[: limit + 1])
+    escaped = re.sub(_UNPRINTABLE, _escape_match, text[: limit + 1])
     return escaped if len(escaped) <= limit else escaped[: limit - 1] + "…"
 
 

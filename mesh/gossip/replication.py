@@ -21,7 +21,6 @@ import contextlib
 import math
 import struct
 from collections.abc import Callable, Collection, Iterable
-from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
@@ -53,8 +52,7 @@ class Version(NamedTuple):
         return VERSION.pack(*self)
 
 
-@dataclass(frozen=True, slots=True)
-class Update(Generic[Content]):
+class Update(NamedTuple, Generic[Content]):
     """The changes from the version with the number `base` to `version`; with base 0 the full state."""
 
     version: Version
@@ -62,8 +60,7 @@ class Update(Generic[Content]):
     content: Content
 
 
-@dataclass(frozen=True, slots=True)
-class Updates(Generic[Content]):
+class Updates(NamedTuple, Generic[Content]):
     """An origin's change, or the response to a request."""
 
     updates: list[Update[Content]]

@@ -32,7 +32,7 @@ class LearnResult(Enum):
     REFUSED = auto()
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class _MacEntry:
     owner: PeerName
     last_seen: float

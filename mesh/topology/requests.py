@@ -20,7 +20,7 @@ _BATCH_NAMES = 512
 _MAX_SOURCES = 3
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class _PendingRequest:
     """An unanswered request. `sources` are neighbours with a newer entry than ours; the first one was asked."""
 

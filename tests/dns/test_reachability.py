@@ -5,7 +5,6 @@ import contextlib
 import os
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from dataclasses import replace
 from ipaddress import ip_address, ip_network
 
 import pytest
@@ -209,7 +208,7 @@ def run_on(host: str, scenario: Callable[[], Awaitable[None]]) -> None:
 
 @NEEDS_ROOT
 def test_reused_address_on_docker_s_bridge_gets_its_new_networks(host: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dns_networks, "TIMING", replace(dns_networks.TIMING, dns_scope_timeout=60.0))
+    monkeypatch.setattr(dns_networks, "TIMING", dns_networks.TIMING._replace(dns_scope_timeout=60.0))
 
     async def scenario() -> None:
         async with name_server():
@@ -235,7 +234,7 @@ def test_scan_ignores_duplicate_addresses_and_containers_with_too_many(host: str
 
 @NEEDS_ROOT
 def test_internal_container_resolves_only_the_mesh_s_names(host: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dns_internal, "TIMING", replace(dns_internal.TIMING, dns_internal_check=0.1))
+    monkeypatch.setattr(dns_internal, "TIMING", dns_internal.TIMING._replace(dns_internal_check=0.1))
 
     async def scenario() -> None:
         async with name_server() as upstream:

@@ -4,7 +4,6 @@ import asyncio
 import os
 import re
 import socket
-from dataclasses import replace
 
 import pytest
 
@@ -83,7 +82,7 @@ def test_a_link_comes_up_and_carries_frames(packets: tuple[str, str], family: in
 
 def test_established_link_keeps_sending_heartbeats(packets: tuple[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
     """The data path sends them for all its links together."""
-    monkeypatch.setattr(datapath, "TIMING", replace(TIMING, heartbeat=0.1))
+    monkeypatch.setattr(datapath, "TIMING", TIMING._replace(heartbeat=0.1))
 
     async def scenario(one: Node, two: Node) -> None:
         for node in (one, two):
@@ -94,7 +93,7 @@ def test_established_link_keeps_sending_heartbeats(packets: tuple[str, str], mon
 
 
 def test_silent_link_goes_on_hold_though_its_timer_is_armed_late(packets, monkeypatch) -> None:
-    timing = replace(TIMING, heartbeat=0.1, round_deadline=0.3, hold_time=2.0, hold_grace=0.5)
+    timing = TIMING._replace(heartbeat=0.1, round_deadline=0.3, hold_time=2.0, hold_grace=0.5)
     monkeypatch.setattr(datapath, "TIMING", timing)
     monkeypatch.setattr("sleeve.link.TIMING", timing)
 

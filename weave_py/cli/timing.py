@@ -1,10 +1,10 @@
 """The timeouts and intervals of the command line."""
 
+from typing import NamedTuple
 
-class Timing:
-    """All times are in seconds. It is not a dataclass, whose import would slow down `weave status`."""
 
-    __slots__ = ()
+class Timing(NamedTuple):
+    """All times are in seconds."""
 
     # For a response of the router or of weave-npc, which may be busy.
     request_timeout: float = 30.0

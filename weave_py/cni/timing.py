@@ -1,10 +1,9 @@
 """The intervals and timeouts of the router's side of CNI. The shim has its own, in `cni_shim.c`."""
 
-from dataclasses import dataclass
+from typing import NamedTuple
 
 
-@dataclass(frozen=True, eq=False, repr=False)
-class Timing:
+class Timing(NamedTuple):
     """All times are in seconds."""
 
     idle_timeout: float = 300.0  # for the first byte of a connection; clients of the HTTP API may connect in advance

@@ -1,12 +1,11 @@
 """The intervals, timeouts and backoffs of the Docker plugin and of the container watcher."""
 
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from mesh.base.timers import Backoff
 
 
-@dataclass(frozen=True, eq=False, repr=False)
-class Timing:
+class Timing(NamedTuple):
     """All times are in seconds."""
 
     ipam_timeout: float = 20.0  # the engine has no timeout, so `docker run` and `docker network create` wait this long

@@ -1,7 +1,6 @@
 """The types of a check: its inputs, and its row in the table `checks.CHECKS`."""
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -11,8 +10,7 @@ if TYPE_CHECKING:
     from weave_py.status.report_types import Report
 
 
-@dataclass(frozen=True, slots=True)
-class CheckedHost:
+class CheckedHost(NamedTuple):
     """The host to check, and its router's report (None if no router answers).
 
     `control` is the HTTP API's `host:port` or socket, `prefix` the path prefix of the state files, and `files` the

@@ -1,7 +1,7 @@
 """Checks of the state on disk, and of the devices that Weave Net left."""
 
 import glob
-import shutil
+import os
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -23,7 +23,8 @@ def find_disk_problems(host: CheckedHost) -> Iterator[Finding]:
                 f"a damaged state file is kept as {path}",
                 "remove it once this host's containers have the right addresses",
             )
-    free = next((shutil.disk_usage(directory).free for directory in state.parents if directory.is_dir()), None)
+    usages = (os.statvfs(directory) for directory in state.parents if directory.is_dir())
+    free = next((usage.f_bavail * usage.f_frsize for usage in usages), None)
     if free is not None:
         yield from find_low_space(str(state), free)
 

@@ -1,10 +1,9 @@
 """The intervals and timeouts of the doctor."""
 
-from dataclasses import dataclass
+from typing import NamedTuple
 
 
-@dataclass(frozen=True, slots=True)
-class Timing:
+class Timing(NamedTuple):
     """All times are in seconds."""
 
     # From the router's start to the first round of checks.

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 _ROUNDS_TO_CONFIRM = 2
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class _TrackedFinding:
     """A finding, and the Unix time at which it first appeared.
 

@@ -3,7 +3,6 @@
 from typing import NamedTuple
 
 
-# Not a dataclass: short-lived commands import this module, and importing `dataclasses` would slow them down.
 class Timing(NamedTuple):
     # How long an attach waits until the bridge forwards to a new veth, and how often it checks. On a busy host, the
     # kernel's link watcher needs up to a second to notice the carrier.

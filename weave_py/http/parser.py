@@ -6,7 +6,7 @@ parsing stops, since the end of the faulty request is unknown. Source: RFC 9110,
 
 import re
 from collections import deque
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser
 
@@ -19,8 +19,7 @@ _MAX_FRAMING_FACTOR = 8
 _ABSOLUTE_TARGET = re.compile(r"https?://([^/?#@]+)([/?].*)?", re.IGNORECASE)
 
 
-@dataclass(frozen=True, slots=True)
-class ParsedRequest:
+class ParsedRequest(NamedTuple):
     """A complete request. `version` is 1.0 or 1.1; `keep_alive`: the client may send another request."""
 
     request: Request

@@ -1,12 +1,11 @@
 """The timeouts of the HTTP server."""
 
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from mesh.base.timers import Backoff
 
 
-@dataclass(frozen=True, slots=True)
-class Timing:
+class Timing(NamedTuple):
     """All times are in seconds."""
 
     # A connection that sends no request holds a descriptor for nothing (a Slowloris attack).

@@ -1,12 +1,11 @@
 """The intervals and timeouts of address allocation, in seconds unless a name says otherwise."""
 
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from mesh.base.timers import Backoff
 
 
-@dataclass(frozen=True, slots=True)
-class Timing:
+class Timing(NamedTuple):
     # At each tick, pending operations are retried and free counts are stored.
     tick_s: float = 5.0
     # A router that has just started learns of the ring before it has a route to the owners, so it resends requests.

@@ -1,12 +1,11 @@
 """The intervals, timeouts and backoffs of the Kubernetes client."""
 
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from mesh.base.timers import Backoff
 
 
-@dataclass(frozen=True, slots=True)
-class Timing:
+class Timing(NamedTuple):
     """All values are in seconds."""
 
     # Retries of failed requests have jitter, so that the nodes do not all return to a restarted API server at once.

@@ -6,7 +6,6 @@ states of other nodes use format bytes that it ignores. Source: docs/protocol/ex
 
 import struct
 from collections.abc import Iterator
-from dataclasses import replace
 
 from mesh.base.errors import ProtocolError
 from mesh.base.names import PeerName
@@ -84,7 +83,7 @@ def _decode_states(message: bytes) -> Iterator[Update[AnyUpdate]]:
         if weight > _MAX_WEIGHT:
             return
         if content is not None and clock < wire.MAX_SECONDS:
-            yield from _as_updates(origin, replace(content, clock=clock))
+            yield from _as_updates(origin, content._replace(clock=clock))
 
 
 def _as_updates(origin: PeerName, content: AnyUpdate) -> list[Update[AnyUpdate]]:

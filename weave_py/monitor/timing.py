@@ -1,12 +1,11 @@
 """The intervals and timeouts of the mesh monitor, including its running half in `weave_py.daemon.monitor`."""
 
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from mesh.base.timers import ScaledWait
 
 
-@dataclass(frozen=True, slots=True)
-class Timing:
+class Timing(NamedTuple):
     """All times are in seconds. Waits grow with the mesh so that the message rate at each node does not."""
 
     # Between two collections of this node's state. From `long_tick` on, it is rounded to coincide with other timers.

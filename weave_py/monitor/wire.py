@@ -9,11 +9,11 @@ import json
 import re
 import zlib
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import accumulate, chain
 from sys import getsizeof
-from typing import Any, NoReturn, cast
+from types import MappingProxyType
+from typing import Any, NamedTuple, NoReturn, cast
 
 from mesh.base.config import LIMITS
 from mesh.base.text import sanitise_text
@@ -41,8 +41,7 @@ FieldValue = tuple[Scalar, ...]
 Fields = Mapping[str, FieldValue]
 
 
-@dataclass(frozen=True, slots=True)
-class StateUpdate:
+class StateUpdate(NamedTuple):
     """An update: the sender's fields that changed after version `base`, or its full state if `base` is 0.
 
     `incarnation` is the UID of the sender's router process, and `clock` is its Unix time.
@@ -52,12 +51,11 @@ class StateUpdate:
     base: int
     version: int
     clock: float
-    changed: Fields = field(default_factory=dict)
+    changed: Fields = MappingProxyType({})
     removed: tuple[str, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class PackedUpdate:
+class PackedUpdate(NamedTuple):
     """An update whose fields are still undecoded and unchecked in `message`. `weight` is at least their number.
 
     A full state that is relayed consists of the messages in `earlier`, followed by `message`.
@@ -72,15 +70,13 @@ class PackedUpdate:
     earlier: tuple[bytes, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class StateRequest:
+class StateRequest(NamedTuple):
     """Requests the receiver's full state, or all states newer than `versions` (origin, incarnation, number)."""
 
     versions: tuple[tuple[int, int, int], ...] | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class Echo:
+class Echo(NamedTuple):
     """Requests an `EchoReply` with the same number.
 
     `rtt` is the round-trip time that the sender last measured, in seconds, or 0. Older releases do not send it (None).
@@ -90,16 +86,14 @@ class Echo:
     rtt: float | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class EchoReply:
+class EchoReply(NamedTuple):
     """`clock` is the sender's Unix time."""
 
     number: int
     clock: float
 
 
-@dataclass(frozen=True, slots=True)
-class Query:
+class Query(NamedTuple):
     """A query to one node. The form of its `arguments` and of its answer depend on its `kind`."""
 
     number: int
@@ -107,8 +101,7 @@ class Query:
     arguments: Mapping[str, Any]
 
 
-@dataclass(frozen=True, slots=True)
-class Reply:
+class Reply(NamedTuple):
     """The answer to the query with this number."""
 
     number: int

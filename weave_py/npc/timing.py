@@ -1,12 +1,11 @@
 """The intervals and timeouts of weave-npc."""
 
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from mesh.base.timers import Backoff
 
 
-@dataclass(frozen=True, slots=True)
-class Timing:
+class Timing(NamedTuple):
     """All values are in seconds."""
 
     # Changes within this time after a commit are batched, so that a burst of events costs few transactions.

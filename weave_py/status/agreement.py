@@ -140,7 +140,7 @@ def digest_gossiped_ring(message: bytes, universe: Subnet) -> SubjectDigest | No
     return _digest_ranges(str(universe), ranges)
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class _PeerState:
     digests: Digests = field(default_factory=dict)
     updated_at: float = 0.0

@@ -106,11 +106,11 @@ def format_time(seconds: float) -> str:
 
 
 # Go's escapes, and the characters that would control a terminal or change the direction of writing.
-_ESCAPED = re.compile("[<>&\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
+_ESCAPED = "[<>&\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]"
 
 
 def to_json(value: Any, *, indent: bool) -> str:
     """JSON with Go's escapes, and four spaces of indentation or none."""
     separators = (",", ": ") if indent else (",", ":")
     text = json.dumps(value, indent=4 if indent else None, separators=separators, ensure_ascii=False)
-    return _ESCAPED.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
+    return re.sub(_ESCAPED, lambda match: f"\\u{ord(match[0]):04x}", text)

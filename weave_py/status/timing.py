@@ -1,12 +1,11 @@
 """The intervals of the consistency check in `agreement`."""
 
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from mesh.base.timers import Backoff, ScaledWait
 
 
-@dataclass(frozen=True, slots=True)
-class Timing:
+class Timing(NamedTuple):
     """All times are in seconds."""
 
     # Between two records of a router whose state changes, and of an idle one, whose records only carry its clock. Each

@@ -1,10 +1,9 @@
 """The intervals and timeouts of the store, in seconds."""
 
-from dataclasses import dataclass
+from typing import NamedTuple
 
 
-@dataclass(frozen=True, slots=True)
-class Timing:
+class Timing(NamedTuple):
     # The wait for SQLite's own lock, since a person may be reading the file with a tool.
     busy_timeout: float = 2.0
     # Events are written only after this time without another commit, and are deleted at the retention age.

@@ -4,7 +4,6 @@ import asyncio
 import json
 import logging
 from collections.abc import Coroutine
-from dataclasses import replace
 from typing import Any
 from unittest.mock import patch
 
@@ -60,7 +59,7 @@ async def _answer_calls(data: bytes) -> None:
 
 def _run(job: Coroutine[Any, Any, None]) -> None:
     """Without threads, and without waiting for the port of an address that was requested twice."""
-    timing = replace(TIMING, pending_address=0)
+    timing = TIMING._replace(pending_address=0)
     with patch("asyncio.to_thread", _call_directly), patch("weave_py.docker.allocation.TIMING", timing):
         asyncio.run(job)
 

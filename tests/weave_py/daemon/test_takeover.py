@@ -5,7 +5,6 @@ import fcntl
 import logging
 import socket
 import threading
-from dataclasses import replace
 from ipaddress import IPv4Interface
 from pathlib import Path
 
@@ -31,7 +30,7 @@ UNENCRYPTED = ("!", "-p", "esp", "-m", "policy", "--dir", "out", "--pol", "none"
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(takeover, "TIMING", replace(takeover.TIMING, cleanup_deferral=0, old_rules_retry=0.02))
+    monkeypatch.setattr(takeover, "TIMING", takeover.TIMING._replace(cleanup_deferral=0, old_rules_retry=0.02))
 
 
 @pytest.mark.parametrize("program", ["iptables-nft", "iptables-legacy"])

@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import json
 import os
-from dataclasses import replace
 from ipaddress import IPv6Network
 
 import pytest
@@ -31,7 +30,7 @@ PREFIX = IPv6Network("fd12::/64")
 
 @pytest.fixture
 async def engine(tmp_path, monkeypatch):
-    timing = replace(networks.TIMING, recreate_delay=0.01, network_retry=0.01, prefix_poll=0.01)
+    timing = networks.TIMING._replace(recreate_delay=0.01, network_retry=0.01, prefix_poll=0.01)
     monkeypatch.setattr(networks, "TIMING", timing)
     async with stand_in(tmp_path) as made:
         yield made

@@ -3,7 +3,6 @@ but for its faults."""
 
 import asyncio
 import json
-from dataclasses import replace
 
 import pytest
 
@@ -91,7 +90,7 @@ async def test_released_address_is_freed_unless_a_port_has_it():
 
 
 async def test_pending_address_without_a_port_expires(monkeypatch):
-    monkeypatch.setattr(allocation, "TIMING", replace(allocation.TIMING, pending_address=0.2))
+    monkeypatch.setattr(allocation, "TIMING", allocation.TIMING._replace(pending_address=0.2))
     async with plugin() as (made, ipam):
         begun = asyncio.get_running_loop().time()
         for _ in range(2):

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import logging
-from dataclasses import replace
 
 import pytest
 
@@ -21,7 +20,7 @@ IDENT = identifier(1)
 def on_the_bridge(monkeypatch):
     monkeypatch.setattr(watcher, "is_on_bridge", lambda endpoint: True)
     quick = Backoff(0.01, 0.01)
-    monkeypatch.setattr(watcher, "TIMING", replace(watcher.TIMING, reconnect=quick, job_retry=quick))
+    monkeypatch.setattr(watcher, "TIMING", watcher.TIMING._replace(reconnect=quick, job_retry=quick))
 
 
 @pytest.fixture

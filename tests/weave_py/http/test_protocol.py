@@ -5,7 +5,6 @@ import contextlib
 import socket
 import subprocess
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -126,7 +125,7 @@ def test_half_close_gets_its_responses_and_close_cancels(
             assert (await reader.read()).count(b"<released>") == 2
             half_closed.close()
 
-    monkeypatch.setattr(http_server, "TIMING", replace(http_server.TIMING, half_close=Backoff(0.01, 0.05)))
+    monkeypatch.setattr(http_server, "TIMING", http_server.TIMING._replace(half_close=Backoff(0.01, 0.05)))
     if kind == "remote":
         monkeypatch.setattr(http_server, "identify_source", lambda transport: REMOTE)
     with asyncio.Runner(loop_factory=factory) as runner:

@@ -7,7 +7,6 @@ import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator
-from dataclasses import replace
 from pathlib import Path
 from urllib.parse import quote
 
@@ -208,7 +207,7 @@ def test_idle_connections_are_evicted_for_new_ones(factory: object) -> None:
 
 
 async def test_connection_without_a_request_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http_server, "TIMING", replace(http_server.TIMING, first_request=0.05))
+    monkeypatch.setattr(http_server, "TIMING", http_server.TIMING._replace(first_request=0.05))
     async with served(RequestPolicy()) as address:
         assert await raw(address, b"GET /status HTTP/1.1\r\n") == b""
 

@@ -2,7 +2,6 @@
 
 import shutil
 import ssl
-from dataclasses import replace
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -115,7 +114,7 @@ async def test_malformed_response_raises_kube_error() -> None:
 
 
 async def test_request_to_a_silent_server_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("weave_py.kube.client.TIMING", replace(TIMING, request_timeout=0.2))
+    monkeypatch.setattr("weave_py.kube.client.TIMING", TIMING._replace(request_timeout=0.2))
     async with ApiServer() as server, KubeClient(ApiConfig(server.url)) as client:
         server.hang()
         with pytest.raises(KubeError, match="the request timed out"):

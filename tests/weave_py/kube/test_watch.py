@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from random import Random
 
 import pytest
@@ -162,7 +162,7 @@ async def test_silent_watch_times_out() -> None:
 
 async def test_watch_is_reopened_when_bookmarks_stop(monkeypatch: pytest.MonkeyPatch) -> None:
     """The server is connected and mute, long before the watch should be over."""
-    monkeypatch.setattr("weave_py.kube.reflector.TIMING", replace(TIMING, bookmark_timeout=0.5))
+    monkeypatch.setattr("weave_py.kube.reflector.TIMING", TIMING._replace(bookmark_timeout=0.5))
     async with followed() as (server, model):
         await asyncio.sleep(1)
         assert model.reflector.watches == 1, "without bookmarks it may be silent"

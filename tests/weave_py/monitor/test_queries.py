@@ -8,7 +8,6 @@ import resource
 import socket
 import time
 import zlib
-from dataclasses import replace
 from itertools import pairwise
 from types import SimpleNamespace
 from typing import Any
@@ -69,7 +68,7 @@ async def test_seconds_must_be_finite(seconds: str) -> None:
 
 async def test_readers_cause_few_queries_and_root_does_not_queue_behind_them(monkeypatch: pytest.MonkeyPatch) -> None:
     assert 2 / TIMING.query_interval < service.QUERIES_PER_S
-    monkeypatch.setattr(readers, "TIMING", replace(TIMING, query_interval=0.05))
+    monkeypatch.setattr(readers, "TIMING", TIMING._replace(query_interval=0.05))
     made: Any = SyntheticMesh(2)
     sent = {}
 

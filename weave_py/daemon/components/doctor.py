@@ -2,7 +2,6 @@
 
 import logging
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 
 from mesh.router import Router
 from weave_py.daemon.component import Component, Detail, Report
@@ -29,7 +28,7 @@ class Doctor(Component):
         def describe_host() -> CheckedHost:
             report = build_report(Detail.BRIEF)
             report["Router"]["Peers"] = list_abridged_peers(topology)
-            return replace(host, report=report)
+            return host._replace(report=report)
 
         def read_symptoms() -> object:
             own = router.termination_count, router.connection_maker.direct_peers, dict(router.refusals)

@@ -1,10 +1,9 @@
 """The intervals and timeouts of the data paths' background tasks, in seconds."""
 
-from dataclasses import dataclass
+from typing import NamedTuple
 
 
-@dataclass(frozen=True, slots=True)
-class Timing:
+class Timing(NamedTuple):
     # How often old MAC addresses are aged out.
     mac_expiry: float = 60.0
     # How long an inherited data path waits for its hosts to connect over sleeve, and how often that is checked.

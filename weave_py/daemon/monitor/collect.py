@@ -81,7 +81,7 @@ class MonitorSources(NamedTuple):
     policy: PolicyPoller
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class _Sample:
     """A link's counters at one time: the bytes of its frames, and the segments of its TCP connection."""
 

@@ -46,7 +46,7 @@ class AttachedContainer(NamedTuple):
     bridged: bool = False
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class _NamespaceEntry:
     """A network namespace: a path to it, its inode, its name if it has one, and its processes."""
 

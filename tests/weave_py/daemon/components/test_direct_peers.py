@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
@@ -15,7 +14,7 @@ from weave_py.store.store import StoreError
 async def test_failed_write_of_peers_is_retried_and_logged_once(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(direct_peers, "TIMING", replace(direct_peers.TIMING, store_retry=0.01))
+    monkeypatch.setattr(direct_peers, "TIMING", direct_peers.TIMING._replace(store_retry=0.01))
     failures, stored = [StoreError("no space left on the disk")] * 2, asyncio.Queue[list[str]]()
 
     def write(peers: list[str]) -> None:

@@ -2,7 +2,6 @@
 
 import logging
 import shutil
-from dataclasses import replace
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
@@ -22,7 +21,7 @@ from weave_py.programs.kube import node as module
 async def test_refused_certificate_is_reported_as_the_reason(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(module, "TIMING", replace(module.TIMING, kube_api_timeout_with_ring=1.0, kube_api_timeout=1.0))
+    monkeypatch.setattr(module, "TIMING", module.TIMING._replace(kube_api_timeout_with_ring=1.0, kube_api_timeout=1.0))
     monkeypatch.setattr(module, "Random", lambda: Random(1))
     _, context = self_signed(tmp_path)
     other, _ = signed_by(tmp_path, "plain")
@@ -42,7 +41,7 @@ async def test_refused_certificate_is_reported_as_the_reason(
 
 
 async def test_node_with_a_ring_does_not_retry_before_it_starts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "TIMING", replace(module.TIMING, kube_api_timeout_with_ring=10.0))
+    monkeypatch.setattr(module, "TIMING", module.TIMING._replace(kube_api_timeout_with_ring=10.0))
     store: Any = SimpleNamespace(
         set_running=lambda running: None, ring=lambda: b"ring", flag=lambda name: None, direct_peers=lambda: ["h2"]
     )
