@@ -224,6 +224,7 @@ class MulticastReport(TypedDict):
 class FilteredPort(TypedDict):
     Port: str
     Alias: str
+    Pod: NotRequired[str]  # NAMESPACE/NAME; empty outside Kubernetes
     AnySource: bool
     Dropped: dict[str, int]
 
@@ -274,8 +275,18 @@ class LogReport(TypedDict):
     LeftOut: int
 
 
+class SecretReport(TypedDict):
+    """How the router's passwords relate to the Secret that it follows (`weave_py.kube.password_secret.SecretState`)."""
+
+    Name: str
+    State: str
+    Waiting: list[str]
+    Error: str
+
+
 class ClusterReport(TypedDict):
     Problem: str
+    Secret: NotRequired[SecretReport]
 
 
 class Report(TypedDict, total=False):

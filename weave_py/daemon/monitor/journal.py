@@ -37,9 +37,14 @@ class Journal:
         self._has_waiting = asyncio.Event()
         # Reads use at most one thread, since IPAM needs the others for its commits.
         self._reading = asyncio.Lock()
+        # Called with each new event, also if none is stored.
+        self.on_event: Callable[[StoredEvent], None] = lambda event: None
 
     def record(self, rows: Iterable[StoredEvent]) -> None:
         """Queue events for writing."""
+        rows = list(rows)
+        for row in rows:
+            self.on_event(row)
         if self._table is not None:
             self._waiting.extend(rows)
             if self._waiting:
